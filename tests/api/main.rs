@@ -1,15 +1,19 @@
-//! Tests of the public API with limiters that run in this process: extreme numbers and times, waiting, controls, and
-//! allocations.
+//! Tests of the public API with limiters that run in this process: extreme numbers and times, waiting, controls,
+//! allocations and the middleware. [`layers`] checks the structure of the source code.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
+    clippy::panic,
     clippy::disallowed_methods,
     reason = "a panic fails the test, and some nodes run in real time"
 )]
 
 mod allocations;
 mod controls;
+#[cfg(feature = "tower")]
+mod http;
+mod layers;
 mod limits;
 #[path = "../support/patience.rs"]
 mod patience;

@@ -1,13 +1,9 @@
 //! Conformance suite: tests that every `RateLimiter` has to pass. To test another limiter, implement [`Case`] for it,
 //! and add a line with `conforms!`.
 
-#[path = "conformance/cases.rs"]
 pub mod cases;
-#[path = "conformance/corrections.rs"]
 mod corrections;
-#[path = "conformance/laws.rs"]
 mod laws;
-#[path = "conformance/times.rs"]
 mod times;
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Checks that the source code of this crate respects its layers.
+//! Checks that the source code of the library respects its layers.
 //!
 //! The layers are `names, setting, bucket < crdt < table < gossip < node, discovery < limiter`. Each layer may use only
 //! layers to its left. Of these layers, only `node` and `discovery` use clocks, sockets and tasks, and only `node` gets
@@ -268,7 +268,7 @@ fn sources(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn source_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../src")
 }
 
 #[test]
