@@ -38,6 +38,9 @@ use support::{
 
 /// The number of clients. Each client has its own address.
 const CLIENTS: usize = 1_000;
+/// Each round on an axum route is divided into this many short rounds. The speed of a shared machine changes quickly,
+/// so two measurements are comparable only if they are close together.
+const SLICES: usize = 25;
 /// The time that the middleware may add to an admitted request, in nanoseconds. The time to extract the key is not
 /// included.
 const TARGET: f64 = 500.0;
@@ -56,7 +59,7 @@ fn main() {
     }
     for (outcome, status) in [("allow", StatusCode::OK), ("refuse", StatusCode::TOO_MANY_REQUESTS)] {
         if options.wants(&format!("axum {outcome}")) {
-            on_a_route(&options, calls / 4, outcome, status);
+            on_a_route(&options, (calls / 4 / SLICES).max(CLIENTS), outcome, status);
         }
     }
 }
@@ -145,11 +148,14 @@ fn on_a_route(options: &Options, calls: usize, outcome: &str, expected: StatusCo
         let expected = if index == 0 { StatusCode::OK } else { expected };
         let mut router = router.clone();
         contestants.push(Box::new(move || {
-            let ask = |request| assert_eq!(answer(&mut router, request), expected);
-            nanos(calls, |number| from(number, axum::body::Body::empty()), ask)
+            let mut ask = |request| assert_eq!(answer(&mut router, request), expected);
+            let request = |number| from(number, axum::body::Body::empty());
+            // Load the buckets into the processor's cache again, because other contestants have used it in between.
+            (0..CLIENTS).map(request).for_each(&mut ask);
+            nanos(calls, request, ask)
         }));
     }
-    let measured = interleave(options.rounds(), &mut contestants);
+    let measured = interleave(options.rounds() * SLICES, &mut contestants);
     let median = |contestant| measured.median(contestant, |nanos: &f64| *nanos);
     let ratio = |one, other| measured.ratio(one, other, |nanos: &f64| *nanos);
     println!("ns per request on an axum route, {CLIENTS} addresses, {outcome}; without a limit {:.0} ns", median(0));
