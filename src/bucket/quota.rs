@@ -201,6 +201,17 @@ impl Quota {
         ((ticks + count / 2) / count) as u64
     }
 
+    /// Returns the quota in a form that atomics can store.
+    pub(crate) const fn words(&self) -> [u64; 4] {
+        // The period fits into a `u64`, because `new` limits it to `MAX_REFILL_TIME`.
+        [self.count, self.period.as_nanos() as u64, self.burst, self.refuses_all as u64]
+    }
+
+    /// Restores a quota from its [`words`](Self::words).
+    pub(crate) const fn from_words([count, nanos, burst, refuses_all]: [u64; 4]) -> Self {
+        Self { count, period: Duration::from_nanos(nanos), burst, refuses_all: refuses_all != 0 }
+    }
+
     #[allow(clippy::panic, reason = "documented: a quota written in the source code is invalid")]
     const fn known_good(result: Result<Self, QuotaError>) -> Self {
         match result {

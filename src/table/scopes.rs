@@ -83,8 +83,9 @@ pub struct ScopeSpec {
     /// Relaxed ordering is enough. An entry is written before any bucket refers to it, and buckets are written and read
     /// only under the lock of their group. So a thread that reads a bucket also sees its entry.
     intervals: [AtomicU64; Measure::GENERATIONS],
-    /// The quota as the caller specified it.
-    quota: Mutex<Quota>,
+    /// The quota as the caller specified it. It has no lock, because the middleware reads it for each request.
+    /// A writer must hold the write lock of `Scopes::inner`.
+    quota: SharedWords<4>,
     controls: Controls,
     tally: Tally,
     /// Buckets for keys that the table has no room for. Created when the first such key is used.
@@ -168,7 +169,7 @@ impl ScopeSpec {
 
     /// Returns the scope's quota, which applies to each key separately.
     pub fn quota(&self) -> Quota {
-        *self.quota.lock()
+        Quota::from_words(self.quota.read())
     }
 
     /// Returns the quota that this node applies, in ticks. It is reduced while members are unreachable.
@@ -280,7 +281,7 @@ impl Scopes {
             hasher: ScopeHasher::new(self.default_key.hasher(name), inner.secret.map(|secret| secret.of_scope(name))),
             rule: SharedWords::new(rule.words()),
             intervals: Default::default(),
-            quota: Mutex::new(quota),
+            quota: SharedWords::new(quota.words()),
             controls: Controls::default(),
             tally: Tally::default(),
             shared_buckets: OnceLock::new(),
@@ -315,13 +316,13 @@ impl Scopes {
     pub(super) fn set_quota(&self, spec: &ScopeSpec, quota: Quota) -> Option<MutexGuard<'_, ()>> {
         let changing = self.changing.lock();
         let inner = self.inner.write();
-        if *spec.quota.lock() == quota {
+        if spec.quota() == quota {
             return None;
         }
         let measure = spec.rule().measure.next();
         let rule = inner.rule(&quota, measure, spec.name);
         spec.intervals[measure.generation()].store(rule.gcra.interval(), Relaxed);
-        *spec.quota.lock() = quota;
+        spec.quota.write(quota.words());
         spec.rule.write(rule.words());
         Some(changing)
     }
@@ -351,7 +352,7 @@ impl Scopes {
         inner.peers = peers;
         inner.share = (seen, seen.saturating_add(u32::try_from(missed).unwrap_or(u32::MAX)));
         for spec in &inner.specs {
-            spec.rule.write(inner.rule(&spec.quota.lock(), spec.rule().measure, spec.name).words());
+            spec.rule.write(inner.rule(&spec.quota(), spec.rule().measure, spec.name).words());
         }
     }
 }

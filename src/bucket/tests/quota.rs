@@ -191,3 +191,12 @@ fn full_bucket_admits_burst_plus_rate_times_time() {
         assert!(off <= 1, "{quota:?} admitted {admitted} in {span:?}, nominal is {nominal} and a burst");
     }
 }
+
+#[test]
+fn quota_is_restored_from_its_words() {
+    let longest = Quota::new(Quota::MAX_BURST, Quota::MAX_REFILL_TIME).unwrap();
+    let odd = Quota::new(3, Duration::new(1, 1)).unwrap().burst(7);
+    for quota in [longest, odd, odd.refuse_all()] {
+        assert_eq!(Quota::from_words(quota.words()), quota);
+    }
+}
