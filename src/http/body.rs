@@ -44,7 +44,8 @@ impl<B> Bodies<B> for Wrapped {
     }
 
     fn own(data: Bytes) -> ResponseBody<B> {
-        ResponseBody::own(data)
+        // An empty body must have no frames, because a gRPC refusal consists of headers only.
+        ResponseBody { kind: Kind::Own { data: Some(data).filter(|data| !data.is_empty()) } }
     }
 }
 
@@ -82,17 +83,10 @@ pin_project! {
     }
 }
 
-impl<B> ResponseBody<B> {
-    /// Creates the body of a refusal. Without `data`, it has no frames: a gRPC refusal consists of headers only.
-    fn own(data: Bytes) -> Self {
-        Self { kind: Kind::Own { data: Some(data).filter(|data| !data.is_empty()) } }
-    }
-}
-
 /// The default is an empty body. Middleware such as the CORS layer of tower-http needs it for its own responses.
 impl<B> Default for ResponseBody<B> {
     fn default() -> Self {
-        Self::own(Bytes::new())
+        Self { kind: Kind::Own { data: None } }
     }
 }
 

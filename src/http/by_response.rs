@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use http::{HeaderName, StatusCode};
+use http::HeaderName;
 
 use crate::rate_limiter::Op;
 
@@ -69,7 +69,7 @@ impl ByResponse {
 
     /// Charges only requests whose response has a status of 400 or above, such as failed logins.
     pub fn count_failures() -> Self {
-        Self::count_if(|head| is_failure(head.status()))
+        Self::count_if(|head| head.status().is_client_error() || head.status().is_server_error())
     }
 
     /// Charges all requests. Refunds a request if `refunds` returns `true` for its response.
@@ -126,10 +126,6 @@ impl ByResponse {
         let consumed = if self.charges_first { cost } else { 0 };
         Op::correction(consumed, (self.cost)(head, cost))
     }
-}
-
-fn is_failure(status: StatusCode) -> bool {
-    status.is_client_error() || status.is_server_error()
 }
 
 impl fmt::Debug for ByResponse {

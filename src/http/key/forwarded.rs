@@ -22,7 +22,7 @@ impl ForwardedHeader {
         };
         // Several header lines form one list (RFC 9110, section 5.3).
         let lines = headers.get_all(name).into_iter().rev();
-        let elements = lines.flat_map(move |line| Elements { rest: Some(line.as_bytes()), quotes });
+        let elements = lines.flat_map(move |line| elements(line.as_bytes(), quotes));
         elements.filter(|element| !element.is_empty()).map(move |element| match self {
             Self::XForwardedFor => node(element),
             Self::Forwarded => forwarded_for(element),
@@ -30,38 +30,16 @@ impl ForwardedHeader {
     }
 }
 
-/// An iterator over the elements of a comma-separated list, beginning with the last element.
-struct Elements<'a> {
-    rest: Option<&'a [u8]>,
-    /// Whether elements can contain quoted text, in which a comma is not a separator.
-    quotes: bool,
-}
-
-impl<'a> Iterator for Elements<'a> {
-    type Item = &'a [u8];
-
-    fn next(&mut self) -> Option<&'a [u8]> {
-        let rest = self.rest?;
-        let (element, before) = match last_comma(rest, self.quotes) {
-            Some(at) => (&rest[at + 1..], Some(&rest[..at])),
-            None => (rest, None),
-        };
-        self.rest = before;
-        Some(element.trim_ascii())
-    }
-}
-
-/// Returns the position of the last comma. Ignores commas inside quotes if `quotes` is set.
-fn last_comma(list: &[u8], quotes: bool) -> Option<usize> {
-    let mut quoted = false;
-    list.iter().enumerate().rev().find_map(|(at, byte)| match byte {
-        b'"' if quotes && !(quoted && is_escaped(list, at)) => {
-            quoted = !quoted;
-            None
-        }
-        b',' if !quoted => Some(at),
-        _ => None,
-    })
+/// Returns the elements of a comma-separated list, beginning with the last element. If `quotes` is set, a comma inside
+/// quotes is not a separator.
+fn elements(list: &[u8], quotes: bool) -> impl Iterator<Item = &[u8]> {
+    let (mut at, mut quoted) = (list.len(), false);
+    let is_separator = move |byte: &u8| {
+        at -= 1;
+        quoted ^= quotes && *byte == b'"' && !(quoted && is_escaped(list, at));
+        *byte == b',' && !quoted
+    };
+    list.rsplit(is_separator).map(<[u8]>::trim_ascii)
 }
 
 /// Returns whether the character at `at` is escaped. It is escaped if an odd number of backslashes precedes it.

@@ -128,11 +128,6 @@ impl<'a> Refusal<'a> {
     fn decision(&self) -> Option<&Decision> {
         if let Self::Limited { decision } = self { Some(decision) } else { None }
     }
-
-    /// Returns the name of the limit that refused the request.
-    fn policy(&self) -> Option<std::borrow::Cow<'static, str>> {
-        self.decision().map(|decision| name(decision.policy))
-    }
 }
 
 /// Returns a refusal as problem details in JSON (RFC 9457).
@@ -155,9 +150,9 @@ fn problem_json(refusal: &Refusal<'_>, status: StatusCode) -> String {
     };
     let mut json = format!(r#"{{"type":"{kind}","title":"{title}","status":{},"detail":"#, status.as_u16());
     push_string(&mut json, &refusal.detail());
-    if let Some(policy) = refusal.policy() {
+    if let Some(decision) = refusal.decision() {
         json.push_str(r#","violated-policies":["#);
-        push_string(&mut json, &policy);
+        push_string(&mut json, &name(decision.policy));
         json.push(']');
     }
     json.push('}');
