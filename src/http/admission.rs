@@ -10,7 +10,12 @@ use crate::{
     reservation::Reservation,
 };
 
-use super::{key::KeyWriter, layer::OnError, refusal::Refusal};
+use super::{
+    headers::{Fields, Styles},
+    key::KeyWriter,
+    layer::OnError,
+    refusal::Refusal,
+};
 
 /// A future that waits only for limiters, not for the wrapped service.
 pub(super) type Asking<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -76,7 +81,19 @@ impl<L: Clone> Default for Checks<'_, L> {
     }
 }
 
-impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'_, L> {
+impl<'a, L: RateLimiter + Clone + Send + Sync + 'static> Checks<'a, L> {
+    /// Adds a check with an empty key. The caller completes the check in place, because it is slow to move.
+    #[inline(always)]
+    pub(super) fn add(&mut self, limiter: Cow<'a, L>, cost: u64) -> &mut Check<'a, L> {
+        let new = || Check { limiter, key: KeyWriter::new(), cost, keep: 0, reserves: false, answer: None };
+        let index = self.0.len();
+        match index {
+            0 => self.0 = SmallVec::from_buf([new()]),
+            _ => self.0.push(new()),
+        }
+        &mut self.0[index]
+    }
+
     /// Replaces the borrowed limiters with clones, so that the response future can keep them.
     pub(super) fn into_owned(self) -> Checks<'static, L> {
         let own = |Check { limiter, key, cost, keep, reserves, answer }| {
@@ -88,7 +105,7 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'_, L> {
 
     /// Returns the reservation with which the handler settles the cost of the request. Returns `None` if no limit uses
     /// reservations.
-    #[inline]
+    #[inline(always)]
     pub(super) fn reservation(&self) -> Option<Reservation> {
         let mut reserved = self.0.iter().filter(|check| check.reserves).peekable();
         reserved.peek()?;
@@ -97,7 +114,14 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'_, L> {
         Some(reservation(reserved.filter(is_charged).map(Check::to_consumed).collect()))
     }
 
+    /// Returns the header fields for the limits that decided on the request.
+    #[inline(always)]
+    pub(super) fn fields(&self, styles: Styles) -> Fields {
+        Fields::new(styles, self.0.iter().filter_map(|check| Some((check.answer.as_ref()?, || check.limiter.policy()))))
+    }
+
     /// Returns why the request must not pass, or `None` if it may pass.
+    #[inline(always)]
     pub(super) fn refusal<'e>(&self, verdict: &'e Verdict<L::Error>) -> Option<Refusal<'e>> {
         // If several limits refuse, the response reports the longest wait. A permanent refusal counts as the longest.
         let refusals = self.0.iter().filter_map(|check| check.answer.filter(|answer| !answer.allowed));
@@ -193,10 +217,10 @@ impl Admission {
     /// refunded too. The limit that is being asked may still charge the request.
     pub(super) async fn decide<L: RateLimiter + Clone + Send + Sync + 'static>(
         self,
-        checks: &mut [Check<'_, L>],
+        Checks(mut checks): Checks<'static, L>,
         next: usize,
         mut verdict: Option<Verdict<L::Error>>,
-    ) -> Verdict<L::Error> {
+    ) -> (Checks<'static, L>, Verdict<L::Error>) {
         for at in next..checks.len() {
             if verdict.is_none() {
                 let refund_if_dropped = self.refund_if_dropped(&checks[..at]);
@@ -207,7 +231,7 @@ impl Admission {
                 verdict = self.record(check, answer);
             }
         }
-        let Some(verdict) = verdict else { return Verdict::Pass };
+        let Some(verdict) = verdict else { return (Checks(checks), Verdict::Pass) };
         for at in (0..checks.len()).rev() {
             let refund = if self.is_charged_first(&checks[at]) { checks[at].consumed() } else { 0 };
             if refund > 0 {
@@ -216,7 +240,7 @@ impl Admission {
                 refund_if_dropped.iter().for_each(Reservation::keep_estimate_if_dropped);
             }
         }
-        verdict
+        (Checks(checks), verdict)
     }
 
     /// Returns a guard that refunds the consumed permits when it is dropped, or `None` if `checks` consumed no permits.
@@ -226,12 +250,7 @@ impl Admission {
     {
         let consumed = checks.iter().filter(|check| self.is_charged_first(check) && check.consumed() > 0);
         let consumed: Vec<_> = consumed.map(Check::to_consumed).collect();
-        if consumed.is_empty() {
-            return None;
-        }
-        let guard = reservation(consumed);
-        guard.set_cost_if_dropped(0);
-        Some(guard)
+        (!consumed.is_empty()).then(|| reservation(consumed)).inspect(|guard| guard.set_cost_if_dropped(0))
     }
 
     /// Returns whether this limit charges requests before they are handled.
@@ -255,7 +274,8 @@ impl Admission {
     ) -> Option<Verdict<L::Error>> {
         match answer {
             Ok(decision) => {
-                check.answer = Some(decision);
+                // `..` copies field by field, which is faster than copying a whole struct that was just written.
+                check.answer = Some(Decision { allowed: decision.allowed, ..decision });
                 (!decision.allowed).then_some(Verdict::Refused)
             }
             Err(error) if self.on_error == OnError::Pass => {

@@ -21,7 +21,7 @@ use super::{
     body::{Bodies, Wrapped},
     by_response::ByResponse,
     head::ResponseHead,
-    headers::{self, LimitState, Styles, limit_states},
+    headers::{Fields, Styles},
     layer::Shared,
     limits::Limits,
     service::{admit, refuse},
@@ -43,9 +43,9 @@ pin_project! {
 
 pin_project! {
     /// The state of the response future. Data that only some requests need is boxed, to keep the future small.
-    // With `repr`, the tag of this enum has its own byte. Otherwise the compiler could encode the tag in unused values
+    // With `repr`, the tag of this enum has its own word. Otherwise the compiler could encode the tag in unused values
     // of the service's future, and reading it would take more instructions.
-    #[repr(u8)]
+    #[repr(usize)]
     #[project = FutureStateProj]
     pub(super) enum FutureState<S, ReqBody, R>
     where
@@ -55,7 +55,7 @@ pin_project! {
         /// The future waits for limiters to decide, or to refund permits after a refusal.
         Deciding { waiting: Option<Box<WaitingRequest<S, ReqBody, R>>> },
         /// Waiting for the service.
-        Running { #[pin] future: S::Future, after: Option<After<R::Limiter>> },
+        Running { #[pin] future: S::Future, after: After<R::Limiter> },
         /// The response has arrived. Waiting for limiters to charge or refund permits.
         Settling { held: Option<Box<HeldResult<S::Response, S::Error, R::Limiter>>> },
         /// The request was refused, and the response is ready.
@@ -76,10 +76,12 @@ pub(super) struct WaitingRequest<S, ReqBody, R: Limits> {
 
 /// The work that remains when the response to an admitted request arrives.
 pub(super) enum After<L: Clone + 'static> {
+    /// Return the response as it is.
+    Nothing,
     /// Describe the limits in the header fields.
-    Describe(Vec<LimitState>, Styles),
+    Describe(Fields),
     /// Calculate the cost from the response, correct the consumed permits, and then describe the limits.
-    Settle(Box<(ByResponse, Checks<'static, L>)>, Styles),
+    Settle(Box<(ByResponse, Checks<'static, L>, Styles)>),
 }
 
 /// The result of the service. It is held back until permits are charged or refunded.
@@ -87,16 +89,6 @@ pub(super) struct HeldResult<R, E, L: Clone + 'static> {
     correcting: Asking<Checks<'static, L>>,
     result: Result<R, E>,
     styles: Styles,
-}
-
-impl<S, ReqBody, R, M> ResponseFuture<S, ReqBody, R, M>
-where
-    S: Service<Request<ReqBody>>,
-    R: Limits,
-{
-    pub(super) fn new(state: FutureState<S, ReqBody, R>) -> Self {
-        Self { state, bodies: PhantomData }
-    }
 }
 
 impl<S, ReqBody, ResBody, R, M> Future for ResponseFuture<S, ReqBody, R, M>
@@ -114,16 +106,16 @@ where
             // small.
             if let FutureStateProj::Running { future, after } = state.as_mut().project() {
                 match after {
-                    None => return future.poll(cx).map_ok(M::inner),
-                    Some(After::Describe(limits, styles)) => {
+                    After::Nothing => return future.poll(cx).map_ok(M::inner),
+                    After::Describe(fields) => {
                         let mut result = ready!(future.poll(cx));
                         if let Ok(response) = &mut result {
                             // Modifies the response in place, because moving it copies several hundred bytes.
-                            headers::write(response.headers_mut(), *styles, limits);
+                            fields.write(response.headers_mut());
                         }
                         return Poll::Ready(result.map(M::inner));
                     }
-                    Some(After::Settle(..)) => {}
+                    After::Settle(_) => {}
                 }
             }
             if let Some(result) = ready!(Self::poll_limiters(state.as_mut(), cx)) {
@@ -139,6 +131,10 @@ where
     R: Limits,
     M: Bodies<ResBody>,
 {
+    pub(super) fn new(state: FutureState<S, ReqBody, R>) -> Self {
+        Self { state, bodies: PhantomData }
+    }
+
     /// Handles all states except the fast path. Returns `None` if the state has changed and must be polled again.
     #[cold]
     #[inline(never)]
@@ -153,9 +149,7 @@ where
                 let (mut checks, verdict) = ready!(waiting.as_mut().expect(DONE).deciding.as_mut().poll(cx));
                 let WaitingRequest { mut service, mut request, shared, .. } = *waiting.take().expect(DONE);
                 match checks.refusal(&verdict) {
-                    Some(refusal) => {
-                        FutureState::Refused { response: Some(refuse(&request, &checks, &refusal, &shared.options)) }
-                    }
+                    Some(refusal) => refuse(&request, &checks, &refusal, &shared.options),
                     None => {
                         let after = admit(&mut request, &mut checks, &shared.options);
                         FutureState::Running { future: service.call(request), after }
@@ -163,8 +157,8 @@ where
                 }
             }
             FutureStateProj::Running { future, after } => {
-                let Some(After::Settle(settle, styles)) = after else { return Poll::Ready(None) };
-                let (by_response, checks) = &mut **settle;
+                let After::Settle(settle) = after else { return Poll::Ready(None) };
+                let (by_response, checks, styles) = &mut **settle;
                 let result = ready!(future.poll(cx));
                 let head = result.as_ref().ok().map(ResponseHead::of);
                 let correct = |cost| by_response.correction(head.as_ref(), cost);
@@ -175,7 +169,7 @@ where
                 let checks = ready!(held.as_mut().expect(DONE).correcting.as_mut().poll(cx));
                 let HeldResult { mut result, styles, .. } = *held.take().expect(DONE);
                 if let Ok(response) = &mut result {
-                    headers::write(response.headers_mut(), styles, &limit_states(&checks, styles));
+                    checks.fields(styles).write(response.headers_mut());
                 }
                 return Poll::Ready(Some(result.map(M::inner)));
             }

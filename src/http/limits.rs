@@ -1,11 +1,11 @@
 //! The limits that apply to a request: their limiters, keys and costs.
 
-use std::{borrow::Cow, fmt, iter::once_with, sync::Arc};
+use std::{borrow::Cow, fmt, sync::Arc};
 
 use crate::rate_limiter::RateLimiter;
 
 use super::{
-    admission::{Check, Checks},
+    admission::Checks,
     head::RequestHead,
     key::{KeyError, KeyExtractor, KeyWriter},
 };
@@ -203,19 +203,17 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limits for
 
     #[inline]
     fn collect<'a>(&'a self, head: &RequestHead<'_>, checks: &mut Checks<'a, L>) -> Result<(), KeyError> {
-        let (limiter, cost) = match &self.limiter {
-            LimiterSource::Always(limiter) => (Cow::Borrowed(limiter), 1),
+        let check = match &self.limiter {
+            LimiterSource::Always(limiter) => checks.add(Cow::Borrowed(limiter), 1),
             LimiterSource::Chosen(choose) => match choose(head) {
-                Some((limiter, cost)) => (Cow::Owned(limiter), cost),
+                Some((limiter, cost)) => checks.add(Cow::Owned(limiter), cost),
                 None => return Ok(()),
             },
         };
-        let cost = self.cost.as_ref().map_or(cost, |cost| cost(head));
-        let keep = self.keep.as_ref().map_or(0, |keep| keep(head));
-        let reserves = self.reserves;
-        // Write the key in its final place, because moving a key copies its inline buffer.
-        checks.0.extend(once_with(|| Check { limiter, key: KeyWriter::new(), cost, keep, reserves, answer: None }));
-        let Some(Check { key, .. }) = checks.0.last_mut() else { return Ok(()) };
+        check.cost = self.cost.as_ref().map_or(check.cost, |cost| cost(head));
+        check.keep = self.keep.as_ref().map_or(0, |keep| keep(head));
+        check.reserves = self.reserves;
+        let key = &mut check.key;
         if self.missing == MissingKey::Share {
             key.write(KEYED);
         }

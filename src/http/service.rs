@@ -7,7 +7,6 @@ use std::{
     task::{Context, Poll},
 };
 
-use bytes::Bytes;
 use http::{
     Method, Request, Response,
     header::{ACCESS_CONTROL_REQUEST_METHOD, ORIGIN},
@@ -21,7 +20,7 @@ use super::{
     body::{Bodies, Wrapped},
     future::{After, FutureState, ResponseFuture, WaitingRequest},
     head::RequestHead,
-    headers::{self, Styles, limit_states},
+    headers::Styles,
     layer::{Options, Shared},
     limits::Limits,
     refusal::Refusal,
@@ -61,6 +60,8 @@ where
         self.inner.poll_ready(cx)
     }
 
+    // If this function is inlined, the compiler copies the future several times instead of creating it in place.
+    #[inline(never)]
     fn call(&mut self, mut request: Request<ReqBody>) -> Self::Future {
         let Shared { limits, options } = &*self.shared;
         let head = RequestHead::of(&request);
@@ -68,44 +69,37 @@ where
         if (options.counts_preflight || !is_preflight(&head))
             && let Err(error) = limits.collect(&head, &mut checks)
         {
-            let response = refuse(&request, &checks, &Refusal::no_key(&error), options);
-            return ResponseFuture::new(FutureState::Refused { response: Some(response) });
+            return ResponseFuture::new(refuse(&request, &checks, &Refusal::no_key(&error), options));
         }
         let charges_first = options.by_response.as_ref().is_none_or(|by_response| by_response.charges_first);
         let admission = Admission { charges_first, on_error: options.on_error };
-        let (next, verdict) = match admission.decide_now(&mut checks.0) {
-            Progress::Decided(verdict) => {
-                if let Some(refusal) = checks.refusal(&verdict) {
-                    let response = refuse(&request, &checks, &refusal, options);
-                    return ResponseFuture::new(FutureState::Refused { response: Some(response) });
-                }
-                let after = admit(&mut request, &mut checks, options);
-                return ResponseFuture::new(FutureState::Running { future: self.inner.call(request), after });
+        let after = match admission.decide_now(&mut checks.0) {
+            Progress::Decided(verdict) => match checks.refusal(&verdict) {
+                Some(refusal) => return ResponseFuture::new(refuse(&request, &checks, &refusal, options)),
+                None => admit(&mut request, &mut checks, options),
+            },
+            Progress::Waiting(next, verdict) => {
+                let deciding = Box::pin(admission.decide(checks.into_owned(), next, verdict));
+                // The service instance that was polled ready must handle this request. `self` keeps a clone, which will
+                // be polled before the next request.
+                let clone = self.inner.clone();
+                let service = mem::replace(&mut self.inner, clone);
+                let waiting = WaitingRequest { deciding, service, request, shared: Arc::clone(&self.shared) };
+                return ResponseFuture::new(FutureState::Deciding { waiting: Some(Box::new(waiting)) });
             }
-            Progress::Waiting(next, verdict) => (next, verdict),
         };
-        let mut checks = checks.into_owned();
-        let deciding = Box::pin(async move {
-            let verdict = admission.decide(&mut checks.0, next, verdict).await;
-            (checks, verdict)
-        });
-        // The service instance that was polled ready must handle this request. `self` keeps a clone, which will be
-        // polled before the next request.
-        let clone = self.inner.clone();
-        let service = mem::replace(&mut self.inner, clone);
-        let waiting = WaitingRequest { deciding, service, request, shared: Arc::clone(&self.shared) };
-        ResponseFuture::new(FutureState::Deciding { waiting: Some(Box::new(waiting)) })
+        ResponseFuture::new(FutureState::Running { future: self.inner.call(request), after })
     }
 }
 
 /// Adds decisions and reservations to the extensions of an admitted request. Returns the work to do after the response.
 /// If the cost depends on the response, moves the contents of `checks` into the returned value.
-#[inline]
+#[inline(always)]
 pub(super) fn admit<ReqBody, L: RateLimiter + Clone + Send + Sync + 'static>(
     request: &mut Request<ReqBody>,
     checks: &mut Checks<'_, L>,
     options: &Options,
-) -> Option<After<L>> {
+) -> After<L> {
     if options.inserts_decisions {
         let decisions = checks.0.iter().filter_map(|check| check.answer);
         request.extensions_mut().get_or_insert_default::<Vec<Decision>>().extend(decisions);
@@ -121,28 +115,26 @@ pub(super) fn admit<ReqBody, L: RateLimiter + Clone + Send + Sync + 'static>(
     }
     let styles = options.styles;
     match &options.by_response {
-        Some(by_response) => {
-            Some(After::Settle(Box::new((by_response.clone(), mem::take(checks).into_owned())), styles))
-        }
-        None if styles == Styles::NONE => None,
-        None => Some(After::Describe(limit_states(checks, styles), styles)),
+        Some(by_response) => After::Settle(Box::new((by_response.clone(), mem::take(checks).into_owned(), styles))),
+        None if styles == Styles::NONE => After::Nothing,
+        None => After::Describe(checks.fields(styles)),
     }
 }
 
-/// Creates the response to a refused request, including the rate limit header fields.
+/// Returns the state of a refused request. It contains the response, including the rate limit header fields.
 #[cold]
-pub(super) fn refuse<ReqBody, L: RateLimiter + Clone>(
+pub(super) fn refuse<S: Service<Request<ReqBody>>, ReqBody, R: Limits>(
     request: &Request<ReqBody>,
-    checks: &Checks<'_, L>,
+    checks: &Checks<'_, R::Limiter>,
     refusal: &Refusal<'_>,
     options: &Options,
-) -> Response<Bytes> {
+) -> FutureState<S, ReqBody, R> {
     let head = RequestHead::of(request);
     let mut response =
         options.refusal.as_ref().map_or_else(|| refusal.response(&head), |refuse| refuse(&head, refusal));
-    headers::write(response.headers_mut(), options.styles, &limit_states(checks, options.styles));
+    checks.fields(options.styles).write(response.headers_mut());
     refusal.write_retry_after(response.headers_mut());
-    response
+    FutureState::Refused { response: Some(response) }
 }
 
 /// Returns whether the request is a CORS preflight request, as the Fetch standard defines it.

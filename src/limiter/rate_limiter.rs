@@ -13,7 +13,8 @@ use crate::{
 use super::{Limiter, Scope, check_all::decide_together};
 
 impl Scope {
-    #[inline]
+    // Not inlined, so that `call_now` is small enough to inline. Its callers then do not copy the decision.
+    #[inline(never)]
     pub(super) fn perform(&self, op: Op, key: &[u8], permits: u64) -> Decision {
         match op {
             Op::Decide { keep: 0 } => self.check_n(key, permits),
@@ -32,7 +33,7 @@ impl RateLimiter for Scope {
         ready(Ok(self.perform(op, key, permits)))
     }
 
-    #[inline]
+    #[inline(always)]
     fn call_now(&self, op: Op, key: &[u8], permits: u64) -> Option<Result<Decision, Infallible>> {
         Some(Ok(self.perform(op, key, permits)))
     }
@@ -54,7 +55,7 @@ impl RateLimiter for Limiter {
         self.default.call(op, key, permits)
     }
 
-    #[inline]
+    #[inline(always)]
     fn call_now(&self, op: Op, key: &[u8], permits: u64) -> Option<Result<Decision, Infallible>> {
         self.default.call_now(op, key, permits)
     }

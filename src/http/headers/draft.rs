@@ -4,9 +4,12 @@ use std::{cell::RefCell, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::bucket::Quota;
+use crate::{
+    bucket::{Decision, Quota},
+    rate_limiter::Policy,
+};
 
-use super::{LimitState, name, until_more, whole_seconds};
+use super::{name, until_more, whole_seconds};
 
 static POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 static LIMIT: HeaderName = HeaderName::from_static("ratelimit");
@@ -49,9 +52,8 @@ thread_local! {
 
 /// Appends two lines for each limit: one to the field `RateLimit-Policy`, and one to the field `RateLimit`. Several
 /// lines of a field form one list (RFC 9651, section 3.1).
-pub(super) fn write(headers: &mut HeaderMap, parameters: &Parameters, limits: &[LimitState]) {
+pub(super) fn write(headers: &mut HeaderMap, parameters: &Parameters, limits: &[(Decision, Policy)]) {
     for (decision, policy) in limits {
-        let Some(policy) = policy else { continue };
         let reset = whole_seconds(until_more(decision, policy)).max(parameters.least_reset);
         let state = [(parameters.remaining, decision.remaining), (parameters.reset, reset)];
         LAST.with_borrow_mut(|last| {

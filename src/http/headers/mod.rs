@@ -2,16 +2,15 @@
 
 mod draft;
 
-use std::{borrow::Cow, cmp::Reverse, time::Duration};
+use std::{borrow::Cow, cell::RefCell, cmp::Reverse, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
     bucket::Decision,
-    rate_limiter::{Policy, RateLimiter, Refill},
+    rate_limiter::{Policy, Refill},
 };
 
-use super::admission::Checks;
 use draft::Parameters;
 
 /// The name that clients see for the default scope of a limiter. This scope has no name of its own.
@@ -142,49 +141,78 @@ impl FromIterator<HeaderStyle> for Styles {
     }
 }
 
-/// A limit's decision on a request, and its policy. The policy is `None` if no chosen header style needs it.
-pub(super) type LimitState = (Decision, Option<Policy>);
-
-/// Returns the state of each limit that decided on a request, or nothing if no style is chosen.
-pub(super) fn limit_states<L: RateLimiter + Clone>(checks: &Checks<'_, L>, styles: Styles) -> Vec<LimitState> {
-    if styles == Styles::NONE {
-        return Vec::new();
-    }
-    let needs_policy = styles.draft.is_some() || styles.rate_limit;
-    let decided = checks.0.iter().filter_map(|check| Some((check.answer?, check)));
-    let mut states = Vec::with_capacity(checks.0.len());
-    states.extend(decided.map(|(answer, check)| (answer, needs_policy.then(|| check.limiter.policy()))));
-    states
+/// The header fields of one response, before they are formatted.
+pub(super) struct Fields {
+    styles: Styles,
+    /// All limits, if the styles include a draft. Empty otherwise.
+    all: Vec<(Decision, Policy)>,
+    // The other styles describe only the tightest limit, with these values. Times are in seconds.
+    burst: u64,
+    remaining: u64,
+    until_more: u64,
+    until_full: u64,
 }
 
-/// Adds the header fields for `limits` in all chosen styles.
-pub(super) fn write(headers: &mut HeaderMap, styles: Styles, limits: &[LimitState]) {
-    let tightness = |(limit, _): &&LimitState| (limit.allowed, limit.remaining, Reverse(limit.reset_after));
-    let Some((tightest, policy)) = limits.iter().min_by_key(tightness) else { return };
-    if let Some(parameters) = styles.draft {
-        draft::write(headers, parameters, limits);
+impl Fields {
+    /// Collects the values for `styles`. Each limit consists of a decision, and a function that returns the policy.
+    #[inline(always)]
+    pub(super) fn new<'a, P: Fn() -> Policy>(
+        styles: Styles,
+        limits: impl Iterator<Item = (&'a Decision, P)> + Clone,
+    ) -> Self {
+        let tightness = |(limit, _): &(&Decision, P)| (limit.allowed, limit.remaining, Reverse(limit.reset_after));
+        let Some((limit, policy)) = limits.clone().min_by_key(tightness) else {
+            return Self {
+                styles: Styles::NONE,
+                all: Vec::new(),
+                burst: 0,
+                remaining: 0,
+                until_more: 0,
+                until_full: 0,
+            };
+        };
+        let until_full = whole_seconds(limit.reset_after);
+        let until_more = if styles.rate_limit { whole_seconds(until_more(limit, &policy())) } else { 0 };
+        let all = limits.map(|(limit, policy)| (*limit, policy()));
+        let all = if styles.draft.is_some() { all.collect() } else { Vec::new() };
+        Self { styles, all, burst: limit.limit, remaining: limit.remaining, until_more, until_full }
     }
-    if let (true, Some(policy)) = (styles.rate_limit, policy) {
-        write_numbers(headers, &RATE_LIMIT, tightest, until_more(tightest, policy));
+
+    /// Adds the fields to `headers`, in all chosen styles.
+    pub(super) fn write(&self, headers: &mut HeaderMap) {
+        if let Some(parameters) = self.styles.draft {
+            draft::write(headers, parameters, &self.all);
+        }
+        if self.styles.rate_limit {
+            write_numbers(headers, &RATE_LIMIT, self.burst, self.remaining, self.until_more);
+        }
+        if self.styles.x_rate_limit {
+            write_numbers(headers, &X_RATE_LIMIT, self.burst, self.remaining, self.until_full);
+        }
     }
-    if styles.x_rate_limit {
-        write_numbers(headers, &X_RATE_LIMIT, tightest, tightest.reset_after);
-    }
+}
+
+thread_local! {
+    /// The last burst that this thread has formatted. Most requests have the same burst.
+    static LAST_BURST: RefCell<Option<(u64, HeaderValue)>> = const { RefCell::new(None) };
 }
 
 /// Sets the three `fields`, unless an inner layer has already set them for a limit with fewer remaining permits.
-fn write_numbers(headers: &mut HeaderMap, fields: &[HeaderName; 3], state: &Decision, reset: Duration) {
-    let ([limit, remaining, until], reset) = (fields, whole_seconds(reset));
-    if let Some(inner) = headers.insert(remaining, decimal(state.remaining)) {
+fn write_numbers(headers: &mut HeaderMap, fields: &[HeaderName; 3], burst: u64, permits: u64, seconds: u64) {
+    let [limit, remaining, reset] = fields;
+    if let Some(inner) = headers.insert(remaining, decimal(permits)) {
         let number = |value: &HeaderValue| value.to_str().ok()?.parse::<u64>().ok();
-        let tightness = number(&inner).zip(headers.get(until).and_then(number));
-        if tightness.is_some_and(|(permits, until)| (permits, Reverse(until)) <= (state.remaining, Reverse(reset))) {
+        let tightness = number(&inner).zip(headers.get(reset).and_then(number).map(Reverse));
+        if tightness.is_some_and(|inner| inner <= (permits, Reverse(seconds))) {
             headers.insert(remaining, inner);
             return;
         }
     }
-    headers.insert(limit, decimal(state.limit));
-    headers.insert(until, decimal(reset));
+    LAST_BURST.with_borrow_mut(|last| {
+        let _other = last.take_if(|(number, _)| *number != burst);
+        headers.insert(limit, last.get_or_insert_with(|| (burst, decimal(burst))).1.clone());
+    });
+    headers.insert(reset, decimal(seconds));
 }
 
 /// Returns the time until another permit becomes available, or zero for a full bucket.
@@ -222,6 +250,7 @@ pub(super) fn whole_seconds(time: Duration) -> u64 {
     time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0))
 }
 
+#[inline(always)]
 fn decimal(number: u64) -> HeaderValue {
     // A header value can contain digits, so this conversion never fails.
     HeaderValue::from_str(itoa::Buffer::new().format(number)).unwrap_or(HeaderValue::from_static("0"))

@@ -1,11 +1,17 @@
 use sfv::{BareItem, List, ListEntry, Parser};
 
 use super::*;
-use crate::{Limiter, ManualClock, Quota, http::admission::left_behind};
+use crate::{Limiter, ManualClock, Quota, RateLimiter as _, http::admission::left_behind};
+
+type LimitState = (Decision, Policy);
+
+fn write(headers: &mut HeaderMap, styles: Styles, limits: &[LimitState]) {
+    Fields::new(styles, limits.iter().map(|(decision, policy)| (decision, || *policy))).write(headers);
+}
 
 /// Returns the state of a limit whose last decision was `decision`.
 fn state(limiter: &Limiter, decision: Decision) -> LimitState {
-    (decision, Some(limiter.policy()))
+    (decision, limiter.policy())
 }
 
 /// Returns the state of a limit after `count` requests for one permit each.
@@ -114,6 +120,17 @@ fn older_header_styles_describe_the_tightest_limit() {
     assert_eq!(odd["ratelimit-remaining"], "6");
 }
 
+/// Each thread remembers the last formatted burst. It must not use this text for another burst.
+#[test]
+fn each_response_has_its_own_numbers() {
+    for burst in [1, 1, 1_000, 1_000, 1, 4_000_000_000] {
+        let limit = asked(at_rest(Quota::per_second(100).burst(burst)), 1);
+        let headers = headers(&[HeaderStyle::XRateLimit], &[limit]);
+        assert_eq!(headers["x-ratelimit-limit"], burst.to_string());
+        assert_eq!(headers["x-ratelimit-remaining"], (burst - 1).to_string());
+    }
+}
+
 #[test]
 fn durations_are_rounded_up_to_whole_seconds() {
     for (nanos, seconds) in [(0, 0), (1, 1), (1_000_000_000, 1), (1_000_000_001, 2)] {
@@ -146,7 +163,7 @@ fn reported_reset_time_of_a_window_is_never_too_early() {
     let quota = Quota::per_minute(60);
     let minute = Duration::from_secs(60);
     let policy = Policy { name: "", quota, refill: Refill::Window };
-    let window = |decision| draft((decision, Some(policy))).1;
+    let window = |decision| draft((decision, policy)).1;
     assert_eq!(window(Decision::allow(60, 60, Duration::ZERO)), r#""default";r=60;t=0"#);
     assert_eq!(window(Decision::allow(60, 20, minute)), r#""default";r=20;t=60"#);
     let wait = Duration::from_millis(12_345);
@@ -161,9 +178,12 @@ fn header_styles_do_not_affect_each_other() {
     let all = [HeaderStyle::Draft10, HeaderStyle::RateLimit, HeaderStyle::XRateLimit];
     let together = headers(&all, &[state(&limiter, decision)]);
     for style in all {
-        // Leave out the policy for `XRateLimit`, because this style does not need it.
-        let policy = (style != HeaderStyle::XRateLimit).then(|| limiter.policy());
-        let alone = headers(&[style], &[(decision, policy)]);
+        let policy = || {
+            assert_ne!(style, HeaderStyle::XRateLimit, "this style does not need the policy");
+            limiter.policy()
+        };
+        let mut alone = HeaderMap::new();
+        Fields::new([style].into_iter().collect(), [(&decision, policy)].into_iter()).write(&mut alone);
         assert!(alone.len() >= 2);
         for (name, value) in &alone {
             assert_eq!(together[name], value, "{name}");

@@ -5,12 +5,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, header::FORWARDED};
 
 use super::ForwardedHeader;
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED: HeaderName = http::header::FORWARDED;
 
 impl ForwardedHeader {
     /// Returns the address of each hop, beginning with the nearest hop. An item is `None` if the header contains
@@ -33,9 +32,10 @@ impl ForwardedHeader {
 /// Returns the elements of a comma-separated list, beginning with the last element. If `quotes` is set, a comma inside
 /// quotes is not a separator.
 fn elements(list: &[u8], quotes: bool) -> impl Iterator<Item = &[u8]> {
-    let (mut at, mut quoted) = (list.len(), false);
+    let (mut positions, mut quoted) = ((0..list.len()).rev(), false);
+    // `rsplit` passes each byte once, from right to left.
     let is_separator = move |byte: &u8| {
-        at -= 1;
+        let at = positions.next().unwrap_or_default();
         quoted ^= quotes && *byte == b'"' && !(quoted && is_escaped(list, at));
         *byte == b',' && !quoted
     };

@@ -45,7 +45,6 @@ mod request;
 use std::{fmt, sync::Arc};
 
 use http::{HeaderName, StatusCode};
-use smallvec::SmallVec;
 
 use super::head::RequestHead;
 
@@ -67,8 +66,15 @@ pub trait KeyExtractor {
 }
 
 /// The buffer to which an extractor writes a key. Keys of up to 64 bytes need no allocation.
+// Not a `SmallVec`, which takes several times as long to append a few bytes.
 #[derive(Clone, Default)]
-pub struct KeyWriter(SmallVec<[u8; 64]>);
+pub struct KeyWriter {
+    len: usize,
+    /// Contains the key as long as it fits. Nested, because only arrays of up to 32 elements implement `Default`.
+    short: [[u8; 32]; 2],
+    /// Contains the whole key if it does not fit into `short`.
+    long: Vec<u8>,
+}
 
 impl KeyWriter {
     /// Creates an empty key.
@@ -80,9 +86,15 @@ impl KeyWriter {
 
     /// Appends bytes as they are. If a key consists of several values of variable length, use [`part`](Self::part) for
     /// each of them: with `write` alone, `a` and `bc` result in the same key as `ab` and `c`.
-    #[inline]
+    #[inline(always)]
     pub fn write(&mut self, bytes: impl AsRef<[u8]>) {
-        self.0.extend_from_slice(bytes.as_ref());
+        let (bytes, short) = (bytes.as_ref(), self.short.as_flattened_mut());
+        match short.get_mut(self.len..self.len + bytes.len()) {
+            Some(room) => room.copy_from_slice(bytes),
+            None if self.long.is_empty() => self.long = [&short[..self.len], bytes].concat(),
+            None => self.long.extend_from_slice(bytes),
+        }
+        self.len += bytes.len();
     }
 
     /// Appends one part of a key: its length, followed by the bytes that `write` writes. The length keeps the parts of
@@ -106,13 +118,14 @@ impl KeyWriter {
     ///
     /// If `write` fails, returns its error, and leaves the key incomplete.
     pub fn part<E>(&mut self, write: impl FnOnce(&mut Self) -> Result<(), E>) -> Result<(), E> {
-        let start = self.0.len();
+        let start = self.len;
         self.write([0; size_of::<u32>()]);
-        let content = self.0.len();
+        let content = self.len;
         write(self)?;
         // The cast cannot truncate, because no request head is as large as four gigabytes.
-        let length = (self.0.len() - content) as u32;
-        self.0[start..content].copy_from_slice(&length.to_le_bytes());
+        let length = (self.len - content) as u32;
+        let key = self.short.as_flattened_mut().get_mut(..self.len).unwrap_or(&mut self.long);
+        key[start..content].copy_from_slice(&length.to_le_bytes());
         Ok(())
     }
 
@@ -120,14 +133,14 @@ impl KeyWriter {
     #[must_use]
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {
-        &self.0
+        self.short.as_flattened().get(..self.len).unwrap_or(&self.long)
     }
 }
 
 /// Shows only the length, because keys may be secrets.
 impl fmt::Debug for KeyWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeyWriter").field("len", &self.0.len()).finish_non_exhaustive()
+        f.debug_struct("KeyWriter").field("len", &self.len).finish_non_exhaustive()
     }
 }
 

@@ -121,21 +121,19 @@ pub fn from_fn<F>(extract: F) -> FromFn<F>
 where
     F: Fn(&RequestHead<'_>, &mut KeyWriter) -> Result<(), KeyError>,
 {
-    FromFn { extract }
+    FromFn(extract)
 }
 
 /// The extractor that [`from_fn`] returns.
 #[derive(Clone, Debug)]
-pub struct FromFn<F> {
-    extract: F,
-}
+pub struct FromFn<F>(F);
 
 impl<F> KeyExtractor for FromFn<F>
 where
     F: Fn(&RequestHead<'_>, &mut KeyWriter) -> Result<(), KeyError>,
 {
     fn extract(&self, head: &RequestHead<'_>, key: &mut KeyWriter) -> Result<(), KeyError> {
-        (self.extract)(head, key)
+        (self.0)(head, key)
     }
 }
 

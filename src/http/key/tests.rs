@@ -319,3 +319,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn key_keeps_its_bytes_when_it_outgrows_the_inline_buffer() {
+    let bytes: Vec<u8> = (1..=70).collect();
+    for before in 0..=bytes.len() {
+        for length in 0..=bytes.len() {
+            let mut key = KeyWriter::new();
+            key.write(&bytes[..before]);
+            let Ok(()) = key.part(|key| {
+                key.write(&bytes[..length]);
+                Ok::<_, std::convert::Infallible>(())
+            });
+            let expected = [&bytes[..before], &(length as u32).to_le_bytes(), &bytes[..length]].concat();
+            assert_eq!(key.as_bytes(), expected, "{before} bytes, then a part of {length} bytes");
+        }
+    }
+}
