@@ -28,7 +28,7 @@ use peerlimit::{Limiter, Quota, StaticDiscoverer, Stats};
 use support::options::Options;
 
 const NODES: usize = 10;
-/// The time in which each node uses every key once. It is equal to the default interval between flushes.
+/// Each node uses every key once per interval. This interval is equal to the default interval between flushes.
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Nodes publish the permits of a nearly spent key immediately. This quota is so large that no key is ever nearly
 /// spent. The benchmark therefore measures only regular flushes, merges and membership.

@@ -9,8 +9,7 @@ pub struct Measured<T> {
     samples: Vec<Vec<T>>,
 }
 
-/// Measures each contestant once per round. Every second round runs in reverse order, so that no contestant is always
-/// measured after the same one.
+/// Measures each contestant once per round. The order is reversed after each round, so that it favours no contestant.
 pub fn interleave<T>(rounds: usize, contestants: &mut [Contestant<'_, T>]) -> Measured<T> {
     let mut samples: Vec<Vec<T>> = contestants.iter().map(|_| Vec::with_capacity(rounds)).collect();
     let count = contestants.len();

@@ -15,7 +15,7 @@ impl Digest {
     /// Length of the wire form, in bytes.
     pub const LEN: usize = 16;
 
-    /// Creates a digest from its wire form: two little-endian words, the first of which is [`Digest::word`].
+    /// Creates a digest from its wire form: a 128-bit number in little-endian order.
     pub fn from_bytes(bytes: [u8; Self::LEN]) -> Self {
         let both = u128::from_le_bytes(bytes);
         Self([both as u64, (both >> 64) as u64])

@@ -57,7 +57,7 @@ impl ReplicaLog {
         swept
     }
 
-    /// Returns whether any run has published the key within the time to live.
+    /// Returns whether the last update of the key, from any node, is more recent than `key_ttl`.
     pub fn is_in_use(&self, key: ScopedDigest, now: Timestamp) -> bool {
         self.nodes_of(key).any(|(_, node)| now.saturating_since(node.published_at) < self.key_ttl)
     }

@@ -297,7 +297,7 @@ impl ReplicaLog {
         }
     }
 
-    /// Returns the latest epoch of the dropped or rejected cells of `run`, or `None` if there are none.
+    /// Returns the latest epoch from which this log has dropped or rejected a cell of `run`, if any.
     pub fn dropped(&self, run: RunId) -> Option<Epoch> {
         self.runs.get(run)?.dropped
     }

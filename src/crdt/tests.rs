@@ -98,8 +98,8 @@ fn check(log: &ReplicaLog, keys: impl IntoIterator<Item = ScopedDigest>) {
     assert!(places.keys().all(|(id, _)| log.versions().any(|(of, _)| of == *id)), "a cell belongs to an unknown run");
 }
 
-/// Creates a walk over the cells that a peer lacks. For each node, `theirs` contains a version: the peer has all cells
-/// that the node published up to this version. No key is treated as hot, so no key is sent before the others.
+/// Lists the cells that a peer lacks, without giving priority to any key. The peer already has all cells up to the
+/// versions in `theirs`.
 fn walk_over(log: &ReplicaLog, theirs: BTreeMap<RunId, Version>) -> Diff {
     Diff::new(log, theirs, Vec::new())
 }

@@ -114,7 +114,7 @@ impl EngineConfig {
     /// messages that wait to be sent.
     pub const fn limits_in(bytes: usize) -> LogLimits {
         let max_keys = bytes / 6 / TableOptions::BYTES_PER_BUCKET;
-        // Reserve memory for this node's own cells, one per key. The replica log adds them even beyond `max_cells`.
+        // `max_cells` does not limit this node's own cells, so reserve memory for them: one cell per key.
         let max_cells = bytes / 3 * 2 / LogLimits::BYTES_PER_CELL - max_keys;
         LogLimits { max_keys, max_cells, max_runs: MAX_RUNS }
     }

@@ -10,8 +10,8 @@ use crate::{
 
 /// The latest refusals that this node has received from the owners of keys in one exact scope.
 ///
-/// While a key is certainly still spent, the node refuses further requests itself. So a flood of requests for a spent
-/// key causes no datagrams.
+/// If the node knows that a key has no permits left, it refuses requests without asking the owner. So a flood of
+/// requests for this key causes no datagrams.
 #[derive(Debug, Default)]
 pub struct Refusals {
     by_key: HashMap<Digest, OwnerRefusal>,

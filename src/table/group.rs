@@ -290,8 +290,8 @@ impl Slot<'_> {
         // The difference fits into 32 bits, because `unpublished` does.
         self.group.unpublished[self.at].store(u32::try_from(unpublished - taken).unwrap_or(u32::MAX), Relaxed);
         if taken == unpublished {
-            // Clear the flag `URGENT`. No flush would clear it, because the bucket has no unpublished permits left. If
-            // the flag stayed set, the bucket could not wake the gossip task when it becomes urgent again.
+            // Clear the flag `URGENT` here, because a flush skips buckets without unpublished permits. While the flag
+            // is set, the bucket cannot wake the gossip task again.
             self.group.measures[self.at].store(self.measure().raw(), Relaxed);
         }
         taken

@@ -101,8 +101,8 @@ fn clock_jump_admits_at_most_one_extra_burst() {
     play_long(&scenario);
 }
 
-/// The test stops the clock instead of setting it back. Both look the same to a node: `node::clock` repeats the latest
-/// time until the system's clock has passed it.
+/// If the system time is set back, `node::clock` stands still until the system time has caught up. So this test simply
+/// stops the node's clock.
 #[test]
 fn clock_set_back_briefly_causes_no_wrong_refusals() {
     let scenario = Scenario {

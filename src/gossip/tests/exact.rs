@@ -306,7 +306,7 @@ fn queued_requests_do_not_delay_membership_probes() {
         node.engine.handle_request(net.now, RequestId(key), node.request(key, DECIDE, 1), Duration::from_secs(60));
     }
     node.engine.handle_timeout(net.now);
-    // Meanwhile, the socket has no room. The node is also due to probe its peer.
+    // Simulate a full send buffer: no datagram is sent. Meanwhile, the node also queues a probe for its peer.
     node.engine.handle_timeout(net.now.saturating_add(Duration::from_secs(2)));
     let is_exact: Vec<_> = std::iter::from_fn(|| node.engine.poll_transmit())
         .map(|transmit| has_tag(&transmit.payload, Tag::Requests))

@@ -61,7 +61,7 @@ fn scope_name_is_escaped_in_problem_details() {
 }
 
 #[test]
-fn response_status_shows_why_a_request_has_no_key() {
+fn response_status_depends_on_the_kind_of_key_error() {
     let wiring = answer(&Refusal::no_key(&KeyError::NoPeerAddr), None);
     assert_eq!(wiring.status(), 500);
     assert_eq!(json(&wiring)["detail"], "The server cannot tell its clients apart.");

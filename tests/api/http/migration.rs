@@ -83,7 +83,7 @@ async fn key_extractors_match_tower_governor() {
 }
 
 #[tokio::test]
-async fn limiting_only_post_requests_works_as_in_tower_governor() {
+async fn limit_for_one_http_method_works_as_in_tower_governor() {
     let mut theirs = GovernorConfigBuilder::default();
     let theirs = theirs.per_second(400).burst_size(2).methods(vec![Method::POST]).use_headers().finish().unwrap();
     let limiter = limiter();

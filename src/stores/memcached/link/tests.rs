@@ -6,7 +6,7 @@ use super::*;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::test]
-async fn next_connection_attempt_continues_a_hanging_dns_lookup() {
+async fn next_connection_attempt_reuses_a_pending_dns_lookup() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (found, finds) = oneshot::channel();
     let mut connection = Connection {

@@ -1,4 +1,4 @@
-//! Requests in the exact scope of the simulated nodes. They take the same steps as in `limiter::Exact`.
+//! Simulates exact scopes. Each request takes the same steps as in `limiter::Exact`.
 
 use std::time::Duration;
 
@@ -91,8 +91,8 @@ impl Cluster {
         node.engine.handle_urgent(now);
     }
 
-    /// If `payload` contains decisions that node `from` sends to node `to`, records the current time as the time of
-    /// these decisions. A repeated datagram does not change the recorded time.
+    /// Records when an owner made the decisions in `payload`. Ignores datagrams without decisions.
+    /// A repeated datagram does not change the recorded time.
     pub(super) fn note_answers(&mut self, from: usize, to: usize, payload: &Bytes) {
         if let Some(number) = number_of_answers(payload) {
             self.owner = Some(from);
