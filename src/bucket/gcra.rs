@@ -162,6 +162,17 @@ impl Gcra {
         if after - now <= self.tolerance { Some(Tat(after)) } else { None }
     }
 
+    /// Returns the ticks until the bucket has `cost` permits, or `None` if `cost` exceeds the burst.
+    #[inline]
+    pub(crate) const fn wait(&self, tat: Tat, now: Timestamp, cost: u64) -> Option<u64> {
+        if cost > self.burst {
+            return None;
+        }
+        let until_full = tat.0.saturating_sub(now.ticks());
+        // Cannot overflow: `ticks_of` returns at most `tolerance`.
+        Some(until_full.saturating_sub(self.tolerance - self.ticks_of(cost)))
+    }
+
     /// Returns the number of permits in the bucket, multiplied by the number of ticks in which one permit returns.
     #[inline]
     pub(crate) const fn slack(&self, tat: Tat, now: Timestamp) -> u64 {
@@ -182,13 +193,11 @@ impl Gcra {
     }
 
     /// Returns the decision on a refused request for `cost` permits. `tat` is the bucket's TAT.
+    #[inline]
     pub const fn refused(&self, tat: Tat, now: Timestamp, cost: u64) -> Decision {
-        let retry_after = if cost > self.burst {
-            None
-        } else {
-            let ahead = tat.0.saturating_sub(now.ticks());
-            let wait = ahead.saturating_add(self.ticks_of(cost)).saturating_sub(self.tolerance);
-            Some(ticks_to_duration(wait))
+        let retry_after = match self.wait(tat, now, cost) {
+            Some(ticks) => Some(ticks_to_duration(ticks)),
+            None => None,
         };
         Decision::refuse(self.burst, self.remaining(tat, now), tat.until_full(now), retry_after)
     }

@@ -9,7 +9,7 @@ use crate::{
 
 use super::{Place, Rule, Table, group::Slot, index::Chain};
 
-/// One of several requests that are decided together.
+/// A request for permits of one key.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
     /// The settings of the key's scope.
@@ -39,8 +39,7 @@ impl Table {
     /// Decides on a request of `cost` permits at the time `now`, and consumes them if it is admitted.
     #[inline]
     pub fn decide(&self, rule: &Rule, digest: Digest, cost: u64, now: Timestamp) -> Decision {
-        let refuse = move |rule: Rule, tat| rule.refused(tat, now, cost);
-        self.decide_or(self.place(digest), rule, cost, now, refuse)
+        self.decide_at(self.place(digest), rule, cost, now, move || now)
     }
 
     /// Like [`Table::decide`], but takes the result of looking up the digest. `now` is a recent reading of `clock`.
@@ -54,32 +53,32 @@ impl Table {
         now: Timestamp,
         clock: impl Fn() -> Timestamp + Copy,
     ) -> Decision {
-        let digest = place.digest();
-        let refuse = move |rule: Rule, tat| self.refuse(rule, digest, tat, cost, clock, Self::TRIES);
-        self.decide_or(place, rule, cost, now, refuse)
+        self.attempt(place, rule, cost, now, clock, Self::TRIES)
     }
 
-    /// Admits the request if the bucket has enough permits. Otherwise, returns the result of `refuse`.
+    /// Decides on the request, and repeats the decision at most `tries` times; see [`Table::refuse`].
     // Always inlined, because most callers use only one field of the decision. The compiler can then omit the division
-    // that the other fields need. `refuse` takes the `Rule` by value, because a reference would force the `Rule` into
-    // memory in every decision.
+    // that the other fields need. The cold functions get a copy of the rule, because a reference would force the rule
+    // into memory in every decision.
     #[inline(always)]
-    fn decide_or<'t>(
+    fn attempt<'t>(
         &'t self,
         place: Place<'t>,
         rule: &Rule,
         cost: u64,
         now: Timestamp,
-        refuse: impl Fn(Rule, Tat) -> Decision + Copy,
+        clock: impl Fn() -> Timestamp + Copy,
+        tries: u32,
     ) -> Decision {
+        let digest = place.digest();
         let chain = self.index.lock(place);
-        let Some(slot) = chain.find_measured(rule.measure, place.digest()) else {
-            return self.decide_unmeasured(chain, *rule, place.digest(), cost, now, refuse);
+        let Some(slot) = chain.find_measured(rule.measure, digest) else {
+            return self.decide_unmeasured(chain, Request { rule: *rule, digest, cost }, now, clock, tries);
         };
         let tat = slot.tat();
         let Some(admitted) = rule.gcra.admit(tat, now, cost) else {
             drop(chain);
-            return refuse(*rule, tat);
+            return self.refuse(rule, digest, cost, tat, clock, tries);
         };
         if cost != 0 {
             let marks = self.consume(slot, admitted, cost, rule, now);
@@ -88,26 +87,39 @@ impl Table {
         rule.allowed(admitted, now)
     }
 
+    /// Like [`Table::attempt`], but not inlined.
+    #[cold]
+    #[inline(never)]
+    fn attempt_again(
+        &self,
+        request: Request,
+        now: Timestamp,
+        clock: impl Fn() -> Timestamp + Copy,
+        tries: u32,
+    ) -> Decision {
+        self.attempt(self.place(request.digest), &request.rule, request.cost, now, clock, tries)
+    }
+
     /// Decides on a key that has no bucket, or whose bucket was last changed under another quota.
     #[cold]
     fn decide_unmeasured(
         &self,
         chain: Chain<'_>,
-        rule: Rule,
-        digest: Digest,
-        cost: u64,
+        request: Request,
         now: Timestamp,
-        refuse: impl Fn(Rule, Tat) -> Decision + Copy,
+        clock: impl Fn() -> Timestamp + Copy,
+        tries: u32,
     ) -> Decision {
+        let Request { rule, digest, cost } = request;
         if let Some(slot) = chain.find(rule.measure.scope(), digest) {
             let rule = self.present_rule(&slot, &rule, now);
             drop(chain);
-            return self.decide_or(self.place(digest), &rule, cost, now, refuse);
+            return self.attempt_again(Request { rule, ..request }, now, clock, tries);
         }
         let tat = self.shared_tat(&rule, digest, now);
         let Some(admitted) = rule.gcra.admit(tat, now, cost) else {
             drop(chain);
-            return refuse(rule, tat);
+            return self.refuse(&rule, digest, cost, tat, clock, tries);
         };
         // A request of no permits creates no bucket: a missing bucket counts as full.
         if cost != 0 {
@@ -122,22 +134,21 @@ impl Table {
     /// that the bucket had when the request was last tried.
     ///
     /// The thread may have been interrupted after it last read the clock. Enough permits may have returned since then.
-    #[inline(never)]
+    #[inline(always)]
     fn refuse(
         &self,
-        rule: Rule,
+        rule: &Rule,
         digest: Digest,
-        tat: Tat,
         cost: u64,
+        tat: Tat,
         clock: impl Fn() -> Timestamp + Copy,
         tries: u32,
     ) -> Decision {
         let now = clock();
-        if tries == 0 || rule.gcra.admit(tat, now, cost).is_none() {
-            return rule.refused(tat, now, cost);
+        if tries > 0 && rule.gcra.wait(tat, now, cost) == Some(0) {
+            return self.attempt_again(Request { rule: *rule, digest, cost }, now, clock, tries - 1);
         }
-        let refuse = move |rule: Rule, tat| self.refuse(rule, digest, tat, cost, clock, tries - 1);
-        self.decide_or(self.place(digest), &rule, cost, now, refuse)
+        rule.refused(tat, now, cost)
     }
 
     /// Returns the rule that applies to the bucket. Read the bucket's TAT only after this call: if the scope's quota

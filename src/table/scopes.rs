@@ -141,6 +141,7 @@ impl Rule {
     }
 
     /// Returns the decision on a refused request for `cost` permits. `tat` is the bucket's TAT.
+    #[inline(always)]
     pub(super) fn refused(&self, tat: Tat, now: Timestamp, cost: u64) -> Decision {
         self.gcra.refused(tat, now, cost).by(self.name)
     }
