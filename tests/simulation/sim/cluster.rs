@@ -104,6 +104,8 @@ struct Node {
     exact: Arc<ScopeSpec>,
     refusals: Refusals,
     wake: Timestamp,
+    /// The times of this node's future `Wake` events.
+    queued_wakes: Vec<Duration>,
     ready: bool,
     leaving: bool,
 }
@@ -179,8 +181,9 @@ impl Cluster {
         let slot = &mut self.nodes[index];
         assert!(slot.node.is_none(), "node {index} runs already");
         slot.generation += 1;
-        let (wake, refusals) = (Timestamp::MAX, Refusals::default());
-        slot.node = Some(Box::new(Node { engine, table, spec, exact, refusals, wake, ready: false, leaving: false }));
+        let (wake, queued_wakes, refusals) = (Timestamp::MAX, Vec::new(), Refusals::default());
+        let node = Node { engine, table, spec, exact, refusals, wake, queued_wakes, ready: false, leaving: false };
+        slot.node = Some(Box::new(node));
         self.log(|| format!("node {index} starts as {run}"));
         let generation = self.nodes[index].generation;
         self.dispatch(SimEvent::Discover { node: index, generation });
@@ -417,22 +420,14 @@ impl Cluster {
                 _ => {}
             }
         }
-        let wake = node.engine.poll_timeout();
-        let moved = wake != node.wake;
-        node.wake = wake;
         if left {
             self.pending.retain(|_, request| request.node != index);
             self.nodes[index].generation += 1;
             self.break_streams(|end| end.node == index);
             return;
         }
+        self.schedule_wake(index, &mut node);
         self.nodes[index].node = Some(node);
-        if moved && wake != Timestamp::MAX {
-            // The conversion to true time may round down. Add a margin, so that the engine is not called before its
-            // timer is due.
-            let at = self.clocks[index].true_time(wake).max(self.now) + Duration::from_nanos(200);
-            self.schedule(at, SimEvent::Wake { node: index, generation });
-        }
     }
 }
 

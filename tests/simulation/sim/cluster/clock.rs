@@ -5,7 +5,7 @@ use std::time::Duration;
 use peerlimit::bucket::Timestamp;
 use rand::{RngExt, rngs::Xoshiro256PlusPlus};
 
-use super::Cluster;
+use super::{Cluster, Node, SimEvent};
 
 /// The deviation of a node's clock from true time.
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +54,23 @@ impl Cluster {
             let clock = &mut self.clocks[index];
             clock.offset = clock.offset.saturating_sub(self.now - since);
             self.reschedule_wake(index);
+        }
+    }
+
+    /// Schedules the next timer of node `index`.
+    pub(super) fn schedule_wake(&mut self, index: usize, node: &mut Node) {
+        let before = std::mem::replace(&mut node.wake, node.engine.poll_timeout());
+        if node.wake == before || node.wake == Timestamp::MAX {
+            return;
+        }
+        // The conversion to true time may round down. Add a margin, so that the engine is not called before its timer
+        // is due.
+        let at = self.clocks[index].true_time(node.wake).max(self.now) + Duration::from_nanos(200);
+        // The engine often asks for the same time again. Duplicate events would slow down the queue.
+        node.queued_wakes.retain(|queued| *queued > self.now);
+        if !node.queued_wakes.contains(&at) {
+            node.queued_wakes.push(at);
+            self.schedule(at, SimEvent::Wake { node: index, generation: self.nodes[index].generation });
         }
     }
 
