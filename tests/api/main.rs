@@ -1,5 +1,5 @@
 //! Tests of the public API with limiters that run in this process: extreme numbers and times, waiting, controls,
-//! allocations and the middleware. [`layers`] checks the structure of the source code.
+//! allocations, clusters and the middleware. [`layers`] checks the structure of the source code.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,11 +10,16 @@
 )]
 
 mod allocations;
+mod cluster;
 mod controls;
+#[path = "../support/dns_server.rs"]
+mod dns_server;
 #[cfg(feature = "tower")]
 mod http;
 mod layers;
 mod limits;
+#[path = "../support/log.rs"]
+mod log;
 #[path = "../support/patience.rs"]
 mod patience;
 mod time;

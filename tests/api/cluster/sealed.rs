@@ -183,7 +183,7 @@ async fn closed(to: SocketAddr, bytes: &'static [u8]) -> Instant {
         Ok(_) => {}
         Err(error) => assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{bytes:?}"),
     }
-    assert_eq!(answer, [], "the answer to {bytes:?}");
+    assert_eq!(answer, b"", "the answer to {bytes:?}");
     Instant::now()
 }
 

@@ -7,8 +7,9 @@ use std::{
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use peerlimit::{Limiter, ManualClock, Quota, StaticDiscoverer};
+use tokio::runtime;
 
-use crate::patience::eventually;
+use crate::{in_own_process_on, patience::eventually};
 
 /// Recorded metrics. Their keys have the form `name{label=value,...}`, with sorted labels.
 struct Figures {
@@ -141,56 +142,58 @@ fn counters_of_limiters_with_equal_names_add_up() {
     assert_eq!(decisions(&figures, "default"), [2.0, 0.0, 0.0, 0.0]);
 }
 
-#[tokio::test]
-async fn health_and_metrics_show_that_a_cluster_is_in_sync() {
-    let mut figures = Figures::of_process();
-    let builder = |name: &str| {
-        let quota = Quota::per_hour(1_000);
-        Limiter::builder(quota).node(name).bind("127.0.0.1:0".parse().unwrap())
-    };
-    let first = builder("first").start().await.unwrap();
-    let seed = first.local_addr().unwrap().to_string();
-    let second = builder("second").discover(StaticDiscoverer::new([seed.clone()])).start().await.unwrap();
-    second.ready().await;
-    eventually("both nodes are in sync", || {
-        [&first, &second].into_iter().all(|node| {
-            let health = node.health();
-            health.peers.len() == 1 && health.in_sync_within(Duration::from_secs(10))
+#[test]
+fn health_and_metrics_show_that_a_cluster_is_in_sync() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let mut figures = Figures::of_process();
+        let builder = |name: &str| {
+            let quota = Quota::per_hour(1_000);
+            Limiter::builder(quota).node(name).bind("127.0.0.1:0".parse().unwrap())
+        };
+        let first = builder("first").start().await.unwrap();
+        let seed = first.local_addr().unwrap().to_string();
+        let second = builder("second").discover(StaticDiscoverer::new([seed.clone()])).start().await.unwrap();
+        second.ready().await;
+        eventually("both nodes are in sync", || {
+            [&first, &second].into_iter().all(|node| {
+                let health = node.health();
+                health.peers.len() == 1 && health.in_sync_within(Duration::from_secs(10))
+            })
         })
-    })
-    .await;
-    assert!(first.check_n("ann", 400).allowed);
-    eventually("updates arrive", || second.peek("ann").remaining <= 600).await;
-    // A single permit is not urgent, so its update waits for the next flush. The receiver measures this wait as merge
-    // lag.
-    let mut spent = 400;
-    eventually("a merge lag is measured", || {
-        spent += u64::from(first.allow("bob"));
-        !second.health().peers[0].merge_lag.is_zero()
-    })
-    .await;
-    let published = || first.stats().published;
-    eventually("all permits are published", || published() == spent).await;
+        .await;
+        assert!(first.check_n("ann", 400).allowed);
+        eventually("updates arrive", || second.peek("ann").remaining <= 600).await;
+        // A single permit is not urgent, so its update waits for the next flush. The receiver measures this wait as
+        // merge lag.
+        let mut spent = 400;
+        eventually("a merge lag is measured", || {
+            spent += u64::from(first.allow("bob"));
+            !second.health().peers[0].merge_lag.is_zero()
+        })
+        .await;
+        let published = || first.stats().published;
+        eventually("all permits are published", || published() == spent).await;
 
-    // The nodes record their metrics periodically.
-    eventually("the first node has recorded them", || {
-        figures.update().sums.get("peerlimit_published_permits_total{node=first}") == Some(&(spent as f64))
-    })
-    .await;
-    eventually("the second node has recorded its metrics", || {
-        figures.update().sums.get("peerlimit_members{node=second}") == Some(&2.0)
-            && figures.value("peerlimit_merges_total{node=second}") >= 1.0
-    })
-    .await;
-    assert!(figures.value(&format!("peerlimit_sync_age_seconds{{node=second,peer={seed}}}")) < 10.0);
-    let lag = figures.value(&format!("peerlimit_merge_lag_seconds{{node=second,peer={seed}}}"));
-    assert!(lag > 0.0 && lag < 10.0, "{lag}");
-    assert!(figures.value("peerlimit_bytes_total{direction=in,node=second}") > 100.0);
-    assert_eq!(figures.value("peerlimit_excess_permits_total{node=second}"), 0.0);
-    assert_eq!(figures.value("peerlimit_unpublished_permits{node=first}"), 0.0);
-    assert_eq!(figures.value("peerlimit_drops_total{cause=malformed,node=first}"), 0.0);
-    let health = second.health().to_string();
-    assert!(health.starts_with("ready, 1 peer\n") && health.contains(" first alive, in sync "), "{health}");
+        // The nodes record their metrics periodically.
+        eventually("the first node has recorded them", || {
+            figures.update().sums.get("peerlimit_published_permits_total{node=first}") == Some(&(spent as f64))
+        })
+        .await;
+        eventually("the second node has recorded its metrics", || {
+            figures.update().sums.get("peerlimit_members{node=second}") == Some(&2.0)
+                && figures.value("peerlimit_merges_total{node=second}") >= 1.0
+        })
+        .await;
+        assert!(figures.value(&format!("peerlimit_sync_age_seconds{{node=second,peer={seed}}}")) < 10.0);
+        let lag = figures.value(&format!("peerlimit_merge_lag_seconds{{node=second,peer={seed}}}"));
+        assert!(lag > 0.0 && lag < 10.0, "{lag}");
+        assert!(figures.value("peerlimit_bytes_total{direction=in,node=second}") > 100.0);
+        assert_eq!(figures.value("peerlimit_excess_permits_total{node=second}"), 0.0);
+        assert_eq!(figures.value("peerlimit_unpublished_permits{node=first}"), 0.0);
+        assert_eq!(figures.value("peerlimit_drops_total{cause=malformed,node=first}"), 0.0);
+        let health = second.health().to_string();
+        assert!(health.starts_with("ready, 1 peer\n") && health.contains(" first alive, in sync "), "{health}");
+    });
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::{
 
 use rand::{Rng, RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
-use crate::fleet::Fleet;
+use super::fleet::Fleet;
 
 /// Number of steady keys. These keys are in use all the time, and their load is below their quota.
 pub(crate) const STEADY_KEYS: usize = 20;

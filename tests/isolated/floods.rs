@@ -1,7 +1,7 @@
 //! Floods of datagrams and keys must not exhaust memory or block decisions.
 //!
 //! The tests with the largest floods are ignored by default. To run them:
-//! `cargo test --release --test resources floods -- --ignored --nocapture --test-threads 1`.
+//! `cargo test --release --test isolated floods -- --ignored --nocapture --test-threads 1`.
 
 use std::{
     sync::{
@@ -17,7 +17,7 @@ use peerlimit::{Limiter, Quota, gossip::StreamCommand};
 use rand::{Rng, RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use crate::{
-    alone,
+    in_own_process,
     pair::{Node, at, pair},
     resident,
 };
@@ -75,7 +75,6 @@ fn decisions_during(node: &Node, work: impl FnOnce()) -> f64 {
 }
 
 fn flood_of_datagrams(count: u64, seed: u64) {
-    let _alone = alone();
     println!("seed {seed}");
     let (mut node, real, begin) = pair();
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
@@ -137,19 +136,18 @@ fn flood_of_datagrams(count: u64, seed: u64) {
 
 #[test]
 fn flood_of_invalid_datagrams_uses_bounded_memory() {
-    flood_of_datagrams(100_000, 1);
+    in_own_process(|| flood_of_datagrams(100_000, 1));
 }
 
 #[test]
 #[ignore = "takes a minute: see the top of this file"]
 fn flood_of_ten_million_datagrams_uses_bounded_memory() {
-    flood_of_datagrams(10_000_000, 2);
+    in_own_process(|| flood_of_datagrams(10_000_000, 2));
 }
 
 /// Sends requests for `keys` random keys to a limiter with the default memory limit. Fails if the memory of this
 /// process grows by more than `most` bytes.
 fn flood_of_keys(keys: u64, most: u64) {
-    let _alone = alone();
     let before = resident();
     let limiter = Limiter::local(Quota::per_day(10));
     let spent: Vec<String> = (0..100).map(|number| format!("spent:{number}")).collect();
@@ -174,11 +172,11 @@ const MOST: u64 = (64 << 20) + (16 << 20);
 
 #[test]
 fn flood_of_keys_stays_within_the_documented_memory() {
-    flood_of_keys(2_000_000, MOST);
+    in_own_process(|| flood_of_keys(2_000_000, MOST));
 }
 
 #[test]
 #[ignore = "takes a minute: see the top of this file"]
 fn flood_of_twenty_million_keys_stays_within_the_memory_limit() {
-    flood_of_keys(20_000_000, MOST);
+    in_own_process(|| flood_of_keys(20_000_000, MOST));
 }

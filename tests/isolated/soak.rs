@@ -2,30 +2,19 @@
 //! replaced. Memory must stay constant, no task may panic, and the nodes must forget former members and unused keys.
 //!
 //! ```sh
-//! PEERLIMIT_SOAK_SECONDS=600 cargo test --release --test soak -- --ignored --nocapture
+//! PEERLIMIT_SOAK_SECONDS=600 cargo test --release --test isolated soak -- --ignored --nocapture
 //! ```
 //!
 //! `PEERLIMIT_SOAK_SECONDS` sets the length of the test in seconds; the default is 600. Every `cargo test` also
 //! includes a short run of ten seconds.
 
-#![cfg(target_os = "linux")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::disallowed_methods,
-    reason = "real nodes run in real time, and a panic here fails the test"
-)]
-
 mod fleet;
 mod load;
-#[path = "../support/wait.rs"]
-mod wait;
 
 use std::{
-    env, fs, panic,
+    env, panic,
     sync::{
-        Mutex, Once, PoisonError,
+        Once,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread,
@@ -35,10 +24,8 @@ use std::{
 use fleet::{Fleet, NODES};
 use load::{Load, STEADY_KEYS};
 use peerlimit::Quota;
-use wait::eventually;
 
-/// Each test measures the memory of the whole process, so the tests run one after the other.
-static ALONE: Mutex<()> = Mutex::new(());
+use crate::{in_own_process, resident, wait::eventually};
 
 /// Maximum growth of memory during the test: 5 % plus 4 MB. The test compares the median of the first quarter of the
 /// samples with that of the last quarter.
@@ -66,13 +53,6 @@ fn panics() -> usize {
     PANICS.load(Ordering::Relaxed)
 }
 
-/// Returns the resident memory of this process in bytes.
-fn resident() -> f64 {
-    let status = fs::read_to_string("/proc/self/status").expect("/proc exists on Linux");
-    let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB"));
-    1024.0 * kilobytes.and_then(|number| number.parse::<f64>().ok()).expect("a number of kB")
-}
-
 fn median(samples: &[f64]) -> f64 {
     let mut sorted = samples.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -80,7 +60,6 @@ fn median(samples: &[f64]) -> f64 {
 }
 
 fn soak(length: Duration, seed: u64) {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let panics_before = panics();
     println!("seed {seed}");
     let (fleet, load) = (Fleet::start(), Load::default());
@@ -123,7 +102,7 @@ fn sample_memory(load: &Load, length: Duration) -> Vec<f64> {
         thread::sleep(Duration::from_secs(1));
         eventually("more requests are admitted", || load.steady.admitted() > admitted);
         if begin.elapsed() > length / 5 {
-            samples.push(resident());
+            samples.push(resident() as f64);
         }
     }
     samples
@@ -188,12 +167,12 @@ fn check_updates(fleet: &Fleet) {
 
 #[test]
 fn short_soak_keeps_memory_constant() {
-    soak(Duration::from_secs(10), 1);
+    in_own_process(|| soak(Duration::from_secs(10), 1));
 }
 
 #[test]
 #[ignore = "takes ten minutes: see the top of this file"]
 fn long_soak_keeps_memory_constant() {
     let seconds = env::var("PEERLIMIT_SOAK_SECONDS").map_or(600, |text| text.parse().expect("a number of seconds"));
-    soak(Duration::from_secs(seconds), 2);
+    in_own_process(|| soak(Duration::from_secs(seconds), 2));
 }

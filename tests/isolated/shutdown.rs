@@ -19,13 +19,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{alone, patience::eventually, resident};
-
-/// Runs `test` on its own runtime, while no other test runs.
-fn run_alone(mut runtime: tokio::runtime::Builder, test: impl Future<Output = ()>) {
-    let _alone = alone();
-    runtime.enable_all().build().unwrap().block_on(test);
-}
+use crate::{in_own_process, in_own_process_on, patience::eventually, resident};
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
 /// A quota so slow that no permit returns during a test.
@@ -90,28 +84,29 @@ fn is_free(port: SocketAddr) -> bool {
 
 #[test]
 fn dropped_local_limiters_leave_nothing_behind() {
-    let _alone = alone();
-    let build = |count: usize| {
-        for number in 0..count {
-            let limiter = Limiter::local(QUOTA);
-            let scope = limiter.scope("another", SLOW);
-            for key in 0..8 {
-                assert!(limiter.allow(key.to_string()) && scope.allow((key + number).to_string()));
+    in_own_process(|| {
+        let build = |count: usize| {
+            for number in 0..count {
+                let limiter = Limiter::local(QUOTA);
+                let scope = limiter.scope("another", SLOW);
+                for key in 0..8 {
+                    assert!(limiter.allow(key.to_string()) && scope.allow((key + number).to_string()));
+                }
             }
-        }
-    };
-    build(200);
-    let (before, memory) = (held(), resident());
-    build(10_000);
-    let after = held();
-    assert!(after.is_within(before), "{after:?}, but {before:?} at the start");
-    let grown = resident().saturating_sub(memory);
-    assert!(grown < 16 << 20, "memory grew by {grown} bytes");
+        };
+        build(200);
+        let (before, memory) = (held(), resident());
+        build(10_000);
+        let after = held();
+        assert!(after.is_within(before), "{after:?}, but {before:?} at the start");
+        let grown = resident().saturating_sub(memory);
+        assert!(grown < 16 << 20, "memory grew by {grown} bytes");
+    });
 }
 
 #[test]
 fn hundreds_of_ended_nodes_leave_nothing_behind() {
-    run_alone(runtime::Builder::new_current_thread(), async {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
         // The first nodes cause one-time allocations in the runtime and in the process. Start measuring after these
         // allocations.
         start_and_end(20).await;
@@ -172,26 +167,27 @@ async fn one_life(number: usize, peer: SocketAddr) {
 
 #[test]
 fn nodes_limit_locally_after_their_runtime_has_ended() {
-    let _alone = alone();
-    let runtime = Runtime::new().unwrap();
-    let nodes = runtime.block_on(cluster(3, |builder| builder));
-    let ports: Vec<_> = nodes.iter().map(addr).collect();
-    runtime.shutdown_timeout(Duration::from_secs(5));
-    assert!(ports.into_iter().all(is_free), "a port is still in use");
-    for node in &nodes {
-        assert!(node.allow("user"));
-        assert!(!node.check_n("user", 50).allowed);
-    }
-    // `ready` and `close` must not wait for a timer. If they did, tokio would advance the paused clock of this runtime,
-    // and `elapsed` would not be zero.
-    let runtime = runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(async {
-        let begin = tokio::time::Instant::now();
+    in_own_process(|| {
+        let runtime = Runtime::new().unwrap();
+        let nodes = runtime.block_on(cluster(3, |builder| builder));
+        let ports: Vec<_> = nodes.iter().map(addr).collect();
+        runtime.shutdown_timeout(Duration::from_secs(5));
+        assert!(ports.into_iter().all(is_free), "a port is still in use");
         for node in &nodes {
-            node.ready().await;
-            node.close().await;
+            assert!(node.allow("user"));
+            assert!(!node.check_n("user", 50).allowed);
         }
-        assert_eq!(begin.elapsed(), Duration::ZERO);
+        // `ready` and `close` must not wait for a timer. If they did, tokio would advance the paused clock of this
+        // runtime, and `elapsed` would not be zero.
+        let runtime = runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            let begin = tokio::time::Instant::now();
+            for node in &nodes {
+                node.ready().await;
+                node.close().await;
+            }
+            assert_eq!(begin.elapsed(), Duration::ZERO);
+        });
     });
 }
 
@@ -216,7 +212,7 @@ async fn is_under_load(scopes: &[Scope]) {
 
 #[test]
 fn close_under_load_publishes_all_admissions() {
-    run_alone(runtime::Builder::new_multi_thread(), async {
+    in_own_process_on(runtime::Builder::new_multi_thread(), async {
         // This timeout is longer than the test, so only a leave message can remove a member.
         let nodes = cluster(3, |builder| builder.suspicion_timeout(Duration::from_secs(600))).await;
         let scopes: Vec<_> = nodes.iter().map(|node| node.scope("slow", SLOW)).collect();
@@ -244,7 +240,7 @@ fn close_under_load_publishes_all_admissions() {
 
 #[test]
 fn close_returns_in_time_without_reachable_peers() {
-    run_alone(runtime::Builder::new_multi_thread(), async {
+    in_own_process_on(runtime::Builder::new_multi_thread(), async {
         for silent in [false, true] {
             // The peers run on a separate runtime. In the first round, this runtime is dropped, which closes the
             // sockets of the peers. In the second round, the runtime is only paused, so the sockets stay open. The
@@ -290,17 +286,18 @@ fn close_returns_in_time_without_reachable_peers() {
 
 #[test]
 fn requests_and_background_work_can_share_one_thread() {
-    let _alone = alone();
-    // If a task blocks the only thread of the runtime, the timers of the runtime stop. The test therefore measures its
-    // timeout in a thread outside of the runtime.
-    let (running, ended) = mpsc::channel::<()>();
-    let runtime = thread::spawn(move || {
-        let _running = running;
-        runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(all_make_progress());
+    in_own_process(|| {
+        // If a task blocks the only thread of the runtime, the timers of the runtime stop. The test therefore measures
+        // its timeout in a thread outside of the runtime.
+        let (running, ended) = mpsc::channel::<()>();
+        let runtime = thread::spawn(move || {
+            let _running = running;
+            runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(all_make_progress());
+        });
+        let ended = ended.recv_timeout(Duration::from_secs(120));
+        assert_eq!(ended, Err(mpsc::RecvTimeoutError::Disconnected), "a task blocks the runtime");
+        runtime.join().unwrap();
     });
-    let ended = ended.recv_timeout(Duration::from_secs(120));
-    assert_eq!(ended, Err(mpsc::RecvTimeoutError::Disconnected), "a task blocks the runtime");
-    runtime.join().unwrap();
 }
 
 /// Checks five times that each task and each kind of background work makes progress.

@@ -1,0 +1,9 @@
+//! Tests of discovery, and of clusters whose nodes run in this process and use real sockets.
+
+mod addresses;
+mod discovery;
+mod exact;
+mod hostile_keys;
+mod loopback;
+mod runtimes;
+mod sealed;

@@ -1,0 +1,86 @@
+//! Tests of log output.
+
+use peerlimit::{Limiter, Quota, StaticDiscoverer};
+use tokio::runtime;
+
+use crate::{in_own_process_on, log::Log, patience::eventually};
+
+/// Starts to capture the log of this process. This needs a global subscriber: `tracing` caches whether a log statement
+/// is enabled, so a subscriber for a single thread could miss lines.
+fn capture_log() -> Log {
+    let log = Log::default();
+    let writer = log.clone();
+    let format = tracing_subscriber::fmt().with_ansi(false).with_max_level(tracing::Level::TRACE);
+    tracing::subscriber::set_global_default(format.with_writer(move || writer.clone()).finish()).unwrap();
+    log
+}
+
+#[test]
+fn log_contains_node_names_and_exchanges_but_no_decisions() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let log = &capture_log();
+        let builder =
+            |name: &str| Limiter::builder(Quota::per_second(1)).node(name).bind("127.0.0.1:0".parse().unwrap());
+        let one = builder("node-one").start().await.unwrap();
+        let seed = one.local_addr().unwrap().to_string();
+        let two = builder("node-two").discover(StaticDiscoverer::new([seed])).start().await.unwrap();
+        eventually("an exchange ended", || {
+            let text = log.text();
+            let ended = |line: &str| line.contains("sync{opened_here=") && line.contains("exchange ended well=true");
+            ["node=\"node-one\"", "node=\"node-two\""].iter().all(|node| {
+                let of_node = || text.lines().filter(|line| line.contains(node));
+                of_node().any(ended) && of_node().any(|line| line.contains("member up"))
+            })
+        })
+        .await;
+        let lines_of = |log: &Log| log.text().lines().filter(|line| line.contains("peerlimit::limiter")).count();
+        let before = lines_of(log);
+        for _ in 0..100 {
+            let _ = (one.check("secret-key"), two.peek("secret-key"));
+        }
+        assert_eq!(lines_of(log), before, "decisions are not logged");
+        assert!(!log.text().contains("secret-key"));
+    });
+}
+
+/// A failure that affects each request must not fill the log.
+#[cfg(all(feature = "memcached", feature = "redis", feature = "tower"))]
+#[test]
+fn repeated_failures_of_requests_are_logged_once() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        use http::{Request, Response, StatusCode};
+        use http_body_util::Empty;
+        use peerlimit::{
+            http::{Limits, RateLimitLayer, key},
+            stores::{memcached::FixedWindow, redis::Redis},
+        };
+        use tower::{Layer as _, ServiceExt as _};
+
+        async fn send_many<L: Limits>(layer: RateLimitLayer<L>, status: StatusCode) {
+            let answer = |_| async { Ok::<_, std::convert::Infallible>(Response::new(Empty::<&[u8]>::new())) };
+            let service = layer.layer(tower::service_fn(answer));
+            for _ in 0..20 {
+                assert_eq!(service.clone().oneshot(Request::new(())).await.unwrap().status(), status);
+            }
+        }
+        let log = capture_log();
+        let count =
+            |words: [&str; 2]| log.text().lines().filter(|line| words.iter().all(|word| line.contains(word))).count();
+
+        let quota = Quota::per_second(1);
+        // Nothing listens at port 1.
+        let redis = Redis::builder("redis://127.0.0.1:1").build().unwrap().token_bucket("redis", quota);
+        let memcached = FixedWindow::builder("memcached", quota).server("127.0.0.1:1").build().unwrap();
+        send_many(RateLimitLayer::new(redis, key::same()), StatusCode::OK).await;
+        send_many(RateLimitLayer::new(memcached, key::same()), StatusCode::OK).await;
+        for store in ["store=\"redis\"", "store=\"memcached\""] {
+            assert_eq!(count([" WARN ", store]), 1, "{store}");
+        }
+        assert_eq!(count([" WARN ", "peerlimit::http"]), 0);
+
+        // These requests have no peer address, so the middleware cannot determine their key.
+        let limiter = Limiter::local(quota);
+        send_many(RateLimitLayer::new(limiter, key::peer_addr()), StatusCode::INTERNAL_SERVER_ERROR).await;
+        assert_eq!(count([" ERROR ", "into_make_service_with_connect_info"]), 1);
+    });
+}
