@@ -54,11 +54,11 @@ const HOUR: u64 = 60 * 60;
 fn main() {
     let options = Options::read();
     let calls = options.size(200_000, 20_000);
-    if options.wants("service") {
+    if options.selects("service") {
         over_a_service(&options, calls);
     }
     for (outcome, status) in [("allow", StatusCode::OK), ("refuse", StatusCode::TOO_MANY_REQUESTS)] {
-        if options.wants(&format!("axum {outcome}")) {
+        if options.selects(&format!("axum {outcome}")) {
             on_a_route(&options, (calls / 4 / SLICES).max(CLIENTS), outcome, status);
         }
     }
@@ -123,14 +123,14 @@ fn on_a_route(options: &Options, calls: usize, outcome: &str, expected: StatusCo
     let mut theirs = GovernorConfigBuilder::default();
     theirs.per_second(if passes { 1 } else { HOUR }).burst_size(if passes { BURST } else { 1 });
     let silent = GovernorLayer::new(theirs.finish().expect("a valid quota"));
-    let speaking = GovernorLayer::new(theirs.use_headers().finish().expect("a valid quota"));
+    let with_headers = GovernorLayer::new(theirs.use_headers().finish().expect("a valid quota"));
     let routers = [
         route(),
         route().layer(ours().headers([])),
         route().layer(ours().headers([HeaderStyle::XRateLimit])),
         route().layer(ours()),
         route().layer(silent),
-        route().layer(speaking),
+        route().layer(with_headers),
     ];
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     let _guard = runtime.enter();

@@ -73,14 +73,14 @@ struct Frame {
     right: f64,
     top: f64,
     bottom: f64,
-    most_x: f64,
-    most_y: f64,
+    max_x: f64,
+    max_y: f64,
 }
 
 impl Frame {
     fn at(&self, x: f64, y: f64) -> (f64, f64) {
-        let across = (self.right - self.left) / self.most_x;
-        let down = (self.bottom - self.top) / self.most_y;
+        let across = (self.right - self.left) / self.max_x;
+        let down = (self.bottom - self.top) / self.max_y;
         (self.left + x * across, self.bottom - y * down)
     }
 }
@@ -91,12 +91,12 @@ fn over_time(svg: &mut Svg, scenario: &Scenario, contests: &[Contest]) {
     let rate = quota.count() as f64 / quota.period().as_secs_f64();
     let burst = quota.burst_size() as f64;
     let span = Curve::SPAN.as_secs_f64();
-    let most_y = 12.0 * burst;
-    let frame = Frame { left: 70.0, right: 780.0, top: 110.0, bottom: 350.0, most_x: span, most_y };
+    let max_y = 12.0 * burst;
+    let frame = Frame { left: 70.0, right: 780.0, top: 110.0, bottom: 350.0, max_x: span, max_y };
 
     svg.text((20.0, 94.0), "head", Anchor::Start, "Permits admitted since the start of the load");
     for step in 0..=6 {
-        let permits = f64::from(step) * most_y / 6.0;
+        let permits = f64::from(step) * max_y / 6.0;
         let (x, y) = frame.at(0.0, permits);
         svg.line((x, y), (frame.right, y), "grid");
         svg.text((x - 8.0, y + 4.0), "soft", Anchor::End, permits);
@@ -160,15 +160,15 @@ impl Curves {
     }
 
     fn mean(&self, frame: &Frame) -> Vec<(f64, f64)> {
-        let inside = self.steps.iter().filter(|step| step.1 <= frame.most_y).count();
+        let inside = self.steps.iter().filter(|step| step.1 <= frame.max_y).count();
         let drawn = self.steps.iter().enumerate().take(inside + 1);
-        drawn.map(|(index, step)| frame.at(time(index), step.1.min(frame.most_y))).collect()
+        drawn.map(|(index, step)| frame.at(time(index), step.1.min(frame.max_y))).collect()
     }
 
     fn band(&self, frame: &Frame) -> Vec<(f64, f64)> {
-        let inside = self.steps.iter().filter(|step| step.0 <= frame.most_y).count();
+        let inside = self.steps.iter().filter(|step| step.0 <= frame.max_y).count();
         let drawn = &self.steps[..self.steps.len().min(inside + 1)];
-        let at = |index: usize, permits: f64| frame.at(time(index), permits.min(frame.most_y));
+        let at = |index: usize, permits: f64| frame.at(time(index), permits.min(frame.max_y));
         let below = drawn.iter().enumerate().map(|(index, step)| at(index, step.0));
         let above = drawn.iter().enumerate().rev().map(|(index, step)| at(index, step.2));
         below.chain(above).collect()

@@ -81,7 +81,7 @@ enum Event {
         from: usize,
         to: usize,
         cells: Vec<Cell>,
-        wants_answer: bool,
+        needs_answer: bool,
     },
 }
 
@@ -126,22 +126,22 @@ impl OneRandomPeer {
         self.send(now, node, if other < node { other } else { other + 1 }, true);
     }
 
-    /// Sends the cells of the node `from` to the node `to`, except for cells with a count of 0. If `wants_answer` is
+    /// Sends the cells of the node `from` to the node `to`, except for cells with a count of 0. If `needs_answer` is
     /// set, the first datagram asks for an answer. This datagram is sent even if it contains no cells.
-    fn send(&mut self, now: Duration, from: usize, to: usize, mut wants_answer: bool) {
+    fn send(&mut self, now: Duration, from: usize, to: usize, mut needs_answer: bool) {
         let cells = self.nodes[from].cells.iter().enumerate();
         let mut known =
             cells.filter(|(_, admitted)| **admitted > 0).map(|(place, admitted)| (place, *admitted)).peekable();
-        while wants_answer || known.peek().is_some() {
+        while needs_answer || known.peek().is_some() {
             let cells: Vec<Cell> = known.by_ref().take((Self::DATAGRAM - Self::HEADER) / Self::CELL).collect();
             self.traffic.datagrams += 1;
             self.traffic.bytes += (Self::HEADER + cells.len() * Self::CELL) as u64;
             if !self.rng.random_bool(self.link.loss) {
                 let at = now + self.link.draw_delay(&mut self.rng);
                 self.sequence += 1;
-                self.queue.insert((at, self.sequence), Event::Datagram { from, to, cells, wants_answer });
+                self.queue.insert((at, self.sequence), Event::Datagram { from, to, cells, needs_answer });
             }
-            wants_answer = false;
+            needs_answer = false;
         }
     }
 
@@ -164,9 +164,9 @@ impl Rule for OneRandomPeer {
             let ((at, _), event) = next.remove_entry();
             match event {
                 Event::Turn(node) => self.take_turn(at, node),
-                Event::Datagram { from, to, cells, wants_answer } => {
+                Event::Datagram { from, to, cells, needs_answer } => {
                     self.merge(at, to, &cells);
-                    if wants_answer {
+                    if needs_answer {
                         self.send(at, to, from, false);
                     }
                 }

@@ -20,7 +20,7 @@ pub fn run(options: &Options) {
     let cells: Vec<(Spread, usize)> = [Spread::Uniform, Spread::Zipf]
         .into_iter()
         .flat_map(|spread| [(spread, 1), (spread, 2)])
-        .filter(|(spread, threads)| options.wants_slow(&cell(*spread, *threads)))
+        .filter(|(spread, threads)| options.selects_slow(&cell(*spread, *threads)))
         .collect();
     if cells.is_empty() {
         return;

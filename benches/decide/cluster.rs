@@ -39,7 +39,7 @@ const TICK: Duration = Duration::from_millis(10);
 
 pub fn run(options: &Options) {
     let cells = [1_000, 100_000].map(|keys| (keys, format!("cluster {}", short(keys))));
-    let cells: Vec<_> = cells.into_iter().filter(|(_, name)| options.wants(name)).collect();
+    let cells: Vec<_> = cells.into_iter().filter(|(_, name)| options.selects(name)).collect();
     if cells.is_empty() {
         return;
     }

@@ -19,7 +19,7 @@ use crate::{
 };
 
 pub fn run(options: &Options) {
-    if !options.wants("floors") {
+    if !options.selects("floors") {
         return;
     }
     let (clock, others) = (Clock::system(), DefaultClock::default());

@@ -58,11 +58,11 @@ fn cells(options: &Options) -> Vec<Cell> {
             }
         }
     }
-    let wants = |cell: &Cell| {
+    let selects = |cell: &Cell| {
         let name = cell.name();
-        if cell.keys < MANY { options.wants(&name) } else { options.wants_slow(&name) }
+        if cell.keys < MANY { options.selects(&name) } else { options.selects_slow(&name) }
     };
-    cells.retain(wants);
+    cells.retain(selects);
     cells
 }
 

@@ -23,8 +23,8 @@ const STEP: usize = 256;
 /// not really run at the same time, and the measured time is discarded. The range is wide, because a lock may favour
 /// one of the threads.
 const TOGETHER: RangeInclusive<usize> = STRETCH / STEP / 8..=STRETCH / STEP * 8;
-/// A thread that needs `n` valid measurements gives up after `n * PATIENCE` attempts.
-const PATIENCE: usize = 10;
+/// A thread that needs `n` valid measurements gives up after `n * ATTEMPTS_PER_SAMPLE` attempts.
+const ATTEMPTS_PER_SAMPLE: usize = 10;
 
 /// The result of one sample.
 #[derive(Clone, Copy)]
@@ -109,14 +109,14 @@ impl Race {
             }
             let took = begun.elapsed();
             tried += 1;
-            let is_wanted = stretches.len() < wanted && tried <= wanted * PATIENCE;
+            let is_wanted = stretches.len() < wanted && tried <= wanted * ATTEMPTS_PER_SAMPLE;
             if is_wanted
                 && self.steps_of_others(thread).zip(before).all(|(now, before)| TOGETHER.contains(&(now - before)))
             {
                 stretches.push(took.as_nanos() as f64 / STRETCH as f64);
             }
-            let wants_more = stretches.len() < wanted && tried < wanted * PATIENCE;
-            if is_wanted && !wants_more {
+            let needs_more = stretches.len() < wanted && tried < wanted * ATTEMPTS_PER_SAMPLE;
+            if is_wanted && !needs_more {
                 self.unfinished.fetch_sub(1, Ordering::Relaxed);
             }
         }

@@ -34,7 +34,7 @@ struct Inserts {
 fn main() {
     let options = Options::read();
     let keys = options.size(1_000_000, 100_000);
-    if !options.wants(&format!("growth {}", short(keys))) {
+    if !options.selects(&format!("growth {}", short(keys))) {
         return;
     }
     let names = names(keys);

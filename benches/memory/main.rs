@@ -44,8 +44,8 @@ fn main() {
     let options = Options::read();
     println!("heap bytes per bucket\ncell                 |   live    peak | live / table's");
     for keys in [10_000, 100_000, 1_000_000] {
-        let wants = |name: &str| if keys < 1_000_000 { options.wants(name) } else { options.wants_slow(name) };
-        if wants(&format!("bucket {}", short(keys))) {
+        let selects = |name: &str| if keys < 1_000_000 { options.selects(name) } else { options.selects_slow(name) };
+        if selects(&format!("bucket {}", short(keys))) {
             buckets(keys);
         }
     }
@@ -54,13 +54,13 @@ fn main() {
     for runs in [1, 10] {
         let keys = cells / runs;
         let name = format!("cell {runs:>2} x {}", short(keys));
-        if options.wants(&name) {
+        if options.selects(&name) {
             let digests = log::digests(keys);
             print(&name, bytes_each(cells, || log::of_others(runs as u64, &digests)), None);
         }
     }
     let name = format!("cell own {}", short(cells));
-    if options.wants(&name) {
+    if options.selects(&name) {
         let digests = log::digests(cells);
         print(&name, bytes_each(cells, || log::of_own(&digests)), None);
     }

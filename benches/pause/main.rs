@@ -32,7 +32,7 @@ fn main() {
     let samples = options.size(200_000, 20_000);
     let (library, other) = (Library::new(&kept, &sizes), Other::new(&kept, &sizes));
 
-    let is_wanted = |load: &Load<'_>| load.is_baseline || options.wants(load.name);
+    let is_wanted = |load: &Load<'_>| load.is_baseline || options.selects(load.name);
     let (mut rows, mut contestants) = (Vec::new(), Vec::new());
     for load in library.loads(&sizes).into_iter().filter(is_wanted) {
         rows.push(Row::after(&rows, &load));

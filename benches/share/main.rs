@@ -43,7 +43,7 @@ fn main() {
     println!("{NODES} nodes in one process, each uses each key every {INTERVAL:?}; per node:");
     println!("  keys | gossip, of a core | datagrams/s, kB/s sent | cells/s merged | cells/s published, of those used");
     for keys in [1_000, 10_000] {
-        if options.wants(&format!("{keys} keys")) {
+        if options.selects(&format!("{keys} keys")) {
             runtime.block_on(measure(keys, options.size(Duration::from_secs(10), Duration::from_secs(2))));
         }
     }

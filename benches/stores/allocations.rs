@@ -12,7 +12,7 @@ use crate::{
 const REQUESTS: u32 = 1_000;
 
 pub fn run(options: &Options, runtime: &Runtime, redis: &Subject) {
-    if !options.wants("allocations") {
+    if !options.selects("allocations") {
         return;
     }
     let each = |ask: &dyn Fn()| {

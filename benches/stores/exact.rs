@@ -139,7 +139,7 @@ fn measure<F: Future<Output = ()> + Send + 'static>(
 
 pub fn run(options: &Options, runtime: &Runtime, redis: Option<&Subject>) {
     let name = |width| format!("exact scope, {width} at a time");
-    if !WIDTHS.into_iter().any(|width| options.wants(&name(width))) {
+    if !WIDTHS.into_iter().any(|width| options.selects(&name(width))) {
         return;
     }
     let pair = runtime.block_on(Pair::start());
@@ -168,7 +168,7 @@ pub fn run(options: &Options, runtime: &Runtime, redis: Option<&Subject>) {
             }
         })
     };
-    for width in WIDTHS.into_iter().filter(|width| options.wants(&name(*width))) {
+    for width in WIDTHS.into_iter().filter(|width| options.selects(&name(*width))) {
         let requests = options.size(40_000, 4_000) * if width == 1 { 1 } else { 5 };
         let mut contestants: Vec<(&str, Contestant<'_, Sample>)> =
             vec![("exact scope", Box::new(|| in_scope(requests, width)))];

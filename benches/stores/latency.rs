@@ -28,7 +28,7 @@ const WINDOW: Quota = Quota::per_second(100_000);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn run(options: &Options, runtime: &Runtime, redis: Option<&Subject>) {
-    if !options.wants("latency") {
+    if !options.selects("latency") {
         return;
     }
     let requests = options.size(50_000, 5_000);

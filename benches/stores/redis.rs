@@ -103,7 +103,7 @@ impl Subject {
     pub fn throughput(&self, threads: &str, options: &Options, runtime: &Runtime) {
         for width in WIDTHS {
             let name = format!("redis throughput, {threads}, {width} at a time");
-            if !options.wants(&name) {
+            if !options.selects(&name) {
                 continue;
             }
             let requests = options.size(40_000, 4_000) * if width == 1 { 1 } else { 5 };

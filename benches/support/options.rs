@@ -36,13 +36,13 @@ impl Options {
     }
 
     /// Returns whether to run the measurement with this name.
-    pub fn wants(&self, name: &str) -> bool {
+    pub fn selects(&self, name: &str) -> bool {
         self.filter.iter().all(|word| name.contains(word.as_str()))
     }
 
     /// Returns whether to run a measurement whose preparation takes seconds. A quick run includes it only if the
     /// command line selects it by name.
-    pub fn wants_slow(&self, name: &str) -> bool {
-        self.wants(name) && !(self.quick && self.filter.is_empty())
+    pub fn selects_slow(&self, name: &str) -> bool {
+        self.selects(name) && !(self.quick && self.filter.is_empty())
     }
 }

@@ -29,7 +29,7 @@ const RUNS: u64 = 10;
 const BATCH: usize = 10_000;
 
 pub fn run(options: &Options) {
-    if !options.wants("merge") {
+    if !options.selects("merge") {
         return;
     }
     let digests = log::digests(options.size(100_000, 20_000));
@@ -74,11 +74,11 @@ fn merge(log: &mut ReplicaLog, table: &BareTable, rules: &Rules, run: RunId, fra
     }
     let as_of = now.saturating_sub(frame.age);
     for delta in &frame.deltas {
-        let news = match log.apply_delta(run, delta, now) {
-            Some(news) => news,
+        let new_permits = match log.apply_delta(run, delta, now) {
+            Some(new_permits) => new_permits,
             None => continue,
         };
-        let permits = news.charge(QUOTA.refill_time());
+        let permits = new_permits.charge(QUOTA.refill_time());
         if let Some(rule) = rules.get(&delta.scope)
             && permits > 0
         {
@@ -97,14 +97,14 @@ fn merge_counts(
 ) {
     let rule = table.rule();
     for delta in &frame.deltas {
-        let news = match counts.entry((run, delta.digest)) {
+        let new_permits = match counts.entry((run, delta.digest)) {
             hash_map::Entry::Occupied(mut count) => {
                 let before = count.insert(delta.to.max(*count.get()));
                 delta.to.saturating_sub(before)
             }
             hash_map::Entry::Vacant(vacant) => *vacant.insert(delta.to),
         };
-        table.table.charge(&rule, delta.digest, Charge::of(news, now), now);
+        table.table.charge(&rule, delta.digest, Charge::of(new_permits, now), now);
     }
 }
 

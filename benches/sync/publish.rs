@@ -24,7 +24,7 @@ const KEYS_PER_FLUSH: usize = 1_000;
 const KEYS_IN_LOG: usize = 100_000;
 
 pub fn run(options: &Options) {
-    if !options.wants("publish") {
+    if !options.selects("publish") {
         return;
     }
     let bare = BareTable::new(QUOTA, TableOptions { max_keys: 1 << 20, publish: true, seed: [1, 2] });

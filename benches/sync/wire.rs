@@ -22,7 +22,7 @@ const AGE: Duration = Duration::from_millis(100);
 type Plain = (u64, [u8; Digest::LEN], u32, u64, u64);
 
 pub fn run(options: &Options) {
-    if !options.wants("wire") {
+    if !options.selects("wire") {
         return;
     }
     let deltas = deltas();

@@ -46,9 +46,9 @@ const TOLERANCE: f64 = 0.05;
 /// The load of the calm phase, as a share of the quota. No request may be refused in that phase.
 const CALM: f64 = 0.8;
 /// Maximum number of seconds to wait for the nodes to agree on the members. This wait can extend a phase.
-const PATIENCE: u64 = 10;
+const MAX_WAIT_SECS: u64 = 10;
 /// If the program was paused, it skips requests that are overdue by more than this.
-const MOST_LATE: Duration = Duration::from_millis(200);
+const MAX_CATCH_UP: Duration = Duration::from_millis(200);
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -80,7 +80,7 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
     let converged = first_convergence(&fleet).await;
     match converged {
         Some(took) => writeln!(out, "All nodes see each other after {} ms\n", took.as_millis())?,
-        None => writeln!(out, "The nodes did not find each other within {PATIENCE} s\n")?,
+        None => writeln!(out, "The nodes did not find each other within {MAX_WAIT_SECS} s\n")?,
     }
 
     let mut show = Show::new(fleet, out);
@@ -112,11 +112,11 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
     verdict(&mut show.out, &show.phases, converged.is_some())
 }
 
-/// Waits until all nodes see each other. Returns how long this took, or `None` if it took longer than `PATIENCE`.
+/// Waits until all nodes see each other. Returns how long this took, or `None` if it took longer than `MAX_WAIT_SECS`.
 async fn first_convergence(fleet: &Fleet) -> Option<Duration> {
     let start = Instant::now();
     while !fleet.has_converged() {
-        if start.elapsed() > Duration::from_secs(PATIENCE) {
+        if start.elapsed() > Duration::from_secs(MAX_WAIT_SECS) {
             return None;
         }
         sleep(Duration::from_millis(10)).await;
@@ -126,7 +126,7 @@ async fn first_convergence(fleet: &Fleet) -> Option<Duration> {
 
 struct Show<W> {
     out: W,
-    most_nodes: usize,
+    max_nodes: usize,
     fleet: Fleet,
     judge: Judge,
     rng: StdRng,
@@ -147,7 +147,7 @@ impl<W: Write> Show<W> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Self {
             out,
-            most_nodes: fleet.slots.len() + 1,
+            max_nodes: fleet.slots.len() + 1,
             fleet,
             judge: Judge::new(QUOTA),
             rng: StdRng::seed_from_u64(1),
@@ -165,7 +165,7 @@ impl<W: Write> Show<W> {
     }
 
     /// Runs a phase: sends requests at `load` times the quota's rate for `seconds`. If the nodes do not agree on the
-    /// members in time, the phase is extended by up to `PATIENCE` seconds.
+    /// members in time, the phase is extended by up to `MAX_WAIT_SECS` seconds.
     async fn play(&mut self, label: &'static str, load: f64, seconds: u64) -> io::Result<()> {
         let began = self.start.elapsed();
         let end = self.seconds + seconds;
@@ -179,7 +179,7 @@ impl<W: Write> Show<W> {
             if self.start.elapsed() >= Duration::from_secs(self.seconds + 1) {
                 phase.tally.add(&self.line(label)?);
                 // One line is printed per second. A phase ends only after such a line, so no line covers two phases.
-                if self.seconds >= end && (phase.converged.is_some() || self.seconds >= end + PATIENCE) {
+                if self.seconds >= end && (phase.converged.is_some() || self.seconds >= end + MAX_WAIT_SECS) {
                     break;
                 }
             }
@@ -193,7 +193,7 @@ impl<W: Write> Show<W> {
     fn offer(&mut self, load: f64) {
         let now = self.start.elapsed();
         let rate = load * QUOTA.count() as f64;
-        self.due += now.saturating_sub(self.last).min(MOST_LATE).as_secs_f64() * rate;
+        self.due += now.saturating_sub(self.last).min(MAX_CATCH_UP).as_secs_f64() * rate;
         self.last = now;
         let serving = self.fleet.serving();
         if serving.is_empty() {
@@ -213,7 +213,7 @@ impl<W: Write> Show<W> {
         let tally = std::mem::take(&mut self.judge.tally);
         let second =
             Second { number: self.seconds, label, offered: tally.offered, central: tally.central, fleet: &self.fleet };
-        report::second(&mut self.out, &second, QUOTA, self.most_nodes)?;
+        report::second(&mut self.out, &second, QUOTA, self.max_nodes)?;
         for slot in &mut self.fleet.slots {
             slot.recent = 0;
         }

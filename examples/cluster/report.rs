@@ -15,7 +15,7 @@ use crate::{
 /// Width of the printed bar, in characters, if the nodes admit exactly the quota.
 const BAR_QUOTA: f64 = 10.0;
 /// Maximum width of the bar.
-const BAR_MOST: usize = 20;
+const BAR_MAX: usize = 20;
 
 /// The results of one phase.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ pub(crate) fn heading(out: &mut impl Write, most: usize) -> io::Result<()> {
         write!(out, "  {:>6}", format!("node-{number}"))?;
     }
     let seen = seen_width(most);
-    writeln!(out, "  {:>5}  {:>7}  {:<BAR_MOST$}  {:<seen$}  quota", "total", "central", "", "seen")
+    writeln!(out, "  {:>5}  {:>7}  {:<BAR_MAX$}  {:<seen$}  quota", "total", "central", "", "seen")
 }
 
 /// Returns the width of the column `seen`. The column shows one digit for each node, with slashes between the digits.
@@ -66,7 +66,7 @@ pub(crate) fn second(out: &mut impl Write, second: &Second<'_>, quota: Quota, mo
     let burst = if *number == 0 { format!(" (+{} burst)", quota.burst_size()) } else { String::new() };
     let seen_width = seen_width(most);
     let (bar, rate) = (bar(total, quota), quota.count());
-    writeln!(out, "  {total:>5}  {central:>7}  {bar:<BAR_MOST$}  {seen:<seen_width$}  {rate}/s{burst}")
+    writeln!(out, "  {total:>5}  {central:>7}  {bar:<BAR_MAX$}  {seen:<seen_width$}  {rate}/s{burst}")
 }
 
 /// Returns a bar of `#` for the admitted requests, with a `|` that marks the quota.
@@ -79,7 +79,7 @@ fn bar(total: u64, quota: Quota) -> String {
         _ if index < columns => '#',
         _ => ' ',
     };
-    (0..BAR_MOST.min(columns.max(BAR_QUOTA as usize + 1))).map(column).collect::<String>().trim_end().to_owned()
+    (0..BAR_MAX.min(columns.max(BAR_QUOTA as usize + 1))).map(column).collect::<String>().trim_end().to_owned()
 }
 
 /// Prints the two tables at the end: results by phase, and traffic by node.

@@ -3,11 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of nodes, including those that are down.
-pub(crate) const MOST_NODES: usize = 12;
+pub(crate) const MAX_NODES: usize = 12;
 /// The maximum load of one node, in requests per second.
-pub(crate) const MOST_LOAD: u32 = 2000;
+pub(crate) const MAX_LOAD: u32 = 2000;
 /// The maximum network delay, in milliseconds.
-pub(crate) const MOST_DELAY: u8 = 25;
+pub(crate) const MAX_DELAY: u8 = 25;
 
 /// A command from the page. Nodes are numbered from 1.
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -48,11 +48,11 @@ pub(crate) enum Limit {
 /// stays in the list as a node that is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refused {
-    #[error("rate must be at most {MOST_LOAD}, got {0}")]
+    #[error("rate must be at most {MAX_LOAD}, got {0}")]
     Rate(u32),
     #[error("percent must be at most 100, got {0}")]
     Percent(u8),
-    #[error("delay must be at most {MOST_DELAY} ms, got {0}")]
+    #[error("delay must be at most {MAX_DELAY} ms, got {0}")]
     Delay(u8),
     #[error("node must be between 1 and {1}, got {0}")]
     Node(usize, usize),
@@ -60,7 +60,7 @@ pub(crate) enum Refused {
     IsDown(usize),
     #[error("node {0} is up")]
     IsUp(usize),
-    #[error("there are already {MOST_NODES} nodes, the maximum")]
+    #[error("there are already {MAX_NODES} nodes, the maximum")]
     TooMany,
     #[error("the node could not be started; see the log in the terminal")]
     CannotStart,
@@ -70,15 +70,15 @@ impl Command {
     /// Checks that all numbers are within their bounds. `nodes` is the current number of nodes.
     pub(crate) fn check(self, nodes: usize) -> Result<(), Refused> {
         match self {
-            Self::Load { rate, .. } if rate > MOST_LOAD => Err(Refused::Rate(rate)),
+            Self::Load { rate, .. } if rate > MAX_LOAD => Err(Refused::Rate(rate)),
             Self::Load { node: Some(node), .. } | Self::Kill { node } | Self::Restart { node }
                 if !(1..=nodes).contains(&node) =>
             {
                 Err(Refused::Node(node, nodes))
             }
             Self::Loss { percent } if percent > 100 => Err(Refused::Percent(percent)),
-            Self::Delay { ms } if ms > MOST_DELAY => Err(Refused::Delay(ms)),
-            Self::Add {} if nodes >= MOST_NODES => Err(Refused::TooMany),
+            Self::Delay { ms } if ms > MAX_DELAY => Err(Refused::Delay(ms)),
+            Self::Add {} if nodes >= MAX_NODES => Err(Refused::TooMany),
             _ => Ok(()),
         }
     }

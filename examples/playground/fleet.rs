@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use crate::{
-    command::{Limit, MOST_DELAY},
+    command::{Limit, MAX_DELAY},
     load::{Central, Limiters, Traffic, offer},
     network::Network,
 };
@@ -26,7 +26,7 @@ const DISCOVER_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node waits for the owner of a key: five times the longest round trip.
-const OWNER_TIMEOUT: Duration = Duration::from_millis(5 * 2 * MOST_DELAY as u64);
+const OWNER_TIMEOUT: Duration = Duration::from_millis(5 * 2 * MAX_DELAY as u64);
 
 /// A node, running or down.
 #[derive(Debug)]

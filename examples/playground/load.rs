@@ -21,7 +21,7 @@ use crate::command::Limit;
 /// The key of all requests.
 pub(crate) const KEY: &str = "hot";
 /// After a pause of the program, requests that are overdue by more than this are skipped.
-const MOST_LATE: Duration = Duration::from_millis(200);
+const MAX_CATCH_UP: Duration = Duration::from_millis(200);
 
 /// The load of a node, and counts of its requests. These values are kept when the node restarts.
 #[derive(Debug, Default)]
@@ -127,7 +127,7 @@ impl Pace {
 
     /// Returns the number of requests that became due since the last call. `passed` is the time since that call.
     fn due(&mut self, passed: Duration, rate: u32) -> u32 {
-        self.position += passed.min(MOST_LATE).as_secs_f64() * f64::from(rate);
+        self.position += passed.min(MAX_CATCH_UP).as_secs_f64() * f64::from(rate);
         let mut due = 0;
         while self.position >= self.due_at {
             due += 1;

@@ -30,7 +30,7 @@ use peerlimit::Quota;
 use tokio::{net::TcpListener, sync::oneshot};
 use tracing_subscriber::{EnvFilter, filter::LevelFilter};
 
-use command::{MOST_LOAD, MOST_NODES};
+use command::{MAX_LOAD, MAX_NODES};
 use fleet::Fleet;
 use show::Show;
 
@@ -41,7 +41,7 @@ struct Args {
     #[arg(long, default_value_t = 7900)]
     port: u16,
     /// Nodes at the start
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=MOST_NODES as i64))]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=MAX_NODES as i64))]
     nodes: u8,
     /// Permits per second of the quota
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
@@ -50,7 +50,7 @@ struct Args {
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     burst: u64,
     /// Requests per second to each node at the start
-    #[arg(long, default_value_t = 150, value_parser = clap::value_parser!(u32).range(..=i64::from(MOST_LOAD)))]
+    #[arg(long, default_value_t = 150, value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_LOAD)))]
     load: u32,
 }
 

@@ -35,11 +35,11 @@ const LENGTH_LEN: usize = 4;
 /// Size of the receive buffer. It is larger than any datagram, so none is truncated.
 const BUFFER: usize = 64 * 1024;
 /// Maximum number of delayed datagrams at one relay. Further ones are lost.
-const MOST_DELAYED: usize = 4096;
+const MAX_DELAYED: usize = 4096;
 /// How long to wait for the first frame of a stream, which identifies the sender.
-const FIRST_FRAME: Duration = Duration::from_secs(2);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of open streams through one relay. A node needs only a few.
-const MOST_STREAMS: usize = 64;
+const MAX_STREAMS: usize = 64;
 /// Maximum number of attempts to find a port that is free for both UDP and TCP.
 const PORT_TRIES: u32 = 32;
 /// Pause after an error from `recv_from` or `accept`, because the next call is likely to fail too.
@@ -198,7 +198,7 @@ impl Network {
                 Ok((length, source)) => {
                     let bytes = &buffer[..length];
                     let Some(target) = self.pass_datagram(bytes, source, to, &mut rng) else { continue };
-                    if delayed.len() < MOST_DELAYED {
+                    if delayed.len() < MAX_DELAYED {
                         delayed.push_back((Instant::now() + self.delay(), target, bytes.to_vec()));
                     } else {
                         self.0.lost.fetch_add(1, Relaxed);
@@ -247,7 +247,7 @@ impl Network {
             let accepted = listener.accept().await;
             while streams.try_join_next().is_some() {}
             match accepted {
-                Ok((near, _)) if streams.len() < MOST_STREAMS => {
+                Ok((near, _)) if streams.len() < MAX_STREAMS => {
                     let network = self.clone();
                     streams.spawn(async move {
                         if let Err(error) = network.relay_stream(to, near).await {
@@ -267,7 +267,7 @@ impl Network {
     /// Relays a stream until it ends, or until a partition separates its two nodes.
     async fn relay_stream(&self, to: usize, mut near: TcpStream) -> io::Result<()> {
         let mut first = [0; LENGTH_LEN + HEADER_LEN];
-        timeout(FIRST_FRAME, near.read_exact(&mut first)).await??;
+        timeout(FIRST_FRAME_TIMEOUT, near.read_exact(&mut first)).await??;
         let run = first[LENGTH_LEN..].get(RUN_AT).and_then(|bytes| bytes.try_into().ok());
         let mut changes = self.0.map.subscribe();
         let (from, bound) = {

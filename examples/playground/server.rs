@@ -26,7 +26,7 @@ use tokio_stream::{Stream, StreamExt, wrappers::WatchStream};
 use crate::{command::Command, show::Remote};
 
 /// Maximum length of a command's body.
-const MOST_BODY: usize = 1024;
+const MAX_BODY: usize = 1024;
 /// The content security policy: the page may load only files of this server.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
@@ -55,7 +55,7 @@ pub(crate) fn router(remote: Remote) -> Router {
     }
     router
         .route("/states", get(states))
-        .route("/command", post(command).layer(DefaultBodyLimit::max(MOST_BODY)))
+        .route("/command", post(command).layer(DefaultBodyLimit::max(MAX_BODY)))
         .layer(from_fn(only_loopback))
         .with_state(remote)
 }

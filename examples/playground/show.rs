@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use crate::{
-    command::{Command, Limit, MOST_LOAD, MOST_NODES, Refused},
+    command::{Command, Limit, MAX_LOAD, MAX_NODES, Refused},
     fleet::{Fleet, name},
     state::{Happened, NodeState, State},
 };
@@ -30,12 +30,12 @@ const HAPPENED: usize = 24;
 const COMMANDS: usize = 16;
 
 /// A command, and the channel for its result.
-type Asked = (Command, oneshot::Sender<Result<(), Refused>>);
+type PendingCommand = (Command, oneshot::Sender<Result<(), Refused>>);
 
 /// A handle with which the web server sends commands to the cluster and reads its state.
 #[derive(Clone, Debug)]
 pub(crate) struct Remote {
-    commands: mpsc::Sender<Asked>,
+    commands: mpsc::Sender<PendingCommand>,
     latest: watch::Receiver<Arc<str>>,
     history: Arc<Mutex<VecDeque<Arc<str>>>>,
 }
@@ -66,7 +66,7 @@ pub(crate) struct Show {
     delay_ms: u8,
     begun: Instant,
     happened: VecDeque<Happened>,
-    commands: mpsc::Receiver<Asked>,
+    commands: mpsc::Receiver<PendingCommand>,
     latest: watch::Sender<Arc<str>>,
     history: Arc<Mutex<VecDeque<Arc<str>>>>,
 }
@@ -200,8 +200,8 @@ impl Show {
             cut: self.fleet.network.is_cut(),
             loss: self.loss,
             delay_ms: self.delay_ms,
-            most_nodes: MOST_NODES,
-            most_load: MOST_LOAD,
+            max_nodes: MAX_NODES,
+            max_load: MAX_LOAD,
             datagrams: self.fleet.network.datagrams(),
             nodes: nodes.map(|(index, _)| self.node_state(index)).collect(),
             happened: &self.happened,

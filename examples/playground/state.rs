@@ -24,8 +24,8 @@ pub(crate) struct State<'a> {
     /// The percentage of datagrams that are lost.
     pub(crate) loss: u8,
     pub(crate) delay_ms: u8,
-    pub(crate) most_nodes: usize,
-    pub(crate) most_load: u32,
+    pub(crate) max_nodes: usize,
+    pub(crate) max_load: u32,
     pub(crate) datagrams: Datagrams,
     pub(crate) nodes: Vec<NodeState>,
     /// Recent events, oldest first.

@@ -70,7 +70,7 @@ pub(super) fn quota_change_keeps_missing_permits() {
     let _missing = table.missing(&spec.rule(), d(0), NOW);
     let chain = table.index.lock(table.place(d(0)));
     let slot = find(&chain, 0);
-    assert_eq!(slot.measure(), spec.rule().measure);
+    assert_eq!(slot.quota_id(), spec.rule().quota_id);
     assert_eq!(slot.tat().until_full(NOW), Duration::from_millis(200), "the time of one permit");
 }
 
@@ -82,8 +82,8 @@ pub(super) fn decision_on_two_keys_is_atomic() {
     let requests = [0, 1].map(|key| Request { rule, digest: d(key), cost: 1 });
     let both = table.decide_all(&requests, || NOW).expect("there are requests").allowed;
     assert!(both != other.join().unwrap());
-    assert_eq!(table.is_full(rule.measure.scope(), d(0), NOW), !both);
-    assert!(!table.is_full(rule.measure.scope(), d(1), NOW));
+    assert_eq!(table.is_full(rule.quota_id.scope(), d(0), NOW), !both);
+    assert!(!table.is_full(rule.quota_id.scope(), d(1), NOW));
     check_marks(&table);
 }
 

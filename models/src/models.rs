@@ -44,7 +44,7 @@ pub struct Model {
 impl Model {
     /// The maximum number of executions of one model. At this limit, loom stops the model, and the model counts as
     /// incomplete. A model reaches the limit after one or two minutes.
-    const MOST_EXECUTIONS: usize = 1_000_000;
+    const MAX_EXECUTIONS: usize = 1_000_000;
 
     /// Runs the model and prints one line with the result. Returns `true` if loom completed all executions without a
     /// failure.
@@ -57,7 +57,7 @@ impl Model {
         // in one execution must be high.
         loom.max_branches = 20_000;
         // loom checks the number of executions only at checkpoints, so make each execution a checkpoint.
-        let max_executions = *loom.max_permutations.get_or_insert(Self::MOST_EXECUTIONS);
+        let max_executions = *loom.max_permutations.get_or_insert(Self::MAX_EXECUTIONS);
         loom.checkpoint_interval = 1;
 
         let (executions, run, start) = (Arc::new(Count::new(0)), self.run, Instant::now());
@@ -159,7 +159,7 @@ fn allocate(index: &Index) {
 
 /// Returns a rule of 10 permits a second.
 fn rule() -> Rule {
-    Rule { measure: Measure::from_raw(0), gcra: Gcra::new(&Quota::per_second(10)), push_weight: 0, name: "model" }
+    Rule { quota_id: QuotaId::from_raw(0), gcra: Gcra::new(&Quota::per_second(10)), push_weight: 0, name: "model" }
 }
 
 /// Like [`rule`], but each consumed permit is urgent: the node must publish it without delay.
@@ -175,7 +175,7 @@ fn single_permit_rule() -> Rule {
 /// yet.
 fn add(group: &Group, key: u64) -> Slot<'_> {
     let slot = group.free_slot().expect("the group has room");
-    slot.fill(rule().measure, d(key));
+    slot.fill(rule().quota_id, d(key));
     slot
 }
 
@@ -184,16 +184,16 @@ fn add(group: &Group, key: u64) -> Slot<'_> {
 fn insert(index: &Index, key: u64) {
     let chain = index.lock(index.place(d(key)));
     let slot = chain.free_slot().expect("the chain has room");
-    slot.fill(rule().measure, d(key));
+    slot.fill(rule().quota_id, d(key));
     slot.set_tat(Tat::from_raw(key));
 }
 
 fn find<'c>(chain: &'c Chain<'_>, key: u64) -> Slot<'c> {
-    chain.find(rule().measure.scope(), d(key)).expect("the key has a bucket")
+    chain.find(rule().quota_id.scope(), d(key)).expect("the key has a bucket")
 }
 
 fn find_in(group: &Group, key: u64) -> Option<Slot<'_>> {
-    group.find(d(key), |measure| measure == rule().measure)
+    group.find(d(key), |quota_id| quota_id == rule().quota_id)
 }
 
 /// Consumes one permit of a key. Panics if `rule` refuses the request.

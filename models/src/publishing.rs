@@ -50,7 +50,7 @@ pub(super) fn marks_lose_no_permit_of_two_writers() {
 /// runs.
 pub(super) fn check_marks(table: &Table) {
     for home in 0..table.index.len() {
-        let is_marked = |marks: &Marks| marks.look(home / Marks::PER_WORD) >> (home % Marks::PER_WORD) & 1 == 1;
+        let is_marked = |marks: &Marks| marks.peek(home / Marks::PER_WORD) >> (home % Marks::PER_WORD) & 1 == 1;
         for slot in table.index.lock_home(home).slots().filter(|slot| slot.unpublished() != 0) {
             assert!(is_marked(&table.dirty), "unpublished permits in a group that is not marked");
             if slot.is_urgent() {

@@ -75,7 +75,7 @@ pub struct Gcra {
     tolerance: u64,
     /// The debt limit, in ticks: no change can make a bucket need more time than this to become full. The limit is
     /// twice the refill time of an empty bucket. See promises P4 and P6 in `DESIGN.md`.
-    floor: u64,
+    debt_limit: u64,
     /// Permits in a full bucket, which is also the largest possible cost of a request. 0 if the quota refuses every
     /// request.
     burst: u64,
@@ -94,7 +94,7 @@ impl Gcra {
     /// Creates a `Gcra` from the values of [`Gcra::parts`].
     pub(crate) const fn from_parts(interval: u64, price: u64, tolerance: u64, burst: u64) -> Self {
         // Cannot overflow: `tolerance` is at most 5.1e18 ticks, so `tolerance * 2` fits into a `u64`.
-        Self { interval, price, tolerance, floor: tolerance * 2, burst }
+        Self { interval, price, tolerance, debt_limit: tolerance * 2, burst }
     }
 
     /// Returns the values that a scope stores: interval, price, tolerance and burst.
@@ -127,7 +127,7 @@ impl Gcra {
 
     /// Returns the number of permits that each request must leave in the bucket; see [`Gcra::keeping`].
     pub(crate) const fn kept(&self) -> u64 {
-        (self.floor / 2 - self.tolerance) / self.interval
+        (self.debt_limit / 2 - self.tolerance) / self.interval
     }
 
     /// Returns the ticks to charge for a request for `cost` permits, capped at a full bucket. Without the cap, a node
@@ -229,13 +229,13 @@ impl Gcra {
     ///
     /// The number of permits missing from the bucket stays the same, but is capped at the debt limit of this quota.
     #[must_use]
-    pub(crate) const fn measure_anew(&self, tat: Tat, now: Timestamp, interval: u64) -> Tat {
+    pub(crate) const fn convert_tat(&self, tat: Tat, now: Timestamp, interval: u64) -> Tat {
         let missing = tat.0.saturating_sub(now.ticks());
         if missing == 0 {
             return tat;
         }
         let missing = missing as u128 * self.interval as u128 / interval as u128;
-        let bounded = if missing > self.floor as u128 { self.floor } else { missing as u64 };
+        let bounded = if missing > self.debt_limit as u128 { self.debt_limit } else { missing as u64 };
         Tat(now.ticks().saturating_add(bounded))
     }
 
@@ -260,7 +260,7 @@ impl Gcra {
     #[must_use]
     pub const fn raise(&self, tat: Tat, now: Timestamp, missing: Missing) -> Tat {
         let ticks = (missing.0 as u128 * self.interval as u128) >> Missing::FRACTION_BITS;
-        let ticks = if ticks > self.floor as u128 { self.floor } else { ticks as u64 };
+        let ticks = if ticks > self.debt_limit as u128 { self.debt_limit } else { ticks as u64 };
         if ticks == 0 {
             return tat;
         }
@@ -270,12 +270,12 @@ impl Gcra {
     /// Returns the number of permits missing from the bucket. The number is rounded down, so a peer that applies it
     /// never charges too much.
     pub const fn missing(&self, tat: Tat, now: Timestamp) -> Missing {
-        self.missing_besides(tat, now, 0)
+        self.missing_without(tat, now, 0)
     }
 
     /// Like [`Gcra::missing`], but does not count this node's `unpublished` permits. Assumes that the node's share of
     /// the quota has not changed since these permits were admitted.
-    pub(crate) const fn missing_besides(&self, tat: Tat, now: Timestamp, unpublished: u64) -> Missing {
+    pub(crate) const fn missing_without(&self, tat: Tat, now: Timestamp, unpublished: u64) -> Missing {
         let ahead = tat.0.saturating_sub(now.ticks()).saturating_sub(unpublished.saturating_mul(self.price));
         let raw = ((ahead as u128) << Missing::FRACTION_BITS) / self.interval as u128;
         Missing(if raw > u64::MAX as u128 { u64::MAX } else { raw as u64 })
@@ -300,7 +300,7 @@ impl Gcra {
 
     /// Returns the TAT of a bucket that is at the debt limit at `now`.
     pub(crate) const fn latest(&self, now: Timestamp) -> Tat {
-        Tat(now.ticks().saturating_add(self.floor))
+        Tat(now.ticks().saturating_add(self.debt_limit))
     }
 
     const fn within_debt_limit(&self, tat: Tat, now: Timestamp, wanted: u64) -> Tat {

@@ -96,7 +96,7 @@ impl Quota {
     /// Panics if [`Quota::new`] would return an error. In a constant, this is a compile error. Use `new` for values
     /// that come from outside the program.
     pub const fn per_second(count: u64) -> Self {
-        Self::known_good(Self::new(count, Duration::from_secs(1)))
+        Self::expect_valid(Self::new(count, Duration::from_secs(1)))
     }
 
     /// Returns a quota of `count` permits per minute, with a burst of `count`.
@@ -105,7 +105,7 @@ impl Quota {
     ///
     /// Panics under the same conditions as [`Quota::per_second`].
     pub const fn per_minute(count: u64) -> Self {
-        Self::known_good(Self::new(count, Duration::from_secs(60)))
+        Self::expect_valid(Self::new(count, Duration::from_secs(60)))
     }
 
     /// Returns a quota of `count` permits per hour, with a burst of `count`.
@@ -114,7 +114,7 @@ impl Quota {
     ///
     /// Panics under the same conditions as [`Quota::per_second`].
     pub const fn per_hour(count: u64) -> Self {
-        Self::known_good(Self::new(count, Duration::from_secs(60 * 60)))
+        Self::expect_valid(Self::new(count, Duration::from_secs(60 * 60)))
     }
 
     /// Returns a quota of `count` permits per day of 24 hours, with a burst of `count`.
@@ -123,7 +123,7 @@ impl Quota {
     ///
     /// Panics under the same conditions as [`Quota::per_second`].
     pub const fn per_day(count: u64) -> Self {
-        Self::known_good(Self::new(count, Duration::from_secs(DAY)))
+        Self::expect_valid(Self::new(count, Duration::from_secs(DAY)))
     }
 
     /// Returns a quota of one permit every `interval`, with a burst of one.
@@ -132,7 +132,7 @@ impl Quota {
     ///
     /// Panics under the same conditions as [`Quota::per_second`].
     pub const fn every(interval: Duration) -> Self {
-        Self::known_good(Self::new(1, interval))
+        Self::expect_valid(Self::new(1, interval))
     }
 
     /// Returns a quota with the same rate and a burst of `burst` permits.
@@ -141,7 +141,7 @@ impl Quota {
     ///
     /// Panics if [`Quota::with_burst`] would return an error. In a constant, this is a compile error.
     pub const fn burst(self, burst: u64) -> Self {
-        Self::known_good(self.with_burst(burst))
+        Self::expect_valid(self.with_burst(burst))
     }
 
     /// Returns a copy of this quota that refuses every request. Decisions report these requests as
@@ -213,7 +213,7 @@ impl Quota {
     }
 
     #[allow(clippy::panic, reason = "documented: a quota written in the source code is invalid")]
-    const fn known_good(result: Result<Self, QuotaError>) -> Self {
+    const fn expect_valid(result: Result<Self, QuotaError>) -> Self {
         match result {
             Ok(quota) => quota,
             Err(error) => panic!("{}", error.summary()),

@@ -78,8 +78,8 @@ impl Cells {
     /// Finds the cell of `run` for `key`, and returns its index in the arena.
     pub(super) fn find(&self, run: RunSlot, key: ScopedDigest) -> Option<u32> {
         let hash = self.salt.hash(key.digest);
-        let is_it = |at: &u32| self.arena.get(*at).is_some_and(|node| node.key == key && node.run == run);
-        self.parts.get(part_of(hash))?.find(with_run(hash, run), is_it).copied()
+        let is_match = |at: &u32| self.arena.get(*at).is_some_and(|node| node.key == key && node.run == run);
+        self.parts.get(part_of(hash))?.find(with_run(hash, run), is_match).copied()
     }
 
     /// Adds a cell and returns its arena number, or `None` if there is no room. The run must not have a cell for the

@@ -35,7 +35,7 @@ pub(super) struct VersionEntry {
 const FULL: usize = 64;
 /// After a removal, two neighbouring blocks are joined if they have at most this many entries together. The limit is
 /// below [`FULL`], so that the next insertion does not split the joined block again.
-const JOINED: usize = FULL - FULL / 8;
+const MAX_JOINED_LEN: usize = FULL - FULL / 8;
 
 impl VersionIndex {
     pub(super) fn len(&self) -> usize {
@@ -134,12 +134,12 @@ impl VersionIndex {
         self.len -= 1;
         if left == 0 {
             self.blocks.remove(&base);
-        } else if left.is_multiple_of(FULL / 8) && !self.join_next(base, JOINED) {
+        } else if left.is_multiple_of(FULL / 8) && !self.join_next(base, MAX_JOINED_LEN) {
             // Only about every eighth removal from a block tries to join the block with a neighbour. So most removals
             // are cheap.
             let before = self.blocks.range(..base).next_back().map(|(before, _)| *before);
             if let Some(before) = before {
-                self.join_next(before, JOINED);
+                self.join_next(before, MAX_JOINED_LEN);
             }
         }
         Some(entry.cell)

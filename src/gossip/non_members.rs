@@ -41,22 +41,22 @@ impl NonMembers {
     /// Maximum number of messages per second from one address. All announcements count, even those of members. Other
     /// messages count only if they come from non-members. A joining node stays below this limit: it sends two
     /// announcements per second.
-    pub(super) const PER_ADDRESS: u64 = 10;
+    pub(super) const ADDRESS_RATE: u64 = 10;
     /// Maximum burst of messages from one address. A restarted node may send a few tens of messages in a row. This
     /// happens if its wall clock is behind the clock of the process that it replaces: the node then renews its identity
     /// again and again, and sends a message after each renewal.
     pub(super) const ADDRESS_BURST: u64 = 40;
     /// Maximum number of messages per second from all addresses together. This is also the maximum burst.
-    pub(super) const RECEIVED: u64 = 2_048;
+    pub(super) const RECEIVE_RATE: u64 = 2_048;
     /// Maximum number of datagrams per second to all non-members together. This is also the maximum burst.
-    pub(super) const SENT: u64 = 2_048;
+    pub(super) const SEND_RATE: u64 = 2_048;
     /// Maximum number of addresses that have a limit of their own. When this number is reached, the node forgets the
     /// addresses whose full burst is available. An address regains its full burst within four seconds.
-    pub(super) const ADDRESSES: usize = 4_096;
+    pub(super) const MAX_ADDRESSES: usize = 4_096;
 
     pub(super) const fn new() -> Self {
-        let received = Allowance::new(&Quota::per_second(Self::RECEIVED));
-        Self { by_addr: BTreeMap::new(), received, sent: Allowance::new(&Quota::per_second(Self::SENT)) }
+        let received = Allowance::new(&Quota::per_second(Self::RECEIVE_RATE));
+        Self { by_addr: BTreeMap::new(), received, sent: Allowance::new(&Quota::per_second(Self::SEND_RATE)) }
     }
 
     /// Returns whether to process a message that names `addr` as the address of its sender.
@@ -69,13 +69,13 @@ impl NonMembers {
         if !self.received.take(now) {
             return false;
         }
-        if self.by_addr.len() >= Self::ADDRESSES {
+        if self.by_addr.len() >= Self::MAX_ADDRESSES {
             self.by_addr.retain(|_, allowance| !allowance.tat.is_full_since(now));
-            if self.by_addr.len() >= Self::ADDRESSES {
+            if self.by_addr.len() >= Self::MAX_ADDRESSES {
                 return false;
             }
         }
-        let mut allowance = Allowance::new(&Quota::per_second(Self::PER_ADDRESS).burst(Self::ADDRESS_BURST));
+        let mut allowance = Allowance::new(&Quota::per_second(Self::ADDRESS_RATE).burst(Self::ADDRESS_BURST));
         let may = allowance.take(now);
         self.by_addr.insert(addr, allowance);
         may

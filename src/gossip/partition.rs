@@ -43,7 +43,7 @@ pub(super) struct Partition {
     leaving: BTreeSet<RunId>,
     missed: BTreeMap<RunId, Missed>,
     /// The earliest time at which the next member may be removed from `missed`.
-    next_given_up: Timestamp,
+    next_removal: Timestamp,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +54,7 @@ struct Missed {
 
 impl Partition {
     /// How long a missing member keeps its share of the quotas. It may still be admitting requests.
-    const PATIENCE: Duration = Duration::from_secs(300);
+    const MISSING_TTL: Duration = Duration::from_secs(300);
     /// Minimum time between two removals of missing members. Each removal increases this node's share of the quotas,
     /// and this share should grow slowly.
     const STEP: Duration = Duration::from_secs(1);
@@ -62,7 +62,7 @@ impl Partition {
     const MAX_MISSED: usize = MAX_RUNS;
 
     pub(super) fn new(policy: PartitionPolicy) -> Self {
-        Self { policy, leaving: BTreeSet::new(), missed: BTreeMap::new(), next_given_up: Timestamp::ZERO }
+        Self { policy, leaving: BTreeSet::new(), missed: BTreeMap::new(), next_removal: Timestamp::ZERO }
     }
 
     /// Notes that a member sent a leave message.
@@ -98,14 +98,14 @@ impl Partition {
             return false;
         }
         let longest = self.missed.iter().min_by_key(|(_, missed)| missed.since).map(|(run, _)| *run);
-        self.next_given_up = now.saturating_add(Self::STEP);
+        self.next_removal = now.saturating_add(Self::STEP);
         longest.is_some_and(|run| self.missed.remove(&run).is_some())
     }
 
     /// Returns the time at which the next missing member is to be removed.
     pub(super) fn next_timeout(&self) -> Timestamp {
-        let first = self.missed.values().map(|missed| missed.since.saturating_add(Self::PATIENCE)).min();
-        first.map_or(Timestamp::MAX, |first| first.max(self.next_given_up))
+        let first = self.missed.values().map(|missed| missed.since.saturating_add(Self::MISSING_TTL)).min();
+        first.map_or(Timestamp::MAX, |first| first.max(self.next_removal))
     }
 
     /// Returns the number of missing members.

@@ -16,8 +16,8 @@ use crate::bucket::Timestamp;
 #[derive(Debug)]
 pub(super) struct Pauses {
     /// A longer time than this between two inputs counts as a pause.
-    longest_rest: Duration,
-    last_turn: Timestamp,
+    max_input_gap: Duration,
+    last_input: Timestamp,
     /// When the last pause began.
     began: Timestamp,
     /// The time by which the node should have read all datagrams that were buffered during the last pause. A datagram
@@ -28,24 +28,24 @@ pub(super) struct Pauses {
 impl Pauses {
     /// How late an input may be before the delay counts as a pause. Shorter delays are normal on a busy machine, and do
     /// little harm: after a delayed update, a bucket is full again at most about a second late.
-    const LATE: Duration = Duration::from_secs(1);
+    const MAX_DELAY: Duration = Duration::from_secs(1);
     /// How long after a pause the node treats all datagrams as old. In this time, it can read a few hundred datagrams
     /// that were buffered during the pause. With a longer time, more new datagrams would count as old.
-    const DRAIN: Duration = Duration::from_millis(250);
+    const DRAIN_TIME: Duration = Duration::from_millis(250);
 
     pub(super) fn new(sync_interval: Duration, now: Timestamp) -> Self {
-        let longest_rest = sync_interval.saturating_add(Self::LATE);
-        Self { longest_rest, last_turn: now, began: now, drained: Timestamp::ZERO }
+        let max_input_gap = sync_interval.saturating_add(Self::MAX_DELAY);
+        Self { max_input_gap, last_input: now, began: now, drained: Timestamp::ZERO }
     }
 
     /// Records an input of the engine. Returns whether this input ends a pause.
-    pub(super) fn turn(&mut self, now: Timestamp) -> bool {
-        let paused = now.saturating_since(self.last_turn) > self.longest_rest;
+    pub(super) fn note_input(&mut self, now: Timestamp) -> bool {
+        let paused = now.saturating_since(self.last_input) > self.max_input_gap;
         if paused {
-            self.began = self.last_turn;
-            self.drained = now.saturating_add(Self::DRAIN);
+            self.began = self.last_input;
+            self.drained = now.saturating_add(Self::DRAIN_TIME);
         }
-        self.last_turn = self.last_turn.max(now);
+        self.last_input = self.last_input.max(now);
         paused
     }
 

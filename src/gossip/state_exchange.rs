@@ -18,15 +18,15 @@ use super::{
 };
 
 /// How long an exchange may go without progress.
-pub(super) const STALL: Duration = Duration::from_secs(5);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a peer may take to identify itself after it opened a stream. A member identifies itself as soon as it is
 /// connected.
-pub(super) const FIRST_FRAME: Duration = Duration::from_secs(2);
+pub(super) const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of bucket groups to read for one message to a newcomer. This takes less than a millisecond.
 const GROUPS_PER_PIECE: usize = 1024;
 /// Maximum duration of an exchange, even if it makes progress. This is twice the time that it takes to send a million
-/// keys at 10 Mbit/s. When an exchange is broken off, the node keeps everything that has arrived.
-pub(super) const LONGEST: Duration = Duration::from_secs(120);
+/// keys at 10 Mbit/s. When an exchange is aborted, the node keeps everything that has arrived.
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(120);
 
 /// One end of an exchange.
 pub(super) struct Exchange {
@@ -107,14 +107,14 @@ impl Exchange {
 
     /// Logs the end of the exchange, and whether it was complete.
     pub(super) fn log_end(&self, now: Timestamp) {
-        let (well, took) = (self.is_over(), now.saturating_since(self.began));
-        tracing::debug!(parent: &self.span, well, ?took, "exchange ended");
+        let (completed, took) = (self.is_over(), now.saturating_since(self.began));
+        tracing::debug!(parent: &self.span, completed, ?took, "exchange ended");
     }
 
-    /// Returns the time at which the exchange is to be broken off.
+    /// Returns the time at which the exchange times out.
     pub(super) fn deadline(&self) -> Timestamp {
-        let first = if self.is_proven { LONGEST } else { FIRST_FRAME };
-        self.began.saturating_add(first).min(self.active.saturating_add(STALL))
+        let first = if self.is_proven { MAX_DURATION } else { FIRST_FRAME_TIMEOUT };
+        self.began.saturating_add(first).min(self.active.saturating_add(STALL_TIMEOUT))
     }
 
     /// Returns whether both sides have received everything that they lacked.
@@ -137,7 +137,7 @@ impl Exchange {
     }
 
     /// Notes that the peer is a newcomer. Only newcomers get the list `members`, and levels of buckets without cells.
-    pub(super) fn welcome(&mut self, members: Vec<MemberUpdate>) {
+    pub(super) fn mark_newcomer(&mut self, members: Vec<MemberUpdate>) {
         self.newcomer = Some(Newcomer { members, group: Some(0) });
     }
 

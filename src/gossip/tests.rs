@@ -1,15 +1,15 @@
 //! Tests of a few engines in virtual time and without sockets. The simulator tests whole clusters.
 
 mod agreement;
+mod discovery;
 mod exact;
-mod found;
+mod extreme_values;
 mod hostile;
 mod interop;
 mod isolation;
 mod joins;
-mod life;
+mod lifecycle;
 mod non_members;
-mod nonsense;
 mod reports;
 mod sealed;
 mod settings;

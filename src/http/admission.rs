@@ -196,7 +196,7 @@ impl Admission {
             return Progress::Decided(verdict);
         }
         for (next, check) in checks.iter_mut().enumerate() {
-            let (op, permits) = self.question(check);
+            let (op, permits) = self.operation(check);
             let Some(answer) = check.limiter.call_now(op, check.key.as_bytes(), permits) else {
                 return Progress::Waiting(next, None);
             };
@@ -225,7 +225,7 @@ impl Admission {
             if verdict.is_none() {
                 let refund_if_dropped = self.refund_if_dropped(&checks[..at]);
                 let check = &mut checks[at];
-                let (op, permits) = self.question(check);
+                let (op, permits) = self.operation(check);
                 let answer = check.ask(op, permits).await;
                 refund_if_dropped.iter().for_each(Reservation::keep_estimate_if_dropped);
                 verdict = self.record(check, answer);
@@ -258,7 +258,7 @@ impl Admission {
         self.charges_first || check.reserves
     }
 
-    fn question<L: Clone>(self, check: &Check<'_, L>) -> (Op, u64) {
+    fn operation<L: Clone>(self, check: &Check<'_, L>) -> (Op, u64) {
         if self.is_charged_first(check) {
             (Op::Decide { keep: check.keep }, check.cost)
         } else {

@@ -302,8 +302,8 @@ impl Builder {
             InvalidSetting::check_range(field, value, range)?;
         }
         // The upper bound of `max_memory`: 64 GiB, or the whole address space of a 32-bit system.
-        let most_memory = usize::try_from(64_u64 << 30).unwrap_or(usize::MAX);
-        InvalidSetting::check_range("max_memory", self.max_memory, 1 << 20..=most_memory)?;
+        let memory_bound = usize::try_from(64_u64 << 30).unwrap_or(usize::MAX);
+        InvalidSetting::check_range("max_memory", self.max_memory, 1 << 20..=memory_bound)?;
         InvalidSetting::check_range("datagram_budget", pace.datagram_budget as usize, 10..=1_000_000)?;
         self.name()?;
         self.discoverers.iter().try_for_each(|discoverer| Ok(discoverer.validate_dyn()?))

@@ -33,8 +33,8 @@ const FEW: usize = 4;
 pub(super) fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'a>>) -> Decision {
     let now = shared.clock.now();
     let mut requests: SmallVec<[Request; FEW]> = SmallVec::new();
-    let mut limiting: SmallVec<[(&Scope, &[u8]); FEW]> = SmallVec::new();
-    let mut watching: SmallVec<[(ScopeLimit<'_>, Digest); FEW]> = SmallVec::new();
+    let mut enforced: SmallVec<[(&Scope, &[u8]); FEW]> = SmallVec::new();
+    let mut in_shadow_mode: SmallVec<[(ScopeLimit<'_>, Digest); FEW]> = SmallVec::new();
     let mut exempt = None;
     for limit in limits {
         let ScopeLimit { scope, key, cost, keep } = limit;
@@ -43,29 +43,29 @@ pub(super) fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = S
         match scope.override_of(key) {
             Some(Override::Exempt) => exempt = Some(controlled(&limit, digest, now)),
             Some(Override::Blocked) => return controlled(&limit, digest, now),
-            None if scope.is_shadow() => watching.push((limit, digest)),
+            None if scope.is_shadow() => in_shadow_mode.push((limit, digest)),
             None => {
                 requests.push(Request { rule: scope.spec.rule().keeping(keep), digest, cost });
-                limiting.push((scope, key));
+                enforced.push((scope, key));
             }
         }
     }
     let decision = shared.table.decide_all(&requests, || shared.clock.now());
     if let Some(decision) = &decision {
-        note(&limiting, &requests, decision);
+        note(&enforced, &requests, decision);
     }
     if let Some(refused) = decision.filter(|decision| !decision.allowed) {
         return refused;
     }
-    let (mut shadowed, mut watched) = (None, None);
-    for (limit, digest) in watching {
+    let (mut shadowed, mut shadow_decision) = (None, None);
+    for (limit, digest) in in_shadow_mode {
         let decision = controlled(&limit, digest, now);
-        let kept = if decision.shadowed { &mut shadowed } else { &mut watched };
+        let kept = if decision.shadowed { &mut shadowed } else { &mut shadow_decision };
         *kept = kept.or(Some(decision));
     }
-    let nothing_limits = || Decision::allow(u64::MAX, u64::MAX, Duration::ZERO);
+    let unlimited = || Decision::allow(u64::MAX, u64::MAX, Duration::ZERO);
     // Prefer a `shadowed` decision. It shows the caller that a scope in shadow mode would have refused the request.
-    shadowed.or(decision).or(watched).or(exempt).unwrap_or_else(nothing_limits)
+    shadowed.or(decision).or(shadow_decision).or(exempt).unwrap_or_else(unlimited)
 }
 
 /// Decides on one limit separately from the others, and counts the decision.
@@ -77,8 +77,8 @@ fn controlled(limit: &ScopeLimit<'_>, digest: Digest, now: Timestamp) -> Decisio
 }
 
 /// Counts an admitted request in every scope, but a refused request only in the scope that refused it.
-fn note(limiting: &[(&Scope, &[u8])], requests: &[Request], decision: &Decision) {
-    for ((scope, key), request) in limiting.iter().zip(requests) {
+fn note(enforced: &[(&Scope, &[u8])], requests: &[Request], decision: &Decision) {
+    for ((scope, key), request) in enforced.iter().zip(requests) {
         if decision.allowed || decision.policy == scope.name() {
             scope.spec.tally().count(decision);
             scope.spec.controls().note(request.digest, key, request.cost, decision);

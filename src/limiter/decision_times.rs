@@ -14,13 +14,13 @@ pub(super) struct Samples(Mutex<VecDeque<Duration>>);
 
 impl Samples {
     /// Maximum number of measurements. If there is no room, a new measurement replaces the oldest one.
-    const MOST: usize = if cfg!(feature = "metrics") { 256 } else { 0 };
+    const CAPACITY: usize = if cfg!(feature = "metrics") { 256 } else { 0 };
 
     /// Adds a measurement. Drops it if another thread uses the queue, so that deciding threads never wait for each
     /// other. The queue never grows, so a decision allocates nothing.
     fn put(&self, taken: Duration) {
         let Some(mut waiting) = self.0.try_lock() else { return };
-        if waiting.len() == Self::MOST {
+        if waiting.len() == Self::CAPACITY {
             waiting.pop_front();
         }
         waiting.push_back(taken);
@@ -29,20 +29,20 @@ impl Samples {
     /// Removes and returns all measurements.
     #[cfg(feature = "metrics")]
     pub(super) fn drain(&self) -> impl Iterator<Item = Duration> {
-        std::mem::replace(&mut *self.0.lock(), VecDeque::with_capacity(Self::MOST)).into_iter()
+        std::mem::replace(&mut *self.0.lock(), VecDeque::with_capacity(Self::CAPACITY)).into_iter()
     }
 }
 
 impl Default for Samples {
     fn default() -> Self {
-        Self(Mutex::new(VecDeque::with_capacity(Self::MOST)))
+        Self(Mutex::new(VecDeque::with_capacity(Self::CAPACITY)))
     }
 }
 
 /// Measures one decision, if it is part of the sample.
-pub(super) struct Watch(Option<Timestamp>);
+pub(super) struct Stopwatch(Option<Timestamp>);
 
-impl Watch {
+impl Stopwatch {
     #[inline(always)]
     pub(super) fn start(clock: &Clock) -> Self {
         if !cfg!(feature = "metrics") {

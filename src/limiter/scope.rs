@@ -10,7 +10,7 @@ use crate::{
     table::ScopeSpec,
 };
 
-use super::{Shared, decision_times::Watch};
+use super::{Shared, decision_times::Stopwatch};
 
 /// A named quota with its own key space, on the node of the [`Limiter`](super::Limiter) that created it.
 ///
@@ -38,7 +38,7 @@ impl Scope {
     }
 
     /// Number of keys that are looked up together. A core can fetch about this many cache lines in parallel.
-    const AT_ONCE: usize = 16;
+    const BATCH: usize = 16;
 
     /// Returns the scope's name; empty for the default scope.
     #[must_use]
@@ -80,7 +80,7 @@ impl Scope {
     /// Requests `cost` permits for `key` in this scope. See [`Limiter::check_n`](super::Limiter::check_n).
     #[inline]
     pub fn check_n(&self, key: impl AsRef<[u8]>, cost: u64) -> Decision {
-        let watch = Watch::start(&self.shared.clock);
+        let watch = Stopwatch::start(&self.shared.clock);
         let decision = self.decided(key.as_ref(), cost);
         self.spec.tally().count(&decision);
         watch.stop(&self.shared.clock, &self.shared.decision_times);
@@ -114,10 +114,10 @@ impl Scope {
     pub fn check_many<K: AsRef<[u8]>>(&self, keys: &[K]) -> Vec<Decision> {
         let table = &self.shared.table;
         let mut decisions = Vec::with_capacity(keys.len());
-        for keys in keys.chunks(Self::AT_ONCE) {
+        for keys in keys.chunks(Self::BATCH) {
             // Look up all buckets before the first decision, so that their memory is fetched in parallel.
             let look_up = |key: &K| table.place(self.spec.digest(key.as_ref()));
-            let places: SmallVec<[_; Self::AT_ONCE]> = keys.iter().map(look_up).collect();
+            let places: SmallVec<[_; Self::BATCH]> = keys.iter().map(look_up).collect();
             let (rule, controlled) = (self.spec.rule(), self.spec.controls().in_use());
             let clock = move || self.shared.clock.now();
             let now = clock();

@@ -14,10 +14,10 @@ use tokio::time::{sleep, timeout};
 use super::*;
 use crate::{DiscoverError, Discoverer, ManualClock, StaticDiscoverer};
 
-/// Waits until `is_so` returns `true`. The deadline is long because the machine may be busy.
-async fn eventually(what: &str, is_so: impl Fn() -> bool) {
+/// Waits until `condition` returns `true`. The deadline is long because the machine may be busy.
+async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let reached = timeout(Duration::from_secs(60), async {
-        while !is_so() {
+        while !condition() {
             sleep(Duration::from_millis(5)).await;
         }
     });

@@ -72,7 +72,7 @@ pub enum WaitError {
 
 /// How often a waiting caller checks its bucket. A higher quota or a refund can shorten the wait, but does not wake the
 /// caller.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Scope {
     /// Waits until a request for `key` is admitted in this scope. See
@@ -145,7 +145,7 @@ impl Scope {
         let clock = &self.shared.clock;
         let mut due = ready.saturating_add(jitter);
         while clock.now() < due {
-            clock.sleep_until(due.min(clock.now().saturating_add(LOOK_AGAIN))).await;
+            clock.sleep_until(due.min(clock.now().saturating_add(RECHECK_INTERVAL))).await;
             let seen = self.peek_n(key, cost);
             let left = if seen.allowed { Some(Duration::ZERO) } else { seen.retry_after };
             // The request can never be admitted any more, so waiting is useless. The caller returns the error.

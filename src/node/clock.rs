@@ -108,14 +108,14 @@ impl Clock {
 
 impl System {
     /// Maximum time between two readings that are treated as simultaneous, in nanoseconds.
-    const AT_ONCE: u64 = 5_000;
+    const MAX_READ_GAP: u64 = 5_000;
 
     #[inline]
     fn now(&self) -> u64 {
         // Relaxed ordering: no other data depends on these values. Outdated values are wrong by at most `LATEST_STEP`.
         let read = self.counted().wrapping_add(self.shared.behind.load(Relaxed));
         let latest = self.shared.latest.load(Relaxed);
-        if read.wrapping_sub(latest) < Clock::LATEST_STEP { read } else { self.ask() }
+        if read.wrapping_sub(latest) < Clock::LATEST_STEP { read } else { self.resync() }
     }
 
     #[inline]
@@ -125,19 +125,19 @@ impl System {
 
     /// Reads the operating system's clock, and stores its difference from the processor's counter.
     #[cold]
-    fn ask(&self) -> u64 {
+    fn resync(&self) -> u64 {
         let mut now = 0;
         // The two clocks can only be compared if they are read at almost the same time. If this thread was interrupted
         // between the readings, read both clocks again.
         for _ in 0..3 {
             let before = self.counted();
             now = u64::try_from(uptime().saturating_sub(self.start).as_nanos()).unwrap_or(u64::MAX);
-            if self.counted().wrapping_sub(before) <= Self::AT_ONCE {
+            if self.counted().wrapping_sub(before) <= Self::MAX_READ_GAP {
                 self.shared.behind.store(now.wrapping_sub(before), Relaxed);
                 break;
             }
         }
-        never_back(&self.shared.latest, now)
+        monotonic(&self.shared.latest, now)
     }
 }
 
@@ -151,7 +151,7 @@ impl fmt::Debug for System {
 /// behind would miss permits that have already returned, and refuse requests. All threads therefore use the latest time
 /// that any of them has read.
 #[inline]
-fn never_back(latest: &AtomicU64, read: u64) -> u64 {
+fn monotonic(latest: &AtomicU64, read: u64) -> u64 {
     // Relaxed ordering: no other data depends on this value. An outdated value is wrong by at most `LATEST_STEP`.
     let seen = latest.load(Relaxed);
     if read.saturating_sub(seen) >= Clock::LATEST_STEP {
@@ -200,10 +200,10 @@ impl From<ManualClock> for Clock {
 /// assert!(limiter.allow("user"));
 /// ```
 #[derive(Clone, Default)]
-pub struct ManualClock(Arc<Hand>);
+pub struct ManualClock(Arc<ManualTime>);
 
 #[derive(Default)]
-struct Hand {
+struct ManualTime {
     nanos: AtomicU64,
     moved: Notify,
 }

@@ -51,9 +51,9 @@ const MAX_WAITING: usize = 1 << 16;
 /// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long the last streams may take to finish after the engine has left the cluster.
-const LAST_STREAMS: Duration = Duration::from_millis(500);
+const STREAM_GRACE: Duration = Duration::from_millis(500);
 /// The driver's longest sleep, which is also the interval at which the driver publishes the list of members.
-const LONGEST_SLEEP: Duration = Duration::from_millis(250);
+const MAX_SLEEP: Duration = Duration::from_millis(250);
 
 /// How long a node waits after a panic of its engine before it rejoins. The pause limits the load if the same input
 /// makes every new engine panic.
@@ -186,10 +186,10 @@ impl Driver {
             if self.publish_events() {
                 break true;
             }
-            if now.saturating_since(published) >= LONGEST_SLEEP {
+            if now.saturating_since(published) >= MAX_SLEEP {
                 published = now;
                 self.shared.publish_members(&self.engine, self.clock.now());
-                if let Some(report) = self.drop_log.look(self.engine.drops(), now) {
+                if let Some(report) = self.drop_log.check(self.engine.drops(), now) {
                     report.log();
                 }
             }
@@ -200,7 +200,7 @@ impl Driver {
                 tokio::task::yield_now().await;
             }
 
-            let due = self.engine.poll_timeout().saturating_since(now).min(LONGEST_SLEEP);
+            let due = self.engine.poll_timeout().saturating_since(now).min(MAX_SLEEP);
             let accepting = accept_from <= now;
             let input = tokio::select! {
                 command = self.commands.recv() => Input::Command(command),
@@ -280,7 +280,7 @@ impl Driver {
 
         // Send the last datagrams, such as leave messages. If they are lost, peers detect the departure by probing.
         self.transmit(&mut blocked);
-        if left && tokio::time::timeout(LAST_STREAMS, streams.finish()).await.is_err() {
+        if left && tokio::time::timeout(STREAM_GRACE, streams.finish()).await.is_err() {
             tracing::debug!("aborting streams that did not finish in time");
         }
         *self.shared.stats.lock() = self.engine.stats();

@@ -10,12 +10,12 @@ use crate::{bucket::Timestamp, gossip::Drops};
 pub(super) struct DropLog {
     /// The source of the last datagram that was dropped.
     from: Option<SocketAddr>,
-    /// The counters of dropped frames, as of the last call of [`DropLog::look`].
+    /// The counters of dropped frames, as of the last call of [`DropLog::check`].
     seen: Drops,
     episode: Option<Episode>,
 }
 
-/// A period in which this node keeps dropping frames, with pauses shorter than [`DropLog::QUIET`].
+/// A period in which this node keeps dropping frames, with pauses shorter than [`DropLog::QUIET_PERIOD`].
 #[derive(Debug)]
 struct Episode {
     /// The counters of dropped frames before this episode of drops began.
@@ -35,14 +35,14 @@ pub(super) enum Report {
 
 impl DropLog {
     /// An episode ends when no frame has been dropped for this long.
-    const QUIET: Duration = Duration::from_secs(60);
+    const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
     pub(super) fn note_source(&mut self, from: SocketAddr) {
         self.from = Some(from);
     }
 
     /// Compares the counters of dropped frames with those of the last call. Returns what to log, if anything.
-    pub(super) fn look(&mut self, drops: &Drops, now: Timestamp) -> Option<Report> {
+    pub(super) fn check(&mut self, drops: &Drops, now: Timestamp) -> Option<Report> {
         if *drops != self.seen {
             let seen = std::mem::replace(&mut self.seen, *drops);
             let from = self.from.take();
@@ -52,7 +52,7 @@ impl DropLog {
             let causes = causes(&seen, drops, is_new);
             return (!causes.is_empty()).then_some(Report::Began { from, causes });
         }
-        let over = self.episode.take_if(|episode| now.saturating_since(episode.last_drop) >= Self::QUIET)?;
+        let over = self.episode.take_if(|episode| now.saturating_since(episode.last_drop) >= Self::QUIET_PERIOD)?;
         Some(Report::Ended { causes: causes(&over.before, drops, |_| true) })
     }
 }

@@ -85,7 +85,7 @@ impl Node {
     pub(crate) const CLOSE_DEADLINE: Duration = Duration::from_secs(3);
 
     /// Capacity of the driver's queue for requests in exact scopes. Callers wait while it is full.
-    const REQUESTS: usize = 1_024;
+    const MAX_REQUESTS: usize = 1_024;
 
     /// Spawns the node's tasks on the current runtime.
     pub(crate) fn start(
@@ -114,7 +114,7 @@ impl Node {
             ready: watch::Sender::new(false),
         });
         let (commands, command_receiver) = mpsc::channel(1);
-        let (requests, request_receiver) = mpsc::channel(Self::REQUESTS);
+        let (requests, request_receiver) = mpsc::channel(Self::MAX_REQUESTS);
         let (found, found_receiver) = mpsc::channel(1);
         let (alive, ended) = watch::channel(());
         let finding = find(discoverers, discover_interval, found, Arc::clone(&shared));
@@ -228,7 +228,7 @@ impl Node {
         let closing = async {
             // If sending fails, the driver has already ended.
             if self.commands.send(Command::Close).await.is_ok() {
-                let _the_end = ended.changed().await;
+                let _ended = ended.changed().await;
             }
         };
         if timeout(Self::CLOSE_DEADLINE, closing).await.is_err() {

@@ -90,8 +90,8 @@ fn source_address(from: SocketAddr, to: SocketAddr) -> io::Result<IpAddr> {
     let ip = socket.local_addr()?.ip();
     // An IPv6 network may have a router but no prefix. The host then has only a link-local address, which hosts outside
     // that network cannot reach.
-    let of_the_link = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    if ip.is_unspecified() || of_the_link { Err(io::ErrorKind::AddrNotAvailable.into()) } else { Ok(ip) }
+    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    if ip.is_unspecified() || is_link_local { Err(io::ErrorKind::AddrNotAvailable.into()) } else { Ok(ip) }
 }
 
 fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {

@@ -35,10 +35,10 @@ const LINGER: Duration = Duration::from_secs(1);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of events that wait for the driver. When the queue is full, stream tasks stop reading, which slows
 /// their peers down.
-const EVENTS: usize = 64;
+const MAX_EVENTS: usize = 64;
 /// Maximum number of frames that wait in one stream. The engine sends one frame at a time, and sometimes an answer in
 /// addition.
-const FRAMES: usize = 4;
+const MAX_FRAMES: usize = 4;
 /// Maximum number of stream tasks. While there are this many, new streams are refused. The engine keeps far fewer
 /// streams open, but the task of a closed stream continues until the peer has read everything.
 const MAX_TASKS: usize = 64;
@@ -60,7 +60,7 @@ struct OpenStream {
 impl Streams {
     /// Creates an empty set of streams, and the receiver of their events.
     pub(super) fn new() -> (Self, mpsc::Receiver<StreamEvent>) {
-        let (events, receiver) = mpsc::channel(EVENTS);
+        let (events, receiver) = mpsc::channel(MAX_EVENTS);
         (Self { tasks: JoinSet::new(), open: HashMap::new(), events }, receiver)
     }
 
@@ -126,7 +126,7 @@ impl Streams {
         first: usize,
         connect: impl Future<Output = io::Result<TcpStream>> + Send + 'static,
     ) {
-        let (frames, receiver) = mpsc::channel(FRAMES);
+        let (frames, receiver) = mpsc::channel(MAX_FRAMES);
         let events = self.events.clone();
         let task = self.tasks.spawn(async move {
             if let Err(error) = run(id, first, connect, receiver, &events).await {

@@ -2,7 +2,7 @@
 //! combinators accept any limiter with this trait.
 
 mod dynamic;
-mod reserve;
+mod reservation;
 
 use std::{error::Error, future::Future, pin::Pin};
 
@@ -12,7 +12,7 @@ use crate::{
 };
 
 pub use dynamic::{DynError, DynRateLimiter};
-pub(crate) use reserve::{Consumed, reservation};
+pub(crate) use reservation::{Consumed, reservation};
 
 /// A boxed future of a limiter's answer, for limiters that ask a server.
 pub type Answer<E> = Pin<Box<dyn Future<Output = Result<Decision, E>> + Send>>;

@@ -9,12 +9,12 @@ use crate::setting::InvalidSetting;
 /// Maximum length of a prefix or a limiter's name.
 pub(super) const MAX_NAME: usize = 64;
 /// Maximum length of a key that stays readable. Longer keys are replaced by a digest.
-const LONGEST_PLAIN: usize = 64;
+const MAX_PLAIN_LEN: usize = 64;
 /// Number of digest bytes in the text form of a key. At 160 bits, it is infeasible to find two keys with the same
 /// digest.
 const DIGEST_BYTES: usize = 20;
 /// Maximum length of the text that [`write`] appends.
-pub(super) const MAX_LEN: usize = 1 + LONGEST_PLAIN;
+pub(super) const MAX_LEN: usize = 1 + MAX_PLAIN_LEN;
 
 /// Appends the text form of `key` to `out`: at most [`MAX_LEN`] [plain](is_plain) characters.
 ///
@@ -23,7 +23,7 @@ pub(super) const MAX_LEN: usize = 1 + LONGEST_PLAIN;
 /// chooses a key that looks like the digest of another key.
 pub(super) fn write(key: &[u8], out: &mut String) {
     match std::str::from_utf8(key) {
-        Ok(plain) if plain.len() <= LONGEST_PLAIN && plain.bytes().all(is_plain) => {
+        Ok(plain) if plain.len() <= MAX_PLAIN_LEN && plain.bytes().all(is_plain) => {
             out.push('=');
             out.push_str(plain);
         }

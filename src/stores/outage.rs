@@ -38,8 +38,8 @@ pub(super) struct OutageLog {
     outage: Mutex<Option<Outage>>,
 }
 
-/// A period in which requests fail. It ends with the first success that comes at least [`OutageLog::QUIET`] after the
-/// last failure.
+/// A period in which requests fail. It ends with the first success that comes at least [`OutageLog::QUIET_PERIOD`]
+/// after the last failure.
 #[derive(Debug)]
 struct Outage {
     failures: u64,
@@ -49,7 +49,7 @@ struct Outage {
 impl OutageLog {
     /// Minimum time between the last failure and the end of an outage. If only some requests to a store fail, the
     /// successes in between do not end the outage, so they cause no log messages.
-    const QUIET: Duration = Duration::from_secs(10);
+    const QUIET_PERIOD: Duration = Duration::from_secs(10);
 
     pub(super) fn new(store: &'static str, clock: Clock) -> Self {
         Self { store, clock, outage: Mutex::default() }
@@ -84,7 +84,7 @@ impl OutageLog {
 
     /// Records a success. If an outage ends with this success, returns the number of failures during the outage.
     fn succeeded(&self, now: Timestamp) -> Option<u64> {
-        let is_over = |outage: &mut Outage| now.saturating_since(outage.last_failure) >= Self::QUIET;
+        let is_over = |outage: &mut Outage| now.saturating_since(outage.last_failure) >= Self::QUIET_PERIOD;
         self.outage.lock().take_if(is_over).map(|outage| outage.failures)
     }
 }

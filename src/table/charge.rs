@@ -65,8 +65,8 @@ impl Table {
             gcra.charge(tat, charge.as_of, charge.permits).max(gcra.raise(tat, charge.as_of, charge.missing))
         };
         let chain = self.index.lock(self.place(digest));
-        if let Some(slot) = chain.find(rule.measure.scope(), digest) {
-            let rule = self.measured(&slot, rule, now);
+        if let Some(slot) = chain.find(rule.quota_id.scope(), digest) {
+            let rule = self.rule_for(&slot, rule, now);
             let (before, after) = (slot.tat(), moved(&rule.gcra, slot.tat()));
             slot.set_tat(after);
             self.count_excess(&rule, before, &charge, now);
@@ -112,8 +112,8 @@ impl Table {
     /// debt, up to the debt limit. Returns the resulting state of the bucket.
     pub fn spend(&self, rule: &Rule, digest: Digest, permits: u64, now: Timestamp) -> Decision {
         let chain = self.index.lock(self.place(digest));
-        let known = chain.find(rule.measure.scope(), digest);
-        let rule = &known.map_or(*rule, |slot| self.measured(&slot, rule, now));
+        let known = chain.find(rule.quota_id.scope(), digest);
+        let rule = &known.map_or(*rule, |slot| self.rule_for(&slot, rule, now));
         let before = known.map_or_else(|| self.shared_tat(rule, digest, now), |slot| slot.tat());
         let after = rule.gcra.charge(before, now, permits);
         if permits == 0 || after == before {
@@ -136,10 +136,10 @@ impl Table {
     /// A key without a bucket of its own gets no permits back. Such a key either has all of its permits, or uses
     /// buckets that it shares with other keys.
     pub fn refund(&self, rule: &Rule, digest: Digest, permits: u64, now: Timestamp) -> Decision {
-        let scope = rule.measure.scope();
+        let scope = rule.quota_id.scope();
         let chain = self.index.lock(self.place(digest));
         let Some(slot) = chain.find(scope, digest) else { return rule.state(self.shared_tat(rule, digest, now), now) };
-        let rule = &self.measured(&slot, rule, now);
+        let rule = &self.rule_for(&slot, rule, now);
         let (after, given) = rule.gcra.refund(slot.tat(), now, permits);
         slot.set_tat(after);
         self.refunds.known.store(true, Relaxed);
@@ -156,8 +156,8 @@ impl Table {
     pub fn refunded(&self, rule: &Rule, digest: Digest, permits: u64, now: Timestamp) {
         self.refunds.known.store(true, Relaxed);
         let chain = self.index.lock(self.place(digest));
-        if let Some(slot) = chain.find(rule.measure.scope(), digest) {
-            let rule = self.measured(&slot, rule, now);
+        if let Some(slot) = chain.find(rule.quota_id.scope(), digest) {
+            let rule = self.rule_for(&slot, rule, now);
             slot.set_tat(rule.gcra.refund(slot.tat(), now, permits).0);
         }
     }

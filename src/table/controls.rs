@@ -54,7 +54,7 @@ impl Controls {
     pub fn set_shadow(&self, shadow: bool) {
         let overrides = self.overrides.write();
         self.shadow.store(shadow, Relaxed);
-        self.see_whether_in_use(&overrides);
+        self.update_in_use(&overrides);
     }
 
     /// Returns the override of a key, if it has one.
@@ -69,7 +69,7 @@ impl Controls {
             Some(to) => overrides.insert(key.into(), to),
             None => overrides.remove(key),
         };
-        self.see_whether_in_use(&overrides);
+        self.update_in_use(&overrides);
     }
 
     /// Starts to count the permits that each key requests, and keeps the counts of the top `room` keys. Discards
@@ -78,7 +78,7 @@ impl Controls {
         let overrides = self.overrides.write();
         self.top_keys.lock().restart(room);
         self.tracks.store(room != 0, Relaxed);
-        self.see_whether_in_use(&overrides);
+        self.update_in_use(&overrides);
     }
 
     /// Discards the count of each key. Called when the digests of keys have changed, because the counts are stored by
@@ -104,7 +104,7 @@ impl Controls {
         self.top_keys.lock().list(n)
     }
 
-    fn see_whether_in_use(&self, overrides: &HashMap<Box<[u8]>, Override>) {
+    fn update_in_use(&self, overrides: &HashMap<Box<[u8]>, Override>) {
         let in_use = self.is_shadow() || self.tracks.load(Relaxed) || !overrides.is_empty();
         self.in_use.store(in_use, Relaxed);
     }

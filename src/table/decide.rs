@@ -72,8 +72,8 @@ impl Table {
     ) -> Decision {
         let digest = place.digest();
         let chain = self.index.lock(place);
-        let Some(slot) = chain.find_measured(rule.measure, digest) else {
-            return self.decide_unmeasured(chain, Request { rule: *rule, digest, cost }, now, clock, tries);
+        let Some(slot) = chain.find_current(rule.quota_id, digest) else {
+            return self.decide_slow(chain, Request { rule: *rule, digest, cost }, now, clock, tries);
         };
         let tat = slot.tat();
         let Some(admitted) = rule.gcra.admit(tat, now, cost) else {
@@ -102,7 +102,7 @@ impl Table {
 
     /// Decides on a key that has no bucket, or whose bucket was last changed under another quota.
     #[cold]
-    fn decide_unmeasured(
+    fn decide_slow(
         &self,
         chain: Chain<'_>,
         request: Request,
@@ -111,8 +111,8 @@ impl Table {
         tries: u32,
     ) -> Decision {
         let Request { rule, digest, cost } = request;
-        if let Some(slot) = chain.find(rule.measure.scope(), digest) {
-            let rule = self.present_rule(&slot, &rule, now);
+        if let Some(slot) = chain.find(rule.quota_id.scope(), digest) {
+            let rule = self.current_rule(&slot, &rule, now);
             drop(chain);
             return self.attempt_again(Request { rule, ..request }, now, clock, tries);
         }
@@ -154,15 +154,15 @@ impl Table {
     /// Returns the rule that applies to the bucket. Read the bucket's TAT only after this call: if the scope's quota
     /// has changed, the call converts the TAT to the new quota.
     #[inline]
-    pub(super) fn measured(&self, slot: &Slot<'_>, rule: &Rule, now: Timestamp) -> Rule {
-        if slot.measure() == rule.measure { *rule } else { self.present_rule(slot, rule, now) }
+    pub(super) fn rule_for(&self, slot: &Slot<'_>, rule: &Rule, now: Timestamp) -> Rule {
+        if slot.quota_id() == rule.quota_id { *rule } else { self.current_rule(slot, rule, now) }
     }
 
     /// Returns what [`Table::decide`] would decide, without consuming permits.
     pub fn peek(&self, rule: &Rule, digest: Digest, cost: u64, now: Timestamp) -> Decision {
-        let (tat, rule) = match self.index.lock(self.place(digest)).find(rule.measure.scope(), digest) {
+        let (tat, rule) = match self.index.lock(self.place(digest)).find(rule.quota_id.scope(), digest) {
             Some(slot) => {
-                let rule = self.measured(&slot, rule, now);
+                let rule = self.rule_for(&slot, rule, now);
                 (slot.tat(), rule)
             }
             None => (self.shared_tat(rule, digest, now), *rule),
@@ -199,14 +199,14 @@ impl Table {
         let chains = self.index.lock_all(requests.iter().map(|request| request.digest));
         let mut demands: SmallVec<[Demand; FEW]> = SmallVec::new();
         for Request { rule, digest, cost } in requests {
-            let scope = rule.measure.scope();
-            let is_same = |demand: &&mut Demand| demand.digest == *digest && demand.rule.measure.scope() == scope;
+            let scope = rule.quota_id.scope();
+            let is_same = |demand: &&mut Demand| demand.digest == *digest && demand.rule.quota_id.scope() == scope;
             if let Some(demand) = demands.iter_mut().find(is_same) {
                 demand.cost = demand.cost.saturating_add(*cost);
                 continue;
             }
             let known = chains.of(*digest).and_then(|chain| chain.find(scope, *digest));
-            let rule = known.map_or(*rule, |slot| self.measured(&slot, rule, now));
+            let rule = known.map_or(*rule, |slot| self.rule_for(&slot, rule, now));
             let tat = known.map_or_else(|| self.shared_tat(&rule, *digest, now), |slot| slot.tat());
             demands.push(Demand { digest: *digest, rule, tat, cost: *cost });
         }
@@ -238,7 +238,7 @@ impl Table {
         for demand in demands.iter().filter(|demand| demand.cost != 0) {
             let Some(chain) = chains.of(demand.digest) else { continue };
             let Demand { digest, rule, tat, cost } = demand;
-            let marks = match chain.find(rule.measure.scope(), *digest) {
+            let marks = match chain.find(rule.quota_id.scope(), *digest) {
                 Some(slot) => self.consume(slot, *tat, *cost, rule, now),
                 None => {
                     added += 1;

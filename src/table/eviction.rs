@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{bucket::Timestamp, crdt::Digest};
 
-use super::{Measure, Table, group::Slot, index::Chain, sync::atomic::Ordering::Relaxed};
+use super::{QuotaId, Table, group::Slot, index::Chain, sync::atomic::Ordering::Relaxed};
 
 /// The position at which a sweep continues. The default is the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl Table {
         while group < len && places < count {
             let chain = self.index.lock_home(group);
             places += chain.places();
-            let dropped_here = chain.retain(|slot| !slot.may_go(full_since, publishes)) as u64;
+            let dropped_here = chain.retain(|slot| !slot.is_evictable(full_since, publishes)) as u64;
             if dropped_here != 0 {
                 // Lower the number of keys before the group is unlocked. Otherwise, the table could seem full to a new
                 // key, although this group has free slots.
@@ -58,13 +58,13 @@ impl Table {
     pub(super) fn insert<'c>(
         &self,
         chain: &'c Chain<'_>,
-        measure: Measure,
+        quota_id: QuotaId,
         digest: Digest,
         now: Timestamp,
     ) -> Option<Slot<'c>> {
         let slot = self.slot_for_new_key(chain, now);
         match slot {
-            Some(slot) => slot.fill(measure, digest),
+            Some(slot) => slot.fill(quota_id, digest),
             None => {
                 self.counters.untracked.fetch_add(1, Relaxed);
             }
@@ -78,8 +78,8 @@ impl Table {
     /// Never evicts a spent bucket, because its key would then be admitted again (see promise P5 in `DESIGN.md`).
     fn slot_for_new_key<'c>(&self, chain: &'c Chain<'_>, now: Timestamp) -> Option<Slot<'c>> {
         let (counters, publishes) = (&self.counters, self.publishes());
-        let is_full = |slot: &Slot<'_>| slot.may_go(now, publishes);
-        let is_unspent = |slot: &Slot<'_>| slot.owes_nothing(publishes) && !self.is_spent(slot, now);
+        let is_full = |slot: &Slot<'_>| slot.is_evictable(now, publishes);
+        let is_unspent = |slot: &Slot<'_>| slot.is_published(publishes) && !self.is_spent(slot, now);
         let is_below_cap = counters.keys.fetch_add(1, Relaxed) < self.max_keys;
         if is_below_cap && let Some(slot) = chain.home_slot() {
             return Some(slot);
@@ -122,15 +122,15 @@ impl Table {
         slot
     }
 
-    /// Searches the next few groups, and drops the first bucket for which `may_go` returns `true`. Returns whether a
-    /// bucket was dropped. Skips locked groups: the caller already holds a lock, so waiting for another lock could
-    /// cause a deadlock.
-    fn drop_elsewhere(&self, may_go: impl Fn(&Slot<'_>) -> bool) -> bool {
+    /// Searches the next few groups, and drops the first bucket for which `is_evictable` returns `true`. Returns
+    /// whether a bucket was dropped. Skips locked groups: the caller already holds a lock, so waiting for another lock
+    /// could cause a deadlock.
+    fn drop_elsewhere(&self, is_evictable: impl Fn(&Slot<'_>) -> bool) -> bool {
         let len = self.index.len();
         let hand = self.hand.fetch_add(Self::RECYCLE_GROUPS, Relaxed);
-        for look in 0..Self::RECYCLE_GROUPS {
-            let Some(chain) = self.index.try_lock_home(hand.wrapping_add(look) % len) else { continue };
-            if let Some(slot) = chain.slots().find(&may_go) {
+        for offset in 0..Self::RECYCLE_GROUPS {
+            let Some(chain) = self.index.try_lock_home(hand.wrapping_add(offset) % len) else { continue };
+            if let Some(slot) = chain.slots().find(&is_evictable) {
                 slot.clear();
                 self.counters.recycled.fetch_add(1, Relaxed);
                 return true;
@@ -140,17 +140,17 @@ impl Table {
     }
 
     fn is_spent(&self, slot: &Slot<'_>, now: Timestamp) -> bool {
-        self.scopes.get(slot.measure().scope()).is_some_and(|scope| scope.gcra().admit(slot.tat(), now, 1).is_none())
+        self.scopes.get(slot.quota_id().scope()).is_some_and(|scope| scope.gcra().admit(slot.tat(), now, 1).is_none())
     }
 }
 
 impl Slot<'_> {
     /// Returns whether the bucket has been full since `full_since` and has no unpublished permits.
-    fn may_go(&self, full_since: Timestamp, publishes: bool) -> bool {
-        self.owes_nothing(publishes) && self.tat().is_full_since(full_since)
+    fn is_evictable(&self, full_since: Timestamp, publishes: bool) -> bool {
+        self.is_published(publishes) && self.tat().is_full_since(full_since)
     }
 
-    fn owes_nothing(&self, publishes: bool) -> bool {
+    fn is_published(&self, publishes: bool) -> bool {
         !publishes || self.unpublished() == 0
     }
 }

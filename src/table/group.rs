@@ -8,7 +8,7 @@ use crate::{
 };
 
 use super::{
-    Measure, Rule, Unpublished,
+    QuotaId, Rule, Unpublished,
     sync::{
         Backoff,
         atomic::{
@@ -33,8 +33,8 @@ pub(super) struct Group {
     /// The number of unpublished permits of each bucket. It would saturate only if this node admitted 2^32 permits of
     /// one key between two flushes.
     unpublished: [AtomicU32; SLOTS],
-    /// For each bucket: its [`Measure`] and its flag [`URGENT`].
-    measures: [AtomicU16; SLOTS],
+    /// For each bucket: its [`QuotaId`] and its flag [`URGENT`].
+    quota_ids: [AtomicU16; SLOTS],
     /// The [`CoarseTime`] at which the first unpublished permit of each bucket was admitted.
     since: [AtomicU8; SLOTS],
     /// From the lowest bit up: whether the group is locked (1 bit), which slots are occupied (4 bits), and the
@@ -46,8 +46,8 @@ const LOCKED: u32 = 1;
 const OCCUPIED_SHIFT: u32 = 1;
 const OCCUPIED: u32 = ((1 << SLOTS) - 1) << OCCUPIED_SHIFT;
 const LINK_SHIFT: u32 = OCCUPIED_SHIFT + SLOTS as u32;
-/// A flag in `measures`: the unpublished permits of the bucket must not wait for the next regular flush.
-const URGENT: u16 = 1 << Measure::BITS;
+/// A flag in `quota_ids`: the unpublished permits of the bucket must not wait for the next regular flush.
+const URGENT: u16 = 1 << QuotaId::BITS;
 
 /// A link from a group to its next overflow group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,10 +118,10 @@ impl Group {
         self.header.store(self.header.load(Relaxed) & !LOCKED, Release);
     }
 
-    /// Returns the slot with this digest whose scope and quota satisfy `is_it`. The digest alone is not enough: clients
-    /// can construct two keys, in different scopes, that have the same digest.
+    /// Returns the slot with this digest whose scope and quota satisfy `is_match`. The digest alone is not enough:
+    /// clients can construct two keys, in different scopes, that have the same digest.
     #[inline]
-    pub(super) fn find(&self, digest: Digest, is_it: impl Fn(Measure) -> bool) -> Option<Slot<'_>> {
+    pub(super) fn find(&self, digest: Digest, is_match: impl Fn(QuotaId) -> bool) -> Option<Slot<'_>> {
         let mut matching = 0;
         for (at, word) in self.digests[0].iter().enumerate() {
             matching |= u32::from(word.load(Relaxed) == digest.word()) << at;
@@ -130,7 +130,7 @@ impl Group {
         while matching != 0 {
             let slot = self.slot(matching.trailing_zeros() as usize);
             let other_word = self.digests[1][slot.at].load(Relaxed);
-            if other_word == digest.other_word() && is_it(slot.measure()) {
+            if other_word == digest.other_word() && is_match(slot.quota_id()) {
                 return Some(slot);
             }
             matching &= matching - 1;
@@ -219,27 +219,27 @@ impl Slot<'_> {
 
     /// Returns the bucket's scope, and the quota with which its TAT was calculated.
     #[inline]
-    pub(super) fn measure(&self) -> Measure {
-        Measure::from_raw(self.group.measures[self.at].load(Relaxed) & !URGENT)
+    pub(super) fn quota_id(&self) -> QuotaId {
+        QuotaId::from_raw(self.group.quota_ids[self.at].load(Relaxed) & !URGENT)
     }
 
-    pub(super) fn set_measure(&self, measure: Measure) {
-        let measures = &self.group.measures[self.at];
-        measures.store(measures.load(Relaxed) & URGENT | measure.raw(), Relaxed);
+    pub(super) fn set_quota_id(&self, quota_id: QuotaId) {
+        let quota_ids = &self.group.quota_ids[self.at];
+        quota_ids.store(quota_ids.load(Relaxed) & URGENT | quota_id.raw(), Relaxed);
     }
 
     pub(super) fn is_urgent(&self) -> bool {
-        self.group.measures[self.at].load(Relaxed) & URGENT != 0
+        self.group.quota_ids[self.at].load(Relaxed) & URGENT != 0
     }
 
     /// Puts a full bucket for `digest` into this slot, and overwrites the slot's contents.
-    pub(super) fn fill(&self, measure: Measure, digest: Digest) {
+    pub(super) fn fill(&self, quota_id: QuotaId, digest: Digest) {
         let (group, at) = (self.group, self.at);
         group.digests[0][at].store(digest.word(), Relaxed);
         group.digests[1][at].store(digest.other_word(), Relaxed);
         group.tats[at].store(Tat::FULL.raw(), Relaxed);
         group.unpublished[at].store(0, Relaxed);
-        group.measures[at].store(measure.raw(), Relaxed);
+        group.quota_ids[at].store(quota_id.raw(), Relaxed);
         group.since[at].store(0, Relaxed);
         group.update_header(|header| header | 1 << at << OCCUPIED_SHIFT);
     }
@@ -251,10 +251,10 @@ impl Slot<'_> {
 
     /// Copies this bucket into another slot, and overwrites the other slot's contents.
     pub(super) fn copy_to(&self, to: &Slot<'_>) {
-        to.fill(self.measure(), self.digest());
+        to.fill(self.quota_id(), self.digest());
         to.set_tat(self.tat());
         to.group.unpublished[to.at].store(self.group.unpublished[self.at].load(Relaxed), Relaxed);
-        to.group.measures[to.at].store(self.group.measures[self.at].load(Relaxed), Relaxed);
+        to.group.quota_ids[to.at].store(self.group.quota_ids[self.at].load(Relaxed), Relaxed);
         to.group.since[to.at].store(self.group.since[self.at].load(Relaxed), Relaxed);
     }
 
@@ -278,8 +278,8 @@ impl Slot<'_> {
         if weight <= rule.gcra.slack(tat, now) || self.is_urgent() {
             return false;
         }
-        let measure = &self.group.measures[self.at];
-        measure.store(measure.load(Relaxed) | URGENT, Relaxed);
+        let quota_id = &self.group.quota_ids[self.at];
+        quota_id.store(quota_id.load(Relaxed) | URGENT, Relaxed);
         true
     }
 
@@ -292,7 +292,7 @@ impl Slot<'_> {
         if taken == unpublished {
             // Clear the flag `URGENT` here, because a flush skips buckets without unpublished permits. While the flag
             // is set, the bucket cannot wake the gossip task again.
-            self.group.measures[self.at].store(self.measure().raw(), Relaxed);
+            self.group.quota_ids[self.at].store(self.quota_id().raw(), Relaxed);
         }
         taken
     }
@@ -303,11 +303,11 @@ impl Slot<'_> {
         if permits == 0 {
             return None;
         }
-        let measure = self.measure();
+        let quota_id = self.quota_id();
         self.group.unpublished[self.at].store(0, Relaxed);
-        self.group.measures[self.at].store(measure.raw(), Relaxed);
+        self.group.quota_ids[self.at].store(quota_id.raw(), Relaxed);
         let since = CoarseTime::from_raw(self.group.since[self.at].load(Relaxed));
-        Some(Unpublished { scope: measure.scope(), digest: self.digest(), permits, age: since.age(now) })
+        Some(Unpublished { scope: quota_id.scope(), digest: self.digest(), permits, age: since.age(now) })
     }
 }
 

@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 use crate::crdt::{Digest, Salt};
 
 use super::{
-    Measure, ScopeIndex,
+    QuotaId, ScopeIndex,
     group::{Group, OverflowLink, SLOTS, Slot},
     groups::{Groups, Overflow},
     sync::{
@@ -263,19 +263,19 @@ impl Chain<'_> {
 
     #[inline]
     pub(super) fn find(&self, scope: ScopeIndex, digest: Digest) -> Option<Slot<'_>> {
-        self.groups().find_map(|group| group.find(digest, |measure| measure.scope() == scope))
+        self.groups().find_map(|group| group.find(digest, |quota_id| quota_id.scope() == scope))
     }
 
     /// Returns the bucket of `digest` in this scope, but only if its TAT was calculated with this quota.
     #[inline]
-    pub(super) fn find_measured(&self, measure: Measure, digest: Digest) -> Option<Slot<'_>> {
-        let here = self.home.find(digest, |found| found == measure);
-        here.or_else(|| self.home.link().and_then(|link| self.find_measured_from(link, measure, digest)))
+    pub(super) fn find_current(&self, quota_id: QuotaId, digest: Digest) -> Option<Slot<'_>> {
+        let here = self.home.find(digest, |found| found == quota_id);
+        here.or_else(|| self.home.link().and_then(|link| self.find_current_from(link, quota_id, digest)))
     }
 
     #[cold]
-    fn find_measured_from(&self, link: OverflowLink, measure: Measure, digest: Digest) -> Option<Slot<'_>> {
-        self.groups_from(Some(link)).find_map(|group| group.find(digest, |found| found == measure))
+    fn find_current_from(&self, link: OverflowLink, quota_id: QuotaId, digest: Digest) -> Option<Slot<'_>> {
+        self.groups_from(Some(link)).find_map(|group| group.find(digest, |found| found == quota_id))
     }
 
     /// Returns the number of slots, in use or not.

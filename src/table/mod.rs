@@ -65,7 +65,7 @@ pub use controls::{Controls, Override};
 pub use decide::Request;
 pub use eviction::SweepPosition;
 pub use index::Place;
-pub use scopes::{Measure, Rule, ScopeIndex, ScopeSpec, Scopes};
+pub use scopes::{QuotaId, Rule, ScopeIndex, ScopeSpec, Scopes};
 pub use tally::{Outcome, Tally};
 pub use top_keys::TopKey;
 
@@ -131,7 +131,7 @@ pub struct Table {
     /// take the same lock, so each decision sees whether an earlier one has set this flag.
     has_shared_buckets: AtomicBool,
     /// Permits that this node has admitted for keys that [share buckets](shared_buckets), but has not published yet.
-    unremembered: Outbox,
+    shared_outbox: Outbox,
     /// The group at which the next search for a bucket to evict begins.
     hand: CachePadded<AtomicUsize>,
 }
@@ -164,7 +164,7 @@ impl Table {
     /// Returns an empty table.
     pub fn new(options: TableOptions) -> Self {
         let max_keys = options.max_keys.max(1);
-        let most_groups = Index::homes_for(max_keys);
+        let group_limit = Index::homes_for(max_keys);
         // Nodes that publish digests need the same hash key. Other nodes use a random one, so that clients cannot
         // construct collisions.
         let digest_key = if options.publish { DigestKey::PUBLIC } else { DigestKey::new(options.seed) };
@@ -173,14 +173,14 @@ impl Table {
             max_keys: max_keys as u64,
             scopes: Scopes::new(digest_key),
             publish: AtomicBool::new(options.publish),
-            dirty: Marks::new(most_groups),
-            urgent: Marks::new(most_groups),
+            dirty: Marks::new(group_limit),
+            urgent: Marks::new(group_limit),
             any_urgent: CachePadded::default(),
             wake: OnceLock::new(),
             counters: CachePadded::default(),
             refunds: Refunds::new(max_keys),
             has_shared_buckets: AtomicBool::new(false),
-            unremembered: Outbox::new(max_keys),
+            shared_outbox: Outbox::new(max_keys),
             hand: CachePadded::default(),
         }
     }
@@ -226,16 +226,16 @@ impl Table {
     /// exchanged such results, the errors would spread from node to node.
     pub fn missing_for_newcomer(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Missing {
         self.missing_of_bucket(rule, digest, now).unwrap_or_else(|| {
-            let unpublished = self.unremembered.permits_of(rule.measure.scope(), digest);
-            rule.gcra.missing_besides(self.shared_tat(rule, digest, now), now, unpublished)
+            let unpublished = self.shared_outbox.permits_of(rule.quota_id.scope(), digest);
+            rule.gcra.missing_without(self.shared_tat(rule, digest, now), now, unpublished)
         })
     }
 
     fn missing_of_bucket(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Option<Missing> {
         let chain = self.index.lock(self.place(digest));
-        let slot = chain.find(rule.measure.scope(), digest)?;
-        let rule = self.measured(&slot, rule, now);
-        Some(rule.gcra.missing_besides(slot.tat(), now, slot.unpublished()))
+        let slot = chain.find(rule.quota_id.scope(), digest)?;
+        let rule = self.rule_for(&slot, rule, now);
+        Some(rule.gcra.missing_without(slot.tat(), now, slot.unpublished()))
     }
 
     /// Returns how many permits are [missing](Table::missing) from each bucket in one home group and its overflow
@@ -247,9 +247,9 @@ impl Table {
         }
         let chain = self.index.lock_home(home);
         let levels = chain.slots().filter_map(|slot| {
-            let spec = self.scopes.get(slot.measure().scope())?;
-            let gcra = self.measure_anew(&slot, &spec, now).gcra;
-            let missing = gcra.missing_besides(slot.tat(), now, slot.unpublished());
+            let spec = self.scopes.get(slot.quota_id().scope())?;
+            let gcra = self.convert_tat(&slot, &spec, now).gcra;
+            let missing = gcra.missing_without(slot.tat(), now, slot.unpublished());
             let key = ScopedDigest { scope: spec.id(), digest: slot.digest() };
             (missing != Missing::default()).then_some((key, missing))
         });

@@ -39,7 +39,7 @@ impl Marks {
     }
 
     /// Returns 64 bits. If bit `n` is set, the group `64 * word + n` may have unpublished permits.
-    pub(super) fn look(&self, word: usize) -> u64 {
+    pub(super) fn peek(&self, word: usize) -> u64 {
         self.words.get(word).map_or(0, |word| word.load(Ordering::Relaxed))
     }
 
@@ -101,7 +101,7 @@ impl Table {
     ) -> Option<usize> {
         let next = self.collect(&self.dirty, from, batch_len, into, |slot| slot.take_unpublished(now));
         if next.is_none() {
-            into.extend(self.unremembered.take(batch_len, now));
+            into.extend(self.shared_outbox.take(batch_len, now));
         }
         next
     }
@@ -131,9 +131,9 @@ impl Table {
 
     /// Returns the number of unpublished permits of all keys. Locks each marked group.
     pub fn unpublished(&self) -> u64 {
-        let mut permits = self.unremembered.permits();
+        let mut permits = self.shared_outbox.permits();
         for word in 0..self.index.len().div_ceil(Marks::PER_WORD) {
-            for group in Marks::groups(word, self.dirty.look(word)) {
+            for group in Marks::groups(word, self.dirty.peek(word)) {
                 let chain = self.index.lock_home(group);
                 permits = chain.slots().fold(permits, |sum, slot| sum.saturating_add(slot.unpublished()));
             }

@@ -29,12 +29,12 @@ pub struct ScopeIndex(u16);
 /// Under another quota, the same TAT would mean a different number of missing permits. So each bucket stores which of
 /// the scope's last four quotas applies to its TAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Measure(u16);
+pub struct QuotaId(u16);
 
-impl Measure {
+impl QuotaId {
     const INDEX_BITS: u32 = 13;
     const INDEX: u16 = (1 << Self::INDEX_BITS) - 1;
-    /// The number of bits that a `Measure` takes in a bucket.
+    /// The number of bits that a `QuotaId` takes in a bucket.
     pub(super) const BITS: u32 = Self::INDEX_BITS + Self::GENERATION_BITS;
     const GENERATION_BITS: u32 = 2;
     /// The number of quotas that a scope remembers: the current one, and earlier ones that some buckets still use.
@@ -78,11 +78,11 @@ pub struct ScopeSpec {
     hasher: ScopeHasher,
     /// The current [`Rule`] of this scope, without its `name`.
     rule: SharedWords<{ Rule::WORDS }>,
-    /// The refill time of one permit, in ticks, for each of the latest quotas. Indexed by `Measure::generation`.
+    /// The refill time of one permit, in ticks, for each of the latest quotas. Indexed by `QuotaId::generation`.
     ///
     /// Relaxed ordering is enough. An entry is written before any bucket refers to it, and buckets are written and read
     /// only under the lock of their group. So a thread that reads a bucket also sees its entry.
-    intervals: [AtomicU64; Measure::GENERATIONS],
+    intervals: [AtomicU64; QuotaId::GENERATIONS],
     /// The quota as the caller specified it. It has no lock, because the middleware reads it for each request.
     /// A writer must hold the write lock of `Scopes::inner`.
     quota: SharedWords<4>,
@@ -96,7 +96,7 @@ pub struct ScopeSpec {
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
     /// The scope and its current quota, in the form that buckets store.
-    pub measure: Measure,
+    pub quota_id: QuotaId,
     /// The quota, converted to ticks.
     pub gcra: Gcra,
     /// The higher this value, the sooner this node publishes a key's unpublished permits. The value is 0 if the node
@@ -111,16 +111,16 @@ impl Rule {
 
     #[inline(always)]
     fn from_words(
-        [interval, price, tolerance, burst, push_weight, measure]: [u64; Self::WORDS],
+        [interval, price, tolerance, burst, push_weight, quota_id]: [u64; Self::WORDS],
         name: &'static str,
     ) -> Self {
-        let measure = Measure::from_raw(measure as u16);
-        Self { measure, gcra: Gcra::from_parts(interval, price, tolerance, burst), push_weight, name }
+        let quota_id = QuotaId::from_raw(quota_id as u16);
+        Self { quota_id, gcra: Gcra::from_parts(interval, price, tolerance, burst), push_weight, name }
     }
 
     fn words(&self) -> [u64; Self::WORDS] {
         let [interval, price, tolerance, burst] = self.gcra.parts();
-        [interval, price, tolerance, burst, self.push_weight, self.measure.raw().into()]
+        [interval, price, tolerance, burst, self.push_weight, self.quota_id.raw().into()]
     }
 
     /// Returns whether this node has peers.
@@ -202,9 +202,9 @@ impl ScopeSpec {
         Rule::from_words(self.rule.read(), self.name)
     }
 
-    /// Returns the refill time of one permit, in ticks, under the quota that `measure` identifies.
-    pub(super) fn interval_of(&self, measure: Measure) -> u64 {
-        self.intervals[measure.generation()].load(Relaxed)
+    /// Returns the refill time of one permit, in ticks, under the quota that `quota_id` identifies.
+    pub(super) fn interval_of(&self, quota_id: QuotaId) -> u64 {
+        self.intervals[quota_id.generation()].load(Relaxed)
     }
 
     /// Returns the shared buckets for keys that the table has no room for. These buckets are created when the first
@@ -237,19 +237,19 @@ struct Inner {
 }
 
 impl Inner {
-    fn rule(&self, quota: &Quota, measure: Measure, name: &'static str) -> Rule {
+    fn rule(&self, quota: &Quota, quota_id: QuotaId, name: &'static str) -> Rule {
         let (seen, all) = self.share;
         let gcra = Gcra::new(quota).with_share(seen, all);
         // A key is urgent once `2 * peers * unpublished > remaining`. Both sides of this inequality are multiplied by
         // the refill time of one permit, because buckets store times instead of permits.
         let push_weight = (self.peers as u64).saturating_mul(2).saturating_mul(gcra.interval());
-        Rule { measure, gcra, push_weight, name }
+        Rule { quota_id, gcra, push_weight, name }
     }
 }
 
 impl Scopes {
     /// The maximum number of scopes of one node: a bucket has 13 bits for its scope's number.
-    pub const MAX: usize = 1 << Measure::INDEX_BITS;
+    pub const MAX: usize = 1 << QuotaId::INDEX_BITS;
 
     /// Returns an empty set of scopes. While no [secret](Self::set_secret) is set, `default_key` is the hash key.
     pub(super) fn new(default_key: DigestKey) -> Self {
@@ -274,7 +274,7 @@ impl Scopes {
             panic!("a limiter has at most {} scopes; use keys instead of more scopes", Self::MAX);
         };
         let name = permanent(name);
-        let rule = inner.rule(&quota, Measure::first(ScopeIndex(index)), name);
+        let rule = inner.rule(&quota, QuotaId::first(ScopeIndex(index)), name);
         let spec = Arc::new(ScopeSpec {
             index: ScopeIndex(index),
             id,
@@ -320,9 +320,9 @@ impl Scopes {
         if spec.quota() == quota {
             return None;
         }
-        let measure = spec.rule().measure.next();
-        let rule = inner.rule(&quota, measure, spec.name);
-        spec.intervals[measure.generation()].store(rule.gcra.interval(), Relaxed);
+        let quota_id = spec.rule().quota_id.next();
+        let rule = inner.rule(&quota, quota_id, spec.name);
+        spec.intervals[quota_id.generation()].store(rule.gcra.interval(), Relaxed);
         spec.quota.write(quota.words());
         spec.rule.write(rule.words());
         Some(changing)
@@ -353,7 +353,7 @@ impl Scopes {
         inner.peers = peers;
         inner.share = (seen, seen.saturating_add(u32::try_from(missed).unwrap_or(u32::MAX)));
         for spec in &inner.specs {
-            spec.rule.write(inner.rule(&spec.quota(), spec.rule().measure, spec.name).words());
+            spec.rule.write(inner.rule(&spec.quota(), spec.rule().quota_id, spec.name).words());
         }
     }
 }
@@ -376,8 +376,8 @@ impl Table {
         while home < self.index.len() {
             let chain = self.index.lock_home(home);
             let now = clock();
-            for slot in chain.slots().filter(|slot| slot.measure().scope() == spec.index()) {
-                self.measure_anew(&slot, spec, now);
+            for slot in chain.slots().filter(|slot| slot.quota_id().scope() == spec.index()) {
+                self.convert_tat(&slot, spec, now);
             }
             home += 1;
         }
@@ -386,21 +386,21 @@ impl Table {
     /// Converts the bucket to the scope's current quota, and returns the current rule. Called if the quota has changed
     /// since the bucket was last used, or since the caller read `rule`.
     #[cold]
-    pub(super) fn present_rule(&self, slot: &Slot<'_>, rule: &Rule, now: Timestamp) -> Rule {
-        let Some(spec) = self.scopes.get(rule.measure.scope()) else {
+    pub(super) fn current_rule(&self, slot: &Slot<'_>, rule: &Rule, now: Timestamp) -> Rule {
+        let Some(spec) = self.scopes.get(rule.quota_id.scope()) else {
             debug_assert!(false, "scopes are never removed");
             return *rule;
         };
-        self.measure_anew(slot, &spec, now).keeping(rule.gcra.kept())
+        self.convert_tat(slot, &spec, now).keeping(rule.gcra.kept())
     }
 
     /// Recalculates the bucket's TAT if the scope's quota has changed since the TAT was set. Returns the current rule.
-    pub(super) fn measure_anew(&self, slot: &Slot<'_>, spec: &ScopeSpec, now: Timestamp) -> Rule {
+    pub(super) fn convert_tat(&self, slot: &Slot<'_>, spec: &ScopeSpec, now: Timestamp) -> Rule {
         let rule = spec.rule();
-        let measure = slot.measure();
-        if measure != rule.measure {
-            slot.set_tat(rule.gcra.measure_anew(slot.tat(), now, spec.interval_of(measure)));
-            slot.set_measure(rule.measure);
+        let quota_id = slot.quota_id();
+        if quota_id != rule.quota_id {
+            slot.set_tat(rule.gcra.convert_tat(slot.tat(), now, spec.interval_of(quota_id)));
+            slot.set_quota_id(rule.quota_id);
         }
         rule
     }

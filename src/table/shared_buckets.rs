@@ -89,7 +89,7 @@ impl Table {
         if !self.has_shared_buckets.load(Relaxed) {
             return Tat::FULL;
         }
-        let spec = self.scopes.get(rule.measure.scope());
+        let spec = self.scopes.get(rule.quota_id.scope());
         let shared = spec.as_ref().and_then(|spec| spec.shared_buckets().get());
         let limit = rule.gcra.latest(now.saturating_add(Self::CLOCK_TOLERANCE));
         shared.map_or(Tat::FULL, |shared| shared.tat(self.salt().hash(digest), limit))
@@ -107,17 +107,17 @@ impl Table {
         admitted: u64,
         now: Timestamp,
     ) -> NewMarks {
-        if let Some(slot) = self.insert(chain, rule.measure, digest, now) {
+        if let Some(slot) = self.insert(chain, rule.quota_id, digest, now) {
             return self.consume(slot, tat, admitted, rule, now);
         }
-        let scope = rule.measure.scope();
+        let scope = rule.quota_id.scope();
         if let Some(spec) = self.scopes.get(scope) {
             let shared = spec.shared_buckets().get_or_init(|| SharedBuckets::new(self.max_keys as usize));
             shared.raise(self.salt().hash(digest), tat);
             self.has_shared_buckets.store(true, Relaxed);
         }
         if admitted != 0 && self.publishes() {
-            self.unremembered.add(scope, digest, admitted, now);
+            self.shared_outbox.add(scope, digest, admitted, now);
         }
         NewMarks::default()
     }

@@ -6,11 +6,11 @@ mod clock;
 mod concurrency;
 mod corrections;
 mod decide;
-mod figures;
 mod growth;
 mod model;
 mod outbox;
 mod quotas;
+mod stats;
 mod sweep;
 mod urgency;
 
@@ -45,10 +45,10 @@ fn sweep_all(table: &Table, idle: Duration, now: Timestamp) {
 }
 
 /// A seeded random number generator, for tests that need no shrinking.
-struct Dice(u64);
+struct TestRng(u64);
 
-impl Dice {
-    fn roll(&mut self) -> u64 {
+impl TestRng {
+    fn next_u64(&mut self) -> u64 {
         // SplitMix64.
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;

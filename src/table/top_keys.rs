@@ -34,7 +34,7 @@ pub(super) struct TopKeys {
 
 impl TopKeys {
     /// The maximum length of a stored key, in bytes. Longer keys are truncated.
-    const LONGEST_KEY: usize = 256;
+    const MAX_KEY_LEN: usize = 256;
 
     pub(super) fn room(&self) -> usize {
         self.room
@@ -65,7 +65,7 @@ impl TopKeys {
             asked
         });
         let asked = uncertain.saturating_add(cost);
-        let key = key[..key.len().min(Self::LONGEST_KEY)].to_vec();
+        let key = key[..key.len().min(Self::MAX_KEY_LEN)].to_vec();
         self.by_digest.insert(digest, TopKey { key, asked, admitted, uncertain });
         self.by_asked.insert((asked, digest));
     }

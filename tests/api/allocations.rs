@@ -15,10 +15,10 @@ use peerlimit::{
 };
 
 /// The documented maximum of heap bytes per bucket, for a table that is nearly full.
-const BYTES_A_BUCKET: u64 = TableOptions::BYTES_PER_BUCKET as u64;
+const BYTES_PER_BUCKET: u64 = TableOptions::BYTES_PER_BUCKET as u64;
 /// The documented maximum of heap bytes per cell of the replica log. The tests check this maximum for keys with one
 /// cell and for keys with ten cells.
-const BYTES_A_CELL: u64 = LogLimits::BYTES_PER_CELL as u64;
+const BYTES_PER_CELL: u64 = LogLimits::BYTES_PER_CELL as u64;
 const MILLION: usize = 1_000_000;
 
 /// A quota so large that no request is refused.
@@ -124,7 +124,7 @@ fn bucket_takes_at_most_the_documented_memory() {
         }
         table
     });
-    assert!(bytes <= BYTES_A_BUCKET, "{bytes} bytes per bucket");
+    assert!(bytes <= BYTES_PER_BUCKET, "{bytes} bytes per bucket");
 }
 
 /// The replica log of a node that receives updates from other nodes.
@@ -166,7 +166,7 @@ fn cell_takes_at_most_the_documented_memory() {
             assert_eq!(receiver.log.cells(), MILLION);
             receiver
         });
-        assert!(bytes <= BYTES_A_CELL, "{bytes} bytes per cell with {runs} runs");
+        assert!(bytes <= BYTES_PER_CELL, "{bytes} bytes per cell with {runs} runs");
     }
 }
 
@@ -191,6 +191,6 @@ fn cell_updates_rarely_allocate() {
             receiver
         });
         assert!(allocations <= MILLION as u64 / 32, "{allocations} allocations for a million cells with {runs} runs");
-        assert!(bytes <= BYTES_A_CELL, "{bytes} bytes per cell with {runs} runs");
+        assert!(bytes <= BYTES_PER_CELL, "{bytes} bytes per cell with {runs} runs");
     }
 }

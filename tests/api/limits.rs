@@ -13,7 +13,7 @@ use peerlimit::{Decision, Limiter, ManualClock, Quota, RateLimiter, Scope, Stati
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use tokio::task::{JoinSet, yield_now};
 
-use crate::patience::eventually;
+use crate::wait_async::eventually;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);

@@ -20,7 +20,7 @@ mod layers;
 mod limits;
 #[path = "../support/log.rs"]
 mod log;
-#[path = "../support/patience.rs"]
-mod patience;
 mod time;
+#[path = "../support/wait_async.rs"]
+mod wait_async;
 mod waiting;

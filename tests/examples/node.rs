@@ -23,10 +23,10 @@ fn two_processes_share_one_limit() {
     let refused = second.ask("check user");
     assert!(refused.starts_with("check user allowed=false "), "{refused:?}");
 
-    first.say("quit");
+    first.send_command("quit");
     assert!(first.wait().success());
     eventually("the first node has left the cluster", || second.members().len() == 1);
-    second.say("quit");
+    second.send_command("quit");
     assert!(second.wait().success());
 }
 
@@ -62,7 +62,7 @@ fn invalid_command_gets_a_one_line_error() {
         (9.9..=10.1).contains(&excess),
         "50 admitted with a burst of 40 and a rate of 0, but the excess is {excess}"
     );
-    node.say("quit");
+    node.send_command("quit");
     assert!(node.wait().success());
 }
 

@@ -168,15 +168,15 @@ fn flood_of_keys(keys: u64, most: u64) {
 }
 
 /// Maximum growth of memory in bytes: the default of `Builder::max_memory`, plus 16 MiB for the program itself.
-const MOST: u64 = (64 << 20) + (16 << 20);
+const MAX_GROWTH: u64 = (64 << 20) + (16 << 20);
 
 #[test]
 fn flood_of_keys_stays_within_the_documented_memory() {
-    in_own_process(|| flood_of_keys(2_000_000, MOST));
+    in_own_process(|| flood_of_keys(2_000_000, MAX_GROWTH));
 }
 
 #[test]
 #[ignore = "takes a minute: see the top of this file"]
 fn flood_of_twenty_million_keys_stays_within_the_memory_limit() {
-    in_own_process(|| flood_of_keys(20_000_000, MOST));
+    in_own_process(|| flood_of_keys(20_000_000, MAX_GROWTH));
 }

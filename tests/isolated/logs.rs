@@ -3,7 +3,7 @@
 use peerlimit::{Limiter, Quota, StaticDiscoverer};
 use tokio::runtime;
 
-use crate::{in_own_process_on, log::Log, patience::eventually};
+use crate::{in_own_process_on, log::Log, wait_async::eventually};
 
 /// Starts to capture the log of this process. This needs a global subscriber: `tracing` caches whether a log statement
 /// is enabled, so a subscriber for a single thread could miss lines.
@@ -26,7 +26,8 @@ fn log_contains_node_names_and_exchanges_but_no_decisions() {
         let two = builder("node-two").discover(StaticDiscoverer::new([seed])).start().await.unwrap();
         eventually("an exchange ended", || {
             let text = log.text();
-            let ended = |line: &str| line.contains("sync{opened_here=") && line.contains("exchange ended well=true");
+            let ended =
+                |line: &str| line.contains("sync{opened_here=") && line.contains("exchange ended completed=true");
             ["node=\"node-one\"", "node=\"node-two\""].iter().all(|node| {
                 let of_node = || text.lines().filter(|line| line.contains(node));
                 of_node().any(ended) && of_node().any(|line| line.contains("member up"))

@@ -20,14 +20,14 @@ mod logs;
 mod metrics;
 #[path = "../support/pair.rs"]
 mod pair;
-#[path = "../support/patience.rs"]
-mod patience;
 #[cfg(target_os = "linux")]
 mod shutdown;
 #[cfg(target_os = "linux")]
 mod soak;
 #[path = "../support/wait.rs"]
 mod wait;
+#[path = "../support/wait_async.rs"]
+mod wait_async;
 
 use std::{env, fs, process::Command, thread};
 

@@ -9,10 +9,10 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use peerlimit::{Limiter, ManualClock, Quota, StaticDiscoverer};
 use tokio::runtime;
 
-use crate::{in_own_process_on, patience::eventually};
+use crate::{in_own_process_on, wait_async::eventually};
 
 /// Recorded metrics. Their keys have the form `name{label=value,...}`, with sorted labels.
-struct Figures {
+struct Recorded {
     /// The recorder that receives the metrics. `None` if it is installed for the whole process.
     recorder: Option<DebuggingRecorder>,
     snapshotter: Snapshotter,
@@ -21,7 +21,7 @@ struct Figures {
     samples: BTreeMap<String, usize>,
 }
 
-impl Figures {
+impl Recorded {
     fn new() -> Self {
         let recorder = DebuggingRecorder::new();
         let snapshotter = recorder.snapshotter();
@@ -30,9 +30,9 @@ impl Figures {
 
     /// Installs a recorder for the whole process. This recorder receives the metrics that limiters record periodically.
     fn of_process() -> Self {
-        let mut figures = Self::new();
-        figures.recorder.take().unwrap().install().unwrap();
-        figures
+        let mut recorded = Self::new();
+        recorded.recorder.take().unwrap().install().unwrap();
+        recorded
     }
 
     /// Records and reads the metrics of `limiter`.
@@ -66,9 +66,9 @@ impl Figures {
 }
 
 /// Returns the numbers of allowed, refused, shadow-refused and exempt requests in a scope.
-fn decisions(figures: &Figures, scope: &str) -> [f64; 4] {
+fn decisions(recorded: &Recorded, scope: &str) -> [f64; 4] {
     ["allowed", "refused", "shadow_refused", "exempt"].map(|outcome| {
-        figures.value(&format!("peerlimit_decisions_total{{node=local,outcome={outcome},scope={scope}}}"))
+        recorded.value(&format!("peerlimit_decisions_total{{node=local,outcome={outcome},scope={scope}}}"))
     })
 }
 
@@ -84,14 +84,14 @@ fn decisions_are_counted_by_scope_and_outcome() {
     // `check_many` counts one decision for each key in the list, even if keys are equal. `peek` counts none.
     assert_eq!(limiter.check_many(&["bob", "bob", "bob"]).len(), 3);
     assert!(limiter.allow("cid") && limiter.peek("cid").allowed);
-    let mut figures = Figures::new();
-    assert_eq!(decisions(figures.of(&limiter), "default"), [5.0, 2.0, 0.0, 0.0]);
-    assert_eq!(decisions(&figures, "trial"), [1.0, 0.0, 2.0, 3.0]);
-    assert_eq!(figures.value("peerlimit_keys{node=local}"), 4.0);
-    assert_eq!(figures.value("peerlimit_ready{node=local}"), 1.0);
+    let mut recorded = Recorded::new();
+    assert_eq!(decisions(recorded.of(&limiter), "default"), [5.0, 2.0, 0.0, 0.0]);
+    assert_eq!(decisions(&recorded, "trial"), [1.0, 0.0, 2.0, 3.0]);
+    assert_eq!(recorded.value("peerlimit_keys{node=local}"), 4.0);
+    assert_eq!(recorded.value("peerlimit_ready{node=local}"), 1.0);
     // The second report must include the decision that was made after the first report.
     assert!(!limiter.allow("ann"));
-    assert_eq!(decisions(figures.of(&limiter), "default"), [5.0, 3.0, 0.0, 0.0]);
+    assert_eq!(decisions(recorded.of(&limiter), "default"), [5.0, 3.0, 0.0, 0.0]);
 }
 
 #[test]
@@ -100,9 +100,9 @@ fn only_the_refusing_scope_counts_a_refused_request() {
     let user = limiter.scope("user", Quota::per_hour(1));
     let limits = [(limiter.default_scope(), "acme"), (&user, "ann")];
     assert!(limiter.check_all(&limits).allowed && !limiter.check_all(&limits).allowed);
-    let mut figures = Figures::new();
-    assert_eq!(decisions(figures.of(&limiter), "default"), [1.0, 0.0, 0.0, 0.0]);
-    assert_eq!(decisions(&figures, "user"), [1.0, 1.0, 0.0, 0.0]);
+    let mut recorded = Recorded::new();
+    assert_eq!(decisions(recorded.of(&limiter), "default"), [1.0, 0.0, 0.0, 0.0]);
+    assert_eq!(decisions(&recorded, "user"), [1.0, 1.0, 0.0, 0.0]);
 }
 
 #[tokio::test]
@@ -118,8 +118,8 @@ async fn waiting_request_is_counted_once() {
     }
     limiter.until_ready_n("key", 1, Duration::from_millis(10)).await.unwrap_err();
     limiter.until_ready_n("key", 9, Duration::from_secs(60)).await.unwrap_err();
-    let mut figures = Figures::new();
-    assert_eq!(decisions(figures.of(&limiter), "default"), [2.0, 2.0, 0.0, 0.0]);
+    let mut recorded = Recorded::new();
+    assert_eq!(decisions(recorded.of(&limiter), "default"), [2.0, 2.0, 0.0, 0.0]);
 }
 
 #[test]
@@ -127,25 +127,25 @@ fn one_in_a_thousand_decisions_is_timed() {
     let limiter = Limiter::local(Quota::per_hour(1));
     let allowed = (0..10_240).filter(|key| limiter.allow(format!("key-{key}"))).count();
     assert_eq!(allowed, 10_240);
-    let mut figures = Figures::new();
-    assert_eq!(figures.of(&limiter).samples["peerlimit_decision_seconds{node=local}"], 10);
+    let mut recorded = Recorded::new();
+    assert_eq!(recorded.of(&limiter).samples["peerlimit_decision_seconds{node=local}"], 10);
 }
 
 #[test]
 fn counters_of_limiters_with_equal_names_add_up() {
     let limiters = [Limiter::local(Quota::per_hour(1)), Limiter::local(Quota::per_hour(1))];
-    let mut figures = Figures::new();
+    let mut recorded = Recorded::new();
     for limiter in &limiters {
         assert!(limiter.allow("ann"));
-        figures.of(limiter);
+        recorded.of(limiter);
     }
-    assert_eq!(decisions(&figures, "default"), [2.0, 0.0, 0.0, 0.0]);
+    assert_eq!(decisions(&recorded, "default"), [2.0, 0.0, 0.0, 0.0]);
 }
 
 #[test]
 fn health_and_metrics_show_that_a_cluster_is_in_sync() {
     in_own_process_on(runtime::Builder::new_current_thread(), async {
-        let mut figures = Figures::of_process();
+        let mut recorded = Recorded::of_process();
         let builder = |name: &str| {
             let quota = Quota::per_hour(1_000);
             Limiter::builder(quota).node(name).bind("127.0.0.1:0".parse().unwrap())
@@ -176,21 +176,21 @@ fn health_and_metrics_show_that_a_cluster_is_in_sync() {
 
         // The nodes record their metrics periodically.
         eventually("the first node has recorded them", || {
-            figures.update().sums.get("peerlimit_published_permits_total{node=first}") == Some(&(spent as f64))
+            recorded.update().sums.get("peerlimit_published_permits_total{node=first}") == Some(&(spent as f64))
         })
         .await;
         eventually("the second node has recorded its metrics", || {
-            figures.update().sums.get("peerlimit_members{node=second}") == Some(&2.0)
-                && figures.value("peerlimit_merges_total{node=second}") >= 1.0
+            recorded.update().sums.get("peerlimit_members{node=second}") == Some(&2.0)
+                && recorded.value("peerlimit_merges_total{node=second}") >= 1.0
         })
         .await;
-        assert!(figures.value(&format!("peerlimit_sync_age_seconds{{node=second,peer={seed}}}")) < 10.0);
-        let lag = figures.value(&format!("peerlimit_merge_lag_seconds{{node=second,peer={seed}}}"));
+        assert!(recorded.value(&format!("peerlimit_sync_age_seconds{{node=second,peer={seed}}}")) < 10.0);
+        let lag = recorded.value(&format!("peerlimit_merge_lag_seconds{{node=second,peer={seed}}}"));
         assert!(lag > 0.0 && lag < 10.0, "{lag}");
-        assert!(figures.value("peerlimit_bytes_total{direction=in,node=second}") > 100.0);
-        assert_eq!(figures.value("peerlimit_excess_permits_total{node=second}"), 0.0);
-        assert_eq!(figures.value("peerlimit_unpublished_permits{node=first}"), 0.0);
-        assert_eq!(figures.value("peerlimit_drops_total{cause=malformed,node=first}"), 0.0);
+        assert!(recorded.value("peerlimit_bytes_total{direction=in,node=second}") > 100.0);
+        assert_eq!(recorded.value("peerlimit_excess_permits_total{node=second}"), 0.0);
+        assert_eq!(recorded.value("peerlimit_unpublished_permits{node=first}"), 0.0);
+        assert_eq!(recorded.value("peerlimit_drops_total{cause=malformed,node=first}"), 0.0);
         let health = second.health().to_string();
         assert!(health.starts_with("ready, 1 peer\n") && health.contains(" first alive, in sync "), "{health}");
     });
@@ -199,10 +199,10 @@ fn health_and_metrics_show_that_a_cluster_is_in_sync() {
 #[test]
 fn dashboard_shows_exactly_the_existing_metrics() {
     let dashboard: serde_json::Value = serde_json::from_str(include_str!("../../examples/grafana.json")).unwrap();
-    let mut figures = Figures::new();
-    figures.of(&Limiter::local(Quota::per_second(1)));
+    let mut recorded = Recorded::new();
+    recorded.of(&Limiter::local(Quota::per_second(1)));
     let known: Vec<&str> =
-        figures.sums.keys().chain(figures.samples.keys()).map(|name| name.split('{').next().unwrap()).collect();
+        recorded.sums.keys().chain(recorded.samples.keys()).map(|name| name.split('{').next().unwrap()).collect();
     // Only limiters with peers record these metrics.
     let of_peers = ["peerlimit_sync_age_seconds", "peerlimit_merge_lag_seconds"];
     let mut shown = BTreeSet::new();

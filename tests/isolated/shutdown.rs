@@ -19,7 +19,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{in_own_process, in_own_process_on, patience::eventually, resident};
+use crate::{in_own_process, in_own_process_on, resident, wait_async::eventually};
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
 /// A quota so slow that no permit returns during a test.

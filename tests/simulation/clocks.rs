@@ -111,6 +111,6 @@ fn clock_set_back_briefly_causes_no_wrong_refusals() {
     }
     .load(Load::even("key", 15.0, 2, 60))
     .at(20.0, Step::ClockStops(1))
-    .at(21.6, Step::ClockGoesOn(1));
+    .at(21.6, Step::ClockResumes(1));
     play_long(&scenario);
 }

@@ -33,9 +33,9 @@ pub async fn timed<T>(timeout: Duration, ask: impl Future<Output = T>) -> (T, Du
     }
     // Measure the delay of the answer from now, not from the time at which the timer was due. Otherwise, a delay of
     // this process would count as a late answer.
-    let rang = Instant::now();
+    let timer_fired = Instant::now();
     let answer = ask.await;
-    (answer, asked.elapsed(), rang.elapsed() > MAX_LAG)
+    (answer, asked.elapsed(), timer_fired.elapsed() > MAX_LAG)
 }
 
 /// The response times of one measurement.

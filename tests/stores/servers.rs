@@ -18,7 +18,7 @@ use std::{
 /// the variable is set, and are skipped otherwise.
 const REQUIRE: &str = "PEERLIMIT_REQUIRE_SERVICES";
 /// How long a server may take to start.
-const PATIENCE: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns whether `program` is installed. If this function returns `false`, the caller has to skip the test.
 ///
@@ -65,7 +65,7 @@ impl Server {
     fn wait_until_up(&self) {
         let begin = Instant::now();
         while TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).is_err() {
-            assert!(begin.elapsed() < PATIENCE, "no server at port {} within {PATIENCE:?}", self.port);
+            assert!(begin.elapsed() < START_TIMEOUT, "no server at port {} within {START_TIMEOUT:?}", self.port);
             thread::sleep(Duration::from_millis(5));
         }
     }
@@ -86,7 +86,7 @@ impl Server {
     }
 
     /// Resumes a suspended process.
-    pub fn go_on(&self) {
+    pub fn resume(&self) {
         self.signal("CONT");
     }
 

@@ -75,7 +75,7 @@ impl Node {
         self.lines.recv_timeout(DEADLINE).expect("a line of output in time")
     }
 
-    pub(crate) fn say(&mut self, command: &str) {
+    pub(crate) fn send_command(&mut self, command: &str) {
         self.bytes(format!("{command}\n").as_bytes());
     }
 
@@ -89,7 +89,7 @@ impl Node {
 
     /// Sends a command, and returns the first line of the reply.
     pub(crate) fn ask(&mut self, command: &str) -> String {
-        self.say(command);
+        self.send_command(command);
         self.line()
     }
 
@@ -133,7 +133,7 @@ impl Node {
 
     /// Starts to generate `rate` requests per second for `key`. [`Node::offered`] waits for the results.
     pub(crate) fn offer(&mut self, key: &str, rate: impl Display, seconds: f64) {
-        self.say(&format!("load {key} {rate} {seconds} {STEP_MS}"));
+        self.send_command(&format!("load {key} {rate} {seconds} {STEP_MS}"));
     }
 
     /// Waits until the load of [`Node::offer`] has ended. Returns its results.

@@ -210,7 +210,7 @@ function showFigures(state, now) {
   loadAll.show(loads.size === 1 ? state.nodes[0].load : null);
   set(byId('cut'), state.cut ? 'Heal the network' : 'Cut the network in two');
   byId('cut').dataset.on = state.cut;
-  byId('add').setAttribute('aria-disabled', state.nodes.length >= state.most_nodes);
+  byId('add').setAttribute('aria-disabled', state.nodes.length >= state.max_nodes);
   rules.forEach((rule) => { rule.checked = rule.value === state.limit; });
   if (!now) return;
 

@@ -98,11 +98,11 @@ proptest! {
     fn level_leaves_out_unpublished_permits(state in states(), permits in any::<u64>()) {
         let State { gcra, tat, now, .. } = state;
         // Even if `permits` exceeds the level, the subtraction does not wrap around.
-        prop_assert!(gcra.missing_besides(tat, now, permits) <= gcra.missing(tat, now));
+        prop_assert!(gcra.missing_without(tat, now, permits) <= gcra.missing(tat, now));
         // An admission does not change the published level, because its permits are still unpublished.
         let few = permits % 8;
         if tat.until_full(now) > Duration::ZERO && let Some(after) = gcra.admit(tat, now, few) {
-            prop_assert_eq!(gcra.missing_besides(after, now, few), gcra.missing(tat, now));
+            prop_assert_eq!(gcra.missing_without(after, now, few), gcra.missing(tat, now));
         }
     }
 }
@@ -111,11 +111,11 @@ proptest! {
 fn debt_is_repaid_before_any_request_passes() {
     let gcra = Gcra::new(&Quota::per_second(10));
     let now = Timestamp::from_millis(1_000);
-    let floor = gcra.charge(Tat::FULL, now, u64::MAX);
-    assert_eq!(floor.until_full(now), Duration::from_secs(2));
-    let decision = gcra.refused(floor, now, 1);
+    let debt_limit = gcra.charge(Tat::FULL, now, u64::MAX);
+    assert_eq!(debt_limit.until_full(now), Duration::from_secs(2));
+    let decision = gcra.refused(debt_limit, now, 1);
     assert_eq!((decision.remaining, decision.retry_after), (0, Some(Duration::from_millis(1_100))));
     // With a cost of 0, `admit` returns `None` if the bucket is in debt.
-    assert_eq!(gcra.admit(floor, now, 0), None);
-    assert_eq!(gcra.admit(floor, Timestamp::from_millis(2_000), 0), Some(floor));
+    assert_eq!(gcra.admit(debt_limit, now, 0), None);
+    assert_eq!(gcra.admit(debt_limit, Timestamp::from_millis(2_000), 0), Some(debt_limit));
 }

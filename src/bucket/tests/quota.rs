@@ -31,7 +31,7 @@ proptest! {
     }
 
     #[test]
-    fn a_refill_takes_burst_over_rate(quota in quotas()) {
+    fn refill_time_is_burst_divided_by_rate(quota in quotas()) {
         let exact = u128::from(quota.burst_size()) * quota.period().as_nanos() / u128::from(quota.count());
         prop_assert_eq!(quota.refill_time().as_nanos(), exact);
         // `Gcra` rounds the interval between two permits to whole ticks. The time to refill the whole bucket is `burst`

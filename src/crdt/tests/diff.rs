@@ -15,8 +15,8 @@ fn mixed(seed: &[(u64, u64)]) -> ReplicaLog {
         }
         let at_version = versions.entry(of).or_default();
         let count = counts.entry((of, number)).or_default();
-        let told = delta(number, *count, *count + 1, *at_version + 1);
-        let _news = log.apply_delta(run(of), &told, at(1));
+        let update = delta(number, *count, *count + 1, *at_version + 1);
+        let _new_permits = log.apply_delta(run(of), &update, at(1));
         log.cover(run(of), version(*at_version), version(*at_version + 1), at(1));
         *at_version += 1;
         *count += 1;
@@ -77,12 +77,12 @@ proptest! {
                 expected.insert(key(number), lacking);
             }
         }
-        let mut brought = BTreeMap::new();
+        let mut received = BTreeMap::new();
         for record in &whole {
             let cells = record.cells.iter().map(|cell| (cell.run, cell.version)).collect();
-            prop_assert_eq!(brought.insert(record.key(), cells), None, "a key was sent twice");
+            prop_assert_eq!(received.insert(record.key(), cells), None, "a key was sent twice");
         }
-        prop_assert_eq!(brought, expected);
+        prop_assert_eq!(received, expected);
     }
 
     #[test]
@@ -228,7 +228,7 @@ fn most_recently_published_keys_count_as_hot() {
     let mut log = ReplicaLog::new(run(1), NO_LIMITS, TTL, salt());
     for number in 1..=50 {
         log.publish(key(number), 1, at(number));
-        let _news = log.apply_delta(run(2), &delta(100 + number, 0, 1, number), at(number));
+        let _new_permits = log.apply_delta(run(2), &delta(100 + number, 0, 1, number), at(number));
     }
     let recent = log.hot_keys(at(46), 100);
     let expected: BTreeSet<ScopedDigest> = (46..=50).chain(146..=150).map(key).collect();

@@ -36,42 +36,42 @@ fn publishing_raises_the_count_and_the_version() {
 #[test]
 fn known_permits_are_not_counted_again() {
     let mut log = log(1);
-    let news = |recent, missed, secs| Some(NewPermits { recent, missed, gap: Duration::from_secs(secs) });
+    let new_permits = |recent, missed, secs| Some(NewPermits { recent, missed, gap: Duration::from_secs(secs) });
     // This is the first delta from run 2. It reports 103 permits, but 100 of them may be old. So only 3 count as new.
     let first = log.apply_delta(run(2), &delta(1, 100, 103, 9), at(1));
     assert_eq!(first, Some(NewPermits { recent: 3, ..NewPermits::default() }));
-    assert_eq!(log.apply_delta(run(2), &delta(1, 103, 105, 10), at(2)), news(2, 0, 1));
+    assert_eq!(log.apply_delta(run(2), &delta(1, 103, 105, 10), at(2)), new_permits(2, 0, 1));
     // The delta from 105 to 110 is missing.
-    assert_eq!(log.apply_delta(run(2), &delta(1, 110, 112, 12), at(7)), news(2, 5, 5));
+    assert_eq!(log.apply_delta(run(2), &delta(1, 110, 112, 12), at(7)), new_permits(2, 5, 5));
     // The missing delta arrives late, and then a second time. The last delta also arrives a second time.
     for late in [delta(1, 105, 110, 11), delta(1, 105, 110, 11), delta(1, 110, 112, 12)] {
         assert_eq!(log.apply_delta(run(2), &late, at(8)), Some(NewPermits::default()));
     }
     // The record reports 120 permits, but the deltas so far reported only 112. So this node has missed 8 permits.
     let cell = cell(2, 120, 15, 0);
-    assert_eq!(log.apply_record(&record(1, &[cell]), &cell, at(9)), news(0, 8, 2));
+    assert_eq!(log.apply_record(&record(1, &[cell]), &cell, at(9)), new_permits(0, 8, 2));
     check(&log, [key(1)]);
 }
 
 #[test]
 fn possibly_charged_permits_are_not_charged_again() {
     let mut log = log(1);
-    let told = cell(2, 120, 15, 30);
-    assert_eq!(log.apply_record(&record(1, &[told]), &told, at(100)), Some(NewPermits::default()));
+    let update = cell(2, 120, 15, 30);
+    assert_eq!(log.apply_record(&record(1, &[update]), &update, at(100)), Some(NewPermits::default()));
     // The cell keeps its age.
     assert_eq!(log.cells_of(key(1)).next().map(|cell| cell.published_at), Some(at(70)));
     assert!(
-        matches!(log.apply_delta(run(2), &delta(1, 120, 121, 16), at(101)), Some(news) if news.charge(Duration::MAX) == 1)
+        matches!(log.apply_delta(run(2), &delta(1, 120, 121, 16), at(101)), Some(new_permits) if new_permits.charge(Duration::MAX) == 1)
     );
     check(&log, [key(1)]);
 }
 
 #[test]
 fn missed_permits_older_than_the_refill_time_are_not_charged() {
-    let news = NewPermits { recent: 3, missed: 10, gap: Duration::from_secs(5) };
-    assert_eq!(news.charge(Duration::MAX), 13);
-    assert_eq!(news.charge(Duration::from_secs(5)), 13);
-    assert_eq!(news.charge(Duration::from_nanos(4_999_999_999)), 3);
+    let new_permits = NewPermits { recent: 3, missed: 10, gap: Duration::from_secs(5) };
+    assert_eq!(new_permits.charge(Duration::MAX), 13);
+    assert_eq!(new_permits.charge(Duration::from_secs(5)), 13);
+    assert_eq!(new_permits.charge(Duration::from_nanos(4_999_999_999)), 3);
     assert_eq!(NewPermits { recent: u64::MAX, missed: 5, gap: Duration::ZERO }.charge(Duration::MAX), u64::MAX);
     assert_eq!(NewPermits::default().charge(Duration::MAX), 0);
 }
@@ -92,9 +92,9 @@ fn peers_cannot_update_the_cells_of_this_node() {
 #[test]
 fn update_with_the_version_of_another_cell_is_rejected() {
     let mut log = log(1);
-    let _news = log.apply_delta(run(2), &delta(1, 0, 3, 5), at(1));
-    let _news = log.apply_delta(run(2), &delta(2, 0, 3, 6), at(1));
-    let _news = log.apply_delta(run(3), &delta(4, 0, 3, 5), at(1));
+    let _new_permits = log.apply_delta(run(2), &delta(1, 0, 3, 5), at(1));
+    let _new_permits = log.apply_delta(run(2), &delta(2, 0, 3, 6), at(1));
+    let _new_permits = log.apply_delta(run(3), &delta(4, 0, 3, 5), at(1));
     let before = [1, 2, 3, 4].map(|number| log.cells_of(key(number)).collect::<Vec<_>>());
     // Each update of a run has its own version. Run 2 used version 5 for key 1, so these updates for other keys are
     // forged. The log must reject them, whether or not run 2 already has a cell for the other key.
@@ -114,30 +114,32 @@ fn counts_saturate_instead_of_overflowing() {
     assert_eq!(ours.publish(key(1), 5, at(1)), delta(1, u64::MAX - 1, u64::MAX, 2));
     assert_eq!(ours.publish(key(1), u64::MAX, at(1)), delta(1, u64::MAX, u64::MAX, 3));
     let mut theirs = log(2);
-    let _news = theirs.apply_delta(run(1), &delta(1, 0, 1, 1), at(1));
-    let Some(news) = theirs.apply_delta(run(1), &delta(1, u64::MAX, u64::MAX, 3), at(2)) else {
+    let _new_permits = theirs.apply_delta(run(1), &delta(1, 0, 1, 1), at(1));
+    let Some(new_permits) = theirs.apply_delta(run(1), &delta(1, u64::MAX, u64::MAX, 3), at(2)) else {
         panic!("the baseline is known");
     };
-    assert_eq!((news.recent, news.missed), (0, u64::MAX - 1));
+    assert_eq!((new_permits.recent, new_permits.missed), (0, u64::MAX - 1));
     // A delta whose `from` is above its `to` must not make the log panic.
-    assert!(matches!(theirs.apply_delta(run(1), &delta(2, 9, 3, 4), at(2)), Some(news) if news.recent == 0));
+    assert!(
+        matches!(theirs.apply_delta(run(1), &delta(2, 9, 3, 4), at(2)), Some(new_permits) if new_permits.recent == 0)
+    );
     check(&theirs, (0..4).map(key));
 }
 
 #[test]
 fn peers_accept_a_permit_count_that_restarts_at_0() {
     let (mut ours, mut theirs) = (log(1), log(2));
-    let told = ours.publish(key(1), 1_000, at(1));
-    let _news = theirs.apply_delta(run(1), &told, at(1));
+    let update = ours.publish(key(1), 1_000, at(1));
+    let _new_permits = theirs.apply_delta(run(1), &update, at(1));
     let swept = ours.sweep(at(700), 100, |_| false);
     assert_eq!((swept.dropped, ours.cells(), ours.keys()), (1, 0, 0));
     let again = ours.publish(key(1), 3, at(701));
-    assert!(again.epoch > told.epoch);
+    assert!(again.epoch > update.epoch);
     assert_eq!((again.from, again.to), (0, 3));
-    let Some(news) = theirs.apply_delta(run(1), &again, at(701)) else { panic!("the baseline is known") };
-    assert_eq!(news.charge(Duration::ZERO), 3);
+    let Some(new_permits) = theirs.apply_delta(run(1), &again, at(701)) else { panic!("the baseline is known") };
+    assert_eq!(new_permits.charge(Duration::ZERO), 3);
     // A late delta of the former epoch adds no permits.
-    let late = Delta { from: 1_000, to: 2_000, version: version(9), ..told };
+    let late = Delta { from: 1_000, to: 2_000, version: version(9), ..update };
     assert_eq!(theirs.apply_delta(run(1), &late, at(702)), Some(NewPermits::default()));
     // New cells of other keys begin in the new epoch too. Existing cells keep their epoch.
     assert_eq!(ours.publish(key(2), 1, at(703)).epoch, again.epoch);
@@ -148,10 +150,10 @@ fn peers_accept_a_permit_count_that_restarts_at_0() {
 #[test]
 fn lost_delta_is_detected_after_a_count_restarts_at_0() {
     let mut theirs = log(2);
-    let _news = theirs.apply_delta(run(1), &delta(1, 0, 1_000, 1), at(1));
+    let _new_permits = theirs.apply_delta(run(1), &delta(1, 0, 1_000, 1), at(1));
     let fresh = Delta { epoch: Epoch::from_raw(5), ..delta(1, 10, 12, 8) };
-    let Some(news) = theirs.apply_delta(run(1), &fresh, at(2)) else { panic!("the baseline is known") };
-    assert_eq!((news.recent, news.missed), (2, 10));
+    let Some(new_permits) = theirs.apply_delta(run(1), &fresh, at(2)) else { panic!("the baseline is known") };
+    assert_eq!((new_permits.recent, new_permits.missed), (2, 10));
 }
 
 #[test]
@@ -188,8 +190,8 @@ fn aged() -> ReplicaLog {
     let mut log = ReplicaLog::new(run(1), NO_LIMITS, Duration::from_secs(100), salt());
     for number in 1..=10 {
         log.publish(key(number), 1, at(number));
-        let _news = log.apply_delta(run(2), &delta(number, 0, 1, number), at(number));
-        let _news = log.apply_delta(run(3), &delta(number + 100, 0, 1, number), at(number));
+        let _new_permits = log.apply_delta(run(2), &delta(number, 0, 1, number), at(number));
+        let _new_permits = log.apply_delta(run(3), &delta(number + 100, 0, 1, number), at(number));
     }
     for id in [2, 3] {
         log.cover(run(id), version(0), version(10), at(10));
@@ -248,7 +250,9 @@ fn updates_beyond_the_cell_limit_are_charged_but_not_stored() {
     }
     assert_eq!(log.cells(), 20);
     // In a full log, known cells still accept updates, and this node can still add its own cells.
-    assert!(matches!(log.apply_delta(run(2), &delta(0, 9, 10, 11), at(1)), Some(news) if news.recent == 1));
+    assert!(
+        matches!(log.apply_delta(run(2), &delta(0, 9, 10, 11), at(1)), Some(new_permits) if new_permits.recent == 1)
+    );
     log.publish(key(1), 1, at(1));
     assert_eq!(log.cells(), 21);
     check(&log, (0..20).map(key));
@@ -305,7 +309,7 @@ fn sweep_works_while_the_log_changes() {
 fn published_cell_survives_the_next_sweep() {
     let mut log = aged();
     log.publish(key(1), 1, at(100));
-    let _news = log.apply_delta(run(2), &delta(1, 1, 2, 11), at(100));
+    let _new_permits = log.apply_delta(run(2), &delta(1, 1, 2, 11), at(100));
     log.sweep(at(150), 1_000, |_| false);
     assert_eq!((log.cells(), log.cells_of(key(1)).count()), (2, 2));
     check(&log, (0..200).map(key));
@@ -333,14 +337,16 @@ fn permits_of_new_keys_are_charged_even_if_the_log_is_full() {
     for number in 0..10 {
         let applied = log.apply_delta(run(2), &delta(number, 7, 9, number + 1), at(1));
         assert_eq!(applied, Some(NewPermits { recent: 2, ..NewPermits::default() }));
-        let told = cell(3, 9, number + 1, 0);
-        let _news = log.apply_record(&record(number, &[told]), &told, at(1));
+        let update = cell(3, 9, number + 1, 0);
+        let _new_permits = log.apply_record(&record(number, &[update]), &update, at(1));
         assert!(log.keys() <= 5);
     }
     assert_eq!((log.keys(), log.cells()), (5, 10));
     check(&log, (0..20).map(key));
     // In a full log, known keys still accept updates, and this node can still add its own cells.
-    assert!(matches!(log.apply_delta(run(2), &delta(0, 9, 10, 11), at(1)), Some(news) if news.recent == 1));
+    assert!(
+        matches!(log.apply_delta(run(2), &delta(0, 9, 10, 11), at(1)), Some(new_permits) if new_permits.recent == 1)
+    );
     log.publish(key(19), 1, at(1));
     assert_eq!(log.cells_of(key(19)).count(), 1);
     check(&log, (0..20).map(key));
@@ -354,7 +360,7 @@ fn log_with_the_maximum_number_of_runs_ignores_new_runs() {
         // If the log has no room for a sender, it cannot tell the sender's new deltas from repeated ones. It ignores
         // all of them, so that no permit is charged twice.
         let expected = if log.versions().any(|(known, _)| known == run(id)) { 2 } else { 0 };
-        assert!(matches!(applied, Some(news) if news.recent == expected), "{applied:?}");
+        assert!(matches!(applied, Some(new_permits) if new_permits.recent == expected), "{applied:?}");
         log.cover(run(id), version(0), version(1), at(1));
         log.cover(run(id + 100), version(0), version(1), at(1));
         log.note_in_sync(run(id + 200), Version::NONE, at(1));
@@ -371,7 +377,7 @@ fn full_log_replaces_the_oldest_cell_of_this_node() {
     for number in 0..100 {
         let delta = log.publish(key(number), 3, at(1));
         assert!(log.keys() <= 5 && log.cells() <= 5);
-        let _news = peer.apply_delta(run(1), &delta, at(1));
+        let _new_permits = peer.apply_delta(run(1), &delta, at(1));
         peer.cover(run(1), version(number), version(number + 1), at(1));
     }
     check(&log, (0..100).map(key));

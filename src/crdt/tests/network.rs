@@ -80,12 +80,12 @@ impl Receiver {
 
     fn take(&mut self, frame: &Frame, now: Timestamp) {
         for delta in &frame.deltas {
-            let news = match self.log.apply_delta(frame.run, delta, now) {
-                Some(news) => news,
+            let new_permits = match self.log.apply_delta(frame.run, delta, now) {
+                Some(new_permits) => new_permits,
                 None => panic!("{delta:?} was rejected"),
             };
             // Pass an infinite refill time, so that no permit counts as too old to be charged.
-            self.charge(delta.key(), news.charge(Duration::MAX));
+            self.charge(delta.key(), new_permits.charge(Duration::MAX));
         }
         let to = frame.deltas.last().map_or(frame.from, |delta| delta.version);
         self.log.cover(frame.run, frame.from, to, now);

@@ -12,7 +12,7 @@ proptest! {
     #![proptest_config(config(512))]
 
     #[test]
-    fn held_matches_a_set_of_versions(ranges in prop::collection::vec((0..60_u64, 0..60_u64), 0..30)) {
+    fn received_versions_behave_like_a_set(ranges in prop::collection::vec((0..60_u64, 0..60_u64), 0..30)) {
         let (mut held, mut covered) = (Received::default(), BTreeSet::new());
         for (from, to) in ranges {
             // Some ranges end before they begin. Such a range covers no version.
@@ -60,12 +60,12 @@ fn log_reports_the_last_version_before_the_first_gap() {
 #[test]
 fn apply_delta_does_not_mark_versions_as_received() {
     let mut log = log(1);
-    let _news = log.apply_delta(run(2), &delta(1, 0, 5, 1), at(1));
+    let _new_permits = log.apply_delta(run(2), &delta(1, 0, 5, 1), at(1));
     assert_eq!(log.version_of(run(2)), Version::NONE);
 }
 
 #[test]
-fn peers_cannot_raise_this_nodes_own_version() {
+fn peers_cannot_raise_the_version_of_this_node() {
     let mut log = log(1);
     log.publish(key(1), 1, at(1));
     assert!(log.cover(run(1), version(0), version(100), at(1)));

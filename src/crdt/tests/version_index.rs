@@ -40,7 +40,7 @@ proptest! {
     #![proptest_config(config(256))]
 
     #[test]
-    fn order_matches_a_sorted_map(steps in steps()) {
+    fn version_index_behaves_like_a_sorted_map(steps in steps()) {
         let (mut order, mut model) = (VersionIndex::default(), BTreeMap::new());
         let mut cell = 0;
         for step in steps {

@@ -26,7 +26,7 @@ impl Engine {
     /// Maximum number of recently used keys whose bucket levels are compared in one exchange.
     const HOT_KEYS: usize = 64;
     /// Delay between two exchanges of a newcomer that is not ready yet.
-    const RETRY: Duration = Duration::from_millis(100);
+    const RETRY_DELAY: Duration = Duration::from_millis(100);
     /// When a member joins or comes back, the other members start an exchange after a random delay of at most this
     /// length.
     const RESYNC_DELAY: Duration = Duration::from_millis(200);
@@ -40,12 +40,12 @@ impl Engine {
         self.deadlines.anti_entropy = self.deadlines.anti_entropy.min(now.saturating_add(within));
     }
 
-    /// Checks whether this process was paused. If so, breaks off all exchanges, because their data dates from before
+    /// Checks whether this process was paused. If so, aborts all exchanges, because their data dates from before
     /// the pause. A new exchange soon fetches the current state from a member that kept running.
     pub(super) fn notice_pause(&mut self, now: Timestamp) {
-        if self.pauses.turn(now) {
+        if self.pauses.note_input(now) {
             tracing::debug!("process was paused; scheduling an early sync");
-            self.break_off_all(now, |_| true);
+            self.abort_exchanges(now, |_| true);
             self.schedule_exchange(now);
         }
     }
@@ -58,8 +58,8 @@ impl Engine {
         }
         // A newcomer prefers to sync with an established member. It also prefers members from which it has received a
         // message, because silent members may be down. Other nodes have no preference.
-        let joins = self.join != Join::Ready;
-        let rank = |peer: &Peer| (joins && peer.is_established, joins && peer.is_confirmed);
+        let is_joining = self.join != Join::Ready;
+        let rank = |peer: &Peer| (is_joining && peer.is_established, is_joining && peer.is_confirmed);
         let Some(best) = self.peers.values().map(rank).max() else { return };
         let addrs: Vec<_> = self.peers.values().filter(|peer| rank(peer) == best).map(|peer| peer.addr).collect();
         let addr = addrs[self.rng.random_range(0..addrs.len())];
@@ -68,7 +68,7 @@ impl Engine {
             exchange.asks_established = best.0;
         }
         self.commands.push_back(StreamCommand::Open(id, addr));
-        self.send_sync(id, if joins { &SyncMessage::Join } else { &SyncMessage::Start });
+        self.send_sync(id, if is_joining { &SyncMessage::Join } else { &SyncMessage::Start });
     }
 
     pub(super) fn add_exchange(&mut self, opened_here: bool, now: Timestamp) -> StreamId {
@@ -82,12 +82,12 @@ impl Engine {
         if message == SyncMessage::Join {
             // This node publishes its pending permits before it answers. Otherwise the newcomer would become ready
             // without knowing about these permits.
-            self.flush_now(Self::FLUSHED_AT_JOIN, now);
+            self.flush_now(Self::JOIN_FLUSH_KEYS, now);
         }
         let Some(exchange) = self.exchanges.get_mut(&id) else { return };
         let mut hot = Vec::new();
         match message {
-            SyncMessage::Join => exchange.welcome(self.membership.updates()),
+            SyncMessage::Join => exchange.mark_newcomer(self.membership.updates()),
             SyncMessage::Members(members) if exchange.opened_here && self.join != Join::Ready => {
                 return self.learn_members(now, members);
             }
@@ -106,21 +106,21 @@ impl Engine {
                 // The log forgets processes that are not members and have no cells. Skip the peer's reports about such
                 // processes, so that the log does not add them again.
                 let peers = &self.peers;
-                let lives = |log: &ReplicaLog, run| peers.contains_key(&run) || log.has_cells_of(run);
+                let is_live = |log: &ReplicaLog, run| peers.contains_key(&run) || log.has_cells_of(run);
                 for Covered { run, from, to, dropped } in covered {
-                    if lives(&self.log, run) {
+                    if is_live(&self.log, run) {
                         self.log.fill(run, from, to, dropped);
                     }
                 }
                 for (run, version, at) in exchange.held_by_peer() {
-                    if lives(&self.log, run) {
+                    if is_live(&self.log, run) {
                         self.log.note_in_sync(run, version, at);
                     }
                 }
             }
             None => {
                 self.stats.drops.malformed += 1;
-                self.break_off(now, id);
+                self.abort_exchange(now, id);
             }
         }
         self.end_if_over(now, id);
@@ -209,16 +209,16 @@ impl Engine {
         }
     }
 
-    pub(super) fn break_off(&mut self, now: Timestamp, id: StreamId) {
+    pub(super) fn abort_exchange(&mut self, now: Timestamp, id: StreamId) {
         self.end_exchange(now, id, Some(StreamCommand::Cut(id)));
     }
 
-    /// Breaks off the exchanges that `is_chosen` selects.
-    pub(super) fn break_off_all(&mut self, now: Timestamp, is_chosen: impl Fn(&Exchange) -> bool) {
+    /// Aborts the exchanges that `is_chosen` selects.
+    pub(super) fn abort_exchanges(&mut self, now: Timestamp, is_chosen: impl Fn(&Exchange) -> bool) {
         let chosen = self.exchanges.iter().filter(|(_, exchange)| is_chosen(exchange));
         let chosen: Vec<StreamId> = chosen.map(|(id, _)| *id).collect();
         for id in chosen {
-            self.break_off(now, id);
+            self.abort_exchange(now, id);
         }
     }
 
@@ -229,8 +229,8 @@ impl Engine {
         exchange.log_end(now);
         // The log may have added processes without storing any of their cells. Remove them, unless they are members.
         self.forget_dead_runs();
-        let well = exchange.is_over();
-        if well {
+        let completed = exchange.is_over();
+        if completed {
             self.stats.syncs += 1;
         } else {
             self.stats.syncs_failed += 1;
@@ -238,10 +238,10 @@ impl Engine {
         if !exchange.opened_here {
             return;
         }
-        if well && (exchange.asks_established || self.has_no_established_member(now)) {
+        if completed && (exchange.asks_established || self.has_no_established_member(now)) {
             self.become_ready();
         } else if self.join != Join::Ready {
-            self.deadlines.anti_entropy = now.saturating_add(Self::RETRY);
+            self.deadlines.anti_entropy = now.saturating_add(Self::RETRY_DELAY);
         }
         if self.deadlines.left != Timestamp::MAX {
             self.deadlines.left = now;

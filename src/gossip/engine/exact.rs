@@ -145,7 +145,7 @@ impl Engine {
     /// With 10 % packet loss, this practically never happens to a healthy member.
     const SILENT_AFTER: u32 = 12;
     /// How long this node avoids a member that did not answer, or that declined requests for a scope.
-    const AVOIDED: Duration = Duration::from_secs(1);
+    const AVOID_FOR: Duration = Duration::from_secs(1);
 
     /// Handles a request of a local caller in an exact scope. [`poll_reply`](Self::poll_reply) returns the reply, at
     /// the latest after `timeout`. The driver bounds the number of requests that wait for a reply.
@@ -229,7 +229,7 @@ impl Engine {
         if is_silent {
             // A member that is known only from reports of other members may not exist. It gets no requests until it
             // sends a message.
-            let until = if peer.is_confirmed { now.saturating_add(Self::AVOIDED) } else { Timestamp::MAX };
+            let until = if peer.is_confirmed { now.saturating_add(Self::AVOID_FOR) } else { Timestamp::MAX };
             peer.avoided.insert(sent.requests[0].scope, until);
         }
         is_silent
@@ -281,7 +281,7 @@ impl Engine {
         let is_answer = |sent: &&Sent| sent.owner == sender && sent.requests.len() == frame.answers.len();
         let Some(sent) = self.exact.sent.get(&frame.number).filter(is_answer) else { return };
         if frame.answers.contains(&None) {
-            peer.avoided.insert(sent.requests[0].scope, now.saturating_add(Self::AVOIDED));
+            peer.avoided.insert(sent.requests[0].scope, now.saturating_add(Self::AVOID_FOR));
         }
         if sent.waiting.is_empty() {
             // The answers are too late: this node has already stopped waiting for them.

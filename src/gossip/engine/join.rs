@@ -25,7 +25,7 @@ pub(super) enum Join {
 
 impl Engine {
     /// How long a node waits for an answer to its announcements before it considers itself the first of its cluster.
-    const ALONE_AFTER: Duration = Duration::from_secs(2);
+    const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
     /// A node becomes ready after this time even if discovery returned no result, or if no member sent the state of the
     /// cluster.
     const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ impl Engine {
     /// whole cluster is new.
     const ESTABLISHED_MEMBER_WAIT: Duration = Duration::from_millis(500);
     /// Maximum number of announcements in one round.
-    const ANNOUNCES: usize = 32;
+    const MAX_ANNOUNCEMENTS: usize = 32;
     /// Maximum number of addresses that are kept from one discovery round.
     const MAX_FOUND: usize = 1024;
 
@@ -68,7 +68,7 @@ impl Engine {
     /// Returns the time at which this node stops waiting for other nodes and becomes ready.
     pub(super) fn ready_at(&self) -> Timestamp {
         match self.join {
-            Join::Announced(at) if self.peers.is_empty() => at.saturating_add(Self::ALONE_AFTER),
+            Join::Announced(at) if self.peers.is_empty() => at.saturating_add(Self::ANNOUNCE_TIMEOUT),
             Join::Searching(at) | Join::Announced(at) => at.saturating_add(Self::TRANSFER_TIMEOUT),
             Join::Ready => Timestamp::MAX,
         }
@@ -115,7 +115,7 @@ impl Engine {
         // A few announcements are enough, because each member that receives one informs the others. If each node
         // announced itself to every address, a thousand replicas that start together would have to answer a million
         // announcements.
-        let (chosen, _) = wanted.partial_shuffle(&mut self.rng, Self::ANNOUNCES);
+        let (chosen, _) = wanted.partial_shuffle(&mut self.rng, Self::MAX_ANNOUNCEMENTS);
         for addr in chosen {
             self.membership.announce(now, *addr);
         }
@@ -158,7 +158,7 @@ impl Engine {
             // Datagrams may be lost, so this node also sends all updates to one peer over a stream. The peer passes
             // them on to the others. Exchanges that this node opened earlier may lack the latest updates, so replace
             // them by a new one.
-            self.break_off_all(now, |exchange| exchange.opened_here);
+            self.abort_exchanges(now, |exchange| exchange.opened_here);
             self.deadlines.left = now.saturating_add(Self::LEAVE_TIMEOUT);
             self.start_exchange(now);
         }

@@ -109,7 +109,7 @@ pub enum StreamCommand {
     Send(StreamId, Bytes),
     /// Send what is queued, then close the stream. This is the last command for the stream.
     Close(StreamId),
-    /// Discard what is queued, and close the stream immediately, because its exchange was broken off. This is the last
+    /// Discard what is queued, and close the stream immediately, because its exchange was aborted. This is the last
     /// command for the stream.
     Cut(StreamId),
 }
@@ -244,7 +244,7 @@ impl Engine {
         if self.deadlines.sweep <= now {
             self.sweep(now);
         }
-        self.break_off_all(now, |exchange| exchange.deadline() <= now);
+        self.abort_exchanges(now, |exchange| exchange.deadline() <= now);
         if self.partition.give_up(now) {
             self.peers_changed();
         }

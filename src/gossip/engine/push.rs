@@ -55,7 +55,7 @@ struct Repetition {
 
 impl Push {
     /// A node can publish urgent keys this many times in a row. Then it must wait between publications.
-    const AT_ONCE: u32 = 8;
+    const BURST_ROUNDS: u32 = 8;
     /// Time after which a node sends updates again, in case the network has lost them.
     const REPEAT_AFTER: Duration = Duration::from_millis(5);
     /// Number of times that a round is repeated. With two repetitions and a packet loss of 10 %, a peer misses one
@@ -65,7 +65,7 @@ impl Push {
     const MAX_WAITING: usize = 16;
     /// The maximum time for which urgent keys take precedence over a flush of all keys. Without this limit, a node with
     /// one hot key would never publish its other keys.
-    const FLUSH_LATE: Duration = Duration::from_millis(20);
+    const MAX_FLUSH_DELAY: Duration = Duration::from_millis(20);
 
     pub(super) fn new(gap: Duration, budget: u32) -> Self {
         Self { gap, budget, peers: 0, paced_until: Timestamp::ZERO, repetitions: VecDeque::new(), flush: None }
@@ -79,7 +79,7 @@ impl Push {
     }
 
     /// Returns whether urgent keys may be published now.
-    fn takes_urgent(&self, now: Timestamp) -> bool {
+    fn may_push_urgent(&self, now: Timestamp) -> bool {
         now >= self.urgent_from() && !self.flush.is_some_and(|flush| flush.was_overtaken && flush.late_from <= now)
     }
 
@@ -88,9 +88,9 @@ impl Push {
         let mut repeated = Vec::new();
         while self.repetitions.front().is_some_and(|next| next.due <= now) {
             let Some(Repetition { frames, sent, .. }) = self.repetitions.pop_front() else { break };
-            // Up to `AT_ONCE` rounds may be sent without a gap. Only half of them may repeat earlier updates. The other
-            // half is reserved for new updates.
-            if self.paced_until <= now.saturating_add(self.round() * (Self::AT_ONCE / 2)) {
+            // Up to `BURST_ROUNDS` rounds may be sent without a gap. Only half of them may repeat earlier updates. The
+            // other half is reserved for new updates.
+            if self.paced_until <= now.saturating_add(self.round() * (Self::BURST_ROUNDS / 2)) {
                 self.pace(frames.len(), now);
                 repeated.extend_from_slice(&frames);
                 self.repeat_later(frames, sent + 1, now);
@@ -108,7 +108,7 @@ impl Push {
     /// Starts a flush of all unpublished permits. [`Engine::flush_step`] carries it out.
     pub(super) fn begin_flush(&mut self, now: Timestamp) {
         // A flush that is still in progress is not restarted, since it already runs as fast as the pace allows.
-        let late_from = now.saturating_add(Self::FLUSH_LATE);
+        let late_from = now.saturating_add(Self::MAX_FLUSH_DELAY);
         self.flush = self.flush.or(Some(Flush { position: 0, late_from, was_overtaken: false }));
     }
 
@@ -124,7 +124,7 @@ impl Push {
 
     /// Returns the earliest time at which the next round for urgent keys may be sent.
     fn urgent_from(&self) -> Timestamp {
-        self.paced_until.saturating_sub(self.round() * (Self::AT_ONCE - 1))
+        self.paced_until.saturating_sub(self.round() * (Self::BURST_ROUNDS - 1))
     }
 
     /// Returns the time between two rounds at an even pace, if each sends one datagram to each peer. In a large
@@ -143,17 +143,17 @@ impl Push {
 
 impl Engine {
     /// Deltas are grouped into frames by age. Each group covers 2^4 = 16 ms, and this constant is the exponent.
-    const AGES_TOGETHER: u32 = 4;
+    const AGE_GROUP_BITS: u32 = 4;
     /// Number of keys per step of a flush. A step takes half a millisecond, and sends a few tens of datagrams to each
     /// peer.
     const FLUSH_STEP: usize = 1024;
     /// Before a member answers a newcomer, it publishes its unpublished permits, so that the answer includes them.
     /// Publishing stops after about this many keys, which takes a few milliseconds.
-    pub(super) const FLUSHED_AT_JOIN: usize = 1 << 14;
+    pub(super) const JOIN_FLUSH_KEYS: usize = 1 << 14;
 
     /// Publishes the unpublished permits of urgent keys, if the pace allows. Does nothing if no key is urgent.
     pub fn handle_urgent(&mut self, now: Timestamp) {
-        if self.left || !self.table.is_urgent() || !self.push.takes_urgent(now) {
+        if self.left || !self.table.is_urgent() || !self.push.may_push_urgent(now) {
             return;
         }
         if let Some(flush) = &mut self.push.flush {
@@ -195,7 +195,7 @@ impl Engine {
     fn publish(&mut self, mut unpublished: Vec<Unpublished>, refunds: &[Unpublished], now: Timestamp) -> Vec<Bytes> {
         // A frame contains one age for all of its deltas, and one scope id for successive deltas of the same scope. So
         // sort the deltas by age, then by scope.
-        unpublished.sort_by_key(|unpublished| (unpublished.age.as_millis() >> Self::AGES_TOGETHER, unpublished.scope));
+        unpublished.sort_by_key(|unpublished| (unpublished.age.as_millis() >> Self::AGE_GROUP_BITS, unpublished.scope));
         self.stats.published += unpublished.iter().map(|unpublished| unpublished.permits).sum::<u64>();
         let mut writer = DeltaWriter::default();
         let admitted = unpublished.into_iter().map(|admitted| (admitted, false));

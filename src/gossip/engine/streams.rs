@@ -24,7 +24,7 @@ impl Engine {
             self.stats.drops.streams_refused += 1;
             // Streams are sorted by id, and new streams get higher ids, so the first match is the oldest stream.
             let silent = accepted().find(|(_, exchange)| !exchange.is_proven).map(|(id, _)| *id);
-            self.break_off(now, silent.filter(|_| !self.left)?);
+            self.abort_exchange(now, silent.filter(|_| !self.left)?);
         }
         Some(self.add_exchange(false, now))
     }
@@ -65,7 +65,7 @@ impl Engine {
         self.stats.bytes_in += bytes.len() as u64;
         if !exchange.is_proven && bytes.len() > MAX_FIRST_FRAME {
             self.stats.drops.bad_length += 1;
-            return self.break_off(now, id);
+            return self.abort_exchange(now, id);
         }
         let mut scratch = std::mem::take(&mut self.scratch);
         let message = self.seal.open_stream(now, &mut exchange.channel, bytes, &mut scratch).and_then(|frame| {
@@ -82,13 +82,13 @@ impl Engine {
             }
             Ok(_) => {
                 self.stats.drops.not_a_member += 1;
-                self.break_off(now, id);
+                self.abort_exchange(now, id);
             }
             Err(error) => {
                 count_drop(&mut self.stats.drops, error);
                 // Skip messages with unknown tags: newer builds may send them. All other errors end the exchange.
                 if !matches!(error, FrameError::UnknownTag(_)) {
-                    self.break_off(now, id);
+                    self.abort_exchange(now, id);
                 }
             }
         }

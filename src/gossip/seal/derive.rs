@@ -25,12 +25,12 @@ pub(super) struct Root {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StreamName {
     pub(super) opener: (RunId, u64),
-    pub(super) called: (RunId, u64),
+    pub(super) acceptor: (RunId, u64),
 }
 
 /// Labels for the two directions of a stream. The key for a direction is derived from its label.
 pub(super) const FROM_OPENER: &[u8] = b"from opener";
-pub(super) const FROM_CALLED: &[u8] = b"from called";
+pub(super) const FROM_ACCEPTOR: &[u8] = b"from called";
 
 impl Root {
     pub(super) fn new(cluster: ClusterId, secret: &[u8; SECRET_LEN]) -> Self {
@@ -55,13 +55,13 @@ impl Root {
 
     /// Returns the key for one direction of a stream. The first frame of the stream is sealed with another key.
     pub(super) fn stream(&self, name: &StreamName, direction: &[u8]) -> Option<LessSafeKey> {
-        let StreamName { opener, called } = name;
+        let StreamName { opener, acceptor } = name;
         self.key(&[
             direction,
             &opener.0.raw().to_le_bytes(),
             &opener.1.to_le_bytes(),
-            &called.0.raw().to_le_bytes(),
-            &called.1.to_le_bytes(),
+            &acceptor.0.raw().to_le_bytes(),
+            &acceptor.1.to_le_bytes(),
         ])
     }
 

@@ -85,7 +85,7 @@ impl Inbound {
     ) -> Result<Frame<'a>, FrameError> {
         let header = SealedHeader::decode(frame)?;
         let known = self.senders.get(&header.sender);
-        match known.map_or(Seen::No, |sender| sender.datagrams.look(header.number)) {
+        match known.map_or(Seen::No, |sender| sender.datagrams.classify(header.number)) {
             Seen::No => {}
             Seen::Yes => return Err(FrameError::Duplicate),
             Seen::TooOld => return Err(FrameError::Replayed),
@@ -118,7 +118,7 @@ impl Inbound {
         scratch: &'a mut Vec<u8>,
     ) -> Result<&'a [u8], FrameError> {
         match self.senders.get(&header.sender) {
-            Some(sender) if sender.hellos.look(header.number) != Seen::No => return Err(FrameError::Replayed),
+            Some(sender) if sender.hellos.classify(header.number) != Seen::No => return Err(FrameError::Replayed),
             Some(_) => {}
             None if self.unknown_senders.take(now) => {}
             None => return Err(FrameError::UnknownSenders),
@@ -176,7 +176,7 @@ impl<const WORDS: usize> Default for ReplayWindow<WORDS> {
 }
 
 impl<const WORDS: usize> ReplayWindow<WORDS> {
-    pub(super) fn look(&self, number: u64) -> Seen {
+    pub(super) fn classify(&self, number: u64) -> Seen {
         if number >= self.end {
             return Seen::No;
         }

@@ -105,7 +105,7 @@ impl Seal {
     ) -> Result<Frame<'a>, FrameError> {
         let frame = Frame::decode(bytes, self.cluster)?;
         if frame.tag != Tag::Sealed {
-            return if self.takes_plain() { Ok(frame) } else { Err(FrameError::Unsealed) };
+            return if self.accepts_plain() { Ok(frame) } else { Err(FrameError::Unsealed) };
         }
         if frame.sender == self.own {
             return Err(FrameError::Replayed);
@@ -118,7 +118,7 @@ impl Seal {
         self.inbound.set_member(run, is_member);
     }
 
-    fn takes_plain(&self) -> bool {
+    fn accepts_plain(&self) -> bool {
         self.sealing != Sealing::Required
     }
 

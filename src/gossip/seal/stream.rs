@@ -8,7 +8,7 @@ use crate::{bucket::Timestamp, crdt::RunId};
 use super::{
     super::wire::{Frame, FrameError, KeyId, SealedHeader, Tag, encode_frame},
     Seal,
-    derive::{FROM_CALLED, FROM_OPENER, Root, StreamName},
+    derive::{FROM_ACCEPTOR, FROM_OPENER, Root, StreamName},
     take_number,
 };
 
@@ -102,7 +102,7 @@ impl Seal {
     ) -> Result<Frame<'a>, FrameError> {
         let frame = Frame::decode(bytes, self.cluster)?;
         if frame.tag != Tag::Sealed {
-            if matches!(channel.0, ChannelState::Calling(..) | ChannelState::Sealed(_)) || !self.takes_plain() {
+            if matches!(channel.0, ChannelState::Calling(..) | ChannelState::Sealed(_)) || !self.accepts_plain() {
                 return Err(FrameError::Unsealed);
             }
             channel.0 = ChannelState::Plain;
@@ -116,10 +116,10 @@ impl Seal {
             ChannelState::Fresh => self.open_hello(now, channel, &header, bytes, scratch),
             ChannelState::Plain => Err(FrameError::NotAuthentic),
             ChannelState::Calling(number, root) => {
-                let name = StreamName { opener: (self.own, *number), called: (header.sender, header.number) };
+                let name = StreamName { opener: (self.own, *number), acceptor: (header.sender, header.number) };
                 let send = End::new(root, &name, FROM_OPENER, 1).ok_or(FrameError::NotAuthentic)?;
                 let theirs = self.root_of(header.key).ok_or(FrameError::UnknownSecret)?;
-                let receive = End::new(theirs, &name, FROM_CALLED, 1).ok_or(FrameError::NotAuthentic)?;
+                let receive = End::new(theirs, &name, FROM_ACCEPTOR, 1).ok_or(FrameError::NotAuthentic)?;
                 let text = header.open(&receive.key, 0, bytes, scratch)?;
                 channel.0 = ChannelState::Sealed(Box::new(Ends { peer: header.sender, send, receive }));
                 header.frame(text)
@@ -149,10 +149,10 @@ impl Seal {
         let theirs = self.root_of(header.key).cloned().ok_or(FrameError::UnknownSecret)?;
         let text = self.inbound.hello(now, &theirs, bytes, header, scratch)?;
         let number = take_number(&mut self.next_stream).ok_or(FrameError::NotAuthentic)?;
-        let name = StreamName { opener: (header.sender, header.number), called: (self.own, number) };
+        let name = StreamName { opener: (header.sender, header.number), acceptor: (self.own, number) };
         // Even if this node does not seal its own streams yet, it answers a sealed stream with sealed frames.
         let ours = self.roots.first().unwrap_or(&theirs);
-        let send = End::new(ours, &name, FROM_CALLED, 0).ok_or(FrameError::NotAuthentic)?;
+        let send = End::new(ours, &name, FROM_ACCEPTOR, 0).ok_or(FrameError::NotAuthentic)?;
         let receive = End::new(&theirs, &name, FROM_OPENER, 1).ok_or(FrameError::NotAuthentic)?;
         let send = End { number: Some(number), ..send };
         channel.0 = ChannelState::Sealed(Box::new(Ends { peer: header.sender, send, receive }));

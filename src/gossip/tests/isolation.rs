@@ -4,7 +4,7 @@ use super::*;
 
 /// Maximum number of keys in the node's table, and in its replica log. The flood fills both in less than two seconds.
 const CAP: usize = 1 << 16;
-const NEW_KEYS_A_SECOND: u64 = 50_000;
+const NEW_KEYS_PER_SECOND: u64 = 50_000;
 
 fn capped(config: &mut EngineConfig) {
     config.limits.max_keys = CAP;
@@ -26,7 +26,7 @@ impl Watch {
         for _ in 0..seconds {
             let mut sent = 0;
             for _ in 0..1_000 / 2 {
-                for _ in 0..NEW_KEYS_A_SECOND / 500 {
+                for _ in 0..NEW_KEYS_PER_SECOND / 500 {
                     self.keys += 1;
                     let _passes = node.check(now, self.keys, 1);
                 }
@@ -79,7 +79,7 @@ fn drains(watch: &mut Watch, node: &mut Node, now: Timestamp) -> Timestamp {
     later
 }
 
-fn a_node_alone(seconds: u64) {
+fn isolated_node(seconds: u64) {
     let mut node = Node::new(1, at(1_000), capped);
     let own = node.addr;
     node.engine.handle_found(at(1_000), &[own]);
@@ -87,12 +87,12 @@ fn a_node_alone(seconds: u64) {
     let now = watch.seconds(&mut node, at(1_000), seconds);
     drains(&mut watch, &mut node, now);
     assert_eq!(watch.sent, vec![0; seconds as usize], "a node without peers sent datagrams");
-    assert!(node.engine.stats().published > seconds * NEW_KEYS_A_SECOND / 2);
+    assert!(node.engine.stats().published > seconds * NEW_KEYS_PER_SECOND / 2);
 }
 
 #[test]
 fn node_without_peers_sends_nothing_and_has_no_backlog() {
-    a_node_alone(60);
+    isolated_node(60);
 }
 
 fn cut_off_for(seconds: u64) {
@@ -153,7 +153,7 @@ fn isolated_node_recovers_after_a_flood_of_keys() {
 #[test]
 #[ignore = "takes a minute: cargo test --release ten_minutes -- --ignored"]
 fn queues_are_empty_after_a_flood_of_ten_minutes() {
-    a_node_alone(600);
+    isolated_node(600);
     cut_off_for(600);
 }
 

@@ -37,12 +37,12 @@ fn answers_to_one_address_are_limited() {
     let most = NonMembers::ADDRESS_BURST as usize;
     assert!(answers <= 2 * most, "{answers} datagrams to an address that never asked");
     assert_eq!(node.engine.stats().drops.unknown_senders, 1_000 - most as u64);
-    // A second later, the node accepts `PER_ADDRESS` more announcements.
+    // A second later, the node accepts `ADDRESS_RATE` more announcements.
     let later = now.saturating_add(Duration::from_secs(1));
     for _ in 0..1_000 {
         node.engine.handle_datagram(later, &announcement(node.addr, victim, 900));
     }
-    assert_eq!(node.engine.stats().drops.unknown_senders, 2_000 - most as u64 - NonMembers::PER_ADDRESS);
+    assert_eq!(node.engine.stats().drops.unknown_senders, 2_000 - most as u64 - NonMembers::ADDRESS_RATE);
 }
 
 #[test]
@@ -54,8 +54,8 @@ fn answers_to_many_addresses_are_limited() {
         node.engine.handle_datagram(now, &announcement(node.addr, addr, u64::from(number) + 10));
     }
     let stats = node.engine.stats();
-    assert_eq!(stats.drops.unknown_senders, 10_000 - NonMembers::RECEIVED);
-    assert!(stats.members <= NonMembers::RECEIVED + 1);
+    assert_eq!(stats.drops.unknown_senders, 10_000 - NonMembers::RECEIVE_RATE);
+    assert!(stats.members <= NonMembers::RECEIVE_RATE + 1);
 }
 
 #[test]
@@ -72,8 +72,8 @@ fn flood_of_announcements_does_not_delay_members() {
     assert!(before.unknown_senders > 2_000, "{before:?}");
     assert!(net.nodes[1].check(now, 1, 3).allowed);
     net.nodes[1].engine.handle_timeout(now.saturating_add(Duration::from_millis(250)));
-    let news = sent(&mut net.nodes[1]);
-    news.iter().for_each(|transmit| net.nodes[0].engine.handle_datagram(now, &transmit.payload));
+    let updates = sent(&mut net.nodes[1]);
+    updates.iter().for_each(|transmit| net.nodes[0].engine.handle_datagram(now, &transmit.payload));
     assert_eq!(net.nodes[0].engine.log().cells(), 1);
     assert_eq!(net.nodes[0].engine.stats().drops, before);
 }
@@ -120,6 +120,6 @@ fn indirect_probes_to_non_members_are_limited() {
     }
     let allowed = sent(node).len() as u64;
     let dropped = node.engine.stats().drops.to_non_members;
-    assert!(dropped > 2_000 && allowed <= NonMembers::SENT, "{allowed} datagrams sent, {dropped} dropped");
+    assert!(dropped > 2_000 && allowed <= NonMembers::SEND_RATE, "{allowed} datagrams sent, {dropped} dropped");
     assert_eq!(allowed + dropped, 5_000);
 }

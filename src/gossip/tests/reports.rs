@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Number of reports that fit into one datagram.
-const A_DATAGRAM: u32 = 25;
+const PER_DATAGRAM: u32 = 25;
 
 fn identity(node: &Node) -> Identity {
     let Member { name, addr, run, .. } = node.engine.identity();
@@ -40,9 +40,9 @@ fn body(src: &Identity, dst: &Identity, members: impl IntoIterator<Item = foca::
 /// Lets node 1 report made-up members to node 0. Each member is reported once in each of `states`.
 fn report(net: &mut Net, numbers: std::ops::Range<u32>, states: &[fn(Identity) -> foca::Member<Identity>]) {
     let (src, dst, now) = (identity(&net.nodes[1]), identity(&net.nodes[0]), net.now);
-    for first in numbers.step_by(A_DATAGRAM as usize) {
+    for first in numbers.step_by(PER_DATAGRAM as usize) {
         for state in states {
-            let members = (first..first + A_DATAGRAM).map(|number| state(made_up(number)));
+            let members = (first..first + PER_DATAGRAM).map(|number| state(made_up(number)));
             let frame = encode_frame(cluster(), src.run, Tag::Swim, &body(&src, &dst, members));
             net.nodes[0].engine.handle_datagram(now, &frame);
             let _outputs = net.nodes[0].outputs();
@@ -176,16 +176,16 @@ fn equal_digests_in_two_scopes_are_different_keys() {
 fn members_known_only_from_reports_are_evicted_if_the_list_is_full() {
     let mut net = Net::pair(|_| {});
     let (dst, now) = (identity(&net.nodes[0]), net.now);
-    let speak = |net: &mut Net, number: u32| {
+    let send_from = |net: &mut Net, number: u32| {
         let src = made_up(number);
         let later = now.saturating_add(Duration::from_millis(u64::from(number)));
         net.nodes[0].engine.handle_datagram(later, &encode_frame(cluster(), src.run, Tag::Swim, &body(&src, &dst, [])));
         let _outputs = net.nodes[0].outputs();
         net.nodes[0].engine.members().iter().any(|member| member.run == src.run)
     };
-    assert!((0..300).all(|number| speak(&mut net, number)));
+    assert!((0..300).all(|number| send_from(&mut net, number)));
     report(&mut net, 10_000..12_000, &[foca::Member::alive]);
     assert_eq!(net.nodes[0].engine.members().len(), MAX_RUNS);
-    assert!((300..320).all(|number| speak(&mut net, number)));
+    assert!((300..320).all(|number| send_from(&mut net, number)));
     assert_eq!(net.nodes[0].engine.members().len(), MAX_RUNS);
 }

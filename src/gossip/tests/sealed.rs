@@ -1,7 +1,7 @@
 //! A cluster with a secret. The attackers do not have the secret, but can record, change and send frames.
 
 use super::*;
-use crate::gossip::{Sealing, seal::Seal, state_exchange::FIRST_FRAME, wire::FrameError};
+use crate::gossip::{Sealing, seal::Seal, state_exchange::FIRST_FRAME_TIMEOUT, wire::FrameError};
 
 fn secrets() -> Secrets {
     Secrets::new([[7; 32]]).expect("one")
@@ -253,7 +253,7 @@ fn stream_is_closed_if_its_first_frame_does_not_arrive() {
     let now = net.now;
     let node = &mut net.nodes[0];
     let id = node.engine.accept_stream(now).expect("there is room");
-    node.engine.handle_timeout(now.saturating_add(FIRST_FRAME));
+    node.engine.handle_timeout(now.saturating_add(FIRST_FRAME_TIMEOUT));
     let commands: Vec<_> = std::iter::from_fn(|| node.engine.poll_stream()).collect();
     assert!(commands.contains(&StreamCommand::Cut(id)));
 }

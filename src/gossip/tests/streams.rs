@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::gossip::{
-    state_exchange::{FIRST_FRAME, LONGEST, STALL},
+    state_exchange::{FIRST_FRAME_TIMEOUT, MAX_DURATION, STALL_TIMEOUT},
     wire::HeldRun,
 };
 
@@ -73,7 +73,7 @@ fn pass_time(node: &mut Node, from: Timestamp, until: Timestamp) {
 fn streams_of_unknown_senders_are_closed_after_two_seconds() {
     let (mut node, _, now) = node();
     let id = node.engine.accept_stream(now).expect("there is room");
-    let late = now.saturating_add(FIRST_FRAME);
+    let late = now.saturating_add(FIRST_FRAME_TIMEOUT);
     // The node skips frames with an unknown tag, without checking whether their sender is a member.
     let mut newer = step(RunId::from_raw(99), &SyncMessage::Start).to_vec();
     newer[17] = 77;
@@ -105,8 +105,8 @@ fn exchange_ends_even_if_the_peer_keeps_sending_records() {
     let (mut node, peer, begun) = node();
     let id = opened_by(&mut node, peer, begun);
     node.engine.handle_stream_frame(begun, id, &step(peer, &SyncMessage::Versions(Vec::new())));
-    let end = begun.saturating_add(LONGEST);
-    for second in 0..LONGEST.as_secs() {
+    let end = begun.saturating_add(MAX_DURATION);
+    for second in 0..MAX_DURATION.as_secs() {
         let now = begun.saturating_add(Duration::from_secs(second));
         node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Records(RecordBatch::default())));
     }
@@ -122,11 +122,11 @@ fn stalled_exchanges_are_closed() {
     let silent = opened_by(&mut node, peer, now);
     let slow = node.engine.accept_stream(now).expect("there is room");
     // The first frame of the slow stream arrives before the deadline.
-    let half = now.saturating_add(FIRST_FRAME / 2);
+    let half = now.saturating_add(FIRST_FRAME_TIMEOUT / 2);
     pass_time(&mut node, now, half);
     node.engine.handle_stream_frame(half, slow, &step(peer, &SyncMessage::Start));
     let _answer = node.outputs();
-    let stalled = now.saturating_add(STALL);
+    let stalled = now.saturating_add(STALL_TIMEOUT);
     assert!(node.engine.poll_timeout() <= stalled, "the next timer is after the deadline of the stream");
     pass_time(&mut node, half, stalled);
     assert!(!closes(&mut node, silent));
@@ -136,8 +136,8 @@ fn stalled_exchanges_are_closed() {
     assert!(closed.contains(&StreamCommand::Cut(silent)), "{closed:?}");
     assert!(!closed.contains(&StreamCommand::Cut(slow)), "a stream that made progress was closed");
     assert_eq!(node.engine.stats().syncs_failed, failed + 1);
-    pass_time(&mut node, stalled, half.saturating_add(STALL));
-    node.engine.handle_timeout(half.saturating_add(STALL));
+    pass_time(&mut node, stalled, half.saturating_add(STALL_TIMEOUT));
+    node.engine.handle_timeout(half.saturating_add(STALL_TIMEOUT));
     assert!(closes(&mut node, slow));
     // Inputs for streams that were closed are ignored.
     let before = node.engine.stats();
@@ -156,7 +156,7 @@ fn messages_in_the_wrong_order_close_an_exchange() {
     let done = || SyncMessage::Done(Vec::new());
     // Each element lists the messages that the peer sends on one stream. Only the last message of each list breaks the
     // protocol.
-    let stories: [Vec<SyncMessage>; 8] = [
+    let sequences: [Vec<SyncMessage>; 8] = [
         vec![SyncMessage::Members(Vec::new())],
         vec![held()],
         vec![records()],
@@ -166,17 +166,17 @@ fn messages_in_the_wrong_order_close_an_exchange() {
         vec![start(), held(), held()],
         vec![start(), held(), start()],
     ];
-    for story in stories {
+    for sequence in sequences {
         let id = node.engine.accept_stream(now).expect("there is room");
         let before = node.engine.stats();
-        for (place, message) in story.iter().enumerate() {
+        for (place, message) in sequence.iter().enumerate() {
             node.engine.handle_stream_frame(now, id, &step(peer, message));
-            let last = place + 1 == story.len();
-            assert_eq!(closes(&mut node, id), last, "{story:?} at {place}");
+            let last = place + 1 == sequence.len();
+            assert_eq!(closes(&mut node, id), last, "{sequence:?} at {place}");
         }
         let stats = node.engine.stats();
-        assert_eq!(stats.drops.malformed, before.drops.malformed + 1, "{story:?}");
-        assert_eq!(stats.syncs_failed, before.syncs_failed + 1, "{story:?}");
+        assert_eq!(stats.drops.malformed, before.drops.malformed + 1, "{sequence:?}");
+        assert_eq!(stats.syncs_failed, before.syncs_failed + 1, "{sequence:?}");
     }
 }
 

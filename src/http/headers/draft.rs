@@ -17,7 +17,7 @@ static LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 /// The maximum error of the rate in header fields: one part in 31,250. Buckets calculate with the same precision.
 const PRECISION: u128 = 31_250;
 /// Largest integer in a structured field (RFC 9651, section 3.3.1).
-const LARGEST: u64 = 999_999_999_999_999;
+const MAX_INTEGER: u64 = 999_999_999_999_999;
 
 /// The parameter names of the field `RateLimit`. They differ between drafts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +83,7 @@ fn member(name: &mut String, parameters: &[(&str, u64)]) -> HeaderValue {
     let length = name.len();
     for (parameter, value) in parameters {
         name.push_str(parameter);
-        name.push_str(itoa::Buffer::new().format(*value.min(&LARGEST)));
+        name.push_str(itoa::Buffer::new().format(*value.min(&MAX_INTEGER)));
     }
     // The text contains only visible ASCII characters, so this conversion never fails.
     let member = HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static(""));
@@ -108,8 +108,8 @@ impl Window {
             _ => fraction(count * Duration::from_secs(1).as_nanos(), period.as_nanos()),
         };
         let permits = if quota.refuses_all() { 0 } else { window.0 };
-        // `LARGEST` is never reached: the permits and the seconds of a window are always below 10^13.
-        let clamp = |number: u128| u64::try_from(number).unwrap_or(u64::MAX).min(LARGEST);
+        // `MAX_INTEGER` is never reached: the permits and the seconds of a window are always below 10^13.
+        let clamp = |number: u128| u64::try_from(number).unwrap_or(u64::MAX).min(MAX_INTEGER);
         Self { permits: clamp(permits), seconds: clamp(window.1) }
     }
 }

@@ -16,7 +16,7 @@ use draft::Parameters;
 /// The name that clients see for the default scope of a limiter. This scope has no name of its own.
 const DEFAULT: &str = "default";
 /// Maximum length of a scope name in a response, in characters. Longer names are cut.
-const LONGEST: usize = 64;
+const MAX_NAME_LEN: usize = 64;
 
 /// The fields for the limit, the remaining permits and the reset time.
 static RATE_LIMIT: [HeaderName; 3] = [
@@ -240,8 +240,8 @@ pub(super) fn name(policy: &str) -> Cow<'_, str> {
     let is_allowed = |char: char| matches!(char, ' '..='~');
     match policy {
         "" => Cow::Borrowed(DEFAULT),
-        _ if policy.len() <= LONGEST && policy.chars().all(is_allowed) => Cow::Borrowed(policy),
-        _ => policy.chars().take(LONGEST).map(|char| if is_allowed(char) { char } else { '_' }).collect(),
+        _ if policy.len() <= MAX_NAME_LEN && policy.chars().all(is_allowed) => Cow::Borrowed(policy),
+        _ => policy.chars().take(MAX_NAME_LEN).map(|char| if is_allowed(char) { char } else { '_' }).collect(),
     }
 }
 

@@ -17,10 +17,10 @@ fn clock_matches_std_instant_while_the_host_is_awake() {
 fn time_does_not_go_back_with_the_system_clock() {
     let latest = AtomicU64::new(0);
     let at = |secs: f64| (secs * 1e9) as u64;
-    assert_eq!(never_back(&latest, at(10.0)), at(10.0));
-    assert_eq!(never_back(&latest, at(8.4)), at(10.0));
-    assert_eq!(never_back(&latest, at(10.1)), at(10.1));
+    assert_eq!(monotonic(&latest, at(10.0)), at(10.0));
+    assert_eq!(monotonic(&latest, at(8.4)), at(10.0));
+    assert_eq!(monotonic(&latest, at(10.1)), at(10.1));
     // The time may go back by less than a millisecond, because `latest` is updated at most once per millisecond.
-    assert_eq!(never_back(&latest, at(10.1) + 999_999), at(10.1) + 999_999);
-    assert_eq!(never_back(&latest, at(10.1) + 1), at(10.1) + 1);
+    assert_eq!(monotonic(&latest, at(10.1) + 999_999), at(10.1) + 999_999);
+    assert_eq!(monotonic(&latest, at(10.1) + 1), at(10.1) + 1);
 }

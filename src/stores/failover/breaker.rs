@@ -67,7 +67,7 @@ pub(super) struct Breaker {
 
 #[derive(Clone, Copy, Debug)]
 enum Phase {
-    /// Each failure adds [`Breaker::FAILURE`] to `score`, and each success subtracts 1.
+    /// Each failure adds [`Breaker::FAILURE_WEIGHT`] to `score`, and each success subtracts 1.
     Closed {
         score: u32,
     },
@@ -83,15 +83,15 @@ enum Phase {
 
 impl Breaker {
     /// Number of consecutive failures after which the breaker opens.
-    const FAILURES: u32 = 5;
+    const FAILURES_TO_OPEN: u32 = 5;
     /// Number of consecutive successful probes after which the breaker closes. The probes run one after the other, so
     /// the breaker closes after this many round trips at the earliest.
-    const SUCCESSES: u32 = 3;
+    const SUCCESSES_TO_CLOSE: u32 = 3;
     /// The longest cool-off, as a multiple of the configured cool-off.
     const MAX_GROWTH: u32 = 12;
     /// Weight of a failure; a success has the weight 1. Because a failure weighs twice as much, the breaker opens if,
     /// over a longer period, more than a third of all calls fail. It also opens after several consecutive failures.
-    const FAILURE: u32 = 2;
+    const FAILURE_WEIGHT: u32 = 2;
     /// The cool-off is shortened at random by up to 1/`JITTER`, so that replicas do not all probe at the same time.
     const JITTER: u32 = 5;
 
@@ -143,7 +143,7 @@ impl Breaker {
             // No probe is running, or the last one has expired, so this request is the next probe.
             Phase::HalfOpen { successes, .. } => successes,
         };
-        let change = self.turn(Phase::HalfOpen { successes, probe_until: Some(now.saturating_add(self.lease)) });
+        let change = self.enter(Phase::HalfOpen { successes, probe_until: Some(now.saturating_add(self.lease)) });
         (Some(self.current), (change.from != change.to).then_some(change))
     }
 
@@ -157,9 +157,9 @@ impl Breaker {
             Phase::HalfOpen { successes, probe_until } => {
                 *successes += 1;
                 *probe_until = None;
-                if *successes >= Self::SUCCESSES {
+                if *successes >= Self::SUCCESSES_TO_CLOSE {
                     self.closed_at = Some(now);
-                    return Some(self.turn(Phase::Closed { score: 0 }));
+                    return Some(self.enter(Phase::Closed { score: 0 }));
                 }
             }
             Phase::Open { .. } => {}
@@ -176,9 +176,9 @@ impl Breaker {
         }
         match &mut self.phase {
             Phase::Closed { score } => {
-                *score = score.saturating_add(Self::FAILURE);
-                // The breaker stays closed after `FAILURES - 1` consecutive failures, and opens after one more.
-                if *score <= (Self::FAILURES - 1) * Self::FAILURE {
+                *score = score.saturating_add(Self::FAILURE_WEIGHT);
+                // The breaker stays closed after `FAILURES_TO_OPEN - 1` consecutive failures, and opens after one more.
+                if *score <= (Self::FAILURES_TO_OPEN - 1) * Self::FAILURE_WEIGHT {
                     return None;
                 }
                 // If the primary failed again soon after it had recovered, the cool-off doubles, up to its maximum.
@@ -191,7 +191,7 @@ impl Breaker {
             Phase::Open { .. } => return None,
         }
         let until = now.saturating_add(self.jittered(random));
-        Some(self.turn(Phase::Open { until }))
+        Some(self.enter(Phase::Open { until }))
     }
 
     /// Records that the call was dropped before the primary answered. This is neither a success nor a failure.
@@ -203,7 +203,7 @@ impl Breaker {
         }
     }
 
-    fn turn(&mut self, phase: Phase) -> Change {
+    fn enter(&mut self, phase: Phase) -> Change {
         let from = self.state();
         self.phase = phase;
         self.current.0 += 1;

@@ -35,7 +35,7 @@ use super::{
 
 /// The client closes a connection if an answer takes longer than the timeout multiplied by this factor. It does not
 /// close the connection earlier, because all requests fail while the client reconnects.
-const PATIENCE: u32 = 3;
+const SILENCE_FACTOR: u32 = 3;
 
 /// Maximum number of calls that wait to be sent on one connection. The same limit applies to calls that wait for an
 /// answer. Each waiting call takes about 300 bytes.
@@ -162,7 +162,7 @@ impl Connection {
     /// Returns an error if the connection was lost while requests waited for answers. It is not an error if the server
     /// closes an idle connection.
     async fn serve(&mut self, mut stream: TcpStream, first: QueuedRequest) -> Result<(), Arc<io::Error>> {
-        let Self { server, timeout: patience, requests, failures, .. } = self;
+        let Self { server, timeout: request_timeout, requests, failures, .. } = self;
         let (reader, mut writer) = stream.split();
         let mut reader = BufReader::new(reader);
         // The callers that wait for answers, in the order of their requests. Answers arrive in this order, so the entry
@@ -191,7 +191,7 @@ impl Connection {
         let mut read = pin!(async {
             let mut next = owed.recv().await;
             while let Some((number, answer)) = next {
-                let reply = timeout(*patience * PATIENCE, read_reply(&mut reader, number)).await;
+                let reply = timeout(*request_timeout * SILENCE_FACTOR, read_reply(&mut reader, number)).await;
                 match reply.unwrap_or_else(|late| Err(late.into())) {
                     Ok(reply) => {
                         *failures = 0;

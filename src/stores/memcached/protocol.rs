@@ -6,7 +6,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 
 /// The longest expiry, in seconds, that servers interpret as a duration. They interpret larger numbers as a time in
 /// seconds since 1970.
-const LONGEST_SPAN: u64 = 30 * 24 * 60 * 60;
+const MAX_SPAN: u64 = 30 * 24 * 60 * 60;
 /// The latest time that servers can store, in seconds since 1970. A later time overflows, and its key expires
 /// immediately or never.
 const LAST_SECOND: u64 = i32::MAX as u64;
@@ -42,13 +42,13 @@ pub(super) fn delete(key: &str) -> String {
 /// seconds since 1970. Windows longer than [`max_window`] are shortened to it.
 pub(super) fn expiry(seconds: u64, wall_seconds: u64) -> u64 {
     let seconds = seconds.min(max_window(wall_seconds));
-    if seconds <= LONGEST_SPAN { seconds } else { wall_seconds + seconds }
+    if seconds <= MAX_SPAN { seconds } else { wall_seconds + seconds }
 }
 
 /// Returns the length of the longest window that can begin now, in seconds. It shrinks over the years, because servers
 /// cannot store times after January 2038.
 pub(super) fn max_window(wall_seconds: u64) -> u64 {
-    LAST_SECOND.saturating_sub(wall_seconds).max(LONGEST_SPAN)
+    LAST_SECOND.saturating_sub(wall_seconds).max(MAX_SPAN)
 }
 
 /// The answer to a command.

@@ -48,14 +48,14 @@ fn turns(publish: bool, seed: u64) {
             let (table, spec, digests, admitted, turn, time) = (&table, &spec, &digests, &admitted, &turn, &time);
             deciders.push(scope.spawn(move || {
                 let mut drained = Vec::new();
-                let mut dice = Dice(seed.wrapping_mul(1_000).wrapping_add(decider));
+                let mut rng = TestRng(seed.wrapping_mul(1_000).wrapping_add(decider));
                 for _ in 0..EPOCHS {
                     turn.wait();
-                    let first = dice.roll();
+                    let first = rng.next_u64();
                     for call in 0..KEYS * BURST {
                         let key = ((first + call) % KEYS) as usize;
                         let place = table.place(digests[key]);
-                        match dice.roll() % 128 {
+                        match rng.next_u64() % 128 {
                             0 => {
                                 table.drain_dirty(time(), &mut drained);
                                 sweep_all(table, Duration::ZERO, time());
@@ -100,8 +100,13 @@ fn turns(publish: bool, seed: u64) {
             now.store((1_000 + epoch * BURST) * 1_000_000, Ordering::SeqCst);
             turn.wait();
             turn.wait();
-            let gave = admitted.iter().map(|permits| permits.swap(0, Ordering::Relaxed));
-            wrong.extend(gave.enumerate().filter(|(_, gave)| *gave != BURST).map(|(key, gave)| (epoch, key, gave)));
+            let granted = admitted.iter().map(|permits| permits.swap(0, Ordering::Relaxed));
+            wrong.extend(
+                granted
+                    .enumerate()
+                    .filter(|(_, granted)| *granted != BURST)
+                    .map(|(key, granted)| (epoch, key, granted)),
+            );
         }
         done.store(true, Ordering::Relaxed);
         sweeper.join().expect("the sweeper panicked");

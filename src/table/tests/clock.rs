@@ -12,24 +12,24 @@ fn decisions_stay_within_quota_while_time_goes_back() {
     for (seed, publish) in [(1, true), (2, true), (3, false), (4, false)] {
         let (table, spec) = table_of(1 << 10, publish, quota);
         table.scopes().set_peers(3, 0);
-        let mut dice = Dice(seed);
+        let mut rng = TestRng(seed);
         let (mut time, mut admitted, mut charged) = (Timestamp::from_millis(100), 0, 0);
         let mut drained = Vec::new();
         for step in 0..50_000 {
             // Simulate that each call runs on a random one of four cores. The clock of each core is behind the true
             // time by a constant amount.
-            let behind = BACK.mul_f64((dice.roll() % 4) as f64 / 3.0);
+            let behind = BACK.mul_f64((rng.next_u64() % 4) as f64 / 3.0);
             let now = time.saturating_sub(behind);
-            let key = digest(&spec, dice.roll() % 8);
-            match dice.roll() % 8 {
+            let key = digest(&spec, rng.next_u64() % 8);
+            match rng.next_u64() % 8 {
                 0 => {
-                    let permits = dice.roll() % 3;
+                    let permits = rng.next_u64() % 3;
                     charged += permits;
                     table.charge(&spec.rule(), key, Charge::of(permits, now.saturating_sub(behind)), now);
                 }
                 1 => table.drain_urgent(now, &mut drained),
                 2 => table.drain_dirty(now, &mut drained),
-                3 => sweep_all(&table, Duration::from_millis(dice.roll() % 3_000), now),
+                3 => sweep_all(&table, Duration::from_millis(rng.next_u64() % 3_000), now),
                 4 => {
                     let missing = table.missing(&spec.rule(), key, now).raw() >> 16;
                     assert!(
@@ -38,7 +38,7 @@ fn decisions_stay_within_quota_while_time_goes_back() {
                     );
                 }
                 _ => {
-                    let cost = dice.roll() % 4;
+                    let cost = rng.next_u64() % 4;
                     let decision = table.decide(&spec.rule(), key, cost, now);
                     admitted += if decision.allowed { cost } else { 0 };
                     let longest = 2 * quota.refill_time() + 2 * BACK + Duration::from_nanos(1);
@@ -49,7 +49,7 @@ fn decisions_stay_within_quota_while_time_goes_back() {
                     assert_eq!(decision.allowed, decision.retry_after.is_none(), "seed {seed}, step {step}");
                 }
             }
-            time = time.saturating_add(Duration::from_millis(dice.roll() % 20));
+            time = time.saturating_add(Duration::from_millis(rng.next_u64() % 20));
         }
         // Each of the eight buckets can admit its burst, plus the permits that it regains during the test. A clock that
         // goes back must not create more permits.

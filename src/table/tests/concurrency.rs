@@ -43,11 +43,11 @@ fn storm(quota: Quota, keys: u64, calls: u64, cost: u64) -> Outcome {
             .map(|thread| {
                 let (table, spec, admitted, digests, start) = (&table, &spec, &admitted, &digests, &start);
                 scope.spawn(move || {
-                    let mut dice = Dice(thread);
+                    let mut rng = TestRng(thread);
                     let rule = spec.rule();
                     start.wait();
                     for _ in 0..calls {
-                        let key = (dice.roll() % keys) as usize;
+                        let key = (rng.next_u64() % keys) as usize;
                         if table.decide(&rule, digests[key], cost, now).allowed {
                             admitted[key].fetch_add(cost, Ordering::Relaxed);
                         }
@@ -177,7 +177,7 @@ fn key_stays_urgent_while_it_has_unpublished_permits() {
     // Writes to this large array are slow, which makes it likely that the CPU reorders the accesses of `drain_dirty`.
     // Without these writes, the test would rarely detect a wrong memory ordering.
     let distant: Vec<AtomicU64> = (0..1 << 20).map(AtomicU64::new).collect();
-    let (mut dice, mut missed, mut drained) = (Dice(1), 0, Vec::new());
+    let (mut rng, mut missed, mut drained) = (TestRng(1), 0, Vec::new());
     thread::scope(|scope| {
         // In each round, this thread admits one permit while the other thread drains the table.
         scope.spawn(|| {
@@ -193,7 +193,7 @@ fn key_stays_urgent_while_it_has_unpublished_permits() {
                 std::hint::spin_loop();
             }
             for _ in 0..4 {
-                distant[dice.roll() as usize % distant.len()].store(round, Ordering::Relaxed);
+                distant[rng.next_u64() as usize % distant.len()].store(round, Ordering::Relaxed);
             }
             table.drain_dirty(now, &mut drained);
             wait_for(&decided, round);

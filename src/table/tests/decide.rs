@@ -33,9 +33,9 @@ fn no_bucket_is_charged_if_one_of_them_refuses() {
     assert_eq!((refused.policy, refused.remaining), ("default", 40));
     assert_eq!(refused.retry_after, Some(Duration::from_secs(20 * 36)));
     assert_eq!((remaining(&table, &all, 0), remaining(&table, &user, 7)), (940, 40));
-    let mut told = Vec::new();
-    table.drain_dirty(NOW, &mut told);
-    assert_eq!(told.iter().map(|unpublished| unpublished.permits).sum::<u64>(), 120);
+    let mut published = Vec::new();
+    table.drain_dirty(NOW, &mut published);
+    assert_eq!(published.iter().map(|unpublished| unpublished.permits).sum::<u64>(), 120);
 }
 
 #[test]
@@ -77,14 +77,14 @@ fn all_buckets_or_none_are_charged_while_the_table_grows() {
             .map(|worker: u64| {
                 let (table, user, all) = (&table, &user, &all);
                 scope.spawn(move || {
-                    let mut dice = Dice(worker);
+                    let mut rng = TestRng(worker);
                     let mut passed = 0;
                     for _ in 0..40_000 {
-                        let key = dice.roll() % KEYS;
+                        let key = rng.next_u64() % KEYS;
                         // The order of the requests is random.
                         let mut requests =
                             [request(user, key, 3), request(all, key % 30, 3), request(user, key / 2, 1)];
-                        let turn = dice.roll() % 3;
+                        let turn = rng.next_u64() % 3;
                         requests.rotate_left(turn as usize);
                         passed +=
                             u64::from(table.decide_all(&requests, || NOW).is_some_and(|decision| decision.allowed));

@@ -34,10 +34,10 @@ fn buckets_keep_their_state_when_the_table_grows() {
     // drain finds all unpublished permits.
     let mut drained = Vec::new();
     table.drain_dirty(NOW, &mut drained);
-    let told: HashMap<Digest, u64> =
+    let published: HashMap<Digest, u64> =
         drained.iter().map(|unpublished| (unpublished.digest, unpublished.permits)).collect();
-    assert_eq!((drained.len(), told.len()), (100_000, 100_000));
-    assert!((0..100_000).all(|key| told[&digest(&spec, key)] == level(key)));
+    assert_eq!((drained.len(), published.len()), (100_000, 100_000));
+    assert!((0..100_000).all(|key| published[&digest(&spec, key)] == level(key)));
 }
 
 #[test]
@@ -118,17 +118,17 @@ fn key_with_a_zero_digest_works_like_any_other() {
 /// Otherwise, a bucket could be full for one thread, but not for another thread with an earlier time.
 fn compare_with_a_map(table: &Table, spec: &ScopeSpec, seed: u64) -> u64 {
     println!("seed {seed}");
-    let mut dice = Dice(seed);
+    let mut rng = TestRng(seed);
     let mut model: HashMap<u64, Tat> = HashMap::new();
     let gcra = spec.gcra();
     let mut admitted = 0;
     for step in 0..60_000_u64 {
         let now = NOW;
         // The key is drawn from a range that grows during the test.
-        let key = (seed << 32) | (dice.roll() % (step / 4 + 1));
+        let key = (seed << 32) | (rng.next_u64() % (step / 4 + 1));
         let tat = model.get(&key).copied().unwrap_or_default();
-        let cost = dice.roll() % 400;
-        match dice.roll() % 8 {
+        let cost = rng.next_u64() % 400;
+        match rng.next_u64() % 8 {
             0 => {
                 let charge = Charge::of(cost, now);
                 table.charge(&spec.rule(), digest(spec, key), charge, now);

@@ -160,7 +160,7 @@ fn run(steps: &[Step], publish: bool) -> Result<(), TestCaseError> {
             Step::Missing { scope, key } => {
                 let bucket = model.of(scope, key);
                 let gcra = specs[scope].gcra();
-                let expected = gcra.missing_besides(bucket.tat, now, bucket.unpublished);
+                let expected = gcra.missing_without(bucket.tat, now, bucket.unpublished);
                 prop_assert_eq!(table.missing(&specs[scope].rule(), digest(&specs[scope], key), now), expected);
             }
             Step::IsFull { scope, key } => {

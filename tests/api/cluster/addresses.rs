@@ -11,7 +11,7 @@ use std::{
 
 use peerlimit::{Builder, DiscoverError, Discoverer, Limiter, Quota, StartError, StaticDiscoverer};
 
-use crate::patience::eventually;
+use crate::wait_async::eventually;
 
 const SLOW: Quota = Quota::per_day(100);
 
@@ -171,7 +171,7 @@ async fn node_sends_only_to_its_own_address_family() {
 }
 
 #[tokio::test]
-async fn clusters_stay_separate_if_one_reuses_a_port_of_the_other() {
+async fn reused_port_does_not_merge_two_clusters() {
     let start = |name: &str, label: &str, bind: String, seed: Option<SocketAddr>| {
         builder(name, &bind).cluster(label).discover(list(seed.as_slice())).start()
     };

@@ -13,7 +13,7 @@ use std::{
 use peerlimit::{Exact, Limiter, OnTimeout, Op, Quota, RateLimiter as _, Secrets, StaticDiscoverer};
 use tokio::{sync::oneshot, task::JoinSet};
 
-use crate::patience::eventually;
+use crate::wait_async::eventually;
 
 /// A quota so slow that no permit returns during a test.
 const SLOW: Quota = Quota::per_day(100);

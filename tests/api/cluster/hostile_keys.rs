@@ -8,7 +8,7 @@ use std::{hash::Hasher, net::SocketAddr};
 use peerlimit::{Builder, Limiter, Quota, Secrets, StaticDiscoverer, crdt::DigestKey};
 use siphasher::sip128::{Hasher128, SipHasher13};
 
-use crate::patience::eventually;
+use crate::wait_async::eventually;
 
 /// A client that can compute the digests of one scope, because the cluster has no secret.
 struct Attacker {

@@ -7,7 +7,7 @@ use std::{
 
 use peerlimit::{Builder, Limiter, Quota, StartError, StaticDiscoverer};
 
-use crate::patience::eventually;
+use crate::wait_async::eventually;
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
 

@@ -16,7 +16,7 @@ use std::{
 use peerlimit::{Limiter, Quota, StaticDiscoverer};
 use tokio::task::yield_now;
 
-use crate::patience::eventually;
+use crate::wait_async::eventually;
 
 /// A quota so slow that no permit returns during a test.
 const SLOW: Quota = Quota::per_day(100);

@@ -13,7 +13,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{log::Log, patience::eventually};
+use crate::{log::Log, wait_async::eventually};
 
 fn builder(name: &str) -> Builder {
     Limiter::builder(Quota::per_second(100).burst(50))

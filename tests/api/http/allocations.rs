@@ -54,7 +54,7 @@ fn layer_without_response_headers_does_not_allocate() {
     // The layer has inline storage for only one limit, so a second limit needs an allocation.
     assert_eq!(allocations(&RateLimitLayer::limits(several).headers([])), bare + 1);
     // Header fields need only a few allocations.
-    let speaking = RateLimitLayer::new(limiter, header()).headers([HeaderStyle::Draft10]);
-    let more = allocations(&speaking) - bare;
+    let with_headers = RateLimitLayer::new(limiter, header()).headers([HeaderStyle::Draft10]);
+    let more = allocations(&with_headers) - bare;
     assert!(more <= 16, "{more} allocations for two header fields");
 }

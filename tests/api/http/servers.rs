@@ -122,7 +122,7 @@ async fn connections_to_a_tonic_server_share_one_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn layer_clones_share_one_limit_if_keep_body_is_set() {
+async fn connections_share_the_limit_of_a_layer_with_keep_body() {
     let layer = layer().keep_body();
     let router = Router::new().route("/a", get(hello)).route_layer(layer.clone()).route("/b", get(hello).layer(layer));
     assert_eq!(passed(serve(router).await, &["/a", "/b"]).await, LIMIT);

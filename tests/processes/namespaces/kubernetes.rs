@@ -79,7 +79,7 @@ fn sigterm_finishes_pending_requests_and_publishes_admissions() {
     pending.send("x-api-key: bob\r\n\r\n");
     assert_eq!(pending.answer().0, 200);
     assert!(leaving.wait().success());
-    assert!(leaving.said("closed"), "the pod ended without closing its limiter");
+    assert!(leaving.has_logged("closed"), "the pod ended without closing its limiter");
 
     eventually("the pod has left the cluster", || staying.probe("/health").1.starts_with("ready, 0 peers"));
     let admitted = (0..BURST).filter(|_| staying.ask("bob") == 200).count();
@@ -110,7 +110,7 @@ fn key_ring_is_replaced_without_losing_peers() {
 
     // If the new key ring is invalid, the pod logs one error and keeps the previous key ring.
     volumes[0].replace(&["nonsense"]);
-    eventually("the pod logs an error", || pods[0].said("cannot load the key ring"));
+    eventually("the pod logs an error", || pods[0].has_logged("cannot load the key ring"));
     share(&pods, "with an invalid key ring");
     assert_eq!(pods[0].count("cannot load the key ring"), 1);
 
@@ -158,5 +158,5 @@ fn incomplete_request_does_not_block_the_shutdown() {
     assert_eq!(pod.ask("bob"), 200);
     pod.signal("TERM");
     assert!(pod.wait().success());
-    assert!(pod.said("were cut off") && pod.said("closed"));
+    assert!(pod.has_logged("were cut off") && pod.has_logged("closed"));
 }

@@ -34,8 +34,8 @@ fn failed_dns_lookup_delays_readiness() {
         let mut waiting = start(&hosts[0], "failing.test.");
         // Send both commands at once. The node answers `ready` only when it is ready, and `members` directly after
         // that. So the second answer shows how many members the node saw when it became ready.
-        waiting.say("ready");
-        waiting.say("members");
+        waiting.send_command("ready");
+        waiting.send_command("members");
         let mut alone = start(&hosts[1], "missing.test.");
         assert_eq!(alone.ask("ready"), "ready");
         dns.addresses("failing.test", &[hosts[1].addr()]);

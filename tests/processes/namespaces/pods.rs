@@ -148,7 +148,7 @@ impl Pods {
 
     /// Ends a pod. Its node first calls `close`, as it does on SIGTERM. Then the host of the pod is removed.
     pub(crate) fn end(&mut self, mut pod: Pod) {
-        pod.node.say("quit");
+        pod.node.send_command("quit");
         assert!(pod.node.wait().success(), "{} exited with an error", pod.name);
         self.unpublish(&pod);
     }

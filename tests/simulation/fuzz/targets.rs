@@ -214,11 +214,11 @@ impl Engine {
         // One input may cause at most these datagrams: one round of updates to each member, and a few answers.
         assert!(self.transmits.len() <= 1_000 * (2 + stats.members as usize), "{} datagrams", self.transmits.len());
         self.transmits.clear();
-        let floor = 2 * QUOTA.refill_time() + Duration::from_millis(1);
+        let debt_limit = 2 * QUOTA.refill_time() + Duration::from_millis(1);
         for key in 0_u64..20 {
             let digest = self.node.scope.digest(&key.to_le_bytes());
             let decision = self.node.table.peek(&self.node.scope.rule(), digest, 1, at(self.now));
-            assert!(decision.reset_after <= floor, "key {key} is blocked for {:?}", decision.reset_after);
+            assert!(decision.reset_after <= debt_limit, "key {key} is blocked for {:?}", decision.reset_after);
         }
         assert!(self.node.engine.poll_timeout() > Timestamp::ZERO, "a timer that is always due");
         if self.streams.len() > 256 {

@@ -71,7 +71,7 @@ pub enum Step {
     /// Stops the clock of the node.
     ClockStops(usize),
     /// Lets the clock of the node continue from the time at which it stopped.
-    ClockGoesOn(usize),
+    ClockResumes(usize),
     /// Stops the process of the node.
     Freeze(usize),
     /// Resumes the process of the node after [`Step::Freeze`].
@@ -307,7 +307,7 @@ impl Scenario {
             Step::Secrets(node, secrets) => cluster.set_secrets(node, &secrets()),
             Step::ClockJumps(node, secs) => cluster.clock_jumps(node, Duration::from_secs(secs)),
             Step::ClockStops(node) => cluster.clock_stops(node),
-            Step::ClockGoesOn(node) => cluster.clock_goes_on(node),
+            Step::ClockResumes(node) => cluster.clock_resumes(node),
             Step::Freeze(node) => cluster.freeze(node),
             Step::Thaw(node) => cluster.thaw(node),
             Step::Lie(node, key) => cluster.lie(node, key),

@@ -159,7 +159,7 @@ struct Store(Redis, Real, #[expect(dead_code, reason = "the server runs until th
 impl Store {
     fn start() -> Option<Self> {
         let server = support::start()?;
-        Some(Self(support::patient(&server), Real::new(), server))
+        Some(Self(support::redis_at(&server), Real::new(), server))
     }
 }
 
@@ -263,7 +263,7 @@ impl Case for OnPrimary {
 
     async fn limiter(&self, name: &str, quota: Quota) -> Self::Limiter {
         let fallback = Limiter::local(quota).scope(name, quota);
-        Failover::builder(self.0.limiter(name, quota).await, fallback).timeout(PATIENCE).build().unwrap()
+        Failover::builder(self.0.limiter(name, quota).await, fallback).timeout(LONG_TIMEOUT).build().unwrap()
     }
 
     async fn pass(&self, time: Duration) {
@@ -276,7 +276,7 @@ impl Case for OnPrimary {
 }
 
 /// A timeout that is long enough for slow answers on a busy host.
-const PATIENCE: Duration = Duration::from_secs(20);
+const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A failover whose primary cannot be reached, so that its fallback decides.
 pub struct OnFallback(Scoped);
@@ -295,7 +295,7 @@ impl Case for OnFallback {
         let unreachable = Redis::builder(format!("redis://127.0.0.1:{}/", free_port())).build().unwrap();
         let fallback = self.0.limiter(name, quota).await;
         let failover = Failover::builder(unreachable.token_bucket(name, quota), fallback)
-            .timeout(PATIENCE)
+            .timeout(LONG_TIMEOUT)
             .cool_off(Duration::from_secs(3_600))
             .build()
             .unwrap();

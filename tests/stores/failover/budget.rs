@@ -176,11 +176,11 @@ async fn cut_off_replica_does_not_exceed_the_shared_quota() {
     unreachable.set(FAILS);
     let replica =
         |store: &Scripted| Failover::builder(store.clone(), gossip.clone()).clock(clock.clone()).build().unwrap();
-    let (well, cut_off) = (replica(&store), replica(&unreachable));
+    let (healthy, cut_off) = (replica(&store), replica(&unreachable));
     let (begin, mut admitted) = (Instant::now(), 0);
     for call in 0..20_000 {
         sleep_until(begin + Duration::from_millis(call)).await;
-        admitted += take(if call % 2 == 0 { &well } else { &cut_off }, 1).await;
+        admitted += take(if call % 2 == 0 { &healthy } else { &cut_off }, 1).await;
     }
     let central = 50.0 + 100.0 * 20.0;
     let ratio = admitted as f64 / central;

@@ -29,8 +29,8 @@ const TIMEOUT: Duration = Duration::from_millis(50);
 /// Returns a token bucket on the server. The Redis client has a longer timeout than the failover, so the failover's
 /// timeout applies.
 fn bucket(server: &Server) -> RedisLimiter {
-    let patience = TIMEOUT * 4;
-    let redis = support::builder(server).timeout(patience).build().unwrap();
+    let store_timeout = TIMEOUT * 4;
+    let redis = support::builder(server).timeout(store_timeout).build().unwrap();
     redis.token_bucket("store", QUOTA)
 }
 
@@ -92,7 +92,7 @@ async fn stopped_under_load(cool_off: Duration, outage: Duration) -> Vec<Answers
     sleep(outage).await;
     assert_ne!(failover.state(), State::Closed);
     let to_open = *opened.lock().unwrap().iter().find(|opened| **opened >= stopped).unwrap() - stopped;
-    server.go_on();
+    server.resume();
     let back = Instant::now();
     while failover.state() != State::Closed {
         assert!(

@@ -12,7 +12,7 @@ const QUOTA: Quota = Quota::per_hour(1_000_000);
 /// The default timeout.
 const SHORT: Duration = Duration::from_millis(50);
 
-fn hasty(server: &Server) -> FixedWindow {
+fn with_short_timeout(server: &Server) -> FixedWindow {
     builder("api", QUOTA, server).timeout(SHORT).build().unwrap()
 }
 
@@ -41,7 +41,7 @@ async fn client_connects_to_a_server_that_starts_later() {
 #[tokio::test]
 async fn unreachable_server_is_an_error_not_a_refusal() {
     let Some(mut server) = start() else { return };
-    let limiter = hasty(&server);
+    let limiter = with_short_timeout(&server);
     until_it_works(&limiter).await;
     server.kill();
     for _ in 0..100 {
@@ -63,7 +63,7 @@ async fn unreachable_server_is_an_error_not_a_refusal() {
 #[tokio::test]
 async fn restarted_server_is_used_again() {
     let Some(mut server) = start() else { return };
-    let limiter = hasty(&server);
+    let limiter = with_short_timeout(&server);
     for round in 0..3 {
         until_it_works(&limiter).await;
         server.kill();
@@ -101,7 +101,7 @@ async fn check_returns_in_time_if_the_server_is_suspended() {
 async fn while_stopped() -> Option<Answers> {
     const LOAD: Duration = Duration::from_millis(1_500);
     let server = start()?;
-    let limiter = hasty(&server);
+    let limiter = with_short_timeout(&server);
     until_it_works(&limiter).await;
     let before = limiter.peek(b"key").await.unwrap().remaining;
     server.stop();
@@ -138,7 +138,7 @@ async fn while_stopped() -> Option<Answers> {
     let waited = answers.took.iter().filter(|took| **took >= SHORT).count();
     eprintln!("{} checks of a suspended server, {waited} of which timed out", answers.took.len());
     assert!(waited >= 16, "no check waited for the server");
-    server.go_on();
+    server.resume();
     until_it_works(&limiter).await;
     // Each request without an answer may have been counted, but at most once.
     let left = limiter.peek(b"key").await.unwrap().remaining;
@@ -164,7 +164,7 @@ async fn connection_survives_a_short_pause_of_the_server() {
     server.stop();
     let error = limiter.decide(b"key", 1).await.unwrap_err();
     assert!(matches!(error, MemcachedError::Timeout { timeout: TIMEOUT, .. }), "{error:?}");
-    server.go_on();
+    server.resume();
     // One answer was late. The next callers still get their own answers, not the late one.
     until_it_works(&limiter).await;
     assert!(limiter.decide(b"key", 1).await.unwrap().allowed);
@@ -183,7 +183,7 @@ async fn connection_closes_when_the_last_limiter_is_dropped() {
     // times, and take the minimum.
     let current = || (0..20).map(|_| now()).min().unwrap();
     let before = current();
-    let limiter = hasty(&server);
+    let limiter = with_short_timeout(&server);
     let clone = limiter.scope("other", QUOTA).unwrap();
     until_it_works(&limiter).await;
     drop(limiter);

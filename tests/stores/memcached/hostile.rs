@@ -152,20 +152,20 @@ async fn client_reconnects_with_growing_pauses() {
 
 #[tokio::test]
 async fn requests_fail_with_busy_if_too_many_are_waiting() {
-    const MOST: usize = 16 * 1024;
+    const MAX_QUEUED: usize = 16 * 1024;
     let impostor = Impostor::start(b"", false).await;
     let limiter = impostor.builder().timeout(SHORT).build().unwrap();
-    let checks: Vec<_> = (0..3 * MOST).map(|_| tokio::spawn(limiter.decide(b"key", 1))).collect();
+    let checks: Vec<_> = (0..3 * MAX_QUEUED).map(|_| tokio::spawn(limiter.decide(b"key", 1))).collect();
     let (mut busy, mut timed_out) = (0, 0);
     for check in checks {
         match check.await.unwrap() {
-            Err(MemcachedError::Busy { limit: MOST, .. }) => busy += 1,
+            Err(MemcachedError::Busy { limit: MAX_QUEUED, .. }) => busy += 1,
             Err(MemcachedError::Timeout { .. }) => timed_out += 1,
             other => panic!("{other:?}"),
         }
     }
     // The maximum applies separately to requests that wait to be sent and to requests that wait for an answer.
-    assert!(timed_out >= MOST && busy >= MOST, "{busy} busy, {timed_out} timed out");
+    assert!(timed_out >= MAX_QUEUED && busy >= MAX_QUEUED, "{busy} busy, {timed_out} timed out");
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ const KEY: &str = "peerlimit:{=k}:bucket:=a";
 #[tokio::test]
 async fn memory_of_a_key_does_not_grow_with_its_requests() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let bucket = redis.token_bucket("a", Quota::per_second(1_000_000).burst(Quota::MAX_BURST));
     for _ in 0..1_000 {
         assert!(bucket.decided(b"k", 1_000_000).await.allowed);
@@ -25,7 +25,7 @@ async fn memory_of_a_key_does_not_grow_with_its_requests() {
 #[tokio::test]
 async fn rates_are_not_rounded() {
     let Some(server) = support::start() else { return };
-    let redis = support::patient(&server);
+    let redis = support::redis_at(&server);
     let rates = [
         Quota::per_second(700_000),
         Quota::per_second(999_999).burst(7),
@@ -60,7 +60,7 @@ async fn rates_are_not_rounded() {
 #[tokio::test]
 async fn decisions_match_those_of_a_local_limiter() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     // The seed makes a failure reproducible. A permit takes ten hours to refill, so the duration of the test does not
     // matter.
     let seed: u64 = 0x7e57_0001;
@@ -114,7 +114,7 @@ async fn decisions_match_those_of_a_local_limiter() {
 #[tokio::test]
 async fn debt_is_at_most_one_burst_after_the_clock_went_back() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let quota = Quota::per_second(10);
     let bucket = redis.token_bucket("a", quota);
     let now: (u64, u64) = raw.ask("TIME").await;
@@ -131,7 +131,7 @@ async fn debt_is_at_most_one_burst_after_the_clock_went_back() {
 #[tokio::test]
 async fn value_written_by_another_program_is_an_error_until_reset() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let bucket = redis.token_bucket("a", Quota::per_second(10));
     for (command, expected) in
         [("SET {} hello", "not a token bucket"), ("LPUSH {} x", "WRONGTYPE"), ("SETRANGE {} 8 x", "not a token bucket")]

@@ -173,7 +173,7 @@ async fn suspended_server_only_affects_its_own_keys() {
     }
     println!("{decided} decided, {failed} failed");
     assert!(decided > 0 && failed > 0, "{decided} decided, {failed} failed");
-    servers[2].go_on();
+    servers[2].resume();
     let back = Instant::now();
     for index in 0..60 {
         while bucket.decide(format!("k{index}").as_bytes(), 1).await.is_err() {

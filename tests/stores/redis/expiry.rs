@@ -13,7 +13,7 @@ type Logged = (u64, u64, u64, Vec<Vec<u8>>, String, String);
 #[tokio::test]
 async fn all_keys_expire_and_a_missing_expiry_is_repaired() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     // The first quota has a window of 2 s, and the second one has the longest possible window.
     for quota in [Quota::per_second(2).burst(4), Quota::every(Quota::MAX_INTERVAL).burst(120)] {
         let (log, bucket) = (redis.sliding_log("a", quota), redis.token_bucket("a", quota));
@@ -68,7 +68,7 @@ async fn check_expiries(limiter: &impl RateLimiter<Error = RedisError>, quota: Q
 #[tokio::test]
 async fn clock_of_the_client_does_not_matter() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let (log, bucket) = (redis.sliding_log("a", Quota::per_hour(10)), redis.token_bucket("a", Quota::per_hour(10)));
     let _answers = (log.decided(b"k", 1).await, bucket.decided(b"k", 1).await);
     // Check that repeated calls have the same arguments. They would differ if the client sent its own time.

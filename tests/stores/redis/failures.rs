@@ -29,7 +29,7 @@ use crate::{
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flushing_scripts_under_load_causes_no_error() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let load = Load::start(&redis);
     for _ in 0..300 {
         let _flushed: String = raw.ask("SCRIPT FLUSH").await;
@@ -46,7 +46,7 @@ async fn flushing_scripts_under_load_causes_no_error() {
 #[tokio::test]
 async fn resending_a_script_does_not_charge_twice() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let (log, bucket) = (redis.sliding_log("a", Quota::per_hour(50)), redis.token_bucket("a", Quota::per_hour(50)));
     for left in (0..50).rev() {
         let _flushed: String = raw.ask("SCRIPT FLUSH").await;
@@ -58,7 +58,7 @@ async fn resending_a_script_does_not_charge_twice() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_restart_under_load_causes_no_error() {
     let Some(mut server) = support::start() else { return };
-    let redis = support::patient(&server);
+    let redis = support::redis_at(&server);
     let load = Load::start(&redis);
     load.wait_for_decisions().await;
     for _ in 0..3 {
@@ -163,7 +163,7 @@ async fn while_stopped() -> Option<Answers> {
         timeouts += some;
     }
     assert!(timeouts > 80, "{timeouts}");
-    server.go_on();
+    server.resume();
     support::until_it_works(&bucket).await;
     Some(answers)
 }
@@ -224,7 +224,7 @@ async fn client_connects_to_a_server_that_starts_later() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_futures_do_not_affect_other_requests() {
     let Some(server) = support::start() else { return };
-    let redis = support::patient(&server);
+    let redis = support::redis_at(&server);
     let log = redis.sliding_log("a", Quota::per_hour(10_000));
     // Drop futures before they are polled, while they wait for the connection, and while they wait for the answer.
     drop(log.decide(b"k", 1));
@@ -247,7 +247,7 @@ fn runtime() -> Runtime {
 #[test]
 fn attempt_to_connect_is_repeated_if_its_runtime_is_dropped() {
     let Some(server) = support::start() else { return };
-    let redis = support::patient(&server);
+    let redis = support::redis_at(&server);
     let bucket = redis.token_bucket("a", Quota::per_hour(100));
     for _ in 0..3 {
         let runtime = runtime();

@@ -64,7 +64,7 @@ async fn put(raw: &mut Raw, form: Form, entries: &[Entry]) {
 #[tokio::test]
 async fn simultaneous_requests_are_all_counted() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(20_000));
     let asked: Vec<_> = (0..10_000).map(|_| tokio::spawn(log.decide(b"k", 1))).collect();
     for decision in asked {
@@ -86,7 +86,7 @@ async fn simultaneous_requests_are_all_counted() {
 #[tokio::test]
 async fn refused_requests_store_nothing() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(5));
     assert_eq!(log.passes(b"k").await, 5);
     let before = entries(&mut raw).await;
@@ -105,7 +105,7 @@ async fn refused_requests_store_nothing() {
 #[tokio::test]
 async fn expired_log_entries_are_removed_and_not_counted() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(10));
     // The log contains `old` entries that have left the window, and then `young` entries that are still in the window.
     for (old, young, form) in cases() {
@@ -143,7 +143,7 @@ fn cases() -> impl Iterator<Item = (u32, u32, Form)> {
 #[tokio::test]
 async fn long_sliding_log_is_stored_as_a_redis_list() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(200));
     for left in (0..200).rev() {
         assert_eq!(log.decided(b"k", 1).await.remaining, left);
@@ -164,7 +164,7 @@ async fn long_sliding_log_is_stored_as_a_redis_list() {
 #[tokio::test]
 async fn value_written_by_another_program_is_an_error_until_reset() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_second(10));
     for (command, expected) in [
         ("SET {} hello", "not a log"),
@@ -198,7 +198,7 @@ async fn value_written_by_another_program_is_an_error_until_reset() {
 #[tokio::test]
 async fn log_entry_takes_about_twenty_bytes() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(5_000));
     assert_eq!(log.passes(b"k").await, 5_000);
     let bytes: u64 = raw.ask(&format!("MEMORY USAGE {KEY} SAMPLES 0")).await;
@@ -208,7 +208,7 @@ async fn log_entry_takes_about_twenty_bytes() {
 #[tokio::test]
 async fn request_for_many_permits_is_one_log_entry() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_second(1_000_000).burst(Quota::MAX_BURST));
     assert!(log.decided(b"k", 4_000_000_000).await.allowed);
     assert!(!log.charged(b"k", u64::MAX).await.allowed);
@@ -221,7 +221,7 @@ async fn request_for_many_permits_is_one_log_entry() {
 #[tokio::test]
 async fn no_window_admits_more_than_the_limit() {
     let Some(server) = support::start() else { return };
-    let redis = support::patient(&server);
+    let redis = support::redis_at(&server);
     let quota = Quota::per_second(50).burst(10);
     let (log, window) = (redis.sliding_log("a", quota), quota.refill_time());
     let begin = std::time::Instant::now();
@@ -243,7 +243,7 @@ async fn no_window_admits_more_than_the_limit() {
 #[tokio::test]
 async fn log_stays_in_order_if_the_server_clock_goes_back() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(10));
     for form in [Form::String, Form::List] {
         log.reset(b"k").await.unwrap();

@@ -46,7 +46,7 @@ fn error_for_an_invalid_url_hides_the_password() {
 #[tokio::test]
 async fn limiters_share_a_quota_only_if_name_and_prefix_and_kind_match() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let quota = Quota::per_hour(2);
     let shop = redis.with_prefix("shop").unwrap();
     assert_eq!(redis.sliding_log("a", quota).passes(b"k").await, 2);
@@ -65,7 +65,7 @@ async fn limiters_share_a_quota_only_if_name_and_prefix_and_kind_match() {
 #[tokio::test]
 async fn reset_restores_the_quota_of_one_key() {
     let Some(server) = support::start() else { return };
-    let redis = support::patient(&server);
+    let redis = support::redis_at(&server);
     let quota = Quota::per_hour(3);
     let (log, bucket) = (redis.sliding_log("a", quota), redis.token_bucket("a", quota));
     for key in ["k", "l", "a b {}\r\n"] {
@@ -82,7 +82,7 @@ async fn reset_restores_the_quota_of_one_key() {
 #[tokio::test]
 async fn each_decision_sends_one_command() {
     let Some(server) = support::start() else { return };
-    let (redis, mut raw) = (support::patient(&server), Raw::connect(&server).await);
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let quota = Quota::per_hour(3);
     let (log, bucket) = (redis.sliding_log("a", quota), redis.token_bucket("a", quota));
     // The first request to each kind of limiter also sends a script to the server. Make these requests before the

@@ -36,7 +36,7 @@ pub fn builder(server: &Server) -> Builder {
 }
 
 /// Returns a [`Redis`] with timeouts that are long enough for a busy host.
-pub fn patient(server: &Server) -> Redis {
+pub fn redis_at(server: &Server) -> Redis {
     with_long_timeouts(builder(server)).build().unwrap()
 }
 

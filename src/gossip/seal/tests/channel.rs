@@ -3,7 +3,7 @@
 use super::*;
 
 /// Two nodes with a stream between them.
-struct Story {
+struct Pair {
     one: Seal,
     two: Seal,
     near: Channel,
@@ -18,7 +18,7 @@ fn read(seal: &mut Seal, channel: &mut Channel, bytes: &[u8]) -> Read {
     Ok((frame.sender, frame.body.to_vec()))
 }
 
-impl Story {
+impl Pair {
     fn new(one: Seal, two: Seal) -> Self {
         Self { one, two, near: Channel::default(), far: Channel::default() }
     }
@@ -62,9 +62,9 @@ impl Story {
 
 #[test]
 fn streams_work_with_and_without_a_secret() {
-    let frames = Story::sealed().swap();
+    let frames = Pair::sealed().swap();
     assert!(frames.iter().all(|frame| frame[17] == Tag::Sealed as u8));
-    let frames = Story::new(Seal::new(cluster(), RUN, None), Seal::new(cluster(), OTHER, None)).swap();
+    let frames = Pair::new(Seal::new(cluster(), RUN, None), Seal::new(cluster(), OTHER, None)).swap();
     assert!(frames.iter().all(|frame| frame[17] == Tag::Sync as u8));
 }
 
@@ -74,97 +74,97 @@ fn connecting_node_decides_whether_a_stream_is_sealed() {
     let none = |run| Seal::new(cluster(), run, None);
     use Sealing::{Preferred, Prepared, Required};
     let sealed = |frames: [Bytes; 4]| frames.iter().all(|frame| frame[17] == Tag::Sealed as u8);
-    assert!(!sealed(Story::new(none(RUN), at(Prepared, OTHER)).swap()));
-    assert!(!sealed(Story::new(at(Prepared, RUN), none(OTHER)).swap()));
-    assert!(!sealed(Story::new(at(Prepared, RUN), at(Preferred, OTHER)).swap()));
-    assert!(sealed(Story::new(at(Preferred, RUN), at(Prepared, OTHER)).swap()));
-    assert!(sealed(Story::new(at(Preferred, RUN), at(Required, OTHER)).swap()));
-    assert!(sealed(Story::new(at(Required, RUN), at(Preferred, OTHER)).swap()));
+    assert!(!sealed(Pair::new(none(RUN), at(Prepared, OTHER)).swap()));
+    assert!(!sealed(Pair::new(at(Prepared, RUN), none(OTHER)).swap()));
+    assert!(!sealed(Pair::new(at(Prepared, RUN), at(Preferred, OTHER)).swap()));
+    assert!(sealed(Pair::new(at(Preferred, RUN), at(Prepared, OTHER)).swap()));
+    assert!(sealed(Pair::new(at(Preferred, RUN), at(Required, OTHER)).swap()));
+    assert!(sealed(Pair::new(at(Required, RUN), at(Preferred, OTHER)).swap()));
     let hello = none(RUN).stream_frame(&mut Channel::default(), Tag::Sync, b"hello").expect("may send now");
     assert_eq!(read(&mut at(Required, OTHER), &mut Channel::default(), &hello), Err(FrameError::Unsealed));
 }
 
 #[test]
 fn streams_survive_a_rotation_of_secrets() {
-    Story::new(sealer(RUN, &[1, 2]), sealer(OTHER, &[2, 1])).swap();
-    let mut story = Story::sealed();
-    let hello = story.send_near(b"hello");
-    story.read_far(&hello).expect("opens");
-    story.one.set_secrets(&secrets(&[2, 1]));
-    story.two.set_secrets(&secrets(&[1, 2]));
-    let answer = story.send_far(b"answer");
-    story.read_near(&answer).expect("opens");
-    story.one.set_secrets(&secrets(&[2]));
-    story.two.set_secrets(&secrets(&[2]));
-    let ours = story.send_near(b"ours");
-    assert_eq!(story.read_far(&ours), Ok((RUN, b"ours".to_vec())));
+    Pair::new(sealer(RUN, &[1, 2]), sealer(OTHER, &[2, 1])).swap();
+    let mut pair = Pair::sealed();
+    let hello = pair.send_near(b"hello");
+    pair.read_far(&hello).expect("opens");
+    pair.one.set_secrets(&secrets(&[2, 1]));
+    pair.two.set_secrets(&secrets(&[1, 2]));
+    let answer = pair.send_far(b"answer");
+    pair.read_near(&answer).expect("opens");
+    pair.one.set_secrets(&secrets(&[2]));
+    pair.two.set_secrets(&secrets(&[2]));
+    let ours = pair.send_near(b"ours");
+    assert_eq!(pair.read_far(&ours), Ok((RUN, b"ours".to_vec())));
 }
 
 #[test]
 fn recorded_streams_cannot_be_replayed() {
-    let mut story = Story::sealed();
-    let old = story.swap();
+    let mut pair = Pair::sealed();
+    let old = pair.swap();
     // The node that received these frames rejects all of them if they are repeated on a new stream.
-    story.again();
+    pair.again();
     for frame in &old {
-        story.far = Channel::default();
-        assert!(story.read_far(frame).is_err());
+        pair.far = Channel::default();
+        assert!(pair.read_far(frame).is_err());
     }
     // Replay the stream to another node. That node accepts the first frame, which is encrypted for all members. It
     // rejects the later frames, which are encrypted for the original receiver.
     let third = RunId::from_raw(3);
-    story.two = sealer(third, &[1]);
-    story.far = Channel::default();
-    assert_eq!(story.read_far(&old[0]), Ok((RUN, b"hello".to_vec())));
-    assert!(story.read_far(&old[2]).is_err());
+    pair.two = sealer(third, &[1]);
+    pair.far = Channel::default();
+    assert_eq!(pair.read_far(&old[0]), Ok((RUN, b"hello".to_vec())));
+    assert!(pair.read_far(&old[2]).is_err());
     // The third node has now accepted the first frame once. It rejects the same frame on another stream.
-    story.far = Channel::default();
-    assert_eq!(story.read_far(&old[0]), Err(FrameError::Replayed));
+    pair.far = Channel::default();
+    assert_eq!(pair.read_far(&old[0]), Err(FrameError::Replayed));
     // Replay the old frames as answers to a node that opens a new stream. The node rejects all of them.
-    story.again();
-    let _hello = story.send_near(b"hello");
+    pair.again();
+    let _hello = pair.send_near(b"hello");
     for frame in &old {
-        assert!(story.read_near(frame).is_err());
+        assert!(pair.read_near(frame).is_err());
     }
 }
 
 #[test]
 fn stream_rejects_repeated_reordered_and_reflected_frames() {
-    let mut story = Story::sealed();
-    let [hello, answer, ours, theirs] = story.swap();
+    let mut pair = Pair::sealed();
+    let [hello, answer, ours, theirs] = pair.swap();
     for frame in [&hello, &answer, &ours, &theirs] {
-        assert!(story.read_far(frame).is_err());
-        assert!(story.read_near(frame).is_err());
+        assert!(pair.read_far(frame).is_err());
+        assert!(pair.read_near(frame).is_err());
     }
-    let (first, second) = (story.send_near(b"first"), story.send_near(b"second"));
-    assert_eq!(story.read_far(&second), Err(FrameError::Replayed));
-    assert_eq!(story.read_near(&first), Err(FrameError::Replayed), "reflected");
+    let (first, second) = (pair.send_near(b"first"), pair.send_near(b"second"));
+    assert_eq!(pair.read_far(&second), Err(FrameError::Replayed));
+    assert_eq!(pair.read_near(&first), Err(FrameError::Replayed), "reflected");
     // The same frame, but with the other node named as its sender.
     let mut turned = first.to_vec();
     turned[9..17].copy_from_slice(&OTHER.raw().to_le_bytes());
-    assert!(story.read_near(&turned).is_err());
-    assert!(story.read_far(&first).is_ok());
-    assert!(story.read_far(&second).is_ok());
+    assert!(pair.read_near(&turned).is_err());
+    assert!(pair.read_far(&first).is_ok());
+    assert!(pair.read_far(&second).is_ok());
     let plain = encode_frame(cluster(), RUN, Tag::Sync, b"plain");
-    assert_eq!(story.read_far(&plain), Err(FrameError::Unsealed));
+    assert_eq!(pair.read_far(&plain), Err(FrameError::Unsealed));
 }
 
 #[test]
 fn sealed_stream_rejects_plain_frames() {
     let at = |run| Seal::new(cluster(), run, Some(&secrets(&[1]).at_stage(Sealing::Preferred)));
-    let mut story = Story::new(at(RUN), at(OTHER));
+    let mut pair = Pair::new(at(RUN), at(OTHER));
     let plain = encode_frame(cluster(), OTHER, Tag::Sync, b"plain");
-    let hello = story.send_near(b"hello");
-    assert_eq!(story.read_near(&plain), Err(FrameError::Unsealed));
-    story.read_far(&hello).expect("opens");
-    assert_eq!(story.read_far(&encode_frame(cluster(), RUN, Tag::Sync, b"plain")), Err(FrameError::Unsealed));
+    let hello = pair.send_near(b"hello");
+    assert_eq!(pair.read_near(&plain), Err(FrameError::Unsealed));
+    pair.read_far(&hello).expect("opens");
+    assert_eq!(pair.read_far(&encode_frame(cluster(), RUN, Tag::Sync, b"plain")), Err(FrameError::Unsealed));
 }
 
 #[test]
 fn connecting_node_sends_no_second_frame_before_the_answer() {
-    let mut story = Story::sealed();
-    let _hello = story.send_near(b"hello");
-    assert!(story.one.stream_frame(&mut story.near, Tag::Sync, b"more").is_none());
+    let mut pair = Pair::sealed();
+    let _hello = pair.send_near(b"hello");
+    assert!(pair.one.stream_frame(&mut pair.near, Tag::Sync, b"more").is_none());
 }
 
 proptest! {
@@ -172,22 +172,22 @@ proptest! {
 
     #[test]
     fn stream_rejects_a_frame_with_a_flipped_bit(which in 0..4_usize, at in any::<prop::sample::Index>(), bit in 0..8) {
-        let mut story = Story::sealed();
-        let mut frame = story.send_near(b"hello");
+        let mut pair = Pair::sealed();
+        let mut frame = pair.send_near(b"hello");
         for turn in 0..4 {
             if turn == which {
                 let mut bad = frame.to_vec();
                 bad[at.index(frame.len())] ^= 1_u8 << bit;
-                let read = if turn % 2 == 0 { story.read_far(&bad) } else { story.read_near(&bad) };
+                let read = if turn % 2 == 0 { pair.read_far(&bad) } else { pair.read_near(&bad) };
                 prop_assert!(read.is_err());
                 return Ok(());
             }
             frame = if turn % 2 == 0 {
-                story.read_far(&frame).expect("opens");
-                story.send_far(b"far")
+                pair.read_far(&frame).expect("opens");
+                pair.send_far(b"far")
             } else {
-                story.read_near(&frame).expect("opens");
-                story.send_near(b"near")
+                pair.read_near(&frame).expect("opens");
+                pair.send_near(b"near")
             };
         }
     }

@@ -43,7 +43,7 @@ fn frames_with_a_flipped_bit_are_rejected() {
         for bit in 0..8 * good.len() {
             let mut bad = good.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);
-            let said = open(&mut to, &bad).expect_err("it was changed");
+            let outcome = open(&mut to, &bad).expect_err("it was changed");
             let expected = match bit / 8 {
                 0 => FrameError::Version(bad[0]),
                 1..9 => FrameError::ForeignCluster,
@@ -58,8 +58,8 @@ fn frames_with_a_flipped_bit_are_rejected() {
                 _ => FrameError::NotAuthentic,
             };
             let seen_or_old =
-                matches!(said, FrameError::Duplicate | FrameError::Replayed) && (22..30).contains(&(bit / 8));
-            assert!(said == expected || (known && seen_or_old), "bit {bit}: {said:?} is not {expected:?}");
+                matches!(outcome, FrameError::Duplicate | FrameError::Replayed) && (22..30).contains(&(bit / 8));
+            assert!(outcome == expected || (known && seen_or_old), "bit {bit}: {outcome:?} is not {expected:?}");
         }
         assert_eq!(to.inbound.len(), usize::from(known));
         assert_eq!(open(&mut to, &good), Ok((RUN, Tag::Deltas, b"some deltas".to_vec())));
@@ -71,13 +71,13 @@ fn truncated_frames_are_rejected() {
     let (mut from, mut to) = (sealer(RUN, &[1]), sealer(OTHER, &[1]));
     let good = from.datagram(Tag::Deltas, b"some deltas").expect("a number is left");
     for length in 0..good.len() {
-        let said = open(&mut to, &good[..length]).expect_err("it was cut");
+        let outcome = open(&mut to, &good[..length]).expect_err("it was cut");
         let expected = match length {
             0..18 => FrameError::TooShort,
             18..47 => FrameError::Malformed,
             _ => FrameError::NotAuthentic,
         };
-        assert_eq!(said, expected, "{length} bytes");
+        assert_eq!(outcome, expected, "{length} bytes");
     }
     let longer = [&good[..], &[0]].concat();
     assert_eq!(open(&mut to, &longer), Err(FrameError::NotAuthentic));
@@ -110,7 +110,7 @@ fn frame_returned_to_its_sender_is_dropped() {
 
 #[test]
 fn frame_opens_only_with_its_secret_and_cluster_label() {
-    let frame = sealer(RUN, &[1]).datagram(Tag::Deltas, b"news").expect("a number is left");
+    let frame = sealer(RUN, &[1]).datagram(Tag::Deltas, b"data").expect("a number is left");
     assert_eq!(open(&mut sealer(OTHER, &[2, 3]), &frame), Err(FrameError::UnknownSecret));
     assert_eq!(open(&mut Seal::new(cluster(), OTHER, None), &frame), Err(FrameError::UnknownSecret));
     assert!(open(&mut sealer(OTHER, &[2, 1]), &frame).is_ok());
@@ -176,13 +176,13 @@ fn flood_of_unknown_senders_costs_little_time_and_no_memory() {
     let known = from.datagram(Tag::Leave, &[]).expect("a number is left");
     assert!(open(&mut to, &known).is_ok());
     let mut forged = from.datagram(Tag::Leave, &[]).expect("a number is left").to_vec();
-    let mut said = std::collections::BTreeMap::new();
+    let mut outcome = std::collections::BTreeMap::new();
     for run in 0..20_000_u64 {
         forged[9..17].copy_from_slice(&run.to_le_bytes());
-        *said.entry(format!("{:?}", open(&mut to, &forged))).or_insert(0) += 1;
+        *outcome.entry(format!("{:?}", open(&mut to, &forged))).or_insert(0) += 1;
     }
-    assert_eq!(said["Err(NotAuthentic)"], 4_095, "{said:?}");
-    assert_eq!(said["Err(UnknownSenders)"], 20_000 - 4_095, "{said:?}");
+    assert_eq!(outcome["Err(NotAuthentic)"], 4_095, "{outcome:?}");
+    assert_eq!(outcome["Err(UnknownSenders)"], 20_000 - 4_095, "{outcome:?}");
     assert_eq!(to.inbound.len(), 1);
     // Frames of known senders are still accepted.
     assert!(open(&mut to, &from.datagram(Tag::Leave, &[]).expect("a number is left")).is_ok());

@@ -46,9 +46,9 @@ fn errors_name_the_line_and_never_show_the_secret() {
         (text(Secrets::parse(&format!("{HEX}\n#\n{BASE64}"))), "secret in line 3 is a duplicate"),
         (text(Secrets::from_file("/nowhere/at/all")), "file of secrets cannot be read"),
     ];
-    for (said, expected) in cases {
-        assert!(said.starts_with(expected), "{said:?} is not {expected:?}");
-        assert!(!said.contains("secretive") && !said.contains("0a0b0c"), "{said:?}");
+    for (outcome, expected) in cases {
+        assert!(outcome.starts_with(expected), "{outcome:?} is not {expected:?}");
+        assert!(!outcome.contains("secretive") && !outcome.contains("0a0b0c"), "{outcome:?}");
     }
 }
 
@@ -74,7 +74,7 @@ proptest! {
     #![proptest_config(config(300))]
 
     #[test]
-    fn secrets_parse_in_each_form(secret in any::<[u8; 32]>().prop_filter("not zero", |secret| *secret != [0; 32])) {
+    fn secrets_are_parsed_in_each_encoding(secret in any::<[u8; 32]>().prop_filter("not zero", |secret| *secret != [0; 32])) {
         let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
         prop_assert_eq!(bytes(&Secrets::parse(&hex).expect("good")), [secret]);
         const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";

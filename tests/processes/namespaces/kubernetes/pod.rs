@@ -78,7 +78,7 @@ impl Network {
         let name = format!("pod-{number}");
         let command = self.command(&host, &name, volume);
         let pod = self.spawn(command, name, host);
-        eventually("the pod serves requests", || pod.said("serving requests"));
+        eventually("the pod serves requests", || pod.has_logged("serving requests"));
         pod
     }
 
@@ -100,7 +100,7 @@ impl Network {
         command.env(variable, value);
         let mut pod = self.spawn(command, name, host);
         assert!(!pod.wait().success(), "{} ended without an error", pod.name);
-        eventually(reason, || pod.said(reason));
+        eventually(reason, || pod.has_logged(reason));
     }
 
     /// Returns the command that starts a pod. Sets the same environment variables as the manifest, but a slower quota.
@@ -157,7 +157,7 @@ impl Pod {
     }
 
     /// Returns whether a line of the log contains `words`.
-    pub(crate) fn said(&self, words: &str) -> bool {
+    pub(crate) fn has_logged(&self, words: &str) -> bool {
         self.count(words) > 0
     }
 

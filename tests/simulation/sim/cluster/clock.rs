@@ -49,7 +49,7 @@ impl Cluster {
     }
 
     /// Lets the clock of node `index` continue from the time at which it stopped.
-    pub fn clock_goes_on(&mut self, index: usize) {
+    pub fn clock_resumes(&mut self, index: usize) {
         if let Some(since) = self.clocks[index].stopped.take() {
             let clock = &mut self.clocks[index];
             clock.offset = clock.offset.saturating_sub(self.now - since);

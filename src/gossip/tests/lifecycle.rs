@@ -92,7 +92,7 @@ fn admission_that_empties_a_bucket_is_published_immediately() {
 }
 
 /// Runs three nodes under load for some seconds, with random numbers from `seed`. Returns the transcript.
-fn story(seed: u64) -> Vec<String> {
+fn transcript_of(seed: u64) -> Vec<String> {
     let now = at(1_000);
     let nodes = (1..=3).map(|id| Node::new(id, now, |config| config.seed = seed + u64::from(id))).collect();
     let mut net = Net::new(nodes, now, |_, frame| vec![frame.clone()]);
@@ -112,13 +112,13 @@ fn story(seed: u64) -> Vec<String> {
 
 #[test]
 fn equal_seeds_and_inputs_give_equal_outputs() {
-    let (one, again) = (story(7), story(7));
+    let (one, again) = (transcript_of(7), transcript_of(7));
     assert!(one.len() > 300, "only {} outputs", one.len());
     if let Some(at) = (0..one.len().max(again.len())).find(|at| one.get(*at) != again.get(*at)) {
         panic!("output {at} differs:\n{:?}\n{:?}", one.get(at), again.get(at));
     }
     // With another seed, the outputs must differ. Otherwise, the comparison above would prove nothing.
-    assert_ne!(one, story(8));
+    assert_ne!(one, transcript_of(8));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn leaving_node_publishes_pending_permits_and_stops() {
 
 /// Runs the engine until its next timer is more than a second away. Returns the time of that timer, and the number of
 /// calls to the engine.
-fn until_rest(node: &mut Node, mut now: Timestamp) -> (Timestamp, usize) {
+fn run_until_idle(node: &mut Node, mut now: Timestamp) -> (Timestamp, usize) {
     for steps in 1..10_000 {
         node.engine.handle_timeout(now);
         let _outputs = node.outputs();
@@ -173,13 +173,13 @@ fn sweep_ends_after_one_pass_over_table_and_log() {
     }
     let mut now = at(1_000);
     while node.engine.log().cells() < 3_000 {
-        now = until_rest(&mut node, now).0;
+        now = run_until_idle(&mut node, now).0;
         assert!(now < at(7_200_000), "some keys were not published within two hours");
     }
     // From the tenth sweep on, all cells are idle.
     for _ in 0..12 {
         let steps;
-        (now, steps) = until_rest(&mut node, now);
+        (now, steps) = run_until_idle(&mut node, now);
         assert!(steps >= 5, "the sweep ended after only {steps} steps");
         assert!(steps <= 5 + 3, "{steps} steps");
     }
