@@ -3,7 +3,7 @@
 use peerlimit::{Limiter, Quota, StaticDiscoverer};
 use tokio::runtime;
 
-use crate::{in_own_process_on, log::Log, wait_async::eventually};
+use crate::{in_own_process_on, log::Log, own_address, wait_async::eventually};
 
 /// Starts to capture the log of this process. This needs a global subscriber: `tracing` caches whether a log statement
 /// is enabled, so a subscriber for a single thread could miss lines.
@@ -19,8 +19,7 @@ fn capture_log() -> Log {
 fn log_contains_node_names_and_exchanges_but_no_decisions() {
     in_own_process_on(runtime::Builder::new_current_thread(), async {
         let log = &capture_log();
-        let builder =
-            |name: &str| Limiter::builder(Quota::per_second(1)).node(name).bind("127.0.0.1:0".parse().unwrap());
+        let builder = |name: &str| Limiter::builder(Quota::per_second(1)).node(name).bind(own_address());
         let one = builder("node-one").start().await.unwrap();
         let seed = one.local_addr().unwrap().to_string();
         let two = builder("node-two").discover(StaticDiscoverer::new([seed])).start().await.unwrap();

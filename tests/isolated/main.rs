@@ -29,7 +29,13 @@ mod wait;
 #[path = "../support/wait_async.rs"]
 mod wait_async;
 
-use std::{env, fs, process::Command, thread};
+use std::{
+    env, fs,
+    io::{BufRead as _, BufReader},
+    net::{Ipv4Addr, SocketAddr},
+    process::{self, Command, Stdio},
+    thread,
+};
 
 /// The environment variable that is set in a child process of [`in_own_process`].
 const IS_CHILD: &str = "PEERLIMIT_ISOLATED";
@@ -41,21 +47,34 @@ fn in_own_process(test: impl FnOnce()) {
     }
     let thread = thread::current();
     let name = thread.name().expect("the thread of a test has the name of the test");
-    let output = Command::new(env::current_exe().unwrap())
+    let mut child = Command::new(env::current_exe().unwrap())
         .args([name, "--exact", "--include-ignored", "--nocapture"])
         .env(IS_CHILD, "1")
-        .output()
+        .stdout(Stdio::piped())
+        .spawn()
         .expect("the child process starts");
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    print!("{stdout}");
-    eprint!("{}", String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "the child process failed ({})", output.status);
-    assert!(stdout.contains(" 1 passed;"), "the child process found no test named {name}");
+    let mut ran_one_test = false;
+    for line in BufReader::new(child.stdout.take().unwrap()).lines() {
+        let line = line.unwrap();
+        ran_one_test |= line == "running 1 test";
+        println!("{line}");
+    }
+    let status = child.wait().unwrap();
+    assert!(status.success(), "the child process failed ({status})");
+    assert!(ran_one_test, "the child process found no test named {name}");
 }
 
 /// Like [`in_own_process`], for an asynchronous test. Builds the test's runtime with `runtime`.
 fn in_own_process_on(mut runtime: tokio::runtime::Builder, test: impl Future<Output = ()>) {
     in_own_process(|| runtime.enable_all().build().unwrap().block_on(test));
+}
+
+/// Returns a loopback address with port 0. On Linux, each process gets a different address, so that a test cannot take
+/// a port that another test has just closed.
+fn own_address() -> SocketAddr {
+    let [_, b, c, d] = process::id().to_be_bytes();
+    let ip = if cfg!(target_os = "linux") { Ipv4Addr::new(127, b, c, d) } else { Ipv4Addr::LOCALHOST };
+    (ip, 0).into()
 }
 
 /// Returns the resident memory of this process in bytes.
@@ -68,5 +87,5 @@ fn resident() -> u64 {
 #[test]
 #[should_panic(expected = "the child process failed")]
 fn failure_in_the_child_process_fails_the_test() {
-    in_own_process(|| std::process::exit(1));
+    in_own_process(|| process::exit(1));
 }

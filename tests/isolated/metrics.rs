@@ -9,7 +9,7 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use peerlimit::{Limiter, ManualClock, Quota, StaticDiscoverer};
 use tokio::runtime;
 
-use crate::{in_own_process_on, wait_async::eventually};
+use crate::{in_own_process_on, own_address, wait_async::eventually};
 
 /// Recorded metrics. Their keys have the form `name{label=value,...}`, with sorted labels.
 struct Recorded {
@@ -148,7 +148,7 @@ fn health_and_metrics_show_that_a_cluster_is_in_sync() {
         let mut recorded = Recorded::of_process();
         let builder = |name: &str| {
             let quota = Quota::per_hour(1_000);
-            Limiter::builder(quota).node(name).bind("127.0.0.1:0".parse().unwrap())
+            Limiter::builder(quota).node(name).bind(own_address())
         };
         let first = builder("first").start().await.unwrap();
         let seed = first.local_addr().unwrap().to_string();

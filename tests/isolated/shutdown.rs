@@ -19,7 +19,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{in_own_process, in_own_process_on, resident, wait_async::eventually};
+use crate::{in_own_process, in_own_process_on, own_address, resident, wait_async::eventually};
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
 /// A quota so slow that no permit returns during a test.
@@ -28,7 +28,7 @@ const SLOW: Quota = Quota::every(Duration::from_secs(3_600)).burst(80_000);
 fn builder(name: &str) -> Builder {
     Limiter::builder(QUOTA)
         .node(name)
-        .bind("127.0.0.1:0".parse().unwrap())
+        .bind(own_address())
         .discover_interval(Duration::from_millis(500))
         .probe_interval(Duration::from_millis(300))
         .suspicion_timeout(Duration::from_millis(600))
@@ -62,8 +62,7 @@ struct Held {
 }
 
 impl Held {
-    /// Returns whether this process uses no more descriptors and no more threads than `before`. It may use fewer,
-    /// because a thread of an earlier test may have ended in the meantime.
+    /// Returns whether this process uses no more descriptors and no more threads than `before`.
     fn is_within(self, before: Self) -> bool {
         self.descriptors <= before.descriptors && self.threads <= before.threads
     }

@@ -1,7 +1,7 @@
 //! The nodes of the soak test. During the test, new nodes replace most of them.
 
 use std::{
-    net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
+    net::{SocketAddr, TcpListener, UdpSocket},
     sync::{
         PoisonError, RwLock, RwLockReadGuard,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -14,7 +14,7 @@ use peerlimit::{Limiter, Quota, StaticDiscoverer};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::wait::eventually;
+use crate::{own_address, wait::eventually};
 
 pub(crate) const NODES: usize = 10;
 /// Number of nodes that run for the whole test. If nodes did not forget former members, the memory of these nodes would
@@ -43,7 +43,7 @@ impl Fleet {
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let fleet = Self { runtime, nodes: RwLock::default(), started: AtomicUsize::new(0) };
         for _ in 0..NODES {
-            fleet.start_node((Ipv4Addr::LOCALHOST, 0).into());
+            fleet.start_node(own_address());
         }
         fleet
     }
@@ -97,7 +97,7 @@ impl Fleet {
             eventually("the port is free", || TcpListener::bind(addr).is_ok() && UdpSocket::bind(addr).is_ok());
             self.start_node(addr);
         } else {
-            self.start_node((Ipv4Addr::LOCALHOST, 0).into());
+            self.start_node(own_address());
         }
     }
 }
