@@ -1,5 +1,5 @@
 //! Runs a cluster on this machine, and sends it ten times as many requests as its quota allows. Meanwhile one node
-//! crashes and restarts, and a new node joins: `cargo run --release --example cluster`.
+//! crashes and restarts, and a new node joins: `cargo run --release --example cluster -p peerlimit-cluster`.
 //!
 //! Each node has its own UDP and TCP port on loopback, and the nodes communicate only through these. The nodes use the
 //! default settings, except for three intervals in `fleet.rs`, which make them detect the crash sooner. Each request
