@@ -33,7 +33,7 @@ struct Span {
     run: RunId,
     /// The peer has all cells up to this version.
     low: Version,
-    /// The newest version to visit. This node had all cells of `run` up to this version when the `Diff` was created.
+    /// The newest version to send. When the `Diff` was created, no earlier version was missing on this node.
     high: Version,
     /// Versions are visited from the newest to the oldest. Those in `[cursor, high]` have been visited.
     cursor: Version,

@@ -57,7 +57,7 @@ impl ReplicaLog {
         swept
     }
 
-    /// Returns whether the last update of the key, from any node, is more recent than `key_ttl`.
+    /// Returns whether any node has updated the key within the last `key_ttl`.
     pub fn is_in_use(&self, key: ScopedDigest, now: Timestamp) -> bool {
         self.nodes_of(key).any(|(_, node)| now.saturating_since(node.published_at) < self.key_ttl)
     }

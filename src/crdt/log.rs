@@ -135,7 +135,7 @@ impl ReplicaLog {
         self.runs.get(self.own).map_or(0, |own| own.order.len())
     }
 
-    /// Ends `epoch` of this node's own run, and starts the next epoch. Does nothing if `epoch` has already ended.
+    /// Starts this node's next epoch. Does nothing if the given `epoch` has already ended.
     pub(super) fn end_epoch(&mut self, epoch: Epoch) {
         if epoch == self.epoch {
             self.epoch = epoch.next();

@@ -68,7 +68,7 @@ impl Refusals {
         let own = table.peek(rule, digest, cost, now);
         let own_tat_now = Tat::full_at(now.saturating_add(own.reset_after));
         *own_tat = own_tat_now.max(*own_tat);
-        // Add one round trip for the request to the owner, and another because `tat` may be that much too late.
+        // Add two round trips: one for asking the owner, and one for the uncertainty of `tat`.
         let latest = now.saturating_add(*round_trip * 2);
         let is_certain = !own.allowed && own_tat_now == *own_tat && rule.gcra.admit(*tat, latest, cost).is_none();
         is_certain.then(|| rule.gcra.refused(*tat, now, cost).by(rule.name))

@@ -17,8 +17,8 @@ use super::{
 pub struct Charge {
     /// Consumed permits that this node still has to charge to its bucket.
     pub permits: u64,
-    /// The number of permits missing from a peer's bucket at the time `as_of`. If this node's own bucket was fuller at
-    /// that time, this node removes the surplus permits from it.
+    /// The number of permits missing from a peer's bucket at the time `as_of`. If fewer were missing from this node's
+    /// bucket at that time, this node charges the difference.
     pub missing: Missing,
     /// The time of the report; never in the future. The `permits` are treated as consumed at this time.
     pub as_of: Timestamp,
@@ -57,7 +57,7 @@ impl Refunds {
 }
 
 impl Table {
-    /// Applies a report from peers to a bucket. If the key has no bucket, adds one, unless it would be full.
+    /// Applies a report from peers to a bucket. Creates the bucket if necessary, but never stores a new full bucket.
     pub fn charge(&self, rule: &Rule, digest: Digest, charge: Charge, now: Timestamp) {
         // Calculate the new TAT in two ways: from the consumed permits, and from the state of a peer's bucket. Both
         // ways may miss some consumed permits, so use the later TAT.

@@ -258,7 +258,8 @@ impl Slot<'_> {
         to.group.since[to.at].store(self.group.since[self.at].load(Relaxed), Relaxed);
     }
 
-    /// Adds `cost` admitted permits to the bucket's unpublished permits. `tat` is the bucket's TAT after the admission.
+    /// Adds the `cost` of an admitted request to the bucket's unpublished permits. `tat` is the bucket's TAT after the
+    /// admission.
     #[inline]
     pub(super) fn add_unpublished(&self, cost: u64, tat: Tat, rule: &Rule, now: Timestamp) -> NewMarks {
         let unpublished = &self.group.unpublished[self.at];

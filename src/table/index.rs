@@ -192,7 +192,7 @@ impl Index {
     }
 }
 
-/// The home group of a digest at the time of a lookup. If the table grows, the digest may move to another group.
+/// The result of a lookup: the group to which a key belongs. The result may become outdated if the table grows.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'i> {
     digest: Digest,

@@ -62,8 +62,8 @@ impl Marks {
 }
 
 impl Table {
-    /// Sets the function that the hot path calls when a key becomes urgent. It is not called again until `drain_urgent`
-    /// or `drain_dirty` has run. Once set, the function cannot be replaced.
+    /// Sets the function to call when a key becomes urgent. After one call, the table makes no further calls until
+    /// `drain_urgent` or `drain_dirty` has run. Once set, the function cannot be replaced.
     pub fn on_urgent(&self, wake: impl Fn() + Send + Sync + 'static) {
         let _already_set = self.wake.set(Box::new(wake));
     }
@@ -141,14 +141,14 @@ impl Table {
         permits
     }
 
-    /// Returns whether a key has become urgent since the last call of `drain_urgent` or `drain_dirty`. A call of
-    /// `drain_dirty_from` does not change the result.
+    /// Returns whether a key has become urgent since the last call of `drain_urgent` or `drain_dirty`. A partial drain
+    /// (`drain_dirty_from`) does not change the result.
     pub fn is_urgent(&self) -> bool {
         self.any_urgent.load(Ordering::Acquire)
     }
 
-    /// Updates a bucket after this node has admitted `cost` permits. The caller must then set the returned marks, so
-    /// that the permits are published.
+    /// Updates a bucket after this node has admitted `cost` permits. The caller must pass the result to
+    /// [`Table::mark`], so that the permits are published.
     #[inline]
     pub(super) fn consume(&self, slot: Slot<'_>, tat: Tat, cost: u64, rule: &Rule, now: Timestamp) -> NewMarks {
         slot.set_tat(tat);

@@ -359,8 +359,8 @@ impl Scopes {
 }
 
 impl Table {
-    /// Replaces the quota of a scope. Each bucket keeps its number of missing permits, but a debt above the maximum of
-    /// the new quota is reduced to this maximum.
+    /// Replaces the quota of a scope. Each bucket keeps its number of missing permits, up to the debt limit of the new
+    /// quota.
     ///
     /// Decisions use either the old or the new quota, and never wait for the change. The change visits the whole table,
     /// which takes about as long as a sweep.

@@ -124,8 +124,8 @@ fn depth(file: &str) -> usize {
     if file.ends_with("/mod.rs") { parts - 1 } else { parts }
 }
 
-/// Finds all paths that start at the crate's root, with either `crate::` or `depth` repetitions of `super::`. Returns
-/// the position of each path, and its first segment after the root.
+/// Finds all Rust paths that start at the crate's root. Such a path begins with `crate::`, or repeats `super::` as
+/// often as the module is nested (`depth`). Returns the position of each path, and its first segment after the root.
 fn crate_paths(code: &str, depth: usize) -> Vec<(usize, String)> {
     let root = "super::".repeat(depth);
     let mut paths = Vec::new();

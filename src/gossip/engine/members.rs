@@ -32,7 +32,7 @@ impl Engine {
         let sender = read_swim_header(body).map(|header| (header.src, header.message == foca::Message::Announce));
         if let Some((src, is_announcement)) = &sender {
             let is_peer = self.peers.get(&src.run).is_some_and(|peer| peer.addr == src.addr);
-            // Announcements are rate-limited even if they come from peers, because the answers to them are long.
+            // An announcement causes a long answer, so the rate limit for non-members applies to all announcements.
             if (!is_peer || *is_announcement) && !self.non_members.may_receive(src.addr, now) {
                 self.stats.drops.unknown_senders += 1;
                 return;

@@ -121,8 +121,8 @@ pub enum Event {
     /// The node is ready. It has received the state of the cluster, found no cluster to join, or stopped waiting for an
     /// answer. Emitted once.
     Ready,
-    /// No peer answers, so the node becomes ready without peers, and keeps announcing itself. The value is the number
-    /// of addresses that discovery found, or 0 if discovery has not returned a result yet.
+    /// No peer answers, so the node becomes ready without peers, and keeps announcing itself. The event contains the
+    /// number of addresses that discovery found, or 0 if discovery has not returned a result yet.
     NoPeersReachable(usize),
     /// A member joined or came back.
     MemberUp(Member),

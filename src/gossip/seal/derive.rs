@@ -28,7 +28,8 @@ pub(super) struct StreamName {
     pub(super) acceptor: (RunId, u64),
 }
 
-/// Labels for the two directions of a stream. The key for a direction is derived from its label.
+/// Labels for the two directions of a stream. The key for a direction is derived from its label, so the labels are a
+/// part of the wire format.
 pub(super) const FROM_OPENER: &[u8] = b"from opener";
 pub(super) const FROM_ACCEPTOR: &[u8] = b"from called";
 

@@ -213,8 +213,8 @@ fn reused_versions_are_rejected_and_counted() {
     // The node already has version 1. It treats this frame as a duplicate and ignores it.
     node.engine.handle_datagram(now, &datagram(peer, &[node.delta(2, 0, 9, 1)]));
     assert_eq!(node.engine.stats().drops.cells_refused, 0);
-    // This frame is not a duplicate, because its second delta has the new version 2. But the node rejects the first
-    // delta, because it reuses version 1.
+    // The first delta reuses version 1, so the node must reject it. The second delta is new, so that the node does not
+    // drop the whole frame as a duplicate.
     node.engine.handle_datagram(now, &datagram(peer, &[node.delta(2, 0, 9, 1), node.delta(4, 0, 1, 2)]));
     let id = open_exchange(node, peer, now);
     let forged = records(node, 3, None, &[(peer, 5, 1)]);

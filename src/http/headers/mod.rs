@@ -82,7 +82,7 @@ pub enum HeaderStyle {
     /// ```
     ///
     /// - `a` is the number of remaining permits, like `r` in [`Draft10`](Self::Draft10).
-    /// - `w` is the time until more permits are available, like `t` in [`Draft10`](Self::Draft10), but at least 1.
+    /// - `w` is the number of seconds until more permits are available. It is at least 1.
     ///   During this time, the client can use no more than `a` permits.
     ///
     /// Each limit has the name of its scope. The draft allows each name only once in a list, so give each limit its own

@@ -13,8 +13,8 @@ use super::support::{Answer, Handler, request, send};
 
 const ALL: [HeaderStyle; 3] = [HeaderStyle::Draft10, HeaderStyle::RateLimit, HeaderStyle::XRateLimit];
 
-/// Reads a header field that contains a structured list. Returns the name of each list item, and the value of its
-/// parameter `parameter`.
+/// Reads a header field that contains a structured list. Returns the name of each list item, and the value of the given
+/// `parameter`.
 pub fn members(answer: &Answer, field: &str, parameter: &str) -> Vec<(String, i64)> {
     let list: List = Parser::new(&answer.list(field)).parse().expect("a structured list");
     let member = |entry: &ListEntry| {

@@ -71,7 +71,7 @@ async fn clock_of_the_client_does_not_matter() {
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let (log, bucket) = (redis.sliding_log("a", Quota::per_hour(10)), redis.token_bucket("a", Quota::per_hour(10)));
     let _answers = (log.decided(b"k", 1).await, bucket.decided(b"k", 1).await);
-    // Check that repeated calls have the same arguments. They would differ if the client sent its own time.
+    // The client must not send a timestamp, so repeated calls must have the same arguments.
     let _limit: String = raw.ask("CONFIG SET slowlog-log-slower-than 0").await;
     for _ in 0..2 {
         let _answers = (log.decided(b"k", 1).await, bucket.decided(b"k", 1).await);
