@@ -158,7 +158,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
         }
     };
     if let Some(addr) = limiter.local_addr() {
-        print_line(&format!("listening on {addr}"))?;
+        emit(&format!("listening on {addr}"))?;
     }
     let mut lines = input();
     while let Some(line) = lines.recv().await {
@@ -166,7 +166,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
             Ok(Command::Quit) => break,
             Ok(Command::Nothing) => {}
             Ok(command) => command.run(&limiter, &decider).await?,
-            Err(usage) => print_line(&format!("error: {usage}"))?,
+            Err(usage) => emit(&format!("error: {usage}"))?,
         }
     }
     limiter.close().await;
@@ -227,7 +227,7 @@ fn input() -> mpsc::Receiver<String> {
 }
 
 /// Prints a line. Unlike `println!` it does not panic if the output has been closed.
-fn print_line(line: &str) -> io::Result<()> {
+fn emit(line: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     writeln!(out, "{line}")?;
     out.flush()
@@ -295,18 +295,16 @@ impl Command {
     /// Executes the command. `decider` decides on requests. It is either `limiter` or an exact scope of `limiter`.
     async fn run(self, limiter: &Limiter, decider: &DynRateLimiter) -> Result<(), Box<dyn Error>> {
         match self {
-            Self::Check { key, cost } => {
-                print_line(&decision("check", &key, &decider.decide(key.as_bytes(), cost).await?))?;
-            }
-            Self::Peek { key } => print_line(&decision("peek", &key, &decider.peek(key.as_bytes()).await?))?,
+            Self::Check { key, cost } => emit(&decision("check", &key, &decider.decide(key.as_bytes(), cost).await?))?,
+            Self::Peek { key } => emit(&decision("peek", &key, &decider.peek(key.as_bytes()).await?))?,
             Self::Load { key, rate, time, step } => load(decider, &key, rate, time, step).await?,
             Self::Members => members(limiter)?,
-            Self::Stats => print_line(&stats(&limiter.stats()))?,
+            Self::Stats => emit(&stats(&limiter.stats()))?,
             Self::Ready => {
                 limiter.ready().await;
-                print_line("ready")?;
+                emit("ready")?;
             }
-            Self::Help => print_line(HELP)?,
+            Self::Help => emit(HELP)?,
             Self::Quit | Self::Nothing => {}
         }
         Ok(())
@@ -335,7 +333,7 @@ fn members(limiter: &Limiter) -> io::Result<()> {
         };
         text += &format!("\nmember addr={} state={state} self={} name={}", member.addr, member.is_self, member.name);
     }
-    print_line(&text)
+    emit(&text)
 }
 
 fn stats(stats: &Stats) -> String {
@@ -436,10 +434,8 @@ async fn load(
             let Step { first_us, offered: new, admitted: passed } = mem::take(&mut current);
             let counts = format!("offered={new} admitted={passed} refused={}", new - passed);
             match step {
-                None => print_line(&format!("load {key} second={steps} {counts}"))?,
-                Some(_) if new > 0 => {
-                    print_line(&format!("load {key} first_us={first_us} last_us={last_us} {counts}"))?;
-                }
+                None => emit(&format!("load {key} second={steps} {counts}"))?,
+                Some(_) if new > 0 => emit(&format!("load {key} first_us={first_us} last_us={last_us} {counts}"))?,
                 Some(_) => {}
             }
             (offered, admitted) = (offered + new, admitted + passed);
@@ -448,7 +444,7 @@ async fn load(
             let refused = offered - admitted;
             let late = step.map(|_| format!(" late_us={}", late.as_micros())).unwrap_or_default();
             let total = format!("load {key} total offered={offered} admitted={admitted} refused={refused}{late}");
-            return Ok(print_line(&total)?);
+            return Ok(emit(&total)?);
         }
     }
 }
