@@ -15,8 +15,9 @@ use tokio::runtime::Runtime;
 
 use crate::{
     load,
+    ports::free_port,
     redis::{Subject, pass},
-    servers::{Server, free_port, is_installed},
+    servers::{Server, is_installed},
     support::{histogram::Histogram, options::Options},
 };
 

@@ -15,6 +15,8 @@ mod allocations;
 mod exact;
 mod latency;
 mod load;
+#[path = "../../tests/support/ports.rs"]
+mod ports;
 mod redis;
 #[path = "../../tests/stores/servers.rs"]
 mod servers;

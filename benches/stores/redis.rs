@@ -14,7 +14,8 @@ use tokio::runtime::Runtime;
 
 use crate::{
     load,
-    servers::{Server, free_port, is_installed},
+    ports::free_port,
+    servers::{Server, is_installed},
     support::{
         options::Options,
         rounds::{Contestant, interleave},

@@ -20,6 +20,8 @@ mod layers;
 mod limits;
 #[path = "../support/log.rs"]
 mod log;
+#[path = "../support/ports.rs"]
+mod ports;
 mod time;
 #[path = "../support/wait_async.rs"]
 mod wait_async;

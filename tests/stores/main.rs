@@ -13,6 +13,8 @@ mod failover;
 #[cfg(feature = "tower")]
 mod headers;
 mod memcached;
+#[path = "../support/ports.rs"]
+mod ports;
 mod punctual;
 mod redis;
 mod servers;

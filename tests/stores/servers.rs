@@ -6,7 +6,7 @@ use std::{
     env,
     ffi::OsStr,
     fs,
-    net::{Ipv4Addr, TcpListener, TcpStream},
+    net::{Ipv4Addr, TcpStream},
     path::PathBuf,
     process::{Child, Command, Stdio},
     sync::atomic::{AtomicU32, Ordering::Relaxed},
@@ -33,12 +33,6 @@ pub fn is_installed(program: &str) -> bool {
     found
 }
 
-/// Returns a port that was free a moment ago.
-pub fn free_port() -> u16 {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    listener.local_addr().unwrap().port()
-}
-
 /// A server process. Dropping it kills the process and removes its directory.
 pub struct Server {
     command: Command,
@@ -57,14 +51,15 @@ impl Server {
         let mut command = Command::new(program);
         command.args(args).current_dir(&dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().unwrap();
-        let server = Self { command, child, dir, port };
+        let mut server = Self { command, child, dir, port };
         server.wait_until_up();
         server
     }
 
-    fn wait_until_up(&self) {
+    fn wait_until_up(&mut self) {
         let begin = Instant::now();
         while TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).is_err() {
+            assert_eq!(self.child.try_wait().unwrap(), None, "the server exited at startup: {:?}", self.command);
             assert!(begin.elapsed() < START_TIMEOUT, "no server at port {} within {START_TIMEOUT:?}", self.port);
             thread::sleep(Duration::from_millis(5));
         }

@@ -11,7 +11,7 @@ use std::{
 
 use peerlimit::{Builder, DiscoverError, Discoverer, Limiter, Quota, StartError, StaticDiscoverer};
 
-use crate::wait_async::eventually;
+use crate::{ports::free_port, wait_async::eventually};
 
 const SLOW: Quota = Quota::per_day(100);
 
@@ -152,13 +152,14 @@ async fn node_sends_only_to_its_own_address_family() {
     if !has_ipv6() {
         return;
     }
-    for (family, own, other) in [("127.0.0.1:0", "127.0.0.1", "::1"), ("[::1]:0", "::1", "127.0.0.1")] {
-        let first = builder("first", family).start().await.unwrap();
+    for (own, other) in [("127.0.0.1", "::1"), ("::1", "127.0.0.1")] {
+        let bind = || SocketAddr::new(own.parse().unwrap(), free_port()).to_string();
+        let first = builder("first", &bind()).start().await.unwrap();
         // This socket has the same port as the first node, but the other IP version. It must not receive anything.
         let trap = UdpSocket::bind(at(other, &first)).expect("the port is free in the other family");
         trap.set_nonblocking(true).unwrap();
         let found = [at(other, &first), at(own, &first)];
-        let second = builder("second", family).discover(list(&found)).start().await.unwrap();
+        let second = builder("second", &bind()).discover(list(&found)).start().await.unwrap();
         let nodes = [first, second];
         share_one_limit(&nodes).await;
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -175,7 +176,7 @@ async fn reused_port_does_not_merge_two_clusters() {
     let start = |name: &str, label: &str, bind: String, seed: Option<SocketAddr>| {
         builder(name, &bind).cluster(label).discover(list(seed.as_slice())).start()
     };
-    let any = || "127.0.0.1:0".to_owned();
+    let any = || format!("127.0.0.1:{}", free_port());
     let blue = start("blue-1", "blue", any(), None).await.unwrap();
     let closed = start("blue-2", "blue", any(), Some(addr(&blue))).await.unwrap();
     let green = start("green-1", "green", any(), None).await.unwrap();

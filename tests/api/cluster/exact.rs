@@ -13,14 +13,14 @@ use std::{
 use peerlimit::{Exact, Limiter, OnTimeout, Op, Quota, RateLimiter as _, Secrets, StaticDiscoverer};
 use tokio::{sync::oneshot, task::JoinSet};
 
-use crate::wait_async::eventually;
+use crate::{ports::free_port, wait_async::eventually};
 
 /// A quota so slow that no permit returns during a test.
 const SLOW: Quota = Quota::per_day(100);
 
 async fn node(seed: Option<&Limiter>, secret: Option<Secrets>) -> Limiter {
     let seeds = StaticDiscoverer::new(seed.into_iter().filter_map(Limiter::local_addr).map(|addr| addr.to_string()));
-    let builder = Limiter::builder(SLOW).bind("127.0.0.1:0".parse().unwrap()).discover(seeds);
+    let builder = Limiter::builder(SLOW).bind(([127, 0, 0, 1], free_port()).into()).discover(seeds);
     let builder = match secret {
         Some(secret) => builder.secret(secret),
         None => builder,

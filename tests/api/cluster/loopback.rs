@@ -1,4 +1,4 @@
-//! Tests of nodes on loopback, with ports that the system picks.
+//! Tests of nodes on loopback.
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
@@ -7,14 +7,14 @@ use std::{
 
 use peerlimit::{Builder, Limiter, Quota, StartError, StaticDiscoverer};
 
-use crate::wait_async::eventually;
+use crate::{ports::free_port, wait_async::eventually};
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
 
 fn builder(name: &str) -> Builder {
     Limiter::builder(QUOTA)
         .node(name)
-        .bind("127.0.0.1:0".parse().unwrap())
+        .bind(([127, 0, 0, 1], free_port()).into())
         .discover_interval(Duration::from_millis(500))
         .probe_interval(Duration::from_millis(300))
         .suspicion_timeout(Duration::from_millis(600))

@@ -16,7 +16,7 @@ use std::{
 use peerlimit::{Limiter, Quota, StaticDiscoverer};
 use tokio::task::yield_now;
 
-use crate::wait_async::eventually;
+use crate::{ports::free_port, wait_async::eventually};
 
 /// A quota so slow that no permit returns during a test.
 const SLOW: Quota = Quota::per_day(100);
@@ -25,7 +25,7 @@ const DECISIONS: usize = 500;
 
 async fn node(name: &str, seed: Option<SocketAddr>) -> Limiter {
     let seed = StaticDiscoverer::new(seed.iter().map(SocketAddr::to_string));
-    let builder = Limiter::builder(SLOW).node(name).bind("127.0.0.1:0".parse().unwrap());
+    let builder = Limiter::builder(SLOW).node(name).bind(([127, 0, 0, 1], free_port()).into());
     builder.discover(seed).start().await.unwrap()
 }
 

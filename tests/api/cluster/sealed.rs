@@ -13,12 +13,12 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{log::Log, wait_async::eventually};
+use crate::{log::Log, ports::free_port, wait_async::eventually};
 
 fn builder(name: &str) -> Builder {
     Limiter::builder(Quota::per_second(100).burst(50))
         .node(name)
-        .bind("127.0.0.1:0".parse().unwrap())
+        .bind(([127, 0, 0, 1], free_port()).into())
         .discover_interval(Duration::from_millis(500))
         .probe_interval(Duration::from_millis(300))
         .suspicion_timeout(Duration::from_millis(600))

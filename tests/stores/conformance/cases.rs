@@ -15,11 +15,7 @@ use peerlimit::{
 };
 
 use super::{Case, Return};
-use crate::{
-    memcached,
-    redis::support,
-    servers::{Server, free_port},
-};
+use crate::{memcached, ports::free_port, redis::support, servers::Server};
 
 /// The time at which a test began, for tests that run in real time.
 struct Real(Instant);

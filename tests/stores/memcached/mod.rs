@@ -11,7 +11,10 @@ use peerlimit::{
     stores::memcached::{Builder, FixedWindow},
 };
 
-use crate::servers::{Server, free_port, is_installed};
+use crate::{
+    ports::free_port,
+    servers::{Server, is_installed},
+};
 
 mod faults;
 mod hostile;

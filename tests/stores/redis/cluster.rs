@@ -8,10 +8,7 @@ use std::{
 use peerlimit::{Quota, RateLimiter as _, stores::redis::Redis};
 
 use super::support::{self, Raw};
-use crate::{
-    conformance::Answers as _,
-    servers::{Server, free_port},
-};
+use crate::{conformance::Answers as _, ports::free_port, servers::Server};
 
 const SLOTS: u32 = 16_384;
 

@@ -22,8 +22,8 @@ use super::{
 };
 use crate::{
     conformance::Answers as _,
+    ports::free_port,
     punctual::{self, Answers, timed},
-    servers::free_port,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,7 +8,7 @@ use super::{
     load::{AMPLE, Load},
     support::{self, Raw},
 };
-use crate::{conformance::Answers as _, servers::free_port};
+use crate::{conformance::Answers as _, ports::free_port};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_switches_to_the_new_master_under_load() {

@@ -8,7 +8,10 @@ use peerlimit::{
     stores::redis::{Builder, Redis},
 };
 
-use crate::servers::{Server, free_port, is_installed};
+use crate::{
+    ports::free_port,
+    servers::{Server, is_installed},
+};
 
 /// Starts a server that stores nothing on disk. Returns `None` if Redis is not installed.
 pub fn start() -> Option<Server> {

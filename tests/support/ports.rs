@@ -1,0 +1,39 @@
+//! Loopback ports that belong to a single test.
+//!
+//! A port that the system picks is reserved only while its socket is open. Before a server has started, and after it
+//! has stopped, the system may give the port to another test. The two tests would then share a server or a cluster.
+
+use std::{
+    net::{Ipv4Addr, TcpListener, TcpStream},
+    ops::Range,
+    sync::{LazyLock, Mutex},
+};
+
+/// By default, Linux, macOS and Windows pick only ports above this range.
+const PORTS: Range<u16> = 12_000..32_000;
+const PORTS_PER_PROCESS: u16 = 1_000;
+
+/// The part of [`PORTS`] that one process uses.
+struct Block {
+    /// Listens on the first port, so that other processes choose another block.
+    _lock: TcpListener,
+    unused: Range<u16>,
+}
+
+impl Block {
+    fn reserve() -> Self {
+        let try_lock = |first: u16| {
+            let lock = TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?;
+            Some(Self { _lock: lock, unused: first + 1..first + PORTS_PER_PROCESS })
+        };
+        PORTS.step_by(PORTS_PER_PROCESS.into()).find_map(try_lock).expect("all blocks of ports are in use")
+    }
+}
+
+/// Returns a port without a listener. Never returns the same port twice.
+pub(crate) fn free_port() -> u16 {
+    static BLOCK: LazyLock<Mutex<Block>> = LazyLock::new(|| Mutex::new(Block::reserve()));
+    // Connect instead of binding. A child process that is just starting would inherit the bound socket for a moment.
+    let is_free = |port: &u16| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_err();
+    BLOCK.lock().unwrap().unused.find(is_free).expect("no port is left; increase PORTS_PER_PROCESS")
+}
