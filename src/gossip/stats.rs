@@ -116,7 +116,8 @@ drops! {
     unknown_tag,
     /// Frames whose body does not match their tag, and anti-entropy messages in the wrong order.
     malformed,
-    /// Frames from non-members, except for SWIM messages.
+    /// Frames from non-members, except for SWIM messages. A few are normal at startup, because a peer may contact this
+    /// node before this node knows the peer.
     not_a_member,
     /// Unsealed frames, if the node accepts only sealed ones. They come from members without the secret, or from
     /// non-members.

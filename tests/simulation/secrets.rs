@@ -91,6 +91,8 @@ fn introducing_a_secret_under_load_loses_nothing() {
     play_long(&roll_out(under_load(name, |_| {}), &stages));
 }
 
+/// With `PEERLIMIT_SEEDS=1000`, about 4 % of the seeds fail because of `not_a_member` drops. These drops happen while
+/// the nodes join, long before the rotation.
 #[test]
 fn secret_rotation_works_on_an_unreliable_network() {
     let stages: [fn() -> Secrets; 3] = [|| secrets(&[1, 2]), || secrets(&[2, 1]), || secrets(&[2])];
