@@ -36,8 +36,8 @@ pub(super) struct Exchange {
     /// Whether this node opened the exchange in order to join through an established member.
     pub(super) asks_established: bool,
     pub(super) channel: Channel,
-    /// Whether the other end is known to be a member.
-    pub(super) is_proven: bool,
+    /// The member at the other end. `None` until its first message has arrived.
+    peer: Option<RunId>,
     began: Timestamp,
     /// When this node sent its `Versions`; `None` until then.
     versions_sent: Option<Timestamp>,
@@ -86,7 +86,7 @@ impl Exchange {
             span: tracing::debug_span!("sync", opened_here, peer = field::Empty),
             asks_established: false,
             channel: Channel::default(),
-            is_proven: opened_here,
+            peer: None,
             began: now,
             versions_sent: None,
             versions_received: now,
@@ -101,8 +101,15 @@ impl Exchange {
 
     /// Remembers that the other end of this exchange is the member `peer`.
     pub(super) fn prove(&mut self, peer: RunId) {
-        self.is_proven = true;
-        self.span.record("peer", field::display(peer));
+        // Record the field only once, because log subscribers append each recorded value.
+        if self.peer.replace(peer).is_none() {
+            self.span.record("peer", field::display(peer));
+        }
+    }
+
+    /// Returns whether the other end is known to be a member. This node opens streams only to members.
+    pub(super) fn is_proven(&self) -> bool {
+        self.opened_here || self.peer.is_some()
     }
 
     /// Logs the end of the exchange, and whether it was complete.
@@ -113,7 +120,7 @@ impl Exchange {
 
     /// Returns the time at which the exchange times out.
     pub(super) fn deadline(&self) -> Timestamp {
-        let first = if self.is_proven { MAX_DURATION } else { FIRST_FRAME_TIMEOUT };
+        let first = if self.is_proven() { MAX_DURATION } else { FIRST_FRAME_TIMEOUT };
         self.began.saturating_add(first).min(self.active.saturating_add(STALL_TIMEOUT))
     }
 

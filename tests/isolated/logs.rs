@@ -33,6 +33,9 @@ fn log_contains_node_names_and_exchanges_but_no_decisions() {
             })
         })
         .await;
+        for line in log.text().lines().filter(|line| line.contains("exchange ended completed=true")) {
+            assert_eq!(line.matches("peer=").count(), 1, "{line}");
+        }
         let lines_of = |log: &Log| log.text().lines().filter(|line| line.contains("peerlimit::limiter")).count();
         let before = lines_of(log);
         for _ in 0..100 {

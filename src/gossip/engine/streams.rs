@@ -23,7 +23,7 @@ impl Engine {
         if self.left || accepted().count() >= Self::MAX_ACCEPTED {
             self.stats.drops.streams_refused += 1;
             // Streams are sorted by id, and new streams get higher ids, so the first match is the oldest stream.
-            let silent = accepted().find(|(_, exchange)| !exchange.is_proven).map(|(id, _)| *id);
+            let silent = accepted().find(|(_, exchange)| !exchange.is_proven()).map(|(id, _)| *id);
             self.abort_exchange(now, silent.filter(|_| !self.left)?);
         }
         Some(self.add_exchange(false, now))
@@ -63,7 +63,7 @@ impl Engine {
         let _in_exchange = exchange.span.clone().entered();
         self.stats.frames_in += 1;
         self.stats.bytes_in += bytes.len() as u64;
-        if !exchange.is_proven && bytes.len() > MAX_FIRST_FRAME {
+        if !exchange.is_proven() && bytes.len() > MAX_FIRST_FRAME {
             self.stats.drops.bad_length += 1;
             return self.abort_exchange(now, id);
         }
