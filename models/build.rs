@@ -1,5 +1,5 @@
-//! Sets the `cfg` that makes `src/table` use loom's atomics. Its name is not `loom`, because tokio and other crates
-//! also react to `cfg(loom)`.
+//! Sets `cfg(peerlimit_models)`, which makes `src/table` use loom's atomics. The usual `cfg(loom)` would also affect
+//! tokio and other crates.
 
 fn main() {
     println!("cargo::rustc-cfg=peerlimit_models");

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `middleware` | Keys, several limits, costs, headers, refusals. With the feature `tower`. |
 //! | [`exact`] | Limits that are exact even in a burst of traffic. |
-//! | `reservations` | Costs that are known at the end of a response. With the feature `tower`. |
-//! | `priorities` | Permits that background requests leave to others. With the feature `tower`. |
+//! | `reservations` | Costs that are not known until the response ends. With the feature `tower`. |
+//! | `priorities` | Keeping permits for interactive requests. With the feature `tower`. |
 //! | `soft_limits` | Warnings instead of refusals. With the feature `tower`. |
 //! | [`operations`] | Changing quotas, blocking keys, waiting for permits, costs that are known only after a request. |
 //! | `kubernetes` | A headless service, probes, rolling deploys. With the feature `dns`. |

@@ -27,16 +27,16 @@
 //! The [`guide`] has one page for each task.
 //!
 //! - **Quotas.** A [`Quota`] is a rate and a burst. Each key has a *bucket* of up to `burst` *permits*. Requests
-//!   consume permits, which return at the rate of the quota. An invalid quota in a constant does not compile.
-//! - **Keys** are any bytes. Buckets and messages contain only keyed 128-bit digests of them.
+//!   consume permits, and the bucket refills at the quota's rate. An invalid `const` quota is a compile error.
+//! - **Keys** are arbitrary bytes. Buckets and messages hold only a 128-bit keyed hash, never the key itself.
 //! - **Scopes.** [`Limiter::scope`] adds a second limit with its own keys and quota, on the same node and port.
 //!   [`Scope::exact`] makes a limit exact even in a burst of traffic.
 //! - **Decisions.** [`Limiter::allow`] returns yes or no. [`Limiter::check`] also returns how many permits are left and
 //!   how long to wait. [`Limiter::check_n`] requests several permits. [`Limiter::peek`] consumes nothing.
-//!   [`Limiter::check_keeping`] leaves permits to requests of higher priority. None of these methods blocks or awaits.
-//! - **Corrections and waiting.** [`RateLimiter::reserve`] consumes an estimate until the real cost is known.
-//!   [`Limiter::charge`] and [`Limiter::refund`] correct a decision directly. [`Limiter::check_all`] decides on several
-//!   limits, all or nothing. [`Limiter::until_ready`] waits for a permit, in order of arrival.
+//!   [`Limiter::check_keeping`] leaves permits for higher-priority requests. None of these methods blocks or awaits.
+//! - **Corrections and waiting.** [`RateLimiter::reserve`] charges an estimated cost, which you settle later.
+//!   [`Limiter::charge`] and [`Limiter::refund`] correct a cost directly. [`Limiter::check_all`] consumes permits only
+//!   if all given limits allow the request. [`Limiter::until_ready`] waits in line for a permit.
 //! - **Operation.** [`Scope::set_quota`] changes a quota; consumed permits stay consumed. [`Scope::set_shadow`] marks
 //!   requests beyond a quota instead of refusing them. [`Scope::exempt`] and [`Scope::block`] override the quota for
 //!   one key.

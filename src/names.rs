@@ -6,10 +6,10 @@ use parking_lot::Mutex;
 
 static NAMES: LazyLock<Mutex<HashSet<&'static str>>> = LazyLock::new(Mutex::default);
 
-/// Returns a copy of `name` that lives as long as the process. Equal names share one copy.
+/// Interns a name: returns a `'static` copy, and allocates only once for each distinct name.
 ///
-/// A decision can therefore contain the name of its policy and still be `Copy`. The memory is never freed, so use this
-/// function only for names of scopes and stores, which are few, and never for keys.
+/// This lets a `Decision` hold its policy name and still be `Copy`. The memory is never freed, so intern only the names
+/// of scopes and stores, never keys.
 pub(crate) fn permanent(name: &str) -> &'static str {
     let mut names = NAMES.lock();
     if let Some(known) = names.get(name) {

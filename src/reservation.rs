@@ -11,19 +11,19 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::JoinHandle};
 
-/// Charges or refunds the difference between the consumed permits and the real cost. If some limiters do not answer
-/// immediately, returns a future that makes the corrections at these limiters.
+/// Charges or refunds the difference between the estimate and the real cost. Returns a future if the correction cannot
+/// be completed immediately.
 type Correct = Box<dyn FnOnce(u64) -> Option<Correcting> + Send>;
 type Correcting = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// An estimated number of permits, consumed by a request whose real cost is not known yet.
+/// Permits consumed up front, as an estimate for a request whose real cost is not known yet.
 ///
 /// Reservations are created by [`RateLimiter::reserve`](crate::RateLimiter::reserve), and by the middleware for limits
 /// with an estimate. All clones refer to the same reservation.
 ///
 /// A reservation is settled exactly once: by the first call to [`settle`](Self::settle), or when its last clone is
-/// dropped. If it is dropped, the request costs its estimate, unless
-/// [`set_cost_if_dropped`](Self::set_cost_if_dropped) has set another cost.
+/// dropped. On drop, the estimate becomes the final cost, unless you have called
+/// [`set_cost_if_dropped`](Self::set_cost_if_dropped).
 ///
 /// A handler can move the reservation into a streaming body. If the client disconnects, the server drops the body,
 /// which settles the reservation.
@@ -53,9 +53,9 @@ impl Reservation {
     /// Charges or refunds the difference between the estimate and `cost`. Does nothing if the reservation is already
     /// settled.
     ///
-    /// If the limiter answers immediately, as a [`Limiter`](crate::Limiter) does, the permits are corrected before this
-    /// method returns. Otherwise a background task corrects them, even if the returned future is dropped. Await the
-    /// future only if you need to know when the task has finished.
+    /// With a [`Limiter`](crate::Limiter), or any other limiter that answers immediately, the correction takes effect
+    /// at once. Otherwise it runs in a background task, even if the returned future is dropped. Await the future only
+    /// if you need to know when the task has finished.
     pub fn settle(&self, cost: u64) -> Settling {
         let correct = self.0.open.lock().correct.take();
         Settling(correct.and_then(|correct| self.0.run(correct(cost)?)))

@@ -9,7 +9,7 @@ use std::{fmt::Debug, ops::RangeInclusive};
 pub struct InvalidSetting {
     /// The name of the setting.
     pub field: String,
-    /// The invalid value, or what is wrong with it. For example, a URL is left out because it may contain a password.
+    /// The invalid value, or a description of the problem. URLs are never shown, because they may contain a password.
     pub value: String,
     /// A description of the valid values, such as `from 10ms to 1s`.
     pub bounds: String,
@@ -20,7 +20,7 @@ impl InvalidSetting {
         Self { field: field.into(), value: value.into(), bounds: bounds.into() }
     }
 
-    /// Returns an error unless `is_valid`.
+    /// Returns an error for this setting if `is_valid` is false.
     pub(crate) fn check(field: &str, value: impl Debug, is_valid: bool, bounds: impl Into<String>) -> Result<(), Self> {
         if is_valid { Ok(()) } else { Err(Self::new(field, format!("{value:?}"), bounds)) }
     }

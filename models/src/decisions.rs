@@ -1,4 +1,4 @@
-//! Models that check decisions, the lock of a group, and changes of quota.
+//! Loom models for concurrent decisions, locking and quota changes.
 
 use super::*;
 
@@ -9,7 +9,7 @@ pub(super) fn lock_keeps_all_updates() {
         for _ in 0..2 {
             group.lock();
             let slot = find_in(group, 5).expect("the key has a bucket");
-            assert_eq!(slot.tat().raw(), slot.unpublished(), "an update is half done");
+            assert_eq!(slot.tat().raw(), slot.unpublished(), "saw a partial update while holding the lock");
             count(&slot);
             slot.add_unpublished(1, slot.tat(), &rule(), NOW);
             group.unlock();
@@ -65,13 +65,13 @@ pub(super) fn quota_change_keeps_missing_permits() {
     let other = spawn(&table, move |table| admit(table, &shared.rule(), 0));
     table.set_quota(&spec, Quota::per_second(5), || NOW);
     other.join().unwrap();
-    // If the other thread reads the old quota before the change and adds its bucket afterwards, the bucket still has
-    // the old quota. `Table::missing` converts such a bucket to the new quota.
+    // The other thread may have raced with the quota change and created its bucket with the old quota. `Table::missing`
+    // converts the bucket as a side effect.
     let _missing = table.missing(&spec.rule(), d(0), NOW);
     let chain = table.index.lock(table.place(d(0)));
     let slot = find(&chain, 0);
     assert_eq!(slot.quota_id(), spec.rule().quota_id);
-    assert_eq!(slot.tat().until_full(NOW), Duration::from_millis(200), "the time of one permit");
+    assert_eq!(slot.tat().until_full(NOW), Duration::from_millis(200), "exactly one permit should be missing");
 }
 
 pub(super) fn decision_on_two_keys_is_atomic() {
@@ -87,7 +87,7 @@ pub(super) fn decision_on_two_keys_is_atomic() {
     check_marks(&table);
 }
 
-/// Replaces the words of a [`SharedWords`] on this thread while another thread reads them.
+/// Writes to a [`SharedWords`] while another thread reads it.
 fn change_words(changes: u64, reads: usize) {
     let words = |change: u64| [change, !change];
     let shared = Arc::new(SharedWords::new(words(0)));
@@ -95,8 +95,8 @@ fn change_words(changes: u64, reads: usize) {
         let mut last = 0;
         for _ in 0..reads {
             let read = shared.read();
-            assert_eq!(read, words(read[0]), "a mixture of two changes");
-            assert!(read[0] >= last, "an older change came back");
+            assert_eq!(read, words(read[0]), "torn read: the words come from different writes");
+            assert!(read[0] >= last, "a read returned an older value than the previous read");
             last = read[0];
         }
     });

@@ -1,9 +1,9 @@
-//! Models that check growth and eviction: decisions use buckets while other threads move or drop these buckets.
+//! Loom models in which one thread uses a bucket while another moves or evicts it.
 
 use super::*;
 
-/// Returns the number of buckets. Checks that it equals the table's counter, and is at most `max_keys`. Only called
-/// while no other thread runs.
+/// Counts the buckets, and checks the result against the table's statistics and `max_keys`. Call only after joining the
+/// other threads.
 fn count_buckets(table: &Table) -> u64 {
     let held = (0..table.index.len()).map(|home| table.index.lock_home(home).slots().count() as u64).sum();
     assert_eq!(table.stats().keys, held);
@@ -11,8 +11,8 @@ fn count_buckets(table: &Table) -> u64 {
     held
 }
 
-/// Checks that a lookup finds each `expected` key with its number of unpublished permits, and that the table has no
-/// other keys. Only called while no other thread runs.
+/// Asserts that the table holds exactly the given `(key, unpublished permits)` pairs. Call only after joining the other
+/// threads.
 fn check_keys(table: &Table, expected: &[(u64, u64)]) {
     assert_eq!(count_buckets(table), expected.len() as u64);
     for (key, unpublished) in expected {
@@ -25,7 +25,7 @@ pub(super) fn growth_moves_a_bucket_in_use() {
     let table = table(2);
     admit(&table, &rule(), 1);
     let other = spawn(&table, |table| admit(table, &rule(), 1));
-    // Adding key 0 makes the index grow: it gets a second group, group 1, and key 1 moves to that group.
+    // Adding key 0 grows the index, which moves key 1 to a new group.
     admit(&table, &rule(), 0);
     other.join().unwrap();
     assert_eq!(table.index.len(), 2);
@@ -41,8 +41,8 @@ pub(super) fn growth_makes_room_for_two_new_keys() {
     check_keys(&table, &[(1, 1), (2, 1), (3, 1)]);
 }
 
-/// Checks that no change of a bucket is lost while the bucket moves to another group. `work` must raise the TATs of
-/// keys 2 and 3 by one. Meanwhile, the index grows, and both keys move to new groups, one after the other.
+/// Checks that growing the index loses no concurrent update. Keys 2 and 3 move to new groups while `work` runs on
+/// another thread. `work` must increment the TAT of each key once.
 fn grow_during(work: fn(&Index)) {
     let index = index(3);
     insert(&index, 2);
@@ -115,8 +115,8 @@ pub(super) fn overflow_group_is_reused_by_another_chain() {
     }
 }
 
-/// Adds the two `new` keys on two threads at the same time. The table has room for only two keys, and already holds the
-/// `known` keys. These keys have all their permits again, so the table can evict them.
+/// Fills a two-key table with the `known` keys and lets their buckets refill, so that they can be evicted. Then two
+/// threads each insert one of the `new` keys concurrently.
 fn add_at_the_cap(known: [u64; 2], new: [u64; 2]) {
     let table = table_of(2, false);
     for key in known {
@@ -147,8 +147,7 @@ pub(super) fn sweep_spares_a_bucket_in_use() {
     check_keys(&table, &[(0, 1)]);
 }
 
-/// Two threads use a key for which the table has no room. The only bucket belongs to another key, which has consumed
-/// all of its permits.
+/// Two threads race for the single permit of a key that does not fit into the table. Exactly one must succeed.
 pub(super) fn key_without_a_bucket_keeps_its_quota() {
     let table = table(1);
     let spec = table.scopes().get_or_add("model", Quota::per_day(1));

@@ -1,4 +1,4 @@
-//! Runs the models of `table` under loom. Runs all models, or only those named as arguments.
+//! Runs the loom models for the `table` module. Pass model names as arguments to run a subset.
 //!
 //! This is a program and not a test, because `cfg(test)` would add the unit tests of the included modules.
 
@@ -40,8 +40,8 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Runs each model in its own process. As many processes run at a time as there are CPUs. If all models shared one
-/// process, they would slow each other down, because loom maps and unmaps stacks in each execution.
+/// Runs the models in parallel, one process per CPU at a time. Threads would slow each other down, because loom maps
+/// and unmaps stacks in each execution.
 fn run_all() -> ExitCode {
     let program = env::current_exe().expect("the program has a path");
     let (next, failed) = (AtomicUsize::new(0), AtomicBool::new(false));

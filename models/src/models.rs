@@ -1,4 +1,4 @@
-//! Models that check the guarantees of `table` when several threads use it at the same time.
+//! Loom models that check the thread safety of the `table` module.
 //!
 //! loom executes each model many times. Together, the executions cover all thread schedules with at most a few
 //! preemptions, and all values that a load may return. A model panics if a guarantee is broken.
@@ -33,7 +33,7 @@ use publishing::*;
 
 /// A scenario with several threads, to be executed by loom.
 pub struct Model {
-    /// The name of its function.
+    /// The name of the function that implements the model.
     pub name: &'static str,
     /// The maximum number of preemptions in one execution. A preemption is a switch away from a thread that could
     /// continue.
@@ -42,8 +42,7 @@ pub struct Model {
 }
 
 impl Model {
-    /// The maximum number of executions of one model. At this limit, loom stops the model, and the model counts as
-    /// incomplete. A model reaches the limit after one or two minutes.
+    /// loom stops after this many executions (one or two minutes), and the model is reported as incomplete.
     const MAX_EXECUTIONS: usize = 1_000_000;
 
     /// Runs the model and prints one line with the result. Returns `true` if loom completed all executions without a
@@ -53,8 +52,7 @@ impl Model {
     pub fn check(&self) -> bool {
         let mut loom = loom::model::Builder::new();
         loom.preemption_bound = loom.preemption_bound.or(Some(self.preemptions));
-        // While a thread waits for a lock, loom switches between threads many times. So the maximum number of switches
-        // in one execution must be high.
+        // Spinning on a lock causes many thread switches, so raise loom's limit.
         loom.max_branches = 20_000;
         // loom checks the number of executions only at checkpoints, so make each execution a checkpoint.
         let max_executions = *loom.max_permutations.get_or_insert(Self::MAX_EXECUTIONS);
@@ -121,21 +119,21 @@ models! {
 }
 
 const NOW: Timestamp = Timestamp::from_millis(1_000);
-/// Four seconds after [`NOW`]. In this time, an empty bucket of [`rule`] becomes full again.
+/// Four seconds after [`NOW`]: long enough for an empty bucket to refill under [`rule`].
 const LATER: Timestamp = Timestamp::from_millis(5_000);
 
-/// The seed of the salt. The salt determines the group of each digest; see [`d`].
+/// A fixed hash seed, so that [`d`] can predict where each key is stored.
 const SEED: [u64; 2] = [0; 2];
 
-/// Returns the digest of a key from 0 to 15. The lowest four bits of the digest's salted hash are equal to the key. So
-/// in an index with two home groups, even keys belong to group 0, and odd keys to group 1.
+/// Returns a digest with a predictable position in the table: its salted hash modulo 16 is `key` (0 to 15). For
+/// example, with two groups, even keys go to group 0 and odd keys to group 1.
 fn d(key: u64) -> Digest {
     let salt = Salt::new(SEED);
     let has_hash = |digest: &Digest| salt.hash(*digest) % 16 == key;
-    (0..).map(|word| Digest::from_words(word, 0)).find(has_hash).expect("one of 16 digests has it")
+    (0..).map(|word| Digest::from_words(word, 0)).find(has_hash).expect("about one digest in 16 matches")
 }
 
-/// Returns a table with room for `max_keys` keys. The table publishes its admissions.
+/// Returns a table for up to `max_keys` keys, with publishing enabled.
 fn table(max_keys: usize) -> Arc<Table> {
     table_of(max_keys, true)
 }
@@ -171,16 +169,14 @@ fn single_permit_rule() -> Rule {
     Rule { gcra: Gcra::new(&Quota::per_day(1)), ..rule() }
 }
 
-/// Adds a full bucket to a group. The caller must have locked the group, unless no other thread can access the group
-/// yet.
+/// Adds a full bucket to a group. If the group is shared with other threads, the caller must hold its lock.
 fn add(group: &Group, key: u64) -> Slot<'_> {
     let slot = group.free_slot().expect("the group has room");
     slot.fill(rule().quota_id, d(key));
     slot
 }
 
-/// Adds a bucket for a key to an index. The key also serves as the bucket's TAT, the time at which the bucket is full.
-/// So a model can recognise the bucket by its TAT.
+/// Inserts a bucket and stores the key in its TAT field, so that a model can identify the bucket later.
 fn insert(index: &Index, key: u64) {
     let chain = index.lock(index.place(d(key)));
     let slot = chain.free_slot().expect("the chain has room");
@@ -201,8 +197,7 @@ fn admit(table: &Table, rule: &Rule, key: u64) {
     assert!(table.decide(rule, d(key), 1, NOW).allowed);
 }
 
-/// Raises the TAT of a bucket by one, without an atomic operation. If two threads did this at the same time, one of the
-/// updates would be lost.
+/// Increments the bucket's TAT non-atomically, so that a broken lock shows up as a lost update.
 fn count(slot: &Slot<'_>) {
     slot.set_tat(Tat::from_raw(slot.tat().raw() + 1));
 }

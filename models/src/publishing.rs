@@ -1,10 +1,9 @@
-//! Models that check publishing. Each admitted permit is collected for publication exactly once. Urgent permits, which
-//! are published without delay, wake the gossip task.
+//! Loom models for publishing. They check that each admitted permit is collected exactly once, and that urgent updates
+//! wake the gossip task.
 
 use super::*;
 
-/// Checks that no permit is lost or collected twice if one thread collects permits while other threads add them to the
-/// same bucket. `writers` is the number of these other threads, and each of them adds `permits_each` permits.
+/// Checks that each permit is collected exactly once while writer threads keep adding permits to the same bucket.
 fn collect_by_marks(writers: usize, permits_each: u64) {
     let shared = Arc::new((Group::default(), Marks::new(1)));
     add(&shared.0, 0);
@@ -46,16 +45,15 @@ pub(super) fn marks_lose_no_permit_of_two_writers() {
     collect_by_marks(2, 1);
 }
 
-/// Checks that a group is marked if it contains a bucket with unpublished permits. Only called while no other thread
-/// runs.
+/// Asserts that every group with unpublished permits is marked dirty. Call only after joining the other threads.
 pub(super) fn check_marks(table: &Table) {
     for home in 0..table.index.len() {
         let is_marked = |marks: &Marks| marks.peek(home / Marks::PER_WORD) >> (home % Marks::PER_WORD) & 1 == 1;
         for slot in table.index.lock_home(home).slots().filter(|slot| slot.unpublished() != 0) {
-            assert!(is_marked(&table.dirty), "unpublished permits in a group that is not marked");
+            assert!(is_marked(&table.dirty), "a group has unpublished permits but is not marked dirty");
             if slot.is_urgent() {
-                assert!(is_marked(&table.urgent), "an urgent bucket in a group that is not marked");
-                assert!(table.is_urgent(), "an urgent bucket, but the flag for the gossip task is not set");
+                assert!(is_marked(&table.urgent), "a bucket is marked urgent but its group is not");
+                assert!(table.is_urgent(), "a bucket is marked urgent but `any_urgent` is not set");
             }
         }
     }
@@ -83,7 +81,7 @@ pub(super) fn urgent_marks_raise_the_flag() {
     table.on_urgent(move || {
         counter.fetch_add(1, Relaxed);
     });
-    // Each writer sets the mark of a different group of buckets. Both marks are bits of the same atomic word.
+    // The writers mark different groups, but their bits share one atomic word.
     let writers = [0, 1].map(|group| {
         spawn(&table, move |table| {
             table.urgent.set(group);
@@ -93,7 +91,7 @@ pub(super) fn urgent_marks_raise_the_flag() {
     let (mut marked, mut drains) = (0, 0);
     if table.any_urgent.swap(false, Ordering::AcqRel) {
         (marked, drains) = (table.urgent.take(0), 1);
-        assert!(marked != 0, "the flag is seen before the mark");
+        assert!(marked != 0, "`any_urgent` became visible before any group was marked");
     }
     for writer in writers {
         writer.join().unwrap();
@@ -102,12 +100,12 @@ pub(super) fn urgent_marks_raise_the_flag() {
         marked |= table.urgent.take(0);
         drains += 1;
     }
-    assert_eq!(marked, 0b11, "a mark is left, but the flag for the gossip task is not set");
+    assert_eq!(marked, 0b11, "a group is still marked urgent but `any_urgent` is not set");
     assert_eq!(wakes.load(Relaxed), drains);
 }
 
-/// Takes the permits that still wait for urgent publication, and adds them to `drained`. Returns the sum of all permits
-/// in `drained`. Only called while no other thread runs.
+/// Drains the remaining urgent permits and returns the total, including earlier drains. Call only after joining the
+/// other threads.
 pub(super) fn drain_rest(table: &Table, mut drained: Vec<Unpublished>) -> u64 {
     check_marks(table);
     table.drain_urgent(NOW, &mut drained);

@@ -13,13 +13,13 @@ pub(super) mod atomic {
 
     macro_rules! atomics {
         ($($name:ident: $value:ty),*) => { $(
-            /// An atomic of loom, with a gate that each thread passes before it accesses the value.
+            /// A wrapper that makes loom explore every interleaving of accesses to an atomic.
             ///
-            /// Without the gate, loom misses some orders of accesses if threads load a value before they store it
-            /// (tokio-rs/loom#166 and #392). The table's locks and marks are such values.
+            /// On its own, loom misses some interleavings when threads load a value and then store to it
+            /// (tokio-rs/loom#166 and #392). The table's locks and dirty bits do exactly that.
             ///
-            /// With the gate, loom misses no order, because it tries all orders in which threads pass a gate. The gate
-            /// is a condition variable without waiting threads, because loom executes this kind of gate fastest.
+            /// As a workaround, each access first notifies a dummy condition variable (`gate`), and loom tries these
+            /// calls in every order. Other primitives would make loom slower.
             #[derive(Debug, Default)]
             pub(crate) struct $name {
                 gate: Condvar,
@@ -107,7 +107,7 @@ impl<T> Mutex<T> {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, T> {
-        self.0.lock().expect("a panic ends the model")
+        self.0.lock().expect("lock is poisoned")
     }
 
     pub(super) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
@@ -125,11 +125,11 @@ impl<T> RwLock<T> {
     }
 
     pub(super) fn read(&self) -> loom::sync::RwLockReadGuard<'_, T> {
-        self.0.read().expect("a panic ends the model")
+        self.0.read().expect("lock is poisoned")
     }
 
     pub(super) fn write(&self) -> loom::sync::RwLockWriteGuard<'_, T> {
-        self.0.write().expect("a panic ends the model")
+        self.0.write().expect("lock is poisoned")
     }
 }
 

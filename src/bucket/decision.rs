@@ -9,7 +9,7 @@ use std::time::Duration;
 pub struct Decision {
     /// Whether the request may pass. If so, its permits have been consumed, unless the call was a peek.
     pub allowed: bool,
-    /// Whether the quota refuses the request, but the scope's [shadow mode](crate::Scope::set_shadow) lets it pass.
+    /// Whether the request is over the quota, and passes only because of [shadow mode](crate::Scope::set_shadow).
     pub shadowed: bool,
     /// Whether the key is [exempt](crate::Scope::exempt). Requests for an exempt key pass and consume no permits.
     pub exempt: bool,
@@ -23,13 +23,12 @@ pub struct Decision {
     pub reset_after: Duration,
     /// Time until the same request can pass, rounded up to nanoseconds. Assumes that no other request takes permits.
     ///
-    /// `None` in two cases: the quota allows the request now, or it can never allow it.
+    /// `None` if the request is within the quota, or if no amount of waiting would help.
     pub retry_after: Option<Duration>,
 }
 
 impl Decision {
-    /// Returns a decision that allows a request and leaves `remaining` of `limit` permits. The bucket is full again
-    /// after `reset_after`.
+    /// Returns a decision that allows a request. The arguments set the fields of the same names.
     pub const fn allow(limit: u64, remaining: u64, reset_after: Duration) -> Self {
         Self {
             allowed: true,
@@ -43,8 +42,7 @@ impl Decision {
         }
     }
 
-    /// Returns a decision that refuses a request. The same request can pass after `retry_after`. If `retry_after` is
-    /// `None`, the request can never pass.
+    /// Returns a decision that refuses a request. A `retry_after` of `None` means that the request can never pass.
     pub const fn refuse(limit: u64, remaining: u64, reset_after: Duration, retry_after: Option<Duration>) -> Self {
         Self { allowed: false, shadowed: false, exempt: false, policy: "", limit, remaining, reset_after, retry_after }
     }

@@ -6,8 +6,8 @@ use super::{Decision, Quota, Timestamp, timestamp::TICKS_PER_NANO};
 
 /// Theoretical arrival time (TAT): the instant at which a bucket would be full again, in sixteenths of a nanosecond.
 ///
-/// `tokens = burst - max(0, TAT - now) / T`, where `T` is the time in which one permit returns. If the TAT is at or
-/// before `now`, the bucket is full. A missing bucket counts as full.
+/// `tokens = burst - max(0, TAT - now) / T`, where `T` is the refill interval of one permit. If the TAT is at or before
+/// `now`, the bucket is full. A key without a bucket is treated as having a full one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tat(u64);
 
@@ -25,7 +25,7 @@ impl Tat {
         Self(raw)
     }
 
-    /// Returns the TAT as a number, which is the form that a table stores.
+    /// Returns the TAT as an integer, for storage in a table.
     pub(crate) const fn raw(self) -> u64 {
         self.0
     }
@@ -41,8 +41,7 @@ impl Tat {
     }
 }
 
-/// The level of a bucket in the form that peers receive: the number of permits missing from it, in units of 1/65,536
-/// permit.
+/// How far a bucket is from full, in units of 1/65,536 permit. This is how a bucket's level is sent to peers.
 ///
 /// The value depends neither on a clock nor on the quota of the receiving node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,7 +50,7 @@ pub struct Missing(u64);
 impl Missing {
     const FRACTION_BITS: u32 = 16;
 
-    /// Creates a level from its wire form.
+    /// Creates a value from its wire form, in units of 1/65,536 permit.
     pub const fn from_raw(raw: u64) -> Self {
         Self(raw)
     }
@@ -65,16 +64,16 @@ impl Missing {
 /// A quota converted to ticks, for the arithmetic of the hot path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gcra {
-    /// `T`: the time in which one permit returns, in ticks. Never 0.
+    /// `T`: the refill interval of one permit, in ticks. Never 0.
     interval: u64,
-    /// Price of one admitted permit, in ticks. The price is `T`, or higher if this node may use only a share of the
-    /// quota.
+    /// Ticks charged for each admitted permit. Equals the refill interval, but is higher while this node may use only a
+    /// share of the quota.
     price: u64,
-    /// The longest time, in ticks, that a bucket may need to become full after it admits a request. This is the refill
-    /// time of an empty bucket, or less if the request must leave permits in the bucket; see [`Gcra::keeping`].
+    /// The bucket's capacity, in ticks: how far an admission may move the TAT into the future. Normally
+    /// `burst * interval`; [`Gcra::keeping`] lowers it.
     tolerance: u64,
-    /// The debt limit, in ticks: no change can make a bucket need more time than this to become full. The limit is
-    /// twice the refill time of an empty bucket. See promises P4 and P6 in `DESIGN.md`.
+    /// The furthest that any charge can move the TAT into the future, in ticks: twice the refill time of an empty
+    /// bucket. See promises P4 and P6 in `DESIGN.md`.
     debt_limit: u64,
     /// Permits in a full bucket, which is also the largest possible cost of a request. 0 if the quota refuses every
     /// request.
@@ -106,10 +105,10 @@ impl Gcra {
         self.interval
     }
 
-    /// Returns this quota for a node that can reach `seen` of the cluster's `all` nodes, including itself.
+    /// Scales the rate and burst by `seen / all`: the fraction of the cluster that this node reaches, counting itself.
     ///
-    /// The node may use only the fraction `seen / all` of the rate and burst. With a half, for example, a request for
-    /// one permit takes two permits from the bucket. If the fraction changes, existing buckets keep their levels.
+    /// This works by making permits more expensive. For example, with half of the cluster reachable, a request for one
+    /// permit takes two from the bucket. Existing buckets need no conversion when the fraction changes.
     #[must_use]
     pub fn with_share(self, seen: u32, all: u32) -> Self {
         let price = u128::from(self.interval) * u128::from(all.max(seen)) / u128::from(seen.max(1));
@@ -117,8 +116,8 @@ impl Gcra {
         Self { price, ..self }
     }
 
-    /// Returns a copy of this quota that admits a request only if at least `keep` permits remain in the bucket
-    /// afterwards. The burst of the copy is smaller by `keep`. The refill rate and the debt limit stay the same.
+    /// Returns a copy of this quota for low-priority requests, which must leave `keep` permits in the bucket. Its burst
+    /// is `burst - keep`. The refill rate and the debt limit stay the same.
     #[must_use]
     pub const fn keeping(self, keep: u64) -> Self {
         let kept = keep.saturating_mul(self.interval);
@@ -130,16 +129,16 @@ impl Gcra {
         (self.debt_limit / 2 - self.tolerance) / self.interval
     }
 
-    /// Returns the ticks to charge for a request for `cost` permits, capped at a full bucket. Without the cap, a node
-    /// that may use only a share of the quota could never admit a request for the whole burst.
+    /// Converts a request's cost to ticks, capped at the bucket's capacity. The cap matters when this node has only a
+    /// share of the quota: permits then cost extra, so a request for the whole burst would never fit.
     #[inline]
     const fn ticks_of(&self, cost: u64) -> u64 {
         let ticks = cost.saturating_mul(self.price);
         if ticks > self.tolerance { self.tolerance } else { ticks }
     }
 
-    /// Returns the ticks to charge for `permits` that were already admitted. The charge can exceed a full bucket,
-    /// except if this node may use only a share of the quota.
+    /// Converts permits that were already admitted to ticks. The result is capped at the bucket's capacity only while
+    /// this node is restricted to a share of the quota.
     const fn ticks_of_update(&self, permits: u64) -> u64 {
         if self.price == self.interval { permits.saturating_mul(self.interval) } else { self.ticks_of(permits) }
     }
@@ -173,7 +172,7 @@ impl Gcra {
         Some(until_full.saturating_sub(self.tolerance - self.ticks_of(cost)))
     }
 
-    /// Returns the number of permits in the bucket, multiplied by the number of ticks in which one permit returns.
+    /// Returns the bucket's unused capacity, in ticks.
     #[inline]
     pub(crate) const fn slack(&self, tat: Tat, now: Timestamp) -> u64 {
         self.tolerance.saturating_sub(tat.0.saturating_sub(now.ticks()))
@@ -202,11 +201,10 @@ impl Gcra {
         Decision::refuse(self.burst, self.remaining(tat, now), tat.until_full(now), retry_after)
     }
 
-    /// Charges `permits` in addition to all earlier charges. `DESIGN.md` calls this the additive law.
+    /// Consumes permits unconditionally. Charges add up, which `DESIGN.md` calls the additive law.
     ///
-    /// `TAT = max(TAT, now) + permits * price`, where TAT is the theoretical arrival time, and `price` is the time in
-    /// which this node's share of the quota returns one permit. The TAT never moves beyond the debt limit, and never to
-    /// an earlier instant.
+    /// The new theoretical arrival time is `max(TAT, now) + permits * price`, where `price` is in ticks per permit. It
+    /// is capped at the debt limit, and never moves backwards.
     #[must_use]
     pub const fn charge(&self, tat: Tat, now: Timestamp, permits: u64) -> Tat {
         if permits == 0 {
@@ -216,7 +214,7 @@ impl Gcra {
         self.within_debt_limit(tat, now, charged)
     }
 
-    /// Returns the current state of the bucket, in the form of a decision on a request with a cost of 0.
+    /// Returns the bucket's current state, as the decision that a zero-cost request would get.
     pub const fn state(&self, tat: Tat, now: Timestamp) -> Decision {
         match self.admit(tat, now, 0) {
             Some(_) => self.allowed(tat, now),
@@ -224,8 +222,7 @@ impl Gcra {
         }
     }
 
-    /// Converts a theoretical arrival time (TAT) from another quota to this quota. `interval` is the time in which one
-    /// permit returns under the other quota, in ticks.
+    /// Rescales a bucket's TAT after a quota change. `interval` is the old quota's refill interval, in ticks.
     ///
     /// The number of permits missing from the bucket stays the same, but is capped at the debt limit of this quota.
     #[must_use]
@@ -239,7 +236,7 @@ impl Gcra {
         Tat(now.ticks().saturating_add(bounded))
     }
 
-    /// Gives back consumed permits: at most `permits`, and no more than fit into the bucket.
+    /// Gives permits back to the bucket, stopping when it is full.
     ///
     /// Returns the new TAT, and the number of permits that were given back, rounded up to a whole number.
     pub const fn refund(&self, tat: Tat, now: Timestamp, permits: u64) -> (Tat, u64) {
@@ -247,16 +244,16 @@ impl Gcra {
         let most = missing.div_ceil(self.price);
         let given = if permits < most { permits } else { most };
         let back = given.saturating_mul(self.price);
-        // `given` is rounded up, so `back` can exceed `missing`. Never subtract more than `missing`: a TAT before `now`
-        // would mean that the bucket was already full at that time.
+        // The refund was rounded up to whole permits. Cap it so that the TAT does not move into the past, which would
+        // make the bucket look as if it had been full for a while.
         (Tat(tat.0 - if back < missing { back } else { missing }), given)
     }
 
-    /// Applies the level that a peer reported for the same key: the number of permits `missing` from the peer's bucket.
-    /// `DESIGN.md` calls this the max law.
+    /// Merges a peer's bucket for the same key into this one: the emptier bucket wins. `DESIGN.md` calls this the max
+    /// law.
     ///
-    /// `TAT = max(TAT, now + missing * T)`, where TAT is the theoretical arrival time, and `T` is the time in which one
-    /// permit returns. The TAT never moves beyond the debt limit, and never to an earlier instant.
+    /// The new theoretical arrival time is `max(TAT, now + missing * T)`, where `T` is the refill interval. It is
+    /// capped at the debt limit, and never moves backwards.
     #[must_use]
     pub const fn raise(&self, tat: Tat, now: Timestamp, missing: Missing) -> Tat {
         let ticks = (missing.0 as u128 * self.interval as u128) >> Missing::FRACTION_BITS;
@@ -281,8 +278,7 @@ impl Gcra {
         Missing(if raw > u64::MAX as u128 { u64::MAX } else { raw as u64 })
     }
 
-    /// Returns how many of `permits` cannot be charged, because the bucket would go beyond the debt limit. The result
-    /// is in thousandths of a permit.
+    /// Returns how much of a charge the debt limit would cut off, in thousandths of a permit.
     pub(crate) const fn beyond_debt_limit(&self, tat: Tat, now: Timestamp, permits: u64) -> u64 {
         if permits == 0 {
             return 0;

@@ -101,7 +101,7 @@ fn read_period(text: &str) -> Option<Duration> {
     Some(Duration::from_nanos(count.saturating_mul(*nanos)))
 }
 
-/// Writes `period` as a whole number of units. Uses the longest unit for which this is possible.
+/// Writes the period in the largest unit that divides it evenly: `2m` for 120 seconds, but `90s` for 90.
 fn write_period(period: Duration, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let nanos = period.as_nanos();
     let whole = UNITS.iter().find(|(_, unit)| nanos.is_multiple_of(u128::from(*unit)));

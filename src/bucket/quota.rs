@@ -1,4 +1,4 @@
-//! Quotas: the rate at which permits return, and the size of a burst.
+//! Quotas: a refill rate and a burst size.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use super::timestamp::TICKS_PER_NANO;
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 const DAY: u64 = 24 * 60 * 60;
 
-/// A rate and a burst: `count` permits return per `period`, and a bucket holds up to `burst` permits.
+/// A rate and a burst: a bucket refills at `count` permits per `period`, and holds up to `burst` permits.
 ///
 /// A `Quota` is always valid, because its constructors reject values out of range. There are two kinds of constructor:
 ///
@@ -18,7 +18,7 @@ const DAY: u64 = 24 * 60 * 60;
 /// | | minimum | maximum |
 /// |---|---|---|
 /// | rate | 1 in 30 days | 1,000,000 per second |
-/// | burst | 1 | 2^32 - 1, and at most the permits that return in ten years |
+/// | burst | 1 | 2^32 - 1, and the bucket must refill within ten years |
 ///
 /// For every valid quota, the enforced rate differs from the nominal rate by at most 0.0032 %.
 ///
@@ -62,7 +62,7 @@ impl Quota {
     /// its value and the bound.
     pub const fn new(count: u64, period: Duration) -> Result<Self, QuotaError> {
         let nanos = period.as_nanos();
-        // Both sides of the comparisons are multiplied by `count`, because a division would round.
+        // Compare by cross-multiplying, to avoid rounding errors.
         let fastest = count as u128 * (NANOS_PER_SECOND / Self::MAX_RATE_PER_SECOND) as u128;
         if nanos < fastest {
             return Err(QuotaError::TooFast { count, period });
@@ -147,8 +147,8 @@ impl Quota {
     /// Returns a copy of this quota that refuses every request. Decisions report these requests as
     /// [impossible](crate::Decision::is_impossible).
     ///
-    /// To block a scope for a while, set the returned quota, and later set the original quota again. While the scope is
-    /// blocked, consumed permits continue to return at the original rate.
+    /// Use it to block a scope temporarily, and restore the original quota afterwards. Buckets keep refilling at the
+    /// original rate while the scope is blocked.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -176,7 +176,7 @@ impl Quota {
         self.count
     }
 
-    /// Returns the time in which [`count`](Self::count) permits become available again.
+    /// Returns the period of the rate, such as one minute for a [`count`](Self::count) of 100 per minute.
     pub const fn period(&self) -> Duration {
         self.period
     }
@@ -193,8 +193,7 @@ impl Quota {
         Duration::from_nanos(nanos as u64)
     }
 
-    /// Returns the time that a bucket takes to regain one permit, rounded to the nearest tick. The result is from
-    /// 16,000 to 4.2e16 ticks.
+    /// Returns the refill interval of one permit, rounded to the nearest tick: between 16,000 and 4.2e16 ticks.
     pub(super) const fn interval_ticks(&self) -> u64 {
         let ticks = self.period.as_nanos() * TICKS_PER_NANO as u128;
         let count = self.count as u128;
@@ -252,7 +251,7 @@ pub enum QuotaError {
     RefillTooLong {
         /// The requested burst.
         burst: u64,
-        /// The count of the rate.
+        /// The rate's number of permits per period.
         count: u64,
         /// The period of the rate.
         period: Duration,
@@ -260,7 +259,7 @@ pub enum QuotaError {
 }
 
 impl QuotaError {
-    /// Returns a fixed message for constant evaluation, which cannot format values.
+    /// Returns a static message for panics in a `const fn`, where values cannot be formatted.
     const fn summary(&self) -> &'static str {
         match self {
             Self::TooFast { .. } => "quota rate is above 1,000,000 per second",

@@ -16,8 +16,7 @@ use super::{Gcra, Quota, Tat, Timestamp};
 /// Ten years of uptime, in nanoseconds.
 const TEN_YEARS: u64 = 10 * 365 * 24 * 60 * 60 * 1_000_000_000;
 
-/// The longest uptime in these tests: 26 years. A `u64` can represent 36 years of ticks. A TAT can be ten years later
-/// than the current time, so the current time must stay below 26 years.
+/// The longest uptime in these tests: 26 years. Timestamps end at 36 years, and a bucket may need ten more to refill.
 const LIFETIME: Timestamp = Timestamp::from_nanos(TEN_YEARS / 10 * 26);
 
 /// Returns a proptest configuration that writes no files. A failing test prints its input anyway.
@@ -46,7 +45,7 @@ fn quotas() -> impl Strategy<Value = Quota> {
     )
 }
 
-/// A random bucket at a random time. Its level is between full and the debt limit.
+/// A bucket at a random time and in a random state, anywhere from full to the maximum debt.
 #[derive(Clone, Copy, Debug)]
 struct State {
     quota: Quota,

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 /// Ticks per nanosecond. A tick is the unit of a [`Tat`](super::Tat).
 ///
-/// Whole nanoseconds are too coarse: at 700,000 permits per second, one permit returns every 1,428.57 ns. With
-/// sixteenths of a nanosecond, every rate up to [`Quota::MAX_RATE_PER_SECOND`](super::Quota::MAX_RATE_PER_SECOND) is
-/// exact to 0.0032 %, and a `u64` can still represent 36 years.
+/// Whole nanoseconds are too coarse: at 700,000 permits per second, the refill interval is 1,428.57 ns. With sixteenths
+/// of a nanosecond, every rate up to [`Quota::MAX_RATE_PER_SECOND`](super::Quota::MAX_RATE_PER_SECOND) is accurate to
+/// 0.0032 %, and a `u64` can still represent 36 years.
 pub(super) const TICKS_PER_NANO: u64 = 16;
 
 /// A point in time on the monotonic clock of one process, in ticks since the clock started.
@@ -21,14 +21,12 @@ impl Timestamp {
     /// The latest possible timestamp, 36 years after the start of the clock.
     pub const MAX: Self = Self(u64::MAX);
 
-    /// Returns the timestamp `nanos` nanoseconds after the start of the clock, or [`Timestamp::MAX`] if that is out of
-    /// range.
+    /// Creates a timestamp from nanoseconds since the start of the clock, saturating at [`Timestamp::MAX`].
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos.saturating_mul(TICKS_PER_NANO))
     }
 
-    /// Returns the timestamp `millis` milliseconds after the start of the clock, or [`Timestamp::MAX`] if that is out
-    /// of range.
+    /// Creates a timestamp from milliseconds since the start of the clock, saturating at [`Timestamp::MAX`].
     pub const fn from_millis(millis: u64) -> Self {
         Self::from_nanos(millis.saturating_mul(1_000_000))
     }
@@ -38,17 +36,17 @@ impl Timestamp {
         self.0 / TICKS_PER_NANO
     }
 
-    /// Returns the time from `earlier` to `self`, or zero if `earlier` is after `self`.
+    /// Returns `self - earlier`, saturating at zero.
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0) / TICKS_PER_NANO)
     }
 
-    /// Returns this timestamp plus `by`, or [`Timestamp::MAX`] if the sum is out of range.
+    /// Adds a duration, saturating at [`Timestamp::MAX`].
     pub fn saturating_add(self, by: Duration) -> Self {
         Self(self.0.saturating_add(ticks_in(by)))
     }
 
-    /// Returns this timestamp minus `by`, or [`Timestamp::ZERO`] if the difference is out of range.
+    /// Subtracts a duration, saturating at [`Timestamp::ZERO`].
     pub fn saturating_sub(self, by: Duration) -> Self {
         Self(self.0.saturating_sub(ticks_in(by)))
     }

@@ -71,7 +71,7 @@ pub struct Config {
     /// Peers for a [`StaticDiscoverer`], each as `host:port`.
     #[serde(default, deserialize_with = "text::list")]
     pub peers: Vec<String>,
-    /// A DNS name and a port for a [`DnsDiscoverer`], as `name:port`. Every address of the name is a peer.
+    /// A `name:port` pair for a [`DnsDiscoverer`]. Every address that the name resolves to is a peer.
     #[serde(default, deserialize_with = "text::optional_name_and_port")]
     pub dns: Option<(String, u16)>,
     /// The full DNS name whose SRV records list the peers, for a [`DnsDiscoverer`].
@@ -108,16 +108,15 @@ pub struct Config {
     pub secret: Option<SecretFile>,
 }
 
-/// The file with the cluster's secrets. Settings contain the path of this file instead of the secrets, because settings
-/// are often displayed and copied.
+/// The file that holds the cluster's secrets. They are kept out of the configuration itself, which is often displayed
+/// and copied.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SecretFile {
     /// The path of a file for [`Secrets::from_file`].
     pub file: PathBuf,
-    /// The current stage of the change from plain to encrypted frames: `prepared`, `preferred` or `required`. Default:
-    /// `required`, the last stage; see [`Sealing`].
+    /// The rollout stage of encryption: `prepared`, `preferred` or `required`. Default: `required`; see [`Sealing`].
     #[serde(default)]
     pub sealing: Sealing,
 }
@@ -186,7 +185,7 @@ fn set<T>(builder: Builder, value: Option<T>, set: impl FnOnce(Builder, T) -> Bu
 
 /// The error for invalid settings, and for a limiter that cannot start.
 ///
-/// The [`Debug`](fmt::Debug) output is a readable sentence, because `main` prints it when it returns an error.
+/// The [`Debug`](fmt::Debug) output is a readable sentence, because Rust prints it when `main` returns this error.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {

@@ -70,7 +70,7 @@ fn sources() -> Sources {
     config::Config::builder()
 }
 
-/// Returns the environment variables that are valid Unicode. Other variables cannot be settings.
+/// Returns the environment variables, skipping any that are not valid Unicode.
 fn env_vars() -> impl Iterator<Item = (String, String)> {
     env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
@@ -89,7 +89,7 @@ pub(super) fn variables(prefix: &str, vars: impl IntoIterator<Item = (String, St
 /// `PEERLIMIT_PORT_80_TCP_ADDR` and others.
 fn is_set_by_kubernetes(setting: &str, value: &str) -> bool {
     let has_port = |rest: &str| rest.split('_').next().is_some_and(|port| port.parse::<u16>().is_ok());
-    // The setting `SCOPES__PORT_2` looks like the Kubernetes variable `PORT_80_TCP`, but belongs to the scope `port_2`.
+    // Never ignore a scope's setting, even if its name looks like a Kubernetes variable, as `SCOPES__PORT_2` does.
     !setting.starts_with("SCOPES__")
         && (setting.ends_with("SERVICE_HOST")
             || setting.contains("SERVICE_PORT")

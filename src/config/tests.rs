@@ -97,7 +97,7 @@ fn toml_yaml_and_environment_give_equal_settings() {
     assert_eq!(format!("{:?}", Config::from_yaml(YAML).unwrap()), expected);
     assert_eq!(format!("{:?}", Config::from_vars("PL", vars(VARS)).unwrap()), expected);
     // The constants above set every field except the secret.
-    assert_eq!(expected.matches(": None").count(), 1, "fields besides the secret are not set: {expected}");
+    assert_eq!(expected.matches(": None").count(), 1, "only the secret should be unset: {expected}");
     assert!(toml.into_builder().is_ok());
 }
 
@@ -165,7 +165,7 @@ fn variables_that_kubernetes_sets_are_ignored() {
     ]);
     assert!(Config::from_vars("PL", injected).is_ok());
     let scope = Config::from_vars("PL", vars(&[("PL_QUOTA", "1/s"), ("PL_SCOPES__EXPORT_2", "5/m")])).unwrap();
-    assert_eq!(scope.scopes.len(), 1, "the name of a scope is not a variable of Kubernetes");
+    assert_eq!(scope.scopes.len(), 1, "the scope was mistaken for a Kubernetes variable");
     let own = Config::from_vars("PL", vars(&[("PL_QUOTA", "1/s"), ("PL_PORT", "7946")])).unwrap_err();
     assert!(own.to_string().starts_with("PL_PORT: unknown field"), "{own}");
 }

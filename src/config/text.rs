@@ -55,7 +55,7 @@ pub(super) fn optional_name_and_port<'de, D: Deserializer<'de>>(from: D) -> Resu
     Ok(Some(parts))
 }
 
-/// Deserializes a list of strings. An environment variable contains such a list as one string with commas.
+/// Deserializes a list of strings. Also accepts a comma-separated string, for environment variables.
 pub(super) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a list of strings, or a string with commas")]

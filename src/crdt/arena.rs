@@ -1,6 +1,6 @@
-//! An arena: storage for values of one type, which are referred to by 32-bit numbers.
+//! An arena that addresses its values by 32-bit indices.
 
-/// Storage that gives each value a number. The value is stored under this number until it is removed.
+/// A slab-like container. Each value keeps its index until it is removed.
 ///
 /// The arena grows in chunks, so growth does not copy all existing values. A new value reuses the slot of a removed
 /// value. The arena never frees memory.
@@ -9,7 +9,7 @@ pub(super) struct Arena<T> {
     /// All chunks except for the last one are full. The first chunk starts small and grows like any `Vec`, because most
     /// arenas stay small.
     chunks: Vec<Vec<Option<T>>>,
-    /// The numbers of the free slots.
+    /// Indices of the free slots.
     free: Vec<u32>,
     len: usize,
 }
@@ -36,7 +36,7 @@ impl<T> Arena<T> {
         self.slot_mut(at)?.as_mut()
     }
 
-    /// Stores `value` and returns its number, or `None` if all numbers are in use.
+    /// Stores `value` and returns its index, or `None` if all indices are in use.
     pub(super) fn insert(&mut self, value: T) -> Option<u32> {
         if let Some(at) = self.free.pop() {
             if self.free.len() < self.free.capacity() / 4 {
@@ -46,7 +46,7 @@ impl<T> Arena<T> {
             self.len += 1;
             return Some(at);
         }
-        // No existing slot is free, so add a slot. Slots are numbered from 0, so the number of the new slot is `len`.
+        // No slot is free, so append one.
         let at = u32::try_from(self.len).ok()?;
         match self.chunks.last_mut().filter(|last| last.len() < CHUNK) {
             Some(last) => last.push(Some(value)),

@@ -9,7 +9,7 @@ use crate::bucket::{Missing, Timestamp};
 
 use super::{Digest, ScopeId, ScopedDigest};
 
-/// The id of a run: one life of a node, until its process ends or its gossip task panics. Each run has a new random id.
+/// A random id for one run of a node. A run ends when the process exits or its gossip task panics.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(u64);
 
@@ -81,8 +81,7 @@ impl Version {
     }
 }
 
-/// The generation of a cell. If a run drops its cell for a key and later starts another cell for the same key, the new
-/// cell has a higher epoch.
+/// The generation of a cell. It increases when a node drops its cell for a key and later counts from 0 again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch(u32);
 
@@ -108,8 +107,8 @@ impl Epoch {
 /// Counts are ordered by epoch first, then by permits. The merge of two counts is the greater of them. So merging is
 /// idempotent, commutative and associative.
 ///
-/// A later epoch replaces an earlier one, even if the later epoch has fewer permits. Otherwise, a cell that starts
-/// again from 0 would have no effect at peers until it exceeds its old maximum.
+/// A later epoch wins even if it has fewer permits. Otherwise, after a count restarts at 0, peers would ignore it until
+/// it exceeded its old value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Count {
     /// The epoch of the cell.
@@ -126,7 +125,7 @@ impl Count {
     }
 }
 
-/// The permits that one run has admitted for a key since the cell's epoch began, as far as this node knows.
+/// One entry of a key's G-Counter: the latest known number of permits that one run has admitted for the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cell {
     /// The run that admitted these permits. Only this run adds permits to the count.
@@ -150,7 +149,7 @@ pub struct Delta {
     pub epoch: Epoch,
     /// The cell's permits before the update. This is 0 if the update begins a new epoch.
     pub from: u64,
-    /// The cell's permits after the update. Never less than the number before the update.
+    /// The cell's permits after the update. Never less than `from`.
     pub to: u64,
     /// The cell's version after the update.
     pub version: Version,
@@ -163,12 +162,12 @@ impl Delta {
     }
 }
 
-/// Permits that an update reports to this node for the first time.
+/// The permits in a received update that this node did not know about yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NewPermits {
     /// Permits of the delta that has just arrived. The sender admitted them shortly before it sent the delta.
     pub recent: u64,
-    /// Permits of earlier, lost deltas. The cell's new count shows that this node missed them.
+    /// Permits from earlier deltas that never arrived, inferred from a jump in the count.
     pub missed: u64,
     /// Maximum age of the `missed` permits: the time since this node's copy of the cell was last up to date.
     pub gap: Duration,
@@ -177,16 +176,15 @@ pub struct NewPermits {
 impl NewPermits {
     /// Returns how many of the new permits to charge to a bucket that refills in `refill_time`.
     ///
-    /// Permits of the latest delta are always charged. Permits of earlier, lost deltas are charged only if none of them
-    /// can be older than `refill_time`. Older permits may already have returned to the bucket, so charging them would
-    /// cause wrong refusals. Instead, the next record from a peer provides the bucket's level. See promises P2 and P4
-    /// in `DESIGN.md`.
+    /// `recent` permits are always charged. `missed` permits are skipped if they may be older than the refill time: the
+    /// bucket may have regained them, so charging them would refuse valid requests. The next anti-entropy record
+    /// corrects the bucket instead. See promises P2 and P4 in `DESIGN.md`.
     pub fn charge(&self, refill_time: Duration) -> u64 {
         let missed = if self.gap <= refill_time { self.missed } else { 0 };
         self.recent.saturating_add(missed)
     }
 
-    /// Returns how many permits are not charged, because the bucket may have refilled since they were admitted.
+    /// Returns the number of missed permits that may be too old to charge.
     pub fn uncharged(&self, refill_time: Duration) -> u64 {
         if self.gap <= refill_time { 0 } else { self.missed }
     }
@@ -197,25 +195,24 @@ impl NewPermits {
 pub struct RunCell {
     /// The run that the cell belongs to.
     pub run: RunId,
-    /// Its count.
+    /// The cell's count.
     pub count: Count,
-    /// Its version.
+    /// The cell's version.
     pub version: Version,
-    /// Time since the cell was published, in seconds, rounded up. The receiver calculates the time of publication from
-    /// this age, so forwarding a cell does not extend the cell's life.
+    /// Seconds since the cell was published, rounded up. The receiver backdates its copy by this amount, so that
+    /// forwarding a cell does not delay its expiry.
     pub age_secs: u32,
 }
 
-/// The data that anti-entropy sends about one key: the cells that the receiver may lack, and the level of the sender's
-/// bucket.
+/// What anti-entropy sends for one key: the cells that the receiver may lack, and the sender's bucket state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRecord {
     /// The key's scope.
     pub scope: ScopeId,
     /// The key.
     pub digest: Digest,
-    /// The level of the sender's bucket, not counting the sender's unpublished permits. `None` if the sender does not
-    /// know the scope, or if the cells count refunds instead of admissions.
+    /// How many permits are missing from the sender's bucket, excluding unpublished ones. `None` if the sender does not
+    /// know the scope, or if this record is about refunds.
     pub missing: Option<Missing>,
     /// The cells.
     pub cells: SmallVec<[RunCell; 2]>,

@@ -27,7 +27,7 @@ impl StoredCell {
         Self { key, permits, version, published_at, epoch, run }
     }
 
-    /// Replaces the contents with those of `cell`, a newer copy of the same cell.
+    /// Overwrites this cell with a newer copy.
     pub(super) fn set(&mut self, cell: &Cell) {
         self.set_count(cell.count);
         (self.version, self.published_at) = (cell.version, cell.published_at);
@@ -37,19 +37,18 @@ impl StoredCell {
         (self.epoch, self.permits) = (count.epoch, count.permits);
     }
 
-    /// Converts the stored form to a cell. The stored form lacks the run's id, so the caller passes this id.
+    /// Converts to a [`Cell`]. The caller supplies the run id, which is not stored here.
     pub(super) fn cell(&self, run: RunId) -> Cell {
         Cell { run, count: self.count(), version: self.version, published_at: self.published_at }
     }
 }
 
-/// An arena of cells with an index by key and run. Each run's `VersionIndex` also refers to cells by their numbers in
-/// the arena.
+/// Storage for cells, with lookup by key and run. `VersionIndex` points into the same arena.
 #[derive(Debug)]
 pub(super) struct Cells {
     arena: Arena<StoredCell>,
-    /// The index: small hash tables that map a key and a run to the number of a cell in the arena. One large table
-    /// would cause a long pause when it grows. The key decides which small table is used.
+    /// Maps `(key, run)` to an arena index. Sharded by key, because resizing one large hash table would cause a long
+    /// pause.
     parts: Box<[HashTable<u32>]>,
     /// Prevents clients from choosing keys that collide in the index.
     salt: Salt,
@@ -82,8 +81,7 @@ impl Cells {
         self.parts.get(part_of(hash))?.find(with_run(hash, run), is_match).copied()
     }
 
-    /// Adds a cell and returns its arena number, or `None` if there is no room. The run must not have a cell for the
-    /// key yet.
+    /// Adds a cell and returns its index, or `None` if there is no room. The `(key, run)` pair must be new.
     pub(super) fn insert(&mut self, node: StoredCell) -> Option<u32> {
         let (arena, salt) = (&mut self.arena, self.salt);
         let hash = salt.hash(node.key.digest);
@@ -105,19 +103,18 @@ impl Cells {
     }
 }
 
-/// Returns which of the hash tables holds the cells with this hash. The position within that table depends on other
-/// bits of the hash.
+/// Picks the shard for a hash, using bits that do not affect the position within the shard.
 fn part_of(hash: u64) -> usize {
     (hash >> 32) as usize % PARTS
 }
 
-/// Derives the hash of a run's cell from the hash of its key.
+/// Combines the hash of a key with a run.
 ///
-/// The low bits choose the position in the hash table and do not depend on the run. So all cells of a key lie close
-/// together, and a search for all of them waits for memory only once.
+/// The low bits, which select the position in the hash table, stay unchanged. This keeps all cells of a key close
+/// together, so looking them all up costs only one cache miss.
 ///
-/// The run changes only the top seven bits. The hash table compares these bits first, so a search for the cell of one
-/// run skips the cells of most other runs.
+/// Only the top seven bits change. The hash table compares these first, so a lookup quickly skips most cells from other
+/// runs.
 fn with_run(hash: u64, run: RunSlot) -> u64 {
     hash ^ u64::from(run.raw()) << 57
 }

@@ -1,4 +1,4 @@
-//! A walk over the cells that a peer lacks, newest first, in bounded steps.
+//! Incremental iteration over the cells that a peer lacks, newest first.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +8,23 @@ use crate::bucket::{Missing, Timestamp};
 
 use super::{KeyRecord, ReplicaLog, RunCell, RunId, ScopedDigest, Version};
 
-/// A walk over the cells that a peer lacks.
+/// A resumable iterator over the cells that a peer lacks.
 ///
-/// The walk visits each run's cells from the newest one back to the first that the peer already has. It alternates
-/// between the runs, so that the busy keys of every run are sent early.
+/// Each run's cells are visited newest first. The runs are served round-robin, so that the busy keys of every run are
+/// sent early.
 ///
-/// The walk keeps one position per run and copies no cells, so the log may change between two steps. If a cell is
-/// published again before the walk reaches it, the walk skips the cell, and the peer receives it as a new update.
+/// The log may change between steps, because the iterator stores only a cursor per run. A cell that is updated before
+/// the cursor reaches it is skipped: the peer receives it as a regular update.
 #[derive(Debug)]
 pub struct Diff {
-    /// Maps the run id of each node to a version: the peer has all cells that the node published up to this version.
+    /// The peer's version vector: for each run, the version up to which the peer has every cell.
     theirs: BTreeMap<RunId, Version>,
-    /// One entry for each run from which the peer lacks cells. The entries are sorted by run id.
+    /// The version ranges to send, one per run, sorted by run id.
     spans: Vec<Span>,
-    /// Index of the entry in `spans` from which cells are sent next. After the last entry, the first one is next again.
+    /// The round-robin position in `spans`.
     turn: usize,
-    /// Recently used keys, which are sent first. They are sent even if the peer has all of their cells, because the two
-    /// nodes' bucket levels may still differ.
+    /// Recently used keys, which are sent first. They are sent even if the peer has all their cells, because the two
+    /// nodes may still disagree on how full the buckets are.
     hot: Vec<ScopedDigest>,
 }
 
@@ -33,37 +33,37 @@ struct Span {
     run: RunId,
     /// The peer has all cells up to this version.
     low: Version,
-    /// The newest version to send. When the `Diff` was created, no earlier version was missing on this node.
+    /// The newest version to send. This node has received every version up to this one.
     high: Version,
     /// Versions are visited from the newest to the oldest. Those in `[cursor, high]` have been visited.
     cursor: Version,
 }
 
 impl Diff {
-    /// The runs take turns. This is the maximum number of cells that are visited in one run's turn.
+    /// How many cells to visit before moving on to the next run.
     const TURN: usize = 32;
 
-    /// Creates a walk over the cells that a peer lacks. `theirs` maps the run id of each node to a version: the peer
-    /// has all cells that the node published up to this version. The `hot` keys are sent first.
+    /// Creates an iterator over the cells that a peer lacks, given the peer's version vector (`theirs`). The keys in
+    /// `hot` are sent first.
     pub fn new(log: &ReplicaLog, theirs: BTreeMap<RunId, Version>, hot: Vec<ScopedDigest>) -> Self {
         let spans = log.versions().filter_map(|(run, high)| {
             let low = theirs.get(&run).copied().unwrap_or_default();
-            // `high + 1` overflows only if a peer reported a false version, because no run publishes 2^64 times.
+            // Saturate in case a peer reported a bogus version. Real versions never reach 2^64.
             (high > low).then_some(Span { run, low, high, cursor: Version::from_raw(high.raw().saturating_add(1)) })
         });
         Self { spans: spans.collect(), theirs, turn: 0, hot }
     }
 
-    /// Returns the ranges of cells that are sent, each as a run id, a start version (exclusive) and an end version
-    /// (inclusive). The peer has all of these cells only after the last [`step`](Self::step).
+    /// Returns the version range `(start, end]` that this diff covers for each run. The peer has the whole range only
+    /// after the last [`step`](Self::step).
     pub fn covers(&self) -> impl Iterator<Item = (RunId, Version, Version)> + '_ {
         self.spans.iter().map(|span| (span.run, span.low, span.high))
     }
 
-    /// Passes records to `take`, one after another, until `take` returns `false` or no records are left. Returns
-    /// whether records are left. The next call then begins with the record that `take` rejected.
+    /// Feeds records to the `take` callback until it returns `false`. The next call resumes with the rejected record.
+    /// Returns `true` if there are more records.
     ///
-    /// Each record also reports how many permits are missing from the key's bucket. `missing` returns this number.
+    /// The `missing` callback supplies the bucket state for each record.
     pub fn step(
         &mut self,
         log: &ReplicaLog,
@@ -116,7 +116,7 @@ impl Diff {
         Some(KeyRecord { scope, digest, missing: missing(key), cells: self.cells(log, key, now) })
     }
 
-    /// Returns whether `key` was already sent in another run's turn, with all of its cells that the peer lacks.
+    /// Returns whether the key was already sent while visiting another run's cells.
     fn visited(&self, log: &ReplicaLog, turn: usize, key: ScopedDigest) -> bool {
         log.cells_of(key).any(|cell| {
             let at = self.span_of(cell.run);
@@ -128,9 +128,8 @@ impl Diff {
         })
     }
 
-    /// Returns all cells of `key` that the peer lacks, including those published since the walk began. The record also
-    /// contains the level of this node's bucket, which includes the permits of all these cells. If a cell were left
-    /// out, the peer would charge the cell's permits twice: with the level, and again when the cell arrives.
+    /// Returns all cells of `key` that the peer lacks, even those newer than this diff. The bucket state sent with them
+    /// already reflects every cell, so a cell that arrived separately would be charged twice.
     fn cells(&self, log: &ReplicaLog, key: ScopedDigest, now: Timestamp) -> SmallVec<[RunCell; 2]> {
         let held = |run| self.theirs.get(&run).copied().unwrap_or_default();
         let lacking = log.cells_of(key).filter(|cell| cell.version > held(cell.run));

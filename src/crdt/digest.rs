@@ -62,11 +62,10 @@ impl Salt {
         Self([word(0), word(1), word(2) | 1])
     }
 
-    /// Returns 64 bits that depend on all bits of `digest`.
+    /// Hashes a digest down to 64 bits, using all of its bits.
     ///
-    /// The function is a folded multiplication, as in wyhash, followed by an ordinary multiplication. With the folded
-    /// multiplication alone, digests in an arithmetic progression would collide more often than random ones. The
-    /// highest bits of the second product are mixed best, so a byte swap moves these bits to the low end.
+    /// Starts with a folded multiplication, as in wyhash. That alone causes extra collisions for evenly spaced digests,
+    /// so an ordinary multiplication follows. A final byte swap moves the best-mixed bits from the top to the bottom.
     #[inline]
     pub fn hash(&self, digest: Digest) -> u64 {
         let product = u128::from(digest.0[0] ^ self.0[0]) * u128::from(digest.0[1] ^ self.0[1]);
@@ -102,15 +101,15 @@ impl ScopeId {
         self.0
     }
 
-    /// Converts the id of a scope into the id of its refunds, and back. Refunds are counted separately from admissions,
-    /// because counts can only grow.
+    /// Returns the id under which this scope's refunds are counted. Refunds need their own counters, because counts can
+    /// only grow. Calling this twice gives the original id.
     #[must_use]
     pub const fn of_refunds(self) -> Self {
         Self(self.0 ^ REFUNDS)
     }
 }
 
-/// The refunds of a scope are counted under a second scope id: the first id XOR this value.
+/// XORed with a scope id to get the id under which the scope's refunds are counted.
 const REFUNDS: u64 = 0x7265_6675_6e64_7321;
 
 impl fmt::Debug for ScopeId {
@@ -119,7 +118,7 @@ impl fmt::Debug for ScopeId {
     }
 }
 
-/// The form in which members refer to a key: the id of its scope, and its digest.
+/// The cluster-wide identifier of a key: its scope id and digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ScopedDigest {
     /// The key's scope.
@@ -142,7 +141,7 @@ impl DigestKey {
     /// Length in bytes.
     pub const LEN: usize = 16;
 
-    /// The hash key of a cluster without a secret. Clients can construct keys that collide under this hash key.
+    /// The hash key used if the cluster has no secret. Because it is public, clients can construct collisions.
     pub const PUBLIC: Self = Self([0x7065_6572_6c69_6d69, 0x745f_6469_6765_7374]);
 
     /// Creates a hash key from two random integers.
@@ -192,8 +191,8 @@ impl DigestKey {
 
 /// A hasher for the keys of one scope. It uses XXH3-128 (Collet), which takes a third of the time of `SipHash`.
 ///
-/// An attacker who reads digests of this hasher can construct keys that collide, even if the hash key is secret.
-/// Clusters with a secret therefore use [`DigestKey::digest`] instead.
+/// An attacker who sees the resulting digests can construct collisions, even without knowing the hash key. Clusters
+/// with a secret therefore use [`DigestKey::digest`] instead.
 #[derive(Clone)]
 pub struct KeyHasher([u8; SECRET_LEN]);
 
@@ -201,8 +200,7 @@ pub struct KeyHasher([u8; SECRET_LEN]);
 const SECRET_LEN: usize = 192;
 
 impl KeyHasher {
-    /// Derives XXH3's secret from `key`. The secret consists of the SipHash-1-3-128 digests of the numbers 0, 1, 2 and
-    /// so on. The input of each digest is the number as a little-endian word.
+    /// Expands `key` into an XXH3 secret by hashing a little-endian counter (0, 1, 2, ...) with SipHash-1-3-128.
     fn new(key: DigestKey) -> Self {
         let mut secret = [0; SECRET_LEN];
         for (number, part) in secret.chunks_exact_mut(Digest::LEN).enumerate() {

@@ -14,12 +14,12 @@ pub struct Swept {
 }
 
 impl ReplicaLog {
-    /// Drops expired cells. A cell expires if it is not published again within the time to live. Each call checks up to
-    /// `budget` cells, and continues where the last call ended.
+    /// Drops cells that have not been updated within `key_ttl`. Each call checks up to `budget` cells, resuming where
+    /// the previous call stopped.
     ///
-    /// If all cells of a key have expired, they stay while `keep` returns `true`. It must do so until the key's bucket
-    /// is full, because new members learn from these cells how many permits are missing. If a key has a live cell, its
-    /// expired cells are always dropped. So cells of dead runs do not stay only because their keys are busy.
+    /// The `keep` callback must return `true` until the key's bucket has refilled, because new members need a cell to
+    /// learn about the bucket. It is ignored if the key still has an unexpired cell. Otherwise, busy keys would
+    /// accumulate cells from dead runs.
     pub fn sweep(&mut self, now: Timestamp, budget: usize, mut keep: impl FnMut(ScopedDigest) -> bool) -> Swept {
         let mut swept = Swept::default();
         let (mut at_run, mut after) = self.sweep_after.take().unwrap_or((RunId::from_raw(0), Version::NONE));
@@ -62,10 +62,10 @@ impl ReplicaLog {
         self.nodes_of(key).any(|(_, node)| now.saturating_since(node.published_at) < self.key_ttl)
     }
 
-    /// Forgets all process runs without cells, except this node's own run and those for which `keep` returns `true`.
+    /// Removes the runs that have no cells left. This node's own run stays, as does any run that `keep` accepts.
     ///
-    /// A peer may still report a forgotten run. The report does not add the run again: the gossip engine ignores
-    /// reports about a run that has no cells on this node and whose process is not a member of the cluster.
+    /// A peer that still mentions a removed run does not bring it back. The gossip engine only accepts such reports for
+    /// current members, and for runs that have cells in this log.
     pub fn forget_runs(&mut self, keep: impl Fn(RunId) -> bool) {
         let own = self.own;
         self.runs.retain(|id, run| id == own || !run.order.is_empty() || keep(id));

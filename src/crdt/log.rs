@@ -13,8 +13,8 @@ use super::{
 /// The maximum size of a [`ReplicaLog`].
 #[derive(Clone, Copy, Debug)]
 pub struct LogLimits {
-    /// Maximum number of this node's own cells. At this limit, a new cell replaces the oldest one. If the whole log has
-    /// this many keys, new keys of peers are not stored, but their permits are still charged.
+    /// Maximum number of keys. Beyond it, permits that peers report for new keys are charged but not stored. Also
+    /// limits this node's own cells, where a new cell evicts the oldest one.
     pub max_keys: usize,
     /// Maximum number of cells in the whole log. At this limit, new cells of peers are not stored, but their permits
     /// are still charged. This node's own cells are always stored.
@@ -32,7 +32,7 @@ impl LogLimits {
 #[derive(Debug)]
 pub struct ReplicaLog {
     pub(super) own: RunId,
-    /// The current epoch of this node's own run. The epoch ends when one of its cells is dropped or reset to 0.
+    /// The epoch for this node's new cells. It advances when a cell from this epoch is dropped or reset to 0.
     epoch: Epoch,
     pub(super) cells: Cells,
     /// Number of keys with at least one cell.
@@ -41,15 +41,15 @@ pub struct ReplicaLog {
     limits: LogLimits,
     /// The log may drop cells that have not been published for this long.
     pub(super) key_ttl: Duration,
-    /// Whether some consumed permits may be missing from the log, because it was full or this node never received
-    /// them. If so, this node also sends its bucket levels to newcomers.
+    /// Set if the log may lack some consumed permits, because it was full or updates were lost. New members then need
+    /// the state of this node's buckets as well as its log.
     is_incomplete: bool,
     /// The last cell that the current sweep has checked; `None` between two sweeps.
     pub(super) sweep_after: Option<(RunId, Version)>,
 }
 
 impl ReplicaLog {
-    /// Creates an empty log for the node with the run id `own`. Cells live for `key_ttl` after their last publication.
+    /// Creates an empty log. `own` is this node's run id, and `key_ttl` is how long a cell lives after its last update.
     pub fn new(own: RunId, limits: LogLimits, key_ttl: Duration, salt: Salt) -> Self {
         Self {
             own,
@@ -74,7 +74,7 @@ impl ReplicaLog {
         self.is_incomplete
     }
 
-    /// Marks the log as incomplete: it may lack a cell for a key with consumed permits.
+    /// Records that some consumed permits may be missing from the log.
     pub fn note_incomplete(&mut self) {
         self.is_incomplete = true;
     }
@@ -89,13 +89,12 @@ impl ReplicaLog {
         self.keys
     }
 
-    /// Adds `permits` to this node's own cell for a key, and publishes the cell at the next version.
+    /// Adds permits to this node's count for a key, and returns the delta to send to peers.
     pub fn publish(&mut self, key: ScopedDigest, permits: u64, now: Timestamp) -> Delta {
         let version = self.own_version().next();
         let at = self.cells.find(RunSlot::OWN, key);
         let cell = at.and_then(|at| self.cells.get(at)).map(|node| node.cell(self.own));
-        // Peers may have dropped the cell if it was idle for `key_ttl`. They then no longer know its count, so restart
-        // the count at 0, in a new epoch.
+        // Peers may have dropped an expired cell and lost its count, so restart from 0 in a new epoch.
         let begun = cell.filter(|cell| now.saturating_since(cell.published_at) < self.key_ttl).map(|cell| cell.count);
         if let Some(cell) = cell
             && begun.is_none()
@@ -152,7 +151,7 @@ impl ReplicaLog {
         }
     }
 
-    /// Adds the first cell of a run for a key. The caller must also add the cell to the run's `order`.
+    /// Stores a new cell. The caller must also add it to `Run::order`.
     fn add_cell(&mut self, run: RunSlot, key: ScopedDigest, arrival: &Cell) -> Option<u32> {
         let is_new = !self.knows(key);
         let at = self.cells.insert(StoredCell::new(run, key, arrival))?;
@@ -160,7 +159,7 @@ impl ReplicaLog {
         Some(at)
     }
 
-    /// Removes a cell. The caller must also remove the cell from the `order` of its run.
+    /// Removes a cell. The caller must also remove it from `Run::order`.
     pub(super) fn remove_cell(&mut self, at: u32) -> Option<StoredCell> {
         let node = self.cells.remove(at)?;
         self.keys -= usize::from(!self.knows(node.key));
@@ -172,27 +171,26 @@ impl ReplicaLog {
         self.nodes_of(key).next().is_some()
     }
 
-    /// Merges a delta that the node `run` has published. Returns the permits that are new to this node.
+    /// Merges a delta from a peer. Returns the permits that this node did not know about yet.
     ///
-    /// Returns `None`, and changes nothing, if the delta is invalid: it has no version or the version of another cell,
-    /// or `run` is this node's own run id.
+    /// Returns `None` and changes nothing if the delta claims to come from this node, or if its version is 0 or belongs
+    /// to another cell.
     pub fn apply_delta(&mut self, run: RunId, delta: &Delta, now: Timestamp) -> Option<NewPermits> {
         let count = Count { epoch: delta.epoch, permits: delta.to };
         let arrival = Cell { run, count, version: delta.version, published_at: now };
         self.merge(delta.key(), arrival, Some(delta.from), now)
     }
 
-    /// Merges one cell of a record. Returns the permits that the log recognises as new, or `None` for a rejected cell.
+    /// Merges a cell received through anti-entropy. Returns the permits known to be new, or `None` if it is rejected.
     ///
-    /// The caller must also apply the record's bucket level, which covers new permits that the log cannot recognise.
+    /// The log cannot detect all new permits, so the caller must also apply the bucket state in the record.
     pub fn apply_record(&mut self, record: &KeyRecord, cell: &RunCell, now: Timestamp) -> Option<NewPermits> {
         let published_at = now.saturating_sub(Duration::from_secs(cell.age_secs.into()));
         let arrival = Cell { run: cell.run, count: cell.count, version: cell.version, published_at };
         self.merge(record.key(), arrival, None, now)
     }
 
-    /// Merges a cell from a delta or a record. `from` is the number of permits in the cell before the delta. For a
-    /// record, `from` is `None`, because a record reports a state and not a change.
+    /// Merges a received cell. For a delta, `from` is the previous count. For an anti-entropy record, it is `None`.
     fn merge(&mut self, key: ScopedDigest, arrival: Cell, from: Option<u64>, now: Timestamp) -> Option<NewPermits> {
         // The sweep begins at version 1, so it would never evict a cell with version 0.
         if arrival.run == self.own || arrival.version == Version::NONE {
@@ -203,8 +201,8 @@ impl ReplicaLog {
 
         let Some(run) = self.runs.begin(arrival.run, self.limits.max_runs) else {
             self.is_incomplete = true;
-            // The log has no room for this publisher, so it cannot remember which of the publisher's deltas have
-            // arrived. Report no new permits. Otherwise, repeated deltas would be charged again.
+            // There is no room to track this sender, so duplicates cannot be detected. Ignore the permits rather than
+            // risk charging them twice.
             return Some(NewPermits::default());
         };
         let place = run.order.get(arrival.version);
@@ -239,8 +237,8 @@ impl ReplicaLog {
         Some(new)
     }
 
-    /// Stores a cell that is not in the log yet, if there is room. If the cell was received in a delta, `increase` is
-    /// the number of permits that this delta adds to the cell. Otherwise, `increase` is 0.
+    /// Stores a previously unknown cell if there is room. `increase` is the number of permits that the delta added, or
+    /// 0 for an anti-entropy record.
     fn begin_cell(&mut self, key: ScopedDigest, arrival: &Cell, increase: u64, now: Timestamp) -> Option<NewPermits> {
         let no_baseline = Some(NewPermits { recent: increase, ..NewPermits::default() });
         let has_room = self.cells() < self.limits.max_cells && (self.keys < self.limits.max_keys || self.knows(key));
@@ -260,13 +258,13 @@ impl ReplicaLog {
                 let gap = now.saturating_since(in_sync);
                 Some(NewPermits { recent: increase, missed: arrival.count.permits - increase, gap })
             }
-            // Only the `increase` is certainly new: this node may have charged the cell's other permits earlier.
+            // Count only what this delta added. The earlier permits may already have been charged.
             _ => no_baseline,
         }
     }
 
-    /// Remembers that the peer `run` has sent all of its updates with versions in `(from, to]` directly to this node.
-    /// Returns `true` if no earlier update of this peer is missing.
+    /// Records that the versions `(from, to]` arrived directly from the peer that published them. Returns `true` if all
+    /// earlier versions have arrived too.
     pub fn cover(&mut self, run: RunId, from: Version, to: Version, now: Timestamp) -> bool {
         let Some(run) = self.run_mut(run) else { return true };
         let before = run.held.upto();
@@ -278,9 +276,9 @@ impl ReplicaLog {
         contiguous
     }
 
-    /// Remembers that a peer has sent all of its cells of `run` with versions in `(from, to]` during anti-entropy.
+    /// Records that anti-entropy has delivered a run's versions `(from, to]`.
     ///
-    /// The peer may have dropped cells up to the epoch `dropped`, so this node may lack these cells too.
+    /// `dropped` is the latest epoch from which the sender has dropped cells. This node may lack those cells too.
     ///
     /// Does not mark this node as in sync; see [`note_in_sync`](Self::note_in_sync).
     pub fn fill(&mut self, run: RunId, from: Version, to: Version, dropped: Option<Epoch>) {
@@ -297,12 +295,12 @@ impl ReplicaLog {
         }
     }
 
-    /// Returns the latest epoch from which this log has dropped or rejected a cell of `run`, if any.
+    /// Returns the highest epoch among the run's dropped or rejected cells, if there were any.
     pub fn dropped(&self, run: RunId) -> Option<Epoch> {
         self.runs.get(run)?.dropped
     }
 
-    /// Returns whether this node has received all updates of the node `run` with versions in `(from, to]`.
+    /// Returns whether all of the run's versions in `(from, to]` have arrived.
     pub fn holds(&self, run: RunId, from: Version, to: Version) -> bool {
         self.runs.get(run).is_some_and(|run| run.held.holds(from, to))
     }
@@ -312,8 +310,8 @@ impl ReplicaLog {
         self.runs.len()
     }
 
-    /// Handles a peer's report: at the time `at`, the node `run` had published no updates beyond `version`. If this
-    /// node has all updates up to `version`, the log records that this node was in sync with `run` at that time.
+    /// Handles a peer's report of a run's latest version at a given time. If this node has every update up to that
+    /// version, it counts as in sync with the run as of that time.
     pub fn note_in_sync(&mut self, run: RunId, version: Version, at: Timestamp) {
         let Some(run) = self.run_mut(run) else { return };
         if run.held.upto() >= version {
@@ -321,20 +319,18 @@ impl ReplicaLog {
         }
     }
 
-    /// Returns the entry of `run`, and adds the run if it is unknown and there is room. Returns `None` for this node's
-    /// own run.
+    /// Looks up a peer's run, adding it if necessary. Returns `None` if there is no room, or for this node's own run.
     fn run_mut(&mut self, run: RunId) -> Option<&mut Run> {
         if run == self.own { None } else { self.runs.begin(run, self.limits.max_runs) }
     }
 
-    /// Returns the time at which this node was last known to have every update from `run`; `None` if it was never in
-    /// sync with `run`.
+    /// Returns when this node was last known to have all of the run's updates, or `None` if it never was.
     pub fn in_sync(&self, run: RunId) -> Option<Timestamp> {
         self.runs.get(run)?.in_sync
     }
 
-    /// Returns how long this node may have lacked updates from `run`. The result is zero for the node's own run, and
-    /// `Duration::MAX` if the node was never in sync with `run`.
+    /// Returns the time since this node was last in sync with the run, or `Duration::MAX` if it never was. Always zero
+    /// for this node's own run.
     pub fn in_sync_since(&self, run: RunId, now: Timestamp) -> Duration {
         if run == self.own {
             return Duration::ZERO;
@@ -347,7 +343,7 @@ impl ReplicaLog {
         self.runs.get(run).map_or(Version::NONE, |run| run.held.upto())
     }
 
-    /// Returns whether a delta of `run` is missing, although a later delta has arrived.
+    /// Returns whether there is a gap in the sequence of updates received from the run.
     pub fn has_gap(&self, run: RunId) -> bool {
         self.runs.get(run).is_some_and(|run| run.held.has_gap())
     }
@@ -357,7 +353,7 @@ impl ReplicaLog {
         self.runs.iter().map(|(id, run)| (id, run.held.upto()))
     }
 
-    /// Returns this node's own version: the number of its publications.
+    /// Returns this node's latest version, which is the number of updates it has published.
     pub fn own_version(&self) -> Version {
         self.version_of(self.own)
     }
@@ -379,8 +375,8 @@ impl ReplicaLog {
         })
     }
 
-    /// Returns up to `count` keys that were published at `since` or later. Each node contributes the keys that it
-    /// published most recently, up to an equal share of `count`.
+    /// Returns up to `count` of the most recently updated keys, split evenly among the nodes. Ignores updates older
+    /// than `since`.
     pub fn hot_keys(&self, since: Timestamp, count: usize) -> Vec<ScopedDigest> {
         let mut hot = Vec::new();
         for (_, run) in self.runs.iter() {
@@ -394,7 +390,7 @@ impl ReplicaLog {
         hot
     }
 
-    /// Returns the highest version of `run` that is above `low` and below `high`, with the key of that version's cell.
+    /// Returns the version and key of the run's newest cell in the exclusive range `(low, high)`.
     pub(super) fn newest_between(&self, run: RunId, low: Version, high: Version) -> Option<(Version, ScopedDigest)> {
         let (version, at) = self.runs.get(run)?.order.last_below(high).filter(|(version, _)| *version > low)?;
         self.cells.get(at).map(|node| (version, node.key))

@@ -1,14 +1,13 @@
-//! Replicated counts of admitted permits: how many permits each run admitted for each key, and which of these permits
-//! are new to this node.
+//! Replicated counters of admitted permits. A node uses them to work out which permits in an update it has not seen
+//! before.
 //!
 //! A key's consumption is a G-Counter (Shapiro et al., "A comprehensive study of Convergent and Commutative Replicated
-//! Data Types", 2011). Each [run](RunId) has one [`Cell`] per key. Only that run raises the cell. When a node receives
-//! the cell from a peer, it keeps the greater of both counts. The [`ReplicaLog`] keeps the cells of all runs. The cells
-//! of each run are sorted by [version](Version), so a walk back from the newest cell finds all changes since a given
-//! version.
+//! Data Types", 2011). Each [run](RunId) of a node has one [`Cell`] per key, which only that run increments. Merging
+//! two copies of a cell keeps the higher count. The [`ReplicaLog`] stores each run's cells in [version](Version) order,
+//! so that it can quickly find all changes since a given version.
 //!
-//! The counts only show which permits are new. [`Gcra::charge`](crate::bucket::Gcra::charge) and
-//! [`Gcra::raise`](crate::bucket::Gcra::raise) define how new permits change a bucket.
+//! This module only detects new permits. [`Gcra::charge`](crate::bucket::Gcra::charge) and
+//! [`Gcra::raise`](crate::bucket::Gcra::raise) apply them to a bucket.
 
 mod arena;
 mod cell;

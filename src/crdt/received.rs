@@ -4,15 +4,14 @@ use smallvec::SmallVec;
 
 use super::Version;
 
-/// The versions of one run that this node has received: all versions up to `upto`, and some ranges beyond a gap.
+/// The versions received from one run: a contiguous prefix (`upto`), plus ranges that arrived out of order.
 ///
-/// Anti-entropy reports only `upto` to peers. If it reported the highest received version, peers would not send the
-/// cells in the gap until these cells change again.
+/// Anti-entropy reports only the prefix. If versions 1, 2 and 4 have arrived, it reports 2, so that peers resend 3.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Received {
     upto: Version,
-    /// The received versions after the first missing one, as unsorted ranges `(from, to]`. There are at most
-    /// `MAX_AHEAD` ranges. If this node must forget a range, anti-entropy sends the cells of that range again.
+    /// Up to `MAX_AHEAD` unsorted ranges `(from, to]` that arrived out of order. Dropping one is safe, because
+    /// anti-entropy resends its cells.
     ahead: SmallVec<[(Version, Version); 2]>,
 }
 
@@ -46,10 +45,10 @@ impl Received {
         true
     }
 
-    /// Records a range of received versions. At least one version before this range is still missing.
+    /// Records a range of versions that arrived out of order.
     ///
-    /// If there are too many ranges, the new range replaces the lowest one. The highest ranges must stay, so that this
-    /// node ignores repeats of the latest datagrams.
+    /// If the list is full, evicts the lowest range. The highest ones are needed to detect duplicates of recent
+    /// datagrams.
     fn remember(&mut self, from: Version, to: Version) {
         if let Some(range) = self.ahead.iter_mut().find(|range| (range.0..=range.1).contains(&from)) {
             range.1 = range.1.max(to);

@@ -1,4 +1,4 @@
-//! The runs that a log knows, and the short numbers by which cells refer to them.
+//! The per-run state of a replica log.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -10,7 +10,7 @@ use crate::bucket::Timestamp;
 
 use super::{Epoch, RunId, received::Received, version_index::VersionIndex};
 
-/// The number by which cells refer to their run. The number is valid as long as the log contains the run.
+/// A compact handle that cells store instead of the run id. Valid until the run is removed from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RunSlot(NonZeroU32);
 
@@ -34,9 +34,9 @@ pub(super) struct Run {
     /// The run's cells by version, with exactly one entry for each cell.
     pub(super) order: VersionIndex,
     pub(super) held: Received,
-    /// The time at which this node was last known to have every update from the run; `None` if it was never in sync.
+    /// When this node was last known to have all of the run's updates, or `None` if it never was.
     pub(super) in_sync: Option<Timestamp>,
-    /// The latest epoch of the dropped or rejected cells. Cells of this epoch and of earlier ones may be missing.
+    /// The highest epoch of any dropped or rejected cell. The log may lack cells up to and including this epoch.
     pub(super) dropped: Option<Epoch>,
 }
 
@@ -45,8 +45,8 @@ impl Run {
         Self { slot, order: VersionIndex::default(), held: Received::default(), in_sync: None, dropped: None }
     }
 
-    /// Returns whether a received cell that is not in the log was certainly created after this node was last in sync
-    /// with the run. Returns `false` if this node may have dropped or rejected the cell earlier.
+    /// Returns `true` if an unknown cell with this epoch must have been created since the last sync. Otherwise, this
+    /// node may have seen the cell before and discarded it.
     pub(super) fn is_new(&self, epoch: Epoch) -> bool {
         self.in_sync.is_some() && self.dropped.is_none_or(|dropped| epoch > dropped)
     }
@@ -61,8 +61,7 @@ impl Run {
 pub(super) struct Runs {
     /// The runs are sorted by id, so that the order of data on the wire does not depend on a hash seed.
     by_id: BTreeMap<RunId, Run>,
-    /// Slots of forgotten runs. A new run takes one of these slots. If there are none, the `n` known runs use the first
-    /// `n` slots, and the new run takes the next slot.
+    /// Reusable slots of removed runs. If this list is empty, the slots in use are contiguous.
     free: Vec<RunSlot>,
 }
 
@@ -83,8 +82,7 @@ impl Runs {
         self.by_id.get_mut(&id)
     }
 
-    /// Returns the run that has this `id`. If the run is unknown, adds it, or returns `None` if the log already has
-    /// `max` runs.
+    /// Looks up a run, adding it if necessary. Returns `None` if that would exceed `max` runs.
     pub(super) fn begin(&mut self, id: RunId, max: usize) -> Option<&mut Run> {
         let known = self.by_id.len();
         match self.by_id.entry(id) {

@@ -98,8 +98,7 @@ fn check(log: &ReplicaLog, keys: impl IntoIterator<Item = ScopedDigest>) {
     assert!(places.keys().all(|(id, _)| log.versions().any(|(of, _)| of == *id)), "a cell belongs to an unknown run");
 }
 
-/// Lists the cells that a peer lacks, without giving priority to any key. The peer already has all cells up to the
-/// versions in `theirs`.
+/// Returns a [`Diff`] against a peer's version vector, with no prioritized keys.
 fn walk_over(log: &ReplicaLog, theirs: BTreeMap<RunId, Version>) -> Diff {
     Diff::new(log, theirs, Vec::new())
 }

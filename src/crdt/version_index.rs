@@ -6,16 +6,16 @@ use super::Version;
 
 /// An ordered map from a cell's version to the cell's position in the arena. All cells belong to one run.
 ///
-/// Each time a cell is published, it gets a new version, and its old version is removed. So most versions are added at
-/// the end, but removed anywhere. The versions are kept in sorted blocks. Usually, a new block is added only when the
-/// last one is full. Neighbouring blocks that have become sparse are joined.
+/// Publishing a cell replaces its version with a new one, so most insertions are appends, while removals happen
+/// anywhere. Versions are kept in sorted blocks. A new block is usually added only when the last one is full, and
+/// sparse neighbouring blocks are merged.
 ///
 /// The index takes about 9 bytes per version if versions were only added, and 12 bytes if versions were also removed.
 /// The standard library's `BTreeMap` would take 25 bytes, because its nodes would be only half full.
 #[derive(Debug, Default)]
 pub(super) struct VersionIndex {
-    /// The blocks, each stored under its base. The base is at or below all versions in the block, and has the same high
-    /// 32 bits as these versions. All versions in a block are lower than the next block's base. No block is empty.
+    /// Non-empty blocks, keyed by a lower bound on their versions (the base). A block's versions are below the next
+    /// block's base, and share their high 32 bits with their own base.
     pub(super) blocks: BTreeMap<Version, Block>,
     len: usize,
 }
@@ -33,8 +33,8 @@ pub(super) struct VersionEntry {
 
 /// Maximum number of entries in a block.
 const FULL: usize = 64;
-/// After a removal, two neighbouring blocks are joined if they have at most this many entries together. The limit is
-/// below [`FULL`], so that the next insertion does not split the joined block again.
+/// After a removal, two neighbouring blocks are merged if the result has at most this many entries. Less than [`FULL`],
+/// so that the next insertion does not split the block again.
 const MAX_JOINED_LEN: usize = FULL - FULL / 8;
 
 impl VersionIndex {
@@ -53,20 +53,18 @@ impl VersionIndex {
         block.get(at).map(|entry| entry.cell)
     }
 
-    /// Returns the first version at or after `from`, and its cell.
+    /// Returns the lowest version in the range `from..`, and its cell.
     pub(super) fn first_from(&self, from: Version) -> Option<(Version, u32)> {
         let around = self.blocks.range(..=from).next_back();
-        // The search begins with the last block whose base is at or below `from`. If all versions in that block are
-        // lower than `from`, the search continues with the next block.
+        // Search the block that could contain `from`, then fall back to the next block.
         around.into_iter().chain(self.blocks.range(from..)).find_map(|(base, block)| {
             let entry = block.get(find(*base, block, from).unwrap_or_else(|at| at))?;
             Some((version_of(*base, entry), entry.cell))
         })
     }
 
-    /// Returns the highest version that is lower than `below`, and its cell.
+    /// Returns the highest version in the range `..below`, and its cell.
     pub(super) fn last_below(&self, below: Version) -> Option<(Version, u32)> {
-        // If a block has no version lower than `below`, the search continues with the block before it.
         self.blocks.range(..below).rev().find_map(|(base, block)| {
             let at = find(*base, block, below).unwrap_or_else(|at| at);
             let entry = block.get(at.checked_sub(1)?)?;
@@ -88,8 +86,8 @@ impl VersionIndex {
         let at = find(base, block, version).unwrap_or_else(|at| at);
         let entry = VersionEntry { low: version.raw() as u32, cell };
         if high(base) != high(version) || (block.len() == FULL && at == FULL) {
-            // Reserve a full block only if the versions are close together. A hostile member can send versions that are
-            // far apart. Each of them needs a block of its own, so full blocks would waste memory.
+            // Preallocate only if the versions are close together. Otherwise, a hostile member could waste a whole
+            // block per version by sending widely spaced versions.
             let room = if high(base) == high(version) { FULL } else { 1 };
             let floor = block.last().map_or(base, |last| version_of(base, last)).next();
             return self.add(version, cell, floor, room);
@@ -101,20 +99,19 @@ impl VersionIndex {
             }
             return block.insert(at, entry);
         }
-        // The block is full, so move all versions above the new one to another block. This usually leaves room directly
-        // after the new version, where the next one is often inserted.
+        // The block is full, so split it at the insertion point. This usually leaves room for the next version, which
+        // often follows directly.
         let rest_base = version_of(base, &block[at]);
         let rest = block.split_off(at);
         block.push(entry);
         self.blocks.insert(rest_base, rest);
-        // Join small neighbouring blocks. Otherwise, versions in descending order could each get a block of their own.
+        // Merge small blocks, or inserting in descending order could create one block per version.
         self.join_next(rest_base, FULL);
     }
 
-    /// Adds a new block with `version` as its only entry, and with room for `room` entries. Joins the new block with
-    /// the next one if the entries of both fit into one block.
+    /// Starts a new block for `version`, with capacity `room`. Merges it with the next block if both fit into one.
     ///
-    /// The new block's base is between `floor` and `version`. The index must not contain a version in this range yet.
+    /// The block's base is chosen from `floor..=version`. That range must not contain any entries yet.
     fn add(&mut self, version: Version, cell: u32, floor: Version, room: usize) {
         let low = version.raw() as u32;
         // Let the block also cover the versions just below `version`, in case they are inserted later.
@@ -135,8 +132,7 @@ impl VersionIndex {
         if left == 0 {
             self.blocks.remove(&base);
         } else if left.is_multiple_of(FULL / 8) && !self.join_next(base, MAX_JOINED_LEN) {
-            // Only about every eighth removal from a block tries to join the block with a neighbour. So most removals
-            // are cheap.
+            // To keep removals cheap, only about one in eight tries to merge blocks.
             let before = self.blocks.range(..base).next_back().map(|(before, _)| *before);
             if let Some(before) = before {
                 self.join_next(before, MAX_JOINED_LEN);
@@ -145,7 +141,7 @@ impl VersionIndex {
         Some(entry.cell)
     }
 
-    /// Joins a block with the next one if their total length is at most `max_len`. Returns whether they were joined.
+    /// Merges a block with the next one unless the result would exceed `max_len`. Returns `true` on success.
     fn join_next(&mut self, base: Version, max_len: usize) -> bool {
         let mut blocks = self.blocks.range_mut(base..);
         let (Some((_, block)), Some((&next_base, next))) = (blocks.next(), blocks.next()) else { return false };
@@ -167,8 +163,7 @@ fn version_of(base: Version, entry: &VersionEntry) -> Version {
     Version::from_raw(high(base) << u32::BITS | u64::from(entry.low))
 }
 
-/// Returns the index of `version` in a block. If the block does not contain `version`, returns an error with the index
-/// at which to insert it.
+/// Searches a block for `version`. The result has the same meaning as in `slice::binary_search`.
 fn find(base: Version, block: &Block, version: Version) -> Result<usize, usize> {
     // Usually, `version` is higher than all versions in the block.
     match block.last() {

@@ -20,13 +20,13 @@ async fn one_list_can_hold_discoverers_of_different_types() {
 }
 
 #[test]
-fn reference_counted_discoverer_is_validated() {
+fn arc_forwards_validate_to_the_inner_discoverer() {
     let malformed = Arc::new(StaticDiscoverer::new(["nonsense"]));
     assert!(Discoverer::validate(&malformed).is_err());
 }
 
 #[test]
-fn addresses_that_no_peer_can_have_are_rejected() {
+fn unusable_peer_addresses_are_rejected() {
     for text in ["0.0.0.0:1", "[::]:1", "[::ffff:0.0.0.0]:1", "224.0.0.1:1", "[ff02::1]:1", "255.255.255.255:1"] {
         assert!(why_unreachable(text.parse().unwrap()).is_some(), "{text}");
     }

@@ -20,7 +20,7 @@ pub struct EngineConfig {
     pub cluster: ClusterId,
     /// The name of this node.
     pub name: NodeName,
-    /// Secrets that seal the frames of this node. With `None`, frames are sent and accepted unsealed.
+    /// Secrets for encrypting and authenticating frames. With `None`, the node sends and accepts plaintext.
     pub secrets: Option<Secrets>,
     /// The address at which peers reach this node.
     pub advertise: SocketAddr,
@@ -31,10 +31,9 @@ pub struct EngineConfig {
     pub started: u64,
     /// Seed of all random choices of the engine.
     pub seed: u64,
-    /// How often the node sends each kind of message, and how soon it declares a member down.
+    /// Gossip intervals and failure detection timeouts.
     pub pace: Pace,
-    /// How long idle data is kept. A bucket is evicted when it has been full for this long, and a cell when it has not
-    /// been published for this long.
+    /// How long idle data is kept. For a bucket, the time starts when it is full; for a cell, at its last publication.
     pub key_ttl: Duration,
     /// How long the node remembers a member that is down.
     pub forget_after: Duration,
@@ -49,9 +48,8 @@ pub struct EngineConfig {
 pub struct Pace {
     /// How often the node publishes all pending permits to all members.
     pub sync_interval: Duration,
-    /// Minimum time between two rounds of pushes. A push publishes the consumption of keys that are nearly spent,
-    /// without waiting for the next regular update. After a period without pushes, a few rounds may be sent without
-    /// this gap.
+    /// Minimum time between two pushes, although a short burst is allowed after a quiet period. A push is an early
+    /// update about keys that are close to their limit.
     pub push_gap: Duration,
     /// Maximum number of update datagrams that the node sends per second; not 0. With many members, the node pushes
     /// less often to stay within this limit.
@@ -60,7 +58,7 @@ pub struct Pace {
     pub anti_entropy_interval: Duration,
     /// Time between two probes. Each probe checks one member.
     pub probe_interval: Duration,
-    /// Time in which a suspected member can refute the suspicion. After this time, it is declared down.
+    /// How long a suspected member has to prove that it is alive before it is declared down.
     pub suspicion_timeout: Duration,
 }
 
@@ -89,8 +87,8 @@ impl Preset {
                 probe_interval: Duration::from_secs(1),
                 suspicion_timeout: Duration::from_secs(3),
             },
-            // Members get more time to answer than in a LAN. Updates are pushed less often than in a LAN, because a
-            // short delay hardly matters on a slow network.
+            // Compared with `Lan`, timeouts are longer and pushes are less frequent. Delaying a push hardly matters
+            // when the network itself is slow.
             Self::Wan => Pace {
                 sync_interval: Duration::from_millis(500),
                 push_gap: Duration::from_millis(20),
@@ -107,20 +105,18 @@ impl EngineConfig {
     /// The default of `key_ttl`.
     pub const DEFAULT_KEY_TTL: Duration = Duration::from_secs(600);
 
-    /// Returns the bounds of the replica log for a node that may use `bytes` of memory. The returned `max_keys` is also
-    /// the maximum number of buckets in the node's table.
+    /// Sizes the replica log for a memory budget. The returned `max_keys` also caps the number of buckets.
     ///
     /// A sixth of the memory is for buckets and two thirds are for cells. The remaining sixth is for members and for
     /// messages that wait to be sent.
     pub const fn limits_in(bytes: usize) -> LogLimits {
         let max_keys = bytes / 6 / TableOptions::BYTES_PER_BUCKET;
-        // `max_cells` does not limit this node's own cells, so reserve memory for them: one cell per key.
+        // This node's own cells (one per key) do not count towards `max_cells`, so set memory aside for them.
         let max_cells = bytes / 3 * 2 / LogLimits::BYTES_PER_CELL - max_keys;
         LogLimits { max_keys, max_cells, max_runs: MAX_RUNS }
     }
 
-    /// Returns the settings of a node called `name`, which peers reach at `advertise`. All other settings have their
-    /// defaults.
+    /// Returns the default settings for a node with the given name, address and run id.
     pub fn new(name: NodeName, advertise: SocketAddr, run: RunId) -> Self {
         Self {
             cluster: ClusterId::new(""),

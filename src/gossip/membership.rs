@@ -28,8 +28,7 @@ pub struct Member {
     pub name: String,
     /// The address at which peers reach the node, by UDP and TCP.
     pub addr: SocketAddr,
-    /// Identifies the current run of the node's process. Logs contain the same identifier. A restarted node has a new
-    /// one.
+    /// A random id that changes whenever the node restarts. It also appears in log output.
     pub run: RunId,
     /// The node's state, as seen by the failure detector.
     pub state: MemberState,
@@ -43,8 +42,8 @@ pub struct Member {
 pub enum MemberState {
     /// The member answers probes.
     Alive,
-    /// The member did not answer a probe, but may still refute the suspicion. Until it is declared down, nodes exchange
-    /// updates with it as if it were alive.
+    /// The member missed a probe, but still has time to prove that it is alive. It keeps sending and receiving updates
+    /// until it is declared down.
     Suspect,
 }
 
@@ -65,7 +64,7 @@ pub(super) struct Membership {
 /// foca's timers, ordered by deadline.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    /// The map's key is the timer's deadline and a unique number, because several timers may have the same deadline.
+    /// Keyed by deadline, with a sequence number to break ties.
     waiting: BTreeMap<(Timestamp, u64), Timer<Identity>>,
     pushed: u64,
 }
@@ -80,8 +79,8 @@ impl Timers {
         self.waiting.first_key_value().map(|((deadline, _), _)| *deadline)
     }
 
-    /// Removes and returns the timers that are due, in the order in which foca must handle them. This may differ from
-    /// the order of their deadlines: foca must continue a running probe before it begins the next one.
+    /// Removes and returns the due timers. They are sorted by kind rather than by deadline, because foca must continue
+    /// the current probe before it starts the next.
     pub(super) fn take_due(&mut self, now: Timestamp) -> Vec<Timer<Identity>> {
         let later = self.waiting.split_off(&(now, u64::MAX));
         let mut due: Vec<_> = std::mem::replace(&mut self.waiting, later).into_values().collect();
@@ -122,7 +121,7 @@ impl foca::Runtime<Identity> for Io {
 }
 
 impl Io {
-    /// Returns the time at which to forget the first member in `down`: its deadline, or now if the list is too long.
+    /// Returns when the oldest entry in `down` expires. If the list is over capacity, it expires immediately.
     fn next_forgotten(&self) -> Option<Timestamp> {
         let (deadline, _) = self.down.front()?;
         Some(if self.down.len() > Membership::MAX_DOWN { self.now } else { *deadline })
@@ -130,11 +129,11 @@ impl Io {
 }
 
 impl Membership {
-    /// Maximum number of members that the node remembers as down. As long as the node remembers a member, delayed
-    /// updates cannot mark the member as alive again. The oldest entries are forgotten first.
+    /// Maximum number of dead members to remember; the oldest are forgotten first. Remembering them keeps a delayed
+    /// update from marking them as alive again.
     const MAX_DOWN: usize = 4_096;
-    /// Maximum length of the queue of membership updates that the node has to pass on. When the queue is full, the node
-    /// rejects updates about unknown members.
+    /// Maximum number of membership updates waiting to be gossiped. At this limit, updates about unknown members are
+    /// rejected.
     const MAX_BACKLOG: usize = 4_096;
 
     pub(super) fn new(identity: Identity, config: &EngineConfig, rng: Xoshiro256PlusPlus) -> Self {
@@ -163,8 +162,7 @@ impl Membership {
         self.foca.iter_members().cloned().collect()
     }
 
-    /// Adds `members`, a list that this node requested from another member in order to join. The node does not pass the
-    /// list on, because all other members already know it.
+    /// Adds the member list received while joining. The list is not gossiped, because the cluster already knows it.
     pub(super) fn learn(&mut self, now: Timestamp, members: Vec<MemberUpdate>) {
         self.run(now, "learn members", |foca, io| foca.apply_many(members.into_iter(), false, io));
     }
@@ -216,9 +214,9 @@ impl Membership {
         }
     }
 
-    /// Returns whether `timer` belongs to a suspicion that the member has already refuted. Such a timer must be
-    /// skipped. Otherwise, foca 2.0.0 would notify the member that it is down. The member would then change its
-    /// identity, and miss all messages that are still sent to its old identity.
+    /// Returns whether this is a stale suspicion timer: the member has since proven to be alive. If such a timer fired,
+    /// foca 2.0.0 would still notify the member that it is down. The member would then change its identity, and miss
+    /// messages addressed to the old one.
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.foca.iter_members().any(|member| {
@@ -235,8 +233,7 @@ impl Membership {
         self.foca.identity().addr == addr || self.foca.iter_membership_state().any(|member| member.id().addr == addr)
     }
 
-    /// Returns whether the node may accept updates about unknown members. Each such update has to be passed on, and the
-    /// queue for this is bounded.
+    /// Returns whether the gossip queue has room for updates about unknown members.
     pub(super) fn has_room_for_updates(&self) -> bool {
         self.foca.updates_backlog() < Self::MAX_BACKLOG
     }
@@ -259,9 +256,9 @@ impl Membership {
     }
 }
 
-/// Number of times that a member passes on an update. This is foca's default for a cluster of a thousand members. For
-/// small clusters, foca's default is 2 to 5. With so few repetitions and 10 % packet loss, one suspicion in a few
-/// hundred would never reach the suspected member. The member could not refute it, and would be declared down.
+/// How many times each membership update is gossiped. This is foca's default for a thousand members, because its
+/// default for small clusters (2 to 5) is too low. At 10 % packet loss, one suspected member in a few hundred would
+/// never learn of the suspicion, and would wrongly be declared down.
 const TRANSMISSIONS: NonZeroU8 = NonZeroU8::MIN.saturating_add(11);
 
 /// Time between two attempts to contact members that are down, in case they have come back.
@@ -271,8 +268,7 @@ fn foca_config(config: &EngineConfig) -> foca::Config {
     let (pace, one) = (&config.pace, NonZeroUsize::MIN);
     foca::Config {
         probe_period: pace.probe_interval,
-        // If a member does not answer a probe within this time, this node asks other members to probe that member. The
-        // other members can answer during the rest of the probe interval.
+        // Timeout of a direct probe. The rest of the interval is left for indirect probes through other members.
         probe_rtt: pace.probe_interval * 3 / 10,
         suspect_to_down_after: pace.suspicion_timeout,
         remove_down_after: Some(config.forget_after),

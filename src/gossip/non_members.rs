@@ -26,10 +26,9 @@ impl Allowance {
 
 /// Limits on SWIM messages from non-members, and on datagrams to non-members.
 ///
-/// The answer to an announcement is longer than the announcement, and goes to the address that the announcement names.
-/// Without a secret, attackers can name the address of a victim, which then gets the answers. A node therefore answers
-/// each address only a few times per second. The limit for all addresses together has room for a thousand replicas
-/// that start at the same time.
+/// These limits curb amplification attacks. In a cluster without a secret, an attacker can send short announcements
+/// with a victim's address, and the victim gets the long answers. A node therefore answers each address only a few
+/// times per second. The overall limit is high enough for a thousand replicas that start at once.
 #[derive(Debug)]
 pub(super) struct NonMembers {
     by_addr: BTreeMap<SocketAddr, Allowance>,
@@ -38,20 +37,18 @@ pub(super) struct NonMembers {
 }
 
 impl NonMembers {
-    /// Maximum number of messages per second from one address. All announcements count, even those of members. Other
-    /// messages count only if they come from non-members. A joining node stays below this limit: it sends two
-    /// announcements per second.
+    /// Maximum number of messages per second from one address. For members, only announcements count. A joining node
+    /// sends two announcements per second, well below the limit.
     pub(super) const ADDRESS_RATE: u64 = 10;
-    /// Maximum burst of messages from one address. A restarted node may send a few tens of messages in a row. This
-    /// happens if its wall clock is behind the clock of the process that it replaces: the node then renews its identity
-    /// again and again, and sends a message after each renewal.
+    /// Maximum burst of messages from one address. It allows for a node that restarts with its wall clock set back.
+    /// Such a node may renew its identity a few dozen times in a row, and sends a message each time.
     pub(super) const ADDRESS_BURST: u64 = 40;
     /// Maximum number of messages per second from all addresses together. This is also the maximum burst.
     pub(super) const RECEIVE_RATE: u64 = 2_048;
     /// Maximum number of datagrams per second to all non-members together. This is also the maximum burst.
     pub(super) const SEND_RATE: u64 = 2_048;
-    /// Maximum number of addresses that have a limit of their own. When this number is reached, the node forgets the
-    /// addresses whose full burst is available. An address regains its full burst within four seconds.
+    /// Maximum number of tracked addresses. At this limit, idle addresses are dropped to make room. An address is idle
+    /// once its bucket has refilled, which takes at most four seconds.
     pub(super) const MAX_ADDRESSES: usize = 4_096;
 
     pub(super) const fn new() -> Self {
@@ -59,7 +56,7 @@ impl NonMembers {
         Self { by_addr: BTreeMap::new(), received, sent: Allowance::new(&Quota::per_second(Self::SEND_RATE)) }
     }
 
-    /// Returns whether to process a message that names `addr` as the address of its sender.
+    /// Returns whether to process a message that claims to come from this address.
     pub(super) fn may_receive(&mut self, addr: SocketAddr, now: Timestamp) -> bool {
         // For a known address, check its own limit first, so that excess messages do not use up the shared limit. For a
         // new address, check the shared limit first, so that made-up addresses do not fill `by_addr` quickly.

@@ -10,7 +10,7 @@ use crate::{bucket::Timestamp, crdt::RunId};
 
 use super::wire::MAX_RUNS;
 
-/// What a node may admit while other members are out of reach. Members that left on purpose do not count.
+/// How much of the quota a node may use while members are unreachable (rather than shut down gracefully).
 ///
 /// The serialized form is `available` or `conservative`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
@@ -25,13 +25,12 @@ pub enum PartitionPolicy {
     /// the members, itself included, admits half of the quota. Both rate and burst are reduced. Once the nodes have
     /// noticed the partition, all parts of the cluster together stay within the quota.
     ///
-    /// However small its share is, a node with a full bucket admits any request that costs at most the burst. So if
-    /// single requests cost more than a part's share of the burst, the parts together may still exceed the quota.
+    /// Very expensive requests can still push the cluster over the quota. A full bucket always admits a request that
+    /// fits the configured burst, even if it exceeds the reduced burst.
     ///
     /// A crashed member also reduces the quota. The reduction ends when the member comes back, when another node starts
-    /// at its address, or after five minutes. If the five minutes end for several members at once, the quota grows back
-    /// in steps: by the share of one member per second. A member that leaves on purpose
-    /// ([`Limiter::close`](crate::Limiter::close)) never reduces a quota.
+    /// at its address, or after five minutes. If several members time out together, their shares are restored one per
+    /// second. A graceful shutdown ([`Limiter::close`](crate::Limiter::close)) never reduces a quota.
     Conservative,
 }
 
@@ -53,10 +52,9 @@ struct Missed {
 }
 
 impl Partition {
-    /// How long a missing member keeps its share of the quotas. It may still be admitting requests.
+    /// How long an unreachable member's share of the quotas stays reserved, in case it is still admitting requests.
     const MISSING_TTL: Duration = Duration::from_secs(300);
-    /// Minimum time between two removals of missing members. Each removal increases this node's share of the quotas,
-    /// and this share should grow slowly.
+    /// At most one unreachable member is forgotten per interval, so that this node's quota grows back gradually.
     const STEP: Duration = Duration::from_secs(1);
     /// Maximum number of missing members that this node remembers.
     const MAX_MISSED: usize = MAX_RUNS;
@@ -75,8 +73,7 @@ impl Partition {
         self.leaving.contains(&run)
     }
 
-    /// Notes that a member disappeared. The caller does not report members that never sent a message to this node,
-    /// because they may never have existed.
+    /// Notes that a member is down. Call this only for members that have contacted this node; others may be fake.
     pub(super) fn note_down(&mut self, run: RunId, addr: SocketAddr, now: Timestamp) {
         let on_purpose = self.leaving.remove(&run);
         if !on_purpose && self.policy == PartitionPolicy::Conservative && self.missed.len() < Self::MAX_MISSED {
@@ -84,8 +81,7 @@ impl Partition {
         }
     }
 
-    /// Notes that the member `run` is up at `addr`. A missing member that had this address no longer counts as missing,
-    /// because `run` has replaced it.
+    /// Notes that a member is up. It replaces any missing member that had the same address.
     pub(super) fn note_up(&mut self, run: RunId, addr: SocketAddr) {
         self.leaving.remove(&run);
         self.missed.retain(|missed, at| *missed != run && at.addr != addr);

@@ -5,32 +5,31 @@ use std::time::Duration;
 
 use crate::bucket::Timestamp;
 
-/// Detects pauses by the time between two inputs of the engine.
+/// Detects that the process was paused, by watching for long gaps between calls to the engine.
 ///
 /// A running engine gets an input at least once per flush interval. After a pause, the node reads the datagrams that
 /// the operating system has buffered. Most of them are old: the buffer soon fills up, and later datagrams are lost.
 ///
-/// If the node treated these datagrams as recent, it would charge all their permits at once. It would then refuse
-/// requests that a central bucket admits. So it treats them as if they had arrived when the pause began. This never
-/// charges too many permits. The node gets the current levels from members that kept running.
+/// Treating these datagrams as fresh would charge all their permits at once, and cause wrong refusals. They are
+/// therefore backdated to the start of the pause, which never overcharges. The node then fetches the current bucket
+/// state from its peers.
 #[derive(Debug)]
 pub(super) struct Pauses {
-    /// A longer time than this between two inputs counts as a pause.
+    /// The process counts as paused if the engine gets no input for longer than this.
     max_input_gap: Duration,
     last_input: Timestamp,
     /// When the last pause began.
     began: Timestamp,
-    /// The time by which the node should have read all datagrams that were buffered during the last pause. A datagram
-    /// that it reads after this time is treated as new.
+    /// Datagrams read before this time are assumed to have been buffered during the last pause.
     drained: Timestamp,
 }
 
 impl Pauses {
-    /// How late an input may be before the delay counts as a pause. Shorter delays are normal on a busy machine, and do
-    /// little harm: after a delayed update, a bucket is full again at most about a second late.
+    /// The longest scheduling delay that does not count as a pause. Such delays are normal on a busy machine, and at
+    /// worst make a bucket refill about a second late.
     const MAX_DELAY: Duration = Duration::from_secs(1);
-    /// How long after a pause the node treats all datagrams as old. In this time, it can read a few hundred datagrams
-    /// that were buffered during the pause. With a longer time, more new datagrams would count as old.
+    /// How long after a pause incoming datagrams are assumed to be stale. Long enough to drain a few hundred from the
+    /// socket buffer, yet short enough that few fresh ones are affected.
     const DRAIN_TIME: Duration = Duration::from_millis(250);
 
     pub(super) fn new(sync_interval: Duration, now: Timestamp) -> Self {
@@ -38,7 +37,7 @@ impl Pauses {
         Self { max_input_gap, last_input: now, began: now, drained: Timestamp::ZERO }
     }
 
-    /// Records an input of the engine. Returns whether this input ends a pause.
+    /// Records a call to the engine. Returns whether the process was paused since the previous call.
     pub(super) fn note_input(&mut self, now: Timestamp) -> bool {
         let paused = now.saturating_since(self.last_input) > self.max_input_gap;
         if paused {

@@ -18,10 +18,10 @@ pub(super) struct Peer {
     pub(super) is_confirmed: bool,
     /// How old the updates of the peer are when this node merges them.
     pub(super) lag: Lag,
-    /// How many datagrams with requests the peer has left unanswered since its last answer.
+    /// Number of request datagrams in a row that the peer has not answered.
     pub(super) unanswered: u32,
-    /// Maps a scope to a time. Until then, this node sends the peer no requests in that scope. A scope is added when
-    /// the peer declines requests, or does not answer them.
+    /// Scopes in which the peer is temporarily skipped as an owner, and until when. A scope is added when the peer
+    /// declines a request or fails to answer.
     pub(super) avoided: BTreeMap<ScopeId, Timestamp>,
 }
 
@@ -38,15 +38,14 @@ impl Peer {
 pub struct PeerHealth {
     /// The peer.
     pub member: Member,
-    /// Time since this node was last in sync with the peer, with no updates missing; `None` if it never was in sync.
+    /// Time since this node last had all of the peer's updates; `None` if it never had.
     ///
-    /// Expect up to about a second while the peer admits requests, because it then publishes updates at every sync
-    /// interval. Without load, expect up to a few seconds per member of the cluster, because a node syncs with only one
-    /// random member a second.
+    /// For a busy peer, expect up to about a second, because it publishes at every sync interval. For an idle peer,
+    /// expect up to a few seconds times the cluster size, because a node syncs with only one random member per second.
     pub sync_age: Option<Duration>,
-    /// The maximum age that updates from this peer had when this node merged them. Covers the last 30 to 60 seconds;
-    /// zero if no updates were merged. Expect a few milliseconds for keys near their limit, up to the sync interval for
-    /// other keys, and more after a partition.
+    /// The longest delay of an update from this peer in the last 30 to 60 seconds; zero if there were no updates.
+    /// Expect a few milliseconds for keys near their limit, up to the sync interval for other keys, and more after a
+    /// partition.
     pub merge_lag: Duration,
 }
 
@@ -61,7 +60,7 @@ pub(super) struct Lag {
 }
 
 impl Lag {
-    /// A peak in the age of updates is reported for at least this long, so that metrics collectors do not miss it.
+    /// A lag spike stays visible for at least this long, so that a metrics scrape does not miss it.
     const PERIOD: Duration = Duration::from_secs(30);
 
     /// Records that an update of this age was merged.
@@ -70,7 +69,7 @@ impl Lag {
         self.present = self.present.max(age);
     }
 
-    /// Returns the maximum of all ages recorded in this period and the previous one, or zero if there are none.
+    /// Returns the highest lag in the current and the previous period, or zero if none was recorded.
     pub(super) fn greatest(&self, now: Timestamp) -> Duration {
         let Self { present, last, .. } = self.at(now);
         present.max(last)

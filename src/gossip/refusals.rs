@@ -1,4 +1,4 @@
-//! Refusals that a node repeats without asking the owner of the key.
+//! A cache of refusals, which saves asking a key's owner again.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -8,7 +8,7 @@ use crate::{
     table::{Rule, Table},
 };
 
-/// The latest refusals that this node has received from the owners of keys in one exact scope.
+/// A cache of recent refusals from key owners, for one exact scope.
 ///
 /// If the node knows that a key has no permits left, it refuses requests without asking the owner. So a flood of
 /// requests for this key causes no datagrams.
@@ -19,12 +19,12 @@ pub struct Refusals {
 
 #[derive(Debug)]
 struct OwnerRefusal {
-    /// Estimated time at which the owner's bucket is full again. The estimate is up to one round trip too late.
+    /// When the owner's bucket will be full again, overestimated by up to one round trip.
     tat: Tat,
-    /// The longest recent round trip to the owner. The last one alone may have been unusually short.
+    /// Round-trip time to the owner. This is a recent maximum, because a single sample may be unusually short.
     round_trip: Duration,
-    /// The highest theoretical arrival time (TAT) of this node's own bucket since the refusal. If the bucket's current
-    /// TAT is lower, permits were refunded or the quota was changed.
+    /// Used to detect refunds and quota changes, which lower the local bucket's theoretical arrival time (TAT). Holds
+    /// the highest TAT seen since the refusal.
     own_tat: Tat,
 }
 
@@ -32,8 +32,8 @@ impl Refusals {
     /// Maximum number of keys. When there are more, the node forgets all refusals, and asks the owners again.
     const MAX_KEYS: usize = 4_096;
 
-    /// Records an owner's decision. The request was sent at `sent`, and the decision arrived at `now`. An admission
-    /// updates the key's entry, but never creates one.
+    /// Caches an owner's decision. An admission is stored only if the key is already cached. `sent` is when the request
+    /// was sent.
     pub fn note(&mut self, digest: Digest, decision: &Decision, sent: Timestamp, now: Timestamp) {
         let before = self.by_key.get(&digest).map(|refusal| refusal.round_trip);
         if before.is_none() && decision.allowed {
@@ -54,8 +54,8 @@ impl Refusals {
     ///
     /// - This node's own bucket has enough permits, so the owner's bucket may have enough too.
     /// - Permits were refunded or the quota was raised, so the owner may have enough permits again.
-    /// - Enough permits may return within a round trip. If this node refused such a request without asking, the permits
-    ///   would always go to requests that arrive at the owner directly.
+    /// - The bucket may refill enough within a round trip. Refusing here would be unfair: the owner's own callers would
+    ///   get every new permit.
     pub fn repeat(
         &mut self,
         table: &Table,

@@ -1,5 +1,5 @@
-//! Anti-entropy: one exchange with one peer over one stream. Nodes join through an exchange too: a newcomer gets the
-//! list of members, all cells, and the bucket levels of keys that have no cells.
+//! Anti-entropy: one exchange with one peer over one stream. A joining node also uses an exchange, to fetch the member
+//! list and the state of all keys.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -33,7 +33,7 @@ pub(super) struct Exchange {
     pub(super) opened_here: bool,
     /// The span of all log events about this exchange.
     pub(super) span: Span,
-    /// Whether this node opened the exchange in order to join through an established member.
+    /// Whether this node is joining, and the peer has been running long enough to know the cluster's state.
     pub(super) asks_established: bool,
     pub(super) channel: Channel,
     /// The member at the other end. `None` until its first message has arrived.
@@ -59,7 +59,7 @@ pub(super) struct Exchange {
 struct Newcomer {
     /// The part of the member list that has not been sent yet.
     members: Vec<MemberUpdate>,
-    /// The group of the table whose buckets are sent next; `None` after the last one.
+    /// The next bucket group to send; `None` once the whole table is sent.
     group: Option<usize>,
 }
 
@@ -72,8 +72,8 @@ pub(super) enum Step {
     Send(SyncMessage),
     /// Begin to send what the peer lacks.
     SendRecords,
-    /// Merge these records. The time is when the peer read its bucket levels. It may be slightly too early, but never
-    /// too late. With a late time, this node would overlook permits that returned to the buckets after the reading.
+    /// Merge these records. The timestamp estimates when the peer read its buckets. It errs on the early side, so that
+    /// no refill since then is overlooked.
     Merge(RecordBatch, Timestamp),
     /// Record which versions this node has received, and which versions the peer [holds](Exchange::held_by_peer).
     Finish(Vec<Covered>),
@@ -99,7 +99,7 @@ impl Exchange {
         }
     }
 
-    /// Remembers that the other end of this exchange is the member `peer`.
+    /// Records which member is at the other end.
     pub(super) fn prove(&mut self, peer: RunId) {
         // Record the field only once, because log subscribers append each recorded value.
         if self.peer.replace(peer).is_none() {
@@ -129,13 +129,12 @@ impl Exchange {
         self.sent_all && self.received_all
     }
 
-    /// Returns the version up to which the peer holds all updates of `run`, as reported by the peer.
+    /// Returns how far the peer has caught up with a node: it reported having all updates up to this version.
     pub(super) fn peer_holds(&self, run: RunId) -> Version {
         self.theirs.get(&run).map_or(Version::NONE, |held| held.version)
     }
 
-    /// Returns which updates of each node the peer has: the node's run id, the version up to which no update is
-    /// missing, and the time at which the peer last had all updates of the node.
+    /// Returns how far the peer has caught up with each node, as (run id, last contiguous version, time last in sync).
     pub(super) fn held_by_peer(&self) -> impl Iterator<Item = (RunId, Version, Timestamp)> + '_ {
         self.theirs.values().map(move |held| {
             let age = Duration::from_secs(held.age_secs.into());
@@ -143,13 +142,13 @@ impl Exchange {
         })
     }
 
-    /// Notes that the peer is a newcomer. Only newcomers get the list `members`, and levels of buckets without cells.
+    /// Marks the peer as joining, so that it also gets the member list and any buckets that the log does not cover.
     pub(super) fn mark_newcomer(&mut self, members: Vec<MemberUpdate>) {
         self.newcomer = Some(Newcomer { members, group: Some(0) });
     }
 
-    /// Handles a message of the peer. `hot` lists recently used keys. Their levels are always compared, even if both
-    /// nodes have all updates. Returns `None` if the protocol does not allow the message at this point.
+    /// Handles a message from the peer. Returns `None` on a protocol violation. `hot` lists recently used keys, whose
+    /// buckets are compared even if no updates are missing.
     pub(super) fn handle(
         &mut self,
         message: SyncMessage,
@@ -228,15 +227,15 @@ impl Exchange {
     }
 }
 
-/// Adds the levels of buckets to `batch`, but skips buckets that are full or have cells in the log. Begins with the
-/// group `from` of the table. Returns the group to continue with, or `None` at the end of the table.
+/// Adds the buckets that a newcomer cannot learn about from the log, except full ones. Returns the bucket group to pass
+/// as `from` next time, or `None` at the end of the table.
 fn add_buckets(batch: &mut RecordBatch, log: &ReplicaLog, table: &Table, from: usize, now: Timestamp) -> Option<usize> {
     for group in from..from + GROUPS_PER_PIECE {
         for (key, missing) in table.levels_of(group, now)? {
             let ScopedDigest { scope, digest } = key;
             let record = KeyRecord { scope, digest, missing: Some(missing), cells: SmallVec::new() };
-            // If not all levels of this table group fit into the batch, the next batch sends the whole group again. A
-            // level that is received twice changes nothing.
+            // If the batch fills up partway through a group, the next batch resends the whole group. Duplicates are
+            // harmless.
             if log.cells_of(key).next().is_none() && !batch.push(record) {
                 return Some(group);
             }

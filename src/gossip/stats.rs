@@ -11,12 +11,11 @@ pub struct Stats {
     pub keys: u64,
     /// G-Counter cells that the node currently holds, for all runs.
     pub cells: u64,
-    /// Number of process runs that the node knows, including its own. Ended runs count until the node forgets them.
+    /// Node processes that this node tracks, including itself. Stopped ones count until they are forgotten.
     pub runs: u64,
     /// Members currently considered alive, including this node; 0 for a local limiter.
     pub members: u64,
-    /// Number of addresses in the last non-empty result of discovery, without the address of this node. Some of the
-    /// addresses may not answer.
+    /// Addresses in the last non-empty discovery result, excluding this node's own. Some may be unreachable.
     pub found: u64,
     /// Datagrams and stream frames received.
     pub frames_in: u64,
@@ -30,11 +29,11 @@ pub struct Stats {
     pub send_errors: u64,
     /// Updates from peers that were applied to a bucket.
     pub merges: u64,
-    /// Datagrams that arrived while an earlier one from the same node was missing, because it was lost or late.
+    /// Datagrams that arrived out of sequence, because an earlier one from the same node was lost or late.
     pub gaps: u64,
     /// Permits published to peers.
     pub published: u64,
-    /// Rounds of eager pushes.
+    /// Times that the node published updates early, because keys were close to their limit.
     pub pushes: u64,
     /// Requests in [exact scopes](crate::Exact) whose owner did not answer in time.
     pub owner_timeouts: u64,
@@ -111,39 +110,36 @@ drops! {
     wire_version,
     /// Frames from another cluster.
     foreign_cluster,
-    /// Frames with a tag that this build does not know, datagrams with a tag that is only allowed on streams, and
-    /// stream frames with a tag that is only allowed in datagrams.
+    /// Frames of an unknown type, or on the wrong transport, such as a stream message sent in a datagram.
     unknown_tag,
     /// Frames whose body does not match their tag, and anti-entropy messages in the wrong order.
     malformed,
     /// Frames from non-members, except for SWIM messages. A few are normal at startup, because a peer may contact this
     /// node before this node knows the peer.
     not_a_member,
-    /// Unsealed frames, if the node accepts only sealed ones. They come from members without the secret, or from
-    /// non-members.
+    /// Plaintext frames received while encryption is required. The sender is a non-member, or lacks the secret.
     unsealed,
-    /// Frames sealed under a secret that this node does not have. If the frames come from members, a rotation of
-    /// secrets has skipped a stage.
+    /// Frames encrypted with a secret that this node does not have. If they come from members, a step was skipped while
+    /// rotating secrets.
     unknown_secret,
     /// Sealed frames that were forged, or damaged on the way.
     not_authentic,
-    /// Sealed frames that may be replays. There are three cases: this node sent the frame itself; the frame is not the
-    /// next one of its stream; or it is so old that the node no longer knows whether it was already received.
+    /// Encrypted frames that may be replays: this node's own frames, out-of-order stream frames, and frames too old to
+    /// check for duplicates.
     replayed,
-    /// Frames dropped by a rate limit, which applies to unknown senders, and to announcements from any sender.
+    /// Frames dropped by the rate limit on unknown senders. That limit also covers announcements from members.
     unknown_senders,
     /// SWIM messages that foca rejected.
     swim,
-    /// Messages from new members that were dropped because the member list was full, and reports about new members that
-    /// were dropped because this node had already accepted too many reports.
+    /// Messages from or about new members, dropped to keep the member list and its update queue bounded.
     members,
-    /// Cells dropped because their version was missing, or already belonged to another cell of the same run.
+    /// Counter updates from peers that were rejected for a missing or reused version number.
     cells_refused,
     /// Streams rejected because too many were open.
     streams_refused,
-    /// Datagrams to non-members that were not sent, because they exceeded the maximum per second.
+    /// Outgoing datagrams to non-members that were dropped by a rate limit.
     to_non_members,
-    /// Datagrams from this node that were dropped because too many waited to be sent.
+    /// Outgoing datagrams that were dropped because the send queue was full.
     backlog,
 }
 

@@ -53,7 +53,7 @@ impl Node {
 
     fn with_quota(id: u8, now: Timestamp, quota: Quota, tune: impl FnOnce(&mut EngineConfig)) -> Self {
         let addr = SocketAddr::from(([10, 0, 0, id], 7_946));
-        let name = NodeName::try_from(format!("node-{id}")).expect("short enough");
+        let name = NodeName::try_from(format!("node-{id}")).expect("valid node name");
         let mut config = EngineConfig::new(name, addr, RunId::from_raw(id.into()));
         tune(&mut config);
         let table = Arc::new(Table::new(TableOptions { max_keys: 1 << 16, publish: true, seed: [1, 2] }));
@@ -143,7 +143,7 @@ impl Net {
         Self { nodes, now, links: BTreeMap::new(), transcript: Vec::new(), wire, datagrams, frames }
     }
 
-    /// Connects two nodes by `wire`, and lets them join each other.
+    /// Forms a two-node cluster. `wire` simulates the network between the nodes.
     fn joined(nodes: Vec<Node>, wire: fn(usize, &Bytes) -> Vec<Bytes>) -> Self {
         let now = at(1_000);
         let mut net = Self::new(nodes, now, wire);

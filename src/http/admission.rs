@@ -20,7 +20,7 @@ use super::{
 /// A future that waits only for limiters, not for the wrapped service.
 pub(super) type Asking<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// The check of one limit. The limiter is borrowed, and is cloned only if it does not answer immediately.
+/// One limit applied to one request. The limiter is borrowed, and cloned only if it does not answer immediately.
 pub(super) struct Check<'a, L: Clone> {
     pub(super) limiter: Cow<'a, L>,
     pub(super) key: KeyWriter,
@@ -52,22 +52,20 @@ impl<L: RateLimiter + Clone> Check<'_, L> {
         }
     }
 
-    /// Returns the number of permits that the request has consumed. Only valid if this limit charges requests before
-    /// they are handled.
+    /// Returns how many permits the request consumed. Only valid for limits that charge up front.
     fn consumed(&self) -> u64 {
         self.answer.filter(|answer| answer.allowed && !answer.exempt).map_or(0, |_| self.cost)
     }
 
-    /// Returns the number of consumed permits, with copies of the limiter and the key. With these copies, the caller
-    /// can still charge or refund permits after this `Check` was dropped.
+    /// Copies the limiter, key and permit count, so that the charge can be adjusted after this `Check` is dropped.
     fn to_consumed(&self) -> Consumed<L> {
         let (limiter, key) = (self.limiter.clone().into_owned(), self.key.as_bytes().into());
         Consumed { limiter, key, permits: self.consumed() }
     }
 }
 
-/// Turns the answer to a charge or refund into an admission, because this limit has already admitted the request. The
-/// limiter answers with a refusal if the key is in debt after the charge or refund.
+/// Marks the result of a charge or refund as allowed. The limiter reports a refusal if the bucket ends up overdrawn,
+/// but at that point this limit has already admitted the request.
 pub(super) fn left_behind(decision: Decision) -> Decision {
     Decision { allowed: true, retry_after: None, ..decision }
 }
@@ -82,7 +80,7 @@ impl<L: Clone> Default for Checks<'_, L> {
 }
 
 impl<'a, L: RateLimiter + Clone + Send + Sync + 'static> Checks<'a, L> {
-    /// Adds a check with an empty key. The caller completes the check in place, because it is slow to move.
+    /// Adds a check with an empty key, for the caller to fill in. Building it in place avoids an expensive move.
     #[inline(always)]
     pub(super) fn add(&mut self, limiter: Cow<'a, L>, cost: u64) -> &mut Check<'a, L> {
         let new = || Check { limiter, key: KeyWriter::new(), cost, keep: 0, reserves: false, answer: None };
@@ -103,13 +101,12 @@ impl<'a, L: RateLimiter + Clone + Send + Sync + 'static> Checks<'a, L> {
         Checks(self.0.into_iter().map(own).collect())
     }
 
-    /// Returns the reservation with which the handler settles the cost of the request. Returns `None` if no limit uses
-    /// reservations.
+    /// Returns the reservation for the handler to settle, or `None` if no limit uses `reserve`.
     #[inline(always)]
     pub(super) fn reservation(&self) -> Option<Reservation> {
         let mut reserved = self.0.iter().filter(|check| check.reserves).peekable();
         reserved.peek()?;
-        // Do not correct the estimated cost if the limiter failed, because it may not have charged that cost.
+        // Skip limiters that failed: they may never have charged the estimate.
         let is_charged = |check: &&Check<'_, L>| check.answer.is_some_and(|answer| !answer.exempt);
         Some(reservation(reserved.filter(is_charged).map(Check::to_consumed).collect()))
     }
@@ -120,7 +117,7 @@ impl<'a, L: RateLimiter + Clone + Send + Sync + 'static> Checks<'a, L> {
         Fields::new(styles, self.0.iter().filter_map(|check| Some((check.answer.as_ref()?, || check.limiter.policy()))))
     }
 
-    /// Returns why the request must not pass, or `None` if it may pass.
+    /// Returns the reason for refusing the request, or `None` if it is admitted.
     #[inline(always)]
     pub(super) fn refusal<'e>(&self, verdict: &'e Verdict<L::Error>) -> Option<Refusal<'e>> {
         // If several limits refuse, the response reports the longest wait. A permanent refusal counts as the longest.
@@ -135,11 +132,11 @@ impl<'a, L: RateLimiter + Clone + Send + Sync + 'static> Checks<'a, L> {
 }
 
 impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'static, L> {
-    /// Charges or refunds permits once the final cost of the request is known. `correction` calculates the charge or
-    /// refund from the initial cost. Skips limits with a [`Reservation`], because the handler corrects those.
+    /// Charges or refunds permits once the final cost is known. The closure maps the initial cost to the adjustment.
+    /// Limits with a [`Reservation`] are skipped, because the handler settles them.
     pub(super) fn correct(mut self, correction: impl Fn(u64) -> Option<(Op, u64)>) -> Asking<Self> {
         let correction = |check: &Check<'_, L>| {
-            // Do not correct the cost if the limiter failed, because it may not have charged the request.
+            // Skip limiters that failed: they may never have charged the request.
             let is_charged = check.answer.is_some_and(|answer| !answer.exempt) && !check.reserves;
             if is_charged { correction(check.cost) } else { None }
         };
@@ -158,7 +155,7 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'static, L> {
 /// The combined decision of all limits.
 pub(super) enum Verdict<E> {
     Pass,
-    /// At least one limit refused the request. The answers of the limits contain the details.
+    /// At least one limit refused the request; see [`Check::answer`] for details.
     Refused,
     /// A limiter failed, and the layer is set to [`OnError::Refuse`].
     Failed(E),
@@ -167,7 +164,7 @@ pub(super) enum Verdict<E> {
 /// The result of [`Admission::decide_now`].
 pub(super) enum Progress<E> {
     Decided(Verdict<E>),
-    /// Pass both values to [`Admission::decide`], which finishes the decision.
+    /// A limiter must be awaited. Pass both fields to [`Admission::decide`] to continue.
     Waiting(usize, Option<Verdict<E>>),
 }
 
@@ -202,7 +199,7 @@ impl Admission {
             };
             match self.record(check, answer) {
                 None => {}
-                // If the first limit refuses the request, no limit has consumed permits, so there is nothing to refund.
+                // The first limit refused the request, so there is nothing to refund yet.
                 Some(verdict) if next == 0 => return Progress::Decided(verdict),
                 verdict => return Progress::Waiting(next, verdict),
             }
@@ -210,11 +207,11 @@ impl Admission {
         Progress::Decided(Verdict::Pass)
     }
 
-    /// Asks the remaining limits, beginning with the index `next`. If there is already a verdict, asks none of them. If
-    /// the request must not pass, refunds the permits that it has consumed.
+    /// Finishes the decision asynchronously. Checks the limits from index `next` on, unless the request is already
+    /// refused. Refunds the permits of a refused request.
     ///
-    /// If the client disconnects, the server drops this future. The permits that earlier limits have charged are then
-    /// refunded too. The limit that is being asked may still charge the request.
+    /// Dropping this future, as on a client disconnect, also refunds the limits charged so far. Only the limiter call
+    /// in flight may still charge the request.
     pub(super) async fn decide<L: RateLimiter + Clone + Send + Sync + 'static>(
         self,
         Checks(mut checks): Checks<'static, L>,
@@ -243,7 +240,7 @@ impl Admission {
         (Checks(checks), verdict)
     }
 
-    /// Returns a guard that refunds the consumed permits when it is dropped, or `None` if `checks` consumed no permits.
+    /// Returns a guard that refunds the permits on drop, or `None` if there is nothing to refund.
     fn refund_if_dropped<L>(self, checks: &[Check<'_, L>]) -> Option<Reservation>
     where
         L: RateLimiter + Clone + Send + Sync + 'static,
@@ -266,7 +263,7 @@ impl Admission {
         }
     }
 
-    /// Stores one limit's answer in `check`. Returns why the request must not pass, or `None` if it may pass.
+    /// Stores a limiter's answer in the check. Returns a verdict only if the request must be refused.
     fn record<L: RateLimiter + Clone>(
         self,
         check: &mut Check<'_, L>,
@@ -274,7 +271,7 @@ impl Admission {
     ) -> Option<Verdict<L::Error>> {
         match answer {
             Ok(decision) => {
-                // `..` copies field by field, which is faster than copying a whole struct that was just written.
+                // Copy field by field: this is faster than a bulk copy, because the struct was only just written.
                 check.answer = Some(Decision { allowed: decision.allowed, ..decision });
                 (!decision.allowed).then_some(Verdict::Refused)
             }
@@ -287,7 +284,7 @@ impl Admission {
     }
 }
 
-/// Decides on all limits in one step. If the limiters do not support this, consumes no permits and returns `None`.
+/// Checks all limits in one step. Returns `None`, without consuming permits, if the limiters do not support that.
 #[inline(never)]
 fn decide_together<L: RateLimiter + Clone>(checks: &mut [Check<'_, L>]) -> Option<Verdict<L::Error>> {
     let asks = checks.iter_mut().map(|Check { limiter, key, cost, keep, answer, .. }| {

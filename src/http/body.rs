@@ -65,10 +65,9 @@ pin_project! {
     /// The response body of [`RateLimit`](super::RateLimit): either the body of the wrapped service, or the short text
     /// of a refusal.
     ///
-    /// The layer cannot create every body type from the text of a refusal. hyper's `Incoming` cannot be created from
-    /// bytes at all, and the bodies of axum and tonic would have to be boxed. So the layer needs a body type of its
-    /// own. The overhead of this type is one comparison per frame. To avoid it, use
-    /// [`RateLimitLayer::keep_body`](super::RateLimitLayer::keep_body).
+    /// This wrapper is needed because not every body type can hold the text of a refusal. hyper's `Incoming` cannot be
+    /// created from bytes, and the bodies of axum and tonic would need boxing. The wrapper costs one comparison per
+    /// frame. To avoid it, use [`RateLimitLayer::keep_body`](super::RateLimitLayer::keep_body).
     pub struct ResponseBody<B> {
         #[pin]
         kind: Kind<B>,

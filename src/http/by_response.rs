@@ -8,8 +8,7 @@ use crate::rate_limiter::Op;
 
 use super::head::ResponseHead;
 
-/// Calculates the final cost of a request. The first argument is the response, or `None` if the service failed. The
-/// second argument is the cost that was known before the service was called.
+/// Calculates the final cost of a request from the response (`None` if the service failed) and the initial cost.
 type Cost = dyn Fn(Option<&ResponseHead<'_>>, u64) -> u64 + Send + Sync;
 
 /// Calculates the cost of requests from their responses.
@@ -49,8 +48,8 @@ type Cost = dyn Fn(Option<&ResponseHead<'_>>, u64) -> u64 + Send + Sync;
 #[derive(Clone)]
 #[must_use = "a `ByResponse` has no effect until it is passed to a layer"]
 pub struct ByResponse {
-    /// If `true`, the layer charges a request before it calls the service, and corrects the charge afterwards. If
-    /// `false`, it only checks beforehand that permits are available, and charges the request afterwards.
+    /// `true`: charge up front, and adjust the charge after the response. `false`: only check for available permits up
+    /// front, and charge after the response.
     pub(super) charges_first: bool,
     cost: Arc<Cost>,
 }
@@ -59,9 +58,9 @@ impl ByResponse {
     /// Charges a request only if `counts` returns `true` for its response. Before the request is handled, the layer
     /// only checks that the permits are available.
     ///
-    /// A client can exceed the limit with concurrent requests, because each of them is charged only after its response.
-    /// All of these requests are charged in full, so the key may get a debt. Further requests are then refused until
-    /// the debt is paid back.
+    /// Concurrent requests can exceed the limit, because they all pass the check before any of them is charged. They
+    /// are still charged in full, which may overdraw the bucket. Further requests are then refused until refills have
+    /// covered this debt.
     pub fn count_if(counts: impl Fn(&ResponseHead<'_>) -> bool + Send + Sync + 'static) -> Self {
         let cost = move |head: Option<&ResponseHead<'_>>, cost| if head.is_none_or(&counts) { cost } else { 0 };
         Self { charges_first: false, cost: Arc::new(cost) }
@@ -85,8 +84,8 @@ impl ByResponse {
 
     /// Reads the total cost of a request from a header field of the response: a whole number of permits.
     ///
-    /// The layer charges or refunds the difference between this cost and the permits that were consumed before the
-    /// call. If the field is missing or not a number, the cost does not change. The field remains in the response.
+    /// The layer charges or refunds the difference from the initial cost. If the field is missing or not a number, the
+    /// initial cost stands. The field remains in the response.
     ///
     /// ```
     /// use http::HeaderName;
@@ -102,8 +101,8 @@ impl ByResponse {
         })
     }
 
-    /// Calculates the total cost of a request with the function `cost`. The arguments of this function are the
-    /// response, and the number of permits that were consumed before the service was called.
+    /// Calculates the total cost of a request with a closure. The closure receives the response and the number of
+    /// permits already consumed.
     ///
     /// ```
     /// use peerlimit::http::ByResponse;
@@ -120,8 +119,8 @@ impl ByResponse {
         Self { charges_first: true, cost: Arc::new(cost) }
     }
 
-    /// Returns the charge or refund that is necessary after the response, or `None` if neither is necessary. `head` is
-    /// `None` if the service failed. `cost` is the cost that was known before the service was called.
+    /// Returns the charge or refund due after the response, if any. `head` is `None` if the service failed. `cost` is
+    /// the request's initial cost.
     pub(super) fn correction(&self, head: Option<&ResponseHead<'_>>, cost: u64) -> Option<(Op, u64)> {
         let consumed = if self.charges_first { cost } else { 0 };
         Op::correction(consumed, (self.cost)(head, cost))

@@ -43,8 +43,8 @@ pin_project! {
 
 pin_project! {
     /// The state of the response future. Data that only some requests need is boxed, to keep the future small.
-    // With `repr`, the tag of this enum has its own word. Otherwise the compiler could encode the tag in unused values
-    // of the service's future, and reading it would take more instructions.
+    // `repr` gives the enum a separate tag. Otherwise the compiler could store the tag in a niche of the inner future,
+    // which is slower to read.
     #[repr(usize)]
     #[project = FutureStateProj]
     pub(super) enum FutureState<S, ReqBody, R>
@@ -68,7 +68,7 @@ type Decided<L> = (Checks<'static, L>, Verdict<<L as RateLimiter>::Error>);
 /// A request that waits for the decision of its limiters.
 pub(super) struct WaitingRequest<S, ReqBody, R: Limits> {
     pub(super) deciding: Asking<Decided<R::Limiter>>,
-    /// The service instance that was polled ready. It is called at most once.
+    /// The service instance whose `poll_ready` succeeded. It is called at most once.
     pub(super) service: S,
     pub(super) request: Request<ReqBody>,
     pub(super) shared: Arc<Shared<R>>,
@@ -78,9 +78,9 @@ pub(super) struct WaitingRequest<S, ReqBody, R: Limits> {
 pub(super) enum After<L: Clone + 'static> {
     /// Return the response as it is.
     Nothing,
-    /// Describe the limits in the header fields.
+    /// Add the rate limit headers.
     Describe(Fields),
-    /// Calculate the cost from the response, correct the consumed permits, and then describe the limits.
+    /// Adjust the charge based on the response, then add the rate limit headers.
     Settle(Box<(ByResponse, Checks<'static, L>, Styles)>),
 }
 
@@ -102,8 +102,7 @@ where
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut state = self.project().state;
         loop {
-            // Nearly all requests take this fast path. A separate function handles the rest, so that this one stays
-            // small.
+            // Fast path for nearly all requests. The slow path is in `poll_limiters`, to keep `poll` small.
             if let FutureStateProj::Running { future, after } = state.as_mut().project() {
                 match after {
                     After::Nothing => return future.poll(cx).map_ok(M::inner),
@@ -135,7 +134,7 @@ where
         Self { state, bodies: PhantomData }
     }
 
-    /// Handles all states except the fast path. Returns `None` if the state has changed and must be polled again.
+    /// The slow path of `poll`. Returns `None` after a state change; the caller must then poll again.
     #[cold]
     #[inline(never)]
     #[allow(clippy::expect_used, reason = "a future must not be polled after it is ready")]

@@ -1,4 +1,4 @@
-//! Requests and responses without their bodies, for user-defined functions that determine keys, costs or refunds.
+//! Views of requests and responses without the body, passed to user callbacks.
 
 use http::{Extensions, HeaderMap, Method, Request, Response, StatusCode, Uri, Version};
 

@@ -42,8 +42,8 @@ pub struct RateLimitLayer<R, M = Wrapped> {
     bodies: PhantomData<M>,
 }
 
-/// The data that all services of a layer share. It is stored behind a single pointer, because servers clone services
-/// for each connection or even for each request.
+/// State shared by all services of a layer. A single `Arc` keeps clones cheap, since servers clone a service for each
+/// connection or even each request.
 #[derive(Debug)]
 pub(super) struct Shared<R> {
     pub(super) limits: Arc<R>,
@@ -63,10 +63,10 @@ impl<R, M> Clone for RateLimitLayer<R, M> {
 }
 
 impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> RateLimitLayer<Limit<L, K>> {
-    /// Creates a layer with one limit. Each request consumes one permit of its key from `limiter`.
+    /// Creates a layer with one limit. Each request costs one permit.
     ///
-    /// A request without a key is refused. To change this or the cost of requests, pass a [`Limit`] to
-    /// [`RateLimitLayer::limits`].
+    /// Requests without a key are refused. To admit them, or to set a different cost, use [`RateLimitLayer::limits`]
+    /// with a [`Limit`].
     pub fn new(limiter: L, key: K) -> Self {
         Self::limits(Limit::new(limiter, key))
     }
@@ -104,16 +104,15 @@ impl<R: Limits> RateLimitLayer<R> {
 
 impl<R: Limits, M> RateLimitLayer<R, M> {
     fn set(mut self, set: impl FnOnce(&mut Options)) -> Self {
-        // Clones of this layer that were made earlier keep their settings, because `make_mut` copies shared data.
+        // Copy on write: existing clones of this layer keep their settings.
         set(&mut Arc::make_mut(&mut self.shared).options);
         self
     }
 
-    /// Sets the header fields that describe the limits in responses. Default: [`HeaderStyle::Draft10`]. With an empty
-    /// list, responses do not describe the limits.
+    /// Selects the rate limit headers added to responses. Default: [`HeaderStyle::Draft10`]. An empty list disables
+    /// them.
     ///
-    /// This setting does not affect `Retry-After`. If a limit refuses a request that could pass later, the response
-    /// always has this field.
+    /// `Retry-After` is not affected: it is sent whenever a rate-limited request could succeed later.
     pub fn headers(self, styles: impl IntoIterator<Item = HeaderStyle>) -> Self {
         self.set(|options| options.styles = styles.into_iter().collect())
     }
@@ -138,8 +137,8 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
     /// Adds a `Vec<Decision>` to the extensions of admitted requests, with the decision of each limit. Stacked layers
     /// append their decisions to the same `Vec`.
     ///
-    /// [`Decision::policy`](crate::Decision::policy) names the limit, and [`shadowed`](crate::Decision::shadowed) marks
-    /// a soft limit that was exceeded. A limit whose limiter failed has no decision.
+    /// [`Decision::policy`](crate::Decision::policy) names the limit. [`shadowed`](crate::Decision::shadowed) is set if
+    /// the request exceeded a limit in shadow mode. If a limiter fails, its limit is left out.
     pub fn insert_decisions(self) -> Self {
         self.set(|options| options.inserts_decisions = true)
     }
@@ -152,7 +151,7 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
 
     /// Sets a function that creates the response to refused requests. Default: [`Refusal::response`].
     ///
-    /// The layer still adds the header fields that describe the limits, and `Retry-After` if the response has none.
+    /// The layer still adds the rate limit headers. It also adds `Retry-After`, unless your function has set it.
     ///
     /// ```
     /// use bytes::Bytes;
@@ -197,8 +196,8 @@ impl<S, R: Limits, M> Layer<S> for RateLimitLayer<R, M> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnError {
-    /// The request passes, so the service stays available without the store. The limit that could not be checked is
-    /// skipped, and the response does not mention this limit. This is the default.
+    /// Fail open: skip the limit, so that the service stays available while the store is down. The skipped limit does
+    /// not appear in the response headers. This is the default.
     #[default]
     Pass,
     /// The request is refused with status 503. Choose this if requests must never bypass the limit.

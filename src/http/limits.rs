@@ -16,7 +16,7 @@ pub trait Limits {
     /// The type of the limiters. Use [`DynRateLimiter`](crate::DynRateLimiter) to combine different types.
     type Limiter: RateLimiter + Clone + Send + Sync + 'static;
 
-    /// Adds to `checks` all limits that apply to a request, in the order in which they are to be checked.
+    /// Appends one check for each limit that applies to the request, in evaluation order.
     ///
     /// # Errors
     ///
@@ -88,7 +88,7 @@ impl<L, K> fmt::Debug for Limit<L, K> {
 }
 
 impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limit<L, K> {
-    /// Creates a limit. Each request consumes one permit of its key from `limiter`.
+    /// Creates a limit. By default, each request costs one permit.
     pub fn new(limiter: L, key: K) -> Self {
         Self::from_source(LimiterSource::Always(limiter), key)
     }
@@ -138,17 +138,17 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limit<L, K
 
     /// Sets a function that returns the cost of a request in permits. See the [example](Limit) of this type.
     ///
-    /// A request with a cost of 0 consumes nothing. It passes unless the key is in debt.
+    /// A request with a cost of 0 consumes nothing. It passes unless the key is in debt (its bucket is overdrawn).
     pub fn cost(self, cost: impl Fn(&RequestHead<'_>) -> u64 + Send + Sync + 'static) -> Self {
         Self { cost: Some(Arc::new(cost)), reserves: false, ..self }
     }
 
-    /// Sets a function that estimates the cost of requests whose real cost is known only later. The layer adds a
-    /// [`Reservation`](crate::Reservation) to the extensions of the request. The handler or a streaming body settles
-    /// the reservation with the real cost.
+    /// Charges an estimated cost up front, for requests whose real cost is known only later. The layer adds a
+    /// [`Reservation`](crate::Reservation) to the request extensions. Settle it with the real cost, in the handler or
+    /// in a streaming body.
     ///
-    /// One reservation settles all limits of the layer that have an estimate. [`ByResponse`](super::ByResponse) does
-    /// not apply to these limits. If none of these limits applies to a request, the request has no reservation.
+    /// All limits of a layer that use `reserve` share one reservation, and ignore [`ByResponse`](super::ByResponse). A
+    /// request gets a reservation only if at least one such limit applies to it.
     ///
     /// ```
     /// use axum::Extension;
@@ -166,8 +166,8 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limit<L, K
         Self { reserves: true, ..self.cost(estimate) }
     }
 
-    /// Sets a function that returns how many permits a request must leave to more important requests. Default: 0. See
-    /// [`Op::Decide`](crate::Op::Decide).
+    /// Saves permits for more important requests. The function returns how many permits a request must leave in the
+    /// bucket. Default: 0. See [`Op::Decide`](crate::Op::Decide).
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota, http::{Limit, key}};
@@ -184,17 +184,17 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limit<L, K
     /// no permits.
     ///
     /// - **Scopes of one [`Limiter`](crate::Limiter)** decide together, as in [`check_all`](crate::Limiter::check_all).
-    /// - **All other limits** decide one after the other, for example [exact scopes](crate::Exact), limits in
-    ///   Redis, or scopes of different `Limiter`s. If one refuses the request, the limits before it get their permits
-    ///   back. Until then these permits are missing, so other requests may be refused. To avoid that, put the limit
-    ///   that refuses most often first.
+    /// - **All other limits** are checked in order, for example [exact scopes](crate::Exact), limits in Redis, or
+    ///   scopes of different `Limiter`s. If one refuses the request, the earlier limits are refunded. Until the refund,
+    ///   concurrent requests cannot use those permits and may be refused. To minimize this, start with the limit that
+    ///   is most likely to refuse.
     pub fn and<O: Limits<Limiter = L>>(self, other: O) -> And<Self, O> {
         And(self, other)
     }
 }
 
-/// With [`MissingKey::Share`], this byte is put before the key of each request. So the key always differs from
-/// [`UNKEYED`], the key of the shared bucket.
+/// With [`MissingKey::Share`], real keys get this prefix so that they cannot collide with [`UNKEYED`], the key of the
+/// shared bucket.
 const KEYED: &[u8] = &[1];
 const UNKEYED: &[u8] = &[0];
 

@@ -34,7 +34,7 @@
 //! - **Charge some requests more than others:** [`Limit::cost`]. Use [`ByResponse`] if the cost depends on the
 //!   response, and [`Limit::reserve`] if it is known only at the end of a stream.
 //! - **Give some requests a lower priority:** [`Limit::keep`].
-//! - **Pass the decisions to handlers,** for example those of soft limits: [`RateLimitLayer::insert_decisions`].
+//! - **Pass the decisions to handlers,** for example to warn about a soft limit: [`RateLimitLayer::insert_decisions`].
 //! - **Limit gRPC calls:** the same layer works for tonic servers. A refused call gets the status `RESOURCE_EXHAUSTED`.
 //! - **Change the response to refused requests:** [`RateLimitLayer::refuse_with`]. The default is described at
 //!   [`Refusal::response`].
@@ -43,22 +43,20 @@
 //!   the cause: 500 if the server does not provide the client's address, 400 for a missing header field, 401 for a
 //!   missing token.
 //!
-//! The buckets belong to the limiter, not to the layer. All clones of a layer, all routes, and all layers with the same
-//! limiter share these buckets. Give each kind of limit its own [`Scope`](crate::Scope), so that equal keys of two
-//! layers do not share a bucket.
+//! Buckets belong to the limiter, so all layers and routes that use the same limiter share them. Give each kind of
+//! limit its own [`Scope`](crate::Scope). Otherwise a user name and an API key with the same text share a bucket.
 //!
 //! # Order of layers
 //!
-//! A layer sees only the requests that the outer layers let through. It adds header fields only to responses that pass
-//! through it. If an outer layer refuses a request, the response describes only the outer limit, because the inner
-//! layer was not called. If an inner layer refuses the request, the response describes both limits.
+//! A request refused by an outer layer never reaches the inner layers. With two rate limiting layers, a refusal by the
+//! outer one therefore reports only the outer limit in its headers. A refusal by the inner one reports both limits.
 //!
 //! - **CORS** belongs outside the rate limiting layer. The CORS layer then answers preflight requests itself, and adds
 //!   its header fields to refusals. A web page cannot read a refusal without these fields. To let pages read the limits
 //!   too, the CORS layer must expose their header fields, as in the example below. Preflight requests that reach the
 //!   rate limiting layer are not limited, unless [`RateLimitLayer::count_preflight`] is set.
-//! - **Authentication** belongs outside limits by user or token. Otherwise, clients could get new buckets by inventing
-//!   tokens. But it belongs inside limits by address, so that these limits also apply to failed logins.
+//! - **Authentication** should run before limits by user or token, or clients could get new buckets by inventing
+//!   tokens. It should run after limits by address, so that failed logins are limited too.
 //! - **Compression, tracing and timeouts** can be inside or outside.
 //!
 //! ```
@@ -84,10 +82,10 @@
 //!
 //! - The layer calls the service instance whose `poll_ready` succeeded, as tower requires. It clones the service only
 //!   if it has to wait for the limiter's answer. A [`Limiter`](crate::Limiter) answers immediately.
-//! - If a request is admitted by a single limit, the layer allocates memory only for the header fields of the response.
-//!   It allocates nothing if these fields are [hidden](RateLimitLayer::headers) and the key has at most 64 bytes.
-//! - If a response future is dropped while it waits for a store, the permits that this store consumes are not refunded.
-//!   Limits that were asked earlier get their permits back.
+//! - With a single limit, an admitted request allocates only for the rate limit headers. It allocates nothing if these
+//!   headers are [disabled](RateLimitLayer::headers) and the key has at most 64 bytes.
+//! - Dropping a response future while it waits for a store refunds the limits that were already charged. The pending
+//!   call to the store may still consume permits, which are not refunded.
 
 mod admission;
 mod body;

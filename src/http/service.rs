@@ -80,8 +80,8 @@ where
             },
             Progress::Waiting(next, verdict) => {
                 let deciding = Box::pin(admission.decide(checks.into_owned(), next, verdict));
-                // The service instance that was polled ready must handle this request. `self` keeps a clone, which will
-                // be polled before the next request.
+                // A clone of a ready service may not be ready. Move the original into the future, and keep the clone
+                // for the next request.
                 let clone = self.inner.clone();
                 let service = mem::replace(&mut self.inner, clone);
                 let waiting = WaitingRequest { deciding, service, request, shared: Arc::clone(&self.shared) };
@@ -92,8 +92,8 @@ where
     }
 }
 
-/// Adds decisions and reservations to the extensions of an admitted request. Returns the work to do after the response.
-/// If the cost depends on the response, moves the contents of `checks` into the returned value.
+/// Adds decisions and reservations to the extensions of an admitted request, and returns what to do once the response
+/// arrives. Leaves `checks` empty if the cost depends on the response.
 #[inline(always)]
 pub(super) fn admit<ReqBody, L: RateLimiter + Clone + Send + Sync + 'static>(
     request: &mut Request<ReqBody>,
@@ -121,7 +121,7 @@ pub(super) fn admit<ReqBody, L: RateLimiter + Clone + Send + Sync + 'static>(
     }
 }
 
-/// Returns the state of a refused request. It contains the response, including the rate limit header fields.
+/// Builds the response to a refused request, including the rate limit headers.
 #[cold]
 pub(super) fn refuse<S: Service<Request<ReqBody>>, ReqBody, R: Limits>(
     request: &Request<ReqBody>,

@@ -27,8 +27,8 @@ const DEFAULT_PORT: u16 = 7946;
 
 /// The settings of a limiter. [`start`](Self::start) starts the limiter.
 ///
-/// Every setting has a default. For an invalid setting, [`start`](Self::start) returns an error with the name of the
-/// setting, the value and the bounds.
+/// Every setting has a default. If a setting is invalid, [`start`](Self::start) returns an error that names the
+/// setting, its value and the valid range.
 #[must_use = "a builder does nothing until it is started"]
 pub struct Builder {
     quota: Quota,
@@ -70,16 +70,16 @@ impl Builder {
         self
     }
 
-    /// Sets the cluster's name. Nodes of clusters with different names ignore each other, even if an address moves from
-    /// one cluster to the other. Default: empty.
+    /// Sets the cluster's name. Nodes with different cluster names ignore each other, which keeps two clusters apart
+    /// even if one reuses an IP address of the other. Default: empty.
     pub fn cluster(mut self, name: impl Into<String>) -> Self {
         self.cluster = name.into();
         self
     }
 
-    /// Protects the cluster with a secret that all members share. All traffic between members is then encrypted and
-    /// authenticated, and clients cannot construct keys that share a bucket. Default: no secret; [`start`](Self::start)
-    /// then logs a warning.
+    /// Protects the cluster with a shared secret, which encrypts and authenticates all traffic between members. It also
+    /// stops clients from crafting a key that collides with another client's key. Default: no secret, in which case
+    /// [`start`](Self::start) logs a warning.
     ///
     /// See [`Secrets`] for the formats of a secret. The [guide](crate::guide::encryption) explains when to set one, and
     /// how to replace or introduce one in a running cluster.
@@ -95,19 +95,19 @@ impl Builder {
         self
     }
 
-    /// Sets the address at which peers reach this node, by UDP and TCP. Port 0 stands for the bound port. Default: the
-    /// bound address. If the bound address is unspecified, such as `0.0.0.0`, the default is the address that the
-    /// system uses for outgoing traffic. With `[::]`, IPv6 is preferred to IPv4.
+    /// Sets the address at which peers reach this node, by UDP and TCP. Port 0 means the bound port. Default: the bound
+    /// address. A node bound to `0.0.0.0` or `[::]` defaults to the address that the system uses for outgoing traffic.
+    /// With `[::]`, it tries IPv6 first.
     ///
     /// Set this address if the default is wrong, for example on a host with several networks or behind NAT. Behind NAT,
     /// use the external address and a fixed external port, which must forward both UDP and TCP to this node. The node
     /// must also be able to reach its peers. The source address of the node's datagrams does not matter.
     ///
-    /// Nodes with only IPv4 addresses and nodes with only IPv6 addresses cannot reach each other. In a cluster with
-    /// both, bind `[::]` on all nodes, or advertise addresses of one family on all nodes.
+    /// IPv4-only and IPv6-only nodes cannot reach each other. In a mixed cluster, either bind `[::]` on all nodes, or
+    /// make all nodes advertise the same address family.
     ///
-    /// [`start`](Self::start) rejects an unspecified or multicast address. It also fails if no address is set, the
-    /// bound address is unspecified, and the system has no route to the outside ([`StartError::AdvertiseUnknown`]).
+    /// [`start`](Self::start) rejects an unspecified or multicast address. It also fails if it needs the default but
+    /// cannot determine it; see [`StartError::AdvertiseUnknown`].
     pub fn advertise(mut self, addr: SocketAddr) -> Self {
         self.advertise = Some(addr);
         self
@@ -128,9 +128,8 @@ impl Builder {
         self
     }
 
-    /// Sets all settings that depend on the network: the sync interval, the push gap, the datagram budget, the
-    /// anti-entropy interval, the probe interval and the suspicion timeout. This method overwrites all of these
-    /// settings, so call it before the methods that set them individually. Default: [`Preset::Lan`].
+    /// Tunes the node for a LAN or a WAN. This overwrites all settings in the table below, so call it before you change
+    /// any of them individually. Default: [`Preset::Lan`].
     ///
     /// | | [`Preset::Lan`] | [`Preset::Wan`] |
     /// |---|---|---|
@@ -145,16 +144,15 @@ impl Builder {
         self
     }
 
-    /// Sets how often the node publishes all admissions that its peers do not know yet. Updates for nearly spent keys
-    /// are sent sooner; see [`push_gap`](Self::push_gap). A shorter interval sends more datagrams while there is
-    /// traffic. With a longer interval, peers receive updates for rarely used keys later. From 10 ms to 1 s. Default:
-    /// 200 ms.
+    /// Sets how often the node sends its new admissions to its peers. Keys that are close to their limit are sent
+    /// sooner; see [`push_gap`](Self::push_gap). A shorter interval costs more datagrams under load, and a longer one
+    /// delays the updates for rarely used keys. From 10 ms to 1 s. Default: 200 ms.
     pub fn sync_interval(mut self, interval: Duration) -> Self {
         self.pace.sync_interval = interval;
         self
     }
 
-    /// Sets the shortest time between two eager pushes, which publish updates for nearly spent keys. A shorter gap
+    /// Sets the minimum time between eager pushes: early updates for keys that are close to their limit. A shorter gap
     /// keeps the cluster closer to the quota during a burst of traffic. Each push costs up to one datagram per member.
     /// From 1 to 250 ms. Default: 5 ms.
     pub fn push_gap(mut self, gap: Duration) -> Self {
@@ -162,17 +160,17 @@ impl Builder {
         self
     }
 
-    /// Sets the maximum number of datagrams with updates that this node sends per second. The budget covers all members
-    /// together. A lower budget saves bandwidth if there are many members or keys; a higher one keeps large clusters
-    /// closer to the quota. If the budget is too low, [`Stats::published`](super::Stats::published) lags behind the
-    /// admissions. From 10 to 1,000,000. Default: 2,000.
+    /// Sets how many update datagrams this node may send per second, to all peers combined. A lower budget saves
+    /// bandwidth if there are many members or keys; a higher one keeps large clusters closer to the quota. If the
+    /// budget is too low, [`Stats::published`](super::Stats::published) lags behind the admissions. From 10 to
+    /// 1,000,000. Default: 2,000.
     pub fn datagram_budget(mut self, per_second: u32) -> Self {
         self.pace.datagram_budget = per_second;
         self
     }
 
-    /// Sets how often this node runs anti-entropy with one random member. A shorter interval repairs lost datagrams
-    /// sooner. From 100 ms to one minute. Default: 1 s.
+    /// Sets how often this node compares its state with a random peer (anti-entropy). A shorter interval recovers lost
+    /// updates sooner. From 100 ms to one minute. Default: 1 s.
     pub fn anti_entropy_interval(mut self, interval: Duration) -> Self {
         self.pace.anti_entropy_interval = interval;
         self
@@ -186,8 +184,8 @@ impl Builder {
         self
     }
 
-    /// Sets how long a member stays suspected before it is declared down. A member is suspected if it does not answer a
-    /// probe. While it is suspected, it can still prove that it is alive. From 100 ms to ten minutes. Default: 3 s.
+    /// Sets how long a member that missed a probe has to prove that it is alive. After this time, it is declared down.
+    /// From 100 ms to ten minutes. Default: 3 s.
     pub fn suspicion_timeout(mut self, timeout: Duration) -> Self {
         self.pace.suspicion_timeout = timeout;
         self
@@ -201,8 +199,8 @@ impl Builder {
     }
 
     /// Sets how long a key must be idle before it is evicted. A key is idle while its bucket is full and no member
-    /// publishes admissions for it. The interval between two searches for idle keys is a tenth of this time, but at
-    /// most one day. Use the same value on all members. From 1 s to 365 days. Default: 600 s.
+    /// publishes admissions for it. The node looks for idle keys every `ttl / 10`, and at least once a day. Use the
+    /// same value on all members. From 1 s to 365 days. Default: 600 s.
     pub fn key_ttl(mut self, ttl: Duration) -> Self {
         self.key_ttl = ttl;
         self
@@ -210,20 +208,17 @@ impl Builder {
 
     /// Sets how much memory the limiter may use in total, in bytes. From 1 MiB to 64 GiB. Default: 64 MiB.
     ///
-    /// The default has room for the buckets of 200,000 keys in all scopes together. Idle keys are evicted, so they do
-    /// not count. For each key, the node also stores how many permits each member has admitted. There is room for
-    /// 360,000 of these counts, for example for ten members that all use the same 36,000 keys. If members use more
-    /// keys, the node still sends updates for the additional keys, but does not repeat an update whose datagram is
-    /// lost. If `max_memory` is too low, [`Stats::evictions`](super::Stats::evictions) counts keys as `recycled` and
+    /// The default holds 200,000 active keys across all scopes; idle keys are evicted. It also holds 360,000 counters,
+    /// one for each key and member: enough for ten members that all use the same 36,000 keys. Updates for keys without
+    /// a counter are still sent, but are not resent if they get lost. If `max_memory` is too low, the `recycled` and
+    /// `untracked` counts in [`Stats::evictions`](super::Stats::evictions) rise.
+    ///
+    /// At the memory limit, a new key evicts a bucket that has fully refilled. If the node finds none, it evicts the
+    /// fullest of a few candidates. A bucket that has run out of permits is never evicted.
+    ///
+    /// If all buckets have run out of permits, new keys share a few spare buckets. These keys never exceed their quota,
+    /// but may be refused too early. [`Stats::evictions`](super::Stats::evictions) counts such decisions as
     /// `untracked`.
-    ///
-    /// If there is no room, the bucket of a new key replaces a bucket that is full again. If the node finds no such
-    /// bucket, the new bucket replaces the fullest of a few others. A spent bucket, which would refuse the next
-    /// request, is never replaced.
-    ///
-    /// If all buckets are spent, new keys share a few spare buckets. No key gets more than its quota this way, but if
-    /// many keys share these buckets at the same time, some get less. [`Stats::evictions`](super::Stats::evictions)
-    /// counts such decisions as `untracked`.
     ///
     /// Memory is allocated only when it is needed. The spare buckets take about 1 % more memory for each scope that
     /// needs them.
@@ -290,8 +285,8 @@ impl Builder {
         let pace = &self.pace;
         for (field, value, range) in [
             ("discover_interval", self.discover_interval, MS(100)..=SECS(DAY)),
-            // Permits may stay unpublished for longer than one sync interval. After 3 s, their recorded age would be
-            // wrong (see `table::Unpublished::age`). So the interval must be much shorter than 3 s.
+            // Must stay far below 3 s: permits may wait longer than one interval to be published, and
+            // `table::Unpublished::age` can only measure waits of up to 3 s.
             ("sync_interval", pace.sync_interval, MS(10)..=SECS(1)),
             ("push_gap", pace.push_gap, MS(1)..=MS(250)),
             ("anti_entropy_interval", pace.anti_entropy_interval, MS(100)..=SECS(60)),
@@ -327,7 +322,7 @@ impl std::fmt::Debug for Builder {
     }
 }
 
-/// Returns the default of a node's name: the host's name, cut to the maximum length. Empty if the host has no name.
+/// Returns the default node name: the host name, truncated to the maximum length. Empty if the host has no name.
 fn host_name() -> String {
     let mut name = hostname::get().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     while name.len() > MAX_NAME_LEN {
@@ -336,7 +331,7 @@ fn host_name() -> String {
     name
 }
 
-/// Returns the address to advertise: `wanted` if it is set, otherwise [`Sockets::default_advertise`].
+/// Returns the address to advertise: the configured one if there is one, otherwise [`Sockets::default_advertise`].
 fn advertised(wanted: Option<SocketAddr>, sockets: &Sockets) -> Result<SocketAddr, StartError> {
     let Some(mut addr) = wanted else {
         return sockets.default_advertise().ok_or(StartError::AdvertiseUnknown { bind: sockets.local_addr() });

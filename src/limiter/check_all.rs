@@ -27,9 +27,8 @@ const FEW: usize = 4;
 
 /// Checks a request against several limits at one instant. Either all limits consume permits, or none does.
 ///
-/// If one of the keys is blocked, the request is refused before any limit consumes permits. Limits with an exempt key
-/// are ignored. Limits in shadow mode refuse only blocked keys, and consume permits only if all others admit the
-/// request.
+/// A blocked key refuses the whole request, even in shadow mode. Limits with an exempt key are skipped. Limits in
+/// shadow mode are checked last, and consume permits only if the enforced limits admit the request.
 pub(super) fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'a>>) -> Decision {
     let now = shared.clock.now();
     let mut requests: SmallVec<[Request; FEW]> = SmallVec::new();
@@ -76,7 +75,7 @@ fn controlled(limit: &ScopeLimit<'_>, digest: Digest, now: Timestamp) -> Decisio
     decision
 }
 
-/// Counts an admitted request in every scope, but a refused request only in the scope that refused it.
+/// Updates the statistics. An admission counts in every scope; a refusal counts only in the scope that refused.
 fn note(enforced: &[(&Scope, &[u8])], requests: &[Request], decision: &Decision) {
     for ((scope, key), request) in enforced.iter().zip(requests) {
         if decision.allowed || decision.policy == scope.name() {
@@ -98,8 +97,8 @@ pub(super) fn decide_together<L>(asks: &mut [Ask<'_, L>], scope: impl Fn(&L) -> 
         shared,
         asks.iter().map(|ask| ScopeLimit { scope: scope(ask.limiter), key: ask.key, cost: ask.cost, keep: ask.keep }),
     );
-    // Read the answers one by one after the decision. Concurrent requests may change the numbers in the answers, but
-    // not the decision.
+    // Look up each limit's state for its answer. Concurrent requests may have changed the remaining permits by now, but
+    // the decision stands.
     for ask in asks.iter_mut() {
         let now = |cost| scope(ask.limiter).peek_keeping(ask.key, cost, ask.keep);
         *ask.answer = Some(match all.allowed {
@@ -108,8 +107,8 @@ pub(super) fn decide_together<L>(asks: &mut [Ask<'_, L>], scope: impl Fn(&L) -> 
         });
     }
     if !all.allowed {
-        // The limit that refused the request may have regained permits before its answer was read. The answer then says
-        // that the request is allowed, so replace it with the refusal.
+        // Make sure that the limit that refused also reports a refusal. Its bucket may have refilled between the
+        // decision and the lookup above.
         let refuses = |ask: &Ask<'_, L>| ask.answer.is_some_and(|answer| !answer.allowed);
         let by = |ask: &&mut Ask<'_, L>| scope(ask.limiter).name() == all.policy;
         if let Some(ask) = asks.iter_mut().filter(by).min_by_key(|ask| !refuses(ask)) {

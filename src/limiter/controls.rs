@@ -15,8 +15,8 @@ impl Scope {
     /// marked as [`shadowed`](Decision::shadowed). Use this mode for a soft limit that only warns, or to try a quota on
     /// live traffic.
     ///
-    /// Shadowed requests also consume permits. They can put a key into debt, by at most its burst. Requests for this
-    /// key are marked until the debt is paid back. If shadow mode ends before that, these requests are refused.
+    /// Shadowed requests still consume permits, and can put a key into debt by up to one burst. Until the debt is paid
+    /// back, the key's requests are marked as shadowed, or refused if shadow mode is turned off.
     ///
     /// The setting applies to this node only, so set it on all members.
     ///
@@ -59,8 +59,8 @@ impl Scope {
         self.spec.controls().set_override(key.as_ref(), None);
     }
 
-    /// Fills a key's bucket by [refunding](Self::refund) all missing permits. Other members receive the refund with the
-    /// next regular update; see [`Builder::sync_interval`](crate::Builder::sync_interval).
+    /// Resets a key's bucket to full, as a [refund](Self::refund). Peers receive the refund with the next regular
+    /// update; see [`Builder::sync_interval`](crate::Builder::sync_interval).
     pub fn reset(&self, key: impl AsRef<[u8]>) {
         self.refund(key, u64::MAX);
     }
@@ -68,11 +68,10 @@ impl Scope {
     /// Starts to track the keys that request the most permits. [`top_keys`](Self::top_keys) returns them. `room` is the
     /// maximum number of tracked keys; 0 stops the tracking. Every call discards the previous counts.
     ///
-    /// Tracking is off by default, because it stores the keys themselves. Without tracking, a limiter stores only
-    /// digests of keys. Every key that requests more than 1/`room` of all permits is tracked. Each tracked key takes
-    /// about 200 bytes of memory, in addition to the length of the key. Tracking makes each decision in this scope up
-    /// to a few hundred nanoseconds slower. If several threads decide at the same time, some of their requests are not
-    /// counted.
+    /// Tracking is off by default, because it stores raw keys, whereas a limiter normally stores only their hashes. Any
+    /// key that accounts for more than 1/`room` of the requested permits is tracked. Each tracked key takes about 200
+    /// bytes plus its length, and each decision in this scope takes up to a few hundred nanoseconds longer. Under
+    /// contention between threads, some requests are not counted.
     pub fn track_top_keys(&self, room: usize) {
         self.spec.controls().track(room);
     }
@@ -98,7 +97,7 @@ impl Scope {
         self.spec.controls().top_keys(most)
     }
 
-    /// Returns the override of a key; `None` if it is neither exempt nor blocked.
+    /// Returns whether a key is exempt or blocked; `None` for an ordinary key.
     pub(super) fn override_of(&self, key: &[u8]) -> Option<Override> {
         let controls = self.spec.controls();
         if controls.in_use() { controls.override_of(key) } else { None }
@@ -108,8 +107,8 @@ impl Scope {
         self.override_of(key) == Some(Override::Exempt)
     }
 
-    /// Decides on a request in a scope that has exempt keys, has blocked keys, is in shadow mode, or tracks its top
-    /// keys. The quota admits the request only if at least `keep` permits remain afterwards.
+    /// The slow path of a decision. It handles exempt and blocked keys, shadow mode, and top-key tracking. `keep` is
+    /// the number of permits that the request must leave in the bucket.
     #[cold]
     pub(super) fn controlled(&self, digest: Digest, key: &[u8], cost: u64, keep: u64, now: Timestamp) -> Decision {
         let table = &self.shared.table;
@@ -122,8 +121,8 @@ impl Scope {
         self.concluded(&rule, digest, key, cost, by_quota, now)
     }
 
-    /// Returns the final decision on a request, and adds the request to the counts of the top keys. The quota's
-    /// decision, `by_quota`, is overruled for exempt and blocked keys, and in shadow mode.
+    /// Turns the quota's decision into the final one by applying exemptions, blocks and shadow mode. Also records the
+    /// request for top-key tracking.
     pub(super) fn concluded(
         &self,
         rule: &Rule,
@@ -142,8 +141,7 @@ impl Scope {
         decision
     }
 
-    /// Returns the decision for an exempt or blocked key. For other keys, applies shadow mode to `by_quota`, a decision
-    /// that considers only the quota.
+    /// Overrides the quota's decision if the key is exempt or blocked, or if the scope is in shadow mode.
     pub(super) fn overruled(&self, key: &[u8], by_quota: Decision) -> Decision {
         let limit = by_quota.limit;
         match self.override_of(key) {

@@ -1,4 +1,4 @@
-//! Measures the duration of some of the decisions. Without the feature `metrics`, nothing is measured.
+//! Samples the latency of decisions. Does nothing without the `metrics` feature.
 
 use std::{cell::Cell, collections::VecDeque, time::Duration};
 
@@ -16,8 +16,7 @@ impl Samples {
     /// Maximum number of measurements. If there is no room, a new measurement replaces the oldest one.
     const CAPACITY: usize = if cfg!(feature = "metrics") { 256 } else { 0 };
 
-    /// Adds a measurement. Drops it if another thread uses the queue, so that deciding threads never wait for each
-    /// other. The queue never grows, so a decision allocates nothing.
+    /// Adds a measurement without blocking or allocating. If another thread holds the lock, the measurement is dropped.
     fn put(&self, taken: Duration) {
         let Some(mut waiting) = self.0.try_lock() else { return };
         if waiting.len() == Self::CAPACITY {
@@ -55,8 +54,7 @@ impl Stopwatch {
             decisions.set(decisions.get().wrapping_add(1));
             decisions.get().is_multiple_of(DECISIONS_PER_SAMPLE)
         };
-        // When a thread exits, its counter may be destroyed before the thread's last decision. This decision is then
-        // not measured.
+        // Skip the measurement if the thread is exiting and its thread-local counter is already destroyed.
         let due = DECISIONS.try_with(is_due).unwrap_or(false);
         Self(due.then(|| clock.now()))
     }

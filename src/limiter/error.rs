@@ -6,8 +6,7 @@ use crate::{discovery::DiscoverError, setting::InvalidSetting};
 
 /// The reason why a limiter did not start. No task is left running, and no port stays bound.
 ///
-/// The [`Debug`](fmt::Debug) output is a readable sentence, because a `main` function that returns this error prints
-/// that output.
+/// The [`Debug`](fmt::Debug) output is a readable sentence, because Rust prints it when `main` returns this error.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -20,15 +19,14 @@ pub enum StartError {
         /// The invalid address.
         addr: SocketAddr,
     },
-    /// No address to advertise is set, and the node cannot determine one: it is bound to all addresses, and the system
-    /// has no route to the outside.
+    /// The node cannot determine which address to advertise, so you must set one. This happens if the node is bound to
+    /// a wildcard address and the system has no route to the outside.
     #[error("no address to advertise: `bind` is {bind}, and the system has no route to the outside; set `advertise`")]
     AdvertiseUnknown {
         /// The bound address.
         bind: SocketAddr,
     },
-    /// The address cannot be bound. The source contains the reason. For example, the address is in use, or does not
-    /// belong to this host.
+    /// The address cannot be bound, for example because it is in use or does not belong to this host.
     #[error("cannot bind {addr} for UDP and TCP")]
     Bind {
         /// The address to bind.

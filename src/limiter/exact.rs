@@ -19,13 +19,13 @@ use super::Scope;
 
 /// A scope whose limit is exact, even in a burst of traffic. Created by [`Scope::exact`].
 ///
-/// For each key, one member of the cluster is the *owner*, and decides on the requests of all members. So a decision
-/// takes a round trip to the owner, but no server is needed. After the owner has refused a request, the requesting node
-/// refuses further requests for this key without asking the owner, until enough permits may be available again.
+/// Each key has an *owner*: the member that decides all requests for that key. A decision costs a round trip to the
+/// owner, but needs no central server. Nodes cache the owner's refusals, and do not ask again until the bucket may have
+/// enough permits.
 ///
-/// While members join or leave, two of them may decide on the same key for a moment. The limit is then only as exact as
-/// in a local scope. A local limiter, or a node without peers, decides immediately. All other decisions must be awaited
-/// on a tokio runtime with a timer. If the future of a decision is dropped, the request may still consume permits.
+/// While members join or leave, a key may briefly have two owners. The limit is then approximate, as in an ordinary
+/// scope. A limiter without peers decides immediately. With peers, decisions must be awaited on a tokio runtime with
+/// timers enabled. A request may still consume permits if its future is dropped.
 ///
 /// ```
 /// use std::time::Duration;
@@ -62,16 +62,16 @@ pub enum OnTimeout {
     /// If the owner does not answer in time, this node decides on the request. This is the default setting.
     #[default]
     Decide,
-    /// The request is refused. Even with this setting, the cluster can exceed the quota while members disagree about
-    /// the owner, for example because only some of them reach it.
+    /// The request is refused. The cluster can still exceed the quota while members disagree about who owns a key, for
+    /// example during a partial network failure.
     Refuse,
     /// The caller gets an [`OwnerTimeout`].
     Fail,
 }
 
-/// The owner of a key did not answer in time. If the owner has consumed permits for the request, it refunds them. But
-/// it never refunds a [`charge`](RateLimiter::charge) that brought the key to its maximum debt: the owner does not
-/// record how many permits such a charge consumed.
+/// The owner of a key did not answer in time. The owner refunds any permits that it consumed for the request. The
+/// exception is a [`charge`](RateLimiter::charge) that hit the key's debt limit, because the owner does not record how
+/// much of it was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the owner of the key did not answer within {timeout:?}")]
 pub struct OwnerTimeout {
@@ -96,10 +96,10 @@ impl Scope {
 impl Exact {
     /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms.
     ///
-    /// Choose at least five times the usual round trip between members. Until the owner answers, the request is sent up
-    /// to eight times, so a lost datagram does not cause a timeout. With a shorter timeout, callers wait less while an
-    /// owner is down. If it is too short, healthy owners time out, and the limit is no longer exact. If it is longer
-    /// than a second, an owner under full load may count a repeated request twice.
+    /// Choose at least five times the usual round trip between members. The request is sent up to eight times within
+    /// the timeout, in case datagrams are lost. A shorter timeout makes callers wait less while an owner is down. If it
+    /// is too short, requests to healthy owners time out, and the limit is no longer exact. With a timeout above one
+    /// second, an owner under full load may count a resent request twice.
     ///
     /// # Errors
     ///
@@ -120,7 +120,7 @@ impl Exact {
         self.scope.shared.clock.now()
     }
 
-    /// Applies overrides and shadow mode to `by_quota`, a decision that considers only the quota.
+    /// Turns the quota's decision into the final one by applying exemptions, blocks and shadow mode.
     fn conclude(&self, op: Op, key: &[u8], permits: u64, by_quota: Decision) -> Decision {
         match op {
             Op::Decide { keep } => {
@@ -155,8 +155,8 @@ impl Exact {
                 let retry_after = if state.allowed { Some(self.timeout) } else { state.retry_after };
                 Ok(self.conclude(op, &key, permits, Decision { allowed: false, retry_after, ..state }))
             }
-            // Do not repeat the refund here, because the owner may already have made it. A second refund would return
-            // permits that were used.
+            // Do not fall back to a local refund. The owner may already have applied the refund, and the permits would
+            // then be given back twice.
             (Reply::TimedOut, _, Op::Refund) => Ok(self.scope.peek_n(&key, 0)),
             (Reply::TimedOut | Reply::NoOwner, ..) => Ok(self.scope.perform(op, &key, permits)),
         }

@@ -14,9 +14,9 @@ use super::Limiter;
 pub struct Health {
     /// Whether [`Limiter::ready`] has resolved.
     pub ready: bool,
-    /// The members that this node considers alive, without itself.
+    /// The other members that this node considers alive.
     pub peers: Vec<PeerHealth>,
-    /// The number of addresses in the last non-empty result of discovery, without this node's own address.
+    /// How many peer addresses discovery last found. An empty result leaves this number unchanged.
     pub found: usize,
     /// The number of panics of background tasks, as in [`Stats::panics`](super::Stats::panics). After a panic of the
     /// gossip task, the node rejoins the cluster within seconds. Decisions continue meanwhile.
@@ -24,8 +24,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns whether the node is ready, and was in sync with each peer at least once within the last `time`. The node
-    /// is in sync with a peer while it has all updates from that peer.
+    /// Returns whether the node is ready and lags behind no peer by more than the given time. For example, with 10 s,
+    /// the node must have all updates that its peers published more than 10 s ago.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -39,9 +39,9 @@ impl Health {
         self.ready && self.peers.iter().all(|peer| peer.sync_age.is_some_and(|age| age <= time))
     }
 
-    /// Returns whether this node has no peers although discovery finds other nodes. The node then enforces its limits
-    /// without data from other nodes. The cause may be a network partition, a closed port, a different secret or a
-    /// different cluster name. A node is not isolated if discovery finds no other nodes.
+    /// Returns whether discovery finds other nodes, but this node is connected to none of them. An isolated node
+    /// enforces its limits on its own. Typical causes are a network partition, a closed port, or a mismatched secret or
+    /// cluster name.
     #[must_use]
     pub fn is_isolated(&self) -> bool {
         self.peers.is_empty() && self.found != 0
@@ -63,7 +63,7 @@ impl fmt::Display for Health {
                 MemberState::Alive => "alive",
                 MemberState::Suspect => "suspect",
             };
-            // A member chooses its own name. Escape the name, because it may contain control characters.
+            // Escape the name: it comes from a peer, and may contain control characters.
             write!(f, "\n{} {} {state}, ", member.addr, member.name.escape_debug())?;
             match sync_age {
                 Some(age) => write!(f, "in sync {age:.1?} ago")?,

@@ -21,8 +21,8 @@ use super::{Limiter, Shared};
 /// How often a limiter with peers reports its metrics. Monitoring systems usually collect them at longer intervals.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The values of the last report. The next report adds only the increase since then, so several limiters with the same
-/// name can share a counter.
+/// The counter values as of the last report. Counters are reported as increments, so that limiters with the same name
+/// add up instead of overwriting each other.
 #[derive(Debug, Default)]
 pub(super) struct Reported(Mutex<Known>);
 
@@ -50,7 +50,7 @@ impl Limiter {
     /// |---|---|---|
     /// | `peerlimit_decisions_total` | `scope`, `outcome` | requests that were `allowed`, `refused`, `shadow_refused` (admitted only because the scope is in shadow mode) or `exempt` |
     /// | `peerlimit_decision_seconds` | | histogram of decision times; each thread measures one decision in 1,024 |
-    /// | `peerlimit_keys`, `peerlimit_cells`, `peerlimit_runs` | | current numbers of buckets, G-Counter cells and runs of processes |
+    /// | `peerlimit_keys`, `peerlimit_cells`, `peerlimit_runs` | | current numbers of buckets, G-Counter cells and known runs (each start of a node is a new run) |
     /// | `peerlimit_evictions_total` | `cause` | see [`Evictions`](crate::Evictions) |
     /// | `peerlimit_ready` | | 1 once [`ready`](Self::ready) has resolved, else 0 |
     /// | `peerlimit_members` | | members considered alive, including this node |
@@ -96,8 +96,7 @@ impl Limiter {
 
     fn record_counters(&self, node: &str, stats: Stats) {
         let mut known = self.shared.reported.0.lock();
-        // Store the new values before reporting them. If the recorder panics, the next report does not add the same
-        // increase again.
+        // Store the new values first, so that no increment is reported twice if the recorder panics.
         let before = mem::replace(&mut known.stats, stats);
         for (now, before) in counters(&stats).into_iter().zip(counters(&before)) {
             let (name, label, value) = now;
@@ -185,7 +184,7 @@ fn describe() {
     describe_histogram!("peerlimit_decision_seconds", Unit::Seconds, "Time per decision, measured for one in 1,024");
     describe_gauge!("peerlimit_keys", "Current number of buckets");
     describe_gauge!("peerlimit_cells", "Current number of G-Counter cells");
-    describe_gauge!("peerlimit_runs", "Current number of known runs of processes");
+    describe_gauge!("peerlimit_runs", "Current number of known runs (each start of a node is a new run)");
     describe_counter!("peerlimit_evictions_total", "Evicted buckets and cells, by cause");
     describe_gauge!("peerlimit_ready", "1 once the node is ready, else 0");
     describe_gauge!("peerlimit_members", "Members considered alive, including this node");

@@ -76,8 +76,8 @@ impl Limiter {
     /// Creates a limiter for one process. It decides like a limiter with peers, but needs no network and no async
     /// runtime.
     ///
-    /// It uses at most 64 MiB, which is enough for more than a million keys. If there are more keys, the bucket of a
-    /// new key replaces a bucket that is full again; see [`Builder::max_memory`].
+    /// It uses at most 64 MiB, which is enough for more than a million keys. Beyond that, new keys evict buckets that
+    /// have refilled; see [`Builder::max_memory`].
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -133,9 +133,8 @@ impl Limiter {
         self.default.check_n(key, cost)
     }
 
-    /// Requests `cost` permits for `key`, and consumes them only if at least `keep` permits remain afterwards. Requests
-    /// of low priority thus leave permits to others. In the returned decision, `limit` and `remaining` do not include
-    /// the `keep` permits.
+    /// Makes a low-priority request for `cost` permits. It is admitted only if it leaves at least `keep` permits for
+    /// more important requests. The decision's `limit` and `remaining` exclude this reserve.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -153,9 +152,9 @@ impl Limiter {
     /// Requests one permit for each key. Returns the decisions in the order of the keys. If a key occurs twice, two
     /// permits are requested for it.
     ///
-    /// Each key is decided independently: some requests may be admitted and others refused. This method fetches the
-    /// buckets from memory in parallel. So for buckets outside of the processor's caches, one call is much faster than
-    /// a call of [`check`](Self::check) for each key.
+    /// Each key is decided independently: some requests may be admitted and others refused. If the buckets are not in
+    /// the CPU cache, this is much faster than calling [`check`](Self::check) in a loop, because they are prefetched
+    /// together.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -169,11 +168,11 @@ impl Limiter {
         self.default.check_many(keys)
     }
 
-    /// Requests one permit for each key in its scope, at one instant. Consumes either all of these permits or none.
+    /// Checks a request against several limits atomically. It consumes one permit from each limit, or none at all.
     ///
-    /// Returns the decision of the tightest limit. [`Decision::policy`] is the name of its scope. If any limit refuses,
-    /// the tightest is the one with the longest wait. Otherwise it is the one with the fewest permits left. If `limits`
-    /// is empty, the request is admitted.
+    /// If the request is refused, returns the decision of the limit with the longest wait. If it is admitted, returns
+    /// the decision of the limit with the fewest permits left. [`Decision::policy`] names that limit's scope. An empty
+    /// list admits the request.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -215,9 +214,9 @@ impl Limiter {
 
     /// Waits until a request for `key` is admitted. Its permit is consumed when this method returns, not before.
     ///
-    /// On this node, callers that wait for the same key are admitted in order of arrival. This queue does not include
-    /// calls to [`check`](Self::check), or callers on other nodes. Dropping the future consumes nothing and does not
-    /// delay other callers.
+    /// Callers that wait for the same key on this node are admitted in order of arrival. Calls to
+    /// [`check`](Self::check) and callers on other nodes bypass this queue. Dropping the future consumes nothing and
+    /// does not delay other callers.
     ///
     /// ```
     /// # async fn run(limiter: peerlimit::Limiter) -> Result<(), Box<dyn std::error::Error>> {
@@ -242,17 +241,15 @@ impl Limiter {
         self.default.until_ready(key).await
     }
 
-    /// Waits until a request for `cost` permits of `key` is admitted, then consumes the permits. See
-    /// [`until_ready`](Self::until_ready).
+    /// Waits until `cost` permits are available for `key`, then consumes them. See [`until_ready`](Self::until_ready).
     ///
-    /// `wait` is the longest time to wait, as a `Duration` or a [`Wait`]. While a caller waits for a large cost,
-    /// callers behind it wait too. Otherwise a large request might never be admitted.
+    /// `wait` is the timeout, as a `Duration` or a [`Wait`]. Small requests do not overtake a large one in the queue,
+    /// because they could starve it.
     ///
     /// # Errors
     ///
     /// Returns [`WaitError::Impossible`] immediately if the cost is above the burst. Returns [`WaitError::TooLong`] as
-    /// soon as it is known that the caller would have to wait longer than `wait` allows. Nothing is consumed in either
-    /// case.
+    /// soon as it is clear that the wait would exceed the timeout. Nothing is consumed in either case.
     ///
     /// # Panics
     ///
@@ -266,8 +263,8 @@ impl Limiter {
         self.default.until_ready_n(key, cost, wait).await
     }
 
-    /// Consumes `permits` of `key` for a request that was already admitted, even if fewer permits are available. Use
-    /// this method if the cost is known only after the request.
+    /// Consumes permits unconditionally, even if the key has too few left. Use this if the cost of a request is known
+    /// only after it was admitted.
     ///
     /// The bucket may go into debt, by at most its burst. Requests are refused until the debt is paid back.
     ///
@@ -284,9 +281,8 @@ impl Limiter {
         self.default.charge(key, permits);
     }
 
-    /// Gives back `permits` of `key` that were consumed but not used, at most until the key's bucket is full. Peers
-    /// receive the refund with the next regular update; see [`Builder::sync_interval`]. A refund for a key that
-    /// the limiter does not know does nothing.
+    /// Gives unused permits back to a key's bucket, which never fills beyond its burst. Peers receive the refund with
+    /// the next regular update; see [`Builder::sync_interval`]. Does nothing for an unknown key.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -300,8 +296,8 @@ impl Limiter {
         self.default.refund(key, permits);
     }
 
-    /// Returns the scope `name`: a quota with its own key space, on the same node and port. Scopes with the same name
-    /// on different members share their buckets.
+    /// Returns the scope with the given name. A scope has its own quota and keys, but uses this limiter's node and
+    /// port. All members that create a scope with the same name share its limit.
     ///
     /// The first call for a name creates the scope with `quota`. A later call with a different quota returns the
     /// existing scope unchanged and logs a warning.
@@ -315,8 +311,7 @@ impl Limiter {
         Scope::new(&self.shared, name, quota)
     }
 
-    /// Returns the default scope, which [`allow`](Self::allow), [`check`](Self::check) and the other methods of the
-    /// limiter use.
+    /// Returns the default scope. Methods such as [`allow`](Self::allow) and [`check`](Self::check) use this scope.
     #[must_use]
     pub fn default_scope(&self) -> &Scope {
         &self.default
@@ -325,9 +320,9 @@ impl Limiter {
     /// Waits until this node has received the cluster's state from a peer, or discovery has found no peers. Use this
     /// method for a readiness probe. A local limiter is ready immediately.
     ///
-    /// Before the node is ready, it limits on its own, so each key gets a fresh burst. If peers are found but none
-    /// answers, the node is ready after about two seconds. If the state transfer does not finish, or discovery fails
-    /// completely, it is ready after about ten seconds.
+    /// Until the node is ready, it does not know what its peers have admitted, so every key starts with a full bucket.
+    /// The node stops waiting after about two seconds if no discovered peer answers. It stops after about ten seconds
+    /// if the state transfer does not finish or discovery fails completely.
     pub async fn ready(&self) {
         if let Some(node) = &self.shared.node {
             node.ready().await;
@@ -370,8 +365,8 @@ impl Limiter {
 
     /// Replaces the secrets that encrypt this node's traffic, and waits until the new secrets are in use.
     ///
-    /// The [guide](crate::guide::encryption) describes the steps in which a running cluster replaces its secret, or
-    /// introduces the first one. A restarted node starts with the secrets that its builder was given.
+    /// The [guide](crate::guide::encryption) explains how to rotate the secret of a running cluster, or add a first
+    /// one. The change is not persisted: after a restart, the node uses the secrets passed to its builder.
     ///
     /// Does nothing on a local limiter, or after [`close`](Self::close).
     pub async fn set_secrets(&self, secrets: Secrets) {
@@ -391,8 +386,7 @@ impl Limiter {
     }
 }
 
-/// Returns a new table and its default scope. The scope is created immediately, because it must exist when its first
-/// delta arrives.
+/// Creates a table together with its default scope, which must exist before the first update from a peer arrives.
 fn new_table(max_keys: usize, publish: bool, quota: Quota) -> (Arc<Table>, Arc<ScopeSpec>) {
     let table = Table::new(TableOptions { max_keys, publish, seed: [unguessable_u64(), unguessable_u64()] });
     let default = table.scopes().get_or_add("", quota);

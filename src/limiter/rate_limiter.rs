@@ -13,7 +13,7 @@ use crate::{
 use super::{Limiter, Scope, check_all::decide_together};
 
 impl Scope {
-    // Not inlined, so that `call_now` is small enough to inline. Its callers then do not copy the decision.
+    // Kept out of line so that `call_now` stays small and gets inlined, which saves a copy of the decision.
     #[inline(never)]
     pub(super) fn perform(&self, op: Op, key: &[u8], permits: u64) -> Decision {
         match op {

@@ -12,7 +12,7 @@ use crate::{
 
 use super::{Shared, decision_times::Stopwatch};
 
-/// A named quota with its own key space, on the node of the [`Limiter`](super::Limiter) that created it.
+/// A named quota with its own key space. It shares the node of the [`Limiter`](super::Limiter) that created it.
 ///
 /// Cloning is cheap. The node keeps running as long as a scope exists.
 #[derive(Clone, Debug)]
@@ -56,9 +56,9 @@ impl Scope {
     /// 100 are consumed, 30 are left. If the burst is raised to 200, 130 are left. If it is lowered to 50, none is
     /// left, and the key owes 20. A key never owes more than one burst.
     ///
-    /// Decisions continue meanwhile, and each uses either the old or the new quota. The call visits each key once,
-    /// which takes tens of milliseconds for a million keys. It changes the quota on this node only, so call it on all
-    /// members. To refuse all requests, use [`Quota::refuse_all`].
+    /// Concurrent decisions use either the old or the new quota. The call visits each key once, which takes tens of
+    /// milliseconds for a million keys. It changes the quota on this node only, so call it on all members. To refuse
+    /// all requests, use [`Quota::refuse_all`].
     pub fn set_quota(&self, quota: Quota) {
         self.shared.table.set_quota(&self.spec, quota, || self.shared.clock.now());
     }
@@ -96,11 +96,11 @@ impl Scope {
         decision
     }
 
-    /// Decides on a request, but does not add the decision to the counters of the scope.
+    /// Decides on a request without updating the scope's statistics.
     #[inline(always)]
     pub(super) fn decided(&self, key: &[u8], cost: u64) -> Decision {
         let digest = self.spec.digest(key);
-        // Look up the bucket first. Its memory is then fetched while this thread reads the clock.
+        // Locate the bucket first, so that the CPU prefetches it while the clock is read.
         let place = self.shared.table.place(digest);
         let clock = move || self.shared.clock.now();
         let now = clock();

@@ -35,8 +35,8 @@ async fn peer_of(limiter: &Limiter) -> Limiter {
     peer
 }
 
-/// A thread is interrupted after it has read the clock. Meanwhile, other threads use the key within its quota. If the
-/// interrupted thread then decided with the outdated time, it would refuse a request that is within the quota.
+/// Simulates a thread that is preempted after reading the clock, while other threads keep using the key. Its stale
+/// timestamp must not cause a request within the quota to be refused.
 #[test]
 fn outdated_clock_reading_does_not_cause_a_refusal() {
     let clock = ManualClock::new();
@@ -69,7 +69,7 @@ async fn node_rejoins_after_its_engine_panicked() {
 
     first.shared.node.as_ref().expect("the limiter has a node").panic_in_gossip().await;
     eventually("the panic is reported", || first.health().panics == 1).await;
-    // The node decides and stays ready while gossip restarts.
+    // While gossip restarts, the node stays ready and keeps deciding on requests.
     assert!(first.is_ready());
     assert_eq!(first.check_n("user", 10).remaining, 50);
     assert_eq!(first.peek("unpublished").remaining, 93);

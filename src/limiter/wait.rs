@@ -13,7 +13,7 @@ use super::Scope;
 
 /// How long to wait for permits, and with how much jitter. Jitter is a random delay that is added to each wake-up.
 ///
-/// A `Duration` converts into a `Wait` for at most that duration, without jitter.
+/// A `Duration` converts into a `Wait` with that timeout and no jitter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Wait {
@@ -25,15 +25,15 @@ impl Wait {
     /// Waits as long as necessary.
     pub const FOREVER: Self = Self { most: None, jitter: Duration::ZERO };
 
-    /// Waits at most `most`.
+    /// Waits no longer than the given duration.
     pub const fn at_most(most: Duration) -> Self {
         Self { most: Some(most), jitter: Duration::ZERO }
     }
 
     /// Adds a random delay between zero and `jitter` to each wake-up. Default: no delay.
     ///
-    /// Use jitter if many clients or replicas wait for permits at the same time. They then wake at different times, and
-    /// more of them are admitted at their first attempt. On average, each wait becomes longer by half of `jitter`.
+    /// Use jitter to keep many waiting clients or replicas from waking at once and competing for the same permits. It
+    /// makes the average wait `jitter / 2` longer.
     pub const fn jitter(self, jitter: Duration) -> Self {
         Self { jitter, ..self }
     }
@@ -58,19 +58,19 @@ pub enum WaitError {
         /// The burst: the most permits that one request can get.
         limit: u64,
     },
-    /// The wait would exceed its maximum. Usually this error is returned immediately. It may be returned later if other
-    /// callers wait for the same key, or consume its permits.
+    /// The wait would exceed the caller's timeout. This is usually detected immediately, but may be detected later if
+    /// other callers compete for the same key.
     #[error("the wait would exceed the maximum of {most:?}")]
     TooLong {
         /// The maximum wait that the caller allowed.
         most: Duration,
-        /// Time after which the request would be admitted, if no other request consumes permits first. `None` if other
-        /// callers were still ahead of this one in the queue, because the time is then unknown.
+        /// Time until the request could be admitted, assuming no competing requests. `None` if the caller timed out
+        /// before reaching the head of the queue.
         retry_after: Option<Duration>,
     },
 }
 
-/// How often a waiting caller checks its bucket. A higher quota or a refund can shorten the wait, but does not wake the
+/// How often a waiting caller polls its bucket. Polling is needed because refunds and quota increases do not wake the
 /// caller.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -133,14 +133,14 @@ impl Scope {
             {
                 return Err(WaitError::TooLong { most, retry_after: Some(retry_after) });
             }
-            // Shorten the jitter if the caller would otherwise wait longer than its maximum.
+            // The jitter must not extend the wait past the deadline.
             let rest = deadline.map_or(Duration::MAX, |deadline| deadline.saturating_since(ready));
             self.sleep_until_due(key, cost, ready, random_part_of(wait.jitter).min(rest)).await;
         }
     }
 
-    /// Sleeps until the permits should be available, at `ready`, and then for the random delay `jitter`. Checks the
-    /// bucket regularly, and shortens the sleep if the permits become available before `ready`.
+    /// Sleeps until `ready + jitter`. Polls the bucket meanwhile, and shortens the sleep if the permits become
+    /// available earlier than expected.
     async fn sleep_until_due(&self, key: &[u8], cost: u64, ready: Timestamp, jitter: Duration) {
         let clock = &self.shared.clock;
         let mut due = ready.saturating_add(jitter);
@@ -148,14 +148,14 @@ impl Scope {
             clock.sleep_until(due.min(clock.now().saturating_add(RECHECK_INTERVAL))).await;
             let seen = self.peek_n(key, cost);
             let left = if seen.allowed { Some(Duration::ZERO) } else { seen.retry_after };
-            // The request can never be admitted any more, so waiting is useless. The caller returns the error.
+            // The request has become impossible to admit. Stop sleeping, and let the caller report the error.
             let Some(left) = left else { return };
             due = due.min(clock.now().saturating_add(left).saturating_add(jitter));
         }
     }
 
-    /// Decides on a request. Adds the decision to the counters of the scope only if the request is admitted, because a
-    /// caller that keeps waiting has not been refused yet.
+    /// Tries to admit a request. A failed attempt does not count as a refusal in the statistics, because the caller may
+    /// keep waiting.
     fn passes(&self, key: &[u8], cost: u64) -> Decision {
         let decision = self.decided(key, cost);
         if decision.allowed {

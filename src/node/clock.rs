@@ -1,5 +1,5 @@
 //! The process's clock, and a manual one for tests.
-#![allow(clippy::disallowed_methods, reason = "this is the place that the lint points to")]
+#![allow(clippy::disallowed_methods, reason = "this module wraps the system clock for the rest of the crate")]
 
 use std::{
     fmt,
@@ -26,35 +26,32 @@ enum Source {
     Manual(ManualClock),
 }
 
-/// A monotonic clock that continues while the host sleeps. It combines the operating system's clock with the
-/// processor's counter, which is faster to read.
+/// A monotonic clock that keeps running while the host is suspended. It combines the OS clock with the CPU's counter.
 ///
-/// Reading the operating system's clock takes two to three times as long as reading the counter. But the counter's rate
-/// is only known approximately, and the counter may jump when a virtual machine migrates. The counter therefore only
-/// measures the time since the last reading of the operating system's clock, which is at most a millisecond old. On
-/// processors without such a counter, the crate `quanta` reads the operating system's clock each time.
+/// The counter is two to three times faster to read than the OS clock. But its rate is only known approximately, and it
+/// may jump when a virtual machine migrates. To limit the error, it is resynchronized with the OS clock every
+/// millisecond. On CPUs without such a counter, `quanta` falls back to the OS clock.
 struct System {
     counter: quanta::Clock,
     /// The value of the processor's counter when this clock was created.
     counter_start: u64,
     /// The value of [`uptime`] when this clock was created.
     start: Duration,
-    /// On its own cache line, so that writes to other data do not slow down the threads that read these values.
+    /// Padded to a cache line to avoid false sharing.
     shared: CachePadded<Shared>,
 }
 
 #[derive(Default)]
 struct Shared {
-    /// The operating system's clock minus the processor's counter, in nanoseconds, modulo 2^64.
+    /// The offset to add to the CPU's counter to get the OS clock's time, in nanoseconds (wrapping).
     behind: AtomicU64,
     /// The latest time that any thread has read. Updated only in steps of at least `Clock::LATEST_STEP`.
     latest: AtomicU64,
 }
 
 impl Clock {
-    /// Threads update the shared time `latest` only in steps of at least this many nanoseconds, because frequent writes
-    /// to shared memory would slow all threads down. As a result, the time that [`now`](Self::now) returns can go back
-    /// by up to one step.
+    /// How far the time must advance, in nanoseconds, before a thread updates `Shared::latest`. Updating it on every
+    /// read would cause contention. The trade-off is that [`now`](Self::now) can go backwards by up to this much.
     const LATEST_STEP: u64 = 1_000_000;
 
     /// Returns a clock that starts now and follows the operating system's monotonic clock. The first call in a process
@@ -85,10 +82,10 @@ impl Clock {
         }
     }
 
-    /// Returns the output of `work`, or `None` if `work` is not done before `deadline`.
+    /// Awaits a future until the deadline. Returns `None` on timeout.
     pub(crate) async fn before<T>(&self, deadline: Timestamp, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
-            // `biased` polls `work` first. If `work` is done, its output is returned even after the deadline.
+            // If both branches are ready, prefer the result to the timeout.
             biased;
             done = work => Some(done),
             () = self.sleep_until(deadline) => None,
@@ -107,7 +104,7 @@ impl Clock {
 }
 
 impl System {
-    /// Maximum time between two readings that are treated as simultaneous, in nanoseconds.
+    /// The CPU's counter and the OS clock can be compared only if both are read within this many nanoseconds.
     const MAX_READ_GAP: u64 = 5_000;
 
     #[inline]
@@ -147,9 +144,9 @@ impl fmt::Debug for System {
     }
 }
 
-/// Returns the later of `read` and `latest`. Some clocks jump back, or differ between cores. A thread whose clock is
-/// behind would miss permits that have already returned, and refuse requests. All threads therefore use the latest time
-/// that any of them has read.
+/// Keeps time from going backwards: returns this clock reading, or a later one that any thread has recorded. Some
+/// clocks jump back or differ between cores. A thread whose clock is behind would see too few permits, and wrongly
+/// refuse requests.
 #[inline]
 fn monotonic(latest: &AtomicU64, read: u64) -> u64 {
     // Relaxed ordering: no other data depends on this value. An outdated value is wrong by at most `LATEST_STEP`.
@@ -160,12 +157,11 @@ fn monotonic(latest: &AtomicU64, read: u64) -> u64 {
     read.max(seen)
 }
 
-/// Returns the time of a monotonic clock that continues while the host sleeps.
+/// Reads a monotonic clock that keeps running while the host is suspended.
 ///
-/// Nodes send bucket levels as the number of permits that are missing *now*. If the clock stopped while a host slept,
-/// its node would not notice that permits returned during this time. It would send outdated levels, and the peers would
-/// accept them. On Linux, `Instant` stops during sleep, so `CLOCK_BOOTTIME` is read instead. On other systems `Instant`
-/// is used, whether or not it stops.
+/// If the clock stopped, buckets would not refill during a suspend. After resuming, the node would report them as
+/// emptier than they are, and its peers would adopt that state. On Linux, `Instant` does stop, so `CLOCK_BOOTTIME` is
+/// used instead. Other systems use `Instant` regardless.
 #[cfg(target_os = "linux")]
 fn uptime() -> Duration {
     use nix::time::{ClockId, clock_gettime};
@@ -185,8 +181,8 @@ impl From<ManualClock> for Clock {
     }
 }
 
-/// A clock that stands still until a test advances it, for tests of your own limits. Clones share the same time.
-/// Callers that [wait](crate::Limiter::until_ready) continue when the clock reaches the end of their wait.
+/// A clock for testing your limits. It moves only when you advance it, and its clones share the same time. Advancing it
+/// also wakes [waiting callers](crate::Limiter::until_ready) whose wait is over.
 ///
 /// ```
 /// use peerlimit::{Limiter, ManualClock, Quota};
@@ -214,7 +210,7 @@ impl ManualClock {
         Self::default()
     }
 
-    /// Advances the clock by `by`. The clock stops at its maximum, which is 36 years.
+    /// Advances the clock by the given duration. The time saturates at 36 years.
     pub fn advance(&self, by: Duration) {
         let by = u64::try_from(by.as_nanos()).unwrap_or(u64::MAX);
         // Relaxed ordering: the caller must synchronize with other threads if they have to see the new time.

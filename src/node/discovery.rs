@@ -12,15 +12,15 @@ use crate::discovery::{DynDiscoverer, why_unreachable};
 
 use super::{handle::Status, tasks::catch_panic};
 
-/// How long one discoverer may take for a round. Longer than the longest timeout of a `DnsDiscoverer`.
+/// Timeout for one call to a discoverer. Long enough that a `DnsDiscoverer` always hits its own timeout first.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(70);
 
-/// Calls each of the `discoverers` regularly, with a pause of `interval` between two calls. After each answer, sends
-/// the latest addresses from all discoverers to `found`. A discoverer that fails or hangs does not delay the others,
-/// and is called again after the pause. Returns when the receiver is dropped.
+/// Polls each discoverer at the given interval. Whenever one answers, sends the combined addresses of all discoverers
+/// to the channel. A discoverer that fails or hangs is retried, and does not delay the others. Returns when the
+/// receiver is dropped.
 ///
-/// Sends an empty list only after all discoverers have answered, because a starting node that receives an empty list
-/// does not wait for peers.
+/// An empty list is held back until all discoverers have answered, because it makes a starting node stop waiting for
+/// peers.
 pub(super) async fn find(
     discoverers: Vec<Box<dyn DynDiscoverer>>,
     interval: Duration,

@@ -1,10 +1,9 @@
 //! The driver: the task that connects one gossip engine with sockets, timers and callers.
 //!
-//! The task repeats four steps: carry out the engine's outputs, publish the state that callers can read, handle the
-//! next input, and handle the engine's timeouts that are due. One repetition is called a turn, and does a bounded
-//! amount of work.
+//! Each iteration of its loop is called a turn, and does a bounded amount of work. A turn carries out the engine's
+//! outputs and publishes the node's status. It then handles one input and any expired timers.
 //!
-//! If the engine panics, the node rejoins the cluster as a new run. The table is not affected, and decisions continue.
+//! If the engine panics, the node rejoins the cluster with a new run id. It keeps its buckets, and decisions continue.
 
 use std::{
     collections::HashMap,
@@ -41,22 +40,21 @@ use super::{
     tasks::catch_panic,
 };
 
-/// Maximum number of datagrams received in one turn.
+/// Maximum number of datagrams that the driver receives per loop iteration.
 const DATAGRAMS_PER_TURN: usize = 64;
-/// Maximum number of requests in exact scopes that the driver takes from callers in one turn.
+/// Maximum number of exact-scope requests that the driver dequeues per loop iteration.
 const REQUESTS_PER_TURN: usize = 256;
-/// While this many requests in exact scopes wait for a reply, the driver takes no new ones from the queue.
+/// Maximum number of exact-scope requests in flight. Further requests stay in the queue.
 const MAX_WAITING: usize = 1 << 16;
 /// How long the driver stops accepting connections after an error, for example when the system has no more file
 /// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long the last streams may take to finish after the engine has left the cluster.
 const STREAM_GRACE: Duration = Duration::from_millis(500);
-/// The driver's longest sleep, which is also the interval at which the driver publishes the list of members.
+/// How often the driver publishes the member list. The driver never sleeps longer than this.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
 
-/// How long a node waits after a panic of its engine before it rejoins. The pause limits the load if the same input
-/// makes every new engine panic.
+/// Delay before the engine is restarted after a panic. It prevents a busy loop if every new engine panics too.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// A request from a [`Node`](super::Node) to its driver.
@@ -131,8 +129,7 @@ impl Driver {
         self.discovery.abort();
     }
 
-    /// Replaces the engine with one for a new run. The new engine contacts the known peers and the addresses that
-    /// discovery found last.
+    /// Starts a new engine with a new run id. It contacts the known peers and the most recently discovered addresses.
     async fn restart(&mut self) {
         let peers = mem::take(&mut self.shared.members.lock().peers);
         let members = peers.into_iter().map(|peer| peer.member.addr);
@@ -157,7 +154,7 @@ impl Driver {
 
     async fn drive(&mut self) {
         let (mut streams, mut events) = Streams::new();
-        // A datagram that the socket had no room for. It is sent before all others.
+        // A datagram that could not be sent because the socket's buffer was full. It is retried first.
         let mut blocked: Option<Transmit> = None;
         let mut accept_from = Timestamp::ZERO;
         let mut published = Timestamp::ZERO;
@@ -195,8 +192,7 @@ impl Driver {
             }
             *self.shared.stats.lock() = self.engine.stats();
             if mem::take(&mut crowded) {
-                // While datagrams keep arriving, this task never has to wait. It yields here, because it would
-                // otherwise block all other tasks of a runtime with one thread.
+                // Yield, so that a steady flow of datagrams cannot starve other tasks on a single-threaded runtime.
                 tokio::task::yield_now().await;
             }
 
@@ -233,8 +229,7 @@ impl Driver {
                 }
                 Input::CallerRequests => {
                     for CallerRequest { request, timeout, reply } in requests.drain(..) {
-                        // If the caller has stopped waiting, skip the request. But never skip a refund, because the
-                        // caller does not repeat it.
+                        // Skip requests that the caller has cancelled, except refunds, which would otherwise be lost.
                         if reply.is_closed() && request.op != Op::Refund {
                             continue;
                         }

@@ -4,8 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use crate::{bucket::Timestamp, gossip::Drops};
 
-/// Logs when this node starts to drop frames and when it stops, but does not log each dropped frame. Senders of invalid
-/// frames therefore cannot flood the log.
+/// Logs only when this node starts and stops dropping frames, so that invalid frames cannot flood the log.
 #[derive(Debug, Default)]
 pub(super) struct DropLog {
     /// The source of the last datagram that was dropped.
@@ -15,7 +14,7 @@ pub(super) struct DropLog {
     episode: Option<Episode>,
 }
 
-/// A period in which this node keeps dropping frames, with pauses shorter than [`DropLog::QUIET_PERIOD`].
+/// A period during which this node drops frames. It ends after [`DropLog::QUIET_PERIOD`] without a drop.
 #[derive(Debug)]
 struct Episode {
     /// The counters of dropped frames before this episode of drops began.
@@ -26,10 +25,9 @@ struct Episode {
 /// What to log.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Report {
-    /// This node has begun to drop frames, or now drops frames for another cause too. `causes` omits the causes that
-    /// were already reported in this episode.
+    /// This node has started to drop frames for a new reason. `causes` lists only the new reasons.
     Began { from: Option<SocketAddr>, causes: String },
-    /// An episode of dropped frames has ended. `causes` contains the number of frames dropped in it, by cause.
+    /// This node has stopped dropping frames. `causes` lists how many it dropped for each reason.
     Ended { causes: String },
 }
 
@@ -73,7 +71,7 @@ fn count(drops: &Drops, cause: &str) -> u64 {
     drops.by_cause().find(|(name, _)| *name == cause).map_or(0, |(_, count)| count)
 }
 
-/// Returns how many frames were dropped between two readings of the counters, for each cause that `wanted` accepts.
+/// Formats the increase of each drop counter, as in `unsealed 1, unknown_secret 40`. `wanted` filters the causes.
 fn causes(before: &Drops, after: &Drops, wanted: impl Fn(&str) -> bool) -> String {
     let counts = before.by_cause().zip(after.by_cause()).filter(|((cause, _), _)| wanted(cause));
     let new = counts.map(|((cause, before), (_, after))| (cause, after.saturating_sub(before)));

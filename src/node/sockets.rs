@@ -49,8 +49,7 @@ impl Sockets {
         self.local
     }
 
-    /// Converts an address to the form that a socket bound to `local` needs for sending. Returns `None` if the socket
-    /// cannot reach the address.
+    /// Converts a destination address to the socket's address family. Returns `None` if the socket cannot reach it.
     pub(super) fn reachable(local: SocketAddr, to: SocketAddr) -> Option<SocketAddr> {
         match (local, to) {
             (SocketAddr::V4(_), SocketAddr::V4(_)) | (SocketAddr::V6(_), SocketAddr::V6(_)) => Some(to),
@@ -69,8 +68,8 @@ impl Sockets {
         if !self.local.ip().is_unspecified() {
             return Some(self.local);
         }
-        // Look up the routes to the internet. The two addresses are reserved for documentation (RFC 5737, RFC 3849).
-        // They get no packets, because connecting a UDP socket only looks up the route.
+        // Ask the OS which source address it would use to reach the internet. Connecting a UDP socket sends no packets.
+        // The two destinations are reserved for documentation (RFC 5737, RFC 3849).
         let outside_v4 =
             (SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 9)));
         let v6 = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
@@ -88,8 +87,8 @@ fn source_address(from: SocketAddr, to: SocketAddr) -> io::Result<IpAddr> {
     let socket = std::net::UdpSocket::bind(from)?;
     socket.connect(to)?;
     let ip = socket.local_addr()?.ip();
-    // An IPv6 network may have a router but no prefix. The host then has only a link-local address, which hosts outside
-    // that network cannot reach.
+    // Reject link-local addresses, which are unreachable from other networks. The OS picks one if the IPv6 router
+    // announces no prefix.
     let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     if ip.is_unspecified() || is_link_local { Err(io::ErrorKind::AddrNotAvailable.into()) } else { Ok(ip) }
 }
@@ -107,8 +106,7 @@ fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
 
 fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = new_socket(addr, Type::DGRAM, Protocol::UDP)?;
-    // The system may grant a smaller buffer. Datagrams may then be lost while the driver is busy. Anti-entropy repairs
-    // this.
+    // A smaller buffer is acceptable: if it overflows, anti-entropy recovers the lost updates.
     if let Err(error) = socket.set_recv_buffer_size(UDP_BUFFER) {
         tracing::debug!(%error, "cannot enlarge the receive buffer; keeping its size");
     }

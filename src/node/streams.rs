@@ -31,16 +31,15 @@ pub(super) enum StreamEvent {
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a closed stream waits for the peer to read everything.
 const LINGER: Duration = Duration::from_secs(1);
-/// How long the peer may take to accept a frame.
+/// Timeout for writing one frame.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of events that wait for the driver. When the queue is full, stream tasks stop reading, which slows
 /// their peers down.
 const MAX_EVENTS: usize = 64;
-/// Maximum number of frames that wait in one stream. The engine sends one frame at a time, and sometimes an answer in
-/// addition.
+/// Capacity of a stream's send queue, in frames. The engine normally queues one frame, sometimes plus a reply.
 const MAX_FRAMES: usize = 4;
-/// Maximum number of stream tasks. While there are this many, new streams are refused. The engine keeps far fewer
-/// streams open, but the task of a closed stream continues until the peer has read everything.
+/// Maximum number of stream tasks; further incoming connections are refused. This is far above the engine's limit on
+/// open streams, because a task lingers after its stream is closed.
 const MAX_TASKS: usize = 64;
 
 /// The tasks of all streams. Dropping this value aborts the tasks.
@@ -75,12 +74,12 @@ impl Streams {
         self.spawn(id, MAX_FIRST_FRAME, async move { Ok(stream) });
     }
 
-    /// Returns whether the node has too many tasks. It then accepts no further streams.
+    /// Returns whether the task limit is reached, in which case incoming streams must be refused.
     pub(super) fn is_full(&self) -> bool {
         self.tasks.len() >= MAX_TASKS
     }
 
-    /// Queues a frame. Aborts the stream if the queue is full: the engine should never send so many frames at once.
+    /// Queues a frame. Aborts the stream if the queue is full, which should never happen.
     pub(super) fn send(&mut self, id: StreamId, frame: Bytes) {
         if let Some(open) = self.open.get(&id)
             && open.frames.try_send(frame).is_err()
@@ -107,7 +106,7 @@ impl Streams {
             if let Err(error) = ended
                 && error.is_panic()
             {
-                // Do not report the panic to the engine: the stream's exchange ends at its deadline anyway.
+                // No need to notify the engine: the exchange on this stream will time out.
                 tracing::error!(%error, "stream task panicked");
             }
         }
@@ -173,8 +172,8 @@ async fn run(
         result = &mut read => result,
         result = write => {
             result?;
-            // Read until the peer closes the stream. If this node closed the socket before reading all bytes, it would
-            // reset the connection. The peer would then lose frames that it has not read yet.
+            // Keep reading until the peer closes. Closing a socket with unread data resets the connection, which could
+            // make the peer lose this node's last frames.
             timeout(LINGER, read).await.unwrap_or(Ok(()))
         }
     }

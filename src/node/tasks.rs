@@ -25,8 +25,8 @@ pub(super) async fn catch_panic<T>(task: impl Future<Output = T>) -> Result<T, S
     .await
 }
 
-/// Returns whether the caller is on a tokio runtime with I/O and timers enabled. tokio has no function for this check,
-/// but it panics when disabled I/O or timers are used. This function therefore uses both, and catches the panic.
+/// Returns whether the caller is on a tokio runtime with I/O and timers enabled. tokio has no API for this, so the
+/// function creates a timer and a socket, and checks whether tokio panics.
 pub(crate) fn has_complete_runtime() -> bool {
     let uses_both = || {
         let _timer = tokio::time::sleep(Duration::ZERO);
@@ -34,8 +34,7 @@ pub(crate) fn has_complete_runtime() -> bool {
         socket.set_nonblocking(true)?;
         tokio::net::UdpSocket::from_std(socket)
     };
-    // tokio panics here if timers or I/O are disabled. Ignore other errors: the node reports network errors when it
-    // opens its own sockets.
+    // Only a panic matters here. I/O errors are reported later, when the node binds its real sockets.
     Handle::try_current().is_ok() && catch_unwind(uses_both).is_ok()
 }
 

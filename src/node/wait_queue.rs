@@ -13,12 +13,11 @@ use crate::crdt::Digest;
 /// memory only while callers wait for it.
 #[derive(Debug, Default)]
 pub(crate) struct WaitQueues {
-    /// The semaphore of each queue has one permit, which the caller at the head of the queue holds.
+    /// One semaphore per key, with a single permit. The caller at the head of the queue holds that permit.
     by_key: Mutex<HashMap<Digest, Arc<Semaphore>>>,
 }
 
-/// A caller's place in a queue. Dropping this value removes the caller from the queue, and wakes the next one if the
-/// caller was at the head.
+/// A caller's place in a queue. Dropping it leaves the queue, so that the next caller can move up.
 #[derive(Debug)]
 pub(crate) struct Turn<'q> {
     queues: &'q WaitQueues,
@@ -55,7 +54,7 @@ impl Drop for Turn<'_> {
     fn drop(&mut self) {
         self.permit = None;
         let mut queues = self.queues.by_key.lock();
-        // Each caller in the queue references the semaphore. If only the map references it, the queue is empty.
+        // Remove the queue if it is empty. Every queued caller holds an `Arc`, so a count of 1 means only the map does.
         if queues.get(&self.digest).is_some_and(|queue| Arc::strong_count(queue) == 1) {
             queues.remove(&self.digest);
         }

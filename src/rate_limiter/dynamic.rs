@@ -6,7 +6,7 @@ use crate::bucket::Decision;
 
 use super::{Answer, Op, Policy, RateLimiter};
 
-/// Any [`RateLimiter`] behind a pointer, for lists of different limiters and for limiters chosen by configuration.
+/// A type-erased [`RateLimiter`]. Use it to keep different limiters in one list, or to choose a limiter at run time.
 ///
 /// Clones share the limiter. If the limiter answers immediately, [`call_now`](RateLimiter::call_now) costs one virtual
 /// call and no allocation. If several such limiters apply to a request, they decide one after the other, never
@@ -59,7 +59,7 @@ impl RateLimiter for DynRateLimiter {
     }
 }
 
-/// The object-safe form of [`RateLimiter`]: all limiters have the same error type and the same future type.
+/// The object-safe form of [`RateLimiter`], with boxed errors and futures.
 trait Erased: Send + Sync {
     fn call(&self, op: Op, key: &[u8], permits: u64) -> Answer<DynError>;
     fn call_now(&self, op: Op, key: &[u8], permits: u64) -> Option<Result<Decision, DynError>>;

@@ -1,5 +1,5 @@
-//! The trait of all limiters, whether they gossip with peers, decide locally, or ask a store. Middleware and
-//! combinators accept any limiter with this trait.
+//! The trait that all limiters implement, whether they gossip, decide locally, or use a store. Middleware and
+//! combinators are generic over this trait.
 
 mod dynamic;
 mod reservation;
@@ -42,8 +42,7 @@ pub trait RateLimiter {
     /// The future that resolves to the answer. It borrows neither the key nor the limiter.
     type Deciding: Future<Output = Result<Decision, Self::Error>> + Send + 'static;
 
-    /// Performs the operation `op` on the bucket of `key`, with the given number of permits. The [`Decision`] describes
-    /// the bucket afterwards.
+    /// Applies an operation to the key's bucket. The [`Decision`] describes the bucket after the operation.
     fn call(&self, op: Op, key: &[u8], permits: u64) -> Self::Deciding;
 
     /// Does the same as [`call`](Self::call), but only if the answer is available immediately.
@@ -56,13 +55,12 @@ pub trait RateLimiter {
         None
     }
 
-    /// Decides on several limits at one instant, and writes each answer to [`Ask::answer`]. If all limits admit the
-    /// request, each consumes its cost. If any limit refuses the request, none consumes anything.
+    /// Checks a request against several limits atomically: permits are consumed only if every limit admits the request.
+    /// Each limit's decision is written to its [`Ask::answer`].
     ///
-    /// Returns `false` if the limiter cannot decide immediately, or cannot decide on these limits together. In this
-    /// case, no permits are consumed and no answers are written. The caller then asks the limits one by one. If a limit
-    /// refuses, the caller refunds the permits that earlier limits consumed. The default implementation always returns
-    /// `false`.
+    /// Returns `false`, and changes nothing, if the limiter cannot do this immediately and atomically. The caller then
+    /// checks the limits one by one, and refunds the earlier ones if a later one refuses. The default implementation
+    /// always returns `false`.
     fn decide_all_now(asks: &mut [Ask<'_, Self>]) -> bool
     where
         Self: Sized,
@@ -74,8 +72,8 @@ pub trait RateLimiter {
     /// Returns the name and quota of this limiter.
     fn policy(&self) -> Policy;
 
-    /// Requests `cost` permits for `key`, all or none, and consumes them if the request is admitted. A cost of 0
-    /// consumes nothing.
+    /// Tries to consume `cost` permits for `key`. The request gets all of them or is refused. A cost of 0 consumes
+    /// nothing.
     fn decide(&self, key: &[u8], cost: u64) -> Self::Deciding {
         self.call(Op::Decide { keep: 0 }, key, cost)
     }
@@ -133,23 +131,22 @@ pub trait RateLimiter {
 /// An operation of a [`RateLimiter`] on the bucket of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Op {
-    /// Requests permits, all or none, and consumes them if the request is admitted. Requesting 0 permits consumes
-    /// nothing.
+    /// Tries to consume permits. The request gets all of them or is refused. A cost of 0 consumes nothing.
     Decide {
-        /// The request is admitted only if at least this many permits remain afterwards. Requests of low priority
-        /// thereby leave permits to others. With 0, a request may use the last permit.
+        /// The number of permits to leave for requests of higher priority. A request that would leave fewer is refused.
+        /// With 0, a request may use the last permit.
         ///
-        /// The decision's `limit` and `remaining` do not include these permits. The memcached limiter ignores this
-        /// value. In memcached, refused requests consume permits too, so a refusal would not leave permits to others.
+        /// The decision's `limit` and `remaining` exclude the reserved permits. The memcached limiter ignores `keep`:
+        /// it also charges refused requests, so a refusal would save nothing.
         keep: u64,
     },
-    /// Decides like `Decide`, but consumes nothing. To check whether a request for 3 permits would leave at least 2
-    /// permits in the bucket, ask for 5 permits.
+    /// A dry run of `Decide`, which consumes nothing. There is no `keep` field; add that number to the requested
+    /// permits instead.
     Peek,
     /// Consumes permits for a request that was already admitted, even if fewer permits are available. The bucket may go
     /// into debt, by at most its burst.
     Charge,
-    /// Gives back permits that were consumed but not used, at most until the bucket is full.
+    /// Gives back permits that were consumed but not used. The bucket never fills beyond its burst.
     Refund,
 }
 
@@ -168,8 +165,7 @@ impl Op {
         if let Self::Decide { keep } = self { keep } else { 0 }
     }
 
-    /// Returns the charge or refund that changes the number of consumed permits from `consumed` to `cost`, or `None` if
-    /// these numbers are equal.
+    /// Returns the charge or refund that corrects an estimate to the real cost, or `None` if the estimate was right.
     pub(crate) const fn correction(consumed: u64, cost: u64) -> Option<(Self, u64)> {
         if cost > consumed {
             Some((Self::Charge, cost - consumed))
@@ -181,7 +177,7 @@ impl Op {
     }
 }
 
-/// One of several limits that are decided on together; see [`RateLimiter::decide_all_now`].
+/// One of the limits passed to [`RateLimiter::decide_all_now`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Ask<'a, L> {
@@ -198,8 +194,7 @@ pub struct Ask<'a, L> {
 }
 
 impl<'a, L> Ask<'a, L> {
-    /// Creates a request to `limiter` for `cost` permits of `key`. At least `keep` permits must remain after the
-    /// request.
+    /// Creates an `Ask` from its fields.
     pub fn new(limiter: &'a L, key: &'a [u8], cost: u64, keep: u64, answer: &'a mut Option<Decision>) -> Self {
         Self { limiter, key, cost, keep, answer }
     }
@@ -223,8 +218,8 @@ pub struct Policy {
 pub enum Refill {
     /// Permits return one by one, at the rate of the quota.
     Steady,
-    /// Permits return when the time window in which they were consumed has ended. After an admission, the limiter
-    /// reports when all permits will be available again, but not when the next one will be.
+    /// Permits become available again when their time window ends. For an admitted request, the limiter reports only
+    /// the time until the full reset, not the time until the next permit.
     Window,
 }
 

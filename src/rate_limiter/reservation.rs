@@ -1,4 +1,4 @@
-//! Creates a [`Reservation`]. With it, the caller can later change how many permits a request has consumed.
+//! Builds a [`Reservation`], which lets the caller correct the cost of a request afterwards.
 
 use crate::{bucket::Decision, reservation::Reservation};
 
@@ -11,8 +11,7 @@ pub(crate) struct Consumed<L> {
     pub(crate) permits: u64,
 }
 
-/// Creates one reservation for all limiters in `consumed`. When the reservation is settled, the same cost applies to
-/// each of these limiters.
+/// Creates one reservation that covers several limiters. Settling it applies the same final cost to each of them.
 pub(crate) fn reservation<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<Consumed<L>>) -> Reservation {
     Reservation::new(move |cost| {
         let mut waiting = Vec::new();

@@ -138,8 +138,7 @@ fn reservation_can_be_dropped_outside_of_a_runtime() {
     drop(reserve());
     runtime.block_on(until_remaining(&store, 9));
     assert_eq!(immediate.peek("a").remaining, 9);
-    // After the runtime has ended, the limiter with a store cannot refund the unused permits. The limiter `immediate`
-    // needs no runtime to refund them.
+    // Without a runtime, only the local limiter can still refund. The store's refund is lost.
     let reservations = reserve();
     drop(runtime);
     drop(reservations);

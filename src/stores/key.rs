@@ -1,4 +1,4 @@
-//! The text form of keys on a server.
+//! Encodes keys as text that is safe to send to Redis and memcached.
 
 use std::fmt::Write as _;
 
@@ -8,19 +8,17 @@ use crate::setting::InvalidSetting;
 
 /// Maximum length of a prefix or a limiter's name.
 pub(super) const MAX_NAME: usize = 64;
-/// Maximum length of a key that stays readable. Longer keys are replaced by a digest.
+/// Keys longer than this are hashed; shorter keys can stay readable on the server.
 const MAX_PLAIN_LEN: usize = 64;
-/// Number of digest bytes in the text form of a key. At 160 bits, it is infeasible to find two keys with the same
-/// digest.
+/// Number of SHA-256 bytes kept for a hashed key. At 160 bits, finding a collision is infeasible.
 const DIGEST_BYTES: usize = 20;
 /// Maximum length of the text that [`write`] appends.
 pub(super) const MAX_LEN: usize = 1 + MAX_PLAIN_LEN;
 
-/// Appends the text form of `key` to `out`: at most [`MAX_LEN`] [plain](is_plain) characters.
+/// Appends the encoded key to `out`. The encoding has at most [`MAX_LEN`] characters, all [plain](is_plain).
 ///
-/// A short key of plain characters is written as `=` and the key. Any other key is written as `#` and the first 40
-/// hexadecimal digits of its SHA-256 (FIPS 180-4). Different keys therefore have different texts, even if a client
-/// chooses a key that looks like the digest of another key.
+/// A short, plain key stays readable: `ann` becomes `=ann`. Any other key becomes `#` followed by the first 40 hex
+/// digits of its SHA-256 (FIPS 180-4). The two markers stop a client from posing as another key by sending its hash.
 pub(super) fn write(key: &[u8], out: &mut String) {
     match std::str::from_utf8(key) {
         Ok(plain) if plain.len() <= MAX_PLAIN_LEN && plain.bytes().all(is_plain) => {
@@ -36,8 +34,8 @@ pub(super) fn write(key: &[u8], out: &mut String) {
     }
 }
 
-/// Returns whether a character can be written unchanged: graphic ASCII, but no braces. In a Redis cluster, the text in
-/// braces selects the slot of a key. In memcached, white space ends a key.
+/// Returns whether a byte is safe in a key name: any graphic ASCII character except braces. Braces would select the
+/// slot in a Redis cluster, and whitespace would end the key in memcached.
 fn is_plain(byte: u8) -> bool {
     byte.is_ascii_graphic() && !matches!(byte, b'{' | b'}')
 }

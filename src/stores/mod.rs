@@ -1,4 +1,4 @@
-//! Limiters whose counts are stored on a server that all replicas share, and failover between two limiters.
+//! Limiters that keep their counts on a central server, and failover between two limiters.
 //!
 //! Use a store if other programs share the counts, or if the counts must survive a restart of all replicas. All these
 //! limiters implement [`RateLimiter`](crate::RateLimiter), so the middleware works with each of them.
@@ -7,14 +7,14 @@
 //! |---|---|
 //! | `redis` | a sliding log or a token bucket, on a Redis server or cluster |
 //! | `memcached` | a fixed window, on memcached servers |
-//! | `failover` | any limiter, with a second one that decides while the first one fails |
+//! | `failover` | any limiter, with a fallback that takes over during outages |
 
 #[cfg(any(feature = "redis", feature = "memcached"))]
 mod key;
 #[cfg(any(feature = "redis", feature = "memcached"))]
 mod outage;
 
-/// Valid timeouts of a decision.
+/// The allowed range of a store's `timeout` setting.
 #[cfg(any(feature = "redis", feature = "memcached"))]
 const TIMEOUTS: std::ops::RangeInclusive<std::time::Duration> =
     std::time::Duration::from_millis(1)..=std::time::Duration::from_secs(60);

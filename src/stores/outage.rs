@@ -1,4 +1,4 @@
-//! How the Redis and memcached limiters react to a failing server: log messages, and pauses before they reconnect.
+//! Outage logging and reconnect backoff for the Redis and memcached limiters.
 
 use std::{fmt::Display, time::Duration};
 
@@ -9,20 +9,19 @@ use crate::{
     node::{Clock, unguessable_u64},
 };
 
-/// Returns how long connecting may take if requests have this `timeout`. A server that needs longer to connect is also
-/// too slow to answer requests in time.
+/// Derives the connect timeout from the request timeout. Waiting longer is pointless: such a slow server would not
+/// answer requests in time either.
 pub(super) fn connect_timeout(timeout: Duration) -> Duration {
     (timeout * 4).min(Duration::from_secs(1))
 }
 
-/// Returns the pause before the next attempt to connect, after `failures` earlier failures.
+/// Returns how long to wait before reconnecting, given the number of failures so far.
 pub(super) fn reconnect_pause(failures: u32) -> Duration {
     pause(failures, unguessable_u64())
 }
 
-/// Returns a pause that starts at 10 ms and doubles with each failure, up to 500 ms. A server that has recovered is
-/// therefore used again soon. The pause is shortened by up to a half, depending on `random`, so that clients do not all
-/// reconnect at the same time.
+/// Returns an exponential backoff from 10 ms to 500 ms. The cap is low, so that clients notice a recovery quickly.
+/// Jitter shortens the delay by up to half, so that clients do not all reconnect at the same time.
 fn pause(failures: u32, random: u64) -> Duration {
     let full = Duration::from_millis(10 << failures.min(16)).min(Duration::from_millis(500));
     full.mul_f64(0.5 + random as f64 / u64::MAX as f64 / 2.0)
@@ -38,8 +37,7 @@ pub(super) struct OutageLog {
     outage: Mutex<Option<Outage>>,
 }
 
-/// A period in which requests fail. It ends with the first success that comes at least [`OutageLog::QUIET_PERIOD`]
-/// after the last failure.
+/// A period of failing requests. A success ends it only if nothing has failed for [`OutageLog::QUIET_PERIOD`].
 #[derive(Debug)]
 struct Outage {
     failures: u64,
@@ -47,8 +45,8 @@ struct Outage {
 }
 
 impl OutageLog {
-    /// Minimum time between the last failure and the end of an outage. If only some requests to a store fail, the
-    /// successes in between do not end the outage, so they cause no log messages.
+    /// How long a store must run without failures before an outage counts as over. This keeps intermittent failures
+    /// from flooding the log.
     const QUIET_PERIOD: Duration = Duration::from_secs(10);
 
     pub(super) fn new(store: &'static str, clock: Clock) -> Self {

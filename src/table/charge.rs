@@ -1,4 +1,4 @@
-//! Changes to buckets outside of decisions: updates from peers, costs that become known later, and refunds.
+//! Bucket adjustments: updates from peers, costs charged after admission, and refunds.
 
 use crate::{
     bucket::{Decision, Gcra, Missing, Tat, Timestamp},
@@ -17,12 +17,12 @@ use super::{
 pub struct Charge {
     /// Consumed permits that this node still has to charge to its bucket.
     pub permits: u64,
-    /// The number of permits missing from a peer's bucket at the time `as_of`. If fewer were missing from this node's
-    /// bucket at that time, this node charges the difference.
+    /// How many permits were missing from the peer's bucket at the time of the report. If the local bucket was fuller,
+    /// it is drained to match.
     pub missing: Missing,
     /// The time of the report; never in the future. The `permits` are treated as consumed at this time.
     pub as_of: Timestamp,
-    /// Permits that are not charged, because the bucket may already have refilled since they were consumed.
+    /// Permits that may be too old to charge. They only affect statistics.
     pub uncharged: u64,
 }
 
@@ -38,15 +38,14 @@ impl Charge {
     }
 }
 
-/// Refunds of permits whose admission was already published. Peers have charged these permits, so the refunds must be
-/// published too.
+/// Refunds that must be sent to peers, because the peers were already sent the original charge.
 #[derive(Debug)]
 pub(super) struct Refunds {
     /// Whether this node or a peer has ever made a refund. Relaxed ordering is enough: the flag is only a hint to look
     /// for refunds.
     known: AtomicBool,
-    /// Refunds that are not published yet. If the outbox is full, further refunds are never published. The buckets of
-    /// peers then regain these permits only gradually, at the rate of the quota.
+    /// Refunds waiting to be published. If the outbox is full, new refunds are dropped, and peers regain the permits
+    /// only through the normal refill.
     unpublished: Outbox,
 }
 
@@ -57,10 +56,9 @@ impl Refunds {
 }
 
 impl Table {
-    /// Applies a report from peers to a bucket. Creates the bucket if necessary, but never stores a new full bucket.
+    /// Applies a report from peers to a bucket. Creates the bucket if necessary, unless it would be full anyway.
     pub fn charge(&self, rule: &Rule, digest: Digest, charge: Charge, now: Timestamp) {
-        // Calculate the new TAT in two ways: from the consumed permits, and from the state of a peer's bucket. Both
-        // ways may miss some consumed permits, so use the later TAT.
+        // The permit count and the peer's bucket state can both underestimate usage, so take the stricter result.
         let moved = |gcra: &Gcra, tat| {
             gcra.charge(tat, charge.as_of, charge.permits).max(gcra.raise(tat, charge.as_of, charge.missing))
         };
@@ -90,14 +88,13 @@ impl Table {
         self.grow();
     }
 
-    /// Counts the permits that were admitted beyond the quota, but never charged to a bucket. There are two kinds:
+    /// Updates the statistic of permits that exceeded the quota and are never paid back. There are two kinds:
     ///
-    /// - Permits beyond the debt limit: a bucket is never charged for more.
-    /// - Permits that the other side of a network partition admitted, if the partition lasted longer than a refill. All
-    ///   of them count if this side's bucket is empty, half of them if it is half full, and none if it is full.
+    /// - Permits that would push the bucket past its debt limit.
+    /// - Permits admitted on the other side of a partition that outlasted the refill time. They count fully if the
+    ///   local bucket is empty, by half if it is half full, and not at all if it is full.
     ///
-    /// All other permits beyond the quota are charged: the bucket goes into debt, and refuses requests until the debt
-    /// is paid back.
+    /// Any other excess is paid back: the bucket goes into debt and refuses requests until it recovers.
     fn count_excess(&self, rule: &Rule, before: Tat, charge: &Charge, now: Timestamp) {
         let beyond_debt_limit = rule.gcra.beyond_debt_limit(before, charge.as_of, charge.permits);
         let uncharged = rule.gcra.used_part(before, now, charge.uncharged);
@@ -131,10 +128,10 @@ impl Table {
         rule.state(after, now)
     }
 
-    /// Gives permits back to a bucket, at most until it is full. Returns the resulting state of the bucket.
+    /// Returns permits to a bucket, up to its capacity. The result describes the bucket after the refund.
     ///
-    /// A key without a bucket of its own gets no permits back. Such a key either has all of its permits, or uses
-    /// buckets that it shares with other keys.
+    /// Does nothing if the key has no bucket of its own: either it already has all its permits, or it shares buckets
+    /// with other keys.
     pub fn refund(&self, rule: &Rule, digest: Digest, permits: u64, now: Timestamp) -> Decision {
         let scope = rule.quota_id.scope();
         let chain = self.index.lock(self.place(digest));
@@ -143,7 +140,7 @@ impl Table {
         let (after, given) = rule.gcra.refund(slot.tat(), now, permits);
         slot.set_tat(after);
         self.refunds.known.store(true, Relaxed);
-        // Peers have charged their buckets only for published permits, so publish a refund only for these permits.
+        // Cancel unpublished permits first, since peers have not seen them. Only the rest is published as a refund.
         let published = given - slot.take_back(given);
         drop(chain);
         if published != 0 && self.publishes() {

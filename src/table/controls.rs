@@ -72,8 +72,8 @@ impl Controls {
         self.update_in_use(&overrides);
     }
 
-    /// Starts to count the permits that each key requests, and keeps the counts of the top `room` keys. Discards
-    /// earlier counts. If `room` is 0, stops counting.
+    /// Starts tracking the busiest keys, and discards earlier counts. `room` is the number of keys to keep; 0 turns
+    /// tracking off.
     pub fn track(&self, room: usize) {
         let overrides = self.overrides.write();
         self.top_keys.lock().restart(room);
@@ -81,16 +81,15 @@ impl Controls {
         self.update_in_use(&overrides);
     }
 
-    /// Discards the count of each key. Called when the digests of keys have changed, because the counts are stored by
-    /// digest.
+    /// Resets the per-key counts. They are stored by digest, so a new secret invalidates them.
     pub(super) fn restart_top_keys(&self) {
         let mut top_keys = self.top_keys.lock();
         let room = top_keys.room();
         top_keys.restart(room);
     }
 
-    /// Counts a request if [`Controls::track`] has started a count. If another thread holds the lock, the request is
-    /// not counted, so that no decision waits for the lock.
+    /// Counts a request if [`Controls::track`] has enabled tracking. Skips the request if the lock is contended, so
+    /// that decisions never block here.
     pub fn note(&self, digest: Digest, key: &[u8], cost: u64, decision: &Decision) {
         if self.tracks.load(Relaxed)
             && let Some(mut top_keys) = self.top_keys.try_lock()

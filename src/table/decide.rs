@@ -20,7 +20,7 @@ pub struct Request {
     pub cost: u64,
 }
 
-/// The total cost of all requests for the same bucket in one call of [`Table::decide_all`].
+/// The combined cost that one [`Table::decide_all`] call requests from one bucket.
 struct Demand {
     digest: Digest,
     rule: Rule,
@@ -28,22 +28,21 @@ struct Demand {
     cost: u64,
 }
 
-/// A decision on up to this many requests needs no allocation.
+/// Up to this many requests can be decided together without allocating.
 const FEW: usize = 4;
 
 impl Table {
-    /// The maximum number of times that one decision is repeated. A decision is repeated if its thread was interrupted
-    /// between reading the clock and deciding.
+    /// How many times to retry a decision whose timestamp went stale, for example because the thread was preempted.
     const TRIES: u32 = 8;
 
-    /// Decides on a request of `cost` permits at the time `now`, and consumes them if it is admitted.
+    /// Checks a request against the key's bucket, and consumes `cost` permits if it is admitted.
     #[inline]
     pub fn decide(&self, rule: &Rule, digest: Digest, cost: u64, now: Timestamp) -> Decision {
         self.decide_at(self.place(digest), rule, cost, now, move || now)
     }
 
-    /// Like [`Table::decide`], but takes the result of looking up the digest. `now` is a recent reading of `clock`.
-    /// Before a request is refused, `clock` is read again, because permits may have returned since then.
+    /// Like [`Table::decide`], for a key that was already looked up. `now` may be slightly stale: the clock is read
+    /// again before refusing, in case the bucket has refilled enough in the meantime.
     #[inline(always)]
     pub fn decide_at<'t>(
         &'t self,
@@ -56,10 +55,10 @@ impl Table {
         self.attempt(place, rule, cost, now, clock, Self::TRIES)
     }
 
-    /// Decides on the request, and repeats the decision at most `tries` times; see [`Table::refuse`].
-    // Always inlined, because most callers use only one field of the decision. The compiler can then omit the division
-    // that the other fields need. The cold functions get a copy of the rule, because a reference would force the rule
-    // into memory in every decision.
+    /// Decides on the request. `tries` is the number of retries left; see [`Table::refuse`].
+    // Always inlined, so that the compiler can skip a division when the caller reads only one field of the decision, as
+    // most do. The cold paths take the rule by value, because a reference would force it out of registers on the hot
+    // path too.
     #[inline(always)]
     fn attempt<'t>(
         &'t self,
@@ -100,7 +99,7 @@ impl Table {
         self.attempt(self.place(request.digest), &request.rule, request.cost, now, clock, tries)
     }
 
-    /// Decides on a key that has no bucket, or whose bucket was last changed under another quota.
+    /// The slow path, taken if the key has no bucket yet or the quota has changed.
     #[cold]
     fn decide_slow(
         &self,
@@ -121,7 +120,7 @@ impl Table {
             drop(chain);
             return self.refuse(&rule, digest, cost, tat, clock, tries);
         };
-        // A request of no permits creates no bucket: a missing bucket counts as full.
+        // A zero-cost request needs no bucket, because an absent bucket counts as full.
         if cost != 0 {
             let marks = self.add_bucket(&chain, &rule, digest, admitted, cost, now);
             self.mark(chain, marks);
@@ -130,10 +129,10 @@ impl Table {
         rule.allowed(admitted, now)
     }
 
-    /// Reads the clock again, and refuses the request only if the bucket still has too few permits. `tat` is the TAT
-    /// that the bucket had when the request was last tried.
+    /// Refuses the request, or retries it if a fresh clock reading shows that it would now pass. `tat` is the bucket
+    /// state that the failed attempt saw.
     ///
-    /// The thread may have been interrupted after it last read the clock. Enough permits may have returned since then.
+    /// The retry matters if the thread was preempted after reading the clock, and the bucket refilled meanwhile.
     #[inline(always)]
     fn refuse(
         &self,
@@ -151,8 +150,8 @@ impl Table {
         rule.refused(tat, now, cost)
     }
 
-    /// Returns the rule that applies to the bucket. Read the bucket's TAT only after this call: if the scope's quota
-    /// has changed, the call converts the TAT to the new quota.
+    /// Returns the rule that applies to the bucket. Call this before reading the bucket's TAT, because it rewrites the
+    /// TAT if the quota has changed.
     #[inline]
     pub(super) fn rule_for(&self, slot: &Slot<'_>, rule: &Rule, now: Timestamp) -> Rule {
         if slot.quota_id() == rule.quota_id { *rule } else { self.current_rule(slot, rule, now) }
@@ -174,14 +173,12 @@ impl Table {
         }
     }
 
-    /// Decides on all requests at one instant. If one is refused, no bucket changes. Several requests for the same key
-    /// count as one request for their sum.
+    /// Decides on all requests atomically: if one is refused, no bucket changes. Costs for the same key are added up.
     ///
-    /// Returns the tightest decision. If any request is refused, the tightest decision is the refusal with the longest
-    /// wait. Otherwise, it is the decision with the fewest remaining permits. Returns `None` if there are no requests.
+    /// Returns the refusal with the longest wait or, if all requests pass, the decision with the fewest remaining
+    /// permits. Returns `None` if there are no requests.
     ///
-    /// The groups of all keys are locked during the decision. Before a request is refused, `clock` is read again, as in
-    /// [`Table::decide_at`].
+    /// Holds the locks for all keys while deciding. Reads the clock again before refusing, like [`Table::decide_at`].
     pub fn decide_all(&self, requests: &[Request], clock: impl Fn() -> Timestamp) -> Option<Decision> {
         let mut decision = None;
         for _ in 0..Self::TRIES {

@@ -9,7 +9,7 @@ use super::{QuotaId, Table, group::Slot, index::Chain, sync::atomic::Ordering::R
 /// The position at which a sweep continues. The default is the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SweepPosition {
-    /// The index of the group of buckets at which the next call of [`Table::sweep`] starts.
+    /// The next group for [`Table::sweep`] to visit.
     group: usize,
 }
 
@@ -21,16 +21,16 @@ impl SweepPosition {
 }
 
 impl Table {
-    /// If the group of a new key has no bucket to evict, the search continues in this many further groups.
+    /// How many other groups to search for an evictable bucket if the new key's own group has none.
     const RECYCLE_GROUPS: usize = 8;
 
-    /// Drops the buckets that have been full for at least `idle`. Each call checks about `count` slots, used or free,
-    /// beginning at `from`. Only one group of buckets is locked at a time.
+    /// Drops buckets that have stayed full for the `idle` duration. Each call scans about `count` slots, used or free,
+    /// and locks only one group at a time.
     ///
     /// Returns the position to continue from.
     pub fn sweep(&self, from: SweepPosition, count: usize, idle: Duration, now: Timestamp) -> SweepPosition {
         let full_since = now.saturating_sub(idle);
-        // The clock started less than `idle` ago, so no bucket can have been full for that long.
+        // The clock started too recently for any bucket to have reached the idle timeout.
         if full_since == Timestamp::ZERO {
             return SweepPosition::default();
         }
@@ -42,8 +42,7 @@ impl Table {
             places += chain.places();
             let dropped_here = chain.retain(|slot| !slot.is_evictable(full_since, publishes)) as u64;
             if dropped_here != 0 {
-                // Lower the number of keys before the group is unlocked. Otherwise, the table could seem full to a new
-                // key, although this group has free slots.
+                // Update the key count before unlocking, or a concurrent insert could wrongly find the table full.
                 self.counters.keys.fetch_sub(dropped_here, Relaxed);
                 dropped += dropped_here;
             }
@@ -53,8 +52,8 @@ impl Table {
         if group < len { SweepPosition { group } } else { SweepPosition::default() }
     }
 
-    /// Adds a full bucket for `digest`, which has no bucket yet. Returns `None` if there is no room for the bucket. In
-    /// both cases, the caller must call `Table::grow` after releasing the lock.
+    /// Adds a full bucket for a new key, or returns `None` if there is no room. Either way, the caller must call
+    /// `Table::grow` after releasing the lock.
     pub(super) fn insert<'c>(
         &self,
         chain: &'c Chain<'_>,
@@ -72,10 +71,10 @@ impl Table {
         slot
     }
 
-    /// Returns a slot for a new key, and counts the key. If there is no room, evicts a key that has all its permits, or
-    /// else a key that has at least one permit left.
+    /// Finds a slot for a new key and updates the key count. If there is no room, evicts a bucket, preferably a full
+    /// one.
     ///
-    /// Never evicts a spent bucket, because its key would then be admitted again (see promise P5 in `DESIGN.md`).
+    /// Never evicts an exhausted bucket, because that would reset its key's limit (see promise P5 in `DESIGN.md`).
     fn slot_for_new_key<'c>(&self, chain: &'c Chain<'_>, now: Timestamp) -> Option<Slot<'c>> {
         let (counters, publishes) = (&self.counters, self.publishes());
         let is_full = |slot: &Slot<'_>| slot.is_evictable(now, publishes);
@@ -84,7 +83,7 @@ impl Table {
         if is_below_cap && let Some(slot) = chain.home_slot() {
             return Some(slot);
         }
-        // Even below `max_keys`, evict a key that has all its permits, if possible. This saves memory.
+        // To save memory, reuse the slot of a fully refilled bucket even if the table is below `max_keys`.
         let full = chain.slots().find(&is_full);
         if is_below_cap
             && full.is_none()
@@ -111,8 +110,7 @@ impl Table {
         nearest
     }
 
-    /// Returns a free slot of `chain` for a new key. The caller has dropped another key, so the table stays within its
-    /// limit of keys.
+    /// Returns a free slot for a new key, after the caller has evicted another key to stay within `max_keys`.
     fn slot_after_drop<'c>(&self, chain: &'c Chain<'_>) -> Option<Slot<'c>> {
         let slot = chain.free_slot();
         if slot.is_none() {
@@ -122,9 +120,8 @@ impl Table {
         slot
     }
 
-    /// Searches the next few groups, and drops the first bucket for which `is_evictable` returns `true`. Returns
-    /// whether a bucket was dropped. Skips locked groups: the caller already holds a lock, so waiting for another lock
-    /// could cause a deadlock.
+    /// Tries to evict one bucket from the next few groups, and returns `true` on success. Skips locked groups to avoid
+    /// a deadlock, since the caller already holds a lock.
     fn drop_elsewhere(&self, is_evictable: impl Fn(&Slot<'_>) -> bool) -> bool {
         let len = self.index.len();
         let hand = self.hand.fetch_add(Self::RECYCLE_GROUPS, Relaxed);
@@ -145,7 +142,7 @@ impl Table {
 }
 
 impl Slot<'_> {
-    /// Returns whether the bucket has been full since `full_since` and has no unpublished permits.
+    /// Returns whether the bucket was already full at the given time and has no unpublished permits.
     fn is_evictable(&self, full_since: Timestamp, publishes: bool) -> bool {
         self.is_published(publishes) && self.tat().is_full_since(full_since)
     }

@@ -33,9 +33,9 @@ pub(super) struct Group {
     /// The number of unpublished permits of each bucket. It would saturate only if this node admitted 2^32 permits of
     /// one key between two flushes.
     unpublished: [AtomicU32; SLOTS],
-    /// For each bucket: its [`QuotaId`] and its flag [`URGENT`].
+    /// Each bucket's [`QuotaId`], packed together with its [`URGENT`] flag.
     quota_ids: [AtomicU16; SLOTS],
-    /// The [`CoarseTime`] at which the first unpublished permit of each bucket was admitted.
+    /// When each bucket's oldest unpublished permit was admitted, as a [`CoarseTime`].
     since: [AtomicU8; SLOTS],
     /// From the lowest bit up: whether the group is locked (1 bit), which slots are occupied (4 bits), and the
     /// [`OverflowLink`] to the next overflow group (27 bits).
@@ -57,7 +57,7 @@ impl OverflowLink {
     /// The maximum number of overflow groups that links can address.
     pub(super) const MAX: usize = (1 << (u32::BITS - LINK_SHIFT)) - 1;
 
-    /// Returns a link to overflow group `index`, which is below [`OverflowLink::MAX`].
+    /// Creates a link to an overflow group. `index` must be less than [`OverflowLink::MAX`].
     pub(super) fn to(index: usize) -> Self {
         debug_assert!(index < Self::MAX, "{index}");
         Self(index as u32 + 1)
@@ -85,8 +85,7 @@ impl Group {
         }
     }
 
-    /// Takes the lock. Other threads usually hold the lock for some tens of nanoseconds, but a holder may be
-    /// interrupted.
+    /// Takes the lock. The wait is usually tens of nanoseconds at most, unless the holder is preempted.
     #[inline]
     pub(super) fn lock(&self) {
         if !self.try_lock() {
@@ -98,7 +97,7 @@ impl Group {
     fn lock_contended(&self) {
         let backoff = Backoff::new();
         while !self.try_lock() {
-            // Spins at first, and then yields to other threads. One of them may be the interrupted holder of the lock.
+            // Spin briefly, then yield, so that a preempted lock holder can run.
             backoff.snooze();
         }
     }
@@ -118,8 +117,8 @@ impl Group {
         self.header.store(self.header.load(Relaxed) & !LOCKED, Release);
     }
 
-    /// Returns the slot with this digest whose scope and quota satisfy `is_match`. The digest alone is not enough:
-    /// clients can construct two keys, in different scopes, that have the same digest.
+    /// Finds a bucket by digest. `is_match` must check the scope, because clients can construct keys in different
+    /// scopes that have the same digest.
     #[inline]
     pub(super) fn find(&self, digest: Digest, is_match: impl Fn(QuotaId) -> bool) -> Option<Slot<'_>> {
         let mut matching = 0;
@@ -178,7 +177,7 @@ impl Group {
     }
 }
 
-/// A slot of a group, which holds one bucket. The holder of a `Slot` also holds the group's lock.
+/// A reference to one bucket in a group. Only use it while holding the group's lock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot<'g> {
     group: &'g Group,
@@ -186,12 +185,12 @@ pub(super) struct Slot<'g> {
     at: usize,
 }
 
-/// The marks to set on a group after one of its buckets has changed.
+/// The flags to set on a group so that the gossip task publishes a changed bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct NewMarks {
-    /// Whether to mark the group as dirty, because the bucket now has its first unpublished permits.
+    /// The bucket now has unpublished permits, and had none before.
     pub(super) dirty: bool,
-    /// Whether to mark the group as urgent, because the bucket's unpublished permits have become urgent.
+    /// The bucket now needs to be published immediately.
     pub(super) urgent: bool,
 }
 
@@ -232,7 +231,7 @@ impl Slot<'_> {
         self.group.quota_ids[self.at].load(Relaxed) & URGENT != 0
     }
 
-    /// Puts a full bucket for `digest` into this slot, and overwrites the slot's contents.
+    /// Overwrites this slot with a full bucket for `digest`.
     pub(super) fn fill(&self, quota_id: QuotaId, digest: Digest) {
         let (group, at) = (self.group, self.at);
         group.digests[0][at].store(digest.word(), Relaxed);
@@ -249,7 +248,7 @@ impl Slot<'_> {
         self.group.update_header(|header| header & !(1 << self.at << OCCUPIED_SHIFT));
     }
 
-    /// Copies this bucket into another slot, and overwrites the other slot's contents.
+    /// Overwrites another slot with a copy of this bucket.
     pub(super) fn copy_to(&self, to: &Slot<'_>) {
         to.fill(self.quota_id(), self.digest());
         to.set_tat(self.tat());
@@ -272,7 +271,7 @@ impl Slot<'_> {
         NewMarks { dirty: before == 0, urgent: self.becomes_urgent(after.into(), tat, rule, now) }
     }
 
-    /// Marks the bucket as urgent if `unpublished > remaining / (2 * peers)`. Returns whether this call has marked it.
+    /// Sets the `URGENT` flag if `unpublished > remaining / (2 * peers)`. Returns `true` if the flag is newly set.
     #[inline]
     pub(super) fn becomes_urgent(&self, unpublished: u64, tat: Tat, rule: &Rule, now: Timestamp) -> bool {
         let weight = unpublished.saturating_mul(rule.push_weight);
@@ -284,15 +283,15 @@ impl Slot<'_> {
         true
     }
 
-    /// Removes up to `permits` unpublished permits. Returns the number of removed permits.
+    /// Cancels up to the given number of unpublished permits, and returns how many were cancelled.
     pub(super) fn take_back(&self, permits: u64) -> u64 {
         let unpublished = self.unpublished();
         let taken = permits.min(unpublished);
         // The difference fits into 32 bits, because `unpublished` does.
         self.group.unpublished[self.at].store(u32::try_from(unpublished - taken).unwrap_or(u32::MAX), Relaxed);
         if taken == unpublished {
-            // Clear the flag `URGENT` here, because a flush skips buckets without unpublished permits. While the flag
-            // is set, the bucket cannot wake the gossip task again.
+            // Nothing is left to publish, so no flush will clear the `URGENT` flag. Clear it here, because a stale flag
+            // would stop the bucket from waking the gossip task.
             self.group.quota_ids[self.at].store(self.quota_id().raw(), Relaxed);
         }
         taken
@@ -318,10 +317,10 @@ struct CoarseTime(u8);
 
 impl CoarseTime {
     const UNIT: Duration = Duration::from_millis(16);
-    /// If an age seems to be at least this many units, the subtraction has wrapped around: the time is in the future.
+    /// Ages of this many units or more are treated as negative values that have wrapped around.
     const FUTURE: u8 = 192;
 
-    /// Rounds a timestamp up to a multiple of 16 ms. So a computed age may be too small, but never too large.
+    /// Rounds up to a multiple of 16 ms, so that ages are never overestimated.
     fn of(time: Timestamp) -> Self {
         Self(time.as_nanos().div_ceil(Self::UNIT.as_nanos() as u64) as u8)
     }
@@ -336,7 +335,7 @@ impl CoarseTime {
 
     fn age(self, now: Timestamp) -> Duration {
         let now = (now.as_nanos() / Self::UNIT.as_nanos() as u64) as u8;
-        // `self` is later than `now` if another thread recorded it after the caller read the clock. The age is then 0.
+        // Another thread may have stored a time later than `now`. Treat that as an age of 0.
         let units = now.wrapping_sub(self.0);
         if units >= Self::FUTURE { Duration::ZERO } else { Self::UNIT * u32::from(units) }
     }

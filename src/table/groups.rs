@@ -1,4 +1,4 @@
-//! The memory of groups: an array that grows without moving existing groups, and a pool of overflow groups.
+//! Storage for bucket groups: an array that grows without moving its elements, and a pool of overflow groups.
 
 use super::{
     group::{Group, OverflowLink},
@@ -14,8 +14,7 @@ pub(super) struct Groups {
 type Chunk = [Group; Groups::CHUNK];
 
 impl Groups {
-    /// The number of groups that are allocated together. Such a chunk takes 64 kB, and its allocation takes
-    /// microseconds.
+    /// Groups per allocation. A chunk is 64 kB and takes microseconds to allocate.
     pub(super) const CHUNK: usize = if cfg!(peerlimit_models) { 1 } else { 512 };
 
     /// Returns an array for up to `max_groups` groups. No group is allocated yet.
@@ -64,7 +63,7 @@ impl Overflow {
 
     /// Takes an empty group from the pool. Returns `None` if all groups are in use.
     ///
-    /// The pool's lock ensures that the caller sees everything that was written to the group before it was given back.
+    /// The pool's lock makes the previous user's writes to the group visible to the caller.
     pub(super) fn take(&self) -> Option<OverflowLink> {
         let mut pool = self.pool.lock();
         pool.free.pop().or_else(|| {

@@ -17,18 +17,16 @@ use super::{
     },
 };
 
-/// All groups, organized by linear hashing (Litwin, "Linear hashing: a new tool for file and table addressing", 1980).
+/// A table of bucket groups, based on Litwin, "Linear hashing: a new tool for file and table addressing" (1980).
 ///
-/// Each key has a home group. If that group is full, the key is stored in an overflow group behind it. After every few
-/// new keys, the index adds one home group, which takes over about half of the keys of another home group. So the table
-/// grows by one group at a time, and its memory use has no peaks. Groups are never moved or freed, so a decision can
-/// read them at any time.
+/// Each key hashes to a home group. If that group is full, the key goes into a linked overflow group. The table grows
+/// by splitting one home group every few insertions, which avoids the memory spike of a full rehash. Groups are never
+/// moved or freed, so a decision can read them at any time.
 #[derive(Debug)]
 pub(super) struct Index {
     homes: Groups,
-    /// The number of home groups in use. Each new group takes over keys from an older group. To add a group, a thread
-    /// must hold the mutex `growth` and the lock of that older group. So no thread can move keys out of a group that
-    /// another thread has locked.
+    /// The number of home groups in use. Incrementing it splits a group, and requires both the `growth` mutex and that
+    /// group's lock. Holding a group's lock therefore keeps its keys from moving.
     len: AtomicUsize,
     most: usize,
     overflow: Overflow,
@@ -37,17 +35,17 @@ pub(super) struct Index {
     salt: Salt,
 }
 
-/// The table adds a home group when the average number of keys per home group exceeds this limit. With a limit of 3.5
-/// instead of 3, a key would take 46 bytes instead of 50. But more groups would overflow, so decisions in a table of
-/// 100,000 keys would be a tenth slower.
+/// The load factor: the table grows when it averages more keys than this per home group. Raising it from 3 to 3.5 would
+/// cut memory from 50 to 46 bytes per key. However, more groups would overflow, making decisions a tenth slower at
+/// 100,000 keys.
 const LOAD: usize = if cfg!(peerlimit_models) { 1 } else { 3 };
 
 impl Index {
-    /// The maximum number of overflow groups behind one home group. This limit bounds the cost of a search.
+    /// The maximum number of overflow groups per home group, which bounds the cost of a lookup.
     ///
-    /// Random keys practically never reach the limit. Even if growth is delayed (see [`Index::grow_for`]), a home group
-    /// has at most three times [`LOAD`] keys on average. Fewer than one home group in 10^11 then needs more than eight
-    /// overflow groups. With a maximum of four, about one in 2,000 would run out of room.
+    /// Random keys practically never reach this limit. Even when growth lags behind (see [`Index::grow_for`]), a home
+    /// group averages at most 3 * [`LOAD`] keys. At that load, fewer than one group in 10^11 runs out of room. With a
+    /// limit of four instead of eight, about one in 2,000 would.
     const MAX_CHAIN: usize = if cfg!(peerlimit_models) { 1 } else { 8 };
 
     /// Returns an index with room for `max_keys` keys at [`LOAD`] keys per group.
@@ -87,18 +85,18 @@ impl Index {
         Place { digest, len, home, group }
     }
 
-    /// Locks the home group of a digest. The lock also guards the overflow groups behind the home group.
+    /// Locks a key's home group, and with it the linked overflow groups.
     #[inline]
     pub(super) fn lock<'i>(&'i self, place: Place<'i>) -> Chain<'i> {
         place.group.lock();
         let chain = Chain { home: place.group, number: place.home, index: self };
-        // Another thread may have divided this group since the lookup. That thread raised `len`, the number of home
-        // groups, before it unlocked this group. So under the lock, even a relaxed load sees the new `len`.
+        // Check whether the table has grown since the lookup, which may have moved the key. `Relaxed` is enough,
+        // because a thread that splits this group updates `len` before unlocking it.
         if self.len.load(Relaxed) == place.len { chain } else { self.lock_after_growth(chain, place.digest) }
     }
 
-    /// Returns the locked `chain` if `digest` still belongs to it after the index has grown. Otherwise, unlocks `chain`
-    /// and locks the right chain.
+    /// Handles a table that grew during a lookup. Keeps the current lock if the key has not moved, and otherwise locks
+    /// the key's new group instead.
     #[cold]
     fn lock_after_growth<'i>(&'i self, chain: Chain<'i>, digest: Digest) -> Chain<'i> {
         if home_of(self.salt.hash(digest), self.len.load(Relaxed)) == chain.number {
@@ -108,7 +106,7 @@ impl Index {
         self.lock(self.place(digest))
     }
 
-    /// Locks the home group with the index `home`. Only `divide` may lock a group that is not in use yet.
+    /// Locks a home group by index. Only `divide` may lock a group that is not in use yet.
     #[inline]
     pub(super) fn lock_home(&self, home: usize) -> Chain<'_> {
         let group = self.homes.at(home);
@@ -127,15 +125,13 @@ impl Index {
         loop {
             let len = self.len();
             let mut homes: SmallVec<[usize; FEW]> = hashes.iter().map(|hash| home_of(*hash, len)).collect();
-            // Every thread locks groups in ascending order, so no deadlock is possible. There is one exception: a
-            // thread that divides a group locks the new group first. That is safe, because no other thread can reach
-            // the new group yet.
+            // Lock in ascending order to avoid deadlocks. Only `divide` breaks this order, by locking the new group
+            // first. That is safe, because no other thread can reach the new group yet.
             homes.sort_unstable();
             homes.dedup();
             let chains =
                 Chains { len, salt: self.salt, chains: homes.iter().map(|home| self.lock_home(*home)).collect() };
-            // If the index has grown and a digest has moved to another group, the wrong groups are locked. In that
-            // case, try again.
+            // Retry if the table grew in the meantime and moved one of the keys.
             let now = self.len.load(Relaxed);
             if now == len || hashes.iter().all(|hash| home_of(*hash, now) == home_of(*hash, len)) {
                 return chains;
@@ -143,11 +139,11 @@ impl Index {
         }
     }
 
-    /// If there are too few home groups for `keys` keys, adds at most two, so that no thread has to do all the work.
-    /// The table still grows fast enough, because callers usually add one key per call, and a group holds several keys.
+    /// Grows the table if it is too small for the given number of keys. Adds at most two groups per call, to spread the
+    /// work among threads. That is enough, because callers usually add only one key per call.
     ///
-    /// Calls `moved` for each bucket that moves to a new group, with the number of the new group and the bucket's slot
-    /// there. The new group is locked during the call. The caller of `grow_for` must not hold a lock.
+    /// Calls `moved` with the new group index and slot of each relocated bucket, while that group is locked. The caller
+    /// of `grow_for` must not hold a lock.
     pub(super) fn grow_for(&self, keys: usize, mut moved: impl FnMut(usize, Slot<'_>)) {
         for _ in 0..2 {
             let (len, wanted) = (self.len.load(Relaxed), Self::homes_for(keys).min(self.most));
@@ -156,8 +152,8 @@ impl Index {
             }
             let growing = match self.growth.try_lock() {
                 Some(growing) => growing,
-                // Another thread is already adding groups. Do not wait for that thread while the table has at least two
-                // thirds of the groups that it needs, because new keys still find room.
+                // Another thread is growing the table. There is no need to wait: at two thirds of the target size or
+                // more, new keys still fit.
                 None if wanted <= len + len / 2 => return,
                 // Another thread has fallen far behind in adding groups. Wait for it, or new keys may find no room.
                 None => self.growth.lock(),
@@ -172,7 +168,7 @@ impl Index {
         if new >= self.most {
             return;
         }
-        // The group to divide. It still holds the keys that will belong to the new group.
+        // The group to split. About half of its keys move to the new group.
         let old = new & ((new + 1).next_power_of_two() - 1) >> 1;
         let to = self.lock_home(new);
         let from = self.lock_home(old);
@@ -196,7 +192,7 @@ impl Index {
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'i> {
     digest: Digest,
-    /// The value of [`Index::len`] at the time of the lookup. It determines to which group the digest belongs.
+    /// [`Index::len`] at the time of the lookup, used to detect that the table has grown since.
     len: usize,
     home: usize,
     group: &'i Group,
@@ -212,8 +208,8 @@ impl Place<'_> {
 /// Returns the index of a digest's home group, given the digest's salted hash and the number of home groups.
 #[inline]
 fn home_of(hash: u64, len: usize) -> usize {
-    // The low bits of the hash are the index of a group. If that group does not exist yet, its keys belong to an older
-    // group. The older group's index is the same number without its highest set bit.
+    // The low bits of the hash select the group. If that group does not exist yet, drop the top bit to get the group
+    // that it will be split from.
     let mask = usize::MAX >> ((len - 1) | 1).leading_zeros();
     let home = hash as usize & mask;
     if home < len { home } else { home & mask >> 1 }
@@ -237,18 +233,18 @@ impl Drop for Chain<'_> {
 /// The home groups of a list of digests, all locked.
 #[derive(Debug)]
 pub(super) struct Chains<'i> {
-    /// The value of [`Index::len`] at the time of the lookup. It determines to which group each digest belongs.
+    /// [`Index::len`] at the time of the lookup, needed to map digests to the locked groups.
     len: usize,
     salt: Salt,
-    /// Sorted by number.
+    /// Sorted by home group index.
     chains: SmallVec<[Chain<'i>; FEW]>,
 }
 
-/// [`Chains`] for up to this many digests need no allocation.
+/// [`Chains`] can hold this many locks without allocating.
 const FEW: usize = 4;
 
 impl<'i> Chains<'i> {
-    /// Returns the chain of groups to which `digest` belongs, or `None` if `self` has not locked that chain.
+    /// Returns the chain that `digest` belongs to, if it is among the locked ones.
     pub(super) fn of(&self, digest: Digest) -> Option<&Chain<'i>> {
         let home = home_of(self.salt.hash(digest), self.len);
         let at = self.chains.binary_search_by_key(&home, |chain| chain.number).ok()?;
@@ -266,7 +262,7 @@ impl Chain<'_> {
         self.groups().find_map(|group| group.find(digest, |quota_id| quota_id.scope() == scope))
     }
 
-    /// Returns the bucket of `digest` in this scope, but only if its TAT was calculated with this quota.
+    /// Finds a key's bucket. Returns `None` if there is none, or if the bucket uses a different quota.
     #[inline]
     pub(super) fn find_current(&self, quota_id: QuotaId, digest: Digest) -> Option<Slot<'_>> {
         let here = self.home.find(digest, |found| found == quota_id);
@@ -312,8 +308,8 @@ impl Chain<'_> {
         self.index.overflow.group(link).free_slot()
     }
 
-    /// Drops the buckets for which `keep` returns `false`, and releases the overflow groups that the remaining buckets
-    /// do not need. Returns the number of dropped buckets.
+    /// Drops the buckets that `keep` rejects and returns how many were dropped. Also compacts the chain and releases
+    /// empty overflow groups.
     pub(super) fn retain(&self, mut keep: impl FnMut(Slot<'_>) -> bool) -> usize {
         let mut dropped = 0;
         for slot in self.slots() {

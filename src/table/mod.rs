@@ -1,15 +1,14 @@
 //! The buckets of one node: the hot path.
 //!
-//! The table maps a digest to a bucket, which holds a TAT and a number of unpublished permits. Four buckets form a
-//! group, which occupies two neighbouring cache lines and has a lock of one bit. A decision takes that lock, looks up
-//! the bucket, moves its TAT, and adds the admitted permits to the unpublished ones.
+//! The table maps each key's digest to a bucket, which holds a TAT and a count of permits not yet published to peers.
+//! Buckets are stored in groups of four, each with two cache lines and a one-bit lock. A decision locks the group,
+//! finds the bucket, and updates both values.
 //!
-//! The first unpublished permit after a flush marks the group as dirty. Once a bucket has enough unpublished permits,
-//! its group is also marked as urgent. The gossip task collects permits from marked groups, and applies updates from
-//! peers to the TATs.
+//! A group with unpublished permits is marked dirty. If one bucket accumulates too many, the group is also marked
+//! urgent and is published immediately. The gossip task collects permits from marked groups, and applies updates from
+//! peers to the buckets.
 //!
-//! The table does not store the replicated counts, which are kept in `crdt`. So it can evict a full bucket without
-//! affecting any count.
+//! The replicated counters live in `crdt`, so evicting a full bucket does not affect them.
 //!
 //! | module | holds |
 //! |---|---|
@@ -83,11 +82,9 @@ use sync::{
 pub struct TableOptions {
     /// The maximum number of buckets.
     pub max_keys: usize,
-    /// Whether to record admitted permits for a gossip task. Without such a task, the recorded permits would
-    /// accumulate.
+    /// Whether to record admitted permits for publishing. Enable only if a gossip task drains them, or they pile up.
     pub publish: bool,
-    /// Random bits that only this process knows. They decide where keys are stored, so that clients cannot overfill one
-    /// part of the table.
+    /// A private random seed for the table's hash function, so that clients cannot force collisions.
     pub seed: [u64; 2],
 }
 
@@ -115,12 +112,12 @@ pub struct Table {
     index: Index,
     max_keys: u64,
     scopes: Scopes,
-    /// Whether a gossip task collects admitted permits. Relaxed ordering is enough: the flag changes only once, to
-    /// `false`. If a thread still records permits after that, they are ignored.
+    /// Whether a gossip task collects admitted permits. `Relaxed` is enough: the flag only changes once, to `false`,
+    /// and any permits recorded after that are ignored.
     publish: AtomicBool,
     /// The groups that have a bucket with unpublished permits.
     dirty: Marks,
-    /// The groups that have a bucket with urgent permits. Urgent permits are published before the next regular flush.
+    /// The groups with permits that must be published immediately, ahead of the next regular flush.
     urgent: Marks,
     /// Whether there may be urgent permits. `raise_urgent` sets this flag, and the gossip task clears it.
     any_urgent: CachePadded<AtomicBool>,
@@ -130,9 +127,9 @@ pub struct Table {
     /// Whether any scope has [shared buckets](shared_buckets). Relaxed ordering is enough: decisions on the same key
     /// take the same lock, so each decision sees whether an earlier one has set this flag.
     has_shared_buckets: AtomicBool,
-    /// Permits that this node has admitted for keys that [share buckets](shared_buckets), but has not published yet.
+    /// Unpublished permits of the keys that use [shared buckets](shared_buckets).
     shared_outbox: Outbox,
-    /// The group at which the next search for a bucket to evict begins.
+    /// The group where the next eviction search starts.
     hand: CachePadded<AtomicUsize>,
 }
 
@@ -150,7 +147,7 @@ struct Counters {
 pub struct TableStats {
     /// The current number of buckets.
     pub keys: u64,
-    /// Idle buckets that were evicted because they had all their permits again.
+    /// Buckets that were evicted because they were idle and fully refilled.
     pub idle: u64,
     /// Buckets that were evicted to make room for new keys.
     pub recycled: u64,
@@ -165,8 +162,8 @@ impl Table {
     pub fn new(options: TableOptions) -> Self {
         let max_keys = options.max_keys.max(1);
         let group_limit = Index::homes_for(max_keys);
-        // Nodes that publish digests need the same hash key. Other nodes use a random one, so that clients cannot
-        // construct collisions.
+        // All nodes in a cluster must hash keys the same way. A standalone node uses a random hash key instead, so that
+        // clients cannot construct collisions.
         let digest_key = if options.publish { DigestKey::PUBLIC } else { DigestKey::new(options.seed) };
         Self {
             index: Index::new(max_keys, Salt::new(options.seed)),
@@ -190,7 +187,7 @@ impl Table {
         &self.scopes
     }
 
-    /// Returns the salt that decides where this process stores a digest.
+    /// Returns the salt for this process's hash tables.
     pub fn salt(&self) -> Salt {
         self.index.salt()
     }
@@ -206,24 +203,23 @@ impl Table {
         self.publish.load(Ordering::Relaxed)
     }
 
-    /// Looks up the group of `digest`, and starts to load it into the cache. Call this method well before the decision,
-    /// for example before reading the clock. The decision then waits less for memory.
+    /// Locates a key's group and prefetches it. To hide the memory latency, call this early, for example before reading
+    /// the clock.
     #[inline]
     pub fn place(&self, digest: Digest) -> Place<'_> {
         self.index.place(digest)
     }
 
-    /// Returns how many permits are missing until a bucket is full. The result is for peers, so it does not include
-    /// unpublished permits. Peers will receive these permits as a delta, and must not charge them twice.
+    /// Returns how many permits are missing from a bucket, for reporting to peers. Excludes unpublished permits, which
+    /// peers will receive in a delta and would otherwise charge twice.
     pub fn missing(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Missing {
         self.missing_of_bucket(rule, digest, now).unwrap_or_default()
     }
 
-    /// Like [`Table::missing`], but for a peer that has just joined and has no data about the key. If the key has no
-    /// bucket of its own, returns how many permits are missing from its shared buckets.
+    /// Like [`Table::missing`], but falls back to the shared buckets if the key has no bucket of its own.
     ///
-    /// Other keys use these buckets too, so the result may be too high. Send it only to newcomers: if all members
-    /// exchanged such results, the errors would spread from node to node.
+    /// The result may include other keys' usage. Send it only to new members, which have no data yet. If all members
+    /// exchanged these overestimates, they would spread through the cluster.
     pub fn missing_for_newcomer(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Missing {
         self.missing_of_bucket(rule, digest, now).unwrap_or_else(|| {
             let unpublished = self.shared_outbox.permits_of(rule.quota_id.scope(), digest);
@@ -238,9 +234,9 @@ impl Table {
         Some(rule.gcra.missing_without(slot.tat(), now, slot.unpublished()))
     }
 
-    /// Returns how many permits are [missing](Table::missing) from each bucket in one home group and its overflow
-    /// groups, but skips full buckets. Returns `None` if there is no home group with the index `home`. If the table
-    /// grows while a caller visits all groups in order, some buckets may be reported twice, but none is left out.
+    /// Returns the [missing](Table::missing) permits of each non-full bucket in a home group and its overflow groups,
+    /// or `None` if the index is out of range. Visiting all groups in order never skips a bucket, but may report one
+    /// twice if the table grows meanwhile.
     pub fn levels_of(&self, home: usize, now: Timestamp) -> Option<Vec<(ScopedDigest, Missing)>> {
         if home >= self.index.len() {
             return None;
@@ -256,7 +252,7 @@ impl Table {
         Some(levels.collect())
     }
 
-    /// Returns whether a bucket is full. A missing bucket counts as full.
+    /// Returns `true` if the key's bucket is full or does not exist.
     pub fn is_full(&self, scope: ScopeIndex, digest: Digest, now: Timestamp) -> bool {
         self.index.lock(self.place(digest)).find(scope, digest).is_none_or(|slot| slot.tat().is_full_since(now))
     }
@@ -272,12 +268,12 @@ impl Table {
         }
     }
 
-    /// Adds groups to the index if the current number of keys needs them. The caller must not hold a lock.
+    /// Grows the index if needed. The caller must not hold a lock.
     fn grow(&self) {
         let keys = usize::try_from(self.counters.keys.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
         let mut urgent = false;
         self.index.grow_for(keys, |group, slot| {
-            // The bucket has moved to `group`. If it has unpublished permits, the gossip task must find them there.
+            // Mark the bucket's new group, so that the gossip task still finds the unpublished permits.
             if slot.unpublished() != 0 {
                 self.dirty.set(group);
             }

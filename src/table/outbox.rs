@@ -1,4 +1,4 @@
-//! Unpublished refunds, and unpublished permits of keys that the table has no room for.
+//! Pending updates that are not stored in a bucket: refunds, and permits of keys that did not fit into the table.
 
 use std::{
     collections::BTreeMap,
@@ -14,22 +14,21 @@ type Key = (ScopeIndex, Digest);
 /// Unpublished permits by key.
 #[derive(Debug)]
 pub(super) struct Outbox {
-    /// The maximum number of keys. Permits of further keys are not published.
+    /// The maximum number of keys. Once it is reached, updates for new keys are dropped.
     max_keys: usize,
     state: Mutex<OutboxState>,
 }
 
 #[derive(Debug, Default)]
 struct OutboxState {
-    /// The unpublished permits of each key, and the time at which the first of them were added.
+    /// Each key's unpublished permits, and when the oldest of them was added.
     by_key: BTreeMap<Key, (u64, Timestamp)>,
-    /// The last key that was taken. The next call of [`Outbox::take`] continues after it, so that a steady stream of
-    /// new keys cannot hold back an older key.
+    /// [`Outbox::take`] resumes after this key, so that a steady stream of new keys cannot starve older ones.
     last: Option<Key>,
 }
 
 impl Outbox {
-    /// The lowest and the highest value that `max_keys` can have.
+    /// The inclusive range to which `max_keys` is clamped.
     const MAX_KEYS: [usize; 2] = [1 << 12, 1 << 16];
     /// The maximum number of unpublished permits of one key.
     const MAX_PERMITS: u64 = u32::MAX as u64;

@@ -9,17 +9,17 @@ use super::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-/// One bit for each group of buckets: whether the group has unpublished permits to collect.
+/// A bitmap of the groups that have unpublished permits.
 ///
-/// A thread that adds such permits sets the bit while it holds the group's lock. The collector clears the bit *before*
-/// it takes that lock, so it misses no permits.
+/// Writers set a bit while holding the group's lock. The collector clears the bit *before* taking that lock, so no
+/// update is lost.
 #[derive(Debug)]
 pub(super) struct Marks {
     words: Box<[AtomicU64]>,
 }
 
 impl Marks {
-    /// Number of groups of buckets whose marks fit into one `u64`: one bit per group.
+    /// Groups per word of the bitmap.
     pub(super) const PER_WORD: usize = u64::BITS as usize;
 
     pub(super) fn new(groups: usize) -> Self {
@@ -31,26 +31,26 @@ impl Marks {
     pub(super) fn set(&self, group: usize) {
         let Some(word) = self.words.get(group / Self::PER_WORD) else { return };
         let bit = 1 << (group % Self::PER_WORD);
-        // If the group is already marked, nothing is left to do: the collector will clear the mark, lock the group, and
-        // then find the new permits. The group's lock orders both threads, so `Relaxed` is enough.
+        // Skip the write if the bit is already set: the collector has yet to visit the group, and will find the new
+        // permits. `Relaxed` is enough, because the group's lock synchronizes the two threads.
         if word.load(Ordering::Relaxed) & bit == 0 {
             word.fetch_or(bit, Ordering::Relaxed);
         }
     }
 
-    /// Returns 64 bits. If bit `n` is set, the group `64 * word + n` may have unpublished permits.
+    /// Reads one word of the bitmap. Bit `n` stands for group `64 * word + n`.
     pub(super) fn peek(&self, word: usize) -> u64 {
         self.words.get(word).map_or(0, |word| word.load(Ordering::Relaxed))
     }
 
-    /// Returns the marks of 64 groups as bits, starting with group `64 * word`, and clears these marks.
+    /// Clears one word of the bitmap and returns its previous value.
     pub(super) fn take(&self, word: usize) -> u64 {
         let Some(word) = self.words.get(word) else { return 0 };
         // If no group is marked, avoid the swap: it is slower than a load. `set` explains why `Relaxed` is enough.
         if word.load(Ordering::Relaxed) == 0 { 0 } else { word.swap(0, Ordering::Relaxed) }
     }
 
-    /// Returns the indexes of the marked groups. Bit `n` of `marked` is set if the group `64 * word + n` is marked.
+    /// Converts the set bits in one word of the bitmap to group indices.
     fn groups(word: usize, mut marked: u64) -> impl Iterator<Item = usize> {
         std::iter::from_fn(move || {
             let bit = marked.trailing_zeros() as usize;
@@ -62,16 +62,16 @@ impl Marks {
 }
 
 impl Table {
-    /// Sets the function to call when a key becomes urgent. After one call, the table makes no further calls until
-    /// `drain_urgent` or `drain_dirty` has run. Once set, the function cannot be replaced.
+    /// Registers a callback that fires when a key needs to be published immediately. It does not fire again until
+    /// `drain_urgent` or `drain_dirty` has run. The callback can be set only once.
     pub fn on_urgent(&self, wake: impl Fn() + Send + Sync + 'static) {
         let _already_set = self.wake.set(Box::new(wake));
     }
 
-    /// Takes the unpublished permits of all keys that became urgent since the last drain.
+    /// Takes the permits that must be published immediately.
     pub fn drain_urgent(&self, now: Timestamp, into: &mut Vec<Unpublished>) {
-        // Threads set a mark first, and then `any_urgent`. Acquire pairs with the Release in `raise_urgent`. So if this
-        // drain misses a mark, `any_urgent` becomes `true` again, and the next drain finds the mark.
+        // Acquire pairs with the Release in `raise_urgent`. Writers mark their group before setting `any_urgent`, so if
+        // this drain misses a group, the flag is set again and the next drain finds it.
         if self.any_urgent.swap(false, Ordering::AcqRel) {
             self.collect(&self.urgent, 0, usize::MAX, into, |slot| {
                 slot.is_urgent().then(|| slot.take_unpublished(now))?
@@ -81,17 +81,17 @@ impl Table {
 
     /// Takes the unpublished permits of all keys.
     pub fn drain_dirty(&self, now: Timestamp, into: &mut Vec<Unpublished>) {
-        // The flag must be cleared before the marks are read. A plain store might take effect later, and clear the flag
-        // for a key that has just become urgent. So use a swap with Acquire, as in `drain_urgent`.
+        // Clear the flag before reading the bitmap. This needs an Acquire swap: a plain store could be reordered after
+        // the reads, and erase a wake-up from another thread.
         self.any_urgent.swap(false, Ordering::Acquire);
         self.drain_dirty_from(0, usize::MAX, now, into);
     }
 
-    /// Takes the unpublished permits of buckets, beginning at position `from`, until `into` holds at least `batch_len`
-    /// entries. Returns the position to continue from, or `None` at the end of the table.
+    /// Drains one batch of unpublished permits, stopping once the output has at least `batch_len` entries. Returns the
+    /// position to resume from, or `None` at the end of the table.
     ///
-    /// At the end of the table, also takes the permits of up to `batch_len` keys that got no bucket because the table
-    /// was full. Further such keys wait for the next call, so that they do not delay updates about buckets.
+    /// The last batch also includes up to `batch_len` keys that did not fit into the table. The limit keeps such keys
+    /// from delaying other updates; the rest wait for a later call.
     pub fn drain_dirty_from(
         &self,
         from: usize,
@@ -106,10 +106,10 @@ impl Table {
         next
     }
 
-    /// Clears the marks, then calls `take` for each bucket of the groups that had a mark. Adds the results to `into`.
+    /// Unmarks each marked group, calls `take` on its buckets, and collects the results.
     ///
-    /// `marks` stores the marks of 64 groups per word. `first_word` is the index of the word to start with. Stops once
-    /// `into` has at least `batch_len` entries. Returns the index of the next word, or `None` after the last one.
+    /// Stops once the output has at least `batch_len` entries. Returns the index of the bitmap word to resume from, or
+    /// `None` at the end.
     fn collect(
         &self,
         marks: &Marks,
@@ -141,8 +141,8 @@ impl Table {
         permits
     }
 
-    /// Returns whether a key has become urgent since the last call of `drain_urgent` or `drain_dirty`. A partial drain
-    /// (`drain_dirty_from`) does not change the result.
+    /// Returns whether a key may need to be published immediately. `drain_urgent` and `drain_dirty` reset this flag,
+    /// but `drain_dirty_from` does not.
     pub fn is_urgent(&self) -> bool {
         self.any_urgent.load(Ordering::Acquire)
     }
@@ -155,7 +155,7 @@ impl Table {
         if self.publishes() && cost != 0 { slot.add_unpublished(cost, tat, rule, now) } else { NewMarks::default() }
     }
 
-    /// Sets the given marks of a locked group, and releases the group's lock.
+    /// Marks a group as dirty or urgent, as requested, and unlocks it.
     #[inline]
     pub(super) fn mark(&self, chain: Chain<'_>, marks: NewMarks) {
         self.set_marks(chain.number(), marks);
@@ -166,7 +166,7 @@ impl Table {
         }
     }
 
-    /// Sets the given marks of a group. The caller holds the group's lock.
+    /// Marks a group as dirty or urgent, as requested. The caller must hold the group's lock.
     #[inline]
     pub(super) fn set_marks(&self, group: usize, marks: NewMarks) {
         if marks.dirty {
@@ -179,8 +179,8 @@ impl Table {
 
     #[cold]
     pub(super) fn raise_urgent(&self) {
-        // Release pairs with the Acquire in `drain_urgent`. Only a change of the flag wakes the task, so many keys that
-        // become urgent together cause only one wake-up.
+        // Release pairs with the Acquire in `drain_urgent`. Wake the task only if the flag was clear, to avoid one
+        // wake-up per key.
         if !self.any_urgent.swap(true, Ordering::AcqRel)
             && let Some(wake) = self.wake.get()
         {

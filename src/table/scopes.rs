@@ -24,10 +24,9 @@ use super::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ScopeIndex(u16);
 
-/// The scope of a bucket, and the quota with which the bucket's TAT was calculated.
+/// Identifies a bucket's scope, and which of the scope's last four quotas the bucket uses.
 ///
-/// Under another quota, the same TAT would mean a different number of missing permits. So each bucket stores which of
-/// the scope's last four quotas applies to its TAT.
+/// Each bucket stores this id because its TAT can only be interpreted with the quota that produced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaId(u16);
 
@@ -78,13 +77,13 @@ pub struct ScopeSpec {
     hasher: ScopeHasher,
     /// The current [`Rule`] of this scope, without its `name`.
     rule: SharedWords<{ Rule::WORDS }>,
-    /// The refill time of one permit, in ticks, for each of the latest quotas. Indexed by `QuotaId::generation`.
+    /// The refill interval, in ticks, of each recent quota. Indexed by `QuotaId::generation`.
     ///
-    /// Relaxed ordering is enough. An entry is written before any bucket refers to it, and buckets are written and read
-    /// only under the lock of their group. So a thread that reads a bucket also sees its entry.
+    /// `Relaxed` is enough: an entry is written before any bucket refers to it, and the bucket's group lock makes the
+    /// write visible to readers.
     intervals: [AtomicU64; QuotaId::GENERATIONS],
-    /// The quota as the caller specified it. It has no lock, because the middleware reads it for each request.
-    /// A writer must hold the write lock of `Scopes::inner`.
+    /// The quota as the caller specified it. Reads are lock-free, because the middleware reads it on every request.
+    /// Writers must hold the write lock on `Scopes::inner`.
     quota: SharedWords<4>,
     controls: Controls,
     tally: Tally,
@@ -92,10 +91,10 @@ pub struct ScopeSpec {
     shared_buckets: OnceLock<SharedBuckets>,
 }
 
-/// The settings of a scope, in the form that decisions use.
+/// A snapshot of a scope's settings, precomputed for fast decisions.
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
-    /// The scope and its current quota, in the form that buckets store.
+    /// Identifies the scope and its current quota.
     pub quota_id: QuotaId,
     /// The quota, converted to ticks.
     pub gcra: Gcra,
@@ -128,7 +127,7 @@ impl Rule {
         self.push_weight != 0
     }
 
-    /// Returns a stricter rule for requests that must leave at least `permits` in the bucket.
+    /// Returns a stricter rule that keeps the given number of permits in reserve.
     #[must_use]
     pub fn keeping(self, permits: u64) -> Self {
         Self { gcra: self.gcra.keeping(permits), ..self }
@@ -146,7 +145,7 @@ impl Rule {
         self.gcra.refused(tat, now, cost).by(self.name)
     }
 
-    /// Returns the state of the bucket, in the form of a decision on a request with a cost of 0.
+    /// Returns the bucket's state as the decision that a zero-cost request would get.
     pub(super) fn state(&self, tat: Tat, now: Timestamp) -> Decision {
         self.gcra.state(tat, now).by(self.name)
     }
@@ -196,19 +195,18 @@ impl ScopeSpec {
         &self.tally
     }
 
-    /// Returns the current settings of this scope, in the form that decisions use.
+    /// Returns a snapshot of the scope's current settings.
     #[inline(always)]
     pub fn rule(&self) -> Rule {
         Rule::from_words(self.rule.read(), self.name)
     }
 
-    /// Returns the refill time of one permit, in ticks, under the quota that `quota_id` identifies.
+    /// Returns the refill interval of the given quota, in ticks.
     pub(super) fn interval_of(&self, quota_id: QuotaId) -> u64 {
         self.intervals[quota_id.generation()].load(Relaxed)
     }
 
-    /// Returns the shared buckets for keys that the table has no room for. These buckets are created when the first
-    /// such key is used.
+    /// Returns the lazily created buckets that keys share when the table is full.
     pub(super) fn shared_buckets(&self) -> &OnceLock<SharedBuckets> {
         &self.shared_buckets
     }
@@ -217,9 +215,9 @@ impl ScopeSpec {
 /// The scopes of one node. Scopes are never removed, so an index stays valid.
 #[derive(Debug)]
 pub struct Scopes {
-    /// The hash key for key digests while no secret is set.
+    /// The hash key to use while no secret is set.
     default_key: DigestKey,
-    /// A thread that changes the rule of a scope holds this lock for writing.
+    /// Changing a scope's rule requires the write lock.
     inner: RwLock<Inner>,
     /// A thread that changes a quota holds this lock until all buckets are converted to the new quota.
     changing: Mutex<()>,
@@ -240,8 +238,8 @@ impl Inner {
     fn rule(&self, quota: &Quota, quota_id: QuotaId, name: &'static str) -> Rule {
         let (seen, all) = self.share;
         let gcra = Gcra::new(quota).with_share(seen, all);
-        // A key is urgent once `2 * peers * unpublished > remaining`. Both sides of this inequality are multiplied by
-        // the refill time of one permit, because buckets store times instead of permits.
+        // A key is published immediately once `2 * peers * unpublished > remaining`. Buckets measure permits in time,
+        // so scale the factor by the refill interval.
         let push_weight = (self.peers as u64).saturating_mul(2).saturating_mul(gcra.interval());
         Rule { quota_id, gcra, push_weight, name }
     }
@@ -312,8 +310,7 @@ impl Scopes {
 
     /// Replaces the quota of a scope. Returns `None` if the scope already has that quota.
     ///
-    /// The caller must hold the returned guard until all buckets are converted to the new quota. Until then, the guard
-    /// prevents other threads from changing a quota.
+    /// The returned guard blocks other quota changes. Hold it until all buckets are converted to the new quota.
     pub(super) fn set_quota(&self, spec: &ScopeSpec, quota: Quota) -> Option<MutexGuard<'_, ()>> {
         let changing = self.changing.lock();
         let inner = self.inner.write();
@@ -344,9 +341,9 @@ impl Scopes {
         }
     }
 
-    /// Sets the number of `peers`, and of `missed` members, which disappeared without a leave message. Missed members
-    /// may still admit requests, so this node uses only `(peers + 1) / (peers + 1 + missed)` of each quota, also in
-    /// scopes that are added later.
+    /// Updates the cluster size. `missed` is the number of members that disappeared without a leave message. They may
+    /// still be admitting requests, so this node scales all current and future quotas by
+    /// `(peers + 1) / (peers + 1 + missed)`.
     pub fn set_peers(&self, peers: usize, missed: usize) {
         let seen = u32::try_from(peers).unwrap_or(u32::MAX).saturating_add(1);
         let mut inner = self.inner.write();
@@ -359,18 +356,17 @@ impl Scopes {
 }
 
 impl Table {
-    /// Replaces the quota of a scope. Each bucket keeps its number of missing permits, up to the debt limit of the new
-    /// quota.
+    /// Replaces the quota of a scope. Consumed permits carry over, up to the new quota's debt limit.
     ///
-    /// Decisions use either the old or the new quota, and never wait for the change. The change visits the whole table,
-    /// which takes about as long as a sweep.
+    /// This scans the whole table, which takes about as long as a sweep. Concurrent decisions do not wait for the scan;
+    /// they use either the old or the new quota.
     ///
-    /// The change may have to wait for an earlier change. So `clock` is read only after the change has begun, and again
-    /// for each group. With an outdated time, too many permits would count as missing.
+    /// Takes a clock rather than a timestamp, because the call may block behind another quota change. A stale time
+    /// would make the buckets look emptier than they are.
     pub fn set_quota(&self, spec: &ScopeSpec, quota: Quota, clock: impl Fn() -> Timestamp) {
         let Some(_changing) = self.scopes.set_quota(spec, quota) else { return };
-        // A decision converts only its own bucket to the new quota. Convert all others here, because a scope remembers
-        // only its last four quotas. A bucket with an older quota could not be converted.
+        // Convert all buckets now rather than on their next use. A scope remembers only its last four quotas, so an
+        // idle bucket could otherwise become impossible to convert.
         let mut home = 0;
         // Groups that are added during the loop come last, so the loop visits them too.
         while home < self.index.len() {
@@ -383,8 +379,8 @@ impl Table {
         }
     }
 
-    /// Converts the bucket to the scope's current quota, and returns the current rule. Called if the quota has changed
-    /// since the bucket was last used, or since the caller read `rule`.
+    /// Converts the bucket to the scope's current quota, and returns the current rule. Called when a quota change has
+    /// made either the bucket or the caller's rule stale.
     #[cold]
     pub(super) fn current_rule(&self, slot: &Slot<'_>, rule: &Rule, now: Timestamp) -> Rule {
         let Some(spec) = self.scopes.get(rule.quota_id.scope()) else {

@@ -1,4 +1,4 @@
-//! Shared buckets. They limit the keys for which the table has no room. Several keys share each bucket.
+//! Fallback rate limiting for keys that do not fit into the table. Several keys share each bucket.
 
 use std::time::Duration;
 
@@ -17,13 +17,12 @@ use super::{
 /// A count-min sketch (Cormode and Muthukrishnan 2005) with conservative update (Estan and Varghese 2002) that holds
 /// theoretical arrival times (TATs) instead of counts.
 ///
-/// A key has one bucket in each row, and shares it with other keys. The other keys can make the bucket too strict for
-/// this key, but never too generous. So the least strict of the key's buckets decides: the one with the earliest TAT.
-/// No key gets more than its quota. A key gets less only if other keys use all of its buckets.
+/// Each key maps to one bucket per row. Collisions can only make a bucket emptier, so the key's fullest bucket (the
+/// earliest TAT) is the best estimate. A key never exceeds its quota, and gets less only if it collides with other keys
+/// in every row.
 #[derive(Debug)]
 pub(super) struct SharedBuckets {
-    /// `ROWS` rows of buckets, one after the other. Accesses need only relaxed memory ordering: decisions on the same
-    /// key take the same lock, so each decision sees the TATs that earlier ones have stored.
+    /// The buckets in row-major order. `Relaxed` is enough, because decisions on the same key take the same lock.
     buckets: Box<[AtomicU64]>,
 }
 
@@ -41,8 +40,8 @@ impl SharedBuckets {
 
     /// Returns the earliest theoretical arrival time (TAT) among a key's buckets. `hash` is the key's salted hash.
     ///
-    /// A TAT beyond `limit` comes from an earlier quota, and would make the bucket refuse requests for too long. A
-    /// bucket with such a TAT is therefore reset to full.
+    /// A TAT later than `limit` is left over from an earlier quota and would block requests for too long, so that
+    /// bucket is reset to full.
     pub(super) fn tat(&self, hash: u64, limit: Tat) -> Tat {
         let present = |bucket: &AtomicU64| {
             let tat = Tat::from_raw(bucket.load(Relaxed));
@@ -56,18 +55,18 @@ impl SharedBuckets {
         self.buckets_of(hash).map(present).min().unwrap_or_default()
     }
 
-    /// Stores a key's new TAT in all buckets of the key that have an earlier TAT. `hash` is the key's salted hash.
+    /// Raises each of the key's buckets to at least the given TAT. `hash` is the key's salted hash.
     pub(super) fn raise(&self, hash: u64, tat: Tat) {
         self.buckets_of(hash).for_each(|bucket| {
             bucket.fetch_max(tat.raw(), Relaxed);
         });
     }
 
-    /// Returns the key's bucket in each row of the sketch. The low bits of the hash alone cannot determine the
-    /// positions, because all keys in a group of the table have the same low bits.
+    /// Returns the key's bucket in each row. The hash is remixed first, because keys that overflow from the same group
+    /// all have the same low bits.
     fn buckets_of(&self, hash: u64) -> impl Iterator<Item = &AtomicU64> {
-        // One odd multiplier per row, from SplitMix64 and similar hash functions. Each multiplier distributes the keys
-        // over the buckets in a different way.
+        // Each row uses its own odd multiplier, so that keys collide differently in each row. The constants come from
+        // SplitMix64 and similar hash functions.
         const MULTIPLIERS: [u64; SharedBuckets::ROWS] =
             [0x9e37_79b9_7f4a_7c15, 0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb, 0xd6e8_feb8_6659_fd93];
         let row_length = self.buckets.len() / Self::ROWS;
@@ -79,12 +78,11 @@ impl SharedBuckets {
 }
 
 impl Table {
-    /// A shared bucket is reset if its TAT exceeds the maximum of the current quota by more than this tolerance. A
-    /// concurrent decision may have read the clock slightly later, and so stored a TAT above the maximum.
+    /// How far a shared bucket's TAT may exceed the quota's maximum before it is reset as stale. This allows for other
+    /// threads that read the clock slightly later.
     const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
-    /// Returns the TAT of a key that has no bucket of its own. The TAT comes from the shared buckets of the scope. If
-    /// the scope has none, it is the TAT of a full bucket.
+    /// Looks up a key's TAT in the scope's shared buckets. Returns `Tat::FULL` if the scope has none.
     pub(super) fn shared_tat(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Tat {
         if !self.has_shared_buckets.load(Relaxed) {
             return Tat::FULL;
@@ -95,9 +93,8 @@ impl Table {
         shared.map_or(Tat::FULL, |shared| shared.tat(self.salt().hash(digest), limit))
     }
 
-    /// Stores the TAT of a key that has no bucket yet. The TAT goes into a new bucket, or into shared buckets if there
-    /// is no room. `admitted` is the number of permits that this node has just admitted for the key. After releasing
-    /// the lock, the caller must call `Table::grow`.
+    /// Creates a bucket with the given TAT, or falls back to the shared buckets if there is no room. `admitted` is the
+    /// number of permits to publish. The caller must call `Table::grow` after releasing the lock.
     pub(super) fn add_bucket(
         &self,
         chain: &Chain<'_>,

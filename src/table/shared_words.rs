@@ -1,4 +1,4 @@
-//! 64-bit words that one thread replaces while other threads read them.
+//! An array of `u64`s that can be replaced atomically and read without locking.
 
 use super::sync::atomic::{
     AtomicU64,
@@ -6,14 +6,13 @@ use super::sync::atomic::{
     fence,
 };
 
-/// Several words that are replaced together, by one thread at a time. Readers never see a mixture of old and new words.
+/// A double-buffered seqlock for an array of `u64`s. It allows one writer at a time, and reads are never torn.
 ///
-/// There are two copies of the words. Readers use one copy while a writer fills the other copy. After that, the writer
-/// directs readers to the new copy. So no reader waits for a writer that was interrupted. If the words are replaced
-/// during a read, the reader starts again.
+/// The writer fills the inactive copy and then makes it the active one, so a preempted writer never blocks readers. A
+/// reader retries if the copies are switched while it is reading.
 #[derive(Debug)]
 pub(super) struct SharedWords<const N: usize> {
-    /// The number of calls to `write` so far. The lowest bit of this number selects which of the two copies to read.
+    /// The number of writes so far. Its lowest bit selects the active copy.
     version: AtomicU64,
     places: [[AtomicU64; N]; 2],
 }
@@ -27,12 +26,12 @@ impl<const N: usize> SharedWords<N> {
     #[inline(always)]
     pub(super) fn read(&self) -> [u64; N] {
         loop {
-            // Acquire pairs with the Release in `write`: the copy was filled before readers were directed to it.
+            // Acquire pairs with the Release in `write`, so the active copy is seen fully written.
             let version = self.version.load(Acquire);
             let place = &self.places[(version & 1) as usize];
             let words = std::array::from_fn(|at| place[at].load(Relaxed));
-            // Pairs with the fence in `write`: if one of these words comes from a later `write`, the second load of
-            // `self.version` returns a different number than the first load.
+            // Pairs with the fence in `write`: if the loads above saw data from a newer write, the version check below
+            // fails.
             fence(Acquire);
             if self.version.load(Relaxed) == version {
                 return words;

@@ -82,7 +82,7 @@ impl Tally {
     }
 }
 
-/// Returns the index of the stripe in which this thread counts requests. Successive threads use different stripes.
+/// Returns the index of this thread's set of counters. Threads are assigned round-robin.
 #[cfg_attr(not(feature = "metrics"), allow(clippy::modulo_one, reason = "there is one stripe without metrics"))]
 #[inline]
 fn own_stripe() -> usize {
@@ -90,7 +90,7 @@ fn own_stripe() -> usize {
     thread_local! {
         static OWN: Cell<usize> = const { Cell::new(usize::MAX) };
     }
-    // When a thread ends, `OWN` may be destroyed before the last request is counted. Use the first stripe then.
+    // Fall back to index 0 if the thread is exiting and its thread-local is already destroyed.
     OWN.try_with(|own| {
         if own.get() == usize::MAX {
             own.set(NEXT.fetch_add(1, Relaxed) % STRIPES);

@@ -10,12 +10,11 @@ use crate::crdt::Digest;
 pub struct TopKey {
     /// The key, truncated to 256 bytes.
     pub key: Vec<u8>,
-    /// The number of requested permits. It may be too high, by at most `uncertain`.
+    /// The number of requested permits. May be an overestimate; the `uncertain` field bounds the error.
     pub asked: u64,
-    /// The number of admitted permits. It may be too low, because the count of a replaced key restarts from 0.
+    /// The number of admitted permits. May be an underestimate, because it resets when the key drops off the list.
     pub admitted: u64,
-    /// The maximum error of `asked`: a new key starts with the count of the key that it replaces. 0 if this key did not
-    /// replace another one.
+    /// The maximum error in `asked`. This is the count inherited from the key that this one evicted, or 0 if none.
     pub uncertain: u64,
 }
 
@@ -40,7 +39,7 @@ impl TopKeys {
         self.room
     }
 
-    /// Forgets all counts, and makes room for `room` keys.
+    /// Clears all counts and sets the number of keys to track.
     pub(super) fn restart(&mut self, room: usize) {
         *self = Self { room, ..Self::default() };
     }

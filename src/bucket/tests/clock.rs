@@ -7,7 +7,7 @@ proptest! {
 
     /// The clock readings of two threads differ by at most a millisecond; see `node::clock`.
     #[test]
-    fn skewed_clocks_cost_at_most_the_permits_of_one_millisecond(
+    fn clock_skew_delays_admission_by_at_most_a_millisecond(
         quota in quotas(),
         steps in prop::collection::vec((0..=4_u32, 0.0..1.5_f64, 0.0..0.4_f64, 0..=1_000_000_u64), 1..80),
     ) {
@@ -28,14 +28,14 @@ proptest! {
             let decision = decide(&gcra, &mut tat, read, cost);
             prop_assert!(decision.remaining <= quota.burst_size());
             if decision.allowed {
-                // The bucket `exact` may have too few permits for this request. `charge` then puts it into debt.
+                // Mirror the admission in the reference bucket, even if that puts it into debt.
                 exact = gcra.charge(exact, now, cost);
             } else {
                 prop_assert!(!would_pass_a_millisecond_ago, "{decision:?} at {now:?}, read as {read:?}");
                 let most = gcra.refill_time() + APART;
                 prop_assert!(decision.retry_after.is_none_or(|wait| wait <= most), "{decision:?}");
             }
-            prop_assert!(tat <= exact, "more permits are missing than with exact clocks");
+            prop_assert!(tat <= exact, "clock skew left the bucket emptier than an exact clock would");
         }
     }
 
@@ -57,8 +57,7 @@ proptest! {
             prop_assert!(decision.reset_after <= gcra.refill_time() + back + Duration::from_nanos(1));
             prop_assert!(decision.retry_after.is_none_or(|wait| wait <= gcra.refill_time() + back));
         }
-        // All clock readings lie within 1.6 s. So the bucket admits at most one burst plus the permits that return in
-        // this time.
+        // The clock readings span 1.6 s, so the bucket can admit at most one burst plus 1.6 s of refill.
         let came_back = back.as_nanos() as f64 / quota.period().as_nanos() as f64 * quota.count() as f64;
         prop_assert!(admitted as f64 <= quota.burst_size() as f64 + came_back * 1.000_1 + 1.0, "{admitted} admitted");
     }

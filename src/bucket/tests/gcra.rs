@@ -97,7 +97,7 @@ proptest! {
         let (mut tat, mut now) = (Tat::FULL, Timestamp::from_millis(1));
         let mut passed: Vec<(u64, u64)> = Vec::new();
         for (small, gap, share) in steps {
-            // Between most requests, only a few permits return. Between some requests, the whole bucket refills.
+            // Most pauses refill only a small part of the bucket, but some refill it completely.
             let gap = quota.refill_time().as_nanos() as f64 * gap / 10_f64.powi(small as i32);
             now = now.saturating_add(Duration::from_nanos(gap as u64));
             if now > LIFETIME {
@@ -137,7 +137,7 @@ fn a_full_bucket_admits_exactly_its_burst() {
 }
 
 #[test]
-fn request_for_no_permits_changes_nothing() {
+fn zero_cost_request_changes_nothing() {
     let gcra = Gcra::new(&Quota::per_second(10));
     let now = Timestamp::from_millis(5);
     let spent = gcra.admit(Tat::FULL, now, 10).expect("a full bucket");
@@ -145,9 +145,8 @@ fn request_for_no_permits_changes_nothing() {
 }
 
 #[test]
-fn single_permit_returns_after_its_interval() {
-    // Each case is a rate in permits per second, and how long a request must wait if the bucket's only permit was
-    // consumed 200 ms ago.
+fn one_permit_is_refilled_after_one_interval() {
+    // Each case is (permits per second, expected wait 200 ms after the bucket was emptied).
     let cases =
         [(1, Some(Duration::from_millis(800))), (3, Some(Duration::from_nanos(133_333_334))), (7, None::<Duration>)];
     for (rate, wait) in cases {
@@ -158,7 +157,7 @@ fn single_permit_returns_after_its_interval() {
         let later = start.saturating_add(Duration::from_millis(200));
         let decision = decide(&gcra, &mut tat.clone(), later, 1);
         assert_eq!(decision.retry_after, wait, "{rate} per second");
-        // At 7 permits per second, the permit returns after 142.9 ms, so a request after 200 ms needs no wait.
+        // At 7 permits per second, the bucket refills in 142.9 ms, so a request after 200 ms needs no wait.
         let then = later.saturating_add(wait.unwrap_or_default());
         assert!(decide(&gcra, &mut tat, then, 1).allowed, "{rate} per second");
     }
@@ -214,7 +213,7 @@ fn remaining_never_exceeds_the_burst_if_the_clock_goes_back() {
     let decision = gcra.refused(tat, after, 1);
     assert!(decision.remaining <= 10);
     assert_eq!(gcra.allowed(Tat::FULL, Timestamp::ZERO).remaining, 10);
-    // Once the clock has caught up, the bucket has the same level as before.
+    // Once the clock has caught up, the bucket holds as many permits as before the jump.
     assert_eq!(gcra.allowed(tat, before).remaining, 9);
 }
 

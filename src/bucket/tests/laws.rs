@@ -19,7 +19,7 @@ proptest! {
     }
 
     #[test]
-    fn no_update_blocks_a_key_beyond_two_refill_times(state in states(), permits in permits(), missing in permits()) {
+    fn bucket_is_full_two_refill_times_after_any_update(state in states(), permits in permits(), missing in permits()) {
         let State { quota, gcra, tat, now } = state;
         let two = gcra.refill_time() * 2 + Duration::from_nanos(2);
         let charged = gcra.charge(gcra.charge(tat, now, permits), now, permits);
@@ -34,7 +34,7 @@ proptest! {
     #[test]
     fn tat_beyond_the_debt_limit_stays_unchanged(state in states(), permits in permits()) {
         let State { gcra, now, .. } = state;
-        // A debt can be above its maximum if the clock went back or the quota was lowered.
+        // A bucket can exceed the debt limit if the clock went back or the quota was lowered.
         let far = gcra.charge(Tat::FULL, now.saturating_add(Duration::from_secs(3_600)), u64::MAX);
         prop_assert_eq!(gcra.charge(far, now, permits).max(far), gcra.charge(far, now, permits));
         if far.until_full(now) > gcra.refill_time() * 2 + Duration::from_nanos(2) {
@@ -78,7 +78,7 @@ proptest! {
     }
 
     #[test]
-    fn applying_a_level_never_charges_too_much(state in states(), since in 0..TEN_YEARS) {
+    fn merging_a_peers_bucket_never_overcharges(state in states(), since in 0..TEN_YEARS) {
         let State { gcra, tat, now, .. } = state;
         let level = gcra.missing(tat, now);
         // The receiver's clock shows a different time. This has no effect, because only the number of missing permits
@@ -86,20 +86,20 @@ proptest! {
         let elsewhere = Timestamp::from_nanos(since);
         let copy = gcra.raise(Tat::FULL, elsewhere, level);
         prop_assert!(copy.until_full(elsewhere) <= tat.until_full(now));
-        // The receiver may charge slightly too little: levels are rounded to 1/65,536 permit, and times to 1 ns.
+        // Rounding may make the receiver charge slightly too little: up to 1/65,536 permit, plus nanosecond rounding.
         let lost = tat.until_full(now) - copy.until_full(elsewhere);
         let fraction = Duration::from_nanos(gcra.interval() / 16 / 65_536 + 2);
         prop_assert!(lost <= fraction, "lost {lost:?}");
-        // If a level comes back to its sender, the sender's bucket stays unchanged.
+        // If a peer echoes the state back, the sender's bucket stays unchanged.
         prop_assert_eq!(gcra.raise(tat, now, level), tat);
     }
 
     #[test]
-    fn level_leaves_out_unpublished_permits(state in states(), permits in any::<u64>()) {
+    fn state_sent_to_peers_excludes_unpublished_permits(state in states(), permits in any::<u64>()) {
         let State { gcra, tat, now, .. } = state;
-        // Even if `permits` exceeds the level, the subtraction does not wrap around.
+        // Subtracting more permits than were consumed must not wrap around.
         prop_assert!(gcra.missing_without(tat, now, permits) <= gcra.missing(tat, now));
-        // An admission does not change the published level, because its permits are still unpublished.
+        // The state reported to peers excludes newly admitted permits until they are published.
         let few = permits % 8;
         if tat.until_full(now) > Duration::ZERO && let Some(after) = gcra.admit(tat, now, few) {
             prop_assert_eq!(gcra.missing_without(after, now, few), gcra.missing(tat, now));

@@ -8,8 +8,8 @@ proptest! {
 
     #[test]
     fn rate_is_exact_to_a_hundredth_of_a_percent_over_ten_years(quota in quotas()) {
-        // In ten years, a bucket with `count` permits per `period` should regain `TEN_YEARS * count / period` permits.
-        // The test multiplies the expected and the actual number by `period`, because the division would round.
+        // In ten years, a bucket should regain `TEN_YEARS * count / period` permits. Compare by cross-multiplying, to
+        // avoid rounding errors.
         let ticks = u128::from(TEN_YEARS) * 16;
         let (count, period) = (u128::from(quota.count()), quota.period().as_nanos());
         let interval = u128::from(quota.interval_ticks());
@@ -34,8 +34,7 @@ proptest! {
     fn refill_time_is_burst_divided_by_rate(quota in quotas()) {
         let exact = u128::from(quota.burst_size()) * quota.period().as_nanos() / u128::from(quota.count());
         prop_assert_eq!(quota.refill_time().as_nanos(), exact);
-        // `Gcra` rounds the interval between two permits to whole ticks. The time to refill the whole bucket is `burst`
-        // times this interval, so its error is `burst` times the rounding error.
+        // `Gcra` rounds the refill interval to whole ticks. This error adds up once for each permit of the burst.
         let hot = Gcra::new(&quota).refill_time().as_nanos();
         let off = hot.abs_diff(exact) * 32;
         prop_assert!(off <= u128::from(quota.burst_size()) + 64, "{hot} instead of {exact}");
@@ -145,11 +144,11 @@ fn errors_for_invalid_quotas_contain_value_and_bound() {
 
 #[test]
 #[should_panic(expected = "above 1,000,000 per second")]
-fn invalid_constant_panics_with_the_bound() {
+fn panic_for_too_high_a_rate_names_the_maximum() {
     let _never = Quota::per_second(1_000_001);
 }
 
-/// Returns how many permits a full bucket admits in `span`, if each request is sent as soon as it can be admitted.
+/// Returns how many permits a greedy client gets in the given time, starting with a full bucket.
 fn admitted(quota: Quota, span: Duration) -> u64 {
     let gcra = Gcra::new(&quota);
     let (mut tat, mut now, mut admitted) = (Tat::FULL, Timestamp::from_millis(1), 0);
@@ -188,12 +187,12 @@ fn full_bucket_admits_burst_plus_rate_times_time() {
         let nominal = (u128::from(quota.count()) * span.as_nanos() / quota.period().as_nanos()) as u64;
         let admitted = admitted(quota, span);
         let off = admitted.abs_diff(nominal + quota.burst_size());
-        assert!(off <= 1, "{quota:?} admitted {admitted} in {span:?}, nominal is {nominal} and a burst");
+        assert!(off <= 1, "{quota:?} admitted {admitted} in {span:?}, expected {nominal} plus one burst");
     }
 }
 
 #[test]
-fn quota_is_restored_from_its_words() {
+fn quota_round_trips_through_its_integer_form() {
     let longest = Quota::new(Quota::MAX_BURST, Quota::MAX_REFILL_TIME).unwrap();
     let odd = Quota::new(3, Duration::new(1, 1)).unwrap().burst(7);
     for quota in [longest, odd, odd.refuse_all()] {

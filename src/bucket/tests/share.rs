@@ -6,7 +6,7 @@ use crate::bucket::{Gcra, Quota, Tat, Timestamp};
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
 
-/// Requests `cost` permits every millisecond from `from` to `until`. Returns the number of admitted permits.
+/// Makes one request per millisecond in the range `from..until`. Returns the number of admitted permits.
 fn admitted(gcra: &Gcra, tat: &mut Tat, from: u64, until: u64, cost: u64) -> u64 {
     let mut admitted = 0;
     for now in (from..until).map(Timestamp::from_millis) {

@@ -7,7 +7,7 @@ use crate::crdt::arena::Arena;
 enum Step {
     /// Inserts this many values.
     Insert(usize),
-    /// Goes through `count` values, starting at index `from`, and removes every second one.
+    /// Removes every other value in the range `from..from + count`.
     Remove { from: usize, count: usize },
 }
 

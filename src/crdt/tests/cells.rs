@@ -23,7 +23,7 @@ proptest! {
     fn a_cell_is_found_by_key_and_run(
         steps in prop::collection::vec((0..300_usize, 0..40_u64, any::<bool>()), 0..3_000),
     ) {
-        // The cells of a key have at most 128 different hashes. With 300 process runs, some cells share a hash.
+        // Force hash collisions: there are 300 runs, but only 128 possible hashes per key.
         let slots = slots_of_new_runs(300);
         let (mut cells, mut model) = (Cells::new(salt()), BTreeMap::new());
         for (permits, (slot, number, comes)) in (0..).zip(steps) {

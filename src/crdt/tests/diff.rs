@@ -53,7 +53,7 @@ proptest! {
     #![proptest_config(config(200))]
 
     #[test]
-    fn walk_sends_each_key_once_for_any_step_size(
+    fn diff_sends_each_key_once_for_any_step_size(
         seed in prop::collection::vec((0..3_u64, 0..80_u64), 0..300),
         held in (0..40_u64, 0..40_u64, 0..40_u64),
         piece in 1..50_usize,
@@ -86,7 +86,7 @@ proptest! {
     }
 
     #[test]
-    fn walk_loses_nothing_while_the_log_changes(
+    fn diff_loses_nothing_while_the_log_changes(
         seed in prop::collection::vec((0..3_u64, 0..40_u64), 1..150),
         again in prop::collection::vec(0..40_u64, 0..60),
         piece in 1..10_usize,
@@ -183,7 +183,7 @@ fn diff_is_empty_if_the_peer_has_all_cells() {
 }
 
 #[test]
-fn record_contains_bucket_level_and_cell_age() {
+fn record_contains_bucket_state_and_cell_age() {
     let mut log = log(1);
     log.publish(key(1), 1, Timestamp::from_millis(1_500));
     let mut walk = walk_over(&log, BTreeMap::new());
@@ -204,12 +204,12 @@ fn record_contains_bucket_level_and_cell_age() {
 }
 
 #[test]
-fn bucket_levels_of_hot_keys_are_sent_even_without_new_cells() {
+fn hot_keys_are_sent_even_if_the_peer_is_up_to_date() {
     let mut log = log(1);
     for number in 1..=5 {
         log.publish(key(number), 1, at(1));
     }
-    // The peer lacks only version 5, the cell of key 5. Key 99 has no cells, so no record is sent for it.
+    // The peer lacks only the update for key 5. Key 99 is not in the log and must be skipped.
     let theirs = BTreeMap::from([(run(1), version(4))]);
     let hot = vec![key(2), key(99), key(3)];
     for piece in [1, 2, usize::MAX] {
@@ -218,7 +218,7 @@ fn bucket_levels_of_hot_keys_are_sent_even_without_new_cells() {
         assert_eq!(all.len(), 3, "with {piece} records per step");
         let first: BTreeSet<ScopedDigest> = all[..2].iter().map(|record| record.key()).collect();
         assert_eq!(first, BTreeSet::from([key(2), key(3)]), "hot keys are sent first");
-        assert!(all[..2].iter().all(|record| record.cells.is_empty()), "the peer needs only the levels");
+        assert!(all[..2].iter().all(|record| record.cells.is_empty()), "known cells must not be resent");
         assert_eq!((all[2].key(), all[2].cells.len()), (key(5), 1));
     }
 }

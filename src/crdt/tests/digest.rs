@@ -29,8 +29,8 @@ fn keyed_digests_are_the_same_in_every_release() {
     }
 }
 
-/// The hasher derives a secret with `SipHash`, and then hashes the key with XXH3 and this secret. The expected values
-/// come from independent implementations of both. The keys have the lengths at which XXH3 changes its algorithm.
+/// The expected values come from independent implementations of `SipHash` (which derives the secret) and XXH3. The key
+/// lengths are chosen to exercise XXH3's different code paths.
 #[test]
 fn xxh3_digests_are_the_same_in_every_release() {
     let pinned: [(&str, &[u8], &str); 12] = [
@@ -81,8 +81,7 @@ fn debug_output_shows_no_secret() {
     assert_eq!(format!("{key:?} {:?} {:?}", key.hasher("one"), salt()), "DigestKey KeyHasher Salt");
 }
 
-/// The patterns are digests that a client could construct to cause many collisions in a hash table: arithmetic
-/// progressions, equal low bits, and equal halves.
+/// Uses patterns that an attacker might try to cause collisions: evenly spaced digests, equal low bits, equal halves.
 #[test]
 fn salted_hash_spreads_hostile_digests_evenly() {
     const SLOTS: usize = 1 << 9;

@@ -11,12 +11,12 @@ proptest! {
     #![proptest_config(config(512))]
 
     #[test]
-    fn counts_merge_in_any_order_and_any_number_of_times(a in counts(), b in counts(), c in counts()) {
+    fn merge_is_idempotent_commutative_and_associative(a in counts(), b in counts(), c in counts()) {
         prop_assert_eq!(a.merge(a), a);
         prop_assert_eq!(a.merge(b), b.merge(a));
         prop_assert_eq!(a.merge(b).merge(c), a.merge(b.merge(c)));
         prop_assert!(a.merge(b) >= a && a.merge(b) >= b);
-        // Of two counts, the one with the later epoch wins, even if it has fewer permits.
+        // The later epoch wins, even if it has fewer permits.
         if a.epoch > b.epoch {
             prop_assert_eq!(a.merge(b), a);
         }
@@ -37,7 +37,7 @@ fn publishing_raises_the_count_and_the_version() {
 fn known_permits_are_not_counted_again() {
     let mut log = log(1);
     let new_permits = |recent, missed, secs| Some(NewPermits { recent, missed, gap: Duration::from_secs(secs) });
-    // This is the first delta from run 2. It reports 103 permits, but 100 of them may be old. So only 3 count as new.
+    // The first delta from this peer raises its count from 100 to 103. The first 100 may be old, so only 3 are new.
     let first = log.apply_delta(run(2), &delta(1, 100, 103, 9), at(1));
     assert_eq!(first, Some(NewPermits { recent: 3, ..NewPermits::default() }));
     assert_eq!(log.apply_delta(run(2), &delta(1, 103, 105, 10), at(2)), new_permits(2, 0, 1));
@@ -54,7 +54,7 @@ fn known_permits_are_not_counted_again() {
 }
 
 #[test]
-fn possibly_charged_permits_are_not_charged_again() {
+fn first_record_from_an_unknown_peer_reports_no_new_permits() {
     let mut log = log(1);
     let update = cell(2, 120, 15, 30);
     assert_eq!(log.apply_record(&record(1, &[update]), &update, at(100)), Some(NewPermits::default()));
@@ -96,8 +96,8 @@ fn update_with_the_version_of_another_cell_is_rejected() {
     let _new_permits = log.apply_delta(run(2), &delta(2, 0, 3, 6), at(1));
     let _new_permits = log.apply_delta(run(3), &delta(4, 0, 3, 5), at(1));
     let before = [1, 2, 3, 4].map(|number| log.cells_of(key(number)).collect::<Vec<_>>());
-    // Each update of a run has its own version. Run 2 used version 5 for key 1, so these updates for other keys are
-    // forged. The log must reject them, whether or not run 2 already has a cell for the other key.
+    // The peer already used version 5 for key 1. Updates that reuse it for another key, known or not, are forged and
+    // must be rejected.
     for forged in [delta(3, 0, 1, 5), delta(4, 0, 1, 5), delta(2, 3, 9, 5)] {
         assert_eq!(log.apply_delta(run(2), &forged, at(2)), None, "{forged:?}");
     }
@@ -116,10 +116,10 @@ fn counts_saturate_instead_of_overflowing() {
     let mut theirs = log(2);
     let _new_permits = theirs.apply_delta(run(1), &delta(1, 0, 1, 1), at(1));
     let Some(new_permits) = theirs.apply_delta(run(1), &delta(1, u64::MAX, u64::MAX, 3), at(2)) else {
-        panic!("the baseline is known");
+        panic!("the delta was rejected");
     };
     assert_eq!((new_permits.recent, new_permits.missed), (0, u64::MAX - 1));
-    // A delta whose `from` is above its `to` must not make the log panic.
+    // A delta that decreases the count must not cause a panic.
     assert!(
         matches!(theirs.apply_delta(run(1), &delta(2, 9, 3, 4), at(2)), Some(new_permits) if new_permits.recent == 0)
     );
@@ -136,7 +136,7 @@ fn peers_accept_a_permit_count_that_restarts_at_0() {
     let again = ours.publish(key(1), 3, at(701));
     assert!(again.epoch > update.epoch);
     assert_eq!((again.from, again.to), (0, 3));
-    let Some(new_permits) = theirs.apply_delta(run(1), &again, at(701)) else { panic!("the baseline is known") };
+    let Some(new_permits) = theirs.apply_delta(run(1), &again, at(701)) else { panic!("the delta was rejected") };
     assert_eq!(new_permits.charge(Duration::ZERO), 3);
     // A late delta of the former epoch adds no permits.
     let late = Delta { from: 1_000, to: 2_000, version: version(9), ..update };
@@ -152,7 +152,7 @@ fn lost_delta_is_detected_after_a_count_restarts_at_0() {
     let mut theirs = log(2);
     let _new_permits = theirs.apply_delta(run(1), &delta(1, 0, 1_000, 1), at(1));
     let fresh = Delta { epoch: Epoch::from_raw(5), ..delta(1, 10, 12, 8) };
-    let Some(new_permits) = theirs.apply_delta(run(1), &fresh, at(2)) else { panic!("the baseline is known") };
+    let Some(new_permits) = theirs.apply_delta(run(1), &fresh, at(2)) else { panic!("the delta was rejected") };
     assert_eq!((new_permits.recent, new_permits.missed), (2, 10));
 }
 
@@ -213,8 +213,7 @@ fn sweep_drops_idle_cells_that_are_not_needed() {
     check(&log, (0..200).map(key));
     // The log still remembers that it received the dropped cells. Otherwise, this node would request them again.
     assert_eq!(log.version_of(run(2)), version(10));
-    // Four seconds later, four more cells of each run have expired. The bucket of key 103 is now full, so the sweep
-    // drops the cell of this key too.
+    // Four seconds later, four more cells per run have expired. Key 103 has refilled, so its cell is dropped too.
     let swept = log.sweep(at(109), usize::MAX >> 1, |digest| digest == key(2));
     assert_eq!(swept.dropped, 3 * 4 + 1);
     check(&log, (0..200).map(key));
@@ -233,7 +232,7 @@ fn expired_cells_of_a_busy_key_are_dropped() {
     let later = published_at.saturating_add(TTL);
     // All cells of the key have expired. The sweep still keeps them, because the key's bucket is not full.
     assert_eq!(log.sweep(later, 1_000, |_| true).dropped, 0);
-    // Expired cells are only needed while the key has no live cell. Now this node adds a live cell.
+    // Once the key has a fresh cell, its expired cells are no longer needed.
     log.publish(key(1), 1, later);
     assert_eq!(log.sweep(later, 1_000, |_| true).dropped, 48);
     log.forget_runs(|_| false);
@@ -274,7 +273,7 @@ fn sweep_continues_where_its_last_step_ended() {
             check(&log, (0..200).map(key));
             dropped += swept.dropped;
             calls += 1;
-            assert!(calls < 100, "a round with a budget of {budget} never ends");
+            assert!(calls < 100, "a sweep with a budget of {budget} never ends");
             if !swept.more {
                 break;
             }
@@ -287,19 +286,18 @@ fn sweep_continues_where_its_last_step_ended() {
 fn sweep_works_while_the_log_changes() {
     let mut log = aged();
     assert!(log.sweep(at(200), 3, |_| true).more);
-    // The sweep has checked this node's cells for the keys 1 to 3, and is not finished. Publish key 3 again, so that
-    // its cell gets a new version.
+    // Update key 3 in the middle of the sweep, just after the sweep has visited it.
     log.publish(key(3), 1, at(200));
     let keep = |digest| digest == key(3) || digest == key(4);
     let mut rounds = 0;
     while log.sweep(at(200), 3, keep).more {
-        // The sweep must continue even if this call removes the process run at which the sweep has paused.
+        // This may remove the run that the sweep's cursor points to. The sweep must still finish.
         log.forget_runs(|_| false);
         rounds += 1;
-        assert!(rounds < 100, "a round never ends");
+        assert!(rounds < 100, "the sweep never ends");
     }
     while log.sweep(at(200), 3, keep).more {}
-    // Expired cells are only needed while the key has no live cell. Key 3 has a live cell, but key 4 has none.
+    // Key 3 has a fresh cell, so its expired cell is dropped. Key 4 has only expired cells, so they are kept.
     assert_eq!((log.cells_of(key(3)).count(), log.cells_of(key(4)).count()), (1, 2));
     assert_eq!(log.cells(), 3);
     check(&log, (0..200).map(key));
@@ -353,12 +351,11 @@ fn permits_of_new_keys_are_charged_even_if_the_log_is_full() {
 }
 
 #[test]
-fn log_with_the_maximum_number_of_runs_ignores_new_runs() {
+fn new_senders_are_ignored_once_max_runs_is_reached() {
     let mut log = ReplicaLog::new(run(1), LogLimits { max_runs: 4, ..NO_LIMITS }, TTL, salt());
     for id in 2..20 {
         let applied = log.apply_delta(run(id), &delta(1, 0, 2, 1), at(1));
-        // If the log has no room for a sender, it cannot tell the sender's new deltas from repeated ones. It ignores
-        // all of them, so that no permit is charged twice.
+        // A full log cannot detect duplicates from a new sender, so it ignores the sender to avoid charging twice.
         let expected = if log.versions().any(|(known, _)| known == run(id)) { 2 } else { 0 };
         assert!(matches!(applied, Some(new_permits) if new_permits.recent == expected), "{applied:?}");
         log.cover(run(id), version(0), version(1), at(1));
@@ -392,9 +389,8 @@ fn full_log_replaces_the_oldest_cell_of_this_node() {
 #[test]
 fn only_permits_that_are_certainly_new_are_charged() {
     let (mut log, origin) = (log(1), run(2));
-    // A third node has forwarded the cells of `origin`, but may have dropped the cell of key 7 earlier. Now `origin`
-    // raises its count for key 7 from 40 to 42. The dropped cell may have contained the first 40 permits, so only the
-    // other 2 are certainly new.
+    // This node syncs with a peer that has dropped some cells. Then a delta raises an unknown key's count from 40 to
+    // 42. Only 2 permits count as new, because the first 40 may belong to a dropped cell.
     log.fill(origin, version(0), version(100), Some(Epoch::default()));
     log.note_in_sync(origin, version(100), at(10));
     let applied = log.apply_delta(origin, &delta(7, 40, 42, 101), at(11));

@@ -10,8 +10,7 @@ const ORIGINS: [u64; 2] = [10, 20];
 enum Act {
     /// One of the publishing nodes admits requests for some keys, and publishes the consumed permits in one frame.
     Publish(usize, Vec<(u64, u64)>),
-    /// One of the publishing nodes drops its idle cells. When the key of a dropped cell is published again, the new
-    /// cell counts from 0.
+    /// A node drops its idle cells, so their counts restart from 0.
     Sweep(usize),
 }
 
@@ -123,7 +122,7 @@ fn cells(log: &ReplicaLog, of: RunId) -> BTreeMap<ScopedDigest, (Count, Version)
     all.filter(|(_, cell)| cell.run == of).map(|(digest, cell)| (digest, (cell.count, cell.version))).collect()
 }
 
-/// Checks that `receiver` has all cells of `origin`. The receiver may also have cells that the origin has dropped.
+/// Checks that the receiver has every cell that the publisher still holds. Extra cells are allowed.
 fn is_repaired(receiver: &Receiver, origin: &ReplicaLog) -> Result<(), TestCaseError> {
     let here = receiver.cells(origin.own());
     for (digest, cell) in cells(origin, origin.own()) {
@@ -137,7 +136,7 @@ proptest! {
     #![proptest_config(config(300))]
 
     #[test]
-    fn one_walk_repairs_lost_repeated_and_reordered_frames(
+    fn one_sync_repairs_lost_repeated_and_reordered_frames(
         acts in acts(),
         picks in prop::collection::vec(any::<prop::sample::Index>(), 0..60),
     ) {
@@ -176,7 +175,7 @@ proptest! {
 
     #[test]
     fn updates_reach_a_node_through_another_one(acts in acts(), picks in prop::collection::vec(any::<prop::sample::Index>(), 0..20)) {
-        // The third node receives the updates of the origins only through the second node.
+        // The third node receives all updates indirectly, through the second node.
         let world = play(&acts);
         prop_assume!(!world.frames.is_empty());
         let (mut second, mut third) = (Receiver::new(1), Receiver::new(2));
@@ -210,8 +209,8 @@ proptest! {
         frames.iter().for_each(|frame| shuffled.take(frame, world.now));
         for id in ORIGINS {
             prop_assert_eq!(shuffled.cells(run(id)), forward.cells(run(id)));
-            // A log remembers up to 32 ranges of versions that arrived beyond a gap. Each frame adds at most one range.
-            // So with at most 32 frames, no range is forgotten, and the log has all versions in the end.
+            // The log tracks at most 32 out-of-order ranges, so with more than 32 frames it may forget that some
+            // versions have arrived.
             prop_assert!(world.frames.len() > 32 || shuffled.log.version_of(run(id)) == forward.log.version_of(run(id)));
         }
         shuffled.is_never_above(&forward.charged)?;

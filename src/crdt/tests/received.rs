@@ -3,7 +3,7 @@
 use super::*;
 use crate::crdt::received::Received;
 
-/// Returns the version up to which the set has no gap.
+/// Returns the highest `n` such that the set contains all of `1..=n`.
 fn contiguous(covered: &BTreeSet<u64>) -> Version {
     version((1..).take_while(|version| covered.contains(version)).last().unwrap_or(0))
 }
@@ -24,7 +24,7 @@ proptest! {
     }
 
     #[test]
-    fn forgotten_ranges_are_never_reported_as_held(ranges in prop::collection::vec((0..400_u64, 1..4_u64), 100..300)) {
+    fn missing_versions_never_count_as_received(ranges in prop::collection::vec((0..400_u64, 1..4_u64), 100..300)) {
         let (mut held, mut covered) = (Received::default(), BTreeSet::new());
         for (from, length) in ranges {
             held.cover(version(from), version(from + length));
@@ -49,7 +49,7 @@ fn log_reports_the_last_version_before_the_first_gap() {
     assert!(log.cover(run(2), version(3), version(5), at(4)));
     assert_eq!(upto(&log), Some(9));
     assert!(log.has_gap(run(2)));
-    // This range closes the last gap, and overlaps with the range after the gap.
+    // This range fills the last gap, and overlaps versions that have already arrived.
     assert!(log.cover(run(2), version(1), version(25), at(5)));
     assert_eq!((upto(&log), log.has_gap(run(2))), (Some(30), false));
     assert_eq!(log.version_of(run(2)), version(30));
@@ -79,14 +79,13 @@ fn node_is_in_sync_only_if_it_has_all_updates() {
     assert_eq!(log.in_sync_since(run(2), at(10)), Duration::MAX);
     log.cover(run(2), version(0), version(3), at(10));
     assert_eq!(log.in_sync_since(run(2), at(12)), Duration::from_secs(2));
-    // The gap before this frame shows that an update was missed. So the node is not in sync.
+    // Version 5 arrives but version 4 is missing, so the node is not in sync.
     log.cover(run(2), version(4), version(5), at(20));
     assert_eq!(log.in_sync_since(run(2), at(20)), Duration::from_secs(10));
-    // A peer reports that version 5 was the latest one at 19 s. This node lacks version 4, so it was not in sync at
-    // that time. The time of its last sync stays the same.
+    // A peer reports that version 5 existed at 19 s. Version 4 is still missing, so the sync time must not advance.
     log.note_in_sync(run(2), version(5), at(19));
     assert_eq!(log.in_sync_since(run(2), at(20)), Duration::from_secs(10));
-    // Version 3 was the latest one at 15 s. This node has versions 1 to 3, so it has all updates from before 15 s.
+    // At 15 s, only versions 1 to 3 existed. This node has all three, so it is in sync as of 15 s.
     log.note_in_sync(run(2), version(3), at(15));
     assert_eq!(log.in_sync_since(run(2), at(20)), Duration::from_secs(5));
     // An older report changes nothing.

@@ -6,8 +6,7 @@ use crate::crdt::version_index::VersionIndex;
 /// A change of the index.
 #[derive(Clone, Debug)]
 enum Step {
-    /// Inserts `count` versions. The first one is `from`. Each further version is higher by `stride`, or lower if `up`
-    /// is `false`.
+    /// Inserts evenly spaced versions, in ascending or descending order.
     Row { from: u64, count: u64, stride: u64, up: bool },
     /// Removes the versions at the indices `(from..from + count).step_by(every)`.
     Remove { from: usize, count: usize, every: usize },
@@ -67,8 +66,7 @@ proptest! {
     }
 }
 
-/// Inserts `versions` into a new index, one after the other. Returns the number of blocks in which the index stores
-/// them, and the number of versions.
+/// Builds an index from the given versions, and returns `(number of blocks, number of versions)`.
 fn blocks_of(versions: impl Iterator<Item = u64>) -> (usize, usize) {
     let mut order = VersionIndex::default();
     versions.for_each(|at| order.insert(version(at), 0));
@@ -77,17 +75,15 @@ fn blocks_of(versions: impl Iterator<Item = u64>) -> (usize, usize) {
 
 #[test]
 fn consecutive_versions_are_stored_in_few_blocks() {
-    // The first index gets its versions in ascending order, the second one in descending order. The third one gets its
-    // lowest and highest versions first, and then the versions between them in descending order.
+    // Try three insertion orders: ascending, descending, and both ends before the middle.
     assert_eq!(blocks_of(1..=6_400), (100, 6_400));
     let (blocks, len) = blocks_of((1..=6_400).rev());
-    assert!(blocks <= 110, "{blocks} blocks of {len} versions");
+    assert!(blocks <= 110, "{len} versions take up {blocks} blocks");
     let (blocks, len) = blocks_of((1..=640).chain(9_361..=10_000).chain((641..=9_360).rev()));
-    assert!(blocks <= 180, "{blocks} blocks of {len} versions");
-    // Two members may send cells of one run at the same time, each in descending order of versions. The index then
-    // receives two interleaved sequences.
+    assert!(blocks <= 180, "{len} versions take up {blocks} blocks");
+    // Interleave two descending sequences, as when two peers send the same run's cells at once.
     let (blocks, len) = blocks_of((1..=3_200).rev().flat_map(|at| [at, at + 3_200]));
-    assert!(blocks <= 120, "{blocks} blocks of {len} versions");
+    assert!(blocks <= 120, "{len} versions take up {blocks} blocks");
 }
 
 #[test]
@@ -96,7 +92,7 @@ fn large_gaps_between_versions_waste_little_memory() {
     let mut order = VersionIndex::default();
     (1..=64).for_each(|at| order.insert(version(at), 0));
     (1..=1_000).rev().for_each(|at| order.insert(version(at << 32), 0));
-    assert!(capacity(&order) <= 2 * order.len(), "{} places for {} versions", capacity(&order), order.len());
+    assert!(capacity(&order) <= 2 * order.len(), "capacity {} for {} versions", capacity(&order), order.len());
 }
 
 #[test]
@@ -113,5 +109,5 @@ fn blocks_in_use_stay_more_than_half_full() {
         order.insert(version(next), 0);
     }
     let blocks = order.blocks.len();
-    assert!(10_000 > 38 * blocks, "{blocks} blocks of 10,000 versions");
+    assert!(10_000 > 38 * blocks, "10,000 versions take up {blocks} blocks");
 }

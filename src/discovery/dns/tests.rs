@@ -17,7 +17,7 @@ async fn round(peers: &DnsDiscoverer, server: &DnsServer, conf: &str) -> Result<
     Ok(found.iter().map(ToString::to_string).collect())
 }
 
-/// Returns the names in the queries that the server received, in order.
+/// Returns the names that the server was asked to resolve, in order.
 fn queried_names(server: &DnsServer) -> Vec<String> {
     let asked = server.asked();
     let mut names: Vec<_> = asked.iter().filter_map(|question| question.split(' ').next()).collect();
@@ -26,7 +26,7 @@ fn queried_names(server: &DnsServer) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn short_name_is_completed_with_search_domains_in_order() {
+async fn search_domains_are_tried_in_order() {
     let server = DnsServer::start().await;
     server.addresses("peers.svc.two.test", &["192.0.2.1", "2001:db8::1"]);
     server.addresses("peers.svc.three.test", &["192.0.2.3"]);
@@ -47,7 +47,7 @@ async fn search_domains_are_tried_last_if_the_name_has_enough_dots() {
 }
 
 #[tokio::test]
-async fn name_with_a_final_dot_gets_no_search_domain() {
+async fn trailing_dot_disables_search_domains() {
     let server = DnsServer::start().await;
     server.addresses("peers.svc.one.test", &["192.0.2.1"]);
     let found = round(&DnsDiscoverer::new("peers.svc.", 1), &server, "search one.test\noptions ndots:5").await;
@@ -77,7 +77,7 @@ async fn failed_query_is_an_error_unless_another_domain_has_addresses() {
 }
 
 #[tokio::test]
-async fn service_name_is_completed_with_search_domains() {
+async fn srv_lookup_uses_search_domains() {
     let server = DnsServer::start().await;
     let name = "_gossip._udp.peers.one.test";
     server.reply(name, RecordType::SRV, Reply::Records(vec![service(name, "a.test", 1001)], Vec::new()));

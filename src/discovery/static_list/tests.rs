@@ -75,7 +75,7 @@ async fn unresolvable_names_do_not_affect_other_entries() {
 }
 
 #[tokio::test]
-async fn finding_no_address_is_an_error_only_if_a_lookup_failed() {
+async fn empty_result_is_an_error_only_if_a_lookup_failed() {
     assert_eq!(round(&["missing:1", "missing:2"]).await.unwrap(), []);
     let error = round(&["missing:1", "fails:1"]).await.unwrap_err();
     let source = std::error::Error::source(&error).unwrap().to_string();
@@ -94,7 +94,7 @@ async fn concurrent_discovery_rounds_find_the_same_addresses() {
 }
 
 #[tokio::test]
-async fn late_answer_is_used_by_the_next_round() {
+async fn next_round_reuses_a_lookup_that_timed_out() {
     static STARTED: AtomicUsize = AtomicUsize::new(0);
     static END: Barrier = Barrier::new(2);
     fn slow(_: &str) -> LookupResult {

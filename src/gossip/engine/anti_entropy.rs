@@ -23,25 +23,22 @@ use super::{
 };
 
 impl Engine {
-    /// Maximum number of recently used keys whose bucket levels are compared in one exchange.
+    /// Each exchange also compares the buckets of up to this many recently used keys.
     const HOT_KEYS: usize = 64;
-    /// Delay between two exchanges of a newcomer that is not ready yet.
+    /// How long a joining node waits before it tries another exchange.
     const RETRY_DELAY: Duration = Duration::from_millis(100);
-    /// When a member joins or comes back, the other members start an exchange after a random delay of at most this
-    /// length.
+    /// Maximum random delay before the extra exchange that a new or returning member triggers.
     const RESYNC_DELAY: Duration = Duration::from_millis(200);
 
-    /// Schedules an early exchange. Called after a member joined or came back, and after a pause of this process. A
-    /// newcomer starts the exchange immediately. Other nodes wait for a short random time, so that they do not all
-    /// start together.
+    /// Schedules an early exchange, because a member has (re)joined or this process was paused. A joining node syncs
+    /// immediately. Other nodes add jitter, so that they do not all sync at once.
     pub(super) fn schedule_exchange(&mut self, now: Timestamp) {
         let within =
             if self.join == Join::Ready { Self::RESYNC_DELAY.mul_f64(self.rng.random()) } else { Duration::ZERO };
         self.deadlines.anti_entropy = self.deadlines.anti_entropy.min(now.saturating_add(within));
     }
 
-    /// Checks whether this process was paused. If so, aborts all exchanges, because their data dates from before
-    /// the pause. A new exchange soon fetches the current state from a member that kept running.
+    /// If the process was just paused, aborts all exchanges, because their data is stale, and schedules a new one.
     pub(super) fn notice_pause(&mut self, now: Timestamp) {
         if self.pauses.note_input(now) {
             tracing::debug!("process was paused; scheduling an early sync");
@@ -56,8 +53,8 @@ impl Engine {
         if self.exchanges.values().any(|exchange| exchange.opened_here) {
             return;
         }
-        // A newcomer prefers to sync with an established member. It also prefers members from which it has received a
-        // message, because silent members may be down. Other nodes have no preference.
+        // While joining, prefer established members, which know the cluster's state. Then prefer members that have
+        // contacted this node directly, because the others may be down.
         let is_joining = self.join != Join::Ready;
         let rank = |peer: &Peer| (is_joining && peer.is_established, is_joining && peer.is_confirmed);
         let Some(best) = self.peers.values().map(rank).max() else { return };
@@ -80,8 +77,7 @@ impl Engine {
 
     pub(super) fn handle_sync(&mut self, now: Timestamp, id: StreamId, message: SyncMessage) {
         if message == SyncMessage::Join {
-            // This node publishes its pending permits before it answers. Otherwise the newcomer would become ready
-            // without knowing about these permits.
+            // Publish pending permits first, so that the state sent to the newcomer includes them.
             self.flush_now(Self::JOIN_FLUSH_KEYS, now);
         }
         let Some(exchange) = self.exchanges.get_mut(&id) else { return };
@@ -103,8 +99,8 @@ impl Engine {
             Some(Step::SendRecords) => self.handle_stream_writable(now, id),
             Some(Step::Merge(batch, as_of)) => self.merge_records(now, id, &batch, as_of),
             Some(Step::Finish(covered)) => {
-                // The log forgets processes that are not members and have no cells. Skip the peer's reports about such
-                // processes, so that the log does not add them again.
+                // Skip former members that have no cells left. Otherwise the peer would bring back entries that this
+                // node has already removed from its log.
                 let peers = &self.peers;
                 let is_live = |log: &ReplicaLog, run| peers.contains_key(&run) || log.has_cells_of(run);
                 for Covered { run, from, to, dropped } in covered {
@@ -129,14 +125,13 @@ impl Engine {
     fn merge_records(&mut self, now: Timestamp, id: StreamId, batch: &RecordBatch, as_of: Timestamp) {
         for record in batch.records() {
             if record.cells.is_empty() && self.log.cells_of(record.key()).next().is_none() {
-                // This log lacks the cells of a key with consumed permits, so cells alone are not enough for newcomers.
-                // From now on, this node also sends them the levels of its buckets.
+                // The key has consumed permits, but no cell records them. The log alone can no longer bring a newcomer
+                // up to date, so from now on newcomers also get the state of the buckets.
                 self.log.note_incomplete();
             }
             let subject = find_subject(&self.table, record.scope);
             let rule = subject.as_ref().map(|subject| (subject.spec.rule(), subject.is_refund));
-            // Cells count all permits that were ever consumed, including those that have returned to the bucket since.
-            // So the peer also sends how many permits its bucket lacks now.
+            // Cells are running totals and ignore refills, so the peer also reports how far its bucket is from full.
             let missing = record.missing.filter(|_| {
                 !subject.as_ref().is_some_and(|subject| self.knows_refund_that_peer_lacks(id, record, subject))
             });
@@ -148,8 +143,8 @@ impl Engine {
                     continue;
                 }
                 match self.log.apply_record(record, cell, now) {
-                    // This node admitted these permits before its engine panicked. The new engine uses the same table,
-                    // so the permits are already charged.
+                    // These are this node's own permits from before an engine panic. The buckets survived the panic, so
+                    // do not charge them twice.
                     Some(_) if Some(cell.run) == self.former_run => {}
                     Some(new) => {
                         if let Some((rule, _)) = &rule {
@@ -169,8 +164,8 @@ impl Engine {
         }
     }
 
-    /// Returns whether this node knows of a refund that the peer has not received yet. If so, this node must ignore the
-    /// level of the peer's bucket, because that level does not include the refund.
+    /// Returns whether the peer has yet to receive a refund for this key. If so, the peer's bucket has too few permits,
+    /// and this node must not copy its state.
     fn knows_refund_that_peer_lacks(&self, id: StreamId, record: &KeyRecord, subject: &Subject) -> bool {
         if !self.table.knows_refunds() {
             return false;
@@ -181,8 +176,8 @@ impl Engine {
             || self.log.cells_of(refunds).any(|cell| cell.version > held(cell.run))
     }
 
-    /// Returns whether to store the expired cells of a record. Newcomers need these cells if the key's bucket is not
-    /// full and all of the key's cells have expired. [`ReplicaLog::sweep`] uses the same rule.
+    /// Returns whether to store a record's cells even though all of them have expired. They are kept until the bucket
+    /// has refilled, so that newcomers still learn about the key. [`ReplicaLog::sweep`] uses the same rule.
     fn keeps_expired_cells(&self, record: &KeyRecord, now: Timestamp) -> bool {
         record.missing.is_some_and(|missing| missing != Missing::default())
             && record.cells.iter().all(|cell| self.is_expired(cell.age_secs))
@@ -195,8 +190,7 @@ impl Engine {
 
     pub(super) fn send_sync(&mut self, id: StreamId, message: &SyncMessage) {
         let Some(exchange) = self.exchanges.get_mut(&id) else { return };
-        // `None` means that it is too early for this frame: the peer has not answered the first frame yet. This never
-        // happens here, because an exchange waits for that answer.
+        // Never `None` here: an exchange always waits for the peer's answer before it sends a second frame.
         let Some(frame) = self.seal.stream_frame(&mut exchange.channel, Tag::Sync, &message.encode()) else { return };
         self.stats.frames_out += 1;
         self.stats.bytes_out += frame.len() as u64;
@@ -213,7 +207,6 @@ impl Engine {
         self.end_exchange(now, id, Some(StreamCommand::Cut(id)));
     }
 
-    /// Aborts the exchanges that `is_chosen` selects.
     pub(super) fn abort_exchanges(&mut self, now: Timestamp, is_chosen: impl Fn(&Exchange) -> bool) {
         let chosen = self.exchanges.iter().filter(|(_, exchange)| is_chosen(exchange));
         let chosen: Vec<StreamId> = chosen.map(|(id, _)| *id).collect();
@@ -227,7 +220,7 @@ impl Engine {
         let Some(exchange) = self.exchanges.remove(&id) else { return };
         self.commands.extend(last);
         exchange.log_end(now);
-        // The log may have added processes without storing any of their cells. Remove them, unless they are members.
+        // The exchange may have left empty log entries for nodes that are no longer members.
         self.forget_dead_runs();
         let completed = exchange.is_over();
         if completed {

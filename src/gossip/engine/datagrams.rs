@@ -15,7 +15,7 @@ use super::{
 };
 
 impl Engine {
-    /// Maximum number of datagrams that wait to be sent. A flush to a large cluster fits into the queue.
+    /// Capacity of the send queue, in datagrams. Enough to flush pending updates to a large cluster.
     const MAX_TRANSMITS: usize = 1 << 16;
 
     /// Handles a datagram that arrived. Invalid datagrams are dropped and counted by cause.

@@ -11,7 +11,7 @@ use crate::{
 use super::{super::wire::DeltaFrame, Engine, find_subject};
 
 impl Engine {
-    /// Records the age of an update that this node has just merged. Does nothing if `publisher` is not a peer.
+    /// Records how late an update arrived. Does nothing if its publisher is not a peer.
     pub(super) fn note_lag(&mut self, publisher: RunId, age: Duration, now: Timestamp) {
         if let Some(peer) = self.peers.get_mut(&publisher) {
             peer.lag.note(age, now);
@@ -53,8 +53,7 @@ impl Engine {
         self.note_lag(sender, oldest.saturating_add(now.saturating_since(arrival)), now);
     }
 
-    /// Applies a peer's report about a key to the bucket of that key. `is_refund` tells whether the reported permits
-    /// are refunds.
+    /// Applies the permits that a peer consumed or refunded to the local bucket of the key.
     pub(super) fn charge(&mut self, rule: &Rule, is_refund: bool, digest: Digest, charge: Charge, now: Timestamp) {
         if charge.is_empty() {
             return;
@@ -68,7 +67,7 @@ impl Engine {
     }
 }
 
-/// Extends `charge` by the consumed or refunded permits that one cell reports for the first time.
+/// Adds a cell's newly reported permits to a pending charge or refund.
 pub(super) fn add(charge: &mut Charge, new: &NewPermits, rule: &Rule) {
     let refill_time = rule.gcra.refill_time();
     charge.permits = charge.permits.saturating_add(new.charge(refill_time));

@@ -6,7 +6,7 @@ use crate::{bucket::Timestamp, table::SweepPosition};
 
 use super::Engine;
 
-/// Progress of one round of the sweep.
+/// Progress of one eviction pass over all buckets and cells.
 #[derive(Debug, Default)]
 pub(super) struct SweepRound {
     at: SweepPosition,
@@ -15,7 +15,7 @@ pub(super) struct SweepRound {
 }
 
 impl Engine {
-    /// Number of buckets that one step of the sweep checks. The step also checks the same number of cells.
+    /// Each step of a sweep checks this many buckets and this many cells.
     const SWEEP_STEP: usize = 1024;
 
     pub(super) fn sweep(&mut self, now: Timestamp) {
@@ -26,8 +26,8 @@ impl Engine {
         if !self.sweep.cells_done {
             let table = &self.table;
             let swept = self.log.sweep(now, Self::SWEEP_STEP, |key| {
-                // Keep expired cells until the key's bucket is full, so that new members learn how many permits are
-                // missing. Expired cells that count refunds are dropped: `find` returns `None` for them.
+                // Keep expired cells until the bucket has refilled, so that new members still learn about the key.
+                // Cells that count refunds are not kept (`find` returns `None` for their scope ids).
                 table.scopes().find(key.scope).is_some_and(|spec| !table.is_full(spec.index(), key.digest, now))
             });
             self.stats.evictions.cells += swept.dropped as u64;

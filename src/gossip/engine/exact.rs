@@ -1,8 +1,8 @@
 //! Exact scopes: each key has an owner, which decides on the requests of all members.
 //!
-//! The owner of a key is the member with the greatest [`weight`] among those that decide in the scope (rendezvous
-//! hashing: Thaler and Ravishankar, 1998). Every member knows every bucket by gossip, so a new owner continues where
-//! the former one stopped. While members disagree about the owner, several of them decide, like in a local scope.
+//! Owners are chosen by rendezvous hashing (Thaler and Ravishankar, 1998): the available member with the highest
+//! [`weight`] owns the key. Gossip replicates every bucket, so a new owner continues where the old one stopped. While
+//! members disagree about the owner, several nodes decide independently, as in a local scope.
 //!
 //! Requests may be lost, repeated or late, but each is performed at most once:
 //!
@@ -45,8 +45,8 @@ pub struct RequestId(pub u64);
 pub enum Reply {
     /// The owner performed the operation.
     Decided(Decision),
-    /// No owner decides on this key at the moment, so the caller uses the bucket of its own node. This happens while a
-    /// scope is being rolled out, or while the owner joins or leaves.
+    /// The key currently has no owner, so the caller falls back to its local bucket. This happens while a scope is
+    /// being rolled out, or while the owner joins or leaves.
     NoOwner,
     /// The owner did not answer in time. If it has consumed permits for the request, it will refund them.
     TimedOut,
@@ -55,17 +55,16 @@ pub enum Reply {
 /// The state of exact scopes: this node's requests to owners, and the requests of other members to this node.
 #[derive(Debug)]
 pub(super) struct Exact {
-    /// Generates the numbers of datagrams. Unlike the engine's other generator, it must be unpredictable.
+    /// Generates datagram ids, which attackers must not be able to predict.
     numbers: StdRng,
-    /// Datagrams with requests of this node. The key of the map is the number of the datagram.
+    /// This node's outstanding requests, by datagram id.
     sent: BTreeMap<u64, Sent>,
-    /// The keys of `sent`, sorted by the time at which to send, repeat or withdraw the datagram.
+    /// The datagrams in `sent`, ordered by their next deadline.
     due: BTreeSet<(Timestamp, u64)>,
     /// Unsent datagrams with room for more requests, by owner, scope and timeout.
     open: BTreeMap<(RunId, ScopeId, Duration), u64>,
     performed: Performed,
-    /// Datagrams of exact scopes. They have a bounded queue of their own, and all other datagrams are sent first. A
-    /// flood of requests therefore does not delay the detection of failures.
+    /// A separate, bounded, low-priority send queue, so that a flood of requests cannot delay failure detection.
     pub(super) transmits: VecDeque<Transmit>,
     replies: VecDeque<(RequestId, Reply)>,
 }
@@ -79,8 +78,8 @@ struct Sent {
     requests: Vec<OwnerRequest>,
     /// The ids of all `requests`, in the same order. Empty once this node no longer waits for answers.
     waiting: Vec<RequestId>,
-    /// The next step for this datagram. Steps 0 to `SENDS - 1` send the requests to the owner. If no answer arrives in
-    /// time, later steps ask the owner to cancel the requests.
+    /// Progress of the retries. Below `SENDS`, the next transmission carries the requests. From `SENDS` on, it asks the
+    /// owner to cancel them.
     steps: u32,
     due: Timestamp,
 }
@@ -88,7 +87,7 @@ struct Sent {
 /// A record of the requests that this node has performed, so that a repeated datagram does not consume permits twice.
 #[derive(Debug, Default)]
 struct Performed {
-    /// Which requests of a datagram consumed permits, as a bit set. The key is the datagram's sender and number.
+    /// Maps a datagram (sender and id) to a bit set. Bit `i` is set if request `i` consumed permits.
     consumed: HashMap<(RunId, u64), u32>,
     /// The keys of `consumed`, oldest first.
     order: VecDeque<(RunId, u64)>,
@@ -137,14 +136,14 @@ impl Performed {
 impl Engine {
     /// Number of times that a datagram with requests is sent before it times out.
     const SENDS: u32 = 8;
-    /// Number of times that a node asks an owner to cancel the same requests, in case a message gets lost.
+    /// How many times a cancellation is sent to the owner, in case of packet loss.
     const WITHDRAWALS: u32 = 4;
-    /// Maximum number of datagrams of exact scopes that wait to be sent.
+    /// Capacity of the send queue for exact scopes, in datagrams.
     const MAX_EXACT_TRANSMITS: usize = 1 << 12;
-    /// A member counts as silent if it leaves this many successive datagrams unanswered. Repeated datagrams count too.
-    /// With 10 % packet loss, this practically never happens to a healthy member.
+    /// A member counts as unresponsive after this many unanswered datagrams in a row, including retries. A healthy
+    /// member practically never reaches this number, even with 10 % packet loss.
     const SILENT_AFTER: u32 = 12;
-    /// How long this node avoids a member that did not answer, or that declined requests for a scope.
+    /// How long a member is skipped as an owner after it declined a request or failed to answer.
     const AVOID_FOR: Duration = Duration::from_secs(1);
 
     /// Handles a request of a local caller in an exact scope. [`poll_reply`](Self::poll_reply) returns the reply, at
@@ -188,7 +187,7 @@ impl Engine {
         peers.map(|(run, _)| *run).chain(own).max_by_key(|run| weight(*run, request.digest))
     }
 
-    /// Returns whether this node decides on requests. A newcomer does not, because it lacks the state of the cluster.
+    /// Returns whether this node can act as an owner. A joining node cannot, because it lacks the cluster's state.
     fn decides(&self) -> bool {
         self.join == Join::Ready && self.deadlines.left == Timestamp::MAX && !self.left
     }
@@ -219,24 +218,23 @@ impl Engine {
         }
     }
 
-    /// Returns `true` if the recipient of a datagram has stopped answering, or is no longer a member. The requests in
-    /// the datagram then need a new owner. Also updates the recipient's count of unanswered datagrams.
+    /// Returns whether these requests need a new owner, because the current one is unresponsive or no longer a member.
+    /// Also updates the owner's count of unanswered datagrams.
     fn is_silent(&mut self, now: Timestamp, sent: &Sent) -> bool {
         let Some(peer) = self.peers.get_mut(&sent.owner) else { return true };
         peer.unanswered += u32::from(sent.steps > 0);
-        // The network may be slow, so the recipient counts as silent only after half of `sent.timeout`.
+        // Wait for at least half of the timeout, in case the network is just slow.
         let is_silent = peer.unanswered >= Self::SILENT_AFTER && sent.steps >= Self::SENDS / 2;
         if is_silent {
-            // A member that is known only from reports of other members may not exist. It gets no requests until it
-            // sends a message.
+            // A member that has never contacted this node may not exist. Skip it until it sends a message.
             let until = if peer.is_confirmed { now.saturating_add(Self::AVOID_FOR) } else { Timestamp::MAX };
             peer.avoided.insert(sent.requests[0].scope, until);
         }
         is_silent
     }
 
-    /// Stops waiting for an owner's answers to a datagram. Sends the requests to a new owner if there is time left. The
-    /// caller must then withdraw them from the old owner, because otherwise both owners may consume permits.
+    /// Gives up on an owner, and retries the requests with a new one if there is time left. The caller must cancel the
+    /// requests at the old owner, or their permits may be consumed twice.
     fn give_up(&mut self, now: Timestamp, sent: &mut Sent) {
         let left = sent.timeout / Self::SENDS * (Self::SENDS - sent.steps);
         let was_sent = mem::replace(&mut sent.steps, Self::SENDS) > 0;
@@ -275,7 +273,7 @@ impl Engine {
     fn handle_answers(&mut self, now: Timestamp, sender: RunId, frame: AnswerFrame) {
         let Some(peer) = self.peers.get_mut(&sender) else { return };
         if mem::take(&mut peer.unanswered) >= Self::SILENT_AFTER {
-            // The silent member has answered, so this node may send requests to it again.
+            // The member is responsive again, so it can be chosen as an owner.
             peer.avoided.clear();
         }
         let is_answer = |sent: &&Sent| sent.owner == sender && sent.requests.len() == frame.answers.len();
@@ -312,8 +310,8 @@ impl Engine {
             let answer = decision.map(|Decision { allowed, reset_after, .. }| OwnerAnswer { allowed, reset_after });
             let consumes = answer.is_some_and(|answer| match request.op {
                 Op::Decide { .. } => answer.allowed,
-                // A charge that reaches the bucket's maximum debt may consume fewer permits than requested. The exact
-                // number is not recorded, so a withdrawal of this charge refunds nothing.
+                // A charge that hits the debt limit may be applied only in part. Never refund such a charge on
+                // withdrawal, because the applied amount is not recorded.
                 Op::Charge => self
                     .rule_of(request.scope)
                     .is_some_and(|rule| answer.reset_after < rule.gcra.latest(now).until_full(now)),
@@ -322,20 +320,19 @@ impl Engine {
             consumed |= u32::from(consumes) << place;
             answers.push(answer);
         }
-        // If this node could not decide on any of the requests, do not record the datagram. If the datagram is
-        // repeated, this node then tries to decide again, instead of repeating its answers.
+        // If every request was declined, do not remember the datagram, so that a retry gets a fresh decision.
         if before.is_none() && answers.iter().any(Option::is_some) {
             self.exact.performed.replace(datagram, consumed);
         }
-        // If a key is nearly spent, publish its consumed permits before sending the answers. If this node then crashes,
-        // the next owner usually knows that they were consumed.
+        // Publish keys that are close to their limit before answering. If this node then crashes, the next owner
+        // usually knows about the consumed permits already.
         self.handle_urgent(now);
         self.send_exact(sender, Tag::Answers, &AnswerFrame { number: frame.number, answers }.encode());
     }
 
     /// Cancels requests whose sender received no answer in time, and refunds the permits that they consumed.
     fn handle_withdrawal(&mut self, now: Timestamp, sender: RunId, frame: &RequestFrame) {
-        // Requests may arrive after the message that withdraws them. This record makes the node ignore such requests.
+        // A withdrawal can overtake its requests. Mark them as handled, so that they are ignored if they arrive later.
         let consumed = self.exact.performed.replace((sender, frame.number), 0).unwrap_or_default();
         for (place, request) in frame.requests.iter().enumerate() {
             if consumed & 1 << place != 0
@@ -367,8 +364,7 @@ impl Engine {
         Some(Decision { allowed, ..state })
     }
 
-    /// Converts the answer of an owner to a decision. The debt of the key is limited to one burst, whatever the owner
-    /// answers.
+    /// Converts an owner's answer to a decision, clamping the reported debt to one burst.
     fn decision_of(&mut self, request: &OwnerRequest, answer: OwnerAnswer, now: Timestamp) -> Option<Decision> {
         let rule = self.rule_of(request.scope)?;
         let gcra = rule.gcra.keeping(request.op.keep());
@@ -383,8 +379,8 @@ impl Engine {
     }
 }
 
-/// Returns the weight of a member for a key. All members calculate the same weights. Digests and run ids are evenly
-/// distributed, so the weights are too.
+/// Returns a member's rendezvous hash for a key. It is the same on every node, and uniformly distributed because
+/// digests and run ids are.
 fn weight(run: RunId, digest: Digest) -> u64 {
     // The finalizer of MurmurHash3. It is a bijection, so members with different run ids get different weights.
     let mixed = run.raw() ^ digest.word();

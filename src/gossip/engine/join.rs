@@ -24,16 +24,15 @@ pub(super) enum Join {
 }
 
 impl Engine {
-    /// How long a node waits for an answer to its announcements before it considers itself the first of its cluster.
+    /// If its announcements go unanswered for this long, a node assumes that it is the first in the cluster.
     const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
-    /// A node becomes ready after this time even if discovery returned no result, or if no member sent the state of the
-    /// cluster.
+    /// How long a joining node waits for discovery, or for the cluster's state, before it becomes ready anyway.
     const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
     /// Time between two announcements of a node that has not received an answer yet.
     pub(super) const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-    /// A member counts as established if it started at least this many milliseconds before this node. A join takes less
-    /// time than that, so an established member knows the state of the cluster. Nodes that start together do not count
-    /// as established, because none of them knows which permits were spent.
+    /// A member counts as established if it started at least this many milliseconds before this node. That is long
+    /// enough to have joined and fetched the cluster's state. The margin keeps nodes that start together from relying
+    /// on each other's empty state.
     const ESTABLISHED_BY_MILLIS: u64 = 5_000;
     /// How long a newcomer waits for an established member to appear. If none appears, the newcomer assumes that the
     /// whole cluster is new.
@@ -43,12 +42,12 @@ impl Engine {
     /// Maximum number of addresses that are kept from one discovery round.
     const MAX_FOUND: usize = 1024;
 
-    /// Handles the addresses that a round of discovery found. The engine announces this node to the addresses that
-    /// belong to no member. Members are kept even if discovery no longer finds their addresses.
+    /// Handles a discovery result by announcing this node to addresses that are not members yet. A member is never
+    /// removed just because discovery no longer lists it.
     pub fn handle_found(&mut self, now: Timestamp, addrs: &[SocketAddr]) {
         let own = self.membership.identity().addr;
         let found: Vec<_> = addrs.iter().copied().filter(|addr| *addr != own).take(Self::MAX_FOUND).collect();
-        // If discovery found addresses before, but finds none now, it has probably failed. Keep the earlier addresses.
+        // An empty result probably means that discovery failed, so keep the previous addresses.
         if !addrs.is_empty() {
             self.stats.found = found.len() as u64;
         }
@@ -101,8 +100,8 @@ impl Engine {
         }
     }
 
-    /// Announces this node to members that are down, and to addresses from discovery that belong to no member. If the
-    /// cluster has declared this node down, also announces this node to all live members, until one of them answers.
+    /// Announces this node to discovered non-members and to members that are down. If this node was itself declared
+    /// down, live members get announcements too, until one of them answers.
     pub(super) fn announce(&mut self, now: Timestamp) {
         let is_peer = |addr: &SocketAddr| self.peers.values().any(|peer| peer.addr == *addr);
         let known = self.found.iter().copied().chain(self.membership.down());
@@ -124,7 +123,7 @@ impl Engine {
         self.deadlines.announce = if again { now.saturating_add(Self::ANNOUNCE_INTERVAL) } else { Timestamp::MAX };
     }
 
-    /// Adds `members`, a list that this node requested from another member in order to join.
+    /// Adds the members that a peer listed in its answer to this node's join request.
     pub(super) fn learn_members(&mut self, now: Timestamp, mut members: Vec<MemberUpdate>) {
         let mut room = Self::MAX_MEMBERS.saturating_sub(self.peers.len());
         members.retain(|member| {
@@ -136,9 +135,8 @@ impl Engine {
         self.after_membership(now);
     }
 
-    /// Returns whether a member started long before this node, according to their wall clocks. If the clocks differ,
-    /// this node may mistake an established member for a newcomer. This mistake only costs a short delay; see
-    /// [`Engine::ESTABLISHED_MEMBER_WAIT`].
+    /// Returns whether a member started well before this node, by wall clock. Clock skew can make an old member look
+    /// new, which only delays the join briefly; see [`Engine::ESTABLISHED_MEMBER_WAIT`].
     pub(super) fn is_established(&self, id: &Identity) -> bool {
         id.started.saturating_add(Self::ESTABLISHED_BY_MILLIS) <= self.config.started
     }
@@ -155,9 +153,8 @@ impl Engine {
         self.send_leave();
         self.deadlines.left = now;
         if !self.peers.is_empty() {
-            // Datagrams may be lost, so this node also sends all updates to one peer over a stream. The peer passes
-            // them on to the others. Exchanges that this node opened earlier may lack the latest updates, so replace
-            // them by a new one.
+            // Datagrams may be lost, so also hand all updates to one peer over a stream; that peer spreads them. Start
+            // a fresh exchange for this, because one in progress may lack the latest updates.
             self.abort_exchanges(now, |exchange| exchange.opened_here);
             self.deadlines.left = now.saturating_add(Self::LEAVE_TIMEOUT);
             self.start_exchange(now);

@@ -16,11 +16,11 @@ use super::{
 };
 
 impl Engine {
-    /// Maximum number of live members that a node keeps: as many as fit into one message of an exchange.
+    /// Maximum number of live members, set by how many fit into one anti-entropy message.
     pub(super) const MAX_MEMBERS: usize = MAX_RUNS;
-    /// Maximum number of members that this node knows only from reports of other members. Each member that has sent a
-    /// message to this node raises the maximum by `REPORTED_PER_CONFIRMED`. The maximum limits the harm that a member
-    /// can do by reporting members that do not exist. Real members soon send a message, so they are hardly affected.
+    /// Cap on unconfirmed members, meaning those that have never contacted this node directly. It limits the harm if a
+    /// peer reports fake members; real ones soon make contact. The cap grows by `REPORTED_PER_CONFIRMED` for each
+    /// confirmed member.
     const MAX_REPORTED: usize = 256;
     const REPORTED_PER_CONFIRMED: usize = 4;
     /// How long deltas from a former member are still accepted. Datagrams may arrive out of order, so the leave message
@@ -28,11 +28,11 @@ impl Engine {
     const DEPARTED_GRACE: Duration = Duration::from_secs(1);
 
     pub(super) fn handle_swim(&mut self, now: Timestamp, body: &[u8]) {
-        // Messages without a valid header are not rate-limited, because foca rejects them and does not answer.
+        // A message with an invalid header needs no rate limit, because foca drops it without answering.
         let sender = read_swim_header(body).map(|header| (header.src, header.message == foca::Message::Announce));
         if let Some((src, is_announcement)) = &sender {
             let is_peer = self.peers.get(&src.run).is_some_and(|peer| peer.addr == src.addr);
-            // An announcement causes a long answer, so the rate limit for non-members applies to all announcements.
+            // Announcements trigger long answers, so they are rate-limited even if they come from a member.
             if (!is_peer || *is_announcement) && !self.non_members.may_receive(src.addr, now) {
                 self.stats.drops.unknown_senders += 1;
                 return;
@@ -53,7 +53,7 @@ impl Engine {
         }
     }
 
-    /// Notes that the node with the run id `run` has sent a message. Returns whether that node is a peer.
+    /// Marks a peer as having contacted this node directly. Returns `false` if there is no such peer.
     pub(super) fn confirm(&mut self, run: RunId) -> bool {
         let Some(peer) = self.peers.get_mut(&run) else { return false };
         if !peer.is_confirmed {
@@ -63,8 +63,8 @@ impl Engine {
         true
     }
 
-    /// Makes room in the member list for `src`, the unknown sender of a message. If the list is full, removes a member
-    /// that is known only from reports. Returns whether there is room.
+    /// Makes room in the member list for a new sender, and returns whether that succeeded. If the list is full, evicts
+    /// a member that has never contacted this node directly.
     fn make_room_for_sender(&mut self, src: &Identity, now: Timestamp) -> bool {
         if self.peers.len() < Self::MAX_MEMBERS || self.membership.knows(src.addr) {
             return true;
@@ -77,8 +77,7 @@ impl Engine {
         true
     }
 
-    /// Removes reports about unknown members from the SWIM message `body` if the member list has no room for them.
-    /// Keeps all reports about known members. Returns the remaining message.
+    /// Filters a SWIM message so that it cannot overfill the member list. Updates about known members are always kept.
     fn bounded_updates<'b>(&mut self, body: &'b [u8]) -> Cow<'b, [u8]> {
         let confirmed = self.peers.values().filter(|peer| peer.is_confirmed).count();
         let most = Self::MAX_REPORTED + confirmed * (Self::REPORTED_PER_CONFIRMED + 1);
@@ -110,8 +109,8 @@ impl Engine {
             match notification {
                 OwnedNotification::MemberUp(id) => changed |= self.member_up(&id, now),
                 OwnedNotification::MemberDown(id) => changed |= self.member_down(&id, now),
-                // A node has restarted at its old address. If its old run is still a peer, foca does not report
-                // `MemberUp` for the new run, so replace the old run here.
+                // A peer has restarted at the same address. foca emits no `MemberUp` in this case, so replace the old
+                // peer entry here.
                 OwnedNotification::Rename(before, after)
                     if before.run != after.run && self.peers.contains_key(&before.run) =>
                 {
@@ -153,7 +152,7 @@ impl Engine {
 
     /// Adds a member to the peers. Returns whether it is a new peer.
     fn member_up(&mut self, id: &Identity, now: Timestamp) -> bool {
-        // A new member is ignored if its run id is already in use, so that it cannot replace the existing member.
+        // Ignore a duplicate run id, so that a new member cannot displace an existing one.
         if id.run == self.config.run || self.peers.contains_key(&id.run) {
             return false;
         }

@@ -57,7 +57,7 @@ pub struct Engine {
     rng: Xoshiro256PlusPlus,
     /// Members that SWIM considers alive, except this node. Updated whenever `membership` changes.
     peers: BTreeMap<RunId, Peer>,
-    /// Former peers, and the time until which this node still accepts their last deltas.
+    /// Former peers, each with the end of the grace period in which its late deltas are still accepted.
     departed: BTreeMap<RunId, Timestamp>,
     seal: Seal,
     /// Buffer for the contents of decrypted frames.
@@ -70,7 +70,7 @@ pub struct Engine {
     exchanges: BTreeMap<StreamId, Exchange>,
     next_stream: u64,
     join: Join,
-    /// Whether this node is in contact with other members under its current identity.
+    /// Whether this node is in contact with the cluster. Reset when it has to rejoin under a new identity.
     connected: bool,
     /// Addresses from the last discovery round that found other nodes. While this node is not connected, it keeps
     /// announcing itself to these addresses.
@@ -118,11 +118,10 @@ pub enum StreamCommand {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// The node is ready. It has received the state of the cluster, found no cluster to join, or stopped waiting for an
-    /// answer. Emitted once.
+    /// The node has finished starting up: it fetched the cluster's state, found no cluster, or timed out. Emitted once.
     Ready,
-    /// No peer answers, so the node becomes ready without peers, and keeps announcing itself. The event contains the
-    /// number of addresses that discovery found, or 0 if discovery has not returned a result yet.
+    /// No peer answered, so the node starts alone and keeps trying to join. Holds the number of discovered addresses,
+    /// or 0 if discovery has not answered yet.
     NoPeersReachable(usize),
     /// A member joined or came back.
     MemberUp(Member),
@@ -170,7 +169,7 @@ impl Engine {
             membership: Membership::new(identity, &config, foca_rng),
             partition: Partition::new(config.on_partition),
             push: Push::new(config.pace.push_gap, config.pace.datagram_budget),
-            // Take the secrets out of `config`. Otherwise, it would still contain the old secrets after a rotation.
+            // Move the secrets out of `config`, so that no copy of them outlives a rotation.
             seal: Seal::new(config.cluster, config.run, config.secrets.take().as_ref()),
             scratch: Vec::new(),
             non_members: NonMembers::new(),
@@ -197,20 +196,20 @@ impl Engine {
         }
     }
 
-    /// Takes over the counters and the list of unreachable members from `former`, the engine that this one replaces.
-    /// Both engines use the same table.
+    /// Inherits the counters and the list of unreachable members from the engine being replaced. Both engines use the
+    /// same table.
     pub fn take_over(&mut self, former: Self) {
         self.stats = former.stats;
         self.former_run = Some(former.config.run);
         self.partition = former.partition;
-        // Earlier admissions are missing from the new log, so this node must send newcomers its bucket levels too.
+        // The new log starts empty, so newcomers can learn of earlier admissions only from the buckets.
         self.log.note_incomplete();
         self.peers_changed();
     }
 
     // --- inputs ---
 
-    /// Replaces the secrets that seal and open frames. This may change the digests of all limited keys.
+    /// Replaces the encryption secrets. Keys are hashed with the first secret, so all digests may change.
     pub fn set_secrets(&mut self, secrets: &Secrets) {
         self.table.scopes().set_secret(secrets.digest_key());
         self.seal.set_secrets(secrets);

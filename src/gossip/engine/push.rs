@@ -1,4 +1,4 @@
-//! Publishing of local admissions: early for urgent keys, and once per interval for all keys.
+//! Publishing of consumed permits: promptly for keys close to their limit ("urgent"), periodically for all others.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -11,23 +11,22 @@ use super::{
     Engine,
 };
 
-/// The schedule of pushes.
+/// Decides when updates are sent to peers.
 ///
 /// `DESIGN.md` explains why nodes push, pace and repeat updates. [`Rule::push_weight`](crate::table::Rule) determines
 /// which keys are urgent. It follows the countdown rule of distributed threshold monitoring (Cormode, Muthukrishnan,
 /// Yi, "Algorithms for distributed functional monitoring", 2008). With this rule, emptying a full bucket causes about
 /// `peers * log2(burst)` messages in the cluster.
 ///
-/// All urgent keys share the datagrams of a round. The flush runs in steps, and uses the part of the datagram budget
-/// that urgent keys do not need.
+/// Urgent keys are batched into shared datagrams. The periodic flush of all other keys runs in steps, and uses what is
+/// left of the datagram budget.
 #[derive(Debug)]
 pub(super) struct Push {
     gap: Duration,
     /// Datagrams per second.
     budget: u32,
     pub(super) peers: u32,
-    /// The time at which the next round would be due if all rounds were sent at an even pace. In GCRA, this is the
-    /// theoretical arrival time.
+    /// State of the GCRA that paces outgoing updates: its theoretical arrival time.
     paced_until: Timestamp,
     repetitions: VecDeque<Repetition>,
     flush: Option<Flush>,
@@ -38,9 +37,9 @@ pub(super) struct Push {
 struct Flush {
     /// Position in the table at which the next step of the flush begins.
     position: usize,
-    /// Until this time, urgent keys take precedence over the flush. From then on, urgent keys and the flush take turns.
+    /// When the flush becomes overdue. It then alternates with early pushes instead of yielding to them.
     late_from: Timestamp,
-    /// Whether urgent keys were published since the last step of the flush.
+    /// Whether an early push was sent since the last step of this flush.
     was_overtaken: bool,
 }
 
@@ -54,31 +53,30 @@ struct Repetition {
 }
 
 impl Push {
-    /// A node can publish urgent keys this many times in a row. Then it must wait between publications.
+    /// Number of pushes that may be sent back to back before pacing applies.
     const BURST_ROUNDS: u32 = 8;
     /// Time after which a node sends updates again, in case the network has lost them.
     const REPEAT_AFTER: Duration = Duration::from_millis(5);
-    /// Number of times that a round is repeated. With two repetitions and a packet loss of 10 %, a peer misses one
-    /// datagram in a thousand.
+    /// How many times each push is resent. With two resends and 10 % packet loss, a peer misses one datagram in a
+    /// thousand.
     const REPETITIONS: u32 = 2;
-    /// Maximum length of the queue `repetitions`. While the queue is full, new frames are sent only once.
+    /// Maximum number of pushes waiting to be resent. Further pushes are sent only once.
     const MAX_WAITING: usize = 16;
-    /// The maximum time for which urgent keys take precedence over a flush of all keys. Without this limit, a node with
-    /// one hot key would never publish its other keys.
+    /// How long early pushes may hold up the periodic flush. Without this limit, one hot key would starve all others.
     const MAX_FLUSH_DELAY: Duration = Duration::from_millis(20);
 
     pub(super) fn new(gap: Duration, budget: u32) -> Self {
         Self { gap, budget, peers: 0, paced_until: Timestamp::ZERO, repetitions: VecDeque::new(), flush: None }
     }
 
-    /// Returns the time at which to publish or repeat updates next. `is_urgent` tells whether any key is urgent.
+    /// Returns when updates are next due to be sent or resent. `is_urgent` is set if any key needs an early push.
     pub(super) fn next_timeout(&self, is_urgent: bool) -> Timestamp {
         let urgent = if is_urgent { self.urgent_from() } else { Timestamp::MAX };
         let repetition = self.repetitions.front().map_or(Timestamp::MAX, |repetition| repetition.due);
         urgent.min(repetition).min(self.flush_from())
     }
 
-    /// Returns whether urgent keys may be published now.
+    /// Returns whether an early push may be sent now.
     fn may_push_urgent(&self, now: Timestamp) -> bool {
         now >= self.urgent_from() && !self.flush.is_some_and(|flush| flush.was_overtaken && flush.late_from <= now)
     }
@@ -88,8 +86,7 @@ impl Push {
         let mut repeated = Vec::new();
         while self.repetitions.front().is_some_and(|next| next.due <= now) {
             let Some(Repetition { frames, sent, .. }) = self.repetitions.pop_front() else { break };
-            // Up to `BURST_ROUNDS` rounds may be sent without a gap. Only half of them may repeat earlier updates. The
-            // other half is reserved for new updates.
+            // Resends may use only half of `BURST_ROUNDS`. The other half is reserved for new updates.
             if self.paced_until <= now.saturating_add(self.round() * (Self::BURST_ROUNDS / 2)) {
                 self.pace(frames.len(), now);
                 repeated.extend_from_slice(&frames);
@@ -107,13 +104,13 @@ impl Push {
 
     /// Starts a flush of all unpublished permits. [`Engine::flush_step`] carries it out.
     pub(super) fn begin_flush(&mut self, now: Timestamp) {
-        // A flush that is still in progress is not restarted, since it already runs as fast as the pace allows.
+        // If a flush is still in progress, let it continue: restarting would not make it faster.
         let late_from = now.saturating_add(Self::MAX_FLUSH_DELAY);
         self.flush = self.flush.or(Some(Flush { position: 0, late_from, was_overtaken: false }));
     }
 
-    /// Returns the earliest time of the next flush step. Urgent keys take precedence over the flush until
-    /// [`Flush::late_from`]. From then on, urgent keys and the flush take turns.
+    /// Returns when the next flush step may run. The flush yields to early pushes until [`Flush::late_from`], and then
+    /// alternates with them.
     fn flush_from(&self) -> Timestamp {
         match self.flush {
             Some(flush) if flush.was_overtaken => self.paced_until.min(self.urgent_from().max(flush.late_from)),
@@ -122,13 +119,13 @@ impl Push {
         }
     }
 
-    /// Returns the earliest time at which the next round for urgent keys may be sent.
+    /// Returns when pacing allows the next push.
     fn urgent_from(&self) -> Timestamp {
         self.paced_until.saturating_sub(self.round() * (Self::BURST_ROUNDS - 1))
     }
 
-    /// Returns the time between two rounds at an even pace, if each sends one datagram to each peer. In a large
-    /// cluster, this time is longer than `push_gap`, so that the rounds stay within the datagram budget.
+    /// Returns the steady-state interval between pushes, assuming one datagram per peer. This is `push_gap`, stretched
+    /// in large clusters to stay within the datagram budget.
     fn round(&self) -> Duration {
         self.gap.max(Duration::from_secs(1) / self.budget * self.peers)
     }
@@ -142,16 +139,16 @@ impl Push {
 }
 
 impl Engine {
-    /// Deltas are grouped into frames by age. Each group covers 2^4 = 16 ms, and this constant is the exponent.
+    /// Deltas are grouped by age in steps of 16 ms. This is the base-2 logarithm of the step.
     const AGE_GROUP_BITS: u32 = 4;
     /// Number of keys per step of a flush. A step takes half a millisecond, and sends a few tens of datagrams to each
     /// peer.
     const FLUSH_STEP: usize = 1024;
-    /// Before a member answers a newcomer, it publishes its unpublished permits, so that the answer includes them.
-    /// Publishing stops after about this many keys, which takes a few milliseconds.
+    /// A node publishes pending keys before it answers a join request, so that the answer is up to date. This soft cap
+    /// on the number of keys keeps that to a few milliseconds.
     pub(super) const JOIN_FLUSH_KEYS: usize = 1 << 14;
 
-    /// Publishes the unpublished permits of urgent keys, if the pace allows. Does nothing if no key is urgent.
+    /// Sends an early update about keys that are close to their limit, if there are any and pacing allows it.
     pub fn handle_urgent(&mut self, now: Timestamp) {
         if self.left || !self.table.is_urgent() || !self.push.may_push_urgent(now) {
             return;
@@ -173,16 +170,15 @@ impl Engine {
         self.push.flush = next.map(|position| Flush { position, was_overtaken: false, ..flush });
     }
 
-    /// Immediately publishes the permits of all urgent keys, then of other keys until there are about `keys` in total.
+    /// Publishes pending permits without pacing. `keys` is a soft cap, which keys close to their limit may exceed.
     pub(super) fn flush_now(&mut self, keys: usize, now: Timestamp) {
         let mut unpublished = Vec::new();
         self.table.drain_urgent(now, &mut unpublished);
         self.flush(0, keys, unpublished, now);
     }
 
-    /// Moves permits from the table to the list `unpublished`, beginning at the position `from`, until the list has at
-    /// least `keys` keys. Then publishes the whole list. Returns the position at which the next call should begin, or
-    /// `None` at the end of the table.
+    /// Tops up the batch `unpublished` with pending permits from the table, and publishes it. `keys` is the target
+    /// batch size. Returns the table position to pass as `from` next time, or `None` at the end of the table.
     fn flush(&mut self, from: usize, keys: usize, mut unpublished: Vec<Unpublished>, now: Timestamp) -> Option<usize> {
         let next = self.table.drain_dirty_from(from, keys, now, &mut unpublished);
         // Publish refunds in the last step of a flush, so that each admission is sent before its refund.
@@ -193,8 +189,8 @@ impl Engine {
 
     /// Publishes permits and refunds to all peers. Returns the frames, so that the caller can send them again.
     fn publish(&mut self, mut unpublished: Vec<Unpublished>, refunds: &[Unpublished], now: Timestamp) -> Vec<Bytes> {
-        // A frame contains one age for all of its deltas, and one scope id for successive deltas of the same scope. So
-        // sort the deltas by age, then by scope.
+        // Sort by age, because all deltas in a frame share one age field. Then sort by scope, because adjacent deltas
+        // can share one scope id.
         unpublished.sort_by_key(|unpublished| (unpublished.age.as_millis() >> Self::AGE_GROUP_BITS, unpublished.scope));
         self.stats.published += unpublished.iter().map(|unpublished| unpublished.permits).sum::<u64>();
         let mut writer = DeltaWriter::default();

@@ -9,15 +9,13 @@ use super::{
 };
 
 impl Engine {
-    /// Maximum number of streams that other nodes may keep open to this node. Streams on which no member has identified
-    /// itself yet are included.
+    /// Maximum number of open inbound streams, including those whose sender is not identified yet.
     const MAX_ACCEPTED: usize = 16;
 
-    /// Accepts a stream that another node opened. If too many streams are open, closes the oldest one on which no
-    /// member has identified itself yet. Without this rule, non-members could occupy all streams. Members identify
-    /// themselves immediately, so the rule hardly affects them.
+    /// Accepts an inbound stream. At the stream limit, closes the oldest one whose sender is still unidentified, so
+    /// that non-members cannot occupy all slots. This rarely affects members, which identify themselves immediately.
     ///
-    /// Returns `None` if members use all streams, or if this node has left. The caller then closes the new stream.
+    /// Returns `None` if members occupy all slots, or if this node has left. The caller then closes the new stream.
     pub fn accept_stream(&mut self, now: Timestamp) -> Option<StreamId> {
         let accepted = || self.exchanges.iter().filter(|(_, exchange)| !exchange.opened_here);
         if self.left || accepted().count() >= Self::MAX_ACCEPTED {
@@ -42,7 +40,7 @@ impl Engine {
         let table = &self.table;
         let is_newcomer = exchange.is_with_newcomer();
         let level = |key: ScopedDigest| {
-            // Refunds are counted under separate scope ids. These have no buckets, so `find` returns `None`.
+            // `find` returns `None` for refund counters, which have their own scope ids and no bucket.
             let rule = table.scopes().find(key.scope)?.rule();
             Some(if is_newcomer {
                 table.missing_for_newcomer(&rule, key.digest, now)

@@ -28,8 +28,7 @@ pub(super) struct StreamName {
     pub(super) acceptor: (RunId, u64),
 }
 
-/// Labels for the two directions of a stream. The key for a direction is derived from its label, so the labels are a
-/// part of the wire format.
+/// Key derivation labels for the two directions of a stream. Changing them breaks wire compatibility.
 pub(super) const FROM_OPENER: &[u8] = b"from opener";
 pub(super) const FROM_ACCEPTOR: &[u8] = b"from called";
 
@@ -73,7 +72,7 @@ impl Root {
     }
 }
 
-/// Derives the hash key for digests from the secret with which the node seals its frames.
+/// Derives the hash key for digests from the active encryption secret.
 pub(super) fn digest_key(secret: &[u8; SECRET_LEN]) -> DigestKey {
     let mut key = [0; DigestKey::LEN];
     let prk = Salt::new(HKDF_SHA256, b"peerlimit digest").extract(secret);

@@ -1,4 +1,4 @@
-//! Sealed frames from other nodes, and the record of frames that were already received.
+//! Decryption of incoming frames, and replay detection.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,9 +19,9 @@ use super::{
 
 /// The known senders: nodes that have proven that they have the secret.
 ///
-/// A sender is added only when this node has decrypted a frame from it. When [`MAX_RUNS`] senders are recorded, a new
-/// one replaces the non-member that has been silent for the longest time. Members are replaced only if all senders are
-/// members. An attacker can replay the old frames of a replaced sender. `DESIGN.md` explains why this does little harm.
+/// A sender is added only after one of its frames was decrypted. Beyond [`MAX_RUNS`] senders, the least recently seen
+/// one is evicted, non-members first. An attacker can then replay the evicted sender's old frames; `DESIGN.md` explains
+/// why this does little harm.
 pub(super) struct Inbound {
     senders: BTreeMap<RunId, Sender>,
     members: BTreeSet<RunId>,
@@ -29,7 +29,7 @@ pub(super) struct Inbound {
 }
 
 struct Sender {
-    /// The key that decrypted the last datagram from this sender, and the id of the secret from which it was derived.
+    /// The cached decryption key for this sender's datagrams, with the id of its secret.
     key: Option<(KeyId, LessSafeKey)>,
     datagrams: ReplayWindow<DATAGRAM_WORDS>,
     hellos: ReplayWindow<HELLO_WORDS>,
@@ -39,9 +39,8 @@ struct Sender {
 /// Number of 64-bit words in the bitmap that detects replayed datagrams. It covers at least the last 2,048 datagrams of
 /// a sender. At the default budget of 2,000 per second, a datagram that arrives a second late is still accepted.
 const DATAGRAM_WORDS: usize = 33;
-/// Number of 64-bit words in the bitmap that detects when the first frame of a stream is replayed. The bitmap covers at
-/// least the last 64 streams of a sender. By default, a node has about two new streams per second, so a first frame
-/// that arrives half a minute late is still accepted.
+/// Size of the replay window for stream handshakes, in 64-bit words. It covers at least a sender's last 64 streams. At
+/// the default of about two streams per second, a handshake may arrive half a minute late.
 const HELLO_WORDS: usize = 2;
 /// Maximum number of frames from unknown senders that this node tries to decrypt per second. Each attempt takes a few
 /// microseconds, so frames from made-up senders cost less than a hundredth of a core. The limit leaves room for a
@@ -69,7 +68,7 @@ impl Inbound {
         }
     }
 
-    /// Forgets all derived keys, because their secrets may have been removed. The record of received frames is kept.
+    /// Clears the cached keys, because their secrets may have been removed. The replay windows are kept.
     pub(super) fn forget_keys(&mut self) {
         self.senders.values_mut().for_each(|sender| sender.key = None);
     }
@@ -90,8 +89,7 @@ impl Inbound {
             Seen::Yes => return Err(FrameError::Duplicate),
             Seen::TooOld => return Err(FrameError::Replayed),
         }
-        // Frames from unknown senders cause little work. This node decrypts them only if they contain the id of one of
-        // its secrets, and only a limited number of them per second.
+        // Keep junk frames cheap: before decrypting, check the secret's id and rate-limit unknown senders.
         let root = roots.iter().find(|root| root.id == header.key).ok_or(FrameError::UnknownSecret)?;
         if known.is_none() && !self.unknown_senders.take(now) {
             return Err(FrameError::UnknownSenders);
@@ -148,8 +146,8 @@ impl Inbound {
     }
 }
 
-/// A record of the frame numbers that were received from one sender. It covers at least the last `64 * (WORDS - 1)`
-/// numbers up to the highest one. Frames with lower numbers are rejected, because they could be replays.
+/// Detects replays by tracking one sender's most recent frame numbers: at least `64 * (WORDS - 1)` of them. Older
+/// frames are rejected, because they could be replays.
 ///
 /// This is the sliding window of RFC 6479, which clears a whole word when it moves forward.
 #[derive(Clone, Debug)]
@@ -201,7 +199,7 @@ impl<const WORDS: usize> ReplayWindow<WORDS> {
         self.bits[Self::word(number)] |= Self::bit(number);
     }
 
-    /// Returns the oldest block of 64 frame numbers that the window covers. Block 0 consists of the numbers 0 to 63.
+    /// Returns the lowest frame number in the window, divided by 64.
     fn first_word(&self) -> u64 {
         self.end.div_ceil(64).saturating_sub(WORDS as u64)
     }

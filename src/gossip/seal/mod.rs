@@ -8,9 +8,8 @@
 //! | nonce | a number that the sender raises by one with each frame under that key |
 //! | associated data | everything that is sent in the clear: version, label, sender, tag, id of the secret, number |
 //!
-//! Each process draws a random run id when it starts. Encryption keys depend on it, so no two runs share a key, and no
-//! nonce is used twice with the same key. Each of the two nodes on a stream gives the stream a number. Together, the
-//! two numbers and the two run ids identify the stream.
+//! A nonce is never reused with the same key, even after a restart: keys depend on the run id, which each process picks
+//! at random. A stream is identified by the run ids of its two ends, plus a number chosen by each end.
 //!
 //! The formats of sealed frames are in [`wire`](super::wire). This module holds the [`Secrets`] of a node and derives
 //! keys from them. It also records which frames were received, so that no frame is processed twice.
@@ -36,7 +35,7 @@ use derive::Root;
 use inbound::Inbound;
 use ring::aead::LessSafeKey;
 
-/// The seal of one node. It seals the frames that the node sends, and opens and checks those that it receives.
+/// A node's encryption state. It encrypts outgoing frames, and decrypts and authenticates incoming ones.
 pub struct Seal {
     cluster: ClusterId,
     own: RunId,
@@ -54,7 +53,7 @@ pub struct Seal {
 }
 
 impl Seal {
-    /// Creates the seal of the node with run id `own`. Without secrets, the node sends and accepts unencrypted frames.
+    /// Creates a node's encryption state. Without secrets, the node sends and accepts plaintext frames.
     pub fn new(cluster: ClusterId, own: RunId, secrets: Option<&Secrets>) -> Self {
         let mut seal = Self {
             cluster,
@@ -72,8 +71,7 @@ impl Seal {
         seal
     }
 
-    /// Replaces the secrets. Frame numbers continue to increase, and the record of received frames is kept, because
-    /// neither depends on a secret.
+    /// Replaces the secrets. Frame counters and replay windows are kept, because they do not depend on the secret.
     pub fn set_secrets(&mut self, secrets: &Secrets) {
         self.sealing = secrets.sealing();
         self.roots = secrets.keys().map(|secret| Root::new(self.cluster, secret)).collect();
@@ -81,8 +79,8 @@ impl Seal {
         self.inbound.forget_keys();
     }
 
-    /// Encodes a datagram, and seals it if this node seals its frames. Returns `None` when all frame numbers are used
-    /// up. No machine runs long enough for that.
+    /// Encodes a datagram, and encrypts it if encryption is on. Returns `None` if the frame counter is exhausted, which
+    /// never happens in practice.
     pub fn datagram(&mut self, tag: Tag, body: &[u8]) -> Option<Bytes> {
         let Some(root) = self.root() else { return Some(encode_frame(self.cluster, self.own, tag, body)) };
         let key = root.id;
@@ -113,7 +111,7 @@ impl Seal {
         self.inbound.datagram(now, &self.roots, bytes, &frame, scratch)
     }
 
-    /// Records whether a sender of frames is a member. If too many senders are recorded, non-members are evicted first.
+    /// Records whether a sender is a member. The replay windows of members are evicted last.
     pub(super) fn set_member(&mut self, run: RunId, is_member: bool) {
         self.inbound.set_member(run, is_member);
     }
@@ -122,7 +120,7 @@ impl Seal {
         self.sealing != Sealing::Required
     }
 
-    /// Returns the root key to seal with, or `None` if this node does not seal.
+    /// Returns the root key for outgoing frames, or `None` if they are sent in plaintext.
     fn root(&self) -> Option<&Root> {
         self.roots.first().filter(|_| self.sealing != Sealing::Prepared)
     }

@@ -34,33 +34,30 @@ pub const MAX_SECRETS: usize = 8;
 /// ```
 #[derive(Clone)]
 pub struct Secrets {
-    /// The bytes of the secrets. They are on the heap and reference-counted, so that neither a move nor a clone copies
-    /// them.
+    /// Behind an `Arc`, so that moving or cloning leaves no copies of the secrets in memory.
     keys: Arc<Zeroizing<Vec<[u8; SECRET_LEN]>>>,
     sealing: Sealing,
 }
 
-/// The stages in which a live cluster changes from plain to sealed frames.
+/// The stages of turning on encryption in a running cluster.
 ///
-/// A member accepts frames from members that are one stage behind or one stage ahead. Once all members have reached a
-/// stage, the next stage can therefore be rolled out node by node. A new cluster starts at the last stage. The
-/// serialized forms are `prepared`, `preferred` and `required`.
+/// Adjacent stages are compatible, so each stage can be rolled out node by node once all members have reached the
+/// previous one. A new cluster starts at the last stage. The serialized forms are `prepared`, `preferred` and
+/// `required`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Sealing {
-    /// First stage: the node sends frames in the clear, like members without a secret, and accepts both plain and
-    /// sealed frames.
+    /// First stage: the node still sends plaintext, but accepts both plaintext and encrypted frames.
     Prepared,
-    /// Second stage: the node seals its frames, but still accepts frames in the clear. Until the last stage, attackers
-    /// can therefore forge frames.
+    /// Second stage: the node encrypts its frames, but also accepts plaintext, so attackers can still forge frames.
     Preferred,
-    /// Last stage: the node seals its frames, and drops frames that are not sealed.
+    /// Last stage: the node encrypts its frames, and drops plaintext ones.
     #[default]
     Required,
 }
 
-/// Why secrets were rejected. The error never contains the text that was read.
+/// Why secrets were rejected. The error never contains the secrets themselves.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SecretError {
@@ -125,7 +122,7 @@ impl Secrets {
         Self::collect(lines.filter(|(_, secret)| !secret.is_empty()).map(|(line, secret)| (line, parse(secret, line))))
     }
 
-    /// Returns these secrets, followed by those of `others`. The node uses the added secrets only to open frames.
+    /// Returns a copy with additional secrets, which are used only for decryption.
     ///
     /// # Errors
     ///
@@ -137,8 +134,7 @@ impl Secrets {
     }
 
     fn collect(secrets: impl IntoIterator<Item = (usize, Result<Secret, SecretError>)>) -> Result<Self, SecretError> {
-        // The vector has room for all secrets from the start. If it had to grow, it would leave a copy of the secrets
-        // behind.
+        // Allocate the full capacity up front: reallocating would leave a copy of the secrets in freed memory.
         let mut keys = Zeroizing::new(Vec::with_capacity(MAX_SECRETS));
         for (line, secret) in secrets {
             let secret = secret?;
@@ -177,8 +173,8 @@ impl Secrets {
         self.keys.len()
     }
 
-    /// Returns the hash key for digests, derived from the secret with which the node seals its frames. Returns `None`
-    /// at the stage [`Sealing::Prepared`], because the node does not seal yet.
+    /// Derives the hash key for digests from the first secret. Returns `None` at the stage [`Sealing::Prepared`], where
+    /// the node does not encrypt yet.
     pub(in crate::gossip) fn digest_key(&self) -> Option<DigestKey> {
         let sealing = self.keys().next().filter(|_| self.sealing != Sealing::Prepared)?;
         Some(derive::digest_key(sealing))
@@ -222,8 +218,8 @@ fn parse(text: &str, line: usize) -> Result<Secret, SecretError> {
     })
 }
 
-/// Decodes characters of `BITS` bits each, the highest bits first. Unused bits of the last character must be 0, so that
-/// texts with different last characters never give the same secret.
+/// Decodes text with `BITS` bits per character, most significant first. Rejects non-canonical text, in which the unused
+/// bits of the last character are not 0.
 fn unpack<const BITS: u32>(
     text: &str,
     line: usize,

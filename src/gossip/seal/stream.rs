@@ -12,13 +12,12 @@ use super::{
     take_number,
 };
 
-/// The seal of one end of a stream.
+/// The encryption state of one end of a stream.
 ///
-/// The node that opens a stream decides whether the stream is sealed. If so, it seals the first frame with a key that
-/// is derived from the secret and the node's run id. The frame contains a number that the node uses for no other
-/// stream. The other node answers with a number of its own. From both numbers, the nodes derive one key for each
-/// direction. These keys seal the answer and all later frames. An attacker can therefore replay only the first frame of
-/// a recorded stream, and only once at each node.
+/// The connecting node decides whether the stream is encrypted. Its first frame uses a key derived from the secret and
+/// its run id, and carries a unique stream number. The accepting node answers with a number of its own. The answer and
+/// all later frames use keys derived from both numbers, one per direction. An attacker can therefore replay only the
+/// first frame of a recorded stream, and only once per node.
 ///
 /// If the node's secrets change, open streams keep their keys.
 #[derive(Default)]
@@ -30,8 +29,7 @@ enum ChannelState {
     #[default]
     Fresh,
     Plain,
-    /// The first frame was sent, and its answer has not arrived yet. Holds the stream number and the secret of this
-    /// frame.
+    /// Waiting for the answer to the first frame. Holds the stream number and the secret used for that frame.
     Calling(u64, Root),
     Sealed(Box<Ends>),
 }
@@ -150,7 +148,7 @@ impl Seal {
         let text = self.inbound.hello(now, &theirs, bytes, header, scratch)?;
         let number = take_number(&mut self.next_stream).ok_or(FrameError::NotAuthentic)?;
         let name = StreamName { opener: (header.sender, header.number), acceptor: (self.own, number) };
-        // Even if this node does not seal its own streams yet, it answers a sealed stream with sealed frames.
+        // Always answer an encrypted stream with encrypted frames, even at the stage `Sealing::Prepared`.
         let ours = self.roots.first().unwrap_or(&theirs);
         let send = End::new(ours, &name, FROM_ACCEPTOR, 0).ok_or(FrameError::NotAuthentic)?;
         let receive = End::new(&theirs, &name, FROM_OPENER, 1).ok_or(FrameError::NotAuthentic)?;

@@ -18,7 +18,7 @@ fn cluster() -> ClusterId {
     ClusterId::new("")
 }
 
-/// Returns one secret for each byte in `bytes`. The secret repeats this byte 32 times.
+/// Builds test secrets: `[1, 2]` gives `[1; 32]` and `[2; 32]`.
 fn secrets(bytes: &[u8]) -> Secrets {
     Secrets::new(bytes.iter().map(|byte| [*byte; 32])).expect("good secrets")
 }

@@ -8,7 +8,7 @@ fn merge_lag_includes_the_wait_for_the_next_flush() {
     net.run_until(at(3_000));
     let lag = |net: &Net| net.nodes[1].engine.peers(net.now)[0].merge_lag;
     assert_eq!(lag(&net), Duration::ZERO);
-    // One permit from a full bucket is not urgent, so the node publishes it only at the next regular flush.
+    // The key stays far from its limit, so the permit is not published until the next periodic flush.
     assert!(net.nodes[0].check(at(3_000), 1, 1).allowed);
     net.run_until(at(3_500));
     let delay = lag(&net);
@@ -37,7 +37,7 @@ fn node_knows_when_it_was_last_in_sync_with_a_peer() {
 }
 
 #[test]
-fn merge_lag_includes_the_time_to_repair_a_loss() {
+fn merge_lag_includes_the_time_to_recover_a_lost_update() {
     let mut net = Net::pair(|config| config.pace.sync_interval = Duration::from_millis(100));
     net.run_until(at(3_000));
     // The network drops all deltas, so updates arrive only through anti-entropy.

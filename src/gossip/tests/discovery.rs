@@ -34,9 +34,8 @@ fn pass(net: &mut Net, time: Duration) {
 
 #[test]
 fn nodes_join_after_discovery_finds_the_right_addresses() {
-    // Each case begins with a different result of discovery: no answer, an answer without addresses, addresses of nodes
-    // that no longer exist, only the address of the first node, or the address of a node in another cluster. By
-    // default, discovery runs again after 10 s.
+    // In each case, the first discovery result is missing, incomplete or wrong. The last address below belongs to
+    // another cluster. By default, discovery runs again after 10 s.
     let firsts: [Option<Vec<SocketAddr>>; 5] = [
         None,
         Some(Vec::new()),
@@ -54,7 +53,7 @@ fn nodes_join_after_discovery_finds_the_right_addresses() {
         }
         net.nodes.push(foreign);
         pass(&mut net, Duration::from_secs(10));
-        // The second answer of discovery adds the addresses of all three nodes to those of the first answer.
+        // The second discovery result also includes the correct addresses of all three nodes.
         let all: Vec<_> = right.iter().copied().chain(first.iter().flatten().copied()).collect();
         for index in 0..3 {
             let now = net.now;

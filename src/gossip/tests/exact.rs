@@ -110,7 +110,7 @@ fn all_operations_reach_the_owner() {
     assert_eq!(remaining(Op::Charge, 2), 3);
     assert_eq!(remaining(Op::Refund, 4), 7);
     assert_eq!(remaining(Op::Peek, 1), 7);
-    assert_eq!(remaining(Op::Decide { keep: 5 }, 2), 0, "the five permits to keep are not available");
+    assert_eq!(remaining(Op::Decide { keep: 5 }, 2), 0, "the 5 reserved permits must not count as remaining");
 }
 
 #[test]
@@ -142,9 +142,8 @@ fn refund_of_a_withdrawn_request_never_exceeds_its_charge() {
     let (sender, key, now) = (net.nodes[0].run(), net.key_of(1), net.now);
     let owner = &mut net.nodes[1];
     assert!(owner.check(now, key, 5).allowed);
-    // Each step charges some permits, then withdraws the charge. The array shows how many permits are missing from the
-    // bucket before the charge, after it, and after the withdrawal. The bucket holds 10 permits and can have a debt of
-    // 10 more, so at most 20 can be missing.
+    // Each step is a charge that is then withdrawn. The array gives the used permits as [before, after the charge,
+    // after the withdrawal]. The maximum is 20: a burst of 10 plus a debt of 10.
     let steps = [(14, [5, 19, 5]), (16, [5, 20, 20]), (1, [20, 20, 20])];
     for (number, (permits, expected)) in (0..).zip(steps) {
         let body = RequestFrame { number, requests: vec![owner.request(key, Op::Charge, permits)] }.encode();
@@ -189,26 +188,26 @@ fn owner_without_the_scope_is_not_asked_again() {
 }
 
 #[test]
-fn no_other_member_is_asked_if_the_owner_declines_late() {
+fn request_is_not_rerouted_if_the_owner_declines_a_retry() {
     let mut net = net();
     let key = net.key_of(1);
     let request = net.nodes[0].request_in_new_scope(key);
     net.nodes[0].engine.handle_request(net.now, RequestId(0), request, TIMEOUT);
     net.nodes[0].engine.handle_timeout(net.now);
-    // The first datagram is lost, so node 1 declines the request too late for node 0 to ask another member.
+    // Drop the first datagram. By the time node 1 declines the retry, it is too late to ask another member.
     let _lost = net.nodes[0].outputs();
     net.run_until(net.now.saturating_add(TIMEOUT));
     assert_eq!(net.nodes[0].engine.poll_reply(), Some((RequestId(0), Reply::NoOwner)));
 }
 
 #[test]
-fn attackers_cannot_withdraw_later_requests() {
+fn attackers_cannot_cancel_requests_by_guessing_ids() {
     let mut net = net();
     let (sender, key) = (net.nodes[0].run(), net.key_of(1));
     assert!(net.admits(0, key, 1));
     let (_, _, seen) = net.datagrams.iter().rfind(|(_, _, frame)| has_tag(frame, Tag::Requests)).expect("sent");
     let RequestFrame { number, requests } = RequestFrame::decode(&seen[HEADER_LEN..]).expect("valid requests");
-    // An attacker knows the number of an earlier datagram, and sends forged withdrawals in the name of node 0.
+    // An attacker has seen one datagram id, guesses the next ones, and forges withdrawals for them.
     for later in 1..1_000 {
         let body = RequestFrame { number: number.wrapping_add(later), requests: requests.clone() }.encode();
         let withdrawal = encode_frame(cluster(), sender, Tag::Withdrawal, &body);
@@ -223,9 +222,9 @@ fn silent_owner_is_replaced() {
     let mut net = net();
     let key = net.key_of(1);
     net.wire = |_, frame| if has_tag(frame, Tag::Requests) { vec![] } else { vec![frame.clone()] };
-    // After one timeout, the owner is not replaced yet, because a healthy owner may miss a request.
+    // A single timeout does not replace the owner, because even a healthy node may miss a request.
     assert_eq!(net.reply(0, key, DECIDE, 1), Reply::TimedOut);
-    assert!(net.admits(0, key, 1), "node 0 decides now");
+    assert!(net.admits(0, key, 1), "node 0 should have taken over as owner");
     // The former owner receives a late request and answers it. It is no longer silent, so it becomes the owner again.
     net.wire = |_, frame| vec![frame.clone()];
     let (_, _, late) = net.datagrams.iter().rfind(|(_, _, frame)| has_tag(frame, Tag::Requests)).expect("sent").clone();
@@ -238,8 +237,8 @@ fn silent_owner_is_replaced() {
 
 #[test]
 fn request_is_decided_even_if_its_owner_is_declared_down() {
-    // Runs node 0 without node 1, until node 0 declares node 1 down. If `request_at` is set, node 0 gets a request at
-    // that time, for a key that node 1 owns. Returns the time at which node 1 was declared down, and the reply.
+    // Cuts off node 1, and runs node 0 until it declares node 1 down. `request_at` optionally schedules a request for a
+    // key that node 1 owns. Returns when node 1 was declared down, and the reply.
     let run = |request_at: Option<Timestamp>| {
         let mut net = net();
         let key = net.key_of(1);
@@ -326,12 +325,12 @@ fn owner_is_asked_again_when_permits_may_be_available() {
     let repeats = |refusals: &mut Refusals, node: &Node, cost, now| {
         refusals.repeat(&node.table, &node.spec.rule(), key, cost, now).is_some()
     };
-    assert!(!repeats(&mut refusals, &node, 1, after(2)), "the bucket of this node is full");
+    assert!(!repeats(&mut refusals, &node, 1, after(2)), "must ask the owner while the local bucket is full");
     // Bring this node's bucket two permits into debt. The owner's bucket is empty, but not in debt.
     let rule = node.spec.rule();
     let _ = node.table.spend(&rule, key, 12, after(2));
     assert!(repeats(&mut refusals, &node, 1, after(2)));
-    assert!(repeats(&mut refusals, &node, 1, after(359_000)), "no permit has returned");
+    assert!(repeats(&mut refusals, &node, 1, after(359_000)), "the owner's bucket should still be empty");
     // A refund of one permit arrives. This node's bucket stays in debt, but the owner's bucket may have a permit now.
     node.table.refunded(&rule, key, 1, after(359_000));
     assert!(!node.table.peek(&rule, key, 1, after(359_000)).allowed);

@@ -110,8 +110,7 @@ fn forged_deltas_cannot_take_a_bucket_beyond_its_debt_limit() {
         node.engine.handle_datagram(now, &datagram(peer, &[forged]));
     }
     assert!(!node.check(now, 1, 1).allowed);
-    // The bucket is one burst (10 permits) in debt. So 20 permits must return: 10 to pay the debt, and 10 to fill the
-    // bucket. At 10 permits per second, this takes two seconds.
+    // Debt is capped at one burst. Paying off those 10 permits and refilling 10 more takes two seconds.
     let wait = node.check(now, 1, 10).retry_after.expect("possible");
     assert!(wait <= Duration::from_secs(2), "{wait:?}");
     assert!(node.check(now.saturating_add(wait), 1, 10).allowed);
@@ -161,7 +160,7 @@ fn lost_datagram_is_counted_as_a_gap() {
 
 /// Simulates the beginning of an exchange, up to the point at which `peer` may send records.
 fn open_exchange(node: &mut Node, peer: RunId, now: Timestamp) -> StreamId {
-    let id = node.engine.accept_stream(now).expect("there is room");
+    let id = node.engine.accept_stream(now).expect("stream accepted");
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Start));
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Versions(Vec::new())));
     let _answers = node.outputs();
@@ -183,7 +182,7 @@ fn records(node: &Node, key: u64, missing: Option<u64>, cells: &[(RunId, u64, u6
 }
 
 #[test]
-fn peers_cannot_raise_the_cells_of_this_node() {
+fn peers_cannot_forge_the_counters_of_this_node() {
     let mut net = Net::pair(|_| {});
     let now = net.now;
     let peer = net.nodes[1].run();
@@ -213,8 +212,8 @@ fn reused_versions_are_rejected_and_counted() {
     // The node already has version 1. It treats this frame as a duplicate and ignores it.
     node.engine.handle_datagram(now, &datagram(peer, &[node.delta(2, 0, 9, 1)]));
     assert_eq!(node.engine.stats().drops.cells_refused, 0);
-    // The first delta reuses version 1, so the node must reject it. The second delta is new, so that the node does not
-    // drop the whole frame as a duplicate.
+    // The first delta reuses version 1 and must be rejected. The second one only keeps the whole frame from being
+    // dropped as a duplicate.
     node.engine.handle_datagram(now, &datagram(peer, &[node.delta(2, 0, 9, 1), node.delta(4, 0, 1, 2)]));
     let id = open_exchange(node, peer, now);
     let forged = records(node, 3, None, &[(peer, 5, 1)]);
@@ -234,8 +233,7 @@ fn forged_records_cannot_take_a_bucket_beyond_its_debt_limit() {
     let reported = [(RunId::from_raw(50), 1_000_000, 7), (peer, 3, 1_000)];
     let record = records(node, 1, Some(4), &reported);
     node.engine.handle_stream_frame(now, id, &step(peer, &record));
-    // According to the record, more than a million permits were admitted, but only 4 are still missing from the peer's
-    // bucket. The node charges only these 4.
+    // The record counts over a million permits, but the peer's bucket is only 4 short of full. Only 4 are charged.
     assert_eq!(node.remaining(now, 1), 6);
     let record = records(node, 2, Some(1 << 40), &[(peer, 3, 1_001)]);
     node.engine.handle_stream_frame(now, id, &step(peer, &record));
@@ -248,13 +246,13 @@ fn forged_records_cannot_take_a_bucket_beyond_its_debt_limit() {
 }
 
 #[test]
-fn node_is_only_as_current_as_the_peer_it_syncs_with() {
+fn relayed_updates_keep_their_sync_age() {
     let mut net = Net::pair(|_| {});
     net.run_until(at(200_000));
     let (now, peer, third) = (net.now, net.nodes[1].run(), RunId::from_raw(50));
     let node = &mut net.nodes[0];
     let _before = node.outputs();
-    let id = node.engine.accept_stream(now).expect("there is room");
+    let id = node.engine.accept_stream(now).expect("stream accepted");
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Start));
     // The peer forwards updates of a third node, with which it was last in sync 100 s ago.
     let held = HeldRun { run: third, version: Version::from_raw(5), age_secs: 100 };

@@ -3,8 +3,8 @@
 use super::*;
 use crate::gossip::wire::HEADER_LEN;
 
-/// Makes the frames of the node with index 1 look like those of a newer build. Each frame is preceded by a frame with
-/// an unknown tag. If the format of a body allows more fields, the body gets an additional one.
+/// Makes node 1 look like a newer build. Inserts a frame of an unknown type before each of its frames, and appends an
+/// extra field where the format allows it.
 fn newer(from: usize, frame: &Bytes) -> Vec<Bytes> {
     if from != 1 {
         return vec![frame.clone()];
@@ -70,7 +70,7 @@ fn nodes_with_different_wire_versions_limit_locally() {
         let stats = node.engine.stats();
         assert_eq!((stats.members, stats.found, stats.cells), (1, 1, 1), "{stats:?}");
         assert_eq!(node.remaining(at(9_500), 1), 5);
-        // Based on this counter, the node logs a warning about the wire version.
+        // This counter triggers the log warning about mismatched wire versions.
         assert!(stats.drops.wire_version > 0 && stats.drops.total() == stats.drops.wire_version, "{:?}", stats.drops);
     }
 }
@@ -82,7 +82,7 @@ fn unknown_tags_are_skipped_in_sealed_frames() {
     let mut node = Node::new(1, now, |config| config.secrets = Some(secrets.clone()));
     // Inside a sealed frame, `Tag::Sealed` counts as an unknown tag.
     let mut seal = crate::gossip::seal::Seal::new(cluster(), RunId::from_raw(2), Some(&secrets));
-    let frame = seal.datagram(Tag::Sealed, b"of no concern").expect("a number is left");
+    let frame = seal.datagram(Tag::Sealed, b"of no concern").expect("nonces not exhausted");
     node.engine.handle_datagram(now, &frame);
     let stats = node.engine.stats();
     assert_eq!((stats.drops.unknown_tag, stats.drops.total()), (1, 1));
@@ -96,7 +96,7 @@ fn each_node_applies_its_own_quota_to_shared_keys() {
     let slow = Node::with_quota(1, now, Quota::per_second(10).burst(10), |_| {});
     let fast = Node::with_quota(2, now, Quota::per_second(40).burst(80), |_| {});
     let mut net = Net::joined(vec![slow, fast], |_, frame| vec![frame.clone()]);
-    // An exchange would change the number of remaining permits. So the test begins at 2.7 s, between two exchanges.
+    // Start at 2.7 s, between two anti-entropy exchanges, because an exchange would change the remaining permits.
     net.run_until(at(2_700));
     let now = net.now;
     assert!(net.nodes[1].check(now, 1, 7).allowed);
@@ -104,14 +104,12 @@ fn each_node_applies_its_own_quota_to_shared_keys() {
     assert!(net.nodes[0].check(now, 2, 7).allowed);
     let soon = now.saturating_add(Duration::from_millis(200));
     net.run_until(soon);
-    // 7 permits of each key were consumed 200 ms ago. At 10 permits per second, up to 2 of them have returned since
-    // then. At 40 permits per second, all 7 may have returned.
+    // Each key used 7 permits 200 ms ago. Since then, the slow node has refilled up to 2, and the fast node up to 7.
     let left = |node: &Node| [node.remaining(soon, 1), node.remaining(soon, 2)];
     assert!(left(&net.nodes[0]).iter().all(|left| (4..=5).contains(left)), "{:?}", left(&net.nodes[0]));
     assert!(left(&net.nodes[1]).iter().all(|left| (76..=80).contains(left)), "{:?}", left(&net.nodes[1]));
-    // The slow node's bucket is charged for the 80 permits that the fast node admits. But a bucket owes at most one
-    // burst, which is 10 permits here. So a request for 10 permits must wait until 20 permits have returned: 10 for the
-    // debt, and 10 for the request. At 10 permits per second, this takes two seconds.
+    // The fast node admits 80 permits, but the slow node caps its debt at its own burst of 10. A request for 10 more
+    // therefore waits for 20 permits to refill, which takes two seconds.
     assert!(net.nodes[1].check(soon, 3, 80).allowed);
     net.run_until(soon.saturating_add(Duration::from_millis(200)));
     let now = net.now;

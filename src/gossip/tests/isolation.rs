@@ -118,12 +118,11 @@ fn cut_off_for(seconds: u64) {
     let (later, alone) = (&watch.sent[20..], watch.sent[20..].iter().sum::<u64>());
     assert!(later.iter().all(|sent| *sent <= 20), "datagrams in each second: {later:?}");
     assert!(alone > 0, "the node no longer announces itself");
-    assert!(watch.waiting <= 2_000, "{} datagrams waited at once", watch.waiting);
+    assert!(watch.waiting <= 2_000, "the send queue grew to {} datagrams", watch.waiting);
     assert_eq!(cut_off.engine.stats().drops.backlog, 0);
     now = drains(&mut watch, &mut cut_off, now);
 
-    // Once the node reaches its peers again, it rejoins them. If a node then spends permits, the other two nodes
-    // receive the update.
+    // Once the network is back, the node rejoins, and updates flow in both directions again.
     net.run_until(now);
     assert!(net.nodes.iter().all(|node| node.engine.members().len() == 1));
     net.nodes.push(cut_off);
@@ -148,8 +147,7 @@ fn isolated_node_recovers_after_a_flood_of_keys() {
     cut_off_for(60);
 }
 
-/// Floods a node without peers, and then a node that lost its peers, for ten minutes each. A bad incident may last this
-/// long.
+/// Simulates a long incident: ten minutes of new keys, first on a standalone node, then on one cut off from its peers.
 #[test]
 #[ignore = "takes a minute: cargo test --release ten_minutes -- --ignored"]
 fn queues_are_empty_after_a_flood_of_ten_minutes() {
@@ -187,6 +185,6 @@ fn send_queue_is_bounded_while_the_socket_is_blocked() {
     }
     let stats = node.engine.stats();
     assert_eq!(waiting, stats.frames_out - before - on_streams, "{stats:?}");
-    assert!((1_000..=1 << 16).contains(&waiting), "{waiting} datagrams wait");
+    assert!((1_000..=1 << 16).contains(&waiting), "{waiting} datagrams are queued");
     assert!(stats.cells <= CAP as u64 + 1);
 }

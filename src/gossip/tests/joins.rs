@@ -43,7 +43,7 @@ fn newcomer_learns_of_spent_keys_from_a_peer_with_a_full_log() {
     net.nodes.push(newcomer);
     net.run_until(now.saturating_add(Duration::from_millis(500)));
     let refunded: Vec<_> = (0..2 * SPENT).filter(|key| net.nodes[2].remaining(now, *key) != 0).collect();
-    assert_eq!(refunded, Vec::<u64>::new(), "spent keys that the newcomer considers full");
+    assert_eq!(refunded, Vec::<u64>::new(), "the newcomer has full buckets for exhausted keys");
     assert!(net.nodes[2].table.stats().keys <= CAP);
 
     // Two of the three nodes stop. The next newcomer can fetch the state of the cluster only from the remaining node.
@@ -59,7 +59,7 @@ fn newcomer_learns_of_spent_keys_from_a_peer_with_a_full_log() {
     net.nodes.push(last);
     net.run_until(net.now.saturating_add(Duration::from_millis(500)));
     let refunded: Vec<_> = (0..2 * SPENT).filter(|key| net.nodes[1].remaining(net.now, *key) != 0).collect();
-    assert_eq!(refunded, Vec::<u64>::new(), "spent keys that the last newcomer considers full");
+    assert_eq!(refunded, Vec::<u64>::new(), "the last newcomer has full buckets for exhausted keys");
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn newcomer_learns_of_permits_spent_while_the_table_was_full() {
     let start = at(1_000);
     let mut net = Net::new(vec![Node::with_quota(1, start, quota, |_| {})], start, |_, frame| vec![frame.clone()]);
     net.nodes[0].engine.handle_found(start, &[]);
-    // The last keys get no bucket, because the table of this node is full of spent buckets.
+    // The last keys get no bucket: the table is full of exhausted buckets, which cannot be evicted.
     for key in 0..CAP + 20 {
         assert!(net.nodes[0].check(start, key, 10).allowed);
     }
@@ -80,5 +80,5 @@ fn newcomer_learns_of_permits_spent_while_the_table_was_full() {
     net.nodes.push(newcomer);
     net.run_until(net.now.saturating_add(Duration::from_secs(2)));
     let refunded: Vec<_> = (CAP..CAP + 20).filter(|key| net.nodes[1].remaining(net.now, *key) != 0).collect();
-    assert_eq!(refunded, Vec::<u64>::new(), "spent keys that the newcomer considers full");
+    assert_eq!(refunded, Vec::<u64>::new(), "the newcomer has full buckets for exhausted keys");
 }

@@ -159,8 +159,8 @@ fn run_until_idle(node: &mut Node, mut now: Timestamp) -> (Timestamp, usize) {
 
 #[test]
 fn sweep_ends_after_one_pass_over_table_and_log() {
-    // The node has 3,000 buckets that are idle but not full. A sweep takes five steps in the table, and three in the
-    // log.
+    // The 3,000 buckets are idle but still refilling, so none is evicted. Sweeping the table takes five steps, and
+    // sweeping the log takes three.
     let hour = Duration::from_secs(3_600);
     let mut node = Node::with_quota(1, at(1_000), Quota::per_day(10), |config| {
         config.key_ttl = Duration::from_secs(20);

@@ -7,7 +7,7 @@ use crate::gossip::{
 };
 use foca::Codec;
 
-/// Builds an announcement to the address `to`, with `addr` as the sender's address and `run` as the sender's run id.
+/// Builds an announcement that claims to come from the given address and run id.
 fn announcement(to: SocketAddr, addr: SocketAddr, run: u64) -> Bytes {
     let run = RunId::from_raw(run);
     let src = Identity { addr, run, started: 5, renewals: 0, name: NodeName::default() };
@@ -35,7 +35,7 @@ fn answers_to_one_address_are_limited() {
     }
     let answers = sent(node).iter().filter(|transmit| transmit.to == victim).count();
     let most = NonMembers::ADDRESS_BURST as usize;
-    assert!(answers <= 2 * most, "{answers} datagrams to an address that never asked");
+    assert!(answers <= 2 * most, "sent {answers} datagrams to the spoofed address");
     assert_eq!(node.engine.stats().drops.unknown_senders, 1_000 - most as u64);
     // A second later, the node accepts `ADDRESS_RATE` more announcements.
     let later = now.saturating_add(Duration::from_secs(1));
@@ -105,7 +105,7 @@ fn indirect_probes_to_non_members_are_limited() {
         run: node.run(),
         started: 0,
         renewals: 0,
-        name: NodeName::try_from(node.engine.identity().name).expect("short enough"),
+        name: NodeName::try_from(node.engine.identity().name).expect("valid node name"),
     };
     let (src, dst) = (identity(&net.nodes[1]), identity(&net.nodes[0]));
     let node = &mut net.nodes[0];

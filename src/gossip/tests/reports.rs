@@ -13,7 +13,7 @@ const PER_DATAGRAM: u32 = 25;
 
 fn identity(node: &Node) -> Identity {
     let Member { name, addr, run, .. } = node.engine.identity();
-    Identity { addr, run, started: 0, renewals: 0, name: NodeName::try_from(name).expect("short enough") }
+    Identity { addr, run, started: 0, renewals: 0, name: NodeName::try_from(name).expect("valid node name") }
 }
 
 fn made_up(number: u32) -> Identity {
@@ -37,7 +37,7 @@ fn body(src: &Identity, dst: &Identity, members: impl IntoIterator<Item = foca::
     body
 }
 
-/// Lets node 1 report made-up members to node 0. Each member is reported once in each of `states`.
+/// Makes node 1 report fake members to node 0, once for each of the given states.
 fn report(net: &mut Net, numbers: std::ops::Range<u32>, states: &[fn(Identity) -> foca::Member<Identity>]) {
     let (src, dst, now) = (identity(&net.nodes[1]), identity(&net.nodes[0]), net.now);
     for first in numbers.step_by(PER_DATAGRAM as usize) {
@@ -135,7 +135,7 @@ fn made_up_members_do_not_delay_updates() {
     assert!(unknown <= 3, "{unknown} of 30 spent keys are unknown to the peer");
 }
 
-/// A full log does not store the counts of new keys, so it must recognise repeated datagrams by their versions.
+/// A full log cannot store new keys, so only the version numbers reveal that a datagram is a duplicate.
 #[test]
 fn repeated_datagrams_count_once_even_if_the_log_is_full() {
     let mut net = Net::pair(|config| config.limits.max_keys = 1);
@@ -171,9 +171,9 @@ fn equal_digests_in_two_scopes_are_different_keys() {
     assert_eq!(node.table.peek(&other.rule(), key, 1, now).remaining, 14);
 }
 
-/// If the member list is full, the sender of a message takes the place of a member that is known only from reports.
+/// In a full member list, a node that makes direct contact replaces one that is known only second-hand.
 #[test]
-fn members_known_only_from_reports_are_evicted_if_the_list_is_full() {
+fn full_member_list_evicts_unconfirmed_members() {
     let mut net = Net::pair(|_| {});
     let (dst, now) = (identity(&net.nodes[0]), net.now);
     let send_from = |net: &mut Net, number: u32| {

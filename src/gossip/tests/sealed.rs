@@ -79,7 +79,7 @@ fn replayed_streams_are_rejected_at_their_first_frame() {
         let before = node.engine.stats();
         let _before = node.outputs();
         for (_, frame) in &recorded {
-            let id = node.engine.accept_stream(now).expect("there is room");
+            let id = node.engine.accept_stream(now).expect("stream accepted");
             node.engine.handle_stream_frame(now, id, frame);
             assert_eq!(node.outputs(), [format!("{:?}", StreamCommand::Cut(id))]);
         }
@@ -131,7 +131,7 @@ fn replayed_join_message_adds_a_member_only_briefly() {
     let first = Node::new(1, now, sealed);
     let mut gone = Node::new(9, now, sealed);
     gone.engine.handle_found(now, &[first.addr]);
-    let announcement = gone.engine.poll_transmit().expect("it announces itself").payload;
+    let announcement = gone.engine.poll_transmit().expect("the node sends an announcement").payload;
     // Both nodes have stopped, and a new node starts at the address of the first one.
     let mut net = Net::joined(
         vec![
@@ -157,10 +157,10 @@ fn replayed_join_message_adds_a_member_only_briefly() {
 }
 
 #[test]
-fn changed_frames_are_dropped_and_counted() {
+fn tampered_frames_are_dropped_and_counted() {
     let mut net = busy();
     let (now, recorded) = (net.now, net.datagrams.clone());
-    // Send the changed frames to a node that has not received the originals. It cannot drop them as duplicates.
+    // Use a node that never saw the original frames, so that it cannot drop the tampered ones as duplicates.
     let mut fresh = Node::new(3, now, sealed);
     let mut changed = 0;
     for (place, (_, _, frame)) in recorded.iter().enumerate() {
@@ -199,19 +199,18 @@ fn forged_delta_blocks_a_key_for_at_most_two_refill_times() {
     }
     let node = &mut net.nodes[0];
     assert_eq!(node.engine.members().len(), 2);
-    // The engine of the joined node has already used the first frame numbers, so the forged frame needs a higher
-    // number.
+    // Skip the frame numbers that the attacker used to join, or the forged frame would be dropped as a duplicate.
     for _ in 0..20 {
         let _skipped = seal.datagram(Tag::Leave, &[]);
     }
     let mut writer = DeltaWriter::default();
     writer.push(&node.delta(1, 0, u64::MAX, 1), Duration::ZERO);
-    let frame = seal.datagram(Tag::Deltas, &writer.finish()[0]).expect("a number is left");
+    let frame = seal.datagram(Tag::Deltas, &writer.finish()[0]).expect("nonces not exhausted");
     node.engine.handle_datagram(now, &frame);
     assert_eq!(node.engine.stats().merges, 1);
     let wait = node.check(now, 1, 10).retry_after.expect("possible");
     assert!(wait > Duration::from_secs(1) && wait <= Duration::from_secs(2), "{wait:?}");
-    // The node that forged the delta could change only its own cell.
+    // The forged delta changed only the attacker's own counter.
     let cells = node.cells(1);
     assert_eq!(cells.iter().map(|cell| cell.run).collect::<Vec<_>>(), [liar]);
 }
@@ -230,9 +229,9 @@ fn node_without_the_secret_cannot_read_or_change_anything() {
         let inside = net.nodes[0].addr;
         outsider.engine.handle_found(now, &[inside]);
         let before = net.nodes[0].engine.stats();
-        let announced = outsider.engine.poll_transmit().expect("it announces itself").payload;
+        let announced = outsider.engine.poll_transmit().expect("the node sends an announcement").payload;
         net.nodes[0].engine.handle_datagram(now, &announced);
-        let id = net.nodes[0].engine.accept_stream(now).expect("there is room");
+        let id = net.nodes[0].engine.accept_stream(now).expect("stream accepted");
         net.nodes[0].engine.handle_stream_frame(now, id, &step(outsider.run(), &SyncMessage::Start));
         assert_eq!(net.nodes[0].outputs(), [format!("{:?}", StreamCommand::Cut(id))]);
         let after = net.nodes[0].engine.stats();
@@ -252,14 +251,14 @@ fn stream_is_closed_if_its_first_frame_does_not_arrive() {
     let mut net = Net::pair(sealed);
     let now = net.now;
     let node = &mut net.nodes[0];
-    let id = node.engine.accept_stream(now).expect("there is room");
+    let id = node.engine.accept_stream(now).expect("stream accepted");
     node.engine.handle_timeout(now.saturating_add(FIRST_FRAME_TIMEOUT));
     let commands: Vec<_> = std::iter::from_fn(|| node.engine.poll_stream()).collect();
     assert!(commands.contains(&StreamCommand::Cut(id)));
 }
 
 #[test]
-fn running_engines_can_change_to_sealed_frames() {
+fn encryption_can_be_enabled_without_a_restart() {
     let mut net = Net::pair(|_| {});
     for stage in [Sealing::Prepared, Sealing::Preferred, Sealing::Required] {
         for index in 0..2 {

@@ -28,8 +28,7 @@ fn shortest(config: &mut EngineConfig) {
     config.pace.datagram_budget = 1_000_000;
 }
 
-/// Sets almost all durations to the maximum of their type. The gap between pushes keeps its default, because the engine
-/// multiplies the gap, and the product would overflow.
+/// Sets almost all durations to `Duration::MAX`. `push_gap` keeps its default, because multiplying it would overflow.
 fn endless(config: &mut EngineConfig) {
     config.pace.sync_interval = Duration::MAX;
     config.pace.anti_entropy_interval = Duration::MAX;
@@ -46,15 +45,15 @@ fn check_updates_arrive(net: &mut Net, within: Duration, what: &str) {
         net.nodes[from].engine.handle_urgent(now);
         net.settle();
         net.run_until(now.saturating_add(within));
-        // Check the number of merges, not the key's cell: some of these nodes evict idle cells after one second.
+        // Count merges rather than look up the key, which some of these nodes evict after one second.
         assert!(net.nodes[to].engine.stats().merges > merges, "{what}: node {to} did not receive the update");
     }
 }
 
 #[test]
 fn cluster_works_with_minimum_and_maximum_settings() {
-    // With the longest allowed intervals, the nodes search for idle keys only once a day, so this cluster runs for two
-    // days. The cluster with the shortest intervals runs for ten minutes.
+    // The longest settings need two simulated days, because eviction then runs only once a day. Ten minutes are enough
+    // for the shortest settings.
     for (what, tune, uptime, within) in
         [("longest", longest as fn(&mut EngineConfig), 2 * DAY, SECS(61)), ("shortest", shortest, SECS(600), MS(500))]
     {

@@ -18,7 +18,7 @@ fn node() -> (Node, RunId, Timestamp) {
 
 /// Accepts a stream from the member `peer`, and receives the first message on it.
 fn opened_by(node: &mut Node, peer: RunId, now: Timestamp) -> StreamId {
-    let id = node.engine.accept_stream(now).expect("there is room");
+    let id = node.engine.accept_stream(now).expect("stream accepted");
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Start));
     let _answer = node.outputs();
     id
@@ -44,10 +44,10 @@ fn number_of_accepted_streams_is_bounded() {
 }
 
 #[test]
-fn oldest_stream_of_unknown_senders_is_closed_to_make_room() {
+fn oldest_unidentified_stream_is_closed_to_make_room() {
     let (mut node, peer, now) = node();
     let member = opened_by(&mut node, peer, now);
-    let silent: Vec<StreamId> = (0..15).map(|_| node.engine.accept_stream(now).expect("there is room")).collect();
+    let silent: Vec<StreamId> = (0..15).map(|_| node.engine.accept_stream(now).expect("stream accepted")).collect();
     for expected in silent.iter().take(14) {
         let newcomer = node.engine.accept_stream(now);
         assert!(newcomer.is_some());
@@ -56,10 +56,10 @@ fn oldest_stream_of_unknown_senders_is_closed_to_make_room() {
     }
     assert_eq!(node.engine.stats().drops.streams_refused, 14);
     node.engine.handle_stream_closed(now, member);
-    assert_eq!(node.engine.stats().syncs_failed, 15, "14 streams that were cut, and the member's stream");
+    assert_eq!(node.engine.stats().syncs_failed, 15, "expected 14 evicted streams plus the member's closed stream");
 }
 
-/// Advances the node to just before `until`. The steps are short, so that the node does not think that it was paused.
+/// Advances time to just before the deadline, in small steps that do not trigger pause detection.
 fn pass_time(node: &mut Node, from: Timestamp, until: Timestamp) {
     let just_before = until.saturating_sub(Duration::from_nanos(1));
     let mut now = from;
@@ -72,9 +72,9 @@ fn pass_time(node: &mut Node, from: Timestamp, until: Timestamp) {
 #[test]
 fn streams_of_unknown_senders_are_closed_after_two_seconds() {
     let (mut node, _, now) = node();
-    let id = node.engine.accept_stream(now).expect("there is room");
+    let id = node.engine.accept_stream(now).expect("stream accepted");
     let late = now.saturating_add(FIRST_FRAME_TIMEOUT);
-    // The node skips frames with an unknown tag, without checking whether their sender is a member.
+    // A frame of an unknown type is skipped: it neither closes the stream nor identifies the sender.
     let mut newer = step(RunId::from_raw(99), &SyncMessage::Start).to_vec();
     newer[17] = 77;
     pass_time(&mut node, now, late);
@@ -88,14 +88,14 @@ fn streams_of_unknown_senders_are_closed_after_two_seconds() {
 #[test]
 fn first_frame_of_a_stream_is_rejected_if_too_long() {
     let (mut node, peer, now) = node();
-    let id = node.engine.accept_stream(now).expect("there is room");
+    let id = node.engine.accept_stream(now).expect("stream accepted");
     let mut long = step(peer, &SyncMessage::Start).to_vec();
     long.resize(257, 0);
     let before = node.engine.stats().drops;
     node.engine.handle_stream_frame(now, id, &long);
     assert!(closes(&mut node, id));
     assert_eq!(node.engine.stats().drops.bad_length, before.bad_length + 1);
-    let id = node.engine.accept_stream(now).expect("there is room");
+    let id = node.engine.accept_stream(now).expect("stream accepted");
     node.engine.handle_stream_frame(now, id, &long[..256]);
     assert!(!closes(&mut node, id));
 }
@@ -120,7 +120,7 @@ fn exchange_ends_even_if_the_peer_keeps_sending_records() {
 fn stalled_exchanges_are_closed() {
     let (mut node, peer, now) = node();
     let silent = opened_by(&mut node, peer, now);
-    let slow = node.engine.accept_stream(now).expect("there is room");
+    let slow = node.engine.accept_stream(now).expect("stream accepted");
     // The first frame of the slow stream arrives before the deadline.
     let half = now.saturating_add(FIRST_FRAME_TIMEOUT / 2);
     pass_time(&mut node, now, half);
@@ -167,7 +167,7 @@ fn messages_in_the_wrong_order_close_an_exchange() {
         vec![start(), held(), start()],
     ];
     for sequence in sequences {
-        let id = node.engine.accept_stream(now).expect("there is room");
+        let id = node.engine.accept_stream(now).expect("stream accepted");
         let before = node.engine.stats();
         for (place, message) in sequence.iter().enumerate() {
             node.engine.handle_stream_frame(now, id, &step(peer, message));
@@ -183,7 +183,7 @@ fn messages_in_the_wrong_order_close_an_exchange() {
 #[test]
 fn streams_of_non_members_are_closed() {
     let (mut node, _, now) = node();
-    let id = node.engine.accept_stream(now).expect("there is room");
+    let id = node.engine.accept_stream(now).expect("stream accepted");
     node.engine.handle_stream_frame(now, id, &step(RunId::from_raw(99), &SyncMessage::Start));
     assert!(closes(&mut node, id));
     assert_eq!(node.engine.stats().drops.not_a_member, 1);
@@ -193,13 +193,13 @@ fn streams_of_non_members_are_closed() {
 fn garbage_closes_a_stream_but_unknown_tags_do_not() {
     let (mut node, peer, now) = node();
     for bytes in [&b""[..], &[0; 100], &[1; 70_000], &encode_frame(cluster(), peer, Tag::Sync, &[4, 0xff])] {
-        let id = node.engine.accept_stream(now).expect("there is room");
+        let id = node.engine.accept_stream(now).expect("stream accepted");
         let before = node.engine.stats().drops.total();
         node.engine.handle_stream_frame(now, id, bytes);
         assert!(closes(&mut node, id), "{} bytes", bytes.len());
         assert_eq!(node.engine.stats().drops.total(), before + 1);
     }
-    let id = node.engine.accept_stream(now).expect("there is room");
+    let id = node.engine.accept_stream(now).expect("stream accepted");
     let before = node.engine.stats().drops.unknown_tag;
     let mut newer = step(peer, &SyncMessage::Start).to_vec();
     newer[17] = 77;

@@ -54,7 +54,7 @@ pub(super) fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], FrameEr
 /// Lower bound for the length of an update about a member, in bytes. The address and the run id alone take 15 bytes.
 pub const MIN_UPDATE_LEN: usize = 15;
 
-/// Returns the SWIM message `body` without the member updates that `keep` rejects.
+/// Filters the member updates in a SWIM message, like `Vec::retain`.
 ///
 /// A message that cannot be decoded is returned unchanged. foca then rejects the message.
 pub fn retain_updates(body: &[u8], mut keep: impl FnMut(&foca::Member<Identity>) -> bool) -> Cow<'_, [u8]> {

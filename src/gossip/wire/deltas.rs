@@ -10,8 +10,7 @@ use super::{
     frame::{HEADER_LEN, MAX_DATAGRAM, SEAL_ROOM},
 };
 
-/// The body of a [`Tag::Deltas`](super::Tag::Deltas) frame: everything that the sender published in a range of its
-/// versions.
+/// The body of a [`Tag::Deltas`](super::Tag::Deltas) frame: a batch of consecutive updates from the sender.
 ///
 /// | field | form |
 /// |---|---|
@@ -25,8 +24,7 @@ use super::{
 ///
 /// The groups extend to the end of the body, so no field can be added after them. A new field needs a new tag.
 ///
-/// The deltas have consecutive versions, in order. The frame therefore shows which versions it covers. A gap between
-/// the versions of two frames reveals that another frame was lost or is late.
+/// The deltas have consecutive versions, so the receiver can detect a lost or late frame by a jump in versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeltaFrame {
     /// The version of the first delta, minus 1.
@@ -45,8 +43,7 @@ impl DeltaFrame {
     ///
     /// # Errors
     ///
-    /// Returns an error if the body does not have the format above, if a version overflows, or if the count before a
-    /// delta would be negative.
+    /// Returns an error if the body is malformed, a version overflows, or a delta's increment exceeds its new total.
     pub fn decode(mut body: &[u8]) -> Result<Self, FrameError> {
         let age = Duration::from_millis(u16::from_le_bytes(take(&mut body)?).into());
         let from = Version::from_raw(decode(&mut body)?);
@@ -71,8 +68,8 @@ impl DeltaFrame {
     }
 }
 
-/// A writer that packs deltas into bodies of datagrams. The versions in a body must be consecutive. So the writer
-/// starts a new body after a skipped version, and also if the next delta does not fit.
+/// Packs deltas into datagram bodies. Starts a new body when the current one is full, or when a version is skipped,
+/// because the versions in a body must be consecutive.
 #[derive(Debug, Default)]
 pub struct DeltaWriter {
     done: Vec<Vec<u8>>,
@@ -82,7 +79,7 @@ pub struct DeltaWriter {
     age: Duration,
     /// The version of the last delta.
     last: Version,
-    /// The last group of deltas in `body`: its scope, and the position of the byte that counts its deltas.
+    /// The scope of the current group of deltas, and the offset of the group's count byte in `body`.
     group: Option<(ScopeId, usize)>,
 }
 
@@ -96,14 +93,14 @@ impl DeltaWriter {
         let mut encoded = Vec::with_capacity(64);
         encoded.extend_from_slice(&delta.digest.to_bytes());
         let written = encode((delta.epoch.raw(), delta.to, delta.to - delta.from), &mut encoded);
-        debug_assert!(written.is_ok(), "three integers are shorter than a frame");
+        debug_assert!(written.is_ok(), "encoding three integers cannot exceed the frame size");
         let follows = self.last.checked_add(1) == Some(delta.version);
         let fits = self.body.len() + Self::GROUP_HEADER + encoded.len() <= Self::LIMIT;
         if self.body.is_empty() || !follows || !fits {
             self.end_body();
             self.body.extend_from_slice(&[0; Self::AGE_LEN]);
             let written = encode(delta.version.raw().saturating_sub(1), &mut self.body);
-            debug_assert!(written.is_ok(), "an integer is shorter than a frame");
+            debug_assert!(written.is_ok(), "encoding one integer cannot exceed the frame size");
             (self.age, self.group) = (Duration::MAX, None);
         }
         match self.group {

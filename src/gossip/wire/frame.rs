@@ -8,10 +8,10 @@ use crate::crdt::{RunId, ScopeId};
 pub const VERSION: u8 = 1;
 /// Length of a frame's header.
 pub const HEADER_LEN: usize = 18;
-/// Maximum length of a datagram, header included. Even with the headers of a tunnel, the packet is not longer than the
-/// smallest MTU of IPv6 (1280 bytes), so it is never fragmented.
+/// Maximum length of a datagram, header included. To avoid fragmentation, it stays below the minimum IPv6 MTU (1280
+/// bytes), with room for tunnel headers.
 pub const MAX_DATAGRAM: usize = 1200;
-/// Number of bytes that are reserved for the seal of a datagram.
+/// Bytes reserved in each datagram for encryption overhead.
 pub(super) const SEAL_ROOM: usize = 40;
 /// Maximum length of a SWIM message.
 pub const MAX_SWIM: usize = MAX_DATAGRAM - HEADER_LEN - SEAL_ROOM;
@@ -108,10 +108,10 @@ pub enum FrameError {
     NotAuthentic,
     /// The sealed frame was already received. This is normal, since important datagrams are repeated.
     Duplicate,
-    /// The sealed frame may be a replay. There are three cases: this node sent the frame itself; the frame is not the
-    /// next one of its stream; or it is so old that the node no longer knows whether it was already received.
+    /// The encrypted frame may be a replay: it is this node's own, is out of order on its stream, or is too old to
+    /// check for duplicates.
     Replayed,
-    /// The sender has not proven yet that it has the secret, and too many frames arrive from such senders.
+    /// The rate limit on frames from senders that are not yet authenticated was exceeded.
     UnknownSenders,
 }
 

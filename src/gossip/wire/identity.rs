@@ -48,11 +48,10 @@ impl From<NodeName> for String {
 pub struct Identity {
     /// The address at which the member is reached, by UDP and TCP.
     pub addr: SocketAddr,
-    /// The run of the member.
+    /// The member's run id, which changes on every restart.
     pub run: RunId,
-    /// Milliseconds since the Unix epoch: the start of the run, or a later time if the identity was renewed. Of several
-    /// processes at one address, the one with the latest time counts as alive. Newcomers also use this time to find
-    /// established members.
+    /// The process's start time, in milliseconds since the Unix epoch; renewing the identity increases it. If two
+    /// processes claim one address, the later one wins. Joining nodes also use it to find long-running members.
     pub started: u64,
     /// Number of times that the member was declared down by mistake and came back.
     pub renewals: u32,
@@ -61,8 +60,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Returns a placeholder for the identity of a member of which only the address is known. Announcements need it,
-    /// because the SWIM library sends messages to identities instead of addresses.
+    /// Returns a placeholder identity for announcing to a bare address, because foca can only send to identities.
     pub fn unknown(addr: SocketAddr) -> Self {
         Self { addr, run: RunId::from_raw(0), started: 0, renewals: 0, name: NodeName::default() }
     }
@@ -71,10 +69,9 @@ impl Identity {
 impl foca::Identity for Identity {
     type Addr = SocketAddr;
 
-    /// Returns the same identity with a later start time. A restarted node needs a later start time than its
-    /// predecessor at the same address. If its wall clock is behind the clock of the predecessor, the node renews its
-    /// identity until the start time is late enough. The renewals add 1 ms, 2 ms, 4 ms, and so on to the start time. So
-    /// 35 renewals are enough even if the clock is a year behind.
+    /// Returns the same identity with a later start time. A restarted node takes over its address only if its start
+    /// time is later than the old process's. If the clock was set back, the node keeps renewing until that is true. The
+    /// step doubles each time, starting at 1 ms, so 35 renewals make up for a whole year.
     fn renew(&self) -> Option<Self> {
         let step = 1_u64 << self.renewals.min(40);
         Some(Self {

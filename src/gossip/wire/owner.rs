@@ -22,8 +22,7 @@ pub const MAX_REQUESTS: usize = 26;
 const REQUEST: usize = 8 + Digest::LEN + 1 + 9 + 9;
 /// Maximum length of an answer: two flags, then the seconds and nanoseconds until the bucket is full.
 const ANSWER: usize = 1 + 1 + 9 + 5;
-/// Maximum length of the fields before the list of requests or answers: the number that identifies the datagram, and
-/// the length of the list.
+/// Maximum length of the datagram id and item count that precede the requests or answers.
 const PREFIX: usize = 9 + 3;
 const _: () = assert!(PREFIX + MAX_REQUESTS * REQUEST <= MAX_SWIM && PREFIX + MAX_REQUESTS * ANSWER <= MAX_SWIM);
 
@@ -62,7 +61,7 @@ pub struct OwnerAnswer {
 /// The body of a [`Tag::Requests`](super::Tag::Requests) or [`Tag::Withdrawal`](super::Tag::Withdrawal) frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestFrame {
-    /// Identifies the datagram. If the sender repeats or cancels the datagram's requests, it uses the same number.
+    /// The datagram's id. Retries and cancellations reuse it.
     pub number: u64,
     /// The requests, at most [`MAX_REQUESTS`].
     pub requests: Vec<OwnerRequest>,
@@ -73,8 +72,8 @@ pub struct RequestFrame {
 pub struct AnswerFrame {
     /// The [`RequestFrame::number`] of the datagram that this frame answers.
     pub number: u64,
-    /// The answers, in the order of the requests. `None` if the answering node does not decide on the key: it is not
-    /// ready, is leaving, or does not have the scope.
+    /// The answers, in request order. `None` means that the node declined the request, because it is joining, is
+    /// leaving, or lacks the scope.
     pub answers: Vec<Option<OwnerAnswer>>,
 }
 

@@ -38,13 +38,13 @@ pub struct SealedHeader {
     pub sender: RunId,
     /// The id of the secret under which the frame is sealed.
     pub key: KeyId,
-    /// The field at offset 22.
+    /// A frame counter, or the stream number during a stream's handshake.
     pub number: u64,
 }
 
 /// Length of the part that is not encrypted.
 pub const SEALED_HEADER_LEN: usize = HEADER_LEN + KEY_ID_LEN + 8;
-/// Number of bytes by which a sealed frame is longer than a plain one.
+/// Encryption overhead per frame, in bytes.
 pub const SEAL_LEN: usize = KEY_ID_LEN + 8 + 1 + 16;
 const _: () = assert!(SEAL_LEN <= SEAL_ROOM);
 

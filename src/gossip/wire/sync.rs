@@ -19,8 +19,8 @@ use super::{
 /// message fits into a frame.
 pub const MAX_RUNS: usize = 1600;
 
-/// The body of a [`Tag::Sync`](super::Tag::Sync) frame: one byte with the number of the message, then the fields of the
-/// message. Existing numbers and fields never change.
+/// The body of a [`Tag::Sync`](super::Tag::Sync) frame: a one-byte message type, then the message's fields. Existing
+/// types and fields never change.
 ///
 /// The node that opens the stream sends `Start`, and the other node answers with its `Versions`. The first node then
 /// also sends its `Versions`. Each node sends the `Records` that the other node lacks, followed by `Done`.
@@ -32,11 +32,11 @@ pub enum SyncMessage {
     Start,
     /// Message 2: the members that the sender considers alive. Only newcomers receive this message.
     Members(Vec<MemberUpdate>),
-    /// Message 3: for each run, the version up to which the sender holds all updates.
+    /// Message 3: the sender's version vector, which shows the updates it already has.
     Versions(Vec<HeldRun>),
     /// Message 4: some of the records that the recipient lacks.
     Records(RecordBatch),
-    /// Message 5: the recipient now has all updates in these ranges of versions.
+    /// Message 5: all records have been sent. Lists the version ranges that they cover.
     Done(Vec<Covered>),
     /// Message 6: the sender is a newcomer, and requests the whole state of the cluster.
     Join,
@@ -48,27 +48,27 @@ pub type MemberUpdate = foca::Member<Identity>;
 /// Maximum number of members in one message. Even if every field has its maximum length, the list fits into a frame.
 pub const MAX_MEMBERS_SENT: usize = 400;
 
-/// A run, and the range of its updates that the sender of this message has.
+/// An entry of a version vector: how far the sender has caught up with one node's updates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldRun {
     /// The run that published the updates.
     pub run: RunId,
     /// The sender holds all updates up to this version.
     pub version: Version,
-    /// Seconds (rounded up) since the sender was last known to have all updates of the run. 0 for the sender's own run.
+    /// Seconds (rounded up) since the sender was last in sync with the publishing node; 0 if it is that node.
     pub age_secs: u32,
 }
 
-/// A range of versions that was sent completely: all updates that `run` published after `from` and up to `to`.
+/// Confirms that all of one node's updates in the version range `(from, to]` were sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Covered {
     /// The run that published the updates.
     pub run: RunId,
-    /// The version directly before the range that was sent.
+    /// The start of the version range (exclusive).
     pub from: Version,
-    /// The last version of the range.
+    /// The end of the version range (inclusive).
     pub to: Version,
-    /// The epoch up to which cells of `run` may be missing, because the sender or another member dropped them.
+    /// Cells from this epoch or earlier may be missing, because the sender or another member dropped them.
     pub dropped: Option<Epoch>,
 }
 
@@ -78,9 +78,8 @@ pub struct Covered {
 /// Records refer to runs and scopes by their positions in these lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordBatch {
-    /// Node A sends `Versions` to node B, and B answers with this batch. `elapsed` is the time from the arrival of
-    /// `Versions` until B read the bucket levels. A adds `elapsed` to the time at which it sent `Versions`, to estimate
-    /// when B read the levels. The estimate omits the network delay: it may be a bit too early, but never too late.
+    /// Time from when the sender received `Versions` until it read its buckets. The recipient dates the batch by adding
+    /// this to the time it sent `Versions`. That ignores network delay, so the result can be early, but never late.
     pub elapsed: Duration,
     records: Vec<KeyRecord>,
     estimate: usize,
@@ -89,10 +88,10 @@ pub struct RecordBatch {
 impl RecordBatch {
     /// Length in bytes at which a batch is full. Only half of a frame, because the lengths of records are estimates.
     const TARGET: usize = 32 * 1024;
-    /// Maximum length of a record without its cells: scope, digest, level, number of cells.
+    /// Maximum length of a record without its cells: scope, digest, missing permits, number of cells.
     const RECORD: usize = 3 + Digest::LEN + 10 + 3;
-    /// Maximum length that a cell adds to a batch: run index, epoch, permits, version, age and run id. In each batch,
-    /// only the first cell of a run adds the run id.
+    /// Maximum encoded length of a cell: run index, epoch, permits, version and age, plus the run id if it is new to
+    /// the batch.
     const CELL: usize = 3 + 5 + 9 + 9 + 5 + 8;
 
     /// Creates an empty batch.

@@ -80,7 +80,7 @@ fn a_member() -> impl Strategy<Value = MemberUpdate> {
             run,
             started,
             renewals,
-            name: NodeName::try_from(name).expect("short enough"),
+            name: NodeName::try_from(name).expect("valid node name"),
         },
     );
     (id, any::<bool>()).prop_map(|(id, is_down)| if is_down { MemberUpdate::down(id) } else { MemberUpdate::alive(id) })
@@ -108,7 +108,7 @@ fn some_deltas(most: usize) -> impl Strategy<Value = Vec<Delta>> {
         let mut version = Version::from_raw(first.min(1 << 60));
         let mut deltas = Vec::new();
         for (scope, digest, epoch, a, b, gap) in ones {
-            version = version.checked_add(1 + gap).expect("far from the end");
+            version = version.checked_add(1 + gap).expect("version does not overflow");
             let (from, to) = (a.min(b), a.max(b));
             let scope = ScopeId::from_raw(scope);
             deltas.push(Delta { scope, digest, epoch: Epoch::from_raw(epoch), from, to, version });
@@ -118,7 +118,7 @@ fn some_deltas(most: usize) -> impl Strategy<Value = Vec<Delta>> {
 }
 
 fn name(text: &str) -> NodeName {
-    NodeName::try_from(text.to_owned()).expect("short enough")
+    NodeName::try_from(text.to_owned()).expect("valid node name")
 }
 
 fn an_identity() -> impl Strategy<Value = Identity> {

@@ -14,7 +14,7 @@ use super::{name, until_more, whole_seconds};
 static POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 static LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 
-/// The maximum error of the rate in header fields: one part in 31,250. Buckets calculate with the same precision.
+/// The rate reported in headers is accurate to one part in 31,250, the same precision that buckets use.
 const PRECISION: u128 = 31_250;
 /// Largest integer in a structured field (RFC 9651, section 3.3.1).
 const MAX_INTEGER: u64 = 999_999_999_999_999;
@@ -30,7 +30,7 @@ pub(super) struct Parameters {
 
 impl Parameters {
     pub(super) const DRAFT_10: Self = Self { remaining: ";r=", reset: ";t=", least_reset: 0 };
-    /// In draft 12, `reset` is the length of a window. It is never zero, because clients may divide by this length.
+    /// Draft 12 reports the reset time as a window length. Clients may divide by it, so it must be at least 1.
     pub(super) const DRAFT_12: Self = Self { remaining: ";a=", reset: ";w=", least_reset: 1 };
 }
 
@@ -45,13 +45,13 @@ struct Written {
 }
 
 thread_local! {
-    /// The last policy that this thread has formatted. It is kept because most requests have the same policy, and
-    /// formatting a policy takes longer than deciding on a request.
+    /// Caches the last formatted policy. Most requests use the same policy, and formatting it costs more than the rate
+    /// limit check itself.
     static LAST: RefCell<Option<Written>> = const { RefCell::new(None) };
 }
 
-/// Appends two lines for each limit: one to the field `RateLimit-Policy`, and one to the field `RateLimit`. Several
-/// lines of a field form one list (RFC 9651, section 3.1).
+/// Appends a `RateLimit-Policy` and a `RateLimit` header for each limit. Clients combine repeated headers into one list
+/// (RFC 9651, section 3.1).
 pub(super) fn write(headers: &mut HeaderMap, parameters: &Parameters, limits: &[(Decision, Policy)]) {
     for (decision, policy) in limits {
         let reset = whole_seconds(until_more(decision, policy)).max(parameters.least_reset);
@@ -69,16 +69,16 @@ impl Written {
     fn new(policy: &'static str, quota: Quota) -> Self {
         let mut name = format!("\"{}\"", name(policy).replace('\\', r"\\").replace('"', r#"\""#));
         let (window, burst) = (Window::of(&quota), quota.burst_size());
-        // The draft has no parameter for the burst size, so this one is vendor-specific. Such a parameter needs a
-        // prefix (section 3.1 of draft 10).
+        // The draft has no parameter for the burst size. Custom parameters need a vendor prefix, hence
+        // `peerlimit-burst` (section 3.1 of draft 10).
         let all = [(";q=", window.permits), (";w=", window.seconds), (";peerlimit-burst=", burst)];
         let member = member(&mut name, if burst == quota.count() { &all[..2] } else { &all });
         Self { policy, quota, name, member }
     }
 }
 
-/// Formats a list member: a string with integer parameters (RFC 9651, section 4.1). Uses `name` as the buffer, and then
-/// restores it. This avoids a temporary string.
+/// Formats a list entry such as `"users";q=60;w=60` (RFC 9651, section 4.1). To save an allocation, uses `name` as
+/// scratch space and restores it afterwards.
 fn member(name: &mut String, parameters: &[(&str, u64)]) -> HeaderValue {
     let length = name.len();
     for (parameter, value) in parameters {
@@ -99,8 +99,8 @@ struct Window {
 }
 
 impl Window {
-    /// Returns the rate of `quota`, without its burst. If the period is not a whole number of seconds, returns an equal
-    /// or nearly equal rate with whole seconds.
+    /// Converts a quota's rate to a window of whole seconds, rounding if necessary. For example, 1 per 1.5 s becomes 2
+    /// per 3 s.
     fn of(quota: &Quota) -> Self {
         let (count, period) = (u128::from(quota.count()), quota.period());
         let window = match period.subsec_nanos() {
@@ -116,10 +116,9 @@ impl Window {
 
 /// Approximates a rate of `numerator / denominator` permits per second by a fraction with a small denominator.
 ///
-/// In the header, the result becomes a number of permits and a window in whole seconds. For example, 1 permit per
-/// 333,333,333 ns becomes 3 permits per second. Without rounding, it would become 10^9 permits in a window of ten
-/// years. This function calculates the convergents of the continued fraction: simple fractions, each more precise than
-/// the one before. It returns the first one that is precise enough.
+/// Headers allow only whole seconds, so the exact rate can be unreadable. For example, 1 permit per 333,333,333 ns
+/// would be 10^9 permits per ten years, but rounds to 3 per second. The algorithm expands the continued fraction until
+/// the result is precise enough.
 fn fraction(numerator: u128, denominator: u128) -> (u128, u128) {
     let (mut before, mut now) = ((0, 1), (1, 0));
     let (mut dividend, mut divisor) = (numerator, denominator);

@@ -13,7 +13,7 @@ use crate::{
 
 use draft::Parameters;
 
-/// The name that clients see for the default scope of a limiter. This scope has no name of its own.
+/// The name that clients see for the unnamed default scope.
 const DEFAULT: &str = "default";
 /// Maximum length of a scope name in a response, in characters. Longer names are cut.
 const MAX_NAME_LEN: usize = 64;
@@ -60,21 +60,18 @@ pub enum HeaderStyle {
     /// - `peerlimit-burst` is the burst size. It is present only if the burst size differs from the number of permits
     ///   per period. `r` may then exceed `q`.
     /// - `r` is the number of remaining permits.
-    /// - `t` is the time until more permits are available, or 0 if the bucket is full. If permits become available one
-    ///   by one, `t` is the time until the next permit. If all permits become available together, as in a fixed window,
-    ///   `t` is the time until that moment, or `Retry-After` if that is shorter. `t` is never greater than
-    ///   `Retry-After`, as section 6 of the draft requires.
+    /// - `t` is the time until more permits are available, or 0 if the bucket is full. For a steadily refilling bucket,
+    ///   this is the time until the next permit. For a fixed window, it is the time until the window resets. `t` is
+    ///   capped at `Retry-After`, as section 6 of the draft requires.
     /// - The string is the name of the scope, or `"default"` for a limiter's default scope. Names are cut after 64
     ///   characters, and characters that a structured field cannot contain are replaced by `_`.
     ///
-    /// Both fields are lists with one member for each limit. Stacked layers append their members to those of the layers
-    /// inside them.
+    /// Both fields are lists with one entry per limit. With stacked layers, the innermost layer's entries come first.
     ///
     /// [draft]: https://datatracker.ietf.org/doc/html/draft-ietf-httpapi-ratelimit-headers-10
     Draft10,
-    /// The structured fields of [draft-ietf-httpapi-ratelimit-headers-12][draft]. They are the same as in
-    /// [`Draft10`](Self::Draft10), but the parameters of `RateLimit` have other names. If a list contains both
-    /// `Draft10` and `Draft12`, the layer uses only the one that comes last in the list.
+    /// The structured fields of [draft-ietf-httpapi-ratelimit-headers-12][draft]: like [`Draft10`](Self::Draft10), but
+    /// with renamed `RateLimit` parameters. If you select both `Draft10` and `Draft12`, the last one wins.
     ///
     /// ```text
     /// RateLimit-Policy: "users";q=60;w=60
@@ -95,9 +92,8 @@ pub enum HeaderStyle {
     /// `RateLimit-Limit` is the burst size. The other two fields have the values of `r` and `t` in
     /// [`Draft10`](Self::Draft10).
     ///
-    /// These fields can describe only one limit. If several limits apply, the fields describe a limit that refused the
-    /// request. If all limits admitted the request, the fields describe the limit with the fewest remaining permits. If
-    /// several limits have equally few, the fields describe the one that takes longest to refill.
+    /// These fields can describe only one limit, so the layer reports the tightest. A limit that refused the request
+    /// takes priority, then the one with the fewest remaining permits. Ties go to the one that takes longest to refill.
     ///
     /// With stacked layers, the fields describe the limit with the fewest remaining permits.
     RateLimit,
@@ -144,9 +140,9 @@ impl FromIterator<HeaderStyle> for Styles {
 /// The header fields of one response, before they are formatted.
 pub(super) struct Fields {
     styles: Styles,
-    /// All limits, if the styles include a draft. Empty otherwise.
+    /// Every limit of the request. Only filled for the styles `Draft10` and `Draft12`.
     all: Vec<(Decision, Policy)>,
-    // The other styles describe only the tightest limit, with these values. Times are in seconds.
+    // The values of the tightest limit, for the styles `RateLimit` and `XRateLimit`. Times are in seconds.
     burst: u64,
     remaining: u64,
     until_more: u64,
@@ -154,7 +150,7 @@ pub(super) struct Fields {
 }
 
 impl Fields {
-    /// Collects the values for `styles`. Each limit consists of a decision, and a function that returns the policy.
+    /// Collects the values that the selected styles need. Policies are passed as closures, and fetched only if needed.
     #[inline(always)]
     pub(super) fn new<'a, P: Fn() -> Policy>(
         styles: Styles,
@@ -193,11 +189,11 @@ impl Fields {
 }
 
 thread_local! {
-    /// The last burst that this thread has formatted. Most requests have the same burst.
+    /// Caches the last formatted burst size, which rarely changes between requests.
     static LAST_BURST: RefCell<Option<(u64, HeaderValue)>> = const { RefCell::new(None) };
 }
 
-/// Sets the three `fields`, unless an inner layer has already set them for a limit with fewer remaining permits.
+/// Sets the limit, remaining and reset headers, unless an inner layer has already reported a tighter limit.
 fn write_numbers(headers: &mut HeaderMap, fields: &[HeaderName; 3], burst: u64, permits: u64, seconds: u64) {
     let [limit, remaining, reset] = fields;
     if let Some(inner) = headers.insert(remaining, decimal(permits)) {
@@ -217,9 +213,9 @@ fn write_numbers(headers: &mut HeaderMap, fields: &[HeaderName; 3], burst: u64, 
 
 /// Returns the time until another permit becomes available, or zero for a full bucket.
 ///
-/// With `Refill::Steady`, permits return one by one, at equal intervals, and the last one returns after `reset_after`.
-/// If `n` permits are missing, the next one therefore returns after `reset_after - (n - 1) * interval`. With
-/// `Refill::Window`, the result is the earlier of `retry_after` and `reset_after`.
+/// With `Refill::Steady`, the bucket gains one permit per interval and is full after `reset_after`. If it is `n`
+/// permits short, the next one arrives after `reset_after - (n - 1) * interval`. With `Refill::Window`, the result is
+/// the smaller of `retry_after` and `reset_after`.
 fn until_more(decision: &Decision, policy: &Policy) -> Duration {
     let Decision { limit, remaining, reset_after, retry_after, .. } = *decision;
     if policy.refill == Refill::Window {
@@ -229,7 +225,7 @@ fn until_more(decision: &Decision, policy: &Policy) -> Duration {
     // The number of missing permits and the number of permits per period always fit into 32 bits.
     let [beyond, count] = [beyond, policy.quota.count()].map(|number| u32::try_from(number).unwrap_or(u32::MAX));
     let later = policy.quota.period().saturating_mul(beyond) / count;
-    // Return at least 1 ns, because 0 means a full bucket. If the quota has just changed, the subtraction can give 0.
+    // The subtraction can give 0 right after a quota change. Return at least 1 ns, since 0 would mean a full bucket.
     let next = reset_after.saturating_sub(later).max(Duration::from_nanos(1));
     retry_after.map_or(next, |retry| retry.min(next))
 }
@@ -245,7 +241,7 @@ pub(super) fn name(policy: &str) -> Cow<'_, str> {
     }
 }
 
-/// Converts a duration to whole seconds, rounded up. A client that waits for this time never retries too early.
+/// Rounds up to whole seconds, so that clients never retry too early.
 pub(super) fn whole_seconds(time: Duration) -> u64 {
     time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0))
 }

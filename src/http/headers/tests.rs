@@ -9,7 +9,7 @@ fn write(headers: &mut HeaderMap, styles: Styles, limits: &[LimitState]) {
     Fields::new(styles, limits.iter().map(|(decision, policy)| (decision, || *policy))).write(headers);
 }
 
-/// Returns the state of a limit whose last decision was `decision`.
+/// Pairs a decision with the limiter's policy.
 fn state(limiter: &Limiter, decision: Decision) -> LimitState {
     (decision, limiter.policy())
 }
@@ -37,7 +37,7 @@ fn draft(entry: LimitState) -> (String, String) {
 }
 
 #[test]
-fn draft_fields_describe_quota_and_remaining_permits() {
+fn ietf_draft_headers_report_quota_and_remaining_permits() {
     let (policy, limit) = draft(asked(at_rest(Quota::per_minute(60)), 1));
     assert_eq!((policy.as_str(), limit.as_str()), (r#""default";q=60;w=60"#, r#""default";r=59;t=1"#));
     let (policy, limit) = draft(asked(at_rest(Quota::per_second(10).burst(500)), 1));
@@ -47,13 +47,13 @@ fn draft_fields_describe_quota_and_remaining_permits() {
 
 #[test]
 fn ratelimit_header_contains_the_time_until_the_next_permit() {
-    // One permit returns every second. So unless the key is in debt, the next permit is at most one second away.
+    // The bucket refills one permit per second, so the wait is at most one second unless the bucket is overdrawn.
     for count in [1, 30, 60, 61] {
         let (_, limit) = draft(asked(at_rest(Quota::per_minute(60)), count));
         assert!(limit.ends_with(";t=1"), "{limit}");
     }
-    // The key has a debt of five permits. The debt is paid back after five seconds, and the next permit is available
-    // one second later.
+    // The bucket is overdrawn by five permits. It takes five seconds to get back to zero, and one more to gain a
+    // permit.
     let limiter = at_rest(Quota::per_minute(60));
     limiter.charge("", 65);
     let (_, limit) = draft(state(&limiter, left_behind(limiter.peek(""))));
@@ -71,7 +71,7 @@ fn reported_reset_time_of_a_full_bucket_is_zero() {
 }
 
 #[test]
-fn draft_fields_are_valid_structured_fields() {
+fn ietf_draft_headers_parse_as_structured_fields() {
     let limiter = at_rest(Quota::per_second(5));
     let named = limiter.scope("a \"quoted\" näme\\", Quota::per_hour(7)).check("").policy;
     let mut second = asked(at_rest(Quota::per_hour(7)), 3);
@@ -93,7 +93,7 @@ fn draft_fields_are_valid_structured_fields() {
     }
     let ListEntry::Item(limit) = &list("ratelimit")[1] else { panic!("expected an item") };
     assert_eq!(limit.params.get("r"), Some(&BareItem::Integer(4.into())));
-    // The next permit returns after 514.28 s. The field contains whole seconds, rounded up.
+    // The next permit is due in 514.28 s, which the header rounds up to whole seconds.
     assert_eq!(limit.params.get("t"), Some(&BareItem::Integer(515.into())));
 }
 
@@ -102,9 +102,9 @@ fn older_header_styles_describe_the_tightest_limit() {
     let entries = [asked(at_rest(Quota::per_minute(60)), 1), asked(at_rest(Quota::per_hour(10)), 4)];
     let all = headers(&[HeaderStyle::RateLimit, HeaderStyle::XRateLimit], &entries);
     assert_eq!((&all["ratelimit-limit"], &all["ratelimit-remaining"]), (&"10".parse().unwrap(), &"6".parse().unwrap()));
-    assert_eq!(all["ratelimit-reset"], "360", "until the next permit");
-    assert_eq!(all["x-ratelimit-reset"], "1440", "until all permits are back");
-    // Each limit may have its own layer. The header fields must then be the same as with one layer for both limits.
+    assert_eq!(all["ratelimit-reset"], "360", "seconds until the next permit");
+    assert_eq!(all["x-ratelimit-reset"], "1440", "seconds until the bucket is full");
+    // Two stacked layers must produce the same headers as one layer with both limits.
     for order in [[0, 1], [1, 0]] {
         let mut stacked = HeaderMap::new();
         for index in order {
@@ -120,9 +120,9 @@ fn older_header_styles_describe_the_tightest_limit() {
     assert_eq!(odd["ratelimit-remaining"], "6");
 }
 
-/// Each thread remembers the last formatted burst. It must not use this text for another burst.
+/// The formatted burst size is cached per thread. The cache must not return a stale value.
 #[test]
-fn each_response_has_its_own_numbers() {
+fn cached_burst_header_is_never_stale() {
     for burst in [1, 1, 1_000, 1_000, 1, 4_000_000_000] {
         let limit = asked(at_rest(Quota::per_second(100).burst(burst)), 1);
         let headers = headers(&[HeaderStyle::XRateLimit], &[limit]);
@@ -148,7 +148,7 @@ fn longest_possible_durations_produce_valid_headers() {
         let seconds: u64 = old[name].to_str().unwrap().parse().expect("a number without overflow");
         assert!(seconds > u64::MAX / 2, "{name}: {seconds}");
     }
-    // A structured field contains integers of at most 15 digits (RFC 9651, section 3.3.1), so the parser rejects others.
+    // Parsing fails if an integer has more than 15 digits (RFC 9651, section 3.3.1).
     let (_, limit) = draft(entry);
     assert!(Parser::new(&limit).parse::<List>().is_ok(), "{limit}");
 }

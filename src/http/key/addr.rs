@@ -33,8 +33,8 @@ pub fn peer_addr() -> ClientAddr<impl Fn(&Extensions) -> Option<IpAddr> + Clone>
     peer_addr_from(|PeerAddr(addr): &PeerAddr| addr.ip())
 }
 
-/// Counts requests by client address, which `read` takes from an extension of the request. Behind a proxy or load
-/// balancer, add [`behind`](ClientAddr::behind).
+/// Counts requests by client address, using a closure to read the address from a request extension. Behind a proxy or
+/// load balancer, also call [`behind`](ClientAddr::behind).
 ///
 /// With axum, serve the router with `into_make_service_with_connect_info::<SocketAddr>()`, and read the address from
 /// `ConnectInfo`:
@@ -70,8 +70,8 @@ where
 /// By default the client is the connected peer, and no header field is read. With [`behind`](Self::behind), the
 /// client's address is read from a header field that trusted proxies set.
 ///
-/// - All IPv6 addresses of a /64 network share a bucket, because a single host usually has such a network for itself.
-///   [`ipv6_prefix`](Self::ipv6_prefix) changes that.
+/// - IPv6 addresses in the same /64 network share a bucket, because a single host usually owns a whole /64.
+///   [`ipv6_prefix`](Self::ipv6_prefix) changes the prefix length.
 /// - An IPv4-mapped IPv6 address is treated as the IPv4 address.
 ///
 /// A request without a peer address, for example over a Unix socket, has no key.
@@ -90,8 +90,8 @@ impl<P> ClientAddr<P> {
     /// Takes the client's address from a header field that your proxies set. Use this if the service is behind a
     /// reverse proxy or load balancer. Otherwise all clients of the proxy share one bucket.
     ///
-    /// Only `header` is read. A proxy usually sets only one forwarding header. It passes on the other forwarding
-    /// headers as the client sent them, so they cannot be trusted.
+    /// Only the header that you choose is read. A proxy usually sets just one forwarding header, so a client could
+    /// forge the others.
     ///
     /// ```
     /// use peerlimit::http::key::{self, ForwardedHeader, TrustedProxies};
@@ -139,7 +139,7 @@ impl<P: Fn(&Extensions) -> Option<IpAddr>> KeyExtractor for ClientAddr<P> {
     }
 }
 
-/// Returns an address that has the first `bits` bits of `addr`. All other bits are zero.
+/// Masks an address to a prefix of the given length.
 fn network(addr: Ipv6Addr, bits: u8) -> Ipv6Addr {
     let mask = u128::MAX.checked_shl(128 - u32::from(bits)).unwrap_or(0);
     Ipv6Addr::from_bits(addr.to_bits() & mask)

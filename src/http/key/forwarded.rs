@@ -1,7 +1,7 @@
 //! Parses the addresses in `X-Forwarded-For` and `Forwarded`, from right to left.
 //!
-//! A trusted proxy appends the last element, so the right end of the list is well-formed. The client may have sent the
-//! left part. If the list were parsed from the left, the client could hide the last element behind an unbalanced quote.
+//! Only the right end is reliable: a trusted proxy appends its entry to whatever the client sent. When parsing from the
+//! left, an unclosed quote from the client could swallow the proxy's entry.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -33,7 +33,7 @@ impl ForwardedHeader {
 /// quotes is not a separator.
 fn elements(list: &[u8], quotes: bool) -> impl Iterator<Item = &[u8]> {
     let (mut positions, mut quoted) = ((0..list.len()).rev(), false);
-    // `rsplit` passes each byte once, from right to left.
+    // Tracking the position works because `rsplit` calls the closure once per byte, from right to left.
     let is_separator = move |byte: &u8| {
         let at = positions.next().unwrap_or_default();
         quoted ^= quotes && *byte == b'"' && !(quoted && is_escaped(list, at));
@@ -42,7 +42,7 @@ fn elements(list: &[u8], quotes: bool) -> impl Iterator<Item = &[u8]> {
     list.rsplit(is_separator).map(<[u8]>::trim_ascii)
 }
 
-/// Returns whether the character at `at` is escaped. It is escaped if an odd number of backslashes precedes it.
+/// Returns whether the byte at this index is escaped, that is, follows an odd number of backslashes.
 fn is_escaped(text: &[u8], at: usize) -> bool {
     text[..at].iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1
 }

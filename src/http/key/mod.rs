@@ -1,4 +1,4 @@
-//! Keys: the values by which a limit counts requests, such as client addresses, users or routes.
+//! Key extractors, which group requests by client address, user, route or any other value.
 //!
 //! Requests with the same key share a bucket.
 //!
@@ -15,8 +15,8 @@
 //!
 //! # Combined keys
 //!
-//! A tuple of extractors is an extractor too. Each part is written with its length, so `("a", "bc")` and `("ab", "c")`
-//! are different keys.
+//! A tuple of extractors is an extractor too. Each part is length-prefixed, so `("a", "bc")` and `("ab", "c")` are
+//! different keys.
 //!
 //! ```
 //! use peerlimit::http::key;
@@ -57,7 +57,7 @@ pub use request::{FromFn, bearer_token, from_fn, header, method_and_path, path, 
 /// The functions of this [module](self) return extractors for common keys. For keys of your own, [`from_fn`] is usually
 /// enough.
 pub trait KeyExtractor {
-    /// Writes the key of the request `head` to the buffer `key`.
+    /// Writes the request's key to the given buffer.
     ///
     /// # Errors
     ///
@@ -70,7 +70,7 @@ pub trait KeyExtractor {
 #[derive(Clone, Default)]
 pub struct KeyWriter {
     len: usize,
-    /// Contains the key as long as it fits. Nested, because only arrays of up to 32 elements implement `Default`.
+    /// Inline storage for short keys. Not `[u8; 64]`, which does not implement `Default`.
     short: [[u8; 32]; 2],
     /// Contains the whole key if it does not fit into `short`.
     long: Vec<u8>,
@@ -84,8 +84,8 @@ impl KeyWriter {
         Self::default()
     }
 
-    /// Appends bytes as they are. If a key consists of several values of variable length, use [`part`](Self::part) for
-    /// each of them: with `write` alone, `a` and `bc` result in the same key as `ab` and `c`.
+    /// Appends raw bytes. To combine several variable-length values, use [`part`](Self::part) instead. Otherwise
+    /// `"a" + "bc"` and `"ab" + "c"` produce the same key.
     #[inline(always)]
     pub fn write(&mut self, bytes: impl AsRef<[u8]>) {
         let (bytes, short) = (bytes.as_ref(), self.short.as_flattened_mut());
@@ -97,8 +97,8 @@ impl KeyWriter {
         self.len += bytes.len();
     }
 
-    /// Appends one part of a key: its length, followed by the bytes that `write` writes. The length keeps the parts of
-    /// a key apart.
+    /// Appends whatever the closure writes, prefixed with its length. The prefix keeps `"a" + "bc"` distinct from
+    /// `"ab" + "c"`.
     ///
     /// ```
     /// use peerlimit::http::key::{self, KeyError};
@@ -116,7 +116,7 @@ impl KeyWriter {
     ///
     /// # Errors
     ///
-    /// If `write` fails, returns its error, and leaves the key incomplete.
+    /// Returns the closure's error. The key is then incomplete.
     pub fn part<E>(&mut self, write: impl FnOnce(&mut Self) -> Result<(), E>) -> Result<(), E> {
         let start = self.len;
         self.write([0; size_of::<u32>()]);
@@ -192,7 +192,7 @@ impl KeyError {
 
 macro_rules! tuples {
     ($(($($part:ident),+))+) => {$(
-        /// Writes each part with its length, so that different parts never result in the same key.
+        /// Prefixes each part with its length, so that different tuples never produce the same key.
         impl<$($part: KeyExtractor),+> KeyExtractor for ($($part,)+) {
             fn extract(&self, head: &RequestHead<'_>, key: &mut KeyWriter) -> Result<(), KeyError> {
                 #[allow(non_snake_case, reason = "each part has the name of its type")]

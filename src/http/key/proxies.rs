@@ -70,9 +70,9 @@ impl TrustedProxies {
         Self { trust: Trust::Hops(count) }
     }
 
-    /// Returns the client's address: the first one that does not belong to a trusted proxy. Checks `peer` first, and
-    /// then `hops`, the entries of the header field from right to left. If the search reaches an entry that is not an
-    /// address, the last checked address is the client.
+    /// Finds the client by walking back through the proxy chain: first the connected peer, then the header entries from
+    /// right to left. Returns the first untrusted address. At an entry such as `unknown`, stops and returns the last
+    /// valid address.
     pub(super) fn client(&self, peer: IpAddr, hops: impl Iterator<Item = Option<IpAddr>>) -> IpAddr {
         let known = hops.map_while(|hop| hop.map(|addr| addr.to_canonical()));
         match &self.trust {
@@ -91,8 +91,7 @@ impl TrustedProxies {
     }
 }
 
-/// Converts a network of IPv4-mapped addresses to an IPv4 network. This is necessary because client addresses are also
-/// converted to IPv4 before they are compared.
+/// Converts an IPv4-mapped network to plain IPv4. Client addresses are converted too, and would otherwise never match.
 fn canonical(network: IpNet) -> IpNet {
     match (network.addr().to_canonical(), network.prefix_len().checked_sub(96)) {
         (addr @ IpAddr::V4(_), Some(bits)) if network.addr().is_ipv6() => {

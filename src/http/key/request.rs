@@ -31,8 +31,8 @@ pub fn header(name: HeaderName) -> impl KeyExtractor + Clone {
 /// Counts requests by the token in `Authorization: Bearer`. The key is the SHA-256 digest of the token, so the token
 /// itself never reaches a store or a log.
 ///
-/// The token is not validated. Place this layer inside the layer that authenticates requests. Otherwise clients can
-/// invent tokens, and create as many buckets as they like.
+/// The token is not validated, so authenticate requests before rate limiting them. Otherwise clients can invent tokens,
+/// and create as many buckets as they like.
 pub fn bearer_token() -> impl KeyExtractor + Clone {
     from_fn(|head, key| {
         let value = head.headers().get(AUTHORIZATION).ok_or(KeyError::NoToken)?;
@@ -42,8 +42,7 @@ pub fn bearer_token() -> impl KeyExtractor + Clone {
     })
 }
 
-/// Returns the token from `Bearer` credentials. The credentials consist of the case-insensitive word `Bearer`, at least
-/// one space, and the token (RFC 9110, section 11.4).
+/// Extracts the token from `Bearer <token>`. The scheme is case-insensitive (RFC 9110, section 11.4).
 fn token_of(credentials: &[u8]) -> Option<&[u8]> {
     const SCHEME: &[u8] = b"bearer ";
     let (scheme, token) = credentials.split_at_checked(SCHEME.len())?;
@@ -160,8 +159,8 @@ fn decode_form(text: &str) -> impl Iterator<Item = u8> {
     })
 }
 
-/// Writes a path in normalized form. Unreserved characters are decoded if they are escaped. All other escape sequences
-/// get upper-case digits.
+/// Writes a path with normalized escapes. Unreserved characters are decoded (`%61` becomes `a`), and other escapes are
+/// upper-cased (`%2f` becomes `%2F`).
 fn write_path(path: &str, key: &mut KeyWriter) {
     let mut rest = path.as_bytes();
     while let Some(at) = rest.iter().position(|byte| *byte == b'%') {

@@ -37,7 +37,7 @@ fn different_parts_never_result_in_the_same_key() {
         .map(|(one, two)| key_of(&both, &request(one, two)).unwrap())
         .into();
     assert_eq!(keys.len(), 4);
-    // Nested tuples differ too.
+    // The same parts, nested differently, give a different key.
     let abc = from_fn(|_, key| {
         key.write("a");
         Ok(())
@@ -77,7 +77,7 @@ fn equivalent_paths_share_a_key() {
 }
 
 #[test]
-fn key_is_the_decoded_first_value_of_a_query_parameter() {
+fn query_key_uses_the_first_value_and_decodes_it() {
     let key = |uri: &str| key_of(&query("user"), &get(uri)).map(|key| String::from_utf8(key).expect("UTF-8"));
     assert_eq!(key("/?a=1&user=j%6fe+doe&user=x"), Ok("joe doe".into()));
     assert_eq!(key("/?us%65r=joe"), Ok("joe".into()));
@@ -158,8 +158,8 @@ fn forwarding_headers_are_ignored_by_default() {
     request.headers_mut().insert("x-forwarded-for", "198.51.100.1".parse().unwrap());
     request.headers_mut().insert("forwarded", "for=198.51.100.2".parse().unwrap());
     assert_eq!(key_of(&peer_addr(), &request), Ok(vec![192, 0, 2, 1]));
-    // If trusted proxies are configured, but the peer is not one of them, the headers are still ignored. If the peer is
-    // a trusted proxy, only the configured header is read.
+    // The headers are also ignored if they come from an untrusted peer. From a trusted proxy, only the configured
+    // header is read.
     assert_eq!(by_x_forwarded_for("192.0.2.1", &["198.51.100.1"]), "192.0.2.1");
     request.extensions_mut().insert(PeerAddr("10.0.0.1:1".parse().unwrap()));
     let proxies = TrustedProxies::networks(["10.0.0.0/8"]).unwrap();
@@ -187,7 +187,7 @@ fn client_is_the_rightmost_untrusted_address() {
 }
 
 #[test]
-fn proxy_that_reports_no_address_is_treated_as_the_client() {
+fn unknown_client_falls_back_to_the_proxy_address() {
     assert_eq!(by_x_forwarded_for("10.0.0.1", &["198.51.100.1, unknown, 10.0.0.2"]), "10.0.0.2");
     assert_eq!(by_forwarded("10.0.0.1", &["for=198.51.100.1, for=_hidden"]), "10.0.0.1");
     assert_eq!(by_forwarded("10.0.0.1", &["for=198.51.100.1, for=unknown, for=10.0.0.7"]), "10.0.0.7");
@@ -226,7 +226,7 @@ fn client_cannot_hide_the_address_that_a_proxy_appends() {
 }
 
 #[test]
-fn address_seen_by_the_outermost_proxy_is_the_client() {
+fn hop_count_selects_the_client_address() {
     let hops = |count, lines: &[&str]| {
         client(TrustedProxies::hops(count), ForwardedHeader::XForwardedFor, "203.0.113.9", lines).to_string()
     };
@@ -246,7 +246,7 @@ fn error_contains_the_invalid_network() {
     assert_eq!(client(mapped, ForwardedHeader::XForwardedFor, "10.1.2.3", &["192.0.2.1"]).to_string(), "192.0.2.1");
 }
 
-/// Generates byte strings, each with a flag: whether to write it as a separate [part](KeyWriter::part) of the key.
+/// Generates pairs of a flag and bytes. If the flag is set, the bytes are written with [`KeyWriter::part`].
 fn writes() -> impl Strategy<Value = Vec<(bool, Vec<u8>)>> {
     prop::collection::vec((any::<bool>(), prop::collection::vec(any::<u8>(), 0..50)), 0..8)
 }

@@ -69,8 +69,7 @@ fn code(refusal: &Refusal<'_>) -> u8 {
     }
 }
 
-/// Encodes the value of `grpc-message`. Spaces and visible ASCII characters are kept, except for `%`. Everything else
-/// is escaped.
+/// Percent-encodes a `grpc-message` value: escapes `%` and all bytes outside printable ASCII.
 fn percent_encoded(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {

@@ -22,7 +22,7 @@ use super::{
 const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 const QUOTA_EXCEEDED: &str = "https://iana.org/assignments/http-problem-types#quota-exceeded";
 const QUOTA_EXCEEDED_TITLE: &str = "Request cannot be satisfied as assigned quota has been exceeded";
-/// The problem type of a refusal that is fully described by its status (RFC 9457, section 4.2.1).
+/// The `type` in a JSON error body when the HTTP status alone explains the error (RFC 9457, section 4.2.1).
 const BLANK: &str = "about:blank";
 
 /// The reason why a request is refused.
@@ -35,7 +35,7 @@ pub enum Refusal<'a> {
     /// A limit is exhausted: status 429, or `RESOURCE_EXHAUSTED` in gRPC.
     #[non_exhaustive]
     Limited {
-        /// The decision of the limiter, which contains for example the time to wait.
+        /// The limiter's decision, including how long to wait.
         decision: Decision,
     },
     /// The request has no key. The response has the status from [`KeyError::status`], or the closest gRPC status.
@@ -56,8 +56,7 @@ pub enum Refusal<'a> {
 impl<'a> Refusal<'a> {
     pub(super) fn no_key(error: &'a KeyError) -> Self {
         if *error == KeyError::NoPeerAddr {
-            // A missing client address is usually an error in the program, and affects every request. The error is
-            // therefore logged only once.
+            // Log only once: this is usually a bug in the server setup, and affects every request.
             static LOGGED: Once = Once::new();
             LOGGED.call_once(|| tracing::error!(%error, "cannot determine client address; refusing request"));
         }
@@ -79,8 +78,8 @@ impl<'a> Refusal<'a> {
         }
     }
 
-    /// Returns the default response to the request `head`: problem details in JSON (RFC 9457), or an empty response
-    /// with a gRPC status. The layer then adds `Retry-After` and the header fields that describe the limits.
+    /// Returns the default response: problem details in JSON (RFC 9457), or an empty response with a gRPC status. The
+    /// layer then adds `Retry-After` and the rate limit headers.
     ///
     /// For an exhausted limit, the problem type is `quota-exceeded` of [draft-ietf-httpapi-ratelimit-headers-10,
     /// section 5.1][draft]. The response names the limit:
@@ -95,10 +94,9 @@ impl<'a> Refusal<'a> {
     /// }
     /// ```
     ///
-    /// A request is a gRPC request if its content type begins with `application/grpc`. The response then has status 200
-    /// and the field `grpc-status`. If the client should retry, the time to wait is in `grpc-retry-pushback-ms`, and as
-    /// a `google.rpc.RetryInfo` in `grpc-status-details-bin`. If waiting does not help, the pushback is -1, which tells
-    /// the client not to retry.
+    /// Requests whose content type begins with `application/grpc` get HTTP status 200 and a `grpc-status` header. The
+    /// retry delay is sent twice: in `grpc-retry-pushback-ms`, and as a `google.rpc.RetryInfo` in
+    /// `grpc-status-details-bin`. If a retry cannot succeed, the pushback is -1, which means "do not retry".
     ///
     /// [draft]: https://datatracker.ietf.org/doc/html/draft-ietf-httpapi-ratelimit-headers-10#section-5.1
     #[must_use]

@@ -5,8 +5,7 @@ use http::{HeaderMap, header::RETRY_AFTER};
 use super::{super::headers::whole_seconds, Refusal};
 
 impl Refusal<'_> {
-    /// Sets `Retry-After` to whole seconds, rounded up. Does nothing if waiting does not help, or if the response
-    /// already has the field.
+    /// Sets `Retry-After` in seconds, rounded up, if a retry can succeed. Keeps an existing value.
     pub(in crate::http) fn write_retry_after(&self, headers: &mut HeaderMap) {
         if let Some(wait) = self.decision().and_then(|decision| decision.retry_after)
             && !headers.contains_key(RETRY_AFTER)

@@ -36,7 +36,7 @@ fn retry_after_is_rounded_up_to_whole_seconds() {
     let nanosecond = answer(&refused(Some(Duration::from_nanos(1))), None);
     assert_eq!(nanosecond.headers()[RETRY_AFTER], "1");
     let never = answer(&refused(None), None);
-    assert!(!never.headers().contains_key(RETRY_AFTER), "waiting does not help");
+    assert!(!never.headers().contains_key(RETRY_AFTER), "a permanent refusal must not have Retry-After");
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn grpc_client_decodes_the_retry_delay() {
 }
 
 #[test]
-fn grpc_pushback_is_negative_if_waiting_does_not_help() {
+fn permanent_refusal_disables_grpc_retries() {
     let response = answer(&refused(None), Some("application/grpc"));
     assert_eq!(response.headers()["grpc-retry-pushback-ms"], "-1");
     assert_eq!(status(&response).code(), tonic::Code::ResourceExhausted);

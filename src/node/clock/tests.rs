@@ -8,13 +8,12 @@ fn clock_matches_std_instant_while_the_host_is_awake() {
     while before.elapsed() < Duration::from_millis(20) {}
     let measured = uptime() - start;
     assert!(measured <= before.elapsed(), "{measured:?}");
-    // `measured` is usually 20 ms, but less if the thread was interrupted before it read `start`. The test requires
-    // only 1 ms, which still detects a clock with a wrong unit.
+    // Expect about 20 ms, or less if the thread was preempted. A loose bound of 1 ms is enough to catch a wrong unit.
     assert!(measured > Duration::from_millis(1), "{measured:?}");
 }
 
 #[test]
-fn time_does_not_go_back_with_the_system_clock() {
+fn time_stays_monotonic_if_the_system_clock_jumps_back() {
     let latest = AtomicU64::new(0);
     let at = |secs: f64| (secs * 1e9) as u64;
     assert_eq!(monotonic(&latest, at(10.0)), at(10.0));

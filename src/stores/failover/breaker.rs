@@ -2,9 +2,8 @@
 //!
 //! It follows the circuit breaker in M. Nygard, *Release It!* (2007), with two additions:
 //!
-//! - A probe without a result expires.
-//! - The cool-off is the time for which the breaker stays open. It grows while the primary repeatedly fails and
-//!   recovers.
+//! - A probe (a trial call to the primary) expires if its result is never reported.
+//! - The cool-off (how long the breaker stays open) grows while the primary is flapping.
 
 use std::time::Duration;
 
@@ -43,8 +42,8 @@ pub(super) struct Change {
     pub(super) to: State,
 }
 
-/// Permission for one call to the primary. The caller reports the result together with the ticket. If the breaker has
-/// changed its state or started another probe in the meantime, it ignores the result.
+/// Permission for one call to the primary, handed back with the call's result. Tickets let the breaker ignore stale
+/// results: every state change and every new probe invalidates all earlier tickets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ticket(u64);
 
@@ -55,9 +54,9 @@ pub(super) struct Breaker {
     /// Time after which a probe without a result counts as lost. The next probe may then start.
     lease: Duration,
     phase: Phase,
-    /// Only a result with this ticket can change the state. Each change of state and each probe replaces the ticket.
+    /// The only valid ticket; results with older tickets are stale. Replaced on every state change and every probe.
     current: Ticket,
-    /// How many times in a row the breaker opened again shortly after it had closed.
+    /// Number of consecutive flaps. A flap is when the breaker reopens shortly after closing.
     flaps: u32,
     /// When the breaker last changed from half-open to closed; `None` if it never did.
     closed_at: Option<Timestamp>,
@@ -84,13 +83,13 @@ enum Phase {
 impl Breaker {
     /// Number of consecutive failures after which the breaker opens.
     const FAILURES_TO_OPEN: u32 = 5;
-    /// Number of consecutive successful probes after which the breaker closes. The probes run one after the other, so
-    /// the breaker closes after this many round trips at the earliest.
+    /// Number of consecutive successful probes needed to close the breaker. Probes never overlap, so each one adds a
+    /// round trip to the recovery.
     const SUCCESSES_TO_CLOSE: u32 = 3;
     /// The longest cool-off, as a multiple of the configured cool-off.
     const MAX_GROWTH: u32 = 12;
-    /// Weight of a failure; a success has the weight 1. Because a failure weighs twice as much, the breaker opens if,
-    /// over a longer period, more than a third of all calls fail. It also opens after several consecutive failures.
+    /// It takes two successes to cancel out one failure. The breaker therefore eventually opens if more than a third of
+    /// all calls fail, even if the failures are not consecutive.
     const FAILURE_WEIGHT: u32 = 2;
     /// The cool-off is shortened at random by up to 1/`JITTER`, so that replicas do not all probe at the same time.
     const JITTER: u32 = 5;
@@ -117,7 +116,7 @@ impl Breaker {
         }
     }
 
-    /// Returns the end of the period in which the fallback decides on all requests, or `None` if the breaker is closed.
+    /// Returns when the primary may be probed next, or `None` if the breaker is closed.
     pub(super) const fn fallback_until(&self) -> Option<Timestamp> {
         match self.phase {
             Phase::Closed { .. } => None,
@@ -126,7 +125,7 @@ impl Breaker {
         }
     }
 
-    /// Returns whether it is possible that the fallback decided on a request within the last `period`.
+    /// Returns whether the fallback may have handled a request within the last `period`.
     pub(super) fn has_failed_within(&self, period: Duration, now: Timestamp) -> bool {
         let last = self.failed_at.max(self.closed_at);
         self.state() != State::Closed || last.is_some_and(|at| now.saturating_since(at) < period)
@@ -167,8 +166,8 @@ impl Breaker {
         None
     }
 
-    /// Records that the primary returned an error or did not answer in time. `random` is a uniformly distributed
-    /// number, which determines by how much the cool-off is shortened.
+    /// Records that the primary returned an error or timed out. `random` provides the jitter for the cool-off, and must
+    /// be uniformly distributed.
     pub(super) fn failed(&mut self, ticket: Ticket, now: Timestamp, random: u64) -> Option<Change> {
         self.failed_at = Some(now);
         if ticket != self.current {
@@ -177,12 +176,10 @@ impl Breaker {
         match &mut self.phase {
             Phase::Closed { score } => {
                 *score = score.saturating_add(Self::FAILURE_WEIGHT);
-                // The breaker stays closed after `FAILURES_TO_OPEN - 1` consecutive failures, and opens after one more.
                 if *score <= (Self::FAILURES_TO_OPEN - 1) * Self::FAILURE_WEIGHT {
                     return None;
                 }
-                // If the primary failed again soon after it had recovered, the cool-off doubles, up to its maximum.
-                // Otherwise, it returns to its initial value.
+                // Double the cool-off if the primary failed again soon after recovering. Otherwise, reset the cool-off.
                 let flapped = self.closed_at.is_some_and(|at| now.saturating_since(at) < self.cool_off());
                 self.flaps = if flapped { self.flaps.saturating_add(1) } else { 0 };
             }
@@ -210,8 +207,7 @@ impl Breaker {
         Change { from, to: self.state() }
     }
 
-    /// Returns the current cool-off. It doubles each time the breaker opens again shortly after closing, up to the
-    /// maximum.
+    /// Returns the current cool-off, which doubles each time the breaker reopens soon after closing, up to a cap.
     fn cool_off(&self) -> Duration {
         let factor = 1_u32.checked_shl(self.flaps).unwrap_or(u32::MAX);
         self.cool_off * factor.min(Self::MAX_GROWTH)

@@ -44,14 +44,14 @@ where
 
     /// Sets how long a caller waits for the primary before the fallback decides. From 1 ms to 1 h; default: 50 ms.
     ///
-    /// Choose a value well above the normal response time of the primary, but shorter than the time after which callers
-    /// give up. A call that is dropped before the timeout does not count as a failure.
+    /// Choose a value well above the primary's normal response time, but below your callers' own timeout. Cancelled
+    /// calls do not count as failures, so they never open the breaker.
     ///
     /// While the primary hangs and the breaker is still closed, each caller waits for the whole timeout. If the timeout
     /// is too short, even short pauses of the primary count as failures. The metric `peerlimit_store_errors_total` then
     /// shows many timeouts of a healthy server.
     ///
-    /// A fallback that does not answer immediately gets the same timeout, so a caller can wait twice as long.
+    /// The timeout applies separately to a fallback that has to be awaited, so a caller may wait for two timeouts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -59,13 +59,12 @@ where
 
     /// Sets how long the breaker stays open before it probes the primary. From 1 ms to 1 h; default: 5 s.
     ///
-    /// With a shorter cool-off, the primary is used again sooner after an outage. With a longer cool-off, there are
-    /// fewer probes. While the primary hangs, each probe delays one caller. The actual cool-off is shortened at random
-    /// by up to a fifth, so that replicas do not all probe at the same time.
+    /// A shorter cool-off switches back to the primary sooner after an outage. A longer one delays fewer callers with
+    /// probes of a hanging primary. Random jitter shortens each cool-off by up to a fifth, so that replicas do not all
+    /// probe at the same time.
     ///
-    /// If the breaker opens again soon after closing, the cool-off doubles, up to twelve times this value. Once the
-    /// breaker has stayed closed for as long as the last cool-off, the next cool-off is back at this value. A single
-    /// outage does not increase the cool-off, however long it lasts.
+    /// If the breaker reopens soon after closing, the cool-off doubles, up to twelve times this setting. It resets once
+    /// the breaker has stayed closed for one full cool-off. A single outage never increases it.
     pub fn cool_off(mut self, cool_off: Duration) -> Self {
         self.cool_off = cool_off;
         self
@@ -73,7 +72,7 @@ where
 
     /// Sets a function that is called with the old and the new state after each state change.
     ///
-    /// The function runs in the task of the caller whose request changed the state, and must not block.
+    /// The callback must not block, because it runs inline in the request that caused the change.
     pub fn on_state_change(mut self, callback: impl Fn(State, State) + Send + Sync + 'static) -> Self {
         self.on_state_change = Some(Box::new(callback));
         self

@@ -1,4 +1,4 @@
-//! Decisions by the primary, or by the fallback if the primary fails.
+//! Routes each call to the primary or the fallback.
 
 use std::time::Duration;
 
@@ -16,14 +16,13 @@ use super::{
     breaker::{Breaker, Change, State, Ticket},
 };
 
-/// Maximum debt of a bucket of the fallback, in permits.
+/// How far requests admitted by the primary may overdraw the fallback's bucket, in permits.
 ///
-/// The fallback also counts the requests that the primary admits, even if this puts its bucket into debt. Otherwise,
-/// replicas that share the fallback could exceed the quota together while one of them cannot reach the primary.
+/// Some debt is needed, because the fallback must count these requests even when its bucket is empty. Otherwise, a
+/// replica that is cut off from the primary would grant the same permits again from the shared fallback.
 ///
-/// The limiters' clocks differ slightly in speed, so the fallback's buckets may refill more slowly than the primary's.
-/// Without a maximum, the debt would then grow for hours during overload, and the fallback would refuse requests when
-/// it takes over.
+/// The cap guards against clock drift. If the fallback refills slightly more slowly than the primary, hours of overload
+/// would build up a large debt. The fallback would then refuse requests when it takes over.
 const MAX_DEBT: u32 = 3;
 
 pub(super) type OnStateChange = dyn Fn(State, State) + Send + Sync;
@@ -60,8 +59,7 @@ where
     P: RateLimiter + Send + Sync + 'static,
     F: RateLimiter + Send + Sync + 'static,
 {
-    /// Sends the operation to the primary if the breaker is closed or needs a probe. In all other cases, and if the
-    /// primary fails, sends the operation to the fallback.
+    /// Tries the primary if the breaker allows it. Uses the fallback if the primary is skipped or fails.
     pub(super) async fn call(&self, op: Op, key: &[u8], permits: u64) -> Answered<P, F> {
         let (ticket, change) = self.breaker.lock().ask(self.clock.now());
         self.report(change, None);
@@ -79,8 +77,8 @@ where
         self.conclude(failure, answer)
     }
 
-    /// If the breaker blocks the primary and the fallback can answer immediately, the fallback performs the operation.
-    /// Otherwise, this method does nothing and returns `None`.
+    /// The synchronous fast path during an outage, which asks only the fallback. Returns `None`, with no side effects,
+    /// if the primary should be tried or the fallback has to be awaited.
     pub(super) fn call_now(&self, op: Op, key: &[u8], permits: u64) -> Option<Answered<P, F>> {
         let until = self.breaker.lock().fallback_until()?;
         if self.clock.now() >= until {
@@ -113,12 +111,11 @@ where
         answer
     }
 
-    /// Applies an operation to the fallback after the primary has performed it. So the fallback knows the used permits
-    /// if it has to take over later. Skips requests that the primary refused. Returns the decision for the caller.
+    /// Mirrors an operation from the primary to the fallback, so that the fallback is up to date when it takes over.
+    /// Refused requests are not mirrored. Returns the decision for the caller.
     ///
-    /// After an outage, the primary does not know which requests the fallback admitted. Until the fallback's buckets
-    /// have refilled, a request is therefore allowed only if both limiters admit it, and the caller gets the stricter
-    /// decision. During this time, the primary counts all requests, so its counts become accurate again.
+    /// After an outage, the primary does not know what the fallback admitted. The stricter of the two decisions
+    /// therefore wins until the fallback's buckets have refilled. By then, the primary's counts are accurate again.
     fn follow(&self, op: Op, key: &[u8], permits: u64, answer: Decision) -> Decision {
         self.stats.lock().by_primary += 1;
         let is_request = matches!(op, Op::Decide { .. } | Op::Peek);
@@ -126,8 +123,8 @@ where
             match self.fallback.call_now(op, key, permits) {
                 Some(Ok(known)) if is_request && (!known.allowed || known.remaining < answer.remaining) => {
                     let quota = self.fallback.policy().quota;
-                    // A bucket of the fallback can be in debt by at most one burst. Paying back this debt takes one
-                    // refill time, and filling the bucket takes another.
+                    // The fallback's bucket needs up to two refill times to recover from an outage: one to pay off its
+                    // debt (at most one burst), and one to fill up.
                     if self.breaker.lock().has_failed_within(quota.refill_time() * 2, self.clock.now()) {
                         return known;
                     }
@@ -145,8 +142,8 @@ where
         answer
     }
 
-    /// Counts the fallback's answer or failure, and returns the result for the caller. `primary_failure` is `None` if
-    /// the primary limiter was not asked.
+    /// Records the fallback's outcome in the statistics, and builds the caller's result. `primary_failure` is `None` if
+    /// the primary was skipped.
     fn conclude(
         &self,
         primary_failure: Option<Failure<P::Error>>,
@@ -183,8 +180,7 @@ where
         tracing::debug!(policy, side, error = %failure, "limiter call failed");
     }
 
-    /// Reports a change of state to the metrics, the log and the callback. `failure` is the failure of the primary that
-    /// caused the change, if any.
+    /// Reports a state change to the metrics, the log and the callback. `failure` is the cause of the change, if any.
     fn report(&self, change: Option<Change>, failure: Option<&Failure<P::Error>>) {
         let Some(Change { from, to }) = change else { return };
         let policy = self.primary.policy().name;
@@ -196,7 +192,7 @@ where
                 self.stats.lock().openings += 1;
                 tracing::warn!(policy, %error, "primary limiter keeps failing; using the fallback");
             }
-            (_, State::Closed, _) => tracing::info!(policy, "primary limiter works again; using it"),
+            (_, State::Closed, _) => tracing::info!(policy, "primary limiter works again; switching back to it"),
             _ => tracing::debug!(policy, state = to.name(), "using the fallback until the primary limiter recovers"),
         }
         if let Some(callback) = &self.on_state_change {
@@ -216,8 +212,7 @@ where
     }
 }
 
-/// Guard for a call to the primary. If the caller drops a probe before the primary answers, the guard lets the next
-/// caller probe the primary.
+/// Notifies the breaker if a call to the primary is cancelled, so that a cancelled probe does not block the next one.
 struct CallGuard<'a> {
     breaker: &'a Mutex<Breaker>,
     ticket: Ticket,

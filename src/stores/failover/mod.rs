@@ -1,4 +1,4 @@
-//! Failover: a primary limiter, and a fallback that decides while the primary fails.
+//! Failover: switches to a fallback limiter while the primary limiter is down.
 //!
 //! The primary of a [`Failover`] is usually a store, such as a Redis server. If the primary fails or does not answer in
 //! time, the fallback decides. With a gossiping [`Limiter`](crate::Limiter) as the fallback, the limit still applies to
@@ -30,20 +30,18 @@
 //!
 //! # Guarantees
 //!
-//! - Callers wait for the primary no longer than the [timeout](Builder::timeout). If the fallback decides, callers do
-//!   not see the primary's errors. A fallback that does not answer immediately has its own timeout of the same length.
-//! - A switch between the limiters does not grant the quota twice. While the primary decides, the permits that it
-//!   grants are also charged to the fallback. After an outage, the primary does not know what the fallback granted.
-//!   Until the fallback's buckets have refilled, a request is therefore allowed only if both limiters admit it. This
-//!   rule also helps if the primary has lost its data. The rule applies only to replicas whose own calls to the primary
-//!   have failed.
+//! - Callers wait for the primary no longer than the [timeout](Builder::timeout). The same timeout applies separately
+//!   to the fallback. Callers see an error only if the fallback fails too.
+//! - Switching limiters does not grant the quota twice. Permits granted by the primary are also charged to the
+//!   fallback. After an outage, a request must pass both limiters until the fallback's buckets have refilled. This is
+//!   because the primary missed the requests during the outage, and may have lost its data. Only replicas that saw the
+//!   primary fail do this double check.
 //! - No request is charged twice, even if the primary counted it but did not answer in time.
 //! - A call that is dropped before it completes consumes at most its own cost, and does not delay other calls.
 //!
-//! The quota is only guaranteed if the fallback answers immediately, as a [`Limiter`](crate::Limiter) does. With any
-//! other fallback, each switch can grant up to one more burst, because neither limiter knows what the other one
-//! granted. A local fallback knows only what its own replica granted, so each replica can grant up to one more burst
-//! after an outage.
+//! The quota is only guaranteed if the fallback answers immediately, as a [`Limiter`](crate::Limiter) does. Other
+//! fallbacks are not kept in sync with the primary, so each switch can grant one extra burst. A local fallback sees
+//! only its own replica's requests, so each replica can grant one extra burst after an outage.
 //!
 //! Both limiters should have the same quota. A `Failover` has to be used within a tokio runtime with time enabled.
 //!
@@ -78,7 +76,7 @@ pub use error::{FailoverError, Failure};
 
 use decide::Shared;
 
-/// A primary limiter with a fallback that decides while the primary fails. See the [module documentation](self) for an
+/// A limiter that switches to a fallback while its primary is down. See the [module documentation](self) for an
 /// example.
 ///
 /// Clones are cheap and share the limiters, the circuit breaker and the counters.
@@ -89,7 +87,7 @@ where
     P: RateLimiter + Send + Sync + 'static,
     F: RateLimiter + Send + Sync + 'static,
 {
-    /// Creates a limiter that uses `fallback` while `primary` fails, with the default settings of [`Builder`].
+    /// Creates a failover limiter with the default settings of [`Builder`].
     pub fn new(primary: P, fallback: F) -> Self {
         Builder::new(primary, fallback).assemble()
     }
@@ -137,13 +135,12 @@ where
         Box::pin(async move { shared.call(op, &key, permits).await })
     }
 
-    /// Returns the fallback's answer if requests currently go to the fallback and it answers immediately.
+    /// Returns `Some` only while the primary is bypassed, and only if the fallback can answer immediately.
     fn call_now(&self, op: Op, key: &[u8], permits: u64) -> Option<Result<Decision, Self::Error>> {
         self.0.call_now(op, key, permits)
     }
 
-    /// Returns the policy of the limiter that currently decides. For a past decision, [`Decision::policy`] names the
-    /// limiter that made it.
+    /// Returns the policy of the active limiter. To see which limiter made a decision, use [`Decision::policy`].
     fn policy(&self) -> Policy {
         match self.state() {
             State::Closed => self.0.primary.policy(),

@@ -10,8 +10,8 @@ use std::{io, sync::Arc, time::Duration};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemcachedError {
-    /// The server cannot be reached. After a failed attempt to connect, requests also fail until the next attempt. The
-    /// request was not counted.
+    /// The server cannot be reached: connecting failed, or the client is waiting to reconnect. The request was not
+    /// counted.
     #[error("memcached server {server} cannot be reached")]
     Unreachable {
         /// The server, as it was given to the builder.
@@ -36,13 +36,13 @@ pub enum MemcachedError {
         /// Why the connection was lost, or what is wrong with the answer.
         source: Arc<io::Error>,
     },
-    /// Too many calls already wait for this server, because the client or the server is overloaded. The request was not
+    /// The request queue for this server is full, because the client or the server is overloaded. The request was not
     /// counted.
-    #[error("{limit} requests already wait for memcached server {server}")]
+    #[error("{limit} requests are already queued for memcached server {server}")]
     Busy {
         /// The server, as it was given to the builder.
         server: Arc<str>,
-        /// The maximum number of requests that may wait to be sent, for each tokio runtime.
+        /// The capacity of the send queue. Each tokio runtime has its own queue.
         limit: usize,
     },
     /// The server rejected the request, and did not count it. Possible reasons:
@@ -50,8 +50,7 @@ pub enum MemcachedError {
     /// - The server does not support the meta protocol.
     /// - The server is out of memory.
     /// - The key holds something other than a counter.
-    /// - The server's clock is ahead of the client's clock by more than the length of the window. This matters only for
-    ///   windows longer than 30 days.
+    /// - The window is longer than 30 days, and the server's clock is more than one window ahead of the client's.
     #[error("memcached server {server} rejected the request: {message:?}")]
     Refused {
         /// The server, as it was given to the builder.

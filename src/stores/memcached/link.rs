@@ -33,12 +33,11 @@ use super::{
     protocol::{CommandReply, read_reply},
 };
 
-/// The client closes a connection if an answer takes longer than the timeout multiplied by this factor. It does not
-/// close the connection earlier, because all requests fail while the client reconnects.
+/// How many request timeouts the client waits for an answer before it closes the connection. Closing is a last resort,
+/// because all requests fail while the client reconnects.
 const SILENCE_FACTOR: u32 = 3;
 
-/// Maximum number of calls that wait to be sent on one connection. The same limit applies to calls that wait for an
-/// answer. Each waiting call takes about 300 bytes.
+/// Capacity of a connection's two queues: unsent calls, and calls awaiting an answer. An entry takes about 300 bytes.
 const MAX_WAITING: usize = 16 * 1024;
 
 /// A handle to one server. Dropping the handle closes its connections.
@@ -49,7 +48,7 @@ pub(super) struct Link {
     pub(super) seed: u64,
     /// See [`Builder::timeout`](super::Builder::timeout).
     timeout: Duration,
-    /// For each runtime, the queue of the requests for its connection. The queue is closed once the runtime has ended.
+    /// One request queue per tokio runtime. A queue closes when its runtime shuts down.
     queues: Mutex<HashMap<runtime::Id, mpsc::Sender<QueuedRequest>>>,
 }
 
@@ -117,14 +116,13 @@ struct Connection {
     requests: mpsc::Receiver<QueuedRequest>,
     /// Number of failures since the last answer.
     failures: u32,
-    /// The DNS lookup in progress. A lookup blocks a thread and cannot be cancelled. If it hangs, the next attempt to
-    /// connect waits for the same lookup, so that no second thread is blocked.
+    /// The DNS lookup in progress. A lookup blocks a thread and cannot be cancelled, so connection attempts reuse a
+    /// pending lookup instead of blocking more threads.
     lookup: Option<JoinHandle<io::Result<Vec<SocketAddr>>>>,
 }
 
 impl Connection {
-    /// Connects when there is a request, and serves requests until the connection is lost. Repeats this until the
-    /// [`Link`] is dropped.
+    /// Serves requests until the [`Link`] is dropped, connecting and reconnecting on demand.
     async fn run(mut self) {
         while let Some(first) = self.requests.recv().await {
             let outcome = match self.connect().await.map_err(Arc::new) {
@@ -147,7 +145,7 @@ impl Connection {
             let found = self.lookup.get_or_insert_with(|| tokio::task::spawn_blocking(resolve)).await;
             self.lookup = None;
             let mut addrs: Vec<_> = found??;
-            // The timeout may be too short to try several addresses, so each attempt starts with another address.
+            // Start each attempt at a different address, because a dead address may use up the whole timeout.
             let first = self.failures as usize % addrs.len().max(1);
             addrs.rotate_left(first);
             let stream = TcpStream::connect(&addrs[..]).await?;
@@ -165,19 +163,18 @@ impl Connection {
         let Self { server, timeout: request_timeout, requests, failures, .. } = self;
         let (reader, mut writer) = stream.split();
         let mut reader = BufReader::new(reader);
-        // The callers that wait for answers, in the order of their requests. Answers arrive in this order, so the entry
-        // of a cancelled caller must remain until its answer arrives. The request numbers only verify the order.
+        // The callers awaiting an answer, oldest first. Answers are matched to callers by position, so a cancelled
+        // caller must stay queued until its answer arrives. The request numbers are only a sanity check.
         let (sent, mut owed) = mpsc::channel::<(u64, oneshot::Sender<CommandResult>)>(MAX_WAITING);
         let write = async move {
             let (mut first, mut number) = (Some(first), 0);
-            // Reserve a place in the list of waiting callers before taking a request from the queue. The connection may
-            // close while the writer waits for a free place. A request that was already taken from the queue would then
-            // be lost.
+            // Reserve the slot before dequeuing a request. Otherwise, the request would be lost if the connection
+            // closed during the wait for a slot.
             while let Ok(entry) = sent.reserve().await
                 && let Some(request) = if number == 0 { first.take() } else { requests.recv().await }
             {
-                // Skip the requests of cancelled callers, but always send the first request on a connection. This
-                // request starts the reader, which notices if the server closes the connection.
+                // Skip cancelled requests, except for the first on a connection: until something is sent, the reader
+                // would not notice that the server has closed the connection.
                 if number > 0 && request.answer.is_closed() {
                     continue;
                 }
@@ -210,8 +207,7 @@ impl Connection {
                 next = tokio::select! {
                     biased;
                     next = owed.recv() => next,
-                    // No request is waiting for an answer. If the reader becomes ready, the server has closed the
-                    // connection or violates the protocol.
+                    // No answer is expected now, so a readable socket means EOF or a protocol violation.
                     _ = reader.fill_buf(), if reader.buffer().is_empty() => None,
                 };
             }

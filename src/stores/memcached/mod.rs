@@ -1,4 +1,4 @@
-//! A fixed-window limiter on memcached servers that all replicas share.
+//! A fixed-window limiter that keeps its counters in memcached, so that all replicas share one limit.
 //!
 //! Use [`FixedWindow`] if you already run memcached, and a fixed window is precise enough.
 //!
@@ -17,8 +17,8 @@
 //!
 //! # Precision
 //!
-//! - The window of a key begins with its first request, and ends after the quota's period. A refused request is counted
-//!   too, and raises the count above the limit. So all later requests for the key are refused until the window ends.
+//! - A key's window begins with its first request, and lasts for the quota's period. Refused requests are counted too,
+//!   so after one refusal, even cheaper requests are refused until the window ends.
 //! - **Up to twice the limit** can be admitted within one period: the full limit at the end of one window, and again at
 //!   the beginning of the next. Averaged over many periods, the rate stays close to the limit. If you cannot accept
 //!   such bursts, use a sliding window or a token bucket instead.
@@ -26,8 +26,7 @@
 //!   second shorter than its period. With a period of one second, a window can therefore be very short.
 //!   [`Decision::retry_after`](crate::Decision::retry_after) and `reset_after` are upper bounds, which can be up to two
 //!   seconds too long.
-//! - The end of a window longer than 30 days is stored as wall-clock time, so the clocks of clients and servers have to
-//!   agree.
+//! - For windows longer than 30 days, client and server clocks must agree, because the expiry is sent as a Unix time.
 //! - Memcached is a cache. A server that runs **out of memory evicts** counters, and a restart deletes all of them. A
 //!   key without its counter starts a new window with the full limit. Give the servers enough memory that `stats` shows
 //!   no evictions.

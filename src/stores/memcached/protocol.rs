@@ -4,19 +4,16 @@ use std::io;
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 
-/// The longest expiry, in seconds, that servers interpret as a duration. They interpret larger numbers as a time in
-/// seconds since 1970.
+/// The longest relative expiry, in seconds. Memcached reads larger numbers as Unix timestamps.
 const MAX_SPAN: u64 = 30 * 24 * 60 * 60;
-/// The latest time that servers can store, in seconds since 1970. A later time overflows, and its key expires
-/// immediately or never.
+/// The largest Unix timestamp that memcached can store. Later ones overflow, so the key expires immediately or never.
 const LAST_SECOND: u64 = i32::MAX as u64;
-/// Maximum length of a line including its end. The error messages of servers are shorter.
+/// Maximum length of a response line, including CRLF. Long enough for any memcached error message.
 const MAX_LINE: usize = 512;
 /// Maximum length of a counter: the digits of `u64::MAX`.
 const MAX_DIGITS: u64 = 20;
 
-/// Returns the command that adds to a counter. If the counter does not exist, the server creates it with `permits` and
-/// the expiry in the same atomic step.
+/// Returns the command that increments a counter. A missing counter is created atomically, together with its expiry.
 pub(super) fn add(key: &str, permits: u64, expiry: u64) -> String {
     // The flag `v` requests the value of the counter, and `t` the seconds until the counter expires.
     format!("ma {key} N{expiry} J{permits} D{permits} v t")
@@ -24,8 +21,8 @@ pub(super) fn add(key: &str, permits: u64, expiry: u64) -> String {
 
 /// Returns the command that subtracts from a counter, but not below 0. The command does not create a counter.
 ///
-/// To read a counter, subtract 0 permits. Do not use a read command: if another program has stored a long text under
-/// the key, a read command returns the whole text, but a subtraction fails with a short error.
+/// The limiter also reads counters this way, by subtracting 0. If another program has stored a large value under the
+/// key, the subtraction fails with a short error, whereas a `get` would download the whole value.
 pub(super) fn subtract(key: &str, permits: u64) -> String {
     format!("ma {key} MD D{permits} v t")
 }
@@ -38,15 +35,15 @@ pub(super) fn delete(key: &str) -> String {
     format!("md {key}")
 }
 
-/// Returns the expiry of a window that begins now, as the protocol encodes it. `wall_seconds` is the wall-clock time in
-/// seconds since 1970. Windows longer than [`max_window`] are shortened to it.
+/// Returns memcached's expiry value for a window that begins now. `wall_seconds` is the current Unix time. The window's
+/// length is capped at [`max_window`].
 pub(super) fn expiry(seconds: u64, wall_seconds: u64) -> u64 {
     let seconds = seconds.min(max_window(wall_seconds));
     if seconds <= MAX_SPAN { seconds } else { wall_seconds + seconds }
 }
 
-/// Returns the length of the longest window that can begin now, in seconds. It shrinks over the years, because servers
-/// cannot store times after January 2038.
+/// Returns the longest supported window, in seconds. This limit shrinks over time, because memcached cannot store dates
+/// after January 2038.
 pub(super) fn max_window(wall_seconds: u64) -> u64 {
     LAST_SECOND.saturating_sub(wall_seconds).max(MAX_SPAN)
 }
@@ -54,8 +51,7 @@ pub(super) fn max_window(wall_seconds: u64) -> u64 {
 /// The answer to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum CommandReply {
-    /// The value of a counter, and the seconds until the counter expires by the server's clock. `None` means that the
-    /// counter never expires.
+    /// A counter's value and its remaining time to live. `seconds` is `None` if the counter never expires.
     Counter { value: u64, seconds: Option<u64> },
     /// The command succeeded and returned no value.
     Done,
@@ -65,7 +61,7 @@ pub(super) enum CommandReply {
     Refused(String),
 }
 
-/// Reads the answer to one command. `opaque` is the number of the command, which the server repeats in the answer.
+/// Reads the answer to one command. `opaque` is the command's sequence number, which the server must echo.
 ///
 /// # Errors
 ///
@@ -76,7 +72,7 @@ pub(super) async fn read_reply(reader: &mut (impl AsyncBufRead + Unpin), opaque:
     (&mut *reader).take(MAX_LINE as u64).read_until(b'\n', &mut line).await?;
     let Some(text) = line.strip_suffix(b"\r\n") else {
         let is_cut_off = line.len() < MAX_LINE && !line.ends_with(b"\n");
-        return Err(if is_cut_off { io::ErrorKind::UnexpectedEof.into() } else { malformed("not a line of text") });
+        return Err(if is_cut_off { io::ErrorKind::UnexpectedEof.into() } else { malformed("line has no CRLF") });
     };
     // Replace all characters except graphic ASCII and spaces, so that the text is safe to log.
     let shown = |&byte: &u8| if byte == b' ' || byte.is_ascii_graphic() { char::from(byte) } else { '.' };
@@ -105,9 +101,9 @@ pub(super) async fn read_reply(reader: &mut (impl AsyncBufRead + Unpin), opaque:
         "NF" | "EN" => CommandReply::Missing,
         // The server did not store the counter, because another client created it at the same time.
         "NS" => CommandReply::Refused(kind.to_owned()),
-        // Error messages do not contain the number of the command, so there is no number to compare.
+        // Error replies do not echo the command's sequence number, so skip that check.
         "ERROR" | "CLIENT_ERROR" | "SERVER_ERROR" => return Ok(CommandReply::Refused(line)),
-        _ => return Err(malformed("a line is not a known answer")),
+        _ => return Err(malformed("unknown response type")),
     };
     if flag('O').and_then(number) == Some(opaque) {
         Ok(reply)

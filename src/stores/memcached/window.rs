@@ -20,15 +20,15 @@ use super::{
     protocol::{self, CommandReply},
 };
 
-/// Maximum number of permits in one charge. Larger charges are reduced to this number, which is enough to exhaust any
-/// limit. Even a billion such charges do not overflow a 64-bit counter.
+/// Charges are capped at this many permits. The cap is high enough to exhaust any limit, yet a billion such charges do
+/// not overflow a 64-bit counter.
 const MAX_CHARGE: u64 = u32::MAX as u64;
 
 /// A fixed-window limiter whose counters are stored on memcached servers.
 ///
-/// Refused requests are counted too, so the first refusal takes a key's counter above the limit. Until the window ends,
-/// all further requests for the key are refused, and refunded permits may stay unavailable. Requests that can
-/// [never](Decision::is_impossible) be allowed are not counted. A charge consumes at most 2^32 - 1 permits.
+/// Refused requests are counted too. After one refusal, a key is therefore blocked until its window ends, and a refund
+/// may not unblock it. Only [impossible](Decision::is_impossible) requests, such as those that cost more than the
+/// limit, are not counted. A charge consumes at most 2^32 - 1 permits.
 ///
 /// Each call completes within [`Builder::timeout`]. If a call is dropped early, its request may still be counted. Other
 /// calls are not affected.
@@ -49,9 +49,8 @@ pub struct FixedWindow {
 impl FixedWindow {
     /// Returns a builder for a limiter that admits `quota.count()` permits in each window of `quota.period()`.
     ///
-    /// The name becomes [`Decision::policy`] and a part of each key on the servers. Limiters with different names
-    /// therefore do not share counters. The memory of a name is never freed, so do not use text from a request as a
-    /// name.
+    /// The name appears in [`Decision::policy`] and in each memcached key, so limiters with different names have
+    /// separate counters. The name is never freed, so do not build it from request data.
     pub fn builder(name: impl Into<String>, quota: Quota) -> Builder {
         let (name, prefix) = (name.into(), "peerlimit".to_owned());
         Builder { name, quota, prefix, servers: Vec::new(), timeout: Duration::from_millis(50) }
@@ -83,8 +82,7 @@ impl FixedWindow {
     }
 
     async fn ask(&self, link: &Link, op: Op, key: &str, permits: u64) -> Result<Decision, MemcachedError> {
-        // Ignore `keep`: do not refuse a request because it leaves fewer than `keep` permits to others. Refused
-        // requests consume permits too, so the refusal would not save any.
+        // `keep` is ignored: refused requests are charged too, so refusing one would save no permits for others.
         let decides = matches!(op, Op::Decide { .. });
         // Requests for 0 permits, or for more permits than the limit, are not counted.
         let op = if decides && !(1..=limit(&self.quota)).contains(&permits) { Op::Peek } else { op };
@@ -96,9 +94,9 @@ impl FixedWindow {
             _ => protocol::subtract(key, 0),
         };
         let (used, seconds) = match link.ask(command).await? {
-            // If the window has already ended, servers report its negative remaining time as a number near 2^32.
+            // If the window has already ended, its time to live is negative and wraps around to nearly 2^32.
             CommandReply::Counter { seconds: Some(seconds), .. } if seconds > u64::from(u32::MAX / 2) => {
-                return Err(link.refused("the new window has already ended, so the clocks differ"));
+                return Err(link.refused("the new window has already ended; client and server clocks differ"));
             }
             CommandReply::Counter { value, seconds: Some(seconds) } => (value, seconds),
             // Another program has removed the expiry of this counter. Set a new one. Otherwise, the key could be
@@ -116,7 +114,7 @@ impl FixedWindow {
         Ok(decision(&self.quota, uncounted, used, seconds).by(self.name))
     }
 
-    /// Returns the name of the key on the servers: at most 250 graphic characters.
+    /// Returns the full memcached key, which has at most 250 graphic characters.
     fn key(&self, key: &[u8]) -> String {
         let mut name = format!("{}:{}:", self.prefix, self.name);
         key::write(key, &mut name);
@@ -136,10 +134,10 @@ fn limit(quota: &Quota) -> u64 {
     if quota.refuses_all() { 0 } else { quota.count() }
 }
 
-/// Returns the decision on a request. The window ends in `seconds` by the server's clock.
+/// Builds a decision from the counter's value (`used`) and its time to live (`seconds`).
 ///
-/// `used` is the value of the counter: the permits of all requests in this window, admitted or refused. `uncounted` is
-/// the cost of this request if the counter does not include it, as for a peek, and 0 otherwise.
+/// The counter includes refused requests. `uncounted` is the cost of a peek, which never reaches the counter; for other
+/// operations it is 0.
 fn decision(quota: &Quota, uncounted: u64, used: u64, seconds: u64) -> Decision {
     let full_after = if used == 0 { Duration::ZERO } else { longest_wait(seconds) };
     let limit = limit(quota);
@@ -153,8 +151,8 @@ fn decision(quota: &Quota, uncounted: u64, used: u64, seconds: u64) -> Decision 
     }
 }
 
-/// Returns the longest time until a window ends that has `seconds` left by the server's clock. The server updates this
-/// clock once a second, each time a little late. These delays add up, to at most one second.
+/// Converts a counter's time to live into a safe waiting time, by adding a margin of up to one second. The margin is
+/// needed because memcached's clock ticks once a second, and each tick is slightly late.
 fn longest_wait(seconds: u64) -> Duration {
     let late = Duration::from_millis(seconds.saturating_mul(10).saturating_add(50));
     Duration::from_secs(seconds).saturating_add(late.min(Duration::from_secs(1)))

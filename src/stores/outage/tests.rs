@@ -12,7 +12,7 @@ fn outage_is_reported_when_it_begins_and_when_it_ends() {
     assert_eq!(log.succeeded(at(14)), None);
     assert_eq!(log.succeeded(at(15)), Some(3));
     assert_eq!(log.succeeded(at(30)), None);
-    assert!(log.failed(at(31)), "the next outage");
+    assert!(log.failed(at(31)), "a later failure must start a new outage");
 }
 
 #[test]

@@ -98,11 +98,11 @@ fn lua_script_stores_the_largest_time_without_rounding() {
 }
 
 #[test]
-fn sliding_window_is_as_long_as_the_refill_time_of_a_burst() {
+fn sliding_window_length_equals_the_refill_time() {
     assert_eq!(window(&Quota::per_minute(60)), 60_000_000);
     assert_eq!(window(&Quota::per_second(100).burst(50)), 500_000);
     assert_eq!(window(&Quota::per_second(1_000_000).burst(1)), 1);
-    // A permit returns after 1.43 us. The window is rounded up to whole microseconds, so that none returns too early.
+    // The refill interval is 1.43 us. The window is rounded up, so that the rate is never exceeded.
     assert_eq!(window(&Quota::per_second(700_000).burst(1)), 2);
     let longest = Quota::every(Quota::MAX_INTERVAL).burst(120);
     assert!(window(&longest) * 2 + 2_000_000_000_000_000 < 1 << 53);

@@ -21,11 +21,11 @@ pub(super) static TOKEN_BUCKET: Algorithm = Algorithm {
     decision,
 };
 
-/// The number of ticks in a microsecond. A tick is the time unit of [`Gcra`]. At the highest rate, the interval between
-/// two permits is exactly one microsecond.
+/// Ticks per microsecond; a tick is the time unit of [`Gcra`]. Derived from the maximum rate, which is exactly one
+/// permit per microsecond.
 pub(super) const TICKS_PER_MICRO: u64 = Gcra::new(&Quota::per_second(Quota::MAX_RATE_PER_SECOND)).interval();
 
-/// The time of the decision. The script returns all times relative to this time.
+/// The script returns relative times, so the current time is always zero.
 const NOW: Timestamp = Timestamp::ZERO;
 
 /// Splits ticks into whole microseconds and remaining ticks, as the script expects them.

@@ -3,7 +3,7 @@ use std::thread;
 use super::*;
 
 #[test]
-fn readers_never_see_a_mixture_of_two_changes() {
+fn readers_never_see_a_partial_write() {
     let words = |change: u64| [change, change.wrapping_mul(3), !change, change << 7];
     let shared = SharedWords::new(words(0));
     thread::scope(|scope| {
@@ -13,7 +13,7 @@ fn readers_never_see_a_mixture_of_two_changes() {
                 while last < 200_000 {
                     let read = shared.read();
                     assert_eq!(read, words(read[0]));
-                    assert!(read[0] >= last, "an older change came back");
+                    assert!(read[0] >= last, "a read returned an older value than the previous read");
                     last = read[0];
                 }
             });

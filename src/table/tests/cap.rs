@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A quota so slow that no permit returns during a test.
+/// A quota so slow that buckets regain no permits during a test.
 fn slow() -> Quota {
     Quota::per_day(10)
 }
@@ -32,7 +32,7 @@ fn cap_need_not_be_a_power_of_two() {
 }
 
 #[test]
-fn keys_charged_by_peers_stay_under_the_cap() {
+fn updates_from_peers_respect_max_keys() {
     let cap = 1 << 12;
     let (table, spec) = table_of(cap, true, slow());
     for key in 0..4 * cap as u64 {
@@ -77,7 +77,7 @@ fn full_buckets_are_evicted_before_those_in_use() {
     assert_eq!(table.peek(&spec.rule(), in_use, 1, later).remaining, 5);
 }
 
-/// Returns a table with the maximum number of buckets. All of them are spent, and no permit returns for hours.
+/// Returns a table filled to capacity with exhausted buckets, which take hours to regain a permit.
 fn full_of_spent_buckets(cap: usize, login: Quota) -> (Table, Arc<ScopeSpec>) {
     let (table, spec) = table_of(cap, true, login);
     let flood = table.scopes().get_or_add("flood", Quota::per_day(10));
@@ -99,7 +99,7 @@ fn quota_applies_to_new_keys_even_if_no_bucket_is_free() {
     for tenth in 0..MINUTES * 600 {
         let now = Timestamp::from_millis(1_000 + tenth * 100);
         passed += u64::from(table.decide(&spec.rule(), attacked, 1, now).allowed);
-        // A hundred other keys are in use. For each of them, one request arrives every 15 seconds.
+        // A hundred other keys each send one request every 15 seconds.
         if tenth % 150 < 100 {
             asked += 1;
             refused += u64::from(!table.decide(&spec.rule(), digest(&spec, tenth % 150), 1, now).allowed);
@@ -140,9 +140,8 @@ fn key_gets_its_whole_burst_after_shared_buckets_refill() {
     let key = digest(&spec, 1);
     assert!(table.decide(&spec.rule(), key, 8, now).allowed);
     table.drain_dirty(now, &mut Vec::new());
-    // The table had no room for a bucket of `key`, so it charged the permits to shared buckets. A day later, all
-    // buckets are full again, including the shared ones. The table can now evict full buckets to make room for new
-    // keys.
+    // The table was full, so the key used shared buckets. A day later, every bucket has refilled, and the table can
+    // evict old keys to make room.
     let later = now.saturating_add(Duration::from_secs(24 * 60 * 60));
     assert!(table.decide(&spec.rule(), digest(&spec, 2), 1, later).allowed);
     assert_eq!(table.stats().recycled, 1);
@@ -180,7 +179,7 @@ fn table_is_reusable_after_a_flood() {
     for key in 0..1 << 13 {
         assert!(table.decide(&spec.rule(), digest(&spec, key), if key % 100 == 0 { 10 } else { 1 }, now).allowed);
     }
-    // After 500 ms, the buckets from which one permit was consumed are full again, but the emptied buckets are not.
+    // After 500 ms, the keys that used one permit have fully refilled. The keys that used all ten have not.
     let later = now.saturating_add(Duration::from_millis(500));
     sweep_all(&table, Duration::ZERO, later);
     for key in 0..1 << 13 {

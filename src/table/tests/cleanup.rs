@@ -1,4 +1,4 @@
-//! Tests in which a bucket is dropped and added again between the lookup of a key and the decision on that key.
+//! Tests in which a bucket is evicted and recreated in the middle of a decision.
 
 use std::{
     collections::HashMap,
@@ -17,20 +17,17 @@ const DECIDERS: u64 = 4;
 const KEYS: u64 = 32;
 const BURST: u64 = 8;
 const EPOCHS: u64 = 100;
-/// The number of new keys per turn. These keys stay in the table, so the index often grows between a thread's lookup of
-/// a key and its decision on that key.
+/// Keys added per round, so that the table often grows in the middle of another thread's decision.
 const NEWCOMERS: u64 = 50;
 
 fn quota() -> Quota {
     Quota::per_second(1_000).burst(BURST)
 }
 
-/// Runs several turns. In each turn, exactly one burst must be admitted for each key, even if the key's bucket is
-/// dropped and added again.
+/// Checks that each key gets exactly one burst per round, even if its bucket is evicted and recreated.
 ///
-/// All buckets are full at the start of a turn. Four threads together request four bursts of each key. Each thread
-/// pauses between looking up a key and deciding on it. During these pauses, other threads drop full buckets, collect
-/// admitted permits, and make the index grow.
+/// Each round starts with full buckets, and four threads each request a whole burst per key. They pause between the
+/// lookup and the decision, while other threads sweep, drain and grow the table.
 fn turns(publish: bool, seed: u64) {
     let (table, spec) = table_of(1 << 16, publish, quota());
     let slow = table.scopes().get_or_add("slow", Quota::per_day(10));
@@ -172,7 +169,7 @@ fn waiting_for_a_locked_group_blocks_no_other_group() {
     const GROUPS: usize = 100;
     let now = Timestamp::from_millis(1_000);
     let later = now.saturating_add(Duration::from_secs(10));
-    // Each of these calls stops half-way, at a group whose lock the test holds.
+    // Each of these operations blocks on a lock that the test holds.
     type Work = fn(&Table, &ScopeSpec, Digest, Timestamp);
     let works: [(&str, Work); 4] = [
         ("sweep", |table, _, _, now| sweep_all(table, Duration::ZERO, now)),
@@ -197,7 +194,7 @@ fn waiting_for_a_locked_group_blocks_no_other_group() {
             let (done, is_done) = mpsc::channel();
             scope.spawn(move || {
                 work(table, spec, inside, later);
-                done.send(()).expect("the test still waits");
+                done.send(()).expect("the receiver is alive");
             });
             let stopped = is_done.recv_timeout(Duration::from_millis(20));
             let (passed, has_passed) = mpsc::channel();
@@ -207,7 +204,7 @@ fn waiting_for_a_locked_group_blocks_no_other_group() {
                     table.charge(&spec.rule(), *key, Charge::of(1, later), later);
                     let _level = table.missing(&spec.rule(), *key, later);
                 }
-                passed.send(()).expect("the test still waits");
+                passed.send(()).expect("the receiver is alive");
             });
             let all_passed = has_passed.recv_timeout(Duration::from_secs(10));
             // Release the lock before any assertion. If an assertion failed while the lock is held, `thread::scope`

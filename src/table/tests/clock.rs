@@ -16,8 +16,7 @@ fn decisions_stay_within_quota_while_time_goes_back() {
         let (mut time, mut admitted, mut charged) = (Timestamp::from_millis(100), 0, 0);
         let mut drained = Vec::new();
         for step in 0..50_000 {
-            // Simulate that each call runs on a random one of four cores. The clock of each core is behind the true
-            // time by a constant amount.
+            // Simulate running on one of four cores, chosen at random. Each core's clock lags by a fixed amount.
             let behind = BACK.mul_f64((rng.next_u64() % 4) as f64 / 3.0);
             let now = time.saturating_sub(behind);
             let key = digest(&spec, rng.next_u64() % 8);

@@ -100,7 +100,7 @@ fn assert_drained_once(outcome: &Outcome) {
         assert_eq!(drained, *admitted, "key {key}: drained and admitted permits differ");
     }
     let has_other_keys = outcome.drained.len() > outcome.admitted.len();
-    assert!(!has_other_keys, "keys were drained that were never decided on");
+    assert!(!has_other_keys, "the drain returned keys that were never requested");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn many_threads_admit_at_most_one_burst_per_key() {
 
 #[test]
 fn concurrent_decisions_lose_no_charge_from_peers() {
-    // The clock stands still, so no permits return, and the order of admissions and charges does not matter.
+    // The clock is frozen, so the bucket never refills and the order of operations does not matter.
     let (table, spec) = table_of(1 << 12, true, Quota::per_second(1_000));
     let digest = digest(&spec, 1);
     let now = Timestamp::from_millis(1_000);
@@ -163,7 +163,7 @@ fn concurrent_decisions_lose_no_charge_from_peers() {
 #[test]
 fn key_stays_urgent_while_it_has_unpublished_permits() {
     let (table, spec) = table_of(1 << 12, true, Quota::per_day(1_000_000));
-    // With 2^30 peers, a single unpublished permit makes a key urgent: it exceeds `remaining / (2 * peers)`.
+    // With 2^30 peers, every permit must be published immediately: the threshold is `remaining / (2 * peers)`.
     table.scopes().set_peers(1 << 30, 0);
     let (rule, key, now) = (spec.rule(), digest(&spec, 1), Timestamp::from_millis(1_000));
     let rounds = 50_000;
@@ -174,8 +174,8 @@ fn key_stays_urgent_while_it_has_unpublished_permits() {
             backoff.snooze();
         }
     };
-    // Writes to this large array are slow, which makes it likely that the CPU reorders the accesses of `drain_dirty`.
-    // Without these writes, the test would rarely detect a wrong memory ordering.
+    // Slow writes to this large array encourage the CPU to reorder memory accesses in `drain_dirty`. Without them, the
+    // test would rarely catch an ordering bug.
     let distant: Vec<AtomicU64> = (0..1 << 20).map(AtomicU64::new).collect();
     let (mut rng, mut missed, mut drained) = (TestRng(1), 0, Vec::new());
     thread::scope(|scope| {

@@ -12,7 +12,7 @@ fn remaining(table: &Table, spec: &ScopeSpec, key: u64, now: Timestamp) -> u64 {
     table.peek(&spec.rule(), digest(spec, key), 1, now).remaining
 }
 
-/// Drains everything that is unpublished. Returns the sum of the admitted permits and the sum of the refunded permits.
+/// Drains all pending updates, and returns the total `(admitted, refunded)` permits.
 fn drain_all(table: &Table, now: Timestamp) -> (u64, u64) {
     let mut unpublished = Vec::new();
     table.drain_dirty(now, &mut unpublished);
@@ -40,7 +40,7 @@ fn charge_is_published() {
     let _state = table.spend(&spec.rule(), digest(&spec, 1), 30, at(1));
     let _state = table.spend(&spec.rule(), digest(&spec, 2), 0, at(1));
     assert_eq!(drain_all(&table, at(1)), (30, 0));
-    assert_eq!(table.stats().keys, 1, "a charge of no permits creates no bucket");
+    assert_eq!(table.stats().keys, 1, "charging 0 permits must not create a bucket");
 }
 
 #[test]

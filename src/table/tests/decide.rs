@@ -42,7 +42,7 @@ fn no_bucket_is_charged_if_one_of_them_refuses() {
 fn decide_all_returns_the_refusal_with_the_longest_wait() {
     let (table, user, all) = tables();
     assert!(table.decide_all(&[request(&all, 0, 1_000), request(&user, 7, 100)], || NOW).is_some_and(|d| d.allowed));
-    // In the default scope, permits return ten times more slowly than in the scope `all`.
+    // The default scope refills ten times more slowly than the scope named `all`.
     let refused = table.decide_all(&[request(&all, 0, 5), request(&user, 7, 5)], || NOW).expect("two requests");
     assert_eq!((refused.policy, refused.retry_after), ("default", Some(Duration::from_secs(5 * 36))));
     let refused = table.decide_all(&[request(&user, 7, 5), request(&all, 0, 1_001)], || NOW).expect("two requests");

@@ -30,8 +30,7 @@ fn buckets_keep_their_state_when_the_table_grows() {
     for key in 0..100_000 {
         assert_eq!(table.peek(&spec.rule(), digest(&spec, key), 1, NOW).remaining, 1_000 - level(key), "key {key}");
     }
-    // Unpublished permits move together with their bucket, and their new group is marked for the next drain. So the
-    // drain finds all unpublished permits.
+    // The drain must find all unpublished permits, even in buckets that have moved.
     let mut drained = Vec::new();
     table.drain_dirty(NOW, &mut drained);
     let published: HashMap<Digest, u64> =
@@ -86,7 +85,7 @@ fn similar_digests_spread_over_all_groups() {
 }
 
 #[test]
-fn keys_without_room_in_their_groups_are_still_limited() {
+fn colliding_keys_that_get_no_bucket_are_still_limited() {
     let (table, spec) = table_of(1 << 12, false, slow());
     // Unlike a client, the test knows the salt. So it can choose keys that belong to the same group.
     let hash = |digest| table.salt().hash(digest);
@@ -94,7 +93,7 @@ fn keys_without_room_in_their_groups_are_still_limited() {
     let crowd: Vec<Digest> = crowd.take(60).collect();
     for key in &crowd {
         assert!(table.decide(&spec.rule(), *key, 1_000, NOW).allowed);
-        assert!(!table.decide(&spec.rule(), *key, 1, NOW).allowed, "{key:?} has a second burst");
+        assert!(!table.decide(&spec.rule(), *key, 1, NOW).allowed, "{key:?} exceeded its burst");
     }
     // The home group and its eight overflow groups have four slots each.
     let stats = table.stats();
@@ -114,8 +113,8 @@ fn key_with_a_zero_digest_works_like_any_other() {
 /// Makes random calls for keys that only this thread uses, and compares the results with a plain map. Prints the seed,
 /// so that the calls can be repeated. Returns the number of admitted permits.
 ///
-/// Meanwhile, other threads use the same groups, and the table grows, is swept and is drained. The clock stands still.
-/// Otherwise, a bucket could be full for one thread, but not for another thread with an earlier time.
+/// Meanwhile, other threads grow, sweep and drain the table. The clock is frozen, so that all threads agree on whether
+/// a bucket is full.
 fn compare_with_a_map(table: &Table, spec: &ScopeSpec, seed: u64) -> u64 {
     println!("seed {seed}");
     let mut rng = TestRng(seed);

@@ -48,11 +48,11 @@ struct Bucket {
     urgent: bool,
 }
 
-/// A plain map with the behaviour that the table must have.
+/// A reference implementation of the table, based on a plain map.
 struct Model {
     buckets: HashMap<(usize, u64), Bucket>,
     publish: bool,
-    /// Whether a key became urgent since the unpublished permits were last collected.
+    /// Whether any key has been flagged for immediate publishing since the last drain.
     urgent: bool,
 }
 

@@ -9,7 +9,7 @@ fn new_keys_do_not_delay_older_keys_in_the_outbox() {
     let outbox = Outbox::new(1);
     let most = 1 << 12;
     (0..2 * most).for_each(|key| outbox.add(scope, digest(&spec, key), 1, at(key)));
-    assert_eq!(outbox.permits(), most, "further keys are not kept");
+    assert_eq!(outbox.permits(), most, "a full outbox must drop new keys");
     let mut waiting: Vec<u64> = (0..most).collect();
     for round in 0..16 {
         for unpublished in outbox.take(512, at(10_000)) {

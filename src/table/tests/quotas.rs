@@ -38,7 +38,7 @@ fn quota_change_keeps_the_number_of_used_permits() {
         assert_eq!(missing(&table, &spec, key, at(1)), 60);
         assert_eq!(table.peek(&spec.rule(), digest(&spec, key), 1, at(1)).remaining, 140);
     }
-    // The permits now return twice as fast.
+    // The bucket now refills twice as fast.
     assert_eq!(missing(&table, &spec, 7, at(11)), 40);
     table.set_quota(&spec, SLOW, || at(11));
     assert_eq!(missing(&table, &spec, 7, at(11)), 40);
@@ -103,7 +103,7 @@ fn charges_and_refunds_use_the_current_quota() {
     table.charge(&late, digest(&spec, 1), Charge::of(10, at(1)), at(1));
     let _state = table.spend(&late, digest(&spec, 1), 10, at(1));
     table.refunded(&late, digest(&spec, 1), 5, at(1));
-    // Peers consumed 10 permits and refunded 5. `missing` omits the 20 that this node consumed but did not publish.
+    // Only the peers' permits count: 10 consumed minus 5 refunded. This node's 20 are still unpublished.
     assert_eq!(missing(&table, &spec, 1, at(1)), 5);
     assert_eq!(table.peek(&late, digest(&spec, 1), 1, at(1)).remaining, 200 - 25);
 }
@@ -142,8 +142,8 @@ fn no_permit_is_lost_while_quota_changes_and_table_grows() {
     assert_eq!(total, KEYS * EACH / 3 * 3);
 }
 
-/// A change of quota may have to wait for an earlier change. It must read the clock after the wait, because buckets may
-/// change during the wait.
+/// A quota change that blocks behind another one must read the clock after waiting, because buckets may change in the
+/// meantime.
 #[test]
 fn delayed_quota_change_uses_the_current_time() {
     let (table, few) = table_of(1000, false, Quota::per_second(1_000).burst(10));

@@ -26,7 +26,7 @@ fn permits_are_unpublished_until_they_are_collected() {
 }
 
 #[test]
-fn permits_beyond_the_quota_are_reported_unless_charged() {
+fn excess_statistic_counts_only_uncharged_permits() {
     let (table, spec) = table_of(1 << 10, true, QUOTA);
     let charge = |key, charge| {
         table.charge(&spec.rule(), digest(&spec, key), charge, at(1));
@@ -35,9 +35,9 @@ fn permits_beyond_the_quota_are_reported_unless_charged() {
     // The first charge takes the bucket exactly to its debt limit, so all ten permits are charged.
     assert!(table.decide(&spec.rule(), digest(&spec, 1), 10, at(1)).allowed);
     assert_eq!(charge(1, Charge::of(10, at(1))), 0);
-    assert_eq!(charge(1, Charge::of(7, at(1))), 7, "beyond the debt limit");
-    // The other side of a partition admitted 100 permits for each key. The emptier the bucket on this side, the more of
-    // them are excess: all 100 if the bucket is empty (key 1), 50 if it is half full (key 2), none if full (key 3).
+    assert_eq!(charge(1, Charge::of(7, at(1))), 7, "permits over the debt limit count as excess");
+    // The other side of a partition admitted 100 permits per key. How many count as excess depends on the local bucket:
+    // all if it is empty (key 1), 50 if half full (key 2), and none if full (key 3).
     let behind = |uncharged| Charge { uncharged, ..Charge::default() };
     assert_eq!(charge(1, behind(100)), 107);
     assert!(table.decide(&spec.rule(), digest(&spec, 2), 5, at(1)).allowed);

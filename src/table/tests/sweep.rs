@@ -28,7 +28,7 @@ fn sweep_with_an_outdated_time_keeps_recently_used_buckets() {
         let touched = captured.saturating_add(later);
         assert!(table.decide(&spec.rule(), digest(&spec, key), 1, touched).allowed);
         sweep_all(&table, Duration::ZERO, captured);
-        assert_eq!(table.stats().keys, key, "the bucket used {later:?} later was dropped");
+        assert_eq!(table.stats().keys, key, "dropped a bucket used {later:?} after the sweep's timestamp");
         assert!(!table.decide(&spec.rule(), digest(&spec, key), 1, touched).allowed);
     }
 }

@@ -29,7 +29,7 @@ fn age_of_unpublished_permits_is_precise_to_32_ms() {
 }
 
 #[test]
-fn key_with_too_many_unpublished_permits_is_urgent() {
+fn too_many_unpublished_permits_trigger_an_early_flush() {
     let now = Timestamp::from_millis(1_000);
     for (burst, peers) in [(100, 5_u64), (100, 1), (10, 50), (1_000, 3), (1, 1)] {
         let (table, spec) = table_of(1 << 12, true, Quota::per_day(1_000).burst(burst));
@@ -39,7 +39,7 @@ fn key_with_too_many_unpublished_permits_is_urgent() {
             assert!(table.decide(&spec.rule(), key, 1, now).allowed);
             unpublished += 1;
             remaining -= 1;
-            // A key is urgent if `unpublished > remaining / (2 * peers)`.
+            // A key must be published immediately if `unpublished > remaining / (2 * peers)`.
             let urgent = unpublished * 2 * peers > remaining;
             assert_eq!(table.is_urgent(), urgent, "{unpublished} unpublished, {remaining} remain, {peers} peers");
             if urgent {
@@ -49,12 +49,12 @@ fn key_with_too_many_unpublished_permits_is_urgent() {
                 unpublished = 0;
             }
         }
-        assert_eq!(unpublished, 0, "the last permit is always urgent");
+        assert_eq!(unpublished, 0, "the last permit must be published immediately");
     }
 }
 
 #[test]
-fn no_key_is_urgent_without_peers() {
+fn gossip_task_is_not_woken_when_there_are_no_peers() {
     let (table, spec) = table_of(1 << 12, true, Quota::per_second(10));
     let wakes = counted(&table);
     for _ in 0..10 {
@@ -126,7 +126,7 @@ fn table_without_gossip_does_not_track_unpublished_permits() {
 }
 
 #[test]
-fn level_sent_to_peers_excludes_unpublished_permits() {
+fn usage_reported_to_peers_excludes_unpublished_permits() {
     let (table, spec) = table_of(1 << 12, true, Quota::per_second(10));
     let (key, now) = (digest(&spec, 1), Timestamp::from_millis(1_000));
     table.charge(&spec.rule(), key, Charge::of(3, now), now);
@@ -140,7 +140,7 @@ fn level_sent_to_peers_excludes_unpublished_permits() {
 #[test]
 fn key_becomes_urgent_again_after_a_refund() {
     let (table, spec) = table_of(1 << 12, true, Quota::per_day(10));
-    // With so many peers, even a single unpublished permit makes a key urgent.
+    // With this many peers, every permit must be published immediately.
     table.scopes().set_peers(100, 0);
     let (rule, key, now) = (spec.rule(), digest(&spec, 1), Timestamp::from_millis(1_000));
     let mut drained = Vec::new();

@@ -28,7 +28,7 @@ fn counts_are_exact_while_the_list_has_room_for_all_keys() {
 fn busiest_keys_are_listed_after_a_flood_of_other_keys() {
     let mut top = TopKeys::default();
     top.restart(20);
-    // Each of three keys requests a tenth of all permits. Each of a hundred thousand other keys requests one permit.
+    // Three busy keys each make a tenth of all requests. A hundred thousand other keys make one request each.
     for other in 0..100_000 {
         note(&mut top, 1_000 + other, 1, true);
         if other % 7 == 0 {

@@ -32,11 +32,11 @@ impl Pair {
     }
 
     fn send_near(&mut self, body: &[u8]) -> Bytes {
-        self.one.stream_frame(&mut self.near, Tag::Sync, body).expect("may send now")
+        self.one.stream_frame(&mut self.near, Tag::Sync, body).expect("stream is ready to send")
     }
 
     fn send_far(&mut self, body: &[u8]) -> Bytes {
-        self.two.stream_frame(&mut self.far, Tag::Sync, body).expect("may send now")
+        self.two.stream_frame(&mut self.far, Tag::Sync, body).expect("stream is ready to send")
     }
 
     fn read_near(&mut self, bytes: &[u8]) -> Read {
@@ -80,7 +80,7 @@ fn connecting_node_decides_whether_a_stream_is_sealed() {
     assert!(sealed(Pair::new(at(Preferred, RUN), at(Prepared, OTHER)).swap()));
     assert!(sealed(Pair::new(at(Preferred, RUN), at(Required, OTHER)).swap()));
     assert!(sealed(Pair::new(at(Required, RUN), at(Preferred, OTHER)).swap()));
-    let hello = none(RUN).stream_frame(&mut Channel::default(), Tag::Sync, b"hello").expect("may send now");
+    let hello = none(RUN).stream_frame(&mut Channel::default(), Tag::Sync, b"hello").expect("stream is ready to send");
     assert_eq!(read(&mut at(Required, OTHER), &mut Channel::default(), &hello), Err(FrameError::Unsealed));
 }
 
@@ -104,7 +104,7 @@ fn streams_survive_a_rotation_of_secrets() {
 fn recorded_streams_cannot_be_replayed() {
     let mut pair = Pair::sealed();
     let old = pair.swap();
-    // The node that received these frames rejects all of them if they are repeated on a new stream.
+    // Replay the frames to their original receiver on a new stream. It rejects all of them.
     pair.again();
     for frame in &old {
         pair.far = Channel::default();
@@ -139,7 +139,7 @@ fn stream_rejects_repeated_reordered_and_reflected_frames() {
     let (first, second) = (pair.send_near(b"first"), pair.send_near(b"second"));
     assert_eq!(pair.read_far(&second), Err(FrameError::Replayed));
     assert_eq!(pair.read_near(&first), Err(FrameError::Replayed), "reflected");
-    // The same frame, but with the other node named as its sender.
+    // Reflect the frame back to its sender again, this time with the sender field forged to name the peer.
     let mut turned = first.to_vec();
     turned[9..17].copy_from_slice(&OTHER.raw().to_le_bytes());
     assert!(pair.read_near(&turned).is_err());
@@ -161,7 +161,7 @@ fn sealed_stream_rejects_plain_frames() {
 }
 
 #[test]
-fn connecting_node_sends_no_second_frame_before_the_answer() {
+fn connecting_node_waits_for_the_handshake_answer() {
     let mut pair = Pair::sealed();
     let _hello = pair.send_near(b"hello");
     assert!(pair.one.stream_frame(&mut pair.near, Tag::Sync, b"more").is_none());

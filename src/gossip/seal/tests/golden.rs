@@ -20,9 +20,9 @@ const FROM_OTHER: &str = "012ff3cddb1c7bfcbc00ffeeddccbbaa990534b32d68";
 #[test]
 fn sealed_datagram_matches_its_golden_bytes() {
     let mut seal = Seal::new(cluster(), RUN, Some(&counted()));
-    let first = seal.datagram(Tag::Deltas, b"body").expect("a number is left");
+    let first = seal.datagram(Tag::Deltas, b"body").expect("nonces not exhausted");
     assert_eq!(hex(&first), format!("{FROM_RUN}0000000000000000c7505139335a67c35fc145ce229fb5b9cd4e8f3394"));
-    let second = seal.datagram(Tag::Leave, &[]).expect("a number is left");
+    let second = seal.datagram(Tag::Leave, &[]).expect("nonces not exhausted");
     assert_eq!(hex(&second), format!("{FROM_RUN}0100000000000000f0a0833c1ffe7f0af0745530634f4ea346"));
     assert_eq!(first.len(), HEADER_LEN + 4 + SEAL_LEN);
 }
@@ -33,15 +33,15 @@ fn sealed_stream_frames_match_their_golden_bytes() {
         (Seal::new(cluster(), RUN, Some(&counted())), Seal::new(cluster(), OTHER, Some(&counted())));
     let (mut near, mut far) = (Channel::default(), Channel::default());
     let (mut scratch, now) = (Vec::new(), Timestamp::ZERO);
-    let hello = one.stream_frame(&mut near, Tag::Sync, b"body").expect("may send now");
+    let hello = one.stream_frame(&mut near, Tag::Sync, b"body").expect("stream is ready to send");
     assert_eq!(hex(&hello), format!("{FROM_RUN}000000000000000042dd0f24e2800ed04e26e47e8f1ded3185f696a032"));
     two.open_stream(now, &mut far, &hello, &mut scratch).expect("opens");
-    let answer = two.stream_frame(&mut far, Tag::Sync, b"body").expect("may send now");
+    let answer = two.stream_frame(&mut far, Tag::Sync, b"body").expect("stream is ready to send");
     assert_eq!(hex(&answer), format!("{FROM_OTHER}0000000000000000276bebf679d090e588f7720efbc503b1589fbb3f1c"));
-    let more = two.stream_frame(&mut far, Tag::Sync, b"body").expect("may send now");
+    let more = two.stream_frame(&mut far, Tag::Sync, b"body").expect("stream is ready to send");
     assert_eq!(hex(&more), format!("{FROM_OTHER}01000000000000009c90781bac479b4cc2cab86e70b6aec48b108b83b8"));
     one.open_stream(now, &mut near, &answer, &mut scratch).expect("opens");
-    let next = one.stream_frame(&mut near, Tag::Sync, b"body").expect("may send now");
+    let next = one.stream_frame(&mut near, Tag::Sync, b"body").expect("stream is ready to send");
     assert_eq!(hex(&next), format!("{FROM_RUN}010000000000000047d2f0ab2578fe883f585dad4a82bf5d6d1a1b6cca"));
 }
 

@@ -17,7 +17,7 @@ fn text(result: Result<Secrets, SecretError>) -> String {
 fn file_may_contain_hexadecimal_and_base64_secrets() {
     let file = |last: &str| format!("# the new one\n\n  {HEX}  # since May\r\n\t\n{}{last}\n", "_/".repeat(21));
     let secrets = Secrets::parse(&file("8")).expect("good");
-    // In base64, the last character of a secret has two unused bits, which must be 0. In this secret, one of them is 1.
+    // This secret is invalid base64: the two unused bits of its last character must be 0, but one is set.
     let ambiguous = Secrets::parse(&file("9"));
     assert!(matches!(ambiguous, Err(SecretError::Character { line: 5, column: 43 })), "{ambiguous:?}");
     let counted: [u8; 32] = std::array::from_fn(|at| at as u8);
@@ -63,7 +63,7 @@ fn debug_output_hides_the_secrets() {
 }
 
 #[test]
-fn additional_secrets_are_not_used_to_seal() {
+fn additional_secrets_are_only_used_to_decrypt() {
     let both = secrets(&[2]).at_stage(Sealing::Preferred).also_open(&secrets(&[1, 2])).expect("two");
     assert_eq!((bytes(&both), both.sealing()), (vec![[2; 32], [1; 32]], Sealing::Preferred));
     let many = secrets(&[1, 2, 3, 4, 5]);
@@ -84,8 +84,7 @@ proptest! {
             .map(|value| char::from(ALPHABET[value]))
             .collect();
         prop_assert_eq!(bytes(&Secrets::parse(&base64).expect("good")), [secret]);
-        // The last base64 character has two unused bits. Changing them must not give a second valid form of the same
-        // secret.
+        // Setting the two unused bits of the last base64 character must not yield another encoding of the same secret.
         for other in ALPHABET {
             let changed = format!("{}{}", &base64[..42], char::from(*other));
             if changed != base64

@@ -1,5 +1,4 @@
-//! Tests the sliding window that detects repeated frames. A set of all received frame numbers provides the expected
-//! results.
+//! Tests the replay window against a simple model: the set of all received frame numbers.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +7,7 @@ use super::{
     *,
 };
 
-/// Checks that `window` and `seen` agree on whether the frame `number` was received.
+/// Checks that the window agrees with the model on whether a frame was received.
 fn check<const WORDS: usize>(window: &ReplayWindow<WORDS>, seen: &BTreeSet<u64>, number: u64) {
     let highest = seen.last().copied();
     match window.classify(number) {

@@ -21,7 +21,7 @@ proptest! {
             prop_assert!(!body.is_empty());
             prop_assert!(HEADER_LEN + body.len() + SEAL_ROOM <= MAX_DATAGRAM, "a body of {} bytes", body.len());
             let frame = DeltaFrame::decode(&body).expect("was just written");
-            // The frame's range of versions contains the versions of its deltas, and no others.
+            // The frame's version range matches its deltas exactly.
             prop_assert_eq!(frame.from.checked_add(frame.deltas.len() as u64), Some(frame.to));
             prop_assert_eq!(frame.deltas.first().map(|delta| delta.version), frame.from.checked_add(1));
             prop_assert_eq!(frame.deltas.last().map(|delta| delta.version), Some(frame.to));
@@ -64,18 +64,18 @@ fn delta_in_a_full_frame_takes_at_most_22_bytes() {
 }
 
 #[test]
-fn body_ends_only_when_the_next_delta_does_not_fit() {
+fn writer_fills_each_datagram_before_starting_the_next() {
     let bodies = written(&typical(1_000));
     for body in &bodies[..bodies.len() - 1] {
         let left = MAX_DATAGRAM - HEADER_LEN - SEAL_ROOM - body.len();
-        // The free space in the body is too small for a group header and one more delta together.
+        // Another delta with its group header would not have fitted.
         assert!(left < 9 + 16 + 3 + 9 + 9, "{left} bytes were left");
     }
 }
 
 #[test]
 fn thousands_of_deltas_in_one_scope_survive_encoding() {
-    // A body is full before one of its groups has 255 deltas, so the one-byte count of a group never overflows.
+    // The one-byte delta count cannot overflow, because a datagram fills up before it holds 255 deltas.
     let deltas = typical(2_000);
     let back: Vec<Delta> =
         written(&deltas).iter().flat_map(|body| DeltaFrame::decode(body).expect("was just written").deltas).collect();

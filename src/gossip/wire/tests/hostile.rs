@@ -47,8 +47,8 @@ fn frames() -> impl Strategy<Value = Vec<u8>> {
         let mut body = Vec::new();
         let member = foca::Member::new(dst.clone(), 3, foca::State::Down);
         let header = foca::Header { src, src_incarnation: 2, dst, message: foca::Message::Feed };
-        codec.encode_header(&header, &mut body).expect("a vector has room");
-        codec.encode_member(&member, &mut body).expect("a vector has room");
+        codec.encode_header(&header, &mut body).expect("writing to a Vec cannot fail");
+        codec.encode_member(&member, &mut body).expect("writing to a Vec cannot fail");
         (Tag::Swim, body)
     });
     prop_oneof![deltas, requests, sync, swim]
@@ -157,8 +157,7 @@ fn huge_lengths_allocate_nothing() {
             body.extend([1; 64]);
             assert_eq!(SyncMessage::decode(&body), Err(FrameError::Malformed), "{body:?}");
         }
-        // This message contains an elapsed time of 0, no runs, one scope, and one record. The record has a digest and
-        // no level, and claims to have a huge number of cells.
+        // A minimal `Records` message, whose only record claims to have a huge number of cells.
         let mut body = vec![4, 0, 0, 1];
         body.extend([0; 8]);
         body.extend([1, 0]);
@@ -186,8 +185,8 @@ fn messages_with_too_many_run_ids_are_malformed() {
         body.extend(vec![0; each * usize::from(runs)]);
         body
     };
-    // Each list is tested with its shortest entries. In `Versions`, they have 10 bytes: run, version and age. In
-    // `Done`, they have 11 bytes: run, two versions, and one byte that marks the optional epoch as absent.
+    // Use the shortest possible entries: 10 bytes for `Versions` (run id, version, age), and 11 bytes for `Done` (run
+    // id, two versions, `None` for the epoch).
     for (number, each) in [(3, 10), (5, 11)] {
         assert!(SyncMessage::decode(&list(number, many - 1, each)).is_ok());
         assert_eq!(SyncMessage::decode(&list(number, many, each)), Err(FrameError::Malformed));
@@ -232,7 +231,7 @@ fn node_names_are_bounded_when_created_and_decoded() {
         bytes.extend([0; 8]);
         bytes.extend([0, 0, length]);
         bytes.extend(vec![b'a'; usize::from(length)]);
-        // Incarnation and state.
+        // The member's SWIM incarnation number and state.
         bytes.extend([0, 0]);
         SwimCodec.decode_member(&bytes[..]).map(|member| member.id().name.as_str().len())
     };

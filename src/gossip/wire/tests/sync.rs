@@ -12,7 +12,7 @@ proptest! {
         let body = message.encode();
         prop_assert!(HEADER_LEN + body.len() <= MAX_STREAM_FRAME);
         match (SyncMessage::decode(&body), &message) {
-            // A decoded batch has no estimate of its length, so the test compares only the other fields.
+            // The batch's size estimate is not encoded, so compare only the other fields.
             (Ok(SyncMessage::Records(back)), SyncMessage::Records(sent)) => {
                 prop_assert_eq!((back.records(), back.elapsed), (sent.records(), sent.elapsed));
             }
@@ -39,7 +39,7 @@ proptest! {
             }
             pushed += 1;
         }
-        prop_assert!(pushed > 0, "an empty batch takes any record");
+        prop_assert!(pushed > 0, "an empty batch must accept any record");
         let body = SyncMessage::Records(batch).encode();
         prop_assert!(!body.is_empty() && HEADER_LEN + body.len() <= MAX_STREAM_FRAME, "{} bytes", body.len());
     }
@@ -50,14 +50,14 @@ proptest! {
         let message = foca::Message::PingReq { target: id.clone(), probe_number: probe };
         let header = foca::Header { src: id.clone(), src_incarnation: incarnation, dst: id.clone(), message };
         let mut bytes = Vec::new();
-        codec.encode_header(&header, &mut bytes).expect("a vector has room");
+        codec.encode_header(&header, &mut bytes).expect("writing to a Vec cannot fail");
         let mut rest = &bytes[..];
         prop_assert_eq!(codec.decode_header(&mut rest).expect("was just encoded"), header);
         prop_assert!(rest.is_empty());
         for state in [foca::State::Alive, foca::State::Suspect, foca::State::Down] {
             let member = foca::Member::new(id.clone(), incarnation, state);
             let mut bytes = Vec::new();
-            codec.encode_member(&member, &mut bytes).expect("a vector has room");
+            codec.encode_member(&member, &mut bytes).expect("writing to a Vec cannot fail");
             let mut rest = &bytes[..];
             prop_assert_eq!(codec.decode_member(&mut rest).expect("was just encoded"), member);
             prop_assert!(rest.is_empty());
@@ -69,7 +69,7 @@ proptest! {
         use bytes::BufMut;
         let member = foca::Member::new(id, 0, foca::State::Alive);
         let mut whole = Vec::new();
-        SwimCodec.encode_member(&member, &mut whole).expect("a vector has room");
+        SwimCodec.encode_member(&member, &mut whole).expect("writing to a Vec cannot fail");
         let mut packet = vec![b'x'];
         let result = SwimCodec.encode_member(&member, (&mut packet).limit(room));
         prop_assert_eq!(result.is_ok(), whole.len() <= room);
@@ -77,7 +77,7 @@ proptest! {
     }
 }
 
-/// Returns a record with `cells` cells, each of a different run. All integers have their maximum encoded length.
+/// Returns a worst-case record: each cell has a different run id, and each integer has its longest encoding.
 fn worst_record(key: u64, cells: usize) -> KeyRecord {
     let cell = |run: usize| RunCell {
         run: RunId::from_raw(u64::MAX - run as u64),
@@ -145,7 +145,7 @@ fn lists_of_members_are_cut_to_fit_into_a_frame() {
             run: RunId::from_raw(u64::MAX),
             started: u64::MAX,
             renewals: number,
-            name: NodeName::try_from("n".repeat(MAX_NAME_LEN)).expect("short enough"),
+            name: NodeName::try_from("n".repeat(MAX_NAME_LEN)).expect("valid node name"),
         })
     };
     let all: Vec<MemberUpdate> = (0..1_000).map(member).collect();

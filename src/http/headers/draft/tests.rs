@@ -40,7 +40,7 @@ fn scope_names_become_valid_structured_strings() {
     assert_eq!(name("per user, daily"), "per user, daily");
     assert_eq!(name("täglich\n"), "t_glich_");
     assert_eq!(name(&"x".repeat(100)), "x".repeat(64));
-    assert_eq!(name(r#"a"b\c"#), r#"a"b\c"#, "quotes are escaped where they are written");
+    assert_eq!(name(r#"a"b\c"#), r#"a"b\c"#, "`name` must not escape quotes");
 }
 
 proptest! {

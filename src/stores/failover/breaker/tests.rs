@@ -126,7 +126,7 @@ fn probe_without_a_result_expires() {
 }
 
 #[test]
-fn results_of_calls_before_a_state_change_are_ignored() {
+fn stale_results_are_ignored_after_a_state_change() {
     let mut breaker = breaker();
     let early = ticket(&mut breaker, at(0));
     open(&mut breaker, at(1));
@@ -188,8 +188,7 @@ fn long_outage_does_not_increase_the_cool_off() {
     }
 }
 
-/// For ten minutes, the primary works for half a second, fails for half a second, and so on. There are a hundred calls
-/// per second.
+/// The primary alternates between up and down every half second, for ten minutes at a hundred calls per second.
 #[test]
 fn breaker_rarely_changes_its_state_if_the_primary_flaps() {
     let mut breaker = breaker();
@@ -234,7 +233,7 @@ proptest! {
     #[test]
     fn invariants_hold_under_random_events(events in prop::collection::vec(event(), 1..400)) {
         let mut breaker = breaker();
-        // `calls` contains the running calls: the ticket of each call, and whether the call is a probe.
+        // `calls` holds `(ticket, is_probe)` for each call in flight.
         let (mut now, mut calls, mut lease) = (at(1), Vec::<(Ticket, bool)>::new(), at(0));
         for event in events {
             let (before, fallback_until, current) = (breaker.state(), breaker.fallback_until(), breaker.current);
@@ -276,8 +275,7 @@ proptest! {
                     }
                 },
             }
-            // After the longest cool-off, the breaker allows a call to the primary again, even if no earlier call ever
-            // reports a result.
+            // The breaker never gets stuck: after the longest cool-off it allows a call, even if all results are lost.
             let mut later = breaker.clone();
             let soon = now.saturating_add(MAX_COOL_OFF);
             prop_assert!(later.ask(soon).0.is_some());

@@ -16,7 +16,7 @@ async fn next_connection_attempt_reuses_a_pending_dns_lookup() {
         failures: 0,
         lookup: Some(tokio::spawn(async move { Ok(finds.await.into_iter().collect()) })),
     };
-    // Pause tokio's clock. It then skips the time until the next timer, so the timeouts in this loop take no real time.
+    // Pause tokio's clock, so that the timeouts below take no real time.
     tokio::time::pause();
     for _ in 0..3 {
         assert_eq!(connection.connect().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
@@ -49,7 +49,7 @@ async fn answers_reach_the_right_callers_after_a_cancellation() {
     let (mut stream, _) = listener.accept().await.unwrap();
     let mut commands = [0; 27];
     stream.read_exact(&mut commands).await.unwrap();
-    // Both requests were cancelled. A connection always sends its first request, `a`, but it skips `b`.
+    // `a` and `b` were both cancelled. Only `b` is skipped, because a connection always sends its first request.
     assert_eq!(&commands, b"md a O0\r\nmd c O1\r\nmd d O2\r\n");
     third.abort();
     assert!(third.await.unwrap_err().is_cancelled());

@@ -22,7 +22,7 @@ fn expiry_after_more_than_30_days_is_sent_as_unix_time() {
 }
 
 #[test]
-fn expiry_is_never_later_than_servers_can_store() {
+fn expiry_is_capped_at_the_largest_memcached_timestamp() {
     let most = max_window(NOW);
     for seconds in [most, most + 1, u64::MAX] {
         assert_eq!(expiry(seconds, NOW), 2_147_483_647);
@@ -84,7 +84,7 @@ fn malformed_answers_are_rejected() {
         "VA 1 O6\r\n1\r\n",
         "VA 1 tx O6\r\n1\r\n",
         "VA 1 t-2 O6\r\n1\r\n",
-        // `O6` marks answers to command 6. In the following answers, this mark is wrong or missing.
+        // These answers fail to echo the command's opaque token, `O6`.
         "VA 1 t1 O5\r\n1\r\n",
         "VA 1 t1\r\n1\r\n",
         "HD O7\r\n",

@@ -4,7 +4,7 @@ const TEN: Quota = Quota::per_minute(10);
 
 #[test]
 fn window_admits_its_limit_and_then_refuses() {
-    // The argument `cost` is 0, because the counter already includes the permits of these requests.
+    // Pass 0 for `uncounted`, because the counter already includes these requests.
     let last = decision(&TEN, 0, 10, 30);
     assert!(last.allowed);
     assert_eq!((last.limit, last.remaining, last.retry_after), (10, 0, None));

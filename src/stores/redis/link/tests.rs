@@ -1,7 +1,6 @@
 use super::*;
 
-/// Interprets `line` as an error that the server returned. The first result is whether the connection is lost, and the
-/// second is whether the server is unavailable.
+/// Parses a Redis error reply, and returns `(connection lost, server unavailable)`.
 fn lost_and_unavailable(line: &str) -> (bool, bool) {
     let answer = ::redis::parse_redis_value(format!("{line}\r\n").as_bytes());
     let error = answer.unwrap().extract_error().unwrap_err();
