@@ -1,8 +1,7 @@
 //! Tests of memory use. Decisions on known keys must not allocate. Buckets and cells must not use more heap memory than
 //! documented.
 //!
-//! The allocator of this program counts the allocations of each thread separately, so the tests can run at the same
-//! time.
+//! Allocations are counted per thread, so the tests can run in parallel.
 
 use std::time::Duration;
 
@@ -16,8 +15,7 @@ use peerlimit::{
 
 /// The documented maximum of heap bytes per bucket, for a table that is nearly full.
 const BYTES_PER_BUCKET: u64 = TableOptions::BYTES_PER_BUCKET as u64;
-/// The documented maximum of heap bytes per cell of the replica log. The tests check this maximum for keys with one
-/// cell and for keys with ten cells.
+/// The documented maximum of heap bytes per cell of the replica log. Tested with one and with ten cells per key.
 const BYTES_PER_CELL: u64 = LogLimits::BYTES_PER_CELL as u64;
 const MILLION: usize = 1_000_000;
 
@@ -52,8 +50,7 @@ fn decision_on_a_known_key_does_not_allocate() {
     assert_eq!(allocations(&limiter, &keys), 0);
 }
 
-/// The bucket table of a node with `peers` peers. The table records the admitted permits, so that the node can publish
-/// them.
+/// The bucket table of a cluster node, which records admitted permits for publishing to peers.
 struct Publishing {
     table: Table,
     digests: Vec<Digest>,
@@ -92,7 +89,7 @@ fn recording_admissions_for_peers_does_not_allocate() {
 }
 
 #[test]
-fn drain_into_a_large_enough_list_does_not_allocate() {
+fn drain_into_a_preallocated_vec_does_not_allocate() {
     let publishing = Publishing::with_peers(0);
     publishing.decide();
     let mut unpublished = Vec::new();
@@ -107,8 +104,7 @@ fn drain_into_a_large_enough_list_does_not_allocate() {
 fn bytes_each<T>(build: impl FnOnce() -> T) -> u64 {
     let mut built = None;
     let info = measure(|| built = Some(build()));
-    // Drop the collection only after `measure` has ended, because `measure` counts the bytes that are still allocated
-    // at its end.
+    // Drop the collection only now: `measure` counts just the bytes that are still allocated when it returns.
     drop(built);
     u64::try_from(info.bytes_current).unwrap_or(u64::MAX).div_ceil(MILLION as u64)
 }
@@ -142,8 +138,7 @@ impl Receiver {
         }
     }
 
-    /// Simulates one update from each peer for each key. An update raises the peer's permit count for the key from
-    /// `from` to `from + 1`.
+    /// Simulates updates in which every peer increments its permit count for every key. `from` is the old count.
     fn receive<'a>(&mut self, peers: u64, digests: impl Iterator<Item = &'a Digest> + Clone, from: u64) {
         let scope = ScopeId::of("");
         for run in (1..=peers).map(RunId::from_raw) {
@@ -174,8 +169,8 @@ fn cell_takes_at_most_the_documented_memory() {
 fn cell_updates_rarely_allocate() {
     for runs in [1, 10] {
         let digests = digests(MILLION / runs as usize);
-        // Returns a pseudo-random key to update. Each update removes an old entry from the log's index. In random
-        // order, the removed entries leave gaps between the remaining ones.
+        // Update keys in pseudo-random order to fragment the log's index: each update leaves a hole where the old entry
+        // was.
         let draw = |nth: u64| {
             let mixed = (nth ^ nth >> 33).wrapping_mul(0xff51_afd7_ed55_8ccd);
             &digests[(mixed ^ mixed >> 33) as usize % digests.len()]

@@ -24,8 +24,7 @@ fn shadow_scope_admits_and_counts_all_requests() {
     assert_eq!(decisions.iter().filter(|decision| decision.shadowed).count(), 5);
     assert_eq!(decisions[14].retry_after, Some(Duration::from_secs(5)));
     assert_eq!((decisions[14].remaining, decisions[14].reset_after), (0, Duration::from_secs(15)));
-    // The key has a debt of five permits. Decisions for this key are marked as `shadowed` until the debt is paid back
-    // and another permit is available.
+    // The bucket is overdrawn by five permits. Decisions stay `shadowed` until it holds a whole permit again.
     clock.advance(Duration::from_secs(5));
     assert!(scope.check("user").shadowed);
     clock.advance(Duration::from_secs(2));
@@ -68,7 +67,7 @@ async fn blocked_key_is_refused_until_it_is_released() {
 }
 
 #[test]
-fn reset_fills_a_bucket_in_debt() {
+fn reset_refills_an_overdrawn_bucket() {
     let (_limiter, scope, _clock) = scope();
     scope.charge("user", 18);
     assert!(!scope.peek_n("user", 0).allowed);
@@ -79,7 +78,7 @@ fn reset_fills_a_bucket_in_debt() {
 }
 
 #[test]
-fn combined_check_respects_exempt_and_blocked_keys_and_shadow_mode() {
+fn check_all_respects_exemptions_blocks_and_shadow_mode() {
     let (limiter, login, _clock) = scope();
     let trial = limiter.scope("trial", Quota::per_minute(1));
     trial.set_shadow(true);

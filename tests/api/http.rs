@@ -1,6 +1,6 @@
 //! Tests the HTTP middleware, with services in the same process and with real servers.
 
-#![allow(unreachable_pub, reason = "modules of a test are private by nature")]
+#![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
 mod allocations;
 mod answers;

@@ -4,9 +4,9 @@
 //! layers to its left. Of these layers, only `node` and `discovery` use clocks, sockets and tasks, and only `node` gets
 //! random numbers from the operating system. The other layers get times and random seeds as arguments.
 //!
-//! Some modules stand beside these layers. `rate_limiter` defines the trait of all limiters, and uses only `bucket` and
-//! `reservation`. `stores` contains the limiters that use a server such as Redis. `http` contains the middleware, which
-//! works with any limiter.
+//! Some modules are outside this order. `rate_limiter` defines the limiter trait, and uses only `bucket` and
+//! `reservation`. `stores` contains the limiters backed by a server such as Redis. `http` contains the middleware,
+//! which works with any limiter.
 
 use std::{
     fmt::Write as _,
@@ -41,16 +41,15 @@ const OUTSIDE: &[&str] = &[
 const IO: &[&str] = &["std::io", "std::fs", "std::net", "std::env", "std::process"];
 const LOCKS: &[&str] = &["Mutex", "RwLock", "parking_lot", "atomic", "AtomicU64", "AtomicBool", "OnceLock", "LazyLock"];
 const RANDOM: &[&str] = &["rand", "RandomState"];
-/// The code of some layers must not contain these words, so it cannot hold a lock during an `await`. In the other
-/// layers, clippy's `await_holding_lock` finds such locks.
+/// Banning async code from a layer guarantees that it never holds a lock across an `await`. Async layers rely on
+/// clippy's `await_holding_lock` instead.
 const ASYNC: &[&str] = &["async", "await", "Future"];
 
 const LAYERS: &[Layer] = &[
     Layer { name: "names", uses: &[], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "setting", uses: &[], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "bucket", uses: &[], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
-    // `tokio` is allowed here. A reservation that is dropped cannot await the refund of its permits, so it spawns a
-    // task.
+    // `tokio` is allowed here: `Drop` cannot await, so a dropped reservation spawns a task for its refund.
     Layer { name: "reservation", uses: &[], never: &["IO", "RANDOM", "Instant", "SystemTime", "std::thread"] },
     Layer { name: "rate_limiter", uses: &["bucket", "reservation"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM"] },
     // `IO` is allowed here, because this layer handles network addresses, whose types are in `std::net`.
@@ -78,8 +77,7 @@ const LAYERS: &[Layer] = &[
     },
 ];
 
-/// Returns all words that `layer` must not use. If `layer.never` names a list, such as `LOCKS`, the result contains the
-/// words of this list.
+/// Returns the words banned in a layer, expanding list names such as `LOCKS`.
 fn words(layer: &Layer) -> Vec<&'static str> {
     let mut words = Vec::new();
     for word in layer.never {
@@ -95,8 +93,7 @@ fn words(layer: &Layer) -> Vec<&'static str> {
     words
 }
 
-/// Returns the violations in one file of `layer`, as `file:line: description`. `file` is the path of this file under
-/// `src`.
+/// Returns the layering violations in one file, as `file:line: description`. The path is relative to `src`.
 fn violations(layer: &Layer, file: &str, source: &str) -> Vec<String> {
     let code = code_only(source);
     let mut violations = Vec::new();
@@ -124,8 +121,8 @@ fn depth(file: &str) -> usize {
     if file.ends_with("/mod.rs") { parts - 1 } else { parts }
 }
 
-/// Finds all Rust paths that start at the crate's root. Such a path begins with `crate::`, or repeats `super::` as
-/// often as the module is nested (`depth`). Returns the position of each path, and its first segment after the root.
+/// Finds references to top-level modules, such as `crate::table` or `super::super::table`. Returns the position and
+/// module name of each. `depth` is the number of `super::` needed to reach the crate root.
 fn crate_paths(code: &str, depth: usize) -> Vec<(usize, String)> {
     let root = "super::".repeat(depth);
     let mut paths = Vec::new();
@@ -140,7 +137,7 @@ fn crate_paths(code: &str, depth: usize) -> Vec<(usize, String)> {
             }
         }
     }
-    // With a `depth` of 1, `super::super::table` yields two names, `super` and `table`. Only `table` is a module.
+    // In `super::super::table`, the second `super` can be mistaken for a module name. Filter it out.
     paths.retain(|(_, module)| !module.is_empty() && module != "super");
     paths
 }
@@ -287,10 +284,10 @@ fn layers_use_only_lower_layers() {
             }
         }
     }
-    assert!(found.is_empty(), "violations of the layers:\n{found}");
+    assert!(found.is_empty(), "layering violations:\n{found}");
 }
 
-/// Returns the violations in `source`, as if it were a file of the layer called `layer`.
+/// Checks a code snippet against the rules of the given layer, and returns the violations.
 fn check(layer: &str, file: &str, source: &str) -> Vec<String> {
     LAYERS.iter().filter(|known| known.name == layer).flat_map(|layer| violations(layer, file, source)).collect()
 }
@@ -341,7 +338,7 @@ fn layer_violations_are_reported_with_file_and_line() {
     ] {
         let file = format!("{layer}/x.rs");
         let found = check(layer, &file, &format!("\n{line}\n"));
-        assert!(!found.is_empty(), "{line:?} in `{layer}` is not found");
+        assert!(!found.is_empty(), "{line:?} should be reported as a violation in `{layer}`");
         assert!(found.iter().all(|violation| violation.starts_with(&format!("src/{file}:2: "))), "{found:?}");
     }
 }

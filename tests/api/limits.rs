@@ -112,7 +112,7 @@ fn charges_and_refunds_keep_a_bucket_within_its_bounds() {
     }
 }
 
-/// Runs the other tasks of this thread until all of them are waiting.
+/// Runs the other tasks of this thread until they are all blocked.
 async fn settle() {
     for _ in 0..50 {
         yield_now().await;
@@ -151,14 +151,14 @@ fn cancelled_waiters_hold_no_memory() {
                 waiters.spawn(async move { limiter.until_ready(key).await });
             }
             settle().await;
-            assert_eq!(waiters.len(), 1_000, "all of them are waiting");
+            assert_eq!(waiters.len(), 1_000, "no waiter should have finished");
             waiters.shutdown().await;
         });
     };
     let first = measure(wait_and_cancel);
     let again = measure(wait_and_cancel);
     assert!(first.bytes_max > 100_000, "the waiters were not measured: {first:?}");
-    // The first waiters leave some memory allocated in the tables and in the runtime. Later waiters reuse this memory.
+    // The first batch of waiters grows the tables and the runtime's buffers. Later batches must reuse that memory.
     assert!(first.bytes_current < 40_000, "{first:?}");
     assert!(again.bytes_current < 1_000, "{again:?}");
 }
@@ -180,10 +180,10 @@ fn scopes(nodes: &[Limiter], name: &str, quota: Quota) -> Vec<Scope> {
     nodes.iter().map(|node| node.scope(name, quota)).collect()
 }
 
-/// Waits until `key` has `remaining` permits left at every node.
+/// Waits until every node reports the given number of remaining permits for the key.
 async fn agree(scopes: &[Scope], key: &str, remaining: u64) {
     let left = || scopes.iter().map(|scope| scope.peek(key).remaining).collect::<Vec<_>>();
-    eventually(&format!("{remaining} of {key} are left"), || left().iter().all(|left| *left == remaining)).await;
+    eventually(&format!("{key} has {remaining} permits"), || left().iter().all(|left| *left == remaining)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -224,9 +224,8 @@ async fn quota_change_on_a_busy_cluster_does_not_refill_buckets() {
     agree(&scopes, "user", 0).await;
     for scope in &scopes {
         let refused = scope.check("user");
-        let days = refused.retry_after.expect("possible later").as_secs_f64() / DAY.as_secs_f64();
-        // The bucket first refills 20 permits to pay back the debt, then one permit for the request. At 10 permits a
-        // day, this takes 2.1 days.
+        let days = refused.retry_after.expect("a retry delay").as_secs_f64() / DAY.as_secs_f64();
+        // The request needs 21 permits: 20 for the debt and one for itself. At 10 permits a day, this takes 2.1 days.
         assert!(!refused.allowed && (2.0..=2.11).contains(&days), "{refused:?}");
     }
     blocked.store(true, Relaxed);
@@ -244,8 +243,7 @@ async fn quota_change_on_a_busy_cluster_does_not_refill_buckets() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn equal_keys_of_two_scopes_have_separate_buckets() {
     let nodes = nodes().await;
-    // The key "bc" in scope "a" and the key "c" in scope "ab" must have different digests, although scope and key
-    // together are "abc" in both cases.
+    // Scope "a" with key "bc" must not collide with scope "ab" with key "c", although both concatenate to "abc".
     let quota = Quota::per_day(100);
     let [one, other, third] = ["a", "ab", "b"].map(|name| scopes(&nodes, name, quota));
     assert!(one[0].check_n("bc", 60).allowed);
@@ -271,15 +269,15 @@ async fn repeated_charges_block_a_key_for_at_most_two_refill_times() {
         agree(&scopes, "key", 0).await;
         tokio::time::sleep(Duration::from_millis(300)).await;
         for scope in &scopes {
-            let wait = scope.peek("key").retry_after.expect("possible later");
+            let wait = scope.peek("key").retry_after.expect("a retry delay");
             assert!(wait <= 2 * quota.refill_time() + SECOND, "{wait:?}");
         }
     }
     assert!(scopes.iter().all(|scope| scope.peek("another").remaining == 100));
 }
 
-/// Six threads send requests for the same key, which gets one permit every 20 ms. On a machine with fewer cores than
-/// threads, the scheduler can interrupt a thread at any point of a decision.
+/// Looks for races: six threads compete for a key that gains one permit every 20 ms. With fewer cores than threads, a
+/// thread can be preempted in the middle of a decision.
 #[test]
 #[ignore = "takes a minute: cargo test --release --test api wait_for_the_next_permit -- --ignored --nocapture"]
 fn retry_after_never_exceeds_the_wait_for_the_next_permit() {

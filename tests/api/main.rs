@@ -1,12 +1,11 @@
-//! Tests of the public API with limiters that run in this process: extreme numbers and times, waiting, controls,
-//! allocations, clusters and the middleware. [`layers`] checks the structure of the source code.
+//! In-process tests of the public API. In addition, [`layers`] checks the dependencies between the library's modules.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::disallowed_methods,
-    reason = "a panic fails the test, and some nodes run in real time"
+    reason = "tests may panic and use the real clock"
 )]
 
 mod allocations;

@@ -7,7 +7,7 @@ use peerlimit::{Builder, Limiter, ManualClock, Quota, StartError, StaticDiscover
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Makes `calls` requests of `cost` permits each. Returns the number of permits that were admitted.
+/// Sends a series of requests with the same cost. Returns the total number of permits admitted.
 fn admitted(limiter: &Limiter, key: &str, cost: u64, calls: usize) -> u64 {
     (0..calls).filter(|_| limiter.check_n(key, cost).allowed).count() as u64 * cost
 }
@@ -53,7 +53,7 @@ fn only_one_burst_is_admitted_after_any_idle_time() {
             clock.advance(Duration::from_millis(1));
         }
         assert!((10..=11).contains(&passed), "{passed} requests admitted within a second, after {spell} idle seconds");
-        // At most one permit has returned since the bucket was empty.
+        // The loop drained the bucket, and at most one permit has been refilled since.
         assert!(limiter.peek("user").remaining <= 1);
     }
 }
@@ -89,7 +89,7 @@ fn clock_stops_at_its_maximum_without_a_panic() {
     }
 }
 
-/// Creates a builder with valid settings, changes it with `set`, and returns it.
+/// Returns a builder with valid settings, adjusted by the closure.
 fn builder(set: impl FnOnce(Builder) -> Builder) -> Builder {
     set(Limiter::builder(Quota::per_second(10)).node("a").bind("127.0.0.1:0".parse().unwrap()))
 }
@@ -112,7 +112,7 @@ async fn error_for_an_invalid_duration_names_field_and_bounds() {
             let error = builder(|builder| set(builder, time)).start().await.expect_err(name);
             assert!(matches!(error, StartError::Setting(_)), "{error}");
             assert_eq!(error.to_string(), format!("{name} is {time:?}, must be from {least:?} to {most:?}"));
-            // Both bounds in the error are valid values. Values outside of the bounds are invalid.
+            // The range reported in the error is inclusive.
             for good in [least, most] {
                 let limiter = builder(|builder| set(builder, good)).start().await.unwrap();
                 assert!(limiter.allow("user"), "{name} of {good:?}");
@@ -150,8 +150,7 @@ async fn limit_is_shared_even_if_all_time_settings_are_at_maximum() {
         while first.members().len() < 2 || second.members().len() < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        // This request spends the whole bucket. Its permits are therefore urgent, and are published without waiting for
-        // the next flush.
+        // Emptying the bucket makes the node notify its peers without waiting for the next sync interval.
         assert!(scopes[0].check_n("user", 10).allowed);
         while scopes[1].peek("user").remaining > 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -15,12 +15,12 @@ const SECOND: Duration = Duration::from_secs(1);
 
 fn limiter(quota: Quota) -> (Limiter, ManualClock) {
     let clock = ManualClock::new();
-    // Let the buckets be idle for one second. The tests fail if the buckets gain permits beyond the burst.
+    // Start the clock at one second, to catch buckets that fill beyond the burst while idle.
     clock.advance(SECOND);
     (Limiter::local_with_clock(quota, clock.clone()), clock)
 }
 
-/// Runs the other tasks of this thread until all of them are waiting.
+/// Runs the other tasks of this thread until they are all blocked.
 async fn settle() {
     for _ in 0..50 {
         yield_now().await;
@@ -28,7 +28,7 @@ async fn settle() {
 }
 
 #[tokio::test]
-async fn waiter_is_admitted_exactly_when_a_permit_returns() {
+async fn waiter_is_admitted_as_soon_as_a_permit_is_available() {
     let (limiter, clock) = limiter(Quota::per_second(1));
     assert!(limiter.allow("key"));
     let waits = tokio::spawn({
@@ -107,7 +107,7 @@ async fn impossible_cost_fails_immediately_and_blocks_no_waiter() {
 async fn request_fails_if_its_maximum_wait_is_too_short() {
     let (limiter, clock) = limiter(Quota::per_second(1));
     assert!(limiter.allow("key"));
-    // The permit returns after one second, but the caller accepts a wait of at most half a second.
+    // The next permit is one second away, but the caller waits at most half a second.
     let error = limiter.until_ready_n("key", 1, SECOND / 2).await.expect_err("too long");
     assert_eq!(error, WaitError::TooLong { most: SECOND / 2, retry_after: Some(SECOND) });
 
@@ -122,8 +122,7 @@ async fn request_fails_if_its_maximum_wait_is_too_short() {
     });
     settle().await;
     clock.advance(SECOND / 2);
-    // The second waiter is not at the head of the queue, so it cannot compute how long it must wait. It therefore fails
-    // only when its maximum wait is over.
+    // Only the head of the queue can predict its wait and fail early. The second waiter fails when it times out.
     let error = second.await.expect("no panic").expect_err("too long");
     assert_eq!(error, WaitError::TooLong { most: SECOND / 2, retry_after: None });
     clock.advance(SECOND / 2);
@@ -240,7 +239,7 @@ async fn concurrent_waits_and_checks_never_exceed_the_quota() {
 }
 
 #[tokio::test]
-async fn long_wait_ends_soon_after_a_reset_or_a_raised_quota() {
+async fn reset_or_quota_increase_shortens_a_long_wait() {
     let (limiter, clock) = limiter(Quota::per_day(1));
     let scope = limiter.scope("scope", Quota::per_day(1));
     let raise = |scope: &Scope| scope.set_quota(Quota::per_second(100));

@@ -116,7 +116,7 @@ async fn axum_example_limits_by_tier_and_address() {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert!(reports, "no metrics of the limiter");
+    assert!(reports, "/metrics never reported the refused requests");
     assert_eq!(replica.end(), "closed\n");
 }
 
@@ -127,7 +127,7 @@ async fn tonic_example_reports_the_retry_delay() {
         Endpoint::from_shared(format!("http://{}", replica.listen)).unwrap().connect().await.expect("connects");
     let mut client = HealthClient::new(channel);
     let request = || HealthCheckRequest { service: String::new() };
-    // The burst is five. On a slow machine, more calls may pass, because two permits return every second.
+    // The burst is five, but a slow machine may get more calls through, because the bucket refills during the loop.
     let mut passed = 0;
     let refused = loop {
         match client.check(request()).await {

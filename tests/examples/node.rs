@@ -60,7 +60,7 @@ fn invalid_command_gets_a_one_line_error() {
     let excess = load.excess(0.0, 40.0);
     assert!(
         (9.9..=10.1).contains(&excess),
-        "50 admitted with a burst of 40 and a rate of 0, but the excess is {excess}"
+        "expected an excess of 10 permits (50 admitted, burst of 40, no refill), got {excess}"
     );
     node.send_command("quit");
     assert!(node.wait().success());

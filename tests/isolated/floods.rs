@@ -22,8 +22,7 @@ use crate::{
     resident,
 };
 
-/// Writes a damaged datagram to `into`. `number` selects one of four kinds. The first kind consists of random bytes,
-/// and the others are valid datagrams from `real` with some damage.
+/// Fills the buffer with random bytes or a corrupted copy of a real datagram. `number` selects the kind of corruption.
 fn hostile(rng: &mut Xoshiro256PlusPlus, number: u64, real: &[Bytes], into: &mut Vec<u8>) {
     into.clear();
     let model = &real[rng.random_range(0..real.len())];
@@ -78,8 +77,7 @@ fn flood_of_datagrams(count: u64, seed: u64) {
     println!("seed {seed}");
     let (mut node, real, begin) = pair();
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-    // First, measure the decisions without a flood. This thread generates the same datagrams as during the flood, but
-    // no engine receives them.
+    // For comparison, first measure the decision rate without a flood: generate the same datagrams, but discard them.
     let mut datagram = Vec::new();
     let mut same = rng.clone();
     let quiet = decisions_during(&node, || {
@@ -127,8 +125,7 @@ fn flood_of_datagrams(count: u64, seed: u64) {
     );
     println!("{:?}", after.drops);
     assert_eq!(after.frames_in - before.frames_in, count, "received datagrams");
-    // Two of the four kinds are never valid: random bytes and truncated datagrams. A datagram of the other two kinds
-    // may be valid by chance.
+    // Half of the datagrams are random or truncated, and must be dropped. The rest may be valid by chance.
     assert!(dropped >= count / 2, "{dropped} of {count} dropped");
     assert!(after.cells <= 1 << 16 && after.runs <= 4_096, "{after:?}");
     assert!(grown < 64 << 20, "memory grew by {grown} bytes");
@@ -145,8 +142,7 @@ fn flood_of_ten_million_datagrams_uses_bounded_memory() {
     in_own_process(|| flood_of_datagrams(10_000_000, 2));
 }
 
-/// Sends requests for `keys` random keys to a limiter with the default memory limit. Fails if the memory of this
-/// process grows by more than `most` bytes.
+/// Floods a default limiter with random keys. The argument `most` is the allowed memory growth, in bytes.
 fn flood_of_keys(keys: u64, most: u64) {
     let before = resident();
     let limiter = Limiter::local(Quota::per_day(10));
@@ -162,7 +158,7 @@ fn flood_of_keys(keys: u64, most: u64) {
     let (took, grown, stats) = (begin.elapsed(), resident().saturating_sub(before), limiter.stats());
     println!("{keys} keys in {took:?}: {} kept, {} MB; {:?}", stats.keys, grown / 1_000_000, stats.evictions);
     for key in &spent {
-        assert!(!limiter.check(key).allowed, "the spent permits of {key} returned");
+        assert!(!limiter.check(key).allowed, "the flood reset the empty bucket of {key}");
     }
     assert!(grown <= most, "memory grew by {grown} bytes for {} keys", stats.keys);
 }

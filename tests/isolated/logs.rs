@@ -16,7 +16,7 @@ fn capture_log() -> Log {
 }
 
 #[test]
-fn log_contains_node_names_and_exchanges_but_no_decisions() {
+fn syncs_are_logged_per_node_and_decisions_are_not_logged() {
     in_own_process_on(runtime::Builder::new_current_thread(), async {
         let log = &capture_log();
         let builder = |name: &str| Limiter::builder(Quota::per_second(1)).node(name).bind(own_address());
@@ -46,7 +46,7 @@ fn log_contains_node_names_and_exchanges_but_no_decisions() {
     });
 }
 
-/// A failure that affects each request must not fill the log.
+/// An error that repeats on every request must not flood the log.
 #[cfg(all(feature = "memcached", feature = "redis", feature = "tower"))]
 #[test]
 fn repeated_failures_of_requests_are_logged_once() {

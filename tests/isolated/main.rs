@@ -1,5 +1,5 @@
-//! Tests of the log, metrics, memory, threads and sockets of a whole process. Other tests in the same process would
-//! change the results, so these tests use [`in_own_process`].
+//! Tests that observe process-wide state, such as logs, memory and sockets. They use [`in_own_process`], so that other
+//! tests cannot interfere.
 
 #![allow(
     clippy::unwrap_used,
@@ -40,7 +40,7 @@ use std::{
 /// The environment variable that is set in a child process of [`in_own_process`].
 const IS_CHILD: &str = "PEERLIMIT_ISOLATED";
 
-/// Starts this program again with only the current test, and calls `test` in that process.
+/// Runs the current test alone in a child process, by re-executing the test binary.
 fn in_own_process(test: impl FnOnce()) {
     if env::var_os(IS_CHILD).is_some() {
         return test();
@@ -64,7 +64,7 @@ fn in_own_process(test: impl FnOnce()) {
     assert!(ran_one_test, "the child process found no test named {name}");
 }
 
-/// Like [`in_own_process`], for an asynchronous test. Builds the test's runtime with `runtime`.
+/// Like [`in_own_process`], but for an async test.
 fn in_own_process_on(mut runtime: tokio::runtime::Builder, test: impl Future<Output = ()>) {
     in_own_process(|| runtime.enable_all().build().unwrap().block_on(test));
 }

@@ -81,7 +81,7 @@ fn decisions_are_counted_by_scope_and_outcome() {
     for _ in 0..3 {
         let _ = (limiter.check("ann"), trial.check("ann"), trial.check("vip"));
     }
-    // `check_many` counts one decision for each key in the list, even if keys are equal. `peek` counts none.
+    // `check_many` counts one decision per key, including duplicates. `peek` is not counted.
     assert_eq!(limiter.check_many(&["bob", "bob", "bob"]).len(), 3);
     assert!(limiter.allow("cid") && limiter.peek("cid").allowed);
     let mut recorded = Recorded::new();
@@ -163,8 +163,8 @@ fn health_and_metrics_show_that_a_cluster_is_in_sync() {
         .await;
         assert!(first.check_n("ann", 400).allowed);
         eventually("updates arrive", || second.peek("ann").remaining <= 600).await;
-        // A single permit is not urgent, so its update waits for the next flush. The receiver measures this wait as
-        // merge lag.
+        // Spend one permit at a time. Such small updates wait for the next periodic flush, so the receiver sees a
+        // nonzero merge lag.
         let mut spent = 400;
         eventually("a merge lag is measured", || {
             spent += u64::from(first.allow("bob"));
@@ -175,7 +175,7 @@ fn health_and_metrics_show_that_a_cluster_is_in_sync() {
         eventually("all permits are published", || published() == spent).await;
 
         // The nodes record their metrics periodically.
-        eventually("the first node has recorded them", || {
+        eventually("the first node's metrics show all published permits", || {
             recorded.update().sums.get("peerlimit_published_permits_total{node=first}") == Some(&(spent as f64))
         })
         .await;
@@ -197,7 +197,7 @@ fn health_and_metrics_show_that_a_cluster_is_in_sync() {
 }
 
 #[test]
-fn dashboard_shows_exactly_the_existing_metrics() {
+fn dashboard_shows_all_metrics_and_no_unknown_ones() {
     let dashboard: serde_json::Value = serde_json::from_str(include_str!("../../examples/grafana.json")).unwrap();
     let mut recorded = Recorded::new();
     recorded.of(&Limiter::local(Quota::per_second(1)));

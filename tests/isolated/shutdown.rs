@@ -22,7 +22,7 @@ use tokio::{
 use crate::{in_own_process, in_own_process_on, own_address, resident, wait_async::eventually};
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
-/// A quota so slow that no permit returns during a test.
+/// A quota so slow that no permit is refilled during a test.
 const SLOW: Quota = Quota::every(Duration::from_secs(3_600)).burst(80_000);
 
 fn builder(name: &str) -> Builder {
@@ -42,8 +42,7 @@ fn seed(limiter: &Limiter) -> StaticDiscoverer {
     StaticDiscoverer::new([addr(limiter).to_string()])
 }
 
-/// Starts `count` nodes, and waits until they see each other. Each node after the first one gets the address of the
-/// first node.
+/// Starts `count` nodes that join through the first one, and waits until they see each other.
 async fn cluster(count: usize, tune: impl Fn(Builder) -> Builder) -> Vec<Limiter> {
     let mut nodes = vec![tune(builder("node-0")).start().await.unwrap()];
     for index in 1..count {
@@ -62,7 +61,7 @@ struct Held {
 }
 
 impl Held {
-    /// Returns whether this process uses no more descriptors and no more threads than `before`.
+    /// Returns whether the descriptor and thread counts are at or below an earlier snapshot.
     fn is_within(self, before: Self) -> bool {
         self.descriptors <= before.descriptors && self.threads <= before.threads
     }
@@ -104,10 +103,9 @@ fn dropped_local_limiters_leave_nothing_behind() {
 }
 
 #[test]
-fn hundreds_of_ended_nodes_leave_nothing_behind() {
+fn starting_and_stopping_hundreds_of_nodes_leaks_nothing() {
     in_own_process_on(runtime::Builder::new_current_thread(), async {
-        // The first nodes cause one-time allocations in the runtime and in the process. Start measuring after these
-        // allocations.
+        // Warm up first, so that one-time allocations are not mistaken for leaks.
         start_and_end(20).await;
         eventually("the first tasks have ended", || tasks() == 0).await;
         let (before, memory) = (held(), resident());
@@ -176,8 +174,7 @@ fn nodes_limit_locally_after_their_runtime_has_ended() {
             assert!(node.allow("user"));
             assert!(!node.check_n("user", 50).allowed);
         }
-        // `ready` and `close` must not wait for a timer. If they did, tokio would advance the paused clock of this
-        // runtime, and `elapsed` would not be zero.
+        // `ready` and `close` must return immediately. With tokio's clock paused, any sleep shows up as elapsed time.
         let runtime = runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         runtime.block_on(async {
             let begin = tokio::time::Instant::now();
@@ -190,8 +187,8 @@ fn nodes_limit_locally_after_their_runtime_has_ended() {
     });
 }
 
-/// Repeatedly requests one permit from each scope, until `stop` receives a message. Returns the number of admitted
-/// requests.
+/// Spawns a thread that keeps requesting permits from each scope until it is stopped. The thread returns the number of
+/// admitted requests.
 fn spender(scopes: Vec<Scope>, stop: mpsc::Receiver<()>) -> thread::JoinHandle<u64> {
     thread::spawn(move || {
         let mut spent = 0;
@@ -203,7 +200,7 @@ fn spender(scopes: Vec<Scope>, stop: mpsc::Receiver<()>) -> thread::JoinHandle<u
     })
 }
 
-/// Waits until the load has spent some permits of `user` in each scope.
+/// Waits until the load generator has consumed some permits in every scope.
 async fn is_under_load(scopes: &[Scope]) {
     let spent = || scopes.iter().all(|scope| scope.peek("user").remaining < SLOW.burst_size() - 100);
     eventually("the load has begun", spent).await;
@@ -241,9 +238,8 @@ fn close_under_load_publishes_all_admissions() {
 fn close_returns_in_time_without_reachable_peers() {
     in_own_process_on(runtime::Builder::new_multi_thread(), async {
         for silent in [false, true] {
-            // The peers run on a separate runtime. In the first round, this runtime is dropped, which closes the
-            // sockets of the peers. In the second round, the runtime is only paused, so the sockets stay open. The
-            // peers then neither answer messages nor refuse connections.
+            // Run the peers on their own runtime, to test two kinds of failure. Dropping the runtime closes their
+            // sockets, as a crash would. Pausing it (`silent`) leaves the sockets open but unresponsive.
             let (ready, is_ready) = mpsc::channel();
             let (end, ended) = mpsc::channel::<()>();
             let first = builder("first").suspicion_timeout(Duration::from_secs(600)).start().await.unwrap();
@@ -286,8 +282,7 @@ fn close_returns_in_time_without_reachable_peers() {
 #[test]
 fn requests_and_background_work_can_share_one_thread() {
     in_own_process(|| {
-        // If a task blocks the only thread of the runtime, the timers of the runtime stop. The test therefore measures
-        // its timeout in a thread outside of the runtime.
+        // Enforce the timeout from another thread, because a blocked single-threaded runtime cannot fire timers.
         let (running, ended) = mpsc::channel::<()>();
         let runtime = thread::spawn(move || {
             let _running = running;
@@ -299,7 +294,7 @@ fn requests_and_background_work_can_share_one_thread() {
     });
 }
 
-/// Checks five times that each task and each kind of background work makes progress.
+/// Checks repeatedly that neither the request tasks nor the limiter's background work are starved.
 async fn all_make_progress() {
     let often = |builder: Builder| builder.key_ttl(Duration::from_secs(1)).max_memory(2 << 20);
     let nodes = cluster(2, often).await;
@@ -310,8 +305,8 @@ async fn all_make_progress() {
         checks.push(Arc::clone(&rounds));
         tokio::spawn(async move {
             loop {
-                // There are only a few keys, so that sweeps, merges and checks often use the same buckets at the same
-                // time. A new key every 20 ms gives the sweeps something to evict.
+                // Use few keys, so that requests and background work contend for the same buckets. Add a new key every
+                // 20 ms, so that there is always something to evict.
                 let new_key = format!("{task}-{}", begin.elapsed().as_millis() / 20);
                 for key in 0..16 {
                     let _decision = node.check(format!("key-{key}"));
@@ -326,8 +321,8 @@ async fn all_make_progress() {
         let checks = checks.iter().map(|rounds| ("checks", rounds.load(Ordering::Relaxed)));
         let background = nodes.iter().map(Limiter::stats).flat_map(|stats| {
             let Stats { merges, published, syncs, evictions, .. } = stats;
-            // Only sweeps evict cells, so evicted cells prove that sweeps run. Evicted buckets prove nothing, because a
-            // new key can also replace an idle bucket.
+            // Count evicted cells, because only the background sweep evicts them. Buckets can also be evicted by a
+            // request.
             [("evictions", evictions.cells), ("merges", merges), ("published", published), ("syncs", syncs)]
         });
         checks.chain(background).collect::<Vec<_>>()

@@ -27,19 +27,17 @@ use peerlimit::Quota;
 
 use crate::{in_own_process, resident, wait::eventually};
 
-/// Maximum growth of memory during the test: 5 % plus 4 MB. The test compares the median of the first quarter of the
-/// samples with that of the last quarter.
+/// Allowed memory growth between the first and the last quarter of the samples (medians): 5 % plus 4 MB.
 ///
-/// Some growth is random. The allocator returns pages late, and keeps an arena for each thread. The replica logs are
-/// not equally full at each sample.
+/// The margin absorbs noise: the allocator frees pages late and keeps per-thread arenas, and the replica logs vary in
+/// size.
 ///
 /// The test still finds leaks. About one node is replaced every second, and each node takes a few megabytes. If 1 % of
 /// this memory leaked, the growth would exceed the bound within ten minutes.
 const GROWTH: f64 = 1.05;
 const GROWTH_BYTES: f64 = 4e6;
 
-/// Returns the number of panics in this process, on all threads. The test needs this number, because the runtime
-/// catches panics of tasks.
+/// Returns how many panics have occurred in this process, including task panics that tokio has caught.
 fn panics() -> usize {
     static HOOK: Once = Once::new();
     static PANICS: AtomicUsize = AtomicUsize::new(0);
@@ -65,7 +63,7 @@ fn soak(length: Duration, seed: u64) {
     let (fleet, load) = (Fleet::start(), Load::default());
     let (churning, flooding, loading) = (AtomicBool::new(true), AtomicBool::new(true), AtomicBool::new(true));
     thread::scope(|threads| {
-        // If this thread panics, `thread::scope` still waits for the other threads. So stop them too.
+        // Stop the other threads if this one panics. Otherwise `thread::scope` would wait for them forever.
         let _stop = StopOnDrop([&churning, &flooding, &loading]);
         let churn = threads.spawn(|| fleet.churn(&churning, seed));
         threads.spawn(|| load.offer(&fleet, &flooding, &loading, seed));
@@ -76,14 +74,14 @@ fn soak(length: Duration, seed: u64) {
         flooding.store(false, Ordering::Relaxed);
         println!("{replaced} nodes replaced; {load}");
         check_membership(&fleet);
-        // The steady load continues during this check, so the nodes still keep the cells of the steady keys.
+        // The steady load is still running, so its keys are expected to survive the cleanup.
         check_cleanup(&fleet);
     });
     check_updates(&fleet);
     assert_eq!(panics(), panics_before, "a task or thread panicked");
 }
 
-/// Clears these flags when it is dropped. The threads that check the flags then stop.
+/// A guard that stops the worker threads on drop, by clearing their flags.
 struct StopOnDrop<'a, const N: usize>([&'a AtomicBool; N]);
 
 impl<const N: usize> Drop for StopOnDrop<'_, N> {
@@ -92,8 +90,8 @@ impl<const N: usize> Drop for StopOnDrop<'_, N> {
     }
 }
 
-/// Returns the resident memory, measured once a second for `length`. Omits the first fifth of this time. Also checks
-/// that the nodes admit requests of the steady load all the time.
+/// Samples resident memory once a second, skipping the first fifth of the run as warm-up. Also checks that the nodes
+/// keep admitting requests.
 fn sample_memory(load: &Load, length: Duration) -> Vec<f64> {
     let begin = Instant::now();
     let mut samples = Vec::new();
@@ -129,7 +127,7 @@ fn check_membership(fleet: &Fleet) {
     let nodes = fleet.nodes();
     let mut running: Vec<_> = nodes.iter().map(|node| node.local_addr().expect("on the network")).collect();
     running.sort_unstable();
-    eventually("the running nodes see exactly each other", || {
+    eventually("every member list matches the running nodes", || {
         nodes.iter().all(|node| {
             let mut members: Vec<_> = node.members().into_iter().map(|member| member.addr).collect();
             members.sort_unstable();
@@ -155,7 +153,7 @@ fn check_cleanup(fleet: &Fleet) {
 /// Checks that the admissions of each node reach all other nodes.
 fn check_updates(fleet: &Fleet) {
     let nodes = fleet.nodes();
-    // The quota is so slow that no permit returns during the check.
+    // The quota is so slow that no permit is refilled during the check.
     let scopes: Vec<_> = nodes.iter().map(|node| node.scope("slow", Quota::per_day(100))).collect();
     for (index, scope) in scopes.iter().enumerate() {
         assert!(scope.check_n(format!("slow:{index}"), 60).allowed);

@@ -31,9 +31,9 @@ fn requests_for_a_spent_key_cause_no_datagrams() {
     let mut nodes = cluster(3, &["--rate", "10/d", "--exact", "15s"]);
     let spent = nodes[0].ask("check spent 10");
     assert!(spent.starts_with("check spent allowed=true remaining=0 "), "{spent:?}");
-    // The nodes always exchange a few datagrams for gossip. Until all nodes know that the key is spent, they also send
-    // requests to its owner.
-    eventually("500 requests cause less than one datagram", || {
+    // Some datagrams are expected, because gossip never stops. Retry, because nodes keep asking the key's owner until
+    // they learn that its bucket is empty.
+    eventually("nodes send less than one datagram per 500 requests", || {
         let datagrams =
             |nodes: &mut [Node]| nodes.iter_mut().map(|node| node.number("stats", "frames_out")).sum::<u64>();
         let before = datagrams(&mut nodes);
@@ -55,7 +55,7 @@ fn owner(nodes: &mut [Node], key: &str) -> usize {
         nodes[0].ask(&format!("peek {key}"));
     }
     let after = received(nodes);
-    // For each `peek`, the first node sends a message to the key's owner, unless it is the owner itself.
+    // Each `peek` is forwarded to the key's owner. If no peer received those messages, node 0 is the owner.
     (1..nodes.len()).find(|index| after[*index] - before[*index] > REQUESTS / 2).unwrap_or(0)
 }
 
@@ -70,14 +70,13 @@ fn other_nodes_take_over_when_the_owner_is_killed() {
     eventually("half of the permits are spent", || owner.number("peek hot", "remaining") <= BURST / 2);
     drop(owner);
     let mut admitted: u64 = nodes.iter().map(|node| node.offered().admitted()).sum();
-    println!("{admitted} of {BURST} permits admitted during the load in which the owner was killed");
+    println!("{admitted} of {BURST} permits admitted in the first round, when the owner was killed");
     eventually("the other nodes have spent the remaining permits", || {
         admitted += offer(&mut nodes, "hot", 1_000, 0.2).admitted();
         nodes[0].number("peek hot", "remaining") == 0
     });
     println!("{admitted} of {BURST} permits admitted in total");
-    // The total may be below the burst, because a few answers of the killed owner were lost. The total may also be
-    // above the burst, because the other nodes do not know of the owner's last admissions. With two peers, the owner
-    // publishes its admissions once they exceed a quarter of the permits left in the bucket.
+    // The crash makes the total inexact. Lost replies waste permits, and admissions that the owner had not published
+    // yet are granted again. With two peers, the owner leaves at most a quarter of the bucket unpublished.
     assert!((BURST * 9 / 10..=BURST * 5 / 4).contains(&admitted), "admitted {admitted} of {BURST} permits");
 }

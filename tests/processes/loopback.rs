@@ -8,16 +8,14 @@ use crate::node_process::{Load, Node, eventually};
 
 const RATE: f64 = 100.0;
 const BURST: f64 = 50.0;
-/// Requests per second to all nodes together. This is ten times the quota, so even a central bucket would always be
-/// empty.
+/// Total requests per second across all nodes: ten times the quota, which keeps the bucket empty.
 const OFFERED: u32 = 1000;
 
 fn load_seconds() -> f64 {
     env::var("PEERLIMIT_LOAD_SECONDS").map_or(10.0, |text| text.parse().expect("PEERLIMIT_LOAD_SECONDS is a number"))
 }
 
-/// Starts `count` nodes, and waits until all of them are ready. Each node after the first one gets the address of the
-/// first node.
+/// Starts `count` nodes that join through the first one, and waits until all are ready.
 pub(crate) fn cluster(count: usize, settings: &[&str]) -> Vec<Node> {
     let settings = [settings, &["--discover-interval", "500ms"]].concat();
     let mut nodes = vec![Node::start(&settings)];
@@ -40,8 +38,8 @@ fn shares_a_hot_key(count: u32) {
     let mut load = Load::default();
     nodes.iter().for_each(|node| load.add(node.offered()));
     load.assert_like_one_bucket(&format!("{count} processes"), RATE, BURST, 0.01);
-    // `Node::excess` must be almost 0. Permits that were admitted too early are not excess: the nodes make up for them
-    // by refusing as many later requests.
+    // The nodes should report almost no excess admissions. A brief overshoot does not count, because they make up for
+    // it by refusing later requests.
     let counted: Vec<_> = nodes.iter_mut().map(Node::excess).collect();
     let most = 0.01 * load.admitted() as f64 + load.unnoticed();
     assert!(counted.iter().all(|count| *count as f64 <= most), "the nodes count an excess of {counted:?}");

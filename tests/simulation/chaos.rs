@@ -29,7 +29,7 @@ fn quota_holds_at_thirty_percent_loss() {
         link: Link::LAN.with_loss(0.3),
         check: |outcome| {
             let ratio = outcome.tally().ratio();
-            assert!((0.98..=1.02).contains(&ratio), "seed {}: {ratio} of a central bucket", outcome.seed);
+            assert!((0.98..=1.02).contains(&ratio), "seed {}: admitted / central = {ratio}", outcome.seed);
         },
         ..Scenario::new("quota_holds_at_thirty_percent_loss", 10, 60)
     }
@@ -47,8 +47,8 @@ fn old_runs_are_forgotten_even_if_their_keys_stay_in_use() {
             no_wrong_refusals(outcome);
             for node in 0..4 {
                 let stats = outcome.cluster.engine(node).stats();
-                // Every 2 s, a node crashes and starts again as a new run. The nodes remember the old run for 30 s
-                // (`key_ttl`), and then until the next sweep.
+                // Each restart, one every 2 s, leaves an old run id behind. Nodes forget that id at the first sweep
+                // after 30 s (`key_ttl`).
                 assert!(stats.runs <= 4 + 25, "seed {}: node {node} remembers {} runs", outcome.seed, stats.runs);
             }
         },
@@ -63,19 +63,18 @@ fn old_runs_are_forgotten_even_if_their_keys_stay_in_use() {
 }
 
 #[test]
-fn key_recovers_quickly_after_a_member_sent_false_deltas() {
+fn key_recovers_quickly_after_forged_updates() {
     let mut scenario = Scenario {
         check: |outcome| {
             let seed = outcome.seed;
             membership_is_complete(outcome);
             assert_eq!(outcome.refused("victim", 2..20), 0, "seed {seed}: before the false deltas");
             assert!(outcome.refused("victim", 20..40) > 0, "seed {seed}: the false deltas had no effect");
-            // At 39.5 s, the last false report of admitted permits puts the bucket as far into debt as possible. The
-            // bucket then needs 1 s to become full again.
+            // The last forged update arrives at 39.5 s. Even from its maximum debt, the bucket refills within 1 s.
             assert_eq!(outcome.refused("victim", 41..60), 0, "seed {seed}: after the false deltas");
-            assert_eq!(outcome.refused("other", 0..60), 0, "seed {seed}: the key without false deltas");
+            assert_eq!(outcome.refused("other", 0..60), 0, "seed {seed}: an unrelated key was refused");
         },
-        ..Scenario::new("key_recovers_quickly_after_a_member_sent_false_deltas", 5, 60)
+        ..Scenario::new("key_recovers_quickly_after_forged_updates", 5, 60)
     }
     .load(Load::even("victim", 40.0, 2, 60))
     .load(Load::even("other", 40.0, 2, 60));
@@ -91,7 +90,7 @@ fn stalling_member_does_not_disturb_the_others() {
         check: |outcome| {
             membership_is_complete(outcome);
             let ratio = outcome.tally().ratio();
-            assert!((0.98..=1.02).contains(&ratio), "seed {}: {ratio} of a central bucket", outcome.seed);
+            assert!((0.98..=1.02).contains(&ratio), "seed {}: admitted / central = {ratio}", outcome.seed);
         },
         ..Scenario::new("stalling_member_does_not_disturb_the_others", 5, 60)
     }

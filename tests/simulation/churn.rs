@@ -102,8 +102,8 @@ fn rolling_deploy_without_traffic_does_not_refill_buckets() {
         quota: Quota::per_hour(10),
         first: 0..3,
         tune: |config| {
-            // The key's bucket takes longer than `key_ttl` to refill. Nodes must keep the key's cells until the bucket
-            // is full.
+            // The TTL is deliberately shorter than the refill time: nodes must not forget a key until its bucket is
+            // full.
             config.key_ttl = Duration::from_secs(60);
         },
         check: |outcome| {

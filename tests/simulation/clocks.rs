@@ -48,7 +48,7 @@ fn resumed_process_admits_at_most_one_extra_burst() {
             membership_is_complete(outcome);
             // The resumed node starts with a full bucket, because it does not know what the other nodes admitted.
             let excess = outcome.tally().excess;
-            assert!(excess <= 1.2, "seed {}: {excess} bursts above the envelope", outcome.seed);
+            assert!(excess <= 1.2, "seed {}: quota exceeded by {excess} times the burst", outcome.seed);
         },
         ..Scenario::new("resumed_process_admits_at_most_one_extra_burst", 5, 60)
     }
@@ -92,7 +92,7 @@ fn clock_jump_admits_at_most_one_extra_burst() {
         check: |outcome| {
             membership_is_complete(outcome);
             let excess = outcome.tally().excess;
-            assert!(excess <= 1.2, "seed {}: {excess} bursts above the envelope", outcome.seed);
+            assert!(excess <= 1.2, "seed {}: quota exceeded by {excess} times the burst", outcome.seed);
         },
         ..Scenario::new("clock_jump_admits_at_most_one_extra_burst", 5, 60)
     }
@@ -101,8 +101,8 @@ fn clock_jump_admits_at_most_one_extra_burst() {
     play_long(&scenario);
 }
 
-/// If the system time is set back, `node::clock` stands still until the system time has caught up. So this test simply
-/// stops the node's clock.
+/// When the system's monotonic clock jumps back, a real node pauses its own clock (see `node::clock`). This test
+/// simulates that pause.
 #[test]
 fn clock_set_back_briefly_causes_no_wrong_refusals() {
     let scenario = Scenario {

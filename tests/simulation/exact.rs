@@ -1,5 +1,5 @@
-//! Tests of exact scopes, in which one node decides on all requests for a key. Most tests compare an exact scope with
-//! one central bucket, and with a local scope that gets the same requests in the same run.
+//! Tests of exact scopes, in which one node decides all requests for a key. For comparison, most tests send the same
+//! requests to a central bucket and to a local scope.
 
 use std::{collections::BTreeMap, fmt, sync::Mutex, time::Duration};
 
@@ -19,8 +19,7 @@ use crate::{
 
 /// Default number of seeds for each scenario. `PEERLIMIT_SEEDS` overrides it.
 const SEEDS: u64 = 1;
-/// Greatest error in the speed of a node's clock, as a fraction. The buckets of an owner refill faster or slower by the
-/// same fraction.
+/// Maximum clock drift of a node: 50 ppm. Drift changes the refill rate, so the tests must allow for it.
 const DRIFT: f64 = 50e-6;
 
 /// The result of one run, or the worst results of several runs.
@@ -32,10 +31,10 @@ struct Figures {
     above_local: f64,
     /// Permits admitted by the exact scope, divided by those admitted by the central bucket.
     ratio: f64,
-    /// Requests that the exact scope refused, but the central bucket admitted. Under overload, this number is not 0,
-    /// because the exact scope and the central bucket may admit different requests.
+    /// Requests that the exact scope refused but the central bucket admitted. Some are expected under overload, because
+    /// the two may give the available permits to different requests.
     refused_wrongly: u64,
-    /// The busiest node's fraction of all admitted permits.
+    /// The fraction of all admissions that happened on the busiest node.
     share: f64,
     /// Number of requests sent to owners, divided by the number of admitted requests.
     asked: f64,
@@ -64,8 +63,8 @@ impl fmt::Display for Figures {
     }
 }
 
-/// Runs a scenario. The node that receives a request checks it against both a local scope and an exact scope. Between
-/// the two checks, `act` can change the cluster.
+/// Runs a scenario, sending each request first to a local scope and then to an exact scope. The callback `act` runs in
+/// between, for example to crash a node.
 fn run(scenario: &Scenario, waiting: Waiting, seed: u64, mut act: impl FnMut(&mut Cluster)) -> Figures {
     // Run for one more second, so that the last requests are answered.
     let scenario = Scenario { duration: scenario.duration + Duration::from_secs(1), ..scenario.clone() };
@@ -90,7 +89,7 @@ fn run(scenario: &Scenario, waiting: Waiting, seed: u64, mut act: impl FnMut(&mu
     oracles.values().for_each(|oracle| exact.add(&oracle.tally));
     let local = outcome.total();
     let undecided = &outcome.cluster.pending;
-    assert!(undecided.is_empty(), "seed {seed}: requests of running nodes are undecided: {undecided:?}");
+    assert!(undecided.is_empty(), "seed {seed}: some requests never got a decision: {undecided:?}");
     let admitted = exact.admitted.max(1) as f64;
     let burst = scenario.quota.burst_size() as f64;
     Figures {
@@ -104,8 +103,7 @@ fn run(scenario: &Scenario, waiting: Waiting, seed: u64, mut act: impl FnMut(&mu
     }
 }
 
-/// Returns how long nodes wait for the answer of an owner, and what they do after this timeout. The timeout is much
-/// longer than a round trip.
+/// Returns the settings for requests to a key's owner, with a timeout much longer than a round trip.
 fn waiting(scenario: &Scenario, refuses: bool) -> Waiting {
     Waiting { timeout: (scenario.link.delay * 15).max(Duration::from_millis(50)), refuses }
 }
@@ -135,8 +133,7 @@ fn exact_scopes_never_exceed_the_quota() {
     let fast = Scenario { name: "ten_nodes_100x_over_at_0.1_ms", ..named("ten_nodes_100x_over").scenario.on(fast) };
     for scenario in targets().into_iter().map(|target| target.scenario).chain([fast]) {
         let is_lossy = scenario.link.loss > 0.0;
-        // In scenarios whose name starts with `ten_nodes`, ten nodes get equal loads. So each node should admit about
-        // 10 % of the permits. The test fails if a node admits more than 30 % of them.
+        // Check fairness: ten equally loaded nodes should each get about 10 % of the permits, and none more than 30 %.
         let most = if scenario.name.starts_with("ten_nodes") { 0.30 } else { 1.0 };
         play(
             "exact_scopes_never_exceed_the_quota",
@@ -153,7 +150,7 @@ fn churn(name: &'static str, rate: f64) -> Scenario {
     Scenario::new(name, 20, 30).load(Load::even("key", rate, 5, 30))
 }
 
-/// Replaces ten nodes by ten others, one after the other.
+/// Replaces all ten nodes, one by one.
 fn rolling_deploy(rate: f64) -> Scenario {
     let mut scenario = Scenario { first: 0..10, ..churn("rolling deploy", rate) };
     for node in 0..10 {
@@ -183,8 +180,8 @@ fn kill_owner(cluster: &mut Cluster) {
 }
 
 #[test]
-fn exact_scope_admits_no_more_than_local_scope_if_members_change() {
-    let name = "exact_scope_admits_no_more_than_local_scope_if_members_change";
+fn exact_scope_is_at_least_as_strict_as_local_during_churn() {
+    let name = "exact_scope_is_at_least_as_strict_as_local_during_churn";
     let check = |figures: &Figures| figures.above <= figures.above_local.max(1.0);
     play(name, &rolling_deploy(1_000.0), false, |_| {}, check);
     play(name, &many_joins(1_000.0), false, |_| {}, check);
@@ -200,13 +197,12 @@ fn member_changes_cause_no_refusals_below_the_quota() {
     play(name, &killed_owners(BELOW), false, kill_owner, check);
 }
 
-/// If datagrams are lost, nodes decide locally after a timeout. The cluster may then admit permits beyond the quota.
-/// The test prints how many.
+/// Packet loss can make an exact scope exceed its quota, because nodes decide locally when the key's owner times out.
 #[test]
-fn exact_scope_with_packet_loss_admits_no_more_than_local_scope() {
+fn exact_scope_is_at_least_as_strict_as_local_on_lossy_links() {
     let scenario = named("ten_nodes_10x_over_with_loss").scenario;
     play(
-        "exact_scope_with_packet_loss_admits_no_more_than_local_scope",
+        "exact_scope_is_at_least_as_strict_as_local_on_lossy_links",
         &scenario,
         false,
         |_| {},
@@ -246,7 +242,7 @@ fn requests_for_a_spent_key_cause_no_datagrams() {
         }
     }
     assert_eq!(cluster.requests.iter().filter(|request| request.allowed).count(), 50);
-    // The owner admits 50 requests. After that, each node sends at most one more request to the owner. Once the owner
-    // has refused it, the node refuses further requests itself.
+    // Expect the 50 admitted requests, plus at most one refused request per node. After its first refusal, a node stops
+    // asking the key's owner.
     assert!(cluster.asked <= 50 + 10, "{} requests were sent to the owner", cluster.asked);
 }

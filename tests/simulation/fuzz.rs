@@ -1,6 +1,6 @@
 //! Runs the fuzz targets on stable Rust, with random inputs that are generated from seeds.
 //!
-//! `PEERLIMIT_SEED=7` runs only the input of this seed. `PEERLIMIT_SEEDS=100000` sets the number of seeds.
+//! Set `PEERLIMIT_SEED=7` to rerun a single seed, or `PEERLIMIT_SEEDS=100000` to change the number of seeds.
 //!
 //! `cargo +nightly fuzz run engine` lets libFuzzer search for inputs instead. The search starts from the corpus that
 //! `write_corpus` writes.
@@ -18,8 +18,7 @@ use rand::{Rng, RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use crate::pair;
 
-/// Runs `target` with one input for each seed. `make` creates the input from two arguments: a random generator with
-/// this seed, and a random length below `longest`.
+/// Runs a fuzz target once per seed. `make` builds each input from a seeded RNG and a random length.
 fn with_seeds(
     default: u64,
     longest: usize,
@@ -97,8 +96,8 @@ fn write_corpus() {
     let every = (real.len() / 16).max(1);
     for (number, datagram) in real.iter().enumerate().step_by(every) {
         write("decoders", datagram);
-        // Five inputs, encoded for `Engine::run`: the datagram `real[number]`, a timeout, a new stream, a frame on this
-        // stream, and another timeout.
+        // A script for `Engine::run`: receive this datagram, advance the clock, accept a stream, receive a frame on
+        // that stream, and advance the clock again.
         let [low, high] = (number as u16).to_le_bytes();
         write("engine", &[2, low, high, 0, 0, 50, 0, 4, 29, 0, 0, 4, 3, 1, 2, 3, 0, 255, 0]);
     }

@@ -6,26 +6,26 @@
 //! limits data in flight. Each node has a window of permits for each key. While the window is full of unacknowledged
 //! permits, the node refuses requests for the key.
 //!
-//! The window starts at the node's share of the burst. The window doubles after each round trip in which no other node
-//! admitted a permit. The window returns to its initial size after a pause, or when another node admits a permit.
+//! The window starts at `burst / nodes` permits. It doubles with each round trip as long as no other node uses the key.
+//! It is reset when the node goes idle, or when another node admits a request.
 //!
-//! The benefit: the guard reduces the permits above the envelope from 3.3 to 0.4 times the burst. This was measured
-//! with a network delay of 20 ms and a load of 100 times the quota. A single busy node still admits as many requests in
-//! its first second as without the guard.
+//! The benefit: overshoot of the quota drops from 3.3 to 0.4 times the burst. This was measured with a network delay of
+//! 20 ms and a load of 100 times the quota. If only one node is busy, the guard does not slow it down, even in the
+//! first second.
 //!
 //! The cost: the guard refuses requests below the quota. Assume that the burst is 50, and that a client sends 40
 //! requests back to back. The node needs one round trip to learn that no other node spends permits. Until then, it
 //! refuses 35 of the 40 requests. With a network delay of 1 ms, the guard refuses 5 requests, and reduces the excess by
 //! only 5 % of the burst.
 //!
-//! Variants of the guard cost less, but also have less benefit. One variant refuses requests only while less than half
-//! of the burst is left. Another variant starts with a window of half of the burst. Both variants still refuse a third
-//! of the 40 requests, and remove at most a quarter of the excess. The last variant keeps the window during pauses. It
-//! adapts to such a client, but only until another node admits a few permits between the client's bursts.
+//! Milder variants do not solve the problem. One acts only once the bucket is half empty; another starts with a window
+//! of half the burst. Both still refuse a third of the 40 requests, and remove at most a quarter of the overshoot. A
+//! third variant does not reset the window when idle. That helps a bursty client, but only while no other node uses the
+//! key.
 //!
 //! The library must not refuse requests below the quota, so it accepts the excess on slow networks instead.
 //!
-//! The model favours the guard: one peer acknowledges for all peers, and no message is lost.
+//! The model is optimistic: it loses no messages, and waits for only one peer's acknowledgement.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -43,20 +43,20 @@ use crate::sim::{
 const FROM: u64 = 5;
 const UNTIL: u64 = 20;
 const SEEDS: u64 = 20;
-/// Time from the admission of a permit to the push that informs the peers, in milliseconds.
+/// Delay between admitting a request and sending the update to the peers, in milliseconds.
 const PUSH: std::ops::Range<f64> = 1.0..5.0;
 
 /// A variant of the guard.
 #[derive(Clone, Copy)]
 struct Rule {
     name: &'static str,
-    /// Initial window: how many permits a node may admit before its peers acknowledge them, as a fraction of the burst.
+    /// Initial limit on a node's unacknowledged permits, as a fraction of the burst.
     first: f64,
     /// Whether a window grows.
     grows: bool,
-    /// The guard refuses requests only while the node's bucket contains less than this fraction of the burst.
+    /// The guard is active only below this fill level: 0.5 means that the bucket is less than half full.
     below: f64,
-    /// After more than this number of round trips without an admission, a node's window returns to its initial size.
+    /// Idle time after which a node's window is reset, measured in round trips.
     idle: f64,
 }
 
@@ -73,20 +73,18 @@ const RULES: [Rule; 6] = {
     ]
 };
 const NODES: usize = 10;
-/// The fraction of the burst that each node gets if all nodes share the burst equally.
+/// Each node's equal share of the burst, as a fraction.
 const SHARE: f64 = 1.0 / NODES as f64;
 
 /// The window of one node.
 #[derive(Default)]
 struct Window {
     size: f64,
-    /// The time at which each unacknowledged permit will be acknowledged. Drawn at random when the permit is admitted.
+    /// When each outstanding acknowledgement will arrive.
     unacked: BTreeSet<Duration>,
-    /// When the current round trip ends; `None` if none is running. A round trip starts when a permit is admitted, and
-    /// ends when this permit is acknowledged.
+    /// When the current round trip (from an admission to its acknowledgement) ends. `None` between round trips.
     round_ends: Option<Duration>,
-    /// Whether another node recently admitted a request. Peers report this when they acknowledge this node's permits.
-    /// Reset at the start of each round trip (see `round_ends`).
+    /// Whether an acknowledgement in the current round trip showed that another node is also using the key.
     others_admitted: bool,
     /// Time of the last admission.
     last: Duration,
@@ -140,7 +138,7 @@ impl Guard {
         true
     }
 
-    /// Processes the acknowledgements that `node` has received by the time `now`.
+    /// Processes the acknowledgements that have reached the node so far.
     fn acknowledge(&mut self, node: usize, now: Duration) {
         let window = &mut self.windows[node];
         while let Some(at) = window.unacked.first().copied().filter(|at| *at <= now) {

@@ -10,23 +10,20 @@ use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus, seq::index::sample};
 
 use crate::sim::{cluster::Cluster, network::Link, play_seeds};
 
-/// A quota so slow that no permit returns during a test.
+/// A quota so slow that no permit is refilled during a test.
 const QUOTA: Quota = Quota::every(Quota::MAX_INTERVAL).burst(100);
 const KEYS: usize = 8;
 
-/// Gives the node a name as long as that of a Kubernetes pod. With shorter names, more members would fit into a
-/// datagram than in practice.
+/// Gives the node a long name, like a Kubernetes pod's, so that datagrams hold a realistic number of members.
 fn named_like_a_pod(config: &mut EngineConfig) {
     let name = format!("payments-api-7c9d8b6f5d-{:0>9}", config.name.as_str());
     config.name = NodeName::try_from(name).expect("short enough");
 }
 
-/// Starts a newcomer in a cluster of up to 99 nodes. Discovery finds one to three of these nodes. Returns how long the
-/// newcomer took to become ready.
+/// Adds a node to a cluster of up to 99 nodes, and returns how long the new node took to become ready.
 ///
-/// Once the newcomer has been ready for `settling_time`, it must know all running members. It must also know every
-/// spent permit that was known to the member through which it joined. With `crash`, one member crashes just before the
-/// newcomer starts.
+/// Then waits for `settling_time`, and checks that the new node has caught up. It must know all running members, and
+/// all admissions that its seed node knew of. If `crash` is set, one member crashes just before the join.
 fn join(seed: u64, trace: bool, link: Link, settling_time: Duration, crash: bool) -> Duration {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(!seed);
     let nodes = rng.random_range(if crash { 4 } else { 2 }..=100);
@@ -40,8 +37,7 @@ fn join(seed: u64, trace: bool, link: Link, settling_time: Duration, crash: bool
     cluster.run_for(Duration::from_secs(5));
     cluster.trace = trace;
 
-    // When the newcomer starts, the nodes have published only some of these permits. The other permits still wait for
-    // the next flush.
+    // Spend permits right up to the join, so that some are still unpublished when the new node starts.
     let keys: Vec<_> = (0..KEYS).map(|key| cluster.digest(&key.to_string())).collect();
     for _ in 0..400 {
         assert!(cluster.check(rng.random_range(0..newcomer), keys[rng.random_range(0..KEYS)]));
@@ -53,7 +49,7 @@ fn join(seed: u64, trace: bool, link: Link, settling_time: Duration, crash: bool
     }
     cluster.start(newcomer);
     let started = cluster.now;
-    // For each point in time: how many permits of each key remained at each node.
+    // Snapshots of the remaining permits, indexed by time, node and key.
     let mut known: BTreeMap<Duration, Vec<Vec<u64>>> = BTreeMap::new();
     while !cluster.serving().contains(&newcomer) {
         let left = |node| keys.iter().map(|key| cluster.remaining(node, *key)).collect();
@@ -77,7 +73,7 @@ fn join(seed: u64, trace: bool, link: Link, settling_time: Duration, crash: bool
         let here = cluster.remaining(newcomer, *key);
         assert!(
             here <= *left,
-            "seed {seed}: the newcomer has {here} permits left, but node {host} of {nodes} had only {left}"
+            "seed {seed}: new node has {here} permits left, but node {host} had only {left} ({nodes} nodes)"
         );
     }
     took

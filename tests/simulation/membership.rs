@@ -1,5 +1,4 @@
-//! Tests of membership: after joins, restarts and partitions, the nodes must soon see each other, and must not lose
-//! members later.
+//! Tests that membership converges quickly after joins, restarts and partitions, and then stays stable.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -22,7 +21,7 @@ const QUOTA: Quota = Quota::per_second(100).burst(50);
 const SLOW: Quota = Quota::every(Duration::from_secs(30 * 60)).burst(100_000);
 const SECS: fn(u64) -> Duration = Duration::from_secs;
 
-/// Returns a cluster of `nodes` nodes. The first `started` nodes are running, and see each other.
+/// Creates a cluster, starts some or all of its nodes, and waits until they see each other.
 fn cluster(seed: u64, trace: bool, nodes: usize, started: usize, tune: fn(&mut EngineConfig)) -> Cluster {
     let mut cluster = Cluster::new(seed, nodes, QUOTA, Link::LAN, tune);
     cluster.trace = trace;
@@ -33,7 +32,7 @@ fn cluster(seed: u64, trace: bool, nodes: usize, started: usize, tune: fn(&mut E
     cluster
 }
 
-/// Runs the simulation for `time`. Checks every 100 ms that no node lists two members at one address.
+/// Advances the simulation, checking every 100 ms that no node lists two members with the same address.
 fn run_and_check_addresses(cluster: &mut Cluster, time: Duration) {
     let end = cluster.now + time;
     while cluster.now < end {
@@ -46,8 +45,7 @@ fn run_and_check_addresses(cluster: &mut Cluster, time: Duration) {
     }
 }
 
-/// Partitions the cluster into `parts` for `time`. Returns the time from the end of the partition until all nodes see
-/// each other.
+/// Partitions the cluster temporarily. Returns how long the nodes take to find each other once the partition ends.
 fn time_to_heal(cluster: &mut Cluster, parts: &[&[usize]], time: Duration) -> Duration {
     let (from, until) = (cluster.now, cluster.now + time);
     let pairs = (0..parts.len()).flat_map(|a| (a + 1..parts.len()).map(move |b| (a, b)));
@@ -57,7 +55,7 @@ fn time_to_heal(cluster: &mut Cluster, parts: &[&[usize]], time: Duration) -> Du
     // After a minute, every node has noticed which members it cannot reach.
     if time >= SECS(60) {
         for part in parts {
-            assert!(cluster.see_each_other(part), "the nodes {part:?} do not see exactly each other after {time:?}");
+            assert!(cluster.see_each_other(part), "nodes {part:?} have wrong member lists after {time:?}");
         }
     }
     cluster.run_until_true("all nodes see each other again", SECS(30), Cluster::all_see_all)
@@ -75,7 +73,7 @@ fn members_find_each_other_soon_after_any_partition() {
             let mut cluster = cluster(seed, trace, 6, 6, |_| {});
             for time in [2, 10, 120] {
                 let took = time_to_heal(&mut cluster, parts, SECS(time));
-                assert!(took <= SECS(5), "{took:?} after a partition into {parts:?} for {time} s");
+                assert!(took <= SECS(5), "healing took {took:?} after a {time} s partition into {parts:?}");
                 cluster.run_for(SECS(5));
             }
         }
@@ -89,14 +87,14 @@ fn long_partition_heals_at_the_next_discovery() {
             let mut cluster = cluster(seed, trace, 6, 6, |config| config.forget_after = SECS(30));
             let took = time_to_heal(&mut cluster, parts, SECS(120));
             // The simulated discovery reports all addresses every ten seconds.
-            assert!(took <= SECS(12), "{took:?} after a partition into {parts:?}");
+            assert!(took <= SECS(12), "healing took {took:?} after a partition into {parts:?}");
         }
     });
 }
 
 #[test]
-fn simultaneous_newcomers_are_ready_only_with_full_state() {
-    play_seeds("simultaneous_newcomers_are_ready_only_with_full_state", 20, |seed, trace| {
+fn nodes_joining_together_sync_before_reporting_ready() {
+    play_seeds("nodes_joining_together_sync_before_reporting_ready", 20, |seed, trace| {
         for (old, new) in [(1, 1), (2, 10), (5, 5)] {
             let mut cluster = cluster(seed, trace, old + new, old, |_| {});
             cluster.add_scope("slow", SLOW);
@@ -138,11 +136,10 @@ fn new_cluster_is_ready_within_a_second() {
 #[test]
 fn restarted_node_is_immediately_a_member_again() {
     play_seeds("restarted_node_is_immediately_a_member_again", 20, |seed, trace| {
-        // All nodes have the same name. This must not matter, because names need not be unique.
+        // Give all nodes the same name, to check that names need not be unique.
         let mut cluster = cluster(seed, trace, 5, 5, |config| config.name = NodeName::default());
-        // `pause` is the time from the end of a node to its restart. After a short pause, the other nodes still
-        // consider the node alive. After longer pauses, they consider it suspected or down. Each pause is tested twice:
-        // after a crash, and after a leave message.
+        // Vary the downtime, so that the node restarts while its peers consider it alive, suspected or down. Test each
+        // downtime after both a crash and a graceful shutdown.
         for (round, pause) in [0.0, 0.05, 1.0, 2.5, 4.0, 15.0, 90.0].into_iter().enumerate() {
             for leaves in [false, true] {
                 let node = round % 5;
@@ -204,8 +201,8 @@ fn nodes_see_each_other_soon_after_all_have_restarted() {
 }
 
 #[test]
-fn one_way_cut_neither_stops_updates_nor_removes_members() {
-    play_seeds("one_way_cut_neither_stops_updates_nor_removes_members", 10, |seed, trace| {
+fn updates_and_membership_survive_a_one_way_link_failure() {
+    play_seeds("updates_and_membership_survive_a_one_way_link_failure", 10, |seed, trace| {
         let mut cluster = cluster(seed, trace, 5, 5, |_| {});
         cluster.add_scope("slow", SLOW);
         let lost = cluster.members_lost;
@@ -222,7 +219,7 @@ fn one_way_cut_neither_stops_updates_nor_removes_members() {
             cluster.run_for(SECS(20));
         }
         let lost = cluster.members_lost - lost;
-        assert_eq!(lost, 0, "members were lost in ten minutes; updates took {longest:?} at most");
+        assert_eq!(lost, 0, "members were declared down; the slowest update took {longest:?}");
         assert!(cluster.all_see_all());
     });
 }
@@ -238,8 +235,8 @@ fn cluster_by_address_and_age(config: &mut EngineConfig) {
 #[test]
 fn clusters_stay_separate_if_an_address_moves_between_them() {
     play_seeds("clusters_stay_separate_if_an_address_moves_between_them", 20, |seed, trace| {
-        // Number of seconds from the crash of node 2 to the start of another process at the same address. Depending on
-        // this pause, the former peers of node 2 consider it alive, suspected or down.
+        // Vary the downtime of node 2 (in seconds), so that its address is reused while its old peers consider it
+        // alive, suspected or down.
         for pause in [0, 3, 30] {
             let mut cluster = cluster(seed, trace, 6, 4, cluster_by_address_and_age);
             cluster.run_until(SECS(70));
@@ -263,7 +260,7 @@ fn clusters_stay_separate_if_an_address_moves_between_them() {
             cluster.run_for(SECS(60));
             assert!(
                 cluster.see_each_other(&[0, 1, 3]) && cluster.see_each_other(&[2, 4, 5]),
-                "a node sees members of the other cluster, or misses one of its own"
+                "a node's member list does not match the cluster that it belongs to"
             );
             for (nodes, spent) in [([0, 1, 3], 10), ([2, 4, 5], 1_100)] {
                 for node in nodes {
@@ -277,8 +274,8 @@ fn clusters_stay_separate_if_an_address_moves_between_them() {
     });
 }
 
-/// Three nodes leave, one after the other, while every running node gets requests. Checks that the remaining nodes soon
-/// notice each departure, and that they know of every admitted permit.
+/// Shuts down three nodes in turn, under load. The remaining nodes must notice each departure quickly, and must not
+/// miss any admission.
 fn leave_under_load(seed: u64, trace: bool, link: Link) {
     let mut cluster = cluster(seed, trace, 5, 5, |_| {});
     cluster.link = link;
@@ -302,7 +299,7 @@ fn leave_under_load(seed: u64, trace: bool, link: Link) {
         }
         let removed = removed.expect("the others noticed that it left");
         assert!(removed <= SECS(2), "node {leaver} was still a member {removed:?} after it left");
-        // Continue without load, so that a few exchanges can bring all nodes in sync.
+        // Pause the load, so that anti-entropy can bring all nodes in sync.
         cluster.run_for(SECS(3));
         for node in cluster.running_nodes() {
             let (known, drops) =

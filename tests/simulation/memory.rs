@@ -1,4 +1,4 @@
-//! Memory of a whole cluster during a flood of keys: buckets, cells, and all other state of the engines.
+//! Tests that a cluster stays within its memory limit during a flood of keys.
 
 use std::time::Duration;
 
@@ -12,14 +12,13 @@ const NODES: usize = 10;
 const MIB: usize = 1 << 20;
 const STEP: Duration = Duration::from_millis(10);
 
-/// Starts ten nodes with a memory limit of `MEMORY` MiB each, and sends requests for many random keys to every node.
-/// All nodes together must never allocate more than ten times this limit. Messages in transit count as well.
+/// Floods ten nodes with random keys. Their peak memory, including messages in transit, must average at most `MEMORY`
+/// MiB per node.
 fn flood<const MEMORY: usize>() {
     let tune = |config: &mut EngineConfig| config.limits = EngineConfig::limits_in(MEMORY * MIB);
     // Twice as many keys as fit into a table.
     let keys = 2 * EngineConfig::limits_in(MEMORY * MIB).max_keys;
-    // The flood uses 10,000 new keys per second. This is slightly less than a node can publish: with nine peers, about
-    // 11,000 keys per second.
+    // 10,000 new keys per second: just under the roughly 11,000 that a node can publish to nine peers.
     let keys_per_step = 100;
     let mut full = true;
     let allocated = measure(|| {
@@ -46,7 +45,7 @@ fn flood<const MEMORY: usize>() {
     });
     let each = allocated.bytes_max as f64 / NODES as f64 / MIB as f64;
     println!("at most {each:.1} MiB per node");
-    assert!(full, "the keys fit into the tables");
+    assert!(full, "the flood was too small to fill the tables");
     assert!(each <= MEMORY as f64, "{each:.1} MiB per node, but only {MEMORY} are allowed");
 }
 

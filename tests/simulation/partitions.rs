@@ -34,10 +34,9 @@ fn each_side_of_a_partition_admits_one_quota() {
         check: |outcome| {
             membership_is_complete(outcome);
             let during = outcome.admitted("key", 20..80);
-            assert!(during <= 2 * 6000 + 2 * 50, "seed {}: {during} in 60 s", outcome.seed);
-            // Within about three seconds after the end of the partition, the members find each other. One refill time
-            // later, they share one quota again. The test counts admissions over five seconds, because the count of a
-            // single second varies by a few permits.
+            assert!(during <= 2 * 6000 + 2 * 50, "seed {}: {during} admitted in 60 s", outcome.seed);
+            // The members reconnect about three seconds after the partition ends, and share one quota again half a
+            // second (the refill time) later. Count over five seconds, because per-second counts vary by a few permits.
             for second in 84..115 {
                 let admitted = outcome.admitted("key", second..second + 5);
                 assert!((490..=510).contains(&admitted), "seed {}: {admitted} in 5 s from {second} s", outcome.seed);
@@ -49,7 +48,7 @@ fn each_side_of_a_partition_admits_one_quota() {
     play(&scenario);
 }
 
-/// Each node counts how many permits the whole cluster admitted beyond the quota. Returns the counts of all nodes.
+/// Returns each node's estimate of how many permits the cluster admitted beyond the quota.
 fn counted(outcome: &Outcome) -> Vec<u64> {
     outcome.cluster.running_nodes().into_iter().map(|node| outcome.cluster.table(node).stats().excess).collect()
 }
@@ -63,7 +62,7 @@ fn excess_admissions_during_a_partition_are_counted() {
             let too_much = (tally.admitted - tally.central) as f64;
             for count in counted(outcome) {
                 let ratio = count as f64 / too_much;
-                assert!((0.8..=1.2).contains(&ratio), "seed {seed}: {count} excess permits counted, not {too_much}");
+                assert!((0.8..=1.2).contains(&ratio), "seed {seed}: excess counter is {count}, expected {too_much}");
             }
         },
         ..Scenario::new("excess_admissions_during_a_partition_are_counted", 3, 60)
@@ -78,7 +77,7 @@ fn excess_over_the_quota_is_near_zero_without_a_partition() {
         check: |outcome| {
             let (seed, admitted) = (outcome.seed, outcome.tally().admitted);
             for count in counted(outcome) {
-                assert!(count * 100 <= admitted, "seed {seed}: {count} counted, {admitted} admitted");
+                assert!(count * 100 <= admitted, "seed {seed}: {count} of {admitted} admissions counted as excess");
             }
         },
         ..Scenario::new("excess_over_the_quota_is_near_zero_without_a_partition", 3, 62)
@@ -100,10 +99,10 @@ fn conservative_policy_keeps_a_split_cluster_within_the_quota() {
             membership_is_complete(outcome);
             // By second 35, each node has declared all unreachable members down.
             let during = outcome.admitted("key", 35..80);
-            assert!(during as f64 <= 1.1 * 4500.0, "seed {}: {during} in 45 s", outcome.seed);
-            assert!(during as f64 >= 0.9 * 4500.0, "seed {}: {during} in 45 s", outcome.seed);
+            assert!(during as f64 <= 1.1 * 4500.0, "seed {}: {during} admitted in 45 s", outcome.seed);
+            assert!(during as f64 >= 0.9 * 4500.0, "seed {}: {during} admitted in 45 s", outcome.seed);
             let after = outcome.admitted("key", 100..120);
-            assert!((1960..=2040).contains(&after), "seed {}: {after} in 20 s", outcome.seed);
+            assert!((1960..=2040).contains(&after), "seed {}: {after} admitted in 20 s", outcome.seed);
         },
         ..Scenario::new("conservative_policy_keeps_a_split_cluster_within_the_quota", 10, 120)
     }
@@ -117,7 +116,7 @@ fn leaving_members_do_not_shrink_the_quota() {
         tune: conservative,
         check: |outcome| {
             let after = outcome.admitted("key", 20..40);
-            assert!((1960..=2040).contains(&after), "seed {}: {after} in 20 s", outcome.seed);
+            assert!((1960..=2040).contains(&after), "seed {}: {after} admitted in 20 s", outcome.seed);
         },
         ..Scenario::new("leaving_members_do_not_shrink_the_quota", 6, 40)
     }
@@ -133,9 +132,9 @@ fn quota_share_of_crashed_members_is_eventually_reused() {
         check: |outcome| {
             // Two of the four members are missing. The other two must use only half of the quota.
             let half = outcome.admitted("key", 100..110);
-            assert!((480..=520).contains(&half), "seed {}: {half} in 10 s with half of the members", outcome.seed);
+            assert!((480..=520).contains(&half), "seed {}: {half} admitted in 10 s by half the cluster", outcome.seed);
             let whole = outcome.admitted("key", 340..350);
-            assert!((980..=1020).contains(&whole), "seed {}: {whole} in 10 s after the wait", outcome.seed);
+            assert!((980..=1020).contains(&whole), "seed {}: {whole} admitted in 10 s, expected 1000", outcome.seed);
         },
         ..Scenario::new("quota_share_of_crashed_members_is_eventually_reused", 4, 350)
     }
@@ -147,14 +146,14 @@ fn quota_share_of_crashed_members_is_eventually_reused() {
 }
 
 #[test]
-fn one_way_cut_does_not_split_the_cluster() {
+fn one_way_link_failure_does_not_split_the_cluster() {
     let scenario = Scenario {
         cuts: vec![Cut { one_way: true, ..Cut::between(10, 70, [0], [1]) }],
         check: |outcome| {
             no_wrong_refusals(outcome);
             membership_is_complete(outcome);
         },
-        ..Scenario::new("one_way_cut_does_not_split_the_cluster", 5, 90)
+        ..Scenario::new("one_way_link_failure_does_not_split_the_cluster", 5, 90)
     }
     .load(Load::even("key", BELOW, 2, 90));
     play(&scenario);
@@ -176,7 +175,7 @@ fn partition_heals_even_after_members_are_forgotten() {
 }
 
 #[test]
-fn cluster_is_whole_again_after_a_link_flapped() {
+fn membership_recovers_after_a_flapping_link() {
     let flap = |begin: u64| Cut::between(begin, begin + 4, [0, 1], [2, 3, 4]);
     let scenario = Scenario {
         link: Link::LAN.with_loss(0.05),
@@ -185,7 +184,7 @@ fn cluster_is_whole_again_after_a_link_flapped() {
             no_wrong_refusals(outcome);
             membership_is_complete(outcome);
         },
-        ..Scenario::new("cluster_is_whole_again_after_a_link_flapped", 5, 90)
+        ..Scenario::new("membership_recovers_after_a_flapping_link", 5, 90)
     }
     .load(Load::even("key", BELOW, 2, 90));
     play_long(&scenario);

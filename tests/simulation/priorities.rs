@@ -1,4 +1,4 @@
-//! Tests that requests of low priority leave permits to other requests.
+//! Tests that low-priority requests leave a reserve of permits for other requests.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::sim::{cluster::Cluster, network::Link, play_seeds, scenario::Scenario
 
 const NODES: usize = 5;
 const QUOTA: Quota = Quota::per_second(100).burst(50);
-/// 40 % of a full bucket.
+/// Permits reserved for interactive requests: 40 % of a full bucket.
 const KEPT: u64 = 20;
 /// Background requests per second, as sent by the loop in the test. This is ten times the quota.
 const BACKGROUND_RATE: f64 = 1_000.0;
@@ -17,9 +17,9 @@ const BACKGROUND_RATE: f64 = 1_000.0;
 #[test]
 fn background_load_leaves_permits_to_interactive_requests() {
     play_seeds("background_load_leaves_permits_to_interactive_requests", 200, |seed, _| {
-        // A node refuses a background request if fewer than 20 permits would remain in its bucket. But updates from
-        // other nodes arrive late, so background requests may still take up to `bound` of the last 20 permits.
-        // DESIGN.md derives this bound in "How far above the envelope".
+        // The last 20 permits are reserved for interactive requests. Background requests can still take a few of them,
+        // because nodes learn of each other's admissions late. DESIGN.md derives the maximum in "How far above the
+        // envelope".
         let update_delay = Scenario::new("", NODES, 0).update_delay();
         let bound = (BACKGROUND_RATE * update_delay.as_secs_f64()).ceil() as u64 + 1;
         let mut cluster = Cluster::new(seed, NODES, QUOTA, Link::LAN, |_| {});

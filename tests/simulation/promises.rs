@@ -39,8 +39,8 @@ fn nodes_agree_on_spent_permits() {
             let key = outcome.cluster.digest("key");
             let left = 1000 - outcome.tally().admitted;
             for node in 0..5 {
-                // Accept up to two permits too many. A node may have copied the state of its bucket from a peer, and
-                // this peer may have missed one or two admissions.
+                // Tolerate two extra permits: the node may have copied its bucket from a peer that had missed one or
+                // two admissions.
                 let remaining = outcome.cluster.remaining(node, key);
                 let seed = outcome.seed;
                 assert!(

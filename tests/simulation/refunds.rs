@@ -33,8 +33,7 @@ fn refund_reaches_every_node_and_is_not_undone() {
         // Node 1 refunds more permits than it has admitted itself.
         cluster.refund(1, key, 150);
         cluster.refund(2, key, 50);
-        // The refund must last: in later exchanges, no node may replace its bucket level with an older level that lacks
-        // the refund.
+        // Check repeatedly, because anti-entropy must not undo the refund by copying a peer's outdated bucket.
         for second in 1..=10 {
             cluster.run_for(Duration::from_secs(1));
             for node in 0..NODES {
@@ -55,7 +54,7 @@ fn refunded_requests_use_no_quota() {
         let mut open = Vec::new();
         for _ in 0..3000 {
             let node = rng.random_range(0..NODES);
-            assert!(cluster.check(node, key), "seed {seed}: refused with {} open", open.len());
+            assert!(cluster.check(node, key), "seed {seed}: refused with {} refunds pending", open.len());
             open.push(node);
             if open.len() > 300 {
                 let node = open.swap_remove(rng.random_range(0..open.len()));

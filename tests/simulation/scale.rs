@@ -16,10 +16,10 @@ use crate::sim::{cluster::Cluster, network::Link, oracle::Oracle};
 /// Measurements of one cluster.
 struct Figures {
     nodes: usize,
-    /// How long the other nodes take to learn of an admission by a node that was idle before.
+    /// Propagation delay of an admission on an otherwise idle node.
     alone: Known,
-    /// How long the other nodes take to learn of an admission by a node that admitted 49 other requests 40 ms earlier.
-    /// The updates about these 49 use up datagram budget, which may delay the next update.
+    /// Propagation delay of an admission that comes 40 ms after a burst of 49 requests. It may be longer than on an
+    /// idle node, because the burst uses up part of the node's datagram budget.
     fiftieth: Known,
     /// Traffic without load.
     idle: Rate,
@@ -28,15 +28,14 @@ struct Figures {
     excess: f64,
 }
 
-/// How long nodes take to learn of an admitted permit: the median, the 99th percentile and the maximum, over all nodes
-/// and all rounds of a measurement.
+/// How long an admission takes to reach another node: median, 99th percentile and maximum.
 struct Known {
     p50: Duration,
     p99: Duration,
     all: Duration,
 }
 
-/// Traffic per node and second.
+/// Traffic per node per second.
 #[derive(Clone, Copy)]
 struct Rate {
     datagrams: f64,
@@ -68,12 +67,12 @@ impl fmt::Display for Rate {
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
 
-/// A scope whose quota is so slow that no permit returns during a test.
+/// A scope whose quota is so slow that no permit is refilled during a test.
 const SLOW: &str = "slow";
 const SLOW_QUOTA: Quota = Quota::per_hour(1).burst(50);
 
-/// A scope in which the nodes of a large cluster publish each admission immediately, because the burst is only 50
-/// permits. No request is refused, because all permits return within 50 microseconds.
+/// A scope for generating gossip traffic. Its small burst makes nodes in a large cluster publish every admission
+/// immediately. Its rate is so high that no request is refused.
 const ENDLESS: &str = "endless";
 const ENDLESS_QUOTA: Quota = Quota::per_second(1_000_000).burst(50);
 
@@ -103,9 +102,8 @@ fn measure(nodes: usize, seed: u64) -> (Figures, Cluster) {
 
     let alone = known(&mut cluster, 0, |cluster, origin, key| {
         assert!(cluster.spend(origin, SLOW, key, 49));
-        // Two seconds are enough for the node to publish the permits, repeat the updates twice, and recover its
-        // datagram budget. One round of pushes to a thousand nodes uses as many datagrams as the node may send in half
-        // a second.
+        // Wait until the node is idle again. Two seconds are enough to send the update three times, even to a thousand
+        // nodes: each time costs half a second of the node's datagram budget.
         cluster.run_for(Duration::from_secs(2));
         assert!((0..nodes).all(|node| cluster.remaining_in(node, SLOW, key) == 1), "a node lacks updates of {key}");
     });
@@ -134,15 +132,14 @@ fn measure(nodes: usize, seed: u64) -> (Figures, Cluster) {
 /// Measures the traffic with many busy keys.
 fn busy(cluster: &mut Cluster) -> Rate {
     let nodes = cluster.size();
-    // After a pause, a node may send several rounds of pushes back to back. Such rounds would distort this short
-    // measurement, so let the nodes send them now.
+    // Warm up first. An idle node saves up datagram budget, and spending it would distort this short measurement.
     for _ in 0..20 {
         for node in 0..nodes {
             assert!(cluster.spend(node, ENDLESS, "key", 1));
         }
         cluster.run_for(Duration::from_millis(20));
     }
-    // Each request can add a cell at every node. To save memory, measure large clusters for only one second.
+    // Measure large clusters for only one second, because each request can take up memory on every node.
     let duration = Duration::from_secs(if nodes <= 300 { 3 } else { 1 });
     let keys: Vec<_> = (0..BUSY_KEYS).map(|key| cluster.digest(&format!("busy-{key}"))).collect();
     rate(cluster, duration, |cluster| {
@@ -157,8 +154,8 @@ fn busy(cluster: &mut Cluster) -> Rate {
 
 /// Measures how long the other nodes take to learn that the last permit of a key is spent.
 ///
-/// Each round uses a different key and a different node, starting with node `first_origin`. First, `spend_others`
-/// spends all permits of the key except one. Then the node admits the last permit, and the measurement begins.
+/// Each round uses a different key and node. The callback `spend_others` prepares the round by spending all but one of
+/// the key's permits.
 fn known(cluster: &mut Cluster, first_origin: usize, spend_others: impl Fn(&mut Cluster, usize, &str)) -> Known {
     let mut known = Vec::new();
     for origin in first_origin..first_origin + ROUNDS {
@@ -170,7 +167,7 @@ fn known(cluster: &mut Cluster, first_origin: usize, spend_others: impl Fn(&mut 
         while !waiting.is_empty() {
             assert!(
                 cluster.now < begin + Duration::from_secs(30),
-                "{} nodes do not know of the permit of {key}",
+                "{} nodes never received the update for key {key}",
                 waiting.len()
             );
             cluster.run_for(Duration::from_micros(100));
@@ -179,13 +176,12 @@ fn known(cluster: &mut Cluster, first_origin: usize, spend_others: impl Fn(&mut 
             known.extend((waiting.len()..before).map(|_| cluster.now - begin));
         }
     }
-    // The times are only sorted within each round. Sort the times of all rounds together.
     known.sort_unstable();
     let at = |part: usize| known[(known.len() * part / 100).min(known.len() - 1)];
     Known { p50: at(50), p99: at(99), all: at(100) }
 }
 
-/// Measures the traffic per node and second, while `each_millisecond` is called once per millisecond.
+/// Measures the traffic per node per second. The callback runs every millisecond, to generate load.
 fn rate(cluster: &mut Cluster, over: Duration, mut each_millisecond: impl FnMut(&mut Cluster)) -> Rate {
     let (before, begin) = (cluster.traffic, cluster.now);
     while cluster.now < begin + over {
@@ -200,7 +196,7 @@ fn rate(cluster: &mut Cluster, over: Duration, mut each_millisecond: impl FnMut(
 }
 
 #[test]
-fn hundred_nodes_learn_of_a_permit_within_100_ms() {
+fn admission_reaches_a_hundred_nodes_within_100_ms() {
     let (figures, _) = measure(100, 1);
     println!("{figures}");
     assert!(figures.alone.all <= Duration::from_millis(10), "{figures}");
@@ -214,14 +210,14 @@ fn hundred_nodes_learn_of_a_permit_within_100_ms() {
 fn datagrams_never_exceed_the_maximum_length() {
     fn longest(config: &mut EngineConfig) {
         let label = format!("{:0<1$}", config.name.as_str(), MAX_NAME_LEN);
-        config.name = NodeName::try_from(label).expect("as long as it may be");
+        config.name = NodeName::try_from(label).expect("the name fits");
         config.secrets = Some(Secrets::new([[7; 32]]).expect("one"));
     }
     const NODES: usize = 60;
     let mut cluster = Cluster::new(1, NODES, QUOTA, Link::LAN, longest);
     (0..NODES).for_each(|node| cluster.start(node));
     cluster.run_until_true("all nodes see each other", Duration::from_secs(60), Cluster::all_see_all);
-    // There are enough keys and scopes to fill whole datagrams in a flush. Each scope has a different number of keys.
+    // Use enough keys and scopes that their updates fill whole datagrams. Vary the number of keys per scope.
     let scopes: Vec<String> = (0..20).map(|scope| format!("{scope}-").repeat(200)).collect();
     for scope in &scopes {
         cluster.add_scope(scope, SLOW_QUOTA);
@@ -254,8 +250,8 @@ fn datagrams_never_exceed_the_maximum_length() {
     assert!((MAX_DATAGRAM - 30..=MAX_DATAGRAM).contains(&longest), "{longest} bytes");
 }
 
-/// Starts a newcomer in a cluster with `keys` keys in use, and one busy key whose permits are all spent. Returns two
-/// durations: how long the newcomer took to refuse requests for the busy key, and how long it took to become ready.
+/// Adds a node to a cluster that tracks many keys, one of which has no permits left. Returns how long the new node took
+/// to start refusing that key, and how long it took to become ready.
 fn newcomer_to(keys: u32) -> (Duration, Duration) {
     let quota = Quota::per_hour(10);
     let mut cluster = Cluster::new(1, 3, quota, Link::LAN, |_| {});
@@ -289,9 +285,8 @@ fn newcomer_to(keys: u32) -> (Duration, Duration) {
         }
     }
     let ready = cluster.now - begin;
-    assert!(seen.is_some_and(|seen| seen <= Duration::from_secs(2)), "all are members after {seen:?}");
-    // Each cell takes about 30 bytes. If every member sent all cells to the newcomer, the traffic would exceed this
-    // bound.
+    assert!(seen.is_some_and(|seen| seen <= Duration::from_secs(2)), "joining took too long: {seen:?}");
+    // The new node must download the state (about 30 bytes per key) only once, not once from every member.
     let bytes = cluster.traffic.bytes - before.bytes;
     assert!(bytes <= 60 * u64::from(keys) + 100_000, "{bytes} bytes for {keys} cells");
     assert_eq!(cluster.engine(2).stats().cells, u64::from(keys) + 1, "the newcomer lacks cells");

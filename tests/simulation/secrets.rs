@@ -18,8 +18,8 @@ use crate::{
 
 const NODES: usize = 5;
 
-/// The time range, in seconds, in which the change of the secret affects admissions. It starts when the first node
-/// switches to the new secret. It ends when the buckets have refilled after the last node's switch.
+/// The period, in seconds, during which changing the secret may let extra requests through. It lasts from the first
+/// node's switch until shortly after the last node's switch.
 const SWITCH: Range<u64> = 30..44;
 
 fn secrets(bytes: &[u8]) -> Secrets {
@@ -30,8 +30,7 @@ fn with_old_secret(config: &mut EngineConfig) {
     config.secrets = Some(secrets(&[1]));
 }
 
-/// Adds the stages of a roll-out. In each stage, one node after the other gets new secrets. Each stage ends before the
-/// next one begins.
+/// Schedules a staged roll-out of secrets. Each stage updates all nodes, one by one, before the next stage begins.
 fn roll_out(mut scenario: Scenario, stages: &[fn() -> Secrets]) -> Scenario {
     for (stage, secrets) in stages.iter().enumerate() {
         for node in 0..NODES {
@@ -45,8 +44,8 @@ fn roll_out(mut scenario: Scenario, stages: &[fn() -> Secrets]) -> Scenario {
 /// Checks that the roll-out caused no wrong refusals, dropped no frames and lost no members.
 fn nothing_is_lost_during_the_rollout(outcome: &mut Outcome) {
     assert_eq!(outcome.tally_of("key").refused_wrongly, 0, "seed {}", outcome.seed);
-    // While the nodes seal with different secrets, they have different digests for the same key. Each group of nodes
-    // with the same digests then admits a whole quota.
+    // Keys are hashed with the secret. During the switch, nodes with the old secret and nodes with the new one
+    // therefore use separate buckets, and the cluster can admit twice the quota.
     let ratio = |seconds: Range<u64>| {
         outcome.admitted("over", seconds.clone()) as f64 / outcome.central("over", seconds) as f64
     };
@@ -66,9 +65,8 @@ fn nothing_is_lost_during_the_rollout(outcome: &mut Outcome) {
     assert_eq!(outcome.cluster.members_lost, 0, "seed {}", outcome.seed);
 }
 
-/// Returns a scenario with two keys. The load for `key` is below the quota, so nodes send updates about this key at
-/// regular intervals. The load for `over` is far above the quota, so nodes send updates about this key without delay,
-/// and send each update several times.
+/// Returns a scenario that exercises both periodic and urgent updates. The key `"key"` stays below its quota, so its
+/// updates are sent periodically. The key `"over"` is overloaded, so its updates are sent immediately.
 fn under_load(name: &'static str, tune: fn(&mut EngineConfig)) -> Scenario {
     let check = nothing_is_lost_during_the_rollout;
     Scenario { tune, check, ..Scenario::new(name, NODES, 80) }
@@ -112,7 +110,7 @@ fn secret_rotation_works_on_an_unreliable_network() {
     play_long(&roll_out(scenario, &stages));
 }
 
-/// Tests the mistake that the guide warns of: a node seals with a new secret before the other nodes know this secret.
+/// Tests a mistake that the guide warns about: one node encrypts with a new secret before its peers have that secret.
 #[test]
 fn frames_sealed_with_an_unknown_secret_are_dropped_and_counted() {
     let scenario = Scenario {

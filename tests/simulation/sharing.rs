@@ -35,7 +35,7 @@ fn six_unevenly_loaded_replicas_share_one_quota() {
             }
             outcome.check_bound();
             let ratio = outcome.tally().ratio();
-            assert!((0.99..=1.01).contains(&ratio), "seed {}: {ratio} of a central bucket", outcome.seed);
+            assert!((0.99..=1.01).contains(&ratio), "seed {}: admitted / central = {ratio}", outcome.seed);
         },
         ..uneven("six_unevenly_loaded_replicas_share_one_quota", 160.0)
     };
@@ -44,8 +44,8 @@ fn six_unevenly_loaded_replicas_share_one_quota() {
 
 #[test]
 fn uneven_load_below_the_quota_is_never_refused() {
-    // The load is 90 % of the quota. One of the six replicas gets half of the load, which is far more than an equal
-    // share of the quota.
+    // The total load is 90 % of the quota, and one of the six replicas gets half of it. If the quota were split evenly,
+    // that replica would refuse requests.
     let scenario = Scenario {
         check: |outcome| {
             no_wrong_refusals(outcome);
@@ -63,8 +63,7 @@ fn one_busy_replica_can_use_the_whole_quota() {
         quota,
         check: |outcome| {
             let tally = outcome.tally();
-            // The node's clock differs slightly from the clock of the central bucket. So if a request arrives just when
-            // a permit returns, the node and the central bucket may decide differently.
+            // Allow for clock drift: a request that arrives just as a permit is refilled may be decided either way.
             assert!(tally.admitted.abs_diff(tally.central) <= 2, "seed {}: {tally:?}", outcome.seed);
         },
         ..Scenario::new("one_busy_replica_can_use_the_whole_quota", 6, 75)

@@ -1,4 +1,4 @@
-//! Tests of clusters with members in several regions, with the settings of `Preset::Wan`.
+//! Tests of multi-region clusters that use `Preset::Wan`.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ fn wan(config: &mut EngineConfig) {
     config.pace = Preset::Wan.pace();
 }
 
-/// Checks once a second for ten minutes whether all nodes see each other. No node fails during this time. Returns the
-/// number of checks in which a node did not see all others.
+/// Runs a healthy cluster for ten minutes, and checks its member lists once a second. Returns how many checks found a
+/// member missing.
 fn lost_members(seed: u64, trace: bool, tune: fn(&mut EngineConfig)) -> u32 {
     let mut cluster = Cluster::new(seed, 6, QUOTA, FAR, tune);
     cluster.trace = trace;

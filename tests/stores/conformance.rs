@@ -17,14 +17,13 @@ pub trait Case {
     /// How consumed permits become available again.
     const RETURN: Return;
 
-    /// Whether refused requests consume permits too. If so, a refused request uses up all remaining permits, and all
-    /// further requests are refused until permits have returned.
+    /// Whether refused requests are charged too. If so, one refusal blocks the key until it refills.
     const COUNTS_REFUSALS: bool = false;
 
     /// Creates a limiter. It shares its counts only with limiters of the same name.
     async fn limiter(&self, name: &str, quota: Quota) -> Self::Limiter;
 
-    /// Returns `quota`. If the implementation does not support it, returns the most similar quota with the same burst.
+    /// Returns the closest quota that this limiter supports. The burst stays the same.
     fn quota(&self, quota: Quota) -> Quota {
         quota
     }
@@ -46,16 +45,15 @@ pub trait Case {
 pub enum Return {
     /// Permits return one by one, at the rate of the quota.
     Steadily,
-    /// A consumed permit becomes available again after the length of one window.
+    /// Sliding window: each permit becomes available again one window length after it was consumed.
     AsTheyLeft,
-    /// All permits return together, at the end of a window that began with the first request. The server measures time
-    /// in whole seconds, so a window may end up to a second early. `retry_after` and `reset_after` may be up to a
-    /// second longer than the quota's period.
+    /// Fixed window: all permits become available together when the window ends. The server counts whole seconds, so a
+    /// window may end up to a second early. `retry_after` and `reset_after` may exceed the period by up to a second.
     AtItsEnd,
 }
 
 impl Return {
-    /// Returns the maximum time by which `retry_after` and `reset_after` may exceed the refill time of the quota.
+    /// Returns how far `retry_after` and `reset_after` may exceed the quota's refill time.
     pub const fn slack(self) -> Duration {
         match self {
             Self::Steadily | Self::AsTheyLeft => Duration::ZERO,
@@ -82,8 +80,7 @@ pub trait Answers: RateLimiter {
         self.refund(key, permits).await.expect("a decision")
     }
 
-    /// Sends requests that cost one permit each, until one is refused or 10,000 are allowed. Returns the number of
-    /// allowed requests.
+    /// Consumes one permit at a time until a request is refused. Returns how many were allowed, up to 10,000.
     async fn passes(&self, key: &[u8]) -> u64 {
         let mut passed = 0;
         while passed < 10_000 && self.decided(key, 1).await.allowed {
@@ -116,14 +113,14 @@ macro_rules! conforms {
             laws::unusual_keys_are_distinct,
             laws::limiters_with_different_names_share_no_counts,
             laws::concurrent_tasks_share_one_limit,
-            laws::quota_that_refuses_all_admits_nothing,
+            laws::refuse_all_quota_admits_nothing,
             laws::decisions_name_their_policy,
             laws::clones_share_their_state,
             times::retry_after_is_exact,
             times::retry_after_is_exact_for_several_permits,
             times::retry_after_is_exact_in_debt,
             times::reset_after_is_exact,
-            times::permits_return_at_the_rate_of_the_quota
+            times::permits_refill_at_the_configured_rate
         );
     };
     ($module:ident, $case:expr; $($group:ident::$law:ident),*) => {

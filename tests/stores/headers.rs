@@ -21,12 +21,11 @@ const WINDOW: Duration = Duration::from_secs(4);
 #[derive(Debug)]
 struct Fields {
     status: u16,
-    /// `q` and `w` of `RateLimit-Policy`.
+    /// The quota (`q`) and the window (`w`) from `RateLimit-Policy`.
     policy: (i64, i64),
     /// `r` and `t` of `RateLimit`: the remaining permits, and the seconds until more become available.
     limit: (i64, i64),
-    /// The older fields for the limit, the remaining permits and the reset. The first array contains the fields without
-    /// the prefix `X-`, the second one those with the prefix.
+    /// `[limit, remaining, reset]` from the legacy headers: first `RateLimit-*`, then `X-RateLimit-*`.
     older: [[u64; 3]; 2],
     retry_after: Option<u64>,
 }
@@ -78,8 +77,7 @@ where
         let remaining = u64::try_from(fields.limit.0).unwrap();
         assert_eq!((fields.older[0][1], fields.older[1][1]), (remaining, remaining), "{fields:?}");
         assert_eq!(fields.older[0][2], u64::try_from(fields.limit.1).unwrap(), "{fields:?}");
-        // The parameter `t` of `RateLimit` never exceeds `x-ratelimit-reset`, the time until all permits are available
-        // again.
+        // The time until the next permit never exceeds the time until the full reset (`x-ratelimit-reset`).
         assert!(fields.older[0][2] <= fields.older[1][2] && fields.older[1][2] <= longest, "{fields:?}");
         fields
     };
@@ -96,14 +94,13 @@ where
     match C::RETURN {
         Return::Steadily => assert_eq!((wait, refused.older[1][2]), (1, WINDOW.as_secs())),
         Return::AsTheyLeft => assert_eq!((wait, refused.older[1][2]), (WINDOW.as_secs(), WINDOW.as_secs())),
-        // Since the first request, the server's clock may have advanced by one second. The wait is then one second
-        // shorter.
+        // The wait is one second shorter if the server's clock has ticked since the first request.
         Return::AtItsEnd => assert!((longest - 1..=longest).contains(&wait) && wait == refused.older[1][2], "{wait}"),
     }
     // The parameter `t` of `RateLimit` has the same value as `retry-after`.
     assert_eq!(refused.limit.1, i64::try_from(wait).unwrap(), "{refused:?}");
-    // Send a request near the middle of the window, before all permits are available again. If the server measures time
-    // in whole seconds, the window may end early, so send the request half a second before the middle.
+    // Send a request near the middle of the window. For memcached, send it half a second sooner, because its windows
+    // may end early.
     let half = match C::RETURN {
         Return::Steadily | Return::AsTheyLeft => WINDOW / 2 + Duration::from_millis(100),
         Return::AtItsEnd => WINDOW / 2 - Duration::from_millis(500),

@@ -1,8 +1,7 @@
-//! Measures whether answers arrive in time, on a machine that may itself be slow.
+//! Checks that calls respect their timeouts, without false alarms on a busy machine.
 //!
-//! Each answer should arrive before the timeout of its request. A timer fires shortly after this timeout. A busy host,
-//! or a task that does not yield, delays the timer as well as the answer. So an answer counts as late only if it
-//! arrives clearly after the timer has fired.
+//! Each call races against a reference timer, which fires shortly after the call's timeout. A busy host delays both
+//! equally, so an answer counts as late only if it arrives clearly after the timer.
 //!
 //! Everything has to run on one thread. Otherwise, a delay could affect the answer but not the timer.
 
@@ -14,11 +13,11 @@ use std::{
 
 use tokio::time::sleep;
 
-/// How long after a request's timeout the timer fires. The answer should have arrived by then.
+/// The reference timer fires this long after the request's timeout.
 const TIMER_DELAY: Duration = Duration::from_millis(3);
-/// Once a request's timer has fired, the answer must arrive within this time. Otherwise, the answer counts as late.
+/// An answer counts as late if it arrives more than this long after the reference timer fired.
 const MAX_LAG: Duration = Duration::from_millis(2);
-/// Maximum number of measurements. The test passes after the first measurement in which the answers are in time.
+/// How often a measurement is tried before the test fails.
 const ATTEMPTS: u32 = 3;
 
 /// Returns the answer, its response time, and whether it was late. An answer is late if it takes at least 5 ms longer
@@ -31,8 +30,7 @@ pub async fn timed<T>(timeout: Duration, ask: impl Future<Output = T>) -> (T, Du
         answer = &mut ask => return (answer, asked.elapsed(), false),
         () = &mut timer => {}
     }
-    // Measure the delay of the answer from now, not from the time at which the timer was due. Otherwise, a delay of
-    // this process would count as a late answer.
+    // Measure from when the timer actually fired, so that a stall of this process does not count as a late answer.
     let timer_fired = Instant::now();
     let answer = ask.await;
     (answer, asked.elapsed(), timer_fired.elapsed() > MAX_LAG)
@@ -53,7 +51,7 @@ impl Answers {
 
     /// Returns whether at least 99 % of the answers were in time.
     pub fn are_in_time(&self) -> bool {
-        assert!(!self.took.is_empty(), "nothing was asked");
+        assert!(!self.took.is_empty(), "no response times were recorded");
         self.late * 100 <= self.took.len()
     }
 

@@ -14,8 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The name of an environment variable. It determines what happens to tests whose server is not installed: they fail if
-/// the variable is set, and are skipped otherwise.
+/// If this environment variable is set, a missing server program fails the test instead of skipping it.
 const REQUIRE: &str = "PEERLIMIT_REQUIRE_SERVICES";
 /// How long a server may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -72,8 +71,7 @@ impl Server {
     /// Suspends the process with `SIGSTOP`: its connections remain open, but it does not answer.
     pub fn stop(&self) {
         self.signal("STOP");
-        // Wait until all threads of the server have stopped. Only one thread receives the signal. The other threads
-        // continue until that thread has handled the signal.
+        // The signal takes effect asynchronously, so wait until the server has really stopped.
         let stat = format!("/proc/{}/stat", self.child.id());
         while fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") T ")) {
             thread::sleep(Duration::from_millis(1));

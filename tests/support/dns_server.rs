@@ -22,7 +22,7 @@ use hickory_server::{
 };
 use tokio::net::{TcpListener, UdpSocket};
 
-/// The reply to a question.
+/// The reply to a DNS query.
 #[derive(Clone, Debug)]
 pub(crate) enum Reply {
     /// A reply with these answers and these additional records.
@@ -35,7 +35,7 @@ pub(crate) enum Reply {
     OverTcp(Vec<Record>),
 }
 
-/// The replies that the test has defined, and the questions that the server has received.
+/// The configured replies, and the queries received so far.
 #[derive(Default)]
 struct Script {
     replies: HashMap<(String, RecordType), Reply>,
@@ -73,12 +73,12 @@ impl DnsServer {
         Self { address, script, _server: server }
     }
 
-    /// Sets the reply to questions for a name and a type of record. The name is fully qualified, but has no final dot.
+    /// Sets the reply for a name and record type. The name must be fully qualified, without the trailing dot.
     pub(crate) fn reply(&self, name: &str, kind: RecordType, reply: Reply) {
         self.script().replies.insert((name.to_owned(), kind), reply);
     }
 
-    /// Sets the A and AAAA records of a name. A family without addresses gets an empty reply.
+    /// Sets the A and AAAA records of a name. If there are no addresses of one type, its queries get an empty reply.
     pub(crate) fn addresses(&self, name: &str, ips: &[&str]) {
         for kind in [RecordType::A, RecordType::AAAA] {
             let records = records(name, ips);
@@ -87,14 +87,13 @@ impl DnsServer {
         }
     }
 
-    /// Sets the reply to all questions for which the test has defined no other reply. By default, the server replies
-    /// that the name does not exist.
+    /// Sets the fallback reply for unconfigured queries. Default: the name does not exist (NXDOMAIN).
     pub(crate) fn otherwise(&self, reply: Reply) {
         self.script().otherwise = Some(reply);
     }
 
-    /// Returns all questions that the server has received, in order and with repetitions. Their format is `name type`,
-    /// or `name type tcp` for questions over TCP.
+    /// Returns all queries received, in order, including duplicates. The format is `name type`, or `name type tcp` for
+    /// queries over TCP.
     pub(crate) fn asked(&self) -> Vec<String> {
         let script = self.script();
         let asked = script.asked.iter().map(|(name, kind, protocol)| match protocol {
@@ -128,8 +127,7 @@ pub(crate) fn alias(name: &str, target: &str) -> Record {
     record(name, RData::CNAME(rdata::CNAME(complete(target))))
 }
 
-/// Returns a record with a TTL of one day. This long TTL reveals whether the library caches replies: if it does, tests
-/// that change a reply fail.
+/// Returns a record with a TTL of one day. The TTL is long so that tests fail if the library caches DNS replies.
 fn record(name: &str, data: RData) -> Record {
     Record::from_rdata(complete(name), 86_400, data)
 }

@@ -1,5 +1,4 @@
-//! Runs the example `node` as a process, lets it generate load, and reads the results. [`example`] returns the path of
-//! an example's program.
+//! Runs the `node` example as a child process, has it generate load, and reads the results.
 
 #![allow(dead_code, reason = "each test target uses only some of these items")]
 
@@ -20,12 +19,11 @@ use std::{
 use crate::wait::DEADLINE;
 pub(crate) use crate::wait::eventually;
 
-/// Length of a step, in milliseconds. A process reports how many requests it admitted in each step, but not when each
-/// request arrived. This is precise enough, because in these tests a bucket refills by at most one permit per step.
+/// Length of a reporting interval (a step), in milliseconds. Processes report request counts per step, not individual
+/// arrival times. This is precise enough, because these tests refill at most one permit per step.
 const STEP_MS: u32 = 5;
 
-/// Returns the path of an example's program. Cargo puts tests into the folder `deps`, and examples into the folder
-/// `examples` next to it.
+/// Returns the path of an example binary. Cargo puts it in `examples`, next to the `deps` folder with the test binary.
 pub(crate) fn example(name: &str) -> PathBuf {
     let test = current_exe().unwrap();
     let path = test.parent().unwrap().parent().unwrap().join("examples").join(format!("{name}{EXE_SUFFIX}"));
@@ -50,9 +48,8 @@ impl Node {
         Self::spawn(Command::new(example("node")).args(args))
     }
 
-    /// Starts a node with `command`. This command must run the example `node`, either directly or through a wrapper
-    /// such as `ip netns exec`. If the standard error of the process is a pipe, its lines are collected for
-    /// [`Node::logged`].
+    /// Spawns a command that runs the `node` example, directly or through a wrapper such as `ip netns exec`. If stderr
+    /// is piped, it is captured for [`Node::logged`].
     pub(crate) fn spawn(command: &mut Command) -> Self {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let stdin = child.stdin.take();
@@ -118,7 +115,7 @@ impl Node {
             .collect()
     }
 
-    /// Returns how many permits the whole cluster admitted beyond the quota, as far as this node can tell; see
+    /// Returns this node's estimate of how many permits the cluster admitted beyond the quota; see
     /// `peerlimit::Stats::excess`.
     pub(crate) fn excess(&mut self) -> u64 {
         self.number("stats", "excess")
@@ -147,7 +144,7 @@ impl Node {
             };
             let (offered, admitted) = (number("offered"), number("admitted"));
             if line.contains(" total ") {
-                assert_eq!((load.offered(), load.admitted()), (offered, admitted), "the sum of all steps");
+                assert_eq!((load.offered(), load.admitted()), (offered, admitted), "steps must sum to the total");
                 load.late_us = number("late_us");
                 return load;
             }
@@ -235,14 +232,14 @@ impl Load {
         seconds(self.last_us() - self.first_us())
     }
 
-    /// Returns only the steps that started after the Unix time `us`, in microseconds.
+    /// Keeps only the steps that started after the given Unix time, in microseconds.
     pub(crate) fn after(mut self, us: u64) -> Self {
         self.steps.retain(|step| step.first_us > us);
         self
     }
 
-    /// Returns how many of these requests a single central bucket would admit. The bucket contains `available` permits
-    /// at the start.
+    /// Returns how many of these requests a single central bucket would admit. `available` is its initial number of
+    /// permits.
     ///
     /// Each arrival time is known only to within a few milliseconds. The calculation uses the latest possible time.
     pub(crate) fn central(&self, mut available: f64, rate: f64, burst: f64) -> f64 {
@@ -257,12 +254,11 @@ impl Load {
         central
     }
 
-    /// Returns the greatest number of requests that the nodes admitted beyond the quota in any time span. For a time
-    /// span `t`, the quota allows `burst + rate * t` requests. The code finds this number with a leaky bucket.
+    /// Returns the worst overshoot: how far admissions exceeded `burst + rate * t` in any time span `t`. Computed with
+    /// a leaky bucket.
     ///
-    /// The exact time of each request is unknown, because processes only count their requests per step of [`STEP_MS`]
-    /// milliseconds. The code assumes the longest possible time between the requests of two successive steps. So the
-    /// result may be too low, but never too high.
+    /// The result is a lower bound. Arrival times are known only to within [`STEP_MS`], so the calculation assumes that
+    /// requests were as far apart as possible.
     pub(crate) fn excess(&self, rate: f64, burst: f64) -> f64 {
         let (mut level, mut highest, mut before) = (0.0_f64, 0.0_f64, 0);
         for step in self.in_order() {
@@ -273,11 +269,11 @@ impl Load {
         highest - burst
     }
 
-    /// Returns the number of permits by which a cluster on a busy machine may deviate from a central bucket.
+    /// Returns the extra tolerance, in permits, needed on a busy machine.
     ///
-    /// A process that waits for a CPU core neither sends nor receives updates. The deviation is at most the number of
-    /// requests that all nodes get during this wait; see "How far above the envelope" in DESIGN.md. The first 10 ms of
-    /// the wait do not count, because the tests already tolerate them.
+    /// While a process is stalled waiting for a CPU core, it cannot exchange updates. At worst, every request during
+    /// the stall is decided wrongly; see "How far above the envelope" in DESIGN.md. The normal tolerance already covers
+    /// the first 10 ms of a stall.
     pub(crate) fn unnoticed(&self) -> f64 {
         const TOLERATED_US: u64 = 10_000;
         let Some(wait) = self.late_us.checked_sub(TOLERATED_US) else { return 0.0 };
@@ -293,14 +289,13 @@ impl Load {
         most as f64
     }
 
-    /// Checks that the nodes admitted about as many requests as one central bucket would have admitted. The number may
-    /// deviate by the fraction `tolerance`.
+    /// Checks that the cluster admitted as many requests as one central bucket would, within a relative tolerance.
     pub(crate) fn assert_like_one_bucket(&self, when: &str, rate: f64, burst: f64, tolerance: f64) {
         self.assert_admitted(when, self.central(burst, rate, burst), tolerance);
         self.assert_envelope(when, rate, burst);
     }
 
-    /// Checks that the nodes admitted about `expected` requests. The number may deviate by the fraction `tolerance`.
+    /// Checks that the cluster admitted the expected number of requests, within a relative tolerance.
     pub(crate) fn assert_admitted(&self, when: &str, expected: f64, tolerance: f64) {
         let (admitted, offered, most) =
             (self.admitted() as f64, self.offered(), tolerance * expected + self.unnoticed());

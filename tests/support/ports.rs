@@ -1,7 +1,7 @@
 //! Loopback ports that belong to a single test.
 //!
-//! A port that the system picks is reserved only while its socket is open. Before a server has started, and after it
-//! has stopped, the system may give the port to another test. The two tests would then share a server or a cluster.
+//! Binding to port 0 is not enough: the OS reserves a port only while its socket is open. While a test's server is
+//! down, another test could get its port, and the two tests would interfere.
 
 use std::{
     net::{Ipv4Addr, TcpListener, TcpStream},
@@ -9,13 +9,13 @@ use std::{
     sync::{LazyLock, Mutex},
 };
 
-/// By default, Linux, macOS and Windows pick only ports above this range.
+/// Ports for tests, below the default ephemeral port ranges of Linux, macOS and Windows.
 const PORTS: Range<u16> = 12_000..32_000;
 const PORTS_PER_PROCESS: u16 = 1_000;
 
 /// The part of [`PORTS`] that one process uses.
 struct Block {
-    /// Listens on the first port, so that other processes choose another block.
+    /// Claims the block by listening on its first port, so that other processes choose another block.
     _lock: TcpListener,
     unused: Range<u16>,
 }
@@ -33,7 +33,7 @@ impl Block {
 /// Returns a port without a listener. Never returns the same port twice.
 pub(crate) fn free_port() -> u16 {
     static BLOCK: LazyLock<Mutex<Block>> = LazyLock::new(|| Mutex::new(Block::reserve()));
-    // Connect instead of binding. A child process that is just starting would inherit the bound socket for a moment.
+    // Probe with `connect`, not `bind`: a child process could inherit the bound socket and briefly occupy the port.
     let is_free = |port: &u16| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_err();
     BLOCK.lock().unwrap().unused.find(is_free).expect("no port is left; increase PORTS_PER_PROCESS")
 }

@@ -14,7 +14,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + DEADLINE;
     while !condition() {
-        assert!(Instant::now() < deadline, "not within {DEADLINE:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {DEADLINE:?} waiting for: {what}");
         thread::sleep(PAUSE);
     }
 }

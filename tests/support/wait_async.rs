@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) -> Duration {
     let begin = Instant::now();
     while !condition() {
-        assert!(begin.elapsed() < Duration::from_secs(60), "not within a minute: {what}");
+        assert!(begin.elapsed() < Duration::from_secs(60), "timed out after a minute waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     begin.elapsed()

@@ -28,7 +28,7 @@ fn addr(limiter: &Limiter) -> SocketAddr {
     limiter.local_addr().unwrap()
 }
 
-/// Returns the address that consists of `ip` and the port of `limiter`.
+/// Combines an IP address with the limiter's port.
 fn at(ip: &str, limiter: &Limiter) -> SocketAddr {
     SocketAddr::new(ip.parse().unwrap(), addr(limiter).port())
 }
@@ -58,7 +58,7 @@ fn has_ipv6() -> bool {
     has
 }
 
-/// Returns whether the node advertises an IP address of this machine, and the port to which the node is bound.
+/// Returns whether the advertised address consists of a local IP address and the node's bound port.
 fn advertises_own_address(limiter: &Limiter) -> bool {
     let advertised = limiter.advertised_addr().unwrap();
     // Binding succeeds only for addresses of this machine.
@@ -184,8 +184,7 @@ async fn reused_port_does_not_merge_two_clusters() {
     let port = addr(&closed);
     closed.close().await;
     let moved = start("green-2", "green", port.to_string(), Some(addr(&green))).await.unwrap();
-    // This node of the cluster `blue` gets an outdated list of peers. The only address in the list now belongs to a
-    // node of the cluster `green`.
+    // Give a `blue` node a stale peer address, which now belongs to a node of the `green` cluster.
     let stale = start("blue-3", "blue", any(), Some(port)).await.unwrap();
     eventually("green has two members", || green.members().len() == 2 && moved.members().len() == 2).await;
     eventually("blue's frames are counted", || moved.stats().drops.foreign_cluster > 0).await;

@@ -16,7 +16,7 @@ use crate::dns_server::{DnsServer, Reply, alias, records, service};
 const NAME: &str = "peers.test";
 const SERVICE: &str = "_gossip._udp.peers.test";
 
-/// A timeout that is long enough for a busy machine. A round takes this long only if a query gets no answer.
+/// A timeout long enough for a busy machine. Only reached if a DNS query gets no answer.
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 /// A short timeout, for tests that wait until discovery times out.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
@@ -29,8 +29,7 @@ fn services(server: &DnsServer) -> DnsDiscoverer {
     DnsDiscoverer::srv(SERVICE).name_servers([server.address]).timeout(LONG_TIMEOUT)
 }
 
-/// Runs one round and returns the addresses in ascending order. Their original order depends on which query was
-/// answered first.
+/// Runs discovery once. Sorts the addresses, because DNS answers can arrive in any order.
 async fn round(discoverer: &impl Discoverer) -> Vec<SocketAddr> {
     let mut found = discoverer.discover().await.unwrap();
     found.sort();

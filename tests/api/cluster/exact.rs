@@ -15,7 +15,7 @@ use tokio::{sync::oneshot, task::JoinSet};
 
 use crate::{ports::free_port, wait_async::eventually};
 
-/// A quota so slow that no permit returns during a test.
+/// A quota too slow to refill a permit during a test.
 const SLOW: Quota = Quota::per_day(100);
 
 async fn node(seed: Option<&Limiter>, secret: Option<Secrets>) -> Limiter {
@@ -57,7 +57,7 @@ async fn admits_exactly_the_burst(secret: Option<Secrets>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_requests_at_all_nodes_get_exactly_the_burst() {
+async fn cluster_admits_exactly_the_burst_under_concurrent_load() {
     admits_exactly_the_burst(None).await;
 }
 
@@ -109,8 +109,7 @@ async fn exact_scope_works_with_reservations_failover_and_middleware() {
 
 #[tokio::test]
 async fn caller_chooses_what_happens_when_the_owner_hangs() {
-    // Test each `OnTimeout` setting at a different node. After a few timeouts, a node sends its requests to another
-    // owner, so a second test at the same node would see no timeouts.
+    // Each `OnTimeout` setting needs its own node: after a few timeouts, a node stops asking the hung owner.
     let choices = [
         (OnTimeout::Fail, false),
         (OnTimeout::Refuse, false),
@@ -122,8 +121,8 @@ async fn caller_chooses_what_happens_when_the_owner_hangs() {
     for _ in choices {
         nodes.push(node(nodes.first(), None).await);
     }
-    // One more node runs on a separate thread. Once all nodes are ready, that node hangs, because its thread blocks
-    // until `resume` is dropped.
+    // The node that will hang gets its own thread. Once all nodes are ready, the thread blocks until `resume` is
+    // dropped.
     let (seed, all_ready) = (nodes[0].clone(), Arc::new(AtomicBool::new(false)));
     let (resume, resumed) = mpsc::channel::<()>();
     let (hang, hangs) = oneshot::channel();

@@ -1,7 +1,7 @@
-//! Tests of attacks on a running cluster by clients that choose their keys and know the source code.
+//! Attacks on a running cluster with crafted keys. The attacker knows the source code.
 //!
-//! If a cluster has no secret, a client can compute the digest of any key. XXH3-128 is a bijection on keys of 16 bytes,
-//! so the client can also compute a key for any digest.
+//! Without a cluster secret, a client can compute the digest of any key. It can also craft a key with a chosen digest,
+//! because XXH3-128 is invertible for 16-byte inputs.
 
 use std::{hash::Hasher, net::SocketAddr};
 
@@ -73,7 +73,7 @@ fn attacker_finds_a_key_with_a_chosen_digest() {
     }
 }
 
-/// Starts two nodes with default settings that `tune` may change, and waits until they see each other.
+/// Starts two nodes and waits until they see each other. The callback adjusts their settings.
 async fn pair(tune: fn(Builder) -> Builder) -> [Limiter; 2] {
     let builder = || tune(Limiter::builder(Quota::per_second(1_000)).bind(SocketAddr::from(([127, 0, 0, 1], 0))));
     let first = builder().start().await.unwrap();
@@ -97,7 +97,7 @@ async fn gossip_works(nodes: &[Limiter; 2]) {
 }
 
 #[tokio::test]
-async fn keys_with_equal_digests_in_two_scopes_have_separate_buckets() {
+async fn digest_collision_across_scopes_does_not_merge_buckets() {
     for tune in [|builder| builder, with_secret] {
         let nodes = pair(tune).await;
         let scopes = nodes.each_ref().map(|node| {
@@ -142,7 +142,7 @@ async fn similar_digests_do_not_weaken_the_limit_of_a_key() {
     gossip_works(&nodes).await;
 }
 
-/// If the cluster has no secret, this attack succeeds. The other attacks in this file fail even without a secret.
+/// This is the only attack in this file that succeeds against a cluster without a secret.
 #[tokio::test]
 async fn secret_stops_clients_from_spending_permits_of_others() {
     for (tune, left) in [((|builder| builder) as fn(Builder) -> Builder, 0), (with_secret, 5)] {
@@ -162,10 +162,9 @@ async fn attacker_cannot_stop_gossip_by_choosing_keys() {
     let scopes = nodes.each_ref().map(|node| node.scope("slow", Quota::per_day(5)));
     let attacker = Attacker::on("slow");
     for number in 0..KEYS {
-        // The low 14 bits of all digests are equal. An index that did not mix a salt into the digests would put these
-        // keys into the same group.
+        // Hash flooding: these digests share their low 14 bits, so they would all collide in an unsalted index.
         assert!(scopes[0].allow(attacker.key_of([number << 14, number << 6])));
     }
-    eventually("all are published", || nodes[1].stats().keys >= KEYS).await;
+    eventually("all keys reach the peer", || nodes[1].stats().keys >= KEYS).await;
     gossip_works(&nodes).await;
 }

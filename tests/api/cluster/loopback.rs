@@ -51,7 +51,7 @@ async fn shares_one_limit(count: usize) {
         node.ready().await;
         assert_eq!(node.stats().members, count as u64);
     }
-    // The quota is so slow that no permit returns during the test.
+    // The quota is too slow to refill a permit during the test.
     let scopes: Vec<_> = nodes.iter().map(|node| node.scope("slow", Quota::per_day(100))).collect();
     assert!(scopes[0].check_n("user", 60).allowed);
     eventually("updates arrive", || scopes.iter().all(|scope| scope.peek("user").remaining == 40)).await;
@@ -244,8 +244,8 @@ async fn idle_keys_are_evicted_on_all_nodes() {
     let second = builder("second").key_ttl(Duration::from_secs(1)).discover(seed);
     let nodes = [first, second.start().await.unwrap()];
     sees(&nodes, 2).await;
-    // With a faster quota, a key's bucket could be full again before the peer receives the update. The peer would then
-    // not create a bucket for this key.
+    // The quota must be slow enough that the bucket is still refilling when the update arrives. Otherwise the peer
+    // would never create a bucket for the key.
     let scopes: Vec<_> = nodes.iter().map(|node| node.scope("slow", Quota::per_second(2))).collect();
     for key in 0..100 {
         assert!(scopes[key % 2].allow(key.to_string()));
@@ -269,8 +269,8 @@ async fn nodes_share_the_quota_of_a_hot_key() {
         tokio::task::yield_now().await;
     }
     let expected = 50.0 + 100.0 * start.elapsed().as_secs_f64();
-    // Other tests run at the same time, so the margin is wide. Even so, the check fails if each node has a separate
-    // limit: the nodes would then admit three times the quota.
+    // The tolerance is wide because tests run in parallel. It still catches nodes that do not share the limit, which
+    // would admit three times the quota.
     assert!(
         (admitted as f64) < 1.5 * expected && admitted as f64 > 0.8 * expected,
         "{admitted} admitted, but a single bucket would admit {expected}"

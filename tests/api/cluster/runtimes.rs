@@ -18,9 +18,9 @@ use tokio::task::yield_now;
 
 use crate::{ports::free_port, wait_async::eventually};
 
-/// A quota so slow that no permit returns during a test.
+/// A quota too slow to refill a permit during a test.
 const SLOW: Quota = Quota::per_day(100);
-/// Number of decisions that a busy task makes before it yields. No real request makes this many decisions.
+/// Number of decisions that the busy task makes between yields; more than any real request would make.
 const DECISIONS: usize = 500;
 
 async fn node(name: &str, seed: Option<SocketAddr>) -> Limiter {
@@ -44,8 +44,8 @@ async fn three_nodes() -> [Limiter; 3] {
 #[tokio::test(flavor = "current_thread")]
 async fn updates_arrive_while_requests_keep_the_thread_busy() {
     let nodes = three_nodes().await;
-    // While tasks are busy, tokio checks the sockets only after every 61 polls of tasks. An update may have to wait for
-    // several such checks before it reaches all nodes.
+    // A busy tokio runtime checks for I/O only once every 61 task polls. An update may need several such checks to
+    // reach all nodes.
     let most = 1_000;
     let (mut longest, mut decided) = (0, 0_u64);
     for round in 0..50 {
@@ -63,7 +63,7 @@ async fn updates_arrive_while_requests_keep_the_thread_busy() {
         longest = longest.max(turns);
     }
     assert!(decided > 0);
-    println!("each update arrived before the busy task had yielded more than {longest} times");
+    println!("the slowest update arrived after the busy task had yielded {longest} times");
 }
 
 /// Returns the number of datagrams that a node has received.
@@ -104,8 +104,7 @@ async fn flood_of_datagrams_does_not_starve_requests() {
     let sent: u64 = floods.into_iter().map(|flood| flood.join().unwrap()).sum();
     println!("{} of {sent} datagrams received, at most {most} between two of {turns} requests", before - begin);
     assert_eq!(requests, turns);
-    // A node receives at most 64 datagrams each time it is polled, so that requests do not wait for thousands of
-    // datagrams. This test allows ten polls between two requests.
+    // To avoid starving requests, a node reads at most 64 datagrams per poll. Allow ten polls between two requests.
     assert!(most <= 640, "a request waited until {most} datagrams were received");
     // No node was declared down during the flood.
     assert_eq!(nodes.map(|node| node.members().len()), [3; 3]);

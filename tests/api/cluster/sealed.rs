@@ -25,7 +25,7 @@ fn builder(name: &str) -> Builder {
         .anti_entropy_interval(Duration::from_millis(200))
 }
 
-/// Returns a key ring with one secret for each element of `bytes`. Each secret consists of 32 copies of its element.
+/// Builds test secrets: `ring(&[1, 2])` contains `[1; 32]` and `[2; 32]`.
 fn ring(bytes: &[u8]) -> Secrets {
     Secrets::new(bytes.iter().map(|byte| [*byte; 32])).unwrap()
 }
@@ -34,8 +34,7 @@ fn addr(limiter: &Limiter) -> SocketAddr {
     limiter.local_addr().unwrap()
 }
 
-/// Starts `count` nodes with the settings of `tune`. Each node discovers the first one. Returns when all nodes see each
-/// other.
+/// Starts a cluster, and waits until all nodes see each other. The callback adjusts each node's settings.
 async fn cluster(count: usize, tune: impl Fn(Builder) -> Builder) -> Vec<Limiter> {
     let mut nodes = vec![tune(builder("node-0")).start().await.unwrap()];
     for index in 1..count {
@@ -46,7 +45,7 @@ async fn cluster(count: usize, tune: impl Fn(Builder) -> Builder) -> Vec<Limiter
     nodes
 }
 
-/// Returns one scope of each node, with a quota so slow that no permit returns during a test.
+/// Creates a scope on each node, with a quota too slow to refill a permit during a test.
 fn slow(nodes: &[Limiter]) -> Vec<Scope> {
     nodes.iter().map(|node| node.scope("slow", Quota::per_day(100))).collect()
 }
@@ -83,8 +82,8 @@ async fn running_cluster_can_replace_its_secret() {
     // yet.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let before: Vec<_> = nodes.iter().map(Limiter::stats).collect();
-    // The digests of keys depend on the first secret in the ring. The step `[2, 1]` puts secret 2 first. This changes
-    // the digests, so the key gets a new, full bucket.
+    // Keys are hashed with the first secret in the list. Switching to `[2, 1]` changes the key's digest, so the key
+    // gets a new, full bucket.
     for (stage, left) in [(&[1, 2][..], 85), (&[2, 1], 85), (&[2], 70)] {
         for (node, scope) in nodes.iter().zip(&scopes) {
             node.set_secrets(ring(stage)).await;
@@ -191,11 +190,10 @@ async fn closed(to: SocketAddr, bytes: &'static [u8]) -> Instant {
 async fn invalid_streams_are_closed_without_an_answer() {
     let nodes = cluster(2, |builder| builder.secret(ring(&[7]))).await;
     let to = addr(&nodes[0]);
-    // The first incomplete stream is empty. The second ends within the length field of a frame, and the third within
-    // the body.
+    // Three incomplete streams: empty, cut off in the length prefix, and cut off in the body.
     let incomplete = [&b""[..], b"\x10", b"\x40\0\0\0half"].map(|bytes| tokio::spawn(closed(to, bytes)));
-    // The first frame of a stream may have at most 256 bytes. Two of these streams announce more: 257 bytes, and
-    // several gigabytes. The last one contains an invalid frame.
+    // Three invalid streams. Two exceed the 256-byte limit for a first frame (257 bytes, and several gigabytes). The
+    // third contains a malformed frame.
     let invalid = [&b"\x01\x01\0\0"[..], b"\xff\xff\xff\xff", b"\x04\0\0\0oops"];
     let mut last = Instant::now();
     for bytes in invalid {
@@ -208,7 +206,7 @@ async fn invalid_streams_are_closed_without_an_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn open_streams_of_non_members_do_not_block_exchanges() {
+async fn connection_flood_does_not_block_anti_entropy() {
     let nodes = cluster(2, |builder| builder.secret(ring(&[7]))).await;
     let to = addr(&nodes[0]);
     let (done, is_done) = std::sync::mpsc::channel::<()>();
@@ -228,7 +226,7 @@ async fn open_streams_of_non_members_do_not_block_exchanges() {
     assert!(scopes[1].check_n("user", 60).allowed);
     eventually("updates arrive", || scopes[0].peek("user").remaining == 40).await;
     eventually("streams are refused", || nodes[0].stats().drops.streams_refused > 100).await;
-    eventually("exchanges go on", || nodes[1].stats().syncs >= before + 5).await;
+    eventually("anti-entropy keeps running", || nodes[1].stats().syncs >= before + 5).await;
     drop(done);
     flood.await.unwrap();
     assert!(nodes.iter().all(|node| node.members().len() == 2));

@@ -96,7 +96,7 @@ async fn requests_without_a_key_are_handled_as_configured() {
     for status in [200, 200, 429] {
         assert_eq!(send(&sharing, request(&[])).await.status, status);
     }
-    // Requests without a key share one bucket. A request with a key never uses this bucket, whatever the key is.
+    // Requests without a key share one bucket. No real key may collide with it.
     for user in ["\u{0}", "0", "a"] {
         let Ok(value) = user.parse::<http::HeaderValue>() else { continue };
         assert_eq!(send(&sharing, request(&[("x-user", value.to_str().unwrap())])).await.status, 200);
@@ -113,7 +113,7 @@ async fn missing_client_address_is_a_server_error() {
 }
 
 #[tokio::test]
-async fn response_to_a_request_without_token_has_www_authenticate() {
+async fn missing_token_gets_a_www_authenticate_header() {
     let (service, _) = behind(&RateLimitLayer::new(two_an_hour(), key::bearer_token()));
     let answer = send(&service, request(&[])).await;
     assert_eq!((answer.status, answer.field("www-authenticate")), (401, "Bearer"));
@@ -174,5 +174,5 @@ async fn handler_sees_the_decision_of_each_limit() {
         warned += u32::from(status == 200 && seen[1].shadowed);
         assert_eq!(seen[1].shadowed, sent > 80, "request {sent}");
     }
-    assert_eq!(warned, 20, "a key above the soft limit stays marked");
+    assert_eq!(warned, 20, "every request over the soft limit should be marked `shadowed`");
 }

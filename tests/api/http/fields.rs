@@ -13,8 +13,8 @@ use super::support::{Answer, Handler, request, send};
 
 const ALL: [HeaderStyle; 3] = [HeaderStyle::Draft10, HeaderStyle::RateLimit, HeaderStyle::XRateLimit];
 
-/// Reads a header field that contains a structured list. Returns the name of each list item, and the value of the given
-/// `parameter`.
+/// Parses a list header, and returns one parameter of each entry. For parameter `r`, `"users";r=59;t=1` gives
+/// `("users", 59)`.
 pub fn members(answer: &Answer, field: &str, parameter: &str) -> Vec<(String, i64)> {
     let list: List = Parser::new(&answer.list(field)).parse().expect("a structured list");
     let member = |entry: &ListEntry| {

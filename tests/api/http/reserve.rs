@@ -40,11 +40,11 @@ async fn handler_replaces_estimated_costs_with_real_costs() {
         assert_eq!(send(&service, request(&[("x-cost", cost)])).await.status, 503);
         assert_eq!(left(), [remaining, remaining, 10], "after a cost of {cost}");
     }
-    assert_eq!(send(&service, request(&[])).await.status, 429, "the estimate must be available");
+    assert_eq!(send(&service, request(&[])).await.status, 429, "the estimate exceeds the remaining permits");
     limiter.default_scope().reset("");
     store.limiter.default_scope().reset("");
     assert_eq!(send(&service, request(&[])).await.status, 503);
-    assert_eq!(left(), [500, 500, 10], "without a settlement, a request costs its estimate");
+    assert_eq!(left(), [500, 500, 10], "an unsettled reservation should cost its estimate");
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ const CONNECTIONS: usize = 50;
 const REQUESTS: usize = 20;
 const LIMIT: u64 = 100;
 
-/// Returns a limiter whose quota refills so slowly that no permit returns during a test.
+/// Returns a limiter that is too slow to refill a permit during a test.
 fn limiter() -> Limiter {
     Limiter::local(Quota::per_day(LIMIT))
 }
@@ -122,7 +122,7 @@ async fn connections_to_a_tonic_server_share_one_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_share_the_limit_of_a_layer_with_keep_body() {
+async fn keep_body_layer_shares_its_limit_across_connections() {
     let layer = layer().keep_body();
     let router = Router::new().route("/a", get(hello)).route_layer(layer.clone()).route("/b", get(hello).layer(layer));
     assert_eq!(passed(serve(router).await, &["/a", "/b"]).await, LIMIT);

@@ -36,7 +36,7 @@ async fn request_is_charged_to_all_limits_or_to_none() {
         assert_eq!(
             members(&refused, "ratelimit", "r"),
             [("wide".into(), 8), ("narrow".into(), 0)],
-            "the refused request consumed no permits of `wide`"
+            "a refused request must not be charged to `wide`"
         );
         assert!(refused.body.contains("[\"narrow\"]"), "{}", refused.body);
     }
@@ -80,8 +80,8 @@ async fn refusal_by_one_store_refunds_the_permits_of_the_other() {
     assert_eq!(handler.calls(), 1);
 }
 
-/// Reads the bucket of `wide` repeatedly, while another limit refuses all requests. Returns how often the bucket was
-/// not full. Any result above 0 is a bug: a refused request has consumed permits for a moment.
+/// Detects refused requests that briefly hold permits. Polls the scope `wide` while another limit refuses every
+/// request, and counts how often its bucket is not full. The count should be 0.
 fn times_missing(limits: impl Limits + Send + Sync + 'static, wide: &Scope) -> u64 {
     const REQUESTS: u64 = 50_000;
     let (service, handler) = behind(&RateLimitLayer::limits(limits));
@@ -121,7 +121,7 @@ async fn first_store_is_charged_before_the_second_store_decides() {
     let (service, _) = behind(&RateLimitLayer::limits(limits));
     let mut request = Box::pin(send(&service, request(&[])));
     assert!(request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    assert_eq!(wide.limiter.peek("").remaining, 9, "the permit is missing until the second store has answered");
+    assert_eq!(wide.limiter.peek("").remaining, 9, "the first store should already be charged");
     assert_eq!(request.await.status, 429);
     assert_eq!(wide.limiter.peek("").remaining, 10);
 }
@@ -167,7 +167,7 @@ async fn response_describes_the_refusal_with_the_longest_wait() {
     let refused = send(&service, request(&[])).await;
     assert_eq!((refused.status, refused.field("retry-after")), (429, "3600"));
     assert!(refused.body.contains("[\"hour\"]"), "{}", refused.body);
-    // The scope "second" now refuses the key forever, so the response names this scope instead of "hour".
+    // A permanent refusal counts as the longest wait, so the response must name the blocked scope.
     scopes[0].block("");
     let refused = send(&service, request(&[])).await;
     assert!(refused.status == 429 && refused.body.contains("[\"second\"]"), "{}", refused.body);
@@ -192,7 +192,7 @@ async fn exemption_and_shadow_mode_affect_only_their_scope() {
     assert_eq!(send(&service, failed()).await.status, 503);
     one.release("");
     assert_eq!(left(), [0, 1]);
-    // A scope in shadow mode refuses nothing. The request puts the key into debt, and the refund pays this debt back.
+    // In shadow mode, the request is admitted and overdraws the bucket. The refund then undoes that charge.
     one.set_shadow(true);
     assert_eq!(send(&service, failed()).await.status, 503);
     assert_eq!(left(), [0, 1]);

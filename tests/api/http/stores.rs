@@ -89,7 +89,7 @@ impl Service<Request<Body>> for Strict {
     }
 
     fn call(&mut self, _: Request<Body>) -> Self::Future {
-        assert!(std::mem::take(&mut self.ready), "called without having been polled ready");
+        assert!(std::mem::take(&mut self.ready), "called before `poll_ready` succeeded");
         std::future::ready(Ok(Response::new(Body::default())))
     }
 }

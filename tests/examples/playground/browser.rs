@@ -84,7 +84,7 @@ impl Browser {
         self.key_actions(strokes.map(|(kind, key)| json!({ "type": kind, "value": key })).collect()).await;
     }
 
-    /// Presses `key` while holding the key `held`.
+    /// Presses a key together with a modifier, such as Shift+Tab.
     pub(crate) async fn press_with(&self, held: &str, key: &str) {
         let strokes = [("keyDown", held), ("keyDown", key), ("keyUp", key), ("keyUp", held)];
         self.key_actions(strokes.map(|(kind, key)| json!({ "type": kind, "value": key })).into()).await;

@@ -9,12 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// If no browser is installed, the tests are skipped. With this environment variable, they fail instead.
+/// Set this environment variable to make the tests fail, rather than skip, if no browser is installed.
 const REQUIRE: &str = "PEERLIMIT_REQUIRE_BROWSER";
 /// How long the driver may take to stop its browsers and to exit.
 const SHUTDOWN: Duration = Duration::from_secs(5);
-/// Maximum number of attempts to start a driver. A driver picks a free IPv4 port, and fails if the IPv6 port with the
-/// same number is in use.
+/// How many times to try starting chromedriver. It can fail because it picks a free IPv4 port, and then needs the same
+/// port on IPv6.
 const TRIES: u32 = 5;
 
 /// Returns whether the browser and its driver are installed. If not, prints that the test is skipped, or panics if a
@@ -67,8 +67,7 @@ impl Driver {
         Some(Self { child, addr: format!("127.0.0.1:{port}") })
     }
 
-    /// Requests a shutdown, which also stops the browsers. If the driver were killed instead, the browsers would keep
-    /// running.
+    /// Asks chromedriver to exit and close its browsers. Killing it would leave the browsers running.
     fn shut_down(&self) -> std::io::Result<()> {
         let mut stream = TcpStream::connect(&self.addr)?;
         stream.set_read_timeout(Some(SHUTDOWN))?;

@@ -38,8 +38,7 @@ impl Http {
         (parts.status, String::from_utf8_lossy(&body).into_owned())
     }
 
-    /// Sends a request with a JSON body. Returns the status and the JSON response, which is null if it is not valid
-    /// JSON.
+    /// Sends a JSON request. Returns the status and the parsed response body, or `Value::Null` if parsing fails.
     pub(crate) async fn json(&self, method: &str, path: &str, body: &Value) -> (StatusCode, Value) {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let (status, text) = self.send(method, path, &[("content-type", "application/json")], body).await;

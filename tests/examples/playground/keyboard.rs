@@ -18,7 +18,7 @@ impl Page {
     async fn focused(&self) -> String {
         let focused = self.browser.run(FOCUSED, json!([])).await;
         let name = focused[0].as_str().unwrap_or_default().to_owned();
-        assert!(name.is_empty() || focused[1] == true, "{name} has the focus, but it is not visible");
+        assert!(name.is_empty() || focused[1] == true, "{name} is focused, but has no focus outline");
         name
     }
 

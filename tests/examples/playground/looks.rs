@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{driver::is_installed, page::Page};
 
-/// A script that returns the elements that extend beyond the window, and the charts that are empty.
+/// A script that finds layout faults: elements that overflow the window, and empty charts.
 const FAULTS: &str = "
     const faults = [];
     const width = document.documentElement.clientWidth;
@@ -77,13 +77,11 @@ impl Page {
         let answer = self.browser.devtools("Page.captureScreenshot", params).await;
         let png = STANDARD.decode(answer["data"].as_str().unwrap()).unwrap();
         fs::write(Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("playground-{name}.png")), &png).unwrap();
-        // The first 16 bytes of a PNG file are the signature, and the length and name of the first chunk. The width
-        // follows.
+        // A PNG file stores its width at byte offset 16.
         u32::from_be_bytes(png[16..20].try_into().unwrap())
     }
 
-    /// Waits until the page has adapted to changed settings. Then runs a script that returns a list, and returns this
-    /// list.
+    /// Gives the page time to redraw, then runs `script` and returns the resulting array.
     async fn list(&self, script: &str) -> Vec<Value> {
         tokio::time::sleep(std::time::Duration::from_millis(700)).await;
         self.browser.run(script, json!([])).await.as_array().unwrap().clone()
@@ -112,7 +110,7 @@ async fn page_fits_phones_and_desktops_in_light_and_dark_scheme() {
             let pixels = page.screenshot(&format!("{scheme}-{width}")).await;
             assert!(
                 pixels <= 2 * width,
-                "{scheme} at {width}: the screenshot is {pixels} pixels wide, with two per pixel of the page"
+                "{scheme} at {width}: the page overflows the window; its 2x screenshot is {pixels} pixels wide"
             );
         }
         let faint = page.list(FAINT).await;

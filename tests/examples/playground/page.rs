@@ -11,8 +11,8 @@ use super::{
 
 /// Time between two checks of a condition.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of successive checks that must succeed before a number on the page is considered stable. Together, the checks
-/// take longer than one second, because the page computes rates over one second.
+/// A number on the page counts as stable after passing this many checks in a row. The checks must span more than a
+/// second, because the page averages rates over one second.
 const STEADY: usize = 11;
 
 /// A playground, and a browser that has its page open.
@@ -44,7 +44,7 @@ impl Page {
         digits.and_then(|digits| digits.parse().ok())
     }
 
-    /// Moves a slider to one of its stops, counted from 0.
+    /// Moves a slider to the given zero-based position.
     pub(crate) async fn slide(&self, selector: &str, stop: u32) {
         let script = "const slider = document.querySelector(arguments[0]);
             slider.value = arguments[1];
@@ -52,8 +52,7 @@ impl Page {
         self.browser.run(script, json!([selector, stop])).await;
     }
 
-    /// Waits until the text of an element satisfies the condition. The error message contains `expected`, a description
-    /// of the condition.
+    /// Waits until an element's text satisfies the condition. `expected` is only used in the timeout message.
     pub(crate) async fn shows(&self, selector: &str, expected: &str, condition: impl Fn(&str) -> bool) {
         let begin = Instant::now();
         loop {
@@ -69,7 +68,7 @@ impl Page {
         }
     }
 
-    /// Waits until an element has shown numbers between `least` and `most` in [`STEADY`] successive checks.
+    /// Waits until the number in an element stays within `least..=most` for [`STEADY`] checks in a row.
     pub(crate) async fn settles(&self, selector: &str, least: f64, most: f64) {
         let begin = Instant::now();
         let mut seen = Vec::new();

@@ -34,7 +34,7 @@ impl Playground {
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         let addr = line.strip_prefix("Open http://").and_then(|rest| rest.split(' ').next());
-        let addr = addr.unwrap_or_else(|| panic!("the playground began with {line:?}")).to_owned();
+        let addr = addr.unwrap_or_else(|| panic!("unexpected first line of output: {line:?}")).to_owned();
         Self { child, addr, _room: room }
     }
 

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::{http::Http, process::Playground};
 
 #[tokio::test]
-async fn errors_for_invalid_commands_contain_field_and_bound() {
+async fn command_errors_name_the_field_and_its_valid_range() {
     let playground = Playground::start(&["--nodes", "11"]).await;
     let http = Http::new(&playground.addr);
     for (command, expected) in [
@@ -49,16 +49,15 @@ async fn requests_from_other_websites_are_refused() {
     let playground = Playground::start(&["--nodes", "1"]).await;
     let http = Http::new(&playground.addr);
     let cut = || json!({ "do": "cut", "on": true }).to_string();
-    // Browsers let other websites send this request without a preflight request, so only the server can refuse it.
+    // A cross-origin `text/plain` POST needs no CORS preflight, so the server itself must reject it.
     let (status, _) = http.send("POST", "/command", &[("content-type", "text/plain")], cut()).await;
     assert_eq!(status, StatusCode::UNSUPPORTED_MEDIA_TYPE);
-    // Before another website can send JSON to this server, the browser sends this preflight request. The server refuses
-    // it, so the browser does not send the JSON.
+    // A cross-origin JSON POST needs a CORS preflight. Rejecting the preflight stops the browser from sending the POST.
     let (status, _) =
         http.send("OPTIONS", "/command", &[("access-control-request-method", "POST")], String::new()).await;
     assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED);
-    // A website can make its own domain resolve to loopback. Its pages can then send any request to this server. So the
-    // server must refuse requests whose field `host` contains an unknown domain.
+    // DNS rebinding: a website can bypass CORS by pointing its own domain at loopback. The server must therefore reject
+    // unknown `Host` headers.
     let foreign = [("host", "rebound.example"), ("content-type", "application/json")];
     assert_eq!(http.send("POST", "/command", &foreign, cut()).await.0, StatusCode::MISDIRECTED_REQUEST);
     assert_eq!(http.send("GET", "/", &foreign, String::new()).await.0, StatusCode::MISDIRECTED_REQUEST);

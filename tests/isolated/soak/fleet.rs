@@ -1,4 +1,4 @@
-//! The nodes of the soak test. During the test, new nodes replace most of them.
+//! The soak test's cluster, in which nodes are constantly replaced.
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
@@ -17,15 +17,13 @@ use tokio::runtime::{Builder, Runtime};
 use crate::{own_address, wait::eventually};
 
 pub(crate) const NODES: usize = 10;
-/// Number of nodes that run for the whole test. If nodes did not forget former members, the memory of these nodes would
-/// grow.
+/// Number of nodes that are never replaced. They live long enough to reveal leaked state about former members.
 const PERMANENT: usize = 2;
 /// How long the test waits before it replaces the next node.
 const PAUSE: Duration = Duration::from_millis(500);
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
-/// The memory limit of a node. Within `KEY_TTL`, the flood uses more keys than fit into this memory. The nodes are
-/// therefore always at their limit.
+/// Each node's memory limit, small enough that the flood of keys keeps the node at this limit.
 const MAX_MEMORY: usize = 3 << 20;
 const KEY_TTL: Duration = Duration::from_secs(2);
 
@@ -70,7 +68,7 @@ impl Fleet {
         self.nodes.write().unwrap_or_else(PoisonError::into_inner).push(node);
     }
 
-    /// Replaces one node after the other while `on` is set. Returns the number of replaced nodes.
+    /// Keeps replacing nodes until the flag is cleared. Returns how many were replaced.
     pub(crate) fn churn(&self, on: &AtomicBool, seed: u64) -> usize {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut replaced = 0;

@@ -11,7 +11,7 @@ use rand::{Rng, RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use super::fleet::Fleet;
 
-/// Number of steady keys. These keys are in use all the time, and their load is below their quota.
+/// Number of keys that get a constant load below their quota.
 pub(crate) const STEADY_KEYS: usize = 20;
 /// Requests per second for random keys.
 const FLOOD: f64 = 50_000.0;
@@ -19,7 +19,7 @@ const FLOOD: f64 = 50_000.0;
 const STEADY: f64 = 40.0 * STEADY_KEYS as f64;
 /// Requests per second for the hot key. The rate is above the key's quota.
 const HOT: f64 = 300.0;
-/// Time after which another key becomes the hot key.
+/// How often the hot key changes.
 const HOT_FOR: Duration = Duration::from_secs(5);
 /// Time between two batches of requests.
 const STEP: Duration = Duration::from_millis(5);
@@ -57,8 +57,8 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Sends requests to random nodes while `on` is set. Requests for random and hot keys are sent only while
-    /// `flooding` is set too.
+    /// Sends requests to random nodes until the `on` flag is cleared. Clearing `flooding` stops all but the steady
+    /// load.
     pub(crate) fn offer(&self, fleet: &Fleet, flooding: &AtomicBool, on: &AtomicBool, seed: u64) {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(!seed);
         let mut before = Instant::now();
@@ -67,7 +67,7 @@ impl Load {
         while on.load(Ordering::Relaxed) {
             thread::sleep(STEP);
             let now = Instant::now();
-            // After a delay, this thread catches up on at most 100 ms of missed requests, and skips the others.
+            // If this thread falls behind, send at most 100 ms worth of requests to catch up.
             let seconds = now.duration_since(before).min(20 * STEP).as_secs_f64();
             before = now;
             let nodes = fleet.nodes();
@@ -93,8 +93,7 @@ impl Load {
     }
 }
 
-/// Adds `more` to `due`, the number of requests that are due. Returns the integer part of the sum, and leaves the
-/// fraction in `due`.
+/// Returns how many whole requests to send now. The fractional remainder is carried over in `due`.
 fn portion(due: &mut f64, more: f64) -> u64 {
     *due += more;
     let whole = due.floor();

@@ -1,4 +1,4 @@
-//! A cluster of processes on two hosts, and the requests to its nodes.
+//! A cluster of processes on two hosts, with helpers that put it under load.
 
 use std::{ops::Range, process::Stdio};
 
@@ -14,14 +14,13 @@ pub(crate) const NODES: usize = 3;
 /// Number of nodes on both hosts together.
 pub(crate) const ALL: usize = 2 * NODES;
 
-/// A load above the quota, in requests per second to each node. The total load on all nodes is four times the quota.
+/// Requests per second per node, chosen so that the cluster gets four times its quota.
 pub(crate) const ABOVE: u32 = 400 / ALL as u32;
-/// A load below the quota, in requests per second to each node. The total load on all nodes is 78 % of the quota, so no
-/// request may be refused.
+/// Requests per second per node, chosen so that the cluster gets 78 % of its quota and should refuse nothing.
 pub(crate) const BELOW: u32 = 78 / ALL as u32;
 
 const KEY: &str = "hot";
-/// While a test waits for a condition, it sends at most this many rounds of load. Together, they take about 30 s.
+/// Timeout for [`Cluster::offer_until`], in half-second rounds of load (about 30 s).
 const MAX_ROUNDS: usize = 60;
 
 /// Nodes on two hosts. Each node knows the addresses of all nodes from its arguments.
@@ -51,8 +50,8 @@ impl Cluster {
         Some(cluster)
     }
 
-    /// Kills a node, so that it sends no leave message. Then starts a new node at the same address. `start` becomes
-    /// part of the new node's label, so pass a different number for each restart.
+    /// Kills a node, and starts a new one at the same address. The argument `start` is a suffix for the new node's
+    /// name, and must differ for each restart.
     pub(crate) fn restart(&mut self, index: usize, start: usize) {
         // The old process must free the address first.
         drop(self.nodes.remove(index));
@@ -75,7 +74,7 @@ impl Cluster {
         self.sees(0..NODES, 0..NODES) && self.sees(NODES..ALL, NODES..ALL)
     }
 
-    /// Returns whether each of `nodes` sees exactly `members`.
+    /// Returns whether each of the given nodes has exactly the expected member list.
     pub(crate) fn sees(&mut self, nodes: Range<usize>, members: Range<usize>) -> bool {
         let members = &self.names[members];
         self.nodes[nodes].iter_mut().all(|node| node.names() == members)
@@ -190,20 +189,19 @@ impl Loads {
         self.all().assert_no_wrong_refusals(when, RATE, BURST);
     }
 
-    /// Checks that each side of a partition admitted requests at the rate of the quota, after it had spent the burst.
-    /// The caller must have sent requests to each side at a higher rate.
+    /// Checks that each side of a partition admitted one full quota. Requires a load above the quota on both sides.
     pub(crate) fn assert_one_quota_per_side(&self) {
         for (side, load) in self.sides().iter().enumerate() {
             assert_whole_quota(&format!("side {side}"), load, 0.05);
         }
         let all = self.all();
         let excess = all.excess(2.0 * RATE, 2.0 * BURST);
-        assert!(excess <= all.unnoticed(), "{excess} permits above two quotas and two bursts");
+        assert!(excess <= all.unnoticed(), "both sides together exceeded twice the quota by {excess} permits");
     }
 }
 
-/// Checks that nodes under load above the quota admit requests at the rate of the quota. The rate may deviate by the
-/// fraction `tolerance`. Ignores the first [`REFILL`] seconds, in which the nodes also spend the burst.
+/// Checks that overloaded nodes admit requests at the quota's rate, within a relative `tolerance`. The rate is measured
+/// after the initial burst.
 fn assert_whole_quota(whose: &str, load: &Load, tolerance: f64) {
     let steady = load.clone().after(load.first_us() + (REFILL * 1e6) as u64);
     steady.assert_admitted(whose, steady.central(0.0, RATE, BURST), tolerance);

@@ -1,4 +1,4 @@
-//! Tests of partitions. The cable is cut in both directions, in one direction, or repeatedly.
+//! Tests of network partitions: two-way, one-way and flapping.
 
 use super::{
     cluster::{ABOVE, ALL, BELOW, BURST, Cluster, Loads, RATE, REFILL},
@@ -15,8 +15,7 @@ fn each_side_of_a_partition_admits_the_full_quota() {
     cluster.hosts.iter().for_each(Host::cut);
     let mut cut = cluster.offer_until("each side sees only its own nodes", ABOVE, Cluster::is_split);
     println!("split after {:.1} s", cut.all().seconds());
-    // The result includes the time before the nodes noticed the cut. Continue the load, so that this time is only a
-    // small part of the whole.
+    // Keep the load running, so that the seconds before the nodes detected the partition barely affect the result.
     cut.add(cluster.offer(ABOVE, setting("PEERLIMIT_CUT_SECONDS", 8.0)));
     cut.assert_one_quota_per_side();
 
@@ -48,12 +47,12 @@ fn members_do_not_flap_while_one_host_cannot_reach_the_other() {
 
     let flaps = |cluster: &Cluster| ["member up", "member down", "rejoined"].map(|words| cluster.logged(words));
     let before = flaps(&cluster);
-    // Empty the buckets first, because the check below compares admissions only with the refill rate.
+    // Use up the burst first, so that the check below measures only the steady rate.
     cluster.offer(ABOVE, REFILL);
     let mut apart = Loads::default();
     for _ in 0..10 {
         apart.add(cluster.offer(ABOVE, 0.5));
-        assert!(cluster.is_split(), "a node misses a member of its own side, or sees one of the other side");
+        assert!(cluster.is_split(), "a node's member list does not match its side of the partition");
     }
     apart.assert_one_quota_per_side();
     println!(

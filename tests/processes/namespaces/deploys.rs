@@ -14,9 +14,8 @@ const BELOW: u32 = 80;
 /// Requests per second that all pods together receive: four times the quota.
 const ABOVE: u32 = 400;
 
-/// Returns the burst of the quota for a load of `rate` requests per second. Tests with a load below the quota use a
-/// small burst. If nodes counted some permits twice, a large burst would hide this mistake, because no request would be
-/// refused.
+/// Picks the burst for a test. Tests below the quota get a small burst, so that any double counting of permits shows up
+/// as refused requests.
 fn burst(rate: u32) -> u32 {
     if rate == BELOW { 20 } else { 50 }
 }
@@ -47,8 +46,7 @@ fn roll_out(publish: Publish, rate: u32) {
     for number in PODS + 1..=2 * PODS {
         let mut new = service.round(|| {
             let mut new = pods.pod(number);
-            // Wait until the pod is ready. Kubernetes does the same with a readiness probe, before it sends requests to
-            // a pod.
+            // Send no requests until the pod is ready, as with a Kubernetes readiness probe.
             assert_eq!(new.node.ask("ready"), "ready");
             pods.mark_ready(&new);
             new
@@ -56,8 +54,7 @@ fn roll_out(publish: Publish, rate: u32) {
         let members = new.node.names().len();
         assert_eq!(members, usize::from(PODS) + 1, "a pod was ready before it knew of the others");
         service.pods.push(new);
-        // Both pods serve requests for one round. Then the old pod is marked as leaving, and serves requests for
-        // another round.
+        // Let the old and the new pod overlap. The old pod keeps serving briefly after it is marked as terminating.
         service.rounds(1);
         pods.mark_leaving(&service.pods[0]);
         service.rounds(1);
@@ -67,18 +64,17 @@ fn roll_out(publish: Publish, rate: u32) {
     service.rounds(2);
     service.assert_like_one_bucket(&format!("{publish:?}, {rate}/s"));
     assert!(see_each_other(&mut service.pods), "a pod still sees a stopped member, or does not see a running one");
-    // Each pod makes two DNS queries, one for each address family. If the first pod starts before DNS lists any pods,
-    // it makes only one query, because the name does not exist yet.
+    // Each pod makes two DNS queries (A and AAAA). The first pod may stop after one, if the name does not exist yet.
     assert!(pods.dns_queries() >= 2 * 2 * usize::from(PODS) - 1, "fewer DNS queries than expected");
 }
 
 #[test]
-fn deploy_causes_no_refusals_below_quota_if_dns_lists_only_ready_pods() {
+fn deploy_refuses_no_requests_when_dns_lists_only_ready_pods() {
     roll_out(Publish::Ready, BELOW);
 }
 
 #[test]
-fn deploy_causes_no_refusals_below_quota_if_dns_lists_all_pods() {
+fn deploy_refuses_no_requests_when_dns_lists_all_pods() {
     roll_out(Publish::NotReadyToo, BELOW);
 }
 
@@ -118,7 +114,7 @@ fn replace_in_place(rate: u32) {
 }
 
 #[test]
-fn deploy_causes_no_refusals_below_quota_if_pods_reuse_addresses() {
+fn deploy_refuses_no_requests_when_pods_reuse_addresses() {
     replace_in_place(BELOW);
 }
 
@@ -151,8 +147,7 @@ fn new_pods_find_each_other_even_if_dns_lists_only_ready_pods() {
     assert!(all.iter_mut().all(|pod| pod.node.names().len() == 1));
     all.iter().for_each(|pod| pods.mark_ready(pod));
     eventually("they see each other", || see_each_other(&mut all));
-    // The pods look up their DNS name every three seconds. Each lookup makes up to two queries, one for each address
-    // family. The second lookup already returns all pods.
+    // Each lookup takes up to two queries (A and AAAA). A pod should find all its peers with its second lookup.
     let rounds = pods.dns_queries().div_ceil(2 * usize::from(PODS));
     assert!(rounds <= 3, "the pods needed {rounds} rounds of DNS queries to find each other, expected at most 3");
 }

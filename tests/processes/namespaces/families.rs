@@ -20,7 +20,7 @@ fn assert_one_shared_bucket(pods: &mut [Pod]) {
     let [first, others @ ..] = pods else { return };
     let spent = first.node.ask("check shared 50");
     assert!(spent.starts_with("check shared allowed=true remaining=0 "), "{spent}");
-    // A full bucket has 50 permits. Another pod has clearly fewer only after an update from the first pod has arrived.
+    // Buckets start with 50 permits, so a pod with 45 or fewer must have received the first pod's update.
     let most = 45;
     for pod in others {
         eventually("an update has arrived", || {
@@ -69,8 +69,7 @@ fn dual_stack_pods_form_one_cluster() {
     }
 }
 
-/// Starts a node on `host` that binds to `bind`. Returns the IP address that the node advertises. If the node fails to
-/// start, returns its standard error.
+/// Starts a node, and returns the IP address that it advertises. If startup fails, returns its stderr output.
 fn advertised(host: &Host, bind: &str) -> Result<IpAddr, String> {
     let mut command = host.command(example("node"));
     command.args(["--bind", bind]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -110,8 +109,8 @@ fn node_bound_to_all_addresses_advertises_its_source_address() {
 fn link_local_address_is_not_advertised() {
     let Some(switch) = or_skipped(Switch::start()) else { return };
     let host = switch.plug(1, Families::V4).unwrap();
-    // The host has one default route, and the source address of this route is link-local. This happens if a router
-    // announces itself, but no address prefix.
+    // Give the host a default route with a link-local source address. This happens in practice when an IPv6 router
+    // advertises no prefix.
     host.run(["ip", "addr", "add", "fe80::1:1/64", "dev", CABLE, "nodad"]).unwrap();
     host.run(["ip", "route", "add", "default", "via", "fe80::1", "dev", CABLE]).unwrap();
     let problem = advertised(&host, "[::]:7946").unwrap_err();
@@ -124,8 +123,8 @@ fn link_local_address_is_not_advertised() {
 fn node_that_finds_no_address_to_advertise_fails_with_a_hint() {
     let Some(switch) = or_skipped(Switch::start()) else { return };
     let (one, other) = (switch.plug(1, Families::Both).unwrap(), switch.plug(2, Families::V6).unwrap());
-    // The first host has no default route. The second host has a default route for IPv6 only. This route does not help
-    // a node that is bound to 0.0.0.0.
+    // Neither host has a usable default route. The first has none; the second has only an IPv6 route, but binds to
+    // IPv4.
     switch.route(&other, Families::V6).unwrap();
     for (host, bind) in [(&one, "0.0.0.0:7946"), (&one, "[::]:7946"), (&other, "0.0.0.0:7946")] {
         let problem = advertised(host, bind).unwrap_err();

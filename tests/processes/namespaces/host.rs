@@ -15,15 +15,14 @@ use std::{
 
 use nix::sched::{CloneFlags, setns};
 
-/// Hosts are connected by virtual cables. In each host, the end of the cable is a network device with this name.
+/// The name of each host's network interface, which is one end of a veth pair.
 pub(crate) const CABLE: &str = "cable";
 
 /// A network namespace. Dropping this value removes the namespace and its virtual cable (a veth pair).
 pub(crate) struct Host {
     namespace: String,
     addr: String,
-    /// The directory with this host's versions of files in `/etc`. `ip netns exec` mounts them over the original files.
-    /// The directory is removed together with the namespace.
+    /// A directory of per-host overrides for `/etc`, which `ip netns exec` mounts. Removed on drop.
     etc: Option<PathBuf>,
 }
 
@@ -56,8 +55,7 @@ impl Host {
     /// As [`Host::pair`].
     pub(crate) fn create(namespace: String, addr: &str) -> Result<Self, String> {
         if let Err(problem) = run(Command::new("ip").args(["netns", "add", &namespace])) {
-            // The command may have created the namespace before it failed. In this case, remove the namespace. But if
-            // the namespace existed before, it belongs to another process and must stay.
+            // Clean up a half-created namespace. "File exists" means that another process owns it, so leave it alone.
             if !problem.contains("File exists") {
                 let _absent = run(Command::new("ip").args(["netns", "del", &namespace]));
             }
@@ -74,8 +72,8 @@ impl Host {
         &self.addr
     }
 
-    /// Returns a command that runs `program` in this namespace. `ip netns exec` replaces itself with `program`, so a
-    /// signal to the child process reaches `program`.
+    /// Returns a command that runs `program` in this namespace. There is no wrapper process, so signals reach the
+    /// program directly.
     pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace]).arg(program);
@@ -93,8 +91,8 @@ impl Host {
         problem
     }
 
-    /// Calls `action` on a separate thread in this namespace. If `action` creates sockets, they remain in the
-    /// namespace, even if other threads use them.
+    /// Runs `action` on a new thread inside this namespace. Any sockets that it opens stay in the namespace, and can be
+    /// used from any thread.
     pub(crate) fn inside<T: Send>(&self, action: impl FnOnce() -> T + Send) -> T {
         let namespace = fs::File::open(Path::new("/run/netns").join(&self.namespace)).unwrap();
         let moved = || {
@@ -146,9 +144,8 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // The kernel keeps a namespace for some time after its name is deleted. The old namespace could then still
-        // answer at an address that a new host uses, so first delete the old namespace's network device. The device may
-        // already be gone: it is one end of a veth pair, and disappears with the other end. So ignore errors.
+        // Delete the interface first: a deleted namespace lingers, and could answer at an address that a new host has
+        // taken over. Ignore errors, since the interface may have been deleted along with its veth peer.
         let _unplugged = self.run(["ip", "link", "del", CABLE]);
         if let Err(problem) = run(Command::new("ip").args(["netns", "del", &self.namespace])) {
             eprintln!("network namespace not removed: {problem}");
@@ -159,8 +156,8 @@ impl Drop for Host {
     }
 }
 
-/// Unwraps the result of creating network namespaces. If they could not be created, returns `None`, so that the test is
-/// skipped. With `PEERLIMIT_REQUIRE_NETNS=1`, panics instead.
+/// Returns `None` if network namespaces could not be set up, so that the caller can skip its test. With
+/// `PEERLIMIT_REQUIRE_NETNS=1`, panics instead.
 pub(crate) fn or_skipped<T>(made: Result<T, String>) -> Option<T> {
     match made {
         Ok(made) => Some(made),

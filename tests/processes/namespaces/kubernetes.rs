@@ -22,7 +22,7 @@ const NEW: &str = "0d2e9d3f1b7a4c58961e0f3a5c7b2d4e8f6a1c3e5d7b9a0c2e4f6a8b0d1c3
 
 /// Starts two pods, and waits until they are members of one cluster.
 fn two_pods(network: &mut Network, volumes: [&Volume; 2]) -> [Pod; 2] {
-    // Start the first pod alone. It must become ready although the DNS name of the peers contains only its own address.
+    // The first pod must become ready even though DNS lists no other pods yet.
     let first = network.pod(1, volumes[0]);
     eventually("a pod without peers is ready", || first.probe("/ready").0 == 200);
     let second = network.pod(2, volumes[1]);
@@ -69,7 +69,7 @@ fn sigterm_finishes_pending_requests_and_publishes_admissions() {
     // Send the first half of a request.
     let mut pending = leaving.connect(8080);
     pending.send("GET / HTTP/1.1\r\nhost: hello\r\n");
-    // Wait for the answer to a second request. By then, the pod has very probably received the unfinished request too.
+    // Complete another request first, to give the pod time to read the unfinished one.
     assert_eq!(leaving.ask("bob"), 200);
     let mut probes = leaving.connect(9090);
     assert_eq!(probes.get("/ready", "").0, 200);

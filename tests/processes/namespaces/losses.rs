@@ -5,8 +5,8 @@ use super::{
     host::Host,
 };
 
-/// Sends ten times as many requests as the quota allows. Meanwhile, each packet is lost with `probability`. The number
-/// of admitted requests may deviate from that of a central bucket by the fraction `tolerance`.
+/// Sends ten times the quota while packets are dropped at random. The cluster must admit as many requests as a central
+/// bucket would, within a relative `tolerance`.
 fn check_quota_with_loss(cluster: &mut Cluster, probability: f64, tolerance: f64) {
     cluster.hosts.iter().for_each(|host| host.lose(probability));
     let load = cluster.offer(1000 / ALL as u32, 10.0).all();
@@ -22,7 +22,7 @@ fn cluster_keeps_quota_at_ten_percent_packet_loss() {
 }
 
 #[test]
-fn cluster_keeps_quota_and_members_at_thirty_percent_packet_loss() {
+fn quota_and_membership_survive_thirty_percent_packet_loss() {
     let Some(mut cluster) = Cluster::start() else { return };
     check_quota_with_loss(&mut cluster, 0.3, 0.02);
     println!("{} members declared down, {} rejoined", cluster.logged("member down"), cluster.logged("rejoined"));

@@ -32,8 +32,7 @@ fn failed_dns_lookup_delays_readiness() {
             dns.reply("failing.test", kind, Reply::Code(failure));
         }
         let mut waiting = start(&hosts[0], "failing.test.");
-        // Send both commands at once. The node answers `ready` only when it is ready, and `members` directly after
-        // that. So the second answer shows how many members the node saw when it became ready.
+        // Queue `members` behind `ready`, which blocks, to see how many members the node has when it becomes ready.
         waiting.send_command("ready");
         waiting.send_command("members");
         let mut alone = start(&hosts[1], "missing.test.");

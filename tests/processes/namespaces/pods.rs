@@ -1,5 +1,5 @@
-//! Pods, and the requests to them. Each pod is a host on a switch, and runs one process of the example `node`. Pods
-//! find each other through a DNS name.
+//! Simulated pods, and a load generator for them. Each pod runs the `node` example in its own network namespace. Pods
+//! find each other through DNS.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -24,8 +24,8 @@ const PORT: u16 = 7946;
 const KEY: &str = "hot";
 /// Permits per second.
 const RATE: f64 = 100.0;
-/// Time between two DNS queries of a node, unless a test changes it. It is longer than any test, so nodes must find
-/// each other with their first query.
+/// Default interval between a node's DNS lookups. It is longer than any test, so nodes must find each other with their
+/// first lookup.
 const DISCOVER_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Length of a round of load, in seconds.
 pub(crate) const ROUND: f64 = 0.3;
@@ -33,7 +33,7 @@ pub(crate) const ROUND: f64 = 0.3;
 /// Which pods are published under the DNS name. Kubernetes calls this setting `publishNotReadyAddresses`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Publish {
-    /// Pods that are ready and have not received the signal to terminate.
+    /// Pods that are ready and not terminating.
     Ready,
     /// All pods that have an address.
     NotReadyToo,
@@ -50,14 +50,13 @@ pub(crate) struct Quota {
 /// A pod. Fields are dropped in order: the process must end before its host.
 pub(crate) struct Pod {
     pub(crate) node: Node,
-    /// The label of the peerlimit node in this pod. Each pod of a test has a different label.
+    /// The node's name, unique within a test.
     pub(crate) name: String,
     pub(crate) addr: String,
     _host: Host,
 }
 
-/// The network of the pods, and the addresses published under the DNS name. Rust drops the fields from top to bottom,
-/// so the DNS server stops before its network, the field `switch`, is removed.
+/// The pods' network and DNS server. Field order matters: the DNS server must be dropped before the switch.
 pub(crate) struct Pods {
     dns: DnsServer,
     /// The addresses published under the DNS name.
@@ -103,12 +102,12 @@ impl Pods {
         Self { discover, ..self }
     }
 
-    /// Starts a pod whose IP address ends with `number`. Returns once the node of this pod listens.
+    /// Starts a pod, and waits until it is listening. `number` is the last byte of its IP address.
     pub(crate) fn pod(&mut self, number: u8) -> Pod {
         self.pod_with(number, |ip| vec!["--bind".into(), SocketAddr::new(ip, PORT).to_string()])
     }
 
-    /// Like [`Pods::pod`], but replaces `--bind` with the arguments that `args` returns for the IP address of the pod.
+    /// Like [`Pods::pod`], but with custom arguments instead of `--bind`. The callback receives the pod's IP address.
     pub(crate) fn pod_with(&mut self, number: u8, args: impl FnOnce(IpAddr) -> Vec<String>) -> Pod {
         let host = self.switch.plug(number, self.families).unwrap();
         self.switch.route(&host, self.families).unwrap();
@@ -138,15 +137,14 @@ impl Pods {
         }
     }
 
-    /// Simulates that a pod is about to be terminated. If only ready pods are published in DNS, this removes the pod's
-    /// address.
+    /// Marks a pod as terminating. With [`Publish::Ready`], this removes its address from DNS.
     pub(crate) fn mark_leaving(&mut self, pod: &Pod) {
         if self.publish == Publish::Ready {
             self.unpublish(pod);
         }
     }
 
-    /// Ends a pod. Its node first calls `close`, as it does on SIGTERM. Then the host of the pod is removed.
+    /// Shuts down a pod gracefully, as SIGTERM would, and removes its host.
     pub(crate) fn end(&mut self, mut pod: Pod) {
         pod.node.send_command("quit");
         assert!(pod.node.wait().success(), "{} exited with an error", pod.name);
@@ -168,7 +166,7 @@ impl Pods {
     }
 }
 
-/// Returns whether each pod sees exactly `pods` as members.
+/// Returns whether the given pods all see each other, and no other members.
 pub(crate) fn see_each_other(pods: &mut [Pod]) -> bool {
     let mut names: Vec<_> = pods.iter().map(|pod| pod.name.clone()).collect();
     names.sort_unstable();
@@ -192,11 +190,10 @@ impl Service {
         Self { pods, rate, burst: f64::from(burst), rounds: 0, load: Load::default() }
     }
 
-    /// Sends one round of load, spread evenly over the pods. Calls `meanwhile` during this round.
+    /// Sends one round of load, spread evenly over the pods. The callback runs while the load is being sent.
     pub(crate) fn round<T>(&mut self, meanwhile: impl FnOnce() -> T) -> T {
         let (all, count) = ((f64::from(self.rate) * ROUND).round() as usize, self.pods.len());
-        // If the requests cannot be divided evenly, some pods get one request more than the others. These are different
-        // pods in each round.
+        // If the requests do not divide evenly, the pods take turns at getting the remainder.
         let share = |index: usize| all / count + usize::from((index + self.rounds) % count < all % count);
         for (index, pod) in self.pods.iter_mut().enumerate() {
             pod.node.offer(KEY, share(index) as f64 / ROUND, ROUND);
@@ -214,9 +211,8 @@ impl Service {
         (0..count).for_each(|_| self.round(|| ()));
     }
 
-    /// Checks that all pods together admitted about as many requests as one central bucket would have admitted. If the
-    /// load is below the quota, also checks that the pods refused no request that the central bucket would have
-    /// admitted.
+    /// Checks that the pods together admitted about as many requests as one central bucket would. If the load is below
+    /// the quota, they must admit every request that the central bucket would.
     pub(crate) fn assert_like_one_bucket(&self, when: &str) {
         if f64::from(self.rate) < RATE {
             self.load.assert_no_wrong_refusals(when, RATE, self.burst);

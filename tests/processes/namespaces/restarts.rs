@@ -1,4 +1,4 @@
-//! Tests of processes that are stopped for a while, and of restarts of all processes.
+//! Tests that suspend one process, or restart all of them.
 
 use std::{
     env,
@@ -9,8 +9,7 @@ use std::{
 
 use super::cluster::{ABOVE, ALL, BELOW, BURST, Cluster, Loads, RATE, REFILL};
 
-/// The number of nodes that keep running while the last node is stopped. Since indices begin at 0, this is also the
-/// index of the last node.
+/// The index of the node that the tests suspend. It is the last node, so this is also the number of other nodes.
 const OTHERS: usize = ALL - 1;
 
 pub(crate) fn setting<T: FromStr<Err: Debug>>(name: &str, otherwise: T) -> T {
@@ -61,11 +60,11 @@ fn admissions_of_a_resumed_process_stay_within_the_quota() {
         own / BURST,
         excess / BURST,
     );
-    // The resumed node starts with a full bucket, because it does not know what the other nodes admitted. Until the
-    // other nodes accept it as a member again, it acts like a separate part of a partitioned cluster.
-    assert!(own <= 0.0, "the resumed node alone admitted {own} permits above the envelope");
+    // The resumed node has missed its peers' admissions, so its bucket is full. Until it rejoins, it can admit a full
+    // quota on its own, as in a partition.
+    assert!(own <= 0.0, "the resumed node alone exceeded the quota by {own} permits");
     let most = BURST + RATE * apart;
-    assert!(excess <= most, "{excess} permits above the envelope; a separate part can cause at most {most}");
+    assert!(excess <= most, "quota exceeded by {excess} permits, but one isolated node explains only {most}");
     cluster.assert_quota_is_kept();
 }
 

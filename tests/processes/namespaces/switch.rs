@@ -22,7 +22,7 @@ const DNS_PORT: u16 = 53;
 /// A virtual network switch. Drop its hosts before you drop the switch.
 pub(crate) struct Switch {
     host: Host,
-    /// Number of hosts that were connected so far. The name of each new port contains this number.
+    /// Number of hosts connected so far, used to give each port a unique name.
     plugged: AtomicU32,
 }
 
@@ -64,8 +64,8 @@ impl Switch {
 
     /// Creates a host and connects it. The IP addresses of the host end with `number`, which must be at least 1.
     ///
-    /// After a host is dropped, a new host can use its number. The new host then has the same IP and MAC addresses as
-    /// the dropped one, so other hosts reach it without looking up its MAC address again.
+    /// The number can be reused once the host is dropped. It also determines the MAC address, so the other hosts' ARP
+    /// caches stay valid.
     ///
     /// # Errors
     ///
@@ -81,8 +81,7 @@ impl Switch {
         self.host.run(["ip", "link", "set", &port, "master", BRIDGE, "up"])?;
         for (addr, prefix) in &addrs {
             let addr = format!("{addr}/{prefix}");
-            // Without `nodad`, a new IPv6 address cannot be used for one second, because the kernel first checks
-            // whether another host has the same address.
+            // `nodad` skips duplicate address detection, which blocks a new IPv6 address for one second.
             let at_once: &[_] = if addr.contains(':') { &["nodad"] } else { &[] };
             let words = ["ip", "addr", "add", &addr, "dev", CABLE];
             host.run(words.into_iter().chain(at_once.iter().copied()))?;

@@ -1,8 +1,7 @@
 //! The fuzz targets. The tests run them on stable Rust, with inputs from seeds. `fuzz/fuzz_targets` runs them under
 //! libFuzzer, which searches for inputs that cause a panic.
 //!
-//! A panic always means that the library has an error: either the library itself panics, or the target detects that the
-//! library has broken a promise.
+//! Any panic is a bug in the library, whether it comes from the library itself or from a target's assertion.
 
 use std::{collections::VecDeque, net::SocketAddr, time::Duration};
 
@@ -34,7 +33,7 @@ pub fn decoders(bytes: &[u8]) {
     bodies(bytes);
 }
 
-/// Decodes `body` as each kind of message. A message must not change if it is encoded and decoded again.
+/// Tries to decode `body` as every message type. Each decoded message must survive an encode/decode round trip.
 fn bodies(body: &[u8]) {
     let _header = read_swim_header(body);
     assert_eq!(retain_updates(body, |_| true), body);
@@ -69,17 +68,16 @@ pub fn secrets(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Err(error) = Secrets::parse(&text) {
         let message = format!("{error} {error:?}");
-        // A long word of the input may be a secret, so the error must not contain it. Short words are not checked,
-        // because the fixed text of the error may contain them too.
+        // Treat every long word in the input as a secret. Short words could match the error message by chance.
         let may_be_secret = |word: &&str| word.len() >= 40;
         assert!(text.split_whitespace().filter(may_be_secret).all(|word| !message.contains(word)), "{message}");
     }
 }
 
-/// A gossip engine with one peer, and the state that the fuzz target needs to generate inputs for this engine.
+/// A fuzzing harness for a gossip engine with one peer.
 pub struct Engine {
     node: Node,
-    /// Valid datagrams that the engine and its peer have sent before. Some inputs repeat or change them.
+    /// Valid datagrams, recorded for the fuzzer to replay or mutate.
     real: Vec<bytes::Bytes>,
     now: u64,
     /// The streams that the engine has used recently, including closed ones.
@@ -96,8 +94,8 @@ impl Default for Engine {
 }
 
 impl Engine {
-    /// Reads a sequence of inputs from `program`, and passes them to the engine. After each input, checks that the
-    /// engine holds and sends a bounded amount of data, and that no key is blocked for long.
+    /// Feeds the engine the inputs encoded in `program`. After each input, checks that memory and traffic stay bounded,
+    /// and that no key is blocked for long.
     pub fn run(mut self, mut program: &[u8]) {
         while let [operation, rest @ ..] = program {
             program = rest;
@@ -149,7 +147,7 @@ impl Engine {
                 self.node.engine.handle_datagram(now, &reports);
             }
             8 => {
-                // A request of a local caller.
+                // A request from a local caller.
                 let request = self.request(program);
                 let timeout = Duration::from_millis(number(program).into());
                 self.node.engine.handle_request(now, RequestId(0), request, timeout);
@@ -186,7 +184,7 @@ impl Engine {
         OwnerRequest { scope: self.node.scope.id(), digest, op, permits }
     }
 
-    /// Passes a datagram of the peer to the engine.
+    /// Delivers a datagram from the peer to the engine.
     fn receive(&mut self, tag: Tag, body: &[u8]) {
         let frame = encode_frame(ClusterId::new(""), RunId::from_raw(2), tag, body);
         self.node.engine.handle_datagram(at(self.now), &frame);
@@ -211,7 +209,7 @@ impl Engine {
         let stats = self.node.engine.stats();
         assert!(stats.cells <= 1 << 16, "{} cells", stats.cells);
         assert!(stats.runs <= 4_096 && stats.members <= 4_096, "{} runs, {} members", stats.runs, stats.members);
-        // One input may cause at most these datagrams: one round of updates to each member, and a few answers.
+        // A single input may trigger at most one round of updates to each member, plus a few replies.
         assert!(self.transmits.len() <= 1_000 * (2 + stats.members as usize), "{} datagrams", self.transmits.len());
         self.transmits.clear();
         let debt_limit = 2 * QUOTA.refill_time() + Duration::from_millis(1);
@@ -220,15 +218,14 @@ impl Engine {
             let decision = self.node.table.peek(&self.node.scope.rule(), digest, 1, at(self.now));
             assert!(decision.reset_after <= debt_limit, "key {key} is blocked for {:?}", decision.reset_after);
         }
-        assert!(self.node.engine.poll_timeout() > Timestamp::ZERO, "a timer that is always due");
+        assert!(self.node.engine.poll_timeout() > Timestamp::ZERO, "the engine's timer is stuck at time zero");
         if self.streams.len() > 256 {
             self.streams.drain(..128);
         }
     }
 }
 
-/// Returns a SWIM datagram from node 2 to the node `to`. The datagram reports `members`: the number of each member, and
-/// whether the member is down.
+/// Builds a SWIM gossip datagram from node 2. Each item of `members` is a pair `(node number, is down)`.
 fn reports(to: &Node, members: impl IntoIterator<Item = (u16, bool)>) -> bytes::Bytes {
     let identity = |number: u16, addr| Identity {
         addr,
@@ -254,8 +251,7 @@ fn reports(to: &Node, members: impl IntoIterator<Item = (u16, bool)>) -> bytes::
     encode_frame(ClusterId::new(""), src.run, Tag::Swim, &body)
 }
 
-/// Removes two bytes from the start of `program`, and returns them as a number. Returns 0 if fewer than two bytes are
-/// left.
+/// Consumes a `u16` from the front of `program`. Returns 0 if fewer than two bytes are left.
 fn number(program: &mut &[u8]) -> u16 {
     let (number, rest) = match **program {
         [low, high, ref rest @ ..] => (u16::from_le_bytes([low, high]), rest),
@@ -265,8 +261,7 @@ fn number(program: &mut &[u8]) -> u16 {
     number
 }
 
-/// Reads a length from the first byte of `program`, and returns that many of the following bytes. Removes all of these
-/// bytes from `program`. If `program` ends early, returns fewer bytes.
+/// Consumes a length-prefixed byte string from the front of `program`. The string is truncated if the input ends early.
 fn bytes<'a>(program: &mut &'a [u8]) -> &'a [u8] {
     let [length, rest @ ..] = *program else { return &[] };
     let (bytes, rest) = rest.split_at(usize::from(*length).min(rest.len()));

@@ -15,12 +15,11 @@ use super::{
 #[derive(Clone)]
 pub struct Target {
     pub scenario: Scenario,
-    /// Allowed range of a ratio: the permits admitted by the cluster, divided by those admitted by the central bucket.
+    /// Acceptable range of `permits admitted by the cluster / permits admitted by a central bucket`.
     pub ratio: RangeInclusive<f64>,
-    /// Maximum excess of the cluster over the quota, as a multiple of the burst; see [`Tally::excess`].
+    /// How far the cluster may exceed the quota, as a multiple of the burst; see [`Tally::excess`].
     pub excess: f64,
-    /// The cluster may refuse more requests than the central bucket. This is the maximum difference, as a fraction of
-    /// all requests.
+    /// How much the cluster's refusal rate may exceed a central bucket's: 0.01 means one percentage point.
     pub refused: f64,
 }
 
@@ -62,7 +61,7 @@ pub fn named(name: &str) -> Target {
 }
 
 impl Target {
-    /// Panics if `total`, the tally of all keys together, misses a target.
+    /// Panics if the combined results of all keys miss an accuracy target.
     pub fn check(&self, seed: u64, total: &Tally) {
         let name = self.scenario.name;
         let ratio = total.ratio();
@@ -71,7 +70,7 @@ impl Target {
         let more = total.refused().saturating_sub(total.central_refused) as f64 / total.offered as f64;
         assert!(
             more <= self.refused,
-            "{name}, seed {seed}: {more:.4} more refused than by the central bucket, {total:?}"
+            "{name}, seed {seed}: refusal rate exceeds the central bucket's by {more:.4}, {total:?}"
         );
     }
 }
@@ -98,7 +97,7 @@ fn zipf(name: &'static str) -> Scenario {
     const KEYS: usize = 1000;
     let weights: Vec<f64> = (1..=KEYS).map(|rank| 1.0 / rank as f64).collect();
     let sum: f64 = weights.iter().sum();
-    // With this total load of all keys, the busiest key gets 100 requests per second.
+    // Scale the total load so that the busiest key gets 100 requests per second.
     let total = 100.0 * sum;
     let mut scenario = Scenario { quota: Quota::per_second(10).burst(20), ..Scenario::new(name, 10, UNTIL) };
     for (rank, weight) in weights.iter().enumerate() {

@@ -53,29 +53,28 @@ pub struct Cluster {
     pub longest_datagram: usize,
     /// Number of `MemberDown` and `Rejoined` events at all nodes.
     pub members_lost: u64,
-    /// Nodes whose addresses discovery returns. These are all nodes, unless a test changes the list.
+    /// The nodes that discovery finds; all nodes by default.
     pub seeds: Vec<usize>,
-    /// For each node: the last peer that accepted a stream from this node, and when.
+    /// Each node's most recent outgoing connection: the peer, and the time.
     connected: BTreeMap<usize, (usize, Duration)>,
     /// How each node joined the cluster: the member that it connected to, and the time of the connection.
     pub joined: BTreeMap<usize, (usize, Duration)>,
-    /// Number of false deltas sent so far; see [`Cluster::lie`].
+    /// Number of forged updates sent so far; see [`Cluster::lie`].
     lies: u64,
-    /// How long requests in the scope `exact` wait for an owner, and what happens if it does not answer in time.
+    /// The timeout and the fallback for requests that are forwarded to a key's owner.
     pub waiting_for_owners: Waiting,
-    /// All decided requests in the scope `exact`. They are not sorted by the time of their decisions.
+    /// The completed requests of the exact scope, in no particular order.
     pub requests: Vec<ExactRequest>,
-    /// Number of requests in the scope `exact` that needed a decision of the key's owner. If a node knows that a key is
-    /// spent, it refuses requests without asking the owner.
+    /// Number of requests forwarded to a key's owner. Excludes requests that a node refused itself because it knew that
+    /// the bucket was empty.
     pub asked: u64,
-    /// The node that most recently answered a request of another node, as the owner of the key.
+    /// The key owner that most recently answered a forwarded request.
     pub owner: Option<usize>,
     /// Undecided requests in the scope `exact`, by id. If a node crashes, its requests are removed.
     pub pending: BTreeMap<u64, PendingRequest>,
-    /// For each datagram that contains an owner's decisions, the time at which the owner first sent the datagram. A
-    /// datagram is identified by its receiver, the receiver's [`Slot::generation`], and the datagram's number.
+    /// When each reply from a key's owner was first sent. Keyed by `(receiver, receiver's generation, reply number)`.
     answers: HashMap<(usize, u64, u64), Duration>,
-    /// The time at which the owner decided. Set only while a node handles the owner's answers.
+    /// While an owner's reply is being delivered, the time at which that reply was first sent. Otherwise `None`.
     answered: Option<Duration>,
 }
 
@@ -90,8 +89,7 @@ pub struct Traffic {
 struct Slot {
     /// Boxed, because `drain` moves the node for each event, and moving a box is cheap.
     node: Option<Box<Node>>,
-    /// Incremented whenever the process starts or ends. Timers and frames of an old process have an old generation, and
-    /// are ignored.
+    /// Incremented whenever the process starts or ends, so that events for an earlier process can be ignored.
     generation: u64,
     /// Events that arrived while the process was stopped. `None` if the process is not stopped.
     held: Option<Vec<SimEvent>>,
@@ -122,8 +120,7 @@ struct End {
 #[derive(Clone, Copy, Debug)]
 struct Peer {
     end: End,
-    /// Arrival time of the last frame that was sent in this direction. Each later frame must arrive after this time,
-    /// because a stream delivers its frames in order.
+    /// When the most recently sent frame arrives. New frames are scheduled after it, to keep the stream in order.
     last_arrival: Duration,
 }
 
@@ -179,7 +176,7 @@ impl Cluster {
         let local = self.clocks[index].local(self.now);
         let engine = Engine::new(config, Arc::clone(&table), local);
         let slot = &mut self.nodes[index];
-        assert!(slot.node.is_none(), "node {index} runs already");
+        assert!(slot.node.is_none(), "node {index} is already running");
         slot.generation += 1;
         let (wake, queued_wakes, refusals) = (Timestamp::MAX, Vec::new(), Refusals::default());
         let node = Node { engine, table, spec, exact, refusals, wake, queued_wakes, ready: false, leaving: false };
@@ -189,7 +186,7 @@ impl Cluster {
         self.dispatch(SimEvent::Discover { node: index, generation });
     }
 
-    /// Ends node `index` without a leave message.
+    /// Kills node `index`. It sends no leave message.
     pub fn crash(&mut self, index: usize) {
         self.log(|| format!("node {index} crashes"));
         self.nodes[index].node = None;
@@ -199,7 +196,7 @@ impl Cluster {
         self.break_streams(|end| end.node == index);
     }
 
-    /// Lets node `index` leave the cluster. Its process ends once the engine has published everything.
+    /// Shuts down node `index` gracefully. Its process exits once all its admissions are published.
     pub fn leave(&mut self, index: usize) {
         self.log(|| format!("node {index} leaves"));
         if let Some(node) = &mut self.nodes[index].node {
@@ -221,7 +218,7 @@ impl Cluster {
         self.with_engine(index, |engine, _| engine.set_secrets(secrets));
     }
 
-    /// Sends a request for one permit of `key` to node `index`. Returns whether the request is admitted.
+    /// Requests one permit at the given node. Returns whether the request is admitted.
     pub fn check(&mut self, index: usize, key: Digest) -> bool {
         let spec = Arc::clone(&self.running(index).spec);
         self.decide(index, &spec, key, 1, 0)
@@ -233,7 +230,7 @@ impl Cluster {
         self.decide(index, &spec, key, 1, keep)
     }
 
-    /// Sends a request for `cost` permits of `key` in `scope` to node `index`. Returns whether the request is admitted.
+    /// Like [`check`](Self::check), but with a named scope and a custom cost.
     pub fn spend(&mut self, index: usize, scope: &str, key: &str, cost: u64) -> bool {
         let spec = self.scope_of(index, scope);
         let key = spec.digest(key.as_bytes());
@@ -253,8 +250,8 @@ impl Cluster {
         let decision = node.table.decide(&spec.rule().keeping(keep), key, cost, now);
         let urgent = node.table.is_urgent();
         assert!(decision.remaining <= decision.limit, "{decision:?}");
-        // A bucket can owe at most one burst. It pays this debt within one refill time, and is full one refill time
-        // later. Promises P4 and P6 of DESIGN.md rely on this.
+        // Debt is capped at one burst, so any bucket is full again within two refill times. Promises P4 and P6 in
+        // DESIGN.md rely on this.
         let longest = 2 * spec.quota().refill_time() + Duration::from_micros(1);
         assert!(decision.reset_after <= longest, "{decision:?}");
         if urgent {
@@ -263,12 +260,12 @@ impl Cluster {
         decision.allowed
     }
 
-    /// Returns the remaining permits of `key` in the bucket of node `index`.
+    /// Returns how many permits the given node has left for `key`.
     pub fn remaining(&self, index: usize, key: Digest) -> u64 {
         self.peek(index, &self.running(index).spec, key)
     }
 
-    /// Returns the remaining permits of `key` in `scope` in the bucket of node `index`.
+    /// Like [`remaining`](Self::remaining), but in a named scope.
     pub fn remaining_in(&self, index: usize, scope: &str, key: &str) -> u64 {
         let spec = self.scope_of(index, scope);
         self.peek(index, &spec, spec.digest(key.as_bytes()))
@@ -280,7 +277,7 @@ impl Cluster {
     }
 
     fn running(&self, index: usize) -> &Node {
-        self.nodes[index].node.as_ref().expect("a node that runs")
+        self.nodes[index].node.as_ref().expect("the node is running")
     }
 
     fn scope_of(&self, index: usize, name: &str) -> Arc<ScopeSpec> {
@@ -288,7 +285,7 @@ impl Cluster {
         scopes.find(ScopeId::of(name)).expect("a scope that was added")
     }
 
-    /// Runs the simulation until the time `until`.
+    /// Runs the simulation up to the given time.
     pub fn run_until(&mut self, until: Duration) {
         while let Some(Reverse(next)) = self.queue.peek()
             && next.at < until
@@ -304,18 +301,17 @@ impl Cluster {
     ///
     /// # Panics
     ///
-    /// Panics if the condition does not hold within `timeout`. The message contains `what`, a description of the
-    /// condition.
+    /// Panics on timeout. The argument `what` describes the condition in the panic message.
     pub fn run_until_true(&mut self, what: &str, timeout: Duration, condition: impl Fn(&Self) -> bool) -> Duration {
         let begin = self.now;
         while !condition(self) {
-            assert!(self.now - begin < timeout, "not within {timeout:?}: {what}");
+            assert!(self.now - begin < timeout, "condition not met within {timeout:?}: {what}");
             self.run_for(Duration::from_millis(100));
         }
         self.now - begin
     }
 
-    /// Runs the simulation for `time`.
+    /// Runs the simulation for the given duration.
     pub fn run_for(&mut self, time: Duration) {
         self.run_until(self.now + time);
     }
@@ -346,12 +342,12 @@ impl Cluster {
         (0..self.nodes.len()).filter(|index| self.nodes[*index].node.is_some()).collect()
     }
 
-    /// Returns whether every running node sees exactly the other running nodes as members.
+    /// Returns whether the running nodes all see each other, and no other members.
     pub fn all_see_all(&self) -> bool {
         self.see_each_other(&self.running_nodes())
     }
 
-    /// Returns whether every node in `nodes` sees exactly the other nodes in `nodes` as members.
+    /// Returns whether the given nodes all see each other, and no other members.
     pub fn see_each_other(&self, nodes: &[usize]) -> bool {
         let running: BTreeMap<usize, RunId> =
             nodes.iter().map(|index| (*index, self.engine(*index).identity().run)).collect();
@@ -364,12 +360,12 @@ impl Cluster {
         })
     }
 
-    /// Returns the digest of `key` at node `index`, which depends on the node's secret.
+    /// Hashes `key` as the given node would. The digest depends on the node's secret.
     pub fn digest_at(&self, index: usize, key: &str) -> Digest {
         self.running(index).spec.digest(key.as_bytes())
     }
 
-    /// Returns the digest of `key` at nodes without a secret.
+    /// Hashes `key` as a node without a secret would.
     pub fn digest(&self, key: &str) -> Digest {
         DigestKey::PUBLIC.hasher("").digest(key.as_bytes())
     }

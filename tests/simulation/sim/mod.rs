@@ -40,7 +40,7 @@ use scenario::{Outcome, Scenario};
 
 /// Default number of seeds for [`play`]. `PEERLIMIT_SEEDS` overrides it.
 const PROMISE_SEEDS: u64 = 50;
-/// Like [`PROMISE_SEEDS`], for scenarios that take long.
+/// Default number of seeds for slow scenarios.
 const LONG_SEEDS: u64 = 20;
 /// Default number of seeds for [`play_target`]. `PEERLIMIT_SEEDS` overrides it.
 const CATALOG_SEEDS: u64 = 10;
@@ -50,13 +50,13 @@ pub fn play(scenario: &Scenario) {
     play_with(scenario, PROMISE_SEEDS, scenario.check);
 }
 
-/// Like [`play`], with fewer seeds, for scenarios that take long.
+/// Like [`play`], but with fewer seeds. Use it for slow scenarios.
 pub fn play_long(scenario: &Scenario) {
     play_with(scenario, LONG_SEEDS, scenario.check);
 }
 
-/// Runs a scenario of the module [`catalog`] with many seeds on all cores. Checks the scenario's targets and
-/// [`Outcome::check_bound`], and prints the worst results of all seeds.
+/// Runs a [`catalog`] scenario with many seeds in parallel, and prints the worst results. Every run must meet the
+/// scenario's accuracy targets and pass [`Outcome::check_bound`].
 pub fn play_target(target: &Target) {
     let worst = Mutex::new(Worst::default());
     let played = catch_unwind(AssertUnwindSafe(|| {
@@ -67,7 +67,7 @@ pub fn play_target(target: &Target) {
             outcome.check_bound();
         });
     }));
-    // Print the results before a failure is reported, because they matter most if a target is missed.
+    // Print the results even if the test failed: that is when they are most useful.
     println!("{}: {}", target.scenario.name, worst.into_inner().expect("no thread panics while it holds the lock"));
     if let Err(failure) = played {
         resume_unwind(failure);
@@ -77,7 +77,7 @@ pub fn play_target(target: &Target) {
 /// The worst results of all seeds.
 struct Worst {
     seeds: u64,
-    /// Least and greatest ratio.
+    /// Minimum and maximum of [`Tally::ratio`].
     ratio: (f64, f64),
     excess: f64,
 }
@@ -107,8 +107,7 @@ fn play_with(scenario: &Scenario, seeds: u64, check: impl Fn(&mut Outcome) + Syn
     play_seeds(scenario.name, seeds, |seed, trace| check(&mut scenario.run(seed, trace)));
 }
 
-/// Calls `run` with many seeds on all cores, for tests that are not a [`Scenario`]. The arguments of `run` are the
-/// seed, and whether to trace the run.
+/// Calls `run(seed, trace)` for many seeds in parallel. Use it for tests that do not fit a [`Scenario`].
 pub fn play_seeds(name: &str, seeds: u64, run: impl Fn(u64, bool) + Sync) {
     if let Some(seed) = env_number("PEERLIMIT_SEED") {
         let filter = tracing_subscriber::EnvFilter::from_default_env();

@@ -9,8 +9,7 @@ use rand::{Rng, RngExt};
 pub struct Link {
     /// Mean delay of a datagram.
     pub delay: Duration,
-    /// Largest deviation from the mean delay, as a fraction of the mean delay. If this is above 0, datagrams may
-    /// overtake each other.
+    /// Random variation of the delay: 0.5 means ± 50 %. Jitter can reorder datagrams.
     pub jitter: f64,
     /// Fraction of datagrams that are lost.
     pub loss: f64,
@@ -38,8 +37,8 @@ impl Link {
     }
 }
 
-/// A partition: between `from` and `until`, no message from nodes `a` reaches nodes `b`. Unless the partition is
-/// `one_way`, no message from `b` reaches `a` either.
+/// A temporary network partition between two groups of nodes, `a` and `b`. If `one_way` is set, only messages from
+/// group `a` to group `b` are dropped.
 #[derive(Clone, Debug)]
 pub struct Cut {
     pub from: Duration,
@@ -66,7 +65,7 @@ impl Cut {
         }
     }
 
-    /// Returns whether a message from node `from` to node `to` is lost at the time `at`.
+    /// Returns whether this partition drops a message with the given time, sender and receiver.
     pub fn blocks(&self, at: Duration, from: usize, to: usize) -> bool {
         let in_time = (self.from..self.until).contains(&at);
         let forward = self.a.contains(&from) && self.b.contains(&to);

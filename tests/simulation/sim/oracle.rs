@@ -1,4 +1,4 @@
-//! The oracle: one central bucket. The oracle also measures how far the cluster exceeds `burst + rate * t`.
+//! The test oracle: a single central bucket to compare the cluster with. Also measures overshoot of the quota.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -12,8 +12,8 @@ pub struct Oracle {
     gcra: Gcra,
     quota: Quota,
     tat: Tat,
-    /// The level of a leaky bucket. The level rises by one with each permit that the cluster admits, and falls at the
-    /// rate of the quota.
+    /// Permits that the cluster has admitted and the quota has not refilled yet. Any amount above the burst is
+    /// overshoot.
     level: f64,
     level_at: Duration,
     /// Longest time until all nodes know of an admission; see `Scenario::update_delay`.
@@ -33,10 +33,10 @@ pub struct Tally {
     /// Requests that the cluster refused, but the central bucket admitted.
     pub refused_wrongly: u64,
     pub central_refused: u64,
-    /// Greatest number of permits that the cluster admitted beyond the quota in any time span, as a multiple of the
-    /// burst. For a time span `t`, the quota allows `burst + rate * t` permits.
+    /// The cluster's worst overshoot of the quota, as a multiple of the burst. Overshoot is the number of permits
+    /// admitted beyond `burst + rate * t` in a period of length `t`.
     pub excess: f64,
-    /// Greatest number of permits that the cluster admitted in any time span of the length `update_delay`.
+    /// Peak number of permits that the cluster admitted within one `update_delay`.
     pub within_update_delay: u64,
 }
 

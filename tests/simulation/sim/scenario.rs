@@ -1,4 +1,4 @@
-//! Scenarios as data: nodes, load, faults, and the check of the outcome.
+//! Declarative test scenarios: the nodes, the load, the faults and the expected outcome.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,7 +23,7 @@ pub struct Scenario {
     pub link: Link,
     pub cuts: Vec<Cut>,
     pub load: Vec<Load>,
-    /// Actions on single nodes, and their times.
+    /// Scheduled actions, such as crashing a node.
     pub script: Vec<(Duration, Step)>,
     /// Nodes that start at the beginning. `script` can start other nodes later.
     pub first: std::ops::Range<usize>,
@@ -52,9 +52,9 @@ pub struct Load {
 pub enum Spread {
     /// Each request goes to a random node that serves requests.
     Even,
-    /// All requests go to this node. While it does not serve requests, they go to random other nodes.
+    /// All requests go to the given node, or to random nodes while that node is unavailable.
     Node(usize),
-    /// All requests go to one node for this length of time, then to the next node.
+    /// One node at a time gets all requests. The load moves to the next node at this interval.
     Moving(Duration),
 }
 
@@ -70,17 +70,17 @@ pub enum Step {
     ClockJumps(usize, u64),
     /// Stops the clock of the node.
     ClockStops(usize),
-    /// Lets the clock of the node continue from the time at which it stopped.
+    /// Restarts the node's clock from where it stopped.
     ClockResumes(usize),
     /// Stops the process of the node.
     Freeze(usize),
     /// Resumes the process of the node after [`Step::Freeze`].
     Thaw(usize),
-    /// Sends false deltas of this key from the node to all other nodes; see [`Cluster::lie`].
+    /// Makes the node send its peers a forged update for this key; see [`Cluster::lie`].
     Lie(usize, &'static str),
 }
 
-/// A request, and the decisions on it.
+/// A request, and how the cluster and the central bucket each decided it.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
     pub at: Duration,
@@ -88,7 +88,7 @@ pub struct Arrival {
     pub key: &'static str,
     /// Whether the cluster admitted the request.
     pub allowed: bool,
-    /// Whether the central bucket admitted the request. For comparison, this bucket gets all requests of the cluster.
+    /// Whether a single central bucket would have admitted the request.
     pub central: bool,
 }
 
@@ -105,17 +105,17 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Returns the number of permits of `key` that the cluster admitted in the given seconds.
+    /// Returns how many requests for `key` the cluster admitted in the given time range.
     pub fn admitted(&self, key: &'static str, seconds: std::ops::Range<u64>) -> u64 {
         seconds.filter_map(|second| self.seconds.get(&(key, second))).map(|tally| tally.admitted).sum()
     }
 
-    /// Returns the number of permits of `key` that the central bucket admitted in the given seconds.
+    /// Returns how many requests for `key` the central bucket admitted in the given time range.
     pub fn central(&self, key: &'static str, seconds: std::ops::Range<u64>) -> u64 {
         seconds.filter_map(|second| self.seconds.get(&(key, second))).map(|tally| tally.central).sum()
     }
 
-    /// Returns the number of requests for `key` that the cluster refused in the given seconds.
+    /// Returns how many requests for `key` the cluster refused in the given time range.
     pub fn refused(&self, key: &'static str, seconds: std::ops::Range<u64>) -> u64 {
         let tallies = seconds.filter_map(|second| self.seconds.get(&(key, second)));
         tallies.map(|tally| tally.offered - tally.admitted).sum()
@@ -130,9 +130,9 @@ impl Outcome {
         self.keys.values().next().copied().unwrap_or_default()
     }
 
-    /// Checks the bound that DESIGN.md derives in "How far above the envelope". [`Scenario::update_delay`] is the
-    /// longest time until all nodes know of an admission. If the cluster never admits more than `n` permits of a key
-    /// within this time, it exceeds the key's envelope by at most `n + 1` permits.
+    /// Checks that gossip delay explains any overshoot of the quota. For example, suppose that at most 5 permits are
+    /// admitted while an update is on its way ([`Scenario::update_delay`]). The overshoot must then be at most 5 + 1.
+    /// DESIGN.md derives this bound in "How far above the envelope".
     ///
     /// The bound applies only if no datagram is lost and every node considers all other nodes alive.
     pub fn check_bound(&self) {
@@ -144,7 +144,7 @@ impl Outcome {
             let bound = tally.within_update_delay + 1;
             assert!(
                 above <= bound as f64,
-                "{}, seed {}: {key}: {above:.1} permits above the envelope, bound {bound}",
+                "{}, seed {}: {key}: quota exceeded by {above:.1} permits, at most {bound} allowed",
                 self.name,
                 self.seed
             );
@@ -162,7 +162,7 @@ impl Outcome {
 }
 
 impl Load {
-    /// Returns a load of `rate` requests per second at random nodes, from second `from` until second `until`.
+    /// Returns a load that is spread randomly over the nodes. The rate is per second, and the times are in seconds.
     pub fn even(key: &'static str, rate: f64, from: u64, until: u64) -> Self {
         Self {
             key,
@@ -174,8 +174,7 @@ impl Load {
         }
     }
 
-    /// Returns a load of `count` requests at random nodes: one request every 10 ms, from `at` seconds after the start
-    /// of the scenario.
+    /// Returns a load of `count` requests to random nodes, 10 ms apart. The start time is in seconds.
     pub fn exactly(key: &'static str, count: u32, at: f64) -> Self {
         let from = Duration::from_secs_f64(at);
         let until = from + Duration::from_millis(10) * count + Duration::from_millis(5);
@@ -188,8 +187,7 @@ impl Load {
 }
 
 impl Scenario {
-    /// Returns a scenario of `secs` seconds without load or faults, on a LAN, with a quota of 100 per second and burst
-    /// 50.
+    /// Returns a LAN scenario with no load and no faults. The quota is 100 per second, with a burst of 50.
     pub fn new(name: &'static str, nodes: usize, secs: u64) -> Self {
         Self {
             name,
@@ -210,9 +208,8 @@ impl Scenario {
         Self { link, ..self }
     }
 
-    /// Returns the maximum time until an admission reaches all nodes: the longest delay of a link plus one round of
-    /// pushes. Assumes that no datagram is lost. Also assumes that the key is nearly spent: with many permits left,
-    /// nodes publish admissions less often.
+    /// Returns the longest time that an admission takes to reach all nodes: one gossip round plus the network delay.
+    /// Assumes no packet loss and a nearly empty bucket; updates for fuller buckets are sent less often.
     pub fn update_delay(&self) -> Duration {
         let pace = Preset::default().pace();
         let peers = self.nodes.saturating_sub(1) as u32;
@@ -220,7 +217,7 @@ impl Scenario {
         self.link.delay.mul_f64(1.0 + self.link.jitter) + round
     }
 
-    /// Adds an action at second `secs`.
+    /// Schedules an action at the given time, in seconds.
     pub fn at(mut self, secs: f64, step: Step) -> Self {
         self.script.push((Duration::from_secs_f64(secs), step));
         self
@@ -231,7 +228,7 @@ impl Scenario {
         self
     }
 
-    /// Runs the scenario with `seed`. With `trace`, prints each decision that differs from that of the central bucket.
+    /// Runs the scenario. If `trace` is set, prints each request on which the cluster and the central bucket disagree.
     pub fn run(&self, seed: u64, trace: bool) -> Outcome {
         self.run_observed(seed, trace, |_, arrival| {
             let Arrival { at, node, key, allowed, central } = arrival;
@@ -246,8 +243,7 @@ impl Scenario {
         let mut cluster = Cluster::new(seed, self.nodes, self.quota, self.link, self.tune);
         cluster.cuts.clone_from(&self.cuts);
         cluster.trace = trace;
-        // The requests have a random generator of their own. A change of the engine therefore does not change the
-        // requests.
+        // Use a separate RNG for the requests, so that they stay the same when the engine's code changes.
         let mut request_rng = Xoshiro256PlusPlus::seed_from_u64(!seed);
         let mut oracles: BTreeMap<&'static str, Oracle> = BTreeMap::new();
         let mut seconds: BTreeMap<(&'static str, u64), Tally> = BTreeMap::new();
@@ -316,8 +312,7 @@ impl Scenario {
 }
 
 impl Load {
-    /// Returns the time of the next request after `at`. Intervals are distributed exponentially, unless the load is
-    /// regular.
+    /// Returns the time of the next request. Requests follow a Poisson process, unless `regular` is set.
     fn next_after(&self, at: Duration, rng: &mut impl Rng) -> Option<Duration> {
         let random = -(1.0 - rng.random::<f64>()).ln();
         let wait = if self.regular { 1.0 } else { random } / self.rate;
@@ -325,7 +320,7 @@ impl Load {
         (next < self.until).then_some(next)
     }
 
-    /// Returns the node that gets a request at the time `at`; `None` if no node serves requests.
+    /// Picks the node that receives a request. Returns `None` if no node is available.
     fn target(&self, at: Duration, cluster: &Cluster, rng: &mut impl Rng) -> Option<usize> {
         let serving = cluster.serving();
         if serving.is_empty() {

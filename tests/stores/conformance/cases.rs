@@ -221,7 +221,7 @@ impl Case for Memcached {
     const COUNTS_REFUSALS: bool = true;
 
     async fn limiter(&self, name: &str, quota: Quota) -> FixedWindow {
-        // Names may only contain some characters, so replace all others by their code points.
+        // Escape special characters, which the memcached limiter may reject in a name.
         let plain = |letter: char| match letter {
             'a'..='z' | '=' => letter.to_string(),
             other => format!("%{:x}", u32::from(other)),
@@ -229,8 +229,7 @@ impl Case for Memcached {
         memcached::limiter(&name.chars().map(plain).collect::<String>(), quota, &self.0)
     }
 
-    /// Rounds the refill time up to whole seconds, and to at least two. A window may be up to a second too short, so a
-    /// window of one second could end immediately.
+    /// Rounds the window up to whole seconds. The minimum is two, because memcached may end a window a second early.
     fn quota(&self, quota: Quota) -> Quota {
         let seconds = quota.refill_time().as_nanos().div_ceil(1_000_000_000).max(2);
         Quota::new(quota.burst_size(), Duration::from_secs(seconds.try_into().unwrap())).unwrap()

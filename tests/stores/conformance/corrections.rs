@@ -1,4 +1,4 @@
-//! Conformance tests of charges and refunds. The quotas are so slow that no permit returns during a test.
+//! Conformance tests of charges and refunds. The rates are so low that nothing refills during a test.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub async fn charge_causes_bounded_debt<C: Case>(case: &C) {
     let limiter = case.limiter("a", quota).await;
     for permits in [25, u64::MAX, 1] {
         let charged = limiter.charged(b"k", permits).await;
-        // While the key is in debt, even a request for no permits is refused.
+        // While the key is in debt, even a zero-cost request is refused.
         assert_eq!((charged.allowed, charged.limit, charged.remaining), (false, 10, 0), "{permits}");
         assert!(about(charged.retry_after.unwrap(), back::<C>(10, quota)), "{charged:?}");
         assert!(about(charged.reset_after, back::<C>(20, quota)), "{charged:?}");
@@ -29,8 +29,7 @@ pub async fn charge_causes_bounded_debt<C: Case>(case: &C) {
             assert_eq!((refunded.allowed, refunded.remaining), (true, 0));
             assert!(limiter.decided(b"k", 0).await.allowed);
         }
-        // With fixed windows, the debt has no bound. In this test, the debt is larger than the refund, so the key stays
-        // in debt until the end of the window.
+        // A fixed window does not cap the debt, so this refund is too small to clear it.
         Return::AtItsEnd => {
             assert_eq!((refunded.allowed, refunded.remaining), (false, 0));
             assert!(about(refunded.reset_after, back::<C>(10, quota)), "{refunded:?}");
@@ -62,8 +61,7 @@ pub async fn refund_never_exceeds_the_burst<C: Case>(case: &C) {
     // A refund works even if no permits are left.
     assert_eq!(limiter.refunded(b"k", 2).await.remaining, 2);
     assert_eq!(limiter.passes(b"k").await, 2);
-    // The line above sends requests until one is refused. Some limiters charge the key for the refused request too. The
-    // key then owes one permit, so a refund of two permits makes only one available.
+    // The last request was refused. If the limiter charges for refusals, one of the two refunded permits pays for it.
     let left = if C::COUNTS_REFUSALS { 1 } else { 2 };
     assert_eq!(limiter.refunded(b"k", 2).await.remaining, left);
     assert_eq!(limiter.passes(b"k").await, left);
@@ -81,8 +79,7 @@ pub async fn refund_can_cover_part_of_a_request(case: &impl Case) {
     for cost in [10, 20, 30] {
         assert!(limiter.decided(b"k", cost).await.allowed);
     }
-    // The permits that were consumed last are refunded first. A refund can cover a part of one request, or parts of two
-    // requests.
+    // Refunds undo the newest requests first. The amounts need not match the costs of those requests.
     for (permits, left) in [(5, 45), (30, 75), (15, 90), (9, 99), (3, 100)] {
         assert_eq!(limiter.refunded(b"k", permits).await.remaining, left);
         assert_eq!(limiter.peeked(b"k", 0).await.remaining, left);

@@ -1,4 +1,4 @@
-//! Conformance tests that count permits. The quotas are so slow that no permit returns during a test.
+//! Conformance tests that count permits. The rates are so low that nothing refills during a test.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -6,13 +6,13 @@ use peerlimit::{Op, Quota, RateLimiter as _, Refill};
 
 use super::{Answers as _, Case, Return};
 
-/// Returns whether `longer` is at least as long as `shorter`, and exceeds it by less than 30 seconds. This margin
-/// allows for the time that passes during the test.
+/// Returns whether the first duration is equal to the second, or less than 30 seconds shorter. The tolerance covers the
+/// running time of the test.
 pub fn about(shorter: Duration, longer: Duration) -> bool {
     shorter <= longer && longer - shorter < Duration::from_secs(30)
 }
 
-/// Returns how long it takes until this number of consumed permits is available again.
+/// Returns how long it takes to refill this many permits.
 pub fn back<C: Case>(permits: u32, quota: Quota) -> Duration {
     let steadily = quota.refill_time() / u32::try_from(quota.burst_size()).unwrap() * permits;
     match C::RETURN {
@@ -28,8 +28,7 @@ pub async fn cost_0_is_allowed_and_consumes_nothing<C: Case>(case: &C) {
     assert_eq!(limiter.decided(b"k", 3).await.remaining, 0);
     let spent = limiter.decided(b"k", 0).await;
     assert_eq!((spent.allowed, spent.remaining, spent.retry_after), (true, 0, None));
-    // `passes` sends requests until one is refused. Some stores also charge the refused request. The key is then in
-    // debt, and even a request for no permits is refused.
+    // Provoke a refusal. If the store charges for refusals, the key is then in debt and refuses even a cost of 0.
     assert_eq!(limiter.passes(b"k").await, 0);
     let refused = limiter.decided(b"k", 0).await;
     assert_eq!((refused.allowed, refused.remaining), (!C::COUNTS_REFUSALS, 0));
@@ -49,7 +48,7 @@ pub async fn cost_n_consumes_n_permits_or_none<C: Case>(case: &C) {
     let rest = limiter.decided(b"k", 6).await;
     assert_eq!((rest.allowed, rest.remaining), (!C::COUNTS_REFUSALS, 0));
     assert!(!limiter.decided(b"k", 1).await.allowed);
-    // These two requests use another key, for which no request was refused. Both requests are therefore allowed.
+    // On a fresh key, with no refusal in between, every limiter allows both requests.
     for (cost, left) in [(4, 6), (6, 0)] {
         let decision = limiter.decided(b"other", cost).await;
         assert_eq!((decision.allowed, decision.remaining), (true, left));
@@ -89,8 +88,8 @@ pub async fn cost_above_the_burst_is_impossible(case: &impl Case) {
 pub async fn peek_predicts_the_decision<C: Case>(case: &C) {
     let limiter = case.limiter("a", Quota::per_hour(5)).await;
     for round in 0..8 {
-        // Some stores also charge refused requests. The first refusal then puts the key into debt, so that even a
-        // request for no permits is refused.
+        // If the store charges for refusals, the first refusal puts the key into debt. Even a cost of 0 is then
+        // refused.
         let in_debt = C::COUNTS_REFUSALS && round > 5;
         for cost in 0..=6 {
             let peeked = limiter.peeked(b"k", cost).await;
@@ -115,8 +114,7 @@ pub async fn low_priority_leaves_permits_to_others<C: Case>(case: &C) {
     let low = async |cost| limiter.call(Op::Decide { keep: 4 }, b"k", cost).await.expect("a decision");
     let first = low(5).await;
     if C::COUNTS_REFUSALS {
-        // This store charges refused requests too. A request refused because of `keep` would still consume the permits
-        // that `keep` reserves for other requests. The store therefore ignores `keep`.
+        // This store ignores `keep`: it charges refused requests too, so refusing one would save no permits.
         assert_eq!((first.limit, first.remaining), (10, 5));
         return;
     }
@@ -130,7 +128,7 @@ pub async fn low_priority_leaves_permits_to_others<C: Case>(case: &C) {
         assert!(!low(cost).await.allowed);
     }
     assert!(low(0).await.allowed);
-    assert_eq!(limiter.decided(b"k", 4).await.remaining, 0, "others can use the rest");
+    assert_eq!(limiter.decided(b"k", 4).await.remaining, 0, "normal requests can use the reserved permits");
     assert!(!low(0).await.allowed);
 }
 
@@ -218,11 +216,11 @@ pub async fn concurrent_tasks_share_one_limit(case: &impl Case) {
     for task in tasks {
         passed += task.await.unwrap();
     }
-    // A permit returns every 36 seconds, so none returns during this test.
+    // The refill interval is 36 seconds, so nothing refills during this test.
     assert_eq!(passed, 100);
 }
 
-pub async fn quota_that_refuses_all_admits_nothing(case: &impl Case) {
+pub async fn refuse_all_quota_admits_nothing(case: &impl Case) {
     let limiter = case.limiter("a", Quota::per_hour(10).refuse_all()).await;
     for cost in [1, 10, u64::MAX] {
         for decision in [limiter.decided(b"k", cost).await, limiter.peeked(b"k", cost).await] {

@@ -1,5 +1,5 @@
-//! Conformance tests of the times in decisions. On a slow host, a request may be sent or answered too late to prove
-//! anything. The test then starts again with another key.
+//! Conformance tests of `retry_after`, `reset_after` and the refill rate. If a slow host spoils the timing, a test
+//! retries with a fresh key.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::{Answers, Case, Return};
 const TRIES: u32 = 20;
 const BRIEF: Duration = Duration::from_millis(1);
 
-/// Calls `ask` shortly before the time `begin + wait`. Returns `None` if the answer arrived after that time.
+/// Sends a request just before the deadline (`begin + wait`). Returns `None` if the answer missed the deadline.
 async fn before<C: Case, T>(
     case: &C,
     attempt: u32,
@@ -19,7 +19,7 @@ async fn before<C: Case, T>(
     wait: Duration,
     ask: impl AsyncFn() -> T,
 ) -> Option<T> {
-    // Wait almost until `begin + wait`, but leave time for the request itself. Leave more time in each new attempt.
+    // Stop waiting early enough for the request to finish before the deadline. The margin grows with each attempt.
     let most = wait.saturating_sub(Duration::from_millis(10) * (attempt + 1)).max(wait / 3);
     let left = (begin + most).saturating_sub(case.elapsed());
     case.pass(left).await;
@@ -27,7 +27,7 @@ async fn before<C: Case, T>(
     (case.elapsed() < begin + wait).then_some(answer)
 }
 
-/// Returns the shortest real waiting time that the tests accept. `wait` is the waiting time reported by the limiter.
+/// Returns a lower bound for the real waiting time, given the time that the limiter reported.
 fn shortest_wait<C: Case>(wait: Duration) -> Duration {
     // If the server measures time in whole seconds, the window may be up to a second too short. The reported wait may
     // also be a little too long.
@@ -49,7 +49,7 @@ async fn assert_retry_after_is_exact<C: Case>(case: &C, name: &str, quota: Quota
         let key = key.as_bytes();
         for &cost in spend {
             assert!(limiter.decided(key, cost).await.allowed);
-            // Wait between the requests, so that their permits also return one after the other.
+            // Space out the requests, so that their permits become available again at different times.
             case.pass(BRIEF).await;
         }
         let begin = case.elapsed();
@@ -63,7 +63,7 @@ async fn assert_retry_after_is_exact<C: Case>(case: &C, name: &str, quota: Quota
         assert!(wait <= quota.refill_time() + C::RETURN.slack() && !wait.is_zero(), "{wait:?}");
         let ask = || limiter.decided(key, cost);
         let Some(early) = before(case, attempt, begin, shortest_wait::<C>(wait), ask).await else { continue };
-        // The clock of a memcached server may jump ahead. Permits then return too early, so try again with another key.
+        // Memcached's clock may jump ahead and end the window early. Retry with a fresh key.
         if early.allowed && C::RETURN == Return::AtItsEnd {
             continue;
         }
@@ -78,9 +78,9 @@ async fn assert_retry_after_is_exact<C: Case>(case: &C, name: &str, quota: Quota
 
 pub async fn retry_after_is_exact(case: &impl Case) {
     tokio::join!(
-        // In a token bucket, a permit returns every 50 ms. A window lasts 200 ms.
+        // This quota means a refill interval of 50 ms, or a window of 200 ms.
         assert_retry_after_is_exact(case, "a", Quota::per_second(20).burst(4), &[1, 1, 1, 1], 1),
-        // A permit returns every 333 ms, and the burst is a single permit.
+        // A burst of one permit, refilled every 333 ms.
         assert_retry_after_is_exact(case, "b", Quota::per_second(3).burst(1), &[1], 1),
     );
 }
@@ -145,9 +145,8 @@ pub async fn reset_after_is_exact<C: Case>(case: &C) {
     panic!("the host was too slow {TRIES} times");
 }
 
-pub async fn permits_return_at_the_rate_of_the_quota<C: Case>(case: &C) {
-    // In a token bucket, a permit returns every 20 ms. A window lasts 100 ms, or 2 s if the server measures time in
-    // whole seconds.
+pub async fn permits_refill_at_the_configured_rate<C: Case>(case: &C) {
+    // This quota means a refill interval of 20 ms, or a window of 100 ms (rounded up to 2 s for memcached).
     let quota = case.quota(Quota::per_second(50).burst(5));
     let time = match C::RETURN {
         Return::Steadily | Return::AsTheyLeft => Duration::from_millis(500),
@@ -169,7 +168,6 @@ pub async fn permits_return_at_the_rate_of_the_quota<C: Case>(case: &C) {
         Return::AtItsEnd => ((took.as_secs_f64() + 2.0) / quota.period().as_secs_f64() + 1.0).floor() * 5.0,
     };
     assert!(f64::from(passed) <= most, "{passed} in {took:?}");
-    // The loop sends requests continuously, so it usually consumes each permit as soon as the permit returns. On a slow
-    // host, it consumes fewer permits. The test therefore requires only half of the possible number.
+    // Require only half of the theoretical maximum, because a slow host may not send requests fast enough.
     assert!(f64::from(passed) >= most * 0.5, "{passed} in {took:?}");
 }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::scripted::{FAILS, Mode, Scripted, WORKS, clock, pair};
 
-/// A quota so slow that no permit returns during a test.
+/// A rate so low that nothing refills during a test.
 const SLOW: Quota = Quota::per_day(1_000);
 
 async fn take(failover: &Failover<Scripted, Limiter>, count: u64) -> u64 {
@@ -22,7 +22,7 @@ async fn take(failover: &Failover<Scripted, Limiter>, count: u64) -> u64 {
     admitted
 }
 
-/// Opens the breaker with requests for another key than the one under test.
+/// Opens the breaker without touching the key under test.
 async fn open(failover: &Failover<Scripted, Limiter>, store: &Scripted) {
     store.set(FAILS);
     while failover.state() != State::Open {
@@ -109,8 +109,7 @@ async fn primary_decides_alone_once_the_fallback_bucket_has_refilled() {
     assert_eq!((decision.policy, decision.remaining), ("store", 49));
 }
 
-/// The primary counts requests, but does not answer in time. When it works again, these requests must not be charged a
-/// second time.
+/// The primary counts requests, but its answers time out. These requests must not be charged again after it recovers.
 #[tokio::test(start_paused = true)]
 async fn requests_that_time_out_are_charged_once() {
     let clock = clock();
@@ -137,8 +136,8 @@ async fn quota_is_not_exceeded_while_the_primary_recovers() {
     assert_eq!(take(&failover, 2_000).await, 900);
 }
 
-/// For two hours, there are more requests than the quota allows, and the clock of the primary runs one percent fast.
-/// The primary therefore admits more than the fallback expects.
+/// Simulates two hours of overload while the primary's clock runs one percent fast. The primary thus admits permits
+/// faster than the fallback refills them.
 #[tokio::test(start_paused = true)]
 async fn clock_drift_does_not_build_up_debt() {
     const HOURS: u64 = 2;
@@ -164,8 +163,8 @@ async fn clock_drift_does_not_build_up_debt() {
     assert!(wait <= Duration::from_millis(500), "a client has to wait {wait:?}");
 }
 
-/// One replica uses the primary. Another one cannot reach the primary, so it uses the fallback, which both replicas
-/// share. The fallback must also count the permits that the primary admits, or the replicas together exceed the quota.
+/// Two replicas share a fallback, and only one of them can reach the primary. To keep their total within the quota, the
+/// fallback must also count what the primary admits.
 #[tokio::test(start_paused = true)]
 async fn cut_off_replica_does_not_exceed_the_shared_quota() {
     let quota = Quota::per_second(100).burst(50);
@@ -187,9 +186,8 @@ async fn cut_off_replica_does_not_exceed_the_shared_quota() {
     assert!((0.95..=1.05).contains(&ratio), "{ratio}");
 }
 
-/// Three replicas get ten times as many requests as the quota allows. They share one fallback, which stands in for
-/// three fallbacks that gossip keeps in sync. The primary fails for ten of the thirty seconds. When it works again, it
-/// has lost its data.
+/// Three replicas receive ten times the quota for thirty seconds. The primary is down for ten seconds, and loses its
+/// data. One shared fallback limiter simulates gossip between the replicas.
 #[tokio::test(start_paused = true)]
 async fn three_replicas_share_one_quota() {
     let shared = three_replicas(true).await;
@@ -199,7 +197,7 @@ async fn three_replicas_share_one_quota() {
     assert!(each > 1.5, "{each}");
 }
 
-/// Returns the ratio of the admitted requests to those that one central bucket would admit.
+/// Returns the number of admitted requests, divided by what one central bucket would admit.
 async fn three_replicas(gossip: bool) -> f64 {
     let quota = Quota::per_second(100).burst(50);
     let clock = clock();

@@ -13,9 +13,8 @@ use super::scripted::{FAILS, Mode, Scripted, clock, pair};
 const QUOTA: Quota = Quota::per_second(100).burst(50);
 const MINUTES: u64 = 5;
 
-/// For five minutes, sends five times as many requests as the quota allows, while the primary fails for half of each
-/// second. Returns the primary, the failover, and the ratio of the admitted requests to those that one central bucket
-/// would admit.
+/// Sends five times the quota for five minutes, while the primary is down for half of each second. The returned `f64`
+/// is the number of admitted requests, divided by what one central bucket would admit.
 async fn flap(down: Mode) -> (Scripted, Failover<Scripted, Limiter>, f64) {
     let clock = clock();
     let (store, local) = pair(QUOTA, &clock);

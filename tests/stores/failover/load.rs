@@ -45,9 +45,8 @@ async fn server_suspended_for_12_seconds_delays_callers_only_briefly() {
     punctual::in_time(async || stopped_under_load(Duration::from_secs(5), Duration::from_secs(12)).await).await;
 }
 
-/// Suspends the server under load. For each second of the outage, returns a list of all response times. One more list
-/// at the end repeats the times of the slow calls, which waited for the server. Returns no lists if Redis is not
-/// installed.
+/// Suspends Redis under load, and returns the response times, grouped by second of the outage. An extra, final group
+/// holds only the calls that waited for Redis. The result is empty if Redis is not installed.
 async fn stopped_under_load(cool_off: Duration, outage: Duration) -> Vec<Answers> {
     let Some(server) = support::start() else { return Vec::new() };
     let opened = Arc::new(Mutex::new(Vec::new()));
@@ -74,7 +73,7 @@ async fn stopped_under_load(cool_off: Duration, outage: Duration) -> Vec<Answers
             loop {
                 let asked = Instant::now();
                 let (decision, took, late) = timed(TIMEOUT, failover.decide(&caller.to_le_bytes(), 1)).await;
-                // An error causes a panic. The test then fails, because it later checks that all callers still run.
+                // A panic here fails the test, which later checks that every task is still running.
                 let _decision = decision.unwrap();
                 answers.lock().unwrap().push((asked, took, late));
                 sleep(Duration::from_millis(2)).await;
@@ -108,7 +107,7 @@ async fn stopped_under_load(cool_off: Duration, outage: Duration) -> Vec<Answers
     callers.shutdown().await;
     let stats = failover.stats();
     eprintln!("open after {to_open:?}, back after {to_close:?}, {stats:?}");
-    assert!(by_primary > 100 && stats.by_primary > by_primary, "the store was used before and after");
+    assert!(by_primary > 100 && stats.by_primary > by_primary, "Redis must decide outside the outage");
     assert_eq!(stats.unanswered, 0);
     let mut seconds: Vec<_> = (0..outage.as_secs()).map(|_| Answers::default()).collect();
     let mut waited = Answers::default();
@@ -116,8 +115,7 @@ async fn stopped_under_load(cool_off: Duration, outage: Duration) -> Vec<Answers
         let second = asked.checked_duration_since(stopped).and_then(|since| seconds.get_mut(since.as_secs() as usize));
         if let Some(second) = second {
             second.add(took, late);
-            // Only a few calls wait for the server, so they hardly affect a percentile over all calls. Therefore, also
-            // add these calls to a list of their own.
+            // Also track the slow calls separately: they are too rare to show in the overall percentile.
             if took >= TIMEOUT / 2 {
                 waited.add(took, late);
             }
@@ -159,8 +157,7 @@ async fn replicas_keep_to_the_quota_if_redis_is_down_for_10_seconds() {
     kill_and_restart(Duration::from_secs(10), Duration::from_secs(5)).await;
 }
 
-/// Sends ten times as many requests as the quota allows, in three phases of the length `part`. The server is down
-/// during the second phase.
+/// Sends ten times the quota during three phases: server up, down, and up again. `part` is the length of a phase.
 async fn kill_and_restart(part: Duration, cool_off: Duration) {
     let Some(mut server) = support::start() else { return };
     let nodes = cluster(3).await;

@@ -29,7 +29,7 @@ pub enum Mode {
 pub const WORKS: Mode = Mode::After(Duration::from_millis(1));
 pub const FAILS: Mode = Mode::Fails(Duration::ZERO);
 
-/// A local limiter whose answers have to be awaited, and whose failures are scripted. Clones share their state.
+/// A fake store: an asynchronous limiter that fails on demand. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Scripted(Arc<State>);
 
@@ -81,12 +81,12 @@ impl Scripted {
         self.0.limiter.lock().unwrap().clone()
     }
 
-    /// Returns the operations that were requested since the last call of this method.
+    /// Returns and clears the list of requested operations.
     pub fn asked(&self) -> Vec<Op> {
         std::mem::take(&mut self.0.asked.lock().unwrap())
     }
 
-    /// Returns the highest number of simultaneous requests since the last call of this method.
+    /// Returns and resets the peak number of concurrent requests.
     pub fn max_in_flight(&self) -> usize {
         self.0.max_in_flight.swap(0, Relaxed)
     }

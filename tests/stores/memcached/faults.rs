@@ -67,7 +67,7 @@ async fn restarted_server_is_used_again() {
     for round in 0..3 {
         until_it_works(&limiter).await;
         server.kill();
-        // The server stays down for longer than the maximum pause between two attempts to connect.
+        // Keep the server down for longer than the maximum reconnect backoff.
         let begin = Instant::now();
         while begin.elapsed() < Duration::from_millis(700) {
             limiter.decide(b"key", 1).await.unwrap_err();
@@ -149,8 +149,8 @@ async fn while_stopped() -> Option<Answers> {
 
 #[tokio::test]
 async fn connection_survives_a_short_pause_of_the_server() {
-    // The client closes the connection if an answer takes longer than three timeouts. In this test, the server pauses
-    // for only about one timeout. The timeout is long, so that a busy machine has enough time to resume the server.
+    // Pause the server for about one timeout; the client would only disconnect after three. A long timeout gives a busy
+    // machine enough time to resume the server.
     const TIMEOUT: Duration = Duration::from_secs(1);
     let Some(server) = start() else { return };
     let limiter = builder("api", QUOTA, &server).timeout(TIMEOUT).build().unwrap();
@@ -168,7 +168,7 @@ async fn connection_survives_a_short_pause_of_the_server() {
     // One answer was late. The next callers still get their own answers, not the late one.
     until_it_works(&limiter).await;
     assert!(limiter.decide(b"key", 1).await.unwrap().allowed);
-    // The only new connection is the one with which the test reads the statistics.
+    // The limiter did not reconnect: the one extra connection is the test's own `stats` query.
     assert_eq!(connections(), before + 1);
 }
 
@@ -179,8 +179,7 @@ async fn connection_closes_when_the_last_limiter_is_dropped() {
         let stats = raw(&server, "stats");
         stats.lines().find_map(|line| line.strip_prefix("STAT curr_connections ")).unwrap().parse::<u32>().unwrap()
     };
-    // The server may still count a connection that the test has just closed. So query the number of connections 20
-    // times, and take the minimum.
+    // Take the minimum of 20 samples, because the server may still count a connection that was just closed.
     let current = || (0..20).map(|_| now()).min().unwrap();
     let before = current();
     let limiter = with_short_timeout(&server);

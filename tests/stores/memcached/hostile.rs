@@ -125,7 +125,7 @@ async fn partial_answer_is_reported_as_a_lost_connection() {
 
 #[tokio::test]
 async fn expiry_in_the_past_is_an_error() {
-    // This answer is from a server whose clock is ahead by more than the window, so the counter has already expired.
+    // A server sends this answer if its clock is so far ahead that the new counter has already expired.
     let impostor = Impostor::start(b"VA 1 t4294967235 O0\r\n1\r\n", false).await;
     let quota = Quota::new(60, Duration::from_secs(60 * 24 * 60 * 60)).unwrap();
     let limiter = FixedWindow::builder("api", quota).server(&impostor.addr).timeout(TIMEOUT).build().unwrap();
@@ -144,8 +144,7 @@ async fn client_reconnects_with_growing_pauses() {
         asked += 1;
         sleep(Duration::from_millis(1)).await;
     }
-    // The first pause between two attempts lasts 5 to 10 ms, the second one 10 to 20 ms, and so on. The longest pauses
-    // last 250 to 500 ms.
+    // The reconnect backoff starts at 5 to 10 ms, and doubles until it reaches 250 to 500 ms.
     let connections = impostor.connections.load(Relaxed);
     assert!((4..=12).contains(&connections), "{connections} connections for {asked} checks");
 }
@@ -164,7 +163,7 @@ async fn requests_fail_with_busy_if_too_many_are_waiting() {
             other => panic!("{other:?}"),
         }
     }
-    // The maximum applies separately to requests that wait to be sent and to requests that wait for an answer.
+    // There are two queues of this size: one for unsent requests, and one for requests awaiting an answer.
     assert!(timed_out >= MAX_QUEUED && busy >= MAX_QUEUED, "{busy} busy, {timed_out} timed out");
 }
 
@@ -200,7 +199,7 @@ async fn timeout_of_a_request_includes_connecting() {
     let addr = full.local_addr().unwrap();
     let connect = || std::net::TcpStream::connect_timeout(&addr, Duration::from_millis(20));
     let held: Vec<_> = std::iter::from_fn(|| connect().ok()).take(16).collect();
-    assert!(held.len() < 16, "the queue of the listener is never full");
+    assert!(held.len() < 16, "could not fill the listener's backlog");
     let builder = FixedWindow::builder("api", Quota::per_minute(10)).server(addr.to_string()).timeout(SHORT);
     let limiter = builder.build().unwrap();
     punctual::in_time(async || vec![time_out(&limiter, 3).await]).await;

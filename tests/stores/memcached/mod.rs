@@ -48,11 +48,11 @@ pub fn limiter(name: &str, quota: Quota, server: &Server) -> FixedWindow {
 
 /// Sends lines to the server on a separate connection, and returns its answers.
 fn raw(server: &Server, lines: &str) -> String {
-    // The command `mn` does nothing. Its answer `MN` shows that the answers to all earlier commands have arrived.
+    // Append the no-op command `mn`, whose answer `MN` marks the end of the output.
     raw_until(server, &format!("{lines}\r\nmn"), "MN")
 }
 
-/// Sends lines to the server. Returns the lines of its answer that precede the line `last`.
+/// Sends lines to the server, and reads the answer up to a terminator line (`last`), which is not returned.
 fn raw_until(server: &Server, lines: &str, last: &str) -> String {
     let mut stream = TcpStream::connect(server.addr()).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -77,7 +77,6 @@ fn stat(server: &Server, name: &str) -> usize {
 
 /// Returns the number of open connections, including the one used for this query.
 fn open_connections(server: &Server) -> usize {
-    // The server may still count a connection that the test has just closed. So query the number of connections 20
-    // times, and take the minimum.
+    // Take the minimum of 20 samples, because the server may still count a connection that was just closed.
     (0..20).map(|_| stat(server, "curr_connections")).min().unwrap()
 }

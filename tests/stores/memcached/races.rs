@@ -15,12 +15,11 @@ use super::*;
 
 const TASKS: u64 = 64;
 
-/// Reconstructs the counter's windows from the values that all hits returned. A new window begins each time the counter
-/// expires. Returns the number of windows, and the sum of their final values. Returns `None` if no sequence of windows
-/// can result in these values.
+/// Splits the observed counter values into windows. Returns the number of windows and the sum of their final counts.
+/// For example, `[1, 2, 3, 1, 2]` gives `(2, 5)`.
 ///
-/// In each window, the counter rises from 1 in steps of 1. A window that contains the value 5 thus also contains 4. So
-/// in all windows together, 5 cannot occur more often than 4. If it does, a hit was lost or counted twice.
+/// Returns `None` if a request was lost or counted twice. Every window counts up from 1, so this shows as a value that
+/// occurs more often than the value below it.
 fn windows_of(values: &[u64]) -> Option<(u64, u64)> {
     let most = values.iter().max().copied().unwrap_or(0) as usize;
     let mut seen = vec![0_u64; most + 2];
@@ -135,8 +134,7 @@ async fn answers_reach_the_right_callers_if_other_calls_are_dropped() {
             let (limiter, dropped) = (limiter.clone(), Arc::clone(&dropped));
             tokio::spawn(async move {
                 let key = format!("user:{task}");
-                // The counter of each key has its own range of values. So if a caller gets the answer for another key,
-                // the test detects it.
+                // Start each key's counter in a different range, so that an answer for the wrong key stands out.
                 let mut used = (task + 1) * BAND;
                 let _state = limiter.charge(key.as_bytes(), used).await.unwrap();
                 for round in 0..300 {

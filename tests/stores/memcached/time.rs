@@ -39,8 +39,7 @@ async fn window_begins_with_the_first_request() {
 async fn retries_after_the_reported_wait_are_admitted() {
     let Some(server) = start() else { return };
     let limiter = limiter("api", Quota::per_second(1), &server);
-    // The server's clock advances once a second. The test uses windows that begin at different times between two
-    // updates of the clock.
+    // The server's clock ticks once a second. Stagger the windows, so that each starts at a different point in a tick.
     let tries = (0..16).map(|key| {
         let limiter = limiter.clone();
         tokio::spawn(async move {
@@ -60,7 +59,7 @@ async fn retries_after_the_reported_wait_are_admitted() {
 }
 
 #[tokio::test]
-async fn at_most_twice_the_limit_passes_per_period() {
+async fn at_most_twice_the_limit_is_admitted_per_period() {
     const LIMIT: usize = 20;
     let Some(server) = start() else { return };
     let limiter = limiter("api", Quota::per_second(LIMIT as u64), &server);
@@ -74,8 +73,8 @@ async fn at_most_twice_the_limit_passes_per_period() {
         tokio::task::yield_now().await;
     }
     for (first, one_too_many) in passed.iter().zip(&passed[2 * LIMIT..]) {
-        // The time from sending the request `first` until the answer to the request `one_too_many`. The server counted
-        // both requests within this time.
+        // The span from the first request to the last answer is an upper bound for the time between the two
+        // admissions.
         let apart = one_too_many.1 - first.0;
         assert!(apart >= Duration::from_millis(998), "more than twice the limit within {apart:?} at {first:?}");
     }
@@ -102,7 +101,7 @@ async fn windows_can_be_longer_than_thirty_days() {
 }
 
 #[tokio::test]
-async fn counter_without_expiry_gets_an_expiry() {
+async fn missing_counter_expiry_is_restored() {
     let Some(server) = start() else { return };
     let limiter = limiter("api", Quota::per_minute(10), &server);
     let key = "peerlimit:api:=ann";

@@ -37,8 +37,8 @@ async fn rates_are_not_rounded() {
     for (index, quota) in rates.into_iter().enumerate() {
         let bucket = redis.token_bucket(&format!("n{index}"), quota);
         let burst = quota.burst_size();
-        // Redis must give the same answers as a local limiter, to the nanosecond. The clock of the local limiter stands
-        // still, but this makes no difference: each request uses a new key, so it finds a full bucket.
+        // Redis must match a local limiter to the nanosecond. Each request uses a fresh key, so the answers do not
+        // depend on either clock.
         let local = Limiter::local_with_clock(quota, ManualClock::new());
         for (case, permits) in [1, 2, 3, 7, burst / 3, burst - 1, burst].into_iter().enumerate() {
             let key = format!("{case}");
@@ -82,13 +82,11 @@ async fn decisions_match_those_of_a_local_limiter() {
             1 => (bucket.refunded(b"k", permits).await, local.refunded(b"k", permits).await),
             2 => (bucket.peeked(b"k", permits).await, local.peeked(b"k", permits).await),
             3 => {
-                // Let time pass. The clock of Redis cannot be changed, so subtract the time from the value of the
-                // bucket instead.
+                // The Redis clock cannot be advanced, so move the bucket's stored timestamp back instead.
                 let micros = random(400_000) * 1_000_000;
                 clock.advance(Duration::from_micros(micros));
                 if let Some(value) = raw.ask::<Option<Vec<u8>>>(&format!("GET {KEY}")).await {
-                    // A permit refills in a whole number of microseconds, so the stored time has no fraction of a
-                    // microsecond.
+                    // With this quota, the value is a single double: there are no fractions of a microsecond.
                     let at = f64::from_be_bytes(value.try_into().unwrap()) - micros as f64;
                     raw.set(KEY, &at.to_be_bytes(), "KEEPTTL").await;
                 }
@@ -143,7 +141,7 @@ async fn value_written_by_another_program_is_an_error_until_reset() {
         bucket.reset(b"k").await.unwrap();
         assert!(bucket.decided(b"k", 1).await.allowed);
     }
-    // The script accepts any value of the right length as a bucket, so every such value must lead to a valid decision.
+    // The script validates only the length of a stored value, so even NaN or infinity must give a valid decision.
     for number in [f64::NAN, -f64::NAN, f64::NEG_INFINITY, f64::INFINITY, f64::MAX, f64::MIN, -0.0] {
         for ticks in [&[0xff, 0xff][..], &[]] {
             raw.set(KEY, &[&number.to_be_bytes(), ticks].concat(), "KEEPTTL").await;

@@ -72,8 +72,7 @@ async fn keys_with_braces_are_spread_over_all_servers() {
         assert_eq!((log.charged(key, 1).await.allowed, bucket.refunded(key, 1).await.remaining), (false, 1));
         assert!(!log.peeked(key, 1).await.allowed);
     }
-    // The limiter replaces a key that contains braces with `#` and a digest. Otherwise, a Redis cluster would select
-    // the server by the text in these braces.
+    // Keys with braces must reach every server. The limiter hashes such keys, so Redis cannot read them as hash tags.
     for server in &servers {
         let mut raw = Raw::connect(server).await;
         let (all, with_braces): (Vec<String>, Vec<String>) =
@@ -174,7 +173,7 @@ async fn suspended_server_only_affects_its_own_keys() {
     let back = Instant::now();
     for index in 0..60 {
         while bucket.decide(format!("k{index}").as_bytes(), 1).await.is_err() {
-            assert!(back.elapsed() < Duration::from_secs(15), "the server is not used again");
+            assert!(back.elapsed() < Duration::from_secs(15), "requests still fail after recovery");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

@@ -25,8 +25,7 @@ async fn all_keys_expire_and_a_missing_expiry_is_repaired() {
 /// Checks that the key has an expiry after each kind of write, even if the expiry was removed before the write.
 async fn check_expiries(limiter: &impl RateLimiter<Error = RedisError>, quota: Quota, raw: &mut Raw) {
     let burst = quota.burst_size();
-    // Each sequence tests its last operation. The operations before it only prepare the key. The list covers all kinds
-    // of writes.
+    // These sequences cover every kind of write. The last operation of each is under test; the others are setup.
     let ways: [&[(&str, u64)]; 8] = [
         &[("decide", 1)],
         &[("decide", burst)],

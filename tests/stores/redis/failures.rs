@@ -1,4 +1,4 @@
-//! Tests with servers that lose their scripts, fail, or do not answer, and with callers and runtimes that stop.
+//! Tests of failures: flushed scripts, dead or hanging servers, cancelled calls, and stopped runtimes.
 
 use std::{
     pin::pin,
@@ -77,7 +77,7 @@ async fn requests_fail_fast_while_the_server_is_unreachable() {
     let bucket = redis.token_bucket("a", AMPLE);
     redis.ping().await.unwrap();
     server.kill();
-    // During the pause before the next attempt to connect, requests fail without waiting.
+    // Requests fail immediately while the client is waiting to reconnect.
     let (killed, mut immediately) = (Instant::now(), 0);
     while immediately < 20 {
         assert!(killed.elapsed() < Duration::from_secs(20), "only {immediately} requests failed without waiting");
@@ -114,8 +114,7 @@ async fn client_reconnects_with_growing_pauses_under_load() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let (decided, errors) = load.stop().await;
     server.abort();
-    // The pauses between the attempts grow. After the seventh attempt, each pause lasts at least 250 ms. So there are
-    // at most 7 attempts, plus one for every 250 ms.
+    // Expect at most 7 quick attempts. After those, the backoff allows only one attempt every 250 ms.
     let (attempts, most) = (attempts.load(Relaxed), 7 + begin.elapsed().as_millis() as u64 / 250);
     assert!((3..=most).contains(&attempts), "{attempts} attempts, at most {most} expected");
     assert_eq!(decided, 0);
@@ -171,8 +170,7 @@ async fn while_stopped() -> Option<Answers> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_connection_is_replaced() {
     let Some(server) = support::start() else { return };
-    // A proxy between client and server. When `cut` is incremented, the proxy stops forwarding data on existing
-    // connections, but not on new ones.
+    // A proxy that simulates dead connections. Incrementing `cut` freezes all open connections; new ones still work.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("redis://{}/", listener.local_addr().unwrap());
     let (cut, to) = (Arc::new(AtomicU64::new(0)), server.addr());
@@ -245,7 +243,7 @@ fn runtime() -> Runtime {
 }
 
 #[test]
-fn attempt_to_connect_is_repeated_if_its_runtime_is_dropped() {
+fn connect_is_retried_if_its_runtime_is_dropped() {
     let Some(server) = support::start() else { return };
     let redis = support::redis_at(&server);
     let bucket = redis.token_bucket("a", Quota::per_hour(100));
@@ -276,7 +274,7 @@ fn stalled_attempt_to_connect_does_not_block_other_runtimes() {
     }
     let running = runtime();
     running.block_on(redis.ping()).unwrap();
-    // The connection belongs to the runtime `running`, so it remains open.
+    // Dropping the stalled runtime does not close the connection, which belongs to the other runtime.
     drop(stalled);
     running.block_on(redis.ping()).unwrap();
 }

@@ -67,7 +67,7 @@ impl Load {
         let before = self.decided();
         let begin = Instant::now();
         while self.decided() < before + 100 {
-            assert!(begin.elapsed() < Duration::from_secs(20), "no more decisions");
+            assert!(begin.elapsed() < Duration::from_secs(20), "the load tasks stopped making progress");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

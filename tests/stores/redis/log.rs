@@ -9,8 +9,7 @@ use crate::conformance::Answers as _;
 
 const KEY: &str = "peerlimit:{=k}:log:=a";
 
-/// The time of a request in microseconds, and the total number of permits that were admitted so far, including this
-/// request.
+/// A log entry: the request's time in microseconds, and the running total of permits, including this request.
 type Entry = [f64; 2];
 
 /// The Redis type of the value that stores a log.
@@ -20,8 +19,8 @@ enum Form {
     List,
 }
 
-/// Returns all stored entries. The first entry holds the number of permits that were admitted before the window. The
-/// limiter does not use the time of this entry.
+/// Returns all stored entries. The first is a sentinel, which only provides the running total at the start of the
+/// window.
 async fn entries(raw: &mut Raw) -> Vec<Entry> {
     let bytes: Vec<u8> = match form(raw).await {
         None => Vec::new(),
@@ -72,7 +71,7 @@ async fn simultaneous_requests_are_all_counted() {
     }
     assert_eq!(entries(&mut raw).await.len(), 1 + 10_000);
     assert_eq!(log.peeked(b"k", 0).await.remaining, 10_000);
-    // Give all entries the same time. They still differ, because each contains the number of permits admitted so far.
+    // Entries with identical timestamps must still be counted separately.
     let mut entries = entries(&mut raw).await;
     let last = entries.last().unwrap()[0];
     entries.iter_mut().for_each(|entry| entry[0] = last);
@@ -107,7 +106,7 @@ async fn expired_log_entries_are_removed_and_not_counted() {
     let Some(server) = support::start() else { return };
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(10));
-    // The log contains `old` entries that have left the window, and then `young` entries that are still in the window.
+    // `old` is the number of expired entries, and `young` is the number of entries still in the window.
     for (old, young, form) in cases() {
         let what = format!("{old} old, {young} young, as a {form:?}");
         let now: (u64, u64) = raw.ask("TIME").await;
@@ -131,8 +130,7 @@ async fn expired_log_entries_are_removed_and_not_counted() {
     }
 }
 
-/// Returns test cases: the number of entries that have left the window, the number of entries in the window, and the
-/// Redis type of the log.
+/// Returns test cases as `(expired entries, live entries, Redis type)`.
 fn cases() -> impl Iterator<Item = (u32, u32, Form)> {
     let counts = [0_u32, 1, 2, 3, 29, 30, 31, 32, 33, 64, 100, 1_000]
         .into_iter()
@@ -153,8 +151,7 @@ async fn long_sliding_log_is_stored_as_a_redis_list() {
         assert!(entries.iter().map(|entry| entry[1]).eq((0..=200 - left as u32).map(f64::from)), "{entries:?}");
     }
     assert!(!log.decided(b"k", 1).await.allowed);
-    // After refunds, the log is short enough to be stored as a string, but it remains a list. If all permits are
-    // refunded, the log is deleted.
+    // A list is not converted back to a string when refunds shrink it. Refunding all permits deletes the log.
     assert_eq!(log.refunded(b"k", 199).await.remaining, 199);
     assert_eq!(form(&mut raw).await, Some(Form::List));
     assert_eq!(log.refunded(b"k", 1).await.remaining, 200);
@@ -261,7 +258,7 @@ async fn log_stays_in_order_if_the_server_clock_goes_back() {
         assert!(entries(&mut raw).await.is_sorted_by_key(|entry| entry[0]));
         assert_eq!(log.refunded(b"k", 9).await.remaining, 9);
     }
-    // Permits that had left the window before the clock went back are not counted again.
+    // Expired entries stay expired when the clock goes back.
     let now: (u64, u64) = raw.ask("TIME").await;
     let now = (now.0 * 1_000_000 + now.1) as f64;
     for form in [Form::String, Form::List] {

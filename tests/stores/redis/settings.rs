@@ -85,8 +85,7 @@ async fn each_decision_sends_one_command() {
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let quota = Quota::per_hour(3);
     let (log, bucket) = (redis.sliding_log("a", quota), redis.token_bucket("a", quota));
-    // The first request to each kind of limiter also sends a script to the server. Make these requests before the
-    // commands are counted.
+    // Warm up before counting commands, because each limiter's first request also uploads its script.
     let _warm = (log.peeked(b"k", 1).await, bucket.peeked(b"k", 1).await);
     let _reset: String = raw.ask("CONFIG RESETSTAT").await;
     for cost in [1, 2, 1, 0, 9] {

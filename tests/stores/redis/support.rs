@@ -1,4 +1,4 @@
-//! Starts Redis servers, and inspects them with a client of its own.
+//! Helpers to start Redis servers and inspect their data.
 
 use std::time::{Duration, Instant};
 
@@ -51,12 +51,12 @@ pub fn with_long_timeouts(builder: Builder) -> Builder {
 pub async fn until_it_works(limiter: &impl RateLimiter) {
     let begin = Instant::now();
     while limiter.decide(b"k", 1).await.is_err() {
-        assert!(begin.elapsed() < Duration::from_secs(20), "the server is not used again");
+        assert!(begin.elapsed() < Duration::from_secs(20), "requests still fail after recovery");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// A client without a limiter, to inspect and change the data of a server.
+/// A plain Redis client, for inspecting and changing the server's data directly.
 pub struct Raw(MultiplexedConnection);
 
 impl Raw {
@@ -66,7 +66,7 @@ impl Raw {
         Self(client.get_multiplexed_async_connection_with_config(&config).await.unwrap())
     }
 
-    /// Sends a command, given as words, and returns the answer.
+    /// Sends a command such as `"GET key"`, and returns the answer.
     pub async fn ask<T: FromRedisValue>(&mut self, words: &str) -> T {
         let mut words = words.split_whitespace();
         let mut cmd = ::redis::cmd(words.next().unwrap());

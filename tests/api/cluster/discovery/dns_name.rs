@@ -3,14 +3,14 @@
 use super::*;
 
 #[tokio::test]
-async fn addresses_of_both_families_are_returned() {
+async fn both_ipv4_and_ipv6_addresses_are_returned() {
     let server = DnsServer::start().await;
     server.addresses(NAME, &["192.0.2.1", "192.0.2.2", "2001:db8::1"]);
     assert_eq!(round(&peers(&server)).await, addresses(&["192.0.2.1:7946", "192.0.2.2:7946", "[2001:db8::1]:7946"]),);
 }
 
 #[tokio::test]
-async fn every_round_queries_the_name_server_again() {
+async fn dns_answers_are_not_cached() {
     let server = DnsServer::start().await;
     let peers = peers(&server);
     server.addresses(NAME, &["192.0.2.1"]);
@@ -31,7 +31,7 @@ async fn name_without_addresses_is_not_an_error() {
 }
 
 #[tokio::test]
-async fn round_fails_if_all_queries_fail() {
+async fn discovery_fails_if_all_queries_fail() {
     for failure in [Reply::Code(ResponseCode::ServFail), Reply::Code(ResponseCode::Refused), Reply::Silence] {
         let server = DnsServer::start().await;
         let peers = peers(&server).timeout(SHORT_TIMEOUT);
@@ -60,7 +60,7 @@ async fn failed_queries_are_repeated_within_the_timeout() {
 }
 
 #[tokio::test]
-async fn addresses_from_one_query_are_returned_if_the_other_fails() {
+async fn discovery_succeeds_if_only_one_of_two_queries_fails() {
     let (v4, v6) = (("192.0.2.1", RecordType::A), ("2001:db8::1", RecordType::AAAA));
     let (fails, silent) = (Reply::Code(ResponseCode::ServFail), Reply::Silence);
     for ((found, given), (_, missing), failure) in [
@@ -131,7 +131,7 @@ async fn next_name_server_is_queried_if_one_fails_or_is_silent() {
 }
 
 #[tokio::test]
-async fn round_ends_at_its_timeout_if_no_name_server_answers() {
+async fn discovery_times_out_if_no_name_server_answers() {
     let silent = DnsServer::start().await;
     silent.otherwise(Reply::Silence);
     let limit = Duration::from_secs(2);

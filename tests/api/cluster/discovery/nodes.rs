@@ -11,7 +11,7 @@ fn node(name: &str, bind: &str) -> Builder {
         .discover_interval(Duration::from_millis(200))
 }
 
-/// Waits until every node has all `nodes` as members.
+/// Waits until all nodes see each other.
 async fn wait_until_joined(nodes: &[Limiter]) {
     let all = async {
         while !nodes.iter().all(|node| node.members().len() == nodes.len()) {
@@ -22,7 +22,7 @@ async fn wait_until_joined(nodes: &[Limiter]) {
 }
 
 #[tokio::test]
-async fn nodes_join_when_their_dns_name_gets_addresses() {
+async fn nodes_join_once_their_dns_name_resolves() {
     let server = DnsServer::start().await;
     server.otherwise(Reply::Code(ResponseCode::NXDomain));
     // As in Kubernetes, all nodes use the same port, and each node has its own IP address.
@@ -47,17 +47,16 @@ async fn nodes_join_when_their_dns_name_gets_addresses() {
     wait_until_joined(&[first, second, third]).await;
 }
 
-/// A DNS error does not mean that there are no peers. A node that started alone after such an error would grant each
-/// key a fresh burst.
+/// Peers may exist even though DNS fails. A node that started without their state would grant each key a fresh burst.
 #[tokio::test]
-async fn node_waits_if_dns_fails_but_starts_alone_if_the_name_is_unknown() {
+async fn dns_failure_delays_startup_but_an_unknown_name_does_not() {
     let established = node("established", "127.0.0.1:0").start().await.unwrap();
     let port = established.local_addr().unwrap().port();
     let (failing, working) = (DnsServer::start().await, DnsServer::start().await);
     failing.otherwise(Reply::Code(ResponseCode::ServFail));
     let name = |server: &DnsServer| DnsDiscoverer::new(NAME, port).name_servers([server.address]).timeout(LONG_TIMEOUT);
-    // This node has two discoverers: the first one fails, and the second one finds no peers. The node must not start
-    // alone yet, because the first one may find peers later.
+    // One discoverer fails and the other finds no peers. The node must keep waiting, because the failing discoverer may
+    // still find some.
     let waiting = node("waiting", "127.0.0.1:0").discover(name(&failing)).discover(Vec::new());
     let waiting = waiting.start().await.unwrap();
     let alone = node("alone", "127.0.0.1:0").discover(name(&working)).start().await.unwrap();
@@ -71,7 +70,7 @@ async fn node_waits_if_dns_fails_but_starts_alone_if_the_name_is_unknown() {
 }
 
 #[tokio::test]
-async fn addresses_that_no_peer_can_have_are_ignored() {
+async fn invalid_peer_addresses_are_ignored() {
     let found = addresses(&["0.0.0.0:7946", "192.0.2.1:0", "224.0.0.1:7946", "127.0.0.99:9"]);
     let node = node("node", "127.0.0.1:0").discover(found).start().await.unwrap();
     let is_found = async {
@@ -124,8 +123,7 @@ async fn node_receives_the_cluster_state_although_a_discoverer_hangs() {
     let first = node("first", "127.0.0.1:0").start().await.unwrap();
     let scope = first.scope("slow", Quota::per_day(10));
     assert!(scope.check_n("user", 10).allowed);
-    // Wait until the permits are published, because the state that a joining node receives contains only published
-    // permits.
+    // A joining node receives only published permits, so wait for them to be published.
     let published = async {
         while first.stats().published < 10 {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -136,6 +134,6 @@ async fn node_receives_the_cluster_state_although_a_discoverer_hangs() {
     let second = node("second", "127.0.0.1:0").discover(Hangs).discover(list).start().await.unwrap();
     let scope = second.scope("slow", Quota::per_day(10));
     timeout(LONG_TIMEOUT, second.ready()).await.unwrap();
-    assert_eq!(second.members().len(), 2, "the node is ready, but does not know the peer in its list");
+    assert_eq!(second.members().len(), 2, "the node became ready before it found its peer");
     assert!(!scope.allow("user"));
 }

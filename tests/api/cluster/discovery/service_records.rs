@@ -20,7 +20,7 @@ async fn each_srv_target_is_returned_with_its_own_port() {
 }
 
 #[tokio::test]
-async fn every_round_queries_the_name_server_again() {
+async fn dns_answers_are_not_cached() {
     let server = DnsServer::start().await;
     let services = services(&server);
     assert_eq!(round(&services).await, []);
@@ -68,7 +68,7 @@ async fn missing_addresses_of_srv_targets_are_looked_up() {
 }
 
 #[tokio::test]
-async fn round_fails_if_the_lookups_of_all_targets_fail() {
+async fn discovery_fails_if_all_srv_target_lookups_fail() {
     let server = DnsServer::start().await;
     serve(&server, &[("a.test", 1001), ("b.test", 1002)], Vec::new());
     assert_eq!(round(&services(&server)).await, []);

@@ -24,12 +24,12 @@ use tower::{Layer as _, Service, ServiceExt as _};
 
 pub type Body = Full<Bytes>;
 
-/// A service that counts its calls. The header fields of the request determine the response: `x-status` contains the
-/// status, and each field `x-answer-<name>` is returned as the field `<name>`.
+/// A mock service that counts its calls. Request headers control the response: `x-status` sets the status, and
+/// `x-answer-<name>` sets the response header `<name>`.
 #[derive(Clone, Debug, Default)]
 pub struct Handler {
     pub calls: Arc<AtomicUsize>,
-    /// The decisions on the last request, which [`RateLimit`] stored in the [`http::Extensions`] of the request.
+    /// The decisions that [`RateLimit`] attached to the last request's [`http::Extensions`].
     pub seen: Arc<Mutex<Vec<Decision>>>,
 }
 
@@ -63,7 +63,7 @@ impl Service<Request<Body>> for Handler {
     }
 }
 
-/// Returns a handler wrapped by `layer`. Also returns the handler alone, so that tests can read what it recorded.
+/// Wraps a mock handler in the layer. Returns the service, and the handler for tests to inspect.
 pub fn behind<R: Limits>(layer: &RateLimitLayer<R>) -> (RateLimit<Handler, R>, Handler) {
     let handler = Handler::default();
     (layer.layer(handler.clone()), handler)
@@ -168,7 +168,7 @@ impl Future for Later {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        Poll::Ready(this.answer.take().expect("polled once when ready"))
+        Poll::Ready(this.answer.take().expect("polled after completion"))
     }
 }
 

@@ -42,7 +42,7 @@ pub(crate) struct Network {
     _runtime: Runtime,
 }
 
-/// A folder with a copy of the program. All users may run this copy, because pods run as an unprivileged user.
+/// Stands in for the container image: a folder with a copy of the program that unprivileged users can run.
 struct Image(PathBuf);
 
 impl Image {
@@ -103,7 +103,7 @@ impl Network {
         eventually(reason, || pod.has_logged(reason));
     }
 
-    /// Returns the command that starts a pod. Sets the same environment variables as the manifest, but a slower quota.
+    /// Returns the command that starts a pod. Its environment matches the Kubernetes manifest, but with a lower quota.
     fn command(&self, host: &Host, name: &str, volume: &Volume) -> Command {
         let mut command = host.command("sh");
         command.args(["-c", RESTRICTED]).arg(self.image.0.join("hello")).env_clear();
@@ -144,7 +144,7 @@ impl Pod {
         self.connect(8080).get("/", key).0
     }
 
-    /// Sends a request to the port for probes. Returns the status and the body of the response.
+    /// Sends a request to the health-check port. Returns the status and the body of the response.
     pub(crate) fn probe(&self, path: &str) -> (u16, String) {
         self.connect(9090).get(path, "")
     }

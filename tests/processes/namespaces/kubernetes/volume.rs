@@ -1,5 +1,4 @@
-//! Imitates a Kubernetes volume that contains a key ring. The files have the same layout as in a volume of the kubelet,
-//! and are updated atomically in the same way.
+//! Imitates a Kubernetes volume that holds a key ring, including the kubelet's file layout and atomic updates.
 
 use std::{
     cell::Cell,
@@ -11,8 +10,8 @@ use std::{
 
 use super::super::host::new_name;
 
-/// A folder with two symbolic links: `keys` points to `..data/keys`, and `..data` points to the folder with the current
-/// key ring. Each update creates a new folder, and then makes `..data` point to it.
+/// A folder that is updated atomically by swapping a symlink, as the kubelet does. The links are `keys` ->
+/// `..data/keys` and `..data` -> the current version's folder.
 pub(crate) struct Volume {
     path: PathBuf,
     changes: Cell<u32>,

@@ -1,4 +1,4 @@
-//! The clocks of the nodes, which deviate from true time, jump and stop.
+//! Simulated node clocks, which can drift, jump and stop.
 
 use std::time::Duration;
 
@@ -36,19 +36,19 @@ impl Clock {
 }
 
 impl Cluster {
-    /// Moves the clock of node `index` forward by `by`.
+    /// Makes the clock of node `index` jump forward.
     pub fn clock_jumps(&mut self, index: usize, by: Duration) {
         self.clocks[index].offset += by;
         self.reschedule_wake(index);
     }
 
-    /// Stops the clock of node `index`. A real node's clock also stops for a while if the system's monotonic clock
-    /// jumps back; see `node::clock`.
+    /// Stops the clock of node `index`. This simulates a monotonic clock that jumps back, which a real node handles by
+    /// pausing its own clock; see `node::clock`.
     pub fn clock_stops(&mut self, index: usize) {
         self.clocks[index].stopped = Some(self.now);
     }
 
-    /// Lets the clock of node `index` continue from the time at which it stopped.
+    /// Restarts the clock of node `index` from where it stopped.
     pub fn clock_resumes(&mut self, index: usize) {
         if let Some(since) = self.clocks[index].stopped.take() {
             let clock = &mut self.clocks[index];
@@ -66,7 +66,7 @@ impl Cluster {
         // The conversion to true time may round down. Add a margin, so that the engine is not called before its timer
         // is due.
         let at = self.clocks[index].true_time(node.wake).max(self.now) + Duration::from_nanos(200);
-        // The engine often asks for the same time again. Duplicate events would slow down the queue.
+        // Skip duplicate wake-ups. The engine often repeats a deadline, and duplicates would slow down the queue.
         node.queued_wakes.retain(|queued| *queued > self.now);
         if !node.queued_wakes.contains(&at) {
             node.queued_wakes.push(at);

@@ -12,7 +12,7 @@ use super::{Cluster, End, Peer, addr_of, index_of};
 const STREAM_BANDWIDTH: f64 = 100e6;
 /// How often discovery reports the addresses of the seeds to a node.
 const DISCOVER_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after which a connection attempt without an answer fails.
+/// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An event in the queue.
@@ -158,8 +158,7 @@ impl Cluster {
             SimEvent::Wake { node, generation } => {
                 let now = self.clocks[node].local(self.now);
                 let slot = &self.nodes[node];
-                // Ignore this event if the timer has been moved to a later time. The queue then contains another event
-                // for the new time.
+                // Ignore a stale wake-up. If the timer was postponed, a later event is already queued.
                 if slot.generation == generation && slot.node.as_ref().is_some_and(|node| node.wake <= now) {
                     self.with_engine(node, |engine, now| engine.handle_timeout(now));
                 }

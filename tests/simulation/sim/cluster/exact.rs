@@ -21,7 +21,7 @@ pub const EXACT: &str = "exact";
 #[derive(Clone, Copy, Debug)]
 pub struct Waiting {
     pub timeout: Duration,
-    /// What a node does if the owner does not answer in time: refuse the request (`true`), or decide itself (`false`).
+    /// Whether to refuse a request if the key's owner times out. If `false`, the node decides locally instead.
     pub refuses: bool,
 }
 
@@ -31,9 +31,9 @@ pub struct ExactRequest {
     pub node: usize,
     pub key: &'static str,
     pub allowed: bool,
-    /// The time at which the owner, or the node itself, decided.
+    /// When the request was admitted or refused.
     pub decided: Duration,
-    /// Whether the owner did not answer in time.
+    /// Whether the request to the key's owner timed out.
     pub timed_out: bool,
 }
 
@@ -47,11 +47,10 @@ pub struct PendingRequest {
 }
 
 impl Cluster {
-    /// Sends node `index` a request for one permit of `key` in the scope [`EXACT`]. Once the request is decided, it is
-    /// added to `requests`.
+    /// Requests one permit from the [`EXACT`] scope at the given node. The result is appended to `self.requests`.
     pub fn request(&mut self, index: usize, key: &'static str) {
         let now = self.clocks[index].local(self.now);
-        let node = self.nodes[index].node.as_mut().expect("a node that runs");
+        let node = self.nodes[index].node.as_mut().expect("the node is running");
         let (rule, digest) = (node.exact.rule(), node.exact.digest(key.as_bytes()));
         let alone = !rule.has_peers();
         let known = node.refusals.repeat(&node.table, &rule, digest, 1, now);
@@ -91,8 +90,7 @@ impl Cluster {
         node.engine.handle_urgent(now);
     }
 
-    /// Records when an owner made the decisions in `payload`. Ignores datagrams without decisions.
-    /// A repeated datagram does not change the recorded time.
+    /// If the datagram is a reply from a key's owner, records when it was sent. Retransmissions keep the original time.
     pub(super) fn note_answers(&mut self, from: usize, to: usize, payload: &Bytes) {
         if let Some(number) = number_of_answers(payload) {
             self.owner = Some(from);
@@ -101,8 +99,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the time at which the owner made the decisions in a datagram, or `None` if it contains no decisions.
-    /// `to` is the node that receives the datagram.
+    /// Returns when a reply from a key's owner was first sent, or `None` if the datagram is not such a reply.
     pub(super) fn answered_at(&self, to: usize, payload: &Bytes) -> Option<Duration> {
         self.answers.get(&(to, self.nodes[to].generation, number_of_answers(payload)?)).copied()
     }

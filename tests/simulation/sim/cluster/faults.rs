@@ -44,8 +44,7 @@ impl Cluster {
         None
     }
 
-    /// Sends false deltas from node `index` to all other nodes. According to these deltas, the node has admitted
-    /// `u64::MAX` permits in a new epoch of its cell.
+    /// Makes node `index` send all its peers a forged update, which claims that it admitted `u64::MAX` permits.
     pub fn lie(&mut self, index: usize, key: &str) {
         self.lies += 1;
         let (run, digest) = (self.engine(index).identity().run, self.digest(key));
