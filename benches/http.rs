@@ -38,16 +38,15 @@ use support::{
 
 /// The number of clients. Each client has its own address.
 const CLIENTS: usize = 1_000;
-/// Each round on an axum route is divided into this many short rounds. The speed of a shared machine changes quickly,
-/// so two measurements are comparable only if they are close together.
+/// The axum benchmark splits each round into this many short ones. A shared machine's speed fluctuates, so only
+/// measurements taken in quick succession are comparable.
 const SLICES: usize = 25;
-/// The time that the middleware may add to an admitted request, in nanoseconds. The time to extract the key is not
-/// included.
+/// The middleware's overhead budget per admitted request, in nanoseconds, excluding key extraction.
 const TARGET: f64 = 500.0;
-/// The burst size of a quota that admits all requests: far more permits than a benchmark uses.
+/// A burst so large that no request is ever refused.
 const BURST: u32 = 300_000_000;
 const AMPLE: Quota = Quota::per_second(1).burst(BURST as u64);
-/// A quota with a single permit. After the first request, no permit becomes available while a benchmark runs.
+/// A quota that admits the first request for a key, and refuses the rest.
 const SPENT: Quota = Quota::per_hour(1);
 const HOUR: u64 = 60 * 60;
 
@@ -102,7 +101,7 @@ fn over_a_service(options: &Options, calls: usize) {
         Box::new(|| nanos(calls, |number| from(number, ()), |request| pass(&mut addresses, request))),
     ];
     let measured = interleave(options.rounds(), &mut check);
-    // Requests with a client address take longer even without a limiter, so they have their own baseline, `alone`.
+    // A client address makes a request slower even without a limiter. `alone` measures that case for comparison.
     let [decision, bare, silent, draft, styles, alone, addresses] =
         [0, 1, 2, 3, 4, 5, 6].map(|contestant| measured.median(contestant, |nanos| *nanos));
     println!("ns of overhead per admitted request (empty service: {bare:.1} ns; a decision: {decision:.1} ns)");
@@ -150,7 +149,7 @@ fn on_a_route(options: &Options, calls: usize, outcome: &str, expected: StatusCo
         contestants.push(Box::new(move || {
             let mut ask = |request| assert_eq!(answer(&mut router, request), expected);
             let request = |number| from(number, axum::body::Body::empty());
-            // Load the buckets into the processor's cache again, because other contestants have used it in between.
+            // Warm up the CPU cache, since the other limiters have run in the meantime.
             (0..CLIENTS).map(request).for_each(&mut ask);
             nanos(calls, request, ask)
         }));
@@ -171,10 +170,9 @@ fn plain(_: usize) -> Request<()> {
     Request::new(())
 }
 
-/// Returns a request from the client with this number. An extension contains the client's address, as if a server had
-/// added it.
+/// Builds a request from the given client. The client's address is in `ConnectInfo`, as with a real server.
 fn from<B>(number: usize, body: B) -> Request<B> {
-    // Leave large gaps between the addresses, as between those of real clients.
+    // Spread the addresses out, to resemble real clients.
     let addr = Ipv4Addr::from((number % CLIENTS) as u32 * 2_654_435);
     let mut request = Request::new(body);
     request.extensions_mut().insert(ConnectInfo(SocketAddr::new(IpAddr::V4(addr), 4711)));
@@ -208,7 +206,7 @@ fn answer(router: &mut Router, request: Request<axum::body::Body>) -> StatusCode
 
 /// Returns the nanoseconds per call. The time to create the inputs is not included.
 fn nanos<I>(calls: usize, input: impl Fn(usize) -> I, mut call: impl FnMut(I)) -> f64 {
-    /// The number of inputs that are created at a time. This many inputs fit into the cache of a CPU core.
+    /// Inputs are created in batches of this size, small enough to fit in the CPU cache.
     const BATCH: usize = 256;
     let mut inputs = Vec::with_capacity(BATCH);
     let mut spent = 0;

@@ -21,10 +21,10 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 const ROUNDS: usize = 401;
 /// In each round, every operation is called this many times.
 const CALLS: usize = 500;
-/// Maximum ratio of the library's time to the cipher's time, for one datagram.
+/// The benchmark fails if the library is slower than the raw cipher by more than this factor.
 const MAX_RATIO: f64 = 1.5;
 
-/// The cipher alone.
+/// The raw cipher, without the library's framing.
 struct Bare {
     key: LessSafeKey,
     clear: [u8; SEALED_HEADER_LEN],
@@ -53,7 +53,7 @@ impl Bare {
         sealed.expect("short enough")
     }
 
-    /// Decrypts a frame in place. `number` is the number with which the frame was encrypted.
+    /// Decrypts a frame in place. `number` is the nonce counter that was used to encrypt it.
     fn open(&self, number: u64, frame: &mut [u8]) -> usize {
         self.key.open_in_place(Self::nonce(number), Aad::from(&self.clear), frame).expect("was just sealed").len()
     }
@@ -76,12 +76,11 @@ fn main() {
     let body = vec![9; MAX_DATAGRAM - HEADER_LEN - SEAL_LEN];
     let mut sender = Seal::new(cluster, RunId::from_raw(1), Some(&secrets));
     let mut reader = Seal::new(cluster, RunId::from_raw(2), Some(&secrets));
-    // The reader first receives a frame from each of 1,000 other nodes, so that it knows as many senders as in a large
-    // cluster.
+    // Simulate a large cluster: let the receiver see 1,000 different senders first.
     for run in 10..1_010 {
         let frame = Seal::new(cluster, RunId::from_raw(run), Some(&secrets)).datagram(Tag::Leave, &[]);
         let opened = reader.open(Timestamp::ZERO, &frame.expect("a number"), &mut Vec::new()).map(|_| ());
-        opened.expect("opens");
+        opened.expect("the frame should decrypt");
     }
     let mut bare = Bare::new(body.len() + 1);
     let mut scratch = Vec::new();

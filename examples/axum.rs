@@ -1,4 +1,4 @@
-//! A web service with Prometheus metrics. Its replicas share rate limits per address and per user.
+//! A web service with Prometheus metrics, and cluster-wide rate limits per IP address and per user.
 //!
 //! ```sh
 //! cargo run --example axum --features tower,metrics
@@ -14,8 +14,8 @@
 //!     --listen 127.0.0.1:8081 --gossip 127.0.0.1:7947 --peer 127.0.0.1:7946
 //! ```
 //!
-//! Ctrl-C or the end of standard input shuts a replica down. The replica first finishes its pending requests, and sends
-//! its last admissions to its peers.
+//! To stop a replica, press Ctrl-C or close its standard input. It finishes pending requests and sends its peers a
+//! final update before it exits.
 
 use std::{error::Error, net::SocketAddr, time::Duration};
 
@@ -56,7 +56,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .discover(StaticDiscoverer::new(settings.peers))
         .start()
         .await?;
-    // Do not accept requests until this node knows which permits the cluster has already spent.
+    // Wait for the cluster's current state before accepting requests.
     limiter.ready().await;
     let listener = TcpListener::bind(settings.listen).await?;
     println!("listening on {}", listener.local_addr()?);
@@ -69,8 +69,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<dyn Error>> {
-    // Connections from these networks come from proxies, which put the client's address into `X-Forwarded-For`. All
-    // other connections come from the clients themselves.
+    // Trust `X-Forwarded-For` only from proxies in these networks. Otherwise, use the connection's source address.
     let proxies = key::TrustedProxies::networks(["127.0.0.0/8", "10.0.0.0/8", "fd00::/8"])?;
     let by_client = key::peer_addr_from(|ConnectInfo(addr): &ConnectInfo<SocketAddr>| addr.ip())
         .behind(proxies, key::ForwardedHeader::XForwardedFor);
@@ -78,8 +77,7 @@ fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<d
         .headers([HeaderStyle::Draft10, HeaderStyle::XRateLimit])
         .keep_body();
 
-    // Each user has one of two tiers, which have different quotas. A real service would look up the tier in the user's
-    // session.
+    // Free and paid users get different quotas. A real service would look up the tier in the user's session.
     let free = limiter.scope("free", Quota::per_minute(5));
     let paid = limiter.scope("paid", Quota::per_minute(50));
     let tier = move |head: &RequestHead<'_>| {
@@ -98,8 +96,7 @@ fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<d
         .route_layer(per_user)
         .route("/", get(|| async { "hello\n" }))
         .layer(per_address)
-        // This route is added after the layers, so they do not limit it. A real service would serve metrics on an
-        // internal port.
+        // Add `/metrics` after the layers to exempt it from rate limiting. A real service would use an internal port.
         .route("/metrics", get(async move || metrics.render())))
 }
 
@@ -109,7 +106,7 @@ async fn search(Extension(decisions): Extension<Vec<Decision>>) -> String {
     format!("no results; {} searches left in the {} tier\n", decision.remaining, decision.policy)
 }
 
-/// Regularly removes old samples from the recorder, because the recorder does not remove them by itself.
+/// Periodically clears old samples, which the Prometheus recorder does not do by itself.
 async fn upkeep(metrics: PrometheusHandle) {
     let mut ticks = tokio::time::interval(Duration::from_secs(5));
     loop {

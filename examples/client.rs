@@ -1,8 +1,8 @@
 //! A client that respects the rate limit of an API: `cargo run --example client --features tower`.
 //!
-//! The API allows five requests a second, and answers all others with status 429. Twenty tasks call the API at the same
-//! time. No task gets this status, because each task first waits for a permit of the client's own limiter. This limiter
-//! is local. With a limiter from [`Limiter::builder`], all replicas of a service could share the API's limit.
+//! The API returns 429 above five requests per second. Twenty tasks call it concurrently, and avoid the 429 by waiting
+//! for a permit from a client-side limiter first. That limiter covers only this process. To share the limit between
+//! replicas, create it with [`Limiter::builder`].
 
 use std::{error::Error, net::SocketAddr, time::Duration};
 
@@ -19,7 +19,7 @@ use tokio::{net::TcpListener, task::JoinSet};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let api = api().await?;
-    // This quota is slightly below the API's limit, because requests arrive at the API with varying delays.
+    // Stay slightly below the API's limit, to allow for network jitter.
     let limiter = Limiter::local(Quota::new(9, Duration::from_secs(2))?.burst(4));
     let client = Client::builder(TokioExecutor::new()).build_http();
     let mut tasks = JoinSet::new();

@@ -6,20 +6,19 @@ use peerlimit::{Limiter, Quota, StaticDiscoverer};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    // A real service binds the port that its peers know, for example 0.0.0.0:7946. Port 0 picks any free port, so that
-    // this example always starts.
+    // Port 0 picks any free port. A real service would use a fixed port that its peers know, as in 0.0.0.0:7946.
     let limiter = Limiter::builder(Quota::per_second(100).burst(50))
         .bind("127.0.0.1:0".parse()?)
         .discover(StaticDiscoverer::new(["127.0.0.1:7946"]))
         .start()
         .await?;
-    // Wait until this node knows which permits the cluster has already spent. Accept traffic only after that.
+    // Wait for the cluster's current state before accepting traffic.
     limiter.ready().await;
 
     let allowed = (0..60).filter(|_| limiter.allow("user:123")).count();
     println!("60 requests of user:123 at once: {allowed} allowed");
 
-    // Create a second quota on the same node. Each key has a separate bucket in this scope.
+    // A scope adds a second quota to the same node, with its own buckets.
     let login = limiter.scope("login", Quota::per_minute(5));
     for attempt in 1..=6 {
         let decision = login.check("user:123");
@@ -29,7 +28,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     }
 
-    // Publishes the last admissions to the peers, and leaves the cluster.
+    // Send a final update to the peers, and leave the cluster.
     limiter.close().await;
     Ok(())
 }

@@ -1,9 +1,9 @@
 //! Runs one replica as a separate process, controlled by commands on standard input. For a description, run
 //! `cargo run --example node -- --help`.
 //!
-//! The first line of output is `listening on ADDR`. The program answers each command before it reads the next one. An
-//! answer consists of lines with `key=value` words, or of one line that begins with `error:`. At the end of the input,
-//! the node leaves the cluster, as after `quit`. A signal ends the process without a leave message, like a crash.
+//! The first line of output is `listening on ADDR`. Commands run one at a time. Each prints lines of `key=value` pairs,
+//! or a single `error:` line. On `quit` or end of input, the node leaves the cluster gracefully. A signal kills the
+//! process without notifying the peers, like a crash.
 
 #![allow(clippy::disallowed_methods, reason = "this program measures real time")]
 
@@ -54,26 +54,26 @@ struct Args {
     /// Address of a peer; may be repeated
     #[arg(long = "peer", value_name = "HOST:PORT")]
     peers: Vec<String>,
-    /// DNS name and port of the peers; each address of the name is a peer
+    /// DNS name that resolves to the peers' addresses, and the port they listen on
     #[arg(long, value_name = "NAME:PORT", value_parser = dns_name)]
     dns: Option<(String, u16)>,
     /// DNS name whose SRV records list the peers
     #[arg(long, value_name = "NAME")]
     srv: Option<String>,
-    /// File with the secrets of the cluster, one per line; the first one encrypts [default: none, no encryption]
+    /// File with the cluster's secrets, one per line; the first is used for encryption [default: no encryption]
     #[arg(long, value_name = "FILE")]
     secrets: Option<PathBuf>,
     /// Name of this node [default: the host name]
     #[arg(long)]
     name: Option<String>,
-    /// Rate of the quota, per second or another unit: 100/s, 300/m, 1000/h, 50/d
+    /// Allowed rate per second, minute, hour or day: 100/s, 300/m, 1000/h, 50/d
     #[arg(long, default_value = "100/s", value_parser = rate)]
     rate: Quota,
-    /// Burst of the quota [default: the count of the rate, such as 100 for 100/s]
+    /// Burst size [default: the number in --rate, such as 100 for 100/s]
     #[arg(long)]
     burst: Option<u64>,
-    /// Make the limit exact: all requests for a key are decided by the same replica. A request is refused if that
-    /// replica does not answer in TIME
+    /// Enforce the limit exactly, by forwarding all requests for a key to one replica. A request is refused if that
+    /// replica does not answer within TIME
     #[arg(long, value_name = "TIME", value_parser = duration)]
     exact: Option<Duration>,
     /// Time between two regular updates to the peers [default: set by the library]
@@ -85,10 +85,10 @@ struct Args {
     /// Time between two probes of members [default: set by the library]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     probe_interval: Option<Duration>,
-    /// Time after which a suspected member is removed if it does not answer [default: set by the library]
+    /// How long a suspected member has to respond before it is removed [default: set by the library]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     suspicion_timeout: Option<Duration>,
-    /// Time after which an unused key with a full bucket is removed
+    /// How long to keep an idle key whose bucket is full
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m")]
     key_ttl: Duration,
 }
@@ -128,7 +128,7 @@ fn rate(text: &str) -> Result<Quota, String> {
     Quota::new(count, Duration::from_secs(period)).map_err(|error| error.to_string())
 }
 
-// Requests and gossip share a single thread. So if the command `load` reports a delay, gossip was delayed as well.
+// Use a single thread, so that any stall that delays gossip also shows up in the `load` command's report.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let Err(error) = run().await else { return ExitCode::SUCCESS };
@@ -212,8 +212,7 @@ async fn start(args: Args) -> Result<Limiter, Box<dyn Error>> {
     Ok(builder.start().await?)
 }
 
-/// Returns the lines of standard input. A separate thread reads them. If a thread of the runtime waited for a line, the
-/// runtime could not shut down.
+/// Returns the lines of stdin. Uses a dedicated thread, because a blocked read would prevent runtime shutdown.
 fn input() -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel(16);
     thread::spawn(move || {
@@ -251,7 +250,7 @@ impl Command {
     ///
     /// # Errors
     ///
-    /// Returns the usage of the command, in one line.
+    /// Returns a one-line usage message if the command is invalid.
     fn parse(line: &str) -> Result<Self, String> {
         let words: Vec<_> = line.split_whitespace().collect();
         let key = |key: &str| key.to_owned();
@@ -276,8 +275,8 @@ impl Command {
                     Some(step) if (0.0..=1e6).contains(&rate) && (0.0..=86400.0).contains(&seconds) => {
                         Ok(Self::Load { key: key(name), rate, time: Duration::from_secs_f64(seconds), step })
                     }
-                    _ => Err("usage: load KEY RATE SECONDS [MS], where RATE is at most 1000000, SECONDS 86400 and MS \
-                              not 0"
+                    _ => Err("usage: load KEY RATE SECONDS [MS], where RATE <= 1000000, SECONDS <= 86400 and MS is \
+                              positive"
                         .into()),
                 }
             }
@@ -292,7 +291,7 @@ impl Command {
         }
     }
 
-    /// Executes the command. `decider` decides on requests. It is either `limiter` or an exact scope of `limiter`.
+    /// Executes the command. Rate limit checks go to `decider`, which is an exact scope if `--exact` was given.
     async fn run(self, limiter: &Limiter, decider: &DynRateLimiter) -> Result<(), Box<dyn Error>> {
         match self {
             Self::Check { key, cost } => emit(&decision("check", &key, &decider.decide(key.as_bytes(), cost).await?))?,
@@ -364,7 +363,7 @@ fn stats(stats: &Stats) -> String {
     fields.into_iter().fold("stats".to_owned(), |text, (name, value)| text + &format!(" {name}={value}"))
 }
 
-/// The counts that the command `load` prints after each step.
+/// The counts for one reporting interval of the `load` command.
 #[derive(Debug, Default)]
 struct Step {
     /// Unix time at which the first request was sent, in microseconds.
@@ -381,8 +380,8 @@ impl Step {
     }
 }
 
-/// Sends requests at a steady rate. Overdue requests are sent as soon as possible. Prints counts after each `step`,
-/// by default one second. They include all requests that were decided in this time.
+/// Sends requests at a steady rate, catching up after delays. Periodically prints how many were admitted and refused.
+/// `step` is the reporting interval, one second by default.
 async fn load(
     limiter: &DynRateLimiter,
     key: &str,

@@ -62,11 +62,10 @@ async fn answer(
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let length = query.and_then(|query| query.strip_prefix("tokens=")?.parse().ok()).unwrap_or(100);
     let tokens = tokio_stream::iter(1..=length).throttle(PACE);
-    // The stream owns the reservation. The server drops the stream after the last token, or when the client
-    // disconnects.
+    // Move the reservation into the stream, so that it lives until the last token or until the client disconnects.
     Sse::new(tokens.map(move |sent: u64| {
         if sent == length {
-            // The returned future can be dropped, because the reservation is settled even if nothing awaits the future.
+            // `settle` takes effect even if its future is never awaited.
             drop(reservation.settle(length));
         } else {
             reservation.set_cost_if_dropped(sent);

@@ -1,4 +1,4 @@
-//! A gRPC service with a rate limit per address, which all replicas share. The cost of a call depends on its method.
+//! A gRPC service with a cluster-wide rate limit per IP address. The cost of a call depends on its method.
 //!
 //! ```sh
 //! cargo run --example tonic --features tower
@@ -17,8 +17,8 @@
 //!     --listen 127.0.0.1:50052 --gossip 127.0.0.1:7947 --peer 127.0.0.1:7946
 //! ```
 //!
-//! Ctrl-C or the end of standard input shuts a replica down. The replica first finishes its pending calls, and sends
-//! its last admissions to its peers.
+//! To stop a replica, press Ctrl-C or close its standard input. It finishes pending calls and sends its peers a final
+//! update before it exits.
 
 use std::{error::Error, net::SocketAddr};
 
@@ -54,17 +54,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .discover(StaticDiscoverer::new(settings.peers))
         .start()
         .await?;
-    // Do not accept calls until this node knows which permits the cluster has already spent.
+    // Wait for the cluster's current state before accepting calls.
     limiter.ready().await;
 
-    // tonic adds `TcpConnectInfo` with the client's address to each request. If the server is behind a proxy, use
-    // `behind` to read the client's address from a header.
+    // tonic stores the client's address in each request's `TcpConnectInfo`. If you use a proxy, call `.behind(..)` to
+    // read the address from a header instead.
     let by_address = key::peer_addr_from(|info: &TcpConnectInfo| info.remote_addr().map(|addr| addr.ip()));
     // A call of the streaming method `Watch` costs three permits. All other calls cost one.
     let cost = |head: &RequestHead<'_>| if head.uri().path().ends_with("/Watch") { 3 } else { 1 };
     let limit = Limit::new(limiter.clone(), by_address).cost(cost);
-    // `on_error` applies only to limiters that use a store such as Redis. With this setting, calls are refused while
-    // the store fails.
+    // Refuse calls if the limiter fails. This matters only if you switch to a fallible limiter, such as Redis.
     let limits = RateLimitLayer::limits(limit).on_error(OnError::Refuse);
 
     let (_reporter, health) = tonic_health::server::health_reporter();

@@ -1,5 +1,4 @@
-//! Simulates one scenario with this library and with two simpler limiting rules. All of them get the same requests, at
-//! the same times and on the same nodes.
+//! Runs one scenario against this library and two simpler rate limiters. All three get identical requests.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,9 +23,9 @@ pub struct Contest {
 pub struct Played {
     /// The counts of admitted and refused requests, for all keys together.
     pub tally: Tally,
-    /// The average number of datagrams that a node sends per second. The time before the first request is not included.
+    /// Average datagrams sent per node per second, counted from the first request.
     pub datagrams: f64,
-    /// The average number of bytes that a node sends per second. The time before the first request is not included.
+    /// Average bytes sent per node per second, counted from the first request.
     pub bytes: f64,
     pub curve: Curve,
 }
@@ -49,7 +48,7 @@ impl Curve {
         }
     }
 
-    /// Returns one total for each time step: the permits admitted until the end of that step.
+    /// Returns the running total of admitted permits after each time step.
     pub fn cumulated(&self) -> Vec<u64> {
         let sum = |sum: &mut u64, step: &u64| {
             *sum += step;
@@ -62,8 +61,7 @@ impl Curve {
 impl Contest {
     /// Simulates this library, and then the two simpler limiting rules with the same requests.
     ///
-    /// For the simpler rules, only lost and delayed datagrams are simulated. The scenarios of this benchmark contain no
-    /// other faults.
+    /// The simpler rules are simulated with packet loss and delay only, so the scenario must have no other faults.
     pub fn play(scenario: &Scenario, seed: u64) -> Self {
         debug_assert!(scenario.cuts.is_empty() && scenario.script.is_empty());
         let from = scenario.load.iter().map(|load| load.from).min().unwrap_or_default();

@@ -8,7 +8,7 @@ use crate::{
     table::{RULES, Rows},
 };
 
-/// The scenario in the chart of admissions over time.
+/// The scenario to plot in the line chart.
 const FLASH: &str = "ten_nodes_10x_over";
 
 /// The CSS class of each limiting rule, in the order of [`RULES`].
@@ -46,9 +46,9 @@ text { fill: #f0f6fc }
 }
 ";
 
-/// Returns the figure as SVG text. `played` contains a list for each scenario, with the results of each seed.
+/// Returns the figure as SVG. The results in `played` are indexed by scenario, then by seed.
 pub fn draw(scenarios: &[Scenario], played: &[Vec<Contest>], rows: &[Rows]) -> String {
-    let flash = scenarios.iter().position(|scenario| scenario.name == FLASH).expect("the catalogue has the flash");
+    let flash = scenarios.iter().position(|scenario| scenario.name == FLASH).expect("the plotted scenario exists");
     let seeds = played[flash].len();
     let [library, peer, alone] = rows[flash].rules.each_ref().map(|row| short(row.above));
     let bars = Bars::new(rows, 440.0);
@@ -135,9 +135,9 @@ fn over_time(svg: &mut Svg, scenario: &Scenario, contests: &[Contest]) {
     svg.text((x, y + 38.0), "soft", Anchor::Start, note);
 }
 
-/// The line that the figure shows for one limiting rule, and the band around it.
+/// One curve of the chart: a line for the mean of all seeds, and a shaded band for their range.
 struct Curves {
-    /// For each time step, the number of permits admitted since the start: minimum, mean and maximum of all seeds.
+    /// The running total of admitted permits at each time step, as `(min, mean, max)` across seeds.
     steps: Vec<(f64, f64, f64)>,
 }
 
@@ -183,8 +183,7 @@ fn time(step: usize) -> f64 {
 struct Bars<'a> {
     rows: &'a [Rows],
     top: f64,
-    /// The greatest value on the axis, in multiples of the burst. Only the bars of the rule "every node alone" may
-    /// exceed this value. These bars are cut off.
+    /// The axis maximum, in multiples of the burst. Longer bars are clipped, which affects only "every node alone".
     most: f64,
 }
 

@@ -1,5 +1,4 @@
-//! Measures how much the decisions of several nodes differ from those of a single central bucket. The nodes use this
-//! library, or one of two simpler limiting rules.
+//! Measures how closely a cluster matches a single central bucket. Compares this library with two simpler approaches.
 //!
 //! `cargo bench --bench accuracy` simulates each scenario of `sim::catalog` in virtual time, prints the results, and
 //! draws `benches/accuracy.svg`. `PEERLIMIT_SEEDS=100` sets the number of seeds for each scenario. With
@@ -29,8 +28,7 @@ use table::Rows;
 const SEEDS: u64 = 10;
 
 fn main() {
-    // `cargo test` also runs this program, but without `--bench`. A quick run is enough to check that the program
-    // works.
+    // `cargo test` runs this program without `--bench`. In that case, do only a quick smoke test.
     let asked = |flag: &str| std::env::args().any(|arg| arg == flag);
     let quick = asked("--quick") || asked("--test") || !asked("--bench");
     let seeds = std::env::var("PEERLIMIT_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(SEEDS);

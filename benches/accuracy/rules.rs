@@ -1,8 +1,8 @@
 //! Two simple limiting rules for several nodes, for comparison with this library.
 //!
-//! Like the library, both rules use the generic cell rate algorithm. They differ only in how a node informs the other
-//! nodes of its admissions. The comparison favours the simple rules: all clocks are exact, all nodes run from the
-//! start, and the traffic for membership is counted only for the library.
+//! Like the library, both rules use the generic cell rate algorithm. They differ only in how nodes share their
+//! admissions. The comparison favours the simple rules: their clocks are exact, no node joins late, and they send no
+//! membership traffic.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,12 +11,11 @@ use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use crate::sim::{cluster::Traffic, network::Link};
 
-/// A limiting rule: how nodes decide on requests, and how they inform each other of their admissions. Keys and nodes
-/// are identified by numbers.
+/// A strategy for distributed rate limiting. Keys and nodes are identified by index.
 pub trait Rule {
-    /// Simulates all events before `until`.
+    /// Advances the simulation to just before the given time.
     fn run_until(&mut self, until: Duration);
-    /// Returns whether `node` admits a request for one permit of `key` at the time `at`.
+    /// Requests one permit from the given node. Returns `true` if the request is admitted.
     fn decide(&mut self, at: Duration, node: usize, key: usize) -> bool;
     /// Returns the traffic that all nodes have sent so far.
     fn traffic(&self) -> Traffic;
@@ -49,14 +48,12 @@ impl Rule for Alone {
 
 /// Nodes exchange their admissions with random peers.
 ///
-/// For each key, a node stores one cell for every node: the number of permits admitted there. Every 200 ms a node sends
-/// all its cells to one random peer, which answers with its own cells. Without this answer, the excess over
-/// `burst + rate * t` would be twice as large. The nodes would also refuse a tenth of the requests while the load is
-/// below the quota.
+/// For each key, every node stores one counter (cell) of admitted permits per cluster member. Every 200 ms, a node
+/// sends all its cells to a random peer, which replies with its own. Without the reply, the cluster would overshoot the
+/// quota twice as far, and would refuse a tenth of the requests even below the quota.
 ///
-/// When a node receives a cell, it compares the count with the last one that it received, and charges the increase to
-/// its bucket. All nodes start together with all counts at zero, so no node is charged for admissions from before its
-/// start.
+/// When a received counter has grown, the node charges the increase to its own bucket. All nodes start together, so
+/// there are no old admissions that a late joiner could be charged for.
 pub struct OneRandomPeer {
     law: Law,
     link: Link,
@@ -75,7 +72,7 @@ struct Node {
 }
 
 enum Event {
-    /// It is time for the node with this number to send its cells to a random peer.
+    /// The gossip timer of this node fires: it sends its cells to a random peer.
     Turn(usize),
     Datagram {
         from: usize,
@@ -92,11 +89,10 @@ impl OneRandomPeer {
     const INTERVAL: Duration = Duration::from_millis(200);
     const DATAGRAM: usize = 1200;
     const HEADER: usize = 16;
-    /// The size of a simulated cell in bytes: the digest of its key, and a count. A real cell would also contain the
-    /// identifier of a node, so the real traffic would be higher.
+    /// Bytes per simulated cell: a key digest and a count. This is an underestimate, as real cells also need a node id.
     const CELL: usize = 24;
 
-    /// Creates the nodes. Each node starts to send its cells at a random time between `from` and `from + INTERVAL`.
+    /// Creates the nodes. Each starts gossiping at a random time in `from..from + INTERVAL`.
     pub fn new(seed: u64, quota: Quota, link: Link, nodes: usize, keys: usize, from: Duration) -> Self {
         let node = || Node { buckets: vec![Bucket::default(); keys], cells: vec![0; keys * nodes] };
         let mut rule = Self {
@@ -126,8 +122,8 @@ impl OneRandomPeer {
         self.send(now, node, if other < node { other } else { other + 1 }, true);
     }
 
-    /// Sends the cells of the node `from` to the node `to`, except for cells with a count of 0. If `needs_answer` is
-    /// set, the first datagram asks for an answer. This datagram is sent even if it contains no cells.
+    /// Sends a node's non-zero cells to a peer. If `needs_answer` is set, also requests a reply, even if there are no
+    /// cells to send.
     fn send(&mut self, now: Duration, from: usize, to: usize, mut needs_answer: bool) {
         let cells = self.nodes[from].cells.iter().enumerate();
         let mut known =
@@ -187,7 +183,7 @@ impl Rule for OneRandomPeer {
     }
 }
 
-/// A quota as two durations: the refill time of one permit, and the refill time of a whole burst.
+/// A quota, expressed as the time to refill one permit and the time to refill the whole bucket.
 #[derive(Clone, Copy)]
 struct Law {
     permit: Duration,
@@ -203,8 +199,8 @@ impl Law {
 
 /// A bucket, stored as the time at which it will be full again.
 ///
-/// The bucket is also charged for permits that other nodes admitted, so it can go into debt. Unlike the library, this
-/// bucket has no maximum debt. With a maximum, it would lose some charges, and admit more requests.
+/// Charges for other nodes' admissions can put the bucket into debt. Unlike in the library, the debt is not capped: a
+/// cap would discard some charges, and make this rule admit even more.
 #[derive(Clone, Copy, Default)]
 struct Bucket(Duration);
 

@@ -8,7 +8,7 @@ pub struct Svg {
     body: String,
 }
 
-/// The alignment of a text: its start, middle or end is at the given position.
+/// Horizontal text alignment, as in SVG's `text-anchor`.
 #[derive(Clone, Copy)]
 pub enum Anchor {
     Start,

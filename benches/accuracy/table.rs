@@ -25,17 +25,13 @@ pub struct Rows {
 
 /// The results of one limiting rule in one scenario.
 pub struct Row {
-    /// The lowest and the highest ratio of all seeds. A ratio is the number of permits that the nodes admitted under
-    /// this limiting rule, divided by the number that the central bucket admitted.
+    /// Permits admitted by the nodes, divided by permits admitted by the central bucket. The range covers all seeds.
     ratio: RangeInclusive<f64>,
-    /// The greatest number of permits admitted beyond `burst + rate * t` in any time `t`, as a multiple of the burst.
-    /// This is the highest value that occurred with any seed.
+    /// The worst overshoot across all seeds. For example, 0.5 means that the nodes exceeded the quota by half a burst.
     pub above: f64,
-    /// The share of requests that the nodes refused under this limiting rule, minus the share that the central bucket
-    /// refused. This is the highest difference that occurred with any seed.
+    /// The nodes' refusal rate minus the central bucket's refusal rate, for the worst seed.
     refused_more: f64,
-    /// The share of requests that the rule refused although the central bucket admitted them. This is the highest share
-    /// that occurred with any seed.
+    /// The fraction of requests that the nodes refused but the central bucket admitted, for the worst seed.
     refused_wrongly: f64,
     /// The number of datagrams that a node sends per second, averaged over all seeds.
     datagrams: f64,

@@ -1,12 +1,11 @@
-//! Measures how long decisions of a node with peers take, and compares them with decisions of a table without gossip.
+//! Measures how much gossip slows down a decision, by comparing a cluster node with a standalone table.
 //!
 //! The measured node is a [`Limiter`] on loopback with nine peers. The peers run in a child process, because they would
 //! otherwise share the allocator and the caches of the measured node. All peers share one thread, so they occupy only
 //! one CPU core.
 //!
-//! Each peer admits a few hundred requests per second for the measured keys, so the updates of the peers change the
-//! measured buckets. The peers also run while the table without gossip is measured. Their load slows down both
-//! measurements equally, so the ratio of the two results shows only the extra work within a decision.
+//! Each peer admits a few hundred requests per second for the same keys, so the node keeps merging updates. The peers
+//! also run while the standalone table is measured, so that both measurements see the same background load.
 
 use std::{
     env,
@@ -97,8 +96,7 @@ async fn start(peer: Option<SocketAddr>) -> Result<Limiter, StartError> {
     }
 }
 
-/// The child process that runs the peers. It exits when its standard input is closed. This also happens if the parent
-/// process dies.
+/// The child process that runs the peers. It exits when its stdin closes, so it cannot outlive the parent.
 struct Peers(Child);
 
 impl Peers {
@@ -112,7 +110,7 @@ impl Peers {
         let peers = Self(child.expect("this program can be started again"));
         let deadline = Instant::now() + Self::JOIN_DEADLINE;
         while limiter.members().len() <= PEERS {
-            assert!(Instant::now() < deadline, "{} members after half a minute", limiter.members().len());
+            assert!(Instant::now() < deadline, "only {} members joined in time", limiter.members().len());
             std::thread::sleep(TICK);
         }
         peers
@@ -127,14 +125,13 @@ impl Drop for Peers {
     }
 }
 
-/// In the parent process, returns `false`, and the benchmark continues. In the child process, runs the peers until
-/// standard input is closed, and then exits.
+/// If this is the child process, runs the peers until stdin closes, and then exits. Otherwise returns `false`.
 pub fn serves_as_peers() -> bool {
     let Ok(value) = env::var(PEERS_OF) else { return false };
     let (addr, keys) = value.split_once(' ').expect("an address and a number");
     let (addr, keys) = (addr.parse().expect("an address"), keys.parse().expect("a number"));
     std::thread::spawn(|| {
-        // Exit on errors too.
+        // Treat a read error like the end of input.
         let _closed = std::io::stdin().read_to_end(&mut Vec::new());
         std::process::exit(0);
     });
@@ -155,7 +152,7 @@ async fn run_peers(addr: SocketAddr, keys: usize) {
         for (index, peer) in peers.iter().enumerate() {
             let keys = accesses.chunks_from(turn * PEERS + index, EACH_TICK).take(1).flatten();
             let passed = keys.filter(|key| peer.allow(key)).count();
-            debug_assert_eq!(passed, EACH_TICK, "the quota is ample");
+            debug_assert_eq!(passed, EACH_TICK, "all requests should be admitted");
         }
     }
 }

@@ -12,16 +12,15 @@ use crate::{
     threads::{Sample, sample},
 };
 
-/// A quota with a burst so large that no request of a benchmark is refused. Only one permit returns per second, so busy
-/// buckets never become full. This matters because the table may evict full buckets, and an empty table would be
-/// unrealistically fast.
+/// A quota that admits every request, thanks to its huge burst. The low rate keeps buckets from refilling completely.
+/// Full buckets could be evicted, and an empty table would be unrealistically fast.
 pub const AMPLE: Quota = Quota::per_second(1).burst(300_000_000);
-/// A quota with a single permit. After the first request, no permit becomes available while a benchmark runs.
+/// A quota that admits the first request for a key, and refuses the rest.
 const SPENT: Quota = Quota::per_hour(1);
 
 const SPREADS: [Spread; 2] = [Spread::Uniform, Spread::Zipf];
 const THREADS: [usize; 2] = [1, 2];
-/// Preparing a measurement with this many keys takes seconds, so a quick run skips it by default.
+/// The largest key count. Quick runs skip it by default, because the setup takes seconds.
 pub const MANY: usize = 1_000_000;
 
 pub fn run(options: &Options) {
@@ -33,8 +32,7 @@ pub fn run(options: &Options) {
     println!("check: Limiter::check; governor: keyed, DashMap; mutex: a hash map in a mutex");
     println!("outcome  keys   spread threads |  floor   bare  check governor  mutex | check is faster than");
     println!("{:65}|  governor    mutex; whole / bare", "");
-    // Measurements with the same outcome and number of keys use the same limiters, because filling the limiters takes
-    // longer than measuring.
+    // Reuse the limiters where possible, because filling them takes longer than the measurement itself.
     for cells in cells.chunk_by(|one, other| (one.outcome, one.keys) == (other.outcome, other.keys)) {
         let (outcome, names) = (cells[0].outcome, names(cells[0].keys));
         let rivals = Rivals::new(outcome.quota(), &names);
@@ -45,13 +43,12 @@ pub fn run(options: &Options) {
     }
 }
 
-/// Returns the combinations of parameters to measure. Combinations that use the same limiters or the same sequence of
-/// keys are next to each other.
+/// Returns the parameter combinations to measure, ordered so that neighbours can share their setup.
 fn cells(options: &Options) -> Vec<Cell> {
     let mut cells = Vec::new();
     for outcome in [Outcome::Allow, Outcome::Refuse] {
         for keys in [1, 1_000, 100_000, MANY] {
-            // With a single key, all distributions of requests over the keys are the same. So measure only one.
+            // With a single key, the key distribution makes no difference, so measure only one distribution.
             let spreads = if keys == 1 { &SPREADS[..1] } else { &SPREADS };
             for spread in spreads.iter().copied() {
                 cells.extend(THREADS.map(|threads| Cell { outcome, keys, spread, threads }));
@@ -157,8 +154,7 @@ impl Cell {
         let expected = self.outcome.passes();
         for (rival, name) in [(1, "bare"), (2, "check"), (3, "governor"), (4, "mutex")] {
             let passed = measured.median(rival, |sample: &Sample| sample.passed);
-            // With a million keys, the table is nearly full. A few keys may have no bucket, so the share of admitted
-            // requests may differ slightly from the expected share.
+            // Allow a small error: a million keys nearly fill the table, so a few keys may not get a bucket.
             assert!((passed - expected).abs() < 0.01, "{name} admitted {passed:.3} of the requests");
         }
     }

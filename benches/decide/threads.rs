@@ -13,15 +13,13 @@ use crossbeam_utils::CachePadded;
 
 use crate::support::{keys::Accesses, rounds::median};
 
-/// The number of decisions in a stretch. Each stretch is timed as a whole. It is so long that reading the clock costs
-/// little, and so short that the scheduler rarely interrupts it. The result is the median of many stretches, so a few
-/// interrupted stretches do not matter. (The benchmark `pause` measures the longest times of single decisions.)
+/// How many decisions are timed together: enough to amortize reading the clock, but few enough that the thread is
+/// rarely preempted. Taking the median of these timings removes outliers. For tail latency, see the `pause` benchmark.
 pub const STRETCH: usize = 4096;
-/// The number of decisions in a step. Each thread counts its steps, so that other threads see its progress.
+/// Each thread reports its progress to the others after this many decisions (one step).
 const STEP: usize = 256;
-/// While one thread is timed, every other thread must make a number of steps in this range. Otherwise, the threads did
-/// not really run at the same time, and the measured time is discarded. The range is wide, because a lock may favour
-/// one of the threads.
+/// How many steps the other threads must each complete while one thread is being timed. Outside this range, the threads
+/// did not really run in parallel, and the timing is discarded. The range is wide because locks can be unfair.
 const TOGETHER: RangeInclusive<usize> = STRETCH / STEP / 8..=STRETCH / STEP * 8;
 /// A thread that needs `n` valid measurements gives up after `n * ATTEMPTS_PER_SAMPLE` attempts.
 const ATTEMPTS_PER_SAMPLE: usize = 10;
@@ -35,11 +33,11 @@ pub struct Sample {
     pub passed: f64,
 }
 
-/// Measures at least `decisions` decisions on each of `threads` threads. Each call should use a new part of the key
-/// sequence, so callers add 1 to `turn` for each call.
+/// Times decisions on several threads at once. `decisions` is the minimum number per thread. Increment `turn` between
+/// calls to get a fresh part of the key sequence.
 ///
-/// `work` sends one request for each of the given keys, and returns the number of admitted requests. Its first argument
-/// is the number of the thread.
+/// The `work` closure receives a thread index and a slice of keys. It must send one request per key, and return how
+/// many were admitted.
 pub fn sample(
     threads: usize,
     accesses: &Accesses,
@@ -60,8 +58,7 @@ pub fn sample(
         let spawn = |thread| {
             let (one_thread, core) = (&one_thread, cores.get(thread).copied());
             scope.spawn(move || {
-                // Bind the thread to a CPU core of its own. If that fails, the scheduler decides how often the threads
-                // run at the same time.
+                // Try to pin each thread to its own core, so that the threads really run in parallel.
                 core.map(core_affinity::set_for_current);
                 one_thread(thread)
             })
@@ -79,8 +76,7 @@ struct Race {
     start: Barrier,
     /// The number of steps that each thread has made.
     steps: Vec<CachePadded<AtomicUsize>>,
-    /// The number of threads whose measurement is incomplete. The other threads keep working until this number is 0, so
-    /// that the load stays the same.
+    /// The number of threads still measuring. Finished threads keep working until it is 0, to keep the load constant.
     unfinished: AtomicUsize,
 }
 

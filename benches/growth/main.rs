@@ -1,4 +1,4 @@
-//! Measures how long the first request of each key takes while the table of a limiter grows.
+//! Measures the latency of inserting new keys into a limiter's growing table.
 //!
 //! Some limiters copy a full table into a larger one. The request that causes the copy has to wait for it. Each request
 //! is timed separately, so the results include the time for reading the clock twice, about 40 ns.
@@ -24,7 +24,7 @@ use support::{
 
 const QUOTA: Quota = Quota::per_hour(1);
 
-/// Statistics over all keys: how long the first request for a key took, in nanoseconds.
+/// Latency statistics for inserting a new key, in nanoseconds.
 struct Inserts {
     mean: f64,
     p99_99: f64,

@@ -13,7 +13,7 @@ use peerlimit::{
     table::{Table, TableOptions},
 };
 
-/// The number of keys. The table stays small, but the requests use many different parts of it.
+/// The number of keys: enough to spread requests across the table, while keeping the table small.
 const KEYS: usize = 1_000;
 
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
@@ -49,7 +49,7 @@ fn check(limiter: &Limiter, keys: &[String], decisions: usize) -> usize {
     keys.iter().cycle().take(decisions).filter(|key| black_box(limiter.check(key)).allowed).count()
 }
 
-/// Makes decisions on a node with peers. Such a node also counts the permits that it must publish.
+/// Makes decisions as a cluster node does, including the bookkeeping for gossip.
 fn publish(keys: &[String], decisions: usize) -> usize {
     let ample = Quota::per_second(Quota::MAX_RATE_PER_SECOND).burst(Quota::MAX_BURST);
     let table = Table::new(TableOptions { max_keys: 1 << 20, publish: true, seed: [1, 2] });

@@ -1,5 +1,4 @@
-//! Measures how much memory a bucket takes, in this library and in other limiters. Also measures how much memory a cell
-//! of the replica log takes.
+//! Measures the memory per bucket in this library and in other limiters, and the memory per replica log cell.
 //!
 //! The allocator of this program counts all allocations of a thread, so the results are exact, and the same in every
 //! run. The column "peak" shows the most memory that was in use while the table grew. If a full table was copied into a

@@ -19,18 +19,18 @@ use crate::support::{
     rivals::{BareTable, Governor, Rival, governor},
 };
 
-/// With this quota, one permit returns every millisecond. A bucket with one missing permit is therefore soon full
-/// again, and can be evicted. A bucket with [`DEEP`] missing permits stays in use for 15 minutes.
+/// Refills one permit per millisecond. After a single request, a bucket is soon full and can be evicted. After
+/// consuming [`DEEP`] permits, it stays in the table for 15 minutes.
 const QUOTA: Quota = Quota::per_second(1_000).burst(1_000_000);
 const DEEP: u64 = 900_000;
-/// The waiting time after which a bucket with one missing permit is full again.
+/// Long enough for a bucket to refill after a single request.
 const FULL_AGAIN: Duration = Duration::from_millis(2);
 
 /// The number of deltas in a datagram. The gossip task handles a whole datagram without interruption.
 const DATAGRAM: usize = 45;
 /// The number of records in a frame of a stream. The gossip task handles a whole frame without interruption.
 const STREAM_FRAME: usize = 600;
-/// The number of keys that a sweep or a flush of the table handles at a time.
+/// The number of keys processed in each step of a sweep or flush.
 const STEP: usize = 1024;
 
 /// The amount of background work of each kind.
@@ -41,11 +41,11 @@ pub struct Sizes {
     pub idle: usize,
     /// Number of keys per flush.
     pub dirty: usize,
-    /// The number of keys in a state transfer from a peer. The table contains none of these keys before the transfer.
+    /// The number of keys in a state transfer from a peer. All of them are new to the table.
     pub records: usize,
     /// The number of deltas that are merged at a time.
     pub deltas: usize,
-    /// The duration of the baseline, during which the background thread only spins.
+    /// How long the background thread spins in the control run, which does no real work.
     pub nothing: Duration,
 }
 
@@ -74,7 +74,7 @@ impl Sizes {
 /// One kind of background work. `prepare` runs before each repetition of `work`.
 pub struct Load<'a> {
     pub name: &'static str,
-    /// Whether this load is a baseline. The loads after it in the list are compared with it.
+    /// Whether this is a control run without real work. The loads listed after it are compared against it.
     pub is_baseline: bool,
     pub prepare: Box<dyn FnMut() + 'a>,
     pub work: Box<dyn FnMut() + Send + 'a>,
@@ -123,7 +123,7 @@ impl Library {
 
     pub fn loads<'a>(&'a self, sizes: &Sizes) -> Vec<Load<'a>> {
         let dirty = &self.kept[..sizes.dirty];
-        // Select keys in an order that is unrelated to their positions in the table.
+        // Skip through the keys to avoid sequential access to the table.
         let merged = self.kept.iter().cycle().step_by(7).copied().take(sizes.deltas);
         let merged: Vec<Digest> = merged.collect();
         vec![
@@ -190,7 +190,7 @@ impl Library {
     }
 
     fn take_transfer(&self) {
-        // One permit is missing.
+        // The peer reports that each bucket is one permit short of full.
         let missing = Missing::from_raw(1 << 16);
         for frame in self.records.chunks(STREAM_FRAME) {
             let now = self.bare.clock.now();
@@ -202,7 +202,7 @@ impl Library {
     }
 }
 
-/// The limiter `governor`. Like this library, it removes idle keys in a sweep.
+/// The `governor` crate's limiter. Like this library, it removes idle keys in a sweep.
 pub struct Other {
     governor: Governor,
     idle: Vec<String>,

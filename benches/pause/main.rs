@@ -1,8 +1,8 @@
 //! Measures how long single decisions take while another thread works on the same table.
 //!
-//! The first thread makes one decision after the other, and measures each of them. The second thread does background
-//! work. In the baseline, "nothing", the second thread only spins, so that the machine is equally busy. The results
-//! include the time for reading the clock twice, about 40 ns.
+//! One thread makes decisions in a loop and times each one, while a second thread does background work. In the control
+//! run ("nothing"), the second thread just spins, to keep the CPU load the same. The results include about 40 ns for
+//! reading the clock twice.
 //!
 //! In a real service, a slow decision also delays the requests that queue behind it. This benchmark does not measure
 //! that delay.
@@ -57,7 +57,7 @@ fn contestant<'a>(
 
 struct Row {
     name: &'static str,
-    /// The index of the baseline row with which this row is compared.
+    /// The index of the row to compare against: the same limiter without background work.
     baseline: usize,
 }
 

@@ -22,7 +22,7 @@ pub struct Percentiles {
     pub worst: f64,
 }
 
-/// Repeats the background work until at least `samples` decisions were measured.
+/// Repeats the background work until the requested number of decisions has been timed.
 pub fn watch(accesses: &Accesses, samples: u64, decide: impl Fn(&String) -> bool, load: &mut Load<'_>) -> Percentiles {
     let mut seen = Histogram::new();
     let mut turn = 0;

@@ -1,8 +1,7 @@
 //! Measures how much CPU time a node spends on gossip: `cargo bench --bench share`.
 //!
-//! Ten nodes run in this process and communicate over loopback. Two threads serve all of them. The nodes use the same
-//! keys, and each node uses every key once between two flushes. So each flush publishes all keys, and more requests for
-//! these keys would not cause more gossip.
+//! Ten nodes share two threads in this process, and communicate over loopback. Every node uses every key once per flush
+//! interval. This is the worst case for gossip, because each flush must publish all keys.
 //!
 //! The benchmark also makes the same decisions with limiters that have no peers. The difference in CPU time is the cost
 //! of gossip.
@@ -28,10 +27,10 @@ use peerlimit::{Limiter, Quota, StaticDiscoverer, Stats};
 use support::options::Options;
 
 const NODES: usize = 10;
-/// Each node uses every key once per interval. This interval is equal to the default interval between flushes.
+/// How often each node uses every key. Matches the default flush interval.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// Nodes publish the permits of a nearly spent key immediately. This quota is so large that no key is ever nearly
-/// spent. The benchmark therefore measures only regular flushes, merges and membership.
+/// A quota so large that no key gets close to its limit, which would trigger immediate updates to peers. This way the
+/// benchmark measures only periodic flushes, merges and membership.
 const QUOTA: Quota = Quota::per_second(1_000_000);
 /// The unit of the times in `/proc/self/stat`. It is the same on all Linux platforms.
 const TICK: Duration = Duration::from_millis(10);
@@ -54,7 +53,7 @@ async fn measure(keys: usize, time: Duration) {
     let nodes = cluster().await;
     let local: Vec<Limiter> = (0..NODES).map(|_| Limiter::local(QUOTA)).collect();
     let decisions = used(&local, &names, time).await;
-    // New keys and new members cause extra work at first. Wait until this work is done.
+    // Warm up first, because new keys and new members cause one-off work.
     let _warm_up = used(&nodes, &names, Duration::from_secs(1)).await;
     let before = totals(&nodes);
     let whole = used(&nodes, &names, time).await;
@@ -74,8 +73,8 @@ async fn measure(keys: usize, time: Duration) {
     }
 }
 
-/// Sends requests for the duration `time`. In each [`INTERVAL`], every node gets one request for each key. Returns
-/// the CPU time that the process used meanwhile.
+/// Generates load for the given time, and returns the CPU time used. Each node gets one request per key in every
+/// [`INTERVAL`].
 async fn used(nodes: &[Limiter], names: &[String], time: Duration) -> Duration {
     let (begin, before) = (Instant::now(), processor_time());
     let mut ticks = tokio::time::interval(INTERVAL / NODES as u32);
@@ -123,7 +122,7 @@ fn totals(nodes: &[Limiter]) -> Totals {
 
 /// Returns the CPU time of this process.
 fn processor_time() -> Duration {
-    let stat = fs::read_to_string("/proc/self/stat").expect("Linux has it");
+    let stat = fs::read_to_string("/proc/self/stat").expect("this benchmark requires Linux");
     // The program's name is in parentheses, and may contain any characters. Read the fields after the name: the 12th is
     // the user time, and the 13th is the system time.
     let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ').skip(11).take(2);

@@ -16,7 +16,7 @@ pub fn run(options: &Options, runtime: &Runtime, redis: &Subject) {
         return;
     }
     let each = |ask: &dyn Fn()| {
-        // Do not count the first call, because it makes allocations that later calls do not repeat.
+        // Warm up first, to exclude one-time allocations.
         ask();
         let counted = measure(|| (0..REQUESTS).for_each(|_| ask()));
         (counted.count_total as f64 / f64::from(REQUESTS), counted.bytes_total as f64 / f64::from(REQUESTS))

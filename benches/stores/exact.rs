@@ -1,5 +1,5 @@
-//! Measures decisions of an exact scope whose keys belong to another process. Compares them with decisions in Redis,
-//! and with a bare UDP round trip to the same process.
+//! Measures an exact scope that forwards every request to another process. Compares it with Redis, and with a plain UDP
+//! round trip.
 
 use std::{
     env,
@@ -23,12 +23,12 @@ use crate::{
     },
 };
 
-/// The benchmark starts itself a second time with this argument. The second process owns the keys.
+/// The command-line flag that makes this program run as the child process, which owns the keys.
 pub const OWNER: &str = "--owner";
 const NAME: &str = "exact";
-/// A timeout that is longer than any pause of the machine.
+/// Long enough not to expire even if the machine stalls.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Length of an echoed datagram: about the length of a request for one key.
+/// The size of the UDP echo payload, about the same as a request for one key.
 const DATAGRAM: usize = 64;
 
 async fn node(peers: Vec<String>) -> Limiter {
@@ -36,8 +36,8 @@ async fn node(peers: Vec<String>) -> Limiter {
     builder.start().await.unwrap()
 }
 
-/// Runs the process that owns the keys: a node, and a socket that returns each datagram. Prints the addresses of both.
-/// Ends when its standard input closes, which also happens if the benchmark is killed.
+/// Runs the child process: starts a node and a UDP echo socket, and prints their addresses. Returns when stdin closes,
+/// so the child cannot outlive the benchmark.
 pub fn own(runtime: &Runtime) {
     runtime.block_on(async {
         let limiter = node(Vec::new()).await;
@@ -67,7 +67,7 @@ struct Pair {
 
 impl Drop for Pair {
     fn drop(&mut self) {
-        // `wait` first closes the standard input of the process, so the process ends.
+        // `wait` closes the child's stdin, which makes the child exit.
         let _status = self.owner.wait();
     }
 }
@@ -98,8 +98,8 @@ impl Pair {
     }
 }
 
-/// Returns whether the peer owns this key. If it does, this node sends the peer a datagram for each request. So this
-/// function checks whether a datagram is sent during each of three requests. A single datagram could also be gossip.
+/// Detects whether the peer owns this key, by checking whether a request makes this node send a datagram. Checks three
+/// times, because one datagram could be unrelated gossip.
 async fn is_owned_by_peer(limiter: &Limiter, exact: &Exact, key: &str) -> bool {
     for _ in 0..3 {
         let before = limiter.stats().frames_out;

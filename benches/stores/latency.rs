@@ -24,8 +24,8 @@ use crate::{
 const QUOTA: Quota = Quota::per_second(100_000).burst(1_000_000);
 /// The quota for fixed windows, which do not support a separate burst.
 const WINDOW: Quota = Quota::per_second(100_000);
-/// A timeout that is longer than any pause of the machine. With a shorter timeout, a failover limiter could switch to
-/// its fallback, and the benchmark would measure the fallback instead of the store.
+/// Long enough not to expire even if the machine stalls. After a timeout, a failover limiter could switch over, and the
+/// benchmark would measure the fallback instead of the store.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn run(options: &Options, runtime: &Runtime, redis: Option<&Subject>) {
@@ -57,8 +57,7 @@ fn memcached(runtime: &Runtime, requests: usize) {
     row(runtime, "memcached", &window.build().unwrap(), requests);
 }
 
-/// Measures two failover limiters. Each has a Redis bucket as its primary limiter, and a local fallback. The first
-/// limiter has a working Redis server. The second limiter cannot reach its server.
+/// Measures a Redis limiter with a local fallback, first with Redis up, then with Redis unreachable.
 fn failovers(runtime: &Runtime, redis: Option<&Subject>, requests: usize) {
     if let Some(redis) = redis {
         let failover = Failover::builder(redis.bucket.clone(), Limiter::local(QUOTA)).timeout(TIMEOUT).build().unwrap();

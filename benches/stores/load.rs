@@ -10,16 +10,16 @@ use std::{
 
 use tokio::{runtime::Runtime, task::JoinSet};
 
-/// The number of keys. There are many keys, so that no single key gets most of the requests.
+/// The number of keys, large enough to avoid a hot key.
 pub const KEYS: usize = 1_000;
 
-/// Returns typical keys of a service.
+/// Returns realistic keys, such as `user:000042`.
 pub fn keys() -> Arc<[String]> {
     (0..KEYS).map(|index| format!("user:{index:06}")).collect()
 }
 
-/// Sends `requests` requests, with `width` requests in progress at any time. Returns how long this takes. `ask(n)`
-/// sends the `n`th request.
+/// Sends the given number of requests, and returns the elapsed time. `width` is the concurrency, and `ask(n)` sends the
+/// `n`th request.
 pub fn run<F>(
     runtime: &Runtime,
     requests: usize,

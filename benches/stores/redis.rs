@@ -1,5 +1,4 @@
-//! Measures how many decisions per second Redis can make. For comparison, also measures two scripts that make no
-//! decision.
+//! Measures how many decisions per second Redis can make, compared with two trivial Lua scripts.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,10 +21,10 @@ use crate::{
     },
 };
 
-/// How many requests are in progress at the same time. The throughput is measured for each of these numbers.
+/// The concurrency levels at which throughput is measured.
 pub const WIDTHS: [usize; 3] = [1, 16, 256];
-/// A quota that refuses no request. It refills in only 0.1 s, because the sliding-log limiter stores each request for
-/// the refill time. A longer refill time would make the log unrealistically long.
+/// A quota that admits every request. The sliding log keeps each request for one refill time, so a short refill time
+/// (0.1 s) keeps the log at a realistic size.
 pub const QUOTA: Quota = Quota::per_second(100_000).burst(10_000);
 
 /// A Redis server, with the limiters and scripts to measure.
@@ -34,17 +33,17 @@ pub struct Subject {
     pub bucket: RedisLimiter,
     /// A script that does nothing.
     pub bare: Bare,
-    /// The script [`LEAST`].
+    /// A script that does the minimum work of a decision; see [`LEAST`].
     least: Bare,
     pub keys: Arc<[String]>,
     _server: Server,
 }
 
-/// A script that does only what every decision has to do: read the time and a value, and write a value that expires.
+/// A script with the minimum work that any decision needs: one `TIME`, one `GET`, and one `SET` with an expiry.
 const LEAST: &str = "redis.call('TIME') redis.call('GET', KEYS[1]) \
     redis.call('SET', KEYS[1], '1234567890123456', 'PX', '100') return 1";
 
-/// A script that makes no decision. It is called in the same way as the scripts of the limiters.
+/// A trivial script for comparison, invoked the same way as the real limiter scripts.
 #[derive(Clone)]
 pub struct Bare {
     connection: MultiplexedConnection,
@@ -99,8 +98,7 @@ impl Subject {
         Some(Self { log, bucket, bare, least, keys: load::keys(), _server: server })
     }
 
-    /// Prints how many decisions per second each limiter makes. Compares this number with the throughput of an empty
-    /// script, and with the throughput of the script [`LEAST`].
+    /// Prints the throughput of each limiter, compared with an empty script and a minimal script ([`LEAST`]).
     pub fn throughput(&self, threads: &str, options: &Options, runtime: &Runtime) {
         for width in WIDTHS {
             let name = format!("redis throughput, {threads}, {width} at a time");

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-/// Counts durations in ranges of increasing width. There are 64 ranges for each power of two, so the error of a
-/// percentile is at most 1.6 %.
+/// A logarithmic histogram of durations. With 64 bins per power of two, percentiles are accurate to within 1.6 %.
 pub struct Histogram {
     counts: Vec<u64>,
     total: u64,
@@ -12,7 +11,7 @@ pub struct Histogram {
 
 impl Histogram {
     const BITS: u32 = 6;
-    /// The number of ranges. Together they cover all durations up to 2^40 ns, which is 18 minutes.
+    /// The number of bins, enough for durations up to 2^40 ns (18 minutes).
     const PLACES: usize = (40 - Self::BITS as usize) << Self::BITS;
 
     pub fn new() -> Self {
@@ -48,12 +47,12 @@ impl Histogram {
     }
 
     fn place(nanos: u64) -> usize {
-        // The duration is rounded down to its seven leading bits, so durations below 2^7 ns are counted exactly.
+        // Keep only the seven most significant bits. Durations below 2^7 ns lose no precision.
         let shift = (u64::BITS - nanos.leading_zeros()).saturating_sub(Self::BITS + 1);
         ((shift as usize) << Self::BITS) + (nanos >> shift) as usize
     }
 
-    /// Returns the longest duration, in nanoseconds, that the histogram counts at index `place`.
+    /// Returns the inclusive upper bound of a bin, in nanoseconds.
     fn greatest(place: usize) -> u64 {
         let shift = (place >> Self::BITS).saturating_sub(1);
         let leading = (place - (shift << Self::BITS)) as u64;

@@ -2,7 +2,7 @@
 
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus, seq::SliceRandom};
 
-/// Returns `count` typical keys of a service.
+/// Returns `count` realistic keys, such as `user:42`.
 pub fn names(count: usize) -> Vec<String> {
     named("user", count)
 }
@@ -25,7 +25,7 @@ pub fn short(count: usize) -> String {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Spread {
     Uniform,
-    /// Zipf's law with exponent 1: the most frequent key is used n times as often as the n-th most frequent key.
+    /// Zipf's law with exponent 1: the frequency of the n-th most popular key is proportional to 1/n.
     Zipf,
 }
 
@@ -40,27 +40,26 @@ impl Spread {
 
 /// An endless sequence of keys for requests.
 ///
-/// The sequence contains copies of the keys, in the order in which requests use them. If the sequence contained indexes
-/// into a list of keys instead, reading a key could cause a cache miss. A real service has no such cache miss, because
-/// the key comes with the request.
+/// The keys are stored as copies, in request order. Looking them up by index would add cache misses that a real service
+/// does not have, since its keys arrive with the requests.
 pub struct Accesses {
     keys: Vec<String>,
 }
 
 impl Accesses {
-    /// The maximum length of the chunks that callers read. The sequence must have at least this length.
+    /// The largest chunk that callers may read, and therefore the minimum length of the sequence.
     const MAX_CHUNK: usize = 1 << 12;
     const SEED: u64 = 7;
 
     pub fn new(names: &[String], spread: Spread) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(Self::SEED);
-        // The sequence of random keys is at least twice as long as the list of keys. In a short sequence, most keys
-        // would never occur, and the buckets of the others would stay in the CPU cache.
+        // Draw enough samples to hit most keys. A short sequence would touch so few buckets that they would all stay in
+        // the CPU cache.
         let count = (2 * names.len()).next_power_of_two().max(Self::MAX_CHUNK);
         let keys = match spread {
             Spread::Uniform => (0..count).map(|_| names[rng.random_range(0..names.len())].clone()).collect(),
             Spread::Zipf => {
-                // Shuffle the keys, because the popular keys of a service are not usually created one after the other.
+                // Shuffle, so that a key's popularity is unrelated to its insertion order.
                 let mut by_rank: Vec<&String> = names.iter().collect();
                 by_rank.shuffle(&mut rng);
                 let cumulated = cumulated_zipf(names.len());

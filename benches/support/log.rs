@@ -9,7 +9,7 @@ use peerlimit::{
 
 /// The run id of the node that owns the logs.
 const OWN: RunId = RunId::from_raw(u64::MAX);
-/// The time of all changes.
+/// The fixed timestamp used for all updates.
 pub const NOW: Timestamp = Timestamp::from_millis(1_000);
 const LIMITS: LogLimits = LogLimits { max_keys: 1 << 21, max_cells: 1 << 25, max_runs: 64 };
 
@@ -26,7 +26,7 @@ pub fn empty() -> ReplicaLog {
     ReplicaLog::new(OWN, LIMITS, Duration::from_secs(600), Salt::new([1, 2]))
 }
 
-/// Returns a log that has received one delta for each key from each of `peer_count` peers.
+/// Returns a log filled with updates from peers: one delta per peer and key.
 pub fn of_others(peer_count: u64, digests: &[Digest]) -> ReplicaLog {
     let mut log = empty();
     for run in 0..peer_count {
@@ -53,14 +53,13 @@ pub fn of_own(digests: &[Digest]) -> ReplicaLog {
 pub struct Peer {
     pub run: RunId,
     pub version: Version,
-    /// [`Peer::admits`] raises the count of a key from `permits` to `permits + 1`. Before each call, the caller must
-    /// make sure that `permits` is the current count of that key.
+    /// The count from which the next delta starts. Set it to the key's current count before calling [`Peer::admits`].
     pub permits: u64,
 }
 
 impl Peer {
-    /// Creates a peer that has not admitted any requests. Its `number` identifies the node. [`of_others`] numbers its
-    /// peers from 0. To add another peer to such a log, choose an unused number.
+    /// Creates a peer that has admitted nothing yet. Each peer needs a unique `number`; note that [`of_others`] uses
+    /// `0..peer_count`.
     pub fn new(number: u64) -> Self {
         Self { run: RunId::from_raw(number + 1), version: Version::NONE, permits: 0 }
     }

@@ -6,10 +6,9 @@
 //! machine, the load of other programs changes from minute to minute. This distorts the ratio between the results of
 //! two functions.
 //!
-//! This runner measures in rounds instead. In each round, it measures every function once, and computes the ratios
-//! between the functions. The final result is the median of these ratios over all rounds. If other programs slow down a
-//! round, they affect both sides of each ratio. Times depend on the machine, but ratios are comparable between
-//! machines.
+//! This runner interleaves the functions instead. Each round measures every function once, so background load affects
+//! them all alike. The runner computes the ratios between functions in each round, and reports the medians. Unlike
+//! absolute times, these ratios are comparable between machines.
 //!
 //! # How to run
 //!

@@ -16,8 +16,7 @@ impl Options {
         let args: Vec<String> = std::env::args().skip(1).collect();
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let asked = |flag: &str| args.iter().any(|arg| arg == flag);
-        // `cargo test` also runs the benchmarks, but without `--bench`. Quick runs are enough to check that the
-        // benchmarks work.
+        // `cargo test` runs the benchmarks without `--bench`. In that case, do only a quick smoke test.
         let quick = asked("--quick") || asked("--test") || !asked("--bench");
         let quick = quick || variable("PEERLIMIT_BENCH_QUICK").is_some_and(|value| value != "0");
         let rounds = variable("PEERLIMIT_BENCH_ROUNDS").and_then(|rounds| rounds.parse().ok());
@@ -40,8 +39,7 @@ impl Options {
         self.filter.iter().all(|word| name.contains(word.as_str()))
     }
 
-    /// Returns whether to run a measurement whose preparation takes seconds. A quick run includes it only if the
-    /// command line selects it by name.
+    /// Like [`Self::selects`], for measurements with a slow setup. Quick runs skip these unless selected by name.
     pub fn selects_slow(&self, name: &str) -> bool {
         self.selects(name) && !(self.quick && self.filter.is_empty())
     }

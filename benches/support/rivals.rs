@@ -1,5 +1,4 @@
-//! The limiters that the benchmarks compare: this library, parts of it, other limiters, and one that does only the
-//! minimum work.
+//! The limiters that the benchmarks compare, behind a common trait.
 
 use std::{
     collections::HashMap,
@@ -19,10 +18,10 @@ use peerlimit::{
     table::{Rule, ScopeSpec, Table, TableOptions},
 };
 
-/// The maximum number of keys in a table. It is equal to that of [`Limiter::local`], so that both can be compared.
+/// The table capacity. Matches [`Limiter::local`], to keep the comparison fair.
 pub const MAX_KEYS: usize = 1 << 20;
 
-/// A limiter.
+/// A rate limiter to benchmark.
 pub trait Rival: Sync {
     /// Returns whether a request for `key` is admitted. `thread` is the number of the calling thread.
     #[allow(clippy::ptr_arg, reason = "governor needs a reference to its key type, which is `String`")]
@@ -74,7 +73,7 @@ impl Rival for BareTable {
     }
 }
 
-/// A limiter of the crate `governor`, with `String` keys in a `DashMap`. This is the default store of `governor`.
+/// The `governor` crate's default keyed limiter, which stores `String` keys in a `DashMap`.
 pub type Governor = governor::DefaultKeyedRateLimiter<String>;
 
 pub fn governor(quota: Quota) -> Governor {
@@ -120,11 +119,11 @@ impl Rival for MutexMap {
     }
 }
 
-/// A baseline that limits nothing. For each request, it does only what every limiter with digests of keys has to do:
-/// compute a digest, read the clock, and change an atomic integer with one compare-and-swap.
+/// A fake limiter that gives a lower bound for the cost of a decision. It only hashes the key, reads the clock, and
+/// does one compare-and-swap.
 ///
-/// There are as many integers as keys, but at most one per thread. With a single key, all threads change the same
-/// integer.
+/// Each thread gets its own atomic, unless there are fewer keys than threads. With a single key, all threads contend
+/// for one atomic.
 pub struct Floor {
     words: Vec<CachePadded<AtomicU64>>,
     hasher: KeyHasher,
@@ -147,8 +146,7 @@ impl Rival for Floor {
         // Relaxed is enough, because no other data depends on this number.
         let seen = word.load(Ordering::Relaxed);
         let swapped = word.compare_exchange_weak(seen, now ^ digest.word(), Ordering::Relaxed, Ordering::Relaxed);
-        // If the compare-and-swap fails, do not try again. With a loop, the result would depend on how often threads
-        // disturb each other.
+        // Do not retry a failed compare-and-swap, or the result would depend on the amount of contention.
         std::hint::black_box(swapped).is_ok() || seen != 0
     }
 }

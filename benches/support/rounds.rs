@@ -1,4 +1,4 @@
-//! Compares functions, called contestants. Each round measures all of them, one after the other.
+//! Benchmarks several functions ("contestants") against each other in interleaved rounds.
 
 /// A function that takes one measurement and returns the result.
 pub type Contestant<'a, T> = Box<dyn FnMut() -> T + 'a>;
@@ -9,7 +9,7 @@ pub struct Measured<T> {
     samples: Vec<Vec<T>>,
 }
 
-/// Measures each contestant once per round. The order is reversed after each round, so that it favours no contestant.
+/// Measures each contestant once per round. Every other round runs in reverse, to avoid ordering bias.
 pub fn interleave<T>(rounds: usize, contestants: &mut [Contestant<'_, T>]) -> Measured<T> {
     let mut samples: Vec<Vec<T>> = contestants.iter().map(|_| Vec::with_capacity(rounds)).collect();
     let count = contestants.len();
@@ -33,8 +33,7 @@ impl<T> Measured<T> {
         self.samples[contestant].iter().map(value_of).fold(0.0, f64::max)
     }
 
-    /// Divides the result of one contestant by the result of the other, separately for each round. Returns the median
-    /// of these ratios.
+    /// Computes the ratio between two contestants (`one / other`) in each round, and returns the median.
     pub fn ratio(&self, one: usize, other: usize, value_of: impl Fn(&T) -> f64) -> f64 {
         let rounds = self.samples[one].iter().zip(&self.samples[other]);
         median(rounds.map(|(one, other)| value_of(one) / value_of(other)).collect())

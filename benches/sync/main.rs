@@ -1,7 +1,7 @@
 //! Measures how long the gossip task takes to merge, encode, decode and publish updates.
 //!
-//! The column "plain" shows a simpler implementation for comparison. It merges updates into a hash map of counts,
-//! without versions and epochs. It encodes updates as a sequence of varint records, without frames and groups.
+//! The "plain" column shows a naive implementation for comparison. It keeps bare counts in a hash map, and encodes
+//! updates as a flat list of varints.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
@@ -45,7 +45,7 @@ impl Stopwatch {
     }
 }
 
-/// Prints a row of the table. `measured` contains the times of the library, and then those of the plain implementation.
+/// Prints a table row. Expects the library's timings at index 0, and the naive implementation's at index 1.
 fn print(name: &str, measured: &Measured<f64>) {
     let [ours, plain] = [0, 1].map(|index| measured.median(index, |nanos| *nanos));
     let ratio = measured.ratio(1, 0, |nanos| *nanos);

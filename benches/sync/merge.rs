@@ -1,4 +1,4 @@
-//! Measures how long it takes to merge deltas into the log, and to charge the reported consumption to the buckets.
+//! Measures how long it takes to apply deltas from peers to the log and the buckets.
 
 use std::{
     collections::{HashMap, hash_map},
@@ -25,7 +25,7 @@ use crate::{
 
 const QUOTA: Quota = Quota::per_second(1_000).burst(1_000_000);
 const RUNS: u64 = 10;
-/// The number of deltas in a batch. A flush of a busy peer publishes about this many deltas.
+/// Deltas per batch: roughly what a busy peer publishes in one flush.
 const BATCH: usize = 10_000;
 
 pub fn run(options: &Options) {
@@ -115,8 +115,7 @@ struct Peers {
 }
 
 impl Peers {
-    /// Returns peers that have already sent one delta for each key. [`log::of_others`] creates a log that contains
-    /// these deltas.
+    /// Returns peers that have already sent one delta per key, to match the log from [`log::of_others`].
     fn after_first_deltas(digests: &[Digest]) -> Self {
         let mut peers: Vec<Peer> = (0..RUNS).map(Peer::new).collect();
         for peer in &mut peers {
@@ -130,11 +129,10 @@ impl Peers {
         self.batch += 1;
         let count = self.peers.len();
         let peer = &mut self.peers[batch % count];
-        // Each batch reports higher counts than all earlier batches of the same peer. Otherwise, the receiver would
-        // ignore the deltas as repeats.
+        // Raise the peer's counts with every batch, or the receiver would ignore the deltas as duplicates.
         peer.permits = 1 + (batch / count) as u64;
-        // Successive deltas use keys that are far apart in the log. The step of 7,919 has no common factor with the
-        // number of keys, so no key occurs twice in a batch.
+        // Use a large stride to avoid sequential access. 7,919 is coprime to the number of keys, so no key occurs twice
+        // in a batch.
         let digest_at = |index: usize| digests[(batch * BATCH + index * 7_919) % digests.len()];
         let mut frames = Vec::new();
         let mut index = 0;

@@ -37,7 +37,7 @@ pub fn run(options: &Options) {
         for _ in 0..flushes {
             for digest in digests.iter().step_by(KEYS_IN_LOG / KEYS_PER_FLUSH) {
                 let decision = bare.table.decide(&bare.rule(), *digest, 1, NOW);
-                debug_assert!(decision.allowed, "the quota is ample");
+                debug_assert!(decision.allowed, "all requests should be admitted");
             }
             watch.time(|| flush(&bare, &mut log, &mut unpublished));
         }

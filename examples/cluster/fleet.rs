@@ -9,8 +9,8 @@ use std::{
 use peerlimit::{Limiter, Quota, StartError, StaticDiscoverer};
 use tokio::time::sleep;
 
-/// The settings that differ from the defaults. With the defaults, nodes would detect a crash after about five seconds,
-/// and run discovery every ten seconds.
+/// Shorter intervals to speed up the demo. By default, detecting a crash takes about five seconds, and discovery runs
+/// every ten seconds.
 pub(crate) const DISCOVER_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) const SUSPICION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ pub(crate) struct Slot {
     pub(crate) admitted: u64,
     addr: SocketAddr,
     running: Option<Running>,
-    /// The total uptime and traffic of the earlier runs of this node.
+    /// The node's total uptime and traffic up to its latest crash.
     past: Traffic,
 }
 
@@ -98,8 +98,7 @@ impl Fleet {
         Ok(name)
     }
 
-    /// Simulates a crash: drops the limiter without closing it. The node sends neither a leave message nor its last
-    /// admissions.
+    /// Simulates a crash by dropping the limiter without `close`. Peers get no leave message and no final update.
     pub(crate) fn crash(&mut self, index: usize) {
         let slot = &mut self.slots[index];
         slot.past = slot.traffic();
@@ -115,7 +114,7 @@ impl Fleet {
         Ok(addr)
     }
 
-    /// Starts a node whose list of peers contains the addresses of all running nodes.
+    /// Starts a node, with all running nodes as its peers.
     async fn start(&self, name: &str, bind: SocketAddr) -> Result<Limiter, StartError> {
         let peers = || self.slots.iter().filter(|slot| slot.is_running()).map(|slot| slot.addr.to_string());
         let deadline = Instant::now() + PORT_DEADLINE;
@@ -130,7 +129,7 @@ impl Fleet {
                 .start()
                 .await;
             match started {
-                // After a crash, the task of the dropped limiter needs a moment to close the port.
+                // The crashed node may not have released the port yet, so retry.
                 Err(StartError::Bind { .. }) if Instant::now() < deadline => sleep(Duration::from_millis(10)).await,
                 outcome => return outcome,
             }
@@ -142,7 +141,7 @@ impl Fleet {
         (0..self.slots.len()).filter(|index| self.slots[*index].is_ready()).collect()
     }
 
-    /// Returns whether every running node is ready, and has exactly the running nodes as members.
+    /// Returns whether all running nodes are ready and have an up-to-date member list.
     pub(crate) fn has_converged(&self) -> bool {
         let running = self.slots.iter().filter(|slot| slot.is_running()).count();
         self.slots.iter().filter(|slot| slot.is_running()).all(|slot| slot.is_ready() && slot.sees() == Some(running))

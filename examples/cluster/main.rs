@@ -1,14 +1,13 @@
 //! Runs a cluster on this machine, and sends it ten times as many requests as its quota allows. Meanwhile one node
 //! crashes and restarts, and a new node joins: `cargo run --release --example cluster -p peerlimit-cluster`.
 //!
-//! Each node has its own UDP and TCP port on loopback, and the nodes communicate only through these. The nodes use the
-//! default settings, except for three intervals in `fleet.rs`, which make them detect the crash sooner. Each request
-//! goes to a random node, and immediately afterwards to a single central bucket. The summary compares the admissions of
-//! the cluster with those of the central bucket.
+//! The nodes communicate only over UDP and TCP on loopback. They use the default settings, except for three shorter
+//! intervals in `fleet.rs` that speed up the demo. Each request goes to a random node, and also to a single central
+//! bucket for reference. The summary compares how many requests the cluster and that bucket admitted.
 //!
 //! The program can serve as a smoke test. It exits with status 1 if
 //!
-//! - the cluster admits over 5 % more or less than the central bucket,
+//! - the cluster's admission count differs from the central bucket's by more than 5 %,
 //! - a node refuses requests although the load is below the quota, or
 //! - the nodes do not agree on the members in time.
 
@@ -37,17 +36,17 @@ const KEY: &str = "hot";
 const QUOTA: Quota = Quota::per_second(100).burst(50);
 /// Number of nodes at the start. One more joins later.
 const NODES: usize = 3;
-/// Requests per second to all nodes together, as a multiple of the quota's rate.
+/// The total request rate across all nodes, as a multiple of the quota.
 const LOAD: f64 = 10.0;
 /// Length of a phase, in seconds.
 const PHASE: u64 = 5;
-/// The maximum relative difference between the cluster's admissions and those of the central bucket.
+/// How far the cluster's admission count may deviate from the central bucket's, as a fraction.
 const TOLERANCE: f64 = 0.05;
 /// The load of the calm phase, as a share of the quota. No request may be refused in that phase.
 const CALM: f64 = 0.8;
-/// Maximum number of seconds to wait for the nodes to agree on the members. This wait can extend a phase.
+/// How many extra seconds a phase may wait for the nodes' member lists to converge.
 const MAX_WAIT_SECS: u64 = 10;
-/// If the program was paused, it skips requests that are overdue by more than this.
+/// Limits the backlog after a stall: requests that are overdue by more than this are skipped.
 const MAX_CATCH_UP: Duration = Duration::from_millis(200);
 
 #[tokio::main]
@@ -164,8 +163,8 @@ impl<W: Write> Show<W> {
         writeln!(self.out, "--- {text}")
     }
 
-    /// Runs a phase: sends requests at `load` times the quota's rate for `seconds`. If the nodes do not agree on the
-    /// members in time, the phase is extended by up to `MAX_WAIT_SECS` seconds.
+    /// Runs one phase of the demo. `load` is the request rate as a multiple of the quota. The phase is extended by up
+    /// to `MAX_WAIT_SECS` if the member lists have not converged yet.
     async fn play(&mut self, label: &'static str, load: f64, seconds: u64) -> io::Result<()> {
         let began = self.start.elapsed();
         let end = self.seconds + seconds;
@@ -178,7 +177,7 @@ impl<W: Write> Show<W> {
             }
             if self.start.elapsed() >= Duration::from_secs(self.seconds + 1) {
                 phase.tally.add(&self.line(label)?);
-                // One line is printed per second. A phase ends only after such a line, so no line covers two phases.
+                // End a phase only on a whole second, so that no output line mixes two phases.
                 if self.seconds >= end && (phase.converged.is_some() || self.seconds >= end + MAX_WAIT_SECS) {
                     break;
                 }
@@ -188,8 +187,8 @@ impl<W: Write> Show<W> {
         Ok(())
     }
 
-    /// Sends the requests that are due, one after the other. Each request goes to a node, and less than a microsecond
-    /// later to the central bucket. Both therefore get the requests in the same order.
+    /// Sends the requests that are due. Each goes to a random node and then straight to the central bucket, so that the
+    /// cluster and the bucket see the same sequence.
     fn offer(&mut self, load: f64) {
         let now = self.start.elapsed();
         let rate = load * QUOTA.count() as f64;
@@ -208,7 +207,7 @@ impl<W: Write> Show<W> {
         }
     }
 
-    /// Prints the line for the second that has just ended, and returns the counts of that second.
+    /// Prints and returns the request counts for the past second.
     fn line(&mut self, label: &str) -> io::Result<Tally> {
         let tally = std::mem::take(&mut self.judge.tally);
         let second =
@@ -240,7 +239,7 @@ fn verdict(out: &mut impl Write, phases: &[Phase], converged_at_start: bool) -> 
     }
     let calm = phases.iter().find(|phase| phase.label == "calm").map_or(0, |phase| phase.tally.refused_alone);
     if calm > 0 {
-        faults.push(format!("{calm} requests were refused below the quota"));
+        faults.push(format!("{calm} requests were refused although the load was below the quota"));
     }
     if faults.is_empty() {
         writeln!(

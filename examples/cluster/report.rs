@@ -12,7 +12,7 @@ use crate::{
     tally::Tally,
 };
 
-/// Width of the printed bar, in characters, if the nodes admit exactly the quota.
+/// The bar width that represents 100 % of the quota, in characters.
 const BAR_QUOTA: f64 = 10.0;
 /// Maximum width of the bar.
 const BAR_MAX: usize = 20;
@@ -35,7 +35,7 @@ pub(crate) struct Second<'a> {
     pub(crate) fleet: &'a Fleet,
 }
 
-/// Prints the heading of the table that has one row per second. `most` is the largest number of nodes during the run.
+/// Prints the header of the per-second table. `most` is the maximum number of nodes.
 pub(crate) fn heading(out: &mut impl Write, most: usize) -> io::Result<()> {
     write!(out, "{:>4}  {:<5}  {:>7}", "time", "phase", "offered")?;
     for number in 1..=most {
@@ -45,7 +45,7 @@ pub(crate) fn heading(out: &mut impl Write, most: usize) -> io::Result<()> {
     writeln!(out, "  {:>5}  {:>7}  {:<BAR_MAX$}  {:<seen$}  quota", "total", "central", "", "seen")
 }
 
-/// Returns the width of the column `seen`. The column shows one digit for each node, with slashes between the digits.
+/// Returns the width of the `seen` column, which shows each node's member count, as in `3/3/3`.
 fn seen_width(most: usize) -> usize {
     2 * most - 1
 }
@@ -62,7 +62,7 @@ pub(crate) fn second(out: &mut impl Write, second: &Second<'_>, quota: Quota, mo
     let seen: Vec<_> =
         fleet.slots.iter().map(|slot| slot.sees().map_or_else(|| "-".into(), |seen| seen.to_string())).collect();
     let seen = seen.join("/");
-    // In the first second the cluster admits a burst in addition to the rate.
+    // The bucket starts full, so the first second also includes the burst.
     let burst = if *number == 0 { format!(" (+{} burst)", quota.burst_size()) } else { String::new() };
     let seen_width = seen_width(most);
     let (bar, rate) = (bar(total, quota), quota.count());
@@ -72,7 +72,7 @@ pub(crate) fn second(out: &mut impl Write, second: &Second<'_>, quota: Quota, mo
 /// Returns a bar of `#` for the admitted requests, with a `|` that marks the quota.
 fn bar(total: u64, quota: Quota) -> String {
     let columns = (total as f64 / quota.count() as f64 * BAR_QUOTA).round() as usize;
-    // A bar that is longer than the quota gets one more column. Otherwise, the quota mark `|` would replace a `#`.
+    // If the bar crosses the quota mark `|`, add a column to make up for the `#` that the mark hides.
     let columns = columns + usize::from(columns > BAR_QUOTA as usize);
     let column = |index: usize| match index {
         _ if index == BAR_QUOTA as usize => '|',

@@ -13,8 +13,7 @@ pub(crate) struct Tally {
     pub(crate) central: u64,
     /// Requests that the node refused, but the central bucket admitted.
     pub(crate) refused_alone: u64,
-    /// The largest excess over the quota, as a multiple of the burst. It is 0.5 if the nodes admitted half a burst more
-    /// than the quota allows.
+    /// The worst overshoot. For example, 0.5 means that the nodes exceeded the quota by half a burst.
     pub(crate) above: f64,
 }
 
@@ -40,8 +39,8 @@ pub(crate) struct Judge {
     /// Permits per second.
     rate: f64,
     burst: f64,
-    /// Each admission raises this level by one permit, and the level falls at the quota's rate. If it is above the
-    /// burst, the nodes have admitted more than the quota allows.
+    /// A leaky bucket that measures overshoot. Each admission adds 1, and it drains at the quota's rate. A value above
+    /// the burst means that the nodes exceeded the quota.
     level: f64,
     level_at: Duration,
     /// The numbers of requests and admissions since the caller last reset this field.
@@ -60,7 +59,7 @@ impl Judge {
         }
     }
 
-    /// Records a node's decision on a request for `key` at `now`, and sends the same request to the central bucket.
+    /// Records a node's decision, and sends the same request to the central bucket for comparison.
     pub(crate) fn arrival(&mut self, now: Duration, key: &str, admitted: bool) {
         let central = self.central.allow(key);
         self.tally.offered += 1;

@@ -14,8 +14,7 @@ use metrics_util::MetricKindMask;
 use peerlimit::Limiter;
 use tokio::time::interval;
 
-/// How long a gauge is reported after its last update. Without this timeout, the gauges of former peers would never
-/// disappear.
+/// Gauges expire after this long without an update. Otherwise, departed peers would stay in the metrics forever.
 const IDLE: Duration = Duration::from_secs(60);
 /// How often the recorder aggregates the samples of histograms. Without this, the samples would accumulate until the
 /// next scrape.
@@ -43,8 +42,8 @@ impl Metrics {
 pub(crate) fn router(limiter: Limiter, shutting_down: Arc<AtomicBool>, metrics: Metrics) -> Router {
     let health = limiter.clone();
     let ready = move || async move {
-        // Do not check here whether peers are reachable. A pod without peers still limits locally. If such pods were
-        // not ready, a network fault between the pods would take all of them out of service.
+        // Readiness must not depend on reaching peers, or a network fault between pods would take them all out of
+        // service. An isolated pod still limits locally.
         match (shutting_down.load(Ordering::Relaxed), limiter.is_ready()) {
             (true, _) => (StatusCode::SERVICE_UNAVAILABLE, "shutting down\n"),
             (false, false) => (StatusCode::SERVICE_UNAVAILABLE, "waiting for the state of the cluster\n"),

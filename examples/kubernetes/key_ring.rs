@@ -1,12 +1,11 @@
-//! Reloads the key ring when its file changes. Kubernetes replaces this file after a change of the Secret.
+//! Reloads the key ring from its file, which Kubernetes replaces whenever the Secret changes.
 
 use std::{path::PathBuf, time::Duration};
 
 use peerlimit::{Limiter, Secrets};
 use tokio::{fs, time::sleep};
 
-/// How often to check the file. The kubelet takes a minute or more to replace the file, so one more second hardly
-/// matters.
+/// How often to poll the file. Faster polling would not help: the kubelet takes a minute or more to update it.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Loads the secrets from the file, and reloads them after each change of the file. Never returns. If the file is
@@ -14,9 +13,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 pub(crate) async fn follow(path: PathBuf, limiter: Limiter) {
     let mut loaded = None;
     loop {
-        // Read the modification time before the contents. If the file is replaced in between, the next round sees a new
-        // time and loads the file again. Kubernetes writes a new file for each change, so the modification time always
-        // changes.
+        // Kubernetes writes a new file for each change, so the mtime is a reliable signal. Read it before the contents,
+        // so that a change between the two reads triggers another reload.
         let modified = fs::metadata(&path).await.and_then(|file| file.modified()).ok();
         if modified != loaded {
             loaded = modified;

@@ -34,8 +34,8 @@ use tracing_subscriber::{EnvFilter, filter::LevelFilter};
 
 use settings::Settings;
 
-/// How long pending requests may take after SIGTERM. `terminationGracePeriodSeconds` in the manifest must be at least
-/// the `preStop` pause, plus this time, plus 3 s for `close`.
+/// How long pending requests get to finish after SIGTERM. The manifest's `terminationGracePeriodSeconds` must cover
+/// this time, the `preStop` pause, and 3 s for closing the limiter.
 const DRAIN: Duration = Duration::from_secs(15);
 
 #[tokio::main]
@@ -119,8 +119,8 @@ async fn until(mut stopped: watch::Receiver<bool>) {
     let _stopped_or_dropped = stopped.wait_for(|stopped| *stopped).await;
 }
 
-/// Returns a future that waits for SIGTERM or Ctrl-C. SIGTERM is caught as soon as this function is called, and Ctrl-C
-/// as soon as the future is polled.
+/// Returns a future that waits for SIGTERM or Ctrl-C. The SIGTERM handler is installed immediately; the Ctrl-C handler
+/// is installed on the first poll.
 fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
     #[cfg(unix)]
     let mut terminate = signal::unix::signal(signal::unix::SignalKind::terminate())?;

@@ -67,8 +67,7 @@ impl Settings {
     }
 }
 
-/// Returns the value of a variable. An empty value is treated as missing, because templates of manifests often produce
-/// empty values.
+/// Reads an environment variable. An empty value counts as unset, because manifest templates often leave values blank.
 fn text(name: &'static str) -> Result<Option<String>, SettingError> {
     match env::var(name) {
         Ok(value) => Ok(Some(value).filter(|value| !value.is_empty())),
@@ -80,7 +79,7 @@ fn text(name: &'static str) -> Result<Option<String>, SettingError> {
     }
 }
 
-/// Returns the parsed value of a variable. The error message contains `expected`, a description of valid values.
+/// Reads and parses an environment variable. `expected` describes the valid values for the error message.
 fn parsed<T: FromStr>(name: &'static str, expected: &'static str) -> Result<Option<T>, SettingError> {
     let Some(value) = text(name)? else { return Ok(None) };
     match value.parse() {

@@ -38,14 +38,13 @@ pub(crate) enum Limit {
     /// Each node decides from its own memory, and shares its admissions.
     #[default]
     Local,
-    /// One node decides on the requests of all nodes.
+    /// All requests are forwarded to a single node, which decides.
     Exact,
     /// Each node has a limit of its own, and shares nothing.
     Separate,
 }
 
-/// Why a command failed. A command that fails changes nothing, with one exception: if a new node cannot be started, it
-/// stays in the list as a node that is down.
+/// Why a command failed. Failed commands have no effect, except that a new node that fails to start is listed as down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refused {
     #[error("rate must be at most {MAX_LOAD}, got {0}")]

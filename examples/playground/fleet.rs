@@ -20,8 +20,8 @@ use crate::{
     network::Network,
 };
 
-/// The settings that differ from the defaults. With the defaults, nodes would detect a crash after about five seconds,
-/// and run discovery every ten seconds.
+/// Shorter intervals to speed up the demo. By default, detecting a crash takes about five seconds, and discovery runs
+/// every ten seconds.
 const DISCOVER_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ const OWNER_TIMEOUT: Duration = Duration::from_millis(5 * 2 * MAX_DELAY as u64);
 /// A node, running or down.
 #[derive(Debug)]
 pub(crate) struct Node {
-    /// The address of the node's relay, at which peers reach the node. A restart does not change this address.
+    /// The relay address through which peers reach this node. It stays the same across restarts.
     pub(crate) addr: SocketAddr,
     pub(crate) traffic: Arc<Traffic>,
     /// `None` while the node is down.
@@ -71,8 +71,8 @@ impl Fleet {
         Self { quota, network: Network::new(), nodes: Vec::new(), limit, central, relays: JoinSet::new() }
     }
 
-    /// Adds and starts nodes, each with a load of `rate` requests per second. All new nodes get their addresses before
-    /// the first one starts, so that the list of peers of each node is complete.
+    /// Adds and starts nodes. `rate` is each node's load in requests per second. All addresses are assigned first, so
+    /// that every node starts with a complete peer list.
     pub(crate) async fn add(&mut self, count: u8, rate: u32) -> Result<(), Box<dyn Error + Send + Sync>> {
         let first = self.nodes.len();
         for _ in 0..count {
@@ -100,8 +100,7 @@ impl Fleet {
             .suspicion_timeout(SUSPICION_TIMEOUT)
             .start()
             .await?;
-        // Until this call, the relays do not know the node's address, and drop its datagrams. The node recovers from
-        // this as from any other packet loss.
+        // Register the node with the relays. Any datagrams that it sent earlier were dropped, which is harmless.
         self.network.set_host(index, shared.local_addr());
         let exact = shared.default_scope().exact().timeout(OWNER_TIMEOUT)?;
         let limiters = Limiters { shared, exact, separate: Limiter::local(self.quota) };
@@ -114,8 +113,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Stops a node as a crash would. Its limiter is dropped without `close`, so it sends neither a leave message nor
-    /// its last admissions.
+    /// Simulates a crash by dropping the limiter without `close`. Peers get no leave message and no final update.
     pub(crate) async fn kill(&mut self, index: usize) {
         self.network.set_host(index, None);
         let Some(Running { limiters, load }) = self.nodes[index].running.take() else { return };
@@ -141,7 +139,7 @@ impl Fleet {
     }
 }
 
-/// Stops a task. Panics if the task has panicked.
+/// Aborts a task, and propagates its panic, if any.
 async fn stop(task: JoinHandle<()>) {
     task.abort();
     if let Err(error) = task.await

@@ -20,7 +20,7 @@ use crate::command::Limit;
 
 /// The key of all requests.
 pub(crate) const KEY: &str = "hot";
-/// After a pause of the program, requests that are overdue by more than this are skipped.
+/// Limits the backlog after a stall: requests that are overdue by more than this are skipped.
 const MAX_CATCH_UP: Duration = Duration::from_millis(200);
 
 /// The load of a node, and counts of its requests. These values are kept when the node restarts.
@@ -49,8 +49,7 @@ impl Central {
 #[derive(Clone, Debug)]
 pub(crate) struct Limiters {
     pub(crate) shared: Limiter,
-    /// Uses the same buckets as `shared`, but a single node decides on all requests for a key. With `shared`, each node
-    /// decides on the requests that it receives.
+    /// The exact version of the `shared` limiter. It uses the same buckets, but forwards requests to the key's owner.
     pub(crate) exact: Exact,
     pub(crate) separate: Limiter,
 }
@@ -84,7 +83,7 @@ pub(crate) async fn offer(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut pace = Pace::new(seed);
     let mut last = ticks.tick().await;
-    // If the node is killed, this set is dropped. This stops the requests that wait for a decision.
+    // Killing the node drops this set, which cancels the pending requests.
     let mut requests = JoinSet::new();
     loop {
         ticks.tick().await;
@@ -105,16 +104,14 @@ pub(crate) async fn offer(
     }
 }
 
-/// Schedules one request in each interval of `1 / rate`, at a random time within the interval. The rate is therefore
-/// exact, but the requests are not evenly spaced. With even spacing, nodes with equal rates would always send in the
-/// same order, and the same node would get every new permit.
+/// Schedules requests at a fixed rate with jitter: one per interval, at a random offset. Without jitter, the nodes
+/// would always send in the same order, and the same node would win every new permit.
 #[derive(Debug)]
 struct Pace {
     rng: StdRng,
-    /// Time since the beginning of the next request's interval, in units of `1 / rate`. Negative if that interval has
-    /// not begun yet.
+    /// Progress through the current interval: 0 at its start, 1 at its end, and negative before it starts.
     position: f64,
-    /// The next request is due at this position in its interval: a random number from 0 (beginning) to 1 (end).
+    /// When the next request is due, as a random fraction of the interval.
     due_at: f64,
 }
 

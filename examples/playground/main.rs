@@ -40,16 +40,16 @@ struct Args {
     /// Port of the page; 0 picks a free one
     #[arg(long, default_value_t = 7900)]
     port: u16,
-    /// Nodes at the start
+    /// Initial number of nodes
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=MAX_NODES as i64))]
     nodes: u8,
-    /// Permits per second of the quota
+    /// The quota's rate, in permits per second
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     rate: u64,
     /// Burst of the quota: permits that may be spent at once
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     burst: u64,
-    /// Requests per second to each node at the start
+    /// Initial load on each node, in requests per second
     #[arg(long, default_value_t = 150, value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_LOAD)))]
     load: u32,
 }
@@ -66,8 +66,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> Result<(), Box<dyn Error + Send + Sync>> {
-    // Show only errors by default. Otherwise each node would warn that it has no secret, although none is needed on
-    // loopback.
+    // Log only errors by default, to hide the warnings about a missing secret. No secret is needed on loopback.
     let filter = EnvFilter::builder().with_default_directive(LevelFilter::ERROR.into()).from_env_lossy();
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
 

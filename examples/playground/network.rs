@@ -1,10 +1,9 @@
 //! The simulated network: a relay in front of each node, which can delay and drop datagrams, and simulate a partition.
 //!
-//! A node advertises the address of its relay, so all messages from its peers pass through the relay. To simulate a
-//! partition, the relay must know which node sent a message. For a datagram, the source address identifies the node,
-//! because a node sends datagrams from the port to which it is bound. Streams come from other ports, but the first
-//! frame of a stream contains the run id of the sender. Datagrams also contain this id. From the datagrams, the relays
-//! therefore learn the run id of each node.
+//! Each node advertises its relay's address, so all its incoming traffic passes through the relay. To simulate a
+//! partition, the relay must identify the sender. A datagram is identified by its source address. A stream comes from
+//! an ephemeral port, so it is identified by the run id in its first frame. The relays learn each node's run id from
+//! that node's datagrams.
 
 use std::{
     collections::VecDeque,
@@ -57,7 +56,7 @@ pub(crate) enum Side {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Datagrams {
     pub(crate) delivered: u64,
-    /// Dropped at random.
+    /// Datagrams dropped by simulated packet loss, a full queue or a send error.
     pub(crate) lost: u64,
     /// Datagrams dropped because of the partition.
     pub(crate) cut: u64,
@@ -79,7 +78,7 @@ struct Shared {
 struct Map {
     /// The share of datagrams that are lost, from 0 to 1.
     loss: f64,
-    /// The time that a datagram, or a part of a stream, takes from one node to another.
+    /// The one-way network delay, for both datagrams and streams.
     delay: Duration,
     is_cut: bool,
     hosts: Vec<Host>,
@@ -111,8 +110,8 @@ impl Network {
         Self(Arc::new(Shared { map, delivered: AtomicU64::new(0), lost: AtomicU64::new(0), cut: AtomicU64::new(0) }))
     }
 
-    /// Adds a host for a node that has not started yet, and starts the relay of the host. Returns the relay's address.
-    /// During a partition, the host joins the smaller side.
+    /// Adds a host for a new node, starts its relay, and returns the relay's address. During a partition, the host
+    /// joins the smaller side.
     pub(crate) async fn add_host(&self, relays: &mut JoinSet<()>) -> io::Result<SocketAddr> {
         let (udp, tcp) = bind().await?;
         let addr = tcp.local_addr()?;
@@ -128,7 +127,7 @@ impl Network {
         Ok(addr)
     }
 
-    /// Sets the address to which the node of a host is bound; `None` if the node is down.
+    /// Records the address that a node listens on; `None` marks the node as down.
     pub(crate) fn set_host(&self, host: usize, bound: Option<SocketAddr>) {
         self.0.map.send_modify(|map| {
             let host = &mut map.hosts[host];
@@ -148,7 +147,7 @@ impl Network {
         self.0.map.borrow().delay
     }
 
-    /// Partitions the network into the first and the second half of the hosts, or heals it.
+    /// Partitions the network into two halves, or heals the partition.
     pub(crate) fn set_cut(&self, cut: bool) {
         self.0.map.send_modify(|map| {
             map.is_cut = cut;
@@ -175,8 +174,7 @@ impl Network {
     async fn relay_datagrams(self, to: usize, socket: UdpSocket) {
         let mut rng = StdRng::seed_from_u64(to as u64);
         let mut buffer = vec![0; BUFFER];
-        // The delayed datagrams, in the order in which they are due. Each entry contains the time at which the datagram
-        // must reach the node, and the address of the node.
+        // The queue of delayed datagrams, as (delivery time, destination, payload).
         let mut delayed: VecDeque<(Instant, SocketAddr, Vec<u8>)> = VecDeque::new();
         loop {
             while let Some((arrival, target, bytes)) = delayed.front()
@@ -241,7 +239,7 @@ impl Network {
     }
 
     async fn relay_streams(self, to: usize, listener: TcpListener) {
-        // The set is dropped when this task ends. Dropping the set stops the streams.
+        // When this task ends, dropping the set closes all streams.
         let mut streams = JoinSet::new();
         loop {
             let accepted = listener.accept().await;
@@ -292,7 +290,7 @@ impl Network {
         }
     }
 
-    /// Copies one direction of a stream until it ends. Each part arrives after the network delay.
+    /// Forwards one direction of a stream until it ends, adding the network delay to each chunk.
     async fn copy(&self, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
         let mut buffer = vec![0; BUFFER];
         loop {

@@ -19,10 +19,10 @@ use crate::{
     state::{Happened, NodeState, State},
 };
 
-/// Time between two states.
+/// How often the cluster state is published.
 const TICK: Duration = Duration::from_millis(100);
-/// Number of past states that a newly opened page gets. The charts show 30 seconds. The page needs the states of one
-/// more second to compute the first rates.
+/// How many past snapshots a newly opened page receives. They must cover the 30 seconds in the charts, plus one second
+/// for computing the first rates.
 const HISTORY: usize = 320;
 /// Maximum number of recent events that are sent to the page.
 const HAPPENED: usize = 24;
@@ -48,7 +48,7 @@ impl Remote {
         answer.await.ok()
     }
 
-    /// Returns the past states, and a receiver of new ones. A slow receiver misses some states.
+    /// Returns the past state snapshots, and a channel for new ones. A slow receiver skips snapshots.
     pub(crate) fn states(&self) -> (Vec<Arc<str>>, watch::Receiver<Arc<str>>) {
         let mut latest = self.latest.clone();
         let history = self.history.lock();
@@ -154,7 +154,7 @@ impl Show {
         self.fleet.nodes[node - 1].limiters().is_none()
     }
 
-    /// Records the start of a node as an event, or logs its error.
+    /// Records an event if the node started, or logs the error if it did not.
     fn record_start(&mut self, node: usize, what: &str, outcome: Result<(), String>) -> Result<(), Refused> {
         outcome.map_err(|error| {
             tracing::error!(error, "a node could not be {what}");
@@ -183,8 +183,7 @@ impl Show {
             history.pop_front();
         }
         history.push_back(Arc::clone(&text));
-        // Send the state while the lock is held, so that `Remote::states` neither misses a state nor returns a state
-        // twice.
+        // Send while holding the history lock, so that a new subscriber neither misses this state nor gets it twice.
         self.latest.send_replace(text);
         Ok(())
     }

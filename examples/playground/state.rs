@@ -32,7 +32,7 @@ pub(crate) struct State<'a> {
     pub(crate) happened: &'a VecDeque<Happened>,
 }
 
-/// An event that the page shows: the effect of a command.
+/// An event shown on the page, such as "node-2 killed".
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Happened {
     pub(crate) at_ms: u64,
@@ -59,7 +59,7 @@ pub(crate) struct NodeState {
     pub(crate) members: Vec<Seen>,
 }
 
-/// A member, as another node sees it.
+/// An entry in a node's member list.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Seen {
     pub(crate) node: usize,
@@ -67,8 +67,7 @@ pub(crate) struct Seen {
 }
 
 impl NodeState {
-    /// Converts a node's list of members to the form in which the page receives it. `place` returns the index of the
-    /// node with the given address, or `None` if there is no such node.
+    /// Converts a member list for display on the page. The `place` closure maps an address to its node index, if any.
     pub(crate) fn members(members: Vec<Member>, place: impl Fn(SocketAddr) -> Option<usize>) -> Vec<Seen> {
         let seen = members.into_iter().filter_map(|member| {
             let suspect = member.state == MemberState::Suspect;
