@@ -1,7 +1,7 @@
 //! Measures how much CPU time a node spends on gossip: `cargo bench --bench share`.
 //!
 //! Ten nodes share two threads in this process, and communicate over loopback. Every node uses every key once per flush
-//! interval. This is the worst case for gossip, because each flush must publish all keys.
+//! interval. Each flush therefore publishes all keys, so more requests for these keys would not cause more gossip.
 //!
 //! The benchmark also makes the same decisions with limiters that have no peers. The difference in CPU time is the cost
 //! of gossip.

@@ -172,7 +172,7 @@ impl Gcra {
         Some(until_full.saturating_sub(self.tolerance - self.ticks_of(cost)))
     }
 
-    /// Returns the bucket's unused capacity, in ticks.
+    /// Returns the permits left in the bucket, in ticks: their number times the refill interval.
     #[inline]
     pub(crate) const fn slack(&self, tat: Tat, now: Timestamp) -> u64 {
         self.tolerance.saturating_sub(tat.0.saturating_sub(now.ticks()))

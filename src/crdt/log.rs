@@ -13,8 +13,8 @@ use super::{
 /// The maximum size of a [`ReplicaLog`].
 #[derive(Clone, Copy, Debug)]
 pub struct LogLimits {
-    /// Maximum number of keys. Beyond it, permits that peers report for new keys are charged but not stored. Also
-    /// limits this node's own cells, where a new cell evicts the oldest one.
+    /// Once the log has this many keys, permits that peers report for new keys are charged but not stored. This node
+    /// can still add keys until it has this many cells of its own. A new cell then evicts its oldest one.
     pub max_keys: usize,
     /// Maximum number of cells in the whole log. At this limit, new cells of peers are not stored, but their permits
     /// are still charged. This node's own cells are always stored.

@@ -49,7 +49,7 @@ pub struct Pace {
     /// How often the node publishes all pending permits to all members.
     pub sync_interval: Duration,
     /// Minimum time between two pushes, although a short burst is allowed after a quiet period. A push is an early
-    /// update about keys that are close to their limit.
+    /// update about keys whose unpublished permits are a large share of their remaining permits.
     pub push_gap: Duration,
     /// Maximum number of update datagrams that the node sends per second; not 0. With many members, the node pushes
     /// less often to stay within this limit.
@@ -111,7 +111,7 @@ impl EngineConfig {
     /// messages that wait to be sent.
     pub const fn limits_in(bytes: usize) -> LogLimits {
         let max_keys = bytes / 6 / TableOptions::BYTES_PER_BUCKET;
-        // This node's own cells (one per key) do not count towards `max_cells`, so set memory aside for them.
+        // This node's own cells (one per key) are stored even beyond `max_cells`, so set memory aside for them.
         let max_cells = bytes / 3 * 2 / LogLimits::BYTES_PER_CELL - max_keys;
         LogLimits { max_keys, max_cells, max_runs: MAX_RUNS }
     }

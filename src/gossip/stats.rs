@@ -15,7 +15,7 @@ pub struct Stats {
     pub runs: u64,
     /// Members currently considered alive, including this node; 0 for a local limiter.
     pub members: u64,
-    /// Addresses in the last non-empty discovery result, excluding this node's own. Some may be unreachable.
+    /// Number of addresses in the last non-empty discovery result, excluding this node's own. Some may be unreachable.
     pub found: u64,
     /// Datagrams and stream frames received.
     pub frames_in: u64,
@@ -33,7 +33,7 @@ pub struct Stats {
     pub gaps: u64,
     /// Permits published to peers.
     pub published: u64,
-    /// Times that the node published updates early, because keys were close to their limit.
+    /// Times that the node published updates early, because keys were draining fast or close to their limit.
     pub pushes: u64,
     /// Requests in [exact scopes](crate::Exact) whose owner did not answer in time.
     pub owner_timeouts: u64,

@@ -58,7 +58,7 @@ impl ByResponse {
     /// Charges a request only if `counts` returns `true` for its response. Before the request is handled, the layer
     /// only checks that the permits are available.
     ///
-    /// Concurrent requests can exceed the limit, because they all pass the check before any of them is charged. They
+    /// Concurrent requests can exceed the limit, because they can pass the check before any of them is charged. They
     /// are still charged in full, which may overdraw the bucket. Further requests are then refused until refills have
     /// covered this debt.
     pub fn count_if(counts: impl Fn(&ResponseHead<'_>) -> bool + Send + Sync + 'static) -> Self {

@@ -16,7 +16,7 @@ pub struct Health {
     pub ready: bool,
     /// The other members that this node considers alive.
     pub peers: Vec<PeerHealth>,
-    /// How many peer addresses discovery last found. An empty result leaves this number unchanged.
+    /// How many addresses discovery last found, excluding this node's. An empty result leaves this number unchanged.
     pub found: usize,
     /// The number of panics of background tasks, as in [`Stats::panics`](super::Stats::panics). After a panic of the
     /// gossip task, the node rejoins the cluster within seconds. Decisions continue meanwhile.
@@ -24,8 +24,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns whether the node is ready and lags behind no peer by more than the given time. For example, with 10 s,
-    /// the node must have all updates that its peers published more than 10 s ago.
+    /// Returns whether the node is ready and no peer's [`sync_age`](PeerHealth::sync_age) exceeds `time`. That is the
+    /// time since this node last confirmed that it had all of the peer's updates. If it never has, returns `false`.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};

@@ -321,8 +321,8 @@ impl Limiter {
     /// method for a readiness probe. A local limiter is ready immediately.
     ///
     /// Until the node is ready, it does not know what its peers have admitted, so every key starts with a full bucket.
-    /// The node stops waiting after about two seconds if no discovered peer answers. It stops after about ten seconds
-    /// if the state transfer does not finish or discovery fails completely.
+    /// If no discovered peer answers, the node becomes ready after about two seconds. It becomes ready after about ten
+    /// seconds if the state transfer does not finish or discovery fails completely.
     pub async fn ready(&self) {
         if let Some(node) = &self.shared.node {
             node.ready().await;

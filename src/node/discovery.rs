@@ -15,9 +15,9 @@ use super::{handle::Status, tasks::catch_panic};
 /// Timeout for one call to a discoverer. Long enough that a `DnsDiscoverer` always hits its own timeout first.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(70);
 
-/// Polls each discoverer at the given interval. Whenever one answers, sends the combined addresses of all discoverers
-/// to the channel. A discoverer that fails or hangs is retried, and does not delay the others. Returns when the
-/// receiver is dropped.
+/// Polls each discoverer, pausing for `interval` between calls. Whenever one answers, sends the combined addresses of
+/// all discoverers to the channel. A discoverer that fails or hangs is retried, and does not delay the others. Returns
+/// when the receiver is dropped.
 ///
 /// An empty list is held back until all discoverers have answered, because it makes a starting node stop waiting for
 /// peers.

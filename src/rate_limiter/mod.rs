@@ -136,7 +136,7 @@ pub enum Op {
         /// The number of permits to leave for requests of higher priority. A request that would leave fewer is refused.
         /// With 0, a request may use the last permit.
         ///
-        /// The decision's `limit` and `remaining` exclude the reserved permits. The memcached limiter ignores `keep`:
+        /// The decision's `limit` and `remaining` exclude these permits. The memcached limiter ignores `keep`:
         /// it also charges refused requests, so a refusal would save nothing.
         keep: u64,
     },

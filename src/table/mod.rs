@@ -5,7 +5,7 @@
 //! finds the bucket, and updates both values.
 //!
 //! A group with unpublished permits is marked dirty. If one bucket accumulates too many, the group is also marked
-//! urgent and is published immediately. The gossip task collects permits from marked groups, and applies updates from
+//! urgent, which wakes the gossip task. That task collects permits from marked groups, and applies updates from
 //! peers to the buckets.
 //!
 //! The replicated counters live in `crdt`, so evicting a full bucket does not affect them.
@@ -84,7 +84,7 @@ pub struct TableOptions {
     pub max_keys: usize,
     /// Whether to record admitted permits for publishing. Enable only if a gossip task drains them, or they pile up.
     pub publish: bool,
-    /// A private random seed for the table's hash function, so that clients cannot force collisions.
+    /// A private random seed that decides where keys are stored, so that clients cannot overfill one group.
     pub seed: [u64; 2],
 }
 

@@ -9,7 +9,7 @@ use super::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-/// A bitmap of the groups that have unpublished permits.
+/// A bitmap of the groups that may have unpublished permits.
 ///
 /// Writers set a bit while holding the group's lock. The collector clears the bit *before* taking that lock, so no
 /// update is lost.

@@ -77,6 +77,6 @@ fn other_nodes_take_over_when_the_owner_is_killed() {
     });
     println!("{admitted} of {BURST} permits admitted in total");
     // The crash makes the total inexact. Lost replies waste permits, and admissions that the owner had not published
-    // yet are granted again. With two peers, the owner leaves at most a quarter of the bucket unpublished.
+    // yet are granted again. With two peers, the owner leaves at most a quarter of the remaining permits unpublished.
     assert!((BURST * 9 / 10..=BURST * 5 / 4).contains(&admitted), "admitted {admitted} of {BURST} permits");
 }

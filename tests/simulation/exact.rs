@@ -34,7 +34,7 @@ struct Figures {
     /// Requests that the exact scope refused but the central bucket admitted. Some are expected under overload, because
     /// the two may give the available permits to different requests.
     refused_wrongly: u64,
-    /// The fraction of all admissions that happened on the busiest node.
+    /// The fraction of all admissions that went to callers of the busiest node.
     share: f64,
     /// Number of requests sent to owners, divided by the number of admitted requests.
     asked: f64,

@@ -10,8 +10,8 @@
 //! It is reset when the node goes idle, or when another node admits a request.
 //!
 //! The benefit: overshoot of the quota drops from 3.3 to 0.4 times the burst. This was measured with a network delay of
-//! 20 ms and a load of 100 times the quota. If only one node is busy, the guard does not slow it down, even in the
-//! first second.
+//! 20 ms and a load of 100 times the quota. If only one node is busy, it admits as many requests in its first
+//! second as without the guard.
 //!
 //! The cost: the guard refuses requests below the quota. Assume that the burst is 50, and that a client sends 40
 //! requests back to back. The node needs one round trip to learn that no other node spends permits. Until then, it

@@ -23,7 +23,7 @@ fn named_like_a_pod(config: &mut EngineConfig) {
 /// Adds a node to a cluster of up to 99 nodes, and returns how long the new node took to become ready.
 ///
 /// Then waits for `settling_time`, and checks that the new node has caught up. It must know all running members, and
-/// all admissions that its seed node knew of. If `crash` is set, one member crashes just before the join.
+/// all admissions known to the member that it joined through. With `crash`, one member crashes just before the join.
 fn join(seed: u64, trace: bool, link: Link, settling_time: Duration, crash: bool) -> Duration {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(!seed);
     let nodes = rng.random_range(if crash { 4 } else { 2 }..=100);

@@ -47,8 +47,9 @@ pub enum Return {
     Steadily,
     /// Sliding window: each permit becomes available again one window length after it was consumed.
     AsTheyLeft,
-    /// Fixed window: all permits become available together when the window ends. The server counts whole seconds, so a
-    /// window may end up to a second early. `retry_after` and `reset_after` may exceed the period by up to a second.
+    /// Fixed window: all permits become available together when the window ends. A window starts with its first
+    /// request. The server counts whole seconds, so a window may end up to a second early. `retry_after` and
+    /// `reset_after` may exceed the period by up to a second.
     AtItsEnd,
 }
 

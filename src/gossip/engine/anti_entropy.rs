@@ -99,7 +99,7 @@ impl Engine {
             Some(Step::SendRecords) => self.handle_stream_writable(now, id),
             Some(Step::Merge(batch, as_of)) => self.merge_records(now, id, &batch, as_of),
             Some(Step::Finish(covered)) => {
-                // Skip former members that have no cells left. Otherwise the peer would bring back entries that this
+                // Skip non-members that have no cells here. Otherwise the peer would bring back entries that this
                 // node has already removed from its log.
                 let peers = &self.peers;
                 let is_live = |log: &ReplicaLog, run| peers.contains_key(&run) || log.has_cells_of(run);

@@ -70,7 +70,7 @@ pub struct Engine {
     exchanges: BTreeMap<StreamId, Exchange>,
     next_stream: u64,
     join: Join,
-    /// Whether this node is in contact with the cluster. Reset when it has to rejoin under a new identity.
+    /// Whether this node is in contact with the cluster. Reset when it loses all peers or renews its identity.
     connected: bool,
     /// Addresses from the last discovery round that found other nodes. While this node is not connected, it keeps
     /// announcing itself to these addresses.

@@ -1,4 +1,5 @@
-//! Publishing of consumed permits: promptly for keys close to their limit ("urgent"), periodically for all others.
+//! Publishing of consumed permits: early for urgent keys, periodically for all keys. A key is urgent if
+//! `2 * peers * unpublished > remaining`, which mostly happens close to its limit.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -148,7 +149,7 @@ impl Engine {
     /// on the number of keys keeps that to a few milliseconds.
     pub(super) const JOIN_FLUSH_KEYS: usize = 1 << 14;
 
-    /// Sends an early update about keys that are close to their limit, if there are any and pacing allows it.
+    /// Sends an early update about urgent keys, if there are any and pacing allows it.
     pub fn handle_urgent(&mut self, now: Timestamp) {
         if self.left || !self.table.is_urgent() || !self.push.may_push_urgent(now) {
             return;
@@ -170,7 +171,7 @@ impl Engine {
         self.push.flush = next.map(|position| Flush { position, was_overtaken: false, ..flush });
     }
 
-    /// Publishes pending permits without pacing. `keys` is a soft cap, which keys close to their limit may exceed.
+    /// Publishes pending permits without pacing. `keys` is a soft cap, but all urgent keys are always published.
     pub(super) fn flush_now(&mut self, keys: usize, now: Timestamp) {
         let mut unpublished = Vec::new();
         self.table.drain_urgent(now, &mut unpublished);

@@ -57,7 +57,7 @@ pub enum Sealing {
     Required,
 }
 
-/// Why secrets were rejected. The error never contains the secrets themselves.
+/// Why secrets were rejected. The error never contains the secrets, or any other text that was read.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SecretError {

@@ -94,8 +94,8 @@ impl<'a> Refusal<'a> {
     /// }
     /// ```
     ///
-    /// Requests whose content type begins with `application/grpc` get HTTP status 200 and a `grpc-status` header. The
-    /// retry delay is sent twice: in `grpc-retry-pushback-ms`, and as a `google.rpc.RetryInfo` in
+    /// Requests whose content type begins with `application/grpc` get HTTP status 200 and a `grpc-status` header. For
+    /// an exhausted limit, the retry delay is in `grpc-retry-pushback-ms`, and in a `google.rpc.RetryInfo` in
     /// `grpc-status-details-bin`. If a retry cannot succeed, the pushback is -1, which means "do not retry".
     ///
     /// [draft]: https://datatracker.ietf.org/doc/html/draft-ietf-httpapi-ratelimit-headers-10#section-5.1

@@ -64,7 +64,7 @@ where
     /// probe at the same time.
     ///
     /// If the breaker reopens soon after closing, the cool-off doubles, up to twelve times this setting. It resets once
-    /// the breaker has stayed closed for one full cool-off. A single outage never increases it.
+    /// the breaker has stayed closed for as long as the last cool-off. A single outage never increases it.
     pub fn cool_off(mut self, cool_off: Duration) -> Self {
         self.cool_off = cool_off;
         self

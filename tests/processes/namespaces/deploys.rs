@@ -69,12 +69,12 @@ fn roll_out(publish: Publish, rate: u32) {
 }
 
 #[test]
-fn deploy_refuses_no_requests_when_dns_lists_only_ready_pods() {
+fn deploy_refuses_nothing_below_quota_if_dns_lists_only_ready_pods() {
     roll_out(Publish::Ready, BELOW);
 }
 
 #[test]
-fn deploy_refuses_no_requests_when_dns_lists_all_pods() {
+fn deploy_refuses_nothing_below_quota_if_dns_lists_all_pods() {
     roll_out(Publish::NotReadyToo, BELOW);
 }
 
@@ -114,7 +114,7 @@ fn replace_in_place(rate: u32) {
 }
 
 #[test]
-fn deploy_refuses_no_requests_when_pods_reuse_addresses() {
+fn deploy_refuses_nothing_below_quota_if_pods_reuse_addresses() {
     replace_in_place(BELOW);
 }
 

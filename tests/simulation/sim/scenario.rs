@@ -208,8 +208,8 @@ impl Scenario {
         Self { link, ..self }
     }
 
-    /// Returns the longest time that an admission takes to reach all nodes: one gossip round plus the network delay.
-    /// Assumes no packet loss and a nearly empty bucket; updates for fuller buckets are sent less often.
+    /// Returns the longest time that an admission takes to reach all nodes: one round of urgent pushes plus the longest
+    /// network delay. Assumes no packet loss and a nearly empty bucket; updates for fuller buckets are sent less often.
     pub fn update_delay(&self) -> Duration {
         let pace = Preset::default().pace();
         let peers = self.nodes.saturating_sub(1) as u32;

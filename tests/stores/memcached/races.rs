@@ -18,8 +18,8 @@ const TASKS: u64 = 64;
 /// Splits the observed counter values into windows. Returns the number of windows and the sum of their final counts.
 /// For example, `[1, 2, 3, 1, 2]` gives `(2, 5)`.
 ///
-/// Returns `None` if a request was lost or counted twice. Every window counts up from 1, so this shows as a value that
-/// occurs more often than the value below it.
+/// Returns `None` if a value occurs more often than the value below it. Every window counts up from 1, so a request
+/// was then lost or counted twice.
 fn windows_of(values: &[u64]) -> Option<(u64, u64)> {
     let most = values.iter().max().copied().unwrap_or(0) as usize;
     let mut seen = vec![0_u64; most + 2];

@@ -47,7 +47,8 @@ pub struct PendingRequest {
 }
 
 impl Cluster {
-    /// Requests one permit from the [`EXACT`] scope at the given node. The result is appended to `self.requests`.
+    /// Requests one permit from the [`EXACT`] scope at the given node. The result is appended to `self.requests` once
+    /// the request is decided, which may be after this call returns.
     pub fn request(&mut self, index: usize, key: &'static str) {
         let now = self.clocks[index].local(self.now);
         let node = self.nodes[index].node.as_mut().expect("the node is running");
