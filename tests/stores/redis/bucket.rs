@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use peerlimit::{Limiter, ManualClock, Quota, RateLimiter as _};
+use peerlimit::{Limiter, ManualClock, Op, Quota, RateLimiter as _};
 
 use super::support::{self, Raw};
 use crate::conformance::Answers as _;
@@ -123,6 +123,22 @@ async fn debt_is_at_most_one_burst_after_the_clock_went_back() {
         let refused = bucket.decided(b"k", 1).await;
         assert_eq!(refused.retry_after, Some(Duration::from_millis(1_100)));
         assert_eq!(refused.reset_after, 2 * quota.refill_time());
+    }
+}
+
+#[tokio::test]
+async fn spent_key_recovers_after_the_quota_is_raised() {
+    let Some(server) = support::start() else { return };
+    let redis = support::redis_at(&server);
+    let old = redis.token_bucket("a", Quota::per_day(10));
+    // The refill interval of the second rate includes a fraction of a microsecond.
+    for (rate, op) in [(100, Op::Decide { keep: 0 }), (300, Op::Decide { keep: 0 }), (100, Op::Peek)] {
+        old.reset(b"k").await.unwrap();
+        assert!(old.decided(b"k", 10).await.allowed);
+        let raised = redis.token_bucket("a", Quota::per_second(rate).burst(10));
+        let refused = raised.call(op, b"k", 1).await.unwrap();
+        tokio::time::sleep(refused.retry_after.unwrap()).await;
+        assert!(raised.decided(b"k", 1).await.allowed, "{op:?} at {rate} per second");
     }
 }
 
