@@ -9,7 +9,7 @@ use std::{fmt::Debug, ops::RangeInclusive};
 pub struct InvalidSetting {
     /// The name of the setting.
     pub field: String,
-    /// The invalid value, or a description of the problem. A Redis URL is left out, because it may contain a password.
+    /// The invalid value, or a description of the problem. A store's address is left out if it may contain a password.
     pub value: String,
     /// A description of the valid values, such as `from 10ms to 1s`.
     pub bounds: String,

@@ -123,6 +123,9 @@ impl Builder {
         key::check_prefix(&prefix)?;
         InvalidSetting::check_range("number of servers", servers.len(), 1..=64)?;
         let form = "host:port, as in cache.internal:11211 or [2001:db8::1]:11211";
+        if servers.iter().any(|server| server.contains('@')) {
+            return Err(InvalidSetting::new("server", "an address with credentials", form));
+        }
         servers.iter().try_for_each(|server| InvalidSetting::check("server", server, is_address(server), form))?;
         InvalidSetting::check_range("timeout", timeout, TIMEOUTS)?;
         let links = servers.iter().map(|server| Link::new(server, timeout)).collect();

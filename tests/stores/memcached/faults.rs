@@ -195,3 +195,12 @@ async fn connection_closes_when_the_last_limiter_is_dropped() {
         sleep(Duration::from_millis(5)).await;
     }
 }
+
+#[test]
+fn error_for_an_address_does_not_reveal_its_password() {
+    for server in ["memcached://user:hunter2@cache:11211", "hunter2@cache:11211"] {
+        let error = FixedWindow::builder("a", Quota::per_minute(1)).server(server).build().unwrap_err();
+        assert_eq!(error.field, "server");
+        assert!(!format!("{error:?}").contains("hunter2"), "{error}");
+    }
+}
