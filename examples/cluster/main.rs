@@ -244,7 +244,7 @@ fn verdict(out: &mut impl Write, phases: &[Phase], converged_at_start: bool) -> 
     if faults.is_empty() {
         writeln!(
             out,
-            "OK: the cluster admitted {:.3} times what the central bucket did, and the nodes always agreed on the members",
+            "OK: the cluster admitted {:.3} times what the central bucket did, and membership converged in each phase",
             all.ratio()
         )?;
         return Ok(ExitCode::SUCCESS);

@@ -44,7 +44,8 @@ pub(crate) enum Limit {
     Separate,
 }
 
-/// Why a command failed. Failed commands have no effect, except that a new node that fails to start is listed as down.
+/// Why a command failed. Failed commands have no effect, with one exception: if a new node fails to start, it is listed
+/// as down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refused {
     #[error("rate must be at most {MAX_LOAD}, got {0}")]

@@ -41,8 +41,8 @@ const OUTSIDE: &[&str] = &[
 const IO: &[&str] = &["std::io", "std::fs", "std::net", "std::env", "std::process"];
 const LOCKS: &[&str] = &["Mutex", "RwLock", "parking_lot", "atomic", "AtomicU64", "AtomicBool", "OnceLock", "LazyLock"];
 const RANDOM: &[&str] = &["rand", "RandomState"];
-/// Banning async code from a layer guarantees that it never holds a lock across an `await`. Async layers rely on
-/// clippy's `await_holding_lock` instead.
+/// Banning async code from a layer guarantees that it never holds a lock across an `await`. Layers that need async code
+/// rely on clippy's `await_holding_lock` instead.
 const ASYNC: &[&str] = &["async", "await", "Future"];
 
 const LAYERS: &[Layer] = &[

@@ -15,7 +15,6 @@ const SECOND: Duration = Duration::from_secs(1);
 
 fn limiter(quota: Quota) -> (Limiter, ManualClock) {
     let clock = ManualClock::new();
-    // Start the clock at one second, to catch buckets that fill beyond the burst while idle.
     clock.advance(SECOND);
     (Limiter::local_with_clock(quota, clock.clone()), clock)
 }

@@ -35,5 +35,5 @@ targets! {
     one_busy_node_of_ten
     load_that_moves_from_node_to_node
     nine_tenths_of_the_quota
-    a_thousand_keys_5x_over
+    a_thousand_keys_up_to_10x_over
 }

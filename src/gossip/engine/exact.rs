@@ -84,7 +84,8 @@ struct Sent {
     due: Timestamp,
 }
 
-/// A record of the requests that this node has performed, so that a repeated datagram does not consume permits twice.
+/// Remembers the requests that this node has handled for its peers, so that a repeated datagram does not consume
+/// permits twice.
 #[derive(Debug, Default)]
 struct Performed {
     /// Maps a datagram (sender and id) to a bit set. Bit `i` is set if request `i` consumed permits.

@@ -173,8 +173,8 @@ impl Engine {
         self.flush_now(usize::MAX, now);
         self.send_leave();
         self.membership.leave(now);
-        // Each call of `gossip` informs a few random members that this node leaves. In a small cluster, two calls
-        // usually reach all members.
+        // Each call of `gossip` informs a few random members that this node is leaving the cluster. In a small cluster,
+        // two calls usually reach all members.
         for _ in 0..2 {
             self.membership.gossip(now);
         }

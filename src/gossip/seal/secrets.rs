@@ -83,7 +83,7 @@ pub enum SecretError {
         /// Position of the invalid character in the secret, counted from 1.
         column: usize,
     },
-    /// A secret is all zeros, like a placeholder.
+    /// The given secret contains only zeros, so it is probably a placeholder.
     #[error("secret in line {line} is all zeros, must be random")]
     Zero {
         /// Line that contains the secret, or its position in the list passed to [`Secrets::new`]. Counted from 1.

@@ -86,7 +86,7 @@ pub struct RecordBatch {
 }
 
 impl RecordBatch {
-    /// Length in bytes at which a batch is full. Only half of a frame, because the lengths of records are estimates.
+    /// Target size of a batch in bytes. Record sizes are estimates, so half of the frame is left as a safety margin.
     const TARGET: usize = 32 * 1024;
     /// Maximum length of a record without its cells: scope, digest, missing permits, number of cells.
     const RECORD: usize = 3 + Digest::LEN + 10 + 3;

@@ -108,7 +108,7 @@ impl Window {
             _ => fraction(count * Duration::from_secs(1).as_nanos(), period.as_nanos()),
         };
         let permits = if quota.refuses_all() { 0 } else { window.0 };
-        // `MAX_INTEGER` is never reached: the permits and the seconds of a window are always below 10^13.
+        // `MAX_INTEGER` is never reached: permit counts and durations in seconds are always below 10^13.
         let clamp = |number: u128| u64::try_from(number).unwrap_or(u64::MAX).min(MAX_INTEGER);
         Self { permits: clamp(permits), seconds: clamp(window.1) }
     }

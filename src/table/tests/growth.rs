@@ -113,8 +113,8 @@ fn key_with_a_zero_digest_works_like_any_other() {
 /// Makes random calls for keys that only this thread uses, and compares the results with a plain map. Prints the seed,
 /// so that the calls can be repeated. Returns the number of admitted permits.
 ///
-/// Meanwhile, other threads grow, sweep and drain the table. The clock is frozen, so that all threads agree on whether
-/// a bucket is full.
+/// During these calls, other threads grow, sweep and drain the table. The clock is frozen, so that all threads agree on
+/// whether a bucket is full.
 fn compare_with_a_map(table: &Table, spec: &ScopeSpec, seed: u64) -> u64 {
     println!("seed {seed}");
     let mut rng = TestRng(seed);

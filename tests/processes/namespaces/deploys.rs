@@ -142,8 +142,7 @@ fn new_pods_find_each_other_even_if_dns_lists_only_ready_pods() {
     let Some(pods) = Pods::start(Publish::Ready, Families::V4) else { return };
     let mut pods = pods.discover_every(Duration::from_secs(3));
     let mut all = start_together(&mut pods);
-    // DNS lists only ready pods, so the first queries found no pod. Each pod must therefore become ready without the
-    // others.
+    // DNS lists only ready pods, so it is empty at first. If the pods waited for each other, none would become ready.
     assert!(all.iter_mut().all(|pod| pod.node.names().len() == 1));
     all.iter().for_each(|pod| pods.mark_ready(pod));
     eventually("they see each other", || see_each_other(&mut all));

@@ -36,7 +36,7 @@ fn assert_one_shared_bucket(pods: &mut [Pod]) {
 #[test]
 fn ipv6_only_pods_form_one_cluster() {
     let Some(mut pods) = Pods::start(Publish::NotReadyToo, Families::V6) else { return };
-    // The pods get no address to advertise, so each pod must determine its own address.
+    // `--advertise` is not set, so each pod must determine its own address.
     let mut all: Vec<_> =
         (1..=3).map(|number| pods.pod_with(number, |_| vec!["--bind".into(), "[::]:7946".into()])).collect();
     assert_one_shared_bucket(&mut all);

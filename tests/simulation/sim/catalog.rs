@@ -51,7 +51,7 @@ pub fn targets() -> Vec<Target> {
             0.05,
         ),
         Target { refused: 0.001, ..target(even("nine_tenths_of_the_quota", 10, 9.0), 0.999..=1.001, 0.0) },
-        target(zipf("a_thousand_keys_5x_over"), 0.99..=1.01, 0.2),
+        target(zipf("a_thousand_keys_up_to_10x_over"), 0.99..=1.01, 0.2),
     ]
 }
 

@@ -221,7 +221,7 @@ fn records_with_an_index_out_of_range_are_malformed() {
 }
 
 #[test]
-fn node_names_are_bounded_when_created_and_decoded() {
+fn constructor_and_decoder_check_the_length_of_node_names() {
     assert_eq!(NodeName::try_from("a".repeat(65)), Err(NameError(65)));
     // The limit counts bytes: these are 33 letters of two bytes each.
     assert_eq!(NodeName::try_from("ü".repeat(33)), Err(NameError(66)));
