@@ -109,7 +109,7 @@ impl ScopeId {
     }
 }
 
-/// XORed with a scope id to get the id under which the scope's refunds are counted.
+/// A scope's refunds are counted under a separate id: the scope id XOR this mask.
 const REFUNDS: u64 = 0x7265_6675_6e64_7321;
 
 impl fmt::Debug for ScopeId {
