@@ -54,7 +54,7 @@ pub enum Reply {
 
 /// The state of exact scopes: this node's requests to owners, and the requests of other members to this node.
 #[derive(Debug)]
-pub(super) struct Exact {
+pub(super) struct ExactState {
     /// Generates datagram ids, which attackers must not be able to predict.
     numbers: StdRng,
     /// This node's outstanding requests, by datagram id.
@@ -94,7 +94,7 @@ struct Performed {
     order: VecDeque<(RunId, u64)>,
 }
 
-impl Exact {
+impl ExactState {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             numbers: StdRng::seed_from_u64(seed),

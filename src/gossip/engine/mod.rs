@@ -35,7 +35,7 @@ use super::{
 pub use exact::{Reply, RequestId};
 
 use eviction::SweepRound;
-use exact::Exact;
+use exact::ExactState;
 use join::Join;
 use push::Push;
 
@@ -66,7 +66,7 @@ pub struct Engine {
     pauses: Pauses,
     partition: Partition,
     push: Push,
-    exact: Exact,
+    exact: ExactState,
     exchanges: BTreeMap<StreamId, Exchange>,
     next_stream: u64,
     join: Join,
@@ -174,7 +174,7 @@ impl Engine {
             scratch: Vec::new(),
             non_members: NonMembers::new(),
             pauses: Pauses::new(config.pace.sync_interval, now),
-            exact: Exact::new(config.seed),
+            exact: ExactState::new(config.seed),
             config,
             table,
             rng,
