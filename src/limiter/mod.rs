@@ -1,7 +1,7 @@
 //! The public handles: [`Limiter`] and [`Scope`], and the types that they return.
 
 mod builder;
-mod check_all;
+mod check;
 mod controls;
 mod decision_times;
 mod error;
@@ -20,7 +20,7 @@ mod tests;
 use std::{net::SocketAddr, sync::Arc};
 
 use crate::{
-    bucket::{Decision, Quota},
+    bucket::Quota,
     gossip::{Member, Secrets, Stats},
     node::{Clock, Node, WaitQueues, unguessable_u64},
     table::{ScopeSpec, Table, TableOptions},
@@ -36,7 +36,6 @@ pub use scope::Scope;
 pub use wait::{Wait, WaitError};
 
 use builder::DEFAULT_MEMORY;
-use check_all::{ScopeLimit, check_all};
 use decision_times::Samples;
 
 /// A rate limit shared by all replicas of a service.
@@ -109,107 +108,6 @@ impl Limiter {
             node,
         });
         Self { default: Scope::from_spec(default, &shared), shared }
-    }
-
-    /// Requests one permit for `key`, and returns whether the request is admitted. Consumes the permit if so.
-    #[inline]
-    #[must_use = "the rate limit has no effect if the decision is ignored"]
-    pub fn allow(&self, key: impl AsRef<[u8]>) -> bool {
-        self.default.allow(key)
-    }
-
-    /// Requests one permit for `key`, and consumes it if the request is admitted.
-    #[inline]
-    pub fn check(&self, key: impl AsRef<[u8]>) -> Decision {
-        self.default.check(key)
-    }
-
-    /// Requests `cost` permits for `key`, all or none, and consumes them if the request is admitted.
-    ///
-    /// A cost above the burst is always refused; see [`Decision::is_impossible`]. A cost of 0 consumes nothing, and is
-    /// admitted unless the key is in debt.
-    #[inline]
-    pub fn check_n(&self, key: impl AsRef<[u8]>, cost: u64) -> Decision {
-        self.default.check_n(key, cost)
-    }
-
-    /// Makes a low-priority request for `cost` permits. It is admitted only if it leaves at least `keep` permits for
-    /// more important requests. The decision's `limit` and `remaining` exclude this reserve.
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota};
-    ///
-    /// let limiter = Limiter::local(Quota::per_hour(100));
-    /// // Background requests leave 40 of 100 permits to interactive ones.
-    /// assert!(limiter.check_keeping("acme", 60, 40).allowed);
-    /// assert!(!limiter.check_keeping("acme", 1, 40).allowed);
-    /// assert!(limiter.check_n("acme", 40).allowed);
-    /// ```
-    pub fn check_keeping(&self, key: impl AsRef<[u8]>, cost: u64, keep: u64) -> Decision {
-        self.default.check_keeping(key, cost, keep)
-    }
-
-    /// Requests one permit for each key. Returns the decisions in the order of the keys. If a key occurs twice, two
-    /// permits are requested for it.
-    ///
-    /// Each key is decided independently: some requests may be admitted and others refused. If the buckets are not in
-    /// the CPU cache, this is much faster than calling [`check`](Self::check) in a loop, because they are prefetched
-    /// together.
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota};
-    ///
-    /// let limiter = Limiter::local(Quota::per_minute(1));
-    /// let decisions = limiter.check_many(&["a", "b", "a"]);
-    /// assert_eq!(decisions.iter().map(|d| d.allowed).collect::<Vec<_>>(), [true, true, false]);
-    /// ```
-    #[must_use = "the rate limit has no effect if the decision is ignored"]
-    pub fn check_many<K: AsRef<[u8]>>(&self, keys: &[K]) -> Vec<Decision> {
-        self.default.check_many(keys)
-    }
-
-    /// Checks a request against several limits atomically. It consumes one permit from each limit, or none at all.
-    ///
-    /// If the request is refused, returns the decision of the limit with the longest wait. If it is admitted, returns
-    /// the decision of the limit with the fewest permits left. [`Decision::policy`] names that limit's scope. An empty
-    /// list admits the request.
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota};
-    ///
-    /// let limiter = Limiter::local(Quota::per_minute(100));
-    /// let user = limiter.scope("user", Quota::per_minute(2));
-    /// let tenant = limiter.default_scope();
-    /// assert!(limiter.check_all(&[(tenant, "acme"), (&user, "ann")]).allowed);
-    /// assert_eq!(limiter.check_all(&[(tenant, "acme"), (&user, "ann")]).remaining, 0);
-    /// let refused = limiter.check_all(&[(tenant, "acme"), (&user, "ann")]);
-    /// assert_eq!((refused.allowed, refused.policy), (false, "user"));
-    /// assert_eq!(tenant.peek("acme").remaining, 98);
-    /// ```
-    ///
-    /// # Panics
-    ///
-    /// Panics if a scope belongs to another limiter.
-    pub fn check_all<K: AsRef<[u8]>>(&self, limits: &[(&Scope, K)]) -> Decision {
-        let limits = limits.iter().map(|(scope, key)| ScopeLimit { scope, key: key.as_ref(), cost: 1, keep: 0 });
-        check_all(&self.shared, limits)
-    }
-
-    /// Decides like [`check_all`](Self::check_all), with a cost for each key.
-    ///
-    /// # Panics
-    ///
-    /// Panics if a scope belongs to another limiter.
-    pub fn check_all_n<K: AsRef<[u8]>>(&self, limits: &[(&Scope, K, u64)]) -> Decision {
-        let limits = limits.iter().map(|(scope, key, n)| ScopeLimit { scope, key: key.as_ref(), cost: *n, keep: 0 });
-        check_all(&self.shared, limits)
-    }
-
-    /// Returns the decision that [`check`](Self::check) would make now, without consuming anything. `remaining`
-    /// therefore still includes the permit that `check` would consume.
-    #[inline]
-    pub fn peek(&self, key: impl AsRef<[u8]>) -> Decision {
-        self.default.peek(key)
     }
 
     /// Waits until a request for `key` is admitted. Its permit is consumed when this method returns, not before.

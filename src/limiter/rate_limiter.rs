@@ -10,7 +10,7 @@ use crate::{
     rate_limiter::{Ask, Op, Policy, RateLimiter, Refill},
 };
 
-use super::{Limiter, Scope, check_all::decide_together};
+use super::{Limiter, Scope, check::decide_together};
 
 impl Scope {
     // Kept out of line so that `call_now` stays small and gets inlined, which saves a copy of the decision.

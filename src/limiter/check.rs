@@ -1,4 +1,4 @@
-//! Combined decisions: a request passes only if several limits admit it.
+//! [`Limiter::check`] and its variants for costs, priorities, several keys and several limits.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,15 +11,118 @@ use crate::{
     table::{Override, Request},
 };
 
-use super::{Scope, Shared};
+use super::{Limiter, Scope, Shared};
+
+impl Limiter {
+    /// Requests one permit for `key`, and returns whether the request is admitted. Consumes the permit if so.
+    #[inline]
+    #[must_use = "the rate limit has no effect if the decision is ignored"]
+    pub fn allow(&self, key: impl AsRef<[u8]>) -> bool {
+        self.default.allow(key)
+    }
+
+    /// Requests one permit for `key`, and consumes it if the request is admitted.
+    #[inline]
+    pub fn check(&self, key: impl AsRef<[u8]>) -> Decision {
+        self.default.check(key)
+    }
+
+    /// Requests `cost` permits for `key`, all or none, and consumes them if the request is admitted.
+    ///
+    /// A cost above the burst is always refused; see [`Decision::is_impossible`]. A cost of 0 consumes nothing, and is
+    /// admitted unless the key is in debt.
+    #[inline]
+    pub fn check_n(&self, key: impl AsRef<[u8]>, cost: u64) -> Decision {
+        self.default.check_n(key, cost)
+    }
+
+    /// Makes a low-priority request for `cost` permits. It is admitted only if it leaves at least `keep` permits for
+    /// more important requests. The decision's `limit` and `remaining` exclude this reserve.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// let limiter = Limiter::local(Quota::per_hour(100));
+    /// // Background requests leave 40 of 100 permits to interactive ones.
+    /// assert!(limiter.check_keeping("acme", 60, 40).allowed);
+    /// assert!(!limiter.check_keeping("acme", 1, 40).allowed);
+    /// assert!(limiter.check_n("acme", 40).allowed);
+    /// ```
+    pub fn check_keeping(&self, key: impl AsRef<[u8]>, cost: u64, keep: u64) -> Decision {
+        self.default.check_keeping(key, cost, keep)
+    }
+
+    /// Requests one permit for each key. Returns the decisions in the order of the keys. If a key occurs twice, two
+    /// permits are requested for it.
+    ///
+    /// Each key is decided independently: some requests may be admitted and others refused. If the buckets are not in
+    /// the CPU cache, this is much faster than calling [`check`](Self::check) in a loop, because they are prefetched
+    /// together.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// let limiter = Limiter::local(Quota::per_minute(1));
+    /// let decisions = limiter.check_many(&["a", "b", "a"]);
+    /// assert_eq!(decisions.iter().map(|d| d.allowed).collect::<Vec<_>>(), [true, true, false]);
+    /// ```
+    #[must_use = "the rate limit has no effect if the decision is ignored"]
+    pub fn check_many<K: AsRef<[u8]>>(&self, keys: &[K]) -> Vec<Decision> {
+        self.default.check_many(keys)
+    }
+
+    /// Checks a request against several limits atomically. It consumes one permit from each limit, or none at all.
+    ///
+    /// If the request is refused, returns the decision of the limit with the longest wait. If it is admitted, returns
+    /// the decision of the limit with the fewest permits left. [`Decision::policy`] names that limit's scope. An empty
+    /// list admits the request.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// let limiter = Limiter::local(Quota::per_minute(100));
+    /// let user = limiter.scope("user", Quota::per_minute(2));
+    /// let tenant = limiter.default_scope();
+    /// assert!(limiter.check_all(&[(tenant, "acme"), (&user, "ann")]).allowed);
+    /// assert_eq!(limiter.check_all(&[(tenant, "acme"), (&user, "ann")]).remaining, 0);
+    /// let refused = limiter.check_all(&[(tenant, "acme"), (&user, "ann")]);
+    /// assert_eq!((refused.allowed, refused.policy), (false, "user"));
+    /// assert_eq!(tenant.peek("acme").remaining, 98);
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// Panics if a scope belongs to another limiter.
+    pub fn check_all<K: AsRef<[u8]>>(&self, limits: &[(&Scope, K)]) -> Decision {
+        let limits = limits.iter().map(|(scope, key)| ScopeLimit { scope, key: key.as_ref(), cost: 1, keep: 0 });
+        check_all(&self.shared, limits)
+    }
+
+    /// Decides like [`check_all`](Self::check_all), with a cost for each key.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a scope belongs to another limiter.
+    pub fn check_all_n<K: AsRef<[u8]>>(&self, limits: &[(&Scope, K, u64)]) -> Decision {
+        let limits = limits.iter().map(|(scope, key, n)| ScopeLimit { scope, key: key.as_ref(), cost: *n, keep: 0 });
+        check_all(&self.shared, limits)
+    }
+
+    /// Returns the decision that [`check`](Self::check) would make now, without consuming anything. `remaining`
+    /// therefore still includes the permit that `check` would consume.
+    #[inline]
+    pub fn peek(&self, key: impl AsRef<[u8]>) -> Decision {
+        self.default.peek(key)
+    }
+}
 
 /// A limit that takes part in a combined decision.
-pub(super) struct ScopeLimit<'a> {
-    pub(super) scope: &'a Scope,
-    pub(super) key: &'a [u8],
-    pub(super) cost: u64,
+struct ScopeLimit<'a> {
+    scope: &'a Scope,
+    key: &'a [u8],
+    cost: u64,
     /// The number of permits that must remain after the request.
-    pub(super) keep: u64,
+    keep: u64,
 }
 
 /// Maximum number of limits that are checked without a heap allocation.
@@ -29,7 +132,7 @@ const FEW: usize = 4;
 ///
 /// A blocked key refuses the whole request, even in shadow mode. Limits with an exempt key are skipped. Limits in
 /// shadow mode are checked last, and consume permits only if the enforced limits admit the request.
-pub(super) fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'a>>) -> Decision {
+fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'a>>) -> Decision {
     let now = shared.clock.now();
     let mut requests: SmallVec<[Request; FEW]> = SmallVec::new();
     let mut enforced: SmallVec<[(&Scope, &[u8]); FEW]> = SmallVec::new();
