@@ -247,7 +247,10 @@ pub enum QuotaError {
         burst: u64,
     },
     /// The burst takes longer than [`Quota::MAX_REFILL_TIME`] to refill.
-    #[error("quota burst {burst} takes longer than {:?} to refill at {count} per {period:?}", Quota::MAX_REFILL_TIME)]
+    #[error(
+        "quota burst is {burst}, too large for a rate of {count} per {period:?}; the bucket must refill within {:?}",
+        Quota::MAX_REFILL_TIME
+    )]
     RefillTooLong {
         /// The requested burst.
         burst: u64,
