@@ -29,7 +29,7 @@ pub fn run(options: &Options) {
     let (limiter, governor) = (Limiter::local(AMPLE), governor(AMPLE));
     assert!(
         names.iter().all(|name| limiter.allow(name) && governor.check_key(name).is_ok()),
-        "each key's first request passes"
+        "the first request for each key must be admitted"
     );
 
     println!("\nns per key and thread, {BATCH} keys per call");

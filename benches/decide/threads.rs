@@ -74,7 +74,7 @@ pub fn sample(
 /// these numbers.
 struct Race {
     start: Barrier,
-    /// The number of steps that each thread has made.
+    /// The progress of each thread, in batches of [`STEP`] decisions.
     steps: Vec<CachePadded<AtomicUsize>>,
     /// The number of threads still measuring. Finished threads keep working until it is 0, to keep the load constant.
     unfinished: AtomicUsize,

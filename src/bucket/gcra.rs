@@ -148,9 +148,9 @@ impl Gcra {
         ticks_to_duration(self.tolerance)
     }
 
-    /// Returns the TAT after admitting `cost` permits now, or `None` if the bucket has too few permits.
+    /// Returns the new state of the bucket after `cost` permits are consumed, or `None` if it has too few permits.
     ///
-    /// With a `cost` of 0, the result is `None` if the bucket is in debt.
+    /// A bucket in debt refuses even a `cost` of 0.
     #[inline]
     pub const fn admit(&self, tat: Tat, now: Timestamp, cost: u64) -> Option<Tat> {
         if cost > self.burst {
@@ -244,8 +244,8 @@ impl Gcra {
         let most = missing.div_ceil(self.price);
         let given = if permits < most { permits } else { most };
         let back = given.saturating_mul(self.price);
-        // The refund was rounded up to whole permits. Cap it so that the TAT does not move into the past, which would
-        // make the bucket look as if it had been full for a while.
+        // The refund was rounded up to whole permits. Cap it, so that the TAT does not move into the past. Otherwise,
+        // the bucket would seem to have been full for a while.
         (Tat(tat.0 - if back < missing { back } else { missing }), given)
     }
 
@@ -264,8 +264,8 @@ impl Gcra {
         self.within_debt_limit(tat, now, now.ticks().saturating_add(ticks))
     }
 
-    /// Returns the number of permits missing from the bucket. The number is rounded down, so a peer that applies it
-    /// never charges too much.
+    /// Returns how many permits the bucket needs to be full again. Peers adopt this number, so it is rounded down, in
+    /// favour of the client.
     pub const fn missing(&self, tat: Tat, now: Timestamp) -> Missing {
         self.missing_without(tat, now, 0)
     }

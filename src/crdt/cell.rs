@@ -165,7 +165,7 @@ impl Delta {
 /// The permits in a received update that this node did not know about yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NewPermits {
-    /// Permits of the delta that has just arrived. The sender admitted them shortly before it sent the delta.
+    /// Permits that the sender consumed shortly before it sent this update.
     pub recent: u64,
     /// Permits from earlier deltas that never arrived, inferred from a jump in the count.
     pub missed: u64,

@@ -256,9 +256,9 @@ impl Membership {
     }
 }
 
-/// How many times each membership update is gossiped. This is foca's default for a thousand members, because its
-/// default for small clusters (2 to 5) is too low. At 10 % packet loss, one suspected member in a few hundred would
-/// never learn of the suspicion, and would wrongly be declared down.
+/// How many times each membership update is gossiped. In small clusters, foca's default is only 2 to 5 times, which is
+/// too few at 10 % packet loss. One in a few hundred suspected members would miss the suspicion, and be declared down
+/// although it is alive. So all clusters use foca's default for a thousand members.
 const TRANSMISSIONS: NonZeroU8 = NonZeroU8::MIN.saturating_add(11);
 
 /// Time between two attempts to contact members that are down, in case they have come back.

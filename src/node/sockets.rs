@@ -62,8 +62,8 @@ impl Sockets {
         }
     }
 
-    /// Returns the bound address. If the node is bound to all addresses, returns the one that the system uses for
-    /// outgoing traffic, or `None` if there is no route to the outside.
+    /// Returns the bound address. If the node is bound to all addresses, returns the address of its outgoing traffic
+    /// instead. In that case, the result is `None` if there is no route to the outside.
     pub(crate) fn default_advertise(&self) -> Option<SocketAddr> {
         if !self.local.ip().is_unspecified() {
             return Some(self.local);

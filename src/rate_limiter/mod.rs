@@ -78,9 +78,9 @@ pub trait RateLimiter {
         self.call(Op::Decide { keep: 0 }, key, cost)
     }
 
-    /// Decides on a request like [`decide`](Self::decide), but with an estimated cost. Once the real cost is known, use
-    /// the returned [`Reservation`] to charge or refund the difference. If the request is refused, the reservation does
-    /// nothing.
+    /// Like [`decide`](Self::decide), but for a request whose cost is only an estimate. Once the real cost is known,
+    /// use the returned [`Reservation`] to charge or refund the difference. If the request is refused, the reservation
+    /// does nothing.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota, RateLimiter as _};
@@ -136,8 +136,8 @@ pub enum Op {
         /// The number of permits to leave for requests of higher priority. A request that would leave fewer is refused.
         /// With 0, a request may use the last permit.
         ///
-        /// The decision's `limit` and `remaining` exclude these permits. The memcached limiter ignores `keep`:
-        /// it also charges refused requests, so a refusal would save nothing.
+        /// The decision's `limit` and `remaining` exclude these permits. The memcached limiter ignores this field,
+        /// because it consumes permits even for refused requests.
         keep: u64,
     },
     /// A dry run of `Decide`, which consumes nothing. There is no `keep` field; add that number to the requested

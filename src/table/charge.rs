@@ -22,7 +22,8 @@ pub struct Charge {
     pub missing: Missing,
     /// The time of the report; never in the future. The `permits` are treated as consumed at this time.
     pub as_of: Timestamp,
-    /// Permits that may be too old to charge. They only affect statistics.
+    /// Permits that this node learned of late. The bucket may have refilled since they were consumed, so they only
+    /// count in the statistics.
     pub uncharged: u64,
 }
 

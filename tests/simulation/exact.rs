@@ -71,7 +71,7 @@ fn run(scenario: &Scenario, waiting: Waiting, seed: u64, mut act: impl FnMut(&mu
     let outcome = scenario.run_observed(seed, false, |cluster, arrival| {
         cluster.waiting_for_owners = waiting;
         act(cluster);
-        // `act` may have crashed the node.
+        // The test may just have killed the node that would receive this request.
         if cluster.serving().contains(&arrival.node) {
             cluster.request(arrival.node, arrival.key);
         }

@@ -18,8 +18,8 @@ use crate::{
 
 const NODES: usize = 5;
 
-/// The period, in seconds, during which changing the secret may let extra requests through. It lasts from the first
-/// node's switch until shortly after the last node's switch.
+/// When the nodes switch to the new secret, in seconds since the start. The range includes a short margin at the end.
+/// During this time, the cluster may exceed its quota.
 const SWITCH: Range<u64> = 30..44;
 
 fn secrets(bytes: &[u8]) -> Secrets {

@@ -23,7 +23,7 @@ struct Fields {
     status: u16,
     /// The quota (`q`) and the window (`w`) from `RateLimit-Policy`.
     policy: (i64, i64),
-    /// `r` and `t` of `RateLimit`: the remaining permits, and the seconds until more become available.
+    /// From the `RateLimit` header: the remaining permits (`r`), and the seconds until more are available (`t`).
     limit: (i64, i64),
     /// `[limit, remaining, reset]` from the legacy headers: first `RateLimit-*`, then `X-RateLimit-*`.
     older: [[u64; 3]; 2],

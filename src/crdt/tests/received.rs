@@ -38,7 +38,7 @@ proptest! {
 }
 
 #[test]
-fn log_reports_the_last_version_before_the_first_gap() {
+fn versions_after_a_gap_count_only_once_it_is_filled() {
     let mut log = log(1);
     let upto = |log: &ReplicaLog| log.versions().find(|(id, _)| *id == run(2)).map(|(_, version)| version.raw());
     assert!(log.cover(run(2), version(0), version(3), at(1)));

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn merge_lag_includes_the_wait_for_the_next_flush() {
+fn reported_lag_includes_the_time_until_an_update_is_sent() {
     let mut net = Net::pair(|_| {});
     net.run_until(at(3_000));
     let lag = |net: &Net| net.nodes[1].engine.peers(net.now)[0].merge_lag;
@@ -37,7 +37,7 @@ fn node_knows_when_it_was_last_in_sync_with_a_peer() {
 }
 
 #[test]
-fn merge_lag_includes_the_time_to_recover_a_lost_update() {
+fn reported_lag_includes_the_time_to_recover_a_lost_update() {
     let mut net = Net::pair(|config| config.pace.sync_interval = Duration::from_millis(100));
     net.run_until(at(3_000));
     // The network drops all deltas, so updates arrive only through anti-entropy.

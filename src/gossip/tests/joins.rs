@@ -12,7 +12,7 @@ fn newcomer_learns_of_spent_keys_from_a_peer_with_a_full_log() {
     let quota = Quota::per_day(10);
     let start = at(1_000);
     let mut nodes: Vec<Node> = (1..=2).map(|id| Node::with_quota(id, start, quota, tune)).collect();
-    // Both nodes start long before the newcomer.
+    // These two nodes form the cluster. A third node joins much later.
     let first = nodes[0].addr;
     nodes.iter_mut().for_each(|node| node.engine.handle_found(start, &[first]));
     let mut net = Net::new(nodes, start, |_, frame| vec![frame.clone()]);

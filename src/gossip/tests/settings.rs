@@ -1,4 +1,4 @@
-//! Engines with the most extreme settings that the builder accepts, and with settings that it rejects.
+//! Tests that engines keep working with extreme settings, even beyond the limits that the builder enforces.
 
 use super::*;
 

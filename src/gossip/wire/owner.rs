@@ -72,13 +72,13 @@ pub struct RequestFrame {
 pub struct AnswerFrame {
     /// The [`RequestFrame::number`] of the datagram that this frame answers.
     pub number: u64,
-    /// The answers, in request order. `None` means that the node declined the request, because it is joining, is
-    /// leaving, or lacks the scope.
+    /// One entry for each request, in the same order. An entry is `None` if the node declined to decide. A node
+    /// declines while it joins or leaves, or if it has not created the scope.
     pub answers: Vec<Option<OwnerAnswer>>,
 }
 
-/// A request on the wire: scope, digest, operation (0 decide, 1 peek, 2 charge, 3 refund), how many permits must remain
-/// in the bucket, and how many permits are requested, charged or refunded.
+/// A request on the wire: scope, digest, operation, the permits that must remain in the bucket, and the cost. The
+/// operation is 0 for decide, 1 for peek, 2 for charge, and 3 for refund.
 type RequestWire = ([u8; 8], [u8; Digest::LEN], u8, u64, u64);
 
 impl RequestFrame {

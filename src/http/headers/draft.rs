@@ -99,8 +99,8 @@ struct Window {
 }
 
 impl Window {
-    /// Converts a quota's rate to a window of whole seconds, rounding if necessary. For example, 1 per 1.5 s becomes 2
-    /// per 3 s.
+    /// Converts a quota's rate to a window of whole seconds. For example, 1 per 1.5 s becomes 2 per 3 s. The rate may
+    /// be rounded slightly, to keep the window short.
     fn of(quota: &Quota) -> Self {
         let (count, period) = (u128::from(quota.count()), quota.period());
         let window = match period.subsec_nanos() {

@@ -135,7 +135,7 @@ async fn layer_accepts_requests_while_others_wait_for_the_store() {
 }
 
 #[tokio::test]
-async fn one_layer_uses_limiters_of_different_types() {
+async fn one_layer_can_combine_different_limiter_types() {
     let limiter = Limiter::local(Quota::per_hour(3));
     let remote = store(5);
     // A list with limiters of different types, as if read from a configuration file.

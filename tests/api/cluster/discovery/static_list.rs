@@ -36,7 +36,7 @@ async fn error_contains_the_malformed_entry() {
 }
 
 #[tokio::test]
-async fn list_may_be_empty() {
+async fn empty_list_is_valid_and_finds_no_peers() {
     let list = StaticDiscoverer::new([] as [String; 0]);
     assert_eq!(list.discover().await.unwrap(), []);
 }

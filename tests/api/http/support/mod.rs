@@ -149,7 +149,7 @@ impl Store {
 }
 
 pin_project! {
-    /// An answer that is ready at the third poll. Like the future of an async block, it is not `Unpin`.
+    /// A future that returns its answer on the third poll. Like an async block, it is not `Unpin`.
     pub struct Later {
         answer: Option<Result<Decision, StoreError>>,
         polls: usize,
