@@ -1,4 +1,4 @@
-//! The token bucket: the server stores the time at which the bucket is full again.
+//! The token bucket: the server stores when the bucket is full again, and when it was last written.
 
 use std::sync::LazyLock;
 

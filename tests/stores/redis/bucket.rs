@@ -9,6 +9,11 @@ use crate::conformance::Answers as _;
 
 const KEY: &str = "peerlimit:{=k}:bucket:=a";
 
+/// Encodes a bucket as the script stores it. Times are in microseconds.
+fn stored(full_at: f64, written_at: f64, ticks: &[u8]) -> Vec<u8> {
+    [&full_at.to_be_bytes(), &written_at.to_be_bytes(), ticks].concat()
+}
+
 #[tokio::test]
 async fn memory_of_a_key_does_not_grow_with_its_requests() {
     let Some(server) = support::start() else { return };
@@ -82,13 +87,13 @@ async fn decisions_match_those_of_a_local_limiter() {
             1 => (bucket.refunded(b"k", permits).await, local.refunded(b"k", permits).await),
             2 => (bucket.peeked(b"k", permits).await, local.peeked(b"k", permits).await),
             3 => {
-                // The Redis clock cannot be advanced, so move the bucket's stored timestamp back instead.
+                // The Redis clock cannot be advanced, so move the bucket's stored timestamps back instead.
                 let micros = random(400_000) * 1_000_000;
                 clock.advance(Duration::from_micros(micros));
                 if let Some(value) = raw.ask::<Option<Vec<u8>>>(&format!("GET {KEY}")).await {
-                    // With this quota, the value is a single double: there are no fractions of a microsecond.
-                    let at = f64::from_be_bytes(value.try_into().unwrap()) - micros as f64;
-                    raw.set(KEY, &at.to_be_bytes(), "KEEPTTL").await;
+                    // With this quota, the value is two doubles: there are no fractions of a microsecond.
+                    let earlier = |time: &[u8]| f64::from_be_bytes(time.try_into().unwrap()) - micros as f64;
+                    raw.set(KEY, &stored(earlier(&value[..8]), earlier(&value[8..]), &[]), "KEEPTTL").await;
                 }
                 continue;
             }
@@ -119,10 +124,13 @@ async fn debt_is_at_most_one_burst_after_the_clock_went_back() {
     let at = ((now.0 + 86_400) * 1_000_000) as f64;
     // Test stored times with and without a fraction of a microsecond.
     for ticks in [&15_999_u16.to_be_bytes()[..], &[]] {
-        raw.set(KEY, &[&at.to_be_bytes(), ticks].concat(), "KEEPTTL").await;
+        bucket.reset(b"k").await.unwrap();
+        raw.set(KEY, &stored(at, at - 1_000_000.0, ticks), "KEEPTTL").await;
         let refused = bucket.decided(b"k", 1).await;
         assert_eq!(refused.retry_after, Some(Duration::from_millis(1_100)));
         assert_eq!(refused.reset_after, 2 * quota.refill_time());
+        tokio::time::sleep(Duration::from_millis(1_100)).await;
+        assert!(bucket.decided(b"k", 1).await.allowed);
     }
 }
 
@@ -136,9 +144,28 @@ async fn spent_key_recovers_after_the_quota_is_raised() {
         old.reset(b"k").await.unwrap();
         assert!(old.decided(b"k", 10).await.allowed);
         let raised = redis.token_bucket("a", Quota::per_second(rate).burst(10));
-        let refused = raised.call(op, b"k", 1).await.unwrap();
-        tokio::time::sleep(refused.retry_after.unwrap()).await;
-        assert!(raised.decided(b"k", 1).await.allowed, "{op:?} at {rate} per second");
+        // On a slow host, the key may already have recovered.
+        if let Some(wait) = raised.call(op, b"k", 1).await.unwrap().retry_after {
+            tokio::time::sleep(wait).await;
+            assert!(raised.decided(b"k", 1).await.allowed, "{op:?} at {rate} per second");
+        }
+    }
+}
+
+#[tokio::test]
+async fn refusals_under_another_quota_give_no_permits_back() {
+    let Some(server) = support::start() else { return };
+    let redis = support::redis_at(&server);
+    let old = redis.token_bucket("a", Quota::per_day(100));
+    assert!(old.decided(b"k", 100).await.allowed);
+    // Both new quotas refill a bucket much sooner. The interval of the second includes a fraction of a microsecond.
+    for quota in [Quota::per_day(100).burst(10), Quota::per_day(700).burst(10)] {
+        let new = redis.token_bucket("a", quota);
+        for op in [Op::Decide { keep: 0 }, Op::Peek] {
+            let refused = new.call(op, b"k", 1).await.unwrap();
+            assert!(!refused.allowed && refused.reset_after <= 2 * quota.refill_time(), "{refused:?}");
+            assert_eq!(old.peeked(b"k", 1).await.remaining, 0, "after {op:?} with {quota:?}");
+        }
     }
 }
 
@@ -158,13 +185,14 @@ async fn value_written_by_another_program_is_an_error_until_reset() {
         assert!(bucket.decided(b"k", 1).await.allowed);
     }
     // The script validates only the length of a stored value, so even NaN or infinity must give a valid decision.
-    for number in [f64::NAN, -f64::NAN, f64::NEG_INFINITY, f64::INFINITY, f64::MAX, f64::MIN, -0.0] {
+    let numbers = [f64::NAN, -f64::NAN, f64::NEG_INFINITY, f64::INFINITY, f64::MAX, f64::MIN, -0.0];
+    for (full_at, written_at) in numbers.into_iter().flat_map(|first| numbers.map(|second| (first, second))) {
         for ticks in [&[0xff, 0xff][..], &[]] {
-            raw.set(KEY, &[&number.to_be_bytes(), ticks].concat(), "KEEPTTL").await;
+            raw.set(KEY, &stored(full_at, written_at, ticks), "KEEPTTL").await;
             let decision = bucket.decided(b"k", 1).await;
             assert!(
                 decision.remaining <= 9 && decision.reset_after <= Duration::from_secs(2),
-                "{number}: {decision:?}"
+                "{full_at}, {written_at}: {decision:?}"
             );
         }
     }
