@@ -11,7 +11,7 @@
 //! | `kubernetes` | A headless service, probes, rolling deploys. With the feature `dns`. |
 //! | `metrics` | What to watch, and why `/metrics` may be empty. With the feature `metrics`. |
 //! | [`encryption`] | Secrets, and how to change them. |
-//! | `stores` | Redis, memcached and failover. With the features of the same names. |
+//! | `stores` | Redis, memcached and failover. With all three features of the same names. |
 //! | [`testing`] | A clock that moves only when a test advances it. |
 //! | `migration` | Moving from governor and tower_governor. With the feature `tower`. |
 

@@ -1,7 +1,8 @@
 //! A rate limit shared by all replicas of a service, without a central server.
 //!
 //! Each replica holds a [`Limiter`]. The limiter decides from its own memory, and sends its admissions to its peers. It
-//! finds its peers through a [static list](StaticDiscoverer), through DNS, or through your own [`Discoverer`].
+//! finds its peers through a [static list](StaticDiscoverer), through DNS, or through your own [`Discoverer`]. The API
+//! calls such a limiter a *node*, and the nodes of a cluster its *members*.
 //!
 //! ```no_run
 //! use peerlimit::{Limiter, Quota, StaticDiscoverer};
@@ -42,7 +43,8 @@
 //!   one key.
 //! - **Generic code** takes a [`RateLimiter`], or a [`DynRateLimiter`] if limiters have different types.
 //! - **Life cycle.** [`Limiter::ready`] resolves when the node has received the cluster's state, or has found no peers.
-//!   [`Limiter::close`] publishes the remaining updates and leaves the cluster.
+//!   It also resolves if peers do not answer in time. [`Limiter::close`] publishes the remaining updates and leaves the
+//!   cluster.
 //! - **Observability.** [`Limiter::health`] shows whether the cluster is in sync, [`Limiter::stats`] returns counters,
 //!   and [`Scope::top_keys`] lists the keys that request the most permits. Events are logged through `tracing`.
 //! - **Encryption.** [`Builder::secret`] encrypts and authenticates all traffic between members. Without a secret, any

@@ -264,7 +264,8 @@ impl Limiter {
     /// Replaces the secrets that encrypt this node's traffic, and waits until the new secrets are in use.
     ///
     /// The [guide](crate::guide::encryption) explains how to rotate the secret of a running cluster, or add a first
-    /// one. The change is not persisted: after a restart, the node uses the secrets passed to its builder.
+    /// one. When the node starts to encrypt with a new secret, every key gets a new, full bucket. The change is not
+    /// persisted: after a restart, the node uses the secrets passed to its builder.
     ///
     /// Does nothing on a local limiter, or after [`close`](Self::close).
     pub async fn set_secrets(&self, secrets: Secrets) {
