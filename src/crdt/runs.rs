@@ -1,4 +1,4 @@
-//! The per-run state of a replica log.
+//! The state that the replica log keeps for each run (one life of a node).
 
 use std::{
     collections::{BTreeMap, btree_map},

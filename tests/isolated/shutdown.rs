@@ -321,8 +321,8 @@ async fn all_make_progress() {
         let checks = checks.iter().map(|rounds| ("checks", rounds.load(Ordering::Relaxed)));
         let background = nodes.iter().map(Limiter::stats).flat_map(|stats| {
             let Stats { merges, published, syncs, evictions, .. } = stats;
-            // Count evicted cells, because only the background sweep evicts them. Buckets can also be evicted by a
-            // request.
+            // Only the background sweep evicts cells, so their number shows that it runs. Evicted buckets would not
+            // prove this, because requests evict buckets too.
             [("evictions", evictions.cells), ("merges", merges), ("published", published), ("syncs", syncs)]
         });
         checks.chain(background).collect::<Vec<_>>()

@@ -209,7 +209,8 @@ impl Engine {
 
     // --- inputs ---
 
-    /// Replaces the encryption secrets. Keys are hashed with the first secret, so all digests may change.
+    /// Replaces the encryption secrets. The first secret is also used to hash the keys of clients, so all hashes may
+    /// change.
     pub fn set_secrets(&mut self, secrets: &Secrets) {
         self.table.scopes().set_secret(secrets.digest_key());
         self.seal.set_secrets(secrets);

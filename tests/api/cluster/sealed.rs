@@ -64,7 +64,7 @@ async fn nodes_without_the_secret_cannot_join() {
         drops.unsealed > 1 && drops.unknown_secret > 1
     })
     .await;
-    // Both outsiders limit locally. They have no peers, and have received no updates.
+    // The two nodes without the right secret decide on their own. They have no peers, and have received no updates.
     for outsider in [&plain, &wrong] {
         outsider.ready().await;
         assert_eq!(outsider.members().len(), 1);

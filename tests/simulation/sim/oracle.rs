@@ -12,8 +12,8 @@ pub struct Oracle {
     gcra: Gcra,
     quota: Quota,
     tat: Tat,
-    /// Permits that the cluster has admitted and the quota has not refilled yet. Any amount above the burst is
-    /// overshoot.
+    /// The permits that the cluster has admitted, minus those that one bucket would have refilled since. Any amount
+    /// above the burst is overshoot.
     level: f64,
     level_at: Duration,
     /// Longest time until all nodes know of an admission; see `Scenario::update_delay`.

@@ -1,5 +1,4 @@
-//! Tests of the times at which windows begin and end. The tests use the server's real clock, so some of them take
-//! several seconds.
+//! Tests of when a fixed window begins and ends. Some take several seconds, because the server's clock is real.
 
 use std::time::Instant;
 
