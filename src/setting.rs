@@ -20,12 +20,10 @@ impl InvalidSetting {
         Self { field: field.into(), value: value.into(), bounds: bounds.into() }
     }
 
-    /// Returns an error for this setting if `is_valid` is false.
     pub(crate) fn check(field: &str, value: impl Debug, is_valid: bool, bounds: impl Into<String>) -> Result<(), Self> {
         if is_valid { Ok(()) } else { Err(Self::new(field, format!("{value:?}"), bounds)) }
     }
 
-    /// Returns an error unless `value` is in `range`.
     pub(crate) fn check_range<T: Debug + PartialOrd>(
         field: &str,
         value: T,

@@ -133,7 +133,7 @@ fn d(key: u64) -> Digest {
     (0..).map(|word| Digest::from_words(word, 0)).find(has_hash).expect("about one digest in 16 matches")
 }
 
-/// Returns a table for up to `max_keys` keys, with publishing enabled.
+/// Returns a table that records admitted permits for publishing.
 fn table(max_keys: usize) -> Arc<Table> {
     table_of(max_keys, true)
 }
@@ -155,7 +155,6 @@ fn allocate(index: &Index) {
     drop(index.lock_home(0));
 }
 
-/// Returns a rule of 10 permits a second.
 fn rule() -> Rule {
     Rule { quota_id: QuotaId::from_raw(0), gcra: Gcra::new(&Quota::per_second(10)), push_weight: 0, name: "model" }
 }

@@ -45,7 +45,7 @@ pub(super) fn marks_lose_no_permit_of_two_writers() {
     collect_by_marks(2, 1);
 }
 
-/// Asserts that every group with unpublished permits is marked dirty. Call only after joining the other threads.
+/// Asserts that all unpublished permits have their dirty and urgent marks. Call only after joining the other threads.
 pub(super) fn check_marks(table: &Table) {
     for home in 0..table.index.len() {
         let is_marked = |marks: &Marks| marks.peek(home / Marks::PER_WORD) >> (home % Marks::PER_WORD) & 1 == 1;

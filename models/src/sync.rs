@@ -1,7 +1,7 @@
 //! The locks and atomics of the table, based on loom. They replace `src/table/sync.rs`.
 
-// loom has no `OnceLock`, and does not see that the `OnceLock` of `std` synchronizes threads. So a model must
-// initialize each `OnceLock` before it starts a thread.
+// loom has no `OnceLock`, and does not see that the `OnceLock` of `std` synchronizes threads. If threads could race to
+// initialize a `OnceLock`, the model must initialize it before it starts them.
 pub(super) use std::sync::OnceLock;
 
 pub(super) use loom::sync::MutexGuard;

@@ -7,7 +7,7 @@ use std::time::Duration;
 #[must_use = "the rate limit has no effect if the decision is ignored"]
 #[non_exhaustive]
 pub struct Decision {
-    /// Whether the request may pass. If so, its permits have been consumed, unless the call was a peek.
+    /// Whether the request may pass. If so, it has consumed its permits, except in a peek or for an exempt key.
     pub allowed: bool,
     /// Whether the request is over the quota, and passes only because of [shadow mode](crate::Scope::set_shadow).
     pub shadowed: bool,

@@ -66,11 +66,11 @@ impl Missing {
 pub struct Gcra {
     /// `T`: the refill interval of one permit, in ticks. Never 0.
     interval: u64,
-    /// Ticks charged for each admitted permit. Equals the refill interval, but is higher while this node may use only a
+    /// Ticks charged for each admitted permit. Normally equal to `interval`, but higher while this node may use only a
     /// share of the quota.
     price: u64,
-    /// The bucket's capacity, in ticks: how far an admission may move the TAT into the future. Normally
-    /// `burst * interval`; [`Gcra::keeping`] lowers it.
+    /// The bucket's capacity, in ticks: `burst * interval`, unless [`Gcra::keeping`] has lowered it. A request is
+    /// refused if it would move the TAT further than this into the future.
     tolerance: u64,
     /// The furthest that any charge can move the TAT into the future, in ticks: twice the refill time of an empty
     /// bucket. See promises P4 and P6 in `DESIGN.md`.
@@ -172,7 +172,7 @@ impl Gcra {
         Some(until_full.saturating_sub(self.tolerance - self.ticks_of(cost)))
     }
 
-    /// Returns the permits left in the bucket, in ticks: their number times the refill interval.
+    /// Returns the bucket's content in ticks: the remaining permits times the refill interval.
     #[inline]
     pub(crate) const fn slack(&self, tat: Tat, now: Timestamp) -> u64 {
         self.tolerance.saturating_sub(tat.0.saturating_sub(now.ticks()))
@@ -244,8 +244,8 @@ impl Gcra {
         let most = missing.div_ceil(self.price);
         let given = if permits < most { permits } else { most };
         let back = given.saturating_mul(self.price);
-        // The refund was rounded up to whole permits. Cap it, so that the TAT does not move into the past. Otherwise,
-        // the bucket would seem to have been full for a while.
+        // `given` is rounded up, so `back` may exceed `missing`. Do not move the TAT into the past: the bucket would
+        // seem to have been full for a while.
         (Tat(tat.0 - if back < missing { back } else { missing }), given)
     }
 
@@ -264,8 +264,8 @@ impl Gcra {
         self.within_debt_limit(tat, now, now.ticks().saturating_add(ticks))
     }
 
-    /// Returns how many permits the bucket needs to be full again. Peers adopt this number, so it is rounded down, in
-    /// favour of the client.
+    /// Returns how many permits are missing from the bucket. The result is rounded down: peers drain their buckets to
+    /// match it, and must not take too many permits from the client.
     pub const fn missing(&self, tat: Tat, now: Timestamp) -> Missing {
         self.missing_without(tat, now, 0)
     }

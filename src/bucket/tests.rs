@@ -24,7 +24,7 @@ fn config() -> ProptestConfig {
     ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() }
 }
 
-/// Generates values of `1..=most`, with every order of magnitude equally likely.
+/// Generates values in `1..=most`, spread over all orders of magnitude.
 fn magnitude(most: u64) -> impl Strategy<Value = u64> {
     (0..64_u32, any::<u64>()).prop_map(move |(shift, bits)| (bits >> shift).clamp(1, u64::MAX) % most + 1)
 }

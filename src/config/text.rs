@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-/// Deserializes text and parses it with [`FromStr`].
 pub(super) fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: std::error::Error>>(from: D) -> Result<T, D::Error> {
     let text = String::deserialize(from)?;
     parse(&text).map_err(D::Error::custom)

@@ -3,13 +3,12 @@
 /// A slab-like container. Each value keeps its index until it is removed.
 ///
 /// The arena grows in chunks, so growth does not copy all existing values. A new value reuses the slot of a removed
-/// value. The arena never frees memory.
+/// value. The arena never frees a chunk.
 #[derive(Debug)]
 pub(super) struct Arena<T> {
     /// All chunks except for the last one are full. The first chunk starts small and grows like any `Vec`, because most
     /// arenas stay small.
     chunks: Vec<Vec<Option<T>>>,
-    /// Indices of the free slots.
     free: Vec<u32>,
     len: usize,
 }

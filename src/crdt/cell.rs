@@ -81,7 +81,7 @@ impl Version {
     }
 }
 
-/// The generation of a cell. It increases when a node drops its cell for a key and later counts from 0 again.
+/// The generation of a cell. When a node restarts its count for a key at 0, the cell gets a higher epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch(u32);
 
@@ -107,8 +107,8 @@ impl Epoch {
 /// Counts are ordered by epoch first, then by permits. The merge of two counts is the greater of them. So merging is
 /// idempotent, commutative and associative.
 ///
-/// A later epoch wins even if it has fewer permits. Otherwise, after a count restarts at 0, peers would ignore it until
-/// it exceeded its old value.
+/// A later epoch wins even if it has fewer permits. Otherwise, after a count restarts at 0, peers would ignore the
+/// count until it exceeded its old value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Count {
     /// The epoch of the cell.
@@ -177,8 +177,8 @@ impl NewPermits {
     /// Returns how many of the new permits to charge to a bucket that refills in `refill_time`.
     ///
     /// `recent` permits are always charged. `missed` permits are skipped if they may be older than the refill time: the
-    /// bucket may have regained them, so charging them would refuse valid requests. The next anti-entropy record
-    /// corrects the bucket instead. See promises P2 and P4 in `DESIGN.md`.
+    /// bucket may have regained them, so a charge could cause wrong refusals. The next anti-entropy record corrects the
+    /// bucket instead. See promises P2 and P4 in `DESIGN.md`.
     pub fn charge(&self, refill_time: Duration) -> u64 {
         let missed = if self.gap <= refill_time { self.missed } else { 0 };
         self.recent.saturating_add(missed)

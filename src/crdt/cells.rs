@@ -27,7 +27,6 @@ impl StoredCell {
         Self { key, permits, version, published_at, epoch, run }
     }
 
-    /// Overwrites this cell with a newer copy.
     pub(super) fn set(&mut self, cell: &Cell) {
         self.set_count(cell.count);
         (self.version, self.published_at) = (cell.version, cell.published_at);

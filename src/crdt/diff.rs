@@ -17,7 +17,7 @@ use super::{KeyRecord, ReplicaLog, RunCell, RunId, ScopedDigest, Version};
 /// the cursor reaches it is skipped: the peer receives it as a regular update.
 #[derive(Debug)]
 pub struct Diff {
-    /// The peer's version vector: for each run, the version up to which the peer has every cell.
+    /// The peer's version vector. If it maps a run to `v`, the peer has received that run's versions 1 to `v`.
     theirs: BTreeMap<RunId, Version>,
     /// The version ranges to send, one per run, sorted by run id.
     spans: Vec<Span>,
@@ -60,7 +60,7 @@ impl Diff {
         self.spans.iter().map(|span| (span.run, span.low, span.high))
     }
 
-    /// Feeds records to the `take` callback until it returns `false`. The next call resumes with the rejected record.
+    /// Passes records to `take` until that callback returns `false`. The next call resumes with the rejected record.
     /// Returns `true` if there are more records.
     ///
     /// The `missing` callback supplies the bucket state for each record.
@@ -110,7 +110,7 @@ impl Diff {
         now: Timestamp,
         missing: impl FnOnce(ScopedDigest) -> Option<Missing>,
     ) -> Option<KeyRecord> {
-        // Skip a hot key if all of its cells have been dropped since the walk began.
+        // Skip a hot key if all of its cells have been dropped since the diff was created.
         log.cells_of(key).next()?;
         let ScopedDigest { scope, digest } = key;
         Some(KeyRecord { scope, digest, missing: missing(key), cells: self.cells(log, key, now) })

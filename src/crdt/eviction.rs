@@ -1,4 +1,4 @@
-//! Eviction of idle cells, and of process runs that have no cells left.
+//! Eviction of idle cells, and of runs that have no cells left.
 
 use crate::bucket::Timestamp;
 
@@ -17,9 +17,9 @@ impl ReplicaLog {
     /// Drops cells that have not been updated within `key_ttl`. Each call checks up to `budget` cells, resuming where
     /// the previous call stopped.
     ///
-    /// An expired cell stays while `keep` returns `true`. It must do so until the key's bucket has refilled, because
-    /// new members need a cell to learn about the bucket. `keep` is ignored if the key still has an unexpired cell, so
-    /// that busy keys do not accumulate cells from dead runs.
+    /// An expired cell stays while `keep` accepts its key. `keep` must accept a key until its bucket has refilled,
+    /// because new members need a cell to learn about the bucket. If the key also has an unexpired cell, `keep` is
+    /// ignored, so that busy keys do not accumulate cells from dead runs.
     pub fn sweep(&mut self, now: Timestamp, budget: usize, mut keep: impl FnMut(ScopedDigest) -> bool) -> Swept {
         let mut swept = Swept::default();
         let (mut at_run, mut after) = self.sweep_after.take().unwrap_or((RunId::from_raw(0), Version::NONE));

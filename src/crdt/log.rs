@@ -14,7 +14,7 @@ use super::{
 #[derive(Clone, Copy, Debug)]
 pub struct LogLimits {
     /// Once the log has this many keys, permits that peers report for new keys are charged but not stored. This node
-    /// can still add keys until it has this many cells of its own. A new cell then evicts its oldest one.
+    /// can still add cells of its own. Beyond this many, each new one evicts the oldest.
     pub max_keys: usize,
     /// Maximum number of cells in the whole log. At this limit, new cells of peers are not stored, but their permits
     /// are still charged. This node's own cells are always stored.
@@ -41,8 +41,8 @@ pub struct ReplicaLog {
     limits: LogLimits,
     /// The log may drop cells that have not been published for this long.
     pub(super) key_ttl: Duration,
-    /// Set if the log may lack some consumed permits, because it was full or updates were lost. New members then need
-    /// the state of this node's buckets as well as its log.
+    /// Set if the log may lack some consumed permits: it was full, the engine has restarted, or a peer sent a bucket
+    /// that has no cells. New members then need the state of this node's buckets as well as its log.
     is_incomplete: bool,
     /// The last cell that the current sweep has checked; `None` between two sweeps.
     pub(super) sweep_after: Option<(RunId, Version)>,

@@ -45,8 +45,8 @@ impl Run {
         Self { slot, order: VersionIndex::default(), held: Received::default(), in_sync: None, dropped: None }
     }
 
-    /// Returns `true` if an unknown cell with this epoch must have been created since this node was last in sync with
-    /// the run. Otherwise, this node may have seen the cell before and discarded it.
+    /// Returns `true` if any unknown cell of this epoch is certain to be newer than the last sync with the run. If the
+    /// result is `false`, such a cell may be old, or this node may have dropped it before.
     pub(super) fn is_new(&self, epoch: Epoch) -> bool {
         self.in_sync.is_some() && self.dropped.is_none_or(|dropped| epoch > dropped)
     }

@@ -105,7 +105,7 @@ impl VersionIndex {
         let rest = block.split_off(at);
         block.push(entry);
         self.blocks.insert(rest_base, rest);
-        // Merge small blocks, or inserting in descending order could create one block per version.
+        // Merge small blocks. Otherwise, versions that arrive in descending order could each get their own block.
         self.join_next(rest_base, FULL);
     }
 
@@ -132,7 +132,7 @@ impl VersionIndex {
         if left == 0 {
             self.blocks.remove(&base);
         } else if left.is_multiple_of(FULL / 8) && !self.join_next(base, MAX_JOINED_LEN) {
-            // To keep removals cheap, only about one in eight tries to merge blocks.
+            // Merging is tried only on about every eighth removal, which keeps removals cheap.
             let before = self.blocks.range(..base).next_back().map(|(before, _)| *before);
             if let Some(before) = before {
                 self.join_next(before, MAX_JOINED_LEN);

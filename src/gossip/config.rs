@@ -33,7 +33,7 @@ pub struct EngineConfig {
     pub seed: u64,
     /// Gossip intervals and failure detection timeouts.
     pub pace: Pace,
-    /// How long idle data is kept. For a bucket, the time starts when it is full; for a cell, at its last publication.
+    /// How long a bucket is kept after it has refilled, and a cell after it was last published.
     pub key_ttl: Duration,
     /// How long the node remembers a member that is down.
     pub forget_after: Duration,
@@ -111,7 +111,7 @@ impl EngineConfig {
     /// messages that wait to be sent.
     pub const fn limits_in(bytes: usize) -> LogLimits {
         let max_keys = bytes / 6 / TableOptions::BYTES_PER_BUCKET;
-        // This node's own cells (one per key) are stored even beyond `max_cells`, so set memory aside for them.
+        // This node's own cells (one per key) are stored even beyond `max_cells`, so reserve memory for them.
         let max_cells = bytes / 3 * 2 / LogLimits::BYTES_PER_CELL - max_keys;
         LogLimits { max_keys, max_cells, max_runs: MAX_RUNS }
     }

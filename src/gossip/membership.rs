@@ -193,7 +193,7 @@ impl Membership {
         self.run(now, "leave", |foca, io| foca.leave_cluster(io));
     }
 
-    /// Runs one of foca's actions. A failure is only logged, since foca stays usable.
+    /// Runs one of foca's actions. A failure is only logged, because foca stays usable.
     fn run(&mut self, now: Timestamp, action: &str, run: impl FnOnce(&mut Swim, &mut Io) -> Result<(), foca::Error>) {
         self.io.now = now;
         if let Err(error) = run(&mut self.foca, &mut self.io) {
@@ -256,9 +256,9 @@ impl Membership {
     }
 }
 
-/// How many times each membership update is gossiped. In small clusters, foca's default is only 2 to 5 times, which is
-/// too few at 10 % packet loss. One in a few hundred suspected members would miss the suspicion, and be declared down
-/// although it is alive. So all clusters use foca's default for a thousand members.
+/// How many times each membership update is gossiped. foca's LAN preset would choose only 2 to 5 times for a small
+/// cluster. At 10 % packet loss, one in a few hundred suspected members would then miss the suspicion, and be declared
+/// down although it is alive. So all clusters use the preset's value for a thousand members.
 const TRANSMISSIONS: NonZeroU8 = NonZeroU8::MIN.saturating_add(11);
 
 /// Time between two attempts to contact members that are down, in case they have come back.

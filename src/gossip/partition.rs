@@ -63,7 +63,6 @@ impl Partition {
         Self { policy, leaving: BTreeSet::new(), missed: BTreeMap::new(), next_removal: Timestamp::ZERO }
     }
 
-    /// Notes that a member sent a leave message.
     pub(super) fn note_leaving(&mut self, run: RunId) {
         self.leaving.insert(run);
     }
@@ -104,7 +103,6 @@ impl Partition {
         first.map_or(Timestamp::MAX, |first| first.max(self.next_removal))
     }
 
-    /// Returns the number of missing members.
     pub(super) fn missed(&self) -> usize {
         self.missed.len()
     }

@@ -7,8 +7,8 @@ use crate::bucket::Timestamp;
 
 /// Detects that the process was paused, by watching for long gaps between calls to the engine.
 ///
-/// A running engine gets an input at least once per flush interval. After a pause, the node reads the datagrams that
-/// the operating system has buffered. Most of them are old: the buffer soon fills up, and later datagrams are lost.
+/// A running engine gets an input at least once per sync interval. After a pause, the node reads the datagrams that the
+/// operating system has buffered. Most of them are old: the buffer soon fills up, and later datagrams are lost.
 ///
 /// Treating these datagrams as fresh would charge all their permits at once, and cause wrong refusals. They are
 /// therefore backdated to the start of the pause, which never overcharges. The node then fetches the current bucket
@@ -20,7 +20,7 @@ pub(super) struct Pauses {
     last_input: Timestamp,
     /// When the last pause began.
     began: Timestamp,
-    /// Datagrams read before this time are assumed to have been buffered during the last pause.
+    /// Until this time, the node assumes that it is reading old datagrams, which arrived during the last pause.
     drained: Timestamp,
 }
 
@@ -28,8 +28,8 @@ impl Pauses {
     /// The longest scheduling delay that does not count as a pause. Such delays are normal on a busy machine, and at
     /// worst make a bucket refill about a second late.
     const MAX_DELAY: Duration = Duration::from_secs(1);
-    /// How long after a pause incoming datagrams are assumed to be stale. Long enough to drain a few hundred from the
-    /// socket buffer, yet short enough that few fresh ones are affected.
+    /// How long after a pause incoming datagrams are assumed to be stale. This is long enough to read a few hundred
+    /// datagrams from the socket buffer, and short enough to affect few fresh ones.
     const DRAIN_TIME: Duration = Duration::from_millis(250);
 
     pub(super) fn new(sync_interval: Duration, now: Timestamp) -> Self {

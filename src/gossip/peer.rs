@@ -40,18 +40,19 @@ pub struct PeerHealth {
     pub member: Member,
     /// Time since this node last had all of the peer's updates; `None` if it never had.
     ///
-    /// For a busy peer, expect up to about a second, because it publishes at every sync interval. For an idle peer,
-    /// expect up to a few seconds times the cluster size, because a node syncs with only one random member per second.
+    /// For a busy peer, expect up to about a second. For an idle peer, only anti-entropy resets this time, and a node
+    /// syncs with just one random member per second. So expect up to a few seconds times the cluster size.
     pub sync_age: Option<Duration>,
-    /// The longest delay of an update from this peer in the last 30 to 60 seconds; zero if there were no updates.
-    /// Expect a few milliseconds for keys near their limit, up to the sync interval for other keys, and more after a
-    /// partition.
+    /// The longest delay of a recent update from this peer, or zero if there was none. An update is recent for 30 to 60
+    /// seconds, or for up to 90 if updates are rare. Expect a few milliseconds for keys near their limit, up to the
+    /// sync interval for other keys, and more after a partition.
     pub merge_lag: Duration,
 }
 
 /// The maximum time that a recent update from one peer took to reach this node.
 ///
-/// Stores one maximum for the current period of 30 seconds, and one for the previous period.
+/// Stores one maximum for the current period, and one for the previous period. The first update after the end of a
+/// period begins the next one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lag {
     began: Timestamp,

@@ -23,13 +23,13 @@ struct OwnerRefusal {
     tat: Tat,
     /// Round-trip time to the owner. This is a recent maximum, because a single sample may be unusually short.
     round_trip: Duration,
-    /// Used to detect refunds and quota changes, which lower the local bucket's theoretical arrival time (TAT). Holds
-    /// the highest TAT seen since the refusal.
+    /// When the local bucket will be full again: the latest such time seen since the refusal. Only a refund or a quota
+    /// change can make the bucket refill earlier.
     own_tat: Tat,
 }
 
 impl Refusals {
-    /// Maximum number of keys. When there are more, the node forgets all refusals, and asks the owners again.
+    /// Capacity of the cache. If a new key does not fit, the whole cache is cleared.
     const MAX_KEYS: usize = 4_096;
 
     /// Caches an owner's decision. An admission is stored only if the key is already cached. `sent` is when the request
@@ -54,8 +54,8 @@ impl Refusals {
     ///
     /// - This node's own bucket has enough permits, so the owner's bucket may have enough too.
     /// - Permits were refunded or the quota was raised, so the owner may have enough permits again.
-    /// - The bucket may refill enough within a round trip. Refusing here would be unfair: the owner's own callers would
-    ///   get every new permit.
+    /// - The owner's bucket may refill enough within a round trip. Refusing here would be unfair: the owner's own
+    ///   callers would get every new permit.
     pub fn repeat(
         &mut self,
         table: &Table,
@@ -68,7 +68,7 @@ impl Refusals {
         let own = table.peek(rule, digest, cost, now);
         let own_tat_now = Tat::full_at(now.saturating_add(own.reset_after));
         *own_tat = own_tat_now.max(*own_tat);
-        // Add two round trips: one for asking the owner, and one for the uncertainty of `tat`.
+        // Look two round trips ahead: asking the owner takes up to one, and `tat` may be up to one too late.
         let latest = now.saturating_add(*round_trip * 2);
         let is_certain = !own.allowed && own_tat_now == *own_tat && rule.gcra.admit(*tat, latest, cost).is_none();
         is_certain.then(|| rule.gcra.refused(*tat, now, cost).by(rule.name))

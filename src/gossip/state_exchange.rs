@@ -24,8 +24,8 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of bucket groups to read for one message to a newcomer. This takes less than a millisecond.
 const GROUPS_PER_PIECE: usize = 1024;
-/// Maximum duration of an exchange, even if it makes progress. This is twice the time that it takes to send a million
-/// keys at 10 Mbit/s. When an exchange is aborted, the node keeps everything that has arrived.
+/// Maximum duration of an exchange, even if it makes progress. Sending a million keys at 10 Mbit/s takes half this
+/// time. When an exchange is aborted, the node keeps everything that has arrived.
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(120);
 
 /// One end of an exchange.
@@ -63,14 +63,14 @@ struct Newcomer {
     group: Option<usize>,
 }
 
-/// What the engine has to do after a message of the peer.
+/// The engine's next action after a message from the peer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Wait for the next message.
     Wait,
     /// Send this answer.
     Send(SyncMessage),
-    /// Begin to send what the peer lacks.
+    /// Start sending the records that the peer does not have yet.
     SendRecords,
     /// Merge these records. The timestamp estimates when the peer read its buckets. It errs on the early side, so that
     /// no refill since then is overlooked.
@@ -112,7 +112,6 @@ impl Exchange {
         self.opened_here || self.peer.is_some()
     }
 
-    /// Logs the end of the exchange, and whether it was complete.
     pub(super) fn log_end(&self, now: Timestamp) {
         let (completed, took) = (self.is_over(), now.saturating_since(self.began));
         tracing::debug!(parent: &self.span, completed, ?took, "exchange ended");

@@ -15,7 +15,7 @@ pub struct Stats {
     pub runs: u64,
     /// Members currently considered alive, including this node; 0 for a local limiter.
     pub members: u64,
-    /// Number of addresses in the last non-empty discovery result, excluding this node's own. Some may be unreachable.
+    /// Addresses in the last non-empty discovery result, except this node's; at most 1,024. Some may be unreachable.
     pub found: u64,
     /// Datagrams and stream frames received.
     pub frames_in: u64,
@@ -65,7 +65,7 @@ pub struct Evictions {
     /// Buckets that were evicted because they were idle and full.
     pub idle: u64,
     /// Buckets that were evicted to make room for new keys. Full buckets are evicted first, then those nearest to full.
-    /// Spent buckets are never evicted.
+    /// Empty buckets are never evicted.
     pub recycled: u64,
     /// Number of times that the table had no room for the bucket of a key. The key then shared a bucket with other
     /// keys; see [`Builder::max_memory`](crate::Builder::max_memory).
@@ -127,7 +127,7 @@ drops! {
     /// Encrypted frames that may be replays: this node's own frames, out-of-order stream frames, and frames too old to
     /// check for duplicates.
     replayed,
-    /// Frames dropped by the rate limit on unknown senders. That limit also covers announcements from members.
+    /// Frames dropped by a rate limit on unknown senders, or on announcements (even those from members).
     unknown_senders,
     /// SWIM messages that foca rejected.
     swim,
@@ -135,7 +135,7 @@ drops! {
     members,
     /// Counter updates from peers that were rejected for a missing or reused version number.
     cells_refused,
-    /// Streams rejected because too many were open.
+    /// Inbound streams that were rejected or closed because too many were open.
     streams_refused,
     /// Outgoing datagrams to non-members that were dropped by a rate limit.
     to_non_members,

@@ -164,11 +164,11 @@ pub(super) enum Verdict<E> {
 /// The result of [`Admission::decide_now`].
 pub(super) enum Progress<E> {
     Decided(Verdict<E>),
-    /// A limiter must be awaited. Pass both fields to [`Admission::decide`] to continue.
+    /// A limiter must be awaited, or earlier limits may need a refund. Pass both fields to [`Admission::decide`].
     Waiting(usize, Option<Verdict<E>>),
 }
 
-/// Maximum number of limits that can be asked together without allocating memory.
+/// Maximum number of limits that can decide together without a heap allocation.
 const INLINE_LIMITS: usize = 4;
 
 /// How a layer checks a request against its limits.
@@ -183,7 +183,8 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    /// Asks the limits without waiting. Stops at the first limit that does not answer immediately.
+    /// Decides on the request as far as possible without waiting. Stops at the first limiter that refuses the request
+    /// or cannot answer immediately.
     #[inline(always)]
     pub(super) fn decide_now<L: RateLimiter + Clone>(self, checks: &mut [Check<'_, L>]) -> Progress<L::Error> {
         if checks.len() > 1
@@ -210,8 +211,8 @@ impl Admission {
     /// Finishes the decision asynchronously. Checks the limits from index `next` on, unless the request is already
     /// refused. Refunds the permits of a refused request.
     ///
-    /// Dropping this future, as on a client disconnect, also refunds the limits charged so far. Only the limiter call
-    /// in flight may still charge the request.
+    /// If this future is dropped after its first poll, as on a client disconnect, the limits charged so far are
+    /// refunded too. Only the limiter call in flight may still charge the request.
     pub(super) async fn decide<L: RateLimiter + Clone + Send + Sync + 'static>(
         self,
         Checks(mut checks): Checks<'static, L>,

@@ -59,8 +59,8 @@ impl ByResponse {
     /// only checks that the permits are available.
     ///
     /// Concurrent requests can exceed the limit, because they can pass the check before any of them is charged. They
-    /// are still charged in full, which may overdraw the bucket. Further requests are then refused until refills have
-    /// covered this debt.
+    /// are still charged, which may overdraw the bucket by up to one burst. Further requests are then refused until
+    /// refills have covered this debt.
     pub fn count_if(counts: impl Fn(&ResponseHead<'_>) -> bool + Send + Sync + 'static) -> Self {
         let cost = move |head: Option<&ResponseHead<'_>>, cost| if head.is_none_or(&counts) { cost } else { 0 };
         Self { charges_first: false, cost: Arc::new(cost) }

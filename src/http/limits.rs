@@ -93,8 +93,8 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limit<L, K
         Self::from_source(LimiterSource::Always(limiter), key)
     }
 
-    /// Creates a limit that chooses the limiter and the cost for each request, for example by pricing tier. If `choose`
-    /// returns `None`, the request is not limited.
+    /// Creates a limit whose limiter and cost depend on the request, for example on its pricing tier. `choose` returns
+    /// both, or `None` if this limit does not apply to the request.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota, http::{Limit, RateLimitLayer, RequestHead, key}};
@@ -180,10 +180,11 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limit<L, K
         Self { keep: Some(Arc::new(keep)), ..self }
     }
 
-    /// Combines this limit with `other`. A request passes only if both limits admit it. Otherwise the request consumes
-    /// no permits.
+    /// Combines this limit with `other`. A request passes only if both limits admit it. A refused request consumes no
+    /// permits, unless the memcached limiter refused it: that limiter charges refused requests too.
     ///
     /// - **Scopes of one [`Limiter`](crate::Limiter)** decide together, as in [`check_all`](crate::Limiter::check_all).
+    ///   The exceptions are scopes in a `DynRateLimiter`, and layers with `ByResponse::count_if` or `count_failures`.
     /// - **All other limits** are checked in order, for example [exact scopes](crate::Exact), limits in Redis, or
     ///   scopes of different `Limiter`s. If one refuses the request, the earlier limits are refunded. Until the refund,
     ///   concurrent requests cannot use those permits and may be refused. To minimize this, start with the limit that

@@ -81,9 +81,11 @@
 //! # Guarantees
 //!
 //! - The layer calls the service instance whose `poll_ready` succeeded, as tower requires. It clones the service only
-//!   if it has to wait for the limiter's answer. A [`Limiter`](crate::Limiter) answers immediately.
-//! - With a single limit, an admitted request allocates only for the rate limit headers. It allocates nothing if these
-//!   headers are [disabled](RateLimitLayer::headers) and the key has at most 64 bytes.
+//!   if it has to wait for a limiter's answer, or if one limit refuses a request that an earlier one has admitted. A
+//!   [`Limiter`](crate::Limiter) answers immediately.
+//! - With a single limit on a `Limiter`, an admitted request allocates only for the rate limit headers, which you can
+//!   [disable](RateLimitLayer::headers). Keys longer than 64 bytes, reservations, [`ByResponse`] and
+//!   [`RateLimitLayer::insert_decisions`] need further allocations.
 //! - Dropping a response future while it waits for a store refunds the limits that were already charged. The pending
 //!   call to the store may still consume permits, which are not refunded.
 

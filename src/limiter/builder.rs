@@ -22,7 +22,6 @@ use super::{Limiter, StartError, new_table};
 
 /// Default of [`Builder::max_memory`]: 64 MiB.
 pub(super) const DEFAULT_MEMORY: usize = 64 << 20;
-/// Default port for UDP and TCP.
 const DEFAULT_PORT: u16 = 7946;
 
 /// The settings of a limiter. [`start`](Self::start) starts the limiter.
@@ -114,7 +113,7 @@ impl Builder {
     }
 
     /// Adds a discoverer, which finds the addresses of peers. The node contacts the addresses found by all its
-    /// discoverers. Default: no discoverer; the node then waits until a peer contacts it.
+    /// discoverers. Default: no discoverer; the node then has no peers until another node contacts it.
     pub fn discover(mut self, discoverer: impl Discoverer) -> Self {
         self.discoverers.push(Box::new(discoverer));
         self
@@ -152,9 +151,9 @@ impl Builder {
         self
     }
 
-    /// Sets the minimum time between eager pushes: early updates for keys that are close to their limit. A shorter gap
-    /// keeps the cluster closer to the quota during a burst of traffic. Each push costs up to one datagram per member.
-    /// From 1 to 250 ms. Default: 5 ms.
+    /// Sets the time between eager pushes: early updates for keys that are close to their limit. After a quiet period,
+    /// up to eight pushes may be sent without a gap. A shorter gap keeps the cluster closer to the quota during a burst
+    /// of traffic, but costs more datagrams. From 1 to 250 ms. Default: 5 ms.
     pub fn push_gap(mut self, gap: Duration) -> Self {
         self.pace.push_gap = gap;
         self
@@ -208,10 +207,10 @@ impl Builder {
 
     /// Sets how much memory the limiter may use in total, in bytes. From 1 MiB to 64 GiB. Default: 64 MiB.
     ///
-    /// The default holds 200,000 active keys across all scopes; idle keys are evicted. It also holds 360,000 counters,
-    /// one for each key and member: enough for ten members that all use the same 36,000 keys. Updates for keys without
-    /// a counter are still sent, but are not resent if they get lost. If `max_memory` is too low, the `recycled` and
-    /// `untracked` counts in [`Stats::evictions`](super::Stats::evictions) rise.
+    /// The default holds 200,000 active keys across all scopes; idle keys are evicted. It also holds 360,000 counters.
+    /// A key needs one counter for each member that uses it, so ten members can all use the same 36,000 keys. Updates
+    /// for keys without a counter are still sent, but are not resent if they get lost. If `max_memory` is too low, the
+    /// `recycled` and `untracked` counts in [`Stats::evictions`](super::Stats::evictions) rise.
     ///
     /// At the memory limit, a new key evicts a bucket that has fully refilled. If the node finds none, it evicts the
     /// fullest of a few candidates. A bucket that has run out of permits is never evicted.
@@ -220,8 +219,8 @@ impl Builder {
     /// but may be refused too early. [`Stats::evictions`](super::Stats::evictions) counts such decisions as
     /// `untracked`.
     ///
-    /// Memory is allocated only when it is needed. The spare buckets take about 1 % more memory for each scope that
-    /// needs them.
+    /// Memory is allocated only when it is needed. Spare buckets take extra memory in each scope that needs them: 128
+    /// KiB with the default `max_memory`.
     pub fn max_memory(mut self, bytes: usize) -> Self {
         self.max_memory = bytes;
         self
@@ -273,7 +272,7 @@ impl Builder {
         Ok(limiter)
     }
 
-    /// Checks all settings that can be checked without a network.
+    /// Checks the settings without starting the node. The `bind` and `advertise` addresses are not checked.
     ///
     /// # Errors
     ///

@@ -166,7 +166,7 @@ fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'
         *kept = kept.or(Some(decision));
     }
     let unlimited = || Decision::allow(u64::MAX, u64::MAX, Duration::ZERO);
-    // Prefer a `shadowed` decision. It shows the caller that a scope in shadow mode would have refused the request.
+    // If a scope in shadow mode would have refused the request, return its decision, so that the caller sees this.
     shadowed.or(decision).or(shadow_decision).or(exempt).unwrap_or_else(unlimited)
 }
 
@@ -189,7 +189,7 @@ fn note(enforced: &[(&Scope, &[u8])], requests: &[Request], decision: &Decision)
 }
 
 /// Decides on all limits in `asks` at one instant, and writes an answer for each. Returns `false` without deciding if
-/// the scopes belong to different nodes.
+/// the scopes belong to different limiters.
 pub(super) fn decide_together<L>(asks: &mut [Ask<'_, L>], scope: impl Fn(&L) -> &Scope) -> bool {
     let Some(first) = asks.first() else { return false };
     let shared = &scope(first.limiter).shared;

@@ -25,7 +25,6 @@ impl Samples {
         waiting.push_back(taken);
     }
 
-    /// Removes and returns all measurements.
     #[cfg(feature = "metrics")]
     pub(super) fn drain(&self) -> impl Iterator<Item = Duration> {
         std::mem::replace(&mut *self.0.lock(), VecDeque::with_capacity(Self::CAPACITY)).into_iter()

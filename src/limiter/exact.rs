@@ -59,7 +59,7 @@ pub struct Exact {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnTimeout {
-    /// If the owner does not answer in time, this node decides on the request. This is the default setting.
+    /// This node decides on the request. This is the default.
     #[default]
     Decide,
     /// The request is refused. The cluster can still exceed the quota while members disagree about who owns a key, for
@@ -69,9 +69,9 @@ pub enum OnTimeout {
     Fail,
 }
 
-/// The owner of a key did not answer in time. The owner refunds any permits that it consumed for the request. The
-/// exception is a [`charge`](RateLimiter::charge) that hit the key's debt limit, because the owner does not record how
-/// much of it was applied.
+/// The owner of a key did not answer in time. This node withdraws the request. If the withdrawal arrives, the owner
+/// refunds the permits that the request consumed. A [`charge`](RateLimiter::charge) that hit the key's debt limit is
+/// not refunded, because the owner does not record how much of it was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the owner of the key did not answer within {timeout:?}")]
 pub struct OwnerTimeout {
@@ -97,9 +97,9 @@ impl Exact {
     /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms.
     ///
     /// Choose at least five times the usual round trip between members. The request is sent up to eight times within
-    /// the timeout, in case datagrams are lost. A shorter timeout makes callers wait less while an owner is down. If it
-    /// is too short, requests to healthy owners time out, and the limit is no longer exact. With a timeout above one
-    /// second, an owner under full load may count a resent request twice.
+    /// the timeout, in case datagrams are lost. With a shorter timeout, callers wait less while an owner is down. If
+    /// the timeout is too short, requests to healthy owners time out, and the limit is no longer exact. With a timeout
+    /// above one second, an owner under full load may count a resent request twice.
     ///
     /// # Errors
     ///

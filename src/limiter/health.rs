@@ -24,8 +24,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns whether the node is ready and no peer's [`sync_age`](PeerHealth::sync_age) exceeds `time`. That is the
-    /// time since this node last confirmed that it had all of the peer's updates. If it never has, returns `false`.
+    /// Returns whether this node is ready, and was in sync with each peer at most `time` ago. In sync means that it had
+    /// all of the peer's updates; see [`PeerHealth::sync_age`].
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};

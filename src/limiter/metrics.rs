@@ -18,7 +18,7 @@ use crate::{
 
 use super::{Limiter, Shared};
 
-/// How often a limiter with peers reports its metrics. Monitoring systems usually collect them at longer intervals.
+/// How often a running node reports its metrics. Monitoring systems usually collect them at longer intervals.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The counter values as of the last report. Counters are reported as increments, so that limiters with the same name
@@ -36,9 +36,9 @@ struct Known {
 impl Limiter {
     /// Reports all metrics to the installed recorder of the crate `metrics`, if any. Requires the feature `metrics`.
     ///
-    /// A limiter with peers reports by itself once a second. For a local limiter, call this method regularly, or before
-    /// each collection of metrics. Install the recorder before starting the first limiter: counts that were reported
-    /// without a recorder are lost.
+    /// A limiter started by a [`Builder`](super::Builder) reports by itself once a second. For a local limiter, call
+    /// this method regularly, or before each collection of metrics. Install the recorder before starting the first
+    /// limiter: counts that were reported without a recorder are lost.
     ///
     /// The recorder must use the same version of `metrics` as this crate, 0.25. For Prometheus that is
     /// `metrics-exporter-prometheus` 0.19. With any other version, the recorder receives nothing from this crate.

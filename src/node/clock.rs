@@ -26,7 +26,7 @@ enum Source {
     Manual(ManualClock),
 }
 
-/// A monotonic clock that keeps running while the host is suspended. It combines the OS clock with the CPU's counter.
+/// A monotonic clock that combines the OS clock ([`uptime`]) with the CPU's counter.
 ///
 /// The counter is two to three times faster to read than the OS clock. But its rate is only known approximately, and it
 /// may jump when a virtual machine migrates. To limit the error, it is resynchronized with the OS clock every

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use crate::{bucket::Timestamp, gossip::Drops};
 
-/// Logs only when this node starts and stops dropping frames, so that invalid frames cannot flood the log.
+/// Logs only the first drop for each cause, and the end of the drops, so that invalid frames cannot flood the log.
 #[derive(Debug, Default)]
 pub(super) struct DropLog {
     /// The source of the last datagram that was dropped.
@@ -32,7 +32,6 @@ pub(super) enum Report {
 }
 
 impl DropLog {
-    /// An episode ends when no frame has been dropped for this long.
     const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
     pub(super) fn note_source(&mut self, from: SocketAddr) {

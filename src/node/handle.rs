@@ -206,9 +206,9 @@ impl Node {
                 requests.send(CallerRequest { request, timeout, reply }).await.ok()?;
                 replied.await.ok()
             };
-            // The driver enforces the real timeout. This longer one is a safety net in case the driver hangs or is
-            // overloaded. If the driver has stopped or is restarting, reply `NoOwner` so that this node decides
-            // locally.
+            // The driver enforces the real timeout. This longer one is a safety net in case the driver hangs, restarts
+            // or is overloaded. If the driver has stopped, or lost the request in a panic, reply `NoOwner` so that this
+            // node decides locally.
             let reply = tokio::time::timeout(timeout * 2, asking).await;
             reply.map_or(Reply::TimedOut, |reply| reply.unwrap_or(Reply::NoOwner))
         }

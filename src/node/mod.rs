@@ -1,4 +1,4 @@
-//! The node: the only layer that uses the clock, sockets, tasks and the operating system's randomness.
+//! The node: the sockets and tasks of gossip, the clock, and the operating system's randomness.
 //!
 //! [`Sockets::bind`] binds the port. [`Node::start`] spawns two tasks: one for discovery, and the driver of the
 //! [engine](crate::gossip::Engine). The driver spawns one task for each stream. All of these tasks end when the

@@ -21,7 +21,7 @@ const UDP_BUFFER: usize = 1 << 20;
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: i32 = 64;
 /// Maximum number of attempts to find a port that is free for both protocols. If port 0 is requested, the system picks
-/// a port that is free for TCP, but may be in use for UDP.
+/// a free TCP port. The same UDP port may be in use.
 const PORT_TRIES: u32 = 32;
 
 impl Sockets {

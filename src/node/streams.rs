@@ -23,7 +23,7 @@ pub(super) enum StreamEvent {
     Writable(StreamId),
     /// A frame arrived.
     Frame(StreamId, Vec<u8>),
-    /// The stream has ended, for whatever reason.
+    /// The stream has ended, or could not connect. Not sent if the task was aborted or has panicked.
     Closed(StreamId),
 }
 
@@ -138,7 +138,7 @@ impl Streams {
     }
 }
 
-/// Runs one stream until either side closes it. `first` is the maximum length of the first frame.
+/// Runs one stream until either side closes it. `first` is the maximum length of the first received frame.
 async fn run(
     id: StreamId,
     first: usize,

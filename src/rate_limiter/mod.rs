@@ -133,15 +133,13 @@ pub trait RateLimiter {
 pub enum Op {
     /// Tries to consume permits. The request gets all of them or is refused. A cost of 0 consumes nothing.
     Decide {
-        /// The number of permits to leave for requests of higher priority. A request that would leave fewer is refused.
-        /// With 0, a request may use the last permit.
+        /// The number of permits that must remain in the bucket after the request, for requests of higher priority.
+        /// The decision's `limit` and `remaining` exclude these permits.
         ///
-        /// The decision's `limit` and `remaining` exclude these permits. The memcached limiter ignores this field,
-        /// because it consumes permits even for refused requests.
+        /// The memcached limiter ignores this field. It charges refused requests too, so a refusal saves no permits.
         keep: u64,
     },
-    /// A dry run of `Decide`, which consumes nothing. There is no `keep` field; add that number to the requested
-    /// permits instead.
+    /// A dry run of `Decide`, which consumes nothing. To simulate `keep`, add it to the requested permits.
     Peek,
     /// Consumes permits for a request that was already admitted, even if fewer permits are available. The bucket may go
     /// into debt, by at most its burst.

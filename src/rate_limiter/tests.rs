@@ -71,7 +71,6 @@ async fn wrapped_errors_keep_their_text_and_can_be_downcast() {
     }
 }
 
-/// Waits until the bucket of the key `a` has `remaining` permits.
 async fn until_remaining(limiter: &Limiter, remaining: u64) {
     while limiter.peek("a").remaining != remaining {
         tokio::task::yield_now().await;

@@ -6,9 +6,9 @@ use ring::digest;
 
 use crate::setting::InvalidSetting;
 
-/// Maximum length of a prefix or a limiter's name.
+/// Maximum length of a prefix, and of a memcached limiter's name.
 pub(super) const MAX_NAME: usize = 64;
-/// Keys longer than this are hashed; shorter keys can stay readable on the server.
+/// Keys longer than this are always hashed.
 const MAX_PLAIN_LEN: usize = 64;
 /// Number of SHA-256 bytes kept for a hashed key. At 160 bits, finding a collision is infeasible.
 const DIGEST_BYTES: usize = 20;

@@ -39,7 +39,7 @@ impl Charge {
     }
 }
 
-/// Refunds that must be sent to peers, because the peers were already sent the original charge.
+/// Refunds of permits that were already published. Peers have charged these permits, so they need the refunds too.
 #[derive(Debug)]
 pub(super) struct Refunds {
     /// Whether this node or a peer has ever made a refund. Relaxed ordering is enough: the flag is only a hint to look
@@ -129,7 +129,7 @@ impl Table {
         rule.state(after, now)
     }
 
-    /// Returns permits to a bucket, up to its capacity. The result describes the bucket after the refund.
+    /// Gives permits back to a bucket, up to its capacity. Returns the state of the bucket after the refund.
     ///
     /// Does nothing if the key has no bucket of its own: either it already has all its permits, or it shares buckets
     /// with other keys.
@@ -141,7 +141,7 @@ impl Table {
         let (after, given) = rule.gcra.refund(slot.tat(), now, permits);
         slot.set_tat(after);
         self.refunds.known.store(true, Relaxed);
-        // Cancel unpublished permits first, since peers have not seen them. Only the rest is published as a refund.
+        // Cancel unpublished permits first: peers have not seen them. Only the rest is published as a refund.
         let published = given - slot.take_back(given);
         drop(chain);
         if published != 0 && self.publishes() {

@@ -9,7 +9,7 @@ use crate::{
 
 use super::{Place, Rule, Table, group::Slot, index::Chain};
 
-/// A request for permits of one key.
+/// A request to take permits from one key's bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
     /// The settings of the key's scope.
@@ -20,7 +20,7 @@ pub struct Request {
     pub cost: u64,
 }
 
-/// The combined cost that one [`Table::decide_all`] call requests from one bucket.
+/// All requests for one bucket in a call of [`Table::decide_all`], with their costs added up.
 struct Demand {
     digest: Digest,
     rule: Rule,
@@ -250,7 +250,7 @@ impl Table {
         if is_urgent {
             self.raise_urgent();
         }
-        // Each call makes room for one new key.
+        // Each call of `grow` makes room for one new key.
         (0..added).for_each(|_| self.grow());
         tightest
     }

@@ -24,8 +24,8 @@ impl Table {
     /// How many other groups to search for an evictable bucket if the new key's own group has none.
     const RECYCLE_GROUPS: usize = 8;
 
-    /// Drops buckets that have stayed full for the `idle` duration. Each call scans about `count` slots, used or free,
-    /// and locks only one group at a time.
+    /// Drops buckets that have stayed full for the `idle` duration, unless they have permits to publish. Each call
+    /// scans about `count` slots, used or free, and locks only one group at a time.
     ///
     /// Returns the position to continue from.
     pub fn sweep(&self, from: SweepPosition, count: usize, idle: Duration, now: Timestamp) -> SweepPosition {
@@ -74,7 +74,7 @@ impl Table {
     /// Finds a slot for a new key and updates the key count. If there is no room, evicts a bucket, preferably a full
     /// one.
     ///
-    /// Never evicts an exhausted bucket, because that would reset its key's limit (see promise P5 in `DESIGN.md`).
+    /// Never evicts an empty bucket, because that would reset its key's limit (see promise P5 in `DESIGN.md`).
     fn slot_for_new_key<'c>(&self, chain: &'c Chain<'_>, now: Timestamp) -> Option<Slot<'c>> {
         let (counters, publishes) = (&self.counters, self.publishes());
         let is_full = |slot: &Slot<'_>| slot.is_evictable(now, publishes);
@@ -91,7 +91,7 @@ impl Table {
         {
             return Some(slot);
         }
-        // The new key replaces another one, so the number of keys stays the same.
+        // The new key either replaces another one or gets no bucket, so undo the increment.
         counters.keys.fetch_sub(1, Relaxed);
         if full.is_some() {
             let evicted = if is_below_cap { &counters.idle } else { &counters.recycled };
@@ -120,8 +120,8 @@ impl Table {
         slot
     }
 
-    /// Tries to evict one bucket from the next few groups, and returns `true` on success. Skips locked groups to avoid
-    /// a deadlock, since the caller already holds a lock.
+    /// Tries to evict one bucket from the next few groups, and returns `true` on success. Skips locked groups: the
+    /// caller already holds a lock, so waiting for another could deadlock.
     fn drop_elsewhere(&self, is_evictable: impl Fn(&Slot<'_>) -> bool) -> bool {
         let len = self.index.len();
         let hand = self.hand.fetch_add(Self::RECYCLE_GROUPS, Relaxed);

@@ -297,7 +297,6 @@ impl Slot<'_> {
         taken
     }
 
-    /// Takes the unpublished permits, if there are any.
     pub(super) fn take_unpublished(&self, now: Timestamp) -> Option<Unpublished> {
         let permits = self.unpublished();
         if permits == 0 {

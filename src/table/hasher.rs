@@ -1,4 +1,4 @@
-//! Digests of a scope's keys.
+//! The hash function that turns a scope's keys into digests.
 
 use crate::crdt::{Digest, DigestKey, KeyHasher};
 
@@ -10,8 +10,8 @@ use super::{
     },
 };
 
-/// The hash function for the keys of one scope. If the cluster has a secret, the hashes depend on it. The secret may
-/// change while other threads are hashing.
+/// The hasher of one scope. If the cluster has a secret, the digests depend on it. One thread may change the secret
+/// while others are hashing.
 #[derive(Debug)]
 pub(super) struct ScopeHasher {
     unsealed: KeyHasher,

@@ -25,8 +25,8 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Index {
     homes: Groups,
-    /// The number of home groups in use. Incrementing it splits a group, and requires both the `growth` mutex and that
-    /// group's lock. Holding a group's lock therefore keeps its keys from moving.
+    /// The number of home groups in use. A thread increments it after splitting a group, while it holds that group's
+    /// lock and the `growth` mutex. So the keys of a locked group never move.
     len: AtomicUsize,
     most: usize,
     overflow: Overflow,
@@ -85,7 +85,7 @@ impl Index {
         Place { digest, len, home, group }
     }
 
-    /// Locks a key's home group, and with it the linked overflow groups.
+    /// Locks a key's home group. The lock also guards the linked overflow groups.
     #[inline]
     pub(super) fn lock<'i>(&'i self, place: Place<'i>) -> Chain<'i> {
         place.group.lock();
@@ -240,7 +240,7 @@ pub(super) struct Chains<'i> {
     chains: SmallVec<[Chain<'i>; FEW]>,
 }
 
-/// [`Chains`] can hold this many locks without allocating.
+/// [`Index::lock_all`] does not allocate for up to this many digests.
 const FEW: usize = 4;
 
 impl<'i> Chains<'i> {

@@ -1,12 +1,12 @@
 //! The buckets of one node: the hot path.
 //!
 //! The table maps each key's digest to a bucket, which holds a TAT and a count of permits not yet published to peers.
-//! Buckets are stored in groups of four, each with two cache lines and a one-bit lock. A decision locks the group,
-//! finds the bucket, and updates both values.
+//! Four buckets form a group, which takes two cache lines and has a one-bit lock. A decision locks the group, finds the
+//! bucket, and updates both values.
 //!
-//! A group with unpublished permits is marked dirty. If one bucket accumulates too many, the group is also marked
-//! urgent, which wakes the gossip task. That task collects permits from marked groups, and applies updates from
-//! peers to the buckets.
+//! A group with unpublished permits is marked dirty. If one bucket has too many of them, the group is also marked
+//! urgent, which wakes the gossip task. That task collects permits from marked groups, and applies updates from peers
+//! to the buckets.
 //!
 //! The replicated counters live in `crdt`, so evicting a full bucket does not affect them.
 //!
@@ -84,7 +84,8 @@ pub struct TableOptions {
     pub max_keys: usize,
     /// Whether to record admitted permits for publishing. Enable only if a gossip task drains them, or they pile up.
     pub publish: bool,
-    /// A private random seed that decides where keys are stored, so that clients cannot overfill one group.
+    /// A private random seed that decides where keys are stored, so that clients cannot overfill one group. If
+    /// `publish` is off, it is also the hash key for digests.
     pub seed: [u64; 2],
 }
 
@@ -102,8 +103,8 @@ pub struct Unpublished {
     pub digest: Digest,
     /// The number of permits; never 0.
     pub permits: u64,
-    /// Time since the first of these permits was admitted. The value may be up to 32 ms too low. Above 3 s, it wraps
-    /// around to 0; see `CoarseTime`.
+    /// Time since the first of these permits was admitted. The value may be up to 32 ms too low. For ages above 3 s, it
+    /// may be far too low; see `CoarseTime`.
     pub age: Duration,
 }
 
@@ -210,8 +211,8 @@ impl Table {
         self.index.place(digest)
     }
 
-    /// Returns how many permits are missing from a bucket, for reporting to peers. Excludes unpublished permits, which
-    /// peers will receive in a delta and would otherwise charge twice.
+    /// Returns how many permits are missing from a bucket, for reporting to peers. Excludes unpublished permits: peers
+    /// will receive them in a delta, and must not charge them twice.
     pub fn missing(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Missing {
         self.missing_of_bucket(rule, digest, now).unwrap_or_default()
     }
@@ -235,8 +236,8 @@ impl Table {
     }
 
     /// Returns the [missing](Table::missing) permits of each non-full bucket in a home group and its overflow groups,
-    /// or `None` if the index is out of range. Visiting all groups in order never skips a bucket, but may report one
-    /// twice if the table grows meanwhile.
+    /// or `None` if `home` is out of range. Visiting all groups in order never skips a bucket, but may report one twice
+    /// if the table grows meanwhile.
     pub fn levels_of(&self, home: usize, now: Timestamp) -> Option<Vec<(ScopedDigest, Missing)>> {
         if home >= self.index.len() {
             return None;

@@ -14,7 +14,7 @@ type Key = (ScopeIndex, Digest);
 /// Unpublished permits by key.
 #[derive(Debug)]
 pub(super) struct Outbox {
-    /// The maximum number of keys. Once it is reached, updates for new keys are dropped.
+    /// How many keys the outbox can hold. When it is full, updates for new keys are dropped.
     max_keys: usize,
     state: Mutex<OutboxState>,
 }

@@ -39,7 +39,6 @@ impl QuotaId {
     /// The number of quotas that a scope remembers: the current one, and earlier ones that some buckets still use.
     const GENERATIONS: usize = 1 << Self::GENERATION_BITS;
 
-    /// Returns the identifier of the first quota of `scope`.
     const fn first(scope: ScopeIndex) -> Self {
         Self(scope.0)
     }
@@ -206,7 +205,6 @@ impl ScopeSpec {
         self.intervals[quota_id.generation()].load(Relaxed)
     }
 
-    /// Returns the lazily created buckets that keys share when the table is full.
     pub(super) fn shared_buckets(&self) -> &OnceLock<SharedBuckets> {
         &self.shared_buckets
     }
@@ -356,7 +354,8 @@ impl Scopes {
 }
 
 impl Table {
-    /// Replaces the quota of a scope. Consumed permits carry over, up to the new quota's debt limit.
+    /// Replaces the quota of a scope. Consumed permits carry over, up to the new quota's debt limit. Shared buckets are
+    /// not converted; they keep their TATs.
     ///
     /// This scans the whole table, which takes about as long as a sweep. Concurrent decisions do not wait for the scan;
     /// they use either the old or the new quota.

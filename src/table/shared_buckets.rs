@@ -28,8 +28,8 @@ pub(super) struct SharedBuckets {
 
 impl SharedBuckets {
     const ROWS: usize = 4;
-    /// Each row of the sketch has at least `max_keys / KEYS_PER_BUCKET` buckets. The sketch takes about 1 % of the
-    /// table's memory.
+    /// Each row of the sketch has at least `max_keys / KEYS_PER_BUCKET` buckets. For a large table, the sketch takes 1
+    /// to 2 % of the table's memory.
     const KEYS_PER_BUCKET: usize = 64;
     const MIN_BUCKETS: usize = if cfg!(peerlimit_models) { 1 } else { 1 << 10 };
 
@@ -78,7 +78,7 @@ impl SharedBuckets {
 }
 
 impl Table {
-    /// How far a shared bucket's TAT may exceed the quota's maximum before it is reset as stale. This allows for other
+    /// How far a shared bucket's TAT may exceed the debt limit before it is reset as stale. This allows for other
     /// threads that read the clock slightly later.
     const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 

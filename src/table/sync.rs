@@ -1,6 +1,6 @@
-//! Locks and atomics of the table. The loom tests in `models/` replace them with the types of loom.
+//! Locks and atomics of the table. The loom models in `models/` replace them with the types of loom.
 //!
-//! All modules of `table` import these types from here, except `tally` and `top_keys`, which only keep statistics.
+//! All modules of `table` import these types from here, except `tally`, which only keeps statistics.
 
 pub(super) use std::sync::{OnceLock, atomic};
 

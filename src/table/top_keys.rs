@@ -44,7 +44,6 @@ impl TopKeys {
         *self = Self { room, ..Self::default() };
     }
 
-    /// Counts a request of `cost` permits.
     pub(super) fn note(&mut self, digest: Digest, key: &[u8], cost: u64, passed: bool) {
         if self.room == 0 || cost == 0 {
             return;

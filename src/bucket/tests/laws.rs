@@ -34,7 +34,7 @@ proptest! {
     #[test]
     fn tat_beyond_the_debt_limit_stays_unchanged(state in states(), permits in permits()) {
         let State { gcra, now, .. } = state;
-        // A bucket can exceed the debt limit if the clock went back or the quota was lowered.
+        // A bucket can exceed the debt limit if the clock went back.
         let far = gcra.charge(Tat::FULL, now.saturating_add(Duration::from_secs(3_600)), u64::MAX);
         prop_assert_eq!(gcra.charge(far, now, permits).max(far), gcra.charge(far, now, permits));
         if far.until_full(now) > gcra.refill_time() * 2 + Duration::from_nanos(2) {
@@ -57,7 +57,7 @@ proptest! {
         let State { gcra, tat, now, .. } = state;
         let parts = gcra.charge(gcra.charge(tat, now, a), now, b);
         prop_assert_eq!(parts, gcra.charge(gcra.charge(tat, now, b), now, a));
-        // A single charge of all permits has the same result as two charges, even if the bucket reaches its debt limit.
+        // Charging `a + b` equals charging `a` and then `b`, even if the bucket reaches its debt limit.
         prop_assert_eq!(parts, gcra.charge(tat, now, a.saturating_add(b)));
     }
 

@@ -7,7 +7,7 @@ use crate::crdt::arena::Arena;
 enum Step {
     /// Inserts this many values.
     Insert(usize),
-    /// Removes every other value in the range `from..from + count`.
+    /// Skips `from` values, and then removes every second one of the next `count` values.
     Remove { from: usize, count: usize },
 }
 

@@ -113,7 +113,7 @@ proptest! {
             if !more {
                 break;
             }
-            // While sending its log to a peer, this node publishes more permits. The peer receives them after the log.
+            // While sending its log to a peer, this node publishes deltas. The peer receives them after the log.
             if let Some(number) = again.next() {
                 late.push(ours.publish(key(number), 1, at(5)));
             }
@@ -160,7 +160,7 @@ fn newest_cells_are_sent_first() {
 }
 
 #[test]
-fn many_cells_of_one_run_do_not_delay_other_runs() {
+fn diff_sends_the_cells_of_all_nodes_in_turn() {
     let seed: Vec<(u64, u64)> = (0..1_000).map(|number| (0, number)).chain([(1, 5_000), (2, 5_001)]).collect();
     let log = mixed(&seed);
     let all = collect(&mut walk_over(&log, BTreeMap::new()), &log, usize::MAX);

@@ -148,7 +148,7 @@ fn peers_accept_a_permit_count_that_restarts_at_0() {
 }
 
 #[test]
-fn lost_delta_is_detected_after_a_count_restarts_at_0() {
+fn missed_permits_of_a_new_epoch_are_detected() {
     let mut theirs = log(2);
     let _new_permits = theirs.apply_delta(run(1), &delta(1, 0, 1_000, 1), at(1));
     let fresh = Delta { epoch: Epoch::from_raw(5), ..delta(1, 10, 12, 8) };

@@ -3,7 +3,7 @@
 use super::*;
 
 const KEYS: u64 = 6;
-/// The ids of the two nodes that publish permits.
+/// The run ids of the two nodes that send deltas. The other nodes only receive and forward updates.
 const ORIGINS: [u64; 2] = [10, 20];
 
 #[derive(Clone, Debug)]

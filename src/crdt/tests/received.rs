@@ -38,7 +38,7 @@ proptest! {
 }
 
 #[test]
-fn versions_after_a_gap_count_only_once_it_is_filled() {
+fn version_vector_advances_when_a_gap_is_filled() {
     let mut log = log(1);
     let upto = |log: &ReplicaLog| log.versions().find(|(id, _)| *id == run(2)).map(|(_, version)| version.raw());
     assert!(log.cover(run(2), version(0), version(3), at(1)));
@@ -56,7 +56,7 @@ fn versions_after_a_gap_count_only_once_it_is_filled() {
     assert_eq!(log.version_of(run(3)), Version::NONE);
 }
 
-/// [`ReplicaLog::cover`] marks versions as received, once all deltas of a datagram are applied.
+/// The engine marks versions as received with [`ReplicaLog::cover`], after it has applied all deltas of a datagram.
 #[test]
 fn apply_delta_does_not_mark_versions_as_received() {
     let mut log = log(1);

@@ -94,7 +94,7 @@ async fn concurrent_discovery_rounds_find_the_same_addresses() {
 }
 
 #[tokio::test]
-async fn next_round_reuses_a_lookup_that_timed_out() {
+async fn slow_lookup_is_not_started_again_after_a_timeout() {
     static STARTED: AtomicUsize = AtomicUsize::new(0);
     static END: Barrier = Barrier::new(2);
     fn slow(_: &str) -> LookupResult {

@@ -23,7 +23,8 @@ use super::{
 };
 
 impl Engine {
-    /// Each exchange also compares the buckets of up to this many recently used keys.
+    /// Maximum number of recently used keys whose bucket levels a node sends in an exchange, even if the peer already
+    /// has all their cells.
     const HOT_KEYS: usize = 64;
     /// How long a joining node waits before it tries another exchange.
     const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -38,7 +39,7 @@ impl Engine {
         self.deadlines.anti_entropy = self.deadlines.anti_entropy.min(now.saturating_add(within));
     }
 
-    /// If the process was just paused, aborts all exchanges, because their data is stale, and schedules a new one.
+    /// Checks whether the process was just paused. If so, aborts all exchanges as stale, and schedules a new one.
     pub(super) fn notice_pause(&mut self, now: Timestamp) {
         if self.pauses.note_input(now) {
             tracing::debug!("process was paused; scheduling an early sync");
@@ -99,8 +100,8 @@ impl Engine {
             Some(Step::SendRecords) => self.handle_stream_writable(now, id),
             Some(Step::Merge(batch, as_of)) => self.merge_records(now, id, &batch, as_of),
             Some(Step::Finish(covered)) => {
-                // Skip non-members that have no cells here. Otherwise the peer would bring back entries that this
-                // node has already removed from its log.
+                // Skip non-members that have no cells in this node's log. Otherwise, the peer would bring back runs
+                // that this node has already forgotten.
                 let peers = &self.peers;
                 let is_live = |log: &ReplicaLog, run| peers.contains_key(&run) || log.has_cells_of(run);
                 for Covered { run, from, to, dropped } in covered {
@@ -164,8 +165,8 @@ impl Engine {
         }
     }
 
-    /// Returns whether the peer has yet to receive a refund for this key. If so, the peer's bucket has too few permits,
-    /// and this node must not copy its state.
+    /// Returns whether this node knows of a refund for this key that the peer lacks. If so, the peer's bucket has too
+    /// few permits, and this node must not copy its state.
     fn knows_refund_that_peer_lacks(&self, id: StreamId, record: &KeyRecord, subject: &Subject) -> bool {
         if !self.table.knows_refunds() {
             return false;

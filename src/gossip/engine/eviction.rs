@@ -15,7 +15,7 @@ pub(super) struct SweepRound {
 }
 
 impl Engine {
-    /// Each step of a sweep checks this many buckets and this many cells.
+    /// Each step of a sweep checks about this many slots of the table, and up to this many cells.
     const SWEEP_STEP: usize = 1024;
 
     pub(super) fn sweep(&mut self, now: Timestamp) {

@@ -6,7 +6,7 @@
 //!
 //! Requests may be lost, repeated or late, but each is performed at most once:
 //!
-//! 1. Simultaneous requests to the same owner share a datagram. Each datagram has a random number, so that attackers
+//! 1. Simultaneous requests to the same owner share a datagram. Each datagram has a random id, so that attackers
 //!    cannot withdraw or answer a datagram that they have not seen.
 //! 2. The owner remembers which requests of a datagram consumed permits. If the datagram arrives again, the owner only
 //!    repeats its answers.
@@ -45,10 +45,10 @@ pub struct RequestId(pub u64);
 pub enum Reply {
     /// The owner performed the operation.
     Decided(Decision),
-    /// The key currently has no owner, so the caller falls back to its local bucket. This happens while a scope is
-    /// being rolled out, or while the owner joins or leaves.
+    /// No member decided on the request, so the caller falls back to its local bucket. This can happen while members
+    /// join or leave, or while some of them do not have the scope yet.
     NoOwner,
-    /// The owner did not answer in time. If it has consumed permits for the request, it will refund them.
+    /// The owner did not answer in time. This node asks it to refund any permits that the request consumed.
     TimedOut,
 }
 
@@ -59,7 +59,7 @@ pub(super) struct ExactState {
     numbers: StdRng,
     /// This node's outstanding requests, by datagram id.
     sent: BTreeMap<u64, Sent>,
-    /// The datagrams in `sent`, ordered by their next deadline.
+    /// The next deadline and the id of each entry of `sent`, earliest first.
     due: BTreeSet<(Timestamp, u64)>,
     /// Unsent datagrams with room for more requests, by owner, scope and timeout.
     open: BTreeMap<(RunId, ScopeId, Duration), u64>,
@@ -78,8 +78,8 @@ struct Sent {
     requests: Vec<OwnerRequest>,
     /// The ids of all `requests`, in the same order. Empty once this node no longer waits for answers.
     waiting: Vec<RequestId>,
-    /// Progress of the retries. Below `SENDS`, the next transmission carries the requests. From `SENDS` on, it asks the
-    /// owner to cancel them.
+    /// Progress of the retries. Below `SENDS`, the next transmission carries the requests. From `SENDS` on, it
+    /// withdraws them.
     steps: u32,
     due: Timestamp,
 }
@@ -137,7 +137,7 @@ impl Performed {
 impl Engine {
     /// Number of times that a datagram with requests is sent before it times out.
     const SENDS: u32 = 8;
-    /// How many times a cancellation is sent to the owner, in case of packet loss.
+    /// How many times a withdrawal is sent to the owner, in case of packet loss.
     const WITHDRAWALS: u32 = 4;
     /// Capacity of the send queue for exact scopes, in datagrams.
     const MAX_EXACT_TRANSMITS: usize = 1 << 12;
@@ -147,8 +147,8 @@ impl Engine {
     /// How long a member is skipped as an owner after it declined a request or failed to answer.
     const AVOID_FOR: Duration = Duration::from_secs(1);
 
-    /// Handles a request of a local caller in an exact scope. [`poll_reply`](Self::poll_reply) returns the reply, at
-    /// the latest after `timeout`. The driver bounds the number of requests that wait for a reply.
+    /// Passes a local request in an exact scope to the key's owner. [`poll_reply`](Self::poll_reply) returns the reply
+    /// within `timeout`. The engine does not limit the number of waiting requests; the driver must do that.
     pub fn handle_request(&mut self, now: Timestamp, id: RequestId, request: OwnerRequest, timeout: Duration) {
         let owner = self.owner_of(&request, now);
         let Some(owner) = owner.filter(|owner| *owner != self.config.run) else {
@@ -234,8 +234,8 @@ impl Engine {
         is_silent
     }
 
-    /// Gives up on an owner, and retries the requests with a new one if there is time left. The caller must cancel the
-    /// requests at the old owner, or their permits may be consumed twice.
+    /// Gives up on an owner, and retries the requests with a new one if there is time left. The caller must withdraw
+    /// the requests from the old owner. Otherwise, their permits may be consumed twice.
     fn give_up(&mut self, now: Timestamp, sent: &mut Sent) {
         let left = sent.timeout / Self::SENDS * (Self::SENDS - sent.steps);
         let was_sent = mem::replace(&mut sent.steps, Self::SENDS) > 0;

@@ -100,8 +100,8 @@ impl Engine {
         }
     }
 
-    /// Announces this node to discovered non-members and to members that are down. If this node was itself declared
-    /// down, live members get announcements too, until one of them answers.
+    /// Announces this node to discovered non-members and to members that are down. While this node is not connected,
+    /// for example after it was declared down, it includes live members and repeats the announcements.
     pub(super) fn announce(&mut self, now: Timestamp) {
         let is_peer = |addr: &SocketAddr| self.peers.values().any(|peer| peer.addr == *addr);
         let known = self.found.iter().copied().chain(self.membership.down());
@@ -154,7 +154,7 @@ impl Engine {
         self.deadlines.left = now;
         if !self.peers.is_empty() {
             // Datagrams may be lost, so also hand all updates to one peer over a stream; that peer spreads them. Start
-            // a fresh exchange for this, because one in progress may lack the latest updates.
+            // a new exchange, because a running exchange may lack the latest updates.
             self.abort_exchanges(now, |exchange| exchange.opened_here);
             self.deadlines.left = now.saturating_add(Self::LEAVE_TIMEOUT);
             self.start_exchange(now);
@@ -167,7 +167,7 @@ impl Engine {
         self.send_to_peers(frame.as_slice());
     }
 
-    /// Sends the last messages. The engine does nothing afterwards.
+    /// Sends the last messages. Afterwards, the engine runs no timers and accepts no streams.
     pub(super) fn finish_leaving(&mut self, now: Timestamp) {
         // Publish the permits that were admitted during the last exchange.
         self.flush_now(usize::MAX, now);

@@ -16,15 +16,14 @@ use super::{
 };
 
 impl Engine {
-    /// Maximum number of live members, set by how many fit into one anti-entropy message.
+    /// Maximum number of peers. It equals the number of runs that fit into one anti-entropy message.
     pub(super) const MAX_MEMBERS: usize = MAX_RUNS;
-    /// Cap on unconfirmed members, meaning those that have never contacted this node directly. It limits the harm if a
-    /// peer reports fake members; real ones soon make contact. The cap grows by `REPORTED_PER_CONFIRMED` for each
-    /// confirmed member.
+    /// Maximum number of members that this node knows only from the reports of peers. Such members may be fake.
     const MAX_REPORTED: usize = 256;
+    /// Each member that has contacted this node directly raises the limit `MAX_REPORTED` by this much.
     const REPORTED_PER_CONFIRMED: usize = 4;
-    /// How long deltas from a former member are still accepted. Datagrams may arrive out of order, so the leave message
-    /// may arrive before the last deltas.
+    /// How long deltas from a former member are still accepted. Datagrams may arrive out of order, so SWIM may remove a
+    /// leaving member before its last deltas arrive.
     const DEPARTED_GRACE: Duration = Duration::from_secs(1);
 
     pub(super) fn handle_swim(&mut self, now: Timestamp, body: &[u8]) {

@@ -209,8 +209,8 @@ impl Engine {
 
     // --- inputs ---
 
-    /// Replaces the encryption secrets. The first secret is also used to hash the keys of clients, so all hashes may
-    /// change.
+    /// Replaces the encryption secrets. The first secret is also used to hash the keys of clients, so the digests of
+    /// all keys may change.
     pub fn set_secrets(&mut self, secrets: &Secrets) {
         self.table.scopes().set_secret(secrets.digest_key());
         self.seal.set_secrets(secrets);
@@ -301,7 +301,7 @@ impl Engine {
 
     // --- getters ---
 
-    /// Returns the members considered alive, except this node, sorted by [`Member::run`].
+    /// Returns the other members that this node considers alive. They are sorted by their [`run`](Member::run) id.
     pub fn members(&self) -> Vec<Member> {
         let mut members: Vec<_> = self.membership.members().collect();
         members.sort_by_key(|member| member.run);

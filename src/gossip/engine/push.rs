@@ -145,8 +145,8 @@ impl Engine {
     /// Number of keys per step of a flush. A step takes half a millisecond, and sends a few tens of datagrams to each
     /// peer.
     const FLUSH_STEP: usize = 1024;
-    /// A node publishes pending keys before it answers a join request, so that the answer is up to date. This soft cap
-    /// on the number of keys keeps that to a few milliseconds.
+    /// A node publishes pending permits before it answers a join request, so that the answer is up to date. It stops
+    /// after about this many keys, which takes a few milliseconds.
     pub(super) const JOIN_FLUSH_KEYS: usize = 1 << 14;
 
     /// Sends an early update about urgent keys, if there are any and pacing allows it.
@@ -171,7 +171,7 @@ impl Engine {
         self.push.flush = next.map(|position| Flush { position, was_overtaken: false, ..flush });
     }
 
-    /// Publishes pending permits without pacing. `keys` is a soft cap, but all urgent keys are always published.
+    /// Publishes pending permits without pacing. Stops after about `keys` keys, but includes all urgent keys.
     pub(super) fn flush_now(&mut self, keys: usize, now: Timestamp) {
         let mut unpublished = Vec::new();
         self.table.drain_urgent(now, &mut unpublished);

@@ -43,8 +43,8 @@ const DATAGRAM_WORDS: usize = 33;
 /// the default of about two streams per second, a handshake may arrive half a minute late.
 const HELLO_WORDS: usize = 2;
 /// Maximum number of frames from unknown senders that this node tries to decrypt per second. Each attempt takes a few
-/// microseconds, so frames from made-up senders cost less than a hundredth of a core. The limit leaves room for a
-/// thousand nodes that start together.
+/// microseconds, so frames from made-up senders cost about 1 % of a core at most. The limit leaves room for a thousand
+/// nodes that start together.
 const UNKNOWN_SENDERS: Quota = Quota::per_second(4_096);
 
 impl Default for Inbound {

@@ -8,8 +8,8 @@
 //! | nonce | a number that the sender raises by one with each frame under that key |
 //! | associated data | everything that is sent in the clear: version, label, sender, tag, id of the secret, number |
 //!
-//! A nonce is never reused with the same key, even after a restart: keys depend on the run id, which each process picks
-//! at random. A stream is identified by the run ids of its two ends, plus a number chosen by each end.
+//! A nonce is never reused with the same key, even after a restart: keys depend on the run id, which is random and new
+//! after each start. A stream is identified by the run ids of its two ends, plus a number chosen by each end.
 //!
 //! The formats of sealed frames are in [`wire`](super::wire). This module holds the [`Secrets`] of a node and derives
 //! keys from them. It also records which frames were received, so that no frame is processed twice.
@@ -93,8 +93,8 @@ impl Seal {
     ///
     /// # Errors
     ///
-    /// Returns an error if the frame is rejected. A frame that cannot be decrypted is not recorded as received.
-    /// [`FrameError::Duplicate`] is normal in a healthy cluster, since important datagrams are repeated.
+    /// Returns the reason why the datagram was rejected. [`FrameError::Duplicate`] is normal, because nodes send some
+    /// datagrams several times. A forged datagram does not affect the detection of duplicates.
     pub fn open<'a>(
         &mut self,
         now: Timestamp,

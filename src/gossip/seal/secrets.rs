@@ -42,8 +42,8 @@ pub struct Secrets {
 /// The stages of turning on encryption in a running cluster.
 ///
 /// Adjacent stages are compatible, so each stage can be rolled out node by node once all members have reached the
-/// previous one. A new cluster starts at the last stage. The serialized forms are `prepared`, `preferred` and
-/// `required`.
+/// previous one. A new cluster starts at the last stage. At every stage, the node that opens a stream decides whether
+/// both directions are encrypted. The serialized forms are `prepared`, `preferred` and `required`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]

@@ -90,7 +90,7 @@ impl Seal {
     ///
     /// # Errors
     ///
-    /// Returns an error if the frame is rejected. After any error except an unknown tag, the stream is unusable.
+    /// Returns an error if the frame is rejected. Unless the error is an unknown tag, the caller must close the stream.
     pub fn open_stream<'a>(
         &mut self,
         now: Timestamp,
@@ -148,7 +148,7 @@ impl Seal {
         let text = self.inbound.hello(now, &theirs, bytes, header, scratch)?;
         let number = take_number(&mut self.next_stream).ok_or(FrameError::NotAuthentic)?;
         let name = StreamName { opener: (header.sender, header.number), acceptor: (self.own, number) };
-        // Always answer an encrypted stream with encrypted frames, even at the stage `Sealing::Prepared`.
+        // The peer encrypts this stream, so encrypt the answers too, even if this node otherwise sends plaintext.
         let ours = self.roots.first().unwrap_or(&theirs);
         let send = End::new(ours, &name, FROM_ACCEPTOR, 0).ok_or(FrameError::NotAuthentic)?;
         let receive = End::new(&theirs, &name, FROM_OPENER, 1).ok_or(FrameError::NotAuthentic)?;

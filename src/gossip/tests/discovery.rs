@@ -80,7 +80,7 @@ fn peer_is_found_among_hundreds_of_stale_addresses() {
     // addresses. The probability that 400 such rounds all miss the peer is less than one in a hundred billion.
     let (mut waited, mut now) = (0, now);
     while peers(&net) != [1, 1] {
-        assert!(waited < 400, "not found in {waited} announcements");
+        assert!(waited < 400, "not found in {waited} rounds of announcements");
         waited += 1;
         now = now.saturating_add(Duration::from_millis(500));
         net.run_until(now);

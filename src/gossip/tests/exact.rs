@@ -38,7 +38,7 @@ impl Node {
 }
 
 impl Net {
-    /// Sends a request to node `index`, without delivering any datagram.
+    /// Makes a local request on node `index`, without delivering any datagram.
     fn send(&mut self, index: usize, key: u64, op: Op, permits: u64) {
         let node = &mut self.nodes[index];
         let request = node.request(key, op, permits);
@@ -46,7 +46,7 @@ impl Net {
         node.engine.handle_timeout(self.now);
     }
 
-    /// Sends a request to node `index`, and returns the reply.
+    /// Makes a local request on node `index`, and returns the reply.
     fn reply(&mut self, index: usize, key: u64, op: Op, permits: u64) -> Reply {
         self.send(index, key, op, permits);
         self.settle();
@@ -60,7 +60,6 @@ impl Net {
         reply
     }
 
-    /// Returns whether the request is admitted.
     fn admits(&mut self, index: usize, key: u64, permits: u64) -> bool {
         match self.reply(index, key, DECIDE, permits) {
             Reply::Decided(decision) => decision.allowed,

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Maximum number of keys in the node's table, and in its replica log. The flood fills both in less than two seconds.
+/// Maximum number of keys in the node's table, and in its replica log. The flood exceeds it within two seconds.
 const CAP: usize = 1 << 16;
 const NEW_KEYS_PER_SECOND: u64 = 50_000;
 

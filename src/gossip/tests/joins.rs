@@ -43,7 +43,7 @@ fn newcomer_learns_of_spent_keys_from_a_peer_with_a_full_log() {
     net.nodes.push(newcomer);
     net.run_until(now.saturating_add(Duration::from_millis(500)));
     let refunded: Vec<_> = (0..2 * SPENT).filter(|key| net.nodes[2].remaining(now, *key) != 0).collect();
-    assert_eq!(refunded, Vec::<u64>::new(), "the newcomer has full buckets for exhausted keys");
+    assert_eq!(refunded, Vec::<u64>::new(), "the newcomer has permits for exhausted keys");
     assert!(net.nodes[2].table.stats().keys <= CAP);
 
     // Two of the three nodes stop. The next newcomer can fetch the state of the cluster only from the remaining node.
@@ -59,7 +59,7 @@ fn newcomer_learns_of_spent_keys_from_a_peer_with_a_full_log() {
     net.nodes.push(last);
     net.run_until(net.now.saturating_add(Duration::from_millis(500)));
     let refunded: Vec<_> = (0..2 * SPENT).filter(|key| net.nodes[1].remaining(net.now, *key) != 0).collect();
-    assert_eq!(refunded, Vec::<u64>::new(), "the last newcomer has full buckets for exhausted keys");
+    assert_eq!(refunded, Vec::<u64>::new(), "the last newcomer has permits for exhausted keys");
 }
 
 #[test]
@@ -80,5 +80,5 @@ fn newcomer_learns_of_permits_spent_while_the_table_was_full() {
     net.nodes.push(newcomer);
     net.run_until(net.now.saturating_add(Duration::from_secs(2)));
     let refunded: Vec<_> = (CAP..CAP + 20).filter(|key| net.nodes[1].remaining(net.now, *key) != 0).collect();
-    assert_eq!(refunded, Vec::<u64>::new(), "the newcomer has full buckets for exhausted keys");
+    assert_eq!(refunded, Vec::<u64>::new(), "the newcomer has permits for exhausted keys");
 }

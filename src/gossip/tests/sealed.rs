@@ -126,7 +126,7 @@ fn restarted_node_charges_replayed_frames_at_most_once() {
 }
 
 #[test]
-fn replayed_join_message_adds_a_member_only_briefly() {
+fn replayed_announcement_adds_a_member_only_briefly() {
     let now = at(1_000);
     let first = Node::new(1, now, sealed);
     let mut gone = Node::new(9, now, sealed);
@@ -199,7 +199,7 @@ fn forged_delta_blocks_a_key_for_at_most_two_refill_times() {
     }
     let node = &mut net.nodes[0];
     assert_eq!(node.engine.members().len(), 2);
-    // Skip the frame numbers that the attacker used to join, or the forged frame would be dropped as a duplicate.
+    // Skip the frame numbers that the attacker used to join. Otherwise, the forged frame would count as a duplicate.
     for _ in 0..20 {
         let _skipped = seal.datagram(Tag::Leave, &[]);
     }

@@ -6,7 +6,7 @@ const MS: fn(u64) -> Duration = Duration::from_millis;
 const SECS: fn(u64) -> Duration = Duration::from_secs;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Sets every duration to its maximum, and the datagram budget to its minimum.
+/// Uses the longest durations and the smallest datagram budget that the builder accepts.
 fn longest(config: &mut EngineConfig) {
     config.pace.sync_interval = SECS(1);
     config.pace.push_gap = MS(250);
@@ -17,7 +17,7 @@ fn longest(config: &mut EngineConfig) {
     config.pace.datagram_budget = 10;
 }
 
-/// Sets every duration to its minimum, and the datagram budget to its maximum.
+/// Uses the shortest durations and the largest datagram budget that the builder accepts.
 fn shortest(config: &mut EngineConfig) {
     config.pace.sync_interval = MS(10);
     config.pace.push_gap = MS(1);
@@ -28,7 +28,7 @@ fn shortest(config: &mut EngineConfig) {
     config.pace.datagram_budget = 1_000_000;
 }
 
-/// Sets almost all durations to `Duration::MAX`. `push_gap` keeps its default, because multiplying it would overflow.
+/// Sets all durations to `Duration::MAX`, except `push_gap` and `probe_interval`: multiplying them would overflow.
 fn endless(config: &mut EngineConfig) {
     config.pace.sync_interval = Duration::MAX;
     config.pace.anti_entropy_interval = Duration::MAX;
@@ -89,7 +89,7 @@ fn node_at_minimum_settings_works_with_node_at_maximum() {
 
 #[test]
 fn engine_survives_infinite_timeouts_and_intervals() {
-    // The builder rejects these settings. If an engine gets them anyway, it must neither panic nor keep a core busy.
+    // The builder rejects these settings. If an engine gets them anyway, it must not panic.
     for now in [Timestamp::ZERO, at(1_000), Timestamp::from_nanos(1 << 62), Timestamp::MAX] {
         let mut node = Node::new(1, now, endless);
         node.engine.handle_found(now, &[SocketAddr::from(([10, 0, 0, 9], 1))]);

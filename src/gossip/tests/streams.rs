@@ -6,7 +6,7 @@ use crate::gossip::{
     wire::HeldRun,
 };
 
-/// Returns a node, the run of its only peer, and the current time. The node has no open exchanges.
+/// Returns a node, the run id of its only peer, and the current time. The node has no open exchanges.
 fn node() -> (Node, RunId, Timestamp) {
     let mut net = Net::pair(|_| {});
     net.run_until(at(5_000));
@@ -59,7 +59,7 @@ fn oldest_unidentified_stream_is_closed_to_make_room() {
     assert_eq!(node.engine.stats().syncs_failed, 15, "expected 14 evicted streams plus the member's closed stream");
 }
 
-/// Advances time to just before the deadline, in small steps that do not trigger pause detection.
+/// Advances time to just before `until`, in small steps that do not trigger pause detection.
 fn pass_time(node: &mut Node, from: Timestamp, until: Timestamp) {
     let just_before = until.saturating_sub(Duration::from_nanos(1));
     let mut now = from;
@@ -139,7 +139,7 @@ fn stalled_exchanges_are_closed() {
     pass_time(&mut node, stalled, half.saturating_add(STALL_TIMEOUT));
     node.engine.handle_timeout(half.saturating_add(STALL_TIMEOUT));
     assert!(closes(&mut node, slow));
-    // Inputs for streams that were closed are ignored.
+    // After a stream is closed, the engine ignores all calls that refer to it.
     let before = node.engine.stats();
     node.engine.handle_stream_frame(stalled, silent, &step(peer, &SyncMessage::Done(Vec::new())));
     node.engine.handle_stream_writable(stalled, silent);

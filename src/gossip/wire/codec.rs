@@ -1,5 +1,5 @@
-//! The encoder of the wire format. No other module uses bincode. Integers are little-endian and of variable length, and
-//! the length of a value is bounded.
+//! The encoder of the wire format. No other module uses bincode. Integers are little-endian and of variable length. The
+//! decoder rejects values that are larger than a frame.
 //!
 //! bincode is no longer developed. The tests compare its output with golden bytes, so another encoder can replace it
 //! without a change of the wire format.
@@ -22,8 +22,7 @@ const CONFIG: Configuration<LittleEndian, Varint, Limit<MAX_STREAM_FRAME>> =
 ///
 /// # Errors
 ///
-/// Returns an error if the encoding is longer than a frame may be. In this case, `into` contains a part of the
-/// encoding.
+/// Returns an error if `value` cannot be serialized. The length is not checked: bincode limits it only when decoding.
 pub(super) fn encode(value: impl Serialize, into: &mut Vec<u8>) -> Result<(), EncodeError> {
     bincode::serde::encode_into_std_write(value, into, CONFIG)?;
     Ok(())
@@ -51,7 +50,7 @@ pub(super) fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], FrameEr
     Ok(*taken)
 }
 
-/// Lower bound for the length of an update about a member, in bytes. The address and the run id alone take 15 bytes.
+/// Lower bound for the length of an update about a member, in bytes. The shortest possible update takes 19.
 pub const MIN_UPDATE_LEN: usize = 15;
 
 /// Filters the member updates in a SWIM message, like `Vec::retain`.

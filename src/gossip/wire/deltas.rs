@@ -93,14 +93,14 @@ impl DeltaWriter {
         let mut encoded = Vec::with_capacity(64);
         encoded.extend_from_slice(&delta.digest.to_bytes());
         let written = encode((delta.epoch.raw(), delta.to, delta.to - delta.from), &mut encoded);
-        debug_assert!(written.is_ok(), "encoding three integers cannot exceed the frame size");
+        debug_assert!(written.is_ok(), "encoding integers cannot fail");
         let follows = self.last.checked_add(1) == Some(delta.version);
         let fits = self.body.len() + Self::GROUP_HEADER + encoded.len() <= Self::LIMIT;
         if self.body.is_empty() || !follows || !fits {
             self.end_body();
             self.body.extend_from_slice(&[0; Self::AGE_LEN]);
             let written = encode(delta.version.raw().saturating_sub(1), &mut self.body);
-            debug_assert!(written.is_ok(), "encoding one integer cannot exceed the frame size");
+            debug_assert!(written.is_ok(), "encoding an integer cannot fail");
             (self.age, self.group) = (Duration::MAX, None);
         }
         match self.group {

@@ -87,7 +87,7 @@ pub struct Frame<'a> {
     pub body: &'a [u8],
 }
 
-/// Why a frame was rejected. A rejected frame changes nothing.
+/// Why a frame was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameError {
     /// The frame is shorter than a header.
@@ -96,7 +96,7 @@ pub enum FrameError {
     Version(u8),
     /// The frame comes from another cluster.
     ForeignCluster,
-    /// The tag is unknown, probably because the sender is a newer build.
+    /// The tag or the type of an anti-entropy message is unknown, probably because the sender is a newer build.
     UnknownTag(u8),
     /// The body does not have the format that its tag requires.
     Malformed,
@@ -106,12 +106,12 @@ pub enum FrameError {
     UnknownSecret,
     /// The frame was forged without the secret, or was changed on the way.
     NotAuthentic,
-    /// The sealed frame was already received. This is normal, since important datagrams are repeated.
+    /// The sealed datagram was already received. This is normal, because nodes send some datagrams several times.
     Duplicate,
-    /// The encrypted frame may be a replay: it is this node's own, is out of order on its stream, or is too old to
-    /// check for duplicates.
+    /// The encrypted frame may be a replay: it is this node's own, has opened a stream before, is out of order on its
+    /// stream, or is too old to check for duplicates.
     Replayed,
-    /// The rate limit on frames from senders that are not yet authenticated was exceeded.
+    /// The sender is not authenticated yet, and too many frames have recently arrived from such senders.
     UnknownSenders,
 }
 

@@ -70,8 +70,8 @@ impl foca::Identity for Identity {
     type Addr = SocketAddr;
 
     /// Returns the same identity with a later start time. A restarted node takes over its address only if its start
-    /// time is later than the old process's. If the clock was set back, the node keeps renewing until that is true. The
-    /// step doubles each time, starting at 1 ms, so 35 renewals make up for a whole year.
+    /// time is later than the old process's. If the clock was set back, the node renews until its start time is later.
+    /// The step doubles each time, starting at 1 ms, so 35 renewals make up for a whole year.
     fn renew(&self) -> Option<Self> {
         let step = 1_u64 << self.renewals.min(40);
         Some(Self {

@@ -6,7 +6,7 @@
 //! | offset | length | field |
 //! |--:|--:|---|
 //! | 0 | 1 | wire version, [`VERSION`] |
-//! | 1 | 8 | cluster label, as a keyed 64-bit digest, little-endian |
+//! | 1 | 8 | 64-bit hash of the cluster label, little-endian |
 //! | 9 | 8 | run id of the sender, little-endian |
 //! | 17 | 1 | tag: the type of the body |
 //! | 18 | | body |
@@ -14,8 +14,8 @@
 //! If the frame is sealed, the tag is [`Tag::Sealed`], and the actual tag and body are encrypted: see [`SealedHeader`].
 //!
 //! New tags may be added, but existing tags never change. Frames with an unknown tag are skipped and counted. New
-//! fields are added at the end of a body, where older nodes skip them. Every number is checked against its bound when
-//! it is read. A short frame that claims a huge length does not cause a huge allocation.
+//! fields are added at the end of a body (except a [`DeltaFrame`]), where older nodes skip them. Every number is
+//! checked against its bound when it is read. A short frame that claims a huge length does not cause a huge allocation.
 
 mod codec;
 mod deltas;

@@ -55,7 +55,8 @@ pub struct HeldRun {
     pub run: RunId,
     /// The sender holds all updates up to this version.
     pub version: Version,
-    /// Seconds (rounded up) since the sender was last in sync with the publishing node; 0 if it is that node.
+    /// Seconds (rounded up) since the sender was last in sync with `run`. 0 for the sender's own run, and `u32::MAX` if
+    /// the sender was never in sync.
     pub age_secs: u32,
 }
 
@@ -78,8 +79,9 @@ pub struct Covered {
 /// Records refer to runs and scopes by their positions in these lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordBatch {
-    /// Time from when the sender received `Versions` until it read its buckets. The recipient dates the batch by adding
-    /// this to the time it sent `Versions`. That ignores network delay, so the result can be early, but never late.
+    /// Time from when the sender received `Versions` until it read its buckets. To date the batch, the recipient adds
+    /// this to the time at which it sent `Versions`. That ignores network delay, so the result can be early, but never
+    /// late.
     pub elapsed: Duration,
     records: Vec<KeyRecord>,
     estimate: usize,
@@ -141,12 +143,7 @@ struct CellWire {
 }
 
 impl SyncMessage {
-    /// Encodes the body.
-    ///
-    /// # Panics
-    ///
-    /// Never panics, because every body fits into a frame: lists that are too long are cut, and a batch is bounded
-    /// while it is built.
+    /// Encodes the body. It always fits into a frame: long lists are cut, and a batch is bounded while it is built.
     pub fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         let written = match self {
@@ -157,7 +154,7 @@ impl SyncMessage {
             Self::Done(covered) => encode((5_u8, &covered[..covered.len().min(MAX_RUNS)]), &mut body),
             Self::Join => encode(6_u8, &mut body),
         };
-        debug_assert!(written.is_ok(), "a sync message exceeds a frame: {written:?}");
+        debug_assert!(written.is_ok(), "cannot encode a sync message: {written:?}");
         if written.is_err() {
             body.clear();
         }

@@ -99,8 +99,8 @@ struct Window {
 }
 
 impl Window {
-    /// Converts a quota's rate to a window of whole seconds. For example, 1 per 1.5 s becomes 2 per 3 s. The rate may
-    /// be rounded slightly, to keep the window short.
+    /// Expresses a quota's rate in whole permits and whole seconds: 1 per 1.5 s becomes 2 per 3 s. Rounds the rate
+    /// slightly if the exact numbers would be very large.
     fn of(quota: &Quota) -> Self {
         let (count, period) = (u128::from(quota.count()), quota.period());
         let window = match period.subsec_nanos() {

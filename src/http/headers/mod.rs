@@ -174,7 +174,6 @@ impl Fields {
         Self { styles, all, burst: limit.limit, remaining: limit.remaining, until_more, until_full }
     }
 
-    /// Adds the fields to `headers`, in all chosen styles.
     pub(super) fn write(&self, headers: &mut HeaderMap) {
         if let Some(parameters) = self.styles.draft {
             draft::write(headers, parameters, &self.all);

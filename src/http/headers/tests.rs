@@ -9,7 +9,6 @@ fn write(headers: &mut HeaderMap, styles: Styles, limits: &[LimitState]) {
     Fields::new(styles, limits.iter().map(|(decision, policy)| (decision, || *policy))).write(headers);
 }
 
-/// Pairs a decision with the limiter's policy.
 fn state(limiter: &Limiter, decision: Decision) -> LimitState {
     (decision, limiter.policy())
 }

@@ -84,7 +84,6 @@ pub struct ClientAddr<P> {
 }
 
 impl<P> ClientAddr<P> {
-    /// The default of [`ClientAddr::ipv6_prefix`].
     const IPV6_PREFIX: u8 = 64;
 
     /// Takes the client's address from a header field that your proxies set. Use this if the service is behind a

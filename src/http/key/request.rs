@@ -42,7 +42,7 @@ pub fn bearer_token() -> impl KeyExtractor + Clone {
     })
 }
 
-/// Extracts the token from `Bearer <token>`. The scheme is case-insensitive (RFC 9110, section 11.4).
+/// Extracts the token from `Bearer <token>`. The scheme is case-insensitive (RFC 9110, section 11.1).
 fn token_of(credentials: &[u8]) -> Option<&[u8]> {
     const SCHEME: &[u8] = b"bearer ";
     let (scheme, token) = credentials.split_at_checked(SCHEME.len())?;
@@ -50,8 +50,8 @@ fn token_of(credentials: &[u8]) -> Option<&[u8]> {
     (scheme.eq_ignore_ascii_case(SCHEME) && !token.is_empty()).then_some(token)
 }
 
-/// Counts requests by path, without the query. Equivalent spellings of a path have the same key (RFC 3986, section
-/// 6.2.2.2). For example, `/%61` has the same key as `/a`.
+/// Counts requests by path, without the query. Percent-encoding is normalized (RFC 3986, section 6.2.2.2), so `/%61`
+/// has the same key as `/a`. The segments `.` and `..` are not resolved.
 ///
 /// Paths with different ids, such as `/users/1` and `/users/2`, have separate buckets. To count by route instead, use
 /// the router's pattern, as in the [example of this module](crate::http::key).

@@ -197,7 +197,7 @@ fn unknown_client_falls_back_to_the_proxy_address() {
 
 #[test]
 fn forwarded_header_is_parsed_as_in_rfc_7239() {
-    // Most of these header values are examples from section 4 of RFC 7239.
+    // Some of these header values are examples from section 4 of RFC 7239.
     for (line, expected) in [
         ("for=192.0.2.43", "192.0.2.43"),
         ("For=\"[2001:db8:cafe::17]:4711\"", "2001:db8:cafe::17"),

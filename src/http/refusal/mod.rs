@@ -94,8 +94,8 @@ impl<'a> Refusal<'a> {
     /// }
     /// ```
     ///
-    /// Requests whose content type begins with `application/grpc` get HTTP status 200 and a `grpc-status` header. For
-    /// an exhausted limit, the retry delay is in `grpc-retry-pushback-ms`, and in a `google.rpc.RetryInfo` in
+    /// gRPC calls, which are detected by their content type, get HTTP status 200 and a `grpc-status` header. For an
+    /// exhausted limit, the retry delay is in `grpc-retry-pushback-ms`, and in a `google.rpc.RetryInfo` in
     /// `grpc-status-details-bin`. If a retry cannot succeed, the pushback is -1, which means "do not retry".
     ///
     /// [draft]: https://datatracker.ietf.org/doc/html/draft-ietf-httpapi-ratelimit-headers-10#section-5.1
@@ -114,7 +114,7 @@ impl<'a> Refusal<'a> {
                 format!("Try again in {} s.", whole_seconds(*wait))
             }
             Self::Limited { .. } => "The limit never allows this request.".into(),
-            // Details of server errors belong in the log, not in the response.
+            // Do not reveal the details of a server error to the client.
             Self::NoKey { error } if error.status().is_server_error() => {
                 "The server cannot tell its clients apart.".into()
             }

@@ -35,7 +35,6 @@ impl State {
     }
 }
 
-/// A change of state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Change {
     pub(super) from: State,
@@ -56,7 +55,7 @@ pub(super) struct Breaker {
     phase: Phase,
     /// The only valid ticket; results with older tickets are stale. Replaced on every state change and every probe.
     current: Ticket,
-    /// Number of consecutive flaps. A flap is when the breaker reopens shortly after closing.
+    /// How many times in a row the breaker has flapped, that is, reopened shortly after closing.
     flaps: u32,
     /// When the breaker last changed from half-open to closed; `None` if it never did.
     closed_at: Option<Timestamp>,
@@ -183,7 +182,7 @@ impl Breaker {
                 let flapped = self.closed_at.is_some_and(|at| now.saturating_since(at) < self.cool_off());
                 self.flaps = if flapped { self.flaps.saturating_add(1) } else { 0 };
             }
-            // The primary is still down. `flaps` stays the same, so a long outage does not increase the cool-off.
+            // A failed probe does not count as a flap, so a long outage does not increase the cool-off.
             Phase::HalfOpen { .. } => {}
             Phase::Open { .. } => return None,
         }

@@ -114,8 +114,8 @@ where
     /// Mirrors an operation from the primary to the fallback, so that the fallback is up to date when it takes over.
     /// Refused requests are not mirrored. Returns the decision for the caller.
     ///
-    /// After an outage, the primary does not know what the fallback admitted. The stricter of the two decisions
-    /// therefore wins until the fallback's buckets have refilled. By then, the primary's counts are accurate again.
+    /// After an outage, the primary does not know what the fallback admitted. For two refill times, the stricter of the
+    /// two decisions therefore wins. By then, the primary's counts are accurate again.
     fn follow(&self, op: Op, key: &[u8], permits: u64, answer: Decision) -> Decision {
         self.stats.lock().by_primary += 1;
         let is_request = matches!(op, Op::Decide { .. } | Op::Peek);
@@ -225,7 +225,6 @@ impl Drop for CallGuard<'_> {
     }
 }
 
-/// Waits for an answer, but no longer than `timeout`.
 async fn within<E: std::error::Error + 'static>(
     timeout: Duration,
     deciding: impl Future<Output = Result<Decision, E>>,

@@ -4,8 +4,8 @@
 //! time, the fallback decides. With a gossiping [`Limiter`](crate::Limiter) as the fallback, the limit still applies to
 //! the whole cluster. With a local one, it applies to each process separately.
 //!
-//! After five consecutive failures, a circuit breaker stops all requests to the primary. Later, it probes the primary
-//! with one request at a time, until the primary works again.
+//! A circuit breaker stops all requests to the primary after five consecutive failures, or if more than a third of the
+//! calls keep failing. Later, it probes the primary with one request at a time, until the primary works again.
 //!
 //! ```
 //! use std::time::Duration;
@@ -16,7 +16,7 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! const QUOTA: Quota = Quota::per_second(100).burst(50);
 //! # let store = Limiter::local(QUOTA);
-//! // `store` would be a Redis server, and the fallback `Limiter::builder(QUOTA)..start().await?`.
+//! // In production, `store` would be a Redis limiter, and the fallback would be a gossiping `Limiter`.
 //! let limiter = Failover::builder(store, Limiter::local(QUOTA))
 //!     .timeout(Duration::from_millis(30))
 //!     .on_state_change(|from, to| eprintln!("{from:?} -> {to:?}"))
@@ -33,10 +33,10 @@
 //! - Callers wait for the primary no longer than the [timeout](Builder::timeout). The same timeout applies separately
 //!   to the fallback. Callers see an error only if the fallback fails too.
 //! - Switching limiters does not grant the quota twice. Permits granted by the primary are also charged to the
-//!   fallback. After an outage, a request must pass both limiters until the fallback's buckets have refilled. This is
-//!   because the primary missed the requests during the outage, and may have lost its data. Only replicas that saw the
-//!   primary fail do this double check.
-//! - No request is charged twice, even if the primary counted it but did not answer in time.
+//!   fallback. For two refill times after an outage, a request must pass both limiters. This is because the primary
+//!   missed the requests during the outage, and may have lost its data. Only replicas that saw the primary fail do this
+//!   double check.
+//! - Failover charges no request twice to one limiter, even if the primary counted it but did not answer in time.
 //! - A call that is dropped before it completes consumes at most its own cost, and does not delay other calls.
 //!
 //! The quota is only guaranteed if the fallback answers immediately, as a [`Limiter`](crate::Limiter) does. Other

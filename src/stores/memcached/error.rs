@@ -27,8 +27,8 @@ pub enum MemcachedError {
         /// The value of [`Builder::timeout`](super::Builder::timeout).
         timeout: Duration,
     },
-    /// The connection was lost before the answer arrived, or the client closed it because the answer was malformed. The
-    /// request may have been counted.
+    /// The connection was lost before the answer arrived, or the client closed it because an answer was malformed or
+    /// overdue. The request may have been counted.
     #[error("lost the connection to memcached server {server}")]
     Disconnected {
         /// The server, as it was given to the builder.
@@ -55,7 +55,7 @@ pub enum MemcachedError {
     Refused {
         /// The server, as it was given to the builder.
         server: Arc<str>,
-        /// The server's error message, or what is wrong with its answer: one line of printable ASCII.
+        /// The server's error message, or a description of its unexpected answer. Always one line of printable ASCII.
         message: String,
     },
     /// The call was made outside of a tokio runtime, or its runtime is shutting down. During a shutdown, the request

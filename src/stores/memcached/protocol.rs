@@ -48,7 +48,6 @@ pub(super) fn max_window(wall_seconds: u64) -> u64 {
     LAST_SECOND.saturating_sub(wall_seconds).max(MAX_SPAN)
 }
 
-/// The answer to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum CommandReply {
     /// A counter's value and its remaining time to live. `seconds` is `None` if the counter never expires.
@@ -99,7 +98,7 @@ pub(super) async fn read_reply(reader: &mut (impl AsyncBufRead + Unpin), opaque:
         }
         "HD" => CommandReply::Done,
         "NF" | "EN" => CommandReply::Missing,
-        // The server did not store the counter, because another client created it at the same time.
+        // "Not stored": the counter was missing, and the server could not create it.
         "NS" => CommandReply::Refused(kind.to_owned()),
         // Error replies do not echo the command's sequence number, so skip that check.
         "ERROR" | "CLIENT_ERROR" | "SERVER_ERROR" => return Ok(CommandReply::Refused(line)),

@@ -39,7 +39,6 @@ const MAX_CHARGE: u64 = u32::MAX as u64;
 pub struct FixedWindow {
     pub(super) name: &'static str,
     pub(super) quota: Quota,
-    /// The prefix of all keys on the servers.
     pub(super) prefix: Arc<str>,
     /// One link for each server. Never empty.
     pub(super) links: Arc<[Link]>,
@@ -94,7 +93,7 @@ impl FixedWindow {
             _ => protocol::subtract(key, 0),
         };
         let (used, seconds) = match link.ask(command).await? {
-            // If the window has already ended, its time to live is negative and wraps around to nearly 2^32.
+            // If a new counter's expiry is in the past, the server reports its negative time to live as nearly 2^32.
             CommandReply::Counter { seconds: Some(seconds), .. } if seconds > u64::from(u32::MAX / 2) => {
                 return Err(link.refused("the new window has already ended; client and server clocks differ"));
             }

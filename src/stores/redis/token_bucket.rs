@@ -28,7 +28,7 @@ pub(super) const TICKS_PER_MICRO: u64 = Gcra::new(&Quota::per_second(Quota::MAX_
 /// The script returns relative times, so the current time is always zero.
 const NOW: Timestamp = Timestamp::ZERO;
 
-/// Splits ticks into whole microseconds and remaining ticks, as the script expects them.
+/// Converts a duration in ticks to the script's format: `(whole microseconds, leftover ticks)`.
 pub(super) const fn split(ticks: u64) -> (u64, u64) {
     (ticks / TICKS_PER_MICRO, ticks % TICKS_PER_MICRO)
 }

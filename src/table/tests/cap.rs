@@ -1,4 +1,4 @@
-//! Tests of the maximum number of keys.
+//! Tests of a table that gets more keys than `max_keys` allows.
 
 use super::*;
 
@@ -77,7 +77,7 @@ fn full_buckets_are_evicted_before_those_in_use() {
     assert_eq!(table.peek(&spec.rule(), in_use, 1, later).remaining, 5);
 }
 
-/// Returns a table filled to capacity with exhausted buckets, which take hours to regain a permit.
+/// Returns a table filled to capacity with empty buckets, which take hours to regain a permit.
 fn full_of_spent_buckets(cap: usize, login: Quota) -> (Table, Arc<ScopeSpec>) {
     let (table, spec) = table_of(cap, true, login);
     let flood = table.scopes().get_or_add("flood", Quota::per_day(10));
@@ -189,7 +189,7 @@ fn table_is_reusable_after_a_flood() {
 }
 
 #[test]
-fn table_without_gossip_evicts_buckets_with_unpublished_permits() {
+fn detached_table_evicts_buckets_with_unpublished_permits() {
     let cap = 1 << 12;
     let (table, spec) = table_of(cap, true, Quota::per_second(10));
     let now = Timestamp::from_millis(1_000);

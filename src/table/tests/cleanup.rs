@@ -112,7 +112,7 @@ fn turns(publish: bool, seed: u64) {
             drained.extend(decider.join().expect("a decider panicked"));
         }
     });
-    assert!(wrong.is_empty(), "seed {seed}: (turn, key, admitted permits) are {wrong:?}, expected {BURST} permits");
+    assert!(wrong.is_empty(), "seed {seed}: (round, key, admitted permits) are {wrong:?}, expected {BURST} permits");
 
     let swept = table.stats().idle;
     assert!(swept >= EPOCHS, "only {swept} buckets were dropped in {} sweeps", sweeps.into_inner());

@@ -11,7 +11,7 @@ fn sweep_drops_only_buckets_that_were_full_for_a_while() {
     let start = Timestamp::from_millis(100_000);
     assert!(table.decide(&rule, digest(&spec, 1), 1, start).allowed);
     assert!(table.decide(&rule, digest(&spec, 2), 10, start).allowed);
-    // Key 1 is full again after 1 s, key 2 after 10 s.
+    // The bucket of key 1 refills in 1 s, and the bucket of key 2 in 10 s.
     let idle = Duration::from_secs(5);
     for (second, keys) in [(0, 2), (5, 2), (6, 1), (14, 1), (15, 0)] {
         sweep_all(&table, idle, start.saturating_add(Duration::from_secs(second)));

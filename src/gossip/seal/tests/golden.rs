@@ -12,8 +12,8 @@ fn counted() -> Secrets {
     Secrets::new([std::array::from_fn(|at| at as u8)]).expect("one secret")
 }
 
-/// Start of a sealed frame from `RUN`: wire version 1, cluster "", the run id, tag 5, and the id of the secret. The
-/// secret consists of the bytes 00, 01, … 1f.
+/// The first 22 bytes of a sealed frame, in hexadecimal: wire version 1, the hash of the empty cluster label, `RUN`,
+/// tag 5, and the id of the secret. The secret consists of the bytes 00, 01, … 1f.
 const FROM_RUN: &str = "012ff3cddb1c7bfcbc88776655443322110534b32d68";
 const FROM_OTHER: &str = "012ff3cddb1c7bfcbc00ffeeddccbbaa990534b32d68";
 

@@ -115,7 +115,7 @@ fn invalid_bodies_are_rejected() {
     assert_eq!(DeltaFrame::decode(&last), Err(FrameError::Malformed));
     last[3] = 0xfe;
     assert_eq!(DeltaFrame::decode(&last).map(|frame| frame.to), Ok(Version::from_raw(u64::MAX)));
-    // A frame without deltas is valid: it reports the number of the latest update that the sender has published.
+    // A frame without deltas is valid, although `DeltaWriter` never produces one.
     assert_eq!(DeltaFrame::decode(&[0, 0, 7]).map(|frame| (frame.from, frame.to, frame.deltas.len())), {
         let seven = Version::from_raw(7);
         Ok((seven, seven, 0))

@@ -11,7 +11,7 @@ use super::*;
 const RUN: RunId = RunId::from_raw(0x1122_3344_5566_7788);
 const OTHER: RunId = RunId::from_raw(0x99aa_bbcc_ddee_ff00);
 
-/// Start of a frame from `RUN`: wire version 1, cluster "", and the run id.
+/// The first 17 bytes of a frame, in hexadecimal: wire version 1, the hash of the empty cluster label, and `RUN`.
 const HEADER: &str = "012ff3cddb1c7bfcbc8877665544332211";
 
 fn frame(tag: Tag, body: &[u8]) -> String {

@@ -28,7 +28,7 @@ fn read_all(bytes: &[u8]) {
     }
 }
 
-/// Generates frames of each kind.
+/// Generates frames with deltas, requests, anti-entropy messages or SWIM messages.
 fn frames() -> impl Strategy<Value = Vec<u8>> {
     let deltas = some_deltas(40).prop_map(|deltas| {
         let mut writer = DeltaWriter::default();
@@ -140,7 +140,7 @@ fn unknown_messages_are_not_reported_as_malformed() {
 }
 
 #[test]
-fn huge_lengths_allocate_nothing() {
+fn huge_lengths_are_rejected_quickly() {
     let huge: [&[u8]; 4] = [
         &[0xfd, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff],
         &[0xfd, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f],

@@ -136,7 +136,7 @@ fn lists_of_runs_are_cut_to_fit_into_a_frame() {
     assert!(matches!(&back, Ok(SyncMessage::Done(runs)) if runs.len() == MAX_RUNS));
 }
 
-/// The maximum number of members fits into a frame, even if every field has its maximum length.
+/// The maximum number of members fits into a frame, even with IPv6 addresses and the longest names.
 #[test]
 fn lists_of_members_are_cut_to_fit_into_a_frame() {
     let member = |number: u32| {

@@ -6,7 +6,7 @@ use super::*;
 
 const NOW: u64 = 1_800_000_000;
 
-/// Reads the answer to a command that was sent with the opaque token `O6`. Also returns the bytes after the answer.
+/// Parses `bytes` as the answer to command number 6. Returns the result and the unread bytes.
 fn read(mut bytes: &[u8]) -> (Result<CommandReply, io::ErrorKind>, &[u8]) {
     let reply = std::pin::pin!(read_reply(&mut bytes, 6)).poll(&mut Context::from_waker(Waker::noop()));
     let Poll::Ready(reply) = reply else { panic!("a slice is always ready") };
@@ -84,7 +84,7 @@ fn malformed_answers_are_rejected() {
         "VA 1 O6\r\n1\r\n",
         "VA 1 tx O6\r\n1\r\n",
         "VA 1 t-2 O6\r\n1\r\n",
-        // These answers fail to echo the command's opaque token, `O6`.
+        // These answers do not echo the command's number (`O6`).
         "VA 1 t1 O5\r\n1\r\n",
         "VA 1 t1\r\n1\r\n",
         "HD O7\r\n",
