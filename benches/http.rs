@@ -149,7 +149,7 @@ fn on_a_route(options: &Options, calls: usize, outcome: &str, expected: StatusCo
         contestants.push(Box::new(move || {
             let mut ask = |request| assert_eq!(answer(&mut router, request), expected);
             let request = |number| from(number, axum::body::Body::empty());
-            // Warm up the CPU cache, since the other limiters have run in the meantime.
+            // Warm up the CPU cache, because the other routers have run since this router's last turn.
             (0..CLIENTS).map(request).for_each(&mut ask);
             nanos(calls, request, ask)
         }));

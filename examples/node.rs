@@ -1,9 +1,9 @@
 //! Runs one replica as a separate process, controlled by commands on standard input. For a description, run
 //! `cargo run --example node -- --help`.
 //!
-//! The first line of output is `listening on ADDR`. Commands run one at a time. Each prints lines of `key=value` pairs,
-//! or a single `error:` line. On `quit` or end of input, the node leaves the cluster gracefully. A signal kills the
-//! process without notifying the peers, like a crash.
+//! The first line of output is `listening on ADDR`. Commands run one at a time. Most print lines of `key=value` pairs;
+//! an invalid command prints one `error:` line. On `quit` or end of input, the node leaves the cluster gracefully. A
+//! signal kills the process without notifying the peers, like a crash.
 
 #![allow(clippy::disallowed_methods, reason = "this program measures real time")]
 
@@ -246,11 +246,7 @@ enum Command {
 }
 
 impl Command {
-    /// Parses a line.
-    ///
-    /// # Errors
-    ///
-    /// Returns a one-line usage message if the command is invalid.
+    /// Parses a line of input. Returns a one-line usage message as the error if the command is invalid.
     fn parse(line: &str) -> Result<Self, String> {
         let words: Vec<_> = line.split_whitespace().collect();
         let key = |key: &str| key.to_owned();
@@ -393,7 +389,7 @@ async fn load(
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let start = Instant::now();
-    // Read the wall clock only once, because the system may adjust this clock during the test.
+    // Read the wall clock only once, because the system may adjust it while the command runs.
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let unix_us = || (started + start.elapsed()).as_micros();
     let length = step.unwrap_or(Duration::from_secs(1));

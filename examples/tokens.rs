@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Each request first reserves 500 tokens. At the end of the stream, or when the client disconnects, the user is
-//! charged only for the tokens that were sent.
+//! charged only for the tokens that were sent. If none was sent, the user pays all 500.
 
 use std::{convert::Infallible, error::Error, net::SocketAddr, time::Duration};
 

@@ -1,8 +1,8 @@
 //! Measures how closely a cluster matches a single central bucket. Compares this library with two simpler approaches.
 //!
 //! `cargo bench --bench accuracy` simulates each scenario of `sim::catalog` in virtual time, prints the results, and
-//! draws `benches/accuracy.svg`. `PEERLIMIT_SEEDS=100` sets the number of seeds for each scenario. With
-//! `-- --quick`, the benchmark simulates only a few scenarios, and draws nothing.
+//! draws `benches/accuracy.svg`. `PEERLIMIT_SEEDS=100` sets the number of seeds for each scenario. With `-- --quick`,
+//! the benchmark simulates only three scenarios with one seed, and draws nothing.
 #![allow(clippy::expect_used, clippy::panic, reason = "a panic fails the benchmark")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 

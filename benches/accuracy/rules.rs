@@ -49,8 +49,8 @@ impl Rule for Alone {
 /// Nodes exchange their admissions with random peers.
 ///
 /// For each key, every node stores one counter (cell) of admitted permits per cluster member. Every 200 ms, a node
-/// sends all its cells to a random peer, which replies with its own. Without the reply, the cluster would overshoot the
-/// quota twice as far, and would refuse a tenth of the requests even below the quota.
+/// sends all its cells to a random peer, which replies with its own. Without the reply, the overshoot would double, and
+/// the cluster would refuse a tenth of the requests even below the quota.
 ///
 /// When a received counter has grown, the node charges the increase to its own bucket. All nodes start together, so
 /// there are no old admissions that a late joiner could be charged for.

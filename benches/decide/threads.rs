@@ -21,7 +21,7 @@ const STEP: usize = 256;
 /// How many steps the other threads must each complete while one thread is being timed. Outside this range, the threads
 /// did not really run in parallel, and the timing is discarded. The range is wide because locks can be unfair.
 const TOGETHER: RangeInclusive<usize> = STRETCH / STEP / 8..=STRETCH / STEP * 8;
-/// A thread that needs `n` valid measurements gives up after `n * ATTEMPTS_PER_SAMPLE` attempts.
+/// A thread that needs `n` valid timings gives up after `n * ATTEMPTS_PER_SAMPLE` attempts.
 const ATTEMPTS_PER_SAMPLE: usize = 10;
 
 /// The result of one sample.
@@ -74,7 +74,7 @@ pub fn sample(
 /// these numbers.
 struct Race {
     start: Barrier,
-    /// The progress of each thread, in batches of [`STEP`] decisions.
+    /// The progress of each thread, in steps of [`STEP`] decisions.
     steps: Vec<CachePadded<AtomicUsize>>,
     /// The number of threads still measuring. Finished threads keep working until it is 0, to keep the load constant.
     unfinished: AtomicUsize,

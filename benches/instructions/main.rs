@@ -1,8 +1,8 @@
 //! Makes a given number of decisions. `.ci/instructions` runs this program to count the CPU instructions of a decision.
 //!
-//! The arguments are `instructions <case> <decisions>`. Without arguments, the program runs each case once. The limiter
-//! uses a manual clock, so the instructions for reading the system's clock are not counted. The counts are nearly the
-//! same in every run, because only the seeds of a few hash maps are random.
+//! Usage: `instructions <case> <decisions>`. Without arguments, the program runs each case once. The limiter uses a
+//! manual clock, so the instructions for reading the system's clock are not counted. The counts are nearly the same in
+//! every run, because only the seeds of a few hash maps are random.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 
 use std::hint::black_box;

@@ -19,8 +19,8 @@ use crate::support::{
     rivals::{BareTable, Governor, Rival, governor},
 };
 
-/// Refills one permit per millisecond. After a single request, a bucket is soon full and can be evicted. After
-/// consuming [`DEEP`] permits, it stays in the table for 15 minutes.
+/// Refills one permit per millisecond. After a single request, a bucket is soon full and can be evicted. After a
+/// request for [`DEEP`] permits, a bucket stays in the table for 15 minutes.
 const QUOTA: Quota = Quota::per_second(1_000).burst(1_000_000);
 const DEEP: u64 = 900_000;
 /// Long enough for a bucket to refill after a single request.
@@ -30,7 +30,7 @@ const FULL_AGAIN: Duration = Duration::from_millis(2);
 const DATAGRAM: usize = 45;
 /// The number of records in a frame of a stream. The gossip task handles a whole frame without interruption.
 const STREAM_FRAME: usize = 600;
-/// The number of keys processed in each step of a sweep or flush.
+/// The size of one step: the number of slots that a sweep scans, or of keys that a flush collects.
 const STEP: usize = 1024;
 
 /// The amount of background work of each kind.
@@ -43,7 +43,7 @@ pub struct Sizes {
     pub dirty: usize,
     /// The number of keys in a state transfer from a peer. All of them are new to the table.
     pub records: usize,
-    /// The number of deltas that are merged at a time.
+    /// The number of deltas that are merged in each repetition of the work.
     pub deltas: usize,
     /// How long the background thread spins in the control run, which does no real work.
     pub nothing: Duration,

@@ -29,8 +29,8 @@ use support::options::Options;
 const NODES: usize = 10;
 /// How often each node uses every key. Matches the default flush interval.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// A quota so large that no key gets close to its limit, which would trigger immediate updates to peers. This way the
-/// benchmark measures only periodic flushes, merges and membership.
+/// A quota so large that no key gets close to its limit. Such a key would trigger immediate updates to peers, but the
+/// benchmark should measure only periodic flushes, merges and membership.
 const QUOTA: Quota = Quota::per_second(1_000_000);
 /// The unit of the times in `/proc/self/stat`. It is the same on all Linux platforms.
 const TICK: Duration = Duration::from_millis(10);

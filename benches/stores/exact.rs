@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// The command-line flag that makes this program run as the child process, which owns the keys.
+/// The command-line flag that makes this program run as the child process, which owns the measured keys.
 pub const OWNER: &str = "--owner";
 const NAME: &str = "exact";
 /// Long enough not to expire even if the machine stalls.
@@ -56,11 +56,11 @@ pub fn own(runtime: &Runtime) {
     });
 }
 
-/// A node in this process, and a second process whose node owns the keys.
+/// A node in this process, and its peer in a child process.
 struct Pair {
     exact: Exact,
     echo: Arc<UdpSocket>,
-    /// The keys that belong to the other process.
+    /// The keys that the other process owns.
     keys: Arc<[String]>,
     owner: Child,
 }

@@ -1,5 +1,5 @@
-//! Measures limiters that use a Redis or memcached server: their throughput, latency and memory allocations. For
-//! comparison, also measures an exact scope, where a peer makes the decisions and no server is needed.
+//! Measures the latency of limiters that use a Redis or memcached server. For Redis, also measures throughput and
+//! memory allocations. An exact scope, in which a peer decides instead of a server, is measured for comparison.
 //!
 //! Run this benchmark with `cargo bench --all-features --bench stores`. The module `support` describes the options. The
 //! benchmark starts the servers on loopback, which adds less latency than any real network. The results therefore

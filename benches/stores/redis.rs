@@ -52,7 +52,7 @@ pub struct Bare {
 
 impl Bare {
     async fn connect(url: &str, script: &str) -> Self {
-        // Use the same settings as for the connections of the limiters.
+        // Use the same `TCP_NODELAY` setting and pipeline buffer size as the connections of the limiters.
         let info = url.into_connection_info().unwrap().set_tcp_settings(TcpSettings::default().set_nodelay(true));
         let config = AsyncConnectionConfig::new()
             .set_pipeline_buffer_size(512)

@@ -11,7 +11,7 @@ pub struct Histogram {
 
 impl Histogram {
     const BITS: u32 = 6;
-    /// The number of bins, enough for durations up to 2^40 ns (18 minutes).
+    /// The number of bins, enough for durations below 2^39 ns (9 minutes). Longer ones go into the last bin.
     const PLACES: usize = (40 - Self::BITS as usize) << Self::BITS;
 
     pub fn new() -> Self {

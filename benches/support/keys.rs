@@ -41,7 +41,7 @@ impl Spread {
 /// An endless sequence of keys for requests.
 ///
 /// The keys are stored as copies, in request order. Looking them up by index would add cache misses that a real service
-/// does not have, since its keys arrive with the requests.
+/// does not have, because its keys arrive with the requests.
 pub struct Accesses {
     keys: Vec<String>,
 }

@@ -39,7 +39,7 @@ impl Options {
         self.filter.iter().all(|word| name.contains(word.as_str()))
     }
 
-    /// Like [`Self::selects`], for measurements with a slow setup. Quick runs skip these unless selected by name.
+    /// Like [`Self::selects`], for measurements with a slow setup. Quick runs skip them unless a filter is given.
     pub fn selects_slow(&self, name: &str) -> bool {
         self.selects(name) && !(self.quick && self.filter.is_empty())
     }

@@ -18,7 +18,7 @@ use peerlimit::{
     table::{Rule, ScopeSpec, Table, TableOptions},
 };
 
-/// The table capacity. Matches [`Limiter::local`], to keep the comparison fair.
+/// The table capacity. It is close to that of [`Limiter::local`] (about 1.2 million keys), to keep the comparison fair.
 pub const MAX_KEYS: usize = 1 << 20;
 
 /// A rate limiter to benchmark.

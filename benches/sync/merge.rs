@@ -67,7 +67,7 @@ pub fn run(options: &Options) {
 /// The settings of each scope. Like the gossip engine, the benchmark looks them up for every delta.
 type Rules = HashMap<ScopeId, Rule>;
 
-/// Merges a frame of deltas in the same way as the gossip engine.
+/// Merges a frame of deltas like the gossip engine, but without its membership check, statistics and refunds.
 fn merge(log: &mut ReplicaLog, table: &BareTable, rules: &Rules, run: RunId, frame: &DeltaFrame, now: Timestamp) {
     if log.holds(run, frame.from, frame.to) {
         return;

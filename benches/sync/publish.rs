@@ -52,7 +52,7 @@ pub fn run(options: &Options) {
     );
 }
 
-/// Flushes the table in the same way as the gossip engine, but does not send the datagrams.
+/// Performs the main steps of the gossip engine's flush, but does not send the datagrams.
 fn flush(bare: &BareTable, log: &mut ReplicaLog, unpublished: &mut Vec<Unpublished>) {
     let cluster = ClusterId::new("");
     let mut next = Some(0);

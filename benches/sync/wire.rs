@@ -53,7 +53,7 @@ pub fn run(options: &Options) {
     );
 }
 
-/// Returns deltas for busy keys. Each delta adds one to nine permits to a count of several thousand permits.
+/// Returns deltas for busy keys. Each delta adds one to nine permits to a count between 1,000 and 51,000.
 fn deltas() -> Vec<Delta> {
     let mut peer = Peer::new(0);
     let admitted = |(index, digest): (usize, Digest)| {

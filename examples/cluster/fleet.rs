@@ -147,7 +147,6 @@ impl Fleet {
         self.slots.iter().filter(|slot| slot.is_running()).all(|slot| slot.is_ready() && slot.sees() == Some(running))
     }
 
-    /// Closes all nodes.
     pub(crate) async fn close(&self) {
         for running in self.slots.iter().filter_map(|slot| slot.running.as_ref()) {
             running.limiter.close().await;

@@ -135,7 +135,7 @@ struct Show<W> {
     last: Duration,
     /// Number of requests that are due, but not sent yet.
     due: f64,
-    /// The number of seconds that have passed, which is also the number of lines printed.
+    /// The number of seconds for which a row has been printed.
     seconds: u64,
     phases: Vec<Phase>,
 }

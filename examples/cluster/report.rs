@@ -14,7 +14,7 @@ use crate::{
 
 /// The bar width that represents 100 % of the quota, in characters.
 const BAR_QUOTA: f64 = 10.0;
-/// Maximum width of the bar.
+/// Maximum width of the bar, in characters.
 const BAR_MAX: usize = 20;
 
 /// The results of one phase.

@@ -42,8 +42,8 @@ impl Metrics {
 pub(crate) fn router(limiter: Limiter, shutting_down: Arc<AtomicBool>, metrics: Metrics) -> Router {
     let health = limiter.clone();
     let ready = move || async move {
-        // Readiness must not depend on reaching peers, or a network fault between pods would take them all out of
-        // service. An isolated pod still limits locally.
+        // Readiness must not depend on reaching peers, because a network fault between pods would then take them all
+        // out of service. An isolated pod still limits locally.
         match (shutting_down.load(Ordering::Relaxed), limiter.is_ready()) {
             (true, _) => (StatusCode::SERVICE_UNAVAILABLE, "shutting down\n"),
             (false, false) => (StatusCode::SERVICE_UNAVAILABLE, "waiting for the state of the cluster\n"),

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use peerlimit::{Limiter, Secrets};
 use tokio::{fs, time::sleep};
 
-/// How often to poll the file. Faster polling would not help: the kubelet takes a minute or more to update it.
+/// How often to poll the file. Faster polling would not help: the kubelet can take a minute to update it.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Loads the secrets from the file, and reloads them after each change of the file. Never returns. If the file is

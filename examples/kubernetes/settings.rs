@@ -34,7 +34,6 @@ pub(crate) struct Settings {
     pub(crate) memory: usize,
 }
 
-/// An error in the settings.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SettingError {
     #[error("{0} is not set")]

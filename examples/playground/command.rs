@@ -15,7 +15,7 @@ pub(crate) const MAX_DELAY: u8 = 25;
 pub(crate) enum Command {
     /// Sets the load of one node, or of every node if `node` is `None`, in requests per second.
     Load { node: Option<usize>, rate: u32 },
-    /// Sets the share of datagrams that are lost.
+    /// Sets the percentage of datagrams that are lost.
     Loss { percent: u8 },
     /// Partitions the network into two halves, or heals it.
     Cut { on: bool },
@@ -54,6 +54,7 @@ pub(crate) enum Refused {
     Percent(u8),
     #[error("delay must be at most {MAX_DELAY} ms, got {0}")]
     Delay(u8),
+    /// The requested node number, and the number of nodes.
     #[error("node must be between 1 and {1}, got {0}")]
     Node(usize, usize),
     #[error("node {0} is down")]

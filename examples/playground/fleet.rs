@@ -100,7 +100,7 @@ impl Fleet {
             .suspicion_timeout(SUSPICION_TIMEOUT)
             .start()
             .await?;
-        // Register the node with the relays. Any datagrams that it sent earlier were dropped, which is harmless.
+        // Register the node with the relays. Until now they have dropped its datagrams, which is harmless.
         self.network.set_host(index, shared.local_addr());
         let exact = shared.default_scope().exact().timeout(OWNER_TIMEOUT)?;
         let limiters = Limiters { shared, exact, separate: Limiter::local(self.quota) };

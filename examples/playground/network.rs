@@ -1,8 +1,8 @@
 //! The simulated network: a relay in front of each node, which can delay and drop datagrams, and simulate a partition.
 //!
 //! Each node advertises its relay's address, so all its incoming traffic passes through the relay. To simulate a
-//! partition, the relay must identify the sender. A datagram is identified by its source address. A stream comes from
-//! an ephemeral port, so it is identified by the run id in its first frame. The relays learn each node's run id from
+//! partition, the relay must identify the sender. For a datagram, it uses the source address. A stream comes from an
+//! ephemeral port, so the relay uses the run id in the stream's first frame. The relays learn each node's run id from
 //! that node's datagrams.
 
 use std::{
@@ -180,7 +180,6 @@ impl Network {
             while let Some((arrival, target, bytes)) = delayed.front()
                 && *arrival <= Instant::now()
             {
-                // A datagram that cannot be sent is counted as lost.
                 match socket.send_to(bytes, *target).await {
                     Ok(_) => self.0.delivered.fetch_add(1, Relaxed),
                     Err(_) => self.0.lost.fetch_add(1, Relaxed),

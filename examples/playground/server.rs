@@ -25,7 +25,7 @@ use tokio_stream::{Stream, StreamExt, wrappers::WatchStream};
 
 use crate::{command::Command, show::Remote};
 
-/// Maximum length of a command's body.
+/// Maximum length of a command's body, in bytes.
 const MAX_BODY: usize = 1024;
 /// The content security policy: the page may load only files of this server.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \

@@ -44,7 +44,7 @@ fn exempt_key_is_always_admitted_and_consumes_no_permits() {
     }
     scope.charge("probe", 5);
     assert_eq!(scope.check_many(&["probe", "user"]).iter().filter(|decision| decision.exempt).count(), 1);
-    assert!(limiter.check("probe").allowed && !limiter.check("probe").exempt, "the key is exempt in one scope only");
+    assert!(limiter.check("probe").allowed && !limiter.check("probe").exempt, "the key is exempt in another scope");
     scope.release("probe");
     assert_eq!(scope.check("probe").remaining, 9);
 }

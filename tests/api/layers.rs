@@ -1,7 +1,7 @@
 //! Checks that the source code of the library respects its layers.
 //!
-//! The layers are `names, setting, bucket < crdt < table < gossip < node, discovery < limiter`. Each layer may use only
-//! layers to its left. Of these layers, only `node` and `discovery` use clocks, sockets and tasks, and only `node` gets
+//! The layers are `names, setting, bucket < crdt < table < gossip < node, discovery < limiter`. No layer may use a
+//! layer to its right. Of these layers, only `node` and `discovery` use clocks, sockets and tasks, and only `node` gets
 //! random numbers from the operating system. The other layers get times and random seeds as arguments.
 //!
 //! Some modules are outside this order. `rate_limiter` defines the limiter trait, and uses only `bucket` and

@@ -219,7 +219,7 @@ async fn quota_change_on_a_busy_cluster_does_not_refill_buckets() {
     agree(&scopes, "user", 140).await;
     assert!(scopes[1].check_n("user", 10).allowed);
     agree(&scopes, "user", 130).await;
-    // 70 permits are spent, but the new burst is only 50. The key now has a debt of 20 permits.
+    // 70 permits have been consumed, but the new burst is only 50. The key now has a debt of 20 permits.
     set(slow(50));
     agree(&scopes, "user", 0).await;
     for scope in &scopes {

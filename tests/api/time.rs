@@ -53,7 +53,7 @@ fn only_one_burst_is_admitted_after_any_idle_time() {
             clock.advance(Duration::from_millis(1));
         }
         assert!((10..=11).contains(&passed), "{passed} requests admitted within a second, after {spell} idle seconds");
-        // The loop drained the bucket, and at most one permit has been refilled since.
+        // The loop kept the bucket empty, so at most one permit is left.
         assert!(limiter.peek("user").remaining <= 1);
     }
 }

@@ -74,7 +74,6 @@ async fn small_requests_do_not_overtake_a_large_one() {
         async move { limiter.until_ready_n("key", 5, Wait::FOREVER).await }
     });
     settle().await;
-    // These requests have a cost of 1, and arrive after the request with a cost of 5.
     let mut small = JoinSet::new();
     for _ in 0..5 {
         clock.advance(SECOND);

@@ -1,4 +1,4 @@
-//! Floods of datagrams and keys must not exhaust memory or block decisions.
+//! Floods of datagrams and keys must not exhaust memory. The effect on the decision rate is printed, but not checked.
 //!
 //! The tests with the largest floods are ignored by default. To run them:
 //! `cargo test --release --test isolated floods -- --ignored --nocapture --test-threads 1`.

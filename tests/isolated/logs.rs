@@ -41,7 +41,7 @@ fn syncs_are_logged_per_node_and_decisions_are_not_logged() {
         for _ in 0..100 {
             let _ = (one.check("secret-key"), two.peek("secret-key"));
         }
-        assert_eq!(lines_of(log), before, "decisions are not logged");
+        assert_eq!(lines_of(log), before, "a decision was logged");
         assert!(!log.text().contains("secret-key"));
     });
 }

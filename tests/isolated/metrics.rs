@@ -123,7 +123,7 @@ async fn waiting_request_is_counted_once() {
 }
 
 #[test]
-fn one_in_a_thousand_decisions_is_timed() {
+fn one_in_1024_decisions_is_timed() {
     let limiter = Limiter::local(Quota::per_hour(1));
     let allowed = (0..10_240).filter(|key| limiter.allow(format!("key-{key}"))).count();
     assert_eq!(allowed, 10_240);

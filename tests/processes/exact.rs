@@ -23,11 +23,11 @@ fn three_processes_admit_as_much_as_one_bucket() {
     let (admitted, central, most) =
         (load.admitted() as f64, load.central(BURST, RATE, BURST), BURST + RATE * load.seconds());
     println!("admitted {admitted} of {}, a central bucket: {central}, maximum: {most:.1}", load.offered());
-    assert!((0.95 * central..=most).contains(&admitted), "admitted {admitted}, expected {central} to {most}");
+    assert!((0.95 * central..=most).contains(&admitted), "admitted {admitted}, central {central}, max {most}");
 }
 
 #[test]
-fn requests_for_a_spent_key_cause_no_datagrams() {
+fn requests_for_an_empty_bucket_cause_almost_no_datagrams() {
     let mut nodes = cluster(3, &["--rate", "10/d", "--exact", "15s"]);
     let spent = nodes[0].ask("check spent 10");
     assert!(spent.starts_with("check spent allowed=true remaining=0 "), "{spent:?}");
@@ -76,7 +76,7 @@ fn other_nodes_take_over_when_the_owner_is_killed() {
         nodes[0].number("peek hot", "remaining") == 0
     });
     println!("{admitted} of {BURST} permits admitted in total");
-    // The crash makes the total inexact. Lost replies waste permits, and admissions that the owner had not published
-    // yet are granted again. With two peers, the owner leaves at most a quarter of the remaining permits unpublished.
+    // The crash makes the total inexact. Lost replies waste permits, and the other nodes spend the owner's unpublished
+    // permits again. With two peers, the owner leaves at most a quarter of the remaining permits unpublished.
     assert!((BURST * 9 / 10..=BURST * 5 / 4).contains(&admitted), "admitted {admitted} of {BURST} permits");
 }

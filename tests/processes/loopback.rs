@@ -38,8 +38,8 @@ fn shares_a_hot_key(count: u32) {
     let mut load = Load::default();
     nodes.iter().for_each(|node| load.add(node.offered()));
     load.assert_like_one_bucket(&format!("{count} processes"), RATE, BURST, 0.01);
-    // The nodes should report almost no excess admissions. A brief overshoot does not count, because they make up for
-    // it by refusing later requests.
+    // The nodes should report almost no excess admissions. A brief overshoot does not count, because the nodes make up
+    // for it by refusing later requests.
     let counted: Vec<_> = nodes.iter_mut().map(Node::excess).collect();
     let most = 0.01 * load.admitted() as f64 + load.unnoticed();
     assert!(counted.iter().all(|count| *count as f64 <= most), "the nodes count an excess of {counted:?}");

@@ -1,6 +1,6 @@
 //! Tests of clusters of real processes. Under load, a cluster must admit nearly as many requests as one central bucket.
 //!
-//! The tests start the examples of this crate. Build these first: `cargo build --all-features --examples`.
+//! The tests start the examples of this crate. Build the examples first: `cargo build --all-features --examples`.
 
 #![allow(
     clippy::unwrap_used,

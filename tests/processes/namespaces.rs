@@ -13,7 +13,7 @@
 //! | environment variable | meaning | default |
 //! |---|---|---|
 //! | `PEERLIMIT_CUT_SECONDS` | how long a cut lasts after all nodes have noticed it | 8 |
-//! | `PEERLIMIT_STOP_SECONDS` | how long a process is stopped | 6 |
+//! | `PEERLIMIT_STOP_SECONDS` | how long a process is stopped, at least | 6 |
 //! | `PEERLIMIT_RESTART_ROUNDS` | how many times all processes restart | 5 |
 
 #![cfg(target_os = "linux")]

@@ -1,5 +1,4 @@
-//! Tests of extreme conditions: heavy packet loss, constant restarts, false reports by a member, and stalling
-//! processes.
+//! Tests of extreme conditions: heavy packet loss, constant restarts, forged updates, and stalling processes.
 
 use std::time::Duration;
 
@@ -68,10 +67,10 @@ fn key_recovers_quickly_after_forged_updates() {
         check: |outcome| {
             let seed = outcome.seed;
             membership_is_complete(outcome);
-            assert_eq!(outcome.refused("victim", 2..20), 0, "seed {seed}: before the false deltas");
-            assert!(outcome.refused("victim", 20..40) > 0, "seed {seed}: the false deltas had no effect");
+            assert_eq!(outcome.refused("victim", 2..20), 0, "seed {seed}: refusals before the forged updates");
+            assert!(outcome.refused("victim", 20..40) > 0, "seed {seed}: the forged updates had no effect");
             // The last forged update arrives at 39.5 s. Even from its maximum debt, the bucket refills within 1 s.
-            assert_eq!(outcome.refused("victim", 41..60), 0, "seed {seed}: after the false deltas");
+            assert_eq!(outcome.refused("victim", 41..60), 0, "seed {seed}: refusals after the forged updates");
             assert_eq!(outcome.refused("other", 0..60), 0, "seed {seed}: an unrelated key was refused");
         },
         ..Scenario::new("key_recovers_quickly_after_forged_updates", 5, 60)

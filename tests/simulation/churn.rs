@@ -85,7 +85,7 @@ fn leaving_node_publishes_its_last_permits() {
                 let seed = outcome.seed;
                 assert!(
                     (left..=left + 2).contains(&remaining),
-                    "seed {seed}: node {node} has {remaining} permits left, expected {left}"
+                    "seed {seed}: node {node} has {remaining} permits, expected {left} or up to 2 more"
                 );
             }
         },

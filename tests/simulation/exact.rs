@@ -25,16 +25,16 @@ const DRIFT: f64 = 50e-6;
 /// The result of one run, or the worst results of several runs.
 #[derive(Clone, Copy, Debug, Default)]
 struct Figures {
-    /// Permits admitted beyond the quota in the exact scope, where one node decides on all requests for a key.
+    /// Worst overshoot of the exact scope, in permits, minus an allowance for [`DRIFT`].
     above: f64,
-    /// Permits admitted beyond the quota in the local scope, where each node decides on its own requests.
+    /// Worst overshoot of the local scope, in permits.
     above_local: f64,
     /// Permits admitted by the exact scope, divided by those admitted by the central bucket.
     ratio: f64,
     /// Requests that the exact scope refused but the central bucket admitted. Some are expected under overload, because
     /// the two may give the available permits to different requests.
     refused_wrongly: u64,
-    /// The fraction of all admissions that went to callers of the busiest node.
+    /// The largest fraction of all admissions that went to the callers of one node.
     share: f64,
     /// Number of requests sent to owners, divided by the number of admitted requests.
     asked: f64,
@@ -231,7 +231,7 @@ fn exact_scopes_follow_the_partition_policy() {
 }
 
 #[test]
-fn requests_for_a_spent_key_cause_no_datagrams() {
+fn nodes_stop_asking_the_owner_of_an_empty_bucket() {
     let mut cluster = Cluster::new(1, 10, Quota::per_day(50), Link::LAN, |_| {});
     (0..10).for_each(|node| cluster.start(node));
     cluster.run_for(Duration::from_secs(5));

@@ -18,10 +18,10 @@
 //! refuses 35 of the 40 requests. With a network delay of 1 ms, the guard refuses 5 requests, and reduces the excess by
 //! only 5 % of the burst.
 //!
-//! Milder variants do not solve the problem. One acts only once the bucket is half empty; another starts with a window
-//! of half the burst. Both still refuse a third of the 40 requests, and remove at most a quarter of the overshoot. A
-//! third variant does not reset the window when idle. That helps a bursty client, but only while no other node uses the
-//! key.
+//! Milder variants do not solve the problem. The first acts only while the bucket is less than half full; the second
+//! starts with a window of half the burst. Both still refuse a third of the 40 requests, and remove at most a quarter
+//! of the overshoot. A third variant does not reset the window when idle. That helps a bursty client, but only while no
+//! other node uses the key.
 //!
 //! The library must not refuse requests below the quota, so it accepts the excess on slow networks instead.
 //!
@@ -52,7 +52,7 @@ struct Rule {
     name: &'static str,
     /// Initial limit on a node's unacknowledged permits, as a fraction of the burst.
     first: f64,
-    /// Whether a window grows.
+    /// Whether the window doubles after each round trip in which no other node used the key.
     grows: bool,
     /// The guard is active only below this fill level: 0.5 means that the bucket is less than half full.
     below: f64,
@@ -60,7 +60,6 @@ struct Rule {
     idle: f64,
 }
 
-/// All variants.
 const RULES: [Rule; 6] = {
     let guard = Rule { name: "guard", first: SHARE, grows: true, below: f64::INFINITY, idle: 4.0 };
     [
@@ -76,7 +75,6 @@ const NODES: usize = 10;
 /// Each node's equal share of the burst, as a fraction.
 const SHARE: f64 = 1.0 / NODES as f64;
 
-/// The window of one node.
 #[derive(Default)]
 struct Window {
     size: f64,
@@ -164,7 +162,6 @@ impl Guard {
     }
 }
 
-/// The result of one run.
 struct Run {
     total: Tally,
     /// Like `total`, but only for the first second of the load.

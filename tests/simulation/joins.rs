@@ -29,7 +29,7 @@ fn join(seed: u64, trace: bool, link: Link, settling_time: Duration, crash: bool
     let nodes = rng.random_range(if crash { 4 } else { 2 }..=100);
     let mut cluster = Cluster::new(seed, nodes, QUOTA, link, named_like_a_pod);
     let newcomer = nodes - 1;
-    // The member that crashes is not a seed.
+    // With `crash`, at least one member must not be a seed: that member will crash.
     let seeds = rng.random_range(1..=3.min(newcomer - usize::from(crash)));
     cluster.seeds = sample(&mut rng, newcomer, seeds).into_vec();
     (0..newcomer).for_each(|node| cluster.start(node));

@@ -25,7 +25,7 @@ pub fn no_wrong_refusals(outcome: &mut Outcome) {
 
 /// Checks that each running node sees all other running nodes as members, and no others.
 pub fn membership_is_complete(outcome: &mut Outcome) {
-    assert!(outcome.cluster.all_see_all(), "seed {}: members differ", outcome.seed);
+    assert!(outcome.cluster.all_see_all(), "seed {}: a node has a wrong member list", outcome.seed);
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn nodes_agree_on_spent_permits() {
                 let seed = outcome.seed;
                 assert!(
                     (left..=left + 2).contains(&remaining),
-                    "seed {seed}: node {node} has {remaining} permits left, expected {left}"
+                    "seed {seed}: node {node} has {remaining} permits, expected {left} or up to 2 more"
                 );
             }
         },

@@ -13,7 +13,6 @@ use rand::RngExt;
 
 use crate::sim::{cluster::Cluster, network::Link, oracle::Oracle};
 
-/// Measurements of one cluster.
 struct Figures {
     nodes: usize,
     /// Propagation delay of an admission on an otherwise idle node.
@@ -129,10 +128,10 @@ fn measure(nodes: usize, seed: u64) -> (Figures, Cluster) {
     (figures, cluster)
 }
 
-/// Measures the traffic with many busy keys.
+/// Measures the traffic while [`BUSY_KEYS`] keys are under load.
 fn busy(cluster: &mut Cluster) -> Rate {
     let nodes = cluster.size();
-    // Warm up first. An idle node saves up datagram budget, and spending it would distort this short measurement.
+    // Warm up first. An idle node may send several pushes back to back, which would distort this short measurement.
     for _ in 0..20 {
         for node in 0..nodes {
             assert!(cluster.spend(node, ENDLESS, "key", 1));
@@ -295,17 +294,17 @@ fn newcomer_to(keys: u32) -> (Duration, Duration) {
 }
 
 #[test]
-fn newcomer_refuses_a_spent_key_within_100_ms() {
+fn newcomer_enforces_a_limit_within_100_ms() {
     let (enforced, ready) = newcomer_to(50_000);
     println!("50,000 keys: busy key enforced after {enforced:?}, ready after {ready:?}");
     assert!(enforced < Duration::from_millis(100), "{enforced:?}");
     assert!(ready < Duration::from_secs(5), "{ready:?}");
 }
 
-/// Like `newcomer_refuses_a_spent_key_within_100_ms`, with a million keys.
+/// Like `newcomer_enforces_a_limit_within_100_ms`, with a million keys.
 #[test]
 #[ignore = "takes a gigabyte: cargo test --release --test simulation a_million -- --ignored --nocapture"]
-fn newcomer_soon_refuses_a_spent_key_among_a_million_keys() {
+fn newcomer_catches_up_quickly_with_a_million_keys() {
     let (enforced, ready) = newcomer_to(1_000_000);
     println!("1,000,000 keys: busy key enforced after {enforced:?}, ready after {ready:?}");
     assert!(enforced < Duration::from_secs(5), "{enforced:?}");

@@ -65,8 +65,8 @@ fn nothing_is_lost_during_the_rollout(outcome: &mut Outcome) {
     assert_eq!(outcome.cluster.members_lost, 0, "seed {}", outcome.seed);
 }
 
-/// Returns a scenario that exercises both periodic and urgent updates. The key `"key"` stays below its quota, so its
-/// updates are sent periodically. The key `"over"` is overloaded, so its updates are sent immediately.
+/// Returns a scenario that exercises both periodic and urgent updates. The key `"key"` stays below its quota, so most
+/// of its updates are sent periodically. The key `"over"` is overloaded, so its updates are urgent.
 fn under_load(name: &'static str, tune: fn(&mut EngineConfig)) -> Scenario {
     let check = nothing_is_lost_during_the_rollout;
     Scenario { tune, check, ..Scenario::new(name, NODES, 80) }

@@ -1,4 +1,4 @@
-//! Tests that the header fields are valid and have correct values, with every kind of limiter.
+//! Tests that the header fields are valid and have correct values, with every kind of limiter except `Exact`.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -99,8 +99,8 @@ where
     }
     // The parameter `t` of `RateLimit` has the same value as `retry-after`.
     assert_eq!(refused.limit.1, i64::try_from(wait).unwrap(), "{refused:?}");
-    // Send a request near the middle of the window. For memcached, send it half a second sooner, because its windows
-    // may end early.
+    // Send a request just after the middle of the window. For memcached, send it half a second before the middle,
+    // because its windows may end early.
     let half = match C::RETURN {
         Return::Steadily | Return::AsTheyLeft => WINDOW / 2 + Duration::from_millis(100),
         Return::AtItsEnd => WINDOW / 2 - Duration::from_millis(500),

@@ -190,7 +190,7 @@ impl Drop for Node {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Load {
     steps: Vec<Step>,
-    /// The longest time that a process had to wait for a CPU core, in microseconds.
+    /// The longest delay of a timer in any process, in microseconds. It estimates the longest wait for a CPU core.
     late_us: u64,
 }
 
@@ -307,7 +307,8 @@ impl Load {
         );
     }
 
-    /// Checks that the nodes never admitted more than `1.5 * burst + rate * t` requests in any time span `t`.
+    /// Checks that the nodes never admitted more than `1.5 * burst + rate * t` requests in any time span `t`. Stalls
+    /// raise this bound; see [`Load::unnoticed`].
     pub(crate) fn assert_envelope(&self, when: &str, rate: f64, burst: f64) {
         let (excess, most, late) =
             (self.excess(rate, burst), 0.5 * burst + self.unnoticed(), self.late_us as f64 / 1e3);
@@ -315,7 +316,7 @@ impl Load {
         assert!(excess <= most, "{excess} permits above burst + rate * t, expected at most {most}: {when}");
     }
 
-    /// Checks that the nodes refused no request that a central bucket would have admitted.
+    /// Checks that the nodes admitted at least as many requests as a central bucket would, minus [`Load::unnoticed`].
     pub(crate) fn assert_no_wrong_refusals(&self, when: &str, rate: f64, burst: f64) {
         let wrongly = self.central(burst, rate, burst) - self.admitted() as f64;
         let most = self.unnoticed();

@@ -30,7 +30,7 @@ impl Block {
     }
 }
 
-/// Returns a port without a listener. Never returns the same port twice.
+/// Returns a port without a TCP listener. Never returns the same port twice.
 pub(crate) fn free_port() -> u16 {
     static BLOCK: LazyLock<Mutex<Block>> = LazyLock::new(|| Mutex::new(Block::reserve()));
     // Probe with `connect`, not `bind`: a child process could inherit the bound socket and briefly occupy the port.

@@ -130,7 +130,7 @@ async fn ipv6_nodes_share_one_limit() {
 }
 
 #[tokio::test]
-async fn dual_stack_node_shares_a_limit_with_ipv4_and_ipv6_nodes() {
+async fn dual_stack_node_shares_a_limit_with_ipv4_or_ipv6_nodes() {
     if !has_ipv6() {
         return;
     }

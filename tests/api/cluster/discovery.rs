@@ -16,7 +16,7 @@ use crate::dns_server::{DnsServer, Reply, alias, records, service};
 const NAME: &str = "peers.test";
 const SERVICE: &str = "_gossip._udp.peers.test";
 
-/// A timeout long enough for a busy machine. Only reached if a DNS query gets no answer.
+/// A timeout for discovery rounds and other waits, long enough for a busy machine.
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 /// A short timeout, for tests that wait until discovery times out.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(400);

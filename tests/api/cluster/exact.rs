@@ -53,7 +53,7 @@ async fn admits_exactly_the_burst(secret: Option<Secrets>) {
     for node in &nodes {
         node.close().await;
     }
-    assert!(scopes[0].decide(b"new", 1).await.unwrap().allowed, "a closed node decides locally");
+    assert!(scopes[0].decide(b"new", 1).await.unwrap().allowed, "a closed node should decide locally");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

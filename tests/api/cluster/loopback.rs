@@ -121,7 +121,7 @@ async fn close_publishes_admissions_and_frees_the_port() {
     for scope in &scopes[..2] {
         assert_eq!(scope.peek("user").remaining, 70, "the last admissions were not published");
     }
-    assert!(scopes[2].allow("user"), "a closed node limits locally");
+    assert!(scopes[2].allow("user"), "a closed node should limit locally");
 }
 
 #[tokio::test]
@@ -132,7 +132,7 @@ async fn dropping_the_last_handle_frees_the_port() {
     drop(limiter.clone());
     drop(limiter);
     assert!(scope.allow("user"));
-    assert!(UdpSocket::bind(port).is_err(), "a scope keeps its node running");
+    assert!(UdpSocket::bind(port).is_err(), "a scope should keep its node running");
     drop(scope);
     eventually("the port is free", || TcpListener::bind(port).is_ok() && UdpSocket::bind(port).is_ok()).await;
 }

@@ -1,4 +1,4 @@
-//! Tests that gossip and requests do not block each other if they share a single thread, as in a container with one
+//! Checks that gossip and requests do not block each other if they share a single thread, as in a container with one
 //! core.
 //!
 //! The tests do not measure time. One test counts how many times a busy task yields before an update arrives. The other
@@ -77,7 +77,7 @@ fn flood(to: SocketAddr, stop: Arc<AtomicBool>) -> thread::JoinHandle<u64> {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let mut sent = 0;
         while !stop.load(Ordering::Relaxed) {
-            // Sending fails if the receiver's buffer is full.
+            // Ignore errors: on some systems, sending fails while the network buffers are full.
             sent += u64::from(socket.send_to(&[0x5a; 64], to).is_ok());
         }
         sent

@@ -78,8 +78,8 @@ async fn nodes_without_the_secret_cannot_join() {
 async fn running_cluster_can_replace_its_secret() {
     let nodes = cluster(3, |builder| builder.secret(ring(&[1]))).await;
     let scopes = slow(&nodes);
-    // Wait until all nodes know each other. Before that, a member may drop a frame because it does not know the sender
-    // yet.
+    // Let the messages of the join arrive before counting drops. A member may drop such a message if it does not know
+    // the sender yet.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let before: Vec<_> = nodes.iter().map(Limiter::stats).collect();
     // Keys are hashed with the first secret in the list. Switching to `[2, 1]` changes the key's digest, so the key

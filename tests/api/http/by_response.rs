@@ -70,11 +70,11 @@ async fn refund_is_never_more_than_the_request_consumed() {
     }
     scope.set_shadow(true);
     assert_eq!(send(&service, request(&[("x-status", "503")])).await.status, 503);
-    assert_eq!(limiter.peek("").remaining, 0, "the refund only paid back the debt");
+    assert_eq!(limiter.peek("").remaining, 0, "the refund should only pay back the debt");
     scope.exempt("");
     assert_eq!(send(&service, request(&[("x-status", "503")])).await.status, 503);
     scope.release("");
-    assert_eq!(limiter.peek("").remaining, 0, "the request consumed nothing");
+    assert_eq!(limiter.peek("").remaining, 0, "an exempt request should get no refund");
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn cost_is_read_from_the_response() {
         let (service, limiter) = (service.clone(), limiter.clone());
         async move {
             let answer = send(&service, request(&[("x-answer-x-cost", cost)])).await;
-            assert_eq!(answer.field("x-cost"), cost, "the field remains in the response");
+            assert_eq!(answer.field("x-cost"), cost, "the field should remain in the response");
             assert_eq!(limiter.peek("").remaining, expected);
             assert!(answer.field("ratelimit").contains(&format!("r={expected};")));
         }

@@ -73,14 +73,13 @@ async fn stacked_layers_combine_their_header_fields() {
     assert_eq!(members(&answer, "ratelimit", "r"), [("daily".into(), 2), ("burst".into(), 9)]);
     assert_eq!((answer.field("ratelimit-limit"), answer.field("ratelimit-remaining")), ("3", "2"));
     assert_eq!((answer.field("x-ratelimit-limit"), answer.field("x-ratelimit-reset")), ("3", "28800"));
-    // The inner limit refuses the request. The response passes through both layers, so it describes both limits.
+    // Exhaust the inner limit. Its refusal passes through both layers, so the response describes both limits.
     send(&service, request(&[])).await;
     send(&service, request(&[])).await;
     let refused = send(&service, request(&[])).await;
     assert_eq!((refused.status, refused.field("retry-after")), (429, "28800"));
     assert_eq!(members(&refused, "ratelimit", "t"), [("daily".into(), 28_800), ("burst".into(), 6)]);
-    // The outer limit refuses the request. The inner layer is not called, so the response describes only the outer
-    // limit.
+    // Exhaust the outer limit. The inner layer is then not called, so the response describes only the outer limit.
     for _ in 0..6 {
         send(&service, request(&[])).await;
     }

@@ -80,8 +80,8 @@ async fn refusal_by_one_store_refunds_the_permits_of_the_other() {
     assert_eq!(handler.calls(), 1);
 }
 
-/// Detects refused requests that briefly hold permits. Polls the scope `wide` while another limit refuses every
-/// request, and counts how often its bucket is not full. The count should be 0.
+/// Detects refused requests that briefly hold permits. Keeps peeking at the scope `wide` while another limit refuses
+/// every request. Returns how often the bucket of `wide` was not full.
 fn times_missing(limits: impl Limits + Send + Sync + 'static, wide: &Scope) -> u64 {
     const REQUESTS: u64 = 50_000;
     let (service, handler) = behind(&RateLimitLayer::limits(limits));
@@ -185,7 +185,7 @@ async fn exemption_and_shadow_mode_affect_only_their_scope() {
     let failed = || request(&[("x-status", "503")]);
     // After a server error, both scopes get their permits back.
     assert_eq!((send(&service, failed()).await.status, left()), (503, [2, 2]));
-    // A request with an exempt key consumes no permits, and none are refunded.
+    // While the key is exempt in `one`, that scope is neither charged nor refunded. `two` still counts requests.
     assert!(one.check_n("", 2).allowed);
     one.exempt("");
     assert_eq!(send(&service, request(&[])).await.status, 200);
@@ -197,7 +197,7 @@ async fn exemption_and_shadow_mode_affect_only_their_scope() {
     assert_eq!(send(&service, failed()).await.status, 503);
     assert_eq!(left(), [0, 1]);
     assert_eq!(send(&service, request(&[])).await.status, 200);
-    assert_eq!(send(&service, request(&[])).await.status, 429, "the other scope refuses");
+    assert_eq!(send(&service, request(&[])).await.status, 429, "the scope `two` should refuse");
     assert_eq!(left(), [0, 0]);
 }
 

@@ -102,7 +102,7 @@ async fn layer_calls_the_service_instance_that_is_ready() {
     for _ in 0..3 {
         local.ready().await.unwrap().call(request(&[])).await.unwrap();
     }
-    assert_eq!(strict.clones.load(Ordering::Relaxed), clones, "with a local limiter, the service is never cloned");
+    assert_eq!(strict.clones.load(Ordering::Relaxed), clones, "the service was cloned despite a local limiter");
 
     let mut waiting = RateLimitLayer::new(store(100), key::same()).layer(strict.clone());
     for _ in 0..3 {

@@ -13,8 +13,8 @@ use std::{
 const REQUIRE: &str = "PEERLIMIT_REQUIRE_BROWSER";
 /// How long the driver may take to stop its browsers and to exit.
 const SHUTDOWN: Duration = Duration::from_secs(5);
-/// How many times to try starting chromedriver. It can fail because it picks a free IPv4 port, and then needs the same
-/// port on IPv6.
+/// How many times to try starting chromedriver. A start can fail: the driver picks a free IPv4 port, and then needs the
+/// same port on IPv6, where it may be in use.
 const TRIES: u32 = 5;
 
 /// Returns whether the browser and its driver are installed. If not, prints that the test is skipped, or panics if a

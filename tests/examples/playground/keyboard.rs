@@ -41,7 +41,6 @@ async fn page_works_with_the_keyboard_only() {
     let page = Page::open(&["--nodes", "3"]).await;
     page.settles("#sum", 85.0, 115.0).await;
 
-    // Press the tab key thirteen times, and record which elements get the focus.
     let mut reached = BTreeSet::new();
     for _ in 0..13 {
         page.browser.press(&[key::TAB]).await;

@@ -98,8 +98,8 @@ impl Page {
         Requests { offered: sum("offered"), admitted: sum("admitted"), central: state["central"].as_f64().unwrap() }
     }
 
-    /// Triggers a traffic spike, and measures how many more requests the nodes admit than a single bucket would.
-    /// Retries until that number satisfies `condition`, because a busy machine can skew a measurement.
+    /// Triggers a flash crowd, and measures how many more requests the nodes admit than a single bucket would. Retries
+    /// until that number satisfies `condition`, because a busy machine can skew a measurement.
     async fn flash_crowd_exceeds_by(&self, expected: &str, condition: impl Fn(f64) -> bool) {
         let begin = Instant::now();
         loop {

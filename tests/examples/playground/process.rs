@@ -38,7 +38,7 @@ impl Playground {
         Self { child, addr, _room: room }
     }
 
-    /// Sends a signal by its name.
+    /// Sends the named signal, such as `TERM`, to the process.
     #[cfg(unix)]
     pub(crate) fn signal(&self, name: &str) {
         let status = Command::new("kill").args(["-s", name, &self.child.id().to_string()]).status().unwrap();

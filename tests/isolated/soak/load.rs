@@ -24,7 +24,6 @@ const HOT_FOR: Duration = Duration::from_secs(5);
 /// Time between two batches of requests.
 const STEP: Duration = Duration::from_millis(5);
 
-/// Counts of requests and admissions.
 #[derive(Default)]
 pub(crate) struct Count {
     offered: AtomicU64,

@@ -29,8 +29,8 @@ const MAX_ROUNDS: usize = 60;
 pub(crate) struct Cluster {
     /// The nodes of the first host, followed by those of the second host.
     pub(crate) nodes: Vec<Node>,
-    /// The labels of the nodes. A restarted node gets a new label, so that tests can distinguish the new process from
-    /// the old one.
+    /// The names of the nodes. A restarted node gets a new name, so that tests can distinguish the new process from the
+    /// old one.
     names: Vec<String>,
     pub(crate) hosts: [Host; 2],
 }

@@ -20,7 +20,7 @@ fn burst(rate: u32) -> u32 {
     if rate == BELOW { 20 } else { 50 }
 }
 
-/// Creates a network for pods. The quota of the pods is 100 per second.
+/// Creates the network, without pods. `rate` is the planned load, and only selects the burst of the quota.
 fn network(publish: Publish, rate: u32) -> Option<Pods> {
     Some(Pods::start(publish, Families::V4)?.quota(Quota { rate: "100/s", burst: burst(rate) }))
 }
@@ -123,7 +123,7 @@ fn rolling_deploy_keeps_the_quota_if_pods_reuse_addresses() {
     replace_in_place(ABOVE);
 }
 
-/// Starts five pods at the same time, and waits until all are ready.
+/// Starts five pods in quick succession, and only then waits until all are ready.
 fn start_together(pods: &mut Pods) -> Vec<Pod> {
     let mut all: Vec<_> = (1..=PODS).map(|number| pods.pod(number)).collect();
     all.iter_mut().for_each(|pod| assert_eq!(pod.node.ask("ready"), "ready"));

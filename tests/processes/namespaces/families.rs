@@ -123,8 +123,8 @@ fn link_local_address_is_not_advertised() {
 fn node_that_finds_no_address_to_advertise_fails_with_a_hint() {
     let Some(switch) = or_skipped(Switch::start()) else { return };
     let (one, other) = (switch.plug(1, Families::Both).unwrap(), switch.plug(2, Families::V6).unwrap());
-    // Neither host has a usable default route. The first has none; the second has only an IPv6 route, but binds to
-    // IPv4.
+    // Neither node has a usable default route. The first host has none. The second has only an IPv6 route, but its node
+    // binds to IPv4.
     switch.route(&other, Families::V6).unwrap();
     for (host, bind) in [(&one, "0.0.0.0:7946"), (&one, "[::]:7946"), (&other, "0.0.0.0:7946")] {
         let problem = advertised(host, bind).unwrap_err();

@@ -112,8 +112,8 @@ impl Host {
         self.run(["iptables", "-w", "-D", "INPUT", "-i", CABLE, "-j", "DROP"]).unwrap();
     }
 
-    /// From now on, drops each arriving packet with the given probability. This includes packets that the host sends to
-    /// itself.
+    /// From now on, drops each arriving TCP or UDP packet with the given probability. This includes packets that the
+    /// host sends to itself.
     pub(crate) fn lose(&self, probability: f64) {
         let probability = probability.to_string();
         for protocol in ["udp", "tcp"] {

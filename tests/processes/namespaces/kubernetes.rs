@@ -2,7 +2,7 @@
 //! system, and with its own network namespace and address. The tests replace the pods' key ring atomically, as the
 //! kubelet does.
 //!
-//! The tests need root, `ip` and `iptables`.
+//! The tests need root, `ip`, `mount` and `setpriv`.
 
 mod pod;
 mod volume;

@@ -22,7 +22,7 @@ use crate::{
 const NAME: &str = "hello-peers.default.svc.cluster.local";
 const PORT: u16 = 7946;
 const KEY: &str = "hot";
-/// Permits per second.
+/// The rate of the quota, in permits per second.
 const RATE: f64 = 100.0;
 /// Default interval between a node's DNS lookups. It is longer than any test, so nodes must find each other with their
 /// first lookup.
@@ -63,9 +63,8 @@ pub(crate) struct Pods {
     published: Vec<String>,
     publish: Publish,
     families: Families,
-    /// The quota of all nodes.
     quota: Quota,
-    /// Time between two DNS queries of a node.
+    /// Time between two DNS lookups of a node.
     discover: Duration,
     switch: Switch,
     /// Number of pods started so far. It is used to name the next pod.
@@ -92,12 +91,11 @@ impl Pods {
         })
     }
 
-    /// Sets the quota of the nodes.
     pub(crate) fn quota(self, quota: Quota) -> Self {
         Self { quota, ..self }
     }
 
-    /// Sets the time between two DNS queries of a node.
+    /// Sets the time between two DNS lookups of a node.
     pub(crate) fn discover_every(self, discover: Duration) -> Self {
         Self { discover, ..self }
     }
@@ -178,7 +176,6 @@ pub(crate) struct Service {
     pub(crate) pods: Vec<Pod>,
     /// Requests per second to all pods together. The quota is 100 per second.
     rate: u32,
-    /// The burst of the quota.
     burst: f64,
     /// Number of rounds of load so far.
     rounds: usize,

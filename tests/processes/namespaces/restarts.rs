@@ -20,9 +20,9 @@ fn stop_seconds() -> f64 {
     setting("PEERLIMIT_STOP_SECONDS", 6.0)
 }
 
-/// Stops the last node for [`stop_seconds`], while the other nodes get `rate` requests per second each.
+/// Suspends the last node for at least [`stop_seconds`], and until its peers have declared it down. Then resumes it.
 ///
-/// Returns the results of the load just before the stop, and of the load during the stop.
+/// Each peer gets `rate` requests per second. Returns their results as `[before the pause, during the pause]`.
 fn stop(cluster: &mut Cluster, rate: u32) -> [Loads; 2] {
     let before = cluster.offer_to(OTHERS, rate, 0.5);
     cluster.nodes[OTHERS].signal("STOP");

@@ -209,7 +209,7 @@ impl Engine {
         let stats = self.node.engine.stats();
         assert!(stats.cells <= 1 << 16, "{} cells", stats.cells);
         assert!(stats.runs <= 4_096 && stats.members <= 4_096, "{} runs, {} members", stats.runs, stats.members);
-        // A single input may trigger at most one round of updates to each member, plus a few replies.
+        // A generous bound: one input may trigger 1,000 datagrams per member, plus 2,000 others.
         assert!(self.transmits.len() <= 1_000 * (2 + stats.members as usize), "{} datagrams", self.transmits.len());
         self.transmits.clear();
         let debt_limit = 2 * QUOTA.refill_time() + Duration::from_millis(1);

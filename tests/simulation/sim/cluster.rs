@@ -46,7 +46,6 @@ pub struct Cluster {
     streams: HashMap<End, Peer>,
     /// Frames for streams that are not connected yet.
     waiting: HashMap<End, Vec<Bytes>>,
-    /// The clock of each node.
     clocks: Vec<Clock>,
     pub traffic: Traffic,
     /// Length of the longest datagram so far, in bytes.
@@ -65,12 +64,12 @@ pub struct Cluster {
     pub waiting_for_owners: Waiting,
     /// The completed requests of the exact scope, in no particular order.
     pub requests: Vec<ExactRequest>,
-    /// Number of requests forwarded to a key's owner. Excludes requests that a node refused itself because it knew that
-    /// the bucket was empty.
+    /// Number of requests passed to a key's owner, which may be the requesting node itself. A node skips the owner if
+    /// it has no peers, or if it knows that the bucket is empty.
     pub asked: u64,
     /// The key owner that most recently answered a forwarded request.
     pub owner: Option<usize>,
-    /// Undecided requests in the scope `exact`, by id. If a node crashes, its requests are removed.
+    /// Undecided requests in the scope `exact`, by id. A node's requests are removed when its process ends.
     pub pending: BTreeMap<u64, PendingRequest>,
     /// When each reply from a key's owner was first sent. Keyed by `(receiver, receiver's generation, reply number)`.
     answers: HashMap<(usize, u64, u64), Duration>,
@@ -311,7 +310,6 @@ impl Cluster {
         self.now - begin
     }
 
-    /// Runs the simulation for the given duration.
     pub fn run_for(&mut self, time: Duration) {
         self.run_until(self.now + time);
     }
@@ -322,7 +320,7 @@ impl Cluster {
         self.nodes.len()
     }
 
-    /// Returns the nodes that accept requests: they are running, ready and not leaving.
+    /// Returns the nodes that accept requests: they are running and ready, and neither frozen nor leaving.
     pub fn serving(&self) -> Vec<usize> {
         let serving =
             |slot: &Slot| slot.held.is_none() && slot.node.as_ref().is_some_and(|node| node.ready && !node.leaving);

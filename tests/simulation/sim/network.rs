@@ -7,7 +7,7 @@ use rand::{Rng, RngExt};
 /// Properties of all links. Delays are for one direction.
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
-    /// Mean delay of a datagram.
+    /// Mean delay of a datagram or a stream frame.
     pub delay: Duration,
     /// Random variation of the delay: 0.5 means ± 50 %. Jitter can reorder datagrams.
     pub jitter: f64,

@@ -12,8 +12,8 @@ pub struct Oracle {
     gcra: Gcra,
     quota: Quota,
     tat: Tat,
-    /// The permits that the cluster has admitted, minus those that one bucket would have refilled since. Any amount
-    /// above the burst is overshoot.
+    /// The cluster's admissions, counted in a leaky bucket: each admission adds 1, and the level drains at the quota's
+    /// rate. Any level above the burst is overshoot.
     level: f64,
     level_at: Duration,
     /// Longest time until all nodes know of an admission; see `Scenario::update_delay`.

@@ -92,7 +92,6 @@ pub struct Arrival {
     pub central: bool,
 }
 
-/// The result of a run.
 pub struct Outcome {
     pub name: &'static str,
     pub seed: u64,
@@ -125,7 +124,7 @@ impl Outcome {
         self.keys.get(key).copied().unwrap_or_default()
     }
 
-    /// Returns the tally of the first key.
+    /// Returns the tally of the alphabetically first key. Meant for scenarios with only one key.
     pub fn tally(&self) -> Tally {
         self.keys.values().next().copied().unwrap_or_default()
     }
@@ -134,7 +133,7 @@ impl Outcome {
     /// admitted while an update is on its way ([`Scenario::update_delay`]). The overshoot must then be at most 5 + 1.
     /// DESIGN.md derives this bound in "How far above the envelope".
     ///
-    /// The bound applies only if no datagram is lost and every node considers all other nodes alive.
+    /// The bound requires that every node considers all other nodes alive. On lossy links, nothing is checked.
     pub fn check_bound(&self) {
         if self.cluster.link.loss > 0.0 {
             return;
@@ -228,7 +227,8 @@ impl Scenario {
         self
     }
 
-    /// Runs the scenario. If `trace` is set, prints each request on which the cluster and the central bucket disagree.
+    /// Runs the scenario. If `trace` is set, prints the nodes' events, and each request on which the cluster and the
+    /// central bucket disagree.
     pub fn run(&self, seed: u64, trace: bool) -> Outcome {
         self.run_observed(seed, trace, |_, arrival| {
             let Arrival { at, node, key, allowed, central } = arrival;

@@ -59,7 +59,6 @@ impl Case for Gossip {
     }
 }
 
-/// A local limiter.
 pub struct Local(ManualClock, Mutex<Duration>);
 
 pub async fn local() -> Option<Local> {

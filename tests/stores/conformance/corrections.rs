@@ -79,7 +79,7 @@ pub async fn refund_can_cover_part_of_a_request(case: &impl Case) {
     for cost in [10, 20, 30] {
         assert!(limiter.decided(b"k", cost).await.allowed);
     }
-    // Refunds undo the newest requests first. The amounts need not match the costs of those requests.
+    // A refund need not match the cost of an earlier request.
     for (permits, left) in [(5, 45), (30, 75), (15, 90), (9, 99), (3, 100)] {
         assert_eq!(limiter.refunded(b"k", permits).await.remaining, left);
         assert_eq!(limiter.peeked(b"k", 0).await.remaining, left);

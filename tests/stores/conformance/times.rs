@@ -35,7 +35,6 @@ fn shortest_wait<C: Case>(wait: Duration) -> Duration {
     wait.saturating_sub(early)
 }
 
-/// Waits until the time `at`.
 async fn until<C: Case>(case: &C, at: Duration) {
     case.pass(at.saturating_sub(case.elapsed())).await;
 }

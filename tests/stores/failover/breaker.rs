@@ -262,7 +262,7 @@ async fn failover_can_be_the_fallback_of_another_failover() {
     let failover = Failover::builder(first.clone(), inner).clock(clock).build().unwrap();
     assert_eq!(failover.decide(b"user", 1).await.unwrap().remaining, 99_999);
     first.set(FAILS);
-    assert_eq!(failover.decide(b"user", 2).await.unwrap().remaining, 99_998, "the inner failover has full buckets");
+    assert_eq!(failover.decide(b"user", 2).await.unwrap().remaining, 99_998, "the fallback missed the first call");
     second.set(FAILS);
     let decision = failover.decide(b"user", 1).await.unwrap();
     assert_eq!((decision.policy, decision.remaining), ("", 99_997));

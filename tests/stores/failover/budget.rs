@@ -61,11 +61,7 @@ async fn permits_used_during_an_outage_stay_used_afterwards() {
     let _charged = failover.charge(b"user", 60).await.unwrap();
     let _refunded = failover.refund(b"user", 10).await.unwrap();
     close(&failover, &store).await;
-    assert_eq!(
-        failover.peek(b"user").await.unwrap().remaining,
-        250,
-        "permits used during the outage must not be available again"
-    );
+    assert_eq!(failover.peek(b"user").await.unwrap().remaining, 250, "the fallback's admissions must still count");
     assert_eq!(take(&failover, 1_000).await, 250);
 }
 

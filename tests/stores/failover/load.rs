@@ -41,7 +41,7 @@ async fn suspended_server_delays_callers_only_briefly() {
 
 #[tokio::test]
 #[ignore = "takes half a minute: the test above with the default cool-off"]
-async fn server_suspended_for_12_seconds_delays_callers_only_briefly() {
+async fn long_outage_delays_callers_only_briefly() {
     punctual::in_time(async || stopped_under_load(Duration::from_secs(5), Duration::from_secs(12)).await).await;
 }
 

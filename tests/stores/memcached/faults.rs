@@ -16,7 +16,7 @@ fn with_short_timeout(server: &Server) -> FixedWindow {
     builder("api", QUOTA, server).timeout(SHORT).build().unwrap()
 }
 
-/// Repeats a check until it succeeds.
+/// Sends requests until one succeeds.
 async fn until_it_works(limiter: &FixedWindow) {
     let begin = Instant::now();
     while limiter.decide(b"key", 1).await.is_err() {
@@ -137,7 +137,7 @@ async fn while_stopped() -> Option<Answers> {
     }
     let waited = answers.took.iter().filter(|took| **took >= SHORT).count();
     eprintln!("{} checks of a suspended server, {waited} of which timed out", answers.took.len());
-    assert!(waited >= 16, "no check waited for the server");
+    assert!(waited >= 16, "fewer than 16 requests waited for the whole timeout");
     server.resume();
     until_it_works(&limiter).await;
     // Each request without an answer may have been counted, but at most once.

@@ -22,7 +22,8 @@ use crate::punctual::{self, Answers, timed};
 
 const SHORT: Duration = Duration::from_millis(50);
 
-/// A server that gives a fixed answer to the first command of each connection. It can close the connection afterwards.
+/// A server that gives a fixed answer to the first command of each connection, or no answer if `answer` is empty. If
+/// `ends` is set, it then closes the connection.
 struct Impostor {
     addr: String,
     connections: Arc<AtomicUsize>,
@@ -78,7 +79,7 @@ async fn malformed_answer_causes_an_immediate_error() {
         b"VA 1000000000 t60 O0\r\n",
         b"VA 1 t60 O0\r\nx\r\n",
         b"VA 1 O0\r\n1\r\n",
-        // An answer must repeat the token of the command, which is `O0` here. These answers have a wrong token or none.
+        // These answers do not echo the command's number (`O0`).
         b"VA 1 t60 O1\r\n1\r\n",
         b"VA 1 t60\r\n1\r\n",
         &[b'x'; 4_096],
@@ -146,7 +147,7 @@ async fn client_reconnects_with_growing_pauses() {
     }
     // The reconnect backoff starts at 5 to 10 ms, and doubles until it reaches 250 to 500 ms.
     let connections = impostor.connections.load(Relaxed);
-    assert!((4..=12).contains(&connections), "{connections} connections for {asked} checks");
+    assert!((4..=12).contains(&connections), "{connections} connections for {asked} requests");
 }
 
 #[tokio::test]

@@ -135,7 +135,7 @@ async fn debt_is_at_most_one_burst_after_the_clock_went_back() {
 }
 
 #[tokio::test]
-async fn spent_key_recovers_after_the_quota_is_raised() {
+async fn empty_bucket_refills_after_the_quota_is_raised() {
     let Some(server) = support::start() else { return };
     let redis = support::redis_at(&server);
     let old = redis.token_bucket("a", Quota::per_day(10));
@@ -144,7 +144,7 @@ async fn spent_key_recovers_after_the_quota_is_raised() {
         old.reset(b"k").await.unwrap();
         assert!(old.decided(b"k", 10).await.allowed);
         let raised = redis.token_bucket("a", Quota::per_second(rate).burst(10));
-        // On a slow host, the key may already have recovered.
+        // On a slow host, a permit may already have refilled.
         if let Some(wait) = raised.call(op, b"k", 1).await.unwrap().retry_after {
             tokio::time::sleep(wait).await;
             assert!(raised.decided(b"k", 1).await.allowed, "{op:?} at {rate} per second");

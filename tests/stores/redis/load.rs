@@ -57,7 +57,6 @@ impl Load {
         }));
     }
 
-    /// Returns the number of decisions so far.
     pub fn decided(&self) -> u64 {
         self.decided.load(Relaxed)
     }

@@ -106,12 +106,11 @@ async fn expired_log_entries_are_removed_and_not_counted() {
     let Some(server) = support::start() else { return };
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(10));
-    // `old` is the number of expired entries, and `young` is the number of entries still in the window.
     for (old, young, form) in cases() {
         let what = format!("{old} old, {young} young, as a {form:?}");
         let now: (u64, u64) = raw.ask("TIME").await;
         let now = (now.0 * 1_000_000 + now.1) as f64;
-        // The limiter ignores the time of the first entry, so any value will do.
+        // Build a log of one sentinel, `old` expired entries, and `young` entries within the window.
         let at = |index| if index <= old { 1_000.0 + f64::from(index) } else { now };
         let all: Vec<Entry> = (0..=old + young).map(|index| [at(index), (5 + index).into()]).collect();
         put(&mut raw, form, &all).await;
@@ -258,7 +257,7 @@ async fn log_stays_in_order_if_the_server_clock_goes_back() {
         assert!(entries(&mut raw).await.is_sorted_by_key(|entry| entry[0]));
         assert_eq!(log.refunded(b"k", 9).await.remaining, 9);
     }
-    // Expired entries stay expired when the clock goes back.
+    // The sentinel is never counted, even if the clock has gone back so far that its time is within the window.
     let now: (u64, u64) = raw.ask("TIME").await;
     let now = (now.0 * 1_000_000 + now.1) as f64;
     for form in [Form::String, Form::List] {

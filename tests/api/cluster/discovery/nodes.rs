@@ -49,7 +49,7 @@ async fn nodes_join_once_their_dns_name_resolves() {
 
 /// Peers may exist even though DNS fails. A node that started without their state would grant each key a fresh burst.
 #[tokio::test]
-async fn dns_failure_delays_startup_but_an_unknown_name_does_not() {
+async fn dns_failure_delays_readiness_but_an_unknown_name_does_not() {
     let established = node("established", "127.0.0.1:0").start().await.unwrap();
     let port = established.local_addr().unwrap().port();
     let (failing, working) = (DnsServer::start().await, DnsServer::start().await);
@@ -62,7 +62,7 @@ async fn dns_failure_delays_startup_but_an_unknown_name_does_not() {
     let alone = node("alone", "127.0.0.1:0").discover(name(&working)).start().await.unwrap();
     tokio::select! {
         () = alone.ready() => {}
-        () = waiting.ready() => panic!("the node started alone although DNS fails"),
+        () = waiting.ready() => panic!("the node became ready although DNS fails"),
     }
     failing.addresses(NAME, &["127.0.0.1"]);
     timeout(LONG_TIMEOUT, waiting.ready()).await.unwrap();

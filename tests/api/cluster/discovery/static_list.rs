@@ -13,7 +13,7 @@ async fn duplicates_are_removed_and_names_are_resolved() {
 }
 
 #[tokio::test]
-async fn failed_lookup_does_not_affect_other_entries() {
+async fn unknown_name_does_not_affect_other_entries() {
     // Names under `invalid` never exist (RFC 6761).
     let list = StaticDiscoverer::new(["no-such-peer.invalid:7946", "192.0.2.1:7946"]);
     for _ in 0..2 {

@@ -103,7 +103,7 @@ impl Network {
         eventually(reason, || pod.has_logged(reason));
     }
 
-    /// Returns the command that starts a pod. Its environment matches the Kubernetes manifest, but with a lower quota.
+    /// Returns the command that starts a pod. Compared with the manifest, it sets a lower quota and memory limit.
     fn command(&self, host: &Host, name: &str, volume: &Volume) -> Command {
         let mut command = host.command("sh");
         command.args(["-c", RESTRICTED]).arg(self.image.0.join("hello")).env_clear();

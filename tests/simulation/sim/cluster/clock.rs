@@ -42,8 +42,8 @@ impl Cluster {
         self.reschedule_wake(index);
     }
 
-    /// Stops the clock of node `index`. This simulates a monotonic clock that jumps back, which a real node handles by
-    /// pausing its own clock; see `node::clock`.
+    /// Stops the clock of node `index`. A real node pauses its clock in this way if the operating system's clock jumps
+    /// back; see `node::clock`.
     pub fn clock_stops(&mut self, index: usize) {
         self.clocks[index].stopped = Some(self.now);
     }

@@ -12,10 +12,8 @@ use super::{Cluster, End, Peer, addr_of, index_of};
 const STREAM_BANDWIDTH: f64 = 100e6;
 /// How often discovery reports the addresses of the seeds to a node.
 const DISCOVER_INTERVAL: Duration = Duration::from_secs(10);
-/// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An event in the queue.
 #[derive(Debug)]
 pub(super) struct Scheduled {
     pub(super) at: Duration,
@@ -24,7 +22,6 @@ pub(super) struct Scheduled {
     pub(super) event: SimEvent,
 }
 
-/// An event of the simulation.
 #[derive(Debug)]
 pub(super) enum SimEvent {
     /// The next timer of the node's engine is due.

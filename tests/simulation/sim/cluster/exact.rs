@@ -25,7 +25,7 @@ pub struct Waiting {
     pub refuses: bool,
 }
 
-/// A request in the exact scope.
+/// A decided request in the exact scope.
 #[derive(Clone, Copy, Debug)]
 pub struct ExactRequest {
     pub node: usize,

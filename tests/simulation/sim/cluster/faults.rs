@@ -1,4 +1,4 @@
-//! Faults inside a node: stopped processes, and false reports to peers.
+//! Faults inside a node: stopped processes, and forged updates.
 
 use std::time::Duration;
 
