@@ -21,7 +21,7 @@ impl ForwardedHeader {
         };
         // Several header lines form one list (RFC 9110, section 5.3).
         let lines = headers.get_all(name).into_iter().rev();
-        let elements = lines.flat_map(move |line| elements(line.as_bytes(), quotes));
+        let elements = lines.flat_map(move |line| split(line.as_bytes(), b',', quotes));
         elements.filter(|element| !element.is_empty()).map(move |element| match self {
             Self::XForwardedFor => node(element),
             Self::Forwarded => forwarded_for(element),
@@ -29,15 +29,14 @@ impl ForwardedHeader {
     }
 }
 
-/// Returns the elements of a comma-separated list, beginning with the last element. If `quotes` is set, a comma inside
-/// quotes is not a separator.
-fn elements(list: &[u8], quotes: bool) -> impl Iterator<Item = &[u8]> {
+/// Splits a list at `separator`, and returns the last item first. If `quotes` is set, ignores separators inside quotes.
+fn split(list: &[u8], separator: u8, quotes: bool) -> impl Iterator<Item = &[u8]> {
     let (mut positions, mut quoted) = ((0..list.len()).rev(), false);
     // Tracking the position works because `rsplit` calls the closure once per byte, from right to left.
     let is_separator = move |byte: &u8| {
         let at = positions.next().unwrap_or_default();
         quoted ^= quotes && *byte == b'"' && !(quoted && is_escaped(list, at));
-        *byte == b',' && !quoted
+        *byte == separator && !quoted
     };
     list.rsplit(is_separator).map(<[u8]>::trim_ascii)
 }
@@ -50,12 +49,7 @@ fn is_escaped(text: &[u8], at: usize) -> bool {
 /// Returns the address in the `for` parameter of a `Forwarded` element. Parameters are separated by semicolons, and
 /// their names are case-insensitive.
 fn forwarded_for(element: &[u8]) -> Option<IpAddr> {
-    let mut quoted = false;
-    let pairs = element.split(|byte| {
-        quoted ^= *byte == b'"';
-        *byte == b';' && !quoted
-    });
-    let mut values = pairs.filter_map(|pair| {
+    let mut values = split(element, b';', true).filter_map(|pair| {
         let at = pair.iter().position(|byte| *byte == b'=')?;
         pair[..at].trim_ascii().eq_ignore_ascii_case(b"for").then(|| pair[at + 1..].trim_ascii())
     });

@@ -208,6 +208,8 @@ fn forwarded_header_is_parsed_as_in_rfc_7239() {
         ("for=192.0.2.43, for=198.51.100.17", "198.51.100.17"),
         ("for=192.0.2.43;host=\"a,b;for=9.9.9.9\"", "192.0.2.43"),
         ("for=192.0.2.43;host=\"a\\\",b\"", "192.0.2.43"),
+        (r#"host="a\"";for=192.0.2.43"#, "192.0.2.43"),
+        (r#"host="a\\";for=192.0.2.43"#, "192.0.2.43"),
     ] {
         assert_eq!(by_forwarded("10.0.0.1", &[line]), expected, "{line}");
     }
@@ -222,6 +224,19 @@ fn client_cannot_hide_the_address_that_a_proxy_appends() {
         let appended = format!("{spoofed}, for=192.0.2.43;by=\"[fd00::1]\"");
         assert_eq!(by_forwarded("10.0.0.1", &[&appended]), "192.0.2.43", "{spoofed}");
         assert_eq!(by_forwarded("10.0.0.1", &[spoofed, "for=192.0.2.43"]), "192.0.2.43", "{spoofed}");
+    }
+}
+
+/// A proxy may copy the client's `Host` header into its own entry, with quotes and backslashes escaped.
+#[test]
+fn client_cannot_forge_its_address_through_the_host_parameter() {
+    let pieces = ["\"", "\\", ";", ",", "for=9.9.9.9", ";for=9.9.9.9;x="];
+    for number in 0..pieces.len().pow(4) {
+        let host: String = (0..4).map(|place| pieces[number / pieces.len().pow(place) % pieces.len()]).collect();
+        let host = host.replace('\\', "\\\\").replace('"', "\\\"");
+        for line in [format!("host=\"{host}\";for=192.0.2.43"), format!("for=192.0.2.43;host=\"{host}\"")] {
+            assert_eq!(by_forwarded("10.0.0.1", &[&line]), "192.0.2.43", "{line}");
+        }
     }
 }
 
