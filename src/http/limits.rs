@@ -194,10 +194,8 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limit<L, K
     }
 }
 
-/// With [`MissingKey::Share`], real keys get this prefix so that they cannot collide with [`UNKEYED`], the key of the
-/// shared bucket.
-const KEYED: &[u8] = &[1];
-const UNKEYED: &[u8] = &[0];
+/// The key under which [`MissingKey::Share`] counts all requests that have no key.
+const UNKEYED: &[u8] = b"\0missing-key";
 
 impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limits for Limit<L, K> {
     type Limiter = L;
@@ -215,10 +213,14 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limits for
         check.keep = self.keep.as_ref().map_or(0, |keep| keep(head));
         check.reserves = self.reserves;
         let key = &mut check.key;
-        if self.missing == MissingKey::Share {
-            key.write(KEYED);
-        }
-        let Err(error) = self.key.extract(head, key) else { return Ok(()) };
+        let Err(error) = self.key.extract(head, key) else {
+            // Escape real keys that could collide with `UNKEYED`. All others stay as they are, so that they match the
+            // keys that are passed to `Scope::block` or `Scope::exempt`.
+            if self.missing == MissingKey::Share && key.as_bytes().starts_with(UNKEYED) {
+                key.write([0]);
+            }
+            return Ok(());
+        };
         match self.missing {
             MissingKey::Refuse => return Err(error),
             MissingKey::Exempt => drop(checks.0.pop()),

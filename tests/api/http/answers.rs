@@ -96,10 +96,30 @@ async fn requests_without_a_key_are_handled_as_configured() {
     for status in [200, 200, 429] {
         assert_eq!(send(&sharing, request(&[])).await.status, status);
     }
-    // Requests without a key share one bucket. No real key may collide with it.
-    for user in ["\u{0}", "0", "a"] {
-        let Ok(value) = user.parse::<http::HeaderValue>() else { continue };
-        assert_eq!(send(&sharing, request(&[("x-user", value.to_str().unwrap())])).await.status, 200);
+    assert_eq!(send(&sharing, request(&[("x-user", "ann")])).await.status, 200);
+}
+
+#[tokio::test]
+async fn keys_can_be_blocked_if_requests_without_a_key_share_a_bucket() {
+    let limiter = two_an_hour();
+    let limit = Limit::new(limiter.clone(), by_user()).missing_key(MissingKey::Share);
+    let (service, _) = behind(&RateLimitLayer::limits(limit));
+    limiter.default_scope().block("abuser");
+    assert_eq!(send(&service, request(&[("x-user", "abuser")])).await.status, 429);
+    assert_eq!(send(&service, request(&[("x-user", "ann")])).await.status, 200);
+    assert_eq!(limiter.peek("ann").remaining, 1);
+}
+
+#[tokio::test]
+async fn no_real_key_uses_the_bucket_of_requests_without_a_key() {
+    let limiter = Limiter::local(Quota::per_hour(1));
+    let by_query = key::query("user");
+    let (service, _) = behind(&RateLimitLayer::limits(Limit::new(limiter, by_query).missing_key(MissingKey::Share)));
+    // The second key is the one that the layer uses for requests without a key. The third is its escaped form.
+    for uri in ["/", "/?user=%00missing-key", "/?user=%00missing-key%00"] {
+        let mut request = request(&[]);
+        *request.uri_mut() = uri.parse().unwrap();
+        assert_eq!(send(&service, request).await.status, 200, "{uri}");
     }
 }
 
