@@ -211,9 +211,22 @@ impl Admission {
     /// Finishes the decision asynchronously. Checks the limits from index `next` on, unless the request is already
     /// refused. Refunds the permits of a refused request.
     ///
-    /// If this future is dropped after its first poll, as on a client disconnect, the limits charged so far are
-    /// refunded too. Only the limiter call in flight may still charge the request.
-    pub(super) async fn decide<L: RateLimiter + Clone + Send + Sync + 'static>(
+    /// Dropping this future, as on a client disconnect, also refunds the limits charged so far. Only the limiter call
+    /// in flight may still charge the request.
+    pub(super) fn decide<L: RateLimiter + Clone + Send + Sync + 'static>(
+        self,
+        checks: Checks<'static, L>,
+        next: usize,
+        verdict: Option<Verdict<L::Error>>,
+    ) -> Asking<(Checks<'static, L>, Verdict<L::Error>)> {
+        let refund_if_never_polled = self.refund_if_dropped(&checks.0[..next]);
+        Box::pin(async move {
+            refund_if_never_polled.iter().for_each(Reservation::keep_estimate_if_dropped);
+            self.ask_in_order(checks, next, verdict).await
+        })
+    }
+
+    async fn ask_in_order<L: RateLimiter + Clone + Send + Sync + 'static>(
         self,
         Checks(mut checks): Checks<'static, L>,
         next: usize,

@@ -79,7 +79,7 @@ where
                 None => admit(&mut request, &mut checks, options),
             },
             Progress::Waiting(next, verdict) => {
-                let deciding = Box::pin(admission.decide(checks.into_owned(), next, verdict));
+                let deciding = admission.decide(checks.into_owned(), next, verdict);
                 // A clone of a ready service may not be ready. Move the original into the future, and keep the clone
                 // for the next request.
                 let clone = self.inner.clone();

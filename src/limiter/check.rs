@@ -95,7 +95,7 @@ impl Limiter {
     /// Panics if a scope belongs to another limiter.
     pub fn check_all<K: AsRef<[u8]>>(&self, limits: &[(&Scope, K)]) -> Decision {
         let limits = limits.iter().map(|(scope, key)| ScopeLimit { scope, key: key.as_ref(), cost: 1, keep: 0 });
-        check_all(&self.shared, limits)
+        check_all(&self.shared, limits, |_| {})
     }
 
     /// Decides like [`check_all`](Self::check_all), with a cost for each key.
@@ -105,7 +105,7 @@ impl Limiter {
     /// Panics if a scope belongs to another limiter.
     pub fn check_all_n<K: AsRef<[u8]>>(&self, limits: &[(&Scope, K, u64)]) -> Decision {
         let limits = limits.iter().map(|(scope, key, n)| ScopeLimit { scope, key: key.as_ref(), cost: *n, keep: 0 });
-        check_all(&self.shared, limits)
+        check_all(&self.shared, limits, |_| {})
     }
 
     /// Returns the decision that [`check`](Self::check) would make now, without consuming anything. `remaining`
@@ -131,21 +131,26 @@ const FEW: usize = 4;
 /// Checks a request against several limits at one instant. Either all limits consume permits, or none does.
 ///
 /// A blocked key refuses the whole request, even in shadow mode. Limits with an exempt key are skipped. Limits in
-/// shadow mode are checked last, and consume permits only if the enforced limits admit the request.
-fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'a>>) -> Decision {
+/// shadow mode are checked last, and consume permits only if the enforced limits admit the request. For each of them
+/// that would refuse the request, `on_shadowed` gets the index of the limit.
+fn check_all<'a>(
+    shared: &Arc<Shared>,
+    limits: impl Iterator<Item = ScopeLimit<'a>>,
+    mut on_shadowed: impl FnMut(usize),
+) -> Decision {
     let now = shared.clock.now();
     let mut requests: SmallVec<[Request; FEW]> = SmallVec::new();
     let mut enforced: SmallVec<[(&Scope, &[u8]); FEW]> = SmallVec::new();
-    let mut in_shadow_mode: SmallVec<[(ScopeLimit<'_>, Digest); FEW]> = SmallVec::new();
+    let mut in_shadow_mode: SmallVec<[(usize, ScopeLimit<'_>, Digest); FEW]> = SmallVec::new();
     let mut exempt = None;
-    for limit in limits {
+    for (index, limit) in limits.enumerate() {
         let ScopeLimit { scope, key, cost, keep } = limit;
         assert!(Arc::ptr_eq(&scope.shared, shared), "scope {:?} belongs to another limiter", scope.name());
         let digest = scope.spec.digest(key);
         match scope.override_of(key) {
             Some(Override::Exempt) => exempt = Some(controlled(&limit, digest, now)),
             Some(Override::Blocked) => return controlled(&limit, digest, now),
-            None if scope.is_shadow() => in_shadow_mode.push((limit, digest)),
+            None if scope.is_shadow() => in_shadow_mode.push((index, limit, digest)),
             None => {
                 requests.push(Request { rule: scope.spec.rule().keeping(keep), digest, cost });
                 enforced.push((scope, key));
@@ -160,8 +165,11 @@ fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'
         return refused;
     }
     let (mut shadowed, mut shadow_decision) = (None, None);
-    for (limit, digest) in in_shadow_mode {
+    for (index, limit, digest) in in_shadow_mode {
         let decision = controlled(&limit, digest, now);
+        if decision.shadowed {
+            on_shadowed(index);
+        }
         let kept = if decision.shadowed { &mut shadowed } else { &mut shadow_decision };
         *kept = kept.or(Some(decision));
     }
@@ -196,16 +204,18 @@ pub(super) fn decide_together<L>(asks: &mut [Ask<'_, L>], scope: impl Fn(&L) -> 
     if asks.iter().any(|ask| !Arc::ptr_eq(&scope(ask.limiter).shared, shared)) {
         return false;
     }
+    let mut shadowed: SmallVec<[usize; FEW]> = SmallVec::new();
     let all = check_all(
         shared,
         asks.iter().map(|ask| ScopeLimit { scope: scope(ask.limiter), key: ask.key, cost: ask.cost, keep: ask.keep }),
+        |index| shadowed.push(index),
     );
     // Look up each limit's state for its answer. Concurrent requests may have changed the remaining permits by now, but
     // the decision stands.
-    for ask in asks.iter_mut() {
+    for (index, ask) in asks.iter_mut().enumerate() {
         let now = |cost| scope(ask.limiter).peek_keeping(ask.key, cost, ask.keep);
         *ask.answer = Some(match all.allowed {
-            true => Decision { allowed: true, retry_after: None, ..now(0) },
+            true => Decision { allowed: true, retry_after: None, shadowed: shadowed.contains(&index), ..now(0) },
             false => now(ask.cost),
         });
     }

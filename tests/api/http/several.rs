@@ -7,11 +7,12 @@ use std::{
     thread,
 };
 
-use http::HeaderName;
+use http::{HeaderName, Request, Response};
 use peerlimit::{
     Ask, Decision, Limiter, ManualClock, Op, Policy, Quota, RateLimiter, Refill, Scope,
     http::{ByResponse, Limit, Limits, RateLimitLayer, key},
 };
+use tower::{Layer as _, Service as _, ServiceExt as _, service_fn};
 
 use super::{
     fields::members,
@@ -144,6 +145,17 @@ async fn permits_are_refunded_if_the_client_disconnects() {
     assert_eq!((wide.limiter.peek("").remaining, handler.calls()), (10, 0));
 }
 
+#[test]
+fn permits_are_refunded_if_the_response_is_never_polled() {
+    let [wide, narrow] = [10, 1].map(|count| Limiter::local(Quota::per_hour(count)));
+    assert!(narrow.allow(""));
+    let limits = Limit::new(wide.clone(), key::same()).and(Limit::new(narrow, key::same()));
+    let (mut service, _) = behind(&RateLimitLayer::limits(limits));
+    assert!(service.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready());
+    drop(service.call(request(&[])));
+    assert_eq!(wide.peek("").remaining, 10);
+}
+
 #[tokio::test]
 async fn limits_on_one_scope_charge_the_sum_of_their_costs() {
     let limiter = Limiter::local(Quota::per_hour(10));
@@ -199,6 +211,23 @@ async fn exemption_and_shadow_mode_affect_only_their_scope() {
     assert_eq!(send(&service, request(&[])).await.status, 200);
     assert_eq!(send(&service, request(&[])).await.status, 429, "the scope `two` should refuse");
     assert_eq!(left(), [0, 0]);
+}
+
+#[tokio::test]
+async fn each_shadow_scope_reports_whether_it_would_refuse() {
+    let limiter = Limiter::local(Quota::per_hour(10));
+    let closed = Quota::per_hour(10).refuse_all();
+    let scopes = [("one", closed), ("open", Quota::per_hour(10)), ("two", closed)];
+    let scopes = scopes.map(|(name, quota)| limiter.scope(name, quota));
+    scopes.iter().for_each(|scope| scope.set_shadow(true));
+    let [one, open, two] = scopes.map(|scope| Limit::new(scope, key::same()));
+    let handler = service_fn(async |request: Request<()>| {
+        let decisions = request.extensions().get::<Vec<Decision>>().unwrap();
+        let shadowed: Vec<_> = decisions.iter().map(|decision| decision.shadowed).collect();
+        Err::<Response<String>, _>(shadowed)
+    });
+    let service = RateLimitLayer::limits(one.and(open).and(two)).insert_decisions().layer(handler);
+    assert_eq!(service.oneshot(Request::new(())).await.err(), Some(vec![true, false, true]));
 }
 
 /// A limiter that records which of its methods were called.
