@@ -76,9 +76,10 @@ fn env_vars() -> impl Iterator<Item = (String, String)> {
 }
 
 pub(super) fn variables(prefix: &str, vars: impl IntoIterator<Item = (String, String)>) -> Environment {
+    // `Environment` ignores the case of the prefix, and Kubernetes sets only upper-case names.
+    let start = format!("{}_", prefix.to_uppercase());
     let is_setting = |(name, value): &(String, String)| {
-        let setting = name.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('_'));
-        !setting.is_some_and(|setting| is_set_by_kubernetes(setting, value))
+        !name.strip_prefix(&start).is_some_and(|setting| is_set_by_kubernetes(setting, value))
     };
     let vars: HashMap<String, String> = vars.into_iter().filter(is_setting).collect();
     Environment::with_prefix(prefix).prefix_separator("_").separator("__").source(Some(vars))

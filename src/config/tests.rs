@@ -163,7 +163,8 @@ fn variables_that_kubernetes_sets_are_ignored() {
         ("PL_GOSSIP_SERVICE_HOST", "10.0.0.12"),
         ("PL_GOSSIP_PORT_7946_TCP_ADDR", "10.0.0.12"),
     ]);
-    assert!(Config::from_vars("PL", injected).is_ok());
+    assert!(Config::from_vars("PL", injected.clone()).is_ok());
+    assert!(Config::from_vars("pl", injected).is_ok(), "the prefix is case-insensitive");
     let scope = Config::from_vars("PL", vars(&[("PL_QUOTA", "1/s"), ("PL_SCOPES__EXPORT_2", "5/m")])).unwrap();
     assert_eq!(scope.scopes.len(), 1, "the scope was mistaken for a Kubernetes variable");
     let own = Config::from_vars("PL", vars(&[("PL_QUOTA", "1/s"), ("PL_PORT", "7946")])).unwrap_err();
@@ -196,7 +197,7 @@ async fn limiter_starts_with_configured_scopes_and_secrets() {
     let limiter = Config::from_toml(&toml).unwrap().start().await.unwrap();
     std::fs::remove_file(&file).unwrap();
     assert_eq!(limiter.check("key").limit, 7);
-    // The settings have already created this scope, so the call only returns it.
-    assert_eq!(limiter.scope("login", Quota::per_hour(3)).check("key").remaining, 2);
+    // The settings have already created this scope, so the call ignores its quota.
+    assert_eq!(limiter.scope("login", Quota::per_hour(100)).check("key").remaining, 2);
     limiter.close().await;
 }
