@@ -77,6 +77,16 @@ async fn failed_query_is_an_error_unless_another_domain_has_addresses() {
 }
 
 #[tokio::test]
+async fn search_ends_after_a_timeout_even_if_another_error_follows() {
+    let server = DnsServer::start().await;
+    server.reply("peers.one.test", RecordType::A, Reply::Silence);
+    server.reply("peers.one.test", RecordType::AAAA, Reply::Code(ResponseCode::ServFail));
+    server.addresses("peers.two.test", &["192.0.2.2"]);
+    let found = round(&DnsDiscoverer::new("peers", 1), &server, "search one.test two.test").await;
+    assert!(matches!(found, Err(NetError::Timeout)), "{found:?}");
+}
+
+#[tokio::test]
 async fn srv_lookup_uses_search_domains() {
     let server = DnsServer::start().await;
     let name = "_gossip._udp.peers.one.test";
