@@ -134,8 +134,9 @@ impl Exchange {
     }
 
     /// Returns how far the peer has caught up with each node, as (run id, last contiguous version, time last in sync).
+    /// Leaves out nodes with which the peer was never in sync.
     pub(super) fn held_by_peer(&self) -> impl Iterator<Item = (RunId, Version, Timestamp)> + '_ {
-        self.theirs.values().map(move |held| {
+        self.theirs.values().filter(|held| held.age_secs != u32::MAX).map(move |held| {
             let age = Duration::from_secs(held.age_secs.into());
             (held.run, held.version, self.versions_received.saturating_sub(age))
         })

@@ -41,7 +41,6 @@ struct System {
     shared: CachePadded<Shared>,
 }
 
-#[derive(Default)]
 struct Shared {
     /// The offset to add to the CPU's counter to get the OS clock's time, in nanoseconds (wrapping).
     behind: AtomicU64,
@@ -53,13 +52,17 @@ impl Clock {
     /// How far the time must advance, in nanoseconds, before a thread updates `Shared::latest`. Updating it on every
     /// read would cause contention. The trade-off is that [`now`](Self::now) can go backwards by up to this much.
     const LATEST_STEP: u64 = 1_000_000;
+    /// The first reading of a system clock, in nanoseconds: 30 days. Peers report events that happened before this
+    /// process started. If the clock began at zero, these events would seem too recent.
+    const START: u64 = 30 * 24 * 60 * 60 * 1_000_000_000;
 
-    /// Returns a clock that starts now and follows the operating system's monotonic clock. The first call in a process
-    /// may take 200 ms, because it measures the rate of the processor's counter.
+    /// Returns a clock that follows the operating system's monotonic clock. The first call in a process may take
+    /// 200 ms, because it measures the rate of the processor's counter.
     pub fn system() -> Self {
         let counter = quanta::Clock::new();
         let counter_start = counter.raw();
-        let system = System { counter, counter_start, start: uptime(), shared: CachePadded::default() };
+        let shared = CachePadded::new(Shared { behind: Self::START.into(), latest: Self::START.into() });
+        let system = System { counter, counter_start, start: uptime(), shared };
         Self(Source::System(Arc::new(system)))
     }
 
@@ -128,7 +131,8 @@ impl System {
         // between the readings, read both clocks again.
         for _ in 0..3 {
             let before = self.counted();
-            now = u64::try_from(uptime().saturating_sub(self.start).as_nanos()).unwrap_or(u64::MAX);
+            let elapsed = u64::try_from(uptime().saturating_sub(self.start).as_nanos()).unwrap_or(u64::MAX);
+            now = Clock::START.saturating_add(elapsed);
             if self.counted().wrapping_sub(before) <= Self::MAX_READ_GAP {
                 self.shared.behind.store(now.wrapping_sub(before), Relaxed);
                 break;

@@ -265,3 +265,20 @@ fn relayed_updates_keep_their_sync_age() {
     let since = node.engine.log().in_sync_since(third, now);
     assert!(since >= Duration::from_secs(100), "the last sync was only {since:?} ago");
 }
+
+#[test]
+fn peer_that_was_never_in_sync_cannot_bring_this_node_in_sync() {
+    let mut net = Net::pair(|_| {});
+    let (now, peer, third) = (net.now, net.nodes[1].run(), RunId::from_raw(50));
+    let node = &mut net.nodes[0];
+    let id = node.engine.accept_stream(now).expect("stream accepted");
+    node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Start));
+    // The peer has one cell of a third node, but was never in sync with that node.
+    let held = HeldRun { run: third, version: Version::NONE, age_secs: u32::MAX };
+    node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Versions(vec![held])));
+    let record = records(node, 1, None, &[(third, 3, 5)]);
+    node.engine.handle_stream_frame(now, id, &step(peer, &record));
+    node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Done(Vec::new())));
+    assert!(node.engine.log().has_cells_of(third));
+    assert_eq!(node.engine.log().in_sync(third), None);
+}

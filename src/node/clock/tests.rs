@@ -13,6 +13,12 @@ fn clock_matches_std_instant_while_the_host_is_awake() {
 }
 
 #[test]
+fn new_clock_can_represent_times_before_its_creation() {
+    let (now, week) = (Clock::system().now(), Duration::from_secs(7 * 24 * 60 * 60));
+    assert_eq!(now.saturating_since(now.saturating_sub(week)), week);
+}
+
+#[test]
 fn time_stays_monotonic_if_the_system_clock_jumps_back() {
     let latest = AtomicU64::new(0);
     let at = |secs: f64| (secs * 1e9) as u64;
