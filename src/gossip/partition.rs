@@ -1,10 +1,6 @@
 //! Network partitions: how much of a quota a node may admit while it cannot reach all members.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use crate::{bucket::Timestamp, crdt::RunId};
 
@@ -38,8 +34,6 @@ pub enum PartitionPolicy {
 #[derive(Debug)]
 pub(super) struct Partition {
     policy: PartitionPolicy,
-    /// Members that have sent a leave message, but that SWIM has not removed yet.
-    leaving: BTreeSet<RunId>,
     missed: BTreeMap<RunId, Missed>,
     /// The earliest time at which the next member may be removed from `missed`.
     next_removal: Timestamp,
@@ -60,29 +54,18 @@ impl Partition {
     const MAX_MISSED: usize = MAX_RUNS;
 
     pub(super) fn new(policy: PartitionPolicy) -> Self {
-        Self { policy, leaving: BTreeSet::new(), missed: BTreeMap::new(), next_removal: Timestamp::ZERO }
+        Self { policy, missed: BTreeMap::new(), next_removal: Timestamp::ZERO }
     }
 
-    pub(super) fn note_leaving(&mut self, run: RunId) {
-        self.leaving.insert(run);
-    }
-
-    /// Returns whether a member has sent a leave message, but has not been removed by SWIM yet.
-    pub(super) fn is_leaving(&self, run: RunId) -> bool {
-        self.leaving.contains(&run)
-    }
-
-    /// Notes that a member is down. Call this only for members that have contacted this node; others may be fake.
-    pub(super) fn note_down(&mut self, run: RunId, addr: SocketAddr, now: Timestamp) {
-        let on_purpose = self.leaving.remove(&run);
-        if !on_purpose && self.policy == PartitionPolicy::Conservative && self.missed.len() < Self::MAX_MISSED {
+    /// Notes that a member has disappeared without a leave message.
+    pub(super) fn note_missing(&mut self, run: RunId, addr: SocketAddr, now: Timestamp) {
+        if self.policy == PartitionPolicy::Conservative && self.missed.len() < Self::MAX_MISSED {
             self.missed.insert(run, Missed { addr, since: now });
         }
     }
 
     /// Notes that a member is up. It replaces any missing member that had the same address.
     pub(super) fn note_up(&mut self, run: RunId, addr: SocketAddr) {
-        self.leaving.remove(&run);
         self.missed.retain(|missed, at| *missed != run && at.addr != addr);
     }
 

@@ -16,6 +16,8 @@ pub(super) struct Peer {
     /// Whether this node has received a message from the peer itself. Until then, it knows the peer only from reports
     /// of other members.
     pub(super) is_confirmed: bool,
+    /// Whether the peer has sent a leave message. It stays a peer until SWIM removes it.
+    pub(super) is_leaving: bool,
     /// How old the updates of the peer are when this node merges them.
     pub(super) lag: Lag,
     /// Number of request datagrams in a row that the peer has not answered.
@@ -27,8 +29,8 @@ pub(super) struct Peer {
 
 impl Peer {
     pub(super) fn new(addr: SocketAddr, is_established: bool) -> Self {
-        let (is_confirmed, lag, unanswered, avoided) = (false, Lag::default(), 0, BTreeMap::new());
-        Self { addr, is_established, is_confirmed, lag, unanswered, avoided }
+        let (lag, unanswered, avoided) = (Lag::default(), 0, BTreeMap::new());
+        Self { addr, is_established, is_confirmed: false, is_leaving: false, lag, unanswered, avoided }
     }
 }
 

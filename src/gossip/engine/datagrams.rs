@@ -43,13 +43,16 @@ impl Engine {
                 Ok(deltas) => self.handle_deltas(now, frame.sender, &deltas),
                 Err(error) => count_drop(&mut self.stats.drops, error),
             },
-            Tag::Leave if self.peers.contains_key(&frame.sender) => self.partition.note_leaving(frame.sender),
+            Tag::Leave => match self.peers.get_mut(&frame.sender) {
+                Some(peer) => peer.is_leaving = true,
+                None => self.stats.drops.not_a_member += 1,
+            },
             Tag::Requests | Tag::Answers | Tag::Withdrawal if self.confirm(frame.sender) => {
                 if let Err(error) = self.handle_exact(now, frame) {
                     count_drop(&mut self.stats.drops, error);
                 }
             }
-            Tag::Leave | Tag::Requests | Tag::Answers | Tag::Withdrawal => self.stats.drops.not_a_member += 1,
+            Tag::Requests | Tag::Answers | Tag::Withdrawal => self.stats.drops.not_a_member += 1,
             Tag::Sync | Tag::Sealed => self.stats.drops.unknown_tag += 1,
         }
     }

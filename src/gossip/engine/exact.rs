@@ -183,7 +183,7 @@ impl Engine {
             return None;
         }
         let is_avoided = |peer: &Peer| peer.avoided.get(&request.scope).is_some_and(|until| now < *until);
-        let peers = self.peers.iter().filter(|(run, peer)| !is_avoided(peer) && !self.partition.is_leaving(**run));
+        let peers = self.peers.iter().filter(|(_, peer)| !is_avoided(peer) && !peer.is_leaving);
         let own = self.decides().then_some(self.config.run);
         peers.map(|(run, _)| *run).chain(own).max_by_key(|run| weight(*run, request.digest))
     }

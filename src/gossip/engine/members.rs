@@ -167,13 +167,14 @@ impl Engine {
     /// Removes a member from the peers. Returns whether it was a peer.
     fn member_down(&mut self, id: &Identity, now: Timestamp) -> bool {
         let Some(peer) = self.peers.get(&id.run).filter(|peer| peer.addr == id.addr) else { return false };
-        let was_confirmed = peer.is_confirmed;
+        // A member that has never contacted this node may be fake, so it must not reduce the node's share of a quota.
+        let is_missing = peer.is_confirmed && !peer.is_leaving;
         self.peers.remove(&id.run);
         self.departed.retain(|_, until| *until > now);
         self.departed.insert(id.run, now.saturating_add(Self::DEPARTED_GRACE));
         self.seal.set_member(id.run, false);
-        if was_confirmed {
-            self.partition.note_down(id.run, id.addr, now);
+        if is_missing {
+            self.partition.note_missing(id.run, id.addr, now);
         }
         self.events.push_back(Event::MemberDown(Member::new(id, MemberState::Alive, false)));
         true
