@@ -51,7 +51,7 @@ impl From<Duration> for Wait {
 pub enum WaitError {
     /// The request can never be admitted: the cost is above the burst, the quota refuses every request, or the key is
     /// [blocked](Scope::block).
-    #[error("a request with a cost of {cost} can never be admitted; the burst is {limit}")]
+    #[error("a cost of {cost} can never be admitted: it exceeds the burst of {limit}, or the key is blocked")]
     Impossible {
         /// The requested cost.
         cost: u64,

@@ -59,7 +59,7 @@ impl Report {
         match self {
             Self::Began { from, causes } => {
                 let from = from.map(tracing::field::display);
-                tracing::warn!(from, causes, "dropping received frames and the updates in them");
+                tracing::warn!(from, causes, "dropping gossip frames");
             }
             Self::Ended { causes } => tracing::info!(causes, "no frames dropped for a minute"),
         }

@@ -108,7 +108,7 @@ fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = new_socket(addr, Type::DGRAM, Protocol::UDP)?;
     // A smaller buffer is acceptable: if it overflows, anti-entropy recovers the lost updates.
     if let Err(error) = socket.set_recv_buffer_size(UDP_BUFFER) {
-        tracing::debug!(%error, "cannot enlarge the receive buffer; keeping its size");
+        tracing::debug!(%error, "cannot set the UDP receive buffer size; using the system default");
     }
     socket.bind(&addr.into())?;
     UdpSocket::from_std(socket.into())

@@ -64,7 +64,7 @@ impl OutageLog {
             }
             Err(error) => {
                 if self.failed(now) {
-                    tracing::warn!(store, %error, "requests to the store fail; further failures are not logged");
+                    tracing::warn!(store, %error, "store request failed; logging no further failures until it recovers");
                 }
             }
         }

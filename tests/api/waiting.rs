@@ -96,7 +96,10 @@ async fn impossible_cost_fails_immediately_and_blocks_no_waiter() {
     settle().await;
     let error = limiter.until_ready_n("key", 6, Wait::FOREVER).await.expect_err("more than the burst");
     assert_eq!(error, WaitError::Impossible { cost: 6, limit: 5 });
-    assert_eq!(error.to_string(), "a request with a cost of 6 can never be admitted; the burst is 5");
+    assert_eq!(
+        error.to_string(),
+        "a cost of 6 can never be admitted: it exceeds the burst of 5, or the key is blocked"
+    );
     clock.advance(SECOND);
     assert!(waits.await.expect("no panic").is_ok());
 }

@@ -62,10 +62,10 @@ pub enum Sealing {
 #[non_exhaustive]
 pub enum SecretError {
     /// No secret was given.
-    #[error("number of secrets is 0, must be from 1 to {MAX_SECRETS}")]
+    #[error("no secret given, expected 1 to {MAX_SECRETS}")]
     Empty,
     /// Too many secrets were given.
-    #[error("number of secrets is too high, must be from 1 to {MAX_SECRETS}")]
+    #[error("too many secrets, expected at most {MAX_SECRETS}")]
     TooMany,
     /// One of the secrets is not 32 bytes long.
     #[error("secret in line {line} has {length} characters, expected 64 (hexadecimal) or 43 (base64 without the `=`)")]
@@ -96,7 +96,7 @@ pub enum SecretError {
         line: usize,
     },
     /// The file cannot be read, or is longer than 16 KiB.
-    #[error("file of secrets cannot be read")]
+    #[error("cannot read the secrets file")]
     Read(#[source] io::Error),
 }
 

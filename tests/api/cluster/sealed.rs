@@ -167,7 +167,7 @@ async fn secrets_are_read_from_a_file() {
     assert_eq!(Secrets::from_file(&path).unwrap().len(), 2);
     std::fs::write(&path, "#".repeat(17 * 1024)).unwrap();
     let error = Secrets::from_file(&path).expect_err("too long");
-    assert_eq!(error.to_string(), "file of secrets cannot be read");
+    assert_eq!(error.to_string(), "cannot read the secrets file");
     std::fs::remove_file(&path).unwrap();
     assert!(Secrets::from_file(&path).is_err());
 }

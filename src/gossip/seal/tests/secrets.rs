@@ -32,9 +32,9 @@ fn file_may_contain_hexadecimal_and_base64_secrets() {
 #[test]
 fn errors_name_the_line_and_never_show_the_secret() {
     let cases = [
-        (text(Secrets::parse("# nothing\n\n")), "number of secrets is 0, must be from 1 to 8"),
-        (text(Secrets::new([])), "number of secrets is 0, must be from 1 to 8"),
-        (text(Secrets::new((1..10).map(|byte| [byte; 32]))), "number of secrets is too high, must be from 1 to 8"),
+        (text(Secrets::parse("# nothing\n\n")), "no secret given, expected 1 to 8"),
+        (text(Secrets::new([])), "no secret given, expected 1 to 8"),
+        (text(Secrets::new((1..10).map(|byte| [byte; 32]))), "too many secrets, expected at most 8"),
         (
             text(Secrets::parse(&format!("{HEX}\nsecretive"))),
             "secret in line 2 has 9 characters, expected 64 (hexadecimal) or 43 (base64 without the `=`)",
@@ -44,7 +44,7 @@ fn errors_name_the_line_and_never_show_the_secret() {
         (text(Secrets::parse(&format!("\n{}x", &HEX[1..]))), "secret in line 2 has an invalid character at column 64"),
         (text(Secrets::parse(&"0".repeat(64))), "secret in line 1 is all zeros, must be random"),
         (text(Secrets::parse(&format!("{HEX}\n#\n{BASE64}"))), "secret in line 3 is a duplicate"),
-        (text(Secrets::from_file("/nowhere/at/all")), "file of secrets cannot be read"),
+        (text(Secrets::from_file("/nowhere/at/all")), "cannot read the secrets file"),
     ];
     for (outcome, expected) in cases {
         assert!(outcome.starts_with(expected), "{outcome:?} is not {expected:?}");
