@@ -64,7 +64,10 @@ impl Accesses {
                 by_rank.shuffle(&mut rng);
                 let cumulated = cumulated_zipf(names.len());
                 let total = cumulated.last().copied().unwrap_or_default();
-                let mut draw = || cumulated.partition_point(|below| *below <= rng.random_range(0.0..total));
+                let mut draw = || {
+                    let drawn = rng.random_range(0.0..total);
+                    cumulated.partition_point(|below| *below <= drawn)
+                };
                 (0..count).map(|_| by_rank[draw().min(names.len() - 1)].clone()).collect()
             }
         };
