@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Each request first reserves 500 tokens. At the end of the stream, or when the client disconnects, the user is
-//! charged only for the tokens that were sent. If none was sent, the user pays all 500.
+//! charged only for the tokens that were sent.
 
 use std::{convert::Infallible, error::Error, net::SocketAddr, time::Duration};
 
@@ -62,6 +62,7 @@ async fn answer(
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let length = query.and_then(|query| query.strip_prefix("tokens=")?.parse().ok()).unwrap_or(100);
     let tokens = tokio_stream::iter(1..=length).throttle(PACE);
+    reservation.set_cost_if_dropped(0);
     // Move the reservation into the stream, so that it lives until the last token or until the client disconnects.
     Sse::new(tokens.map(move |sent: u64| {
         if sent == length {

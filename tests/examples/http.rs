@@ -147,7 +147,7 @@ async fn tonic_example_reports_the_retry_delay() {
     assert!(client.check(request()).await.is_ok(), "the call passes after the reported delay");
     let stream = client.watch(request()).await.expect_err("a stream costs three permits");
     let longer = stream.get_details_retry_info().and_then(|info| info.retry_delay).expect("how long to wait");
-    assert!(longer > wait, "{longer:?}");
+    assert!(longer.as_millis() > 500, "{longer:?} would refill only one permit");
     drop(client);
     assert_eq!(replica.end(), "closed\n");
 }
@@ -163,6 +163,8 @@ async fn tokens_example_charges_only_streamed_tokens() {
     let (status, _, body) = replica.read("/answer?tokens=40", &[("authorization", "Bearer ann")]).await;
     assert_eq!((status, body.matches("data: token ").count()), (200, 40));
     assert_eq!(left("Bearer ann").await, 9_960);
+    assert_eq!(replica.read("/answer?tokens=0", &[("authorization", "Bearer ann")]).await.0, 200);
+    assert_eq!(left("Bearer ann").await, 9_960, "an empty answer should cost nothing");
 
     // This client disconnects after it has received ten of 400 tokens.
     let mut stream = tokio::net::TcpStream::connect(&replica.listen).await.unwrap();
