@@ -54,9 +54,8 @@ pub(crate) enum Refused {
     Percent(u8),
     #[error("delay must be at most {MAX_DELAY} ms, got {0}")]
     Delay(u8),
-    /// The requested node number, and the number of nodes.
-    #[error("node must be between 1 and {1}, got {0}")]
-    Node(usize, usize),
+    #[error("node must be between 1 and {nodes}, got {node}")]
+    Node { node: usize, nodes: usize },
     #[error("node {0} is down")]
     IsDown(usize),
     #[error("node {0} is up")]
@@ -75,7 +74,7 @@ impl Command {
             Self::Load { node: Some(node), .. } | Self::Kill { node } | Self::Restart { node }
                 if !(1..=nodes).contains(&node) =>
             {
-                Err(Refused::Node(node, nodes))
+                Err(Refused::Node { node, nodes })
             }
             Self::Loss { percent } if percent > 100 => Err(Refused::Percent(percent)),
             Self::Delay { ms } if ms > MAX_DELAY => Err(Refused::Delay(ms)),
