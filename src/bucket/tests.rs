@@ -26,7 +26,7 @@ fn config() -> ProptestConfig {
 
 /// Generates values in `1..=most`, spread over all orders of magnitude.
 fn magnitude(most: u64) -> impl Strategy<Value = u64> {
-    (0..64_u32, any::<u64>()).prop_map(move |(shift, bits)| (bits >> shift).clamp(1, u64::MAX) % most + 1)
+    (0..64_u32, any::<u64>()).prop_map(move |(shift, bits)| (bits >> shift) % most + 1)
 }
 
 /// Generates quotas from the whole supported range, with random bursts.

@@ -151,7 +151,7 @@ fn cancelled_waiters_hold_no_memory() {
                 waiters.spawn(async move { limiter.until_ready(key).await });
             }
             settle().await;
-            assert_eq!(waiters.len(), 1_000, "no waiter should have finished");
+            assert!(waiters.try_join_next().is_none(), "no waiter should have finished");
             waiters.shutdown().await;
         });
     };

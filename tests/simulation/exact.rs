@@ -140,7 +140,10 @@ fn exact_scopes_never_exceed_the_quota() {
             &scenario,
             is_lossy,
             |_| {},
-            |figures| figures.above < 1.0 && figures.share <= most && (is_lossy || figures.timed_out == 0),
+            |figures| {
+                let is_exact = figures.above < 1.0 && figures.ratio >= 0.99;
+                is_exact && figures.share <= most && (is_lossy || figures.timed_out == 0)
+            },
         );
     }
 }

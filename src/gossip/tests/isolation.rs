@@ -157,11 +157,15 @@ fn queues_are_empty_after_a_flood_of_ten_minutes() {
 
 #[test]
 fn send_queue_is_bounded_while_the_socket_is_blocked() {
-    let mut net = Net::pair(capped);
+    // The silent peer must stay a member, so that the node keeps sending updates to it.
+    let mut net = Net::pair(|config| {
+        capped(config);
+        config.pace.suspicion_timeout = Duration::from_secs(24 * 60 * 60);
+    });
     let mut now = net.now;
     let mut node = net.nodes.remove(0);
     let (mut key, mut on_streams, before) = (0, 0, node.engine.stats().frames_out);
-    for _ in 0..6_000 {
+    for _ in 0..25_000 {
         for _ in 0..50 {
             key += 1;
             let _passes = node.check(now, key, 10);
@@ -185,6 +189,6 @@ fn send_queue_is_bounded_while_the_socket_is_blocked() {
     }
     let stats = node.engine.stats();
     assert_eq!(waiting, stats.frames_out - before - on_streams, "{stats:?}");
-    assert!((1_000..=1 << 16).contains(&waiting), "{waiting} datagrams are queued");
+    assert!(waiting == 1 << 16 && stats.drops.backlog > 0, "{waiting} datagrams are queued; {:?}", stats.drops);
     assert!(stats.cells <= CAP as u64 + 1);
 }

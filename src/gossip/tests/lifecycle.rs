@@ -73,10 +73,12 @@ fn admissions_reach_the_peer_within_a_sync_interval() {
     assert!((7..10).contains(&remaining), "{remaining} remain");
     assert_eq!(net.nodes[1].engine.log().cells(), 1);
     // No permit is charged twice, even if its update arrives a second time over a stream.
-    net.run_until(now.saturating_add(Duration::from_secs(10)));
+    for step in 5..=100 {
+        net.run_until(now.saturating_add(Duration::from_millis(100) * step));
+        assert_eq!(net.nodes[1].remaining(net.now, 1), 10, "step {step}");
+    }
     let cells = net.nodes[1].cells(1);
     assert_eq!((cells.len(), cells[0].count.permits, cells[0].run), (1, 3, RunId::from_raw(1)));
-    assert_eq!(net.nodes[1].remaining(net.now, 1), 10);
     assert_eq!(net.nodes.iter().map(|node| node.engine.stats().drops.total()).sum::<u64>(), 0);
 }
 

@@ -60,7 +60,8 @@ fn urgent_bucket_stays_urgent_when_the_table_grows() {
 #[test]
 fn overflow_groups_are_reused() {
     let (table, spec) = table_of(1 << 14, false, Quota::per_second(10));
-    for round in 1..20 {
+    // Without reuse, the pool of overflow groups would run out long before the last round.
+    for round in 1..80 {
         let now = Timestamp::from_millis(round * 100_000);
         for key in 0..1 << 14 {
             assert!(table.decide(&spec.rule(), digest(&spec, round << 32 | key), 10, now).allowed);

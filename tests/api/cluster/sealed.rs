@@ -2,7 +2,7 @@
 
 use std::{
     io::ErrorKind,
-    net::{SocketAddr, TcpStream, UdpSocket},
+    net::{SocketAddr, TcpStream},
     sync::mpsc::TryRecvError,
     time::{Duration, Instant},
 };
@@ -132,9 +132,9 @@ async fn running_cluster_can_introduce_its_first_secret() {
     for (node, before) in nodes.iter().zip(before) {
         assert_eq!((node.members().len(), node.stats().drops), (3, before));
     }
-    let plain = UdpSocket::bind("127.0.0.1:0").unwrap();
-    plain.send_to(b"whatever", addr(&nodes[0])).unwrap();
-    eventually("the datagram is counted as dropped", || nodes[0].stats().drops.bad_length == 1).await;
+    let plain = builder("plain").discover(StaticDiscoverer::new([addr(&nodes[0]).to_string()])).start().await.unwrap();
+    eventually("plaintext frames are dropped", || nodes[0].stats().drops.unsealed > 0).await;
+    assert_eq!(plain.members().len(), 1);
 }
 
 #[tokio::test]

@@ -84,6 +84,8 @@ struct Requests {
     admitted: f64,
     /// Number of requests that a single bucket would have admitted.
     central: f64,
+    /// Whether a flash crowd is in progress.
+    is_crowded: bool,
 }
 
 impl Page {
@@ -95,7 +97,8 @@ impl Page {
         let state = self.browser.run(script, json!([])).await;
         let sum =
             |field: &str| state["nodes"].as_array().unwrap().iter().map(|node| node[field].as_f64().unwrap()).sum();
-        Requests { offered: sum("offered"), admitted: sum("admitted"), central: state["central"].as_f64().unwrap() }
+        let central = state["central"].as_f64().unwrap();
+        Requests { offered: sum("offered"), admitted: sum("admitted"), central, is_crowded: sum("load") >= 5_000.0 }
     }
 
     /// Triggers a flash crowd, and measures how many more requests the nodes admit than a single bucket would. Retries
@@ -112,6 +115,11 @@ impl Page {
                 after = self.requests().await;
             }
             let excess = (after.admitted - after.central) - (before.admitted - before.central);
+            // Wait for the end of the flash crowd. Until then, the page ignores clicks on the button.
+            while self.requests().await.is_crowded {
+                assert!(begin.elapsed() < DEADLINE, "the flash crowd did not end within {DEADLINE:?}");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
             if condition(excess) {
                 return;
             }

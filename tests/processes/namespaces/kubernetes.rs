@@ -38,12 +38,19 @@ fn are_peers(pods: &[Pod; 2]) {
     }
 }
 
-/// Spends the whole burst of `key` at one pod, and waits until the other pod refuses requests for `key`.
-fn share(pods: &[Pod; 2], key: &str) {
-    for request in 0..BURST {
-        assert_eq!(pods[0].ask(key), 200, "request {request} of {key}");
-    }
-    eventually("the other pod refuses", || pods[1].ask(key) == 429);
+/// Spends the whole burst of a key at one pod, and checks that the other pod refuses its first request for that key.
+/// Each attempt uses a new key, because repeated requests would empty the second pod's bucket even without sharing.
+fn share(pods: &[Pod; 2], prefix: &str) {
+    let mut attempts = 0;
+    eventually("the other pod refuses", || {
+        attempts += 1;
+        let key = format!("{prefix}, attempt {attempts}");
+        for request in 0..BURST {
+            assert_eq!(pods[0].ask(&key), 200, "request {request} of {key}");
+        }
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        pods[1].ask(&key) == 429
+    });
 }
 
 #[test]
@@ -96,7 +103,10 @@ fn key_ring_is_replaced_without_losing_peers() {
             let before = pod.count("key ring loaded");
             volume.replace(&ring);
             eventually("the pod uses the new key ring", || pod.count("key ring loaded") > before);
-            share(&pods, &format!("{}, step {step}", pod.name));
+            // The pods count separately while only one of them hashes keys with the new secret.
+            if step != 1 || pod.name == pods[1].name {
+                share(&pods, &format!("{}, step {step}", pod.name));
+            }
         }
         are_peers(&pods);
     }

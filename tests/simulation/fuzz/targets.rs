@@ -130,12 +130,8 @@ impl Engine {
                     0 => self.node.engine.handle_stream_closed(now, id),
                     1 => self.node.engine.handle_stream_writable(now, id),
                     _ => {
-                        let sender = self.real[0].get(9..17).unwrap_or_default();
-                        // An anti-entropy frame with a valid header and an arbitrary body.
-                        let mut frame = self.real[0][..9].to_vec();
-                        frame.extend_from_slice(sender);
-                        frame.push(Tag::Sync as u8);
-                        frame.extend_from_slice(bytes(program));
+                        // An anti-entropy frame from the peer, with a valid header and an arbitrary body.
+                        let frame = encode_frame(ClusterId::new(""), RunId::from_raw(2), Tag::Sync, bytes(program));
                         self.node.engine.handle_stream_frame(now, id, &frame);
                     }
                 }

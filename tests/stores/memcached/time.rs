@@ -85,7 +85,9 @@ async fn at_most_twice_the_limit_is_admitted_per_period() {
 #[tokio::test]
 async fn windows_can_be_longer_than_thirty_days() {
     let Some(server) = start() else { return };
-    for window in [30, 31, 60, 365, 3_650] {
+    // memcached cannot store an expiry after January 2038.
+    let days_until_2038 = (i32::MAX as u64 - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()) / (24 * 60 * 60);
+    for window in [30, 31, 60, 365, 3_650.min(days_until_2038 - 1)] {
         let quota = days(window, 200);
         let limiter = limiter(&format!("d{window}"), quota, &server);
         assert_eq!(limiter.decide(b"ann", 1).await.unwrap().remaining, 199, "{window} days");

@@ -104,9 +104,9 @@ async fn wrong_password_returns_a_typed_error() {
         support::with_long_timeouts(Redis::builder(url)).timeout(Duration::from_millis(500)).build().unwrap()
     };
     assert!(with(":hush@").token_bucket("a", quota).decided(b"k", 1).await.allowed);
-    for wrong in ["", ":wrong@"] {
+    for wrong in ["", ":not-hush@"] {
         let error = with(wrong).token_bucket("a", quota).decide(b"k", 1).await.unwrap_err();
         assert!(matches!(error, RedisError::Server { .. } | RedisError::Unavailable { .. }), "{error}");
-        assert!(!error.to_string().contains("hush"), "{error}");
+        assert!(!format!("{error} {error:?}").contains("hush"), "the error reveals the password: {error:?}");
     }
 }
