@@ -9,29 +9,29 @@ use std::time::Duration;
 /// 0.0032 %, and a `u64` can still represent 36 years.
 pub(super) const TICKS_PER_NANO: u64 = 16;
 
-/// A point in time on the monotonic clock of one process, in ticks since the clock started.
+/// A point in time on the monotonic clock of one process, in ticks.
 ///
 /// A timestamp is never sent to other processes. All arithmetic saturates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(u64);
 
 impl Timestamp {
-    /// The start of the clock.
+    /// The earliest possible timestamp. A new clock may start at a later one.
     pub const ZERO: Self = Self(0);
-    /// The latest possible timestamp, 36 years after the start of the clock.
+    /// The latest possible timestamp, 36 years after [`Timestamp::ZERO`].
     pub const MAX: Self = Self(u64::MAX);
 
-    /// Creates a timestamp from nanoseconds since the start of the clock, saturating at [`Timestamp::MAX`].
+    /// Creates a timestamp from nanoseconds since [`Timestamp::ZERO`], saturating at [`Timestamp::MAX`].
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos.saturating_mul(TICKS_PER_NANO))
     }
 
-    /// Creates a timestamp from milliseconds since the start of the clock, saturating at [`Timestamp::MAX`].
+    /// Creates a timestamp from milliseconds since [`Timestamp::ZERO`], saturating at [`Timestamp::MAX`].
     pub const fn from_millis(millis: u64) -> Self {
         Self::from_nanos(millis.saturating_mul(1_000_000))
     }
 
-    /// Returns the nanoseconds since the start of the clock.
+    /// Returns the nanoseconds since [`Timestamp::ZERO`].
     pub const fn as_nanos(self) -> u64 {
         self.0 / TICKS_PER_NANO
     }

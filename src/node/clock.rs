@@ -52,9 +52,9 @@ impl Clock {
     /// How far the time must advance, in nanoseconds, before a thread updates `Shared::latest`. Updating it on every
     /// read would cause contention. The trade-off is that [`now`](Self::now) can go backwards by up to this much.
     const LATEST_STEP: u64 = 1_000_000;
-    /// The first reading of a system clock, in nanoseconds: 30 days. Peers report events that happened before this
-    /// process started. If the clock began at zero, these events would seem too recent.
-    const START: u64 = 30 * 24 * 60 * 60 * 1_000_000_000;
+    /// The first reading of a system clock, in nanoseconds: more than the longest `key_ttl`. Peers report events that
+    /// happened before this process started. If the clock began at zero, these events would seem too recent.
+    const START: u64 = 366 * 24 * 60 * 60 * 1_000_000_000;
 
     /// Returns a clock that follows the operating system's monotonic clock. The first call in a process may take
     /// 200 ms, because it measures the rate of the processor's counter.

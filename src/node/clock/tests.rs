@@ -14,8 +14,8 @@ fn clock_matches_std_instant_while_the_host_is_awake() {
 
 #[test]
 fn new_clock_can_represent_times_before_its_creation() {
-    let (now, week) = (Clock::system().now(), Duration::from_secs(7 * 24 * 60 * 60));
-    assert_eq!(now.saturating_since(now.saturating_sub(week)), week);
+    let (now, year) = (Clock::system().now(), Duration::from_secs(365 * 24 * 60 * 60));
+    assert_eq!(now.saturating_since(now.saturating_sub(year)), year);
 }
 
 #[test]
