@@ -48,7 +48,8 @@
 //! - **Observability.** [`Limiter::health`] shows whether the cluster is in sync, [`Limiter::stats`] returns counters,
 //!   and [`Scope::top_keys`] lists the keys that request the most permits. Events are logged through `tracing`.
 //! - **Encryption.** [`Builder::secret`] encrypts and authenticates all traffic between members. Without a secret, any
-//!   process that reaches the port can join. [`Limiter::set_secrets`] replaces the [`Secrets`] of a running node.
+//!   process that reaches the port can join, and a client can craft a key that uses up another client's quota.
+//!   [`Limiter::set_secrets`] replaces the [`Secrets`] of a running node.
 //! - **Tests.** [`Limiter::local`] needs no network, and with a [`ManualClock`] tests need not sleep.
 //!
 //! # Features

@@ -187,8 +187,8 @@ impl<W: Write> Show<W> {
         Ok(())
     }
 
-    /// Sends the requests that are due. Each goes to a random node and then straight to the central bucket, so that the
-    /// cluster and the bucket see the same sequence.
+    /// Sends the requests that are due. For comparison, each request is submitted twice: to a random node, and to the
+    /// central bucket.
     fn offer(&mut self, load: f64) {
         let now = self.start.elapsed();
         let rate = load * QUOTA.count() as f64;

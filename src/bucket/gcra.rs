@@ -244,8 +244,8 @@ impl Gcra {
         let most = missing.div_ceil(self.price);
         let given = if permits < most { permits } else { most };
         let back = given.saturating_mul(self.price);
-        // `given` is rounded up, so `back` may exceed `missing`. Do not move the TAT into the past: the bucket would
-        // seem to have been full for a while.
+        // The refund was rounded up to whole permits, so it may exceed what the bucket lacks. Cap it. Otherwise, the
+        // bucket would seem to have been full for a while.
         (Tat(tat.0 - if back < missing { back } else { missing }), given)
     }
 

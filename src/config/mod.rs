@@ -206,7 +206,7 @@ pub enum ConfigError {
     /// A value is out of bounds, or the limiter cannot start. The message names the invalid field.
     #[error(transparent)]
     Bounds(StartError),
-    /// The cannot read the secrets file, or its content is invalid.
+    /// The secrets file cannot be read, or its content is invalid.
     #[error("secret.file: {}", file.display())]
     Secret {
         /// The path of the file.

@@ -55,7 +55,7 @@ impl<'de> Deserialize<'de> for RunId {
 pub struct Version(u64);
 
 impl Version {
-    /// The version of a run that has published nothing.
+    /// The initial version, before the first update is published.
     pub const NONE: Self = Self(0);
 
     /// Creates a version from its wire form.

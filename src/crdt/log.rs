@@ -79,7 +79,7 @@ impl ReplicaLog {
         self.is_incomplete = true;
     }
 
-    /// Returns the number of cells of all runs.
+    /// Returns the total number of cells in the log.
     pub fn cells(&self) -> usize {
         self.cells.len()
     }

@@ -21,7 +21,7 @@ pub enum StartError {
     },
     /// The node cannot determine which address to advertise, so you must set one. This happens if the node is bound to
     /// a wildcard address and the system has no route to the outside.
-    #[error("no address to advertise: `bind` is {bind}, and the system has no route to the outside; set `advertise`")]
+    #[error("cannot choose an address to advertise for {bind}: no usable default route; set `advertise`")]
     AdvertiseUnknown {
         /// The bound address.
         bind: SocketAddr,

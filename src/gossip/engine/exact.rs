@@ -333,7 +333,7 @@ impl Engine {
 
     /// Cancels requests whose sender received no answer in time, and refunds the permits that they consumed.
     fn handle_withdrawal(&mut self, now: Timestamp, sender: RunId, frame: &RequestFrame) {
-        // A withdrawal can overtake its requests. Mark them as handled, so that they are ignored if they arrive later.
+        // The cancelled requests may still be in transit. Mark them as handled, so that they are ignored on arrival.
         let consumed = self.exact.performed.replace((sender, frame.number), 0).unwrap_or_default();
         for (place, request) in frame.requests.iter().enumerate() {
             if consumed & 1 << place != 0

@@ -26,7 +26,7 @@ async fn only_failed_requests_are_charged() {
     let failed = send(&service, request(&[("x-status", "401")])).await;
     assert!(
         failed.field("ratelimit").contains("r=1"),
-        "the charge is missing from the `ratelimit` field: {}",
+        "the `ratelimit` field does not reflect the charge: {}",
         failed.field("ratelimit")
     );
     assert_eq!(send(&service, request(&[("x-status", "500")])).await.status, 500);

@@ -68,7 +68,7 @@ fn writer_fills_each_datagram_before_starting_the_next() {
     let bodies = written(&typical(1_000));
     for body in &bodies[..bodies.len() - 1] {
         let left = MAX_DATAGRAM - HEADER_LEN - SEAL_ROOM - body.len();
-        // Another delta with its group header would not have fitted.
+        // The frame is full: it has no room for another delta and a new group header.
         assert!(left < 9 + 16 + 3 + 9 + 9, "{left} bytes were left");
     }
 }

@@ -47,7 +47,8 @@ async fn nodes_join_once_their_dns_name_resolves() {
     wait_until_joined(&[first, second, third]).await;
 }
 
-/// Peers may exist even though DNS fails. A node that started without their state would grant each key a fresh burst.
+/// While DNS fails, the node must wait, because it may have peers. Without their state, it would grant each key a fresh
+/// burst.
 #[tokio::test]
 async fn dns_failure_delays_readiness_but_an_unknown_name_does_not() {
     let established = node("established", "127.0.0.1:0").start().await.unwrap();
