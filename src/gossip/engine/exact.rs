@@ -286,6 +286,12 @@ impl Engine {
             // The answers are too late: this node has already stopped waiting for them.
             return;
         }
+        if sent.steps > 1 && frame.answers.iter().all(Option::is_none) {
+            // The owner may have declined an early attempt and performed a later one, so withdraw the requests.
+            let Some(sent) = self.exact.sent.get_mut(&frame.number) else { return };
+            sent.steps = Self::SENDS;
+            return self.exact.replies.extend(sent.waiting.drain(..).map(|id| (id, Reply::NoOwner)));
+        }
         self.exact.due.remove(&(sent.due, frame.number));
         let Some(sent) = self.exact.sent.remove(&frame.number) else { return };
         let left = sent.timeout / Self::SENDS * (Self::SENDS - 1);
