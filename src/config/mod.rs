@@ -122,13 +122,13 @@ pub struct SecretFile {
 }
 
 impl Config {
-    /// Returns a builder with these settings. Reads the file of secrets, if one is set.
+    /// Returns a builder with these settings. Reads the secrets file, if one is set.
     ///
     /// The builder creates only the default scope. [`start`](Self::start) also creates the [`scopes`](Self::scopes).
     ///
     /// # Errors
     ///
-    /// Returns a [`ConfigError`] if a value is out of bounds or the file of secrets is invalid. The error names the
+    /// Returns a [`ConfigError`] if a value is out of bounds or the secrets file is invalid. The error names the
     /// field.
     pub fn into_builder(self) -> Result<Builder, ConfigError> {
         let mut builder = Limiter::builder(self.quota);

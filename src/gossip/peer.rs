@@ -16,7 +16,7 @@ pub(super) struct Peer {
     /// Whether this node has received a message from the peer itself. Until then, it knows the peer only from reports
     /// of other members.
     pub(super) is_confirmed: bool,
-    /// Whether the peer has sent a leave message. It stays a peer until SWIM removes it.
+    /// Whether the peer has sent a leave message. The peer stays a member until SWIM removes it.
     pub(super) is_leaving: bool,
     /// How old the updates of the peer are when this node merges them.
     pub(super) lag: Lag,

@@ -37,7 +37,7 @@ pub enum MissingKey {
     Refuse,
     /// The limit does not apply to the request. Other limits still apply.
     Exempt,
-    /// All requests without a key share one bucket. This limit never charges it for a request with a key.
+    /// All requests without a key share one bucket. Requests with a key are counted separately.
     Share,
 }
 

@@ -267,7 +267,7 @@ fn relayed_updates_keep_their_sync_age() {
 }
 
 #[test]
-fn peer_that_was_never_in_sync_cannot_bring_this_node_in_sync() {
+fn relayed_updates_without_a_sync_age_do_not_count_as_a_sync() {
     let mut net = Net::pair(|_| {});
     let (now, peer, third) = (net.now, net.nodes[1].run(), RunId::from_raw(50));
     let node = &mut net.nodes[0];
