@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use crate::{
-    crdt::{LogLimits, RunId},
+    crdt::{DigestKey, LogLimits, RunId},
     table::TableOptions,
 };
 
@@ -22,6 +22,8 @@ pub struct EngineConfig {
     pub name: NodeName,
     /// Secrets for encrypting and authenticating frames. With `None`, the node sends and accepts plaintext.
     pub secrets: Option<Secrets>,
+    /// The hash key for digests. With `None`, digests depend on the first of the `secrets`, and change with it.
+    pub digest_key: Option<DigestKey>,
     /// The address at which peers reach this node.
     pub advertise: SocketAddr,
     /// A random identifier of this run of the process. A restarted process gets a new one.
@@ -122,6 +124,7 @@ impl EngineConfig {
             cluster: ClusterId::new(""),
             name,
             secrets: None,
+            digest_key: None,
             advertise,
             run,
             started: 0,

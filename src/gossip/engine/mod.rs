@@ -146,7 +146,7 @@ impl Engine {
     /// Creates the engine of a node that does not know any other member yet.
     pub fn new(mut config: EngineConfig, table: Arc<Table>, now: Timestamp) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
-        table.scopes().set_secret(config.secrets.as_ref().and_then(Secrets::digest_key));
+        table.scopes().set_secret(config.digest_key.or_else(|| config.secrets.as_ref()?.digest_key()));
         let identity = Identity {
             addr: config.advertise,
             run: config.run,
@@ -209,10 +209,10 @@ impl Engine {
 
     // --- inputs ---
 
-    /// Replaces the encryption secrets. The first secret is also used to hash the keys of clients, so the digests of
-    /// all keys may change.
+    /// Replaces the encryption secrets. Without [`EngineConfig::digest_key`], the first secret is also used to hash the
+    /// keys of clients, so the digests of all keys may change.
     pub fn set_secrets(&mut self, secrets: &Secrets) {
-        self.table.scopes().set_secret(secrets.digest_key());
+        self.table.scopes().set_secret(self.config.digest_key.or_else(|| secrets.digest_key()));
         self.seal.set_secrets(secrets);
     }
 
