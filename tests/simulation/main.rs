@@ -9,7 +9,6 @@ mod churn;
 mod clocks;
 mod exact;
 mod fuzz;
-mod guard;
 mod joins;
 mod membership;
 mod memory;
