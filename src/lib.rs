@@ -78,6 +78,7 @@ pub mod gossip;
 #[doc(hidden)]
 pub mod table;
 
+mod compat;
 #[cfg(feature = "config")]
 pub mod config;
 mod discovery;

@@ -49,6 +49,16 @@ pub struct PeerHealth {
     /// seconds, or for up to 90 if updates are rare. Expect a few milliseconds for keys near their limit, up to the
     /// sync interval for other keys, and more after a partition.
     pub merge_lag: Duration,
+    #[deprecated(note = "renamed to `sync_age`")]
+    #[doc(hidden)]
+    pub news_age: Option<Duration>,
+}
+
+impl PeerHealth {
+    #[allow(deprecated, reason = "every field needs a value")]
+    pub(crate) fn new(member: Member, sync_age: Option<Duration>, merge_lag: Duration) -> Self {
+        Self { member, sync_age, merge_lag, news_age: sync_age }
+    }
 }
 
 /// The maximum time that a recent update from one peer took to reach this node.

@@ -80,7 +80,8 @@ impl Stats {
     #[must_use]
     pub fn with_table(self, table: TableStats) -> Self {
         let TableStats { keys, idle, recycled, untracked, excess } = table;
-        Self { keys, excess, evictions: Evictions { idle, recycled, untracked, ..self.evictions }, ..self }
+        let evictions = Evictions { idle, recycled, untracked, ..self.evictions };
+        Self { keys, excess, evictions, drops: self.drops.with_deprecated_fields(), ..self }
     }
 }
 
@@ -92,6 +93,15 @@ macro_rules! drops {
         #[non_exhaustive]
         pub struct Drops {
             $($(#[$doc])* pub $cause: u64,)*
+            #[deprecated(note = "renamed to `wire_version`")]
+            #[doc(hidden)]
+            pub version: u64,
+            #[deprecated(note = "renamed to `unknown_senders`")]
+            #[doc(hidden)]
+            pub strangers: u64,
+            #[deprecated(note = "renamed to `to_non_members`")]
+            #[doc(hidden)]
+            pub untold: u64,
         }
 
         impl Drops {

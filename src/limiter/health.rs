@@ -58,7 +58,7 @@ impl fmt::Display for Health {
         if self.panics != 0 {
             write!(f, ", {} panics in background tasks", self.panics)?;
         }
-        for PeerHealth { member, sync_age, merge_lag } in &self.peers {
+        for PeerHealth { member, sync_age, merge_lag, .. } in &self.peers {
             let state = match member.state {
                 MemberState::Alive => "alive",
                 MemberState::Suspect => "suspect",
@@ -90,6 +90,7 @@ impl Limiter {
             found: usize::try_from(stats.found).unwrap_or(usize::MAX),
             panics: stats.panics,
         }
+        .with_deprecated_fields()
     }
 }
 

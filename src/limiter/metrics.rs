@@ -90,6 +90,7 @@ impl Limiter {
                 gauge!("peerlimit_sync_age_seconds", &labels).set(age.as_secs_f64());
             }
         }
+        self.record_deprecated_metrics(node, self.shared.table.unpublished());
         let times = histogram!("peerlimit_decision_seconds", "node" => node.to_owned());
         self.shared.decision_times.drain().for_each(|time| times.record(time.as_secs_f64()));
     }

@@ -310,10 +310,10 @@ impl Engine {
 
     /// Returns the members considered alive, except this node, and how promptly their updates arrive.
     pub fn peers(&self, now: Timestamp) -> Vec<PeerHealth> {
-        let health = |member: Member| PeerHealth {
-            sync_age: self.log.in_sync(member.run).map(|at| now.saturating_since(at)),
-            merge_lag: self.peers.get(&member.run).map_or(Duration::ZERO, |peer| peer.lag.greatest(now)),
-            member,
+        let health = |member: Member| {
+            let sync_age = self.log.in_sync(member.run).map(|at| now.saturating_since(at));
+            let merge_lag = self.peers.get(&member.run).map_or(Duration::ZERO, |peer| peer.lag.greatest(now));
+            PeerHealth::new(member, sync_age, merge_lag)
         };
         self.members().into_iter().map(health).collect()
     }

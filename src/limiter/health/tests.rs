@@ -5,7 +5,7 @@ use super::*;
 fn peer(name: &str, sync_age: Option<Duration>) -> PeerHealth {
     let addr = ([10, 0, 0, 2], 7946).into();
     let member = Member { name: name.into(), addr, run: RunId::from_raw(1), state: MemberState::Alive, is_self: false };
-    PeerHealth { member, sync_age, merge_lag: Duration::from_micros(5_250) }
+    PeerHealth::new(member, sync_age, Duration::from_micros(5_250))
 }
 
 #[test]
