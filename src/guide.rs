@@ -2,18 +2,24 @@
 //!
 //! | page | |
 //! |---|---|
+//! | [`concepts`] | The terms that the guide and the API use. |
 //! | `middleware` | Keys, several limits, costs, headers, refusals. With the feature `tower`. |
 //! | [`exact`] | Limits that are exact even in a burst of traffic. |
 //! | `reservations` | Costs that are not known until the response ends. With the feature `tower`. |
 //! | `priorities` | Keeping permits for interactive requests. With the feature `tower`. |
 //! | `soft_limits` | Warnings instead of refusals. With the feature `tower`. |
 //! | [`operations`] | Changing quotas, blocking keys, waiting for permits, costs that are known only after a request. |
+//! | `configuration` | Which settings matter; files and environment variables. With the feature `config`. |
+//! | [`platforms`] | Where nodes can gossip, and where they cannot. |
 //! | `kubernetes` | A headless service, probes, rolling deploys. With the feature `dns`. |
 //! | `metrics` | What to watch, and why `/metrics` may be empty. With the feature `metrics`. |
 //! | [`encryption`] | Secrets, and how to change them. |
 //! | `stores` | Redis, memcached and failover. With all three features of the same names. |
 //! | [`testing`] | A clock that moves only when a test advances it. |
 //! | `migration` | Moving from governor and tower_governor. With the feature `tower`. |
+
+#[doc = include_str!("guide/concepts.md")]
+pub mod concepts {}
 
 #[cfg(feature = "tower")]
 #[doc = include_str!("guide/middleware.md")]
@@ -36,6 +42,13 @@ pub mod soft_limits {}
 
 #[doc = include_str!("guide/operations.md")]
 pub mod operations {}
+
+#[cfg(feature = "config")]
+#[doc = include_str!("guide/configuration.md")]
+pub mod configuration {}
+
+#[doc = include_str!("guide/platforms.md")]
+pub mod platforms {}
 
 #[cfg(feature = "dns")]
 #[doc = include_str!("guide/kubernetes.md")]

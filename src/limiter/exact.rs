@@ -20,8 +20,8 @@ use super::Scope;
 /// A scope whose limit is exact, even in a burst of traffic. Created by [`Scope::exact`].
 ///
 /// Each key has an *owner*: the member that decides all requests for that key. A decision costs a round trip to the
-/// owner, but needs no central server. Nodes cache the owner's refusals, and do not ask again until the bucket may have
-/// enough permits.
+/// owner, but needs no central server. This handle and its clones cache the owner's refusals, and do not ask again until
+/// the bucket may have enough permits.
 ///
 /// While members join or leave, a key may briefly have two owners. The limit is then approximate, as in an ordinary
 /// scope. A limiter without peers decides immediately. With peers, decisions must be awaited on a tokio runtime with
@@ -82,7 +82,9 @@ pub struct OwnerTimeout {
 impl Scope {
     /// Returns a limiter that uses the buckets of this scope, but makes exact decisions: for each key, one member
     /// decides on all requests. Call `exact` on all members. The methods of this [`Scope`], such as
-    /// [`check`](Self::check), still decide locally.
+    /// [`check`](Self::check), do not ask the owner.
+    ///
+    /// Each call creates a new cache of refusals, so call it once and clone the result.
     pub fn exact(&self) -> Exact {
         Exact {
             scope: self.clone(),
