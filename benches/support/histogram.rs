@@ -18,10 +18,6 @@ impl Histogram {
         Self { counts: vec![0; Self::PLACES], total: 0, worst: 0 }
     }
 
-    pub fn total(&self) -> u64 {
-        self.total
-    }
-
     pub fn add(&mut self, took: Duration) {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         self.counts[Self::place(nanos).min(Self::PLACES - 1)] += 1;
@@ -39,10 +35,6 @@ impl Histogram {
                 return Self::greatest(place).min(self.worst) as f64;
             }
         }
-        self.worst as f64
-    }
-
-    pub fn worst(&self) -> f64 {
         self.worst as f64
     }
 

@@ -4,12 +4,7 @@ use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus, seq::SliceRandom};
 
 /// Returns `count` realistic keys, such as `user:42`.
 pub fn names(count: usize) -> Vec<String> {
-    named("user", count)
-}
-
-/// Returns `count` keys with the prefix `kind`.
-pub fn named(kind: &str, count: usize) -> Vec<String> {
-    (0..count).map(|number| format!("{kind}:{number}")).collect()
+    (0..count).map(|number| format!("user:{number}")).collect()
 }
 
 /// Formats a number of keys in a short form, such as `100k`.

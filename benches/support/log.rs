@@ -1,4 +1,4 @@
-//! Creates replica logs with many cells, and deltas to merge into these logs.
+//! Creates replica logs with many cells.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use peerlimit::{
 /// The run id of the node that owns the logs.
 const OWN: RunId = RunId::from_raw(u64::MAX);
 /// The fixed timestamp used for all updates.
-pub const NOW: Timestamp = Timestamp::from_millis(1_000);
+const NOW: Timestamp = Timestamp::from_millis(1_000);
 const LIMITS: LogLimits = LogLimits { max_keys: 1 << 21, max_cells: 1 << 25, max_runs: 64 };
 
 /// The scope of all keys.
-pub const SCOPE: ScopeId = ScopeId::from_raw(0x70e5_c0de);
+const SCOPE: ScopeId = ScopeId::from_raw(0x70e5_c0de);
 
 /// Returns the digests of `count` different keys.
 pub fn digests(count: usize) -> Vec<Digest> {
@@ -22,20 +22,21 @@ pub fn digests(count: usize) -> Vec<Digest> {
     (0..count).map(|key| hasher.digest(format!("user:{key}").as_bytes())).collect()
 }
 
-pub fn empty() -> ReplicaLog {
+fn empty() -> ReplicaLog {
     ReplicaLog::new(OWN, LIMITS, Duration::from_secs(600), Salt::new([1, 2]))
 }
 
 /// Returns a log filled with updates from peers: one delta per peer and key.
 pub fn of_others(peer_count: u64, digests: &[Digest]) -> ReplicaLog {
     let mut log = empty();
-    for run in 0..peer_count {
-        let mut peer = Peer::new(run);
-        for digest in digests {
-            let delta = peer.admits(*digest);
-            log.apply_delta(peer.run, &delta, NOW);
+    for run in (1..=peer_count).map(RunId::from_raw) {
+        let mut version = Version::NONE;
+        for &digest in digests {
+            version = Version::from_raw(version.raw() + 1);
+            let delta = Delta { scope: SCOPE, digest, epoch: Epoch::default(), from: 0, to: 1, version };
+            log.apply_delta(run, &delta, NOW);
         }
-        log.cover(peer.run, Version::NONE, peer.version, NOW);
+        log.cover(run, Version::NONE, version, NOW);
     }
     log
 }
@@ -47,32 +48,4 @@ pub fn of_own(digests: &[Digest]) -> ReplicaLog {
         log.publish(ScopedDigest { scope: SCOPE, digest: *digest }, 1, NOW);
     }
     log
-}
-
-/// A peer that sends deltas. Each delta reports that the peer has admitted one more permit for a key.
-pub struct Peer {
-    pub run: RunId,
-    pub version: Version,
-    /// The count from which the next delta starts. Set it to the key's current count before calling [`Peer::admits`].
-    pub permits: u64,
-}
-
-impl Peer {
-    /// Creates a peer that has admitted nothing yet. Each peer needs a unique `number`; note that [`of_others`] uses
-    /// `0..peer_count`.
-    pub fn new(number: u64) -> Self {
-        Self { run: RunId::from_raw(number + 1), version: Version::NONE, permits: 0 }
-    }
-
-    pub fn admits(&mut self, digest: Digest) -> Delta {
-        self.version = Version::from_raw(self.version.raw() + 1);
-        Delta {
-            scope: SCOPE,
-            digest,
-            epoch: Epoch::default(),
-            from: self.permits,
-            to: self.permits + 1,
-            version: self.version,
-        }
-    }
 }

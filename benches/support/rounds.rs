@@ -28,11 +28,6 @@ impl<T> Measured<T> {
         median(self.samples[contestant].iter().map(value_of).collect())
     }
 
-    /// Applies `value_of` to each sample of a contestant, and returns the maximum.
-    pub fn worst(&self, contestant: usize, value_of: impl Fn(&T) -> f64) -> f64 {
-        self.samples[contestant].iter().map(value_of).fold(0.0, f64::max)
-    }
-
     /// Computes the ratio between two contestants (`one / other`) in each round, and returns the median.
     pub fn ratio(&self, one: usize, other: usize, value_of: impl Fn(&T) -> f64) -> f64 {
         let rounds = self.samples[one].iter().zip(&self.samples[other]);

@@ -1,6 +1,7 @@
 //! Tests of clusters of real processes. Under load, a cluster must admit nearly as many requests as one central bucket.
 //!
-//! The tests start the examples of this crate. Build the examples first: `cargo build --all-features --examples`.
+//! The tests start the example programs. `cargo test --all-features -p peerlimit-examples` builds these and runs the
+//! tests.
 
 #![allow(
     clippy::unwrap_used,
