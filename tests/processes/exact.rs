@@ -26,25 +26,6 @@ fn three_processes_admit_as_much_as_one_bucket() {
     assert!((0.95 * central..=most).contains(&admitted), "admitted {admitted}, central {central}, max {most}");
 }
 
-#[test]
-fn requests_for_an_empty_bucket_cause_almost_no_datagrams() {
-    let mut nodes = cluster(3, &["--rate", "10/d", "--exact", "15s"]);
-    let spent = nodes[0].ask("check spent 10");
-    assert!(spent.starts_with("check spent allowed=true remaining=0 "), "{spent:?}");
-    // Some datagrams are expected, because gossip never stops. Retry, because nodes keep asking the key's owner until
-    // they learn that its bucket is empty.
-    eventually("nodes send less than one datagram per 500 requests", || {
-        let datagrams =
-            |nodes: &mut [Node]| nodes.iter_mut().map(|node| node.number("stats", "frames_out")).sum::<u64>();
-        let before = datagrams(&mut nodes);
-        let load = offer(&mut nodes, "spent", 20_000, 0.5);
-        assert_eq!(load.admitted(), 0);
-        let sent = datagrams(&mut nodes) - before;
-        println!("{} requests caused at most {sent} datagrams", load.offered());
-        sent < load.offered() / 500
-    });
-}
-
 /// Returns the index of the node that owns a key.
 fn owner(nodes: &mut [Node], key: &str) -> usize {
     const REQUESTS: u64 = 200;

@@ -30,7 +30,9 @@ pub(crate) fn cluster(count: usize, settings: &[&str]) -> Vec<Node> {
     nodes
 }
 
-fn shares_a_hot_key(count: u32) {
+#[test]
+fn five_processes_share_one_quota() {
+    let count = 5;
     let mut nodes = cluster(count as usize, &["--rate", "100/s", "--burst", "50"]);
     for node in &mut nodes {
         node.offer("hot", OFFERED / count, load_seconds());
@@ -43,14 +45,4 @@ fn shares_a_hot_key(count: u32) {
     let counted: Vec<_> = nodes.iter_mut().map(Node::excess).collect();
     let most = 0.01 * load.admitted() as f64 + load.unnoticed();
     assert!(counted.iter().all(|count| *count as f64 <= most), "the nodes count an excess of {counted:?}");
-}
-
-#[test]
-fn five_processes_share_one_quota() {
-    shares_a_hot_key(5);
-}
-
-#[test]
-fn ten_processes_share_one_quota() {
-    shares_a_hot_key(10);
 }

@@ -2,7 +2,7 @@
 //! three kinds of clusters:
 //!
 //! - Two hosts that are connected by a cable. Several processes run on each host. The tests cut the cable in one or
-//!   both directions, let the cable flap, or drop packets. They also stop and restart processes.
+//!   both directions, or drop packets. They also stop and restart processes.
 //! - Pods on a switch. Each pod runs one process. Pods have IPv4 addresses, IPv6 addresses or both, and find each other
 //!   through a DNS server. The tests replace the pods in rolling deploys.
 //! - Nodes with a static list of host names. The names do not exist yet, or the DNS server fails.

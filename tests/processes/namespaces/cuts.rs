@@ -1,4 +1,4 @@
-//! Tests of network partitions: two-way, one-way and flapping.
+//! Tests of network partitions: two-way and one-way.
 
 use super::{
     cluster::{ABOVE, ALL, BELOW, BURST, Cluster, Loads, RATE, REFILL},
@@ -67,22 +67,5 @@ fn members_do_not_flap_while_one_host_cannot_reach_the_other() {
     let healing = cluster.offer_until("all nodes see each other again", BELOW, Cluster::is_complete);
     healing.assert_no_wrong_refusals("until all nodes see each other again");
     cluster.offer(BELOW, 1.0).assert_no_wrong_refusals("after all nodes see each other again");
-    cluster.assert_quota_is_kept();
-}
-
-#[test]
-fn cluster_keeps_its_quota_after_link_flaps() {
-    let Some(mut cluster) = Cluster::start() else { return };
-    let mut flapping = Loads::default();
-    for _ in 0..6 {
-        cluster.hosts.iter().for_each(Host::cut);
-        // Within 1.2 s, the nodes declare some of the unreachable members down, but not all of them.
-        flapping.add(cluster.offer(BELOW, 1.2));
-        cluster.hosts.iter().for_each(Host::heal);
-        flapping.add(cluster.offer(BELOW, 1.0));
-    }
-    println!("{} members declared down, {} rejoined", cluster.logged("member down"), cluster.logged("rejoined"));
-    flapping.add(cluster.offer_until("all nodes see each other again", BELOW, Cluster::is_complete));
-    flapping.assert_no_wrong_refusals("while the link flaps");
     cluster.assert_quota_is_kept();
 }

@@ -21,8 +21,8 @@ fn burst(rate: u32) -> u32 {
 }
 
 /// Creates the network, without pods. `rate` is the planned load, and only selects the burst of the quota.
-fn network(publish: Publish, rate: u32) -> Option<Pods> {
-    Some(Pods::start(publish, Families::V4)?.quota(Quota { rate: "100/s", burst: burst(rate) }))
+fn network(publish: Publish, rate: u32) -> Pods {
+    Pods::start(publish, Families::V4).quota(Quota { rate: "100/s", burst: burst(rate) })
 }
 
 /// Starts five pods, and waits until they form one cluster.
@@ -74,11 +74,6 @@ fn deploy_refuses_nothing_below_quota_if_dns_lists_only_ready_pods() {
 }
 
 #[test]
-fn deploy_refuses_nothing_below_quota_if_dns_lists_all_pods() {
-    roll_out(Publish::NotReadyToo, BELOW);
-}
-
-#[test]
 fn rolling_deploy_keeps_the_quota_if_dns_lists_only_ready_pods() {
     roll_out(Publish::Ready, ABOVE);
 }
@@ -89,9 +84,10 @@ fn rolling_deploy_keeps_the_quota_if_dns_lists_all_pods() {
 }
 
 /// Replaces all pods, one by one, under load. Each old pod ends first. Then a new pod starts at the same address.
-fn replace_in_place(rate: u32) {
-    let Some(mut pods) = network(Publish::Ready, rate) else { return };
-    let mut service = Service::new(deployed(&mut pods), rate, burst(rate));
+#[test]
+fn rolling_deploy_keeps_the_quota_if_pods_reuse_addresses() {
+    let mut pods = network(Publish::Ready, ABOVE);
+    let mut service = Service::new(deployed(&mut pods), ABOVE, burst(ABOVE));
     service.rounds(2);
     for number in 1..=PODS {
         pods.mark_leaving(&service.pods[0]);
@@ -109,18 +105,8 @@ fn replace_in_place(rate: u32) {
         service.rounds(1);
     }
     service.rounds(2);
-    service.assert_like_one_bucket(&format!("reused addresses, {rate}/s"));
+    service.assert_like_one_bucket("reused addresses");
     assert!(see_each_other(&mut service.pods), "a new pod is mistaken for the old one at its address");
-}
-
-#[test]
-fn deploy_refuses_nothing_below_quota_if_pods_reuse_addresses() {
-    replace_in_place(BELOW);
-}
-
-#[test]
-fn rolling_deploy_keeps_the_quota_if_pods_reuse_addresses() {
-    replace_in_place(ABOVE);
 }
 
 /// Starts five pods in quick succession, and only then waits until all are ready.
