@@ -1,6 +1,6 @@
 //! Tests of the examples, which run as processes.
 //!
-//! Build them first: `cargo build --all-features --examples`.
+//! `cargo test --all-features -p peerlimit-examples` builds the examples and runs the tests.
 
 #![allow(
     clippy::unwrap_used,

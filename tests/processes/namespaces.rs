@@ -7,8 +7,7 @@
 //!   through a DNS server. The tests replace the pods in rolling deploys.
 //! - Nodes with a static list of host names. The names do not exist yet, or the DNS server fails.
 //!
-//! The tests need root, `ip` and `iptables`. Without these they print `skipped: ...` and pass, unless
-//! `PEERLIMIT_REQUIRE_NETNS=1` is set.
+//! The tests need root, `ip` and `iptables`, and fail without them.
 //!
 //! | environment variable | meaning | default |
 //! |---|---|---|

@@ -27,7 +27,7 @@ const STEP_MS: u32 = 5;
 pub(crate) fn example(name: &str) -> PathBuf {
     let test = current_exe().unwrap();
     let path = test.parent().unwrap().parent().unwrap().join("examples").join(format!("{name}{EXE_SUFFIX}"));
-    let hint = "`cargo build --all-features --examples` builds it; `cargo test --test NAME` does not";
+    let hint = "`cargo build --workspace --all-features --examples` builds it; `cargo test --test NAME` does not";
     assert!(path.is_file(), "{} is missing: {hint}", path.display());
     path
 }

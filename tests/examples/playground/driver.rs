@@ -9,25 +9,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Set this environment variable to make the tests fail, rather than skip, if no browser is installed.
-const REQUIRE: &str = "PEERLIMIT_REQUIRE_BROWSER";
 /// How long the driver may take to stop its browsers and to exit.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 /// How many times to try starting chromedriver. A start can fail: the driver picks a free IPv4 port, and then needs the
 /// same port on IPv6, where it may be in use.
 const TRIES: u32 = 5;
 
-/// Returns whether the browser and its driver are installed. If not, prints that the test is skipped, or panics if a
-/// browser is required.
-pub(crate) fn is_installed() -> bool {
+/// Fails the test with a hint if the browser or its driver is not installed.
+fn assert_installed() {
     let paths = env::var_os("PATH").unwrap_or_default();
-    let found = |program: &&str| env::split_paths(&paths).any(|dir| dir.join(program).is_file());
-    let missing: Vec<_> = ["chromium", "chromedriver"].into_iter().filter(|program| !found(program)).collect();
-    if !missing.is_empty() {
-        assert!(env::var_os(REQUIRE).is_none(), "{missing:?} not installed, and {REQUIRE} is set");
-        eprintln!("skipped: {missing:?} not installed; `apt-get install chromium chromium-driver`");
+    for program in ["chromium", "chromedriver"] {
+        let found = env::split_paths(&paths).any(|dir| dir.join(program).is_file());
+        assert!(found, "{program} is not installed; `apt-get install chromium chromium-driver`");
     }
-    missing.is_empty()
 }
 
 /// A running chromedriver. Dropping this value stops the process and its browsers.
@@ -39,6 +33,7 @@ pub(crate) struct Driver {
 
 impl Driver {
     pub(crate) fn start() -> Self {
+        assert_installed();
         let mut output = Vec::new();
         (0..TRIES)
             .find_map(|_| Self::try_start(&mut output))

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::{browser::key, driver::is_installed, page::Page};
+use super::{browser::key, page::Page};
 
 /// A script that returns the name of the element with the focus, and whether the focus is visible.
 const FOCUSED: &str = "
@@ -35,9 +35,6 @@ impl Page {
 
 #[tokio::test]
 async fn page_works_with_the_keyboard_only() {
-    if !is_installed() {
-        return;
-    }
     let page = Page::open(&["--nodes", "3"]).await;
     page.settles("#sum", 85.0, 115.0).await;
 

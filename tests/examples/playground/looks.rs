@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
-use super::{driver::is_installed, page::Page};
+use super::page::Page;
 
 /// A script that finds layout faults: elements that overflow the window, and empty charts.
 const FAULTS: &str = "
@@ -90,9 +90,6 @@ impl Page {
 
 #[tokio::test]
 async fn page_fits_phones_and_desktops_in_light_and_dark_scheme() {
-    if !is_installed() {
-        return;
-    }
     // Test the page with the maximum number of nodes.
     let page = Page::open(&["--nodes", "12"]).await;
     page.shows("#sum", "an admission rate", |text| text.parse::<f64>().is_ok_and(|rate| rate > 0.0)).await;

@@ -4,16 +4,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::{driver::is_installed, page::Page, process::DEADLINE};
+use super::{page::Page, process::DEADLINE};
 
 /// The default quota of the playground, in permits per second.
 const QUOTA: f64 = 100.0;
 
 #[tokio::test]
 async fn page_shows_when_the_quota_is_exceeded() {
-    if !is_installed() {
-        return;
-    }
     let page = Page::open(&[]).await;
     page.settles("#sum", 0.85 * QUOTA, 1.15 * QUOTA).await;
     assert!(page.text("#story").await.starts_with("5 nodes together admit one quota"));
@@ -41,9 +38,6 @@ async fn page_shows_when_the_quota_is_exceeded() {
 
 #[tokio::test]
 async fn page_shows_nodes_that_are_killed_restarted_and_added() {
-    if !is_installed() {
-        return;
-    }
     let page = Page::open(&["--nodes", "3"]).await;
     page.shows("#rows tr:nth-child(1) .sees .count", "3", |text| text == "3").await;
 
@@ -66,9 +60,6 @@ async fn page_shows_nodes_that_are_killed_restarted_and_added() {
 
 #[tokio::test]
 async fn limit_holds_when_half_of_all_datagrams_are_lost() {
-    if !is_installed() {
-        return;
-    }
     let page = Page::open(&["--nodes", "3"]).await;
     page.settles("#sum", 0.85 * QUOTA, 1.15 * QUOTA).await;
     page.slide("#loss", 10).await;
@@ -130,9 +121,6 @@ impl Page {
 
 #[tokio::test]
 async fn flash_crowd_exceeds_a_local_limit_but_not_an_exact_one() {
-    if !is_installed() {
-        return;
-    }
     let page = Page::open(&["--burst", "20"]).await;
     page.settles("#sum", 0.85 * QUOTA, 1.15 * QUOTA).await;
     page.slide("#delay", 6).await;

@@ -2,7 +2,7 @@
 
 use std::{ops::Range, process::Stdio};
 
-use super::host::{Host, or_skipped};
+use super::host::{Host, required};
 use crate::node_process::{Load, Node, eventually, example};
 
 pub(crate) const RATE: f64 = 100.0;
@@ -36,10 +36,9 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster, and waits until all nodes are ready and see each other. Returns `None` if the test must be
-    /// skipped; see [`or_skipped`].
-    pub(crate) fn start() -> Option<Self> {
-        let hosts = or_skipped(Host::pair())?;
+    /// Starts a cluster, and waits until all nodes are ready and see each other.
+    pub(crate) fn start() -> Self {
+        let hosts = required(Host::pair());
         let names: Vec<_> = (0..ALL).map(|index| format!("{index}-0")).collect();
         let nodes = names.iter().enumerate().map(|(index, name)| start_node(&hosts, index, name)).collect();
         let mut cluster = Self { nodes, names, hosts };
@@ -47,7 +46,7 @@ impl Cluster {
         for node in &mut cluster.nodes {
             assert_eq!(node.ask("ready"), "ready");
         }
-        Some(cluster)
+        cluster
     }
 
     /// Kills a node, and starts a new one at the same address. The argument `start` is a suffix for the new node's

@@ -9,7 +9,7 @@ use crate::{node_process::Node, wait::eventually};
 
 #[test]
 fn each_side_of_a_partition_admits_the_full_quota() {
-    let Some(mut cluster) = Cluster::start() else { return };
+    let mut cluster = Cluster::start();
     cluster.offer(ABOVE, 0.5);
 
     cluster.hosts.iter().for_each(Host::cut);
@@ -39,7 +39,7 @@ fn each_side_of_a_partition_admits_the_full_quota() {
 
 #[test]
 fn members_do_not_flap_while_one_host_cannot_reach_the_other() {
-    let Some(mut cluster) = Cluster::start() else { return };
+    let mut cluster = Cluster::start();
     // Packets from the first host no longer reach the second host. Packets in the other direction still arrive.
     cluster.hosts[1].cut();
     let settling = cluster.offer_until("each side sees only its own nodes", BELOW, Cluster::is_split);

@@ -40,7 +40,7 @@ fn deployed(pods: &mut Pods) -> Vec<Pod> {
 
 /// Replaces all pods, one by one, under load. Each new pod has a new address and starts before the old one ends.
 fn roll_out(publish: Publish, rate: u32) {
-    let Some(mut pods) = network(publish, rate) else { return };
+    let mut pods = network(publish, rate);
     let mut service = Service::new(deployed(&mut pods), rate, burst(rate));
     service.rounds(2);
     for number in PODS + 1..=2 * PODS {
@@ -118,14 +118,14 @@ fn start_together(pods: &mut Pods) -> Vec<Pod> {
 
 #[test]
 fn pods_started_together_find_each_other_if_dns_lists_all_pods() {
-    let Some(mut pods) = Pods::start(Publish::NotReadyToo, Families::V4) else { return };
+    let mut pods = Pods::start(Publish::NotReadyToo, Families::V4);
     let mut all = start_together(&mut pods);
     eventually("they see each other", || see_each_other(&mut all));
 }
 
 #[test]
 fn new_pods_find_each_other_even_if_dns_lists_only_ready_pods() {
-    let Some(pods) = Pods::start(Publish::Ready, Families::V4) else { return };
+    let pods = Pods::start(Publish::Ready, Families::V4);
     let mut pods = pods.discover_every(Duration::from_secs(3));
     let mut all = start_together(&mut pods);
     // DNS lists only ready pods, so it is empty at first. If the pods waited for each other, none would become ready.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    host::{CABLE, Host, or_skipped},
+    host::{CABLE, Host, required},
     pods::{Pod, Pods, Publish, see_each_other},
     switch::{Families, Switch},
 };
@@ -35,7 +35,7 @@ fn assert_one_shared_bucket(pods: &mut [Pod]) {
 
 #[test]
 fn ipv6_only_pods_form_one_cluster() {
-    let Some(mut pods) = Pods::start(Publish::NotReadyToo, Families::V6) else { return };
+    let mut pods = Pods::start(Publish::NotReadyToo, Families::V6);
     // `--advertise` is not set, so each pod must determine its own address.
     let mut all: Vec<_> =
         (1..=3).map(|number| pods.pod_with(number, |_| vec!["--bind".into(), "[::]:7946".into()])).collect();
@@ -51,7 +51,7 @@ fn dual_stack_pods_form_one_cluster() {
         ["10.78.1.1:7946", "10.78.1.2:7946", "10.78.1.3:7946"],
         ["10.78.1.1:7946", "[fd00:78::1:2]:7946", "[fd00:78::1:3]:7946"],
     ] {
-        let Some(mut pods) = Pods::start(Publish::NotReadyToo, Families::Both) else { return };
+        let mut pods = Pods::start(Publish::NotReadyToo, Families::Both);
         // DNS lists two addresses for each pod, but each pod advertises only one of them.
         let mut all: Vec<_> = (1..)
             .zip(advertised)
@@ -88,7 +88,7 @@ fn advertised(host: &Host, bind: &str) -> Result<IpAddr, String> {
 #[test]
 fn node_bound_to_all_addresses_advertises_its_source_address() {
     use Families::{Both, V4, V6};
-    let Some(switch) = or_skipped(Switch::start()) else { return };
+    let switch = required(Switch::start());
     let cases = [
         ("0.0.0.0:7946", V4, V4),
         ("0.0.0.0:7946", Both, V4),
@@ -107,7 +107,7 @@ fn node_bound_to_all_addresses_advertises_its_source_address() {
 
 #[test]
 fn link_local_address_is_not_advertised() {
-    let Some(switch) = or_skipped(Switch::start()) else { return };
+    let switch = required(Switch::start());
     let host = switch.plug(1, Families::V4).unwrap();
     // Give the host a default route with a link-local source address. This happens in practice when an IPv6 router
     // advertises no prefix.
@@ -121,7 +121,7 @@ fn link_local_address_is_not_advertised() {
 
 #[test]
 fn node_that_finds_no_address_to_advertise_fails_with_a_hint() {
-    let Some(switch) = or_skipped(Switch::start()) else { return };
+    let switch = required(Switch::start());
     let (one, other) = (switch.plug(1, Families::Both).unwrap(), switch.plug(2, Families::V6).unwrap());
     // Neither node has a usable default route. The first host has none. The second has only an IPv6 route, but its node
     // binds to IPv4.

@@ -3,7 +3,6 @@
 #![allow(dead_code, reason = "each test target uses only some of these items")]
 
 use std::{
-    env,
     ffi::OsStr,
     fs,
     net::IpAddr,
@@ -156,19 +155,9 @@ impl Drop for Host {
     }
 }
 
-/// Returns `None` if network namespaces could not be set up, so that the caller can skip its test. With
-/// `PEERLIMIT_REQUIRE_NETNS=1`, panics instead.
-pub(crate) fn or_skipped<T>(made: Result<T, String>) -> Option<T> {
-    match made {
-        Ok(made) => Some(made),
-        Err(reason) if env::var("PEERLIMIT_REQUIRE_NETNS").is_ok_and(|value| value == "1") => {
-            panic!("no network namespaces: {reason}")
-        }
-        Err(reason) => {
-            eprintln!("skipped: no network namespaces: {reason}");
-            None
-        }
-    }
+/// Returns the hosts of a test, or fails the test with a hint if they could not be set up.
+pub(crate) fn required<T>(made: Result<T, String>) -> T {
+    made.unwrap_or_else(|reason| panic!("no network namespaces; this test needs root, `ip` and `iptables`: {reason}"))
 }
 
 /// Returns a name that is unique on this machine.

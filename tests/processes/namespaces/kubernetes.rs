@@ -55,7 +55,7 @@ fn share(pods: &[Pod; 2], prefix: &str) {
 
 #[test]
 fn pods_share_one_limit_and_report_their_state() {
-    let Some(mut network) = Network::start() else { return };
+    let mut network = Network::start();
     let volume = Volume::new(&[OLD]);
     let pods = two_pods(&mut network, [&volume, &volume]);
     assert!(pods.iter().all(Pod::is_restricted));
@@ -70,7 +70,7 @@ fn pods_share_one_limit_and_report_their_state() {
 
 #[test]
 fn sigterm_finishes_pending_requests_and_publishes_admissions() {
-    let Some(mut network) = Network::start() else { return };
+    let mut network = Network::start();
     let volume = Volume::new(&[OLD]);
     let [mut leaving, staying] = two_pods(&mut network, [&volume, &volume]);
     // Send the first half of a request.
@@ -95,7 +95,7 @@ fn sigterm_finishes_pending_requests_and_publishes_admissions() {
 
 #[test]
 fn key_ring_is_replaced_without_losing_peers() {
-    let Some(mut network) = Network::start() else { return };
+    let mut network = Network::start();
     let volumes = [Volume::new(&[OLD]), Volume::new(&[OLD])];
     let pods = two_pods(&mut network, [&volumes[0], &volumes[1]]);
     for (step, ring) in [vec![OLD, NEW], vec![NEW, OLD], vec![NEW]].into_iter().enumerate() {
@@ -133,7 +133,7 @@ fn key_ring_is_replaced_without_losing_peers() {
 
 #[test]
 fn invalid_settings_are_reported_at_startup() {
-    let Some(mut network) = Network::start() else { return };
+    let mut network = Network::start();
     let volume = Volume::new(&[OLD]);
     for (name, value, expected) in [
         ("POD_IP", "", "POD_IP is not set"),
@@ -161,7 +161,7 @@ fn image_has_all_libraries_that_the_program_needs() {
 
 #[test]
 fn incomplete_request_does_not_block_the_shutdown() {
-    let Some(mut network) = Network::start() else { return };
+    let mut network = Network::start();
     let mut pod = network.pod(1, &Volume::new(&[OLD]));
     let mut stuck: Connection = pod.connect(8080);
     stuck.send("GET / HTTP/1.1\r\n");

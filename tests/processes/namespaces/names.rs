@@ -4,7 +4,7 @@ use hickory_server::proto::{op::ResponseCode, rr::RecordType};
 use tokio::runtime;
 
 use super::{
-    host::{Host, or_skipped},
+    host::{Host, required},
     switch::{Families, Switch},
 };
 use crate::{
@@ -23,7 +23,7 @@ fn start(host: &Host, peer: &str) -> Node {
 
 #[test]
 fn failed_dns_lookup_delays_readiness() {
-    let Some(switch) = or_skipped(Switch::start()) else { return };
+    let switch = required(Switch::start());
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let dns = switch.dns(&runtime, Families::V4);
     for (number, failure) in [(1, ResponseCode::ServFail), (3, ResponseCode::Refused)] {

@@ -10,7 +10,7 @@ use std::{
 use tokio::runtime::{self, Runtime};
 
 use super::{
-    host::{Host, or_skipped},
+    host::{Host, required},
     switch::{Families, Switch},
 };
 use crate::{
@@ -73,12 +73,12 @@ pub(crate) struct Pods {
 }
 
 impl Pods {
-    /// Creates the network, without pods. Returns `None` if the test must be skipped; see [`or_skipped`].
-    pub(crate) fn start(publish: Publish, families: Families) -> Option<Self> {
-        let switch = or_skipped(Switch::start())?;
+    /// Creates the network, without pods.
+    pub(crate) fn start(publish: Publish, families: Families) -> Self {
+        let switch = required(Switch::start());
         let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let dns = switch.dns(&runtime, families);
-        Some(Self {
+        Self {
             dns,
             published: Vec::new(),
             publish,
@@ -88,7 +88,7 @@ impl Pods {
             switch,
             started: 0,
             _runtime: runtime,
-        })
+        }
     }
 
     pub(crate) fn quota(self, quota: Quota) -> Self {

@@ -38,7 +38,7 @@ fn stop(cluster: &mut Cluster, rate: u32) -> [Loads; 2] {
 
 #[test]
 fn admissions_of_a_resumed_process_stay_within_the_quota() {
-    let Some(mut cluster) = Cluster::start() else { return };
+    let mut cluster = Cluster::start();
     // The last node generates its own load. When its process resumes, the node immediately makes all requests that were
     // due while it was stopped.
     cluster.begin_offer(OTHERS, ABOVE, stop_seconds());
@@ -70,7 +70,7 @@ fn admissions_of_a_resumed_process_stay_within_the_quota() {
 
 #[test]
 fn resumed_process_causes_no_wrong_refusals() {
-    let Some(mut cluster) = Cluster::start() else { return };
+    let mut cluster = Cluster::start();
     let [_, meanwhile] = stop(&mut cluster, BELOW);
     meanwhile.assert_no_wrong_refusals("while a process is stopped");
     let mut back = cluster.offer_until("all nodes see each other again", BELOW, Cluster::is_complete);
@@ -81,7 +81,7 @@ fn resumed_process_causes_no_wrong_refusals() {
 
 #[test]
 fn restarted_processes_find_each_other_again() {
-    let Some(mut cluster) = Cluster::start() else { return };
+    let mut cluster = Cluster::start();
     let mut load = Loads::default();
     for round in 0..setting("PEERLIMIT_RESTART_ROUNDS", 5) {
         let begin = Instant::now();

@@ -16,7 +16,7 @@ use tokio::runtime::{self, Runtime};
 
 use super::{
     super::{
-        host::{Host, new_name, or_skipped},
+        host::{Host, new_name, required},
         switch::{Families, Switch},
     },
     volume::{Volume, remove},
@@ -62,12 +62,12 @@ impl Drop for Image {
 }
 
 impl Network {
-    /// Starts a network without pods. Returns `None` if the test must be skipped; see [`or_skipped`].
-    pub(crate) fn start() -> Option<Self> {
-        let switch = Arc::new(or_skipped(Switch::start())?);
+    /// Starts a network without pods.
+    pub(crate) fn start() -> Self {
+        let switch = Arc::new(required(Switch::start()));
         let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let dns = switch.dns(&runtime, Families::V4);
-        Some(Self { dns, published: Vec::new(), switch, image: Image::new(), _runtime: runtime })
+        Self { dns, published: Vec::new(), switch, image: Image::new(), _runtime: runtime }
     }
 
     /// Publishes the address of a new pod, starts the pod, and waits until it serves requests.
