@@ -1,0 +1,93 @@
+//! Tests that nodes of the last release and of the working tree form one cluster, during a rolling upgrade and a
+//! rollback. Run them with `.ci/upgrade`.
+//!
+//! Each step replaces one of three nodes under load, and then uses the cluster in several ways. No permit refills
+//! meanwhile, so the test knows the exact level of every bucket. It checks all of them, on all nodes.
+#![allow(clippy::disallowed_methods, reason = "tests")]
+
+mod cluster;
+mod process;
+
+use cluster::{Cluster, Group, SIZE};
+use process::Version;
+
+#[test]
+fn upgrade_and_rollback_without_a_secret() {
+    upgrade_and_roll_back(false);
+}
+
+#[test]
+fn upgrade_and_rollback_with_a_secret() {
+    upgrade_and_roll_back(true);
+}
+
+fn upgrade_and_roll_back(sealed: bool) {
+    let mut cluster = Cluster::start(Version::Released, sealed);
+    use_cluster(&mut cluster, 0);
+    for (step, version) in (1..).zip([[Version::Current; SIZE], [Version::Released; SIZE]].concat()) {
+        cluster.replace_oldest(version, step);
+        use_cluster(&mut cluster, step);
+    }
+    // Further exchanges must not change any count.
+    cluster.await_exchanges();
+    cluster.await_counts();
+    cluster.assert_no_failures();
+}
+
+fn use_cluster(cluster: &mut Cluster, step: usize) {
+    admissions_and_refunds_add_up(cluster);
+    nodes_share_one_limit(cluster, step);
+    owners_decide_exactly(cluster, step);
+}
+
+/// Each node admits and refunds for the same keys in every step, so their counts pass through both versions.
+fn admissions_and_refunds_add_up(cluster: &mut Cluster) {
+    let users = Group { scope: "default", name: "user".to_owned(), keys: 2_000 };
+    let teams = Group { scope: "named", name: "team".to_owned(), keys: 200 };
+    for (group, permits) in [(&users, 1), (&teams, 4)] {
+        assert_eq!(decide_on_all(cluster, group, permits), SIZE as u64 * group.keys, "{group:?}");
+        cluster.record(group, SIZE as i64 * permits);
+    }
+    // A refund has no effect on a node that has not received the admission yet.
+    cluster.await_counts();
+    refund_on_all(cluster, &teams, 1);
+}
+
+/// The nodes take turns to request 40 of 100 permits, so the third node must refuse.
+fn nodes_share_one_limit(cluster: &mut Cluster, step: usize) {
+    let group = Group { scope: "default", name: format!("limit-{step}"), keys: 20 };
+    let request = format!("decide {group} 40");
+    for turn in 0..2 {
+        assert_eq!(cluster.nodes[turn].ask(&request), group.keys.to_string(), "{}", cluster.nodes[turn]);
+        cluster.record(&group, 40);
+        cluster.await_counts();
+    }
+    assert_eq!(cluster.nodes[2].ask(&request), "0", "{}", cluster.nodes[2]);
+}
+
+/// All nodes request 60 of 100 permits at once. If they agree on the owner of each key, exactly one is admitted.
+fn owners_decide_exactly(cluster: &mut Cluster, step: usize) {
+    let group = Group { scope: "exact", name: format!("voucher-{step}"), keys: 100 };
+    assert_eq!(decide_on_all(cluster, &group, 60), group.keys, "{group:?}");
+    cluster.record(&group, 60);
+    cluster.await_counts();
+    refund_on_all(cluster, &group, 10);
+}
+
+/// Requests permits for each key on all nodes at once. Returns the number of admitted requests.
+fn decide_on_all(cluster: &Cluster, group: &Group, permits: i64) -> u64 {
+    let answers = ask_all(cluster, &format!("decide {group} {permits}"));
+    answers.iter().map(|admitted| admitted.parse::<u64>().unwrap()).sum()
+}
+
+/// Refunds permits to each key on all nodes at once, and waits until each node has applied all refunds.
+fn refund_on_all(cluster: &mut Cluster, group: &Group, permits: i64) {
+    ask_all(cluster, &format!("refund {group} {permits}"));
+    cluster.record(group, SIZE as i64 * -permits);
+    cluster.await_counts();
+}
+
+fn ask_all(cluster: &Cluster, command: &str) -> Vec<String> {
+    cluster.nodes.iter().for_each(|node| node.send(command));
+    cluster.nodes.iter().map(|node| node.receive()).collect()
+}
