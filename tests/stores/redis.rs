@@ -4,6 +4,7 @@ mod bucket;
 mod cluster;
 mod expiry;
 mod failures;
+mod formats;
 mod load;
 mod log;
 mod replicas;

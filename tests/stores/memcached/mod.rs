@@ -17,6 +17,7 @@ use crate::{
 };
 
 mod faults;
+mod formats;
 mod hostile;
 mod keys;
 mod races;
