@@ -1,7 +1,7 @@
 //! Measures how much time the middleware adds to an empty service. Also compares the middleware with `tower_governor`
 //! on an axum route.
 //!
-//! Run this benchmark with `cargo bench --features tower --bench http`. The module `support` describes the options.
+//! Run `cargo bench -p peerlimit-benches --features tower --bench http`. The module `support` describes the options.
 //! Everything runs on one thread and without sockets, because sockets would take much longer than the middleware. The
 //! time to create requests is not included.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]

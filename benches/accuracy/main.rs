@@ -1,8 +1,8 @@
 //! Measures how closely a cluster matches a single central bucket. Compares this library with two simpler approaches.
 //!
-//! `cargo bench --bench accuracy` simulates each scenario of `sim::catalog` in virtual time, prints the results, and
-//! draws `benches/accuracy.svg`. `PEERLIMIT_SEEDS=100` sets the number of seeds for each scenario. With `-- --quick`,
-//! the benchmark simulates only three scenarios with one seed, and draws nothing.
+//! `cargo bench -p peerlimit-benches --bench accuracy` simulates each scenario of `sim::catalog` in virtual time,
+//! prints the results, and draws `docs/accuracy.svg`. `PEERLIMIT_SEEDS=100` sets the number of seeds for each scenario.
+//! With `-- --quick`, the benchmark simulates only three scenarios with one seed, and draws nothing.
 #![allow(clippy::expect_used, clippy::panic, reason = "a panic fails the benchmark")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 
@@ -43,7 +43,7 @@ fn main() {
         print!("{rows}");
     }
     if !quick {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/accuracy.svg");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/accuracy.svg");
         std::fs::write(path, figure::draw(&scenarios, &played, &rows)).expect("the figure can be written");
         println!("\n{seeds} seeds; drawn in {path}");
     }

@@ -1,7 +1,7 @@
 //! Measures how long a decision takes, and compares this library with other limiters.
 //!
-//! `cargo bench --bench decide` varies the number of keys, how often each key is used, the number of threads, and
-//! whether requests are admitted. The module `support` describes the options.
+//! `cargo bench -p peerlimit-benches --bench decide` varies the number of keys, how often each key is used, the number
+//! of threads, and whether requests are admitted. The module `support` describes the options.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]

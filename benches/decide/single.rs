@@ -6,7 +6,7 @@ use crate::{
     support::{
         keys::{Accesses, Spread, names, short},
         options::Options,
-        rivals::{BareTable, Floor, Governor, MutexMap, Rival, governor},
+        rivals::{BareTable, Floor, Governor, MutexMap, Rateguard, Rival, governor},
         rounds::{Contestant, interleave},
     },
     threads::{Sample, sample},
@@ -29,13 +29,13 @@ pub fn run(options: &Options) {
         return;
     }
     println!("ns per decision and thread. floor: clock, digest and compare-and-swap; bare: only the table;");
-    println!("check: Limiter::check; governor: keyed, DashMap; mutex: a hash map in a mutex");
-    println!("outcome  keys   spread threads |  floor   bare  check governor  mutex | check is faster than");
-    println!("{:65}|  governor    mutex; whole / bare", "");
+    println!("check: Limiter::check; governor: keyed, DashMap; rateguard: Guard::check; mutex: a hash map in a mutex");
+    println!("outcome  keys   spread threads  |  floor   bare  check governor rateguard  mutex | check is faster than");
+    println!("{:81}|  governor rateguard    mutex; whole / bare", "");
     // Reuse the limiters where possible, because filling them takes longer than the measurement itself.
     for cells in cells.chunk_by(|one, other| (one.outcome, one.keys) == (other.outcome, other.keys)) {
         let (outcome, names) = (cells[0].outcome, names(cells[0].keys));
-        let rivals = Rivals::new(outcome.quota(), &names);
+        let rivals = Rivals::new(outcome, &names);
         for cells in cells.chunk_by(|one, other| one.spread == other.spread) {
             let accesses = Accesses::new(&names, cells[0].spread);
             cells.iter().for_each(|cell| cell.measure(options, &rivals, &accesses));
@@ -84,6 +84,14 @@ impl Outcome {
         }
     }
 
+    /// rateguard's largest burst is too small for [`AMPLE`], so it gets a rate that no thread can reach instead.
+    fn rateguard_limit(self) -> rateguard::Limit {
+        match self {
+            Self::Allow => rateguard::Limit::per_second(u32::MAX),
+            Self::Refuse => rateguard::Limit::per_hour(1),
+        }
+    }
+
     /// The expected share of admitted requests.
     fn passes(self) -> f64 {
         match self {
@@ -104,19 +112,22 @@ struct Rivals {
     limiter: Limiter,
     bare: BareTable,
     governor: Governor,
+    rateguard: Rateguard,
     mutex: MutexMap,
 }
 
 impl Rivals {
     /// Creates the limiters, and sends one request for each key to each limiter.
-    fn new(quota: Quota, names: &[String]) -> Self {
+    fn new(outcome: Outcome, names: &[String]) -> Self {
+        let quota = outcome.quota();
         let rivals = Self {
             limiter: Limiter::local(quota),
             bare: BareTable::local(quota),
             governor: governor(quota),
+            rateguard: Rateguard::new(outcome.rateguard_limit(), names.len()),
             mutex: MutexMap::new(quota),
         };
-        let all: [&dyn Rival; 4] = [&rivals.limiter, &rivals.bare, &rivals.governor, &rivals.mutex];
+        let all: [&dyn Rival; 5] = [&rivals.limiter, &rivals.bare, &rivals.governor, &rivals.rateguard, &rivals.mutex];
         for rival in all {
             assert!(names.iter().all(|name| rival.allow(0, name)), "each key's first request passes");
         }
@@ -139,20 +150,23 @@ impl Cell {
                 self.contestant(&rivals.bare, accesses, decisions),
                 self.contestant(&rivals.limiter, accesses, decisions),
                 self.contestant(&rivals.governor, accesses, decisions),
+                self.contestant(&rivals.rateguard, accesses, decisions),
                 self.contestant(&rivals.mutex, accesses, decisions),
             ],
         );
-        let [floor, bare, check, governor, mutex] = [0, 1, 2, 3, 4].map(|of| measured.median(of, nanos));
+        let [floor, bare, check, governor, rateguard, mutex] = [0, 1, 2, 3, 4, 5].map(|of| measured.median(of, nanos));
         let faster = |than| measured.ratio(than, 2, nanos);
         println!(
-            "{:31} | {floor:6.1} {bare:6.1} {check:6.1} {governor:8.1} {mutex:6.1} | {:7.2} x {:6.2} x; {:5.2}",
+            "{:31} | {floor:6.1} {bare:6.1} {check:6.1} {governor:8.1} {rateguard:9.1} {mutex:6.1} | \
+             {:7.2} x {:7.2} x {:6.2} x; {:5.2}",
             self.name(),
             faster(3),
             faster(4),
+            faster(5),
             measured.ratio(2, 1, nanos),
         );
         let expected = self.outcome.passes();
-        for (rival, name) in [(1, "bare"), (2, "check"), (3, "governor"), (4, "mutex")] {
+        for (rival, name) in [(1, "bare"), (2, "check"), (3, "governor"), (4, "rateguard"), (5, "mutex")] {
             let passed = measured.median(rival, |sample: &Sample| sample.passed);
             // Allow a small error: a million keys nearly fill the table, so a few keys may not get a bucket.
             assert!((passed - expected).abs() < 0.01, "{name} admitted {passed:.3} of the requests");

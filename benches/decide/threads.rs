@@ -14,7 +14,7 @@ use crossbeam_utils::CachePadded;
 use crate::support::{keys::Accesses, rounds::median};
 
 /// How many decisions are timed together: enough to amortize reading the clock, but few enough that the thread is
-/// rarely preempted. Taking the median of these timings removes outliers. For tail latency, see the `pause` benchmark.
+/// rarely preempted. Taking the median of these timings removes outliers.
 pub const STRETCH: usize = 4096;
 /// Each thread reports its progress to the others after this many decisions (one step).
 const STEP: usize = 256;

@@ -1,4 +1,4 @@
-//! Measures how much CPU time a node spends on gossip: `cargo bench --bench share`.
+//! Measures how much CPU time a node spends on gossip: `cargo bench -p peerlimit-benches --bench share`.
 //!
 //! Ten nodes share two threads in this process, and communicate over loopback. Every node uses every key once per flush
 //! interval. Each flush therefore publishes all keys, so more requests for these keys would not cause more gossip.

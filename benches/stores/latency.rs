@@ -1,5 +1,5 @@
-//! Measures the latency of a decision for each kind of limiter, with one request at a time. The page "Stores" of the
-//! guide has a table of the results.
+//! Measures the latency of a decision for each kind of limiter, with one request at a time. `docs/performance.md` has
+//! a table of the results.
 
 use std::time::{Duration, Instant};
 

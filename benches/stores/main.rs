@@ -1,8 +1,8 @@
 //! Measures the latency of limiters that use a Redis or memcached server. For Redis, also measures throughput and
 //! memory allocations. An exact scope, in which a peer decides instead of a server, is measured for comparison.
 //!
-//! Run this benchmark with `cargo bench --all-features --bench stores`. The module `support` describes the options. The
-//! benchmark starts the servers on loopback, which adds less latency than any real network. The results therefore
+//! Run `cargo bench -p peerlimit-benches --features stores --bench stores`. The module `support` describes the options.
+//! The benchmark starts the servers on loopback, which adds less latency than any real network. The results therefore
 //! mainly show the overhead of the limiters.
 //!
 //! The client runs on one thread. On a machine with two cores, the client and the server then have a core each.

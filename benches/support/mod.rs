@@ -13,8 +13,8 @@
 //! # How to run
 //!
 //! A benchmark consists of cells. A cell is the measurement for one combination of parameters, such as the number of
-//! keys and threads. `cargo bench --bench decide` measures all cells. `cargo bench --bench decide -- 1M zipf` measures
-//! only the cells whose names contain both words.
+//! keys and threads. `cargo bench -p peerlimit-benches --bench decide` measures all cells. With `-- 1M zipf`, it
+//! measures only the cells whose names contain both words.
 //!
 //! `--quick` or `PEERLIMIT_BENCH_QUICK=1` gives less accurate results within seconds. `PEERLIMIT_BENCH_ROUNDS=9` sets
 //! the number of rounds.

@@ -90,6 +90,39 @@ impl Rival for Governor {
     }
 }
 
+/// A `rateguard` node without peers.
+///
+/// Its runtime is never driven, so its background task takes no CPU time from the measurements. [`Limiter::local`] has
+/// no background task either.
+pub struct Rateguard {
+    guard: rateguard::Guard,
+    _runtime: tokio::runtime::Runtime,
+}
+
+impl Rateguard {
+    /// rateguard's default number of keys.
+    const DEFAULT_KEYS: usize = 4_096;
+
+    /// Creates a node with room for `keys` keys.
+    pub fn new(limit: rateguard::Limit, keys: usize) -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let builder = rateguard::Guard::builder().bind("127.0.0.1:0").default_limit(limit);
+        let builder = builder.tracked_keys(keys.max(Self::DEFAULT_KEYS));
+        let guard = {
+            let _context = runtime.enter();
+            builder.spawn().expect("a node on loopback")
+        };
+        Self { guard, _runtime: runtime }
+    }
+}
+
+impl Rival for Rateguard {
+    #[inline]
+    fn allow(&self, _thread: usize, key: &String) -> bool {
+        self.guard.check(key).is_allowed()
+    }
+}
+
 /// A hash map in a mutex: the simplest limiter.
 pub struct MutexMap {
     map: Mutex<HashMap<String, Tat>>,
