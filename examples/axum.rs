@@ -1,7 +1,7 @@
 //! A web service with Prometheus metrics, and cluster-wide rate limits per IP address and per user.
 //!
 //! ```sh
-//! cargo run --example axum --features tower,metrics
+//! cargo run -p peerlimit-examples --example axum --features tower,metrics
 //! curl -i localhost:8080/                                              # per address: 10 a second, bursts of 20
 //! curl -i -H 'Authorization: Bearer free-ann' localhost:8080/search    # also per user: 5 a minute, 50 for paid-*
 //! curl localhost:8080/metrics
@@ -10,7 +10,7 @@
 //! To start a second replica on this machine:
 //!
 //! ```sh
-//! cargo run --example axum --features tower,metrics -- \
+//! cargo run -p peerlimit-examples --example axum --features tower,metrics -- \
 //!     --listen 127.0.0.1:8081 --gossip 127.0.0.1:7947 --peer 127.0.0.1:7946
 //! ```
 //!

@@ -1,5 +1,5 @@
 //! Runs one replica as a separate process, controlled by commands on standard input. For a description, run
-//! `cargo run --example node -- --help`.
+//! `cargo run -p peerlimit-examples --example node -- --help`.
 //!
 //! The first line of output is `listening on ADDR`. Commands run one at a time. Most print lines of `key=value` pairs;
 //! an invalid command prints one `error:` line. On `quit` or end of input, the node leaves the cluster gracefully. A
