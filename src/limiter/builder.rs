@@ -8,10 +8,11 @@ use std::{
 
 use crate::{
     bucket::Quota,
-    crdt::RunId,
+    crdt::{DigestKey, RunId},
     discovery::{Discoverer, DynDiscoverer},
     gossip::{
         EngineConfig, Pace, PartitionPolicy, Preset, Sealing, Secrets,
+        seal::{DIGEST_SECRET_LEN, DigestSecretError, digest_key},
         wire::{ClusterId, MAX_NAME_LEN, NameError, NodeName},
     },
     node::{Clock, Node, Sockets, has_complete_runtime, random_u64},
@@ -34,6 +35,8 @@ pub struct Builder {
     node: Option<String>,
     cluster: String,
     secrets: Option<Secrets>,
+    /// The key that is derived from the digest secret. The secret itself is not kept.
+    digest_key: Option<Result<DigestKey, InvalidSetting>>,
     bind: SocketAddr,
     advertise: Option<SocketAddr>,
     discoverers: Vec<Box<dyn DynDiscoverer>>,
@@ -51,6 +54,7 @@ impl Builder {
             node: None,
             cluster: String::new(),
             secrets: None,
+            digest_key: None,
             bind: SocketAddr::from((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT)),
             advertise: None,
             discoverers: Vec::new(),
@@ -84,6 +88,30 @@ impl Builder {
     /// how to replace or introduce one in a running cluster.
     pub fn secret(mut self, secrets: Secrets) -> Self {
         self.secrets = Some(secrets);
+        self
+    }
+
+    /// Sets the secret with which keys are hashed, so that counts survive a change of the [encryption
+    /// secret](Self::secret). Default: none; keys are then hashed with the first encryption secret, and every rotation
+    /// gives every client a fresh quota.
+    ///
+    /// All members need the same digest secret, for as long as the cluster runs. Members with different digest secrets
+    /// count each key separately, so each group admits the whole quota. The digest secret does not encrypt anything.
+    ///
+    /// To add a digest secret to a running cluster without resetting its counts, pass the encryption secret that is in
+    /// use; see the [guide](crate::guide::encryption).
+    ///
+    /// | `secret` is | keys are hashed with |
+    /// |---|---|
+    /// | text in the format of [`Secrets::parse`] | the 32 bytes of its first secret |
+    /// | other text | its lines, without blank lines and without white space around each line |
+    /// | binary | all of its bytes |
+    ///
+    /// In text, a byte order mark and the kind of line break make no difference. The result must be 16 to 1,024 bytes
+    /// long. [`start`](Self::start) also rejects UTF-16, and text that contains a secret but is not in the format of
+    /// [`Secrets::parse`].
+    pub fn digest_secret(mut self, secret: impl AsRef<[u8]>) -> Self {
+        self.digest_key = Some(digest_key(secret.as_ref()).map_err(invalid_digest_secret));
         self
     }
 
@@ -246,6 +274,7 @@ impl Builder {
         let config = EngineConfig {
             cluster: ClusterId::new(&self.cluster),
             secrets: self.secrets,
+            digest_key: self.digest_key.transpose()?,
             seed: random_u64().map_err(StartError::Randomness)?,
             pace: self.pace,
             on_partition: self.on_partition,
@@ -258,6 +287,9 @@ impl Builder {
         match config.secrets.as_ref().map(Secrets::sealing) {
             Some(Sealing::Required) => {}
             Some(stage) => tracing::warn!(?stage, "accepting unencrypted frames until Sealing::Required is set"),
+            None if config.digest_key.is_some() => {
+                tracing::warn!("no secret is set: any process that reaches the port can join; see Builder::secret");
+            }
             None => tracing::warn!(
                 "no secret is set: any process that reaches the port can join, and clients can construct keys that share the \
                  bucket of another key; see Builder::secret"
@@ -299,6 +331,7 @@ impl Builder {
         let memory_bound = usize::try_from(64_u64 << 30).unwrap_or(usize::MAX);
         InvalidSetting::check_range("max_memory", self.max_memory, 1 << 20..=memory_bound)?;
         InvalidSetting::check_range("datagram_budget", pace.datagram_budget as usize, 10..=1_000_000)?;
+        self.digest_key.clone().transpose()?;
         self.name()?;
         self.discoverers.iter().try_for_each(|discoverer| Ok(discoverer.validate_dyn()?))
     }
@@ -319,6 +352,22 @@ impl std::fmt::Debug for Builder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Builder").field("quota", &self.quota).field("bind", &self.bind).finish_non_exhaustive()
     }
+}
+
+/// Describes an invalid digest secret without revealing it.
+fn invalid_digest_secret(error: DigestSecretError) -> InvalidSetting {
+    let (value, bounds) = match error {
+        DigestSecretError::Length(length) => {
+            let (least, most) = DIGEST_SECRET_LEN.into_inner();
+            (format!("{length} bytes long"), format!("from {least} to {most} bytes long"))
+        }
+        DigestSecretError::Utf16 => ("UTF-16 text".to_owned(), "UTF-8 text or binary".to_owned()),
+        DigestSecretError::List(error) => (
+            format!("an invalid list of secrets ({error})"),
+            "one secret per line, in hexadecimal or base64".to_owned(),
+        ),
+    };
+    InvalidSetting::new("digest_secret", value, bounds)
 }
 
 /// Returns the default node name: the host name, truncated to the maximum length. Empty if the host has no name.

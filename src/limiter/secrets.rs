@@ -23,13 +23,19 @@ impl Secrets {
     /// Returns an error if the file cannot be read, is longer than 16 KiB, or has an invalid line. The error names the
     /// line.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, SecretError> {
+        let bytes = Self::read_file(path.as_ref()).map_err(SecretError::Read)?;
+        let text = str::from_utf8(&bytes);
+        Self::parse(text.map_err(|error| SecretError::Read(io::Error::new(io::ErrorKind::InvalidData, error)))?)
+    }
+
+    /// Reads a file of at most 16 KiB into a buffer that is overwritten when it is dropped.
+    pub(crate) fn read_file(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
         // Allocate room for the whole file, because a growing buffer would leave copies of the secrets in memory.
-        let mut text = Zeroizing::new(String::with_capacity(MAX_FILE + 1));
-        let file = File::open(path).map_err(SecretError::Read)?;
-        file.take(MAX_FILE as u64 + 1).read_to_string(&mut text).map_err(SecretError::Read)?;
-        if text.len() > MAX_FILE {
-            return Err(SecretError::Read(io::Error::new(io::ErrorKind::FileTooLarge, "longer than 16 KiB")));
+        let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_FILE + 1));
+        File::open(path)?.take(MAX_FILE as u64 + 1).read_to_end(&mut bytes)?;
+        if bytes.len() > MAX_FILE {
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, "longer than 16 KiB"));
         }
-        Self::parse(&text)
+        Ok(bytes)
     }
 }

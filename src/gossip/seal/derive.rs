@@ -72,8 +72,8 @@ impl Root {
     }
 }
 
-/// Derives the hash key for digests from the active encryption secret.
-pub(super) fn digest_key(secret: &[u8; SECRET_LEN]) -> DigestKey {
+/// Derives the hash key for digests from the digest secret, or from the active encryption secret.
+pub(super) fn digest_key(secret: &[u8]) -> DigestKey {
     let mut key = [0; DigestKey::LEN];
     let prk = Salt::new(HKDF_SHA256, b"peerlimit digest").extract(secret);
     expand(&prk, &[b"digest key"], &mut key);

@@ -15,6 +15,7 @@
 //! keys from them. It also records which frames were received, so that no frame is processed twice.
 
 mod derive;
+mod digest_secret;
 mod inbound;
 mod secrets;
 mod stream;
@@ -26,6 +27,7 @@ use crate::{bucket::Timestamp, crdt::RunId};
 
 use super::wire::{ClusterId, Frame, FrameError, KeyId, SealedHeader, Tag, encode_frame};
 
+pub(crate) use digest_secret::{DIGEST_SECRET_LEN, DigestSecretError, digest_key};
 pub use secrets::{MAX_SECRETS, SECRET_LEN, Sealing, SecretError, Secrets};
 
 pub use stream::Channel;

@@ -118,7 +118,7 @@ impl Secrets {
     ///
     /// Returns an error for the first invalid line, or if the number of secrets is not from 1 to 8.
     pub fn parse(lines: &str) -> Result<Self, SecretError> {
-        let lines = (1..).zip(lines.lines().map(|line| line.split('#').next().unwrap_or_default().trim()));
+        let lines = (1..).zip(split_lines(lines).map(without_comment));
         Self::collect(lines.filter(|(_, secret)| !secret.is_empty()).map(|(line, secret)| (line, parse(secret, line))))
     }
 
@@ -194,8 +194,18 @@ impl fmt::Debug for Secrets {
 /// A secret that is overwritten when it is dropped.
 type Secret = Zeroizing<[u8; SECRET_LEN]>;
 
+/// Splits text at LF, CRLF and CR, and skips a byte order mark.
+pub(super) fn split_lines(text: &str) -> impl Iterator<Item = &str> {
+    text.trim_start_matches('\u{feff}').lines().flat_map(|line| line.split('\r'))
+}
+
+/// Returns the trimmed text before the first `#`.
+pub(super) fn without_comment(line: &str) -> &str {
+    line.split('#').next().unwrap_or_default().trim()
+}
+
 /// Reads a secret in hexadecimal or base64 (RFC 4648). The length of the text shows which of the two forms it has.
-fn parse(text: &str, line: usize) -> Result<Secret, SecretError> {
+pub(super) fn parse(text: &str, line: usize) -> Result<Secret, SecretError> {
     if text.chars().count() == 2 * SECRET_LEN {
         return unpack::<4>(text, line, |char| char.to_digit(16));
     }

@@ -1,6 +1,7 @@
 //! Tests of secrets, of sealed frames, and of the windows that detect repeated frames.
 
 mod channel;
+mod digest_secret;
 mod frames;
 mod golden;
 mod secrets;

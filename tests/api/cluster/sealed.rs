@@ -114,6 +114,83 @@ async fn running_cluster_can_replace_its_secret() {
     Limiter::local(Quota::per_second(1)).set_secrets(ring(&[2])).await;
 }
 
+/// Returns how many of 1,000 keys are admitted, with one permit per key and day.
+fn admitted_daily(node: &Limiter) -> usize {
+    let scope = node.scope("daily", Quota::per_day(1));
+    (0..1_000).filter(|key| scope.allow(format!("user-{key}"))).count()
+}
+
+/// Waits until the node has recorded the admissions of [`admitted_daily`] on another node.
+async fn daily_keys_are_spent(node: &Limiter) {
+    let scope = node.scope("daily", Quota::per_day(1));
+    eventually("all keys are spent", || (0..1_000).all(|key| !scope.peek(format!("user-{key}")).allowed)).await;
+}
+
+/// Replaces the secret `[1; 32]` by `[2; 32]`, in the three steps of the guide.
+async fn rotate(nodes: &[Limiter]) {
+    for step in [&[1, 2][..], &[2, 1], &[2]] {
+        for node in nodes {
+            node.set_secrets(ring(step)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn digest_secret_keeps_keys_spent_during_a_rotation() {
+    for (digest_secret, expected) in [(Some("a digest secret for this test"), 0), (None, 1_000)] {
+        let nodes = cluster(3, |builder| match digest_secret {
+            Some(secret) => builder.secret(ring(&[1])).digest_secret(secret),
+            None => builder.secret(ring(&[1])),
+        })
+        .await;
+        let _scopes: Vec<_> = nodes.iter().map(|node| node.scope("daily", Quota::per_day(1))).collect();
+        assert_eq!(admitted_daily(&nodes[0]), 1_000);
+        for node in &nodes {
+            daily_keys_are_spent(node).await;
+        }
+        rotate(&nodes).await;
+        assert_eq!(admitted_daily(&nodes[1]), expected, "digest secret: {digest_secret:?}");
+        if digest_secret.is_some() {
+            assert_eq!((admitted_daily(&nodes[0]), admitted_daily(&nodes[2])), (0, 0));
+        }
+    }
+}
+
+#[tokio::test]
+async fn running_cluster_can_adopt_a_digest_secret() {
+    let join = async |seed: &Limiter, secrets: Secrets, digest_secret: &[u8]| {
+        let seed = StaticDiscoverer::new([addr(seed).to_string()]);
+        let node = builder("new").secret(secrets).digest_secret(digest_secret).discover(seed).start().await.unwrap();
+        daily_keys_are_spent(&node).await;
+        node
+    };
+    let old = builder("old").secret(ring(&[1])).start().await.unwrap();
+    assert_eq!(admitted_daily(&old), 1_000);
+    // One node gets the current secret as bytes, and the other as a file that was saved on Windows.
+    let file = format!("\u{feff}# in use\r\n{}\r\n", "01".repeat(32));
+    let nodes = [join(&old, ring(&[1]), &[1; 32]).await, join(&old, ring(&[1]), file.as_bytes()).await];
+    old.close().await;
+    rotate(&nodes).await;
+    // This node never had the first encryption secret.
+    let last = join(&nodes[0], ring(&[2]), &[1; 32]).await;
+    assert_eq!([&nodes[0], &nodes[1], &last].map(admitted_daily), [0; 3]);
+}
+
+#[tokio::test]
+async fn invalid_digest_secret_is_rejected_and_not_shown() {
+    let list = format!("{}\nhunter2", "ab".repeat(32));
+    for (secret, expected) in [
+        ("hunter2", "digest_secret is 7 bytes long, must be from 16 to 1024 bytes long"),
+        (&list, "digest_secret is an invalid list of secrets (secret in line 2 has 7 characters"),
+    ] {
+        let builder = builder("node").digest_secret(secret);
+        let shown = format!("{builder:?}");
+        let error = builder.start().await.unwrap_err().to_string();
+        assert!(error.starts_with(expected), "{error}");
+        assert!([error, shown].iter().all(|text| !text.contains("hunter2") && !text.contains("abab")));
+    }
+}
+
 #[tokio::test]
 async fn running_cluster_can_introduce_its_first_secret() {
     let nodes = cluster(3, |builder| builder).await;
