@@ -95,6 +95,9 @@ mod setting;
 pub mod stores;
 
 pub use bucket::{Decision, ParseQuotaError, Quota, QuotaError};
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use compat::rate_limiter::DynDeciding;
 pub use crdt::RunId;
 #[cfg(feature = "dns")]
 pub use discovery::DnsDiscoverer;

@@ -1,10 +1,24 @@
 //! Deprecated names of earlier releases, implemented with the current API.
 //!
-//! Other modules hold only what Rust requires there: re-exports, fields and enum variants. `docs/compatibility.md`
-//! lists the replacement for each name.
+//! Other modules hold only what cannot stand here: re-exports, fields, trait methods, and the calls into this module.
+//! `docs/compatibility.md` lists the replacement for each name.
 
 #![allow(deprecated, reason = "this module defines the deprecated items")]
 
+#[cfg(feature = "config")]
+pub(crate) mod config;
 mod health;
+#[cfg(feature = "tower")]
+pub(crate) mod http;
+#[cfg(feature = "failover")]
+#[deprecated(note = "use `stores::failover`")]
+#[doc(hidden)]
+pub mod hybrid;
+#[cfg(feature = "memcached")]
+pub(crate) mod memcached;
 #[cfg(feature = "metrics")]
 mod metrics;
+pub(crate) mod rate_limiter;
+#[cfg(feature = "redis")]
+pub(crate) mod redis;
+mod settings;

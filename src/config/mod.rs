@@ -3,12 +3,18 @@
 //! Requires the feature `config`.
 
 mod sources;
-mod text;
+pub(crate) mod text;
 
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, fmt, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use serde::Deserialize;
 
@@ -18,6 +24,10 @@ use crate::{
     gossip::{PartitionPolicy, Preset, Sealing, SecretError, Secrets},
     limiter::{Builder, Limiter, StartError, write_with_sources},
 };
+
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use crate::compat::config::EvictIdle;
 
 /// All settings of a [`Builder`], and the quotas of scopes, as read from a file or from environment variables.
 ///
@@ -106,6 +116,15 @@ pub struct Config {
     pub max_memory: Option<usize>,
     /// See [`Builder::secret`].
     pub secret: Option<SecretFile>,
+    /// The path of a file whose content is passed to [`Builder::digest_secret`]; at most 16 KiB. The content must not
+    /// change while the cluster runs, so do not use the file of [`secret`](Self::secret).
+    pub digest_secret_file: Option<PathBuf>,
+    #[deprecated(note = "use `key_ttl`")]
+    #[doc(hidden)]
+    pub evict_idle: crate::compat::config::EvictIdleField,
+    #[deprecated(note = "use `max_memory`")]
+    #[doc(hidden)]
+    pub max_keys: Option<usize>,
 }
 
 /// The file that holds the cluster's secrets. They are kept out of the configuration itself, which is often displayed
@@ -122,16 +141,24 @@ pub struct SecretFile {
 }
 
 impl Config {
-    /// Returns a builder with these settings. Reads the secrets file, if one is set.
+    /// Returns a builder with these settings. Reads the files with secrets, if any are set.
     ///
     /// The builder creates only the default scope. [`start`](Self::start) also creates the [`scopes`](Self::scopes).
     ///
     /// # Errors
     ///
-    /// Returns a [`ConfigError`] if a value is out of bounds or the secrets file is invalid. The error names the
+    /// Returns a [`ConfigError`] if a value is out of bounds or a file with secrets is invalid. The error names the
     /// field.
     pub fn into_builder(self) -> Result<Builder, ConfigError> {
-        let mut builder = Limiter::builder(self.quota);
+        if let Some((secret, file)) = self.secret.as_ref().zip(self.digest_secret_file.as_ref())
+            && secret.file == *file
+        {
+            tracing::warn!(
+                file = %file.display(),
+                "digest_secret_file is the same file as secret.file; a rotation of the secret will reset all counts"
+            );
+        }
+        let mut builder = self.apply_deprecated(Limiter::builder(self.quota));
         builder = set(builder, self.preset, Builder::preset);
         builder = set(builder, self.node, Builder::node);
         builder = set(builder, self.cluster, Builder::cluster);
@@ -157,7 +184,12 @@ impl Config {
             builder = builder.secret(secrets.at_stage(sealing));
         }
         builder.validate().map_err(ConfigError::Bounds)?;
-        Ok(builder)
+        match self.digest_secret_file {
+            Some(file) => {
+                with_digest_secret(builder, &file).map_err(|source| ConfigError::DigestSecret { file, source })
+            }
+            None => Ok(builder),
+        }
     }
 
     /// Starts a limiter with these settings and creates its scopes. [`Limiter::scope`] returns a scope by its name.
@@ -174,6 +206,13 @@ impl Config {
         }
         Ok(limiter)
     }
+}
+
+/// Sets the digest secret from a file. All other settings must be valid, so that an error is about this file.
+fn with_digest_secret(builder: Builder, file: &Path) -> io::Result<Builder> {
+    let builder = builder.digest_secret(Secrets::read_file(file)?.as_slice());
+    builder.validate().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    Ok(builder)
 }
 
 fn set<T>(builder: Builder, value: Option<T>, set: impl FnOnce(Builder, T) -> Builder) -> Builder {
@@ -213,6 +252,14 @@ pub enum ConfigError {
         file: PathBuf,
         /// What is wrong with the file. The error never contains the file's content.
         source: SecretError,
+    },
+    /// The file with the digest secret cannot be read, or its content is invalid.
+    #[error("digest_secret_file: {}", file.display())]
+    DigestSecret {
+        /// The path of the file.
+        file: PathBuf,
+        /// What is wrong with the file. The error never contains the file's content.
+        source: io::Error,
     },
 }
 

@@ -56,13 +56,20 @@ impl Config {
 
     /// Reads settings from a file and from environment variables. The variables have the same names as for
     /// [`from_env`](Self::from_env), and take precedence over the file. The file's extension determines its format:
-    /// `.toml`, `.yaml` or `.yml`.
+    /// `.toml`, `.yaml` or `.yml`, in upper or lower case.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`from_toml`](Self::from_toml), and an error if the file cannot be read.
     pub fn from_file_and_env(file: impl Into<PathBuf>, prefix: &str) -> Result<Self, ConfigError> {
-        read(sources().add_source(File::from(file.into())).add_source(variables(prefix, env_vars())))
+        let path = file.into();
+        let extension = path.extension().map(|extension| extension.to_ascii_lowercase());
+        let file = match extension.as_ref().and_then(|extension| extension.to_str()) {
+            Some("toml") => File::from(path).format(FileFormat::Toml),
+            Some("yaml" | "yml") => File::from(path).format(FileFormat::Yaml),
+            _ => File::from(path),
+        };
+        read(sources().add_source(file).add_source(variables(prefix, env_vars())))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Valid settings in all formats, and the errors for common mistakes.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use super::*;
 
@@ -96,8 +96,8 @@ fn toml_yaml_and_environment_give_equal_settings() {
     let expected = format!("{toml:?}");
     assert_eq!(format!("{:?}", Config::from_yaml(YAML).unwrap()), expected);
     assert_eq!(format!("{:?}", Config::from_vars("PL", vars(VARS)).unwrap()), expected);
-    // The constants above set every field except the secret.
-    assert_eq!(expected.matches(": None").count(), 1, "only the secret should be unset: {expected}");
+    // The constants above set every field except the two files with secrets and the two deprecated fields.
+    assert_eq!(expected.matches(": None").count(), 4, "{expected}");
     assert!(toml.into_builder().is_ok());
 }
 
@@ -138,6 +138,7 @@ fn error_names_the_invalid_setting() {
         ("quota = '1/s'\nsync_interval = '1ms'", "sync_interval is 1ms, must be from 10ms to 1s"),
         ("quota = '1/s'\npeers = ['nowhere']", "a discoverer has invalid settings: invalid peer address \"nowhere\""),
         ("quota = '1/s'\n[secret]\nfile = '/nowhere/secrets'", "secret.file: /nowhere/secrets"),
+        ("quota = '1/s'\ndigest_secret_file = '/nowhere/digest'", "digest_secret_file: /nowhere/digest: "),
         ("quota = ", "settings cannot be read: TOML parse error at line 1"),
     ] {
         let error = error(toml);
@@ -173,7 +174,7 @@ fn variables_that_kubernetes_sets_are_ignored() {
 
 #[test]
 fn environment_takes_precedence_over_the_file() {
-    let file = std::env::temp_dir().join(format!("peerlimit-config-{}.toml", std::process::id()));
+    let file = std::env::temp_dir().join(format!("peerlimit-config-{}.TOML", std::process::id()));
     std::fs::write(&file, "quota = '1/s'\nnode = 'from the file'").unwrap();
     let prefix = format!("PEERLIMIT_UNSET_{}", std::process::id());
     let config = Config::from_file_and_env(&file, &prefix).unwrap();
@@ -200,4 +201,70 @@ async fn limiter_starts_with_configured_scopes_and_secrets() {
     // The settings have already created this scope, so the call ignores its quota.
     assert_eq!(limiter.scope("login", Quota::per_hour(100)).check("key").remaining, 2);
     limiter.close().await;
+}
+
+#[tokio::test]
+async fn digest_secret_file_is_checked_and_applied() {
+    let file = std::env::temp_dir().join(format!("peerlimit-config-digest-{}", std::process::id()));
+    let toml = format!("quota = '1/d'\nbind = '127.0.0.1:0'\ndigest_secret_file = {file:?}");
+    std::fs::write(&file, "hunter2\n").unwrap();
+    let expected = "digest_secret is 7 bytes long, must be from 16 to 1024 bytes long";
+    assert_eq!(error(&toml), format!("digest_secret_file: {}: {expected}", file.display()));
+
+    std::fs::write(&file, "ab".repeat(32)).unwrap();
+    let limiter = Config::from_toml(&toml).unwrap().start().await.unwrap();
+    let (_, log) = logged_builder(Config::from_toml(&format!("{toml}\n[secret]\nfile = {file:?}")).unwrap());
+    std::fs::remove_file(&file).unwrap();
+    assert!(log.contains("digest_secret_file is the same file as secret.file"), "{log}");
+    assert!(limiter.allow("key"));
+    limiter.set_secrets(Secrets::new([[1; 32]]).unwrap()).await;
+    assert!(!limiter.allow("key"), "the new secret has reset the count");
+}
+
+#[derive(Default)]
+struct Log(parking_lot::Mutex<Vec<u8>>);
+
+impl io::Write for &Log {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Converts the settings to a builder. Also returns what was logged meanwhile.
+fn logged_builder(config: Config) -> (Builder, String) {
+    let log = Arc::new(Log::default());
+    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(Arc::clone(&log)).finish();
+    let builder = tracing::subscriber::with_default(subscriber, || config.into_builder().unwrap());
+    (builder, String::from_utf8(log.0.lock().clone()).unwrap())
+}
+
+#[test]
+#[allow(deprecated, reason = "tests the deprecated keys")]
+fn deprecated_keys_load_with_a_warning() {
+    let toml = "quota = '1/s'\nmax_keys = 1024\n[evict_idle]\nkey_ttl = '5m'\nsweep_interval = '10s'";
+    let yaml = "quota: 1/s\nmax_keys: 1024\nevict_idle: {key_ttl: 5m, sweep_interval: 10s}";
+    let variables = vars(&[
+        ("PL_QUOTA", "1/s"),
+        ("PL_MAX_KEYS", "1024"),
+        ("PL_EVICT_IDLE__KEY_TTL", "5m"),
+        ("PL_EVICT_IDLE__SWEEP_INTERVAL", "10s"),
+    ]);
+    for config in [Config::from_toml(toml), Config::from_yaml(yaml), Config::from_vars("PL", variables)] {
+        let config = config.unwrap();
+        let idle = EvictIdle { key_ttl: Duration::from_secs(300), sweep_interval: Duration::from_secs(10) };
+        assert_eq!((config.max_keys, config.evict_idle), (Some(1024), Some(idle)));
+        let (_, log) = logged_builder(config);
+        assert_eq!(log.matches("WARN").count(), 2, "{log}");
+        assert!(log.contains("max_keys=1024 max_memory=1048576") && log.contains("key_ttl=300s"), "{log}");
+    }
+    // An invalid value shows whether the builder received it.
+    let invalid = "quota = '1/s'\nmax_keys = 1024\n[evict_idle]\nkey_ttl = '1ms'";
+    assert!(error(invalid).starts_with("key_ttl is 1ms"));
+    let (_, log) =
+        logged_builder(Config::from_toml(&format!("key_ttl = '1m'\nmax_memory = '2 MiB'\n{invalid}")).unwrap());
+    assert_eq!(log.matches("is deprecated; ignoring it").count(), 2, "{log}");
 }

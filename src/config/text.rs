@@ -32,11 +32,15 @@ fn parse<T: FromStr<Err: std::error::Error>>(text: &str) -> Result<T, String> {
 }
 
 /// Deserializes a duration such as `200ms` or `1h 30m`.
-pub(super) fn optional_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+pub(crate) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(from)?;
-    humantime::parse_duration(&text).map(Some).map_err(|error| {
+    humantime::parse_duration(&text).map_err(|error| {
         D::Error::custom(format!("{text:?} is not a duration; expected a number and a unit, as in \"200ms\": {error}"))
     })
+}
+
+pub(super) fn optional_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    duration(from).map(Some)
 }
 
 /// Deserializes an amount of memory: a number of bytes, or text such as `64 MiB`.

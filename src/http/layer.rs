@@ -103,7 +103,7 @@ impl<R: Limits> RateLimitLayer<R> {
 }
 
 impl<R: Limits, M> RateLimitLayer<R, M> {
-    fn set(mut self, set: impl FnOnce(&mut Options)) -> Self {
+    pub(crate) fn set(mut self, set: impl FnOnce(&mut Options)) -> Self {
         // Copy on write: existing clones of this layer keep their settings.
         set(&mut Arc::make_mut(&mut self.shared).options);
         self
@@ -207,11 +207,13 @@ pub enum OnError {
 pub(super) type RefusalFn = dyn Fn(&RequestHead<'_>, &Refusal<'_>) -> Response<Bytes> + Send + Sync;
 
 #[derive(Clone, Default)]
-pub(super) struct Options {
+pub(crate) struct Options {
     pub(super) styles: Styles,
     pub(super) on_error: OnError,
     pub(super) counts_preflight: bool,
     pub(super) inserts_decisions: bool,
+    /// Set only by the deprecated `insert_decision`.
+    pub(crate) inserts_tightest: bool,
     pub(super) by_response: Option<ByResponse>,
     pub(super) refusal: Option<Arc<RefusalFn>>,
 }

@@ -110,3 +110,7 @@ pub use layer::{OnError, RateLimitLayer};
 pub use limits::{And, Limit, Limits, MissingKey};
 pub use refusal::Refusal;
 pub use service::RateLimit;
+
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use crate::compat::http::{Always, Costing};

@@ -29,7 +29,7 @@ use super::{
 /// A service whose requests are limited. [`RateLimitLayer`](super::RateLimitLayer) creates it.
 #[derive(Debug)]
 pub struct RateLimit<S, R, M = Wrapped> {
-    inner: S,
+    pub(crate) inner: S,
     shared: Arc<Shared<R>>,
     bodies: PhantomData<M>,
 }
@@ -103,6 +103,12 @@ pub(super) fn admit<ReqBody, L: RateLimiter + Clone + Send + Sync + 'static>(
     if options.inserts_decisions {
         let decisions = checks.0.iter().filter_map(|check| check.answer);
         request.extensions_mut().get_or_insert_default::<Vec<Decision>>().extend(decisions);
+    }
+    if options.inserts_tightest {
+        crate::compat::http::insert_tightest(
+            request.extensions_mut(),
+            checks.0.iter().filter_map(|check| check.answer),
+        );
     }
     if let Some(reservation) = checks.reservation() {
         // An outer layer may have reserved permits too. Combine both reservations, so that the handler settles both

@@ -6,7 +6,7 @@
 //!
 //! Some modules are outside this order. `rate_limiter` defines the limiter trait, and uses only `bucket` and
 //! `reservation`. `stores` contains the limiters backed by a server such as Redis. `http` contains the middleware,
-//! which works with any limiter.
+//! which works with any limiter. `compat` holds deprecated names; it may use the public modules, which re-export them.
 
 use std::{
     fmt::Write as _,
@@ -53,7 +53,11 @@ const LAYERS: &[Layer] = &[
     Layer { name: "reservation", uses: &[], never: &["IO", "RANDOM", "Instant", "SystemTime", "std::thread"] },
     Layer { name: "rate_limiter", uses: &["bucket", "reservation"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM"] },
     // `IO` is allowed here, because this layer handles network addresses, whose types are in `std::net`.
-    Layer { name: "http", uses: &["bucket", "rate_limiter", "reservation"], never: &["LOCKS", "OUTSIDE", "RANDOM"] },
+    Layer {
+        name: "http",
+        uses: &["bucket", "compat", "rate_limiter", "reservation"],
+        never: &["LOCKS", "OUTSIDE", "RANDOM"],
+    },
     Layer { name: "crdt", uses: &["bucket"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "table", uses: &["names", "bucket", "crdt"], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "gossip", uses: &["bucket", "rate_limiter", "crdt", "table"], never: &["OUTSIDE", "ASYNC"] },
@@ -62,18 +66,34 @@ const LAYERS: &[Layer] = &[
     // `tokio` is allowed here, for connections to servers and for timeouts.
     Layer {
         name: "stores",
-        uses: &["names", "setting", "bucket", "rate_limiter", "node"],
+        uses: &["names", "setting", "bucket", "rate_limiter", "node", "compat"],
         never: &["Instant", "SystemTime", "getrandom", "rand::rng", "ThreadRng", "SysRng", "std::thread"],
     },
     Layer {
         name: "config",
-        uses: &["bucket", "discovery", "gossip", "limiter"],
+        uses: &["bucket", "discovery", "gossip", "limiter", "compat"],
         never: &["LOCKS", "OUTSIDE", "RANDOM"],
     },
     Layer {
         name: "limiter",
         uses: &["setting", "bucket", "rate_limiter", "crdt", "table", "gossip", "discovery", "node"],
         never: &["OUTSIDE"],
+    },
+    Layer {
+        name: "compat",
+        uses: &[
+            "setting",
+            "bucket",
+            "rate_limiter",
+            "gossip",
+            "discovery",
+            "node",
+            "limiter",
+            "config",
+            "http",
+            "stores",
+        ],
+        never: &["OUTSIDE", "RANDOM"],
     },
 ];
 

@@ -10,6 +10,7 @@
 
 mod allocations;
 mod cluster;
+mod compat;
 mod controls;
 #[path = "../support/dns_server.rs"]
 mod dns_server;

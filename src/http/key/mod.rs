@@ -52,6 +52,10 @@ pub use addr::{ClientAddr, PeerAddr, peer_addr, peer_addr_from};
 pub use proxies::{ForwardedHeader, ProxyError, TrustedProxies};
 pub use request::{FromFn, bearer_token, from_fn, header, method_and_path, path, query, same};
 
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use crate::compat::http::PeerSource;
+
 /// Determines the key of a request.
 ///
 /// The functions of this [module](self) return extractors for common keys. For keys of your own, [`from_fn`] is usually

@@ -9,7 +9,7 @@ use crate::{node::Clock, rate_limiter::RateLimiter, setting::InvalidSetting};
 use super::{
     Failover, FailoverStats,
     breaker::{Breaker, State},
-    decide::{OnStateChange, Shared},
+    decide::{Observer, OnStateChange, Shared},
 };
 
 /// Builder for a [`Failover`]. [`build`](Self::build) checks the settings and creates the limiter.
@@ -20,6 +20,7 @@ pub struct Builder<P, F> {
     timeout: Duration,
     cool_off: Duration,
     on_state_change: Option<Box<OnStateChange>>,
+    pub(crate) observer: Option<Arc<dyn Observer>>,
     clock: Clock,
 }
 
@@ -38,6 +39,7 @@ where
             timeout: Duration::from_millis(50),
             cool_off: Duration::from_secs(5),
             on_state_change: None,
+            observer: None,
             clock: Clock::system(),
         }
     }
@@ -97,7 +99,7 @@ where
     }
 
     /// Creates the limiter without checking the settings.
-    pub(super) fn assemble(self) -> Failover<P, F> {
+    pub(crate) fn assemble(self) -> Failover<P, F> {
         let shared = Shared {
             primary: self.primary,
             fallback: self.fallback,
@@ -105,6 +107,7 @@ where
             stats: Mutex::new(FailoverStats::default()),
             timeout: self.timeout,
             on_state_change: self.on_state_change,
+            observer: self.observer,
             clock: self.clock,
         };
         shared.measure_state(State::Closed);

@@ -1,6 +1,6 @@
 //! Routes each call to the primary or the fallback.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time;
@@ -27,6 +27,14 @@ const MAX_DEBT: u32 = 3;
 
 pub(super) type OnStateChange = dyn Fn(State, State) + Send + Sync;
 
+/// Receives the events that [`FailoverStats`] does not count.
+pub(crate) trait Observer: Send + Sync {
+    /// Records a call to the primary while the breaker is half open.
+    fn probing(&self);
+    /// Records a failure. `side` is `primary` or `fallback`.
+    fn failed(&self, side: &'static str, is_timeout: bool, failure: &(dyn std::error::Error + 'static));
+}
+
 /// Counters of a [`Failover`](super::Failover) since it was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -49,6 +57,7 @@ pub(super) struct Shared<P, F> {
     pub(super) stats: Mutex<FailoverStats>,
     pub(super) timeout: Duration,
     pub(super) on_state_change: Option<Box<OnStateChange>>,
+    pub(super) observer: Option<Arc<dyn Observer>>,
     pub(super) clock: Clock,
 }
 
@@ -61,8 +70,14 @@ where
 {
     /// Tries the primary if the breaker allows it. Uses the fallback if the primary is skipped or fails.
     pub(super) async fn call(&self, op: Op, key: &[u8], permits: u64) -> Answered<P, F> {
-        let (ticket, change) = self.breaker.lock().ask(self.clock.now());
+        let ((ticket, change), state) = {
+            let mut breaker = self.breaker.lock();
+            (breaker.ask(self.clock.now()), breaker.state())
+        };
         self.report(change, None);
+        if let (Some(observer), Some(_), State::HalfOpen) = (&self.observer, ticket, state) {
+            observer.probing();
+        }
         let mut failure = None;
         if let Some(ticket) = ticket {
             match self.ask_primary(ticket, op, key, permits).await {
@@ -178,6 +193,9 @@ where
                 .increment(1);
         }
         tracing::debug!(policy, side, error = %failure, "limiter call failed");
+        if let Some(observer) = &self.observer {
+            observer.failed(side, matches!(failure, Failure::TimedOut(_)), failure);
+        }
     }
 
     /// Reports a state change to the metrics, the log and the callback. `failure` is the cause of the change, if any.
