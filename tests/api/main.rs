@@ -12,7 +12,7 @@ mod allocations;
 mod cluster;
 mod compat;
 mod controls;
-#[path = "../support/dns_server.rs"]
+#[path = "../../src/discovery/dns/test_server.rs"]
 mod dns_server;
 #[cfg(feature = "tower")]
 mod http;

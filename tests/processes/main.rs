@@ -11,7 +11,7 @@
     reason = "a panic fails the test, and real nodes run in real time"
 )]
 
-#[path = "../support/dns_server.rs"]
+#[path = "../../src/discovery/dns/test_server.rs"]
 mod dns_server;
 mod exact;
 mod loopback;

@@ -2,7 +2,7 @@ use hickory_resolver::system_conf::parse_resolv_conf;
 use hickory_server::proto::op::ResponseCode;
 
 use super::{
-    dns_server::{DnsServer, Reply, service},
+    test_server::{DnsServer, Reply, service},
     *,
 };
 

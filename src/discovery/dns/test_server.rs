@@ -1,4 +1,6 @@
 //! A DNS server for tests. A test defines the replies, and can change them at any time.
+//!
+//! The integration tests include this file too. It is in `src`, so that the packaged crate contains it.
 
 #![allow(clippy::unwrap_used, reason = "a panic here fails the test")]
 #![allow(dead_code, reason = "each test target uses only some of these items")]
