@@ -1,8 +1,8 @@
-//! A rate limit shared by all replicas of a service, without a central server.
+//! A rate limit shared by all instances of a service, without a central server.
 //!
-//! Each replica holds a [`Limiter`]. The limiter decides from its own memory, and sends its admissions to its peers. It
-//! finds its peers through a [static list](StaticDiscoverer), through DNS, or through your own [`Discoverer`]. The API
-//! calls such a limiter a *node*, and the nodes of a cluster its *members*.
+//! Each instance holds a [`Limiter`], which is one *node* of a cluster. A node decides from its own memory, and sends
+//! its admissions to its peers. It finds them through a [static list](StaticDiscoverer), through DNS, or through your
+//! own [`Discoverer`].
 //!
 //! ```no_run
 //! use peerlimit::{Limiter, Quota, StaticDiscoverer};
@@ -25,7 +25,7 @@
 //!
 //! # Overview
 //!
-//! The [`guide`] has one page for each task.
+//! The [`guide`] has one page for each task, and defines the [terms](guide::concepts).
 //!
 //! - **Quotas.** A [`Quota`] is a rate and a burst. Each key has a *bucket* of up to `burst` *permits*. Requests
 //!   consume permits, and the bucket refills at the quota's rate. An invalid `const` quota is a compile error.
@@ -64,7 +64,8 @@
 //! | `metrics` | `Limiter::record_metrics`: metrics through the crate `metrics` |
 //! | `config` | the module `config`: settings from TOML, YAML and environment variables |
 //!
-//! `DESIGN.md` in the repository describes how the library works, what it promises, and its known limits.
+//! In the repository, `docs/guarantees.md` lists the promises and their exceptions, and `DESIGN.md` explains how the
+//! library works.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -112,14 +113,7 @@ pub use reservation::{Reservation, Settling};
 pub use setting::InvalidSetting;
 pub use table::TopKey;
 
-/// Compiles and runs the examples in the README, if the features that they need are enabled.
-#[cfg(all(
-    doctest,
-    feature = "failover",
-    feature = "memcached",
-    feature = "metrics",
-    feature = "redis",
-    feature = "tower"
-))]
+/// Compiles the program in the README.
+#[cfg(all(doctest, feature = "tower"))]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -1,6 +1,6 @@
 //! Limiters that keep their counts on a central server, and failover between two limiters.
 //!
-//! Use a store if other programs share the counts, or if the counts must survive a restart of all replicas. All these
+//! Use a store if other programs share the counts, or if the counts must survive a restart of all instances. All these
 //! limiters implement [`RateLimiter`](crate::RateLimiter), so the middleware works with each of them.
 //!
 //! | module and feature | limiter |

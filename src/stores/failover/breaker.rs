@@ -90,7 +90,7 @@ impl Breaker {
     /// It takes two successes to cancel out one failure. The breaker therefore eventually opens if more than a third of
     /// all calls fail, even if the failures are not consecutive.
     const FAILURE_WEIGHT: u32 = 2;
-    /// The cool-off is shortened at random by up to 1/`JITTER`, so that replicas do not all probe at the same time.
+    /// The cool-off is shortened at random by up to 1/`JITTER`, so that instances do not all probe at the same time.
     const JITTER: u32 = 5;
 
     /// Creates a closed breaker. `timeout` is the timeout of a call to the primary.

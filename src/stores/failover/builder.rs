@@ -62,7 +62,7 @@ where
     /// Sets how long the breaker stays open before it probes the primary. From 1 ms to 1 h; default: 5 s.
     ///
     /// A shorter cool-off switches back to the primary sooner after an outage. A longer one delays fewer callers with
-    /// probes of a hanging primary. Random jitter shortens each cool-off by up to a fifth, so that replicas do not all
+    /// probes of a hanging primary. Random jitter shortens each cool-off by up to a fifth, so that instances do not all
     /// probe at the same time.
     ///
     /// If the breaker reopens soon after closing, the cool-off doubles, up to twelve times this setting. It resets once

@@ -18,8 +18,8 @@ use super::{
 
 /// How far requests admitted by the primary may overdraw the fallback's bucket, in permits.
 ///
-/// Some debt is needed, because the fallback must count these requests even when its bucket is empty. Otherwise, a
-/// replica that is cut off from the primary would grant the same permits again from the shared fallback.
+/// Some debt is needed, because the fallback must count these requests even when its bucket is empty. Otherwise, an
+/// instance that is cut off from the primary would grant the same permits again from the shared fallback.
 ///
 /// The cap guards against clock drift. If the fallback refills slightly more slowly than the primary, hours of overload
 /// would build up a large debt. The fallback would then refuse requests when it takes over.

@@ -34,14 +34,14 @@
 //!   to the fallback. Callers see an error only if the fallback fails too.
 //! - Switching limiters does not grant the quota twice. Permits granted by the primary are also charged to the
 //!   fallback. For two refill times after an outage, a request must pass both limiters. This is because the primary
-//!   missed the requests during the outage, and may have lost its data. Only replicas that saw the primary fail do this
-//!   double check.
+//!   missed the requests during the outage, and may have lost its data. Only instances that saw the primary fail do
+//!   this double check.
 //! - Failover charges no request twice to one limiter, even if the primary counted it but did not answer in time.
 //! - A call that is dropped before it completes consumes at most its own cost, and does not delay other calls.
 //!
 //! The quota is only guaranteed if the fallback answers immediately, as a [`Limiter`](crate::Limiter) does. Other
 //! fallbacks are not kept in sync with the primary, so each switch can grant one extra burst. A local fallback sees
-//! only its own replica's requests, so each replica can grant one extra burst after an outage.
+//! only its own instance's requests, so each instance can grant one extra burst after an outage.
 //!
 //! Both limiters should have the same quota. A `Failover` has to be used within a tokio runtime with time enabled.
 //!

@@ -1,4 +1,4 @@
-//! A fixed-window limiter that keeps its counters in memcached, so that all replicas share one limit.
+//! A fixed-window limiter that keeps its counters in memcached, so that all instances share one limit.
 //!
 //! Use [`FixedWindow`] if you already run memcached, and a fixed window is precise enough.
 //!
