@@ -126,16 +126,28 @@ where
 }
 
 macro_rules! fields {
-    ($($case:ident),*) => {
+    ($($(#[$attribute:meta])* $case:ident),*) => {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            $(#[$attribute])*
             async fn $case() {
-                if let Some(case) = cases::$case().await {
-                    fields_hold(&case).await;
-                }
+                fields_hold(&cases::$case().await).await;
             }
         )*
     };
 }
 
-fields!(gossip, local, scope, redis_log, redis_bucket, memcached, failover_on_primary, failover_on_fallback);
+fields!(
+    gossip,
+    local,
+    scope,
+    #[cfg_attr(no_redis, ignore = "needs redis-server")]
+    redis_log,
+    #[cfg_attr(no_redis, ignore = "needs redis-server")]
+    redis_bucket,
+    #[cfg_attr(no_memcached, ignore = "needs memcached")]
+    memcached,
+    #[cfg_attr(no_redis, ignore = "needs redis-server")]
+    failover_on_primary,
+    failover_on_fallback
+);

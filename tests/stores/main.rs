@@ -1,4 +1,7 @@
 //! Tests of the stores with real servers, which the tests start and stop themselves.
+//!
+//! A test that starts a server needs `#[cfg_attr(no_redis, ignore = "needs redis-server")]`, or the same with
+//! `no_memcached`. See `tests/build.rs`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -14,20 +14,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// If this environment variable is set, a missing server program fails the test instead of skipping it.
-const REQUIRE: &str = "PEERLIMIT_REQUIRE_SERVICES";
 /// How long a server may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns whether `program` is installed. If this function returns `false`, the caller has to skip the test.
-///
-/// Panics if `program` is not installed and the environment variable [`REQUIRE`] is set.
+/// Returns whether `program` is installed, and prints a hint if it is not.
 pub fn is_installed(program: &str) -> bool {
     let paths = env::var_os("PATH").unwrap_or_default();
     let found = env::split_paths(&paths).any(|dir| dir.join(program).is_file());
     if !found {
-        assert!(env::var_os(REQUIRE).is_none(), "{program} is not installed, and {REQUIRE} is set");
-        eprintln!("skipped: {program} is not installed; `apt-get install redis-server memcached`");
+        eprintln!("{program} is not installed; `apt-get install redis-server memcached`");
     }
     found
 }
@@ -43,6 +38,7 @@ pub struct Server {
 impl Server {
     /// Starts `program` in its own directory, and waits until it accepts connections at `port`.
     pub fn start<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>, port: u16) -> Self {
+        assert!(is_installed(program), "{program} is not installed");
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let name = format!("peerlimit-{program}-{}-{}", std::process::id(), COUNT.fetch_add(1, Relaxed));
         let dir = env::temp_dir().join(name);

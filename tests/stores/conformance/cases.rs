@@ -33,8 +33,8 @@ impl Real {
 /// A gossiping limiter without peers.
 pub struct Gossip(Real);
 
-pub async fn gossip() -> Option<Gossip> {
-    Some(Gossip(Real::new()))
+pub async fn gossip() -> Gossip {
+    Gossip(Real::new())
 }
 
 impl Case for Gossip {
@@ -61,8 +61,8 @@ impl Case for Gossip {
 
 pub struct Local(ManualClock, Mutex<Duration>);
 
-pub async fn local() -> Option<Local> {
-    Some(Local(ManualClock::new(), Mutex::default()))
+pub async fn local() -> Local {
+    Local(ManualClock::new(), Mutex::default())
 }
 
 impl Case for Local {
@@ -91,9 +91,9 @@ impl Case for Local {
 /// A scope of a local limiter.
 pub struct Scoped(Limiter, Local);
 
-pub async fn scope() -> Option<Scoped> {
-    let local = local().await?;
-    Some(Scoped(local.limiter("", Quota::per_second(1)).await, local))
+pub async fn scope() -> Scoped {
+    let local = local().await;
+    Scoped(local.limiter("", Quota::per_second(1)).await, local)
 }
 
 impl Case for Scoped {
@@ -117,7 +117,7 @@ impl Case for Scoped {
 /// An exact scope on two nodes. Each node owns about half of the keys.
 pub struct ExactScope([Limiter; 2], Real);
 
-pub async fn exact() -> Option<ExactScope> {
+pub async fn exact() -> ExactScope {
     let node = || Limiter::builder(Quota::per_second(1)).bind("127.0.0.1:0".parse().unwrap());
     let first = node().start().await.unwrap();
     let found = StaticDiscoverer::new([first.local_addr().unwrap().to_string()]);
@@ -126,7 +126,7 @@ pub async fn exact() -> Option<ExactScope> {
     while first.members().len() < 2 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    Some(ExactScope([first, other], Real::new()))
+    ExactScope([first, other], Real::new())
 }
 
 impl Case for ExactScope {
@@ -152,16 +152,16 @@ impl Case for ExactScope {
 struct Store(Redis, Real, #[expect(dead_code, reason = "the server runs until this is dropped")] Server);
 
 impl Store {
-    fn start() -> Option<Self> {
-        let server = support::start()?;
-        Some(Self(support::redis_at(&server), Real::new(), server))
+    fn start() -> Self {
+        let server = support::start();
+        Self(support::redis_at(&server), Real::new(), server)
     }
 }
 
 pub struct RedisLog(Store);
 
-pub async fn redis_log() -> Option<RedisLog> {
-    Store::start().map(RedisLog)
+pub async fn redis_log() -> RedisLog {
+    RedisLog(Store::start())
 }
 
 impl Case for RedisLog {
@@ -184,8 +184,8 @@ impl Case for RedisLog {
 
 pub struct RedisBucket(Store);
 
-pub async fn redis_bucket() -> Option<RedisBucket> {
-    Store::start().map(RedisBucket)
+pub async fn redis_bucket() -> RedisBucket {
+    RedisBucket(Store::start())
 }
 
 impl Case for RedisBucket {
@@ -209,8 +209,8 @@ impl Case for RedisBucket {
 /// Fixed windows on a memcached server that no other test uses.
 pub struct Memcached(Server, Real);
 
-pub async fn memcached() -> Option<Memcached> {
-    memcached::start().map(|server| Memcached(server, Real::new()))
+pub async fn memcached() -> Memcached {
+    Memcached(memcached::start(), Real::new())
 }
 
 impl Case for Memcached {
@@ -246,8 +246,8 @@ impl Case for Memcached {
 /// A failover whose primary works.
 pub struct OnPrimary(RedisBucket);
 
-pub async fn failover_on_primary() -> Option<OnPrimary> {
-    redis_bucket().await.map(OnPrimary)
+pub async fn failover_on_primary() -> OnPrimary {
+    OnPrimary(redis_bucket().await)
 }
 
 impl Case for OnPrimary {
@@ -275,8 +275,8 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 /// A failover whose primary cannot be reached, so that its fallback decides.
 pub struct OnFallback(Scoped);
 
-pub async fn failover_on_fallback() -> Option<OnFallback> {
-    scope().await.map(OnFallback)
+pub async fn failover_on_fallback() -> OnFallback {
+    OnFallback(scope().await)
 }
 
 impl Case for OnFallback {

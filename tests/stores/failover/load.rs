@@ -35,6 +35,7 @@ fn bucket(server: &Server) -> RedisLimiter {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn suspended_server_delays_callers_only_briefly() {
     punctual::in_time(async || stopped_under_load(Duration::from_secs(1), Duration::from_secs(3)).await).await;
 }
@@ -46,9 +47,9 @@ async fn long_outage_delays_callers_only_briefly() {
 }
 
 /// Suspends Redis under load, and returns the response times, grouped by second of the outage. An extra, final group
-/// holds only the calls that waited for Redis. The result is empty if Redis is not installed.
+/// holds only the calls that waited for Redis.
 async fn stopped_under_load(cool_off: Duration, outage: Duration) -> Vec<Answers> {
-    let Some(server) = support::start() else { return Vec::new() };
+    let server = support::start();
     let opened = Arc::new(Mutex::new(Vec::new()));
     let opening = Arc::clone(&opened);
     let failover = Failover::builder(bucket(&server), Limiter::local(QUOTA))
@@ -147,6 +148,7 @@ async fn cluster(count: usize) -> Vec<Limiter> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn replicas_keep_to_the_quota_while_redis_restarts() {
     kill_and_restart(Duration::from_secs(3), Duration::from_secs(1)).await;
 }
@@ -159,7 +161,7 @@ async fn replicas_keep_to_the_quota_if_redis_is_down_for_10_seconds() {
 
 /// Sends ten times the quota during three phases: server up, down, and up again. `part` is the length of a phase.
 async fn kill_and_restart(part: Duration, cool_off: Duration) {
-    let Some(mut server) = support::start() else { return };
+    let mut server = support::start();
     let nodes = cluster(3).await;
     let replicas: Vec<_> = nodes
         .iter()

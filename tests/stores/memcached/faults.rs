@@ -26,10 +26,8 @@ async fn until_it_works(limiter: &FixedWindow) {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn client_connects_to_a_server_that_starts_later() {
-    if !is_installed("memcached") {
-        return;
-    }
     let port = free_port();
     let limiter = FixedWindow::builder("api", QUOTA).server(format!("localhost:{port}")).build().unwrap();
     let error = limiter.decide(b"key", 1).await.unwrap_err();
@@ -39,8 +37,9 @@ async fn client_connects_to_a_server_that_starts_later() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn unreachable_server_is_an_error_not_a_refusal() {
-    let Some(mut server) = start() else { return };
+    let mut server = start();
     let limiter = with_short_timeout(&server);
     until_it_works(&limiter).await;
     server.kill();
@@ -61,8 +60,9 @@ async fn unreachable_server_is_an_error_not_a_refusal() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn restarted_server_is_used_again() {
-    let Some(mut server) = start() else { return };
+    let mut server = start();
     let limiter = with_short_timeout(&server);
     for round in 0..3 {
         until_it_works(&limiter).await;
@@ -81,8 +81,9 @@ async fn restarted_server_is_used_again() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn restart_between_requests_causes_no_error() {
-    let Some(mut server) = start() else { return };
+    let mut server = start();
     let limiter = limiter("api", QUOTA, &server);
     assert!(limiter.decide(b"key", 1).await.unwrap().allowed);
     server.kill();
@@ -93,14 +94,15 @@ async fn restart_between_requests_causes_no_error() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn check_returns_in_time_if_the_server_is_suspended() {
-    punctual::in_time(async || while_stopped().await.into_iter().collect()).await;
+    punctual::in_time(async || vec![while_stopped().await]).await;
 }
 
-/// Returns the response times of 16 callers while the server is suspended, or `None` if memcached is not installed.
-async fn while_stopped() -> Option<Answers> {
+/// Returns the response times of 16 callers while the server is suspended.
+async fn while_stopped() -> Answers {
     const LOAD: Duration = Duration::from_millis(1_500);
-    let server = start()?;
+    let server = start();
     let limiter = with_short_timeout(&server);
     until_it_works(&limiter).await;
     let before = limiter.peek(b"key").await.unwrap().remaining;
@@ -144,15 +146,16 @@ async fn while_stopped() -> Option<Answers> {
     let left = limiter.peek(b"key").await.unwrap().remaining;
     let most = answers.took.len() as u64 + 2;
     assert!(left < before && left >= before - most, "{left} of {before}");
-    Some(answers)
+    answers
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn connection_survives_a_short_pause_of_the_server() {
     // Pause the server for about one timeout; the client would only disconnect after three. A long timeout gives a busy
     // machine enough time to resume the server.
     const TIMEOUT: Duration = Duration::from_secs(1);
-    let Some(server) = start() else { return };
+    let server = start();
     let limiter = builder("api", QUOTA, &server).timeout(TIMEOUT).build().unwrap();
     until_it_works(&limiter).await;
     let connections = || {
@@ -173,8 +176,9 @@ async fn connection_survives_a_short_pause_of_the_server() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn connection_closes_when_the_last_limiter_is_dropped() {
-    let Some(server) = start() else { return };
+    let server = start();
     let now = || {
         let stats = raw(&server, "stats");
         stats.lines().find_map(|line| line.strip_prefix("STAT curr_connections ")).unwrap().parse::<u32>().unwrap()

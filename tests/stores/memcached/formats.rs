@@ -15,8 +15,9 @@ const STORED: [(&str, &str, &str); 4] = [
 ];
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn released_counters_keep_their_count_and_window() {
-    let Some(server) = start() else { return };
+    let server = start();
     let limiter = limiter("daily", Quota::per_day(100), &server);
     for (key, name, value) in STORED {
         // One hour of the window is left.

@@ -41,8 +41,9 @@ fn hostile_keys() -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn keys_with_unusual_bytes_have_separate_counters() {
-    let Some(server) = start() else { return };
+    let server = start();
     let limiter = builder("api", QUOTA, &server).prefix("p".repeat(64)).build().unwrap();
     let keys = hostile_keys();
     assert_eq!(keys.iter().collect::<HashSet<_>>().len(), keys.len());
@@ -60,8 +61,9 @@ async fn keys_with_unusual_bytes_have_separate_counters() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn keys_cannot_inject_commands() {
-    let Some(server) = start() else { return };
+    let server = start();
     raw(&server, "set canary 0 0 3\r\nyes");
     let limiter = limiter("api", QUOTA, &server);
     let keys = hostile_keys();
@@ -81,8 +83,9 @@ async fn keys_cannot_inject_commands() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn all_counters_have_an_expiry() {
-    let Some(server) = start() else { return };
+    let server = start();
     let limiter = limiter("api", Quota::per_hour(10), &server);
     for key in (0..50).map(|key| format!("user:{key}").into_bytes()) {
         let _state = limiter.peek(&key).await.unwrap();

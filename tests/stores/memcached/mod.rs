@@ -11,10 +11,7 @@ use peerlimit::{
     stores::memcached::{Builder, FixedWindow},
 };
 
-use crate::{
-    ports::free_port,
-    servers::{Server, is_installed},
-};
+use crate::{ports::free_port, servers::Server};
 
 mod faults;
 mod formats;
@@ -28,8 +25,8 @@ mod window;
 /// A timeout that is long enough for a busy machine. Tests of timeouts use shorter ones.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-pub fn start() -> Option<Server> {
-    is_installed("memcached").then(|| start_at(free_port()))
+pub fn start() -> Server {
+    start_at(free_port())
 }
 
 fn start_at(port: u16) -> Server {

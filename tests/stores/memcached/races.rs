@@ -43,9 +43,10 @@ fn impossible_counter_values_are_detected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn concurrent_hits_on_an_expiring_key_are_all_counted() {
     const HITS: u64 = 100_000;
-    let Some(server) = start() else { return };
+    let server = start();
     // The counter expires about once a second by itself. A separate thread makes it expire far more often.
     let quota = Quota::per_second(HITS + 1);
     let clients = [limiter("hot", quota, &server), limiter("hot", quota, &server)];
@@ -97,8 +98,9 @@ async fn concurrent_hits_on_an_expiring_key_are_all_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn concurrent_requests_get_exactly_the_limit() {
-    let Some(server) = start() else { return };
+    let server = start();
     let quota = Quota::per_hour(1_000);
     let clients = [limiter("hot", quota, &server), limiter("hot", quota, &server)];
     let tasks: Vec<_> = (0..TASKS)
@@ -123,9 +125,10 @@ async fn concurrent_requests_get_exactly_the_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn answers_reach_the_right_callers_if_other_calls_are_dropped() {
     const BAND: u64 = 1_000_000;
-    let Some(server) = start() else { return };
+    let server = start();
     let quota = Quota::new(u32::MAX.into(), Duration::from_secs(7_200)).unwrap();
     let limiter = limiter("hot", quota, &server);
     let dropped = Arc::new(AtomicU64::new(0));

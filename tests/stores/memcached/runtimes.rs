@@ -21,9 +21,10 @@ fn runtime() -> Runtime {
 }
 
 #[test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 fn limiter_in_a_static_works_on_each_new_runtime() {
     static LIMITER: OnceLock<FixedWindow> = OnceLock::new();
-    let Some(server) = start() else { return };
+    let server = start();
     let before = open_connections(&server);
     let limiter = LIMITER.get_or_init(|| limiter("api", QUOTA, &server));
     for used in 1..=20 {
@@ -39,8 +40,9 @@ fn limiter_in_a_static_works_on_each_new_runtime() {
 }
 
 #[test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 fn stopped_runtime_does_not_block_callers_on_other_runtimes() {
-    let Some(server) = start() else { return };
+    let server = start();
     let (first, second) = (runtime(), runtime());
     let limiter = first.block_on(async { limiter("api", QUOTA, &server) });
     assert!(first.block_on(limiter.decide(b"key", 1)).unwrap().allowed);
@@ -58,8 +60,9 @@ fn stopped_runtime_does_not_block_callers_on_other_runtimes() {
 }
 
 #[test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 fn unfinished_connection_does_not_block_other_runtimes() {
-    let Some(server) = start() else { return };
+    let server = start();
     let (first, second) = (runtime(), runtime());
     let limiter = limiter("api", QUOTA, &server);
     let mut waiting = limiter.decide(b"key", 1);

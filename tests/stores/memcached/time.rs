@@ -17,8 +17,9 @@ fn seconds_left(server: &Server, key: &str) -> i64 {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn window_begins_with_the_first_request() {
-    let Some(server) = start() else { return };
+    let server = start();
     let limiter = limiter("api", Quota::new(3, Duration::from_secs(2)).unwrap(), &server);
     let first = limiter.decide(b"ann", 1).await.unwrap();
     assert_eq!((first.remaining, first.reset_after), (2, Duration::from_millis(2_070)));
@@ -35,8 +36,9 @@ async fn window_begins_with_the_first_request() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn retries_after_the_reported_wait_are_admitted() {
-    let Some(server) = start() else { return };
+    let server = start();
     let limiter = limiter("api", Quota::per_second(1), &server);
     // The server's clock ticks once a second. Stagger the windows, so that each starts at a different point in a tick.
     let tries = (0..16).map(|key| {
@@ -58,9 +60,10 @@ async fn retries_after_the_reported_wait_are_admitted() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn at_most_twice_the_limit_is_admitted_per_period() {
     const LIMIT: usize = 20;
-    let Some(server) = start() else { return };
+    let server = start();
     let limiter = limiter("api", Quota::per_second(LIMIT as u64), &server);
     let begin = Instant::now();
     let mut passed: Vec<(Duration, Duration)> = Vec::new();
@@ -83,8 +86,9 @@ async fn at_most_twice_the_limit_is_admitted_per_period() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn windows_can_be_longer_than_thirty_days() {
-    let Some(server) = start() else { return };
+    let server = start();
     // memcached cannot store an expiry after January 2038.
     let days_until_2038 = (i32::MAX as u64 - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()) / (24 * 60 * 60);
     for window in [30, 31, 60, 365, 3_650.min(days_until_2038 - 1)] {
@@ -102,8 +106,9 @@ async fn windows_can_be_longer_than_thirty_days() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn missing_counter_expiry_is_restored() {
-    let Some(server) = start() else { return };
+    let server = start();
     let limiter = limiter("api", Quota::per_minute(10), &server);
     let key = "peerlimit:api:=ann";
     let plant = || {

@@ -8,8 +8,9 @@ const TEN: Quota = Quota::per_minute(10);
 const KEY: &str = "peerlimit:login:=ann";
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn refused_requests_are_counted() {
-    let Some(server) = start() else { return };
+    let server = start();
     let login = limiter("login", TEN, &server);
     for left in (0..10).rev() {
         let decision = login.decide(b"ann", 1).await.unwrap();
@@ -29,8 +30,9 @@ async fn refused_requests_are_counted() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn request_gets_all_its_permits_or_none() {
-    let Some(server) = start() else { return };
+    let server = start();
     let login = limiter("login", TEN, &server);
     assert_eq!(login.decide(b"ann", 7).await.unwrap().remaining, 3);
     let refused = login.decide(b"ann", 4).await.unwrap();
@@ -42,8 +44,9 @@ async fn request_gets_all_its_permits_or_none() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn request_for_more_than_the_limit_is_not_counted() {
-    let Some(server) = start() else { return };
+    let server = start();
     let login = limiter("login", TEN, &server);
     for cost in [11, 200_000_000, u64::from(u32::MAX), u64::MAX] {
         assert!(login.decide(b"ann", cost).await.unwrap().is_impossible());
@@ -58,8 +61,9 @@ async fn request_for_more_than_the_limit_is_not_counted() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn peek_changes_nothing() {
-    let Some(server) = start() else { return };
+    let server = start();
     let login = limiter("login", TEN, &server);
     let fresh = login.peek(b"ann").await.unwrap();
     assert_eq!((fresh.allowed, fresh.remaining, fresh.reset_after), (true, 10, Duration::ZERO));
@@ -74,8 +78,9 @@ async fn peek_changes_nothing() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn reset_starts_a_new_window() {
-    let Some(server) = start() else { return };
+    let server = start();
     let login = limiter("login", TEN, &server);
     login.reset("ann").await.unwrap();
     assert!(login.decide(b"ann", 10).await.unwrap().allowed);
@@ -85,8 +90,9 @@ async fn reset_starts_a_new_window() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn charge_above_the_limit_does_not_overflow_the_counter() {
-    let Some(server) = start() else { return };
+    let server = start();
     let login = limiter("login", TEN, &server);
     assert_eq!(login.charge(b"ann", 4).await.unwrap().remaining, 6);
     let spent = login.charge(b"ann", 10).await.unwrap();
@@ -102,8 +108,9 @@ async fn charge_above_the_limit_does_not_overflow_the_counter() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn refund_never_leaves_more_permits_than_the_limit() {
-    let Some(server) = start() else { return };
+    let server = start();
     let login = limiter("login", TEN, &server);
     // A refund for an unknown key has no effect.
     assert_eq!(login.refund(b"ann", 5).await.unwrap().remaining, 10);
@@ -123,8 +130,9 @@ async fn refund_never_leaves_more_permits_than_the_limit() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn limiters_with_different_names_or_prefixes_are_separate() {
-    let Some(server) = start() else { return };
+    let server = start();
     let login = limiter("login", TEN, &server);
     let signup = limiter("signup", TEN, &server);
     let scope = login.scope("upload", TEN).unwrap();
@@ -145,8 +153,9 @@ async fn limiters_with_different_names_or_prefixes_are_separate() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn quota_that_refuses_all_requests_creates_no_counter() {
-    let Some(server) = start() else { return };
+    let server = start();
     let closed = limiter("login", TEN.refuse_all(), &server);
     let decision = closed.decide(b"ann", 1).await.unwrap();
     assert!(decision.is_impossible());
@@ -155,16 +164,18 @@ async fn quota_that_refuses_all_requests_creates_no_counter() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn request_is_not_counted_if_its_future_is_never_polled() {
-    let Some(server) = start() else { return };
+    let server = start();
     let login = limiter("login", TEN, &server);
     drop(login.decide(b"ann", 1));
     assert_eq!(login.peek(b"ann").await.unwrap().remaining, 10);
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn invalid_value_on_the_server_only_affects_its_own_key() {
-    let Some(server) = start() else { return };
+    let server = start();
     let login = limiter("login", TEN, &server);
     for foreign in ["abc", "-1", "", &"x".repeat(100_000)] {
         raw(&server, &format!("set {KEY} 0 60 {}\r\n{foreign}", foreign.len()));
@@ -184,8 +195,9 @@ async fn invalid_value_on_the_server_only_affects_its_own_key() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn failed_server_only_affects_its_own_keys() {
-    let Some(first) = start() else { return };
+    let first = start();
     let mut second = start_at(free_port());
     let login = builder("login", TEN, &first).server(second.addr()).build().unwrap();
     let replica = builder("login", TEN, &second).server(first.addr()).build().unwrap();
@@ -207,10 +219,8 @@ async fn failed_server_only_affects_its_own_keys() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn key_gets_a_new_window_if_its_counter_is_evicted() {
-    if !is_installed("memcached") {
-        return;
-    }
     let port = free_port();
     let text = port.to_string();
     let server =

@@ -15,8 +15,9 @@ fn stored(full_at: f64, written_at: f64, ticks: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn memory_of_a_key_does_not_grow_with_its_requests() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let bucket = redis.token_bucket("a", Quota::per_second(1_000_000).burst(Quota::MAX_BURST));
     for _ in 0..1_000 {
@@ -28,8 +29,9 @@ async fn memory_of_a_key_does_not_grow_with_its_requests() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn rates_are_not_rounded() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let redis = support::redis_at(&server);
     let rates = [
         Quota::per_second(700_000),
@@ -63,8 +65,9 @@ async fn rates_are_not_rounded() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn decisions_match_those_of_a_local_limiter() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     // The seed makes a failure reproducible. A permit takes ten hours to refill, so the duration of the test does not
     // matter.
@@ -115,8 +118,9 @@ async fn decisions_match_those_of_a_local_limiter() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn debt_is_at_most_one_burst_after_the_clock_went_back() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let quota = Quota::per_second(10);
     let bucket = redis.token_bucket("a", quota);
@@ -135,8 +139,9 @@ async fn debt_is_at_most_one_burst_after_the_clock_went_back() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn empty_bucket_refills_after_the_quota_is_raised() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let redis = support::redis_at(&server);
     let old = redis.token_bucket("a", Quota::per_day(10));
     // The refill interval of the second rate includes a fraction of a microsecond.
@@ -153,8 +158,9 @@ async fn empty_bucket_refills_after_the_quota_is_raised() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn refusals_under_another_quota_give_no_permits_back() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let redis = support::redis_at(&server);
     let old = redis.token_bucket("a", Quota::per_day(100));
     assert!(old.decided(b"k", 100).await.allowed);
@@ -170,8 +176,9 @@ async fn refusals_under_another_quota_give_no_permits_back() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn value_written_by_another_program_is_an_error_until_reset() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let bucket = redis.token_bucket("a", Quota::per_second(10));
     for (command, expected) in

@@ -12,15 +12,15 @@ use crate::{conformance::Answers as _, ports::free_port, servers::Server};
 
 const SLOTS: u32 = 16_384;
 
-/// Starts the cluster, and waits until it works. Returns `None` if Redis is not installed.
-async fn start() -> Option<Vec<Server>> {
+/// Starts the cluster, and waits until it works.
+async fn start() -> Vec<Server> {
     let mut servers = Vec::new();
     let options = ["--cluster-enabled", "yes", "--cluster-node-timeout", "2000", "--cluster-port"];
     for _ in 0..3 {
         let bus = free_port().to_string();
         let mut args = options.to_vec();
         args.push(&bus);
-        servers.push(support::start_with(&args)?);
+        servers.push(support::start_with(&args));
     }
     let count = u32::try_from(servers.len()).unwrap();
     let mut raws = Vec::new();
@@ -48,7 +48,7 @@ async fn start() -> Option<Vec<Server>> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    Some(servers)
+    servers
 }
 
 fn connect(servers: &[Server]) -> Redis {
@@ -58,8 +58,9 @@ fn connect(servers: &[Server]) -> Redis {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn keys_with_braces_are_spread_over_all_servers() {
-    let Some(servers) = start().await else { return };
+    let servers = start().await;
     let redis = connect(&servers);
     let quota = Quota::per_hour(3);
     let (log, bucket) = (redis.sliding_log("a{b}", quota), redis.token_bucket("{}", quota));
@@ -90,8 +91,9 @@ async fn keys_with_braces_are_spread_over_all_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn concurrent_requests_get_exactly_the_quota() {
-    let Some(servers) = start().await else { return };
+    let servers = start().await;
     let redis = connect(&servers);
     for name in ["a", "b", "c"] {
         let log = redis.sliding_log(name, Quota::per_hour(100));
@@ -109,8 +111,9 @@ async fn concurrent_requests_get_exactly_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn flushed_scripts_and_moved_slots_cause_no_error() {
-    let Some(servers) = start().await else { return };
+    let servers = start().await;
     let redis = connect(&servers);
     let log = redis.sliding_log("a", Quota::per_hour(1_000));
     let keys: Vec<String> = (0..30).map(|index| format!("k{index}")).collect();
@@ -144,8 +147,9 @@ async fn flushed_scripts_and_moved_slots_cause_no_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn suspended_server_only_affects_its_own_keys() {
-    let Some(servers) = start().await else { return };
+    let servers = start().await;
     let redis = Redis::cluster([support::url(&servers[0])]).timeout(Duration::from_millis(200)).build().unwrap();
     let bucket = redis.token_bucket("a", Quota::per_hour(1_000));
     while redis.ping().await.is_err() {}

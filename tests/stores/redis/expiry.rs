@@ -11,8 +11,9 @@ use crate::conformance::Answers as _;
 type Logged = (u64, u64, u64, Vec<Vec<u8>>, String, String);
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn all_keys_expire_and_a_missing_expiry_is_repaired() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     // The first quota has a window of 2 s, and the second one has the longest possible window.
     for quota in [Quota::per_second(2).burst(4), Quota::every(Quota::MAX_INTERVAL).burst(120)] {
@@ -65,8 +66,9 @@ async fn check_expiries(limiter: &impl RateLimiter<Error = RedisError>, quota: Q
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn clock_of_the_client_does_not_matter() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let (log, bucket) = (redis.sliding_log("a", Quota::per_hour(10)), redis.token_bucket("a", Quota::per_hour(10)));
     let _answers = (log.decided(b"k", 1).await, bucket.decided(b"k", 1).await);

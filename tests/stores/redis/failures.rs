@@ -27,8 +27,9 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn flushing_scripts_under_load_causes_no_error() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let load = Load::start(&redis);
     for _ in 0..300 {
@@ -44,8 +45,9 @@ async fn flushing_scripts_under_load_causes_no_error() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn resending_a_script_does_not_charge_twice() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let (log, bucket) = (redis.sliding_log("a", Quota::per_hour(50)), redis.token_bucket("a", Quota::per_hour(50)));
     for left in (0..50).rev() {
@@ -56,8 +58,9 @@ async fn resending_a_script_does_not_charge_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn server_restart_under_load_causes_no_error() {
-    let Some(mut server) = support::start() else { return };
+    let mut server = support::start();
     let redis = support::redis_at(&server);
     let load = Load::start(&redis);
     load.wait_for_decisions().await;
@@ -71,8 +74,9 @@ async fn server_restart_under_load_causes_no_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn requests_fail_fast_while_the_server_is_unreachable() {
-    let Some(mut server) = support::start() else { return };
+    let mut server = support::start();
     let redis = support::builder(&server).timeout(Duration::from_millis(200)).build().unwrap();
     let bucket = redis.token_bucket("a", AMPLE);
     redis.ping().await.unwrap();
@@ -122,16 +126,16 @@ async fn client_reconnects_with_growing_pauses_under_load() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn decision_returns_in_time_if_the_server_is_suspended() {
-    punctual::in_time(async || while_stopped().await.into_iter().collect()).await;
+    punctual::in_time(async || vec![while_stopped().await]).await;
 }
 
-/// Measures the response times of a sliding log and a token bucket while the server is suspended. Returns `None` if
-/// Redis is not installed.
-async fn while_stopped() -> Option<Answers> {
+/// Measures the response times of a sliding log and a token bucket while the server is suspended.
+async fn while_stopped() -> Answers {
     const LOAD: Duration = Duration::from_secs(3);
     const TIMEOUT: Duration = Duration::from_millis(50);
-    let server = support::start()?;
+    let server = support::start();
     let redis = support::builder(&server).timeout(TIMEOUT).build().unwrap();
     let (log, bucket) = (redis.sliding_log("a", AMPLE), redis.token_bucket("a", AMPLE));
     while redis.ping().await.is_err() {}
@@ -164,12 +168,13 @@ async fn while_stopped() -> Option<Answers> {
     assert!(timeouts > 80, "{timeouts}");
     server.resume();
     support::until_it_works(&bucket).await;
-    Some(answers)
+    answers
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn dead_connection_is_replaced() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     // A proxy that simulates dead connections. Incrementing `cut` freezes all open connections; new ones still work.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("redis://{}/", listener.local_addr().unwrap());
@@ -204,10 +209,8 @@ async fn dead_connection_is_replaced() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn client_connects_to_a_server_that_starts_later() {
-    if !crate::servers::is_installed("redis-server") {
-        return;
-    }
     let port = free_port();
     let redis = Redis::builder(format!("redis://127.0.0.1:{port}/")).build().unwrap();
     let log = redis.sliding_log("a", Quota::per_hour(5));
@@ -220,8 +223,9 @@ async fn client_connects_to_a_server_that_starts_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn dropped_futures_do_not_affect_other_requests() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let redis = support::redis_at(&server);
     let log = redis.sliding_log("a", Quota::per_hour(10_000));
     // Drop futures before they are polled, while they wait for the connection, and while they wait for the answer.
@@ -243,8 +247,9 @@ fn runtime() -> Runtime {
 }
 
 #[test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 fn connect_is_retried_if_its_runtime_is_dropped() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let redis = support::redis_at(&server);
     let bucket = redis.token_bucket("a", Quota::per_hour(100));
     for _ in 0..3 {
@@ -261,8 +266,9 @@ fn connect_is_retried_if_its_runtime_is_dropped() {
 }
 
 #[test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 fn stalled_attempt_to_connect_does_not_block_other_runtimes() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let redis = support::with_long_timeouts(support::builder(&server)).build().unwrap();
     let stalled = runtime();
     {
@@ -280,8 +286,9 @@ fn stalled_attempt_to_connect_does_not_block_other_runtimes() {
 }
 
 #[test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 fn connection_is_replaced_if_its_runtime_stalls() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let redis = support::builder(&server).build().unwrap();
     let (stalled, running) = (runtime(), runtime());
     while stalled.block_on(redis.ping()).is_err() {}

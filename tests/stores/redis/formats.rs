@@ -99,7 +99,7 @@ fn assert_same_bucket(actual: Decision, expected: Decision, case: &str) {
 
 /// Applies each operation to each bucket that `commit` stored, and compares the results with those of a local limiter.
 async fn check_buckets_of(commit: &str) {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     for op in [Op::Peek, Op::Decide { keep: 0 }, Op::Decide { keep: 60 }, Op::Charge, Op::Refund] {
         restore(commit, &mut raw).await;
@@ -124,19 +124,22 @@ async fn check_buckets_of(commit: &str) {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn buckets_of_8_and_10_bytes_keep_level_debt_and_expiry() {
     check_buckets_of(SHORT_FORMAT).await;
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn buckets_of_16_and_18_bytes_keep_level_debt_and_expiry() {
     check_buckets_of(LONG_FORMAT).await;
 }
 
 /// A rollback depends on this.
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn buckets_are_written_in_the_released_long_format() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let without_clock = |value: &[u8]| (double(value) - double(&value[8..]), value[16..].to_vec());
     for (name, quota) in LIMITERS {
@@ -149,8 +152,9 @@ async fn buckets_are_written_in_the_released_long_format() {
 
 /// Replicas of the earlier release cannot read the long format, so they can limit a spent key only while it is short.
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn refusals_and_peeks_leave_short_buckets_unchanged() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     restore(SHORT_FORMAT, &mut raw).await;
     for (name, quota) in LIMITERS {
@@ -165,8 +169,9 @@ async fn refusals_and_peeks_leave_short_buckets_unchanged() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn short_bucket_refills_after_the_quota_is_raised() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     restore(SHORT_FORMAT, &mut raw).await;
     for (name, quota) in LIMITERS {
@@ -183,12 +188,13 @@ async fn short_bucket_refills_after_the_quota_is_raised() {
 
 #[cfg(feature = "tower")]
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn middleware_refuses_a_key_spent_in_the_short_format() {
     use http::{Request, Response, StatusCode};
     use peerlimit::http::{RateLimitLayer, key};
     use tower::{Layer as _, ServiceExt as _, service_fn};
 
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     restore(SHORT_FORMAT, &mut raw).await;
     let handler =
@@ -205,8 +211,9 @@ async fn middleware_refuses_a_key_spent_in_the_short_format() {
 
 /// The key `many` is stored as a list, and the others as strings.
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn sliding_logs_keep_their_entries() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     restore(SHORT_FORMAT, &mut raw).await;
     let (name, quota) = LIMITERS[0];

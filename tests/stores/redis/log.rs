@@ -61,8 +61,9 @@ async fn put(raw: &mut Raw, form: Form, entries: &[Entry]) {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn simultaneous_requests_are_all_counted() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(20_000));
     let asked: Vec<_> = (0..10_000).map(|_| tokio::spawn(log.decide(b"k", 1))).collect();
@@ -83,8 +84,9 @@ async fn simultaneous_requests_are_all_counted() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn refused_requests_store_nothing() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(5));
     assert_eq!(log.passes(b"k").await, 5);
@@ -102,8 +104,9 @@ async fn refused_requests_store_nothing() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn expired_log_entries_are_removed_and_not_counted() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(10));
     for (old, young, form) in cases() {
@@ -138,8 +141,9 @@ fn cases() -> impl Iterator<Item = (u32, u32, Form)> {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn long_sliding_log_is_stored_as_a_redis_list() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(200));
     for left in (0..200).rev() {
@@ -158,8 +162,9 @@ async fn long_sliding_log_is_stored_as_a_redis_list() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn value_written_by_another_program_is_an_error_until_reset() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_second(10));
     for (command, expected) in [
@@ -192,8 +197,9 @@ async fn value_written_by_another_program_is_an_error_until_reset() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn log_entry_takes_about_twenty_bytes() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(5_000));
     assert_eq!(log.passes(b"k").await, 5_000);
@@ -202,8 +208,9 @@ async fn log_entry_takes_about_twenty_bytes() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn request_for_many_permits_is_one_log_entry() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_second(1_000_000).burst(Quota::MAX_BURST));
     assert!(log.decided(b"k", 4_000_000_000).await.allowed);
@@ -215,8 +222,9 @@ async fn request_for_many_permits_is_one_log_entry() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn no_window_admits_more_than_the_limit() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let redis = support::redis_at(&server);
     let quota = Quota::per_second(50).burst(10);
     let (log, window) = (redis.sliding_log("a", quota), quota.refill_time());
@@ -237,8 +245,9 @@ async fn no_window_admits_more_than_the_limit() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn log_stays_in_order_if_the_server_clock_goes_back() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(10));
     for form in [Form::String, Form::List] {

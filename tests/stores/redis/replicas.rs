@@ -11,9 +11,10 @@ use super::{
 use crate::{conformance::Answers as _, ports::free_port};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn client_switches_to_the_new_master_under_load() {
-    let Some(old) = support::start_with(&["--repl-diskless-sync-delay", "0"]) else { return };
-    let Some(new) = support::start_with(&["--repl-diskless-sync-delay", "0"]) else { return };
+    let old = support::start_with(&["--repl-diskless-sync-delay", "0"]);
+    let new = support::start_with(&["--repl-diskless-sync-delay", "0"]);
     let (mut old_raw, mut new_raw) = (Raw::connect(&old).await, Raw::connect(&new).await);
     let _ok: String = new_raw.ask(&format!("REPLICAOF 127.0.0.1 {}", old.port)).await;
     let redis = support::with_long_timeouts(support::builder(&old).or(support::url(&new))).build().unwrap();
@@ -40,8 +41,9 @@ async fn client_switches_to_the_new_master_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn server_is_used_again_after_it_was_read_only() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let mut raw = Raw::connect(&server).await;
     let redis = support::builder(&server).timeout(Duration::from_millis(100)).build().unwrap();
     let bucket = redis.token_bucket("a", AMPLE);

@@ -44,8 +44,9 @@ fn error_for_an_invalid_url_hides_the_password() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn limiters_share_a_quota_only_if_name_and_prefix_and_kind_match() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let quota = Quota::per_hour(2);
     let shop = redis.with_prefix("shop").unwrap();
@@ -63,8 +64,9 @@ async fn limiters_share_a_quota_only_if_name_and_prefix_and_kind_match() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn reset_restores_the_quota_of_one_key() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let redis = support::redis_at(&server);
     let quota = Quota::per_hour(3);
     let (log, bucket) = (redis.sliding_log("a", quota), redis.token_bucket("a", quota));
@@ -80,8 +82,9 @@ async fn reset_restores_the_quota_of_one_key() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn each_decision_sends_one_command() {
-    let Some(server) = support::start() else { return };
+    let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let quota = Quota::per_hour(3);
     let (log, bucket) = (redis.sliding_log("a", quota), redis.token_bucket("a", quota));
@@ -96,8 +99,9 @@ async fn each_decision_sends_one_command() {
 }
 
 #[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn wrong_password_returns_a_typed_error() {
-    let Some(server) = support::start_with(&["--requirepass", "hush"]) else { return };
+    let server = support::start_with(&["--requirepass", "hush"]);
     let quota = Quota::per_hour(3);
     let with = |user: &str| {
         let url = format!("redis://{user}{}/2", server.addr());

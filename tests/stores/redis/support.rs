@@ -8,26 +8,20 @@ use peerlimit::{
     stores::redis::{Builder, Redis},
 };
 
-use crate::{
-    ports::free_port,
-    servers::{Server, is_installed},
-};
+use crate::{ports::free_port, servers::Server};
 
-/// Starts a server that stores nothing on disk. Returns `None` if Redis is not installed.
-pub fn start() -> Option<Server> {
+/// Starts a server that stores nothing on disk.
+pub fn start() -> Server {
     start_with(&[])
 }
 
 /// Starts a server like [`start`], with additional arguments.
-pub fn start_with(more: &[&str]) -> Option<Server> {
-    if !is_installed("redis-server") {
-        return None;
-    }
+pub fn start_with(more: &[&str]) -> Server {
     let port = free_port();
     let mut args: Vec<String> = ["--bind", "127.0.0.1", "--save", "", "--appendonly", "no"].map(String::from).to_vec();
     args.extend(["--port".into(), port.to_string()]);
     args.extend(more.iter().map(ToString::to_string));
-    Some(Server::start("redis-server", args, port))
+    Server::start("redis-server", args, port)
 }
 
 pub fn url(server: &Server) -> String {
