@@ -103,7 +103,7 @@ def fits_the_program(deployment):
     check(f"\nUSER {user}\n" in dockerfile, f"the Dockerfile does not set the deployment's user {user}")
     examples = tomllib.loads((HOME.parent / "Cargo.toml").read_text())["example"]
     (needed,) = (example["required-features"] for example in examples if example["name"] == "kubernetes")
-    built = set(re.search(r"--example kubernetes --features (\S+)", dockerfile)[1].split(","))
+    built = set(re.search(r"-p peerlimit-examples --example kubernetes --features (\S+)", dockerfile)[1].split(","))
     check(built == set(needed), f"the image is built with the features {built}, but the program needs {needed}")
     exposed = set(re.search(r"\nEXPOSE (.*)", dockerfile)[1].split())
     wanted = {f"{port}/{protocol.lower()}" for _, port, protocol in ports}
