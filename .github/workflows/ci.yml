@@ -1,4 +1,4 @@
-# The same script that runs on any Debian machine. It installs what it needs, and makes network namespaces, so it is root.
+# The checks of each change. CONTRIBUTING.md describes them.
 name: CI
 
 on:
@@ -9,14 +9,62 @@ on:
 permissions:
   contents: read
 
+env:
+  # A new Rust version brings new lints and another format of rustdoc's JSON, so update it in a change of its own.
+  # The image below and the other workflows name the same version.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
+  # The script that runs on any Debian machine. It creates network namespaces, so the container is privileged.
   run:
     runs-on: ubuntu-latest
     container:
-      image: rust:bookworm
+      image: rust:1.95.0-bookworm
       options: --privileged
-    timeout-minutes: 90
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
+        with:
+          # .ci/upgrade builds a released commit.
+          fetch-depth: 0
+      # The checkout belongs to the user of the runner, but the container runs as root.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add rustfmt clippy
       - run: .ci/run
+
+  # The `rust-version` of Cargo.toml applies to the library, not to the dependencies of its tests.
+  oldest-rust:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    env:
+      RUSTUP_TOOLCHAIN: 1.88.0
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo build --locked --package peerlimit --lib --all-features
+
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: brew install redis memcached
+      - name: Add the loopback addresses that the tests use
+        run: for host in 2 3 4 99; do sudo ifconfig lo0 alias "127.0.0.$host"; done
+      - run: cargo test --locked --all-features --no-fail-fast
+        env:
+          PEERLIMIT_REQUIRE_SERVICES: 1
+
+  # Redis and memcached are missing here, so their tests are reported as ignored.
+  windows:
+    runs-on: windows-latest
+    timeout-minutes: 45
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo test --locked --all-features --no-fail-fast

@@ -1,0 +1,49 @@
+# The checks that take too long for each change. CONTRIBUTING.md describes them.
+name: Scheduled
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  RUSTUP_TOOLCHAIN: 1.95.0
+
+jobs:
+  seeds:
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo test --locked --all-features --test simulation
+        env:
+          PEERLIMIT_SEEDS: 1000
+
+  ignored:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends redis-server memcached
+      # One at a time, because some of these tests need gigabytes of memory. `write_corpus` only writes files.
+      - run: >-
+          cargo test --locked --release --all-features --tests --no-fail-fast
+          -- --ignored --skip write_corpus --test-threads 1
+
+  fuzz:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: .ci/fuzz 600
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: failing-inputs
+          path: fuzz/artifacts
