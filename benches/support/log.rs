@@ -11,7 +11,7 @@ use peerlimit::{
 const OWN: RunId = RunId::from_raw(u64::MAX);
 /// The fixed timestamp used for all updates.
 const NOW: Timestamp = Timestamp::from_millis(1_000);
-const LIMITS: LogLimits = LogLimits { max_keys: 1 << 21, max_cells: 1 << 25, max_runs: 64 };
+const LIMITS: LogLimits = LogLimits { max_cells: 1 << 25, max_runs: 64 };
 
 /// The scope of all keys.
 const SCOPE: ScopeId = ScopeId::from_raw(0x70e5_c0de);

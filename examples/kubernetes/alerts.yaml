@@ -7,6 +7,19 @@ groups:
         for: 1m
         annotations:
           summary: "{{ $labels.node }} cannot reach its peers, and admits the whole quota on its own"
+      - alert: PeerlimitShortOfMemory
+        expr: peerlimit_short_of_memory == 1
+        annotations:
+          summary: "{{ $labels.node }} has no room for all keys, so some counts are wrong; raise max_memory"
+      - alert: PeerlimitPartialMerge
+        expr: increase(peerlimit_partial_merges_total[1h]) > 0
+        annotations:
+          summary: "{{ $labels.node }} could not add up all counts after a partition; raise max_memory to cover longer ones"
+      - alert: PeerlimitMismatchedPeers
+        expr: peerlimit_mismatched_peers > 0
+        for: 10m
+        annotations:
+          summary: "{{ $labels.node }} shares no limits with some peers; give all nodes the same digest secret"
       - alert: PeerlimitPanicked
         expr: increase(peerlimit_panics_total[1h]) > 0
         annotations:

@@ -13,7 +13,7 @@ fn count_buckets(table: &Table) -> u64 {
 
 /// Asserts that the table holds exactly the given `(key, unpublished permits)` pairs. Call only after joining the other
 /// threads.
-fn check_keys(table: &Table, expected: &[(u64, u64)]) {
+fn check_keys(table: &Table, expected: &[(u64, i64)]) {
     assert_eq!(count_buckets(table), expected.len() as u64);
     for (key, unpublished) in expected {
         assert_eq!(find(&table.index.lock(table.place(d(*key))), *key).unpublished(), *unpublished, "key {key}");

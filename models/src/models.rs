@@ -207,6 +207,8 @@ fn spawn<S: 'static, T: 'static>(shared: &Arc<S>, work: impl FnOnce(&S) -> T + '
     thread::spawn(move || work(&shared))
 }
 
+/// Returns the admitted permits minus the refunded ones.
 fn permits(drained: &[Unpublished]) -> u64 {
-    drained.iter().map(|unpublished| unpublished.permits).sum()
+    let sum = |is_refund| drained.iter().filter(|of| of.is_refund == is_refund).map(|of| of.permits).sum::<u64>();
+    sum(false) - sum(true)
 }

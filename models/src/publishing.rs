@@ -179,6 +179,5 @@ pub(super) fn key_becomes_urgent_again_after_a_refund() {
     let mut drained = Vec::new();
     table.drain_urgent(NOW, &mut drained);
     writer.join().unwrap();
-    let refunded = permits(&table.drain_refunds(usize::MAX, NOW));
-    assert_eq!(drain_rest(&table, drained) - refunded, 1);
+    assert_eq!(drain_rest(&table, drained), 1);
 }

@@ -59,6 +59,15 @@ impl Missing {
     pub const fn raw(self) -> u64 {
         self.0
     }
+
+    /// Returns this level after `admitted` more permits and `refunded` fewer. If the refunds exceed the level, the
+    /// second value is the number of permits that are left over.
+    pub(crate) fn adjusted(self, admitted: u64, refunded: u64) -> (Self, u64) {
+        let raw = |permits: u64| u128::from(permits) << Self::FRACTION_BITS;
+        let (used, refunded) = (u128::from(self.0) + raw(admitted), raw(refunded));
+        let left_over = refunded.saturating_sub(used) >> Self::FRACTION_BITS;
+        (Self(saturate(used.saturating_sub(refunded))), saturate(left_over))
+    }
 }
 
 /// A quota converted to ticks, for the arithmetic of the hot path.
@@ -73,7 +82,7 @@ pub struct Gcra {
     /// refused if it would move the TAT further than this into the future.
     tolerance: u64,
     /// The furthest that any charge can move the TAT into the future, in ticks: twice the refill time of an empty
-    /// bucket. See promises P4 and P6 in `DESIGN.md`.
+    /// bucket. See the debt limit in `DESIGN.md`.
     debt_limit: u64,
     /// Permits in a full bucket, which is also the largest possible cost of a request. 0 if the quota refuses every
     /// request.
@@ -146,6 +155,18 @@ impl Gcra {
     /// Returns the time that an empty bucket takes to refill.
     pub const fn refill_time(&self) -> Duration {
         ticks_to_duration(self.tolerance)
+    }
+
+    /// Returns whether a bucket refills so slowly that a small error in its level would last. Nodes then spend more
+    /// bytes and memory to keep the level exact.
+    pub(crate) const fn is_slow(&self) -> bool {
+        const SLOW_FROM: u64 = 30_000_000_000 * TICKS_PER_NANO;
+        self.tolerance >= SLOW_FROM
+    }
+
+    /// Returns this quota without the reduction of [`Gcra::with_share`].
+    pub(crate) const fn whole(self) -> Self {
+        Self { price: self.interval, ..self }
     }
 
     /// Returns the new state of the bucket after `cost` permits are consumed, or `None` if it has too few permits.
@@ -270,12 +291,18 @@ impl Gcra {
         self.missing_without(tat, now, 0)
     }
 
-    /// Like [`Gcra::missing`], but does not count this node's `unpublished` permits. Assumes that the node's share of
-    /// the quota has not changed since these permits were admitted.
-    pub(crate) const fn missing_without(&self, tat: Tat, now: Timestamp, unpublished: u64) -> Missing {
-        let ahead = tat.0.saturating_sub(now.ticks()).saturating_sub(unpublished.saturating_mul(self.price));
+    /// Like [`Gcra::missing`], but does not count this node's `unpublished` permits, which are negative for refunds.
+    /// Assumes that the node's share of the quota has not changed since these permits were admitted.
+    pub(crate) const fn missing_without(&self, tat: Tat, now: Timestamp, unpublished: i64) -> Missing {
+        let (ahead, own) = (tat.0.saturating_sub(now.ticks()), unpublished.unsigned_abs().saturating_mul(self.price));
+        let ahead = if unpublished < 0 { ahead.saturating_add(own) } else { ahead.saturating_sub(own) };
         let raw = ((ahead as u128) << Missing::FRACTION_BITS) / self.interval as u128;
-        Missing(if raw > u64::MAX as u128 { u64::MAX } else { raw as u64 })
+        Missing(saturate(raw))
+    }
+
+    /// Returns whether a level is beyond the debt limit.
+    pub(crate) const fn cuts(&self, missing: Missing) -> bool {
+        (missing.0 as u128 * self.interval as u128) >> Missing::FRACTION_BITS > self.debt_limit as u128
     }
 
     /// Returns how much of a charge the debt limit would cut off, in thousandths of a permit.
@@ -285,13 +312,18 @@ impl Gcra {
         }
         let charged = max(tat.0, now.ticks()).saturating_add(self.ticks_of_update(permits));
         let beyond = charged.saturating_sub(max(tat.0, self.latest(now).0));
-        thousandths(beyond as u128 * 1_000 / self.interval as u128)
+        saturate(beyond as u128 * 1_000 / self.interval as u128)
     }
 
     /// Multiplies `permits` by the fraction of the bucket that is empty. Returns the result in thousandths of a permit.
     pub(crate) const fn used_part(&self, tat: Tat, now: Timestamp, permits: u64) -> u64 {
         let used = self.tolerance - self.slack(tat, now);
-        thousandths((permits as u128 * 1_000).saturating_mul(used as u128) / self.tolerance as u128)
+        saturate((permits as u128 * 1_000).saturating_mul(used as u128) / self.tolerance as u128)
+    }
+
+    /// Returns the permits that a bucket may lack at the debt limit.
+    pub(crate) const fn most_missing(&self) -> u64 {
+        self.debt_limit / self.interval
     }
 
     /// Returns the TAT of a bucket that is at the debt limit at `now`.
@@ -306,7 +338,7 @@ impl Gcra {
     }
 }
 
-const fn thousandths(count: u128) -> u64 {
+const fn saturate(count: u128) -> u64 {
     if count > u64::MAX as u128 { u64::MAX } else { count as u64 }
 }
 

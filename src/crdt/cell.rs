@@ -162,6 +162,17 @@ impl Delta {
     }
 }
 
+/// The cells of one run that a node has dropped, or has never received although its buckets reflect them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Dropped {
+    /// The run that published the cells.
+    pub run: RunId,
+    /// No such cell has a higher epoch.
+    pub epoch: Epoch,
+    /// A peer that is behind this version cannot catch up by cells.
+    pub version: Version,
+}
+
 /// The permits in a received update that this node did not know about yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NewPermits {
@@ -178,7 +189,7 @@ impl NewPermits {
     ///
     /// `recent` permits are always charged. `missed` permits are skipped if they may be older than the refill time: the
     /// bucket may have regained them, so a charge could cause wrong refusals. The next anti-entropy record corrects the
-    /// bucket instead. See promises P2 and P4 in `DESIGN.md`.
+    /// bucket instead. See "Old permits are not charged" in `DESIGN.md`.
     pub fn charge(&self, refill_time: Duration) -> u64 {
         let missed = if self.gap <= refill_time { self.missed } else { 0 };
         self.recent.saturating_add(missed)

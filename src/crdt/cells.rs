@@ -46,8 +46,8 @@ impl StoredCell {
 #[derive(Debug)]
 pub(super) struct Cells {
     arena: Arena<StoredCell>,
-    /// Maps `(key, run)` to an arena index. Sharded by key, because resizing one large hash table would cause a long
-    /// pause.
+    /// Maps a digest to the arena indices of its cells. Sharded, because resizing one large hash table would cause a
+    /// long pause.
     parts: Box<[HashTable<u32>]>,
     /// Prevents clients from choosing keys that collide in the index.
     salt: Salt,
@@ -77,7 +77,15 @@ impl Cells {
     pub(super) fn find(&self, run: RunSlot, key: ScopedDigest) -> Option<u32> {
         let hash = self.salt.hash(key.digest);
         let is_match = |at: &u32| self.arena.get(*at).is_some_and(|node| node.key == key && node.run == run);
-        self.parts.get(part_of(hash))?.find(with_run(hash, run), is_match).copied()
+        self.parts.get(part_of(hash))?.find(hash, is_match).copied()
+    }
+
+    /// Returns the cells of all runs for `key`, in no particular order. The cost does not depend on the number of runs
+    /// that have no cell for the key.
+    pub(super) fn of(&self, key: ScopedDigest) -> impl Iterator<Item = &StoredCell> {
+        let hash = self.salt.hash(key.digest);
+        let places = self.parts[part_of(hash)].iter_hash(hash);
+        places.filter_map(|at| self.arena.get(*at)).filter(move |node| node.key == key)
     }
 
     /// Adds a cell and returns its index, or `None` if there is no room. The `(key, run)` pair must be new.
@@ -86,8 +94,8 @@ impl Cells {
         let hash = salt.hash(node.key.digest);
         let part = self.parts.get_mut(part_of(hash))?;
         let at = arena.insert(node)?;
-        let hash_at = |at: &u32| arena.get(*at).map_or(0, |node| with_run(salt.hash(node.key.digest), node.run));
-        part.insert_unique(with_run(hash, node.run), at, hash_at);
+        let hash_at = |at: &u32| arena.get(*at).map_or(0, |node| salt.hash(node.key.digest));
+        part.insert_unique(hash, at, hash_at);
         Some(at)
     }
 
@@ -95,7 +103,7 @@ impl Cells {
         let node = self.arena.remove(at)?;
         let hash = self.salt.hash(node.key.digest);
         let part = self.parts.get_mut(part_of(hash))?;
-        if let Ok(entry) = part.find_entry(with_run(hash, node.run), |of| *of == at) {
+        if let Ok(entry) = part.find_entry(hash, |of| *of == at) {
             entry.remove();
         }
         Some(node)
@@ -105,15 +113,4 @@ impl Cells {
 /// Picks the shard for a hash, using bits that do not affect the position within the shard.
 fn part_of(hash: u64) -> usize {
     (hash >> 32) as usize % PARTS
-}
-
-/// Combines the hash of a key with a run.
-///
-/// The low bits, which select the position in the hash table, stay unchanged. This keeps all cells of a key close
-/// together, so looking them all up costs only one cache miss.
-///
-/// Only the top seven bits change. The hash table compares these first, so a lookup quickly skips most cells from other
-/// runs.
-fn with_run(hash: u64, run: RunSlot) -> u64 {
-    hash ^ u64::from(run.raw()) << 57
 }

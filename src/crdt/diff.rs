@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use smallvec::SmallVec;
+use crate::bucket::Timestamp;
 
-use crate::bucket::{Missing, Timestamp};
-
-use super::{KeyRecord, ReplicaLog, RunCell, RunId, ScopedDigest, Version};
+use super::{Cell, KeyRecord, ReplicaLog, RunCell, RunId, ScopedDigest, Version};
 
 /// A resumable iterator over the cells that a peer lacks.
 ///
@@ -26,6 +24,8 @@ pub struct Diff {
     /// Recently used keys, which are sent first. They are sent even if the peer has all their cells, because the two
     /// nodes may still disagree on how full the buckets are.
     hot: Vec<ScopedDigest>,
+    /// Whether the log dropped a cell that the peer lacks before this iterator reached it.
+    is_incomplete: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +51,7 @@ impl Diff {
             // Saturate in case a peer reported a bogus version. Real versions never reach 2^64.
             (high > low).then_some(Span { run, low, high, cursor: Version::from_raw(high.raw().saturating_add(1)) })
         });
-        Self { spans: spans.collect(), theirs, turn: 0, hot }
+        Self { spans: spans.collect(), theirs, turn: 0, hot, is_incomplete: false }
     }
 
     /// Returns the version range `(start, end]` that this diff covers for each run. The peer has the whole range only
@@ -60,19 +60,21 @@ impl Diff {
         self.spans.iter().map(|span| (span.run, span.low, span.high))
     }
 
-    /// Passes records to `take` until that callback returns `false`. The next call resumes with the rejected record.
-    /// Returns `true` if there are more records.
+    /// Returns whether the peer lacks cells that the log has dropped. The peer then needs the levels of all buckets.
     ///
-    /// The `missing` callback supplies the bucket state for each record.
-    pub fn step(
-        &mut self,
-        log: &ReplicaLog,
-        now: Timestamp,
-        mut missing: impl FnMut(ScopedDigest) -> Option<Missing>,
-        mut take: impl FnMut(KeyRecord) -> bool,
-    ) -> bool {
+    /// The log drops cells while they are being sent, so the result is final only after the last [`step`](Self::step).
+    pub fn is_incomplete(&self) -> bool {
+        self.is_incomplete
+    }
+
+    /// Passes keys to `take` until that callback returns `false`. The next call resumes with the rejected key. Returns
+    /// `true` if there are more keys.
+    ///
+    /// The admissions and the refunds of a key count as one key, which may have either identifier.
+    pub fn step(&mut self, log: &ReplicaLog, mut take: impl FnMut(&Self, ScopedDigest) -> bool) -> bool {
         while let Some(&key) = self.hot.last() {
-            if !self.record(log, key, now, &mut missing).is_none_or(&mut take) {
+            // Skip a hot key if all of its cells have been dropped since the diff was created.
+            if log.unsorted_cells_of(key).next().is_some() && !take(self, key) {
                 return true;
             }
             self.hot.pop();
@@ -84,6 +86,8 @@ impl Diff {
             loop {
                 let span = self.spans[turn];
                 let Some((version, key)) = log.newest_between(span.run, span.low, span.cursor) else {
+                    let was_open = span.cursor > span.low;
+                    self.is_incomplete |= was_open && self.lacks_dropped_cells(log, span.run);
                     self.spans[turn].cursor = span.low;
                     finished += 1;
                     break;
@@ -92,7 +96,7 @@ impl Diff {
                     finished = 0;
                     break;
                 }
-                if !self.visited(log, turn, key) && !self.record(log, key, now, &mut missing).is_none_or(&mut take) {
+                if !self.has_visited(log, key) && !take(self, key) {
                     return true;
                 }
                 self.spans[turn].cursor = version;
@@ -103,47 +107,37 @@ impl Diff {
         false
     }
 
-    fn record(
-        &self,
-        log: &ReplicaLog,
-        key: ScopedDigest,
-        now: Timestamp,
-        missing: impl FnOnce(ScopedDigest) -> Option<Missing>,
-    ) -> Option<KeyRecord> {
-        // Skip a hot key if all of its cells have been dropped since the diff was created.
-        log.cells_of(key).next()?;
-        let ScopedDigest { scope, digest } = key;
-        Some(KeyRecord { scope, digest, missing: missing(key), cells: self.cells(log, key, now) })
+    fn lacks_dropped_cells(&self, log: &ReplicaLog, run: RunId) -> bool {
+        // A peer that does not list another node's run has usually forgotten it, long after it had all of its updates.
+        let held = self.theirs.get(&run).copied().or((run == log.own()).then_some(Version::NONE));
+        held.is_some_and(|held| held < log.dropped_version(run))
     }
 
-    /// Returns whether the key was already sent while visiting another run's cells.
-    fn visited(&self, log: &ReplicaLog, turn: usize, key: ScopedDigest) -> bool {
-        log.cells_of(key).any(|cell| {
-            let at = self.span_of(cell.run);
-            at.is_some_and(|at| {
-                at != turn
-                    && (self.spans[at].cursor..=self.spans[at].high).contains(&cell.version)
-                    && cell.version > self.spans[at].low
-            })
+    /// Returns whether [`step`](Self::step) has passed on the key for one of its cells.
+    pub fn has_visited(&self, log: &ReplicaLog, key: ScopedDigest) -> bool {
+        log.unsorted_cells_of(key).chain(log.unsorted_cells_of(key.of_refunds())).any(|cell| {
+            let span = self.span_of(cell.run).map(|at| self.spans[at]);
+            span.is_some_and(|span| (span.cursor..=span.high).contains(&cell.version) && cell.version > span.low)
         })
     }
 
-    /// Returns all cells of `key` that the peer lacks, even those newer than this diff. The bucket state sent with them
-    /// already reflects every cell, so a cell that arrived separately would be charged twice.
-    fn cells(&self, log: &ReplicaLog, key: ScopedDigest, now: Timestamp) -> SmallVec<[RunCell; 2]> {
+    /// Returns a record without a level. It has all cells of `key` that the peer lacks, even those newer than this
+    /// diff: a level reflects every cell, so a cell that arrived after it would be charged twice.
+    ///
+    /// If the key has at most `whole_up_to` cells, the record has all of them. The second value is `true` if the record
+    /// has every cell of the key.
+    pub fn record(&self, log: &ReplicaLog, key: ScopedDigest, whole_up_to: usize, now: Timestamp) -> (KeyRecord, bool) {
         let held = |run| self.theirs.get(&run).copied().unwrap_or_default();
-        let lacking = log.cells_of(key).filter(|cell| cell.version > held(cell.run));
-        let sent = lacking.map(|cell| {
-            let age = now.saturating_since(cell.published_at);
-            let age_secs = age.as_secs() + u64::from(age.subsec_nanos() > 0);
-            RunCell {
-                run: cell.run,
-                count: cell.count,
-                version: cell.version,
-                age_secs: u32::try_from(age_secs).unwrap_or(u32::MAX),
-            }
+        let cells = log.cells_of(key);
+        let count = cells.len();
+        let sent = cells.filter(|cell| count <= whole_up_to || cell.version > held(cell.run));
+        let sent = sent.map(|Cell { run, count, version, published_at }| {
+            let age_secs = now.saturating_since(published_at).as_nanos().div_ceil(1_000_000_000);
+            RunCell { run, count, version, age_secs: u32::try_from(age_secs).unwrap_or(u32::MAX) }
         });
-        sent.collect()
+        let record = KeyRecord { scope: key.scope, digest: key.digest, missing: None, cells: sent.collect() };
+        let is_whole = record.cells.len() == count;
+        (record, is_whole)
     }
 
     fn span_of(&self, run: RunId) -> Option<usize> {

@@ -127,6 +127,14 @@ pub struct ScopedDigest {
     pub digest: Digest,
 }
 
+impl ScopedDigest {
+    /// Returns the identifier under which the key's refunds are counted. Calling this twice gives the original one.
+    #[must_use]
+    pub const fn of_refunds(self) -> Self {
+        Self { scope: self.scope.of_refunds(), digest: self.digest }
+    }
+}
+
 /// The hash key with which a node calculates all digests. Members share quotas only if they have the same hash key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct DigestKey([u64; 2]);

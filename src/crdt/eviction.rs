@@ -1,8 +1,10 @@
-//! Eviction of idle cells, and of runs that have no cells left.
+//! Eviction of old cells, and of runs that have ended.
+
+use std::time::Duration;
 
 use crate::bucket::Timestamp;
 
-use super::{ReplicaLog, RunId, ScopedDigest, Version};
+use super::{Dropped, Epoch, ReplicaLog, RunCell, RunId, ScopedDigest, Version, runs::Run};
 
 /// The result of one step of a sweep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -17,9 +19,7 @@ impl ReplicaLog {
     /// Drops cells that have not been updated within `key_ttl`. Each call checks up to `budget` cells, resuming where
     /// the previous call stopped.
     ///
-    /// An expired cell stays while `keep` accepts its key. `keep` must accept a key until its bucket has refilled,
-    /// because new members need a cell to learn about the bucket. If the key also has an unexpired cell, `keep` is
-    /// ignored, so that busy keys do not accumulate cells from dead runs.
+    /// An expired cell stays if it had not expired at the [horizon](Self::set_horizon), and `keep` accepts its key.
     pub fn sweep(&mut self, now: Timestamp, budget: usize, mut keep: impl FnMut(ScopedDigest) -> bool) -> Swept {
         let mut swept = Swept::default();
         let (mut at_run, mut after) = self.sweep_after.take().unwrap_or((RunId::from_raw(0), Version::NONE));
@@ -30,26 +30,17 @@ impl ReplicaLog {
                 (at_run, after) = (id, Version::NONE);
             }
             let oldest = run.order.first_from(after.next());
-            let idle_cell = oldest.and_then(|(version, at)| {
-                let node = self.cells.get(at)?;
-                (now.saturating_since(node.published_at) >= self.key_ttl).then_some((version, at, node.key, node.epoch))
-            });
-            let Some((version, at, key, epoch)) = idle_cell else {
+            let idle_cell = oldest.and_then(|(version, at)| Some((version, at, *self.cells.get(at)?)));
+            let Some((version, at, node)) = idle_cell.filter(|(.., node)| self.is_expired(node.published_at, now))
+            else {
                 let Some(next) = id.raw().checked_add(1) else { return swept };
                 (at_run, after) = (RunId::from_raw(next), Version::NONE);
                 continue;
             };
             after = version;
-            if keep(key) && !self.is_in_use(key, now) {
-                continue;
-            }
-            let Some(run) = self.runs.get_mut(id) else { continue };
-            run.order.remove(version);
-            run.note_dropped(Some(epoch));
-            self.remove_cell(at);
-            swept.dropped += 1;
-            if id == self.own {
-                self.end_epoch(epoch);
+            if self.is_expired(node.published_at, self.horizon) || !keep(node.key) {
+                self.drop_cell(id, version, at);
+                swept.dropped += 1;
             }
         }
         self.sweep_after = Some((at_run, after));
@@ -57,17 +48,119 @@ impl ReplicaLog {
         swept
     }
 
-    /// Returns whether any node has updated the key within the last `key_ttl`.
-    pub fn is_in_use(&self, key: ScopedDigest, now: Timestamp) -> bool {
-        self.nodes_of(key).any(|(_, node)| now.saturating_since(node.published_at) < self.key_ttl)
+    pub(super) fn is_expired(&self, published_at: Timestamp, now: Timestamp) -> bool {
+        now.saturating_since(published_at) >= self.key_ttl
     }
 
-    /// Removes the runs that have no cells left. This node's own run stays, as does any run that `keep` accepts.
-    ///
-    /// A peer that still mentions a removed run does not bring it back. The gossip engine only accepts such reports for
-    /// current members, and for runs that have cells in this log.
-    pub fn forget_runs(&mut self, keep: impl Fn(RunId) -> bool) {
-        let own = self.own;
-        self.runs.retain(|id, run| id == own || !run.order.is_empty() || keep(id));
+    /// Sets the time at which this node was last in sync with all members, including unreachable ones. Cells do not
+    /// expire after this time, so that both sides of a partition can still add up their permits.
+    pub fn set_horizon(&mut self, horizon: Timestamp) {
+        self.horizon = horizon;
     }
+
+    /// Drops the oldest cells if the log has no room for another one. Their permits stay in the buckets.
+    pub(super) fn make_room(&mut self) {
+        /// Finding the oldest cell visits every run, so each search drops several cells that are at most this much
+        /// younger.
+        const SAME_AGE: Duration = Duration::from_millis(100);
+        if self.cells() < self.limits.max_cells {
+            return;
+        }
+        let oldest = self.runs.iter().filter_map(|(id, run)| Some((self.first_published(run)?, id))).min();
+        let Some((since, id)) = oldest else { return };
+        for _ in 0..(self.cells() / 256).clamp(1, 64) {
+            let next = self.runs.get(id).and_then(|run| self.first_published(run));
+            if next.is_none_or(|at| at.saturating_since(since) > SAME_AGE) {
+                return;
+            }
+            self.drop_first(id);
+        }
+    }
+
+    fn first_published(&self, run: &Run) -> Option<Timestamp> {
+        let (_, at) = run.order.first_from(Version::NONE)?;
+        self.cells.get(at).map(|node| node.published_at)
+    }
+
+    /// Drops the oldest cell of a run. Returns whether there was one.
+    fn drop_first(&mut self, id: RunId) -> bool {
+        let first = self.runs.get(id).and_then(|run| run.order.first_from(Version::NONE));
+        first.map(|(version, at)| self.drop_cell(id, version, at)).is_some()
+    }
+
+    fn drop_cell(&mut self, id: RunId, version: Version, at: u32) {
+        let (Some(node), Some(run)) = (self.cells.remove(at), self.runs.get_mut(id)) else { return };
+        run.order.remove(version);
+        run.note_dropped(Some(node.epoch));
+        run.dropped_version = run.dropped_version.max(version);
+        if id == self.own {
+            self.end_epoch(node.epoch);
+        }
+    }
+
+    /// Remembers that this node's buckets may reflect cells that the log lacks, so that these cells do not count as new
+    /// when they arrive. Does nothing for a run that the log does not know.
+    pub fn note_dropped(&mut self, Dropped { run, epoch, version }: Dropped) {
+        if let Some(run) = self.runs.get_mut(run).filter(|_| run != self.own) {
+            run.note_dropped(Some(epoch));
+            run.dropped_version = run.dropped_version.max(version);
+            // The buckets may reflect later versions of these cells, so the cells are no valid baselines any more.
+            while let Some((first, at)) = run.order.first_from(Version::NONE).filter(|(first, _)| *first <= version) {
+                run.order.remove(first);
+                self.cells.remove(at);
+            }
+        }
+    }
+
+    /// Remembers that a received cell was not stored, so that the cell does not count as new if it arrives again. The
+    /// log keeps the run for another `key_ttl`, so that peers do not send the cell in every exchange.
+    pub fn note_skipped(&mut self, cell: &RunCell, now: Timestamp) {
+        if let Some(run) = self.run_mut(cell.run) {
+            run.updated = Some(now);
+            run.note_dropped(Some(cell.count.epoch));
+            run.dropped_version = run.dropped_version.max(cell.version);
+        }
+    }
+
+    /// Returns the runs of which the log lacks cells, sorted by run id.
+    pub fn all_dropped(&self) -> impl Iterator<Item = Dropped> + '_ {
+        self.runs
+            .iter()
+            .filter_map(|(id, run)| Some(Dropped { run: id, epoch: run.dropped?, version: run.dropped_version }))
+    }
+
+    /// Returns the highest version among the run's dropped cells.
+    pub fn dropped_version(&self, run: RunId) -> Version {
+        self.runs.get(run).map_or(Version::NONE, |run| run.dropped_version)
+    }
+
+    /// Returns the highest epoch among the run's dropped or rejected cells, if there were any.
+    pub fn dropped(&self, run: RunId) -> Option<Epoch> {
+        self.runs.get(run)?.dropped
+    }
+
+    /// Removes runs that have ended: all except this node's own run and those for which `may_be_alive` holds.
+    ///
+    /// An ended run stays while it has cells, and until its last update has expired. Otherwise peers would send its
+    /// cells again. But at most [`MAX_ENDED_RUNS`](Self::MAX_ENDED_RUNS) stay, and they never take the room of members.
+    pub fn forget_runs(&mut self, now: Timestamp, may_be_alive: impl Fn(RunId) -> bool) {
+        /// Entries that are kept free for members that join before the next call.
+        const SPARE: usize = 64;
+        let ended = self.runs.iter().filter(|(id, _)| *id != self.own && !may_be_alive(*id));
+        let mut ended: Vec<_> = ended.map(|(id, run)| (run.updated, id)).collect();
+        let room = self.limits.max_runs.saturating_sub(self.runs.len() - ended.len() + SPARE);
+        ended.sort_unstable();
+        let surplus = ended.len().saturating_sub(room.min(Self::MAX_ENDED_RUNS));
+        for (rank, (updated, id)) in ended.into_iter().enumerate() {
+            if rank < surplus {
+                while self.drop_first(id) {}
+            } else if self.has_cells_of(id) || updated.is_some_and(|at| !self.is_expired(at, now)) {
+                continue;
+            }
+            self.runs.remove(id);
+        }
+    }
+
+    /// Maximum number of ended runs that the log keeps.
+    pub const MAX_ENDED_RUNS: usize = 256;
 }

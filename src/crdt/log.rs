@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use crate::bucket::Timestamp;
 
 use super::{
-    Cell, Count, Delta, Epoch, KeyRecord, NewPermits, RunCell, RunId, Salt, ScopedDigest, Version,
+    Cell, Count, Delta, Epoch, NewPermits, RunCell, RunId, Salt, ScopedDigest, Version,
     cells::{Cells, StoredCell},
     runs::{Run, RunSlot, Runs},
 };
@@ -13,11 +15,7 @@ use super::{
 /// The maximum size of a [`ReplicaLog`].
 #[derive(Clone, Copy, Debug)]
 pub struct LogLimits {
-    /// Once the log has this many keys, permits that peers report for new keys are charged but not stored. This node
-    /// can still add cells of its own. Beyond this many, each new one evicts the oldest.
-    pub max_keys: usize,
-    /// Maximum number of cells in the whole log. At this limit, new cells of peers are not stored, but their permits
-    /// are still charged. This node's own cells are always stored.
+    /// Maximum number of cells. At this limit, a new cell evicts the oldest ones.
     pub max_cells: usize,
     /// Maximum number of runs. Each start of a node begins a new run. At this limit, updates from new runs are ignored.
     pub max_runs: usize,
@@ -32,18 +30,18 @@ impl LogLimits {
 #[derive(Debug)]
 pub struct ReplicaLog {
     pub(super) own: RunId,
-    /// The epoch for this node's new cells. It advances when a cell from this epoch is dropped or reset to 0.
+    /// The epoch for this node's new cells. It advances regularly, and when a cell from this epoch is dropped or reset
+    /// to 0.
     epoch: Epoch,
+    /// Whether a cell has begun in `epoch`.
+    is_epoch_used: bool,
     pub(super) cells: Cells,
-    /// Number of keys with at least one cell.
-    keys: usize,
     pub(super) runs: Runs,
-    limits: LogLimits,
+    pub(super) limits: LogLimits,
     /// The log may drop cells that have not been published for this long.
     pub(super) key_ttl: Duration,
-    /// Set if the log may lack some consumed permits: it was full, the engine has restarted, or a peer sent a bucket
-    /// that has no cells. New members then need the state of this node's buckets as well as its log.
-    is_incomplete: bool,
+    /// See [`ReplicaLog::set_horizon`].
+    pub(super) horizon: Timestamp,
     /// The last cell that the current sweep has checked; `None` between two sweeps.
     pub(super) sweep_after: Option<(RunId, Version)>,
 }
@@ -55,11 +53,11 @@ impl ReplicaLog {
             own,
             epoch: Epoch::default(),
             cells: Cells::new(salt),
-            keys: 0,
+            is_epoch_used: false,
             runs: Runs::new(own),
             limits,
             key_ttl,
-            is_incomplete: false,
+            horizon: Timestamp::MAX,
             sweep_after: None,
         }
     }
@@ -69,24 +67,9 @@ impl ReplicaLog {
         self.own
     }
 
-    /// Returns whether some consumed permits may be missing from the log.
-    pub fn is_incomplete(&self) -> bool {
-        self.is_incomplete
-    }
-
-    /// Records that some consumed permits may be missing from the log.
-    pub fn note_incomplete(&mut self) {
-        self.is_incomplete = true;
-    }
-
     /// Returns the total number of cells in the log.
     pub fn cells(&self) -> usize {
         self.cells.len()
-    }
-
-    /// Returns the number of keys with at least one cell.
-    pub fn keys(&self) -> usize {
-        self.keys
     }
 
     /// Adds permits to this node's count for a key, and returns the delta to send to peers.
@@ -95,15 +78,18 @@ impl ReplicaLog {
         let at = self.cells.find(RunSlot::OWN, key);
         let cell = at.and_then(|at| self.cells.get(at)).map(|node| node.cell(self.own));
         // Peers may have dropped an expired cell and lost its count, so restart from 0 in a new epoch.
-        let begun = cell.filter(|cell| now.saturating_since(cell.published_at) < self.key_ttl).map(|cell| cell.count);
+        // Continue a cell that a member may still lack, because a restart would erase permits that it has not charged.
+        let continues = |cell: &Cell| !self.is_expired(cell.published_at, now) || cell.published_at >= self.horizon;
+        let begun = cell.filter(continues).map(|cell| cell.count);
         if let Some(cell) = cell
             && begun.is_none()
         {
             self.end_epoch(cell.count.epoch);
         }
-        if cell.is_none() && self.own_cells() >= self.limits.max_keys {
-            self.drop_oldest_own();
+        if cell.is_none() {
+            self.make_room();
         }
+        self.is_epoch_used |= begun.is_none();
         let before = begun.unwrap_or(Count { epoch: self.epoch, permits: 0 });
         let after = Count { permits: before.permits.saturating_add(permits), ..before };
         let arrival = Cell { run: self.own, count: after, version, published_at: now };
@@ -115,7 +101,7 @@ impl ReplicaLog {
                 }
                 Some(at)
             }
-            None => self.add_cell(RunSlot::OWN, key, &arrival),
+            None => self.cells.insert(StoredCell::new(RunSlot::OWN, key, &arrival)),
         };
         if let Some(own) = self.runs.get_mut(self.own) {
             if let Some(cell) = cell {
@@ -130,45 +116,34 @@ impl ReplicaLog {
         Delta { scope, digest, epoch: after.epoch, from: before.permits, to: after.permits, version }
     }
 
-    fn own_cells(&self) -> usize {
-        self.runs.get(self.own).map_or(0, |own| own.order.len())
+    /// Returns the version of this node's own cell of a key, if it has one.
+    pub fn own_version_of(&self, key: ScopedDigest) -> Option<Version> {
+        self.cells.get(self.cells.find(RunSlot::OWN, key)?).map(|node| node.version)
+    }
+
+    /// Removes this node's cell of a key, so that its count restarts at 0. Every member must have the cell, and the
+    /// caller must [`publish`](Self::publish) the key next: the new cell replaces the old one, which is not dropped.
+    pub fn restart(&mut self, key: ScopedDigest) {
+        let at = self.cells.find(RunSlot::OWN, key);
+        if let Some((node, own)) = at.and_then(|at| self.cells.remove(at)).zip(self.runs.get_mut(self.own)) {
+            own.order.remove(node.version);
+            self.end_epoch(node.epoch);
+        }
+    }
+
+    /// Starts a new epoch for the cells that begin from now on. With short epochs, a peer that has dropped old cells
+    /// still recognises new cells as new.
+    pub fn renew_epoch(&mut self) {
+        if self.is_epoch_used {
+            self.end_epoch(self.epoch);
+        }
     }
 
     /// Starts this node's next epoch. Does nothing if the given `epoch` has already ended.
     pub(super) fn end_epoch(&mut self, epoch: Epoch) {
         if epoch == self.epoch {
-            self.epoch = epoch.next();
+            (self.epoch, self.is_epoch_used) = (epoch.next(), false);
         }
-    }
-
-    fn drop_oldest_own(&mut self) {
-        let Some(own) = self.runs.get_mut(self.own) else { return };
-        let Some((version, at)) = own.order.first_from(Version::NONE) else { return };
-        own.order.remove(version);
-        self.is_incomplete = true;
-        if let Some(node) = self.remove_cell(at) {
-            self.end_epoch(node.epoch);
-        }
-    }
-
-    /// Stores a new cell. The caller must also add it to `Run::order`.
-    fn add_cell(&mut self, run: RunSlot, key: ScopedDigest, arrival: &Cell) -> Option<u32> {
-        let is_new = !self.knows(key);
-        let at = self.cells.insert(StoredCell::new(run, key, arrival))?;
-        self.keys += usize::from(is_new);
-        Some(at)
-    }
-
-    /// Removes a cell. The caller must also remove it from `Run::order`.
-    pub(super) fn remove_cell(&mut self, at: u32) -> Option<StoredCell> {
-        let node = self.cells.remove(at)?;
-        self.keys -= usize::from(!self.knows(node.key));
-        Some(node)
-    }
-
-    /// Returns whether the key has any cell.
-    fn knows(&self, key: ScopedDigest) -> bool {
-        self.nodes_of(key).next().is_some()
     }
 
     /// Merges a delta from a peer. Returns the permits that this node did not know about yet.
@@ -184,10 +159,10 @@ impl ReplicaLog {
     /// Merges a cell received through anti-entropy. Returns the permits known to be new, or `None` if it is rejected.
     ///
     /// The log cannot detect all new permits, so the caller must also apply the bucket state in the record.
-    pub fn apply_record(&mut self, record: &KeyRecord, cell: &RunCell, now: Timestamp) -> Option<NewPermits> {
+    pub fn apply_record(&mut self, key: ScopedDigest, cell: &RunCell, now: Timestamp) -> Option<NewPermits> {
         let published_at = now.saturating_sub(Duration::from_secs(cell.age_secs.into()));
         let arrival = Cell { run: cell.run, count: cell.count, version: cell.version, published_at };
-        self.merge(record.key(), arrival, None, now)
+        self.merge(key, arrival, None, now)
     }
 
     /// Merges a received cell. For a delta, `from` is the previous count. For an anti-entropy record, it is `None`.
@@ -200,11 +175,11 @@ impl ReplicaLog {
         let increase = arrival.count.permits.saturating_sub(from.unwrap_or(arrival.count.permits));
 
         let Some(run) = self.runs.begin(arrival.run, self.limits.max_runs) else {
-            self.is_incomplete = true;
             // There is no room to track this sender, so duplicates cannot be detected. Ignore the permits rather than
             // risk charging them twice.
             return Some(NewPermits::default());
         };
+        run.updated = run.updated.max(Some(arrival.published_at));
         let place = run.order.get(arrival.version);
         let at = self.cells.find(run.slot, key);
         let Some((at, node)) = at.and_then(|at| Some((at, self.cells.get_mut(at)?))) else {
@@ -237,30 +212,31 @@ impl ReplicaLog {
         Some(new)
     }
 
-    /// Stores a previously unknown cell if there is room. `increase` is the number of permits that the delta added, or
-    /// 0 for an anti-entropy record.
+    /// Stores a previously unknown cell. `increase` is the number of permits that the delta added, or 0 for an
+    /// anti-entropy record.
     fn begin_cell(&mut self, key: ScopedDigest, arrival: &Cell, increase: u64, now: Timestamp) -> Option<NewPermits> {
-        let no_baseline = Some(NewPermits { recent: increase, ..NewPermits::default() });
-        let has_room = self.cells() < self.limits.max_cells && (self.keys < self.limits.max_keys || self.knows(key));
-        let slot = self.runs.get(arrival.run).map(|run| run.slot).filter(|_| has_room);
-        let at = slot.and_then(|slot| self.add_cell(slot, key, arrival));
-
-        let Some(run) = self.runs.get_mut(arrival.run) else { return no_baseline };
-        let Some(at) = at else {
-            self.is_incomplete = true;
-            run.note_dropped(Some(arrival.count.epoch));
-            return no_baseline;
-        };
-        run.order.insert(arrival.version, at);
-        match run.in_sync {
+        let run = self.runs.get(arrival.run)?;
+        let new = match run.in_sync {
             // The cell is new, so this node has not charged any of the cell's permits yet.
             Some(in_sync) if run.is_new(arrival.count.epoch) => {
                 let gap = now.saturating_since(in_sync);
-                Some(NewPermits { recent: increase, missed: arrival.count.permits - increase, gap })
+                NewPermits { recent: increase, missed: arrival.count.permits - increase, gap }
             }
             // Count only what this delta added. The earlier permits may already have been charged.
-            _ => no_baseline,
+            _ => NewPermits { recent: increase, ..NewPermits::default() },
+        };
+        self.make_room();
+        let run = self.runs.get_mut(arrival.run)?;
+        match self.cells.insert(StoredCell::new(run.slot, key, arrival)) {
+            Some(at) => run.order.insert(arrival.version, at),
+            None => run.note_dropped(Some(arrival.count.epoch)),
         }
+        Some(new)
+    }
+
+    /// Returns whether the log can work out how many permits of a received cell are new.
+    pub fn has_baseline(&self, key: ScopedDigest, run: RunId, epoch: Epoch) -> bool {
+        self.runs.get(run).is_some_and(|run| run.is_new(epoch) || self.cells.find(run.slot, key).is_some())
     }
 
     /// Records that the versions `(from, to]` arrived directly from the peer that published them. Returns `true` if all
@@ -288,21 +264,14 @@ impl ReplicaLog {
         }
     }
 
-    /// Remembers that a received cell was not stored, so that the cell does not count as new if it arrives again.
-    pub fn note_dropped(&mut self, run: RunId, epoch: Epoch) {
-        if let Some(run) = self.run_mut(run) {
-            run.note_dropped(Some(epoch));
-        }
-    }
-
-    /// Returns the highest epoch among the run's dropped or rejected cells, if there were any.
-    pub fn dropped(&self, run: RunId) -> Option<Epoch> {
-        self.runs.get(run)?.dropped
-    }
-
     /// Returns whether all of the run's versions in `(from, to]` have arrived.
     pub fn holds(&self, run: RunId, from: Version, to: Version) -> bool {
         self.runs.get(run).is_some_and(|run| run.held.holds(from, to))
+    }
+
+    /// Returns whether the log has an entry for the run.
+    pub fn knows(&self, run: RunId) -> bool {
+        self.runs.get(run).is_some()
     }
 
     /// Returns the number of known runs.
@@ -320,7 +289,7 @@ impl ReplicaLog {
     }
 
     /// Looks up a peer's run, adding it if necessary. Returns `None` if there is no room, or for this node's own run.
-    fn run_mut(&mut self, run: RunId) -> Option<&mut Run> {
+    pub(super) fn run_mut(&mut self, run: RunId) -> Option<&mut Run> {
         if run == self.own { None } else { self.runs.begin(run, self.limits.max_runs) }
     }
 
@@ -358,21 +327,25 @@ impl ReplicaLog {
         self.version_of(self.own)
     }
 
+    /// Returns whether a cell of `run` has arrived, even if the log has dropped it since.
+    pub fn had_cells_of(&self, run: RunId) -> bool {
+        self.runs.get(run).is_some_and(|run| run.updated.is_some())
+    }
+
     /// Returns whether the log has cells of `run`.
     pub fn has_cells_of(&self, run: RunId) -> bool {
         self.runs.get(run).is_some_and(|run| !run.order.is_empty())
     }
 
     /// Returns the cells of a key, sorted by [`RunId`].
-    pub fn cells_of(&self, key: ScopedDigest) -> impl Iterator<Item = Cell> + '_ {
-        self.nodes_of(key).map(|(run, node)| node.cell(run))
+    pub fn cells_of(&self, key: ScopedDigest) -> impl ExactSizeIterator<Item = Cell> + use<> {
+        let mut cells: SmallVec<[Cell; 4]> = self.unsorted_cells_of(key).collect();
+        cells.sort_unstable_by_key(|cell| cell.run);
+        cells.into_iter()
     }
 
-    pub(super) fn nodes_of(&self, key: ScopedDigest) -> impl Iterator<Item = (RunId, &StoredCell)> {
-        self.runs.iter().filter_map(move |(id, run)| {
-            let at = self.cells.find(run.slot, key)?;
-            Some((id, self.cells.get(at)?))
-        })
+    pub(super) fn unsorted_cells_of(&self, key: ScopedDigest) -> impl Iterator<Item = Cell> {
+        self.cells.of(key).map(|node| node.cell(self.runs.id_in(node.run)))
     }
 
     /// Returns up to `count` of the most recently updated keys, split evenly among the nodes. Ignores updates older

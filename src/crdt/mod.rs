@@ -6,6 +6,9 @@
 //! two copies of a cell keeps the higher count. The [`ReplicaLog`] stores each run's cells in [version](Version) order,
 //! so that it can quickly find all changes since a given version.
 //!
+//! Cells only carry recent updates. The log drops them when they are old or when it is full, and the buckets hold the
+//! long-term state.
+//!
 //! This module only detects new permits. [`Gcra::charge`](crate::bucket::Gcra::charge) and
 //! [`Gcra::raise`](crate::bucket::Gcra::raise) apply them to a bucket.
 
@@ -23,7 +26,7 @@ mod version_index;
 #[cfg(test)]
 mod tests;
 
-pub use cell::{Cell, Count, Delta, Epoch, KeyRecord, NewPermits, RunCell, RunId, Version};
+pub use cell::{Cell, Count, Delta, Dropped, Epoch, KeyRecord, NewPermits, RunCell, RunId, Version};
 pub use diff::Diff;
 pub use digest::{Digest, DigestKey, KeyHasher, Salt, ScopeId, ScopedDigest};
 pub use eviction::Swept;

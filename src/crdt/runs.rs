@@ -8,7 +8,7 @@ use std::{
 
 use crate::bucket::Timestamp;
 
-use super::{Epoch, RunId, received::Received, version_index::VersionIndex};
+use super::{Epoch, RunId, Version, received::Received, version_index::VersionIndex};
 
 /// A compact handle that cells store instead of the run id. Valid until the run is removed from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,8 +22,8 @@ impl RunSlot {
         u32::try_from(runs).ok().and_then(|runs| Self::OWN.0.checked_add(runs)).map(Self)
     }
 
-    pub(super) fn raw(self) -> u32 {
-        self.0.get()
+    fn index(self) -> usize {
+        self.0.get() as usize - 1
     }
 }
 
@@ -38,11 +38,16 @@ pub(super) struct Run {
     pub(super) in_sync: Option<Timestamp>,
     /// The highest epoch of any dropped or rejected cell. The log may lack cells up to and including this epoch.
     pub(super) dropped: Option<Epoch>,
+    /// The highest version of any dropped cell.
+    pub(super) dropped_version: Version,
+    /// When the run published the newest cell that the log has received; `None` if it has received none.
+    pub(super) updated: Option<Timestamp>,
 }
 
 impl Run {
     fn new(slot: RunSlot) -> Self {
-        Self { slot, order: VersionIndex::default(), held: Received::default(), in_sync: None, dropped: None }
+        let (order, held) = (VersionIndex::default(), Received::default());
+        Self { slot, order, held, in_sync: None, dropped: None, dropped_version: Version::NONE, updated: None }
     }
 
     /// Returns `true` if any unknown cell of this epoch is certain to be newer than the last sync with the run. If the
@@ -63,11 +68,17 @@ pub(super) struct Runs {
     by_id: BTreeMap<RunId, Run>,
     /// Reusable slots of removed runs. If this list is empty, the slots in use are contiguous.
     free: Vec<RunSlot>,
+    /// The run in each slot.
+    ids: Vec<RunId>,
 }
 
 impl Runs {
     pub(super) fn new(own: RunId) -> Self {
-        Self { by_id: BTreeMap::from([(own, Run::new(RunSlot::OWN))]), free: Vec::new() }
+        Self { by_id: BTreeMap::from([(own, Run::new(RunSlot::OWN))]), free: Vec::new(), ids: vec![own] }
+    }
+
+    pub(super) fn id_in(&self, slot: RunSlot) -> RunId {
+        self.ids[slot.index()]
     }
 
     pub(super) fn len(&self) -> usize {
@@ -90,6 +101,8 @@ impl Runs {
             btree_map::Entry::Vacant(_) if known >= max => None,
             btree_map::Entry::Vacant(vacant) => {
                 let slot = self.free.pop().or_else(|| RunSlot::after(known))?;
+                self.ids.resize(self.ids.len().max(slot.index() + 1), id);
+                self.ids[slot.index()] = id;
                 Some(vacant.insert(Run::new(slot)))
             }
         }
@@ -103,16 +116,11 @@ impl Runs {
         self.by_id.range_mut(range).next().map(|(id, run)| (*id, run))
     }
 
-    /// Forgets the runs that `keep` rejects. These runs must not have any cells.
-    pub(super) fn retain(&mut self, keep: impl Fn(RunId, &Run) -> bool) {
-        let free = &mut self.free;
-        self.by_id.retain(|id, run| {
-            let stays = keep(*id, run);
-            if !stays {
-                debug_assert!(run.order.is_empty(), "{id:?} is forgotten but still has cells");
-                free.push(run.slot);
-            }
-            stays
-        });
+    /// Forgets a run, which must not have any cells.
+    pub(super) fn remove(&mut self, id: RunId) {
+        if let Some(run) = self.by_id.remove(&id) {
+            debug_assert!(run.order.is_empty(), "{id:?} is forgotten but still has cells");
+            self.free.push(run.slot);
+        }
     }
 }

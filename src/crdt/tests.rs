@@ -17,10 +17,10 @@ use std::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::bucket::{Missing, Timestamp};
+use crate::bucket::Timestamp;
 
 const SCOPE: ScopeId = ScopeId::from_raw(77);
-const NO_LIMITS: LogLimits = LogLimits { max_keys: usize::MAX, max_cells: usize::MAX, max_runs: usize::MAX };
+const NO_LIMITS: LogLimits = LogLimits { max_cells: usize::MAX, max_runs: usize::MAX };
 
 /// Time to live of a cell.
 const TTL: Duration = Duration::from_secs(600);
@@ -58,21 +58,16 @@ fn delta(number: u64, from: u64, to: u64, at: u64) -> Delta {
     Delta { scope: SCOPE, digest: key(number).digest, epoch: Epoch::default(), from, to, version: version(at) }
 }
 
-fn record(number: u64, cells: &[RunCell]) -> KeyRecord {
-    KeyRecord { scope: SCOPE, digest: key(number).digest, missing: Some(Missing::default()), cells: cells.into() }
-}
-
 fn cell(of: u64, permits: u64, at: u64, age_secs: u32) -> RunCell {
     RunCell { run: run(of), count: Count { epoch: Epoch::default(), permits }, version: version(at), age_secs }
 }
 
 /// Checks that the log's getters agree with each other. `keys` must include all keys that the log may hold.
 fn check(log: &ReplicaLog, keys: impl IntoIterator<Item = ScopedDigest>) {
-    let (mut cells, mut held) = (0, 0);
+    let mut cells = 0;
     let mut places: BTreeMap<(RunId, Version), ScopedDigest> = BTreeMap::new();
     for digest in keys.into_iter().collect::<BTreeSet<_>>() {
         let of: Vec<Cell> = log.cells_of(digest).collect();
-        held += usize::from(!of.is_empty());
         cells += of.len();
         let runs: BTreeSet<RunId> = of.iter().map(|cell| cell.run).collect();
         assert_eq!(runs.len(), of.len(), "{digest:?} has two cells of one run: {of:?}");
@@ -82,7 +77,6 @@ fn check(log: &ReplicaLog, keys: impl IntoIterator<Item = ScopedDigest>) {
         }
     }
     assert_eq!(log.cells(), cells, "cells are miscounted");
-    assert_eq!(log.keys(), held, "keys are miscounted, or a key has no cells");
     // The version index of each run has exactly one entry for each cell of the run.
     for (id, _) in log.versions() {
         let mut below = version(u64::MAX);
@@ -103,28 +97,28 @@ fn walk_over(log: &ReplicaLog, theirs: BTreeMap<RunId, Version>) -> Diff {
     Diff::new(log, theirs, Vec::new())
 }
 
+/// Runs one step of a diff, and passes the record of each key to `take`.
+fn step(walk: &mut Diff, log: &ReplicaLog, now: Timestamp, mut take: impl FnMut(KeyRecord) -> bool) -> bool {
+    walk.step(log, |walk, key| take(walk.record(log, key, 0, now).0))
+}
+
 /// Sends every cell that `receiver` lacks. Returns how many permits `receiver` charges for each key.
 fn repair(sender: &ReplicaLog, receiver: &mut ReplicaLog, now: Timestamp) -> BTreeMap<ScopedDigest, u64> {
     let mut walk = walk_over(sender, receiver.versions().collect());
     let covers: Vec<_> = walk.covers().collect();
     let mut charged = BTreeMap::new();
-    let more = walk.step(
-        sender,
-        now,
-        |_| None,
-        |record| {
-            for cell in &record.cells {
-                match receiver.apply_record(&record, cell, now) {
-                    Some(new) => {
-                        assert_eq!(new.recent, 0, "a record reports no recent permits");
-                        *charged.entry(record.key()).or_default() += new.charge(Duration::MAX);
-                    }
-                    None => assert_eq!(cell.run, receiver.own(), "a cell was rejected"),
+    let more = step(&mut walk, sender, now, |record| {
+        for cell in &record.cells {
+            match receiver.apply_record(record.key(), cell, now) {
+                Some(new) => {
+                    assert_eq!(new.recent, 0, "a record reports no recent permits");
+                    *charged.entry(record.key()).or_default() += new.charge(Duration::MAX);
                 }
+                None => assert_eq!(cell.run, receiver.own(), "a cell was rejected"),
             }
-            true
-        },
-    );
+        }
+        true
+    });
     assert!(!more);
     for (run, low, high) in covers {
         receiver.cover(run, low, high, now);

@@ -38,6 +38,7 @@ const FULL: usize = 64;
 const MAX_JOINED_LEN: usize = FULL - FULL / 8;
 
 impl VersionIndex {
+    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.len
     }

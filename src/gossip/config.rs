@@ -41,8 +41,23 @@ pub struct EngineConfig {
     pub forget_after: Duration,
     /// What each part of the cluster may admit during a network partition.
     pub on_partition: PartitionPolicy,
-    /// Maximum numbers of keys, cells and runs in the replica log.
-    pub limits: LogLimits,
+    /// The sizes that bound the node's memory.
+    pub limits: Limits,
+}
+
+/// The maximum size of a node's state.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Maximum number of buckets.
+    pub max_keys: usize,
+    /// Maximum number of cells in the replica log. The engine's other lists of keys are bounded by fractions of it.
+    pub max_cells: usize,
+}
+
+impl Limits {
+    pub(super) fn of_log(self) -> LogLimits {
+        LogLimits { max_cells: self.max_cells, max_runs: MAX_RUNS }
+    }
 }
 
 /// Settings that depend on the speed of the network. [`Builder`](crate::Builder) documents each of them.
@@ -107,15 +122,16 @@ impl EngineConfig {
     /// The default of `key_ttl`.
     pub const DEFAULT_KEY_TTL: Duration = Duration::from_secs(600);
 
-    /// Sizes the replica log for a memory budget. The returned `max_keys` also caps the number of buckets.
+    /// Divides a memory budget, in bytes.
     ///
-    /// A sixth of the memory is for buckets and two thirds are for cells. The remaining sixth is for members and for
-    /// messages that wait to be sent.
-    pub const fn limits_in(bytes: usize) -> LogLimits {
-        let max_keys = bytes / 6 / TableOptions::BYTES_PER_BUCKET;
-        // This node's own cells (one per key) are stored even beyond `max_cells`, so reserve memory for them.
-        let max_cells = bytes / 3 * 2 / LogLimits::BYTES_PER_CELL - max_keys;
-        LogLimits { max_keys, max_cells, max_runs: MAX_RUNS }
+    /// Buckets get 72 %, because they hold the long-term state. Cells get 14 %: they are needed only until all members
+    /// have received them. The rest is for members, for messages, and for the engine's other lists of keys.
+    pub const fn limits_in(bytes: usize) -> Limits {
+        let percent = bytes / 100;
+        Limits {
+            max_keys: 72 * percent / TableOptions::BYTES_PER_BUCKET,
+            max_cells: 14 * percent / LogLimits::BYTES_PER_CELL,
+        }
     }
 
     /// Returns the default settings for a node with the given name, address and run id.
@@ -133,7 +149,7 @@ impl EngineConfig {
             key_ttl: Self::DEFAULT_KEY_TTL,
             forget_after: Duration::from_secs(60 * 60),
             on_partition: PartitionPolicy::default(),
-            limits: LogLimits { max_keys: 1 << 20, max_cells: 1 << 24, max_runs: MAX_RUNS },
+            limits: Limits { max_keys: 1 << 20, max_cells: 1 << 24 },
         }
     }
 

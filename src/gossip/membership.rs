@@ -20,7 +20,7 @@ use super::{
     wire::{Identity, MAX_SWIM, MemberUpdate, SwimCodec},
 };
 
-/// A member of the cluster: one replica of the service.
+/// A member of the cluster: one instance of the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {

@@ -12,15 +12,17 @@ mod partition;
 mod pauses;
 mod peer;
 mod refusals;
+mod replica;
 pub mod seal;
 mod state_exchange;
 mod stats;
+mod transfer;
 pub mod wire;
 
 #[cfg(test)]
 mod tests;
 
-pub use config::{EngineConfig, Pace, Preset};
+pub use config::{EngineConfig, Limits, Pace, Preset};
 pub use engine::{Engine, Event, Reply, RequestId, StreamCommand, StreamId, Transmit};
 pub use membership::{Member, MemberState};
 pub use partition::PartitionPolicy;

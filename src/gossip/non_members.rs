@@ -28,7 +28,7 @@ impl Allowance {
 ///
 /// These limits curb amplification attacks. In a cluster without a secret, an attacker can send short announcements
 /// with a victim's address, and the victim gets the long answers. A node therefore answers each address only a few
-/// times per second. The overall limit is high enough for a thousand replicas that start at once.
+/// times per second. The overall limit is high enough for a thousand nodes that start at once.
 #[derive(Debug)]
 pub(super) struct NonMembers {
     by_addr: BTreeMap<SocketAddr, Allowance>,

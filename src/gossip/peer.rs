@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use crate::{bucket::Timestamp, crdt::ScopeId};
+use crate::{
+    bucket::Timestamp,
+    crdt::{ScopeId, Version},
+};
 
 use super::Member;
 
@@ -10,6 +13,12 @@ use super::Member;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Peer {
     pub(super) addr: SocketAddr,
+    /// When the peer started, in milliseconds since the Unix epoch.
+    pub(super) started: u64,
+    /// The version of this node's own run that the peer is known to have.
+    pub(super) acknowledged: Version,
+    /// See [`PeerHealth::shares_limits`].
+    pub(super) shares_limits: bool,
     /// Whether the peer is an established member: one that started long before this node and knows the state of the
     /// cluster.
     pub(super) is_established: bool,
@@ -28,9 +37,31 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn new(addr: SocketAddr, is_established: bool) -> Self {
-        let (lag, unanswered, avoided) = (Lag::default(), 0, BTreeMap::new());
-        Self { addr, is_established, is_confirmed: false, is_leaving: false, lag, unanswered, avoided }
+    pub(super) fn new(addr: SocketAddr, started: u64, is_established: bool, acknowledged: Version) -> Self {
+        Self {
+            addr,
+            started,
+            acknowledged,
+            shares_limits: true,
+            is_established,
+            is_confirmed: false,
+            is_leaving: false,
+            lag: Lag::default(),
+            unanswered: 0,
+            avoided: BTreeMap::new(),
+        }
+    }
+
+    /// Records whether the peer calculates the same digests as this node, and logs a change.
+    pub(super) fn note_digests(&mut self, are_equal: bool) {
+        if std::mem::replace(&mut self.shares_limits, are_equal) == are_equal {
+            return;
+        }
+        if are_equal {
+            tracing::info!(addr = %self.addr, "peer hashes keys like this node again");
+        } else {
+            tracing::warn!(addr = %self.addr, "peer hashes keys with another secret; limits are not shared with it");
+        }
     }
 }
 
@@ -49,6 +80,10 @@ pub struct PeerHealth {
     /// seconds, or for up to 90 if updates are rare. Expect a few milliseconds for keys near their limit, up to the
     /// sync interval for other keys, and more after a partition.
     pub merge_lag: Duration,
+    /// `false` if the peer hashes keys with another secret, so that each of the two nodes admits the whole quota. Give
+    /// all nodes the same [`digest_secret`](crate::Builder::digest_secret). Without one, this also happens while the
+    /// secret is rotated.
+    pub shares_limits: bool,
     #[deprecated(note = "renamed to `sync_age`")]
     #[doc(hidden)]
     pub news_age: Option<Duration>,
@@ -57,7 +92,7 @@ pub struct PeerHealth {
 impl PeerHealth {
     #[allow(deprecated, reason = "every field needs a value")]
     pub(crate) fn new(member: Member, sync_age: Option<Duration>, merge_lag: Duration) -> Self {
-        Self { member, sync_age, merge_lag, news_age: sync_age }
+        Self { member, sync_age, merge_lag, shares_limits: true, news_age: sync_age }
     }
 }
 

@@ -8,7 +8,7 @@ use crate::{
     table::{Rule, Table},
 };
 
-/// A cache of recent refusals from key owners, for one exact scope.
+/// A cache of recent refusals from key owners, for one `Exact` handle and its clones.
 ///
 /// If the node knows that a key has no permits left, it refuses requests without asking the owner. So a flood of
 /// requests for this key causes no datagrams.

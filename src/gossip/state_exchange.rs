@@ -1,20 +1,20 @@
 //! Anti-entropy: one exchange with one peer over one stream. A joining node also uses an exchange, to fetch the member
 //! list and the state of all keys.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use smallvec::SmallVec;
 use tracing::{Span, field};
 
 use crate::{
-    bucket::{Missing, Timestamp},
-    crdt::{Diff, KeyRecord, ReplicaLog, RunId, ScopedDigest, Version},
-    table::Table,
+    bucket::Timestamp,
+    crdt::{RunId, Version},
 };
 
 use super::{
+    replica::{PeerLog, Replica},
     seal::Channel,
-    wire::{Covered, HeldRun, MAX_MEMBERS_SENT, MAX_RUNS, MemberUpdate, RecordBatch, SyncMessage},
+    transfer::Transfer,
+    wire::{Covered, HeldRun, MAX_RUNS, MemberUpdate, Notes, RecordBatch, ScopeInfo, Summary, SyncMessage},
 };
 
 /// How long an exchange may go without progress.
@@ -22,56 +22,66 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a peer may take to identify itself after it opened a stream. A member identifies itself as soon as it is
 /// connected.
 pub(super) const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of bucket groups to read for one message to a newcomer. This takes less than a millisecond.
-const GROUPS_PER_PIECE: usize = 1024;
-/// Maximum duration of an exchange, even if it makes progress. Sending a million keys at 10 Mbit/s takes half this
-/// time. When an exchange is aborted, the node keeps everything that has arrived.
+/// Maximum duration of an exchange, in addition to the time that its records earn. When an exchange is aborted, the
+/// node keeps everything that has arrived.
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(120);
+/// The time that each record adds to `MAX_DURATION`. So a transfer continues while it reaches about 200 kbit/s.
+const TIME_PER_RECORD: Duration = Duration::from_millis(1);
+
+/// Why an exchange takes place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A peer has opened the exchange.
+    Answer,
+    /// This node compares its state with a peer's.
+    Compare,
+    /// This node is joining. `is_established` is set if the peer has been running long enough to know the cluster's
+    /// state.
+    Join { is_established: bool },
+    /// This node has joined, but needs all levels again, because it had to drop some.
+    Refetch,
+}
 
 /// One end of an exchange.
 pub(super) struct Exchange {
-    pub(super) opened_here: bool,
+    pub(super) purpose: Purpose,
     /// The span of all log events about this exchange.
     pub(super) span: Span,
-    /// Whether this node is joining, and the peer has been running long enough to know the cluster's state.
-    pub(super) asks_established: bool,
     pub(super) channel: Channel,
     /// The member at the other end. `None` until its first message has arrived.
     peer: Option<RunId>,
     began: Timestamp,
-    /// When this node sent its `Versions`; `None` until then.
-    versions_sent: Option<Timestamp>,
-    /// When the peer's `Versions` arrived.
-    versions_received: Timestamp,
-    /// The cells that the peer lacks; `None` until the peer's `Versions` arrive.
-    diff: Option<Diff>,
-    /// Whether this node has sent everything that the peer lacks.
-    sent_all: bool,
-    /// The data that only newcomers get; `None` if the peer is not a newcomer.
-    newcomer: Option<Newcomer>,
-    received_all: bool,
-    theirs: BTreeMap<RunId, HeldRun>,
     /// When the exchange last made progress.
     active: Timestamp,
+    /// The number of records sent and received.
+    records: usize,
+    /// When this node sent its `Versions`; `None` until then.
+    versions_sent: Option<Timestamp>,
+    /// What the peer has reported about its log, and when its `Versions` arrived; `None` until then.
+    theirs: Option<(PeerLog, Timestamp)>,
+    sending: Sending,
+    received_all: bool,
 }
 
-/// The data that a newcomer gets in addition to cells.
-struct Newcomer {
-    /// The part of the member list that has not been sent yet.
-    members: Vec<MemberUpdate>,
-    /// The next bucket group to send; `None` once the whole table is sent.
-    group: Option<usize>,
+enum Sending {
+    /// The peer's `Versions` have not arrived yet. If the peer has asked for the whole state, this holds the members.
+    Waiting(Option<Vec<MemberUpdate>>),
+    Transfer(Box<Transfer>),
+    /// The peer needs no records, so only `Done` is left to send.
+    Nothing,
+    Done,
 }
 
 /// The engine's next action after a message from the peer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Wait for the next message.
-    Wait,
-    /// Send this answer.
-    Send(SyncMessage),
-    /// Start sending the records that the peer does not have yet.
-    SendRecords,
+    /// Answer with [`Exchange::versions`].
+    SendVersions,
+    /// The peer's versions have arrived. Call [`Exchange::plan`].
+    Plan,
+    /// Add these members, if this node is still joining.
+    LearnMembers(Vec<MemberUpdate>),
+    LearnScopes(Vec<ScopeInfo>),
     /// Merge these records. The timestamp estimates when the peer read its buckets. It errs on the early side, so that
     /// no refill since then is overlooked.
     Merge(RecordBatch, Timestamp),
@@ -80,23 +90,34 @@ pub(super) enum Step {
 }
 
 impl Exchange {
-    pub(super) fn new(opened_here: bool, now: Timestamp) -> Self {
+    pub(super) fn new(purpose: Purpose, now: Timestamp) -> Self {
         Self {
-            opened_here,
-            span: tracing::debug_span!("sync", opened_here, peer = field::Empty),
-            asks_established: false,
+            purpose,
+            span: tracing::debug_span!("sync", opened_here = purpose != Purpose::Answer, peer = field::Empty),
             channel: Channel::default(),
             peer: None,
             began: now,
-            versions_sent: None,
-            versions_received: now,
-            diff: None,
-            sent_all: false,
-            newcomer: None,
-            received_all: false,
-            theirs: BTreeMap::new(),
             active: now,
+            records: 0,
+            versions_sent: None,
+            theirs: None,
+            sending: Sending::Waiting(None),
+            received_all: false,
         }
+    }
+
+    pub(super) fn is_opened_here(&self) -> bool {
+        self.purpose != Purpose::Answer
+    }
+
+    /// Returns whether this node has asked for the levels of all buckets.
+    pub(super) fn asks_for_levels(&self) -> bool {
+        matches!(self.purpose, Purpose::Join { .. } | Purpose::Refetch)
+    }
+
+    /// Returns whether this node is receiving the levels of all buckets.
+    pub(super) fn is_loading(&self) -> bool {
+        !self.received_all && self.peer_log().is_some_and(|peer| peer.notes.sends_all_levels || self.asks_for_levels())
     }
 
     /// Records which member is at the other end.
@@ -109,70 +130,77 @@ impl Exchange {
 
     /// Returns whether the other end is known to be a member. This node opens streams only to members.
     pub(super) fn is_proven(&self) -> bool {
-        self.opened_here || self.peer.is_some()
+        self.is_opened_here() || self.peer.is_some()
     }
 
     pub(super) fn log_end(&self, now: Timestamp) {
         let (completed, took) = (self.is_over(), now.saturating_since(self.began));
-        tracing::debug!(parent: &self.span, completed, ?took, "exchange ended");
+        tracing::debug!(parent: &self.span, completed, ?took, records = self.records, "exchange ended");
     }
 
-    /// Returns the time at which the exchange times out.
-    pub(super) fn deadline(&self) -> Timestamp {
-        let first = if self.is_proven() { MAX_DURATION } else { FIRST_FRAME_TIMEOUT };
-        self.began.saturating_add(first).min(self.active.saturating_add(STALL_TIMEOUT))
+    /// Returns the time at which the exchange times out. Only the first `max_records` records extend it.
+    pub(super) fn deadline(&self, max_records: usize) -> Timestamp {
+        let earned = TIME_PER_RECORD * u32::try_from(self.records.min(max_records)).unwrap_or(u32::MAX);
+        let longest = if self.is_proven() { MAX_DURATION + earned } else { FIRST_FRAME_TIMEOUT };
+        self.began.saturating_add(longest).min(self.active.saturating_add(STALL_TIMEOUT))
+    }
+
+    pub(super) fn has_records(&self) -> bool {
+        self.records != 0
     }
 
     /// Returns whether both sides have received everything that they lacked.
     pub(super) fn is_over(&self) -> bool {
-        self.sent_all && self.received_all
+        matches!(self.sending, Sending::Done) && self.received_all
     }
 
-    /// Returns how far the peer has caught up with a node: it reported having all updates up to this version.
-    pub(super) fn peer_holds(&self, run: RunId) -> Version {
-        self.theirs.get(&run).map_or(Version::NONE, |held| held.version)
+    pub(super) fn peer_log(&self) -> Option<&PeerLog> {
+        self.theirs.as_ref().map(|(peer, _)| peer)
     }
 
     /// Returns how far the peer has caught up with each node, as (run id, last contiguous version, time last in sync).
     /// Leaves out nodes with which the peer was never in sync.
     pub(super) fn held_by_peer(&self) -> impl Iterator<Item = (RunId, Version, Timestamp)> + '_ {
-        self.theirs.values().filter(|held| held.age_secs != u32::MAX).map(move |held| {
-            let age = Duration::from_secs(held.age_secs.into());
-            (held.run, held.version, self.versions_received.saturating_sub(age))
+        self.theirs.iter().flat_map(|(peer, received)| {
+            let in_sync = peer.held.values().filter(|held| held.age_secs != u32::MAX);
+            in_sync.map(|held| {
+                (held.run, held.version, received.saturating_sub(Duration::from_secs(held.age_secs.into())))
+            })
         })
     }
 
-    /// Marks the peer as joining, so that it also gets the member list and any buckets that the log does not cover.
-    pub(super) fn mark_newcomer(&mut self, members: Vec<MemberUpdate>) {
-        self.newcomer = Some(Newcomer { members, group: Some(0) });
-    }
-
-    /// Handles a message from the peer. Returns `None` on a protocol violation. `hot` lists recently used keys, whose
-    /// buckets are compared even if no updates are missing.
+    /// Handles a message from the peer. Returns `None` on a protocol violation. `members` returns the member list, if
+    /// the peer asks for it.
     pub(super) fn handle(
         &mut self,
         message: SyncMessage,
-        log: &ReplicaLog,
-        hot: Vec<ScopedDigest>,
+        members: impl FnOnce() -> Vec<MemberUpdate>,
         now: Timestamp,
     ) -> Option<Step> {
         self.active = now;
+        let (opened_here, is_receiving) = (self.is_opened_here(), self.theirs.is_some() && !self.received_all);
         let step = match (message, self.versions_sent) {
-            (SyncMessage::Start | SyncMessage::Join, None) if !self.opened_here => self.send_versions(log, now),
-            // This node has already joined, so it ignores the list of members.
-            (SyncMessage::Members(_), _) if self.opened_here && !self.received_all => Step::Wait,
-            (SyncMessage::Versions(theirs), sent) if self.diff.is_none() && self.opened_here == sent.is_none() => {
-                self.theirs = theirs.into_iter().map(|held| (held.run, held)).collect();
-                self.versions_received = now;
-                self.diff =
-                    Some(Diff::new(log, self.theirs.values().map(|held| (held.run, held.version)).collect(), hot));
-                if sent.is_none() { self.send_versions(log, now) } else { Step::SendRecords }
+            (SyncMessage::Start, None) if !opened_here => Step::SendVersions,
+            (SyncMessage::Join, None) if !opened_here => {
+                self.sending = Sending::Waiting(Some(members()));
+                Step::SendVersions
             }
-            (SyncMessage::Records(batch), Some(sent)) if !self.received_all => {
+            (SyncMessage::Members(members), _) if opened_here && !self.received_all => Step::LearnMembers(members),
+            (SyncMessage::Versions(held, summary), sent) if self.theirs.is_none() && opened_here == sent.is_none() => {
+                let held = held.into_iter().map(|held| (held.run, held)).collect();
+                self.theirs = Some((PeerLog { held, summary, notes: Notes::default() }, now));
+                Step::Plan
+            }
+            (SyncMessage::Scopes(scopes), Some(_)) if is_receiving => Step::LearnScopes(scopes),
+            (SyncMessage::Records(batch), Some(sent)) if is_receiving => {
+                self.records = self.records.saturating_add(batch.records().len());
+                if let Some(((peer, _), notes)) = self.theirs.as_mut().zip(batch.notes()) {
+                    peer.notes.clone_from(notes);
+                }
                 let as_of = sent.saturating_add(batch.elapsed).min(now);
                 Step::Merge(batch, as_of)
             }
-            (SyncMessage::Done(covered), Some(_)) if !self.received_all => {
+            (SyncMessage::Done(covered), Some(_)) if is_receiving => {
                 self.received_all = true;
                 Step::Finish(covered)
             }
@@ -181,65 +209,63 @@ impl Exchange {
         Some(step)
     }
 
-    /// Returns whether the peer is a newcomer that fetches the state of the cluster.
-    pub(super) fn is_with_newcomer(&self) -> bool {
-        self.newcomer.is_some()
+    /// Returns the message with this node's version vector. `is_peer` tells whether a run is a member.
+    pub(super) fn versions(
+        &mut self,
+        replica: &Replica,
+        is_peer: impl Fn(RunId) -> bool,
+        is_loading: bool,
+        now: Timestamp,
+    ) -> SyncMessage {
+        self.versions_sent = Some(now);
+        let log = &replica.log;
+        // A node of the release 6bbf910 sends only the levels of keys whose cells the peer lacks.
+        let hides_versions =
+            self.purpose == Purpose::Refetch && self.peer_log().is_some_and(|peer| peer.summary.is_none());
+        // Leave out an ended run that is only just arriving. The peer would conclude that this node has missed its start.
+        let is_listed = |run, version| version != Version::NONE || is_peer(run) || log.in_sync(run).is_some();
+        let held =
+            log.versions().filter(|(run, version)| *run == log.own() || (!hides_versions && is_listed(*run, *version)));
+        let held = held.map(|(run, version)| {
+            let age_secs = log.in_sync_since(run, now).as_nanos().div_ceil(1_000_000_000);
+            HeldRun { run, version, age_secs: u32::try_from(age_secs).unwrap_or(u32::MAX) }
+        });
+        let summary = Summary {
+            history_from: replica.history_from,
+            digest_check: replica.table.scopes().digest_check(),
+            scopes_check: replica.scopes_check(),
+            is_loading,
+        };
+        SyncMessage::Versions(held.take(MAX_RUNS).collect(), Some(summary))
+    }
+
+    /// Decides what to send, once the peer's versions have arrived. A node that `is_leaving` has no later chance, so it
+    /// sends its updates even to a peer that is busy.
+    pub(super) fn plan(&mut self, replica: &Replica, hot_since: Timestamp, is_leaving: bool) {
+        let (Some((peer, _)), Sending::Waiting(members)) = (&self.theirs, &mut self.sending) else { return };
+        let is_busy = peer.summary.is_some_and(|summary| summary.is_loading);
+        self.sending = if is_busy && members.is_none() && !is_leaving {
+            Sending::Nothing
+        } else {
+            Sending::Transfer(Box::new(Transfer::new(replica, peer, members.take(), hot_since)))
+        };
     }
 
     /// Returns the next message for the peer, or `None` if there is nothing to send. Called when the previous message
     /// has been written.
-    pub(super) fn next_piece(
-        &mut self,
-        log: &ReplicaLog,
-        table: &Table,
-        now: Timestamp,
-        level: impl FnMut(ScopedDigest) -> Option<Missing>,
-    ) -> Option<SyncMessage> {
-        let diff = self.diff.as_mut().filter(|_| !self.sent_all)?;
+    pub(super) fn next_piece(&mut self, replica: &Replica, now: Timestamp) -> Option<SyncMessage> {
+        let (_, received) = self.theirs.as_ref()?;
+        let message = match &mut self.sending {
+            Sending::Transfer(transfer) => transfer.next(replica, now.saturating_since(*received), now),
+            Sending::Nothing => SyncMessage::Done(Vec::new()),
+            Sending::Waiting(_) | Sending::Done => return None,
+        };
         self.active = now;
-        if let Some(newcomer) = self.newcomer.as_mut().filter(|newcomer| !newcomer.members.is_empty()) {
-            let rest = newcomer.members.split_off(newcomer.members.len().min(MAX_MEMBERS_SENT));
-            return Some(SyncMessage::Members(std::mem::replace(&mut newcomer.members, rest)));
+        match &message {
+            SyncMessage::Records(batch) => self.records = self.records.saturating_add(batch.records().len()),
+            SyncMessage::Done(_) => self.sending = Sending::Done,
+            _ => {}
         }
-        let mut batch = RecordBatch::new(now.saturating_since(self.versions_received));
-        diff.step(log, now, level, |record| batch.push(record));
-        if !batch.records().is_empty() {
-            return Some(SyncMessage::Records(batch));
-        }
-        if let Some(newcomer) = &mut self.newcomer
-            && let Some(group) = newcomer.group.filter(|_| log.is_incomplete())
-        {
-            newcomer.group = add_buckets(&mut batch, log, table, group, now);
-            return Some(SyncMessage::Records(batch));
-        }
-        self.sent_all = true;
-        let covered = diff.covers().map(|(run, from, to)| Covered { run, from, to, dropped: log.dropped(run) });
-        Some(SyncMessage::Done(covered.collect()))
+        Some(message)
     }
-
-    fn send_versions(&mut self, log: &ReplicaLog, now: Timestamp) -> Step {
-        self.versions_sent = Some(now);
-        let held = log.versions().map(|(run, version)| {
-            let age_secs = log.in_sync_since(run, now).as_nanos().div_ceil(1_000_000_000);
-            HeldRun { run, version, age_secs: u32::try_from(age_secs).unwrap_or(u32::MAX) }
-        });
-        Step::Send(SyncMessage::Versions(held.take(MAX_RUNS).collect()))
-    }
-}
-
-/// Adds the buckets that a newcomer cannot learn about from the log, except full ones. Returns the bucket group to pass
-/// as `from` next time, or `None` at the end of the table.
-fn add_buckets(batch: &mut RecordBatch, log: &ReplicaLog, table: &Table, from: usize, now: Timestamp) -> Option<usize> {
-    for group in from..from + GROUPS_PER_PIECE {
-        for (key, missing) in table.levels_of(group, now)? {
-            let ScopedDigest { scope, digest } = key;
-            let record = KeyRecord { scope, digest, missing: Some(missing), cells: SmallVec::new() };
-            // If the batch fills up partway through a group, the next batch resends the whole group. Duplicates are
-            // harmless.
-            if log.cells_of(key).next().is_none() && !batch.push(record) {
-                return Some(group);
-            }
-        }
-    }
-    Some(from + GROUPS_PER_PIECE)
 }

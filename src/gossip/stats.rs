@@ -41,6 +41,10 @@ pub struct Stats {
     pub syncs: u64,
     /// Anti-entropy exchanges that failed.
     pub syncs_failed: u64,
+    /// Exchanges in which this node and a peer had each missed more of the other's updates than their logs hold, for
+    /// example after a long partition. Keys that both had used got the higher of the two counts instead of the sum. A
+    /// higher [`Builder::max_memory`](crate::Builder::max_memory) covers longer partitions.
+    pub partial_merges: u64,
     /// Sealed datagrams that had already been received. They were repeated by the sender, duplicated by the network, or
     /// replayed by an attacker, and have no effect.
     pub duplicates: u64,
@@ -65,8 +69,11 @@ pub struct Evictions {
     /// Buckets that were evicted because they were idle and full.
     pub idle: u64,
     /// Buckets that were evicted to make room for new keys. Full buckets are evicted first, then those nearest to full.
-    /// Empty buckets are never evicted.
+    /// An empty bucket is never forgotten.
     pub recycled: u64,
+    /// The `recycled` buckets that were partly used. Their keys got the used permits back; raise
+    /// [`Builder::max_memory`](crate::Builder::max_memory) if this number rises.
+    pub forgotten: u64,
     /// Number of times that the table had no room for the bucket of a key. The key then shared a bucket with other
     /// keys; see [`Builder::max_memory`](crate::Builder::max_memory).
     pub untracked: u64,
@@ -79,8 +86,8 @@ impl Stats {
     /// Returns these counters together with those of the table.
     #[must_use]
     pub fn with_table(self, table: TableStats) -> Self {
-        let TableStats { keys, idle, recycled, untracked, excess } = table;
-        let evictions = Evictions { idle, recycled, untracked, ..self.evictions };
+        let TableStats { keys, idle, recycled, forgotten, untracked, excess } = table;
+        let evictions = Evictions { idle, recycled, forgotten, untracked, ..self.evictions };
         Self { keys, excess, evictions, drops: self.drops.with_deprecated_fields(), ..self }
     }
 }

@@ -26,8 +26,8 @@ use super::{
 };
 use crate::{
     bucket::{Decision, Quota, Timestamp},
-    crdt::{Cell, Count, Delta, Digest, Epoch, KeyRecord, LogLimits, RunCell, RunId, ScopedDigest, Version},
-    table::{ScopeSpec, Table, TableOptions},
+    crdt::{Cell, Count, Delta, Digest, Epoch, KeyRecord, RunCell, RunId, ScopedDigest, Version},
+    table::{Charge, ScopeSpec, Table, TableOptions},
 };
 
 fn at(millis: u64) -> Timestamp {

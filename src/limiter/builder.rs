@@ -225,9 +225,10 @@ impl Builder {
         self
     }
 
-    /// Sets how long a key must be idle before it is evicted. A key is idle while its bucket is full and no member
-    /// publishes admissions for it. The node looks for idle keys every `ttl / 10`, and at least once a day. Use the
-    /// same value on all members. From 1 s to 365 days. Default: 600 s.
+    /// Sets how long a full bucket is kept, and how long the node keeps an update for peers that have missed it. A
+    /// bucket that is not full is kept until it has refilled, however long that takes. The node looks for idle keys
+    /// every `ttl / 10`, and at least once a day. Use the same value on all members. From 1 s to 365 days. Default:
+    /// 600 s.
     pub fn key_ttl(mut self, ttl: Duration) -> Self {
         self.key_ttl = ttl;
         self
@@ -235,20 +236,20 @@ impl Builder {
 
     /// Sets how much memory the limiter may use in total, in bytes. From 1 MiB to 64 GiB. Default: 64 MiB.
     ///
-    /// The default holds 200,000 active keys across all scopes; idle keys are evicted. It also holds 360,000 counters.
-    /// A key needs one counter for each member that uses it, so ten members can all use the same 36,000 keys. Updates
-    /// for keys without a counter are still sent, but are not resent if they get lost. If `max_memory` is too low, the
-    /// `recycled` and `untracked` counts in [`Stats::evictions`](super::Stats::evictions) rise.
+    /// **Allow 80 bytes for each key whose bucket is not full,** across all scopes. With a daily quota, these are all
+    /// users of the last day. Every node holds every key, and the number of nodes does not matter. So the default holds
+    /// 850,000 keys, and 80 MiB hold a million. Memory is allocated only when it is needed.
     ///
-    /// At the memory limit, a new key evicts a bucket that has fully refilled. If the node finds none, it evicts the
-    /// fullest of a few candidates. A bucket that has run out of permits is never evicted.
+    /// The node also keeps about 1,750 recent updates for each MiB. After a partition, the counts of both sides add up
+    /// as long as each side's updates fit.
     ///
-    /// If all buckets have run out of permits, new keys share a few spare buckets. These keys never exceed their quota,
-    /// but may be refused too early. [`Stats::evictions`](super::Stats::evictions) counts such decisions as
-    /// `untracked`.
+    /// At the limit, a new key evicts a bucket that has fully refilled. If the node finds none, it evicts the least used
+    /// of about 25 candidates, and prefers those of larger scopes. A key that has run out of permits is never forgotten.
+    /// If all candidates are such keys, the new key shares a few spare buckets. It then never exceeds its quota, but may
+    /// be refused too early. Spare buckets take extra memory in each scope that needs them: 128 KiB by default.
     ///
-    /// Memory is allocated only when it is needed. Spare buckets take extra memory in each scope that needs them: 128
-    /// KiB with the default `max_memory`.
+    /// If the limit is too low, the node logs a warning, and sets
+    /// [`Health::short_of_memory`](super::Health::short_of_memory).
     pub fn max_memory(mut self, bytes: usize) -> Self {
         self.max_memory = bytes;
         self

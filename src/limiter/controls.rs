@@ -59,8 +59,7 @@ impl Scope {
         self.spec.controls().set_override(key.as_ref(), None);
     }
 
-    /// Resets a key's bucket to full, as a [refund](Self::refund). Peers receive the refund with the next regular
-    /// update; see [`Builder::sync_interval`](crate::Builder::sync_interval).
+    /// Resets a key's bucket to full, as a [refund](Self::refund). The reset reaches all members, so call it on one.
     pub fn reset(&self, key: impl AsRef<[u8]>) {
         self.refund(key, u64::MAX);
     }

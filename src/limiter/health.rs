@@ -21,6 +21,13 @@ pub struct Health {
     /// The number of panics of background tasks, as in [`Stats::panics`](super::Stats::panics). After a panic of the
     /// gossip task, the node rejoins the cluster within seconds. Decisions continue meanwhile.
     pub panics: u64,
+    /// Whether some counts are wrong because not all keys fit into memory: the node has evicted a partly used bucket,
+    /// or keys share buckets. It stays `true` until these buckets would have refilled, and for at least a minute. The
+    /// remedy is a higher [`Builder::max_memory`](super::Builder::max_memory).
+    pub short_of_memory: bool,
+    /// How often the counts of two nodes could not be added up, as in
+    /// [`Stats::partial_merges`](super::Stats::partial_merges).
+    pub partial_merges: u64,
 }
 
 impl Health {
@@ -58,7 +65,13 @@ impl fmt::Display for Health {
         if self.panics != 0 {
             write!(f, ", {} panics in background tasks", self.panics)?;
         }
-        for PeerHealth { member, sync_age, merge_lag, .. } in &self.peers {
+        if self.short_of_memory {
+            f.write_str(", short of memory: raise max_memory")?;
+        }
+        if self.partial_merges != 0 {
+            write!(f, ", {} partial merges: raise max_memory", self.partial_merges)?;
+        }
+        for PeerHealth { member, sync_age, merge_lag, shares_limits, .. } in &self.peers {
             let state = match member.state {
                 MemberState::Alive => "alive",
                 MemberState::Suspect => "suspect",
@@ -70,6 +83,9 @@ impl fmt::Display for Health {
                 None => f.write_str("never in sync")?,
             }
             write!(f, ", merge lag {merge_lag:.1?}")?;
+            if !shares_limits {
+                f.write_str(", hashes keys with another secret")?;
+            }
         }
         Ok(())
     }
@@ -89,6 +105,8 @@ impl Limiter {
             peers: node.map(|node| node.members(self.shared.clock.now()).peers).unwrap_or_default(),
             found: usize::try_from(stats.found).unwrap_or(usize::MAX),
             panics: stats.panics,
+            short_of_memory: self.shared.table.is_short_of_memory(self.shared.clock.now()),
+            partial_merges: stats.partial_merges,
         }
         .with_deprecated_fields()
     }

@@ -52,6 +52,8 @@ impl Limiter {
     /// | `peerlimit_decision_seconds` | | histogram of decision times; each thread measures one decision in 1,024 |
     /// | `peerlimit_keys`, `peerlimit_cells`, `peerlimit_runs` | | current numbers of buckets, G-Counter cells and known runs (each start of a node is a new run) |
     /// | `peerlimit_evictions_total` | `cause` | see [`Evictions`](crate::Evictions) |
+    /// | `peerlimit_short_of_memory` | | 1 while counts are wrong because not all keys fit into `max_memory`, else 0 |
+    /// | `peerlimit_mismatched_peers` | | peers that hash keys with another secret, and so share no limits with this node |
     /// | `peerlimit_ready` | | 1 once [`ready`](Self::ready) has resolved, else 0 |
     /// | `peerlimit_members` | | members considered alive, including this node |
     /// | `peerlimit_isolated` | | 1 if the node limits on its own although discovery finds others, else 0 |
@@ -62,7 +64,7 @@ impl Limiter {
     /// | `peerlimit_excess_permits_total` | | estimate of what the cluster admitted beyond its quotas; see [`Stats::excess`] |
     /// | `peerlimit_frames_total`, `peerlimit_bytes_total` | `direction` | datagrams and stream frames, `in` and `out` |
     /// | `peerlimit_drops_total` | `cause` | see [`Drops`](crate::Drops) |
-    /// | `peerlimit_send_errors_total`, `peerlimit_gaps_total`, `peerlimit_merges_total`, `peerlimit_pushes_total`, `peerlimit_duplicates_total`, `peerlimit_owner_timeouts_total` | | see [`Stats`] |
+    /// | `peerlimit_send_errors_total`, `peerlimit_gaps_total`, `peerlimit_merges_total`, `peerlimit_pushes_total`, `peerlimit_duplicates_total`, `peerlimit_owner_timeouts_total`, `peerlimit_partial_merges_total` | | see [`Stats`] |
     /// | `peerlimit_panics_total` | | panics of background tasks; see [`Stats::panics`] |
     /// | `peerlimit_syncs_total` | `outcome` | anti-entropy exchanges that were `done` or `failed` |
     ///
@@ -72,6 +74,7 @@ impl Limiter {
         let (this, stats) = (self.members().into_iter().next(), self.stats());
         let node = this.as_ref().map_or("local", |this| this.name.as_str());
         self.record_counters(node, stats);
+        let health = self.health();
         for (name, value) in [
             ("peerlimit_keys", stats.keys),
             ("peerlimit_cells", stats.cells),
@@ -79,11 +82,13 @@ impl Limiter {
             ("peerlimit_members", stats.members),
             ("peerlimit_unpublished_permits", self.shared.table.unpublished()),
             ("peerlimit_ready", u64::from(self.is_ready())),
-            ("peerlimit_isolated", u64::from(self.health().is_isolated())),
+            ("peerlimit_isolated", u64::from(health.is_isolated())),
+            ("peerlimit_short_of_memory", u64::from(health.short_of_memory)),
+            ("peerlimit_mismatched_peers", health.peers.iter().filter(|peer| !peer.shares_limits).count() as u64),
         ] {
             gauge!(name, "node" => node.to_owned()).set(value as f64);
         }
-        for peer in self.health().peers {
+        for peer in health.peers {
             let labels = [("node", node.to_owned()), ("peer", peer.member.addr.to_string())];
             gauge!("peerlimit_merge_lag_seconds", &labels).set(peer.merge_lag.as_secs_f64());
             if let Some(age) = peer.sync_age {
@@ -107,7 +112,7 @@ impl Limiter {
         }
         let scopes = self.shared.table.scopes().all();
         known.outcomes.resize(scopes.len(), [0; Outcome::ALL.len()]);
-        for (scope, known) in scopes.iter().zip(&mut known.outcomes) {
+        for (scope, known) in scopes.iter().zip(&mut known.outcomes).filter(|(scope, _)| !scope.is_learned()) {
             record_outcomes(node, scope, known);
         }
     }
@@ -160,6 +165,7 @@ fn counters(stats: &Stats) -> Vec<CounterValue> {
         ("peerlimit_syncs_total", "outcome", "failed", stats.syncs_failed),
         ("peerlimit_evictions_total", "cause", "idle", evictions.idle),
         ("peerlimit_evictions_total", "cause", "recycled", evictions.recycled),
+        ("peerlimit_evictions_total", "cause", "forgotten", evictions.forgotten),
         ("peerlimit_evictions_total", "cause", "untracked", evictions.untracked),
         ("peerlimit_evictions_total", "cause", "cells", evictions.cells),
     ];
@@ -171,6 +177,7 @@ fn counters(stats: &Stats) -> Vec<CounterValue> {
         ("peerlimit_pushes_total", stats.pushes),
         ("peerlimit_duplicates_total", stats.duplicates),
         ("peerlimit_owner_timeouts_total", stats.owner_timeouts),
+        ("peerlimit_partial_merges_total", stats.partial_merges),
         ("peerlimit_published_permits_total", stats.published),
         ("peerlimit_excess_permits_total", stats.excess),
         ("peerlimit_panics_total", stats.panics),
@@ -187,6 +194,9 @@ fn describe() {
     describe_gauge!("peerlimit_cells", "Current number of G-Counter cells");
     describe_gauge!("peerlimit_runs", "Current number of known runs (each start of a node is a new run)");
     describe_counter!("peerlimit_evictions_total", "Evicted buckets and cells, by cause");
+    describe_gauge!("peerlimit_short_of_memory", "1 while counts are wrong because not all keys fit, else 0");
+    describe_gauge!("peerlimit_mismatched_peers", "Peers that hash keys with another secret");
+    describe_counter!("peerlimit_partial_merges_total", "Exchanges in which two nodes could not add up their counts");
     describe_gauge!("peerlimit_ready", "1 once the node is ready, else 0");
     describe_gauge!("peerlimit_members", "Members considered alive, including this node");
     describe_gauge!("peerlimit_isolated", "1 if the node has no peers although discovery finds other nodes, else 0");

@@ -38,7 +38,7 @@ pub use wait::{Wait, WaitError};
 use builder::DEFAULT_MEMORY;
 use decision_times::Samples;
 
-/// A rate limit shared by all replicas of a service.
+/// A rate limit shared by all instances of a service.
 ///
 /// Cloning is cheap, and clones share all state. Every decision reads only this process's memory: it never waits for
 /// the network, and takes tens of nanoseconds.
@@ -179,8 +179,8 @@ impl Limiter {
         self.default.charge(key, permits);
     }
 
-    /// Gives unused permits back to a key's bucket, which never fills beyond its burst. Peers receive the refund with
-    /// the next regular update; see [`Builder::sync_interval`]. Does nothing for an unknown key.
+    /// Gives unused permits back to a key's bucket, which never fills beyond its burst. Peers receive a refund as
+    /// promptly as an admission of the same size. A refund gives no credit for later requests.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -199,6 +199,8 @@ impl Limiter {
     ///
     /// The first call for a name creates the scope with `quota`. A later call with a different quota returns the
     /// existing scope unchanged and logs a warning.
+    ///
+    /// You can create a scope at any time. It starts with the counts that the other members have for it.
     ///
     /// # Panics
     ///
@@ -219,8 +221,9 @@ impl Limiter {
     /// method for a readiness probe. A local limiter is ready immediately.
     ///
     /// Until the node is ready, it does not know what its peers have admitted, so every key starts with a full bucket.
-    /// If no discovered peer answers, the node becomes ready after about two seconds. It becomes ready after about ten
-    /// seconds if the state transfer does not finish or discovery fails completely.
+    /// If no discovered peer answers, the node becomes ready after about two seconds. It waits for as long as the state
+    /// keeps arriving, but becomes ready if discovery or the transfer makes no progress for ten seconds. It then logs a
+    /// warning, and fetches the state as soon as it can.
     pub async fn ready(&self) {
         if let Some(node) = &self.shared.node {
             node.ready().await;
@@ -264,8 +267,10 @@ impl Limiter {
     /// Replaces the secrets that encrypt this node's traffic, and waits until the new secrets are in use.
     ///
     /// The [guide](crate::guide::encryption) explains how to rotate the secret of a running cluster, or add a first
-    /// one. When the node starts to encrypt with a new secret, every key gets a new, full bucket. The change is not
-    /// persisted: after a restart, the node uses the secrets passed to its builder.
+    /// one. Without a [digest secret](Builder::digest_secret), every key gets a new, full bucket when the node starts
+    /// to encrypt with a new secret.
+    ///
+    /// The change is not persisted: after a restart, the node uses the secrets passed to its builder.
     ///
     /// Does nothing on a local limiter, or after [`close`](Self::close).
     pub async fn set_secrets(&self, secrets: Secrets) {

@@ -23,7 +23,7 @@ pub struct Scope {
 
 impl Scope {
     pub(super) fn new(shared: &Arc<Shared>, name: &str, quota: Quota) -> Self {
-        let spec = shared.table.scopes().get_or_add(name, quota);
+        let spec = shared.table.scope(name, quota, || shared.clock.now());
         if spec.quota() != quota {
             tracing::warn!(
                 scope = name, kept = ?spec.quota(), ignored = ?quota,
@@ -59,6 +59,9 @@ impl Scope {
     /// Concurrent decisions use either the old or the new quota. The call visits each key once, which takes tens of
     /// milliseconds for a million keys. It changes the quota on this node only, so call it on all members. To refuse
     /// all requests, use [`Quota::refuse_all`].
+    ///
+    /// If peers already had a much higher quota, this node may hold only a part of what a key has consumed. It then
+    /// fetches the counts again, which takes about as long as a join.
     pub fn set_quota(&self, quota: Quota) {
         self.shared.table.set_quota(&self.spec, quota, || self.shared.clock.now());
     }

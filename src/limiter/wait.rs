@@ -32,7 +32,7 @@ impl Wait {
 
     /// Adds a random delay between zero and `jitter` to each wake-up. Default: no delay.
     ///
-    /// Use jitter to keep many waiting clients or replicas from waking at once and competing for the same permits. It
+    /// Use jitter to keep many waiting clients or nodes from waking at once and competing for the same permits. It
     /// makes the average wait `jitter / 2` longer.
     pub const fn jitter(self, jitter: Duration) -> Self {
         Self { jitter, ..self }

@@ -342,6 +342,9 @@ impl Driver {
                 Event::NoPeersReachable(addresses) => {
                     tracing::warn!(addresses, "no peers reachable; limiting locally and retrying");
                 }
+                Event::JoinTimedOut => {
+                    tracing::warn!("no counts received from peers in time; deciding without them and retrying");
+                }
                 Event::Rejoined => tracing::warn!("this node was declared down by its peers, and has rejoined"),
                 Event::Left => left = true,
             }

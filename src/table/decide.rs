@@ -7,7 +7,7 @@ use crate::{
     crdt::Digest,
 };
 
-use super::{Place, Rule, Table, group::Slot, index::Chain};
+use super::{Place, Rule, Table, entry::Access, group::Slot, index::Chain};
 
 /// A request to take permits from one key's bucket.
 #[derive(Clone, Copy, Debug)]
@@ -110,21 +110,18 @@ impl Table {
         tries: u32,
     ) -> Decision {
         let Request { rule, digest, cost } = request;
-        if let Some(slot) = chain.find(rule.quota_id.scope(), digest) {
-            let rule = self.current_rule(&slot, &rule, now);
-            drop(chain);
-            return self.attempt_again(Request { rule, ..request }, now, clock, tries);
-        }
-        let tat = self.shared_tat(&rule, digest, now);
+        let access = self.access(now);
+        // Move the lock after the guard, so that the lock is released first.
+        let chain = chain;
+        let entry = access.entry(&chain, &rule, digest);
+        let (rule, tat) = (entry.rule, entry.tat());
         let Some(admitted) = rule.gcra.admit(tat, now, cost) else {
             drop(chain);
             return self.refuse(&rule, digest, cost, tat, clock, tries);
         };
         // A zero-cost request needs no bucket, because an absent bucket counts as full.
         if cost != 0 {
-            let marks = self.add_bucket(&chain, &rule, digest, admitted, cost, now);
-            self.mark(chain, marks);
-            self.grow();
+            entry.store(admitted, cost);
         }
         rule.allowed(admitted, now)
     }
@@ -159,13 +156,7 @@ impl Table {
 
     /// Returns what [`Table::decide`] would decide, without consuming permits.
     pub fn peek(&self, rule: &Rule, digest: Digest, cost: u64, now: Timestamp) -> Decision {
-        let (tat, rule) = match self.index.lock(self.place(digest)).find(rule.quota_id.scope(), digest) {
-            Some(slot) => {
-                let rule = self.rule_for(&slot, rule, now);
-                (slot.tat(), rule)
-            }
-            None => (self.shared_tat(rule, digest, now), *rule),
-        };
+        let (tat, rule) = self.with_entry(rule, digest, now, |entry| (entry.tat(), entry.rule));
         match rule.gcra.admit(tat, now, cost) {
             // Describe the bucket as it is, not as it would be after the request: a peek consumes no permits.
             Some(_) => rule.allowed(tat, now),
@@ -183,7 +174,7 @@ impl Table {
         let mut decision = None;
         for _ in 0..Self::TRIES {
             let now = clock();
-            decision = self.decide_all_at(requests, now);
+            decision = self.decide_all_at(requests, &self.access(now), now);
             let is_late = |wait| clock().saturating_since(now) >= wait;
             if decision.is_none_or(|decision| decision.allowed || !decision.retry_after.is_some_and(is_late)) {
                 break;
@@ -192,7 +183,7 @@ impl Table {
         decision
     }
 
-    fn decide_all_at(&self, requests: &[Request], now: Timestamp) -> Option<Decision> {
+    fn decide_all_at(&self, requests: &[Request], access: &Access<'_>, now: Timestamp) -> Option<Decision> {
         let chains = self.index.lock_all(requests.iter().map(|request| request.digest));
         let mut demands: SmallVec<[Demand; FEW]> = SmallVec::new();
         for Request { rule, digest, cost } in requests {
@@ -202,10 +193,8 @@ impl Table {
                 demand.cost = demand.cost.saturating_add(*cost);
                 continue;
             }
-            let known = chains.of(*digest).and_then(|chain| chain.find(scope, *digest));
-            let rule = known.map_or(*rule, |slot| self.rule_for(&slot, rule, now));
-            let tat = known.map_or_else(|| self.shared_tat(&rule, *digest, now), |slot| slot.tat());
-            demands.push(Demand { digest: *digest, rule, tat, cost: *cost });
+            let entry = access.entry(chains.of(*digest)?, rule, *digest);
+            demands.push(Demand { digest: *digest, rule: entry.rule, tat: entry.tat(), cost: *cost });
         }
         let (mut refused, mut tightest): (Option<Decision>, Option<Decision>) = (None, None);
         for Demand { rule, tat, cost, .. } in &mut demands {
@@ -231,27 +220,13 @@ impl Table {
             return refused;
         }
 
-        let (mut added, mut is_urgent) = (0, false);
-        for demand in demands.iter().filter(|demand| demand.cost != 0) {
-            let Some(chain) = chains.of(demand.digest) else { continue };
-            let Demand { digest, rule, tat, cost } = demand;
-            let marks = match chain.find(rule.quota_id.scope(), *digest) {
-                Some(slot) => self.consume(slot, *tat, *cost, rule, now),
-                None => {
-                    added += 1;
-                    self.add_bucket(chain, rule, *digest, *tat, *cost, now)
-                }
-            };
-            self.set_marks(chain.number(), marks);
-            is_urgent |= marks.urgent;
+        for Demand { digest, rule, tat, cost } in demands.iter().filter(|demand| demand.cost != 0) {
+            // Look the key up again, because an earlier key of this call may have evicted its bucket.
+            let mut entry = access.entry(chains.of(*digest)?, rule, *digest);
+            // The bucket still has the quota with which `tat` was calculated.
+            entry.rule = *rule;
+            entry.store(*tat, *cost);
         }
-        // Release the locks before `raise_urgent` wakes the gossip task, which may need the same locks.
-        drop(chains);
-        if is_urgent {
-            self.raise_urgent();
-        }
-        // Each call of `grow` makes room for one new key.
-        (0..added).for_each(|_| self.grow());
         tightest
     }
 }

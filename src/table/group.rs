@@ -30,12 +30,13 @@ pub(super) const SLOTS: usize = 4;
 pub(super) struct Group {
     digests: [[AtomicU64; SLOTS]; 2],
     tats: [AtomicU64; SLOTS],
-    /// The number of unpublished permits of each bucket. It would saturate only if this node admitted 2^32 permits of
-    /// one key between two flushes.
+    /// The number of unpublished permits of each bucket: the difference between admissions and refunds. It would
+    /// saturate only if this node admitted or refunded 2^32 permits of one key between two flushes.
     unpublished: [AtomicU32; SLOTS],
     /// Each bucket's [`QuotaId`], packed together with its [`URGENT`] flag.
     quota_ids: [AtomicU16; SLOTS],
-    /// When each bucket's oldest unpublished permit was admitted, as a [`CoarseTime`].
+    /// When each bucket's oldest unpublished permit was admitted, as a [`CoarseTime`]. The value [`REFUND`] means
+    /// that the permits were refunded instead.
     since: [AtomicU8; SLOTS],
     /// From the lowest bit up: whether the group is locked (1 bit), which slots are occupied (4 bits), and the
     /// [`OverflowLink`] to the next overflow group (27 bits).
@@ -48,6 +49,8 @@ const OCCUPIED: u32 = ((1 << SLOTS) - 1) << OCCUPIED_SHIFT;
 const LINK_SHIFT: u32 = OCCUPIED_SHIFT + SLOTS as u32;
 /// A flag in `quota_ids`: the unpublished permits of the bucket must not wait for the next regular flush.
 const URGENT: u16 = 1 << QuotaId::BITS;
+/// A value in `since` that no [`CoarseTime`] has.
+const REFUND: u8 = u8::MAX;
 
 /// A link from a group to its next overflow group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -211,9 +214,16 @@ impl Slot<'_> {
         self.group.tats[self.at].store(tat.raw(), Relaxed);
     }
 
+    /// Returns the unpublished admissions minus the unpublished refunds.
     #[inline]
-    pub(super) fn unpublished(&self) -> u64 {
-        self.group.unpublished[self.at].load(Relaxed).into()
+    pub(super) fn unpublished(&self) -> i64 {
+        let permits = i64::from(self.group.unpublished[self.at].load(Relaxed));
+        if permits != 0 && self.has_refund_mark() { -permits } else { permits }
+    }
+
+    #[inline]
+    fn has_refund_mark(&self) -> bool {
+        self.group.since[self.at].load(Relaxed) == REFUND
     }
 
     /// Returns the bucket's scope, and the quota with which its TAT was calculated.
@@ -265,6 +275,9 @@ impl Slot<'_> {
         let before = unpublished.load(Relaxed);
         if before == 0 {
             self.group.since[self.at].store(CoarseTime::of(now).raw(), Relaxed);
+        } else if self.has_refund_mark() {
+            let net = self.change_unpublished(cost.try_into().unwrap_or(i64::MAX), now);
+            return NewMarks { dirty: false, urgent: self.becomes_urgent(net.max(0).unsigned_abs(), tat, rule, now) };
         }
         let after = before.saturating_add(u32::try_from(cost).unwrap_or(u32::MAX));
         unpublished.store(after, Relaxed);
@@ -283,30 +296,42 @@ impl Slot<'_> {
         true
     }
 
-    /// Cancels up to the given number of unpublished permits, and returns how many were cancelled.
-    pub(super) fn take_back(&self, permits: u64) -> u64 {
-        let unpublished = self.unpublished();
-        let taken = permits.min(unpublished);
-        // The difference fits into 32 bits, because `unpublished` does.
-        self.group.unpublished[self.at].store(u32::try_from(unpublished - taken).unwrap_or(u32::MAX), Relaxed);
-        if taken == unpublished {
+    /// Subtracts a refund from the unpublished permits. Call this before the refund changes the TAT: a refund is urgent
+    /// if it is large compared with what peers believe to be left.
+    pub(super) fn take_back(&self, permits: u64, rule: &Rule, now: Timestamp) -> NewMarks {
+        let net = self.change_unpublished(-permits.try_into().unwrap_or(i64::MAX), now);
+        NewMarks { dirty: net < 0, urgent: net < 0 && self.becomes_urgent(net.unsigned_abs(), self.tat(), rule, now) }
+    }
+
+    /// Adds admissions, or subtracts refunds. Returns the new value of [`Slot::unpublished`].
+    #[cold]
+    fn change_unpublished(self, change: i64, now: Timestamp) -> i64 {
+        let (group, at, before) = (self.group, self.at, self.unpublished());
+        let after = before.saturating_add(change);
+        group.unpublished[at].store(after.unsigned_abs().try_into().unwrap_or(u32::MAX), Relaxed);
+        if after < 0 {
+            group.since[at].store(REFUND, Relaxed);
+        } else if after == 0 {
             // Nothing is left to publish, so no flush will clear the `URGENT` flag. Clear it here, because a stale flag
             // would stop the bucket from waking the gossip task.
-            self.group.quota_ids[self.at].store(self.quota_id().raw(), Relaxed);
+            group.quota_ids[at].store(self.quota_id().raw(), Relaxed);
+        } else if before <= 0 {
+            group.since[at].store(CoarseTime::of(now).raw(), Relaxed);
         }
-        taken
+        after
     }
 
     pub(super) fn take_unpublished(&self, now: Timestamp) -> Option<Unpublished> {
-        let permits = self.unpublished();
-        if permits == 0 {
+        let net = self.unpublished();
+        if net == 0 {
             return None;
         }
-        let quota_id = self.quota_id();
+        let (quota_id, permits, is_refund) = (self.quota_id(), net.unsigned_abs(), net < 0);
         self.group.unpublished[self.at].store(0, Relaxed);
         self.group.quota_ids[self.at].store(quota_id.raw(), Relaxed);
         let since = CoarseTime::from_raw(self.group.since[self.at].load(Relaxed));
-        Some(Unpublished { scope: quota_id.scope(), digest: self.digest(), permits, age: since.age(now) })
+        let age = if is_refund { Duration::ZERO } else { since.age(now) };
+        Some(Unpublished { scope: quota_id.scope(), digest: self.digest(), permits, is_refund, age })
     }
 }
 
@@ -319,9 +344,10 @@ impl CoarseTime {
     /// Ages of this many units or more are treated as negative values that have wrapped around.
     const FUTURE: u8 = 192;
 
-    /// Rounds up to a multiple of 16 ms, so that ages are never overestimated.
+    /// Rounds up to a multiple of 16 ms, so that ages are never overestimated. Skips the value [`REFUND`].
     fn of(time: Timestamp) -> Self {
-        Self(time.as_nanos().div_ceil(Self::UNIT.as_nanos() as u64) as u8)
+        let units = time.as_nanos().div_ceil(Self::UNIT.as_nanos() as u64) as u8;
+        Self(if units == REFUND { 0 } else { units })
     }
 
     const fn from_raw(raw: u8) -> Self {

@@ -15,28 +15,36 @@
 //! | `group` | four buckets and their lock |
 //! | `index` | which group a digest belongs to: linear hashing, growth, overflow |
 //! | `groups` | the memory of groups |
+//! | `entry` | access to one key's bucket |
 //! | `decide` | decisions, on one bucket or several |
 //! | `charge` | other changes of buckets: updates from peers, later costs, refunds |
-//! | `shared_buckets` | keys that the table has no room for |
 //! | `publish`, `outbox` | unpublished permits, and their collection |
-//! | `eviction` | the sweep of idle buckets, and eviction at the cap |
-//! | `scopes`, `hasher`, `shared_words` | named quotas, and the digests of their keys |
+//! | `eviction` | the sweep of idle buckets |
+//! | `insert` | room for new keys, and eviction at the cap |
+//! | `shared_buckets`, `shortage` | keys that the table has no room for, and the warning about them |
+//! | `scopes`, `rule`, `quotas` | named quotas, and changes of them |
+//! | `hasher`, `shared_words` | the digests of a scope's keys; values that are read without a lock |
 //! | `controls`, `top_keys`, `tally` | overrides, observation and counts for operators |
 //! | `sync` | locks and atomics |
 
 mod charge;
 mod controls;
 mod decide;
+mod entry;
 mod eviction;
 mod group;
 mod groups;
 mod hasher;
 mod index;
+mod insert;
 mod outbox;
 mod publish;
+mod quotas;
+mod rule;
 mod scopes;
 mod shared_buckets;
 mod shared_words;
+mod shortage;
 // Locks and atomics. The loom models in the folder `models` use loom's versions instead.
 #[cfg_attr(peerlimit_models, path = "../../models/src/sync.rs")]
 mod sync;
@@ -53,6 +61,7 @@ pub mod models;
 use std::time::Duration;
 
 use crossbeam_utils::CachePadded;
+use smallvec::SmallVec;
 
 use crate::{
     bucket::{Missing, Timestamp},
@@ -64,14 +73,16 @@ pub use controls::{Controls, Override};
 pub use decide::Request;
 pub use eviction::SweepPosition;
 pub use index::Place;
-pub use scopes::{QuotaId, Rule, ScopeIndex, ScopeSpec, Scopes};
+pub use rule::{QuotaId, Rule, ScopeIndex};
+pub use scopes::{ScopeSpec, Scopes};
 pub use tally::{Outcome, Tally};
 pub use top_keys::TopKey;
 
-use charge::Refunds;
 use index::Index;
+use insert::ScopeSizes;
 use outbox::Outbox;
 use publish::Marks;
+use shortage::Shortage;
 use sync::{
     OnceLock,
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
@@ -94,7 +105,7 @@ impl TableOptions {
     pub const BYTES_PER_BUCKET: usize = 56;
 }
 
-/// Unpublished permits of one key: admitted here, and not sent to peers yet.
+/// Unpublished permits of one key: admitted or refunded here, and not sent to peers yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unpublished {
     /// The scope of the key.
@@ -103,8 +114,10 @@ pub struct Unpublished {
     pub digest: Digest,
     /// The number of permits; never 0.
     pub permits: u64,
-    /// Time since the first of these permits was admitted. The value may be up to 32 ms too low. For ages above 3 s, it
-    /// may be far too low; see `CoarseTime`.
+    /// Whether the permits were refunded, not admitted.
+    pub is_refund: bool,
+    /// Time since the first of these permits was admitted; 0 for a refund. The value may be up to 48 ms too low. For
+    /// ages above 3 s, it may be far too low; see `CoarseTime`.
     pub age: Duration,
 }
 
@@ -124,12 +137,14 @@ pub struct Table {
     any_urgent: CachePadded<AtomicBool>,
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
     counters: CachePadded<Counters>,
-    refunds: Refunds,
+    sizes: ScopeSizes,
+    shortage: Shortage,
     /// Whether any scope has [shared buckets](shared_buckets). Relaxed ordering is enough: decisions on the same key
     /// take the same lock, so each decision sees whether an earlier one has set this flag.
     has_shared_buckets: AtomicBool,
     /// Unpublished permits of the keys that use [shared buckets](shared_buckets).
     shared_outbox: Outbox,
+    unmatched_refunds: Outbox,
     /// The group where the next eviction search starts.
     hand: CachePadded<AtomicUsize>,
 }
@@ -139,6 +154,7 @@ struct Counters {
     keys: AtomicU64,
     idle: AtomicU64,
     recycled: AtomicU64,
+    forgotten: AtomicU64,
     untracked: AtomicU64,
     excess_thousandths: AtomicU64,
 }
@@ -152,6 +168,8 @@ pub struct TableStats {
     pub idle: u64,
     /// Buckets that were evicted to make room for new keys.
     pub recycled: u64,
+    /// The `recycled` buckets that were not full.
+    pub forgotten: u64,
     /// Decisions and charges for keys that the table had no room for.
     pub untracked: u64,
     /// Permits that were admitted beyond the quota, but never charged to a bucket; see `Table::count_excess`.
@@ -176,9 +194,11 @@ impl Table {
             any_urgent: CachePadded::default(),
             wake: OnceLock::new(),
             counters: CachePadded::default(),
-            refunds: Refunds::new(max_keys),
+            sizes: ScopeSizes::default(),
+            shortage: Shortage::default(),
             has_shared_buckets: AtomicBool::new(false),
             shared_outbox: Outbox::new(max_keys),
+            unmatched_refunds: Outbox::new(0),
             hand: CachePadded::default(),
         }
     }
@@ -214,43 +234,49 @@ impl Table {
     /// Returns how many permits are missing from a bucket, for reporting to peers. Excludes unpublished permits: peers
     /// will receive them in a delta, and must not charge them twice.
     pub fn missing(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Missing {
-        self.missing_of_bucket(rule, digest, now).unwrap_or_default()
+        self.level(rule, digest, now).map(|(missing, _)| missing).unwrap_or_default()
     }
 
-    /// Like [`Table::missing`], but falls back to the shared buckets if the key has no bucket of its own.
-    ///
-    /// The result may include other keys' usage. Send it only to new members, which have no data yet. If all members
-    /// exchanged these overestimates, they would spread through the cluster.
-    pub fn missing_for_newcomer(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Missing {
-        self.missing_of_bucket(rule, digest, now).unwrap_or_else(|| {
-            let unpublished = self.shared_outbox.permits_of(rule.quota_id.scope(), digest);
-            rule.gcra.missing_without(self.shared_tat(rule, digest, now), now, unpublished)
+    /// Like [`Table::missing`], but returns `None` if the key has no bucket of its own. The second value is the number
+    /// of unpublished permits that the bucket does not lack any more, because a peer's refund has replaced them.
+    pub fn level(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Option<(Missing, u64)> {
+        self.with_entry(rule, digest, now, |entry| {
+            let (gcra, unpublished) = (entry.rule.gcra, entry.unpublished());
+            let tat = entry.has_bucket().then(|| entry.tat())?;
+            let overdrawn =
+                if unpublished > 0 { gcra.missing(tat, now).adjusted(0, unpublished.unsigned_abs()).1 } else { 0 };
+            Some((gcra.missing_without(tat, now, unpublished), overdrawn))
         })
     }
 
-    fn missing_of_bucket(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Option<Missing> {
-        let chain = self.index.lock(self.place(digest));
-        let slot = chain.find(rule.quota_id.scope(), digest)?;
-        let rule = self.rule_for(&slot, rule, now);
-        Some(rule.gcra.missing_without(slot.tat(), now, slot.unpublished()))
+    /// Like [`Table::missing`], for a key that uses the shared buckets.
+    ///
+    /// The result may include other keys' usage. Send it only to new members, which have no data yet. If all members
+    /// exchanged these overestimates, they would spread through the cluster.
+    pub fn shared_level(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Missing {
+        let unpublished = self.shared_outbox.permits_of(rule.quota_id.scope(), digest);
+        rule.gcra.missing_without(self.shared_tat(rule, digest, now), now, unpublished.cast_signed())
     }
 
-    /// Returns the [missing](Table::missing) permits of each non-full bucket in a home group and its overflow groups,
-    /// or `None` if `home` is out of range. Visiting all groups in order never skips a bucket, but may report one twice
-    /// if the table grows meanwhile.
-    pub fn levels_of(&self, home: usize, now: Timestamp) -> Option<Vec<(ScopedDigest, Missing)>> {
-        if home >= self.index.len() {
-            return None;
-        }
-        let chain = self.index.lock_home(home);
-        let levels = chain.slots().filter_map(|slot| {
-            let spec = self.scopes.get(slot.quota_id().scope())?;
-            let gcra = self.convert_tat(&slot, &spec, now).gcra;
-            let missing = gcra.missing_without(slot.tat(), now, slot.unpublished());
-            let key = ScopedDigest { scope: spec.id(), digest: slot.digest() };
-            (missing != Missing::default()).then_some((key, missing))
-        });
-        Some(levels.collect())
+    /// Returns the keys that have a bucket in a home group or its overflow groups, or `None` if `home` is out of range.
+    /// Visiting all groups in order never skips a bucket, but may report one twice if the table grows meanwhile.
+    pub fn keys_of(&self, home: usize) -> Option<SmallVec<[ScopedDigest; 8]>> {
+        let chain = (home < self.index.len()).then(|| self.index.lock_home(home))?;
+        let key = |slot: group::Slot<'_>| {
+            Some(ScopedDigest { scope: self.scopes.get(slot.quota_id().scope())?.id(), digest: slot.digest() })
+        };
+        Some(chain.slots().filter_map(key).collect())
+    }
+
+    /// Returns the number of buckets of one scope.
+    pub fn keys_in(&self, scope: ScopeIndex) -> u64 {
+        self.sizes.of(scope)
+    }
+
+    /// Returns whether the table has forgotten or shared a bucket that has not refilled yet, or did so within the last
+    /// minute.
+    pub fn is_short_of_memory(&self, now: Timestamp) -> bool {
+        self.shortage.lasts_at(now)
     }
 
     /// Returns `true` if the key's bucket is full or does not exist.
@@ -264,6 +290,7 @@ impl Table {
             keys: self.counters.keys.load(Ordering::Relaxed),
             idle: self.counters.idle.load(Ordering::Relaxed),
             recycled: self.counters.recycled.load(Ordering::Relaxed),
+            forgotten: self.counters.forgotten.load(Ordering::Relaxed),
             untracked: self.counters.untracked.load(Ordering::Relaxed),
             excess: self.counters.excess_thousandths.load(Ordering::Relaxed) / 1_000,
         }

@@ -1,4 +1,5 @@
-//! Pending updates that are not stored in a bucket: refunds, and permits of keys that did not fit into the table.
+//! Pending updates that are not stored in a bucket: permits of keys that did not fit into the table, and refunds
+//! that did not fit into their bucket.
 
 use std::{
     collections::BTreeMap,
@@ -28,14 +29,14 @@ struct OutboxState {
 }
 
 impl Outbox {
-    /// The inclusive range to which `max_keys` is clamped.
+    /// The outbox holds an eighth of the table's keys, within this inclusive range.
     const MAX_KEYS: [usize; 2] = [1 << 12, 1 << 16];
     /// The maximum number of unpublished permits of one key.
     const MAX_PERMITS: u64 = u32::MAX as u64;
 
     pub(super) fn new(max_keys: usize) -> Self {
         let [least, most] = Self::MAX_KEYS;
-        Self { max_keys: max_keys.clamp(least, most), state: Mutex::new(OutboxState::default()) }
+        Self { max_keys: (max_keys / 8).clamp(least, most), state: Mutex::new(OutboxState::default()) }
     }
 
     pub(super) fn add(&self, scope: ScopeIndex, digest: Digest, permits: u64, now: Timestamp) {
@@ -67,7 +68,7 @@ impl Outbox {
         *last = keys.last().copied().or(*last);
         let take = |(scope, digest)| {
             let (permits, since) = by_key.remove(&(scope, digest))?;
-            Some(Unpublished { scope, digest, permits, age: now.saturating_since(since) })
+            Some(Unpublished { scope, digest, permits, is_refund: false, age: now.saturating_since(since) })
         };
         keys.into_iter().filter_map(take).collect()
     }

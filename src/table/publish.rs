@@ -68,15 +68,35 @@ impl Table {
         let _already_set = self.wake.set(Box::new(wake));
     }
 
-    /// Takes the permits that must be published immediately.
+    /// Takes all permits that must be published immediately.
     pub fn drain_urgent(&self, now: Timestamp, into: &mut Vec<Unpublished>) {
+        self.drain_urgent_from(0, usize::MAX, now, into);
+    }
+
+    /// Takes one batch of urgent permits, stopping once the output has at least `batch_len` entries. Begins at the
+    /// position `from`, and wraps around. Returns the position to resume from, so that no key has to wait for ever.
+    pub fn drain_urgent_from(
+        &self,
+        from: usize,
+        batch_len: usize,
+        now: Timestamp,
+        into: &mut Vec<Unpublished>,
+    ) -> usize {
         // Acquire pairs with the Release in `raise_urgent`. Writers mark their group before setting `any_urgent`, so if
         // this drain misses a group, the flag is set again and the next drain finds it.
-        if self.any_urgent.swap(false, Ordering::AcqRel) {
-            self.collect(&self.urgent, 0, usize::MAX, into, |slot| {
-                slot.is_urgent().then(|| slot.take_unpublished(now))?
-            });
+        if !self.any_urgent.swap(false, Ordering::AcqRel) {
+            return from;
         }
+        let take = |slot: Slot<'_>| slot.is_urgent().then(|| slot.take_unpublished(now))?;
+        let mut next = self.collect(&self.urgent, from, batch_len, into, take);
+        if next.is_none() && from != 0 {
+            next = self.collect(&self.urgent, 0, batch_len, into, take);
+        }
+        if next.is_some() {
+            // A swap continues the release sequence of a concurrent `raise_urgent`; a plain store would end it.
+            self.any_urgent.swap(true, Ordering::AcqRel);
+        }
+        next.unwrap_or(0)
     }
 
     /// Takes the unpublished permits of all keys.
@@ -129,13 +149,14 @@ impl Table {
         None
     }
 
-    /// Returns the number of unpublished permits of all keys. Locks each marked group.
+    /// Returns the number of unpublished permits of all keys, without refunds. Locks each marked group.
     pub fn unpublished(&self) -> u64 {
         let mut permits = self.shared_outbox.permits();
         for word in 0..self.index.len().div_ceil(Marks::PER_WORD) {
             for group in Marks::groups(word, self.dirty.peek(word)) {
                 let chain = self.index.lock_home(group);
-                permits = chain.slots().fold(permits, |sum, slot| sum.saturating_add(slot.unpublished()));
+                let admitted = chain.slots().map(|slot| slot.unpublished().max(0).unsigned_abs());
+                permits = admitted.fold(permits, u64::saturating_add);
             }
         }
         permits

@@ -3,14 +3,13 @@
 use std::{collections::HashMap, sync::Arc};
 
 use crate::{
-    bucket::{Decision, Gcra, Quota, Tat, Timestamp},
+    bucket::{Gcra, Quota},
     crdt::{Digest, DigestKey, ScopeId},
     names::permanent,
 };
 
 use super::{
-    Controls, Table, Tally,
-    group::Slot,
+    Controls, QuotaId, Rule, ScopeIndex, Tally,
     hasher::ScopeHasher,
     shared_buckets::SharedBuckets,
     shared_words::SharedWords,
@@ -20,54 +19,10 @@ use super::{
     },
 };
 
-/// A scope's number on this node. It is never sent to peers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct ScopeIndex(u16);
-
-/// Identifies a bucket's scope, and which of the scope's last four quotas the bucket uses.
-///
-/// Each bucket stores this id because its TAT can only be interpreted with the quota that produced it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct QuotaId(u16);
-
-impl QuotaId {
-    const INDEX_BITS: u32 = 13;
-    const INDEX: u16 = (1 << Self::INDEX_BITS) - 1;
-    /// The number of bits that a `QuotaId` takes in a bucket.
-    pub(super) const BITS: u32 = Self::INDEX_BITS + Self::GENERATION_BITS;
-    const GENERATION_BITS: u32 = 2;
-    /// The number of quotas that a scope remembers: the current one, and earlier ones that some buckets still use.
-    const GENERATIONS: usize = 1 << Self::GENERATION_BITS;
-
-    const fn first(scope: ScopeIndex) -> Self {
-        Self(scope.0)
-    }
-
-    /// Returns the identifier of the quota that replaces this one in the same scope.
-    fn next(self) -> Self {
-        let generation = (self.generation() + 1) % Self::GENERATIONS;
-        Self(self.scope().0 | (generation as u16) << Self::INDEX_BITS)
-    }
-
-    pub(super) const fn from_raw(raw: u16) -> Self {
-        Self(raw)
-    }
-
-    pub(super) const fn raw(self) -> u16 {
-        self.0
-    }
-
-    /// Returns the scope.
-    pub const fn scope(self) -> ScopeIndex {
-        ScopeIndex(self.0 & Self::INDEX)
-    }
-
-    fn generation(self) -> usize {
-        usize::from(self.0 >> Self::INDEX_BITS) % Self::GENERATIONS
-    }
-}
-
 /// A named quota with its own key space.
+///
+/// A *learned* scope is one that only peers have created. This node keeps its buckets up to date and passes them on to
+/// newcomers, but decides nothing in it, and does not know its name.
 #[derive(Debug)]
 pub struct ScopeSpec {
     index: ScopeIndex,
@@ -86,68 +41,18 @@ pub struct ScopeSpec {
     quota: SharedWords<4>,
     controls: Controls,
     tally: Tally,
+    is_learned: bool,
+    buckets: Arc<BucketState>,
+}
+
+/// State that belongs to a scope's buckets. It stays when this node creates a scope that it has learned.
+#[derive(Debug, Default)]
+struct BucketState {
     /// Buckets for keys that the table has no room for. Created when the first such key is used.
-    shared_buckets: OnceLock<SharedBuckets>,
-}
-
-/// A snapshot of a scope's settings, precomputed for fast decisions.
-#[derive(Clone, Copy, Debug)]
-pub struct Rule {
-    /// Identifies the scope and its current quota.
-    pub quota_id: QuotaId,
-    /// The quota, converted to ticks.
-    pub gcra: Gcra,
-    /// The higher this value, the sooner this node publishes a key's unpublished permits. The value is 0 if the node
-    /// has no peers.
-    pub push_weight: u64,
-    /// The scope's name.
-    pub name: &'static str,
-}
-
-impl Rule {
-    const WORDS: usize = 6;
-
-    #[inline(always)]
-    fn from_words(
-        [interval, price, tolerance, burst, push_weight, quota_id]: [u64; Self::WORDS],
-        name: &'static str,
-    ) -> Self {
-        let quota_id = QuotaId::from_raw(quota_id as u16);
-        Self { quota_id, gcra: Gcra::from_parts(interval, price, tolerance, burst), push_weight, name }
-    }
-
-    fn words(&self) -> [u64; Self::WORDS] {
-        let [interval, price, tolerance, burst] = self.gcra.parts();
-        [interval, price, tolerance, burst, self.push_weight, self.quota_id.raw().into()]
-    }
-
-    /// Returns whether this node has peers.
-    pub fn has_peers(&self) -> bool {
-        self.push_weight != 0
-    }
-
-    /// Returns a stricter rule that keeps the given number of permits in reserve.
-    #[must_use]
-    pub fn keeping(self, permits: u64) -> Self {
-        Self { gcra: self.gcra.keeping(permits), ..self }
-    }
-
-    /// Returns the decision on an admitted request. `tat` is the bucket's TAT after the request.
-    #[inline(always)]
-    pub(super) fn allowed(&self, tat: Tat, now: Timestamp) -> Decision {
-        self.gcra.allowed(tat, now).by(self.name)
-    }
-
-    /// Returns the decision on a refused request for `cost` permits. `tat` is the bucket's TAT.
-    #[inline(always)]
-    pub(super) fn refused(&self, tat: Tat, now: Timestamp, cost: u64) -> Decision {
-        self.gcra.refused(tat, now, cost).by(self.name)
-    }
-
-    /// Returns the bucket's state as the decision that a zero-cost request would get.
-    pub(super) fn state(&self, tat: Tat, now: Timestamp) -> Decision {
-        self.gcra.state(tat, now).by(self.name)
-    }
+    shared: OnceLock<SharedBuckets>,
+    /// The debt limit, in permits, to which a level was last cut; 0 if none was. It is only a hint, so `Relaxed` is
+    /// enough.
+    cut_to: AtomicU64,
 }
 
 impl ScopeSpec {
@@ -161,7 +66,28 @@ impl ScopeSpec {
         self.id
     }
 
-    /// Returns the scope's name.
+    /// Returns whether only peers have created this scope.
+    pub fn is_learned(&self) -> bool {
+        self.is_learned
+    }
+
+    /// Records that a bucket lacks some consumed permits, because they exceed the debt limit of the current quota.
+    pub(crate) fn note_cut(&self) {
+        self.buckets.cut_to.store(self.gcra().most_missing(), Relaxed);
+    }
+
+    /// Returns whether some buckets may lack consumed permits; see [`ScopeSpec::note_cut`].
+    pub(crate) fn has_cut_levels(&self) -> bool {
+        self.buckets.cut_to.load(Relaxed) != 0
+    }
+
+    /// Returns `true` once if levels were cut, and the quota has since grown, so that the buckets could hold more.
+    pub(crate) fn take_outgrown_cut(&self) -> bool {
+        let cut_to = self.buckets.cut_to.load(Relaxed);
+        cut_to != 0 && cut_to < self.gcra().most_missing() && self.buckets.cut_to.swap(0, Relaxed) != 0
+    }
+
+    /// Returns the scope's name; empty for a learned scope.
     pub fn name(&self) -> &'static str {
         self.name
     }
@@ -206,7 +132,7 @@ impl ScopeSpec {
     }
 
     pub(super) fn shared_buckets(&self) -> &OnceLock<SharedBuckets> {
-        &self.shared_buckets
+        &self.buckets.shared
     }
 }
 
@@ -218,13 +144,17 @@ pub struct Scopes {
     /// Changing a scope's rule requires the write lock.
     inner: RwLock<Inner>,
     /// A thread that changes a quota holds this lock until all buckets are converted to the new quota.
-    changing: Mutex<()>,
+    pub(super) changing: Mutex<()>,
+    /// Rises whenever a scope is added or a quota changes. It is only a hint, so `Relaxed` is enough.
+    changes: AtomicU64,
 }
 
 #[derive(Debug)]
 struct Inner {
     specs: Vec<Arc<ScopeSpec>>,
     by_id: HashMap<ScopeId, ScopeIndex>,
+    /// The number of learned scopes in `specs`.
+    learned: usize,
     peers: usize,
     /// The share of every quota that this node may use, as numerator and denominator.
     share: (u32, u32),
@@ -233,6 +163,10 @@ struct Inner {
 }
 
 impl Inner {
+    fn find(&self, id: ScopeId) -> Option<Arc<ScopeSpec>> {
+        self.specs.get(usize::from(self.by_id.get(&id)?.0)).cloned()
+    }
+
     fn rule(&self, quota: &Quota, quota_id: QuotaId, name: &'static str) -> Rule {
         let (seen, all) = self.share;
         let gcra = Gcra::new(quota).with_share(seen, all);
@@ -249,43 +183,103 @@ impl Scopes {
 
     /// Returns an empty set of scopes. While no [secret](Self::set_secret) is set, `default_key` is the hash key.
     pub(super) fn new(default_key: DigestKey) -> Self {
-        let inner = Inner { specs: Vec::new(), by_id: HashMap::new(), peers: 0, share: (1, 1), secret: None };
-        Self { default_key, inner: RwLock::new(inner), changing: Mutex::new(()) }
+        let inner =
+            Inner { specs: Vec::new(), by_id: HashMap::new(), learned: 0, peers: 0, share: (1, 1), secret: None };
+        Self { default_key, inner: RwLock::new(inner), changing: Mutex::new(()), changes: AtomicU64::new(0) }
+    }
+
+    /// Returns a number that rises whenever a scope is added or a quota changes.
+    pub fn changes(&self) -> u64 {
+        self.changes.load(Relaxed)
     }
 
     /// Returns the scope called `name`. If there is no such scope, adds it with `quota`. An existing scope keeps its
-    /// quota.
+    /// quota. A learned scope keeps its buckets, and gets `quota`.
     ///
     /// # Panics
     ///
     /// Panics if the scope is new and there are already [`Scopes::MAX`] scopes.
-    #[allow(clippy::panic, reason = "documented in the public API: so many scopes are a programming error")]
     pub fn get_or_add(&self, name: &str, quota: Quota) -> Arc<ScopeSpec> {
+        self.add(name, quota).0
+    }
+
+    /// Like [`Scopes::get_or_add`]. If the scope has buckets of another quota, also returns the lock `changing`.
+    #[allow(clippy::panic, reason = "documented in the public API: so many scopes are a programming error")]
+    pub(super) fn add(&self, name: &str, quota: Quota) -> (Arc<ScopeSpec>, Option<MutexGuard<'_, ()>>) {
         let id = ScopeId::of(name);
-        let mut inner = self.inner.write();
-        if let Some(index) = inner.by_id.get(&id) {
-            return Arc::clone(&inner.specs[usize::from(index.0)]);
+        let created = |spec: &Arc<ScopeSpec>| !spec.is_learned;
+        if let Some(spec) = self.find(id).filter(created) {
+            return (spec, None);
         }
-        let Some(index) = u16::try_from(inner.specs.len()).ok().filter(|index| usize::from(*index) < Self::MAX) else {
-            panic!("a limiter has at most {} scopes; use keys instead of more scopes", Self::MAX);
+        let changing = self.changing.lock();
+        let mut inner = self.inner.write();
+        let mut former = inner.find(id);
+        if let Some(spec) = former.clone().filter(created) {
+            return (spec, None);
+        }
+        if former.is_none() && inner.specs.len() == Self::MAX {
+            // Learned scopes must not keep the caller from creating its own. The old buckets match no key of the new
+            // scope, and are evicted like any others.
+            former = inner.specs.iter().find(|spec| spec.is_learned).cloned();
+            if former.is_none() {
+                panic!("a limiter has at most {} scopes; use keys instead of more scopes", Self::MAX);
+            }
+        }
+        let spec = self.install(&mut inner, id, Some(permanent(name)), quota, former.as_deref());
+        (spec, former.is_some_and(|former| former.quota() != quota).then_some(changing))
+    }
+
+    /// Adds a scope that a peer has described, unless this node already has it, or has `most` learned scopes.
+    pub(crate) fn learn(&self, id: ScopeId, quota: Quota, most: usize) {
+        let mut inner = self.inner.write();
+        let is_known = inner.by_id.contains_key(&id) || inner.by_id.contains_key(&id.of_refunds());
+        if !is_known && inner.learned < most && inner.specs.len() < Self::MAX {
+            self.install(&mut inner, id, None, quota, None);
+        }
+    }
+
+    /// Stores a new scope. A scope without a name is learned. The scope takes over the index and the buckets of the
+    /// learned scope `former`, if there is one. Otherwise, there must be room for another scope.
+    fn install(
+        &self,
+        inner: &mut Inner,
+        id: ScopeId,
+        name: Option<&'static str>,
+        quota: Quota,
+        former: Option<&ScopeSpec>,
+    ) -> Arc<ScopeSpec> {
+        let quota_id = match former {
+            Some(former) if former.quota() == quota => former.rule().quota_id,
+            Some(former) => former.rule().quota_id.next(),
+            None => QuotaId::first(ScopeIndex(inner.specs.len() as u16)),
         };
-        let name = permanent(name);
-        let rule = inner.rule(&quota, QuotaId::first(ScopeIndex(index)), name);
+        let (is_learned, name) = (name.is_none(), name.unwrap_or_default());
+        let rule = inner.rule(&quota, quota_id, name);
+        let interval = |generation: usize| former.map_or(0, |former| former.intervals[generation].load(Relaxed));
         let spec = Arc::new(ScopeSpec {
-            index: ScopeIndex(index),
+            index: quota_id.scope(),
             id,
             name,
             hasher: ScopeHasher::new(self.default_key.hasher(name), inner.secret.map(|secret| secret.of_scope(name))),
             rule: SharedWords::new(rule.words()),
-            intervals: Default::default(),
+            intervals: std::array::from_fn(|generation| AtomicU64::new(interval(generation))),
             quota: SharedWords::new(quota.words()),
             controls: Controls::default(),
             tally: Tally::default(),
-            shared_buckets: OnceLock::new(),
+            is_learned,
+            buckets: former.map_or_else(Arc::default, |former| Arc::clone(&former.buckets)),
         });
-        spec.intervals[0].store(rule.gcra.interval(), Relaxed);
-        inner.specs.push(Arc::clone(&spec));
+        spec.intervals[quota_id.generation()].store(rule.gcra.interval(), Relaxed);
+        if let Some(former) = former {
+            inner.by_id.remove(&former.id);
+            inner.learned -= 1;
+            inner.specs[usize::from(spec.index.0)] = Arc::clone(&spec);
+        } else {
+            inner.specs.push(Arc::clone(&spec));
+        }
+        inner.learned += usize::from(is_learned);
         inner.by_id.insert(id, spec.index);
+        self.changes.fetch_add(1, Relaxed);
         spec
     }
 
@@ -296,9 +290,7 @@ impl Scopes {
 
     /// Returns the scope that peers know as `id`, if this node has it.
     pub fn find(&self, id: ScopeId) -> Option<Arc<ScopeSpec>> {
-        let inner = self.inner.read();
-        let index = inner.by_id.get(&id)?;
-        inner.specs.get(usize::from(index.0)).cloned()
+        self.inner.read().find(id)
     }
 
     /// Returns all scopes, in the order in which they were added.
@@ -306,21 +298,25 @@ impl Scopes {
         self.inner.read().specs.clone()
     }
 
-    /// Replaces the quota of a scope. Returns `None` if the scope already has that quota.
-    ///
-    /// The returned guard blocks other quota changes. Hold it until all buckets are converted to the new quota.
-    pub(super) fn set_quota(&self, spec: &ScopeSpec, quota: Quota) -> Option<MutexGuard<'_, ()>> {
-        let changing = self.changing.lock();
+    /// Replaces the quota of a scope. Returns `false` if the scope already has that quota. The caller holds `changing`
+    /// until all buckets are converted.
+    pub(super) fn set_quota(&self, spec: &ScopeSpec, quota: Quota) -> bool {
         let inner = self.inner.write();
         if spec.quota() == quota {
-            return None;
+            return false;
         }
         let quota_id = spec.rule().quota_id.next();
         let rule = inner.rule(&quota, quota_id, spec.name);
         spec.intervals[quota_id.generation()].store(rule.gcra.interval(), Relaxed);
         spec.quota.write(quota.words());
         spec.rule.write(rule.words());
-        Some(changing)
+        self.changes.fetch_add(1, Relaxed);
+        true
+    }
+
+    /// Returns a hash of the key with which this node calculates digests. Nodes share limits only if it is equal.
+    pub(crate) fn digest_check(&self) -> u64 {
+        self.inner.read().secret.unwrap_or(self.default_key).digest(b"digest check").word()
     }
 
     /// Replaces or removes the secret that is used to hash the keys of all scopes, including scopes added later.
@@ -350,53 +346,5 @@ impl Scopes {
         for spec in &inner.specs {
             spec.rule.write(inner.rule(&spec.quota(), spec.rule().quota_id, spec.name).words());
         }
-    }
-}
-
-impl Table {
-    /// Replaces the quota of a scope. Consumed permits carry over, up to the new quota's debt limit. Shared buckets are
-    /// not converted; they keep their TATs.
-    ///
-    /// This scans the whole table, which takes about as long as a sweep. Concurrent decisions do not wait for the scan;
-    /// they use either the old or the new quota.
-    ///
-    /// Takes a clock rather than a timestamp, because the call may block behind another quota change. A stale time
-    /// would make the buckets look emptier than they are.
-    pub fn set_quota(&self, spec: &ScopeSpec, quota: Quota, clock: impl Fn() -> Timestamp) {
-        let Some(_changing) = self.scopes.set_quota(spec, quota) else { return };
-        // Convert all buckets now rather than on their next use. A scope remembers only its last four quotas, so an
-        // idle bucket could otherwise become impossible to convert.
-        let mut home = 0;
-        // Groups that are added during the loop come last, so the loop visits them too.
-        while home < self.index.len() {
-            let chain = self.index.lock_home(home);
-            let now = clock();
-            for slot in chain.slots().filter(|slot| slot.quota_id().scope() == spec.index()) {
-                self.convert_tat(&slot, spec, now);
-            }
-            home += 1;
-        }
-    }
-
-    /// Converts the bucket to the scope's current quota, and returns the current rule. Called when a quota change has
-    /// made either the bucket or the caller's rule stale.
-    #[cold]
-    pub(super) fn current_rule(&self, slot: &Slot<'_>, rule: &Rule, now: Timestamp) -> Rule {
-        let Some(spec) = self.scopes.get(rule.quota_id.scope()) else {
-            debug_assert!(false, "scopes are never removed");
-            return *rule;
-        };
-        self.convert_tat(slot, &spec, now).keeping(rule.gcra.kept())
-    }
-
-    /// Recalculates the bucket's TAT if the scope's quota has changed since the TAT was set. Returns the current rule.
-    pub(super) fn convert_tat(&self, slot: &Slot<'_>, spec: &ScopeSpec, now: Timestamp) -> Rule {
-        let rule = spec.rule();
-        let quota_id = slot.quota_id();
-        if quota_id != rule.quota_id {
-            slot.set_tat(rule.gcra.convert_tat(slot.tat(), now, spec.interval_of(quota_id)));
-            slot.set_quota_id(rule.quota_id);
-        }
-        rule
     }
 }

@@ -8,9 +8,7 @@ use crate::{
 };
 
 use super::{
-    Rule, Table,
-    group::NewMarks,
-    index::Chain,
+    Rule, ScopeIndex, Table,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
@@ -28,9 +26,9 @@ pub(super) struct SharedBuckets {
 
 impl SharedBuckets {
     const ROWS: usize = 4;
-    /// Each row of the sketch has at least `max_keys / KEYS_PER_BUCKET` buckets. For a large table, the sketch takes 1
-    /// to 2 % of the table's memory.
-    const KEYS_PER_BUCKET: usize = 64;
+    /// Each row of the sketch has at least `max_keys / KEYS_PER_BUCKET` buckets. For a large table, the sketch takes at
+    /// most 0.5 % of the table's memory.
+    const KEYS_PER_BUCKET: usize = 256;
     const MIN_BUCKETS: usize = if cfg!(peerlimit_models) { 1 } else { 1 << 10 };
 
     pub(super) fn new(max_keys: usize) -> Self {
@@ -93,21 +91,10 @@ impl Table {
         shared.map_or(Tat::FULL, |shared| shared.tat(self.salt().hash(digest), limit))
     }
 
-    /// Creates a bucket with the given TAT, or falls back to the shared buckets if there is no room. `admitted` is the
-    /// number of permits to publish. The caller must call `Table::grow` after releasing the lock.
-    pub(super) fn add_bucket(
-        &self,
-        chain: &Chain<'_>,
-        rule: &Rule,
-        digest: Digest,
-        tat: Tat,
-        admitted: u64,
-        now: Timestamp,
-    ) -> NewMarks {
-        if let Some(slot) = self.insert(chain, rule.quota_id, digest, now) {
-            return self.consume(slot, tat, admitted, rule, now);
-        }
-        let scope = rule.quota_id.scope();
+    /// Stores the TAT of a key without a bucket in the shared buckets. `admitted` is the number of permits to publish.
+    pub(super) fn share(&self, scope: ScopeIndex, digest: Digest, tat: Tat, admitted: u64, now: Timestamp) {
+        self.counters.untracked.fetch_add(1, Relaxed);
+        self.shortage.note(tat, now);
         if let Some(spec) = self.scopes.get(scope) {
             let shared = spec.shared_buckets().get_or_init(|| SharedBuckets::new(self.max_keys as usize));
             shared.raise(self.salt().hash(digest), tat);
@@ -116,6 +103,5 @@ impl Table {
         if admitted != 0 && self.publishes() {
             self.shared_outbox.add(scope, digest, admitted, now);
         }
-        NewMarks::default()
     }
 }

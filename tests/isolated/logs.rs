@@ -46,6 +46,27 @@ fn syncs_are_logged_per_node_and_decisions_are_not_logged() {
     });
 }
 
+#[test]
+fn memory_shortage_is_logged_once_and_shows_in_health() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let log = &capture_log();
+        let limiter = Limiter::builder(Quota::per_day(100)).bind(own_address()).max_memory(1 << 20);
+        let limiter = limiter.start().await.unwrap();
+        let warnings =
+            || log.text().lines().filter(|line| line.contains("WARN") && line.contains("max_memory")).count();
+        for user in 0..20_000_u64 {
+            if user == 12_000 {
+                assert_eq!((warnings(), limiter.health().short_of_memory), (0, false));
+                eventually("all permits are published", || limiter.stats().published == 50 * user).await;
+            }
+            assert!(limiter.check_n(user.to_le_bytes(), 50).allowed);
+        }
+        assert_eq!((warnings(), limiter.health().short_of_memory), (1, true));
+        assert!(limiter.health().to_string().contains("raise max_memory"));
+        assert!(limiter.stats().evictions.forgotten > 0);
+    });
+}
+
 /// An error that repeats on every request must not flood the log.
 #[cfg(all(feature = "memcached", feature = "redis", feature = "tower"))]
 #[test]

@@ -18,6 +18,8 @@ mod log;
 mod logs;
 #[cfg(feature = "metrics")]
 mod metrics;
+#[cfg(target_os = "linux")]
+mod million;
 #[path = "../support/pair.rs"]
 mod pair;
 #[cfg(target_os = "linux")]

@@ -145,8 +145,10 @@ fn check_cleanup(fleet: &Fleet) {
     let nodes = fleet.nodes();
     let most = |what: fn(&peerlimit::Stats) -> u64| nodes.iter().map(|node| what(&node.stats())).max().unwrap_or(0);
     println!("before the cleanup: at most {} runs, {} cells", most(|stats| stats.runs), most(|stats| stats.cells));
+    // A crashed node looks like one behind a partition, so its run stays for an hour, which only simulations can test.
+    let runs = NODES + fleet.crashed();
     eventually("old runs and cells are removed", || {
-        most(|stats| stats.runs) <= NODES as u64 && most(|stats| stats.cells) <= (NODES * STEADY_KEYS) as u64
+        most(|stats| stats.runs) <= runs as u64 && most(|stats| stats.cells) <= (NODES * STEADY_KEYS) as u64
     });
 }
 

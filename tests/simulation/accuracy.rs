@@ -37,3 +37,14 @@ targets! {
     nine_tenths_of_the_quota
     a_thousand_keys_up_to_10x_over
 }
+
+/// The log of the smallest `max_memory` holds less than a fifth of the cells of these scenarios.
+#[test]
+fn ten_busy_nodes_keep_their_accuracy_with_a_full_log() {
+    for loss in [0.0, 0.05] {
+        let mut target = named("a_thousand_keys_up_to_10x_over");
+        target.scenario.tune = |config| config.limits = peerlimit::gossip::EngineConfig::limits_in(1 << 20);
+        target.scenario.link.loss = loss;
+        play_target(&target);
+    }
+}

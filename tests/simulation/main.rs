@@ -10,6 +10,7 @@ mod clocks;
 mod exact;
 mod fuzz;
 mod joins;
+mod long_quotas;
 mod membership;
 mod memory;
 #[path = "../support/pair.rs"]

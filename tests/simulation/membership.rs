@@ -93,6 +93,25 @@ fn long_partition_heals_at_the_next_discovery() {
 }
 
 #[test]
+fn run_of_a_crashed_node_is_forgotten_but_its_permits_are_not() {
+    play_seeds("run_of_a_crashed_node_is_forgotten_but_its_permits_are_not", 5, |seed, trace| {
+        let mut cluster = cluster(seed, trace, 3, 3, |config| {
+            (config.forget_after, config.key_ttl) = (SECS(60), SECS(10));
+        });
+        cluster.add_scope("slow", SLOW);
+        assert!(cluster.spend(2, "slow", "key", 60_000));
+        cluster.run_for(SECS(2));
+        cluster.crash(2);
+        cluster.run_for(SECS(120));
+        for node in 0..2 {
+            let stats = cluster.engine(node).stats();
+            assert_eq!((stats.runs, stats.cells), (2, 0));
+            assert!(cluster.remaining_in(node, "slow", "key") < 41_000);
+        }
+    });
+}
+
+#[test]
 fn nodes_joining_together_sync_before_reporting_ready() {
     play_seeds("nodes_joining_together_sync_before_reporting_ready", 20, |seed, trace| {
         for (old, new) in [(1, 1), (2, 10), (5, 5)] {

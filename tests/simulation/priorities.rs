@@ -18,8 +18,7 @@ const BACKGROUND_RATE: f64 = 1_000.0;
 fn background_load_leaves_permits_to_interactive_requests() {
     play_seeds("background_load_leaves_permits_to_interactive_requests", 200, |seed, _| {
         // The last 20 permits are reserved for interactive requests. Background requests can still take a few of them,
-        // because nodes learn of each other's admissions late. DESIGN.md derives the maximum in "How far above the
-        // envelope".
+        // because nodes learn of each other's admissions late. docs/guarantees.md derives the maximum.
         let update_delay = Scenario::new("", NODES, 0).update_delay();
         let bound = (BACKGROUND_RATE * update_delay.as_secs_f64()).ceil() as u64 + 1;
         let mut cluster = Cluster::new(seed, NODES, QUOTA, Link::LAN, |_| {});

@@ -272,7 +272,7 @@ impl Load {
     /// Returns the extra tolerance, in permits, needed on a busy machine.
     ///
     /// While a process is stalled waiting for a CPU core, it cannot exchange updates. At worst, every request during
-    /// the stall is decided wrongly; see "How far above the envelope" in DESIGN.md. The normal tolerance already covers
+    /// the stall is decided wrongly; see the excess in docs/guarantees.md. The normal tolerance already covers
     /// the first 10 ms of a stall.
     pub(crate) fn unnoticed(&self) -> f64 {
         const TOLERATED_US: u64 = 10_000;

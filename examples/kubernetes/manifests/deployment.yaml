@@ -104,8 +104,8 @@ spec:
               port: admin
             periodSeconds: 1
             failureThreshold: 30
-          # Succeeds once the limiter has the state of the cluster. This takes no time without peers, and 15 seconds at
-          # most.
+          # Succeeds once the limiter has the state of the cluster. This takes no time without peers, and at most 15
+          # seconds if no state arrives.
           readinessProbe:
             httpGet:
               path: /ready

@@ -98,11 +98,11 @@ proptest! {
     fn state_sent_to_peers_excludes_unpublished_permits(state in states(), permits in any::<u64>()) {
         let State { gcra, tat, now, .. } = state;
         // Subtracting more permits than were consumed must not wrap around.
-        prop_assert!(gcra.missing_without(tat, now, permits) <= gcra.missing(tat, now));
+        prop_assert!(gcra.missing_without(tat, now, (permits >> 1) as i64) <= gcra.missing(tat, now));
         // The state reported to peers excludes newly admitted permits until they are published.
         let few = permits % 8;
         if tat.until_full(now) > Duration::ZERO && let Some(after) = gcra.admit(tat, now, few) {
-            prop_assert_eq!(gcra.missing_without(after, now, few), gcra.missing(tat, now));
+            prop_assert_eq!(gcra.missing_without(after, now, few as i64), gcra.missing(tat, now));
         }
     }
 }

@@ -23,7 +23,7 @@ proptest! {
     fn a_cell_is_found_by_key_and_run(
         steps in prop::collection::vec((0..300_usize, 0..40_u64, any::<bool>()), 0..3_000),
     ) {
-        // Force hash collisions: there are 300 runs, but only 128 possible hashes per key.
+        // All cells of a key have the same hash.
         let slots = slots_of_new_runs(300);
         let (mut cells, mut model) = (Cells::new(salt()), BTreeMap::new());
         for (permits, (slot, number, comes)) in (0..).zip(steps) {
@@ -43,6 +43,9 @@ proptest! {
             }
         }
         prop_assert_eq!(cells.len(), model.len());
+        for number in 0..40 {
+            prop_assert_eq!(cells.of(key(number)).count(), model.keys().filter(|(_, of)| *of == number).count());
+        }
         for ((slot, number), (at, permits)) in model {
             prop_assert_eq!(cells.find(slots[slot], key(number)), Some(at));
             prop_assert_eq!(cells.get(at).map(|node| (node.key, node.permits)), Some((key(number), permits)));
@@ -57,7 +60,8 @@ fn slots_of_forgotten_runs_are_reused() {
     let first: Vec<_> = (0..4).filter_map(|id| begin(&mut runs, id)).collect();
     assert_eq!((first.len(), begin(&mut runs, 4)), (4, None));
     assert_eq!((first[0], begin(&mut runs, 2)), (RunSlot::OWN, Some(first[2])));
-    runs.retain(|id, _| id != run(1) && id != run(2));
+    runs.remove(run(1));
+    runs.remove(run(2));
     let next: Vec<_> = [5, 6].into_iter().filter_map(|id| begin(&mut runs, id)).collect();
     assert!(next.iter().all(|slot| first[1..3].contains(slot)) && next[0] != next[1]);
     assert_eq!(begin(&mut runs, 7), None);

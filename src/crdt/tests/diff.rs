@@ -29,19 +29,14 @@ fn collect(walk: &mut Diff, log: &ReplicaLog, per_step: usize) -> Vec<KeyRecord>
     let mut all = Vec::new();
     for _ in 0..10_000 {
         let mut left = per_step;
-        let more = walk.step(
-            log,
-            at(5),
-            |_| None,
-            |record| {
-                if left == 0 {
-                    return false;
-                }
-                left -= 1;
-                all.push(record);
-                true
-            },
-        );
+        let more = step(walk, log, at(5), |record| {
+            if left == 0 {
+                return false;
+            }
+            left -= 1;
+            all.push(record);
+            true
+        });
         if !more {
             return all;
         }
@@ -100,13 +95,13 @@ proptest! {
         let first = ours.own_version();
         loop {
             let mut left = piece;
-            let more = walk.step(&ours, at(5), |_| None, |record| {
+            let more = step(&mut walk, &ours, at(5), |record| {
                 if left == 0 {
                     return false;
                 }
                 left -= 1;
                 for cell in &record.cells {
-                    assert_ne!(theirs.apply_record(&record, cell, at(5)), None);
+                    assert_ne!(theirs.apply_record(record.key(), cell, at(5)), None);
                 }
                 true
             });
@@ -183,24 +178,44 @@ fn diff_is_empty_if_the_peer_has_all_cells() {
 }
 
 #[test]
-fn record_contains_bucket_state_and_cell_age() {
+fn record_contains_the_age_of_each_cell() {
     let mut log = log(1);
     log.publish(key(1), 1, Timestamp::from_millis(1_500));
     let mut walk = walk_over(&log, BTreeMap::new());
     assert_eq!(walk.covers().collect::<Vec<_>>(), [(run(1), Version::NONE, version(1))]);
     let mut records = Vec::new();
-    let level = |of| {
-        assert_eq!(of, key(1));
-        Some(Missing::from_raw(5))
-    };
-    let more = walk.step(&log, at(3), level, |record| {
+    let more = step(&mut walk, &log, at(3), |record| {
         records.push(record);
         true
     });
     // The age of 1.5 s is rounded up.
     assert!(!more);
-    let expected = KeyRecord { missing: Some(Missing::from_raw(5)), ..record(1, &[cell(1, 1, 1, 2)]) };
-    assert_eq!(records, [expected]);
+    let cells = [cell(1, 1, 1, 2)].as_slice().into();
+    assert_eq!(records, [KeyRecord { scope: SCOPE, digest: key(1).digest, missing: None, cells }]);
+}
+
+#[test]
+fn whole_record_has_the_cells_that_the_peer_holds_too() {
+    let log = mixed(&[(0, 7), (1, 7), (2, 7)]);
+    let walk = walk_over(&log, BTreeMap::from([(run(1), version(1)), (run(2), version(1))]));
+    let sent = |whole_up_to| {
+        let (record, is_whole) = walk.record(&log, key(7), whole_up_to, at(1));
+        (record.cells.len(), is_whole)
+    };
+    assert_eq!([sent(2), sent(3)], [(1, false), (3, true)]);
+}
+
+#[test]
+fn diff_notices_cells_that_are_dropped_while_it_runs() {
+    for (held, is_incomplete) in [(0, true), (5, false)] {
+        let mut log = ReplicaLog::new(run(1), LogLimits { max_cells: 10, ..NO_LIMITS }, TTL, salt());
+        (0..10).for_each(|number| _ = log.publish(key(number), 1, at(1)));
+        let mut walk = walk_over(&log, BTreeMap::from([(run(1), version(held))]));
+        assert!(step(&mut walk, &log, at(1), |record| record.key() == key(9)));
+        (10..15).for_each(|number| _ = log.publish(key(number), 1, at(2)));
+        collect(&mut walk, &log, usize::MAX);
+        assert_eq!(walk.is_incomplete(), is_incomplete, "the peer holds {held} versions");
+    }
 }
 
 #[test]

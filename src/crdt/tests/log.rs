@@ -29,7 +29,7 @@ fn publishing_raises_the_count_and_the_version() {
     assert_eq!(log.publish(key(1), 3, at(1)), delta(1, 0, 3, 1));
     assert_eq!(log.publish(key(2), 1, at(1)), delta(2, 0, 1, 2));
     assert_eq!(log.publish(key(1), 4, at(2)), delta(1, 3, 7, 3));
-    assert_eq!((log.cells(), log.keys(), log.own_version()), (2, 2, version(3)));
+    assert_eq!((log.cells(), log.own_version()), (2, version(3)));
     check(&log, (0..4).map(key));
 }
 
@@ -49,7 +49,7 @@ fn known_permits_are_not_counted_again() {
     }
     // The record reports 120 permits, but the deltas so far reported only 112. So this node has missed 8 permits.
     let cell = cell(2, 120, 15, 0);
-    assert_eq!(log.apply_record(&record(1, &[cell]), &cell, at(9)), new_permits(0, 8, 2));
+    assert_eq!(log.apply_record(key(1), &cell, at(9)), new_permits(0, 8, 2));
     check(&log, [key(1)]);
 }
 
@@ -57,7 +57,7 @@ fn known_permits_are_not_counted_again() {
 fn first_record_from_an_unknown_peer_reports_no_new_permits() {
     let mut log = log(1);
     let update = cell(2, 120, 15, 30);
-    assert_eq!(log.apply_record(&record(1, &[update]), &update, at(100)), Some(NewPermits::default()));
+    assert_eq!(log.apply_record(key(1), &update, at(100)), Some(NewPermits::default()));
     // The cell keeps its age.
     assert_eq!(log.cells_of(key(1)).next().map(|cell| cell.published_at), Some(at(70)));
     assert!(
@@ -83,8 +83,8 @@ fn peers_cannot_update_the_cells_of_this_node() {
     assert_eq!(log.apply_delta(run(1), &delta(1, 0, u64::MAX, 9), at(2)), None);
     assert_eq!(log.apply_delta(run(1), &delta(2, 0, 9, 9), at(2)), None);
     let forged = cell(1, u64::MAX, 9, 0);
-    assert_eq!(log.apply_record(&record(1, &[forged]), &forged, at(2)), None);
-    assert_eq!((log.cells(), log.keys(), log.own_version()), (1, 1, version(1)));
+    assert_eq!(log.apply_record(key(1), &forged, at(2)), None);
+    assert_eq!((log.cells(), log.own_version()), (1, version(1)));
     assert_eq!(log.publish(key(1), 1, at(3)), delta(1, 3, 4, 2));
     check(&log, (0..4).map(key));
 }
@@ -102,7 +102,7 @@ fn update_with_the_version_of_another_cell_is_rejected() {
         assert_eq!(log.apply_delta(run(2), &forged, at(2)), None, "{forged:?}");
     }
     let forged = cell(2, 99, 5, 0);
-    assert_eq!(log.apply_record(&record(2, &[forged]), &forged, at(2)), None);
+    assert_eq!(log.apply_record(key(2), &forged, at(2)), None);
     assert_eq!([1, 2, 3, 4].map(|number| log.cells_of(key(number)).collect::<Vec<_>>()), before);
     check(&log, (0..6).map(key));
 }
@@ -132,7 +132,7 @@ fn peers_accept_a_permit_count_that_restarts_at_0() {
     let update = ours.publish(key(1), 1_000, at(1));
     let _new_permits = theirs.apply_delta(run(1), &update, at(1));
     let swept = ours.sweep(at(700), 100, |_| false);
-    assert_eq!((swept.dropped, ours.cells(), ours.keys()), (1, 0, 0));
+    assert_eq!((swept.dropped, ours.cells()), (1, 0));
     let again = ours.publish(key(1), 3, at(701));
     assert!(again.epoch > update.epoch);
     assert_eq!((again.from, again.to), (0, 3));
@@ -202,9 +202,10 @@ fn aged() -> ReplicaLog {
 #[test]
 fn sweep_drops_idle_cells_that_are_not_needed() {
     let mut log = aged();
+    log.set_horizon(at(20));
     let swept = log.sweep(at(105), usize::MAX >> 1, |digest| digest == key(2) || digest == key(103));
     // The first five cells of each run have expired. The sweep drops them, except the cells of keys 2 and 103, whose
-    // buckets are not full.
+    // buckets are not full: a member that was last in sync at second 20 may still need them.
     assert_eq!((swept.dropped, swept.more), (12, false));
     assert_eq!(log.cells(), 18);
     assert_eq!((log.cells_of(key(2)).count(), log.cells_of(key(103)).count()), (2, 1));
@@ -220,52 +221,74 @@ fn sweep_drops_idle_cells_that_are_not_needed() {
 }
 
 #[test]
-fn expired_cells_of_a_busy_key_are_dropped() {
-    let limits = LogLimits { max_keys: 100, ..NO_LIMITS };
-    let mut log = ReplicaLog::new(run(1), limits, TTL, salt());
-    let published_at = at(100);
-    for dead in 2..50 {
-        let delta =
-            Delta { scope: SCOPE, digest: key(1).digest, epoch: Epoch::default(), from: 0, to: 5, version: version(1) };
-        log.apply_delta(run(dead), &delta, published_at);
+fn expired_cells_are_dropped_once_all_members_are_in_sync() {
+    let mut log = log(1);
+    for ended in 2..50 {
+        log.apply_delta(run(ended), &delta(1, 0, 5, 1), at(100));
     }
-    let later = published_at.saturating_add(TTL);
-    // All cells of the key have expired. The sweep still keeps them, because the key's bucket is not full.
+    let later = at(100).saturating_add(TTL);
+    log.set_horizon(at(101));
     assert_eq!(log.sweep(later, 1_000, |_| true).dropped, 0);
-    // Once the key has a fresh cell, its expired cells are no longer needed.
-    log.publish(key(1), 1, later);
-    assert_eq!(log.sweep(later, 1_000, |_| true).dropped, 48);
-    log.forget_runs(|_| false);
-    assert_eq!((log.cells(), log.runs()), (1, 1));
-    check(&log, [key(1)]);
+    log.set_horizon(later);
+    assert_eq!(log.sweep(later, 1_000, |_| true).dropped, 48, "the bucket is not full, but it holds the count");
+    log.forget_runs(later, |_| false);
+    assert_eq!((log.cells(), log.runs()), (0, 1));
 }
 
 #[test]
-fn updates_beyond_the_cell_limit_are_charged_but_not_stored() {
+fn cell_that_a_member_may_lack_continues_after_it_expires() {
+    let mut log = log(1);
+    log.set_horizon(at(1));
+    log.publish(key(1), 5, at(2));
+    assert_eq!(log.publish(key(1), 1, at(5_000)), delta(1, 5, 6, 2));
+}
+
+#[test]
+fn full_log_drops_the_oldest_cells_of_any_run() {
     let mut log = ReplicaLog::new(run(1), LogLimits { max_cells: 20, ..NO_LIMITS }, TTL, salt());
-    for (sender, number) in (2..12).flat_map(|sender| (0..10).map(move |number| (sender, number))) {
-        let applied = log.apply_delta(run(sender), &delta(number, 7, 9, number + 1), at(1));
-        assert_eq!(applied, Some(NewPermits { recent: 2, ..NewPermits::default() }));
+    for number in 0..100 {
+        if number % 3 == 0 {
+            log.publish(key(number), 2, at(number));
+        } else {
+            let applied = log.apply_delta(run(1 + number % 3), &delta(number, 7, 9, number), at(number));
+            assert_eq!(applied, Some(NewPermits { recent: 2, ..NewPermits::default() }));
+        }
     }
-    assert_eq!(log.cells(), 20);
-    // In a full log, known cells still accept updates, and this node can still add its own cells.
-    assert!(
-        matches!(log.apply_delta(run(2), &delta(0, 9, 10, 11), at(1)), Some(new_permits) if new_permits.recent == 1)
-    );
-    log.publish(key(1), 1, at(1));
-    assert_eq!(log.cells(), 21);
-    check(&log, (0..20).map(key));
-    // When there is room again, new cells are stored.
-    log.sweep(at(1).saturating_add(TTL), 1_000, |_| false);
-    assert_eq!(log.cells(), 0);
-    log.apply_delta(run(11), &delta(0, 9, 10, 20), at(200));
-    assert_eq!(log.cells(), 1);
+    let held: Vec<u64> = (0..100).filter(|number| log.cells_of(key(*number)).len() != 0).collect();
+    assert_eq!(held, Vec::from_iter(80..100));
+    assert_eq!(log.dropped_version(run(2)), version(79));
+    check(&log, (0..100).map(key));
+}
+
+#[test]
+fn ended_runs_never_take_the_room_of_new_ones() {
+    let mut log = ReplicaLog::new(run(1), LogLimits { max_runs: 400, ..NO_LIMITS }, TTL, salt());
+    for id in 2..2_000 {
+        let applied = log.apply_delta(run(id), &delta(id, 0, 2, 1), Timestamp::from_millis(id));
+        assert_eq!(applied.map(|new| new.recent), Some(2), "run {id}");
+        log.forget_runs(at(2), |alive| alive == run(id));
+    }
+    assert_eq!(log.runs(), ReplicaLog::MAX_ENDED_RUNS + 2);
+    assert!(log.has_cells_of(run(1_998)) && !log.has_cells_of(run(2)));
+    check(&log, (0..2_000).map(key));
+}
+
+#[test]
+fn cell_is_no_baseline_once_a_level_has_overtaken_it() {
+    let mut log = log(1);
+    log.apply_delta(run(2), &delta(1, 0, 5, 1), at(1));
+    log.cover(run(2), version(0), version(1), at(1));
+    // A peer's level includes the update from 5 to 50, whose cell the peer has dropped.
+    log.note_dropped(Dropped { run: run(2), epoch: Epoch::default(), version: version(2) });
+    let applied = log.apply_delta(run(2), &delta(1, 50, 51, 3), at(2));
+    assert_eq!(applied.map(|new| new.charge(Duration::MAX)), Some(1));
 }
 
 #[test]
 fn sweep_continues_where_its_last_step_ended() {
     for budget in 1..20 {
         let mut log = aged();
+        log.set_horizon(at(20));
         let (mut calls, mut dropped) = (0, 0);
         loop {
             let swept = log.sweep(at(109), budget, |digest| digest == key(3));
@@ -285,6 +308,7 @@ fn sweep_continues_where_its_last_step_ended() {
 #[test]
 fn sweep_works_while_the_log_changes() {
     let mut log = aged();
+    log.set_horizon(at(20));
     assert!(log.sweep(at(200), 3, |_| true).more);
     // Update key 3 in the middle of the sweep, just after the sweep has visited it.
     log.publish(key(3), 1, at(200));
@@ -292,14 +316,13 @@ fn sweep_works_while_the_log_changes() {
     let mut rounds = 0;
     while log.sweep(at(200), 3, keep).more {
         // This may remove the run that the sweep's cursor points to. The sweep must still finish.
-        log.forget_runs(|_| false);
+        log.forget_runs(at(500), |_| false);
         rounds += 1;
         assert!(rounds < 100, "the sweep never ends");
     }
     while log.sweep(at(200), 3, keep).more {}
-    // Key 3 has a fresh cell, so its expired cell is dropped. Key 4 has only expired cells, so they are kept.
-    assert_eq!((log.cells_of(key(3)).count(), log.cells_of(key(4)).count()), (1, 2));
-    assert_eq!(log.cells(), 3);
+    assert_eq!((log.cells_of(key(3)).count(), log.cells_of(key(4)).count()), (2, 2));
+    assert_eq!(log.cells(), 4);
     check(&log, (0..200).map(key));
 }
 
@@ -316,38 +339,17 @@ fn published_cell_survives_the_next_sweep() {
 #[test]
 fn run_without_cells_is_forgotten() {
     let mut log = aged();
-    log.forget_runs(|_| false);
+    log.forget_runs(at(500), |_| false);
     assert_eq!(log.versions().count(), 3, "runs with cells stay");
     log.sweep(at(500), 1_000, |_| false);
     assert_eq!(log.cells(), 0);
-    log.forget_runs(|id| id == run(3));
+    log.forget_runs(at(500), |id| id == run(3));
     assert_eq!(log.versions().map(|(id, _)| id).collect::<Vec<_>>(), [run(1), run(3)]);
     assert_eq!(log.version_of(run(2)), Version::NONE);
-    log.forget_runs(|_| false);
+    log.forget_runs(at(500), |_| false);
     assert_eq!(log.versions().map(|(id, _)| id).collect::<Vec<_>>(), [run(1)]);
     // The log never forgets its own run, so the next version is 11, not 1.
     assert_eq!(log.publish(key(1), 1, at(501)).version, version(11));
-}
-
-#[test]
-fn permits_of_new_keys_are_charged_even_if_the_log_is_full() {
-    let mut log = ReplicaLog::new(run(1), LogLimits { max_keys: 5, ..NO_LIMITS }, TTL, salt());
-    for number in 0..10 {
-        let applied = log.apply_delta(run(2), &delta(number, 7, 9, number + 1), at(1));
-        assert_eq!(applied, Some(NewPermits { recent: 2, ..NewPermits::default() }));
-        let update = cell(3, 9, number + 1, 0);
-        let _new_permits = log.apply_record(&record(number, &[update]), &update, at(1));
-        assert!(log.keys() <= 5);
-    }
-    assert_eq!((log.keys(), log.cells()), (5, 10));
-    check(&log, (0..20).map(key));
-    // In a full log, known keys still accept updates, and this node can still add its own cells.
-    assert!(
-        matches!(log.apply_delta(run(2), &delta(0, 9, 10, 11), at(1)), Some(new_permits) if new_permits.recent == 1)
-    );
-    log.publish(key(19), 1, at(1));
-    assert_eq!(log.cells_of(key(19)).count(), 1);
-    check(&log, (0..20).map(key));
 }
 
 #[test]
@@ -369,11 +371,11 @@ fn new_senders_are_ignored_once_max_runs_is_reached() {
 
 #[test]
 fn full_log_replaces_the_oldest_cell_of_this_node() {
-    let mut log = ReplicaLog::new(run(1), LogLimits { max_keys: 5, ..NO_LIMITS }, TTL, salt());
+    let mut log = ReplicaLog::new(run(1), LogLimits { max_cells: 5, ..NO_LIMITS }, TTL, salt());
     let mut peer = ReplicaLog::new(run(2), NO_LIMITS, TTL, salt());
     for number in 0..100 {
         let delta = log.publish(key(number), 3, at(1));
-        assert!(log.keys() <= 5 && log.cells() <= 5);
+        assert!(log.cells() <= 5);
         let _new_permits = peer.apply_delta(run(1), &delta, at(1));
         peer.cover(run(1), version(number), version(number + 1), at(1));
     }

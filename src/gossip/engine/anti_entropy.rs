@@ -1,32 +1,77 @@
 //! Anti-entropy in the engine. A node opens at most one exchange at a time. It also takes part in the exchanges that
 //! other members open.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use rand::RngExt;
 
 use crate::{
-    bucket::{Missing, Timestamp},
-    crdt::{KeyRecord, NewPermits, ReplicaLog, ScopedDigest, Version},
-    table::Charge,
+    bucket::Timestamp,
+    crdt::{Dropped, RunId, Version},
 };
 
 use super::{
     super::{
+        Limits,
         peer::Peer,
-        state_exchange::{Exchange, Step},
-        wire::{Covered, RecordBatch, SyncMessage, Tag},
+        state_exchange::{Exchange, Purpose, Step},
+        wire::{Covered, SyncMessage, Tag},
     },
-    Engine, Join, StreamCommand, StreamId, Subject,
-    deltas::add,
-    find_subject,
+    Engine, Phase, StreamCommand, StreamId,
 };
 
+/// The running exchanges, and the plan for the next one.
+pub(super) struct Exchanges {
+    pub(super) open: BTreeMap<StreamId, Exchange>,
+    pub(super) commands: VecDeque<StreamCommand>,
+    /// When this node opens its next exchange.
+    pub(super) due: Timestamp,
+    last_id: u64,
+    /// The number of records that an honest exchange can have at most, if all members have the same limits.
+    max_records: usize,
+    last_completed: Timestamp,
+    refetch: Refetch,
+}
+
+/// Whether this node has to ask a member for all levels again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Refetch {
+    No,
+    From(RunId),
+    FromAny,
+}
+
+impl Exchanges {
+    pub(super) fn new(limits: Limits, due: Timestamp, now: Timestamp) -> Self {
+        Self {
+            open: BTreeMap::new(),
+            commands: VecDeque::new(),
+            due,
+            last_id: 0,
+            max_records: limits.max_keys.saturating_add(limits.max_cells).saturating_mul(2),
+            last_completed: now,
+            refetch: Refetch::No,
+        }
+    }
+
+    pub(super) fn add(&mut self, purpose: Purpose, now: Timestamp) -> StreamId {
+        self.last_id += 1;
+        let id = StreamId(self.last_id);
+        self.open.insert(id, Exchange::new(purpose, now));
+        id
+    }
+
+    /// Returns when the next exchange is due, or a running one times out.
+    pub(super) fn next_timeout(&self) -> Timestamp {
+        self.open.values().map(|exchange| exchange.deadline(self.max_records)).fold(self.due, Timestamp::min)
+    }
+}
+
 impl Engine {
-    /// Maximum number of recently used keys whose bucket levels a node sends in an exchange, even if the peer already
-    /// has all their cells.
-    const HOT_KEYS: usize = 64;
-    /// How long a joining node waits before it tries another exchange.
+    /// How long a node that needs all levels waits before it tries another exchange.
     const RETRY_DELAY: Duration = Duration::from_millis(100);
     /// Maximum random delay before the extra exchange that a new or returning member triggers.
     const RESYNC_DELAY: Duration = Duration::from_millis(200);
@@ -35,86 +80,116 @@ impl Engine {
     /// immediately. Other nodes add jitter, so that they do not all sync at once.
     pub(super) fn schedule_exchange(&mut self, now: Timestamp) {
         let within =
-            if self.join == Join::Ready { Self::RESYNC_DELAY.mul_f64(self.rng.random()) } else { Duration::ZERO };
-        self.deadlines.anti_entropy = self.deadlines.anti_entropy.min(now.saturating_add(within));
+            if self.phase.is_joining() { Duration::ZERO } else { Self::RESYNC_DELAY.mul_f64(self.rng.random()) };
+        self.exchanges.due = self.exchanges.due.min(now.saturating_add(within));
+    }
+
+    /// Schedules an exchange in which this node asks `peer` for all levels.
+    pub(super) fn refetch_from(&mut self, peer: RunId, now: Timestamp) {
+        self.exchanges.refetch = Refetch::From(peer);
+        self.exchanges.due = now;
+    }
+
+    /// Catches up after a scope was added or a quota was changed.
+    pub(super) fn notice_scopes(&mut self, now: Timestamp) {
+        // In a rolling deploy, the oldest member is the one that has certainly had the scope and its quota.
+        if self.replica.notice_scopes(now, &mut self.stats)
+            && self.replica.lacks_levels()
+            && let Some((oldest, _)) = self.roster.peers.iter().min_by_key(|(_, peer)| peer.started)
+        {
+            self.refetch_from(*oldest, now);
+        }
     }
 
     /// Checks whether the process was just paused. If so, aborts all exchanges as stale, and schedules a new one.
     pub(super) fn notice_pause(&mut self, now: Timestamp) {
         if self.pauses.note_input(now) {
             tracing::debug!("process was paused; scheduling an early sync");
+            // Peers may have dropped the cells of the current epoch meanwhile, and would not recognise new ones in it.
+            self.replica.log.renew_epoch();
             self.abort_exchanges(now, |_| true);
             self.schedule_exchange(now);
         }
     }
 
+    pub(super) fn abort_overdue_exchanges(&mut self, now: Timestamp) {
+        let max_records = self.exchanges.max_records;
+        self.abort_exchanges(now, |exchange| exchange.deadline(max_records) <= now);
+    }
+
     pub(super) fn start_exchange(&mut self, now: Timestamp) {
         let jitter = self.rng.random_range(0.75..1.25);
-        self.deadlines.anti_entropy = now.saturating_add(self.config.pace.anti_entropy_interval.mul_f64(jitter));
-        if self.exchanges.values().any(|exchange| exchange.opened_here) {
+        self.exchanges.due = now.saturating_add(self.config.pace.anti_entropy_interval.mul_f64(jitter));
+        self.replica.acknowledged = self.roster.acknowledged(self.replica.log.dropped_version(self.config.run));
+        self.replica.tick(self.horizon(now), now);
+        if self.exchanges.open.values().any(Exchange::is_opened_here) {
             return;
         }
         // While joining, prefer established members, which know the cluster's state. Then prefer members that have
         // contacted this node directly, because the others may be down.
-        let is_joining = self.join != Join::Ready;
-        let rank = |peer: &Peer| (is_joining && peer.is_established, is_joining && peer.is_confirmed);
-        let Some(best) = self.peers.values().map(rank).max() else { return };
-        let addrs: Vec<_> = self.peers.values().filter(|peer| rank(peer) == best).map(|peer| peer.addr).collect();
+        let is_joining = self.phase.is_joining();
+        let refetch = if self.phase == Phase::Ready { self.exchanges.refetch } else { Refetch::No };
+        let rank = |(run, peer): (&RunId, &Peer)| {
+            (is_joining && peer.is_established, is_joining && peer.is_confirmed, refetch == Refetch::From(*run))
+        };
+        let peers = &self.roster.peers;
+        let Some(best) = peers.iter().map(rank).max() else { return };
+        let addrs: Vec<_> = peers.iter().filter(|peer| rank(*peer) == best).map(|(_, peer)| peer.addr).collect();
         let addr = addrs[self.rng.random_range(0..addrs.len())];
-        let id = self.add_exchange(true, now);
-        if let Some(exchange) = self.exchanges.get_mut(&id) {
-            exchange.asks_established = best.0;
-        }
-        self.commands.push_back(StreamCommand::Open(id, addr));
-        self.send_sync(id, if is_joining { &SyncMessage::Join } else { &SyncMessage::Start });
+        let (purpose, request) = if is_joining {
+            (Purpose::Join { is_established: best.0 }, SyncMessage::Join)
+        } else if refetch == Refetch::No {
+            (Purpose::Compare, SyncMessage::Start)
+        } else {
+            (Purpose::Refetch, SyncMessage::Join)
+        };
+        self.exchanges.refetch = Refetch::No;
+        let id = self.exchanges.add(purpose, now);
+        self.exchanges.commands.push_back(StreamCommand::Open(id, addr));
+        self.send_sync(id, &request);
     }
 
-    pub(super) fn add_exchange(&mut self, opened_here: bool, now: Timestamp) -> StreamId {
-        self.next_stream += 1;
-        let id = StreamId(self.next_stream);
-        self.exchanges.insert(id, Exchange::new(opened_here, now));
-        id
-    }
-
-    pub(super) fn handle_sync(&mut self, now: Timestamp, id: StreamId, message: SyncMessage) {
+    pub(super) fn handle_sync(&mut self, now: Timestamp, id: StreamId, sender: RunId, message: SyncMessage) {
         if message == SyncMessage::Join {
             // Publish pending permits first, so that the state sent to the newcomer includes them.
             self.flush_now(Self::JOIN_FLUSH_KEYS, now);
         }
-        let Some(exchange) = self.exchanges.get_mut(&id) else { return };
-        let mut hot = Vec::new();
-        match message {
-            SyncMessage::Join => exchange.mark_newcomer(self.membership.updates()),
-            SyncMessage::Members(members) if exchange.opened_here && self.join != Join::Ready => {
-                return self.learn_members(now, members);
-            }
-            SyncMessage::Versions(_) => {
-                let since = now.saturating_sub(self.config.pace.anti_entropy_interval * 2);
-                hot = self.log.hot_keys(since, Self::HOT_KEYS);
-            }
-            _ => {}
-        }
-        match exchange.handle(message, &self.log, hot, now) {
-            Some(Step::Wait) => {}
-            Some(Step::Send(answer)) => self.send_sync(id, &answer),
-            Some(Step::SendRecords) => self.handle_stream_writable(now, id),
-            Some(Step::Merge(batch, as_of)) => self.merge_records(now, id, &batch, as_of),
-            Some(Step::Finish(covered)) => {
-                // Skip non-members that have no cells in this node's log. Otherwise, the peer would bring back runs
-                // that this node has already forgotten.
-                let peers = &self.peers;
-                let is_live = |log: &ReplicaLog, run| peers.contains_key(&run) || log.has_cells_of(run);
-                for Covered { run, from, to, dropped } in covered {
-                    if is_live(&self.log, run) {
-                        self.log.fill(run, from, to, dropped);
+        let Some(exchange) = self.exchanges.open.get_mut(&id) else { return };
+        match exchange.handle(message, || self.roster.membership.updates(), now) {
+            Some(Step::SendVersions) => self.send_versions(now, id),
+            Some(Step::Plan) => {
+                let hot_since = now.saturating_sub(self.config.pace.anti_entropy_interval * 2);
+                exchange.plan(&self.replica, hot_since, matches!(self.phase, Phase::Leaving { .. }));
+                let opened_here = exchange.is_opened_here();
+                if let Some((peer, log)) = self.roster.peers.get_mut(&sender).zip(exchange.peer_log()) {
+                    peer.acknowledged = log.version_of(self.config.run);
+                    if let Some(summary) = log.summary {
+                        peer.note_digests(summary.digest_check == self.replica.table.scopes().digest_check());
                     }
                 }
-                for (run, version, at) in exchange.held_by_peer() {
-                    if is_live(&self.log, run) {
-                        self.log.note_in_sync(run, version, at);
-                    }
+                // Do this before records arrive. A record may overtake the delta of a run that was idle until just now,
+                // and its permits must not count as too old to charge.
+                for (run, version, at) in exchange.held_by_peer().filter(|(run, ..)| self.roster.may_be_alive(*run)) {
+                    self.replica.log.note_in_sync(run, version, at);
+                }
+                if opened_here { self.send_versions(now, id) } else { self.handle_stream_writable(now, id) }
+            }
+            Some(Step::LearnMembers(members)) if self.phase.is_joining() => return self.learn_members(now, members),
+            Some(Step::LearnMembers(_)) => {}
+            Some(Step::LearnScopes(scopes)) => {
+                self.replica.learn_scopes(&scopes, exchange.asks_for_levels(), now);
+                self.notice_scopes(now);
+            }
+            Some(Step::Merge(batch, as_of)) => {
+                if exchange.asks_for_levels() && !batch.records().is_empty() {
+                    self.phase.note_progress(now);
+                }
+                if let Some(peer) = exchange.peer_log() {
+                    let note_lag = |run, age| self.roster.note_lag(run, age, now);
+                    self.replica.merge_batch(&batch, peer, [as_of, now], &mut self.stats, note_lag);
                 }
             }
+            Some(Step::Finish(covered)) => self.finish_receiving(id, covered),
             None => {
                 self.stats.drops.malformed += 1;
                 self.abort_exchange(now, id);
@@ -123,83 +198,68 @@ impl Engine {
         self.end_if_over(now, id);
     }
 
-    fn merge_records(&mut self, now: Timestamp, id: StreamId, batch: &RecordBatch, as_of: Timestamp) {
-        for record in batch.records() {
-            if record.cells.is_empty() && self.log.cells_of(record.key()).next().is_none() {
-                // The key has consumed permits, but no cell records them. The log alone can no longer bring a newcomer
-                // up to date, so from now on newcomers also get the state of the buckets.
-                self.log.note_incomplete();
+    fn send_versions(&mut self, now: Timestamp, id: StreamId) {
+        // While all levels arrive from one member, the other members would only send the same again.
+        let is_loading = self.exchanges.open.iter().any(|(other, exchange)| *other != id && exchange.is_loading());
+        let Some(exchange) = self.exchanges.open.get_mut(&id) else { return };
+        let versions = exchange.versions(&self.replica, |run| self.roster.peers.contains_key(&run), is_loading, now);
+        self.send_sync(id, &versions);
+    }
+
+    /// Records what this node has received in an exchange, once the peer has sent everything.
+    fn finish_receiving(&mut self, id: StreamId, covered: Vec<Covered>) {
+        let Some(exchange) = self.exchanges.open.get(&id) else { return };
+        let Some(peer) = exchange.peer_log() else { return };
+        let (replica, roster, has_all_levels) = (&mut self.replica, &self.roster, peer.notes.sends_all_levels);
+        if has_all_levels && self.phase == Phase::Ready && replica.is_behind(peer) && replica.is_ahead(peer) {
+            self.stats.partial_merges += 1;
+            tracing::warn!(
+                "this node and a peer missed more of each other's updates than fit into memory; keys that both used \
+                 keep only the higher count; raise max_memory"
+            );
+        }
+        // Skip ended runs of which no cell has arrived. Otherwise, the peer would bring back runs that this node
+        // has already forgotten.
+        let log = &mut replica.log;
+        for Covered { run, from, to, dropped } in covered {
+            let is_first = from == Version::NONE;
+            // The peer took an unlisted member for a forgotten run, and sent no levels for its dropped cells. It will
+            // in the next exchange, where the run is listed.
+            let lacks_levels = is_first
+                && !has_all_levels
+                && roster.peers.contains_key(&run)
+                && peer.notes.dropped.iter().any(|of| of.run == run && of.version > from);
+            if roster.may_be_alive(run) || log.had_cells_of(run) {
+                log.fill(run, from, if lacks_levels { from } else { to }, dropped);
             }
-            let subject = find_subject(&self.table, record.scope);
-            let rule = subject.as_ref().map(|subject| (subject.spec.rule(), subject.is_refund));
-            // Cells are running totals and ignore refills, so the peer also reports how far its bucket is from full.
-            let missing = record.missing.filter(|_| {
-                !subject.as_ref().is_some_and(|subject| self.knows_refund_that_peer_lacks(id, record, subject))
-            });
-            let mut charge = Charge { missing: missing.unwrap_or_default(), as_of, ..Charge::default() };
-            let keeps_expired = self.keeps_expired_cells(record, now);
-            for cell in &record.cells {
-                if self.is_expired(cell.age_secs) && !keeps_expired {
-                    self.log.note_dropped(cell.run, cell.count.epoch);
-                    continue;
-                }
-                match self.log.apply_record(record, cell, now) {
-                    // These are this node's own permits from before an engine panic. The buckets survived the panic, so
-                    // do not charge them twice.
-                    Some(_) if Some(cell.run) == self.former_run => {}
-                    Some(new) => {
-                        if let Some((rule, _)) = &rule {
-                            add(&mut charge, &new, rule);
-                        }
-                        if new != NewPermits::default() {
-                            self.note_lag(cell.run, new.gap, now);
-                        }
-                    }
-                    None if cell.run == self.config.run => {}
-                    None => self.stats.drops.cells_refused += 1,
-                }
-            }
-            if let Some((rule, is_refund)) = rule {
-                self.charge(&rule, is_refund, record.digest, charge, now);
+            // A node of the release 6bbf910 does not report up to which version it has dropped cells.
+            if let Some(epoch) = dropped.filter(|_| is_first && peer.summary.is_none()) {
+                log.note_dropped(Dropped { run, epoch, version: Version::from_raw(1) });
             }
         }
-    }
-
-    /// Returns whether this node knows of a refund for this key that the peer lacks. If so, the peer's bucket has too
-    /// few permits, and this node must not copy its state.
-    fn knows_refund_that_peer_lacks(&self, id: StreamId, record: &KeyRecord, subject: &Subject) -> bool {
-        if !self.table.knows_refunds() {
-            return false;
+        for (run, version, at) in exchange.held_by_peer() {
+            if roster.may_be_alive(run) || log.had_cells_of(run) {
+                log.note_in_sync(run, version, at);
+            }
         }
-        let held = |run| self.exchanges.get(&id).map_or(Version::NONE, |exchange| exchange.peer_holds(run));
-        let refunds = ScopedDigest { scope: record.scope.of_refunds(), digest: record.digest };
-        self.table.has_unpublished_refund(subject.spec.index(), record.digest)
-            || self.log.cells_of(refunds).any(|cell| cell.version > held(cell.run))
-    }
-
-    /// Returns whether to store a record's cells even though all of them have expired. They are kept until the bucket
-    /// has refilled, so that newcomers still learn about the key. [`ReplicaLog::sweep`] uses the same rule.
-    fn keeps_expired_cells(&self, record: &KeyRecord, now: Timestamp) -> bool {
-        record.missing.is_some_and(|missing| missing != Missing::default())
-            && record.cells.iter().all(|cell| self.is_expired(cell.age_secs))
-            && !self.log.is_in_use(record.key(), now)
-    }
-
-    fn is_expired(&self, age_secs: u32) -> bool {
-        Duration::from_secs(age_secs.into()) >= self.config.key_ttl
+        if has_all_levels {
+            peer.notes.dropped.iter().for_each(|dropped| log.note_dropped(*dropped));
+            let theirs = peer.summary.and_then(|summary| summary.history_from);
+            replica.history_from = replica.history_from.map(|own| own.min(theirs.unwrap_or(own)));
+        }
     }
 
     pub(super) fn send_sync(&mut self, id: StreamId, message: &SyncMessage) {
-        let Some(exchange) = self.exchanges.get_mut(&id) else { return };
+        let Some(exchange) = self.exchanges.open.get_mut(&id) else { return };
         // Never `None` here: an exchange always waits for the peer's answer before it sends a second frame.
         let Some(frame) = self.seal.stream_frame(&mut exchange.channel, Tag::Sync, &message.encode()) else { return };
         self.stats.frames_out += 1;
         self.stats.bytes_out += frame.len() as u64;
-        self.commands.push_back(StreamCommand::Send(id, frame));
+        self.exchanges.commands.push_back(StreamCommand::Send(id, frame));
     }
 
     pub(super) fn end_if_over(&mut self, now: Timestamp, id: StreamId) {
-        if self.exchanges.get(&id).is_some_and(Exchange::is_over) {
+        if self.exchanges.open.get(&id).is_some_and(Exchange::is_over) {
             self.end_exchange(now, id, Some(StreamCommand::Close(id)));
         }
     }
@@ -209,7 +269,7 @@ impl Engine {
     }
 
     pub(super) fn abort_exchanges(&mut self, now: Timestamp, is_chosen: impl Fn(&Exchange) -> bool) {
-        let chosen = self.exchanges.iter().filter(|(_, exchange)| is_chosen(exchange));
+        let chosen = self.exchanges.open.iter().filter(|(_, exchange)| is_chosen(exchange));
         let chosen: Vec<StreamId> = chosen.map(|(id, _)| *id).collect();
         for id in chosen {
             self.abort_exchange(now, id);
@@ -218,27 +278,39 @@ impl Engine {
 
     /// Removes an exchange. `last` is the command that closes its stream, or `None` if the stream is already closed.
     pub(super) fn end_exchange(&mut self, now: Timestamp, id: StreamId, last: Option<StreamCommand>) {
-        let Some(exchange) = self.exchanges.remove(&id) else { return };
-        self.commands.extend(last);
+        let Some(exchange) = self.exchanges.open.remove(&id) else { return };
+        self.exchanges.commands.extend(last);
         exchange.log_end(now);
         // The exchange may have left empty log entries for nodes that are no longer members.
-        self.forget_dead_runs();
+        self.forget_ended_runs(now);
         let completed = exchange.is_over();
+        let absence = now.saturating_since(self.exchanges.last_completed);
         if completed {
             self.stats.syncs += 1;
+            self.exchanges.last_completed = now;
         } else {
             self.stats.syncs_failed += 1;
         }
-        if !exchange.opened_here {
-            return;
+        // After a long absence, peers may have forgotten whole runs whose updates this node lacks.
+        let was_absent = absence >= self.config.key_ttl.max(self.config.pace.anti_entropy_interval.saturating_mul(10));
+        if exchange.asks_for_levels() {
+            self.replica.end_fetch(exchange.peer_log().filter(|_| completed).map(|peer| peer.summary.is_some()));
         }
-        if completed && (exchange.asks_established || self.has_no_established_member(now)) {
-            self.become_ready();
-        } else if self.join != Join::Ready {
-            self.deadlines.anti_entropy = now.saturating_add(Self::RETRY_DELAY);
+        let needs_levels = if completed {
+            (was_absent && !exchange.asks_for_levels()) || self.replica.lacks_levels()
+        } else {
+            exchange.purpose == Purpose::Refetch
+        };
+        let is_fetching = self.exchanges.open.values().any(Exchange::asks_for_levels);
+        if needs_levels && !is_fetching && self.exchanges.refetch == Refetch::No {
+            self.exchanges.refetch = Refetch::FromAny;
         }
-        if self.deadlines.left != Timestamp::MAX {
-            self.deadlines.left = now;
+        if exchange.is_opened_here() {
+            self.own_exchange_ended(&exchange, now);
+        }
+        let retries = self.phase.is_joining() && exchange.is_opened_here();
+        if retries || (self.exchanges.refetch != Refetch::No && (needs_levels || exchange.is_opened_here())) {
+            self.exchanges.due = now.saturating_add(Self::RETRY_DELAY);
         }
     }
 }

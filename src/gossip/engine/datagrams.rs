@@ -1,18 +1,31 @@
 //! Datagrams that the engine receives and sends, and the counters of dropped datagrams.
 
-use std::net::SocketAddr;
+use std::{collections::VecDeque, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use crate::bucket::Timestamp;
+use crate::{
+    bucket::Timestamp,
+    crdt::{NewPermits, RunId},
+};
 
 use super::{
     super::{
         Drops,
+        replica::Arrival,
         wire::{DeltaFrame, Frame, FrameError, MAX_DATAGRAM, Tag},
     },
     Engine, Transmit,
 };
+
+/// The buffers for datagrams.
+#[derive(Debug, Default)]
+pub(super) struct Datagrams {
+    /// The send queue.
+    pub(super) transmits: VecDeque<Transmit>,
+    /// Buffer for the contents of decrypted frames.
+    pub(super) scratch: Vec<u8>,
+}
 
 impl Engine {
     /// Capacity of the send queue, in datagrams. Enough to flush pending updates to a large cluster.
@@ -23,17 +36,18 @@ impl Engine {
         self.stats.frames_in += 1;
         self.stats.bytes_in += bytes.len() as u64;
         self.notice_pause(now);
+        self.notice_scopes(now);
         if bytes.len() > MAX_DATAGRAM {
             self.stats.drops.bad_length += 1;
             return;
         }
-        let mut scratch = std::mem::take(&mut self.scratch);
+        let mut scratch = std::mem::take(&mut self.datagrams.scratch);
         match self.seal.open(now, bytes, &mut scratch) {
             Ok(frame) => self.handle_frame(now, &frame),
             Err(FrameError::Duplicate) => self.stats.duplicates += 1,
             Err(error) => count_drop(&mut self.stats.drops, error),
         }
-        self.scratch = scratch;
+        self.datagrams.scratch = scratch;
     }
 
     fn handle_frame(&mut self, now: Timestamp, frame: &Frame<'_>) {
@@ -43,7 +57,7 @@ impl Engine {
                 Ok(deltas) => self.handle_deltas(now, frame.sender, &deltas),
                 Err(error) => count_drop(&mut self.stats.drops, error),
             },
-            Tag::Leave => match self.peers.get_mut(&frame.sender) {
+            Tag::Leave => match self.roster.peers.get_mut(&frame.sender) {
                 Some(peer) => peer.is_leaving = true,
                 None => self.stats.drops.not_a_member += 1,
             },
@@ -57,8 +71,39 @@ impl Engine {
         }
     }
 
+    fn handle_deltas(&mut self, now: Timestamp, sender: RunId, frame: &DeltaFrame) {
+        let is_departing = self.roster.departed.get(&sender).is_some_and(|until| now < *until);
+        if !self.confirm(sender) && !is_departing {
+            self.stats.drops.not_a_member += 1;
+            return;
+        }
+        // This node already has all updates in the frame. Either the sender repeated the datagram, or the network
+        // duplicated it.
+        if self.replica.log.holds(sender, frame.from, frame.to) {
+            return;
+        }
+        self.replica.collect_own_credits(now);
+        let at = self.pauses.arrival(now);
+        let follows_gap = frame.from > self.replica.log.version_of(sender);
+        let arrival = Arrival { sender, at, as_of: at.saturating_sub(frame.age), follows_gap };
+        let mut oldest = Duration::ZERO;
+        for delta in &frame.deltas {
+            let Some(new) = self.replica.merge_delta(delta, &arrival, now, &mut self.stats) else {
+                self.stats.drops.cells_refused += 1;
+                continue;
+            };
+            if new != NewPermits::default() {
+                oldest = oldest.max(if new.missed == 0 { frame.age } else { new.gap });
+            }
+        }
+        if !self.replica.log.cover(sender, frame.from, frame.to, at) {
+            self.stats.gaps += 1;
+        }
+        self.roster.note_lag(sender, oldest.saturating_add(now.saturating_since(at)), now);
+    }
+
     pub(super) fn send_to_peers(&mut self, frames: &[Bytes]) {
-        let addrs: Vec<SocketAddr> = self.peers.values().map(|peer| peer.addr).collect();
+        let addrs: Vec<SocketAddr> = self.roster.peers.values().map(|peer| peer.addr).collect();
         for payload in frames {
             for to in &addrs {
                 self.transmit(Transmit { to: *to, payload: payload.clone() });
@@ -68,14 +113,14 @@ impl Engine {
 
     pub(super) fn transmit(&mut self, transmit: Transmit) {
         debug_assert!(transmit.payload.len() <= MAX_DATAGRAM, "datagram of {} bytes", transmit.payload.len());
-        if self.transmits.len() >= Self::MAX_TRANSMITS {
+        if self.datagrams.transmits.len() >= Self::MAX_TRANSMITS {
             // The send queue is full, so this datagram is dropped. Peers receive its updates later, by anti-entropy.
             self.stats.drops.backlog += 1;
             return;
         }
         self.stats.frames_out += 1;
         self.stats.bytes_out += transmit.payload.len() as u64;
-        self.transmits.push_back(transmit);
+        self.datagrams.transmits.push_back(transmit);
     }
 }
 

@@ -2,9 +2,9 @@
 //!
 //! Owners are chosen by rendezvous hashing (Thaler and Ravishankar, 1998): the available member with the highest
 //! [`weight`] owns the key. Gossip replicates every bucket, so a new owner continues where the old one stopped. While
-//! members disagree about the owner, several nodes decide independently, as in a local scope.
+//! members disagree about the owner, several nodes decide independently, as in an ordinary scope.
 //!
-//! Requests may be lost, repeated or late, but each is performed at most once:
+//! Requests may be lost, repeated or late, but each is performed at most once while the owner remembers it:
 //!
 //! 1. Simultaneous requests to the same owner share a datagram. Each datagram has a random id, so that attackers
 //!    cannot withdraw or answer a datagram that they have not seen.
@@ -33,7 +33,7 @@ use super::{
         peer::Peer,
         wire::{AnswerFrame, Frame, FrameError, MAX_REQUESTS, OwnerAnswer, OwnerRequest, RequestFrame, Tag},
     },
-    Engine, Join, Transmit, find_subject,
+    Engine, Phase, Transmit,
 };
 
 /// An id by which the engine and its driver identify a request. It is never sent to peers.
@@ -150,6 +150,7 @@ impl Engine {
     /// Passes a local request in an exact scope to the key's owner. [`poll_reply`](Self::poll_reply) returns the reply
     /// within `timeout`. The engine does not limit the number of waiting requests; the driver must do that.
     pub fn handle_request(&mut self, now: Timestamp, id: RequestId, request: OwnerRequest, timeout: Duration) {
+        self.notice_scopes(now);
         let owner = self.owner_of(&request, now);
         let Some(owner) = owner.filter(|owner| *owner != self.config.run) else {
             let decision = owner.and_then(|_| self.perform(&request, now));
@@ -179,18 +180,18 @@ impl Engine {
     /// Returns the owner of a key, which may be this node. Returns `None` if this node has left the cluster, or if no
     /// member can decide on the key at the moment.
     fn owner_of(&self, request: &OwnerRequest, now: Timestamp) -> Option<RunId> {
-        if self.left {
+        if self.phase == Phase::Left {
             return None;
         }
         let is_avoided = |peer: &Peer| peer.avoided.get(&request.scope).is_some_and(|until| now < *until);
-        let peers = self.peers.iter().filter(|(_, peer)| !is_avoided(peer) && !peer.is_leaving);
+        let peers = self.roster.peers.iter().filter(|(_, peer)| !is_avoided(peer) && !peer.is_leaving);
         let own = self.decides().then_some(self.config.run);
         peers.map(|(run, _)| *run).chain(own).max_by_key(|run| weight(*run, request.digest))
     }
 
     /// Returns whether this node can act as an owner. A joining node cannot, because it lacks the cluster's state.
     fn decides(&self) -> bool {
-        self.join == Join::Ready && self.deadlines.left == Timestamp::MAX && !self.left
+        self.phase == Phase::Ready
     }
 
     /// Sends new requests to owners, repeats unanswered ones, and withdraws those that got no answer in time.
@@ -205,7 +206,7 @@ impl Engine {
             if !sent.waiting.is_empty() && (self.is_silent(now, &sent) || sent.steps == Self::SENDS) {
                 self.give_up(now, &mut sent);
             }
-            if !self.peers.contains_key(&sent.owner) || sent.steps == Self::SENDS + Self::WITHDRAWALS {
+            if !self.roster.peers.contains_key(&sent.owner) || sent.steps == Self::SENDS + Self::WITHDRAWALS {
                 continue;
             }
             let tag = if sent.steps < Self::SENDS { Tag::Requests } else { Tag::Withdrawal };
@@ -222,7 +223,7 @@ impl Engine {
     /// Returns whether these requests need a new owner, because the current one is unresponsive or no longer a member.
     /// Also updates the owner's count of unanswered datagrams.
     fn is_silent(&mut self, now: Timestamp, sent: &Sent) -> bool {
-        let Some(peer) = self.peers.get_mut(&sent.owner) else { return true };
+        let Some(peer) = self.roster.peers.get_mut(&sent.owner) else { return true };
         peer.unanswered += u32::from(sent.steps > 0);
         // Wait for at least half of the timeout, in case the network is just slow.
         let is_silent = peer.unanswered >= Self::SILENT_AFTER && sent.steps >= Self::SENDS / 2;
@@ -251,7 +252,7 @@ impl Engine {
     }
 
     fn send_exact(&mut self, to: RunId, tag: Tag, body: &[u8]) {
-        let Some(to) = self.peers.get(&to).map(|peer| peer.addr) else { return };
+        let Some(to) = self.roster.peers.get(&to).map(|peer| peer.addr) else { return };
         if self.exact.transmits.len() >= Self::MAX_EXACT_TRANSMITS {
             self.stats.drops.backlog += 1;
         } else if let Some(payload) = self.seal.datagram(tag, body) {
@@ -272,7 +273,7 @@ impl Engine {
     }
 
     fn handle_answers(&mut self, now: Timestamp, sender: RunId, frame: AnswerFrame) {
-        let Some(peer) = self.peers.get_mut(&sender) else { return };
+        let Some(peer) = self.roster.peers.get_mut(&sender) else { return };
         if mem::take(&mut peer.unanswered) >= Self::SILENT_AFTER {
             // The member is responsive again, so it can be chosen as an owner.
             peer.avoided.clear();
@@ -345,9 +346,10 @@ impl Engine {
             if consumed & 1 << place != 0
                 && let Some(rule) = self.rule_of(request.scope)
             {
-                let _state = self.table.refund(&rule, request.digest, request.permits, now);
+                let _state = self.replica.table.refund(&rule, request.digest, request.permits, now);
             }
         }
+        self.handle_urgent(now);
     }
 
     /// Performs an operation on a bucket. Returns `None` if the scope is unknown, or this node is joining or leaving.
@@ -355,10 +357,10 @@ impl Engine {
         let OwnerRequest { scope, digest, op, permits } = *request;
         let rule = self.rule_of(scope).filter(|_| self.decides())?;
         Some(match op {
-            Op::Decide { keep } => self.table.decide(&rule.keeping(keep), digest, permits, now),
-            Op::Peek => self.table.peek(&rule, digest, permits, now),
-            Op::Charge => self.table.spend(&rule, digest, permits, now),
-            Op::Refund => self.table.refund(&rule, digest, permits, now),
+            Op::Decide { keep } => self.replica.table.decide(&rule.keeping(keep), digest, permits, now),
+            Op::Peek => self.replica.table.peek(&rule, digest, permits, now),
+            Op::Charge => self.replica.table.spend(&rule, digest, permits, now),
+            Op::Refund => self.replica.table.refund(&rule, digest, permits, now),
         })
     }
 
@@ -366,7 +368,7 @@ impl Engine {
     /// request consumed permits the first time.
     fn repeat(&mut self, request: &OwnerRequest, consumed: bool, now: Timestamp) -> Option<Decision> {
         let rule = self.rule_of(request.scope)?;
-        let state = self.table.peek(&rule, request.digest, request.cost(), now);
+        let state = self.replica.table.peek(&rule, request.digest, request.cost(), now);
         let allowed = if matches!(request.op, Op::Decide { .. }) { consumed } else { state.allowed };
         Some(Decision { allowed, ..state })
     }
@@ -381,8 +383,7 @@ impl Engine {
     }
 
     fn rule_of(&mut self, scope: ScopeId) -> Option<Rule> {
-        let subject = find_subject(&self.table, scope)?;
-        (!subject.is_refund).then(|| subject.spec.rule())
+        self.replica.table.scopes().find(scope).filter(|spec| !spec.is_learned()).map(|spec| spec.rule())
     }
 }
 

@@ -8,25 +8,65 @@ use rand::seq::SliceRandom;
 use crate::bucket::Timestamp;
 
 use super::{
-    super::wire::{Identity, MemberUpdate, Tag},
+    super::{
+        state_exchange::{Exchange, Purpose},
+        wire::{Identity, MemberUpdate, Tag},
+    },
     Engine, Event,
 };
 
-/// Progress of the node's join.
+/// The life cycle of an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Join {
-    /// The node has been waiting for the first result of discovery since the given time.
-    Searching(Timestamp),
-    /// The node has announced itself, and has been waiting for the state of the cluster since the given time.
-    Announced(Timestamp),
+pub(super) enum Phase {
+    /// The node waits for the first result of discovery.
+    Searching { since: Timestamp },
+    /// The node has announced itself, and waits for the state of the cluster.
+    Joining {
+        since: Timestamp,
+        /// When a part of that state last arrived.
+        progress: Timestamp,
+        /// The number of transfers that delivered records, but did not make the node ready.
+        setbacks: u32,
+    },
     /// [`Event::Ready`] was emitted.
     Ready,
+    /// The node hands its last updates to a peer, and stops at the time `until`.
+    Leaving { since: Timestamp, until: Timestamp },
+    /// [`Event::Left`] was emitted. The engine runs no timers, and accepts no streams.
+    Left,
+}
+
+impl Phase {
+    /// After this many setbacks, further transfers do not count as progress. Otherwise, a link that always breaks in
+    /// the middle of a transfer would block a deploy for ever.
+    const MAX_SETBACKS: u32 = 8;
+    /// How long a leaving node waits for its last exchange to make progress.
+    const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+    /// Maximum duration of that exchange. It leaves time to stop before `Limiter::close` gives up.
+    const MAX_LEAVE_TIME: Duration = Duration::from_secs(2);
+
+    pub(super) fn is_joining(self) -> bool {
+        matches!(self, Self::Searching { .. } | Self::Joining { .. })
+    }
+
+    /// Postpones the timeout of a join or a departure, because its transfer has made progress.
+    pub(super) fn note_progress(&mut self, now: Timestamp) {
+        match self {
+            // A peer has found this node before discovery has answered.
+            Self::Searching { since } => *self = Self::Joining { since: *since, progress: now, setbacks: 0 },
+            Self::Joining { progress, setbacks, .. } if *setbacks < Self::MAX_SETBACKS => *progress = now,
+            Self::Leaving { since, until } => {
+                *until = now.saturating_add(Self::LEAVE_TIMEOUT).min(since.saturating_add(Self::MAX_LEAVE_TIME));
+            }
+            _ => {}
+        }
+    }
 }
 
 impl Engine {
     /// If its announcements go unanswered for this long, a node assumes that it is the first in the cluster.
     const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
-    /// How long a joining node waits for discovery, or for the cluster's state, before it becomes ready anyway.
+    /// How long a joining node waits for discovery, or for the next part of the cluster's state, before it becomes ready anyway.
     const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
     /// Time between two announcements of a node that has not received an answer yet.
     pub(super) const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,93 +85,118 @@ impl Engine {
     /// Handles a discovery result by announcing this node to addresses that are not members yet. A member is never
     /// removed just because discovery no longer lists it.
     pub fn handle_found(&mut self, now: Timestamp, addrs: &[SocketAddr]) {
-        let own = self.membership.identity().addr;
+        let own = self.roster.membership.identity().addr;
         let found: Vec<_> = addrs.iter().copied().filter(|addr| *addr != own).take(Self::MAX_FOUND).collect();
         // An empty result probably means that discovery failed, so keep the previous addresses.
         if !addrs.is_empty() {
             self.stats.found = found.len() as u64;
         }
         if !found.is_empty() {
-            self.found = found;
+            self.roster.found = found;
         }
-        if matches!(self.join, Join::Searching(_)) {
-            if self.found.is_empty() {
-                self.become_ready();
+        if matches!(self.phase, Phase::Searching { .. }) {
+            if self.roster.found.is_empty() {
+                self.become_ready(None);
             } else {
-                self.join = Join::Announced(now);
+                self.phase = Phase::Joining { since: now, progress: now, setbacks: 0 };
             }
         }
         self.announce(now);
     }
 
-    /// Returns the time at which this node stops waiting for other nodes and becomes ready.
-    pub(super) fn ready_at(&self) -> Timestamp {
-        match self.join {
-            Join::Announced(at) if self.peers.is_empty() => at.saturating_add(Self::ANNOUNCE_TIMEOUT),
-            Join::Searching(at) | Join::Announced(at) => at.saturating_add(Self::TRANSFER_TIMEOUT),
-            Join::Ready => Timestamp::MAX,
-        }
-    }
-
-    pub(super) fn check_ready(&mut self, now: Timestamp) {
-        if self.ready_at() <= now {
-            if self.peers.is_empty() {
-                self.events.push_back(Event::NoPeersReachable(self.found.len()));
+    /// Returns the time at which this node stops waiting for other nodes, and ends its current phase.
+    pub(super) fn phase_deadline(&self) -> Option<Timestamp> {
+        match self.phase {
+            Phase::Joining { progress, .. } if self.roster.peers.is_empty() => {
+                Some(progress.saturating_add(Self::ANNOUNCE_TIMEOUT))
             }
-            self.become_ready();
+            Phase::Searching { since: at } | Phase::Joining { progress: at, .. } => {
+                Some(at.saturating_add(Self::TRANSFER_TIMEOUT))
+            }
+            Phase::Leaving { until, .. } => Some(until),
+            Phase::Ready | Phase::Left => None,
         }
     }
 
-    /// Returns whether this node has waited long enough to conclude that the cluster has no established member. An
-    /// established member would have answered within a few round trips.
-    pub(super) fn has_no_established_member(&self, now: Timestamp) -> bool {
-        let waited = |at| now.saturating_since(at) >= Self::ESTABLISHED_MEMBER_WAIT;
-        let has_established = || self.peers.values().any(|peer| peer.is_established);
-        match self.join {
-            Join::Searching(at) | Join::Announced(at) => waited(at) && !has_established(),
-            Join::Ready => true,
+    pub(super) fn check_phase_deadline(&mut self, now: Timestamp) {
+        if self.phase_deadline().is_none_or(|deadline| now < deadline) {
+            return;
+        }
+        if !self.phase.is_joining() {
+            return self.finish_leaving(now);
+        }
+        let established = self.roster.peers.iter().find(|(_, peer)| peer.is_established).map(|(run, _)| *run);
+        self.events.push_back(if self.roster.peers.is_empty() {
+            Event::NoPeersReachable(self.roster.found.len())
+        } else {
+            Event::JoinTimedOut
+        });
+        self.become_ready(None);
+        if let Some(peer) = established {
+            self.refetch_from(peer, now);
         }
     }
 
-    pub(super) fn become_ready(&mut self) {
-        if self.join != Join::Ready {
-            self.join = Join::Ready;
-            self.events.push_back(Event::Ready);
+    /// Advances the life cycle after an exchange that this node has opened.
+    pub(super) fn own_exchange_ended(&mut self, exchange: &Exchange, now: Timestamp) {
+        let (Phase::Searching { since } | Phase::Joining { since, .. }) = self.phase else {
+            if let Phase::Leaving { until, .. } = &mut self.phase {
+                *until = now;
+            }
+            return;
+        };
+        // A node of the release 6bbf910 does not report whether it is still joining.
+        let history = exchange.peer_log().and_then(|peer| peer.summary).map(|summary| summary.history_from);
+        let had_state = exchange.purpose == Purpose::Join { is_established: true } && history != Some(None);
+        // An established member would have answered within a few round trips.
+        let is_new_cluster = now.saturating_since(since) >= Self::ESTABLISHED_MEMBER_WAIT
+            && !self.roster.peers.values().any(|peer| peer.is_established);
+        if exchange.is_over() && (had_state || is_new_cluster) {
+            self.become_ready(history.flatten());
+        } else if let Phase::Joining { setbacks, .. } = &mut self.phase {
+            *setbacks += u32::from(exchange.has_records());
         }
+    }
+
+    /// Ends the join. `history_from` is that of the member whose levels this node has received, if there is one.
+    fn become_ready(&mut self, history_from: Option<u64>) {
+        self.phase = Phase::Ready;
+        self.replica.history_from = Some(history_from.unwrap_or(self.config.started));
+        self.events.push_back(Event::Ready);
     }
 
     /// Announces this node to discovered non-members and to members that are down. While this node is not connected,
     /// for example after it was declared down, it includes live members and repeats the announcements.
     pub(super) fn announce(&mut self, now: Timestamp) {
-        let is_peer = |addr: &SocketAddr| self.peers.values().any(|peer| peer.addr == *addr);
-        let known = self.found.iter().copied().chain(self.membership.down());
-        let mut wanted: Vec<SocketAddr> = known.filter(|addr| !self.connected || !is_peer(addr)).collect();
-        if !self.connected {
-            wanted.extend(self.peers.values().map(|peer| peer.addr));
+        let is_peer = |addr: &SocketAddr| self.roster.peers.values().any(|peer| peer.addr == *addr);
+        let known = self.roster.found.iter().copied().chain(self.roster.membership.down());
+        let mut wanted: Vec<SocketAddr> = known.filter(|addr| !self.roster.connected || !is_peer(addr)).collect();
+        if !self.roster.connected {
+            wanted.extend(self.roster.peers.values().map(|peer| peer.addr));
         }
         wanted.sort_unstable();
         wanted.dedup();
         // A few announcements are enough, because each member that receives one informs the others. If each node
-        // announced itself to every address, a thousand replicas that start together would have to answer a million
+        // announced itself to every address, a thousand nodes that start together would have to answer a million
         // announcements.
         let (chosen, _) = wanted.partial_shuffle(&mut self.rng, Self::MAX_ANNOUNCEMENTS);
         for addr in chosen {
-            self.membership.announce(now, *addr);
+            self.roster.membership.announce(now, *addr);
         }
         self.after_membership(now);
-        let again = !self.connected && !wanted.is_empty();
-        self.deadlines.announce = if again { now.saturating_add(Self::ANNOUNCE_INTERVAL) } else { Timestamp::MAX };
+        let again = !self.roster.connected && !wanted.is_empty();
+        self.roster.next_announcement = again.then(|| now.saturating_add(Self::ANNOUNCE_INTERVAL));
     }
 
     /// Adds the members that a peer listed in its answer to this node's join request.
     pub(super) fn learn_members(&mut self, now: Timestamp, mut members: Vec<MemberUpdate>) {
-        let mut room = Self::MAX_MEMBERS.saturating_sub(self.peers.len());
+        let mut room = Self::MAX_MEMBERS.saturating_sub(self.roster.peers.len());
         members.retain(|member| {
-            let keeps = room > 0 || self.membership.knows(member.id().addr);
+            let keeps = room > 0 || self.roster.membership.knows(member.id().addr);
             room = room.saturating_sub(1);
             keeps
         });
-        self.membership.learn(now, members);
+        self.roster.membership.learn(now, members);
         self.after_membership(now);
     }
 
@@ -141,22 +206,19 @@ impl Engine {
         id.started.saturating_add(Self::ESTABLISHED_BY_MILLIS) <= self.config.started
     }
 
-    /// Maximum time that `leave` waits for a peer to receive all updates over a stream.
-    const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
-
     /// Publishes all pending permits, then leaves the cluster. [`Event::Left`] reports when this is done.
     pub fn leave(&mut self, now: Timestamp) {
-        if self.left || self.deadlines.left != Timestamp::MAX {
+        if matches!(self.phase, Phase::Leaving { .. } | Phase::Left) {
             return;
         }
         self.flush_now(usize::MAX, now);
         self.send_leave();
-        self.deadlines.left = now;
-        if !self.peers.is_empty() {
+        self.phase = Phase::Leaving { since: now, until: now };
+        if !self.roster.peers.is_empty() {
             // Datagrams may be lost, so also hand all updates to one peer over a stream; that peer spreads them. Start
             // a new exchange, because a running exchange may lack the latest updates.
-            self.abort_exchanges(now, |exchange| exchange.opened_here);
-            self.deadlines.left = now.saturating_add(Self::LEAVE_TIMEOUT);
+            self.abort_exchanges(now, |exchange| exchange.is_opened_here());
+            self.phase.note_progress(now);
             self.start_exchange(now);
         }
     }
@@ -167,19 +229,19 @@ impl Engine {
         self.send_to_peers(frame.as_slice());
     }
 
-    /// Sends the last messages. Afterwards, the engine runs no timers and accepts no streams.
-    pub(super) fn finish_leaving(&mut self, now: Timestamp) {
+    /// Sends the last messages.
+    fn finish_leaving(&mut self, now: Timestamp) {
         // Publish the permits that were admitted during the last exchange.
         self.flush_now(usize::MAX, now);
         self.send_leave();
-        self.membership.leave(now);
+        self.roster.membership.leave(now);
         // Each call of `gossip` informs a few random members that this node is leaving the cluster. In a small cluster,
         // two calls usually reach all members.
         for _ in 0..2 {
-            self.membership.gossip(now);
+            self.roster.membership.gossip(now);
         }
         self.drain_swim(now);
-        self.left = true;
+        self.phase = Phase::Left;
         self.events.push_back(Event::Left);
     }
 }

@@ -1,19 +1,84 @@
 //! Membership in the engine: SWIM messages, and the list of peers.
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use foca::OwnedNotification;
 
-use crate::{bucket::Timestamp, crdt::RunId};
+use crate::{
+    bucket::Timestamp,
+    crdt::{ReplicaLog, RunId, Version},
+};
 
 use super::{
     super::{
-        Member, MemberState,
+        Member, MemberState, PartitionPolicy,
+        membership::Membership,
+        non_members::NonMembers,
+        partition::Partition,
         peer::Peer,
         wire::{Identity, MAX_RUNS, MIN_UPDATE_LEN, Tag, read_swim_header, retain_updates},
     },
-    Engine, Event, Transmit,
+    Engine, Event, Phase, Transmit,
 };
+
+/// The other nodes that this node knows of.
+pub(super) struct Roster {
+    pub(super) membership: Membership,
+    /// Members that SWIM considers alive, except this node. Updated whenever `membership` changes.
+    pub(super) peers: BTreeMap<RunId, Peer>,
+    /// Former peers, each with the end of the grace period in which its late deltas are still accepted.
+    pub(super) departed: BTreeMap<RunId, Timestamp>,
+    /// Former peers that disappeared without a leave message, and when they disappeared. They may be on
+    /// the other side of a partition.
+    unreachable: BTreeMap<RunId, (Peer, Timestamp)>,
+    pub(super) partition: Partition,
+    non_members: NonMembers,
+    /// Whether this node is in contact with the cluster. Reset when it loses all peers or renews its identity.
+    pub(super) connected: bool,
+    /// Addresses from the last discovery round that found other nodes. While this node is not connected, it keeps
+    /// announcing itself to these addresses.
+    pub(super) found: Vec<SocketAddr>,
+    pub(super) next_announcement: Option<Timestamp>,
+}
+
+impl Roster {
+    pub(super) fn new(membership: Membership, on_partition: PartitionPolicy) -> Self {
+        Self {
+            membership,
+            peers: BTreeMap::new(),
+            departed: BTreeMap::new(),
+            unreachable: BTreeMap::new(),
+            partition: Partition::new(on_partition),
+            non_members: NonMembers::new(),
+            connected: false,
+            found: Vec::new(),
+            next_announcement: None,
+        }
+    }
+
+    pub(super) fn may_be_alive(&self, run: RunId) -> bool {
+        self.peers.contains_key(&run) || self.unreachable.contains_key(&run)
+    }
+
+    /// Records how late an update arrived. Does nothing if its publisher is not a peer.
+    pub(super) fn note_lag(&mut self, publisher: RunId, age: Duration, now: Timestamp) {
+        if let Some(peer) = self.peers.get_mut(&publisher) {
+            peer.lag.note(age, now);
+        }
+    }
+
+    /// Returns the version of this node's own run that all members are known to have. That includes unreachable
+    /// members, unless they are behind the version `dropped`, and so cannot catch up by cells anyway.
+    pub(super) fn acknowledged(&self, dropped: Version) -> Version {
+        let unreachable = self.unreachable.values().map(|(peer, _)| peer.acknowledged).filter(|held| *held >= dropped);
+        self.peers.values().map(|peer| peer.acknowledged).chain(unreachable).min().unwrap_or_default()
+    }
+
+    pub(super) fn next_timeout(&self) -> Timestamp {
+        let timers = [self.membership.next_timeout(), self.next_announcement];
+        timers.into_iter().flatten().fold(self.partition.next_timeout(), Timestamp::min)
+    }
+}
 
 impl Engine {
     /// Maximum number of peers. It equals the number of runs that fit into one anti-entropy message.
@@ -30,9 +95,9 @@ impl Engine {
         // A message with an invalid header needs no rate limit, because foca drops it without answering.
         let sender = read_swim_header(body).map(|header| (header.src, header.message == foca::Message::Announce));
         if let Some((src, is_announcement)) = &sender {
-            let is_peer = self.peers.get(&src.run).is_some_and(|peer| peer.addr == src.addr);
+            let is_peer = self.roster.peers.get(&src.run).is_some_and(|peer| peer.addr == src.addr);
             // Announcements trigger long answers, so they are rate-limited even if they come from a member.
-            if (!is_peer || *is_announcement) && !self.non_members.may_receive(src.addr, now) {
+            if (!is_peer || *is_announcement) && !self.roster.non_members.may_receive(src.addr, now) {
                 self.stats.drops.unknown_senders += 1;
                 return;
             }
@@ -42,7 +107,7 @@ impl Engine {
             }
         }
         let body = self.bounded_updates(body);
-        if let Err(error) = self.membership.handle_data(now, &body) {
+        if let Err(error) = self.roster.membership.handle_data(now, &body) {
             self.stats.drops.swim += 1;
             tracing::trace!(%error, "SWIM message rejected");
         }
@@ -54,7 +119,7 @@ impl Engine {
 
     /// Marks a peer as having contacted this node directly. Returns `false` if there is no such peer.
     pub(super) fn confirm(&mut self, run: RunId) -> bool {
-        let Some(peer) = self.peers.get_mut(&run) else { return false };
+        let Some(peer) = self.roster.peers.get_mut(&run) else { return false };
         if !peer.is_confirmed {
             peer.is_confirmed = true;
             peer.avoided.clear();
@@ -65,29 +130,29 @@ impl Engine {
     /// Makes room in the member list for a new sender, and returns whether that succeeded. If the list is full, evicts
     /// a member that has never contacted this node directly.
     fn make_room_for_sender(&mut self, src: &Identity, now: Timestamp) -> bool {
-        if self.peers.len() < Self::MAX_MEMBERS || self.membership.knows(src.addr) {
+        if self.roster.peers.len() < Self::MAX_MEMBERS || self.roster.membership.knows(src.addr) {
             return true;
         }
-        let Some(reported) = self.peers.iter().find(|(_, peer)| !peer.is_confirmed).map(|(run, _)| *run) else {
+        let Some(reported) = self.roster.peers.iter().find(|(_, peer)| !peer.is_confirmed).map(|(run, _)| *run) else {
             return false;
         };
-        self.membership.forget(reported, now);
+        self.roster.membership.forget(reported, now);
         self.after_membership(now);
         true
     }
 
     /// Filters a SWIM message so that it cannot overfill the member list. Updates about known members are always kept.
     fn bounded_updates<'b>(&mut self, body: &'b [u8]) -> Cow<'b, [u8]> {
-        let confirmed = self.peers.values().filter(|peer| peer.is_confirmed).count();
+        let confirmed = self.roster.peers.values().filter(|peer| peer.is_confirmed).count();
         let most = Self::MAX_REPORTED + confirmed * (Self::REPORTED_PER_CONFIRMED + 1);
-        let mut room = most.min(Self::MAX_MEMBERS).saturating_sub(self.peers.len());
-        if !self.membership.has_room_for_updates() {
+        let mut room = most.min(Self::MAX_MEMBERS).saturating_sub(self.roster.peers.len());
+        if !self.roster.membership.has_room_for_updates() {
             room = 0;
         }
         if room >= body.len() / MIN_UPDATE_LEN {
             return Cow::Borrowed(body);
         }
-        let (membership, drops) = (&self.membership, &mut self.stats.drops);
+        let (membership, drops) = (&self.roster.membership, &mut self.stats.drops);
         retain_updates(body, |update| {
             if membership.knows(update.id().addr) {
                 return true;
@@ -104,14 +169,14 @@ impl Engine {
     /// Handles the notifications from foca, and sends the messages that foca has queued.
     pub(super) fn after_membership(&mut self, now: Timestamp) {
         let mut changed = false;
-        for notification in self.membership.take_notifications() {
+        for notification in self.roster.membership.take_notifications() {
             match notification {
                 OwnedNotification::MemberUp(id) => changed |= self.member_up(&id, now),
                 OwnedNotification::MemberDown(id) => changed |= self.member_down(&id, now),
                 // A peer has restarted at the same address. foca emits no `MemberUp` in this case, so replace the old
                 // peer entry here.
                 OwnedNotification::Rename(before, after)
-                    if before.run != after.run && self.peers.contains_key(&before.run) =>
+                    if before.run != after.run && self.roster.peers.contains_key(&before.run) =>
                 {
                     changed |= self.member_down(&before, now);
                     changed |= self.member_up(&after, now);
@@ -120,26 +185,26 @@ impl Engine {
                     self.events.push_back(Event::Rejoined);
                     // foca drops messages to this node's old identity, so all members have to learn the new identity
                     // quickly.
-                    self.connected = false;
-                    self.deadlines.announce = now;
+                    self.roster.connected = false;
+                    self.roster.next_announcement = Some(now);
                 }
-                OwnedNotification::Active => self.connected = true,
+                OwnedNotification::Active => self.roster.connected = true,
                 OwnedNotification::Idle => {
-                    self.connected = false;
-                    self.deadlines.announce = now.saturating_add(Self::ANNOUNCE_INTERVAL);
+                    self.roster.connected = false;
+                    self.roster.next_announcement = Some(now.saturating_add(Self::ANNOUNCE_INTERVAL));
                 }
                 _ => {}
             }
         }
         if changed {
-            self.peers_changed();
+            self.peers_changed(now);
         }
         self.drain_swim(now);
     }
 
     pub(super) fn drain_swim(&mut self, now: Timestamp) {
-        for (to, body) in self.membership.take_sends() {
-            if !self.peers.values().any(|peer| peer.addr == to) && !self.non_members.may_send(now) {
+        for (to, body) in self.roster.membership.take_sends() {
+            if !self.roster.peers.values().any(|peer| peer.addr == to) && !self.roster.non_members.may_send(now) {
                 self.stats.drops.to_non_members += 1;
                 continue;
             }
@@ -152,39 +217,87 @@ impl Engine {
     /// Adds a member to the peers. Returns whether it is a new peer.
     fn member_up(&mut self, id: &Identity, now: Timestamp) -> bool {
         // Ignore a duplicate run id, so that a new member cannot displace an existing one.
-        if id.run == self.config.run || self.peers.contains_key(&id.run) {
+        if id.run == self.config.run || self.roster.peers.contains_key(&id.run) {
             return false;
         }
-        self.peers.insert(id.run, Peer::new(id.addr, self.is_established(id)));
-        self.departed.remove(&id.run);
+        // A newcomer receives the state of some member, so it has what all of them have.
+        let returned = self.roster.unreachable.remove(&id.run).map(|(peer, _)| peer.acknowledged);
+        let acknowledged = returned.or_else(|| self.roster.peers.values().map(|peer| peer.acknowledged).min());
+        let acknowledged = acknowledged.unwrap_or_default();
+        self.roster.peers.insert(id.run, Peer::new(id.addr, id.started, self.is_established(id), acknowledged));
+        self.roster.unreachable.retain(|_, (peer, _)| peer.addr != id.addr);
+        self.roster.departed.remove(&id.run);
         self.seal.set_member(id.run, true);
-        self.partition.note_up(id.run, id.addr);
+        self.roster.partition.note_up(id.run, id.addr);
         self.events.push_back(Event::MemberUp(Member::new(id, MemberState::Alive, false)));
         self.schedule_exchange(now);
+        if self.phase == Phase::Ready && !self.replica.log.knows(id.run) {
+            self.meet_unknown_run(id, now);
+        }
         true
+    }
+
+    /// Handles a new peer of which this node has no updates, although it has the cluster's state.
+    fn meet_unknown_run(&mut self, id: &Identity, now: Timestamp) {
+        /// How far the wall clocks of two nodes usually differ at most.
+        const SKEW: Duration = Duration::from_secs(1);
+        let own_age = now.saturating_since(self.created);
+        let Some(later_by) = id.started.checked_sub(self.config.started).map(Duration::from_millis) else { return };
+        if later_by > own_age + SKEW {
+            return;
+        }
+        let age = own_age.saturating_sub(later_by);
+        if age < self.config.key_ttl {
+            // The run is too young to be one that this node has forgotten, so each of its cells is new.
+            self.replica.log.note_in_sync(id.run, Version::NONE, now.saturating_sub(age));
+        } else {
+            // The two nodes were apart for long. The peer may have levels from runs that it has already forgotten.
+            self.refetch_from(id.run, now);
+        }
     }
 
     /// Removes a member from the peers. Returns whether it was a peer.
     fn member_down(&mut self, id: &Identity, now: Timestamp) -> bool {
-        let Some(peer) = self.peers.get(&id.run).filter(|peer| peer.addr == id.addr) else { return false };
+        let Some(peer) = self.roster.peers.get(&id.run).filter(|peer| peer.addr == id.addr).cloned() else {
+            return false;
+        };
         // A member that has never contacted this node may be fake, so it must not reduce the node's share of a quota.
         let is_missing = peer.is_confirmed && !peer.is_leaving;
-        self.peers.remove(&id.run);
-        self.departed.retain(|_, until| *until > now);
-        self.departed.insert(id.run, now.saturating_add(Self::DEPARTED_GRACE));
+        self.roster.peers.remove(&id.run);
+        self.roster.departed.retain(|_, until| *until > now);
+        self.roster.departed.insert(id.run, now.saturating_add(Self::DEPARTED_GRACE));
         self.seal.set_member(id.run, false);
         if is_missing {
-            self.partition.note_missing(id.run, id.addr, now);
+            self.roster.partition.note_missing(id.run, id.addr, now);
+            if self.roster.unreachable.len() < ReplicaLog::MAX_ENDED_RUNS {
+                self.roster.unreachable.insert(id.run, (peer, now));
+            }
         }
         self.events.push_back(Event::MemberDown(Member::new(id, MemberState::Alive, false)));
         true
     }
 
     /// Updates everything that depends on the number of peers, including this node's share of the quotas.
-    pub(super) fn peers_changed(&mut self) {
-        let (peers, missed) = (self.peers.len(), self.partition.missed());
-        self.table.scopes().set_peers(peers, missed);
+    pub(super) fn peers_changed(&mut self, now: Timestamp) {
+        let (peers, missed) = (self.roster.peers.len(), self.roster.partition.missed());
+        if missed != 0 || self.replica.is_reduced() {
+            // Publish the permits that were charged at the old share, while that share still applies.
+            self.flush_now(usize::MAX, now);
+        }
+        self.replica.set_peers(peers, missed, now);
         self.push.peers = u32::try_from(peers).unwrap_or(u32::MAX);
         tracing::debug!(members = peers + 1, missed, "members changed");
+    }
+
+    /// Returns when this node was last in sync with all members, including unreachable ones.
+    pub(super) fn horizon(&self, now: Timestamp) -> Timestamp {
+        let runs = self.roster.peers.keys().chain(self.roster.unreachable.keys());
+        runs.filter_map(|run| self.replica.log.in_sync(*run)).fold(now, Timestamp::min)
+    }
+
+    pub(super) fn forget_ended_runs(&mut self, now: Timestamp) {
+        let roster = &mut self.roster;
+        roster.unreachable.retain(|_, (_, since)| now.saturating_since(*since) < self.config.forget_after);
+        self.replica.log.forget_runs(now, |run| roster.may_be_alive(run));
     }
 }

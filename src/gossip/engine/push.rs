@@ -5,11 +5,14 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
-use crate::{bucket::Timestamp, crdt::ScopedDigest, table::Unpublished};
+use crate::{bucket::Timestamp, table::Unpublished};
 
 use super::{
-    super::wire::{DeltaWriter, Tag},
-    Engine,
+    super::{
+        Pace,
+        wire::{DeltaWriter, Tag},
+    },
+    Engine, Phase,
 };
 
 /// Decides when updates are sent to peers.
@@ -31,6 +34,10 @@ pub(super) struct Push {
     paced_until: Timestamp,
     repetitions: VecDeque<Repetition>,
     flush: Option<Flush>,
+    flush_interval: Duration,
+    next_flush: Timestamp,
+    /// Position in the table at which the next early push begins.
+    urgent_position: usize,
 }
 
 /// The flush in progress.
@@ -66,15 +73,25 @@ impl Push {
     /// How long early pushes may hold up the periodic flush. Without this limit, one hot key would starve all others.
     const MAX_FLUSH_DELAY: Duration = Duration::from_millis(20);
 
-    pub(super) fn new(gap: Duration, budget: u32) -> Self {
-        Self { gap, budget, peers: 0, paced_until: Timestamp::ZERO, repetitions: VecDeque::new(), flush: None }
+    pub(super) fn new(pace: &Pace, first_flush: Timestamp) -> Self {
+        Self {
+            gap: pace.push_gap,
+            budget: pace.datagram_budget,
+            peers: 0,
+            paced_until: Timestamp::ZERO,
+            repetitions: VecDeque::new(),
+            flush: None,
+            flush_interval: pace.sync_interval,
+            next_flush: first_flush,
+            urgent_position: 0,
+        }
     }
 
     /// Returns when updates are next due to be sent or resent. `is_urgent` is set if any key needs an early push.
     pub(super) fn next_timeout(&self, is_urgent: bool) -> Timestamp {
         let urgent = if is_urgent { self.urgent_from() } else { Timestamp::MAX };
         let repetition = self.repetitions.front().map_or(Timestamp::MAX, |repetition| repetition.due);
-        urgent.min(repetition).min(self.flush_from())
+        urgent.min(repetition).min(self.flush_from()).min(self.next_flush)
     }
 
     /// Returns whether an early push may be sent now.
@@ -103,8 +120,12 @@ impl Push {
         }
     }
 
-    /// Starts a flush of all unpublished permits. [`Engine::flush_step`] carries it out.
+    /// Starts a flush of all unpublished permits, if one is due. [`Engine::flush_step`] carries it out.
     pub(super) fn begin_flush(&mut self, now: Timestamp) {
+        if now < self.next_flush {
+            return;
+        }
+        self.next_flush = now.saturating_add(self.flush_interval);
         // If a flush is still in progress, let it continue: restarting would not make it faster.
         let late_from = now.saturating_add(Self::MAX_FLUSH_DELAY);
         self.flush = self.flush.or(Some(Flush { position: 0, late_from, was_overtaken: false }));
@@ -142,8 +163,8 @@ impl Push {
 impl Engine {
     /// Deltas are grouped by age in steps of 16 ms. This is the base-2 logarithm of the step.
     const AGE_GROUP_BITS: u32 = 4;
-    /// Number of keys per step of a flush. A step takes half a millisecond, and sends a few tens of datagrams to each
-    /// peer.
+    /// Number of keys per early push, and per step of a flush. A step takes half a millisecond, and sends a few tens of
+    /// datagrams to each peer. Many more would overflow the peers' socket buffers.
     const FLUSH_STEP: usize = 1024;
     /// A node publishes pending permits before it answers a join request, so that the answer is up to date. It stops
     /// after about this many keys, which takes a few milliseconds.
@@ -151,15 +172,17 @@ impl Engine {
 
     /// Sends an early update about urgent keys, if there are any and pacing allows it.
     pub fn handle_urgent(&mut self, now: Timestamp) {
-        if self.left || !self.table.is_urgent() || !self.push.may_push_urgent(now) {
+        self.notice_scopes(now);
+        if self.phase == Phase::Left || !self.replica.table.is_urgent() || !self.push.may_push_urgent(now) {
             return;
         }
         if let Some(flush) = &mut self.push.flush {
             flush.was_overtaken = true;
         }
         let mut unpublished = Vec::new();
-        self.table.drain_urgent(now, &mut unpublished);
-        let frames = self.publish(unpublished, &[], now);
+        let from = self.push.urgent_position;
+        self.push.urgent_position = self.replica.table.drain_urgent_from(from, Self::FLUSH_STEP, now, &mut unpublished);
+        let frames = self.publish(unpublished, now);
         self.stats.pushes += u64::from(!frames.is_empty());
         self.push.repeat_later(frames, 1, now);
     }
@@ -171,37 +194,30 @@ impl Engine {
         self.push.flush = next.map(|position| Flush { position, was_overtaken: false, ..flush });
     }
 
-    /// Publishes pending permits without pacing. Stops after about `keys` keys, but includes all urgent keys.
+    /// Publishes pending permits without pacing, urgent keys first. Stops after about `keys` keys.
     pub(super) fn flush_now(&mut self, keys: usize, now: Timestamp) {
         let mut unpublished = Vec::new();
-        self.table.drain_urgent(now, &mut unpublished);
+        self.replica.table.drain_urgent_from(0, keys, now, &mut unpublished);
         self.flush(0, keys, unpublished, now);
     }
 
     /// Tops up the batch `unpublished` with pending permits from the table, and publishes it. `keys` is the target
     /// batch size. Returns the table position to pass as `from` next time, or `None` at the end of the table.
     fn flush(&mut self, from: usize, keys: usize, mut unpublished: Vec<Unpublished>, now: Timestamp) -> Option<usize> {
-        let next = self.table.drain_dirty_from(from, keys, now, &mut unpublished);
-        // Publish refunds in the last step of a flush, so that each admission is sent before its refund.
-        let refunds = if next.is_none() { self.table.drain_refunds(keys, now) } else { Vec::new() };
-        self.publish(unpublished, &refunds, now);
+        let next = self.replica.table.drain_dirty_from(from, keys, now, &mut unpublished);
+        self.publish(unpublished, now);
         next
     }
 
-    /// Publishes permits and refunds to all peers. Returns the frames, so that the caller can send them again.
-    fn publish(&mut self, mut unpublished: Vec<Unpublished>, refunds: &[Unpublished], now: Timestamp) -> Vec<Bytes> {
+    /// Publishes admissions and refunds to all peers. Returns the frames, so that the caller can send them again.
+    fn publish(&mut self, mut unpublished: Vec<Unpublished>, now: Timestamp) -> Vec<Bytes> {
         // Sort by age, because all deltas in a frame share one age field. Then sort by scope, because adjacent deltas
         // can share one scope id.
-        unpublished.sort_by_key(|unpublished| (unpublished.age.as_millis() >> Self::AGE_GROUP_BITS, unpublished.scope));
-        self.stats.published += unpublished.iter().map(|unpublished| unpublished.permits).sum::<u64>();
+        unpublished.sort_by_key(|of| (of.age.as_millis() >> Self::AGE_GROUP_BITS, of.scope, of.is_refund));
+        self.stats.published += unpublished.iter().filter(|of| !of.is_refund).map(|of| of.permits).sum::<u64>();
         let mut writer = DeltaWriter::default();
-        let admitted = unpublished.into_iter().map(|admitted| (admitted, false));
-        let refunded = refunds.iter().map(|refund| (*refund, true));
-        for (Unpublished { scope, digest, permits, age }, is_refund) in admitted.chain(refunded) {
-            // Scopes are never removed, so this one still exists.
-            let Some(spec) = self.table.scopes().get(scope) else { continue };
-            let scope = if is_refund { spec.id().of_refunds() } else { spec.id() };
-            writer.push(&self.log.publish(ScopedDigest { scope, digest }, permits, now), age);
+        for unpublished in &unpublished {
+            self.replica.publish(unpublished, now, |delta| writer.push(&delta, unpublished.age));
         }
         let frames: Vec<Bytes> =
             writer.finish().iter().filter_map(|body| self.seal.datagram(Tag::Deltas, body)).collect();

@@ -1,10 +1,13 @@
 //! Streams: the engine accepts or rejects them, and handles the frames that arrive on them.
 
-use crate::{bucket::Timestamp, crdt::ScopedDigest};
+use crate::bucket::Timestamp;
 
 use super::{
-    super::wire::{FrameError, MAX_FIRST_FRAME, SyncMessage, Tag},
-    Engine, StreamId,
+    super::{
+        state_exchange::Purpose,
+        wire::{FrameError, MAX_FIRST_FRAME, SyncMessage, Tag},
+    },
+    Engine, Phase, StreamId,
     datagrams::count_drop,
 };
 
@@ -17,14 +20,14 @@ impl Engine {
     ///
     /// Returns `None` if members occupy all slots, or if this node has left. The caller then closes the new stream.
     pub fn accept_stream(&mut self, now: Timestamp) -> Option<StreamId> {
-        let accepted = || self.exchanges.iter().filter(|(_, exchange)| !exchange.opened_here);
-        if self.left || accepted().count() >= Self::MAX_ACCEPTED {
+        let accepted = || self.exchanges.open.iter().filter(|(_, exchange)| !exchange.is_opened_here());
+        if self.phase == Phase::Left || accepted().count() >= Self::MAX_ACCEPTED {
             self.stats.drops.streams_refused += 1;
             // Streams are sorted by id, and new streams get higher ids, so the first match is the oldest stream.
             let silent = accepted().find(|(_, exchange)| !exchange.is_proven()).map(|(id, _)| *id);
-            self.abort_exchange(now, silent.filter(|_| !self.left)?);
+            self.abort_exchange(now, silent.filter(|_| self.phase != Phase::Left)?);
         }
-        Some(self.add_exchange(false, now))
+        Some(self.exchanges.add(Purpose::Answer, now))
     }
 
     /// Counts a stream that the driver rejected because too many were open.
@@ -35,20 +38,12 @@ impl Engine {
     /// Sends the next frame on a stream, if there is one. The driver calls this when the stream is connected, and
     /// after each frame that it has sent.
     pub fn handle_stream_writable(&mut self, now: Timestamp, id: StreamId) {
-        let Some(exchange) = self.exchanges.get_mut(&id) else { return };
+        let Some(exchange) = self.exchanges.open.get_mut(&id) else { return };
         let _in_exchange = exchange.span.clone().entered();
-        let table = &self.table;
-        let is_newcomer = exchange.is_with_newcomer();
-        let level = |key: ScopedDigest| {
-            // `find` returns `None` for refund counters, which have their own scope ids and no bucket.
-            let rule = table.scopes().find(key.scope)?.rule();
-            Some(if is_newcomer {
-                table.missing_for_newcomer(&rule, key.digest, now)
-            } else {
-                table.missing(&rule, key.digest, now)
-            })
-        };
-        if let Some(message) = exchange.next_piece(&self.log, table, now, level) {
+        if let Some(message) = exchange.next_piece(&self.replica, now) {
+            if exchange.is_opened_here() && matches!(self.phase, Phase::Leaving { .. }) {
+                self.phase.note_progress(now);
+            }
             self.send_sync(id, &message);
         }
         self.end_if_over(now, id);
@@ -57,7 +52,8 @@ impl Engine {
     /// Handles a frame that arrived on a stream. `bytes` does not include the length prefix.
     pub fn handle_stream_frame(&mut self, now: Timestamp, id: StreamId, bytes: &[u8]) {
         self.notice_pause(now);
-        let Some(exchange) = self.exchanges.get_mut(&id) else { return };
+        self.notice_scopes(now);
+        let Some(exchange) = self.exchanges.open.get_mut(&id) else { return };
         let _in_exchange = exchange.span.clone().entered();
         self.stats.frames_in += 1;
         self.stats.bytes_in += bytes.len() as u64;
@@ -65,18 +61,18 @@ impl Engine {
             self.stats.drops.bad_length += 1;
             return self.abort_exchange(now, id);
         }
-        let mut scratch = std::mem::take(&mut self.scratch);
+        let mut scratch = std::mem::take(&mut self.datagrams.scratch);
         let message = self.seal.open_stream(now, &mut exchange.channel, bytes, &mut scratch).and_then(|frame| {
             let message = (frame.tag == Tag::Sync).then(|| SyncMessage::decode(frame.body));
             Ok((frame.sender, message.transpose()?))
         });
-        self.scratch = scratch;
+        self.datagrams.scratch = scratch;
         match message {
             Ok((_, None)) => self.stats.drops.unknown_tag += 1,
-            Ok((sender, Some(message))) if self.peers.contains_key(&sender) => {
+            Ok((sender, Some(message))) if self.roster.peers.contains_key(&sender) => {
                 exchange.prove(sender);
                 self.confirm(sender);
-                self.handle_sync(now, id, message);
+                self.handle_sync(now, id, sender, message);
             }
             Ok(_) => {
                 self.stats.drops.not_a_member += 1;

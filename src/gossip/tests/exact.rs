@@ -351,7 +351,7 @@ fn owner_is_asked_again_when_permits_may_be_available() {
     assert!(repeats(&mut refusals, &node, 1, after(2)));
     assert!(repeats(&mut refusals, &node, 1, after(359_000)), "the owner's bucket should still be empty");
     // A refund of one permit arrives. This node's bucket stays in debt, but the owner's bucket may have a permit now.
-    node.table.refunded(&rule, key, 1, after(359_000));
+    node.table.charge(&rule, key, Charge { refunded: 1, ..Charge::default() }, after(359_000));
     assert!(!node.table.peek(&rule, key, 1, after(359_000)).allowed);
     assert!(!repeats(&mut refusals, &node, 1, after(359_000)) && !repeats(&mut refusals, &node, 1, after(359_000)));
     // The owner reports that 3 permits are left. So this node forwards a request for 3 permits to the owner, but

@@ -5,8 +5,8 @@ use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use super::*;
 use crate::{
     bucket::Missing,
-    crdt::ScopeId,
-    gossip::wire::{Covered, HeldRun},
+    crdt::{Dropped, ScopeId},
+    gossip::wire::{Covered, Fidelity, HeldRun, Notes, ScopeInfo, Summary},
 };
 
 const KEYS: u64 = 60;
@@ -48,9 +48,28 @@ fn exchange(node: &mut Node, rng: &mut Xoshiro256PlusPlus, runs: &[RunId], recor
         let version = Version::from_raw(number(rng));
         HeldRun { run, version, age_secs: number(rng) as u32 }
     });
-    send(SyncMessage::Versions(held.collect()));
-    let mut batch = RecordBatch::new(Duration::from_micros(number(rng)));
-    assert!(batch.push(record));
+    let held = held.collect();
+    let summary = Summary {
+        history_from: rng.random::<bool>().then(|| number(rng)),
+        digest_check: number(rng),
+        scopes_check: number(rng),
+        is_loading: rng.random(),
+    };
+    send(SyncMessage::Versions(held, rng.random::<bool>().then_some(summary)));
+    send(SyncMessage::Scopes(vec![ScopeInfo::new(record.scope, quota(rng))]));
+    let mut sorted = some(rng);
+    sorted.sort_unstable();
+    let dropped = sorted.into_iter().map(|run| Dropped {
+        run,
+        epoch: Epoch::from_raw(number(rng) as u32),
+        version: Version::from_raw(number(rng)),
+    });
+    let notes = Notes { dropped: dropped.collect(), sends_all_levels: rng.random() };
+    let mut batch = RecordBatch::with_notes(Duration::from_micros(number(rng)), notes);
+    let refunds = KeyRecord { scope: record.scope.of_refunds(), ..record.clone() };
+    let fidelity = [Fidelity::Partial, Fidelity::Whole, Fidelity::Authoritative, Fidelity::WithCredit(number(rng))]
+        [rng.random_range(0..4)];
+    assert!(batch.push_key((record, rng.random::<bool>().then_some(refunds)), fidelity).is_ok());
     send(SyncMessage::Records(batch));
     for _ in 0..5 {
         node.engine.handle_stream_writable(now, id);

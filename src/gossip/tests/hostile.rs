@@ -94,7 +94,7 @@ fn deltas_of_non_members_are_dropped() {
         node.engine.handle_datagram(now, &bytes);
     }
     let stats = node.engine.stats();
-    assert_eq!((stats.drops.not_a_member, stats.cells, stats.merges, stats.runs), (2, 0, 0, 2 - 1));
+    assert_eq!((stats.drops.not_a_member, stats.cells, stats.merges, stats.runs), (2, 0, 0, 2));
     assert_eq!(node.remaining(now, 1), 10);
 }
 
@@ -162,7 +162,7 @@ fn lost_datagram_is_counted_as_a_gap() {
 fn open_exchange(node: &mut Node, peer: RunId, now: Timestamp) -> StreamId {
     let id = node.engine.accept_stream(now).expect("stream accepted");
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Start));
-    node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Versions(Vec::new())));
+    node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Versions(Vec::new(), None)));
     let _answers = node.outputs();
     id
 }
@@ -256,7 +256,7 @@ fn relayed_updates_keep_their_sync_age() {
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Start));
     // The peer forwards updates of a third node, with which it was last in sync 100 s ago.
     let held = HeldRun { run: third, version: Version::from_raw(5), age_secs: 100 };
-    node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Versions(vec![held])));
+    node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Versions(vec![held], None)));
     let record = records(node, 1, None, &[(third, 3, 5)]);
     node.engine.handle_stream_frame(now, id, &step(peer, &record));
     let covered = Covered { run: third, from: Version::NONE, to: Version::from_raw(5), dropped: None };
@@ -275,7 +275,7 @@ fn relayed_updates_without_a_sync_age_do_not_count_as_a_sync() {
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Start));
     // The peer has one cell of a third node, but was never in sync with that node.
     let held = HeldRun { run: third, version: Version::NONE, age_secs: u32::MAX };
-    node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Versions(vec![held])));
+    node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Versions(vec![held], None)));
     let record = records(node, 1, None, &[(third, 3, 5)]);
     node.engine.handle_stream_frame(now, id, &step(peer, &record));
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Done(Vec::new())));

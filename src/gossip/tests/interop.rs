@@ -118,3 +118,14 @@ fn each_node_applies_its_own_quota_to_shared_keys() {
     assert!(net.nodes[1].remaining(now, 3) < 10);
     assert_eq!(net.nodes.iter().map(|node| node.engine.stats().drops.total()).sum::<u64>(), 0);
 }
+
+#[test]
+fn peer_with_another_digest_key_is_reported() {
+    for (words, shares_limits) in [([1, 2], true), ([1, 3], false)] {
+        let node =
+            |id, words| Node::new(id, at(1_000), |config| config.digest_key = Some(crate::crdt::DigestKey::new(words)));
+        let mut net = Net::joined(vec![node(1, [1, 2]), node(2, words)], |_, frame| vec![frame.clone()]);
+        net.run_until(at(3_000));
+        assert!(net.nodes.iter().all(|node| node.engine.peers(net.now)[0].shares_limits == shares_limits));
+    }
+}

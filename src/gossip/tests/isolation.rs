@@ -7,7 +7,7 @@ const CAP: usize = 1 << 16;
 const NEW_KEYS_PER_SECOND: u64 = 50_000;
 
 fn capped(config: &mut EngineConfig) {
-    config.limits.max_keys = CAP;
+    config.limits = Limits { max_keys: CAP, max_cells: CAP };
 }
 
 /// A flood of new keys at an isolated node, and a record of the datagrams that the node sends.

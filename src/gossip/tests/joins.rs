@@ -8,7 +8,7 @@ const SPENT: u64 = 20;
 
 #[test]
 fn newcomer_learns_of_spent_keys_from_a_peer_with_a_full_log() {
-    let tune = |config: &mut EngineConfig| config.limits = LogLimits { max_keys: CAP as usize, ..config.limits };
+    let tune = |config: &mut EngineConfig| config.limits.max_cells = CAP as usize;
     let quota = Quota::per_day(10);
     let start = at(1_000);
     let mut nodes: Vec<Node> = (1..=2).map(|id| Node::with_quota(id, start, quota, tune)).collect();
@@ -32,7 +32,7 @@ fn newcomer_learns_of_spent_keys_from_a_peer_with_a_full_log() {
     }
     net.run_until(net.now.saturating_add(Duration::from_secs(5)));
     let log = net.nodes[0].engine.log();
-    assert!(log.is_incomplete() && log.keys() as u64 <= CAP + 2 * SPENT, "{} keys", log.keys());
+    assert!(log.dropped(log.own()).is_some() && log.cells() as u64 <= CAP, "{} cells", log.cells());
 
     let now = net.now;
     let mut newcomer = Node::with_quota(3, now, quota, |config| {

@@ -185,5 +185,5 @@ fn sweep_ends_after_one_pass_over_table_and_log() {
         assert!(steps >= 5, "the sweep ended after only {steps} steps");
         assert!(steps <= 5 + 3, "{steps} steps");
     }
-    assert_eq!(node.engine.log().cells(), 3_000);
+    assert_eq!((node.engine.log().cells(), node.table.stats().keys), (0, 3_000), "the buckets hold the counts");
 }

@@ -135,10 +135,10 @@ fn made_up_members_do_not_delay_updates() {
     assert!(unknown <= 3, "{unknown} of 30 spent keys are unknown to the peer");
 }
 
-/// A full log cannot store new keys, so only the version numbers reveal that a datagram is a duplicate.
+/// A full log drops cells at once, so only the version numbers reveal that a datagram is a duplicate.
 #[test]
 fn repeated_datagrams_count_once_even_if_the_log_is_full() {
-    let mut net = Net::pair(|config| config.limits.max_keys = 1);
+    let mut net = Net::pair(|config| config.limits.max_cells = 1);
     let (now, peer) = (net.now, net.nodes[1].run());
     let node = &mut net.nodes[0];
     node.engine.handle_datagram(now, &datagram(peer, &[node.delta(1, 0, 1, 1)]));

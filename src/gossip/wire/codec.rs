@@ -6,10 +6,8 @@
 
 use std::{borrow::Cow, io};
 
-use bincode::{
-    config::{Configuration, Limit, LittleEndian, Varint},
-    error::EncodeError,
-};
+use bincode::config::{Configuration, Limit, LittleEndian, Varint};
+pub(super) use bincode::error::EncodeError;
 use bytes::{Buf, BufMut};
 use serde::{Serialize, de::DeserializeOwned};
 

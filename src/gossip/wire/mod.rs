@@ -22,6 +22,7 @@ mod deltas;
 mod frame;
 mod identity;
 mod owner;
+mod records;
 mod sealed;
 mod sync;
 
@@ -36,5 +37,8 @@ pub use frame::{
 };
 pub use identity::{Identity, MAX_NAME_LEN, NameError, NodeName};
 pub use owner::{AnswerFrame, MAX_REQUESTS, OwnerAnswer, OwnerRequest, RequestFrame};
+pub use records::{Fidelity, KeyRecords, Notes, RecordBatch};
 pub use sealed::{KeyId, SEAL_LEN, SEALED_HEADER_LEN, SealedHeader};
-pub use sync::{Covered, HeldRun, MAX_MEMBERS_SENT, MAX_RUNS, MemberUpdate, RecordBatch, SyncMessage};
+pub use sync::{
+    Covered, HeldRun, MAX_MEMBERS_SENT, MAX_RUNS, MAX_SCOPES_SENT, MemberUpdate, ScopeInfo, Summary, SyncMessage,
+};

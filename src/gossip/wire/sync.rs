@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use smallvec::SmallVec;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    bucket::Missing,
-    crdt::{Count, Digest, Epoch, KeyRecord, RunCell, RunId, ScopeId, Version},
+    bucket::Quota,
+    crdt::{Epoch, RunId, ScopeId, Version},
 };
 
 use super::{
-    FrameError, Identity,
+    FrameError, Identity, RecordBatch,
     codec::{decode, encode},
 };
 
@@ -25,7 +24,10 @@ pub const MAX_RUNS: usize = 1600;
 /// The node that opens the stream sends `Start`, and the other node answers with its `Versions`. The first node then
 /// also sends its `Versions`. Each node sends the `Records` that the other node lacks, followed by `Done`.
 ///
-/// A newcomer sends `Join` instead of `Start`. The other node then sends `Members` before the records.
+/// A newcomer sends `Join` instead of `Start`. The other node then sends `Members` before the records, and the levels
+/// of all its buckets after them. A member sends `Join` too if it needs these levels again.
+///
+/// Nodes of the release 6bbf910 send no [`Summary`]. They get neither `Scopes` nor [`Notes`](super::Notes).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyncMessage {
     /// Message 1: the sender requests an exchange.
@@ -33,13 +35,66 @@ pub enum SyncMessage {
     /// Message 2: the members that the sender considers alive. Only newcomers receive this message.
     Members(Vec<MemberUpdate>),
     /// Message 3: the sender's version vector, which shows the updates it already has.
-    Versions(Vec<HeldRun>),
+    Versions(Vec<HeldRun>, Option<Summary>),
     /// Message 4: some of the records that the recipient lacks.
     Records(RecordBatch),
     /// Message 5: all records have been sent. Lists the version ranges that they cover.
     Done(Vec<Covered>),
     /// Message 6: the sender is a newcomer, and requests the whole state of the cluster.
     Join,
+    /// Message 7: some of the scopes in which the sender has buckets. It precedes the records.
+    Scopes(Vec<ScopeInfo>),
+}
+
+/// The state of the sender as a whole. It follows the version vector.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    /// The start of the oldest run from which the sender has inherited its buckets, in milliseconds since the Unix
+    /// epoch. `None` while the sender is joining.
+    pub history_from: Option<u64>,
+    /// A hash of the key with which the sender calculates digests.
+    pub digest_check: u64,
+    /// A hash of the scopes that the sender would describe.
+    pub scopes_check: u64,
+    /// Whether the sender is receiving all levels from another member, and needs no records from this exchange.
+    pub is_loading: bool,
+}
+
+/// A scope and its quota. With it, a node can keep the buckets of a scope that it has not created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScopeInfo {
+    id: [u8; 8],
+    count: u64,
+    period_nanos: u64,
+    burst: u64,
+    /// Whether the sender knows the scope only from peers.
+    pub is_learned: bool,
+    /// Whether some of the sender's levels were cut to the debt limit of its quota.
+    pub has_cut_levels: bool,
+    /// Whether the sender has missed updates of the scope, and still has to fetch its levels.
+    pub is_incomplete: bool,
+}
+
+/// Maximum number of scopes in one message. Even if every field has its maximum length, the list fits into a frame.
+pub const MAX_SCOPES_SENT: usize = 1024;
+
+impl ScopeInfo {
+    /// Describes a scope, with no flag set.
+    pub fn new(id: ScopeId, quota: Quota) -> Self {
+        let [count, period_nanos, burst, _refuses_all] = quota.words();
+        let id = id.raw().to_le_bytes();
+        Self { id, count, period_nanos, burst, is_learned: false, has_cut_levels: false, is_incomplete: false }
+    }
+
+    /// Returns the id of the scope.
+    pub fn id(&self) -> ScopeId {
+        ScopeId::from_raw(u64::from_le_bytes(self.id))
+    }
+
+    /// Returns the quota, or `None` if it is invalid.
+    pub fn quota(&self) -> Option<Quota> {
+        Quota::new(self.count, Duration::from_nanos(self.period_nanos)).ok()?.with_burst(self.burst).ok()
+    }
 }
 
 /// A member as SWIM describes it.
@@ -73,75 +128,6 @@ pub struct Covered {
     pub dropped: Option<Epoch>,
 }
 
-/// A batch of records, bounded in length.
-///
-/// On the wire, a batch consists of `elapsed` in microseconds, a list of runs, a list of scopes, and the records.
-/// Records refer to runs and scopes by their positions in these lists.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RecordBatch {
-    /// Time from when the sender received `Versions` until it read its buckets. To date the batch, the recipient adds
-    /// this to the time at which it sent `Versions`. That ignores network delay, so the result can be early, but never
-    /// late.
-    pub elapsed: Duration,
-    records: Vec<KeyRecord>,
-    estimate: usize,
-}
-
-impl RecordBatch {
-    /// Target size of a batch in bytes. Record sizes are estimates, so half of the frame is left as a safety margin.
-    const TARGET: usize = 32 * 1024;
-    /// Maximum length of a record without its cells: scope, digest, missing permits, number of cells.
-    const RECORD: usize = 3 + Digest::LEN + 10 + 3;
-    /// Maximum encoded length of a cell: run index, epoch, permits, version and age, plus the run id if it is new to
-    /// the batch.
-    const CELL: usize = 3 + 5 + 9 + 9 + 5 + 8;
-
-    /// Creates an empty batch.
-    pub fn new(elapsed: Duration) -> Self {
-        Self { elapsed, ..Self::default() }
-    }
-
-    /// Adds a record, unless the batch is full. Returns whether the record was added.
-    pub fn push(&mut self, record: KeyRecord) -> bool {
-        let length = Self::RECORD + 8 + Self::CELL * record.cells.len();
-        if !self.records.is_empty() && self.estimate + length > Self::TARGET {
-            return false;
-        }
-        self.estimate += length;
-        self.records.push(record);
-        true
-    }
-
-    /// Returns the records.
-    pub fn records(&self) -> &[KeyRecord] {
-        &self.records
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-struct BatchWire {
-    elapsed_micros: u64,
-    runs: Vec<RunId>,
-    scopes: Vec<[u8; 8]>,
-    records: Vec<RecordWire>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct RecordWire {
-    scope: u16,
-    digest: [u8; Digest::LEN],
-    missing: Option<u64>,
-    cells: Vec<CellWire>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct CellWire {
-    run: u16,
-    count: Count,
-    version: Version,
-    age_secs: u32,
-}
-
 impl SyncMessage {
     /// Encodes the body. It always fits into a frame: long lists are cut, and a batch is bounded while it is built.
     pub fn encode(&self) -> Vec<u8> {
@@ -149,10 +135,12 @@ impl SyncMessage {
         let written = match self {
             Self::Start => encode(1_u8, &mut body),
             Self::Members(members) => encode((2_u8, &members[..members.len().min(MAX_MEMBERS_SENT)]), &mut body),
-            Self::Versions(versions) => encode((3_u8, &versions[..versions.len().min(MAX_RUNS)]), &mut body),
-            Self::Records(batch) => encode((4_u8, batch.to_wire()), &mut body),
+            Self::Versions(versions, summary) => encode((3_u8, &versions[..versions.len().min(MAX_RUNS)]), &mut body)
+                .and_then(|()| summary.map_or(Ok(()), |summary| encode(summary, &mut body))),
+            Self::Records(batch) => encode(4_u8, &mut body).and_then(|()| batch.encode(&mut body)),
             Self::Done(covered) => encode((5_u8, &covered[..covered.len().min(MAX_RUNS)]), &mut body),
             Self::Join => encode(6_u8, &mut body),
+            Self::Scopes(scopes) => encode((7_u8, &scopes[..scopes.len().min(MAX_SCOPES_SENT)]), &mut body),
         };
         debug_assert!(written.is_ok(), "cannot encode a sync message: {written:?}");
         if written.is_err() {
@@ -171,73 +159,21 @@ impl SyncMessage {
         match decode::<u8>(body)? {
             1 => Ok(Self::Start),
             2 => Ok(Self::Members(bounded(decode(body)?, MAX_MEMBERS_SENT)?)),
-            3 => Ok(Self::Versions(bounded(decode(body)?, MAX_RUNS)?)),
-            4 => Ok(Self::Records(RecordBatch::from_wire(decode(body)?)?)),
+            3 => Ok(Self::Versions(bounded(decode(body)?, MAX_RUNS)?, appended(body)?)),
+            4 => Ok(Self::Records(RecordBatch::decode(body)?)),
             5 => Ok(Self::Done(bounded(decode(body)?, MAX_RUNS)?)),
             6 => Ok(Self::Join),
+            7 => Ok(Self::Scopes(bounded(decode(body)?, MAX_SCOPES_SENT)?)),
             unknown => Err(FrameError::UnknownTag(unknown)),
         }
     }
 }
 
-fn bounded<T>(list: Vec<T>, most: usize) -> Result<Vec<T>, FrameError> {
+/// Decodes a field that older nodes do not send.
+pub(super) fn appended<T: DeserializeOwned>(body: &mut &[u8]) -> Result<Option<T>, FrameError> {
+    if body.is_empty() { Ok(None) } else { decode(body).map(Some) }
+}
+
+pub(super) fn bounded<T>(list: Vec<T>, most: usize) -> Result<Vec<T>, FrameError> {
     if list.len() > most { Err(FrameError::Malformed) } else { Ok(list) }
-}
-
-impl RecordBatch {
-    fn to_wire(&self) -> BatchWire {
-        let (mut runs, mut scopes) = (Vec::new(), Vec::new());
-        let records = self.records.iter().map(|record| RecordWire {
-            scope: position(&mut scopes, record.scope.raw().to_le_bytes()),
-            digest: record.digest.to_bytes(),
-            missing: record.missing.map(Missing::raw),
-            cells: record
-                .cells
-                .iter()
-                .map(|cell| CellWire {
-                    run: position(&mut runs, cell.run),
-                    count: cell.count,
-                    version: cell.version,
-                    age_secs: cell.age_secs,
-                })
-                .collect(),
-        });
-        let records = records.collect();
-        let elapsed_micros = u64::try_from(self.elapsed.as_micros()).unwrap_or(u64::MAX);
-        BatchWire { elapsed_micros, runs, scopes, records }
-    }
-
-    fn from_wire(wire: BatchWire) -> Result<Self, FrameError> {
-        let runs = bounded(wire.runs, MAX_RUNS)?;
-        let mut batch = Self::new(Duration::from_micros(wire.elapsed_micros));
-        for record in wire.records {
-            let scope = wire.scopes.get(usize::from(record.scope)).ok_or(FrameError::Malformed)?;
-            let mut cells = SmallVec::with_capacity(record.cells.len());
-            for cell in record.cells {
-                cells.push(RunCell {
-                    run: *runs.get(usize::from(cell.run)).ok_or(FrameError::Malformed)?,
-                    count: cell.count,
-                    version: cell.version,
-                    age_secs: cell.age_secs,
-                });
-            }
-            batch.records.push(KeyRecord {
-                scope: ScopeId::from_raw(u64::from_le_bytes(*scope)),
-                digest: Digest::from_bytes(record.digest),
-                missing: record.missing.map(Missing::from_raw),
-                cells,
-            });
-        }
-        Ok(batch)
-    }
-}
-
-/// Returns the position of `value` in `list`. Adds the value if it is missing.
-fn position<T: PartialEq>(list: &mut Vec<T>, value: T) -> u16 {
-    let at = list.iter().position(|known| *known == value).unwrap_or_else(|| {
-        list.push(value);
-        list.len() - 1
-    });
-    // The list fits into a frame of 2^16 bytes, so each position fits into 16 bits.
-    u16::try_from(at).unwrap_or(u16::MAX)
 }

@@ -90,11 +90,42 @@ fn a_message() -> impl Strategy<Value = SyncMessage> {
     let held = (a_run(), a_version(), short()).prop_map(|(run, version, age_secs)| HeldRun { run, version, age_secs });
     let covered =
         (a_run(), a_version(), a_version()).prop_map(|(run, from, to)| Covered { run, from, to, dropped: None });
+    let summary = (prop::option::of(number()), number(), number(), any::<bool>()).prop_map(
+        |(history_from, digest_check, scopes_check, is_loading)| Summary {
+            history_from,
+            digest_check,
+            scopes_check,
+            is_loading,
+        },
+    );
+    let scope = (number(), 1..1_000_u64, any::<[bool; 2]>()).prop_map(|(id, count, [learned, cut])| {
+        let mut info = ScopeInfo::new(ScopeId::from_raw(id), crate::Quota::per_day(count));
+        (info.is_learned, info.has_cut_levels) = (learned, cut);
+        info
+    });
+    let notes = (any::<bool>(), prop::collection::btree_map(a_run(), (short(), a_version()), 0..10)).prop_map(
+        |(sends_all_levels, runs)| {
+            let dropped = runs.into_iter().map(|(run, (epoch, version))| crate::crdt::Dropped {
+                run,
+                epoch: Epoch::from_raw(epoch),
+                version,
+            });
+            Notes { sends_all_levels, dropped: dropped.collect() }
+        },
+    );
     prop_oneof![
         Just(SyncMessage::Start),
-        prop::collection::vec(held, 0..40).prop_map(SyncMessage::Versions),
-        (prop::collection::vec(a_record(), 0..20), number())
-            .prop_map(|(records, micros)| { SyncMessage::Records(batch(Duration::from_micros(micros), records)) }),
+        (prop::collection::vec(held, 0..40), summary)
+            .prop_map(|(held, summary)| SyncMessage::Versions(held, Some(summary))),
+        prop::collection::vec(scope, 0..40).prop_map(SyncMessage::Scopes),
+        (prop::collection::vec(a_record(), 0..20), number(), notes).prop_map(|(records, micros, notes)| {
+            let mut batch = RecordBatch::with_notes(Duration::from_micros(micros), notes);
+            for (record, fidelity) in records.into_iter().zip([Fidelity::Whole, Fidelity::Partial].into_iter().cycle())
+            {
+                assert!(batch.push_key((record, None), fidelity).is_ok());
+            }
+            SyncMessage::Records(batch)
+        }),
         prop::collection::vec(covered, 0..40).prop_map(SyncMessage::Done),
         Just(SyncMessage::Join),
         prop::collection::vec(a_member(), 0..40).prop_map(SyncMessage::Members),

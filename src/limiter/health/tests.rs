@@ -8,9 +8,13 @@ fn peer(name: &str, sync_age: Option<Duration>) -> PeerHealth {
     PeerHealth::new(member, sync_age, Duration::from_micros(5_250))
 }
 
+fn healthy() -> Health {
+    Limiter::local(Quota::per_second(1)).health()
+}
+
 #[test]
 fn in_sync_requires_recent_updates_from_every_peer() {
-    let mut health = Health { ready: true, peers: vec![peer("a", Some(Duration::from_secs(2)))], found: 0, panics: 0 };
+    let mut health = Health { peers: vec![peer("a", Some(Duration::from_secs(2)))], ..healthy() };
     assert!(health.in_sync_within(Duration::from_secs(2)));
     assert!(!health.in_sync_within(Duration::from_secs(1)));
     health.peers.push(peer("b", None));
@@ -24,7 +28,7 @@ fn in_sync_requires_recent_updates_from_every_peer() {
 #[test]
 fn display_has_one_line_per_peer_and_escapes_names() {
     let peers = vec![peer("pod-a", Some(Duration::from_millis(12))), peer("pod-b\n\u{1b}[31m", None)];
-    let text = Health { ready: true, peers, found: 2, panics: 3 }.to_string();
+    let text = Health { peers, found: 2, panics: 3, ..healthy() }.to_string();
     let lines: Vec<_> = text.lines().collect();
     assert_eq!(
         lines,
@@ -38,6 +42,6 @@ fn display_has_one_line_per_peer_and_escapes_names() {
 
 #[test]
 fn local_limiter_is_always_in_sync() {
-    let health = Limiter::local(Quota::per_second(1)).health();
+    let health = healthy();
     assert!(health.in_sync_within(Duration::ZERO) && health.peers.is_empty());
 }

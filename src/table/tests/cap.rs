@@ -77,9 +77,11 @@ fn full_buckets_are_evicted_before_those_in_use() {
     assert_eq!(table.peek(&spec.rule(), in_use, 1, later).remaining, 5);
 }
 
-/// Returns a table filled to capacity with empty buckets, which take hours to regain a permit.
+/// Returns a table filled to capacity with empty buckets, which take hours to regain a permit. The returned scope has no
+/// bucket. It is in shadow mode, so its keys cannot take the room of these buckets.
 fn full_of_spent_buckets(cap: usize, login: Quota) -> (Table, Arc<ScopeSpec>) {
     let (table, spec) = table_of(cap, true, login);
+    spec.controls().set_shadow(true);
     let flood = table.scopes().get_or_add("flood", Quota::per_day(10));
     for key in 0..cap as u64 {
         assert!(table.decide(&flood.rule(), digest(&flood, key), 10, Timestamp::from_millis(1_000)).allowed);
@@ -204,4 +206,75 @@ fn detached_table_evicts_buckets_with_unpublished_permits() {
     }
     assert_eq!(table.stats().untracked, before);
     assert!(table.stats().keys <= cap as u64);
+}
+
+#[test]
+fn eviction_prefers_the_buckets_that_have_used_least() {
+    let cap = 1 << 12;
+    let (table, spec) = table_of(cap, false, Quota::per_day(50));
+    let now = Timestamp::from_millis(1_000);
+    // Half of the keys have one permit left, and the others 48.
+    for key in 0..cap as u64 {
+        assert!(table.decide(&spec.rule(), digest(&spec, key), if key % 2 == 0 { 49 } else { 2 }, now).allowed);
+    }
+    assert!(!table.is_short_of_memory(now));
+    for key in 0..cap as u64 {
+        assert!(table.decide(&spec.rule(), digest(&spec, u64::MAX - key), 2, now).allowed);
+    }
+    let is_forgotten = |key: &u64| table.peek(&spec.rule(), digest(&spec, *key), 1, now).remaining == 50;
+    let forgotten = (0..cap as u64).step_by(2).filter(is_forgotten).count();
+    assert!(forgotten <= 2, "{forgotten} nearly spent keys were forgotten");
+    assert_eq!(table.stats().forgotten, cap as u64);
+}
+
+#[test]
+fn shortage_lasts_until_the_forgotten_bucket_would_be_full() {
+    let (table, spec) = table_of(1, false, Quota::per_day(24));
+    let hours = |hours: u64| Timestamp::from_millis(1_000 + hours * 3_600_000);
+    for key in 0..2 {
+        assert!(table.decide(&spec.rule(), digest(&spec, key), 5, hours(0)).allowed);
+    }
+    assert_eq!([4, 5].map(|at| table.is_short_of_memory(hours(at))), [true, false]);
+}
+
+#[test]
+fn flood_in_one_scope_makes_no_small_scope_forget() {
+    let cap = 1 << 12;
+    let now = Timestamp::from_millis(1_000);
+    // The flood leaves permits in its buckets, or spends them. It comes after the paid keys, or before them.
+    for (cost, is_first) in [(1, false), (20, false), (1, true), (20, true)] {
+        let (table, paid) = table_of(cap, false, Quota::per_day(100));
+        let trial = table.scopes().get_or_add("trial", Quota::per_day(20));
+        let flood = |from: u64| {
+            (from..from + 10_000).for_each(|key| _ = table.decide(&trial.rule(), digest(&trial, key), cost, now));
+        };
+        if is_first {
+            flood(0);
+        }
+        for key in 0..500 {
+            assert!(table.decide(&paid.rule(), digest(&paid, key), 10, now).allowed);
+        }
+        flood(10_000);
+        assert_eq!(table.keys_in(paid.index()), 500, "cost {cost}, flood first: {is_first}");
+        assert_eq!(table.keys_in(trial.index()) + 500, table.stats().keys);
+        assert!((0..500).all(|key| table.peek(&paid.rule(), digest(&paid, key), 1, now).remaining == 90));
+        if cost == 20 && is_first {
+            let passed = (0..1_000).filter(|key| table.decide(&trial.rule(), digest(&trial, *key), 1, now).allowed);
+            assert_eq!(passed.count(), 0, "a spent key that had to move got its permits back");
+        }
+    }
+}
+
+#[test]
+fn flood_in_a_shadow_scope_makes_no_enforced_scope_forget() {
+    let cap = 1 << 12;
+    let now = Timestamp::from_millis(1_000);
+    let (table, paid) = table_of(cap, false, Quota::per_day(100));
+    let trial = table.scopes().get_or_add("trial", Quota::per_day(20));
+    trial.controls().set_shadow(true);
+    for key in 0..4_000 {
+        assert!(table.decide(&paid.rule(), digest(&paid, key), 90, now).allowed);
+    }
+    (0..10_000).for_each(|key| _ = table.decide(&trial.rule(), digest(&trial, key), 1, now));
+    assert_eq!(table.keys_in(paid.index()), 4_000);
 }

@@ -174,7 +174,7 @@ fn waiting_for_a_locked_group_blocks_no_other_group() {
     let works: [(&str, Work); 4] = [
         ("sweep", |table, _, _, now| sweep_all(table, Duration::ZERO, now)),
         ("drain", |table, _, _, now| table.drain_dirty(now, &mut Vec::new())),
-        ("merge", |table, spec, key, now| table.charge(&spec.rule(), key, Charge::of(1, now), now)),
+        ("merge", |table, spec, key, now| _ = table.charge(&spec.rule(), key, Charge::of(1, now), now)),
         ("check", |table, spec, key, now| {
             let _decision = table.decide(&spec.rule(), key, 1, now);
         }),

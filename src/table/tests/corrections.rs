@@ -16,8 +16,8 @@ fn remaining(table: &Table, spec: &ScopeSpec, key: u64, now: Timestamp) -> u64 {
 fn drain_all(table: &Table, now: Timestamp) -> (u64, u64) {
     let mut unpublished = Vec::new();
     table.drain_dirty(now, &mut unpublished);
-    let refunds = table.drain_refunds(usize::MAX, now);
-    (unpublished.iter().map(|unpublished| unpublished.permits).sum(), refunds.iter().map(|refund| refund.permits).sum())
+    let sum = |is_refund| unpublished.iter().filter(|of| of.is_refund == is_refund).map(|of| of.permits).sum();
+    (sum(false), sum(true))
 }
 
 #[test]
@@ -73,9 +73,56 @@ fn refund_of_unpublished_permits_is_not_published() {
     assert_eq!(drain_all(&table, at(1)), (10, 0));
     assert!(table.decide(&rule, key, 5, at(1)).allowed);
     let _state = table.refund(&rule, key, 8, at(1));
-    assert!(table.has_unpublished_refund(spec.index(), key));
+    assert_eq!(table.missing(&rule, key, at(1)).raw() >> 16, 10, "peers know of neither change");
     assert_eq!(drain_all(&table, at(1)), (0, 3));
-    assert!(!table.has_unpublished_refund(spec.index(), key));
+    assert_eq!(table.missing(&rule, key, at(1)).raw() >> 16, 7);
+}
+
+#[test]
+fn admission_after_a_refund_publishes_the_difference() {
+    for (cost, published) in [(4, (0, 6)), (10, (0, 0)), (25, (15, 0))] {
+        let (table, spec) = table_of(1000, true, QUOTA);
+        let (rule, key) = (spec.rule(), digest(&spec, 1));
+        assert!(table.decide(&rule, key, 50, at(1)).allowed);
+        drain_all(&table, at(1));
+        let _state = table.refund(&rule, key, 10, at(1));
+        assert!(table.decide(&rule, key, cost, at(1)).allowed);
+        assert_eq!(drain_all(&table, at(1)), published);
+    }
+}
+
+#[test]
+fn largest_burst_is_published_and_refunded_whole() {
+    const MOST: u64 = Quota::MAX_BURST;
+    let (table, spec) = table_of(1000, true, Quota::per_day(MOST));
+    let (rule, key) = (spec.rule(), digest(&spec, 1));
+    assert!(table.decide(&rule, key, MOST, at(1)).allowed);
+    assert_eq!(drain_all(&table, at(1)), (MOST, 0));
+    let _state = table.refund(&rule, key, u64::MAX, at(1));
+    assert_eq!(drain_all(&table, at(1)), (0, MOST));
+}
+
+#[test]
+fn no_admission_time_is_mistaken_for_a_refund() {
+    let (table, spec) = table_of(1000, true, QUOTA);
+    for step in 0..300 {
+        let now = Timestamp::from_millis(1_000 + 16 * step);
+        assert!(table.decide(&spec.rule(), digest(&spec, step), 1, now).allowed);
+        assert_eq!(drain_all(&table, now), (1, 0));
+    }
+}
+
+#[test]
+fn large_refund_is_urgent_and_a_small_one_is_not() {
+    for (permits, is_urgent) in [(39, true), (2, false)] {
+        let (table, spec) = table_of(1000, true, QUOTA);
+        table.scopes().set_peers(2, 0);
+        let (rule, key) = (spec.rule(), digest(&spec, 1));
+        assert!(table.decide(&rule, key, 40, at(1)).allowed);
+        drain_all(&table, at(1));
+        let _state = table.refund(&rule, key, permits, at(1));
+        assert_eq!(table.is_urgent(), is_urgent, "a refund of {permits}");
+    }
 }
 
 #[test]
@@ -90,7 +137,7 @@ fn published_refunds_are_rounded_up_to_whole_permits() {
 }
 
 #[test]
-fn number_of_unpublished_refunds_is_bounded() {
+fn every_bucket_can_have_an_unpublished_refund() {
     let (table, spec) = table_of(1 << 18, true, QUOTA);
     let rule = spec.rule();
     for key in 0..70_000 {
@@ -100,5 +147,5 @@ fn number_of_unpublished_refunds_is_bounded() {
     for key in 0..70_000 {
         let _state = table.refund(&rule, digest(&spec, key), 1, at(1));
     }
-    assert_eq!(table.drain_refunds(usize::MAX, at(1)).len(), 1 << 16);
+    assert_eq!(drain_all(&table, at(1)), (0, 70_000));
 }

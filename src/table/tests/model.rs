@@ -147,20 +147,23 @@ fn run(steps: &[Step], publish: bool) -> Result<(), TestCaseError> {
                 let missing = Missing::from_raw(missing);
                 let as_of = now.saturating_sub(Duration::from_millis(ago_ms));
                 let tat = model.of(scope, key).tat;
-                let after = gcra.charge(tat, as_of, permits).max(gcra.raise(tat, as_of, missing));
+                // With a slow quota, this node's unpublished permits add to the level that a peer reports.
+                let own = if gcra.is_slow() { model.of(scope, key).unpublished } else { 0 };
+                let level = missing.adjusted(own, 0).0;
+                let after = gcra.charge(tat, as_of, permits).max(gcra.raise(tat, as_of, level));
                 if model.buckets.contains_key(&(scope, key)) || !after.is_full_since(now) {
                     model.buckets.entry((scope, key)).or_default().tat = after;
                 }
                 if model.of(scope, key).unpublished > 0 {
                     model.rate(scope, key, &gcra, now);
                 }
-                let charge = Charge { permits, missing, as_of, uncharged: 0 };
+                let charge = Charge { missing: Some(missing), ..Charge::of(permits, as_of) };
                 table.charge(&specs[scope].rule(), digest(&specs[scope], key), charge, now);
             }
             Step::Missing { scope, key } => {
                 let bucket = model.of(scope, key);
                 let gcra = specs[scope].gcra();
-                let expected = gcra.missing_without(bucket.tat, now, bucket.unpublished);
+                let expected = gcra.missing_without(bucket.tat, now, bucket.unpublished as i64);
                 prop_assert_eq!(table.missing(&specs[scope].rule(), digest(&specs[scope], key), now), expected);
             }
             Step::IsFull { scope, key } => {

@@ -102,7 +102,7 @@ fn charges_and_refunds_use_the_current_quota() {
     table.set_quota(&spec, FAST, || at(1));
     table.charge(&late, digest(&spec, 1), Charge::of(10, at(1)), at(1));
     let _state = table.spend(&late, digest(&spec, 1), 10, at(1));
-    table.refunded(&late, digest(&spec, 1), 5, at(1));
+    table.charge(&late, digest(&spec, 1), Charge { refunded: 5, ..Charge::default() }, at(1));
     // Only the peers' permits count: 10 consumed minus 5 refunded. This node's 20 are still unpublished.
     assert_eq!(missing(&table, &spec, 1, at(1)), 5);
     assert_eq!(table.peek(&late, digest(&spec, 1), 1, at(1)).remaining, 200 - 25);
@@ -189,4 +189,28 @@ fn equal_digests_in_two_scopes_have_separate_buckets() {
     let refused = table.decide_all(&requests, || at(1)).expect("two requests");
     assert_eq!((refused.allowed, refused.policy), (false, "login"));
     assert_eq!((table.is_full(search.index(), key, at(100)), table.stats().keys), (true, 2));
+}
+
+#[test]
+fn created_scope_takes_over_the_buckets_of_a_learned_one() {
+    let (table, other) = table_of(1000, true, SLOW);
+    let (id, key) = (crate::crdt::ScopeId::of("late"), digest(&other, 1));
+    table.scopes().learn(id, SLOW, 1);
+    let learned = table.scopes().find(id).expect("there is room");
+    table.charge(&learned.rule(), key, Charge::of(60, at(1)), at(1));
+    let created = table.scope("late", FAST, || at(1));
+    assert_eq!((created.name(), created.quota(), created.is_learned()), ("late", FAST, false));
+    // The gossip task may still use the rule of the learned scope.
+    table.charge(&learned.rule(), key, Charge::of(10, at(1)), at(1));
+    assert_eq!(table.peek(&created.rule(), key, 1, at(1)).remaining, 130);
+}
+
+#[test]
+fn learned_scopes_are_bounded_and_leave_room_for_created_ones() {
+    use crate::table::Scopes;
+    let (table, _) = table_of(1000, true, SLOW);
+    (0..100).for_each(|id| table.scopes().learn(crate::crdt::ScopeId::from_raw(id), SLOW, 20));
+    assert_eq!(table.scopes().all().len(), 21);
+    (1..Scopes::MAX).for_each(|name| _ = table.scope(&name.to_string(), FAST, || at(1)));
+    assert!(table.scopes().all().iter().all(|spec| !spec.is_learned()));
 }

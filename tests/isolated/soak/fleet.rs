@@ -33,13 +33,15 @@ pub(crate) struct Fleet {
     /// The running nodes. The permanent ones come first.
     nodes: RwLock<Vec<Limiter>>,
     started: AtomicUsize,
+    crashed: AtomicUsize,
 }
 
 impl Fleet {
     /// Starts all nodes, without waiting until they see each other.
     pub(crate) fn start() -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let fleet = Self { runtime, nodes: RwLock::default(), started: AtomicUsize::new(0) };
+        let fleet =
+            Self { runtime, nodes: RwLock::default(), started: AtomicUsize::new(0), crashed: AtomicUsize::new(0) };
         for _ in 0..NODES {
             fleet.start_node(own_address());
         }
@@ -49,6 +51,11 @@ impl Fleet {
     /// Returns the running nodes.
     pub(crate) fn nodes(&self) -> RwLockReadGuard<'_, Vec<Limiter>> {
         self.nodes.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns how many nodes have stopped without a leave message.
+    pub(crate) fn crashed(&self) -> usize {
+        self.crashed.load(Ordering::Relaxed)
     }
 
     /// Starts a node whose list of peers contains all running nodes.
@@ -88,6 +95,8 @@ impl Fleet {
         let addr = stopped.local_addr().expect("a node on the network");
         if rng.random() {
             self.runtime.block_on(stopped.close());
+        } else {
+            self.crashed.fetch_add(1, Ordering::Relaxed);
         }
         drop(stopped);
         if rng.random() {

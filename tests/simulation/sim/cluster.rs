@@ -4,6 +4,7 @@ mod clock;
 mod events;
 mod exact;
 mod faults;
+mod scopes;
 
 use std::{
     cmp::Reverse,
@@ -17,7 +18,7 @@ use bytes::Bytes;
 use peerlimit::{
     Quota,
     bucket::Timestamp,
-    crdt::{Digest, DigestKey, RunId, ScopeId},
+    crdt::{Digest, DigestKey, RunId},
     gossip::{Engine, EngineConfig, Event, Refusals, Secrets, StreamId, wire::NodeName},
     table::{ScopeSpec, Table, TableOptions},
 };
@@ -36,6 +37,8 @@ pub struct Cluster {
     pub rng: Xoshiro256PlusPlus,
     pub link: Link,
     pub cuts: Vec<Cut>,
+    /// Bandwidth of a stream, in bytes per second.
+    pub stream_bandwidth: f64,
     /// Whether to print each event.
     pub trace: bool,
     quota: Quota,
@@ -133,6 +136,7 @@ impl Cluster {
             rng,
             link,
             cuts: Vec::new(),
+            stream_bandwidth: 100e6,
             trace: false,
             quota,
             tune,
@@ -168,7 +172,7 @@ impl Cluster {
         config.seed = self.rng.next_u64();
         config.started = self.now.as_millis() as u64;
         (self.tune)(&mut config);
-        let options = TableOptions { max_keys: config.limits.max_keys, publish: true, seed: [1, 2] };
+        let options = TableOptions { max_keys: config.limits.max_keys, publish: true, seed: [run.raw(), 2] };
         let table = Arc::new(Table::new(options));
         let spec = table.scopes().get_or_add("", self.quota);
         let exact = table.scopes().get_or_add(EXACT, self.quota);
@@ -204,13 +208,6 @@ impl Cluster {
         self.with_engine(index, |engine, now| engine.leave(now));
     }
 
-    /// Adds a scope to every running node.
-    pub fn add_scope(&mut self, name: &str, quota: Quota) {
-        for node in self.nodes.iter().filter_map(|slot| slot.node.as_ref()) {
-            let _spec = node.table.scopes().get_or_add(name, quota);
-        }
-    }
-
     /// Replaces the secrets of node `index`.
     pub fn set_secrets(&mut self, index: usize, secrets: &Secrets) {
         self.log(|| format!("node {index} has {secrets:?}"));
@@ -229,18 +226,19 @@ impl Cluster {
         self.decide(index, &spec, key, 1, keep)
     }
 
-    /// Like [`check`](Self::check), but with a named scope and a custom cost.
-    pub fn spend(&mut self, index: usize, scope: &str, key: &str, cost: u64) -> bool {
-        let spec = self.scope_of(index, scope);
-        let key = spec.digest(key.as_bytes());
-        self.decide(index, &spec, key, cost, 0)
-    }
-
     /// Refunds permits of `key` at node `index`.
     pub fn refund(&mut self, index: usize, key: Digest, permits: u64) {
-        let now = self.clocks[index].local(self.now);
-        let node = self.running(index);
-        let _state = node.table.refund(&node.spec.rule(), key, permits, now);
+        let rule = self.running(index).spec.rule();
+        self.with_table(index, |table, now| _ = table.refund(&rule, key, permits, now));
+    }
+
+    /// Changes the table of a node, and wakes its engine if the table asks for that.
+    fn with_table(&mut self, index: usize, change: impl FnOnce(&Table, Timestamp)) {
+        let table = &self.running(index).table;
+        change(table, self.clocks[index].local(self.now));
+        if table.is_urgent() {
+            self.with_engine(index, |engine, now| engine.handle_urgent(now));
+        }
     }
 
     fn decide(&mut self, index: usize, spec: &ScopeSpec, key: Digest, cost: u64, keep: u64) -> bool {
@@ -249,8 +247,8 @@ impl Cluster {
         let decision = node.table.decide(&spec.rule().keeping(keep), key, cost, now);
         let urgent = node.table.is_urgent();
         assert!(decision.remaining <= decision.limit, "{decision:?}");
-        // Debt is capped at one burst, so any bucket is full again within two refill times. Promises P4 and P6 in
-        // DESIGN.md rely on this.
+        // Debt is capped at one burst, so any bucket is full again within two refill times. The guarantees
+        // about partitions and forged updates rely on this.
         let longest = 2 * spec.quota().refill_time() + Duration::from_micros(1);
         assert!(decision.reset_after <= longest, "{decision:?}");
         if urgent {
@@ -264,12 +262,6 @@ impl Cluster {
         self.peek(index, &self.running(index).spec, key)
     }
 
-    /// Like [`remaining`](Self::remaining), but in a named scope.
-    pub fn remaining_in(&self, index: usize, scope: &str, key: &str) -> u64 {
-        let spec = self.scope_of(index, scope);
-        self.peek(index, &spec, spec.digest(key.as_bytes()))
-    }
-
     fn peek(&self, index: usize, spec: &ScopeSpec, key: Digest) -> u64 {
         let now = self.clocks[index].local(self.now);
         self.running(index).table.peek(&spec.rule(), key, 0, now).remaining
@@ -277,11 +269,6 @@ impl Cluster {
 
     fn running(&self, index: usize) -> &Node {
         self.nodes[index].node.as_ref().expect("the node is running")
-    }
-
-    fn scope_of(&self, index: usize, name: &str) -> Arc<ScopeSpec> {
-        let scopes = self.running(index).table.scopes();
-        scopes.find(ScopeId::of(name)).expect("a scope that was added")
     }
 
     /// Runs the simulation up to the given time.

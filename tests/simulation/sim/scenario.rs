@@ -131,7 +131,7 @@ impl Outcome {
 
     /// Checks that gossip delay explains any overshoot of the quota. For example, suppose that at most 5 permits are
     /// admitted while an update is on its way ([`Scenario::update_delay`]). The overshoot must then be at most 5 + 1.
-    /// DESIGN.md derives this bound in "How far above the envelope".
+    /// docs/guarantees.md derives this bound.
     ///
     /// The bound requires that every node considers all other nodes alive. On lossy links, nothing is checked.
     pub fn check_bound(&self) {

@@ -84,7 +84,7 @@ fn sync_messages_match_their_golden_bytes() {
     let pinned = [
         (SyncMessage::Start, "0301"),
         (
-            SyncMessage::Versions(vec![held(RUN, 250, 0), held(OTHER, 65_536, 251)]),
+            SyncMessage::Versions(vec![held(RUN, 250, 0), held(OTHER, 65_536, 251)], None),
             "0303028877665544332211fa0000ffeeddccbbaa99fc00000100fbfb00",
         ),
         (
@@ -111,6 +111,28 @@ fn sync_messages_match_their_golden_bytes() {
     ];
     for (message, bytes) in pinned {
         assert_eq!(frame(Tag::Sync, &message.encode()), bytes, "{message:?}");
+    }
+}
+
+#[test]
+fn summaries_notes_and_scopes_match_their_golden_bytes() {
+    let summary = Summary { history_from: Some(300), digest_check: 1, scopes_check: 2, is_loading: true };
+    let dropped = crate::crdt::Dropped { run: RUN, epoch: Epoch::from_raw(2), version: Version::from_raw(9) };
+    let mut batch = RecordBatch::with_notes(Duration::ZERO, Notes { sends_all_levels: true, dropped: vec![dropped] });
+    let (scope, digest) = (ScopeId::from_raw(5), Digest::from_bytes([7; 16]));
+    let record = KeyRecord { scope, digest, missing: Some(Missing::from_raw(3)), cells: Default::default() };
+    assert!(batch.push_key((record, None), Fidelity::Authoritative).is_ok());
+    let mut info = ScopeInfo::new(scope, crate::Quota::per_second(10).burst(20));
+    info.is_learned = true;
+    for (message, bytes) in [
+        (SyncMessage::Versions(Vec::new(), Some(summary)), "0300 01fb2c01 01 02 01"),
+        (
+            SyncMessage::Records(batch),
+            "0400 00 010500000000000000 01 00 07070707070707070707070707070707 0103 00 01 01 8877665544332211 02 09 01 02",
+        ),
+        (SyncMessage::Scopes(vec![info]), "0701 0500000000000000 0a fc00ca9a3b 14 01 00 00"),
+    ] {
+        assert_eq!(hex(&message.encode()), bytes.replace(' ', ""), "{message:?}");
     }
 }
 

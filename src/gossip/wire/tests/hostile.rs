@@ -133,7 +133,7 @@ fn header_errors_name_the_cause() {
 
 #[test]
 fn unknown_messages_are_not_reported_as_malformed() {
-    for number in (7..=250).chain([0]) {
+    for number in (8..=250).chain([0]) {
         assert_eq!(SyncMessage::decode(&[number, 0, 0, 0]), Err(FrameError::UnknownTag(number)));
     }
     assert_eq!(SyncMessage::decode(&[]), Err(FrameError::Malformed));

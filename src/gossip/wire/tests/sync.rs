@@ -126,10 +126,10 @@ fn lists_of_runs_are_cut_to_fit_into_a_frame() {
         dropped: Some(Epoch::from_raw(u32::MAX)),
     };
     let many = MAX_RUNS as u64 + 100;
-    let body = SyncMessage::Versions((0..many).map(held).collect()).encode();
+    let body = SyncMessage::Versions((0..many).map(held).collect(), None).encode();
     assert!(!body.is_empty() && HEADER_LEN + body.len() <= MAX_STREAM_FRAME);
     let back = SyncMessage::decode(&body);
-    assert!(matches!(&back, Ok(SyncMessage::Versions(runs)) if runs.len() == MAX_RUNS));
+    assert!(matches!(&back, Ok(SyncMessage::Versions(runs, None)) if runs.len() == MAX_RUNS));
     let body = SyncMessage::Done((0..many).map(covered).collect()).encode();
     assert!(!body.is_empty() && HEADER_LEN + body.len() <= MAX_STREAM_FRAME);
     let back = SyncMessage::decode(&body);

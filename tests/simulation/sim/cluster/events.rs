@@ -8,8 +8,6 @@ use rand::RngExt;
 
 use super::{Cluster, End, Peer, addr_of, index_of};
 
-/// Bandwidth of a stream, in bytes per second.
-const STREAM_BANDWIDTH: f64 = 100e6;
 /// How often discovery reports the addresses of the seeds to a node.
 const DISCOVER_INTERVAL: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -124,7 +122,7 @@ impl Cluster {
             return waiting.push(payload);
         }
         self.traffic.bytes += payload.len() as u64;
-        let transfer = Duration::from_secs_f64(payload.len() as f64 / STREAM_BANDWIDTH);
+        let transfer = Duration::from_secs_f64(payload.len() as f64 / self.stream_bandwidth);
         let arrival = self.now + self.link.draw_delay(&mut self.rng) + transfer;
         let Some(peer) = self.streams.get_mut(&from) else { return };
         peer.last_arrival = arrival.max(peer.last_arrival + Duration::from_nanos(1));

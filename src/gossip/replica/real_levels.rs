@@ -1,0 +1,105 @@
+//! The real levels of buckets while this node may use only a share of the quota.
+//!
+//! The table enforces a share by charging more than each permit costs. With a slow quota, that surcharge would outlast
+//! the partition by far. So this module tracks the levels without it. Peers get these levels, and the buckets return to
+//! them when no member is missing any more.
+
+use std::{collections::BTreeMap, mem};
+
+use crate::{
+    bucket::{Missing, Tat, Timestamp},
+    crdt::ScopedDigest,
+    table::{Charge, Rule, ScopeSpec, Table, Unpublished},
+};
+
+#[derive(Debug)]
+pub(super) struct RealLevels {
+    /// When the share was reduced; `None` while this node may use the whole quota.
+    since: Option<Timestamp>,
+    /// For each key that was used since then: its level without unpublished permits, and the time of that level.
+    by_key: BTreeMap<ScopedDigest, (Missing, Timestamp)>,
+    /// At this number of keys, further keys keep their surcharge.
+    max_keys: usize,
+}
+
+impl RealLevels {
+    pub(super) fn new(max_keys: usize) -> Self {
+        Self { since: None, by_key: BTreeMap::new(), max_keys }
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.since.is_some()
+    }
+
+    pub(super) fn begin(&mut self, now: Timestamp) {
+        self.since.get_or_insert(now);
+    }
+
+    /// Returns whether buckets with this rule return to their real level. After more than a refill time they do not:
+    /// the updates of the other side are then too old to be charged, so the key would get another burst.
+    fn applies_to(&self, rule: &Rule, now: Timestamp) -> bool {
+        self.since.is_some_and(|since| rule.gcra.is_slow() && now.saturating_since(since) <= rule.gcra.refill_time())
+    }
+
+    /// Returns the real level of a key, if it differs from that of its bucket.
+    pub(super) fn get(&self, rule: &Rule, key: ScopedDigest, now: Timestamp) -> Option<Missing> {
+        let (missing, at) = self.by_key.get(&key).filter(|_| self.applies_to(rule, now))?;
+        Some(rule.gcra.missing(rule.gcra.raise(Tat::FULL, *at, *missing), now))
+    }
+
+    /// Records permits that this node is about to publish. The bucket already reflects them.
+    pub(super) fn note_published(&mut self, table: &Table, spec: &ScopeSpec, own: &Unpublished, now: Timestamp) {
+        if !self.is_active() {
+            return;
+        }
+        let (rule, key) = (spec.rule(), ScopedDigest { scope: spec.id(), digest: own.digest });
+        let (permits, refunded) = if own.is_refund { (0, own.permits) } else { (own.permits, 0) };
+        let before = || {
+            let tat = rule.gcra.raise(Tat::FULL, now, table.missing(&rule, key.digest, now));
+            rule.gcra.missing_without(tat, now, permits.cast_signed() - refunded.cast_signed())
+        };
+        self.update(&rule, key, Charge { refunded, ..Charge::of(permits, now) }, before, now);
+    }
+
+    /// Records an update from peers. The bucket does not reflect it yet.
+    pub(super) fn note_charge(
+        &mut self,
+        table: &Table,
+        rule: &Rule,
+        key: ScopedDigest,
+        charge: Charge,
+        now: Timestamp,
+    ) {
+        // A level alone adds no surcharge.
+        if (charge.permits, charge.refunded) != (0, 0) || self.by_key.contains_key(&key) {
+            self.update(rule, key, charge, || table.missing(rule, key.digest, now), now);
+        }
+    }
+
+    /// Applies a charge to a key's real level. `before` returns that level if the key is not tracked yet.
+    fn update(&mut self, rule: &Rule, key: ScopedDigest, charge: Charge, before: impl Fn() -> Missing, now: Timestamp) {
+        if !self.applies_to(rule, now) || (self.by_key.len() >= self.max_keys && !self.by_key.contains_key(&key)) {
+            return;
+        }
+        let gcra = rule.gcra.whole();
+        let (missing, at) = self.by_key.get(&key).copied().unwrap_or_else(|| (before(), now));
+        let (after, _left_over) = charge.applied_to(&gcra, gcra.raise(Tat::FULL, at, missing), 0, now);
+        if self.by_key.insert(key, (gcra.missing(after, now), now)).is_none() && self.by_key.len() == self.max_keys {
+            tracing::warn!(
+                keys = self.max_keys,
+                "too many keys used while members are missing; further keys keep their surcharge; raise max_memory"
+            );
+        }
+    }
+
+    /// Returns all buckets to their real levels. Call this after the share has become the whole quota again.
+    pub(super) fn restore(&mut self, table: &Table, now: Timestamp) {
+        for (key, (missing, at)) in mem::take(&mut self.by_key) {
+            let rule = table.scopes().find(key.scope).map(|spec| spec.rule());
+            if let Some(rule) = rule.filter(|rule| self.applies_to(rule, now)) {
+                table.charge(&rule, key.digest, Charge::replacing(missing, at), now);
+            }
+        }
+        self.since = None;
+    }
+}

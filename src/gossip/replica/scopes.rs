@@ -1,0 +1,179 @@
+//! Scopes that peers have created before this node.
+//!
+//! Members describe their scopes to each other. A node keeps buckets for all of these scopes, and passes them on to
+//! newcomers. So a scope has the cluster's counts when it is created, even if every node was replaced meanwhile.
+//!
+//! Updates that arrive before their scope's description are parked. If some did not fit, the node fetches all levels
+//! again once it knows the scope. It does the same after a quota was raised whose debt limit had cut some levels.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+
+use crate::{
+    bucket::Timestamp,
+    crdt::{DigestKey, NewPermits, ScopeId},
+    table::{ScopeSpec, Scopes},
+};
+
+use super::{
+    super::{Limits, wire::ScopeInfo},
+    Replica, Stats, Update,
+};
+
+#[derive(Debug)]
+pub(super) struct LateScopes {
+    /// Updates for scopes that this node does not know, oldest first.
+    parked: VecDeque<Update>,
+    max_parked: usize,
+    max_learned: usize,
+    /// The scopes of which this node has missed updates. It may not know them yet, so an id may be that of refunds.
+    incomplete: BTreeSet<ScopeId>,
+    /// The incomplete scopes whose levels the running transfer delivers.
+    arriving: Vec<ScopeId>,
+    /// The number of transfers in a row after which a known scope was still incomplete.
+    failures: u32,
+    /// The last value of [`Scopes::changes`] that this node has acted on.
+    changes: u64,
+    /// A learned scope takes on the quota of a peer no earlier than this.
+    next_quota_change: Timestamp,
+}
+
+impl LateScopes {
+    /// Minimum time between two quota changes of learned scopes. Each change scans the table, and peers may disagree
+    /// about a quota for a long time.
+    const QUOTA_CHANGE_GAP: Duration = Duration::from_secs(10);
+    /// How many members a node asks for the levels of a scope before it gives up.
+    const MAX_FAILURES: u32 = 8;
+
+    pub(super) fn new(limits: Limits) -> Self {
+        Self {
+            parked: VecDeque::new(),
+            max_parked: limits.max_cells / 4,
+            // A scope takes up to 2 kB, as much as 36 buckets.
+            max_learned: (limits.max_keys / 512).clamp(16, Scopes::MAX),
+            incomplete: BTreeSet::new(),
+            arriving: Vec::new(),
+            failures: 0,
+            changes: 0,
+            next_quota_change: Timestamp::ZERO,
+        }
+    }
+
+    /// Keeps an update until its scope is known.
+    pub(super) fn park(&mut self, update: Update) {
+        if update.new == NewPermits::default() && update.missing.is_none() {
+            return;
+        }
+        if self.parked.len() >= self.max_parked
+            && let Some(oldest) = self.parked.pop_front()
+        {
+            self.note_incomplete(oldest.key.scope);
+        }
+        self.parked.push_back(update);
+    }
+
+    pub(super) fn note_incomplete(&mut self, id: ScopeId) {
+        // Each scope has one id for admissions, and one for refunds.
+        if self.incomplete.len() < 2 * Scopes::MAX {
+            self.incomplete.insert(id);
+        }
+    }
+
+    pub(super) fn is_incomplete(&self, id: ScopeId) -> bool {
+        self.incomplete.contains(&id) || self.incomplete.contains(&id.of_refunds())
+    }
+}
+
+impl Replica {
+    /// Catches up if a scope was added or a quota was changed. Returns whether there was such a change.
+    #[must_use]
+    pub(in super::super) fn notice_scopes(&mut self, now: Timestamp, stats: &mut Stats) -> bool {
+        let changes = self.table.scopes().changes();
+        if mem::replace(&mut self.late_scopes.changes, changes) == changes {
+            return false;
+        }
+        for update in mem::take(&mut self.late_scopes.parked) {
+            self.apply(update, now, stats);
+        }
+        for spec in self.table.scopes().all().iter().filter(|spec| spec.take_outgrown_cut()) {
+            self.late_scopes.note_incomplete(spec.id());
+        }
+        true
+    }
+
+    /// Returns whether this node knows a scope whose levels it has to fetch again.
+    pub(in super::super) fn lacks_levels(&self) -> bool {
+        self.late_scopes.incomplete.iter().any(|id| self.subject(*id).is_some())
+    }
+
+    /// Records the end of an exchange in which this node has asked for all levels. `describes_scopes` is `None` if the
+    /// exchange failed, and `Some(false)` if the peer runs the release 6bbf910.
+    pub(in super::super) fn end_fetch(&mut self, describes_scopes: Option<bool>) {
+        let late = &mut self.late_scopes;
+        let arrived = mem::take(&mut late.arriving);
+        let Some(describes_scopes) = describes_scopes else { return };
+        late.incomplete.retain(|id| !arrived.contains(id) && !arrived.contains(&id.of_refunds()));
+        self.late_scopes.failures = if self.lacks_levels() { self.late_scopes.failures + 1 } else { 0 };
+        let gives_up = self.late_scopes.failures >= LateScopes::MAX_FAILURES;
+        if gives_up {
+            tracing::warn!("no peer has all counts of a scope that was created late; keeping the known counts");
+        }
+        if gives_up || !describes_scopes {
+            self.late_scopes.failures = 0;
+            self.late_scopes.incomplete.retain(|id| super::Subject::find(&self.table, *id).is_none());
+        }
+    }
+
+    /// Adds the scopes that a peer has described. `inherits` is set if this node is about to copy the peer's levels.
+    pub(in super::super) fn learn_scopes(&mut self, described: &[ScopeInfo], inherits: bool, now: Timestamp) {
+        let (scopes, late) = (self.table.scopes(), &mut self.late_scopes);
+        for info in described {
+            let Some(quota) = info.quota() else { continue };
+            scopes.learn(info.id(), quota, late.max_learned);
+            let Some(spec) = scopes.find(info.id()) else { continue };
+            if spec.is_learned() && !info.is_learned && spec.quota() != quota && late.next_quota_change <= now {
+                late.next_quota_change = now.saturating_add(LateScopes::QUOTA_CHANGE_GAP);
+                self.table.set_learned_quota(info.id(), quota, now);
+            }
+            if !inherits {
+                continue;
+            }
+            if info.is_incomplete || (info.has_cut_levels && quota.burst_size() < spec.quota().burst_size()) {
+                late.note_incomplete(spec.id());
+            } else if late.is_incomplete(spec.id()) && !late.arriving.contains(&spec.id()) {
+                late.arriving.push(spec.id());
+            }
+            if info.has_cut_levels {
+                spec.note_cut();
+            }
+        }
+    }
+
+    /// Describes the scopes that have buckets. A scope that no node uses any more is thus not passed on for ever.
+    pub(in super::super) fn describe_scopes(&self) -> Vec<ScopeInfo> {
+        let specs = self.table.scopes().all();
+        let in_use = specs.iter().filter(|spec| self.table.keys_in(spec.index()) != 0);
+        let describe = |spec: &Arc<ScopeSpec>| {
+            let mut info = ScopeInfo::new(spec.id(), spec.quota());
+            info.is_learned = spec.is_learned();
+            info.has_cut_levels = spec.has_cut_levels();
+            info.is_incomplete = self.late_scopes.is_incomplete(spec.id());
+            info
+        };
+        in_use.map(describe).collect()
+    }
+
+    /// Returns a hash of the ids and quotas of the scopes that have buckets. It does not depend on their order.
+    pub(in super::super) fn scopes_check(&self) -> u64 {
+        let hash = |info: &ScopeInfo| {
+            let [count, period, burst, _] = info.quota().map_or([0; 4], |quota| quota.words());
+            let words = [info.id().raw(), count, period, burst].map(u64::to_le_bytes);
+            DigestKey::PUBLIC.digest(words.as_flattened()).word()
+        };
+        self.describe_scopes().iter().map(hash).fold(0, u64::wrapping_add)
+    }
+}

@@ -1,0 +1,184 @@
+//! The data that one node sends in an exchange: members, scopes, the cells that the peer lacks, and levels.
+
+use std::{collections::VecDeque, time::Duration};
+
+use crate::{
+    bucket::{Missing, Timestamp},
+    crdt::{Diff, Dropped, KeyRecord, ScopedDigest},
+};
+
+use super::{
+    replica::{PeerLog, Replica},
+    wire::{
+        Covered, Fidelity, MAX_MEMBERS_SENT, MAX_SCOPES_SENT, MemberUpdate, Notes, RecordBatch, ScopeInfo, SyncMessage,
+    },
+};
+
+/// Maximum number of bucket groups to read for one message. This takes about a millisecond.
+const GROUPS_PER_PIECE: usize = 1024;
+/// Maximum number of recently used keys whose levels a node sends even if the peer already has all their cells.
+const HOT_KEYS: usize = 64;
+/// The record of a key with a slow quota has all of the key's cells, if there are at most this many.
+const WHOLE_UP_TO: usize = 64;
+
+/// The part of an exchange that this node has not sent yet.
+pub(super) struct Transfer {
+    members: Vec<MemberUpdate>,
+    scopes: Vec<ScopeInfo>,
+    diff: Diff,
+    levels: Levels,
+    recipient: Recipient,
+    /// Records of a key that has too many cells for one batch. Each is sent in a batch of its own.
+    oversized: VecDeque<KeyRecord>,
+}
+
+/// Progress of sending the levels of all buckets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Levels {
+    /// The cells are enough, as far as this node knows yet.
+    NotNeeded,
+    /// The number is that of the next bucket group.
+    From(usize),
+    Sent,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Recipient {
+    /// Whether the peer has asked for all levels.
+    is_newcomer: bool,
+    /// Whether the peer understands notes, and records with cells that it already has.
+    reads_notes: bool,
+}
+
+impl Transfer {
+    /// Plans what to send to a peer. `members` is `Some` if the peer has asked for the whole state. Keys count as hot if
+    /// they were used after `hot_since`.
+    pub(super) fn new(
+        replica: &Replica,
+        peer: &PeerLog,
+        members: Option<Vec<MemberUpdate>>,
+        hot_since: Timestamp,
+    ) -> Self {
+        let recipient = Recipient { is_newcomer: members.is_some(), reads_notes: peer.summary.is_some() };
+        // The version vector does not show that a peer lacks the permits of runs that this node has forgotten.
+        let histories = replica.history_from.zip(peer.summary.and_then(|summary| summary.history_from));
+        let needs_levels = recipient.is_newcomer || histories.is_some_and(|(own, theirs)| own < theirs);
+        let describes =
+            peer.summary.is_some_and(|summary| needs_levels || summary.scopes_check != replica.scopes_check());
+        let theirs = peer.held.values().map(|held| (held.run, held.version)).collect();
+        Self {
+            members: members.unwrap_or_default(),
+            scopes: if describes { replica.describe_scopes() } else { Vec::new() },
+            diff: Diff::new(&replica.log, theirs, replica.log.hot_keys(hot_since, HOT_KEYS)),
+            levels: if needs_levels { Levels::From(0) } else { Levels::NotNeeded },
+            recipient,
+            oversized: VecDeque::new(),
+        }
+    }
+
+    /// Returns the next message. [`SyncMessage::Done`] is the last one. `elapsed` is the time since the peer's version
+    /// vector arrived.
+    pub(super) fn next(&mut self, replica: &Replica, elapsed: Duration, now: Timestamp) -> SyncMessage {
+        if !self.members.is_empty() {
+            return SyncMessage::Members(take_front(&mut self.members, MAX_MEMBERS_SENT));
+        }
+        if !self.scopes.is_empty() {
+            return SyncMessage::Scopes(take_front(&mut self.scopes, MAX_SCOPES_SENT));
+        }
+        if let Some(record) = self.oversized.pop_front() {
+            let mut batch = RecordBatch::new(elapsed);
+            batch.push(record);
+            return SyncMessage::Records(batch);
+        }
+        let mut writer = self.writer(replica, elapsed, now);
+        self.diff.step(&replica.log, |diff, key| writer.add(diff, key, true));
+        if writer.batch.records().is_empty() && writer.oversized.is_empty() {
+            if self.levels == Levels::NotNeeded && self.diff.is_incomplete() {
+                self.levels = Levels::From(0);
+                writer = self.writer(replica, elapsed, now);
+            }
+            let Levels::From(group) = self.levels else { return self.done(replica) };
+            self.levels = writer.add_buckets(&self.diff, group);
+        }
+        self.oversized = writer.oversized;
+        SyncMessage::Records(writer.batch)
+    }
+
+    fn writer<'r>(&self, replica: &'r Replica, elapsed: Duration, now: Timestamp) -> Writer<'r> {
+        let batch = if self.recipient.reads_notes {
+            // A peer can catch up only to this node's version. It must not wait for dropped cells beyond a gap.
+            let dropped = replica.log.all_dropped();
+            let dropped = dropped.map(|of| Dropped { version: of.version.min(replica.log.version_of(of.run)), ..of });
+            let notes = Notes { sends_all_levels: self.levels != Levels::NotNeeded, dropped: dropped.collect() };
+            RecordBatch::with_notes(elapsed, notes)
+        } else {
+            RecordBatch::new(elapsed)
+        };
+        Writer { replica, recipient: self.recipient, now, batch, oversized: VecDeque::new() }
+    }
+
+    fn done(&self, replica: &Replica) -> SyncMessage {
+        let covered =
+            self.diff.covers().map(|(run, from, to)| Covered { run, from, to, dropped: replica.log.dropped(run) });
+        SyncMessage::Done(covered.collect())
+    }
+}
+
+/// Fills one batch.
+struct Writer<'r> {
+    replica: &'r Replica,
+    recipient: Recipient,
+    now: Timestamp,
+    batch: RecordBatch,
+    oversized: VecDeque<KeyRecord>,
+}
+
+impl Writer<'_> {
+    /// Adds the buckets from the given group on, and returns the progress.
+    fn add_buckets(&mut self, diff: &Diff, from: usize) -> Levels {
+        for group in from..from + GROUPS_PER_PIECE {
+            let Some(keys) = self.replica.table.keys_of(group) else { return Levels::Sent };
+            for key in keys {
+                let is_sent = self.recipient.is_newcomer && diff.has_visited(&self.replica.log, key);
+                if !is_sent && !self.add(diff, key, false) {
+                    // The next batch resends the whole group. Duplicates are harmless.
+                    return Levels::From(group);
+                }
+            }
+        }
+        Levels::From(from + GROUPS_PER_PIECE)
+    }
+
+    /// Adds the records of a key. Returns `false` if the batch is full. A full bucket is skipped unless the peer lacks
+    /// cells of the key (`is_lacked`), or may have to lower its level.
+    fn add(&mut self, diff: &Diff, key: ScopedDigest, is_lacked: bool) -> bool {
+        if !self.oversized.is_empty() {
+            return false;
+        }
+        let Self { replica, recipient, now, .. } = *self;
+        let subject = replica.subject(key.scope);
+        let key = if subject.as_ref().is_some_and(|subject| subject.is_refund) { key.of_refunds() } else { key };
+        let level = subject.map(|subject| replica.level(&subject.spec, key, recipient.is_newcomer, now));
+        let fidelity = level.filter(|_| recipient.reads_notes).map_or(Fidelity::Partial, |(_, fidelity)| fidelity);
+        let missing = level.map(|(missing, _)| missing);
+        let may_lower = fidelity == Fidelity::Authoritative && !recipient.is_newcomer;
+        if !is_lacked && !may_lower && missing.unwrap_or_default() == Missing::default() {
+            return true;
+        }
+        let whole_up_to = if fidelity == Fidelity::Partial { 0 } else { WHOLE_UP_TO };
+        let [(admissions, has_all_admissions), (refunds, has_all_refunds)] =
+            [key, key.of_refunds()].map(|key| diff.record(&replica.log, key, whole_up_to, now));
+        let records = (KeyRecord { missing, ..admissions }, Some(refunds).filter(|refunds| !refunds.cells.is_empty()));
+        let fidelity = if has_all_admissions && has_all_refunds { fidelity } else { Fidelity::Partial };
+        let Err(records) = self.batch.push_key(records, fidelity) else { return true };
+        if self.batch.records().is_empty() {
+            let (admissions, refunds) = *records;
+            self.oversized.extend(std::iter::once(admissions).chain(refunds));
+        }
+        !self.oversized.is_empty()
+    }
+}
+
+fn take_front<T>(list: &mut Vec<T>, most: usize) -> Vec<T> {
+    list.drain(..list.len().min(most)).collect()
+}

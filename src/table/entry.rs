@@ -1,0 +1,125 @@
+//! Access to one key's bucket, for every operation except the fast path of a decision.
+
+use std::cell::Cell;
+
+use crate::{
+    bucket::{Tat, Timestamp},
+    crdt::Digest,
+};
+
+use super::{
+    Rule, Table,
+    group::{NewMarks, Slot},
+    index::Chain,
+};
+
+/// One key in a locked chain. The key may have no bucket of its own.
+///
+/// An entry converts the bucket to the current quota, creates it when needed, and marks what must be published.
+pub(super) struct Entry<'c> {
+    access: &'c Access<'c>,
+    chain: &'c Chain<'c>,
+    slot: Option<Slot<'c>>,
+    digest: Digest,
+    /// The rule that applies to the bucket. It is newer than the caller's rule if the quota has just changed.
+    pub(super) rule: Rule,
+}
+
+/// Guard for the work that must follow a change once all locks are released: dropping it wakes the gossip task, and
+/// grows the table. It must outlive the chains that its entries use.
+pub(super) struct Access<'t> {
+    table: &'t Table,
+    now: Timestamp,
+    is_urgent: Cell<bool>,
+    new_keys: Cell<usize>,
+}
+
+impl Table {
+    /// Locks a key, and calls `work` with its entry.
+    pub(super) fn with_entry<R>(
+        &self,
+        rule: &Rule,
+        digest: Digest,
+        now: Timestamp,
+        work: impl FnOnce(Entry<'_>) -> R,
+    ) -> R {
+        let access = self.access(now);
+        let chain = self.index.lock(self.place(digest));
+        work(access.entry(&chain, rule, digest))
+    }
+
+    pub(super) fn access(&self, now: Timestamp) -> Access<'_> {
+        Access { table: self, now, is_urgent: Cell::new(false), new_keys: Cell::new(0) }
+    }
+}
+
+impl Access<'_> {
+    /// Returns the entry of a key that belongs to `chain`.
+    pub(super) fn entry<'c>(&'c self, chain: &'c Chain<'c>, rule: &Rule, digest: Digest) -> Entry<'c> {
+        let slot = chain.find(rule.quota_id.scope(), digest);
+        let rule = slot.map_or(*rule, |slot| self.table.rule_for(&slot, rule, self.now));
+        Entry { access: self, chain, slot, digest, rule }
+    }
+}
+
+impl Drop for Access<'_> {
+    fn drop(&mut self) {
+        if self.is_urgent.get() {
+            self.table.raise_urgent();
+        }
+        // Each call of `grow` makes room for one new key.
+        for _ in 0..self.new_keys.get() {
+            self.table.grow();
+            self.table.shortage.report(self.now);
+        }
+    }
+}
+
+impl Entry<'_> {
+    pub(super) fn has_bucket(&self) -> bool {
+        self.slot.is_some()
+    }
+
+    /// Returns the TAT of the key's bucket, or that of its shared buckets if it has none.
+    pub(super) fn tat(&self) -> Tat {
+        let Access { table, now, .. } = self.access;
+        self.slot.map_or_else(|| table.shared_tat(&self.rule, self.digest, *now), |slot| slot.tat())
+    }
+
+    /// Returns the bucket's unpublished admissions minus its unpublished refunds.
+    pub(super) fn unpublished(&self) -> i64 {
+        self.slot.map_or(0, |slot| slot.unpublished())
+    }
+
+    /// Stores a new TAT, and publishes the permits that this node has `admitted`. Falls back to the shared buckets if
+    /// there is no room for a new bucket.
+    pub(super) fn store(self, tat: Tat, admitted: u64) {
+        let (Access { table, now, new_keys, .. }, rule) = (self.access, &self.rule);
+        let slot = self.slot.or_else(|| {
+            new_keys.set(new_keys.get() + 1);
+            table.insert(self.chain, rule.quota_id, self.digest, *now)
+        });
+        let Some(slot) = slot else { return table.share(rule.quota_id.scope(), self.digest, tat, admitted, *now) };
+        let mut marks = table.consume(slot, tat, admitted, rule, *now);
+        // If an update from a peer has nearly emptied the bucket, peers need this node's admissions without delay.
+        if admitted == 0 && slot.unpublished() > 0 && table.publishes() {
+            marks.urgent = slot.becomes_urgent(slot.unpublished().unsigned_abs(), tat, rule, *now);
+        }
+        self.mark(marks);
+    }
+
+    /// Stores the TAT after a refund by this node, and publishes the refund. Does nothing without a bucket.
+    pub(super) fn store_refund(self, tat: Tat, refunded: u64) {
+        let Access { table, now, .. } = self.access;
+        let Some(slot) = self.slot else { return };
+        if refunded != 0 && table.publishes() {
+            self.mark(slot.take_back(refunded, &self.rule, *now));
+        }
+        slot.set_tat(tat);
+    }
+
+    fn mark(&self, marks: NewMarks) {
+        self.access.table.set_marks(self.chain.number(), marks);
+        self.access.is_urgent.set(self.access.is_urgent.get() || marks.urgent);
+    }
+}

@@ -1,0 +1,207 @@
+//! Room for new keys. If the table is full, a new key evicts the bucket whose loss matters least.
+
+use std::sync::{Arc, atomic::AtomicU32};
+
+use crate::{bucket::Timestamp, crdt::Digest};
+
+use super::{
+    QuotaId, ScopeIndex, ScopeSpec, Scopes, Table, group::Slot, index::Chain, sync::atomic::Ordering::Relaxed,
+};
+
+/// The number of buckets of each scope. The numbers only guide eviction, so `Relaxed` is enough.
+#[derive(Debug)]
+pub(super) struct ScopeSizes(Box<[AtomicU32]>);
+
+impl Default for ScopeSizes {
+    fn default() -> Self {
+        let scopes = if cfg!(peerlimit_models) { 1 } else { Scopes::MAX };
+        Self((0..scopes).map(|_| AtomicU32::new(0)).collect())
+    }
+}
+
+impl ScopeSizes {
+    pub(super) fn of(&self, scope: ScopeIndex) -> u64 {
+        self.0[usize::from(scope.0)].load(Relaxed).into()
+    }
+
+    fn add(&self, scope: ScopeIndex) {
+        self.0[usize::from(scope.0)].fetch_add(1, Relaxed);
+    }
+
+    pub(super) fn remove(&self, scope: ScopeIndex) {
+        self.0[usize::from(scope.0)].fetch_sub(1, Relaxed);
+    }
+}
+
+/// What the eviction of a bucket would lose, least first. Sizes of scopes are compared with the scope of the new key.
+///
+/// The numbers say how much of the bucket is used, in millionths.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Loss {
+    /// The bucket is full, so nothing is lost.
+    Nothing,
+    /// The bucket belongs to a larger scope.
+    InLargerScope(u64),
+    /// The bucket is spent, and belongs to a scope that is more than twice as large. It moves to the shared buckets of
+    /// that scope, because forgetting it would reset the key's limit.
+    Precision,
+    InOwnScope(u64),
+    /// The bucket belongs to a scope that is smaller by at most a ninth.
+    InSimilarScope(u64),
+}
+
+/// The search for the bucket to evict.
+struct Search<'t> {
+    table: &'t Table,
+    now: Timestamp,
+    /// The scope of the new key.
+    scope: ScopeIndex,
+    is_shadow: bool,
+    /// The scope of the last candidate. Most candidates have the same one.
+    last_spec: Option<Arc<ScopeSpec>>,
+    /// Whether a candidate belongs to a scope that is more than twice as large.
+    saw_much_larger: bool,
+}
+
+/// A bucket that may be evicted.
+#[derive(Clone, Copy)]
+struct Victim {
+    loss: Loss,
+    scope: ScopeIndex,
+    digest: Digest,
+}
+
+impl Table {
+    /// How many groups to search for a bucket to evict, besides the new key's own. They hold about 24 buckets.
+    const RECYCLE_GROUPS: usize = 8;
+
+    /// Adds a full bucket for a new key, or returns `None` if there is no room.
+    pub(super) fn insert<'c>(
+        &self,
+        chain: &'c Chain<'_>,
+        quota_id: QuotaId,
+        digest: Digest,
+        now: Timestamp,
+    ) -> Option<Slot<'c>> {
+        let slot = self.slot_for_new_key(chain, quota_id.scope(), now)?;
+        slot.fill(quota_id, digest);
+        self.sizes.add(quota_id.scope());
+        Some(slot)
+    }
+
+    /// Finds a slot for a new key and updates the key count. If there is no room, evicts a bucket.
+    fn slot_for_new_key<'c>(&self, chain: &'c Chain<'_>, scope: ScopeIndex, now: Timestamp) -> Option<Slot<'c>> {
+        let (counters, publishes) = (&self.counters, self.publishes());
+        let is_below_cap = counters.keys.fetch_add(1, Relaxed) < self.max_keys;
+        if is_below_cap && let Some(slot) = chain.home_slot() {
+            return Some(slot);
+        }
+        // To save memory, reuse the slot of a fully refilled bucket even if the table is below `max_keys`.
+        let full = chain.slots().find(|slot| slot.is_evictable(now, publishes));
+        if is_below_cap
+            && full.is_none()
+            && let Some(slot) = chain.free_slot()
+        {
+            return Some(slot);
+        }
+        // The new key either replaces another one or gets no bucket, so undo the increment.
+        counters.keys.fetch_sub(1, Relaxed);
+        if let Some(full) = full {
+            let evicted = if is_below_cap { &counters.idle } else { &counters.recycled };
+            evicted.fetch_add(1, Relaxed);
+            self.sizes.remove(full.quota_id().scope());
+            return Some(full);
+        }
+        // Below the cap, only this chain is full, so it does not help to evict a bucket elsewhere.
+        self.evict_for(chain, scope, if is_below_cap { 0 } else { Self::RECYCLE_GROUPS }, now)?;
+        let slot = chain.free_slot();
+        if slot.is_none() {
+            // No new key replaces the evicted one, so the table now has one key fewer.
+            counters.keys.fetch_sub(1, Relaxed);
+        }
+        slot
+    }
+
+    /// Evicts the best candidate among the buckets of `chain` and of a number of other `groups`. Returns `None` if
+    /// there is no candidate.
+    fn evict_for(&self, chain: &Chain<'_>, scope: ScopeIndex, groups: usize, now: Timestamp) -> Option<()> {
+        let last_spec = self.scopes.get(scope);
+        let is_shadow = last_spec.as_ref().is_some_and(|spec| spec.controls().is_shadow());
+        let mut search = Search { table: self, now, scope, is_shadow, last_spec, saw_much_larger: false };
+        let (mut best, mut elsewhere) = (search.best_in(chain), None);
+        let (len, hand) = (self.index.len(), self.hand.fetch_add(groups, Relaxed));
+        for offset in 0..groups {
+            // Skip locked groups: this thread already holds a lock, so waiting for another could deadlock.
+            let Some(other) = self.index.try_lock_home(hand.wrapping_add(offset) % len) else { continue };
+            let Some(victim) = search.best_in(&other) else { continue };
+            if best.is_none_or(|best| victim.loss < best.loss) {
+                (best, elsewhere) = (Some(victim), Some(other));
+            }
+            if victim.loss == Loss::Nothing {
+                break;
+            }
+        }
+        // While a much larger scope takes the room, a small scope does not forget its own keys. The larger scope has no
+        // candidate only for a moment, while its permits are unpublished.
+        let victim = best.filter(|victim| victim.loss <= Loss::Precision || !search.saw_much_larger)?;
+        let holder = elsewhere.as_ref().unwrap_or(chain);
+        let slot = holder.find(victim.scope, victim.digest)?;
+        match victim.loss {
+            Loss::Nothing => {}
+            Loss::Precision => self.share(victim.scope, victim.digest, slot.tat(), 0, now),
+            _ => {
+                self.counters.forgotten.fetch_add(1, Relaxed);
+                self.shortage.note(slot.tat(), now);
+            }
+        }
+        self.counters.recycled.fetch_add(1, Relaxed);
+        self.sizes.remove(victim.scope);
+        // `retain` also frees an overflow group that is no longer needed, so that a flood cannot raise the memory use.
+        holder.retain(|slot| (slot.quota_id().scope(), slot.digest()) != (victim.scope, victim.digest));
+        Some(())
+    }
+}
+
+impl Search<'_> {
+    fn best_in(&mut self, chain: &Chain<'_>) -> Option<Victim> {
+        let victims = chain.slots().filter_map(|slot| {
+            Some(Victim { loss: self.loss_of(&slot)?, scope: slot.quota_id().scope(), digest: slot.digest() })
+        });
+        victims.min_by_key(|victim| victim.loss)
+    }
+
+    /// Returns what the eviction of a bucket would lose, or `None` if the bucket must stay.
+    fn loss_of(&mut self, slot: &Slot<'_>) -> Option<Loss> {
+        let (table, scope, tat) = (self.table, slot.quota_id().scope(), slot.tat());
+        let is_published = slot.is_published(table.publishes());
+        if is_published && tat.is_full_since(self.now) {
+            return Some(Loss::Nothing);
+        }
+        if self.last_spec.as_ref().is_none_or(|spec| spec.index() != scope) {
+            self.last_spec = table.scopes.get(scope);
+        }
+        let spec = self.last_spec.as_ref()?;
+        // A quota on trial must not weaken a quota that is enforced.
+        if self.is_shadow && !spec.controls().is_shadow() {
+            return None;
+        }
+        let (size, own_size) = (table.sizes.of(scope), table.sizes.of(self.scope));
+        let is_much_larger = scope != self.scope && size > 2 * own_size;
+        self.saw_much_larger |= is_much_larger;
+        if !is_published {
+            return None;
+        }
+        let gcra = spec.gcra();
+        if gcra.admit(tat, self.now, 1).is_none() {
+            return is_much_larger.then_some(Loss::Precision);
+        }
+        let used = gcra.used_part(tat, self.now, 1_000);
+        if scope == self.scope {
+            Some(Loss::InOwnScope(used))
+        } else if size > own_size {
+            Some(Loss::InLargerScope(used))
+        } else {
+            (size + size / 8 >= own_size).then_some(Loss::InSimilarScope(used))
+        }
+    }
+}

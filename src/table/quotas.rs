@@ -1,0 +1,101 @@
+//! Changes of quotas, and the conversion of buckets to a new quota.
+
+use std::sync::Arc;
+
+use crate::{
+    bucket::{Quota, Timestamp},
+    crdt::ScopeId,
+};
+
+use super::{Rule, ScopeSpec, Table, group::Slot};
+
+impl Table {
+    /// Returns the scope called `name`, like [`Scopes::get_or_add`](super::Scopes::get_or_add). If the scope was learned
+    /// from peers with another quota, converts its buckets.
+    pub fn scope(&self, name: &str, quota: Quota, clock: impl Fn() -> Timestamp) -> Arc<ScopeSpec> {
+        let changes = self.scopes.changes();
+        let (spec, changing) = self.scopes.add(name, quota);
+        if changing.is_some() {
+            self.convert_all(&spec, clock);
+        }
+        if self.scopes.changes() != changes {
+            self.wake_for_scopes();
+        }
+        spec
+    }
+
+    /// Changes the quota of a learned scope. Does nothing if this node has created the scope.
+    pub fn set_learned_quota(&self, id: ScopeId, quota: Quota, now: Timestamp) {
+        // The gossip task must not wait for a scan by another thread. It tries again in a later exchange.
+        let Some(_changing) = self.scopes.changing.try_lock() else { return };
+        if let Some(spec) = self.scopes.find(id).filter(|spec| spec.is_learned())
+            && self.scopes.set_quota(&spec, quota)
+        {
+            self.convert_all(&spec, || now);
+        }
+    }
+
+    /// Wakes the gossip task, which may hold updates for a new scope, or may have to fetch levels for a new quota.
+    fn wake_for_scopes(&self) {
+        if self.publishes() {
+            self.raise_urgent();
+        }
+    }
+
+    /// Replaces the quota of a scope. Consumed permits carry over, up to the new quota's debt limit. Shared buckets are
+    /// not converted; they keep their TATs.
+    ///
+    /// This scans the whole table, which takes about as long as a sweep. Concurrent decisions do not wait for the scan;
+    /// they use either the old or the new quota.
+    ///
+    /// Takes a clock rather than a timestamp, because the call may block behind another quota change. A stale time
+    /// would make the buckets look emptier than they are.
+    pub fn set_quota(&self, spec: &ScopeSpec, quota: Quota, clock: impl Fn() -> Timestamp) {
+        let _changing = self.scopes.changing.lock();
+        if self.scopes.set_quota(spec, quota) {
+            self.convert_all(spec, clock);
+            self.wake_for_scopes();
+        }
+    }
+
+    /// Converts all buckets of a scope now rather than on their next use. A scope remembers only its last four quotas,
+    /// so an idle bucket could otherwise become impossible to convert. The caller holds `Scopes::changing`.
+    fn convert_all(&self, spec: &ScopeSpec, clock: impl Fn() -> Timestamp) {
+        let mut home = 0;
+        // Groups that are added during the loop come last, so the loop visits them too.
+        while home < self.index.len() {
+            let chain = self.index.lock_home(home);
+            let now = clock();
+            for slot in chain.slots().filter(|slot| slot.quota_id().scope() == spec.index()) {
+                self.convert_tat(&slot, spec, now);
+            }
+            home += 1;
+        }
+    }
+
+    /// Converts the bucket to the scope's current quota, and returns the current rule. Called when a quota change has
+    /// made either the bucket or the caller's rule stale.
+    #[cold]
+    pub(super) fn current_rule(&self, slot: &Slot<'_>, rule: &Rule, now: Timestamp) -> Rule {
+        let Some(spec) = self.scopes.get(rule.quota_id.scope()) else {
+            debug_assert!(false, "scopes are never removed");
+            return *rule;
+        };
+        self.convert_tat(slot, &spec, now).keeping(rule.gcra.kept())
+    }
+
+    /// Recalculates the bucket's TAT if the scope's quota has changed since the TAT was set. Returns the current rule.
+    pub(super) fn convert_tat(&self, slot: &Slot<'_>, spec: &ScopeSpec, now: Timestamp) -> Rule {
+        let rule = spec.rule();
+        let quota_id = slot.quota_id();
+        if quota_id != rule.quota_id {
+            let tat = rule.gcra.convert_tat(slot.tat(), now, spec.interval_of(quota_id));
+            if tat == rule.gcra.latest(now) {
+                spec.note_cut();
+            }
+            slot.set_tat(tat);
+            slot.set_quota_id(rule.quota_id);
+        }
+        rule
+    }
+}

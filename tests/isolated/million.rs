@@ -1,0 +1,166 @@
+//! A million users with daily quotas on real nodes, each node in a process of its own.
+
+use std::{
+    env, fs,
+    io::{self, BufRead as _, BufReader, Lines, Write as _},
+    process::{Child, ChildStdout, Command, Stdio},
+    thread,
+    time::Duration,
+};
+
+use peerlimit::{Limiter, Quota, StaticDiscoverer};
+
+use crate::{own_address, resident, wait::eventually};
+
+/// The environment variable of a node's process: its `max_memory`, and the addresses of its seeds.
+const NODE: &str = "PEERLIMIT_MILLION_NODE";
+const MIB: u64 = 1 << 20;
+const NODES: u64 = 3;
+
+/// Runs a node that answers the commands of [`Node::ask`], if this process was started as one. Returns whether it was.
+fn ran_as_node() -> bool {
+    let Ok(settings) = env::var(NODE) else { return false };
+    let mut settings = settings.split(' ');
+    let memory = settings.next().unwrap().parse().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let (before, started) = (resident(), cpu_millis());
+    let builder = Limiter::builder(Quota::per_second(1)).bind(own_address()).max_memory(memory);
+    let seeds: Vec<_> = settings.collect();
+    let builder = if seeds.is_empty() { builder } else { builder.discover(StaticDiscoverer::new(seeds)) };
+    let limiter = runtime.block_on(builder.start()).unwrap();
+    runtime.block_on(limiter.ready());
+    let (cpu, bytes) = (cpu_millis() - started, limiter.stats().bytes_in);
+    let paid = limiter.scope("paid", Quota::per_day(100));
+    println!("\nanswer {} {cpu} {bytes}", limiter.advertised_addr().unwrap());
+    for line in io::stdin().lines() {
+        let line = line.unwrap();
+        let words: Vec<&str> = line.split(' ').collect();
+        let number = |at: usize| words[at].parse::<u64>().unwrap();
+        let answer = match words[0] {
+            "spend" => {
+                let users = (number(1)..number(2)).step_by(NODES as usize).enumerate();
+                let refused = users.filter(|(done, user)| {
+                    if done % 1_000 == 0 {
+                        thread::sleep(Duration::from_millis(50));
+                    }
+                    !paid.check_n(user.to_le_bytes(), 50).allowed
+                });
+                refused.count() as u64
+            }
+            "wrong" => (0..number(1)).filter(|user| paid.peek(user.to_le_bytes()).remaining != 50).count() as u64,
+            "keys" => limiter.stats().keys,
+            "complaints" => u64::from(limiter.health().short_of_memory),
+            _ => peak_resident() - before,
+        };
+        println!("answer {answer}");
+    }
+    true
+}
+
+fn peak_resident() -> u64 {
+    let status = fs::read_to_string("/proc/self/status").unwrap();
+    let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
+    1024 * kilobytes.unwrap().parse::<u64>().unwrap()
+}
+
+/// Returns the CPU time of this process, which Linux counts in units of 10 ms.
+fn cpu_millis() -> u64 {
+    let stat = fs::read_to_string("/proc/self/stat").unwrap();
+    let fields = stat.rsplit(')').next().unwrap().split_whitespace();
+    fields.skip(11).take(2).map(|ticks| 10 * ticks.parse::<u64>().unwrap()).sum()
+}
+
+/// A node's process. It ends when this value is dropped.
+struct Node {
+    process: Child,
+    output: Lines<BufReader<ChildStdout>>,
+    /// The node's address, and the CPU time in milliseconds and the bytes that it needed to become ready.
+    joined: Vec<String>,
+}
+
+impl Node {
+    /// Starts a node, and waits until it is ready.
+    fn start(memory: u64, seeds: &[Self]) -> Self {
+        let settings = seeds.iter().fold(memory.to_string(), |settings, seed| settings + " " + &seed.joined[0]);
+        let mut process = Command::new(env::current_exe().unwrap())
+            .args([thread::current().name().unwrap(), "--exact", "--include-ignored", "--nocapture"])
+            .env(NODE, settings)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let output = BufReader::new(process.stdout.take().unwrap()).lines();
+        let mut node = Self { process, output, joined: Vec::new() };
+        node.joined = node.answer().split(' ').map(String::from).collect();
+        node
+    }
+
+    fn send(&mut self, command: &str) {
+        writeln!(self.process.stdin.as_mut().unwrap(), "{command}").unwrap();
+    }
+
+    fn answer(&mut self) -> String {
+        self.output.find_map(|line| line.unwrap().strip_prefix("answer ").map(String::from)).expect("the node runs")
+    }
+
+    fn ask(&mut self, command: &str) -> u64 {
+        self.send(command);
+        self.answer().parse().unwrap()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+    }
+}
+
+/// Lets each user spend half of a daily quota on one of three nodes, and then adds a fourth node. Checks all counts on
+/// all nodes, and their memory. Returns the bytes that the fourth node received until it was ready.
+fn half_used(users: u64, memory: u64) -> u64 {
+    let mut nodes = Vec::new();
+    for _ in 0..NODES {
+        nodes.push(Node::start(memory, &nodes));
+    }
+    for (first, node) in nodes.iter_mut().enumerate() {
+        node.send(&format!("spend {first} {users}"));
+    }
+    for node in &mut nodes {
+        assert_eq!(node.answer(), "0", "refused requests");
+    }
+    // The nodes must count as established, and should be idle while the join is measured.
+    thread::sleep(Duration::from_secs(5));
+    for node in &mut nodes {
+        eventually("a node has all keys", || node.ask("keys") == users);
+    }
+    let mut newcomer = Node::start(memory, &nodes);
+    assert_eq!(newcomer.ask("keys"), users, "keys of the newcomer when it is ready");
+    let (cpu, bytes) = (newcomer.joined[1].clone(), newcomer.joined[2].parse::<u64>().unwrap());
+    println!("{users} users: a join takes {cpu} ms of the newcomer's CPU, and {} bytes for each key", bytes / users);
+    nodes.push(newcomer);
+    for node in &mut nodes {
+        assert_eq!((node.ask(&format!("wrong {users}")), node.ask("complaints")), (0, 0));
+        let grown = node.ask("memory");
+        println!("  peak resident memory: +{:.1} MiB, {} bytes for each key", grown as f64 / MIB as f64, grown / users);
+        assert!(grown <= memory, "{grown} bytes");
+    }
+    bytes
+}
+
+#[test]
+#[ignore = "takes a minute: cargo test --test isolated million -- --ignored --nocapture --test-threads 1"]
+fn million_keys_fit_into_80_mib_and_reach_a_newcomer() {
+    if !ran_as_node() {
+        let [small, large] = [100_000, 1_000_000].map(|users| half_used(users, 80 * MIB));
+        assert!(large <= 10 * small, "a join takes {small} bytes with a tenth of the keys, and {large} with all");
+    }
+}
+
+#[test]
+#[ignore = "takes half a minute: cargo test --test isolated million -- --ignored --nocapture --test-threads 1"]
+fn default_memory_holds_850_000_keys() {
+    if !ran_as_node() {
+        half_used(850_000, 64 * MIB);
+    }
+}

@@ -1,0 +1,134 @@
+//! Counts add up after partitions, pauses and crashes.
+
+use peerlimit::PartitionPolicy;
+
+use super::*;
+use crate::sim::network::Cut;
+
+/// Separates node 0 from the others while `during` runs, and for `time` afterwards. Then waits for the cluster to heal.
+pub(super) fn partition(service: &mut Service, time: Duration, during: impl FnOnce(&mut Service)) {
+    service.cluster.cuts.push(Cut::between(0, u64::MAX, [0], 1..ADDRESSES));
+    during(service);
+    service.run(time);
+    service.cluster.cuts.clear();
+    service.cluster.seeds = service.cluster.running_nodes();
+    service.run(secs(20));
+}
+
+fn both_sides_spend(service: &mut Service) {
+    service.spend(0, 0..500, 30);
+    service.spend(1, 0..500, 30);
+}
+
+#[test]
+fn sides_add_up_although_the_log_is_full_of_older_cells() {
+    play("sides_add_up_although_the_log_is_full_of_older_cells", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, small_log);
+        (0..3).for_each(|node| service.spend(node, 1_000..3_400, 1));
+        service.run(secs(3));
+        partition(&mut service, millis(1_500), both_sides_spend);
+        service.check();
+        assert_eq!(service.partial_merges(), 0);
+    });
+}
+
+#[test]
+fn sides_add_up_after_a_partition_that_outlasts_key_ttl() {
+    play("sides_add_up_after_a_partition_that_outlasts_key_ttl", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, |config| config.key_ttl = secs(5));
+        partition(&mut service, secs(30), |service| {
+            both_sides_spend(service);
+            service.run(secs(30));
+            service.spend(0, 0..500, 5);
+        });
+        service.check();
+    });
+}
+
+#[test]
+fn overflowing_partition_keeps_the_higher_count_and_is_reported() {
+    play("overflowing_partition_keeps_the_higher_count_and_is_reported", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, small_log);
+        partition(&mut service, secs(2), |service| {
+            service.spend(0, 0..6_000, 20);
+            service.spend(1, 3_000..9_000, 30);
+        });
+        for key in 3_000..6_000 {
+            let left = service.nodes.iter().map(|node| service.cluster.remaining_in(*node, PAID, &key.to_string()));
+            let left: Vec<u64> = left.collect();
+            assert!(left.iter().all(|left| [50, 70].contains(left)), "seed {seed}: key {key} has {left:?} left");
+            service.used.remove(&key);
+        }
+        service.check();
+        assert!(service.partial_merges() > 0);
+    });
+}
+
+#[test]
+fn paused_node_catches_up_with_more_than_the_log_holds() {
+    play("paused_node_catches_up_with_more_than_the_log_holds", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, small_log);
+        service.spend(1, 0..6_000, 50);
+        service.run(secs(3));
+        service.cluster.freeze(0);
+        for key in 0..6_000 {
+            service.refund(1, key, 45);
+            service.spend(2, 10_000 + key..10_001 + key, 7);
+        }
+        service.run(secs(3));
+        service.cluster.thaw(0);
+        service.run(secs(15));
+        service.check();
+    });
+}
+
+#[test]
+fn ten_nodes_that_share_every_key_need_no_cell_for_each() {
+    let mut service = Service::new(1, 10, DAILY, |config| config.limits.max_cells = 20_000);
+    service.cluster.link.loss = 0.01;
+    for from in (0..8_000).step_by(100) {
+        (0..10).for_each(|node| service.spend(node, from..from + 100, 1));
+        service.run(millis(150));
+    }
+    service.run(secs(5));
+    service.add_node();
+    service.check();
+}
+
+fn conservative(config: &mut EngineConfig) {
+    config.on_partition = PartitionPolicy::Conservative;
+}
+
+#[test]
+fn reduced_share_leaves_no_surcharge_after_a_crash() {
+    play("reduced_share_leaves_no_surcharge_after_a_crash", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, conservative);
+        service.cluster.crash(2);
+        service.run(secs(12));
+        service.spend(0, 0..500, 60);
+        service.run(secs(1));
+        assert_eq!(service.cluster.remaining_in(1, PAID, "0"), 6, "two of three nodes may admit 66");
+        service.cluster.start(2);
+        service.await_ready(2);
+        service.cluster.create_scope(2, PAID, DAILY);
+        service.run(secs(10));
+        service.check();
+    });
+}
+
+#[test]
+fn reduced_shares_add_up_to_the_real_count() {
+    play("reduced_shares_add_up_to_the_real_count", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, conservative);
+        service.spend(2, 0..500, 10);
+        service.run(secs(1));
+        partition(&mut service, secs(1), |service| {
+            service.run(secs(15));
+            service.spend(0, 0..500, 25);
+            service.spend(1, 0..500, 40);
+            service.run(secs(1));
+            (0..500).for_each(|key| service.refund(2, key, 15));
+        });
+        service.check();
+    });
+}

@@ -1,0 +1,50 @@
+//! Named scopes: their creation, their quotas, and requests in them.
+
+use std::sync::Arc;
+
+use peerlimit::{Quota, crdt::ScopeId, table::ScopeSpec};
+
+use super::Cluster;
+
+impl Cluster {
+    /// Adds a scope to every running node.
+    pub fn add_scope(&mut self, name: &str, quota: Quota) {
+        for node in self.nodes.iter().filter_map(|slot| slot.node.as_ref()) {
+            let _spec = node.table.scopes().get_or_add(name, quota);
+        }
+    }
+
+    /// Creates a scope on one node, as `Limiter::scope` does.
+    pub fn create_scope(&mut self, index: usize, name: &str, quota: Quota) {
+        self.with_table(index, |table, now| _ = table.scope(name, quota, || now));
+    }
+
+    pub fn set_quota(&mut self, index: usize, scope: &str, quota: Quota) {
+        let spec = self.scope_of(index, scope);
+        self.with_table(index, |table, now| table.set_quota(&spec, quota, || now));
+    }
+
+    /// Like [`check`](Self::check), but with a named scope and a custom cost.
+    pub fn spend(&mut self, index: usize, scope: &str, key: &str, cost: u64) -> bool {
+        let spec = self.scope_of(index, scope);
+        let key = spec.digest(key.as_bytes());
+        self.decide(index, &spec, key, cost, 0)
+    }
+
+    /// Like [`refund`](Self::refund), but in a named scope.
+    pub fn refund_in(&mut self, index: usize, scope: &str, key: &str, permits: u64) {
+        let spec = self.scope_of(index, scope);
+        self.with_table(index, |table, now| _ = table.refund(&spec.rule(), spec.digest(key.as_bytes()), permits, now));
+    }
+
+    /// Like [`remaining`](Self::remaining), but in a named scope.
+    pub fn remaining_in(&self, index: usize, scope: &str, key: &str) -> u64 {
+        let spec = self.scope_of(index, scope);
+        self.peek(index, &spec, spec.digest(key.as_bytes()))
+    }
+
+    fn scope_of(&self, index: usize, name: &str) -> Arc<ScopeSpec> {
+        let scopes = self.running(index).table.scopes();
+        scopes.find(ScopeId::of(name)).filter(|spec| !spec.is_learned()).expect("a scope that was added")
+    }
+}
