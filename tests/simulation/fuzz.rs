@@ -2,7 +2,7 @@
 //!
 //! Set `PEERLIMIT_SEED=7` to rerun a single seed, or `PEERLIMIT_SEEDS=100000` to change the number of seeds.
 //!
-//! `cargo +nightly fuzz run engine` lets libFuzzer search for inputs instead. The search starts from the corpus that
+//! `.ci/fuzz` lets libFuzzer search for inputs instead. The search starts from the corpus that
 //! `write_corpus` writes.
 
 mod targets;

@@ -7,6 +7,7 @@
 //!
 //! | environment variable | effect |
 //! |---|---|
+//! | `PEERLIMIT_ALL_SEEDS=1` | runs all seeds that a test asks for, as CI does; without it, a fifth of them |
 //! | `PEERLIMIT_SEEDS=1000` | runs each scenario with that many seeds |
 //! | `PEERLIMIT_SEED=81` | runs only that seed and traces it; select one test, and pass `--nocapture` |
 //! | `RUST_LOG=peerlimit=trace` | together with `PEERLIMIT_SEED`: prints the logs of the engines |
@@ -116,7 +117,8 @@ pub fn play_seeds(name: &str, seeds: u64, run: impl Fn(u64, bool) + Sync) {
         let _already_set = log.try_init();
         return run(seed, true);
     }
-    let seeds = env_number("PEERLIMIT_SEEDS").unwrap_or(seeds);
+    let by_default = if std::env::var_os("PEERLIMIT_ALL_SEEDS").is_some() { seeds } else { seeds.div_ceil(5) };
+    let seeds = env_number("PEERLIMIT_SEEDS").unwrap_or(by_default);
     let next = AtomicU64::new(0);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let failed: Vec<u64> = std::thread::scope(|scope| {
