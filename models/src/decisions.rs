@@ -9,7 +9,11 @@ pub(super) fn lock_keeps_all_updates() {
         for _ in 0..2 {
             group.lock();
             let slot = find_in(group, 5).expect("the key has a bucket");
-            assert_eq!(slot.tat().raw(), slot.unpublished(), "saw a partial update while holding the lock");
+            assert_eq!(
+                slot.tat().raw().cast_signed(),
+                slot.unpublished(),
+                "saw a partial update while holding the lock"
+            );
             count(&slot);
             slot.add_unpublished(1, slot.tat(), &rule(), NOW);
             group.unlock();

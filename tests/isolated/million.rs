@@ -48,6 +48,7 @@ fn ran_as_node() -> bool {
                 refused.count() as u64
             }
             "wrong" => (0..number(1)).filter(|user| paid.peek(user.to_le_bytes()).remaining != 50).count() as u64,
+            "cpu" => cpu_millis(),
             "keys" => limiter.stats().keys,
             "complaints" => u64::from(limiter.health().short_of_memory),
             _ => peak_resident() - before,
@@ -134,10 +135,14 @@ fn half_used(users: u64, memory: u64) -> u64 {
     for node in &mut nodes {
         eventually("a node has all keys", || node.ask("keys") == users);
     }
+    let cpu_of_all = |nodes: &mut [Node]| nodes.iter_mut().map(|node| node.ask("cpu")).sum::<u64>();
+    let before = cpu_of_all(&mut nodes);
     let mut newcomer = Node::start(memory, &nodes);
+    let of_peers = cpu_of_all(&mut nodes) - before;
     assert_eq!(newcomer.ask("keys"), users, "keys of the newcomer when it is ready");
     let (cpu, bytes) = (newcomer.joined[1].clone(), newcomer.joined[2].parse::<u64>().unwrap());
-    println!("{users} users: a join takes {cpu} ms of the newcomer's CPU, and {} bytes for each key", bytes / users);
+    println!("{users} users: a join sends {} bytes for each key", bytes / users);
+    println!("  CPU time: {cpu} ms on the newcomer, {of_peers} ms on its peers");
     nodes.push(newcomer);
     for node in &mut nodes {
         assert_eq!((node.ask(&format!("wrong {users}")), node.ask("complaints")), (0, 0));
@@ -149,7 +154,7 @@ fn half_used(users: u64, memory: u64) -> u64 {
 }
 
 #[test]
-#[ignore = "takes a minute: cargo test --test isolated million -- --ignored --nocapture --test-threads 1"]
+#[ignore = "takes a minute: cargo test --test isolated million:: -- --ignored --nocapture --test-threads 1"]
 fn million_keys_fit_into_80_mib_and_reach_a_newcomer() {
     if !ran_as_node() {
         let [small, large] = [100_000, 1_000_000].map(|users| half_used(users, 80 * MIB));
@@ -158,7 +163,7 @@ fn million_keys_fit_into_80_mib_and_reach_a_newcomer() {
 }
 
 #[test]
-#[ignore = "takes half a minute: cargo test --test isolated million -- --ignored --nocapture --test-threads 1"]
+#[ignore = "takes half a minute: cargo test --test isolated million:: -- --ignored --nocapture --test-threads 1"]
 fn default_memory_holds_850_000_keys() {
     if !ran_as_node() {
         half_used(850_000, 64 * MIB);
