@@ -35,15 +35,17 @@ impl ScopeSizes {
 
 /// What the eviction of a bucket would lose, least first. Sizes of scopes are compared with the scope of the new key.
 ///
-/// The numbers say how much of the bucket is used, in millionths.
+/// Each field is the used part of the bucket, in millionths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Loss {
     /// The bucket is full, so nothing is lost.
     Nothing,
+    /// The new key's scope is enforced. The bucket's scope is not, and holds at least a sixteenth of the table.
+    InShadowScope(u64),
     /// The bucket belongs to a larger scope.
     InLargerScope(u64),
-    /// The bucket is spent, and belongs to a scope that is more than twice as large. It moves to the shared buckets of
-    /// that scope, because forgetting it would reset the key's limit.
+    /// The bucket is spent, and belongs to a scope that is more than twice as large, or to such a shadow scope. It
+    /// moves to the shared buckets of that scope, because forgetting it would reset the key's limit.
     Precision,
     InOwnScope(u64),
     /// The bucket belongs to a scope that is smaller by at most a ninth.
@@ -192,11 +194,14 @@ impl Search<'_> {
             return None;
         }
         let gcra = spec.gcra();
+        let gives_way = !self.is_shadow && spec.controls().is_shadow() && size >= table.max_keys / 16;
         if gcra.admit(tat, self.now, 1).is_none() {
-            return is_much_larger.then_some(Loss::Precision);
+            return (is_much_larger || gives_way).then_some(Loss::Precision);
         }
         let used = gcra.used_part(tat, self.now, 1_000);
-        if scope == self.scope {
+        if gives_way {
+            Some(Loss::InShadowScope(used))
+        } else if scope == self.scope {
             Some(Loss::InOwnScope(used))
         } else if size > own_size {
             Some(Loss::InLargerScope(used))

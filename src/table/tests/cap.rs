@@ -278,3 +278,17 @@ fn flood_in_a_shadow_scope_makes_no_enforced_scope_forget() {
     (0..10_000).for_each(|key| _ = table.decide(&trial.rule(), digest(&trial, key), 1, now));
     assert_eq!(table.keys_in(paid.index()), 4_000);
 }
+
+#[test]
+fn enforced_keys_evict_a_shadow_scope_first() {
+    let now = Timestamp::from_millis(1_000);
+    let (table, paid) = table_of(1 << 12, false, Quota::per_day(100));
+    let trial = table.scopes().get_or_add("trial", Quota::per_day(20));
+    trial.controls().set_shadow(true);
+    let spend =
+        |keys: std::ops::Range<_>| keys.for_each(|key| _ = table.decide(&paid.rule(), digest(&paid, key), 1, now));
+    spend(0..2_400);
+    (0..5_000).for_each(|key| _ = table.decide(&trial.rule(), digest(&trial, key), 15, now));
+    spend(2_400..2_700);
+    assert_eq!(table.keys_in(paid.index()), 2_700);
+}
