@@ -236,17 +236,19 @@ impl Builder {
 
     /// Sets how much memory the limiter may use in total, in bytes. From 1 MiB to 64 GiB. Default: 64 MiB.
     ///
-    /// **Allow 80 bytes for each key whose bucket is not full,** across all scopes. With a daily quota, these are all
-    /// users of the last day. Every node holds every key, and the number of nodes does not matter. So the default holds
-    /// 850,000 keys, and 80 MiB hold a million. Memory is allocated only when it is needed.
+    /// **Allow 80 bytes for each key whose bucket is not full, or that was used in the last second,** across all
+    /// scopes. With a daily quota, these are all users of the last day. Every node holds every key, and the number of
+    /// nodes does not matter. So the default holds 850,000 keys, and 80 MiB hold a million. Memory is allocated only
+    /// when it is needed.
     ///
     /// The node also keeps about 1,750 recent updates for each MiB. After a partition, the counts of both sides add up
     /// as long as each side's updates fit.
     ///
-    /// At the limit, a new key evicts a bucket that has fully refilled. If the node finds none, it evicts the least used
-    /// of about 25 candidates, and prefers those of larger scopes. A key that has run out of permits is never forgotten.
-    /// If all candidates are such keys, the new key shares a few spare buckets. It then never exceeds its quota, but may
-    /// be refused too early. Spare buckets take extra memory in each scope that needs them: 128 KiB by default.
+    /// At the limit, a new key evicts a bucket that has fully refilled. If the node finds none, it evicts the least
+    /// used of about 25 candidates, and prefers those of shadow scopes and of larger scopes. A key that has run out of
+    /// permits is never forgotten. If all candidates are such keys, the new key shares a few spare buckets. It then
+    /// never exceeds its quota, but may be refused too early. Spare buckets take extra memory: by default, up to
+    /// 128 KiB in each scope that needs them, and up to 6 MiB in all scopes together.
     ///
     /// If the limit is too low, the node logs a warning, and sets
     /// [`Health::short_of_memory`](super::Health::short_of_memory).

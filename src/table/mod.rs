@@ -139,9 +139,9 @@ pub struct Table {
     counters: CachePadded<Counters>,
     sizes: ScopeSizes,
     shortage: Shortage,
-    /// Whether any scope has [shared buckets](shared_buckets). Relaxed ordering is enough: decisions on the same key
-    /// take the same lock, so each decision sees whether an earlier one has set this flag.
-    has_shared_buckets: AtomicBool,
+    /// How many scopes have [shared buckets](shared_buckets). Relaxed ordering is enough: decisions on the same key
+    /// take the same lock, so each decision sees whether an earlier one has raised this number.
+    sketches: AtomicU64,
     /// Unpublished permits of the keys that use [shared buckets](shared_buckets).
     shared_outbox: Outbox,
     unmatched_refunds: Outbox,
@@ -196,7 +196,7 @@ impl Table {
             counters: CachePadded::default(),
             sizes: ScopeSizes::default(),
             shortage: Shortage::default(),
-            has_shared_buckets: AtomicBool::new(false),
+            sketches: AtomicU64::new(0),
             shared_outbox: Outbox::new(max_keys),
             unmatched_refunds: Outbox::new(0),
             hand: CachePadded::default(),
@@ -247,6 +247,11 @@ impl Table {
                 if unpublished > 0 { gcra.missing(tat, now).adjusted(0, unpublished.unsigned_abs()).1 } else { 0 };
             Some((gcra.missing_without(tat, now, unpublished), overdrawn))
         })
+    }
+
+    /// Returns the permits that this node has refunded to a key, but not published yet.
+    pub fn unpublished_refund(&self, rule: &Rule, digest: Digest, now: Timestamp) -> u64 {
+        self.with_entry(rule, digest, now, |entry| entry.unpublished().min(0).unsigned_abs())
     }
 
     /// Like [`Table::missing`], for a key that uses the shared buckets.

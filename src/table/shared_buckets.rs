@@ -26,13 +26,16 @@ pub(super) struct SharedBuckets {
 
 impl SharedBuckets {
     const ROWS: usize = 4;
-    /// Each row of the sketch has at least `max_keys / KEYS_PER_BUCKET` buckets. For a large table, the sketch takes at
+    /// Each row of a full-size sketch has at least `max_keys / KEYS_PER_BUCKET` buckets. For a large table, it takes at
     /// most 0.5 % of the table's memory.
     const KEYS_PER_BUCKET: usize = 256;
     const MIN_BUCKETS: usize = if cfg!(peerlimit_models) { 1 } else { 1 << 10 };
 
-    pub(super) fn new(max_keys: usize) -> Self {
-        let buckets = (max_keys / Self::KEYS_PER_BUCKET).next_power_of_two().max(Self::MIN_BUCKETS);
+    /// Creates the sketch for a scope, after `earlier` other scopes have got one. The first four sketches have the full
+    /// size, the next eight half of it, and so on. So all sketches together take at most 48 times the full size.
+    pub(super) fn new(max_keys: usize, earlier: u64) -> Self {
+        let full_size = (max_keys / Self::KEYS_PER_BUCKET).next_power_of_two().max(Self::MIN_BUCKETS);
+        let buckets = (full_size >> (earlier / 4 + 1).ilog2()).max(1);
         Self { buckets: (0..buckets * Self::ROWS).map(|_| AtomicU64::new(Tat::FULL.raw())).collect() }
     }
 
@@ -82,7 +85,7 @@ impl Table {
 
     /// Looks up a key's TAT in the scope's shared buckets. Returns `Tat::FULL` if the scope has none.
     pub(super) fn shared_tat(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Tat {
-        if !self.has_shared_buckets.load(Relaxed) {
+        if self.sketches.load(Relaxed) == 0 {
             return Tat::FULL;
         }
         let spec = self.scopes.get(rule.quota_id.scope());
@@ -96,12 +99,24 @@ impl Table {
         self.counters.untracked.fetch_add(1, Relaxed);
         self.shortage.note(tat, now);
         if let Some(spec) = self.scopes.get(scope) {
-            let shared = spec.shared_buckets().get_or_init(|| SharedBuckets::new(self.max_keys as usize));
-            shared.raise(self.salt().hash(digest), tat);
-            self.has_shared_buckets.store(true, Relaxed);
+            let create = || SharedBuckets::new(self.max_keys as usize, self.sketches.fetch_add(1, Relaxed));
+            spec.shared_buckets().get_or_init(create).raise(self.salt().hash(digest), tat);
         }
         if admitted != 0 && self.publishes() {
             self.shared_outbox.add(scope, digest, admitted, now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::Scopes, SharedBuckets};
+
+    #[test]
+    fn sketches_of_all_scopes_have_a_bounded_size() {
+        for max_keys in [10_000, 900_000] {
+            let size = |earlier| SharedBuckets::new(max_keys, earlier).buckets.len();
+            assert!((0..Scopes::MAX as u64).map(size).sum::<usize>() <= 48 * size(0));
         }
     }
 }
