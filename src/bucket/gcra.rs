@@ -262,7 +262,8 @@ impl Gcra {
     /// Returns the new TAT, and the number of permits that were given back, rounded up to a whole number.
     pub const fn refund(&self, tat: Tat, now: Timestamp, permits: u64) -> (Tat, u64) {
         let missing = tat.0.saturating_sub(now.ticks());
-        let most = missing.div_ceil(self.price);
+        // The permits may have been admitted before the share was reduced, and so without a surcharge.
+        let most = missing.div_ceil(if self.is_slow() { self.interval } else { self.price });
         let given = if permits < most { permits } else { most };
         let back = given.saturating_mul(self.price);
         // The refund was rounded up to whole permits, so it may exceed what the bucket lacks. Cap it. Otherwise, the
@@ -298,6 +299,14 @@ impl Gcra {
         let ahead = if unpublished < 0 { ahead.saturating_add(own) } else { ahead.saturating_sub(own) };
         let raw = ((ahead as u128) << Missing::FRACTION_BITS) / self.interval as u128;
         Missing(saturate(raw))
+    }
+
+    /// Returns how many of a charge's permits the debt limit lets count. The surcharge of a reduced share hides how
+    /// close the bucket is to that limit, so the bucket then counts as full.
+    pub(crate) const fn counted(&self, tat: Tat, now: Timestamp, permits: u64) -> u64 {
+        let used = if self.price == self.interval { tat.0.saturating_sub(now.ticks()) } else { 0 };
+        let room = self.debt_limit.saturating_sub(used).div_ceil(self.interval);
+        if permits < room { permits } else { room }
     }
 
     /// Returns whether a level is beyond the debt limit.

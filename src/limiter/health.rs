@@ -22,8 +22,8 @@ pub struct Health {
     /// gossip task, the node rejoins the cluster within seconds. Decisions continue meanwhile.
     pub panics: u64,
     /// Whether some counts are wrong because not all keys fit into memory: the node has evicted a partly used bucket,
-    /// or keys share buckets. It stays `true` until these buckets would have refilled, and for at least a minute. The
-    /// remedy is a higher [`Builder::max_memory`](super::Builder::max_memory).
+    /// or keys share buckets. It stays `true` until these buckets would have refilled, and for at least a minute. A
+    /// new node does not inherit it. The remedy is a higher [`Builder::max_memory`](super::Builder::max_memory).
     pub short_of_memory: bool,
     /// How often the counts of two nodes could not be added up, as in
     /// [`Stats::partial_merges`](super::Stats::partial_merges).

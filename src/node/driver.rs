@@ -342,6 +342,9 @@ impl Driver {
                 Event::NoPeersReachable(addresses) => {
                     tracing::warn!(addresses, "no peers reachable; limiting locally and retrying");
                 }
+                Event::OnlyNewcomersReachable => {
+                    tracing::warn!("only new nodes have answered; deciding without the counts of others and retrying");
+                }
                 Event::JoinTimedOut => {
                     tracing::warn!("no counts received from peers in time; deciding without them and retrying");
                 }

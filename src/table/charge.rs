@@ -17,6 +17,8 @@ pub struct Charge {
     /// How many permits were missing from the bucket at least, without this node's unpublished permits. If the local
     /// bucket was fuller, it is drained to match.
     pub missing: Option<Missing>,
+    /// Refunded permits that did not fit into `missing`. They cancel this node's unpublished admissions in that level.
+    pub credit: u64,
     /// The time of the report; never in the future. The `permits` are treated as consumed at this time.
     pub as_of: Timestamp,
     /// Permits that this node learned of late. The bucket may have refilled since they were consumed, so they only
@@ -48,7 +50,8 @@ impl Charge {
         let reported = self.missing.map_or(Tat::FULL, |missing| {
             // A fast bucket may have refilled the unpublished admissions already.
             let admitted = if gcra.is_slow() { unpublished.max(0) } else { 0 };
-            let (missing, _) = missing.adjusted(admitted.unsigned_abs(), unpublished.min(0).unsigned_abs());
+            let (missing, _) = missing
+                .adjusted(admitted.unsigned_abs().saturating_sub(self.credit), unpublished.min(0).unsigned_abs());
             gcra.raise(Tat::FULL, self.as_of, missing)
         });
         // The permit count and the peer's bucket state can both underestimate usage, so take the stricter result.
@@ -103,7 +106,8 @@ impl Table {
             let (rule, before) = (entry.rule, entry.tat());
             let after = rule.gcra.charge(before, now, permits);
             if after != before {
-                entry.store(after, permits);
+                // A refund could not reverse permits that peers have charged, but this bucket has not.
+                entry.store(after, rule.gcra.counted(before, now, permits));
             }
             rule.state(after, now)
         })
@@ -121,8 +125,8 @@ impl Table {
             let (rule, before) = (entry.rule, entry.tat());
             let (after, given) = if entry.has_bucket() { rule.gcra.refund(before, now, permits) } else { (before, 0) };
             entry.store_refund(after, given);
-            // A refund above the burst is a reset, which reverses no particular admission.
-            let is_reset = permits > rule.gcra.most_missing() / 2;
+            // A refund above the debt limit is a reset, which reverses no particular admission.
+            let is_reset = permits > rule.gcra.most_missing();
             if given < permits && !is_reset && rule.gcra.is_slow() && rule.has_peers() {
                 self.unmatched_refunds.add(rule.quota_id.scope(), digest, permits - given, now);
             }

@@ -1,6 +1,6 @@
 //! Changes of quotas, and the conversion of buckets to a new quota.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     bucket::{Quota, Timestamp},
@@ -16,7 +16,7 @@ impl Table {
         let changes = self.scopes.changes();
         let (spec, changing) = self.scopes.add(name, quota);
         if changing.is_some() {
-            self.convert_all(&spec, clock);
+            self.convert_all([&*spec], clock);
         }
         if self.scopes.changes() != changes {
             self.wake_for_scopes();
@@ -24,15 +24,16 @@ impl Table {
         spec
     }
 
-    /// Changes the quota of a learned scope. Does nothing if this node has created the scope.
-    pub fn set_learned_quota(&self, id: ScopeId, quota: Quota, now: Timestamp) {
+    /// Changes the quotas of learned scopes, in one scan of the table. Skips scopes that this node has created.
+    pub fn set_learned_quotas(&self, quotas: &[(ScopeId, Quota)], now: Timestamp) {
         // The gossip task must not wait for a scan by another thread. It tries again in a later exchange.
         let Some(_changing) = self.scopes.changing.try_lock() else { return };
-        if let Some(spec) = self.scopes.find(id).filter(|spec| spec.is_learned())
-            && self.scopes.set_quota(&spec, quota)
-        {
-            self.convert_all(&spec, || now);
-        }
+        let change = |(id, quota): &(ScopeId, Quota)| {
+            let spec = self.scopes.find(*id)?;
+            (spec.is_learned() && self.scopes.set_quota(&spec, *quota)).then_some(spec)
+        };
+        let changed: Vec<_> = quotas.iter().filter_map(change).collect();
+        self.convert_all(changed.iter().map(Arc::as_ref), || now);
     }
 
     /// Wakes the gossip task, which may hold updates for a new scope, or may have to fetch levels for a new quota.
@@ -53,21 +54,25 @@ impl Table {
     pub fn set_quota(&self, spec: &ScopeSpec, quota: Quota, clock: impl Fn() -> Timestamp) {
         let _changing = self.scopes.changing.lock();
         if self.scopes.set_quota(spec, quota) {
-            self.convert_all(spec, clock);
+            self.convert_all([spec], clock);
             self.wake_for_scopes();
         }
     }
 
-    /// Converts all buckets of a scope now rather than on their next use. A scope remembers only its last four quotas,
-    /// so an idle bucket could otherwise become impossible to convert. The caller holds `Scopes::changing`.
-    fn convert_all(&self, spec: &ScopeSpec, clock: impl Fn() -> Timestamp) {
+    /// Converts all buckets of the scopes now rather than on their next use. A scope remembers only its last four
+    /// quotas, so an idle bucket could otherwise become impossible to convert. The caller holds
+    /// `Scopes::changing`.
+    fn convert_all<'s>(&self, specs: impl IntoIterator<Item = &'s ScopeSpec>, clock: impl Fn() -> Timestamp) {
+        let specs: BTreeMap<_, _> = specs.into_iter().map(|spec| (spec.index().0, spec)).collect();
         let mut home = 0;
         // Groups that are added during the loop come last, so the loop visits them too.
         while home < self.index.len() {
             let chain = self.index.lock_home(home);
             let now = clock();
-            for slot in chain.slots().filter(|slot| slot.quota_id().scope() == spec.index()) {
-                self.convert_tat(&slot, spec, now);
+            for slot in chain.slots() {
+                if let Some(spec) = specs.get(&slot.quota_id().scope().0) {
+                    self.convert_tat(&slot, spec, now);
+                }
             }
             home += 1;
         }

@@ -230,12 +230,15 @@ impl Scopes {
     }
 
     /// Adds a scope that a peer has described, unless this node already has it, or has `most` learned scopes.
-    pub(crate) fn learn(&self, id: ScopeId, quota: Quota, most: usize) {
+    /// Returns whether it has added the scope.
+    pub(crate) fn learn(&self, id: ScopeId, quota: Quota, most: usize) -> bool {
         let mut inner = self.inner.write();
         let is_known = inner.by_id.contains_key(&id) || inner.by_id.contains_key(&id.of_refunds());
-        if !is_known && inner.learned < most && inner.specs.len() < Self::MAX {
+        let adds = !is_known && inner.learned < most && inner.specs.len() < Self::MAX;
+        if adds {
             self.install(&mut inner, id, None, quota, None);
         }
+        adds
     }
 
     /// Stores a new scope. A scope without a name is learned. The scope takes over the index and the buckets of the

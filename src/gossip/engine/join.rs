@@ -152,6 +152,11 @@ impl Engine {
         let is_new_cluster = now.saturating_since(since) >= Self::ESTABLISHED_MEMBER_WAIT
             && !self.roster.peers.values().any(|peer| peer.is_established);
         if exchange.is_over() && (had_state || is_new_cluster) {
+            // The nodes that have the counts may be paused, while only other newcomers answer.
+            let is_peer = |addr: &SocketAddr| self.roster.peers.values().any(|peer| peer.addr == *addr);
+            if !had_state && !self.roster.found.iter().all(is_peer) {
+                self.events.push_back(Event::OnlyNewcomersReachable);
+            }
             self.become_ready(history.flatten());
         } else if let Phase::Joining { setbacks, .. } = &mut self.phase {
             *setbacks += u32::from(exchange.has_records());

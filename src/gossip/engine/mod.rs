@@ -96,6 +96,8 @@ pub enum Event {
     NoPeersReachable(usize),
     /// The node has peers, but none has sent the cluster's state in time. It becomes ready, and keeps trying.
     JoinTimedOut,
+    /// The node becomes ready in a cluster that seems new, although some discovered addresses have not answered.
+    OnlyNewcomersReachable,
     /// A member joined or came back.
     MemberUp(Member),
     /// A member left or was declared down.

@@ -81,6 +81,8 @@ struct Update {
     new: NewPermits,
     missing: Option<Missing>,
     as_of: Timestamp,
+    /// Whether the update arrived during a pause. Its real time is then unknown, and `as_of` is too early.
+    is_backdated: bool,
 }
 
 impl Replica {
@@ -90,6 +92,8 @@ impl Replica {
     /// Creates a replica with an empty log. `first_sweep` is the time of its first sweep.
     pub(super) fn new(config: &EngineConfig, table: Arc<Table>, first_sweep: Timestamp) -> Self {
         let limits = config.limits;
+        // A frame has the age of its youngest delta, so an admission may seem later by the time between two flushes.
+        let tolerance = Self::REORDERING.saturating_add(config.pace.sync_interval);
         Self {
             log: ReplicaLog::new(config.run, limits.of_log(), config.key_ttl, table.salt()),
             table,
@@ -98,12 +102,8 @@ impl Replica {
             key_ttl: config.key_ttl,
             former_run: None,
             knows_refunds: false,
-            credits: Credits::new(limits.max_cells / 8, Self::REORDERING),
-            // A frame has the age of its youngest delta, so an admission may seem later by the time between two flushes.
-            own_credits: Credits::new(
-                limits.max_cells / 16,
-                Self::REORDERING.saturating_add(config.pace.sync_interval),
-            ),
+            credits: Credits::new(limits.max_cells / 8, tolerance),
+            own_credits: Credits::new(limits.max_cells / 16, tolerance),
             doubts: Credits::new(limits.max_cells / 32, Self::REORDERING),
             late_scopes: LateScopes::new(limits),
             real_levels: RealLevels::new(limits.max_cells / 4),
@@ -159,13 +159,13 @@ impl Replica {
         if is_in_doubt && self.subject(delta.scope).is_some_and(|subject| subject.is_refund) {
             self.doubts.add(delta.key().of_refunds(), delta.from, now);
         }
-        self.apply(Update { key: delta.key(), new, missing: None, as_of }, now, stats);
+        self.apply(Update { key: delta.key(), new, missing: None, as_of, is_backdated: at < now }, now, stats);
         Some(new)
     }
 
     /// Applies an update to its bucket, or parks it if this node does not know the scope.
     fn apply(&mut self, update: Update, now: Timestamp, stats: &mut Stats) {
-        let Update { key, new, missing, as_of } = update;
+        let Update { key, new, missing, as_of, is_backdated } = update;
         let Some(Subject { spec, is_refund }) = self.subject(key.scope) else { return self.late_scopes.park(update) };
         let rule = spec.rule();
         let refill_time = rule.gcra.refill_time();
@@ -178,7 +178,8 @@ impl Replica {
         } else {
             let earlier =
                 |credits: &Credits| if credits.may_precede(key, as_of) { permits } else { permits - new.recent };
-            let cancelled = self.credits.take(key, earlier(&self.credits), refill_time, now);
+            let cancellable = if is_backdated { permits - new.recent } else { earlier(&self.credits) };
+            let cancelled = self.credits.take(key, cancellable, refill_time, now);
             let uncharged = new.uncharged(refill_time);
             self.charge(
                 &rule,
@@ -233,7 +234,10 @@ impl Replica {
                 (shared.unwrap_or_default(), 0)
             }),
         };
-        let credit = self.credits.of(key).saturating_add(overdrawn);
+        // The level leaves out this node's unpublished refund, so that much of a credit fits into it.
+        let fitting = self.credits.of(key).min(self.refund_beside_credit(&rule, key, now));
+        let (missing, _) = missing.adjusted(0, fitting);
+        let credit = (self.credits.of(key) - fitting).saturating_add(overdrawn);
         let fidelity = if !rule.gcra.is_slow() {
             Fidelity::Partial
         } else if credit != 0 {
@@ -248,6 +252,11 @@ impl Replica {
             Fidelity::Whole
         };
         (missing, fidelity)
+    }
+
+    /// Returns this node's unpublished refund for a key that has a credit, and 0 for other keys.
+    fn refund_beside_credit(&self, rule: &Rule, key: ScopedDigest, now: Timestamp) -> u64 {
+        if self.credits.of(key) == 0 { 0 } else { self.table.unpublished_refund(rule, key.digest, now) }
     }
 
     /// Does the work that is due about once a second. `horizon` is the time at which this node was last in sync with

@@ -56,7 +56,9 @@ impl RealLevels {
         let (permits, refunded) = if own.is_refund { (0, own.permits) } else { (own.permits, 0) };
         let before = || {
             let tat = rule.gcra.raise(Tat::FULL, now, table.missing(&rule, key.digest, now));
-            rule.gcra.missing_without(tat, now, permits.cast_signed() - refunded.cast_signed())
+            // A refund that has filled the bucket may have returned no surcharge.
+            let gcra = if tat.is_full_since(now) { rule.gcra.whole() } else { rule.gcra };
+            gcra.missing_without(tat, now, permits.cast_signed() - refunded.cast_signed())
         };
         self.update(&rule, key, Charge { refunded, ..Charge::of(permits, now) }, before, now);
     }

@@ -218,21 +218,25 @@ impl Replica {
 
         let permits = admitted.permits - self.credits.take(key, admitted.permits, refill_time, now);
         let missing = level.map(|(missing, _)| missing);
-        let mut charge = Charge { permits, refunded: refunded.permits, missing, as_of, uncharged: admitted.uncharged };
+        let credit =
+            level.map_or(0, |(_, unmatched)| unmatched.saturating_add(their_credit.saturating_sub(more.least)));
+        let (refunded_permits, uncharged) = (refunded.permits, admitted.uncharged);
+        let mut charge = Charge { permits, refunded: refunded_permits, missing, credit, as_of, uncharged };
         let is_exact = is_whole && more.least == more.most && fewer.least == fewer.most;
-        let Some((_, unmatched)) = level.filter(|_| is_exact) else {
+        if level.is_none() || !is_exact {
             self.doubts.add(key, refunded.unsure, now);
             let left_over = self.charge(rule, key, charge, now, stats);
             return self.credits.add(key, left_over, now);
-        };
+        }
         // The peer's sum is exact, so it corrects a refund that turns out too large.
         let replaces = context.may_lower && fidelity == Fidelity::Authoritative;
         let unsure = refunded.unsure.saturating_add(self.doubts.take(key, u64::MAX, refill_time, now));
         charge.refunded = if replaces { u64::MAX } else { charge.refunded.saturating_add(unsure) };
         let left_over = self.charge(rule, key, charge, now, stats);
         self.credits.add(key, left_over, now);
-        // The sum has used up all refunds except the unmatched ones.
-        self.credits.correct(key, unmatched.saturating_add(their_credit.saturating_sub(more.least)));
+        // The sum has used up all refunds except the unmatched ones, and it leaves out this node's unpublished refund.
+        let (_, own_unmatched) = missing.unwrap_or_default().adjusted(0, self.refund_beside_credit(rule, key, now));
+        self.credits.correct(key, credit.saturating_add(own_unmatched));
     }
 
     /// Returns the permits in this node's cells of a key that the peer's level does not reflect. `sent` is the peer's
@@ -280,11 +284,17 @@ impl Replica {
                 if !has_baseline && first.missing.is_none() {
                     self.late_scopes.note_incomplete(record.scope);
                 }
-                self.late_scopes.park(Update { key: record.key(), new, missing: None, as_of });
+                self.late_scopes.park(Update { key: record.key(), new, missing: None, as_of, is_backdated: false });
             }
         }
         let fewer = self.lacked(first.key().of_refunds(), second, false, Duration::ZERO, peer);
         let missing = first.missing.map(|level| level.adjusted(0, fewer.most).0);
-        self.late_scopes.park(Update { key: first.key(), new: NewPermits::default(), missing, as_of });
+        self.late_scopes.park(Update {
+            key: first.key(),
+            new: NewPermits::default(),
+            missing,
+            as_of,
+            is_backdated: false,
+        });
     }
 }

@@ -30,6 +30,8 @@ pub(super) struct LateScopes {
     parked: VecDeque<Update>,
     max_parked: usize,
     max_learned: usize,
+    /// Whether a peer has described a scope that did not fit.
+    lacks_room: bool,
     /// The scopes of which this node has missed updates. It may not know them yet, so an id may be that of refunds.
     incomplete: BTreeSet<ScopeId>,
     /// The incomplete scopes whose levels the running transfer delivers.
@@ -43,8 +45,8 @@ pub(super) struct LateScopes {
 }
 
 impl LateScopes {
-    /// Minimum time between two quota changes of learned scopes. Each change scans the table, and peers may disagree
-    /// about a quota for a long time.
+    /// Minimum time between two rounds of quota changes for learned scopes. Each round scans the table, and peers may
+    /// disagree about a quota for a long time.
     const QUOTA_CHANGE_GAP: Duration = Duration::from_secs(10);
     /// How many members a node asks for the levels of a scope before it gives up.
     const MAX_FAILURES: u32 = 8;
@@ -55,6 +57,7 @@ impl LateScopes {
             max_parked: limits.max_cells / 4,
             // A scope takes up to 2 kB, as much as 36 buckets.
             max_learned: (limits.max_keys / 512).clamp(16, Scopes::MAX),
+            lacks_room: false,
             incomplete: BTreeSet::new(),
             arriving: Vec::new(),
             failures: 0,
@@ -131,13 +134,24 @@ impl Replica {
     /// Adds the scopes that a peer has described. `inherits` is set if this node is about to copy the peer's levels.
     pub(in super::super) fn learn_scopes(&mut self, described: &[ScopeInfo], inherits: bool, now: Timestamp) {
         let (scopes, late) = (self.table.scopes(), &mut self.late_scopes);
+        let mut new_quotas = Vec::new();
         for info in described {
             let Some(quota) = info.quota() else { continue };
-            scopes.learn(info.id(), quota, late.max_learned);
-            let Some(spec) = scopes.find(info.id()) else { continue };
-            if spec.is_learned() && !info.is_learned && spec.quota() != quota && late.next_quota_change <= now {
-                late.next_quota_change = now.saturating_add(LateScopes::QUOTA_CHANGE_GAP);
-                self.table.set_learned_quota(info.id(), quota, now);
+            let is_new = scopes.learn(info.id(), quota, late.max_learned);
+            let Some(spec) = scopes.find(info.id()) else {
+                if !mem::replace(&mut late.lacks_room, true) {
+                    tracing::warn!(
+                        most = late.max_learned,
+                        "no room for more scopes that only peers have created; a deploy can lose their counts; create \
+                         scopes before the old nodes stop, or raise max_memory"
+                    );
+                }
+                continue;
+            };
+            if spec.is_learned() && (is_new || !info.is_learned) {
+                // Eviction treats the buckets of a shadow scope differently.
+                spec.controls().set_shadow(info.is_shadow);
+                new_quotas.extend((spec.quota() != quota).then_some((info.id(), quota)));
             }
             if !inherits {
                 continue;
@@ -151,6 +165,10 @@ impl Replica {
                 spec.note_cut();
             }
         }
+        if !new_quotas.is_empty() && late.next_quota_change <= now {
+            late.next_quota_change = now.saturating_add(LateScopes::QUOTA_CHANGE_GAP);
+            self.table.set_learned_quotas(&new_quotas, now);
+        }
     }
 
     /// Describes the scopes that have buckets. A scope that no node uses any more is thus not passed on for ever.
@@ -160,6 +178,7 @@ impl Replica {
         let describe = |spec: &Arc<ScopeSpec>| {
             let mut info = ScopeInfo::new(spec.id(), spec.quota());
             info.is_learned = spec.is_learned();
+            info.is_shadow = spec.controls().is_shadow();
             info.has_cut_levels = spec.has_cut_levels();
             info.is_incomplete = self.late_scopes.is_incomplete(spec.id());
             info
@@ -167,11 +186,11 @@ impl Replica {
         in_use.map(describe).collect()
     }
 
-    /// Returns a hash of the ids and quotas of the scopes that have buckets. It does not depend on their order.
+    /// Returns a hash of the ids, quotas and modes of the scopes that have buckets. It does not depend on their order.
     pub(in super::super) fn scopes_check(&self) -> u64 {
         let hash = |info: &ScopeInfo| {
             let [count, period, burst, _] = info.quota().map_or([0; 4], |quota| quota.words());
-            let words = [info.id().raw(), count, period, burst].map(u64::to_le_bytes);
+            let words = [info.id().raw(), count, period, burst, info.is_shadow.into()].map(u64::to_le_bytes);
             DigestKey::PUBLIC.digest(words.as_flattened()).word()
         };
         self.describe_scopes().iter().map(hash).fold(0, u64::wrapping_add)

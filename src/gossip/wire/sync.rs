@@ -73,6 +73,8 @@ pub struct ScopeInfo {
     pub has_cut_levels: bool,
     /// Whether the sender has missed updates of the scope, and still has to fetch its levels.
     pub is_incomplete: bool,
+    /// Whether the scope is in shadow mode on the sender.
+    pub is_shadow: bool,
 }
 
 /// Maximum number of scopes in one message. Even if every field has its maximum length, the list fits into a frame.
@@ -83,7 +85,16 @@ impl ScopeInfo {
     pub fn new(id: ScopeId, quota: Quota) -> Self {
         let [count, period_nanos, burst, _refuses_all] = quota.words();
         let id = id.raw().to_le_bytes();
-        Self { id, count, period_nanos, burst, is_learned: false, has_cut_levels: false, is_incomplete: false }
+        Self {
+            id,
+            count,
+            period_nanos,
+            burst,
+            is_learned: false,
+            has_cut_levels: false,
+            is_incomplete: false,
+            is_shadow: false,
+        }
     }
 
     /// Returns the id of the scope.

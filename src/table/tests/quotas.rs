@@ -209,7 +209,7 @@ fn created_scope_takes_over_the_buckets_of_a_learned_one() {
 fn learned_scopes_are_bounded_and_leave_room_for_created_ones() {
     use crate::table::Scopes;
     let (table, _) = table_of(1000, true, SLOW);
-    (0..100).for_each(|id| table.scopes().learn(crate::crdt::ScopeId::from_raw(id), SLOW, 20));
+    (0..100).for_each(|id| _ = table.scopes().learn(crate::crdt::ScopeId::from_raw(id), SLOW, 20));
     assert_eq!(table.scopes().all().len(), 21);
     (1..Scopes::MAX).for_each(|name| _ = table.scope(&name.to_string(), FAST, || at(1)));
     assert!(table.scopes().all().iter().all(|spec| !spec.is_learned()));

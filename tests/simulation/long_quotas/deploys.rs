@@ -1,5 +1,7 @@
 //! Counts survive deploys: scopes and quotas that are set late, large transfers, and thousands of earlier starts.
 
+use peerlimit::crdt::ScopeId;
+
 use super::*;
 
 #[test]
@@ -154,4 +156,48 @@ fn limits_are_shared_after_thousands_of_starts() {
     }
     assert!((545..=555).contains(&admitted), "{admitted} admitted in 5 s");
     assert!(nodes.iter().all(|node| service.cluster.engine(*node).stats().runs < 300));
+}
+
+#[test]
+fn node_follows_the_quotas_and_the_shadow_mode_of_scopes_that_only_a_peer_has() {
+    play("node_follows_the_quotas_and_the_shadow_mode_of_scopes_that_only_a_peer_has", |seed| {
+        let (mut service, names) = (Service::new(seed, 2, DAILY, |_| {}), ["a", "b", "c", "d"]);
+        let (cluster, raised) = (&mut service.cluster, Quota::per_day(1_000));
+        for name in names {
+            cluster.create_scope(0, name, DAILY);
+            assert!(cluster.spend(0, name, "key", 1));
+        }
+        cluster.run_for(secs(3));
+        names.iter().for_each(|name| cluster.set_quota(0, name, raised));
+        let scope_a = |cluster: &Cluster, node| cluster.table(node).scopes().find(ScopeId::of("a")).expect("a scope");
+        scope_a(cluster, 0).controls().set_shadow(true);
+        cluster.run_for(secs(3));
+        assert!(scope_a(cluster, 1).controls().is_shadow(), "its keys would evict those of enforced scopes");
+        assert!(names.iter().all(|name| cluster.spend(0, name, "key", 899)));
+        cluster.leave(0);
+        cluster.run_for(secs(3));
+        for name in names {
+            cluster.create_scope(1, name, raised);
+            assert_eq!(cluster.remaining_in(1, name, "key"), 100, "seed {seed}, scope {name}");
+        }
+        assert!(!scope_a(cluster, 1).controls().is_shadow(), "a scope that this node creates is enforced");
+    });
+}
+
+#[test]
+fn newcomers_warn_if_the_node_with_the_counts_is_paused() {
+    play("newcomers_warn_if_the_node_with_the_counts_is_paused", |seed| {
+        let mut service = Service::new(seed, 1, DAILY, |_| {});
+        service.spend(0, 0..500, 60);
+        service.run(secs(1));
+        service.cluster.freeze(0);
+        service.cluster.seeds = vec![0, 1, 2];
+        (1..3).for_each(|node| service.cluster.start(node));
+        service.run(secs(5));
+        assert_eq!(service.cluster.blind_starts, 2);
+        service.cluster.thaw(0);
+        (1..3).for_each(|node| service.create_scope(node));
+        service.run(secs(15));
+        service.check();
+    });
 }

@@ -117,6 +117,21 @@ fn reduced_share_leaves_no_surcharge_after_a_crash() {
 }
 
 #[test]
+fn refunds_under_a_reduced_share_reverse_earlier_admissions() {
+    play("refunds_under_a_reduced_share_reverse_earlier_admissions", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, conservative);
+        service.spend(0, 0..300, 60);
+        service.run(secs(1));
+        partition(&mut service, secs(1), |service| {
+            service.run(secs(15));
+            (0..300).for_each(|key| service.refund(1, key, [30, 60, u64::MAX][key as usize % 3]));
+        });
+        service.run(secs(15));
+        service.check();
+    });
+}
+
+#[test]
 fn reduced_shares_add_up_to_the_real_count() {
     play("reduced_shares_add_up_to_the_real_count", |seed| {
         let mut service = Service::new(seed, 3, DAILY, conservative);

@@ -110,3 +110,52 @@ fn eighty_thousand_resets_reach_every_node() {
     service.run(secs(2));
     service.check();
 }
+
+#[test]
+fn two_resets_cancel_no_later_admission_on_a_paused_node() {
+    play("two_resets_cancel_no_later_admission_on_a_paused_node", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, |_| {});
+        service.spend(0, 0..200, 80);
+        service.run(secs(2));
+        service.cluster.freeze(2);
+        for node in 0..2 {
+            (0..200).for_each(|key| service.refund(node, key, u64::MAX));
+        }
+        service.run(millis(1_200));
+        service.spend(1, 0..200, 60);
+        service.run(millis(600));
+        service.cluster.thaw(2);
+        service.run(secs(10));
+        service.check();
+    });
+}
+
+#[test]
+fn charges_above_the_burst_can_be_reversed_at_once() {
+    play("charges_above_the_burst_can_be_reversed_at_once", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, |_| {});
+        for (key, charged, refunder, refunded) in [(0, 1_000, 0, u64::MAX), (1, 150, 1, 120)] {
+            service.cluster.charge_in(0, PAID, &key.to_string(), charged);
+            service.used.insert(key, charged);
+            service.refund(refunder, key, refunded);
+        }
+        service.run(secs(5));
+        service.check();
+    });
+}
+
+#[test]
+fn two_nodes_refund_an_admission_that_they_have_not_received_yet() {
+    play("two_nodes_refund_an_admission_that_they_have_not_received_yet", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, |_| {});
+        service.spend(0, 0..200, 5);
+        service.run(secs(2));
+        for key in 0..200 {
+            assert!(service.request(0, key, 10));
+            (1..3).for_each(|node| service.refund(node, key, 5));
+            service.run(millis(5));
+        }
+        service.run(secs(8));
+        service.check();
+    });
+}

@@ -55,6 +55,8 @@ pub struct Cluster {
     pub longest_datagram: usize,
     /// Number of `MemberDown` and `Rejoined` events at all nodes.
     pub members_lost: u64,
+    /// Number of events by which nodes have reported that they become ready without the cluster's counts.
+    pub blind_starts: u64,
     /// The nodes that discovery finds; all nodes by default.
     pub seeds: Vec<usize>,
     /// Each node's most recent outgoing connection: the peer, and the time.
@@ -148,6 +150,7 @@ impl Cluster {
             traffic: Traffic::default(),
             longest_datagram: 0,
             members_lost: 0,
+            blind_starts: 0,
             seeds: (0..nodes).collect(),
             connected: BTreeMap::new(),
             joined: BTreeMap::new(),
@@ -398,6 +401,9 @@ impl Cluster {
                 }
                 Event::Left => left = true,
                 Event::MemberDown(_) | Event::Rejoined => self.members_lost += 1,
+                Event::NoPeersReachable(_) | Event::JoinTimedOut | Event::OnlyNewcomersReachable => {
+                    self.blind_starts += 1;
+                }
                 _ => {}
             }
         }

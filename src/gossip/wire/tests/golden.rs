@@ -130,7 +130,7 @@ fn summaries_notes_and_scopes_match_their_golden_bytes() {
             SyncMessage::Records(batch),
             "0400 00 010500000000000000 01 00 07070707070707070707070707070707 0103 00 01 01 8877665544332211 02 09 01 02",
         ),
-        (SyncMessage::Scopes(vec![info]), "0701 0500000000000000 0a fc00ca9a3b 14 01 00 00"),
+        (SyncMessage::Scopes(vec![info]), "0701 0500000000000000 0a fc00ca9a3b 14 01 00 00 00"),
     ] {
         assert_eq!(hex(&message.encode()), bytes.replace(' ', ""), "{message:?}");
     }

@@ -37,6 +37,12 @@ impl Cluster {
         self.with_table(index, |table, now| _ = table.refund(&spec.rule(), spec.digest(key.as_bytes()), permits, now));
     }
 
+    /// Consumes permits even if the bucket lacks them.
+    pub fn charge_in(&mut self, index: usize, scope: &str, key: &str, permits: u64) {
+        let spec = self.scope_of(index, scope);
+        self.with_table(index, |table, now| _ = table.spend(&spec.rule(), spec.digest(key.as_bytes()), permits, now));
+    }
+
     /// Like [`remaining`](Self::remaining), but in a named scope.
     pub fn remaining_in(&self, index: usize, scope: &str, key: &str) -> u64 {
         let spec = self.scope_of(index, scope);
