@@ -284,7 +284,11 @@ impl Engine {
             // Publish the permits that were charged at the old share, while that share still applies.
             self.flush_now(usize::MAX, now);
         }
-        self.replica.set_peers(peers, missed, now);
+        if self.replica.set_peers(peers, missed, now)
+            && let Some((oldest, _)) = self.roster.peers.iter().min_by_key(|(_, peer)| peer.started)
+        {
+            self.refetch_from(*oldest, now);
+        }
         self.push.peers = u32::try_from(peers).unwrap_or(u32::MAX);
         tracing::debug!(members = peers + 1, missed, "members changed");
     }

@@ -271,13 +271,14 @@ impl Replica {
     }
 
     /// Updates the cluster size; see [`Scopes::set_peers`](crate::table::Scopes::set_peers).
-    pub(super) fn set_peers(&mut self, peers: usize, missed: usize, now: Timestamp) {
+    /// Returns whether this node has to fetch all levels again.
+    #[must_use]
+    pub(super) fn set_peers(&mut self, peers: usize, missed: usize, now: Timestamp) -> bool {
         self.table.scopes().set_peers(peers, missed);
-        if missed == 0 {
-            self.real_levels.restore(&self.table, now);
-        } else {
+        if missed != 0 {
             self.real_levels.begin(now);
         }
+        missed == 0 && self.real_levels.restore(&self.table, now)
     }
 
     /// Returns whether this node may use only a share of the quotas.

@@ -20,11 +20,13 @@ pub(super) struct RealLevels {
     by_key: BTreeMap<ScopedDigest, (Missing, Timestamp)>,
     /// At this number of keys, further keys keep their surcharge.
     max_keys: usize,
+    /// Whether a refund has filled a bucket before its key was tracked. The real level may then be too low.
+    has_guessed: bool,
 }
 
 impl RealLevels {
     pub(super) fn new(max_keys: usize) -> Self {
-        Self { since: None, by_key: BTreeMap::new(), max_keys }
+        Self { since: None, by_key: BTreeMap::new(), max_keys, has_guessed: false }
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -54,6 +56,10 @@ impl RealLevels {
         }
         let (rule, key) = (spec.rule(), ScopedDigest { scope: spec.id(), digest: own.digest });
         let (permits, refunded) = if own.is_refund { (0, own.permits) } else { (own.permits, 0) };
+        self.has_guessed |= own.is_refund
+            && self.applies_to(&rule, now)
+            && !self.by_key.contains_key(&key)
+            && table.is_full(spec.index(), key.digest, now);
         let before = || {
             let tat = rule.gcra.raise(Tat::FULL, now, table.missing(&rule, key.digest, now));
             // A refund that has filled the bucket may have returned no surcharge.
@@ -95,7 +101,8 @@ impl RealLevels {
     }
 
     /// Returns all buckets to their real levels. Call this after the share has become the whole quota again.
-    pub(super) fn restore(&mut self, table: &Table, now: Timestamp) {
+    /// Returns whether some of these levels may be too low.
+    pub(super) fn restore(&mut self, table: &Table, now: Timestamp) -> bool {
         for (key, (missing, at)) in mem::take(&mut self.by_key) {
             let rule = table.scopes().find(key.scope).map(|spec| spec.rule());
             if let Some(rule) = rule.filter(|rule| self.applies_to(rule, now)) {
@@ -103,5 +110,6 @@ impl RealLevels {
             }
         }
         self.since = None;
+        mem::take(&mut self.has_guessed)
     }
 }

@@ -124,7 +124,7 @@ fn refunds_under_a_reduced_share_reverse_earlier_admissions() {
         service.run(secs(1));
         partition(&mut service, secs(1), |service| {
             service.run(secs(15));
-            (0..300).for_each(|key| service.refund(1, key, [30, 60, u64::MAX][key as usize % 3]));
+            (0..300).for_each(|key| service.refund(key as usize % 2, key, [30, 60, u64::MAX][key as usize % 3]));
         });
         service.run(secs(15));
         service.check();
