@@ -8,6 +8,7 @@
 //! | `reservations` | Costs that are not known until the response ends. With the feature `tower`. |
 //! | `priorities` | Keeping permits for interactive requests. With the feature `tower`. |
 //! | `soft_limits` | Warnings instead of refusals. With the feature `tower`. |
+//! | [`windows`] | Quotas for a calendar day or month, time zones, wrong clocks. |
 //! | [`rules`] | Plans, quotas for single customers, bans and lockouts. |
 //! | [`operations`] | Changing quotas, blocking keys, waiting for permits, costs that are known only after a request. |
 //! | `configuration` | Which settings matter; files and environment variables. With the feature `config`. |
@@ -25,6 +26,9 @@ pub mod concepts {}
 #[cfg(feature = "tower")]
 #[doc = include_str!("guide/middleware.md")]
 pub mod middleware {}
+
+#[doc = include_str!("guide/windows.md")]
+pub mod windows {}
 
 #[doc = include_str!("guide/rules.md")]
 pub mod rules {}

@@ -29,6 +29,7 @@
 //!
 //! - **Quotas.** A [`Quota`] is a rate and a burst. Each key has a *bucket* of up to `burst` *permits*. Requests
 //!   consume permits, and the bucket refills at the quota's rate. An invalid `const` quota is a compile error.
+//!   [`Quota::per_calendar`] counts in a day, a month or another [`Window`] instead, and resets at its end.
 //! - **Keys** are arbitrary bytes. Buckets and messages hold only a 128-bit keyed hash, never the key itself.
 //! - **Scopes.** [`Limiter::scope`] adds a second limit with its own keys and quota, on the same node and port.
 //!   [`Scope::exact`] makes a limit exact even in a burst of traffic.
@@ -64,6 +65,7 @@
 //! | `tower` | the module `http`: middleware for axum, hyper, tonic, clients |
 //! | `redis`, `memcached`, `failover` | the module `stores`: limits stored on a server, and failover |
 //! | `redis-tls`, `redis-sentinel` | Redis over TLS, and behind Sentinel |
+//! | `time-zones` | `Quota::in_time_zone`: calendar windows in a named time zone |
 //! | `metrics` | `Limiter::record_metrics`: metrics through the crate `metrics` |
 //! | `config` | the module `config`: settings from TOML, YAML and environment variables |
 //!
@@ -97,8 +99,9 @@ mod reservation;
 mod setting;
 #[cfg(any(feature = "redis", feature = "memcached", feature = "failover"))]
 pub mod stores;
+mod time_zones;
 
-pub use bucket::{Decision, ParseQuotaError, Quota, QuotaError, Reason};
+pub use bucket::{Decision, ParseQuotaError, Quota, QuotaError, Reason, Window};
 #[allow(deprecated)]
 #[doc(hidden)]
 pub use compat::rate_limiter::DynDeciding;
@@ -118,6 +121,7 @@ pub use rate_limiter::{Answer, Ask, DynError, DynRateLimiter, Op, Policy, RateLi
 pub use reservation::{Reservation, Settling};
 pub use setting::InvalidSetting;
 pub use table::{BanError, Rules, RulesError, TopKey};
+pub use time_zones::TimeZoneError;
 
 /// Compiles the program in the README.
 #[cfg(all(doctest, feature = "tower"))]

@@ -13,6 +13,8 @@ mod crdt {
 mod names;
 #[path = "../../src/table/mod.rs"]
 mod table;
+#[path = "../../src/time_zones.rs"]
+mod time_zones;
 
 use std::{
     env,

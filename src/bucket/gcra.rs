@@ -14,6 +14,26 @@ pub struct Tat(u64);
 impl Tat {
     /// The TAT of a bucket that was never used.
     pub const FULL: Self = Self(0);
+    /// The instant at which the clock of a calendar window stands still: a month before the last timestamp. The TAT of a
+    /// count lies one [`Tat::PER_COUNT`] beyond it for each permit.
+    const COUNTS: u64 = u64::MAX - (1 << 55);
+    const PER_COUNT: u64 = 1 << Missing::FRACTION_BITS;
+
+    /// Returns whether this is the TAT of a count in a calendar window.
+    #[inline]
+    pub(crate) const fn is_count(self) -> bool {
+        self.0 >= Self::COUNTS
+    }
+
+    /// Returns the TAT of a count.
+    pub(crate) const fn of_count(permits: u32) -> Self {
+        Self(Self::COUNTS + permits as u64 * Self::PER_COUNT)
+    }
+
+    /// Returns the permits of a count, rounded up.
+    pub(crate) const fn count(self) -> u64 {
+        self.0.saturating_sub(Self::COUNTS).div_ceil(Self::PER_COUNT)
+    }
 
     /// Returns the theoretical arrival time (TAT) of a bucket that is full again at `instant`.
     pub const fn full_at(instant: Timestamp) -> Self {
@@ -87,27 +107,57 @@ pub struct Gcra {
     /// Permits in a full bucket, which is also the largest possible cost of a request. 0 if the quota refuses every
     /// request.
     burst: u64,
+    /// Whether the bucket counts the permits of a calendar window. Its clock then stands still, so it never refills. The
+    /// times in its decisions only encode the count, until the caller replaces them with the end of the window.
+    is_window: bool,
 }
 
 impl Gcra {
     /// Converts `quota` to ticks.
     pub const fn new(quota: &Quota) -> Self {
-        let interval = quota.interval_ticks();
+        let is_window = quota.window().is_some();
+        let interval = if is_window { Tat::PER_COUNT } else { quota.interval_ticks() };
         // Cannot overflow: a refill takes at most ten years, 5.1e18 ticks.
         let tolerance = quota.burst_size() * interval;
         let burst = if quota.refuses_all() { 0 } else { quota.burst_size() };
-        Self::from_parts(interval, interval, tolerance, burst)
+        Self::from_parts([interval, interval, tolerance, burst], is_window)
     }
 
     /// Creates a `Gcra` from the values of [`Gcra::parts`].
-    pub(crate) const fn from_parts(interval: u64, price: u64, tolerance: u64, burst: u64) -> Self {
+    pub(crate) const fn from_parts([interval, price, tolerance, burst]: [u64; 4], is_window: bool) -> Self {
         // Cannot overflow: `tolerance` is at most 5.1e18 ticks, so `tolerance * 2` fits into a `u64`.
-        Self { interval, price, tolerance, debt_limit: tolerance * 2, burst }
+        Self { interval, price, tolerance, debt_limit: tolerance * 2, burst, is_window }
     }
 
     /// Returns the values that a scope stores: interval, price, tolerance and burst.
     pub(crate) const fn parts(&self) -> [u64; 4] {
         [self.interval, self.price, self.tolerance, self.burst]
+    }
+
+    pub(crate) const fn is_window(&self) -> bool {
+        self.is_window
+    }
+
+    /// Returns the time on the bucket's clock, in ticks.
+    #[inline(always)]
+    const fn at(&self, now: Timestamp) -> u64 {
+        if self.is_window { Tat::COUNTS } else { now.ticks() }
+    }
+
+    /// A count is never cut: its debt ends with its window, and a larger plan must see all of it.
+    const fn debt_limit(&self) -> u64 {
+        if self.is_window { 2 * Quota::MAX_BURST * Tat::PER_COUNT } else { self.debt_limit }
+    }
+
+    /// Returns the time until a bucket is full, on its own clock.
+    #[inline]
+    pub(crate) const fn until_full(&self, tat: Tat, now: Timestamp) -> Duration {
+        ticks_to_duration(tat.0.saturating_sub(self.at(now)))
+    }
+
+    /// The inverse of [`Gcra::until_full`].
+    pub(crate) fn full_after(&self, time: Duration, now: Timestamp) -> Tat {
+        Tat::full_at(Timestamp::from_raw(self.at(now)).saturating_add(time))
     }
 
     pub(crate) const fn burst(&self) -> u64 {
@@ -156,16 +206,16 @@ impl Gcra {
         if self.price == self.interval { permits.saturating_mul(self.interval) } else { self.ticks_of(permits) }
     }
 
-    /// Returns the time that an empty bucket takes to refill.
+    /// Returns the time that an empty bucket takes to refill; for a count, the longest such time.
     pub const fn refill_time(&self) -> Duration {
-        ticks_to_duration(self.tolerance)
+        if self.is_window { Quota::MAX_REFILL_TIME } else { ticks_to_duration(self.tolerance) }
     }
 
     /// Returns whether a bucket refills so slowly that a small error in its level would last. Nodes then spend more
     /// bytes and memory to keep the level exact.
     pub(crate) const fn is_slow(&self) -> bool {
         const SLOW_FROM: u64 = 30_000_000_000 * TICKS_PER_NANO;
-        self.tolerance >= SLOW_FROM
+        self.is_window || self.tolerance >= SLOW_FROM
     }
 
     /// Returns this quota without the reduction of [`Gcra::with_share`].
@@ -181,7 +231,7 @@ impl Gcra {
         if cost > self.burst {
             return None;
         }
-        let now = now.ticks();
+        let now = self.at(now);
         let after = max(tat.0, now).saturating_add(self.ticks_of(cost));
         if after - now <= self.tolerance { Some(Tat(after)) } else { None }
     }
@@ -192,7 +242,7 @@ impl Gcra {
         if cost > self.burst {
             return None;
         }
-        let until_full = tat.0.saturating_sub(now.ticks());
+        let until_full = tat.0.saturating_sub(self.at(now));
         // Cannot overflow: `ticks_of` returns at most `tolerance`.
         Some(until_full.saturating_sub(self.tolerance - self.ticks_of(cost)))
     }
@@ -200,7 +250,7 @@ impl Gcra {
     /// Returns the bucket's content in ticks: the remaining permits times the refill interval.
     #[inline]
     pub(crate) const fn slack(&self, tat: Tat, now: Timestamp) -> u64 {
-        self.tolerance.saturating_sub(tat.0.saturating_sub(now.ticks()))
+        self.tolerance.saturating_sub(tat.0.saturating_sub(self.at(now)))
     }
 
     /// Returns the number of whole permits that remain in the bucket.
@@ -213,7 +263,7 @@ impl Gcra {
     /// Returns the decision that admits a request. `tat` is the bucket's TAT after the request.
     #[inline]
     pub const fn allowed(&self, tat: Tat, now: Timestamp) -> Decision {
-        Decision::allow(self.burst, self.remaining(tat, now), tat.until_full(now))
+        Decision::allow(self.burst, self.remaining(tat, now), self.until_full(tat, now))
     }
 
     /// Returns the decision on a refused request for `cost` permits. `tat` is the bucket's TAT.
@@ -223,7 +273,7 @@ impl Gcra {
             Some(ticks) => Some(ticks_to_duration(ticks)),
             None => None,
         };
-        Decision::refuse(self.burst, self.remaining(tat, now), tat.until_full(now), retry_after)
+        Decision::refuse(self.burst, self.remaining(tat, now), self.until_full(tat, now), retry_after)
     }
 
     /// Consumes permits unconditionally. Charges add up, which `DESIGN.md` calls the additive law.
@@ -235,7 +285,7 @@ impl Gcra {
         if permits == 0 {
             return tat;
         }
-        let charged = max(tat.0, now.ticks()).saturating_add(self.ticks_of_update(permits));
+        let charged = max(tat.0, self.at(now)).saturating_add(self.ticks_of_update(permits));
         self.within_debt_limit(tat, now, charged)
     }
 
@@ -252,40 +302,49 @@ impl Gcra {
     /// The number of permits missing from the bucket stays the same, but is capped at the debt limit of this quota.
     #[must_use]
     pub(crate) const fn convert_tat(&self, tat: Tat, now: Timestamp, interval: u64) -> Tat {
-        let missing = tat.0.saturating_sub(now.ticks());
-        if missing == 0 {
+        self.convert_from(tat, now, &Self { interval, ..*self })
+    }
+
+    /// Like [`Gcra::convert_tat`], for a bucket with the quota `from`.
+    #[must_use]
+    pub(crate) const fn convert_from(&self, tat: Tat, now: Timestamp, from: &Self) -> Tat {
+        let (missing, interval) = (tat.0.saturating_sub(from.at(now)), from.interval);
+        if missing == 0 && self.is_window == from.is_window {
             return tat;
         }
         let missing = missing as u128 * self.interval as u128 / interval as u128;
-        let bounded = if missing > self.debt_limit as u128 { self.debt_limit } else { missing as u64 };
-        Tat(now.ticks().saturating_add(bounded))
+        let bounded = if missing > self.debt_limit() as u128 { self.debt_limit() } else { missing as u64 };
+        Tat(self.at(now).saturating_add(bounded))
     }
 
     /// Like [`Gcra::convert_tat`], but keeps every missing permit. Returns `None` if this quota is slower than `from`,
     /// and more than `most` permits are missing.
     pub(crate) fn carry_over(&self, tat: Tat, now: Timestamp, from: &Self, most: u64) -> Option<Tat> {
-        let missing = tat.0.saturating_sub(now.ticks());
+        if self.is_window != from.is_window {
+            return Some(self.convert_from(tat, now, from));
+        }
+        let missing = tat.0.saturating_sub(self.at(now));
         if missing == 0 {
             return Some(tat);
         }
         let fits =
             self.interval <= from.interval || u128::from(missing) <= u128::from(most) * u128::from(from.interval);
         let missing = saturate(u128::from(missing) * u128::from(self.interval) / u128::from(from.interval));
-        fits.then(|| Tat(now.ticks().saturating_add(missing)))
+        fits.then(|| Tat(self.at(now).saturating_add(missing)))
     }
 
     /// Returns a quota with the burst of this one, and the rate of `faster`.
     pub(crate) fn at_rate_of(self, faster: &Self) -> Self {
         let scaled = |ticks: u64| ticks / self.interval * faster.interval;
         let (tolerance, debt_limit) = (scaled(self.tolerance), scaled(self.debt_limit));
-        Self { interval: faster.interval, price: faster.price, tolerance, debt_limit, burst: self.burst }
+        Self { interval: faster.interval, price: faster.price, tolerance, debt_limit, ..self }
     }
 
     /// Gives permits back to the bucket, stopping when it is full.
     ///
     /// Returns the new TAT, and the number of permits that were given back, rounded up to a whole number.
     pub const fn refund(&self, tat: Tat, now: Timestamp, permits: u64) -> (Tat, u64) {
-        let missing = tat.0.saturating_sub(now.ticks());
+        let missing = tat.0.saturating_sub(self.at(now));
         // The permits may have been admitted before the share was reduced, and so without a surcharge.
         let most = missing.div_ceil(if self.is_slow() { self.interval } else { self.price });
         let given = if permits < most { permits } else { most };
@@ -303,11 +362,11 @@ impl Gcra {
     #[must_use]
     pub const fn raise(&self, tat: Tat, now: Timestamp, missing: Missing) -> Tat {
         let ticks = (missing.0 as u128 * self.interval as u128) >> Missing::FRACTION_BITS;
-        let ticks = if ticks > self.debt_limit as u128 { self.debt_limit } else { ticks as u64 };
+        let ticks = if ticks > self.debt_limit() as u128 { self.debt_limit() } else { ticks as u64 };
         if ticks == 0 {
             return tat;
         }
-        self.within_debt_limit(tat, now, now.ticks().saturating_add(ticks))
+        self.within_debt_limit(tat, now, self.at(now).saturating_add(ticks))
     }
 
     /// Returns how many permits are missing from the bucket. The result is rounded down: peers drain their buckets to
@@ -319,7 +378,7 @@ impl Gcra {
     /// Like [`Gcra::missing`], but does not count this node's `unpublished` permits, which are negative for refunds.
     /// Assumes that the node's share of the quota has not changed since these permits were admitted.
     pub(crate) const fn missing_without(&self, tat: Tat, now: Timestamp, unpublished: i64) -> Missing {
-        let (ahead, own) = (tat.0.saturating_sub(now.ticks()), unpublished.unsigned_abs().saturating_mul(self.price));
+        let (ahead, own) = (tat.0.saturating_sub(self.at(now)), unpublished.unsigned_abs().saturating_mul(self.price));
         let ahead = if unpublished < 0 { ahead.saturating_add(own) } else { ahead.saturating_sub(own) };
         let raw = ((ahead as u128) << Missing::FRACTION_BITS) / self.interval as u128;
         Missing(saturate(raw))
@@ -328,14 +387,14 @@ impl Gcra {
     /// Returns how many of a charge's permits the debt limit lets count. The surcharge of a reduced share hides how
     /// close the bucket is to that limit, so the bucket then counts as full.
     pub(crate) const fn counted(&self, tat: Tat, now: Timestamp, permits: u64) -> u64 {
-        let used = if self.price == self.interval { tat.0.saturating_sub(now.ticks()) } else { 0 };
-        let room = self.debt_limit.saturating_sub(used).div_ceil(self.interval);
+        let used = if self.price == self.interval { tat.0.saturating_sub(self.at(now)) } else { 0 };
+        let room = self.debt_limit().saturating_sub(used).div_ceil(self.interval);
         if permits < room { permits } else { room }
     }
 
     /// Returns whether a level is beyond the debt limit.
     pub(crate) const fn cuts(&self, missing: Missing) -> bool {
-        (missing.0 as u128 * self.interval as u128) >> Missing::FRACTION_BITS > self.debt_limit as u128
+        (missing.0 as u128 * self.interval as u128) >> Missing::FRACTION_BITS > self.debt_limit() as u128
     }
 
     /// Returns how much of a charge the debt limit would cut off, in thousandths of a permit.
@@ -343,7 +402,7 @@ impl Gcra {
         if permits == 0 {
             return 0;
         }
-        let charged = max(tat.0, now.ticks()).saturating_add(self.ticks_of_update(permits));
+        let charged = max(tat.0, self.at(now)).saturating_add(self.ticks_of_update(permits));
         let beyond = charged.saturating_sub(max(tat.0, self.latest(now).0));
         saturate(beyond as u128 * 1_000 / self.interval as u128)
     }
@@ -356,12 +415,12 @@ impl Gcra {
 
     /// Returns the permits that a bucket may lack at the debt limit.
     pub(crate) const fn most_missing(&self) -> u64 {
-        self.debt_limit / self.interval
+        self.debt_limit() / self.interval
     }
 
     /// Returns the TAT of a bucket that is at the debt limit at `now`.
     pub(crate) const fn latest(&self, now: Timestamp) -> Tat {
-        Tat(now.ticks().saturating_add(self.debt_limit))
+        Tat(self.at(now).saturating_add(self.debt_limit()))
     }
 
     const fn within_debt_limit(&self, tat: Tat, now: Timestamp, wanted: u64) -> Tat {

@@ -8,6 +8,7 @@ mod gcra;
 mod parse;
 mod quota;
 mod timestamp;
+mod window;
 
 #[cfg(test)]
 mod tests;
@@ -17,3 +18,5 @@ pub use gcra::{Gcra, Missing, Tat};
 pub use parse::ParseQuotaError;
 pub use quota::{Quota, QuotaError};
 pub use timestamp::{Now, Timestamp};
+pub use window::Window;
+pub(crate) use window::WindowId;

@@ -2,7 +2,9 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use super::{Quota, QuotaError};
+use crate::time_zones::TimeZoneError;
+
+use super::{Quota, QuotaError, Window};
 
 const SECOND: u64 = 1_000_000_000;
 const DAY: u64 = 24 * 60 * 60 * SECOND;
@@ -51,6 +53,15 @@ pub enum ParseQuotaError {
         /// Which part is ambiguous, and how to write it instead.
         cause: &'static str,
     },
+    /// The time zone of a calendar window is not available.
+    #[error("{text:?} is not a valid quota")]
+    #[non_exhaustive]
+    TimeZone {
+        /// The text.
+        text: String,
+        /// The reason why the zone is not available.
+        source: TimeZoneError,
+    },
     /// The text is longer than 256 bytes.
     #[error("quota is {length} bytes long, must be at most {MAX_TEXT}")]
     #[non_exhaustive]
@@ -62,7 +73,9 @@ pub enum ParseQuotaError {
 
 fn hint(error: &QuotaError) -> &'static str {
     match error {
-        QuotaError::TooSlow { count: 0, .. } | QuotaError::Burst { burst: 0 } => {
+        QuotaError::TooSlow { count: 0, .. }
+        | QuotaError::Burst { burst: 0 }
+        | QuotaError::WindowCount { count: 0 } => {
             " (to refuse every request, add \"refuse all\" to a valid quota, as in \"1/d refuse all\")"
         }
         _ => "",
@@ -81,9 +94,10 @@ fn hint(error: &QuotaError) -> &'static str {
 /// | period | `s`, `10m`, `1.5h`, `1h 30m`, `2 weeks` |
 /// | units | `w`, `d`, `h`, `m`, `s`, `ms`, `us`, `ns`, and names such as `sec`, `min` or `hours` |
 /// | burst | `100/s burst 50`, `100/s, burst=50`, `100/s (burst: 50)` |
+/// | [calendar window](Quota::per_calendar) | `10000 per calendar month`, `1k/calendar day in Europe/Berlin` |
 ///
-/// Ambiguous text is rejected: the unit `M` (minutes or months), months and years (their lengths vary), `1.000` (one or
-/// a thousand), and a count that is not a whole number.
+/// Ambiguous text is rejected: the unit `M` (minutes or months), months and years without `calendar` (their lengths
+/// vary), `1.000` (one or a thousand), and a count that is not a whole number.
 ///
 /// ```
 /// use peerlimit::Quota;
@@ -107,6 +121,7 @@ impl FromStr for Quota {
                 Problem::Form => ParseQuotaError::Form { text },
                 Problem::Ambiguous(cause) => ParseQuotaError::Ambiguous { text, cause },
                 Problem::Range(source) => ParseQuotaError::Quota { text, source },
+                Problem::TimeZone(source) => ParseQuotaError::TimeZone { text, source },
             }
         })
     }
@@ -115,8 +130,13 @@ impl FromStr for Quota {
 /// Writes the form that [`FromStr`] parses.
 impl fmt::Display for Quota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/", self.count())?;
-        write_period(self.period(), f)?;
+        if let Some(window) = self.window() {
+            write!(f, "{} per calendar {window}", self.count())?;
+            self.time_zone().map_or(Ok(()), |zone| write!(f, " in {zone}"))?;
+        } else {
+            write!(f, "{}/", self.count())?;
+            write_period(self.period(), f)?;
+        }
         if self.burst_size() != self.count() {
             write!(f, " burst {}", self.burst_size())?;
         }
@@ -140,6 +160,14 @@ enum Problem {
     Form,
     Ambiguous(&'static str),
     Range(QuotaError),
+    TimeZone(TimeZoneError),
+}
+
+/// The part of a quota after its count.
+enum Per<'a> {
+    Period(Duration),
+    /// A calendar window, and the name of its time zone.
+    Window(Window, &'a str),
 }
 
 /// The text that remains to be parsed. Each method skips leading white space.
@@ -148,7 +176,7 @@ struct Reader<'a>(&'a str);
 impl<'a> Reader<'a> {
     fn quota(mut self) -> Result<Quota, Problem> {
         let count = self.count()?;
-        let period = self.per_period()?;
+        let per = self.per()?;
         self.symbol(&[',', ';']);
         let in_parentheses = self.symbol(&['(']);
         let burst = self.burst()?;
@@ -161,7 +189,12 @@ impl<'a> Reader<'a> {
         if !is_closed || (refuses_all && !self.keyword(&["all"])) || !self.0.trim().is_empty() {
             return Err(Problem::Form);
         }
-        let quota = Quota::new(count, period).map_err(Problem::Range)?;
+        let quota = match per {
+            Per::Period(period) => Quota::new(count, period).map_err(Problem::Range)?,
+            Per::Window(window, zone) => {
+                Quota::calendar(count, window).map_err(Problem::Range)?.with_zone(zone).map_err(Problem::TimeZone)?
+            }
+        };
         let quota = burst.map_or(Ok(quota), |burst| quota.with_burst(burst)).map_err(Problem::Range)?;
         Ok(if refuses_all { quota.refuse_all() } else { quota })
     }
@@ -198,18 +231,39 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the rest of the rate after the count, such as `/10m`, `requests per day` or `rps`.
-    fn per_period(&mut self) -> Result<Duration, Problem> {
+    fn per(&mut self) -> Result<Per<'a>, Problem> {
         for (names, seconds) in
             [(["rps", "qps"], 1), (["rpm", "qpm"], 60), (["rph", "qph"], 3_600), (["rpd", "qpd"], 86_400)]
         {
             if self.keyword(&names) {
-                return Ok(Duration::from_secs(seconds));
+                return Ok(Per::Period(Duration::from_secs(seconds)));
             }
         }
         self.word_if(|word| NOUNS.iter().any(|noun| is_name(word, noun)));
         if !self.symbol(&['/']) && !self.keyword(&["per", "a", "an", "every", "in"]) {
             return Err(Problem::Form);
         }
+        if self.keyword(&["calendar"]) { self.window() } else { self.period().map(Per::Period) }
+    }
+
+    /// Reads the rest of a calendar window, such as `month` or `day in Europe/Berlin`.
+    fn window(&mut self) -> Result<Per<'a>, Problem> {
+        self.symbol(&['-', '_']);
+        let word = self.word_if(|_| true).unwrap_or_default();
+        let cause = "a calendar window is one second, minute, hour, day, week, month or year";
+        let window = Window::ALL.into_iter().find(|window| is_name(word, window.name()));
+        let window = window.ok_or(Problem::Ambiguous(cause))?;
+        if !self.keyword(&["in"]) {
+            self.keyword(&["utc"]);
+            return Ok(Per::Window(window, "UTC"));
+        }
+        let (zone, rest) = self.split(|char| !char.is_whitespace() && !",;".contains(char));
+        self.0 = rest;
+        Ok(Per::Window(window, zone))
+    }
+
+    /// Reads a period, such as `10m` or `day`.
+    fn period(&mut self) -> Result<Duration, Problem> {
         let Some(first) = self.number()? else { return self.unit().map(Duration::from_nanos) };
         let (mut next, mut nanos, mut previous) = (Some(first), 0_u128, u64::MAX);
         while let Some(number) = next {
@@ -233,9 +287,13 @@ impl<'a> Reader<'a> {
         if word == "M" {
             Err(Problem::Ambiguous("M can mean minutes or months; write \"min\" or \"30d\""))
         } else if is("mo", &["mon", "month"]) {
-            Err(Problem::Ambiguous("months differ in length; write a number of days, as in \"1000/30d\""))
+            Err(Problem::Ambiguous(
+                "months differ in length; write \"1000 per calendar month\", or a number of days, as in \"1000/30d\"",
+            ))
         } else if is("y", &["yr", "year"]) {
-            Err(Problem::Ambiguous("years differ in length; write a number of days, as in \"1000/365d\""))
+            Err(Problem::Ambiguous(
+                "years differ in length; write \"1000 per calendar year\", or a number of days, as in \"1000/365d\"",
+            ))
         } else if is("w", &["wk", "week"]) {
             Ok(7 * DAY)
         } else {

@@ -1,13 +1,16 @@
-//! Quotas: a refill rate and a burst size.
+//! Quotas: a refill rate and a burst size, or a count for each calendar window.
 
-use std::time::Duration;
+use std::{num::NonZeroU32, time::Duration};
 
-use super::timestamp::TICKS_PER_NANO;
+use crate::time_zones::{TimeZoneError, ZoneId};
+
+use super::{Window, timestamp::TICKS_PER_NANO};
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 const DAY: u64 = 24 * 60 * 60;
 
 /// A rate and a burst: a bucket refills at `count` permits per `period`, and holds up to `burst` permits.
+/// A quota from [`per_calendar`](Self::per_calendar) is a count for each calendar window instead.
 ///
 /// A `Quota` is always valid, because its constructors reject values out of range. There are two kinds of constructor:
 ///
@@ -42,6 +45,9 @@ pub struct Quota {
     period: Duration,
     burst: u64,
     refuses_all: bool,
+    window: Option<Window>,
+    /// `None` for UTC, and without a window.
+    zone: Option<ZoneId>,
 }
 
 impl Quota {
@@ -70,15 +76,19 @@ impl Quota {
         if count == 0 || nanos > count as u128 * Self::MAX_INTERVAL.as_nanos() {
             return Err(QuotaError::TooSlow { count, period });
         }
-        Self { count, period, burst: 0, refuses_all: false }.with_burst(count)
+        Self { count, period, burst: 0, refuses_all: false, window: None, zone: None }.with_burst(count)
     }
 
     /// Returns a quota with the same rate and a burst of `burst` permits.
     ///
     /// # Errors
     ///
-    /// Returns an error if the burst is out of range. The error names the burst and the bound.
+    /// Returns an error if the burst is out of range. The error names the burst and the bound. In a calendar window,
+    /// the burst must equal the count.
     pub const fn with_burst(self, burst: u64) -> Result<Self, QuotaError> {
+        if self.window.is_some() && burst != self.count {
+            return Err(QuotaError::BurstInWindow { burst, count: self.count });
+        }
         if burst == 0 || burst > Self::MAX_BURST {
             return Err(QuotaError::Burst { burst });
         }
@@ -124,6 +134,92 @@ impl Quota {
     /// Panics under the same conditions as [`Quota::per_second`].
     pub const fn per_day(count: u64) -> Self {
         Self::expect_valid(Self::new(count, Duration::from_secs(DAY)))
+    }
+
+    /// Returns a quota of `count` permits in each calendar window, in UTC. All keys reset when the window ends, and no
+    /// permit returns before that. See [the guide](crate::guide::windows).
+    ///
+    /// ```
+    /// use peerlimit::{Quota, Window};
+    ///
+    /// const PLAN: Quota = Quota::per_calendar(10_000, Window::Month);
+    /// assert_eq!("10000 per calendar month".parse(), Ok(PLAN));
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`Quota::calendar`] would return an error. In a constant, this is a compile error.
+    pub const fn per_calendar(count: u64, window: Window) -> Self {
+        Self::expect_valid(Self::calendar(count, window))
+    }
+
+    /// Returns the same quota as [`per_calendar`](Self::per_calendar), for a count that is known only at run time.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error unless `count` is from 1 to [`MAX_BURST`](Self::MAX_BURST).
+    pub const fn calendar(count: u64, window: Window) -> Result<Self, QuotaError> {
+        if count == 0 || count > Self::MAX_BURST {
+            return Err(QuotaError::WindowCount { count });
+        }
+        let period = Duration::from_secs(window.seconds().unsigned_abs());
+        Ok(Self { count, period, burst: count, refuses_all: false, window: Some(window), zone: None })
+    }
+
+    /// Returns this quota with its windows in a time zone of the IANA database.
+    ///
+    /// The zone's rules are read once, from the system's database, or else from the copy in the crate `jiff`. All nodes
+    /// need the same rules.
+    ///
+    /// ```
+    /// use peerlimit::{Quota, Window};
+    ///
+    /// let daily = Quota::per_calendar(1_000, Window::Day).in_time_zone("Europe/Berlin")?;
+    /// assert_eq!(daily.to_string(), "1000 per calendar day in Europe/Berlin");
+    /// # Ok::<(), peerlimit::TimeZoneError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if there is no such zone, or if the quota is a token bucket.
+    #[cfg(feature = "time-zones")]
+    pub fn in_time_zone(self, name: &str) -> Result<Self, TimeZoneError> {
+        self.with_zone(name)
+    }
+
+    pub(super) fn with_zone(self, name: &str) -> Result<Self, TimeZoneError> {
+        self.window.ok_or(TimeZoneError::NoWindow)?;
+        Ok(Self { zone: ZoneId::of(name)?, ..self })
+    }
+
+    /// Returns the kind of calendar window, or `None` if the quota is a token bucket.
+    pub const fn window(&self) -> Option<Window> {
+        self.window
+    }
+
+    /// Returns the name of the windows' time zone; `None` for UTC, and for a token bucket.
+    pub fn time_zone(&self) -> Option<&'static str> {
+        self.zone?.name()
+    }
+
+    pub(crate) const fn zone(&self) -> Option<ZoneId> {
+        self.zone
+    }
+
+    pub(crate) const fn without_zone(self) -> Self {
+        Self { zone: None, ..self }
+    }
+
+    /// Returns the token bucket that comes closest to this quota.
+    pub(crate) const fn as_bucket(self) -> Self {
+        if self.window.is_none() {
+            return self;
+        }
+        let (seconds, least, most) =
+            (self.period.as_secs(), self.count.div_ceil(Self::MAX_RATE_PER_SECOND), self.count * 29 * DAY);
+        let seconds = if seconds < least { least } else { seconds };
+        let period = Duration::from_secs(if seconds > most { most } else { seconds });
+        Self { period, window: None, zone: None, ..self }
     }
 
     /// Returns a quota of one permit every `interval`, with a burst of one.
@@ -177,6 +273,8 @@ impl Quota {
     }
 
     /// Returns the period of the rate, such as one minute for a [`count`](Self::count) of 100 per minute.
+    ///
+    /// For a calendar window, returns its usual length. A month counts as 30 days, and a year as 365.
     pub const fn period(&self) -> Duration {
         self.period
     }
@@ -203,12 +301,36 @@ impl Quota {
     /// Returns the quota in a form that atomics can store.
     pub(crate) const fn words(&self) -> [u64; 4] {
         // The period fits into a `u64`, because `new` limits it to `MAX_REFILL_TIME`.
-        [self.count, self.period.as_nanos() as u64, self.burst, self.refuses_all as u64]
+        [self.count, self.period.as_nanos() as u64, self.burst, self.calendar_word() | self.refuses_all as u64]
+    }
+
+    /// Returns the [code](Window::code) of the window in bits 1 to 3, and the zone in the highest 32. Returns
+    /// 0 for a token bucket.
+    pub(crate) const fn calendar_word(&self) -> u64 {
+        match (self.window, self.zone) {
+            (Some(window), Some(zone)) => (zone.0.get() as u64) << 32 | window.code() << 1,
+            (Some(window), None) => window.code() << 1,
+            (None, _) => 0,
+        }
     }
 
     /// Restores a quota from its [`words`](Self::words).
-    pub(crate) const fn from_words([count, nanos, burst, refuses_all]: [u64; 4]) -> Self {
-        Self { count, period: Duration::from_nanos(nanos), burst, refuses_all: refuses_all != 0 }
+    pub(crate) const fn from_words([count, nanos, burst, flags]: [u64; 4]) -> Self {
+        let zone = match NonZeroU32::new((flags >> 32) as u32) {
+            Some(id) => Some(ZoneId(id)),
+            None => None,
+        };
+        let (refuses_all, window) = (flags & 1 != 0, Window::from_code(flags >> 1 & 7));
+        Self { count, period: Duration::from_nanos(nanos), burst, refuses_all, window, zone }
+    }
+
+    /// Like [`Quota::from_words`], for words from outside the process. Returns `None` if they are no valid quota. The
+    /// result has no time zone.
+    pub(crate) fn from_foreign_words(words: [u64; 4]) -> Option<Self> {
+        let Self { count, period, burst, refuses_all, window, zone } = Self::from_words(words);
+        let quota = window.map_or_else(|| Self::new(count, period), |window| Self::calendar(count, window)).ok()?;
+        let quota = Self { refuses_all, ..quota.with_burst(burst).ok()? };
+        (Self { zone, ..quota }.words() == words).then_some(quota)
     }
 
     #[allow(clippy::panic, reason = "documented: a quota written in the source code is invalid")]
@@ -259,6 +381,22 @@ pub enum QuotaError {
         /// The period of the rate.
         period: Duration,
     },
+    /// The count of a calendar window is zero, or above [`Quota::MAX_BURST`].
+    #[error("quota count is {count}, must be from 1 to {} in a calendar window", Quota::MAX_BURST)]
+    #[non_exhaustive]
+    WindowCount {
+        /// The requested count.
+        count: u64,
+    },
+    /// A calendar window has no burst of its own.
+    #[error("quota burst is {burst}, must equal the count ({count}): a calendar window has no separate burst")]
+    #[non_exhaustive]
+    BurstInWindow {
+        /// The requested burst.
+        burst: u64,
+        /// The count of the window.
+        count: u64,
+    },
 }
 
 impl QuotaError {
@@ -269,6 +407,8 @@ impl QuotaError {
             Self::TooSlow { .. } => "quota rate is below 1 per 30 days",
             Self::Burst { .. } => "quota burst is 0 or above 2^32 - 1",
             Self::RefillTooLong { .. } => "quota burst takes more than ten years to refill",
+            Self::WindowCount { .. } => "quota count is 0 or above 2^32 - 1",
+            Self::BurstInWindow { .. } => "a calendar window has no separate burst",
         }
     }
 }

@@ -51,6 +51,16 @@ impl Timestamp {
         Self(self.0.saturating_sub(ticks_in(by)))
     }
 
+    /// Creates a timestamp from the value of [`Timestamp::raw`].
+    pub(crate) const fn from_raw(raw: u64) -> Self {
+        Self(raw)
+    }
+
+    /// Returns the timestamp as an integer that atomics can store.
+    pub(crate) const fn raw(self) -> u64 {
+        self.0
+    }
+
     pub(super) const fn ticks(self) -> u64 {
         self.0
     }

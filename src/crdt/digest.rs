@@ -4,6 +4,8 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use std::{fmt, hash::Hasher};
 use xxhash_rust::xxh3::xxh3_128_with_secret;
 
+use crate::bucket::{Window, WindowId};
+
 /// The 128-bit digest of a key.
 ///
 /// The digest of a key is the same on every member and platform. Two keys of one scope have the same digest with a
@@ -39,6 +41,23 @@ impl Digest {
     /// Returns the last 64 bits.
     pub const fn other_word(self) -> u64 {
         self.0[1]
+    }
+
+    /// Returns the digest of this key's count in a window. The window's id replaces the last 48 bits.
+    #[inline]
+    pub(crate) const fn in_window(self, id: WindowId) -> Self {
+        Self([self.0[0], self.stem().0[1] | id.raw() << (u64::BITS - WindowId::BITS)])
+    }
+
+    /// Returns the window of a count. For other digests, the result is arbitrary.
+    pub(crate) const fn window(self) -> WindowId {
+        WindowId::from_raw(self.0[1] >> (u64::BITS - WindowId::BITS))
+    }
+
+    /// Returns the 80 bits that a key's digest has in common with those of its counts.
+    #[inline]
+    pub(crate) const fn stem(self) -> Self {
+        Self([self.0[0], self.0[1] & u64::MAX >> WindowId::BITS])
     }
 }
 
@@ -97,6 +116,22 @@ impl ScopeId {
         Self(DigestKey::new([self.0, 0]).derive(b"plan id", name).0[0])
     }
 
+    /// Returns the id that stands for this scope's own quota where the id of a plan is expected.
+    #[must_use]
+    pub(crate) const fn of_own_quota(self) -> Self {
+        Self(self.0 ^ OWN_QUOTA)
+    }
+
+    /// Returns the id of requests under this plan. It differs for each kind of window, so that an owner never counts a
+    /// request in another way than the requester does.
+    #[must_use]
+    pub(crate) const fn of_kind(self, window: Option<Window>) -> Self {
+        match window {
+            Some(window) => Self(self.0 ^ window.code()),
+            None => self,
+        }
+    }
+
     /// Creates an id from its wire form.
     pub const fn from_raw(raw: u64) -> Self {
         Self(raw)
@@ -117,6 +152,7 @@ impl ScopeId {
 
 /// A scope's refunds are counted under a separate id: the scope id XOR this mask.
 const REFUNDS: u64 = 0x7265_6675_6e64_7321;
+const OWN_QUOTA: u64 = 0x6f77_6e20_7175_6f74;
 
 impl fmt::Debug for ScopeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use crate::{
     bucket::Timestamp,
     crdt::{ScopeId, Version},
+    table::Calendar,
 };
 
 use super::Member;
@@ -19,6 +20,8 @@ pub(super) struct Peer {
     pub(super) acknowledged: Version,
     /// See [`PeerHealth::shares_limits`].
     pub(super) shares_limits: bool,
+    /// See [`PeerHealth::clock_skew`].
+    pub(super) clock_skew: Duration,
     /// Whether the peer is an established member: one that started long before this node and knows the state of the
     /// cluster.
     pub(super) is_established: bool,
@@ -43,6 +46,7 @@ impl Peer {
             started,
             acknowledged,
             shares_limits: true,
+            clock_skew: Duration::ZERO,
             is_established,
             is_confirmed: false,
             is_leaving: false,
@@ -61,6 +65,21 @@ impl Peer {
             tracing::info!(addr = %self.addr, "peer hashes keys like this node again");
         } else {
             tracing::warn!(addr = %self.addr, "peer hashes keys with another secret; limits are not shared with it");
+        }
+    }
+
+    /// Records the wall time that the peer has reported, and logs when its clock begins or ceases to differ.
+    pub(super) fn note_clock(&mut self, wall_millis: Option<u64>, calendar: &Calendar, now: Timestamp) {
+        let Some(wall) = wall_millis.map(Duration::from_millis) else { return };
+        calendar.note_peer_clock(wall, now);
+        let skew = wall.abs_diff(calendar.wall_at(now));
+        let before = std::mem::replace(&mut self.clock_skew, skew);
+        match [before, skew].map(|skew| skew > PeerHealth::TOLERATED_SKEW) {
+            [false, true] => {
+                tracing::warn!(addr = %self.addr, ?skew, "peer's wall clock differs; calendar windows may not be shared");
+            }
+            [true, false] => tracing::info!(addr = %self.addr, "peer's wall clock agrees again"),
+            _ => {}
         }
     }
 }
@@ -84,15 +103,22 @@ pub struct PeerHealth {
     /// all nodes the same [`digest_secret`](crate::Builder::digest_secret). Without one, this also happens while the
     /// secret is rotated.
     pub shares_limits: bool,
+    /// How far the peer's wall clock was from this node's at their last exchange, including the network delay. Around
+    /// the end of a calendar window, the two nodes count in different windows for this long. Zero if no quota has a
+    /// window.
+    pub clock_skew: Duration,
     #[deprecated(note = "renamed to `sync_age`")]
     #[doc(hidden)]
     pub news_age: Option<Duration>,
 }
 
 impl PeerHealth {
+    /// A larger [`clock_skew`](Self::clock_skew) is logged. A busy node may delay its report by several seconds.
+    pub(crate) const TOLERATED_SKEW: Duration = Duration::from_secs(10);
+
     #[allow(deprecated, reason = "every field needs a value")]
     pub(crate) fn new(member: Member, sync_age: Option<Duration>, merge_lag: Duration) -> Self {
-        Self { member, sync_age, merge_lag, shares_limits: true, news_age: sync_age }
+        Self { member, sync_age, merge_lag, shares_limits: true, clock_skew: Duration::ZERO, news_age: sync_age }
     }
 }
 

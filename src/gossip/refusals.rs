@@ -19,14 +19,16 @@ pub struct Refusals {
 
 #[derive(Debug)]
 struct OwnerRefusal {
-    /// When the owner's bucket will be full again, overestimated by up to one round trip.
-    tat: Tat,
+    /// When the answer arrived.
+    at: Timestamp,
+    /// The time from then until the owner's bucket is full again, overestimated by up to one round trip.
+    reset_after: Duration,
     /// Round-trip time to the owner. This is a recent maximum, because a single sample may be unusually short.
     round_trip: Duration,
     /// When the local bucket will be full again: the latest such time seen since the refusal. Only a refund or a quota
     /// change can make the bucket refill earlier.
     own_tat: Tat,
-    /// The name of the scope or plan. Under another plan, `tat` would stand for another number of permits.
+    /// The name of the scope or plan. Under another plan, `reset_after` would stand for another number of permits.
     policy: &'static str,
 }
 
@@ -44,9 +46,9 @@ impl Refusals {
         if before.is_none() && self.by_key.len() >= Self::MAX_KEYS {
             self.by_key.clear();
         }
-        let tat = Tat::full_at(now.saturating_add(decision.reset_after));
+        let Decision { reset_after, policy, .. } = *decision;
         let round_trip = now.saturating_since(sent).max(before.unwrap_or_default() / 16 * 15);
-        self.by_key.insert(digest, OwnerRefusal { tat, round_trip, own_tat: Tat::FULL, policy: decision.policy });
+        self.by_key.insert(digest, OwnerRefusal { at: now, reset_after, round_trip, own_tat: Tat::FULL, policy });
     }
 
     /// Returns a refusal if the owner would certainly refuse the request. Returns `None` if this node has to ask the
@@ -66,15 +68,15 @@ impl Refusals {
         cost: u64,
         now: Timestamp,
     ) -> Option<Decision> {
-        let OwnerRefusal { tat, round_trip, own_tat, .. } =
+        let OwnerRefusal { at, reset_after, round_trip, own_tat, .. } =
             self.by_key.get_mut(&digest).filter(|refusal| refusal.policy == rule.name)?;
         let rule = &table.effective_rule(rule, digest, now);
         let own = table.peek(rule, digest, cost, now);
-        let own_tat_now = Tat::full_at(now.saturating_add(own.reset_after));
+        let (tat, own_tat_now) = (rule.gcra.full_after(*reset_after, *at), rule.gcra.full_after(own.reset_after, now));
         *own_tat = own_tat_now.max(*own_tat);
         // Look two round trips ahead: asking the owner takes up to one, and `tat` may be up to one too late.
         let latest = now.saturating_add(*round_trip * 2);
-        let is_certain = !own.allowed && own_tat_now == *own_tat && rule.gcra.admit(*tat, latest, cost).is_none();
-        is_certain.then(|| rule.gcra.refused(*tat, now, cost).by(rule.name))
+        let is_certain = !own.allowed && own_tat_now == *own_tat && rule.gcra.admit(tat, latest, cost).is_none();
+        is_certain.then(|| rule.gcra.refused(tat, now, cost).by(rule.name))
     }
 }

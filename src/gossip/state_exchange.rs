@@ -239,12 +239,14 @@ impl Exchange {
             let age_secs = log.in_sync_since(run, now).as_nanos().div_ceil(1_000_000_000);
             HeldRun { run, version, age_secs: u32::try_from(age_secs).unwrap_or(u32::MAX) }
         });
+        let calendar = replica.table.calendar();
         let summary = Summary {
             history_from: replica.history_from,
             digest_check: replica.table.scopes().digest_check(),
             scopes_check: replica.scopes_check(),
             is_loading,
             ban_checks: replica.table.bans().checks(),
+            wall_millis: calendar.is_used().then(|| calendar.wall_at(now).as_millis() as u64),
         };
         SyncMessage::Versions(held.take(MAX_RUNS).collect(), Some(summary))
     }

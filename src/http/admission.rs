@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use crate::{
     bucket::{Decision, Reason},
-    rate_limiter::{Ask, Consumed, Op, Policy, RateLimiter, Receipt, correct, reservation},
+    rate_limiter::{Ask, Consumed, Op, Policy, RateLimiter, Receipt, correct, correct_now, reservation},
     reservation::Reservation,
 };
 
@@ -37,7 +37,7 @@ pub(super) struct Check<'a, L: Clone> {
 
 impl<L: RateLimiter + Clone> Check<'_, L> {
     async fn ask(&self, op: Op, permits: u64) -> Result<Decision, L::Error> {
-        match self.limiter.call_now(op, self.key.as_bytes(), permits) {
+        match correct_now(&*self.limiter, op, self.key.as_bytes(), permits, self.answer) {
             Some(answer) => answer,
             None => {
                 let receipt = self.answer.zip(self.answered_at).map(|(admission, at)| Receipt { admission, at });
@@ -197,7 +197,7 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'static, L> {
             // Skip limiters that failed: they may never have charged the request.
             let is_charged = check.answer.is_some_and(|answer| !answer.exempt) && !check.reserves;
             if is_charged && let Some((op, permits)) = correction(check.cost) {
-                match check.limiter.call_now(op, check.key.as_bytes(), permits) {
+                match correct_now(&*check.limiter, op, check.key.as_bytes(), permits, check.answer) {
                     Some(answer) => check.record_correction(op, permits, answer),
                     None => waiting.push((at, (op, permits))),
                 }

@@ -311,8 +311,8 @@ impl Builder {
             limits,
             ..EngineConfig::new(name.clone(), advertise, run)
         };
-        let (table, default) = new_table(limits.max_keys, true, self.quota);
         let clock = Clock::system();
+        let (table, default) = new_table(limits.max_keys, true, self.quota, &clock);
         match config.secrets.as_ref().map(Secrets::sealing) {
             Some(Sealing::Required) => {}
             Some(stage) => tracing::warn!(?stage, "accepting unencrypted frames until Sealing::Required is set"),

@@ -164,7 +164,7 @@ fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'
         // An admission counts in every scope; a refusal counts only in the scopes that refuse.
         match attempt {
             Some(attempt) if attempt.allowed == is_admitted => terms.conclude(*cost, attempt, clock),
-            Some(attempt) => attempt,
+            Some(attempt) => terms.describe(attempt, clock),
             None if is_admitted => terms.decide(*cost, clock),
             None => terms.peek(*cost, clock),
         }

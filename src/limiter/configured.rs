@@ -231,4 +231,18 @@ impl RateLimiter for Configured {
     fn has_lockout(&self) -> bool {
         self.scope.has_lockout()
     }
+
+    fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {
+        match self.current_exact() {
+            Some(exact) => exact.refund_after(key, permits, admission, age),
+            None => {
+                let Ok(state) = self.scope.refund_after(key, permits, admission, age).into_inner();
+                Box::pin(ready(Ok(state)))
+            }
+        }
+    }
+
+    fn refund_clock(&self) -> Option<Duration> {
+        self.scope.refund_clock()
+    }
 }

@@ -104,7 +104,7 @@ impl fmt::Display for Health {
         if self.rules != 0 {
             write!(f, ", rules fingerprint {}", self.rules_fingerprint)?;
         }
-        for PeerHealth { member, sync_age, merge_lag, shares_limits, .. } in &self.peers {
+        for PeerHealth { member, sync_age, merge_lag, shares_limits, clock_skew, .. } in &self.peers {
             let state = match member.state {
                 MemberState::Alive => "alive",
                 MemberState::Suspect => "suspect",
@@ -118,6 +118,9 @@ impl fmt::Display for Health {
             write!(f, ", merge lag {merge_lag:.1?}")?;
             if !shares_limits {
                 f.write_str(", hashes keys with another secret")?;
+            }
+            if *clock_skew > PeerHealth::TOLERATED_SKEW {
+                write!(f, ", wall clock differs by {clock_skew:.0?}")?;
             }
         }
         Ok(())

@@ -72,6 +72,7 @@ impl Limiter {
     /// | `peerlimit_exact_trouble` | `cause` | 1 while exact scopes have this [status](crate::ExactStatus), else 0: `stalled`, `no_majority`, `older_peer` |
     /// | `peerlimit_sync_age_seconds` | `peer` | time since this node last had every update from a peer; if it never had, since the peer was first reported |
     /// | `peerlimit_merge_lag_seconds` | `peer` | maximum age of recently merged updates; see [`PeerHealth::merge_lag`](crate::PeerHealth) |
+    /// | `peerlimit_clock_skew_seconds` | `peer` | difference between the wall clocks, for calendar windows; see [`PeerHealth::clock_skew`](crate::PeerHealth) |
     /// | `peerlimit_unpublished_permits` | | unpublished permits: admitted here, but not yet sent to peers |
     /// | `peerlimit_published_permits_total` | | permits published to peers |
     /// | `peerlimit_excess_permits_total` | | estimate of what the cluster admitted beyond its quotas; see [`Stats::excess`] |
@@ -120,7 +121,7 @@ impl Limiter {
         let now = self.shared.clock.now();
         let mut known = self.shared.reported.0.lock();
         let before = mem::take(&mut known.never_in_sync);
-        for PeerHealth { member, sync_age, merge_lag, .. } in peers {
+        for PeerHealth { member, sync_age, merge_lag, clock_skew, .. } in peers {
             // An absent gauge would trigger no alert.
             let age = sync_age.unwrap_or_else(|| {
                 let since = before.get(&member.run).copied().unwrap_or(now);
@@ -129,6 +130,7 @@ impl Limiter {
             });
             let labels = [("node", node.to_owned()), ("peer", member.addr.to_string())];
             gauge!("peerlimit_merge_lag_seconds", &labels).set(merge_lag.as_secs_f64());
+            gauge!("peerlimit_clock_skew_seconds", &labels).set(clock_skew.as_secs_f64());
             gauge!("peerlimit_sync_age_seconds", &labels).set(age.as_secs_f64());
         }
     }
@@ -257,6 +259,7 @@ fn describe() {
     describe_gauge!("peerlimit_sync_failing", "1 while peers are alive but every sync over TCP fails, else 0");
     describe_gauge!("peerlimit_sync_age_seconds", Unit::Seconds, "Time since the last sync with a peer");
     describe_gauge!("peerlimit_merge_lag_seconds", Unit::Seconds, "Maximum age of recently merged updates");
+    describe_gauge!("peerlimit_clock_skew_seconds", Unit::Seconds, "Difference between the wall clocks of two nodes");
     describe_gauge!("peerlimit_unpublished_permits", "Permits admitted here and not published to peers yet");
     describe_counter!("peerlimit_published_permits_total", "Permits published to peers");
     describe_counter!("peerlimit_excess_permits_total", "Estimated permits that the cluster admitted beyond quotas");

@@ -102,8 +102,9 @@ impl Limiter {
     /// Creates a local limiter like [`Limiter::local`], with a clock of your choice, such as a
     /// [`ManualClock`](crate::ManualClock) in tests.
     pub fn local_with_clock(quota: Quota, clock: impl Into<Clock>) -> Self {
-        let (table, spec) = new_table(DEFAULT_MEMORY / TableOptions::BYTES_PER_BUCKET, false, quota);
-        Self::assemble(table, spec, clock.into(), None)
+        let clock = clock.into();
+        let (table, spec) = new_table(DEFAULT_MEMORY / TableOptions::BYTES_PER_BUCKET, false, quota, &clock);
+        Self::assemble(table, spec, clock, None)
     }
 
     fn assemble(table: Arc<Table>, default: Arc<ScopeSpec>, clock: Clock, node: Option<Node>) -> Self {
@@ -192,6 +193,9 @@ impl Limiter {
 
     /// Gives unused permits back to a key's bucket, which never fills beyond its burst. Peers receive a refund as
     /// promptly as an admission of the same size. A refund gives no credit for later requests.
+    ///
+    /// In a [calendar window](Quota::per_calendar), this lowers the count of the current window. If the request may
+    /// belong to an earlier one, use [`reserve`](crate::RateLimiter::reserve) instead.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -335,8 +339,10 @@ impl Limiter {
 }
 
 /// Creates a table together with its default scope, which must exist before the first update from a peer arrives.
-fn new_table(max_keys: usize, publish: bool, quota: Quota) -> (Arc<Table>, Arc<ScopeSpec>) {
+fn new_table(max_keys: usize, publish: bool, quota: Quota, clock: &Clock) -> (Arc<Table>, Arc<ScopeSpec>) {
     let table = Table::new(TableOptions { max_keys, publish, seed: [unguessable_u64(), unguessable_u64()] });
     let default = table.scopes().get_or_add("", quota);
+    table.calendar().follow(clock.wall_offset().clone());
+    table.prepare_window(&default);
     (Arc::new(table), default)
 }

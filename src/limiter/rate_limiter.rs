@@ -3,10 +3,11 @@
 use std::{
     convert::Infallible,
     future::{Ready, ready},
+    time::Duration,
 };
 
 use crate::{
-    bucket::Decision,
+    bucket::{Decision, Quota, Timestamp},
     rate_limiter::{Ask, Op, Policy, RateLimiter, Refill},
 };
 
@@ -32,17 +33,30 @@ impl RateLimiter for Scope {
     fn policy(&self) -> Policy {
         let plan = self.plan.as_ref().and_then(|plan| Some((plan.policy(), plan.quota()?)));
         let (name, quota) = plan.unwrap_or_else(|| (self.name(), self.spec.quota()));
-        Policy { name, quota, refill: Refill::Steady }
+        policy(name, quota)
     }
 
     fn policy_for(&self, key: &[u8]) -> Policy {
         let terms = self.terms(key, 0);
-        Policy { name: terms.rule.name, quota: terms.quota(), refill: Refill::Steady }
+        policy(terms.rule.name, terms.quota())
     }
 
     fn has_lockout(&self) -> bool {
         self.spec.controls().lockout().is_some()
     }
+
+    fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {
+        let (terms, clock) = (self.terms(key, 0), self.clock());
+        ready(Ok(terms.refund(if terms.takes_refund(&admission, age, clock) { permits } else { 0 }, clock)))
+    }
+
+    fn refund_clock(&self) -> Option<Duration> {
+        self.shared.table.calendar().is_used().then(|| self.shared.clock.now().saturating_since(Timestamp::ZERO))
+    }
+}
+
+fn policy(name: &'static str, quota: Quota) -> Policy {
+    Policy { name, quota, refill: if quota.window().is_some() { Refill::Window } else { Refill::Steady } }
 }
 
 impl RateLimiter for Limiter {
@@ -72,5 +86,13 @@ impl RateLimiter for Limiter {
 
     fn has_lockout(&self) -> bool {
         self.default.has_lockout()
+    }
+
+    fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {
+        self.default.refund_after(key, permits, admission, age)
+    }
+
+    fn refund_clock(&self) -> Option<Duration> {
+        self.default.refund_clock()
     }
 }

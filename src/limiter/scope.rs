@@ -127,6 +127,9 @@ impl Scope {
     ///
     /// If peers already had a much higher quota, this node may hold only a part of what a key has consumed. It then
     /// fetches the counts again, which takes about as long as a join.
+    ///
+    /// A token bucket and each kind of [calendar window](Quota::per_calendar) count separately. After a change between
+    /// them, or to a time zone with other windows, every key starts with the whole new quota.
     pub fn set_quota(&self, quota: Quota) {
         self.shared.table.set_quota(&self.spec, quota, || self.shared.clock.now());
     }
@@ -164,11 +167,16 @@ impl Scope {
     #[inline(always)]
     fn decide_fast(&self, key: &[u8], cost: u64) -> Decision {
         let digest = self.spec.digest(key);
+        if self.spec.controls().in_use() {
+            if self.may_have_terms(digest) {
+                return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
+            }
+            if self.spec.controls().has_window() {
+                return self.decide_in_window(key, digest, cost);
+            }
+        }
         // Locate the bucket first, so that the CPU prefetches it while the clock is read.
         let place = self.shared.table.place(digest);
-        if self.spec.controls().in_use() && self.may_have_terms(digest) {
-            return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
-        }
         let (table, clock) = (&self.shared.table, self.clock());
         let now = if WAS_REFUSED.get() {
             match table.refusal_at(place, &self.spec.rule(), cost, clock) {
@@ -188,6 +196,16 @@ impl Scope {
         if !decision.allowed {
             WAS_REFUSED.set(true);
         }
+        self.spec.tally().count(if decision.allowed { Outcome::Allowed } else { Outcome::Refused });
+        decision
+    }
+
+    /// The fast path of a scope that counts in calendar windows.
+    #[inline(never)]
+    fn decide_in_window(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
+        let Some(decision) = self.shared.table.decide_in_window(&self.spec, digest, cost, self.clock()) else {
+            return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
+        };
         self.spec.tally().count(if decision.allowed { Outcome::Allowed } else { Outcome::Refused });
         decision
     }
@@ -234,6 +252,9 @@ impl Scope {
 
     /// Requests one permit for each key in this scope. See [`Limiter::check_many`](super::Limiter::check_many).
     pub fn check_many<K: AsRef<[u8]>>(&self, keys: &[K]) -> Vec<Decision> {
+        if self.spec.controls().has_window() {
+            return keys.iter().map(|key| self.check(key)).collect();
+        }
         let table = &self.shared.table;
         let mut decisions = Vec::with_capacity(keys.len());
         for keys in keys.chunks(Self::BATCH) {

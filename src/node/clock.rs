@@ -14,7 +14,7 @@ use std::{
 use crossbeam_utils::CachePadded;
 use tokio::sync::Notify;
 
-use crate::bucket::Timestamp;
+use crate::{bucket::Timestamp, table::WallOffset};
 
 /// The source of a limiter's time.
 #[derive(Clone, Debug)]
@@ -38,6 +38,8 @@ struct System {
     start: Duration,
     /// Padded to a cache line to avoid false sharing.
     shared: CachePadded<Shared>,
+    /// Updated in each resynchronization that finds the wall clock moved by more than `Clock::LATEST_STEP`.
+    wall: WallOffset,
 }
 
 struct Shared {
@@ -99,6 +101,19 @@ impl Clock {
             Source::Manual(manual) => manual.now(),
         }
     }
+
+    /// Returns the time of the wall clock, which determines calendar windows. Unlike other times, it may jump.
+    pub fn wall(&self) -> SystemTime {
+        UNIX_EPOCH + self.wall_offset().wall_at(self.now())
+    }
+
+    /// Returns the wall clock as a table reads it. Each call of [`now`](Self::now) brings it up to date.
+    pub(crate) fn wall_offset(&self) -> &WallOffset {
+        match &self.0 {
+            Source::System(system) => &system.wall,
+            Source::Manual(manual) => &manual.0.wall,
+        }
+    }
 }
 
 impl System {
@@ -108,7 +123,9 @@ impl System {
     fn new() -> Self {
         // `behind` is not known yet. With `latest` at zero, the first reading seems far ahead, and determines it.
         let shared = CachePadded::new(Shared { behind: Clock::START.into(), latest: 0.into() });
-        Self { counter: quanta::Clock::new(), start: uptime(), shared }
+        let (counter, start, wall) = (quanta::Clock::new(), uptime(), WallOffset::default());
+        wall.set(since_1970(SystemTime::now()), Timestamp::from_nanos(Clock::START));
+        Self { counter, start, shared, wall }
     }
 
     #[inline]
@@ -143,7 +160,20 @@ impl System {
                 break;
             }
         }
+        self.resync_wall(Timestamp::from_nanos(now));
         monotonic(&self.shared.latest, now)
+    }
+
+    /// Notices whether the wall clock was set. The monotonic clock has just shown `now`.
+    fn resync_wall(&self, now: Timestamp) {
+        let (wall, step) = (since_1970(SystemTime::now()), Duration::from_nanos(Clock::LATEST_STEP));
+        if wall.abs_diff(self.wall.wall_at(now)) > step {
+            // If this thread was interrupted between the two readings, the next resynchronization tries again.
+            let again = Timestamp::from_nanos(Clock::START).saturating_add(uptime().saturating_sub(self.start));
+            if again.saturating_since(now) < step / 2 {
+                self.wall.set(wall, now);
+            }
+        }
     }
 }
 
@@ -210,11 +240,12 @@ pub struct ManualClock(Arc<ManualTime>);
 #[derive(Default)]
 struct ManualTime {
     nanos: AtomicU64,
+    wall: WallOffset,
     moved: Notify,
 }
 
 impl ManualClock {
-    /// Creates a clock that starts at 0.
+    /// Creates a clock that starts at 0. Its date is 1 January 1970, at midnight in UTC.
     pub fn new() -> Self {
         Self::default()
     }
@@ -226,6 +257,15 @@ impl ManualClock {
         let moved = self.0.nanos.fetch_update(Relaxed, Relaxed, |now| Some(now.saturating_add(by)));
         debug_assert!(moved.is_ok(), "the closure always returns a value");
         self.0.moved.notify_waiters();
+    }
+
+    /// Sets the date and time of the wall clock, which determines [calendar windows](crate::guide::windows). Dates from
+    /// 1970 to 2262 are supported. [`advance`](Self::advance) moves the wall clock too.
+    ///
+    /// No time passes, so token buckets do not refill. After its first decision, a limiter treats this call like a
+    /// system clock that is set.
+    pub fn set_date(&self, date: SystemTime) {
+        self.0.wall.set(since_1970(date), self.now());
     }
 
     async fn reaches(&self, until: Timestamp) {
@@ -253,8 +293,11 @@ impl fmt::Debug for ManualClock {
 
 /// Returns the wall clock's time in milliseconds since 1970; 0 if it is set to an earlier time.
 pub(crate) fn wall_millis() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(since_1970(SystemTime::now()).as_millis()).unwrap_or(u64::MAX)
+}
+
+fn since_1970(time: SystemTime) -> Duration {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -12,9 +12,9 @@ use crate::{
 };
 
 pub use dynamic::{DynError, DynRateLimiter};
-#[cfg(feature = "tower")]
-pub(crate) use reservation::correct;
 pub(crate) use reservation::{Consumed, Receipt, reservation};
+#[cfg(feature = "tower")]
+pub(crate) use reservation::{correct, correct_now};
 
 /// A boxed future of a limiter's answer, for limiters that ask a server.
 pub type Answer<E> = Pin<Box<dyn Future<Output = Result<Decision, E>> + Send>>;

@@ -29,6 +29,23 @@ impl Receipt {
     }
 }
 
+/// Like [`correct`], but only if the limiter answers immediately. Skips a refund whose calendar window has ended.
+pub(crate) fn correct_now<L: RateLimiter>(
+    limiter: &L,
+    op: Op,
+    key: &[u8],
+    permits: u64,
+    admission: Option<Decision>,
+) -> Option<Result<Decision, L::Error>> {
+    if let Some(admission) = admission.filter(|admission| op == Op::Refund && admission.window != 0) {
+        let state = limiter.call_now(Op::Peek, key, 0)?;
+        if !state.as_ref().is_ok_and(|state| state.window == admission.window) {
+            return Some(state);
+        }
+    }
+    limiter.call_now(op, key, permits)
+}
+
 /// Sends a charge or refund for a request that was admitted earlier.
 pub(crate) fn correct<L: RateLimiter>(
     limiter: &L,
@@ -51,7 +68,7 @@ pub(crate) fn reservation<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<
         let mut waiting = Vec::new();
         for Consumed { limiter, key, permits, receipt } in consumed {
             let Some((op, permits)) = Op::correction(permits, cost) else { continue };
-            match limiter.call_now(op, &key, permits) {
+            match correct_now(&limiter, op, &key, permits, receipt.map(|receipt| receipt.admission)) {
                 Some(answer) => log_failure(answer),
                 None => waiting.push((limiter, key, op, permits, receipt)),
             }

@@ -13,7 +13,7 @@ use std::{
 use parking_lot::{Mutex, RwLock};
 
 use crate::{
-    bucket::Decision,
+    bucket::{Decision, Window},
     crdt::{Digest, ScopeId},
 };
 
@@ -44,6 +44,8 @@ pub struct Controls {
     in_use: AtomicBool,
     /// Whether a control concerns every key: shadow mode, tracking, or a lockout.
     concerns_all: AtomicBool,
+    /// Whether the scope's own quota is for a calendar window.
+    window: AtomicBool,
     shadow: AtomicBool,
     tracks: AtomicBool,
     /// In milliseconds; 0 if the scope has no bans.
@@ -64,7 +66,8 @@ struct Keys {
     /// Set by calls at run time. They take precedence over the rules.
     overrides: HashMap<Box<[u8]>, Override>,
     book: Arc<RuleBook>,
-    /// The keys to which the rules give a quota, for updates from peers. The values are indexes into the book's quotas.
+    /// The [stems](Digest::stem) of the keys to which the rules give a quota, for updates from peers. The values are
+    /// indexes into the book's quotas.
     assigned: Arc<HashMap<Digest, u16>>,
 }
 
@@ -103,6 +106,18 @@ impl Controls {
         self.update_flags(&keys);
     }
 
+    /// Returns whether the scope's own quota is for a calendar window.
+    #[inline]
+    pub fn has_window(&self) -> bool {
+        self.window.load(Relaxed)
+    }
+
+    pub(super) fn set_window(&self, window: bool) {
+        let keys = self.keys.write();
+        self.window.store(window, Relaxed);
+        self.update_flags(&keys);
+    }
+
     /// Returns the longest ban, or `None` if the scope has no bans.
     #[inline]
     pub fn longest_ban(&self) -> Option<Duration> {
@@ -126,19 +141,25 @@ impl Controls {
         (keys.overrides.get(key).copied().or(rule.fixed), assignment)
     }
 
-    /// Returns the quota that the rules give to a key, or else that of the plan with the id `plan`.
-    pub(super) fn assignment_for(&self, digest: Digest, plan: Option<ScopeId>) -> Option<Assignment> {
+    /// Returns the quota that the rules give to a key, or else that of the plan with the id `plan`. Ignores a quota
+    /// unless it is for this kind of `window`, because other kinds count under other digests.
+    pub(super) fn assignment_for(
+        &self,
+        digest: Digest,
+        plan: Option<ScopeId>,
+        window: Option<Window>,
+    ) -> Option<Assignment> {
         if plan.is_none() && !self.filter.may_contain(digest) {
             return None;
         }
         let keys = self.keys.read();
-        let at = keys.assigned.get(&digest).or_else(|| keys.book.plans.get(&plan?))?;
-        Some(keys.book.quotas[usize::from(*at)].clone())
+        let at = keys.assigned.get(&digest.stem()).or_else(|| keys.book.plans.get(&plan?))?;
+        Some(&keys.book.quotas[usize::from(*at)]).filter(|own| own.quota.window() == window).cloned()
     }
 
     /// Returns the tier of [`Controls::assignment_for`].
-    pub(super) fn tier_for(&self, digest: Digest, plan: Option<ScopeId>) -> Option<Arc<Tier>> {
-        self.assignment_for(digest, plan).map(|assignment| assignment.tier)
+    pub(super) fn tier_for(&self, digest: Digest, plan: Option<ScopeId>, window: Option<Window>) -> Option<Arc<Tier>> {
+        self.assignment_for(digest, plan, window).map(|assignment| assignment.tier)
     }
 
     /// Returns the plan with the given id.
@@ -161,7 +182,7 @@ impl Controls {
         Arc::clone(&self.keys.read().book)
     }
 
-    /// Replaces the rules. Returns the digests of the keys that had a quota before.
+    /// Replaces the rules. Returns the stems of the keys that had a quota before.
     pub(super) fn set_book(&self, book: Arc<RuleBook>, hash: impl Fn(&[u8]) -> Digest) -> Arc<HashMap<Digest, u16>> {
         loop {
             // Hash the keys before taking the lock, so that decisions do not wait for it.
@@ -236,7 +257,8 @@ impl Controls {
     fn update_flags(&self, keys: &Keys) {
         let concerns_all = self.is_shadow() || self.tracks.load(Relaxed) || self.lockout().is_some();
         self.concerns_all.store(concerns_all, Relaxed);
-        self.in_use.store(concerns_all || !keys.overrides.is_empty() || keys.book.count != 0, Relaxed);
+        self.in_use
+            .store(concerns_all || self.has_window() || !keys.overrides.is_empty() || keys.book.count != 0, Relaxed);
     }
 }
 

@@ -21,8 +21,8 @@ impl SweepPosition {
 }
 
 impl Table {
-    /// Drops buckets that have stayed full for the `idle` duration, unless they have permits to publish. Each call
-    /// scans about `count` slots, used or free, and locks only one group at a time.
+    /// Drops buckets that have stayed full for the `idle` duration, and the counts of past windows, unless they have
+    /// permits to publish. Each call scans about `count` slots, used or free, and locks only one group at a time.
     ///
     /// Returns the position to continue from.
     pub fn sweep(&self, from: SweepPosition, count: usize, idle: Duration, now: Timestamp) -> SweepPosition {
@@ -32,14 +32,13 @@ impl Table {
         if full_since == Timestamp::ZERO {
             return SweepPosition::default();
         }
-        let publishes = self.publishes();
         let len = self.index.len();
         let (mut group, mut places, mut dropped) = (from.group, 0, 0);
         while group < len && places < count {
             let chain = self.index.lock_home(group);
             places += chain.places();
             let dropped_here = chain.retain(|slot| {
-                let is_idle = slot.is_evictable(full_since, publishes);
+                let is_idle = self.is_evictable(&slot, full_since, now);
                 if is_idle {
                     self.count_removed(slot.quota_id());
                 }
@@ -55,14 +54,14 @@ impl Table {
         self.counters.idle.fetch_add(dropped, Relaxed);
         if group < len { SweepPosition { group } } else { SweepPosition::default() }
     }
+
+    /// Returns whether a bucket has no unpublished permits, and was already full at `full_since` or has expired.
+    pub(super) fn is_evictable(&self, slot: &Slot<'_>, full_since: Timestamp, now: Timestamp) -> bool {
+        slot.is_published(self.publishes()) && (slot.tat().is_full_since(full_since) || self.has_expired(slot, now))
+    }
 }
 
 impl Slot<'_> {
-    /// Returns whether the bucket was already full at the given time and has no unpublished permits.
-    pub(super) fn is_evictable(&self, full_since: Timestamp, publishes: bool) -> bool {
-        self.is_published(publishes) && self.tat().is_full_since(full_since)
-    }
-
     pub(super) fn is_published(&self, publishes: bool) -> bool {
         !publishes || self.unpublished() == 0
     }

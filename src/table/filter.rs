@@ -102,7 +102,8 @@ fn set(words: &[AtomicU64], digest: Digest) {
 /// Returns the word and the bits of a digest. `words` is a power of two.
 #[inline]
 fn locate(digest: Digest, words: usize) -> (usize, u64) {
-    let hash = digest.other_word();
+    // The first word is the same in every window.
+    let hash = digest.word();
     ((hash >> 32) as usize & words.wrapping_sub(1), 1 << (hash & 63) | 1 << (hash >> 6 & 63) | 1 << (hash >> 12 & 63))
 }
 

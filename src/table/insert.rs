@@ -38,7 +38,7 @@ impl ScopeSizes {
 /// Each field is the used part of the bucket, in millionths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Loss {
-    /// The bucket is full, so nothing is lost.
+    /// The bucket is full, or its window has ended, so nothing is lost.
     Nothing,
     /// The new key's scope is enforced. The bucket's scope is not, and holds at least a sixteenth of the table.
     InShadowScope(u64),
@@ -101,13 +101,13 @@ impl Table {
 
     /// Finds a slot for a new key and updates the key count. If there is no room, evicts a bucket.
     fn slot_for_new_key<'c>(&self, chain: &'c Chain<'_>, scope: ScopeIndex, now: Timestamp) -> Option<Slot<'c>> {
-        let (counters, publishes) = (&self.counters, self.publishes());
+        let counters = &self.counters;
         let is_below_cap = counters.keys.fetch_add(1, Relaxed) < self.max_keys;
         if is_below_cap && let Some(slot) = chain.home_slot() {
             return Some(slot);
         }
         // To save memory, reuse the slot of a fully refilled bucket even if the table is below `max_keys`.
-        let full = chain.slots().find(|slot| slot.is_evictable(now, publishes));
+        let full = chain.slots().find(|slot| self.is_evictable(slot, now, now));
         if is_below_cap
             && full.is_none()
             && let Some(slot) = chain.free_slot()
@@ -161,7 +161,7 @@ impl Table {
             Loss::Precision => self.share(victim.quota_id, victim.digest, slot.tat(), 0, now),
             _ => {
                 self.counters.forgotten.fetch_add(1, Relaxed);
-                self.shortage.note(slot.tat(), now);
+                self.shortage.note(self.full_again(slot.tat(), victim.digest), now);
             }
         }
         self.counters.recycled.fetch_add(1, Relaxed);
@@ -184,7 +184,8 @@ impl Search<'_> {
     fn loss_of(&mut self, slot: &Slot<'_>) -> Option<Loss> {
         let (table, scope, tat) = (self.table, self.table.tiers.scope_of(slot.quota_id()), slot.tat());
         let is_published = slot.is_published(table.publishes());
-        if is_published && tat.is_full_since(self.now) {
+        let is_full = table.full_again(tat, slot.digest()).is_full_since(self.now);
+        if is_published && (is_full || table.has_expired(slot, self.now)) {
             return Some(Loss::Nothing);
         }
         if self.last_spec.as_ref().is_none_or(|spec| spec.index() != scope) {

@@ -24,6 +24,7 @@
 //! | `shared_buckets`, `shortage` | keys that the table has no room for, and the warning about them |
 //! | `scopes`, `rule`, `quotas` | named quotas, and changes of them |
 //! | `rules`, `tiers` | plans and rules for single keys; buckets whose quota is not that of their scope |
+//! | `windows`, `calendar` | counts in calendar windows; which windows are current |
 //! | `bans` | keys that are refused for a time, on all nodes |
 //! | `terms`, `filter` | what applies to one request; the quick test for keys to which nothing special applies |
 //! | `hasher`, `shared_words` | the digests of a scope's keys; values that are read without a lock |
@@ -31,6 +32,7 @@
 //! | `sync` | locks and atomics |
 
 mod bans;
+mod calendar;
 mod charge;
 mod controls;
 mod decide;
@@ -58,6 +60,7 @@ mod tally;
 mod terms;
 mod tiers;
 mod top_keys;
+mod windows;
 
 #[cfg(test)]
 mod tests;
@@ -77,6 +80,7 @@ use crate::{
 };
 
 pub use bans::{Ban, BanChecks, BanError, BanStats, Bans};
+pub use calendar::{Calendar, Current, WallOffset};
 pub use charge::Charge;
 pub use controls::{Controls, Override};
 pub use decide::{Decisions, Request, strictest};
@@ -143,6 +147,7 @@ pub struct Table {
     scopes: Scopes,
     tiers: Tiers,
     bans: Bans,
+    calendar: Calendar,
     /// Held from the check of new rules until they are in force.
     loading_rules: Mutex<()>,
     /// Whether a gossip task collects admitted permits. `Relaxed` is enough: the flag only changes once, to `false`,
@@ -209,6 +214,7 @@ impl Table {
             scopes: Scopes::new(digest_key),
             tiers: Tiers::default(),
             bans: Bans::new(max_keys),
+            calendar: Calendar::default(),
             loading_rules: Mutex::new(()),
             publish: AtomicBool::new(options.publish),
             dirty: Marks::new(group_limit),
@@ -234,6 +240,11 @@ impl Table {
     #[inline]
     pub fn bans(&self) -> &Bans {
         &self.bans
+    }
+
+    /// Returns the calendar, which has the wall time.
+    pub fn calendar(&self) -> &Calendar {
+        &self.calendar
     }
 
     /// Returns the salt for this process's hash tables.

@@ -20,6 +20,7 @@ impl Table {
             self.convert_all([&*spec], clock);
         }
         if self.scopes.changes() != changes {
+            self.prepare_window(&spec);
             self.wake_for_scopes();
         }
         Some(spec)
@@ -41,7 +42,7 @@ impl Table {
         let Some(_changing) = self.scopes.changing.try_lock() else { return };
         let change = |(id, quota): &(ScopeId, Quota)| {
             let spec = self.scopes.find(*id)?;
-            (spec.is_learned() && self.scopes.set_quota(&spec, *quota)).then_some(spec)
+            (spec.is_learned() && self.scopes.set_quota(&spec, quota.as_bucket())).then_some(spec)
         };
         let changed: Vec<_> = quotas.iter().filter_map(change).collect();
         self.convert_all(changed.iter().map(Arc::as_ref), || now);
@@ -65,6 +66,7 @@ impl Table {
     pub fn set_quota(&self, spec: &ScopeSpec, quota: Quota, clock: impl Fn() -> Timestamp) {
         let _changing = self.scopes.changing.lock();
         if self.scopes.set_quota(spec, quota) {
+            self.prepare_window(spec);
             self.convert_all([spec], clock);
             self.wake_for_scopes();
         }

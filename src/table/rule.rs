@@ -77,17 +77,32 @@ impl Rule {
     pub(super) const WORDS: usize = 6;
 
     #[inline(always)]
-    pub(super) fn from_words(
-        [interval, price, tolerance, burst, push_weight, ids]: [u64; Self::WORDS],
-        name: &'static str,
-    ) -> Self {
+    pub(super) fn from_words(words: [u64; Self::WORDS], name: &'static str) -> Self {
+        Self::assemble(words, words[Self::WORDS - 1] >> 32 != 0, name)
+    }
+
+    /// Like [`Rule::from_words`], for a token bucket. The compiler can then leave out the code for windows.
+    #[inline(always)]
+    pub(super) fn of_bucket(words: [u64; Self::WORDS], name: &'static str) -> Self {
+        Self::assemble(words, false, name)
+    }
+
+    /// Like [`Rule::from_words`], for a calendar window.
+    #[inline(always)]
+    pub(super) fn of_window(words: [u64; Self::WORDS], name: &'static str) -> Self {
+        Self::assemble(words, true, name)
+    }
+
+    #[inline(always)]
+    fn assemble([parts @ .., push_weight, ids]: [u64; Self::WORDS], is_window: bool, name: &'static str) -> Self {
         let (scope, quota_id) = (ScopeIndex((ids >> 16) as u16), QuotaId::from_raw(ids as u16));
-        Self { scope, quota_id, gcra: Gcra::from_parts(interval, price, tolerance, burst), push_weight, name }
+        Self { scope, quota_id, gcra: Gcra::from_parts(parts, is_window), push_weight, name }
     }
 
     pub(super) fn words(&self) -> [u64; Self::WORDS] {
         let [interval, price, tolerance, burst] = self.gcra.parts();
-        let ids = u64::from(self.scope.0) << 16 | u64::from(self.quota_id.raw());
+        let ids =
+            u64::from(self.gcra.is_window()) << 32 | u64::from(self.scope.0) << 16 | u64::from(self.quota_id.raw());
         [interval, price, tolerance, burst, self.push_weight, ids]
     }
 

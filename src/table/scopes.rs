@@ -17,6 +17,7 @@ use super::{
         Mutex, MutexGuard, OnceLock, RwLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    windows::ScopeWindow,
 };
 
 /// A named quota with its own key space.
@@ -29,7 +30,7 @@ pub struct ScopeSpec {
     id: ScopeId,
     name: &'static str,
     hasher: ScopeHasher,
-    /// The current [`Rule`] of this scope, without its `name`.
+    /// The current [`Rule`] of this scope, without its `name`. It is always that of a token bucket; see `window`.
     rule: SharedWords<{ Rule::WORDS }>,
     /// The refill interval, in ticks, of each recent quota. Indexed by `QuotaId::generation`.
     ///
@@ -39,6 +40,7 @@ pub struct ScopeSpec {
     /// The quota as the caller specified it. Reads are lock-free, because the middleware reads it on every request.
     /// Writers must hold the write lock on `Scopes::inner`.
     quota: SharedWords<4>,
+    pub(super) window: ScopeWindow,
     controls: Controls,
     tally: Tally,
     is_learned: bool,
@@ -134,10 +136,10 @@ impl ScopeSpec {
         &self.tally
     }
 
-    /// Returns a snapshot of the scope's current settings.
+    /// Returns a snapshot of the scope's current settings for token buckets.
     #[inline(always)]
     pub fn rule(&self) -> Rule {
-        Rule::from_words(self.rule.read(), self.name)
+        Rule::of_bucket(self.rule.read(), self.name)
     }
 
     /// Returns the refill interval of the given quota, in ticks.
@@ -150,7 +152,7 @@ impl ScopeSpec {
     /// A preempted thread may still decide with an earlier identifier. That is harmless while the identifier keeps its
     /// refill interval. So this takes one that already has the new interval, or else the one that was replaced first.
     fn next_quota_id(&self, quota: &Quota) -> QuotaId {
-        let (current, interval) = (self.rule().quota_id, Gcra::new(quota).interval());
+        let (current, interval) = (self.rule().quota_id, Gcra::new(&quota.as_bucket()).interval());
         let previous = self.buckets.previous_generation.swap(current.generation() as u64, Relaxed);
         let [one, other] = [1, 2].map(|step| current.with_generation(current.generation() + step));
         let rank = |id: QuotaId| (self.interval_of(id) != interval, id.generation() as u64 == previous);
@@ -261,7 +263,7 @@ impl Scopes {
             former = Some(Arc::clone(inner.specs.iter().find(|spec| spec.is_learned)?));
         }
         let spec = self.install(&mut inner, id, Some(permanent(name)), quota, former.as_deref());
-        Some((spec, former.is_some_and(|former| former.quota() != quota).then_some(changing)))
+        Some((spec, former.is_some_and(|former| former.quota() != quota.as_bucket()).then_some(changing)))
     }
 
     /// Adds a scope that a peer has described, unless this node already has it, or has `most` learned scopes.
@@ -271,7 +273,7 @@ impl Scopes {
         let is_known = inner.by_id.contains_key(&id) || inner.by_id.contains_key(&id.of_refunds());
         let adds = !is_known && inner.learned < most && inner.specs.len() < Self::MAX;
         if adds {
-            self.install(&mut inner, id, None, quota, None);
+            self.install(&mut inner, id, None, quota.as_bucket(), None);
         }
         adds
     }
@@ -287,13 +289,13 @@ impl Scopes {
         former: Option<&ScopeSpec>,
     ) -> Arc<ScopeSpec> {
         let quota_id = match former {
-            Some(former) if former.quota() == quota => former.rule().quota_id,
+            Some(former) if former.quota() == quota.as_bucket() => former.rule().quota_id,
             Some(former) => former.next_quota_id(&quota),
             None => QuotaId::first(ScopeIndex(inner.specs.len() as u16)),
         };
         let (is_learned, name) = (name.is_none(), name.unwrap_or_default());
         let index = ScopeIndex(quota_id.index());
-        let rule = self.in_cluster(Rule::local(index, quota_id, &quota, name));
+        let rule = self.in_cluster(Rule::local(index, quota_id, &quota.as_bucket(), name));
         let interval = |generation: usize| former.map_or(0, |former| former.intervals[generation].load(Relaxed));
         let spec = Arc::new(ScopeSpec {
             index,
@@ -303,12 +305,14 @@ impl Scopes {
             rule: SharedWords::new(rule.words()),
             intervals: std::array::from_fn(|generation| AtomicU64::new(interval(generation))),
             quota: SharedWords::new(quota.words()),
+            window: ScopeWindow::default(),
             controls: Controls::default(),
             tally: Tally::default(),
             is_learned,
             buckets: former.map_or_else(Arc::default, |former| Arc::clone(&former.buckets)),
         });
         spec.intervals[quota_id.generation()].store(rule.gcra.interval(), Relaxed);
+        spec.controls.set_window(quota.window().is_some());
         if let Some(former) = former {
             inner.by_id.remove(&former.id);
             inner.learned -= 1;
@@ -345,10 +349,12 @@ impl Scopes {
             return false;
         }
         let quota_id = spec.next_quota_id(&quota);
-        let rule = self.in_cluster(Rule::local(spec.index, quota_id, &quota, spec.name));
+        let rule = self.in_cluster(Rule::local(spec.index, quota_id, &quota.as_bucket(), spec.name));
         spec.intervals[quota_id.generation()].store(rule.gcra.interval(), Relaxed);
         spec.quota.write(quota.words());
         spec.rule.write(rule.words());
+        spec.window.clear();
+        spec.controls.set_window(quota.window().is_some());
         self.changes.fetch_add(1, Relaxed);
         true
     }
@@ -381,7 +387,7 @@ impl Scopes {
         let inner = self.inner.write();
         self.cluster.write([peers as u64, missed as u64]);
         for spec in &inner.specs {
-            let rule = Rule::local(spec.index, spec.rule().quota_id, &spec.quota(), spec.name);
+            let rule = Rule::local(spec.index, spec.rule().quota_id, &spec.quota().as_bucket(), spec.name);
             spec.rule.write(self.in_cluster(rule).words());
         }
     }

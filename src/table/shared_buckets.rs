@@ -66,6 +66,25 @@ impl SharedBuckets {
         });
     }
 
+    /// Like [`SharedBuckets::tat`], for counts in calendar windows. Each bucket then holds the end of a window and a
+    /// count, in 32 bits each. `second` is the current Unix time.
+    fn count(&self, hash: u64, second: u32) -> Tat {
+        let count = |bucket: &AtomicU64| live_count(bucket.load(Relaxed), second).map_or(0, |(_, count)| count);
+        self.buckets_of(hash).map(count).min().filter(|count| *count != 0).map_or(Tat::FULL, Tat::of_count)
+    }
+
+    /// Like [`SharedBuckets::raise`], for the count of a window that ends at the Unix time `end`. If two windows meet in
+    /// a bucket, it resets at the earlier end, so that no count lasts into a later window.
+    fn raise_count(&self, hash: u64, tat: Tat, end: u32, second: u32) {
+        let count = u32::try_from(tat.count()).unwrap_or(u32::MAX);
+        let raised = |word| {
+            let (end, count) = live_count(word, second).map_or((end, count), |old| (end.min(old.0), count.max(old.1)));
+            (end > second).then_some(u64::from(end) << 32 | u64::from(count))
+        };
+        // `Err` means that the window has ended.
+        self.buckets_of(hash).for_each(|bucket| _ = bucket.fetch_update(Relaxed, Relaxed, raised));
+    }
+
     /// Returns the key's bucket in each row. The hash is remixed first, because keys that overflow from the same group
     /// all have the same low bits.
     fn buckets_of(&self, hash: u64) -> impl Iterator<Item = &AtomicU64> {
@@ -81,6 +100,11 @@ impl SharedBuckets {
     }
 }
 
+/// Returns the end and the count in a shared bucket, unless its window has ended.
+fn live_count(word: u64, second: u32) -> Option<(u32, u32)> {
+    Some(((word >> 32) as u32, word as u32)).filter(|(end, _)| *end > second)
+}
+
 impl Table {
     /// How far a shared bucket's TAT may exceed the debt limit before it is reset as stale. This allows for other
     /// threads that read the clock slightly later.
@@ -92,16 +116,25 @@ impl Table {
             return Tat::FULL;
         }
         let limit = rule.gcra.latest(now.saturating_add(Self::CLOCK_TOLERANCE));
-        let tat = self.with_sketch(rule.quota_id, |sketch| Some(sketch.get()?.tat(self.salt().hash(digest), limit)));
+        let (hash, second) = (self.salt().hash(digest), self.calendar.wall_at(now).as_secs() as u32);
+        let read = |sketch: &SharedBuckets| {
+            if rule.gcra.is_window() { sketch.count(hash, second) } else { sketch.tat(hash, limit) }
+        };
+        let tat = self.with_sketch(rule.quota_id, |sketch| sketch.get().map(read));
         tat.flatten().unwrap_or(Tat::FULL)
     }
 
     /// Stores the TAT of a key without a bucket in the shared buckets. `admitted` is the number of permits to publish.
     pub(super) fn share(&self, quota_id: QuotaId, digest: Digest, tat: Tat, admitted: u64, now: Timestamp) {
         self.counters.untracked.fetch_add(1, Relaxed);
-        self.shortage.note(tat, now);
+        self.shortage.note(self.full_again(tat, digest), now);
         let create = || SharedBuckets::new(self.max_keys as usize, self.sketches.fetch_add(1, Relaxed));
-        self.with_sketch(quota_id, |sketch| sketch.get_or_init(create).raise(self.salt().hash(digest), tat));
+        let (hash, second) = (self.salt().hash(digest), self.calendar.wall_at(now).as_secs() as u32);
+        let end = self.tiers.window_of(quota_id).map(|_| digest.window().end() as u32);
+        self.with_sketch(quota_id, |sketch| match end {
+            Some(end) => sketch.get_or_init(create).raise_count(hash, tat, end, second),
+            None => sketch.get_or_init(create).raise(hash, tat),
+        });
         if admitted != 0 && self.publishes() {
             self.shared_outbox.add(self.tiers.scope_of(quota_id), digest, admitted, now);
         }

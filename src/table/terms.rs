@@ -7,15 +7,19 @@ use crate::{
     crdt::{Digest, ScopeId, ScopedDigest},
 };
 
-use super::{BanError, KeyQuota, Override, Plan, Request, Rule, ScopeSpec, Table, rules::Assignment};
+use super::{BanError, Current, KeyQuota, Override, Plan, Request, Rule, ScopeSpec, Table, rules::Assignment};
 
 /// All that applies to one request for a key. Every operation beside the fast path of a decision begins with this.
 pub struct Terms<'a> {
     table: &'a Table,
     spec: &'a ScopeSpec,
     key: &'a [u8],
-    /// The key's digest.
+    /// The key's digest, under which it is banned.
+    key_digest: Digest,
+    /// The digest of the key's bucket. In a calendar window, it differs from that of the key.
     pub digest: Digest,
+    /// The calendar window in which the request counts.
+    pub window: Option<Current>,
     /// The rule of the key's plan or own quota, or else of the scope.
     pub rule: Rule,
     /// The decision if the key is exempt, blocked or banned. The bucket is then left alone.
@@ -33,8 +37,18 @@ enum Source<'a> {
     Rules(Assignment),
 }
 
+impl Source<'_> {
+    fn quota(&self, spec: &ScopeSpec) -> Quota {
+        match self {
+            Self::Scope => spec.quota(),
+            Self::Caller(plan) => plan.quota().unwrap_or_else(|| spec.quota()),
+            Self::Rules(own) => own.quota,
+        }
+    }
+}
+
 impl Table {
-    /// Returns `false` if the scope's rule alone decides on the key, unless the caller names a plan.
+    /// Returns `false` if the scope's quota alone decides on the key, unless the caller names a plan.
     #[inline]
     pub fn may_have_terms(&self, spec: &ScopeSpec, digest: Digest) -> bool {
         spec.controls().may_concern(digest) || self.bans.may_contain(digest)
@@ -57,8 +71,13 @@ impl Table {
         let (rule, source) = match (assignment, plan.and_then(|plan| Some((plan.rule()?, plan)))) {
             (Some(own), _) => (Rule { name: own.plan.policy(), ..self.rule_of(&own.tier) }, Source::Rules(own)),
             (None, Some((rule, plan))) => (self.scopes.in_cluster(rule), Source::Caller(plan)),
-            (None, None) => (spec.rule(), Source::Scope),
+            (None, None) => {
+                (self.window_rule(spec).map_or_else(|| spec.rule(), |rule| self.scopes.in_cluster(rule)), Source::Scope)
+            }
         };
+        let window = rule.gcra.is_window().then(|| self.calendar.current(&source.quota(spec), clock())).flatten();
+        // The quota has just changed to a token bucket, after its rule was read.
+        let rule = if rule.gcra.is_window() && window.is_none() { spec.rule() } else { rule };
         let rule = rule.keeping(keep);
         let limit = rule.gcra.burst();
         let imposed = match fixed {
@@ -73,9 +92,11 @@ impl Table {
             table: self,
             spec,
             key,
-            digest,
+            key_digest: digest,
+            digest: window.map_or(digest, |window| digest.in_window(window.id)),
+            window,
             rule,
-            imposed: imposed.map(|decision| decision.by(rule.name)),
+            imposed: imposed.map(|decision| Decision { window: tag_of(window), ..decision.by(rule.name) }),
             // A low-priority request is refused while the key is still within its quota.
             lockout: controls.lockout().filter(|_| keep == 0),
             is_shadow: controls.is_shadow(),
@@ -92,9 +113,14 @@ impl Table {
             Some(spec) => (spec, None),
             None => self.tiers.of_request(id).and_then(|tier| Some((self.scopes.get(tier.rule.scope)?, Some(tier))))?,
         };
-        let rule = match spec.controls().assignment_for(digest, named.as_ref().and_then(|tier| tier.quota.plan)) {
-            Some(own) => Rule { name: own.plan.policy(), ..self.rule_of(&own.tier) },
-            None => named.map_or_else(|| spec.rule(), |tier| Rule { name: spec.name(), ..self.rule_of(&tier) }),
+        let (plan, window) = named.as_ref().map_or((None, None), |tier| (tier.quota.plan, tier.quota.quota.window()));
+        let is_own_window = plan == Some(spec.id().of_own_quota()) && window == spec.quota().window();
+        let rule = if let Some(own) = spec.controls().assignment_for(digest, plan, window) {
+            Rule { name: own.plan.policy(), ..self.rule_of(&own.tier) }
+        } else if let Some(rule) = is_own_window.then(|| self.window_rule(&spec)).flatten() {
+            self.scopes.in_cluster(rule)
+        } else {
+            named.map_or_else(|| spec.rule(), |tier| Rule { name: spec.name(), ..self.rule_of(&tier) })
         };
         Some((spec, rule))
     }
@@ -121,21 +147,34 @@ impl Table {
 impl Terms<'_> {
     /// Returns the quota of the request.
     pub fn quota(&self) -> Quota {
-        match &self.source {
-            Source::Scope => self.spec.quota(),
-            Source::Caller(plan) => plan.quota().unwrap_or_else(|| self.spec.quota()),
-            Source::Rules(own) => own.tier.quota.quota,
-        }
+        self.source.quota(self.spec)
     }
 
     /// Returns the id under which this node forwards the request to the key's owner. It stands for the scope and the
     /// quota.
     pub fn request_id(&self) -> ScopeId {
+        let kind = self.window.and_then(|window| window.id.kind());
         match &self.source {
+            Source::Scope if kind.is_some() => self.spec.id().of_own_quota().of_kind(kind),
             Source::Scope => self.spec.id(),
-            Source::Caller(plan) => plan.id().unwrap_or(self.spec.id()),
+            Source::Caller(plan) => plan.id().map_or(self.spec.id(), |id| id.of_kind(kind)),
             Source::Rules(own) => own.tier.request_id,
         }
+    }
+
+    /// Completes a decision of the table or of the key's owner with the end of the calendar window, if there is one.
+    #[inline]
+    pub fn describe(&self, decision: Decision, clock: impl Fn() -> Timestamp) -> Decision {
+        self.window.map_or(decision, |window| window.describe(decision, clock()))
+    }
+
+    /// Returns whether a refund belongs to the current window. Its request received `admission` at least `age` ago.
+    pub fn takes_refund(&self, admission: &Decision, age: Duration, clock: impl Fn() -> Timestamp) -> bool {
+        if admission.window != 0 || self.window.is_none() {
+            return admission.window == tag_of(self.window);
+        }
+        // Another limiter has admitted the request, such as the primary of a failover.
+        age.saturating_add(self.describe(Decision::allow(0, 0, age), clock).reset_after) <= self.quota().period()
     }
 
     /// Returns whether the scope was in shadow mode when the terms were looked up.
@@ -159,21 +198,24 @@ impl Terms<'_> {
     #[inline]
     pub fn attempt(&self, cost: u64, clock: impl Fn() -> Timestamp + Copy) -> Decision {
         let Self { table, rule, digest, .. } = self;
-        self.imposed.unwrap_or_else(|| table.decide_at(table.place(*digest), rule, cost, clock(), clock))
+        self.imposed.unwrap_or_else(|| {
+            let now = clock();
+            self.describe(table.decide_at(table.place(*digest), rule, cost, now, clock), || now)
+        })
     }
 
     /// Completes a decision of this node or of the key's owner: applies shadow mode and the lockout, and counts it.
     #[inline]
     pub fn conclude(&self, cost: u64, attempt: Decision, clock: impl Fn() -> Timestamp + Copy) -> Decision {
-        let mut decision = self.softened(attempt);
+        let mut decision = self.softened(self.describe(attempt, clock));
         if decision.shadowed {
-            let Decision { remaining, reset_after, .. } = self.table.spend(&self.rule, self.digest, cost, clock);
+            let Decision { remaining, reset_after, .. } = self.charge(cost, clock);
             decision = Decision { remaining, reset_after, ..decision };
         } else if let Some(lockout) = self.lockout
             && decision.reason() == Some(Reason::OverQuota)
-            && let Some(left) = self.table.lock_out(self.spec, self.digest, lockout, clock())
+            && let Some(left) = self.table.lock_out(self.spec, self.key_digest, lockout, clock())
         {
-            decision = banned(decision.limit, left).by(self.rule.name);
+            decision = Decision { window: decision.window, ..banned(decision.limit, left).by(self.rule.name) };
         }
         self.count(cost, &decision);
         decision
@@ -188,7 +230,7 @@ impl Terms<'_> {
             Source::Caller(plan) => plan.tally().count(decision),
             Source::Rules(own) => own.plan.tally().count(decision),
         }
-        self.spec.controls().note(self.digest, self.key, cost, decision);
+        self.spec.controls().note(self.key_digest, self.key, cost, decision);
     }
 
     /// Turns a refusal by the quota into an admission if the scope is in shadow mode.
@@ -200,17 +242,20 @@ impl Terms<'_> {
 
     /// Returns what [`Terms::decide`] would return, except that a refusal starts no lockout. Changes nothing.
     pub fn peek(&self, cost: u64, clock: impl Fn() -> Timestamp) -> Decision {
-        self.imposed.unwrap_or_else(|| self.softened(self.table.peek(&self.rule, self.digest, cost, clock)))
+        let peek = || self.describe(self.table.peek(&self.rule, self.digest, cost, &clock), &clock);
+        self.imposed.unwrap_or_else(|| self.softened(peek()))
     }
 
     /// Consumes permits unconditionally, unless the key is exempt. Returns the new state of the bucket.
     pub fn charge(&self, permits: u64, clock: impl Fn() -> Timestamp) -> Decision {
-        self.exemption().unwrap_or_else(|| self.table.spend(&self.rule, self.digest, permits, clock))
+        self.exemption()
+            .unwrap_or_else(|| self.describe(self.table.spend(&self.rule, self.digest, permits, &clock), &clock))
     }
 
     /// Gives permits back, unless the key is exempt. Returns the new state of the bucket.
     pub fn refund(&self, permits: u64, clock: impl Fn() -> Timestamp + Copy) -> Decision {
-        self.exemption().unwrap_or_else(|| self.table.refund_in(self.spec, &self.rule, self.digest, permits, clock))
+        let refund = || self.table.refund_in(self.spec, &self.rule, self.digest, permits, clock);
+        self.exemption().unwrap_or_else(|| self.describe(refund(), clock))
     }
 
     /// Lifts the key's ban.
@@ -223,12 +268,16 @@ impl Terms<'_> {
         if self.lockout.is_some() && self.imposed.is_some_and(|decision| decision.reason() == Some(Reason::Banned)) {
             let _state = self.refund(u64::MAX, clock);
         }
-        self.table.unban(self.spec, self.digest, clock())
+        self.table.unban(self.spec, self.key_digest, clock())
     }
 
     fn exemption(&self) -> Option<Decision> {
         self.imposed.filter(|decision| decision.exempt)
     }
+}
+
+fn tag_of(window: Option<Current>) -> u32 {
+    window.map_or(0, |window| window.id.tag())
 }
 
 fn banned(limit: u64, left: Duration) -> Decision {

@@ -24,7 +24,7 @@ use std::{
 use parking_lot::RwLock;
 
 use crate::{
-    bucket::{Quota, Tat, Timestamp},
+    bucket::{Quota, Tat, Timestamp, Window},
     crdt::{Digest, ScopeId},
 };
 
@@ -35,16 +35,21 @@ use super::{QuotaId, Rule, ScopeIndex, ScopeSpec, Table, group::Slot, shared_buc
 pub struct KeyQuota {
     /// The id of the key's plan; `None` for a quota that a rule gives to the key directly.
     pub plan: Option<ScopeId>,
-    /// The quota.
+    /// The quota. It has no time zone, because the digest of a count says when its window ends.
     pub quota: Quota,
 }
 
 impl KeyQuota {
+    /// Returns the form in which tiers and peers know a quota.
+    pub fn new(plan: Option<ScopeId>, quota: Quota) -> Self {
+        Self { plan, quota: quota.without_zone() }
+    }
+
     /// Returns the id under which a node forwards a request with this quota to the key's owner.
     fn request_id(&self, scope: ScopeId) -> ScopeId {
-        let [count, period, burst, _refuses_all] = self.quota.words();
+        let [count, period, burst, _flags] = self.quota.words();
         // No plan has such a name.
-        self.plan.unwrap_or_else(|| scope.of_plan(&format!("{count}/{period}/{burst}")))
+        self.plan.unwrap_or_else(|| scope.of_plan(&format!("{count}/{period}/{burst}"))).of_kind(self.quota.window())
     }
 }
 
@@ -129,6 +134,11 @@ impl Tiers {
         quota_id.is_tier().then(|| self.registry.read().by_index.get(usize::from(quota_id.index()))?.clone())?
     }
 
+    /// Returns the kind of window in which the buckets with this id count.
+    pub(super) fn window_of(&self, quota_id: QuotaId) -> Option<Window> {
+        self.get(quota_id)?.quota.quota.window()
+    }
+
     pub(super) fn add_bucket(&self, quota_id: QuotaId) {
         self.use_of(quota_id).map(|of| of.buckets.fetch_add(1, Relaxed));
     }
@@ -165,7 +175,7 @@ impl Tiers {
         tier
     }
 
-    /// Returns a tier for a quota that a peer has reported, or `None` if there is no room for it.
+    /// Returns a tier for a quota that a peer has reported, or for the calendar window of a scope. Returns `None` if there is no room for it.
     pub(super) fn foreign(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
         if let Some(tier) = self.find(spec.index(), quota) {
             return Some(tier);
@@ -175,7 +185,7 @@ impl Tiers {
         if !std::mem::replace(&mut registry.lacks_room, lacks_room) && lacks_room {
             tracing::warn!(
                 most = Self::MAX,
-                "peers use too many quotas that this node's rules lack; counting their keys under the scope's quota"
+                "too many calendar scopes and quotas that only peers have; counting further ones in token buckets"
             );
         }
         (!lacks_room).then(|| self.find_or_add(&mut registry, spec, quota))
@@ -257,7 +267,7 @@ impl Table {
         if held.quota_id == wanted.quota_id || (tier.is_none() && !wanted.quota_id.is_tier()) {
             return (Rule { name: wanted.name, ..held.keeping(wanted.gcra.kept()) }, None);
         }
-        if tier.is_some_and(|tier| tier.is_foreign()) {
+        if tier.is_some_and(|tier| tier.is_foreign()) && !(held.gcra.is_window() && wanted.gcra.is_window()) {
             self.leave_foreign_tier(slot, spec, &held, &wanted, now);
             return (wanted, None);
         }
@@ -286,7 +296,7 @@ impl Table {
     }
 
     fn leave_foreign_tier(&self, slot: &Slot<'_>, spec: &ScopeSpec, held: &Rule, wanted: &Rule, now: Timestamp) {
-        let tat = wanted.gcra.convert_tat(slot.tat(), now, held.gcra.interval());
+        let tat = wanted.gcra.convert_from(slot.tat(), now, &held.gcra);
         // This node's rules may lag. Once they change, it fetches the permits that it has cut off or refilled too fast.
         if tat == wanted.gcra.latest(now) || (!wanted.quota_id.is_tier() && !tat.is_full_since(now)) {
             spec.note_cut();
@@ -308,9 +318,10 @@ impl Table {
             return (spec.rule(), None);
         }
         let chain = self.index.lock(self.place(digest));
+        let ruled = |window| spec.controls().tier_for(digest, None, window);
         let tier = match self.find(&chain, spec.index(), digest) {
             Some(slot) => self.tiers.get(slot.quota_id()),
-            None => spec.controls().tier_for(digest, None),
+            None => ruled(None).or_else(|| ruled(digest.window().kind())),
         };
         tier.map_or_else(|| (spec.rule(), None), |tier| (self.rule_of(&tier), Some(tier.quota)))
     }
@@ -325,10 +336,19 @@ impl Table {
         adopt: Adopt,
         now: Timestamp,
     ) -> Rule {
+        let names_no_window = reported.is_none_or(|reported| reported.quota.window().is_none());
+        let (reported, adopt) = match names_no_window.then(|| self.assumed_quota(digest, now)).flatten() {
+            Some(assumed) => (Some(assumed), Adopt::IfFull),
+            None => (reported, adopt),
+        };
         if reported.is_none() && !self.tiers.are_used() {
             return spec.rule();
         }
-        let own = spec.controls().tier_for(digest, reported.and_then(|reported| reported.plan));
+        let window = reported.and_then(|reported| reported.quota.window());
+        if window.is_some() {
+            self.calendar.note_use();
+        }
+        let own = spec.controls().tier_for(digest, reported.and_then(|reported| reported.plan), window);
         // This node's rules apply, unless they could not hold all that the peer admits.
         let holds = |own: &Arc<Tier>, reported: KeyQuota| own.quota.quota.burst_size() >= reported.quota.burst_size();
         let tier = match reported {
@@ -350,6 +370,7 @@ impl Table {
 
     /// Frees the tiers that are no longer in use, and forgets the bans that have ended.
     pub fn tidy(&self, now: Timestamp) {
+        self.calendar.observe(now);
         self.tiers.collect();
         self.bans.expire(now);
     }

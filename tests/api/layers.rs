@@ -1,6 +1,6 @@
 //! Checks that the source code of the library respects its layers.
 //!
-//! The layers are `names, setting, bucket < crdt < table < gossip < node, discovery < limiter`. No layer may use a
+//! The layers are `names, setting, time_zones, bucket < crdt < table < gossip < node, discovery < limiter`. No layer may use a
 //! layer to its right. Of these layers, only `node` and `discovery` use clocks, sockets and tasks, and only `node` gets
 //! random numbers from the operating system. The other layers get times and random seeds as arguments.
 //!
@@ -48,7 +48,8 @@ const ASYNC: &[&str] = &["async", "await", "Future"];
 const LAYERS: &[Layer] = &[
     Layer { name: "names", uses: &[], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "setting", uses: &[], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
-    Layer { name: "bucket", uses: &[], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
+    Layer { name: "time_zones", uses: &[], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
+    Layer { name: "bucket", uses: &["time_zones"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     // `tokio` is allowed here: `Drop` cannot await, so a dropped reservation spawns a task for its refund.
     Layer { name: "reservation", uses: &[], never: &["IO", "RANDOM", "Instant", "SystemTime", "std::thread"] },
     Layer { name: "rate_limiter", uses: &["bucket", "reservation"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM"] },
@@ -59,7 +60,11 @@ const LAYERS: &[Layer] = &[
         never: &["LOCKS", "OUTSIDE", "RANDOM"],
     },
     Layer { name: "crdt", uses: &["bucket"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
-    Layer { name: "table", uses: &["names", "bucket", "crdt"], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
+    Layer {
+        name: "table",
+        uses: &["names", "time_zones", "bucket", "crdt"],
+        never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"],
+    },
     Layer { name: "gossip", uses: &["bucket", "rate_limiter", "crdt", "table"], never: &["OUTSIDE", "ASYNC"] },
     Layer { name: "discovery", uses: &[], never: &["getrandom", "rand::rng", "SystemTime"] },
     Layer { name: "node", uses: &["bucket", "rate_limiter", "crdt", "table", "gossip", "discovery"], never: &[] },

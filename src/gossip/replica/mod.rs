@@ -157,7 +157,8 @@ impl Replica {
         // If an earlier delta of this cell was lost, and the log has no baseline, only a level can show its permits.
         let is_in_doubt = follows_gap && delta.from != 0 && !self.log.has_baseline(delta.key(), sender, delta.epoch);
         let new = self.log.apply_delta(sender, delta, at)?;
-        if is_in_doubt && self.subject(delta.scope).is_some_and(|subject| subject.spec.gcra().is_slow()) {
+        let gcra = |subject: Subject| quota.map_or_else(|| subject.spec.gcra(), |own| Gcra::new(&own.quota));
+        if is_in_doubt && self.subject(delta.scope).is_some_and(|subject| gcra(subject).is_slow()) {
             self.log.require_exchange(sender, delta.version);
         }
         if is_in_doubt && self.subject(delta.scope).is_some_and(|subject| subject.is_refund) {

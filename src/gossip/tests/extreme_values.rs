@@ -51,6 +51,7 @@ fn exchange(node: &mut Node, rng: &mut Xoshiro256PlusPlus, runs: &[RunId], recor
     let held = held.collect();
     let summary = Summary {
         ban_checks: Default::default(),
+        wall_millis: Some(u64::MAX),
         history_from: rng.random::<bool>().then(|| number(rng)),
         digest_check: number(rng),
         scopes_check: number(rng),

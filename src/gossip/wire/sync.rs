@@ -65,19 +65,28 @@ pub struct Summary {
     /// The hashes of the sender's bans. They follow the other fields and the label `bans`, unless they are all 0.
     #[serde(skip)]
     pub ban_checks: BanChecks,
+    /// The sender's wall clock, in milliseconds since the Unix epoch. It comes last, after the label `wall`. Only nodes
+    /// that know of a calendar window send it.
+    #[serde(skip)]
+    pub wall_millis: Option<u64>,
 }
 
 const BAN_CHECKS: [u8; 4] = *b"bans";
+const WALL_CLOCK: [u8; 4] = *b"wall";
 
 impl Summary {
     fn encode(&self, body: &mut Vec<u8>) -> Result<(), EncodeError> {
         encode(self, body)?;
-        if self.ban_checks == BanChecks::default() { Ok(()) } else { encode((BAN_CHECKS, self.ban_checks), body) }
+        if self.ban_checks != BanChecks::default() {
+            encode((BAN_CHECKS, self.ban_checks), body)?;
+        }
+        self.wall_millis.map_or(Ok(()), |millis| encode((WALL_CLOCK, millis), body))
     }
 
     fn decode(body: &mut &[u8]) -> Result<Option<Self>, FrameError> {
         let Some(summary) = appended(body)? else { return Ok(None) };
-        Ok(Some(Self { ban_checks: labelled(BAN_CHECKS, body)?.unwrap_or_default(), ..summary }))
+        let ban_checks = labelled(BAN_CHECKS, body)?.unwrap_or_default();
+        Ok(Some(Self { ban_checks, wall_millis: labelled(WALL_CLOCK, body)?, ..summary }))
     }
 }
 
@@ -104,7 +113,7 @@ pub const MAX_SCOPES_SENT: usize = 1024;
 impl ScopeInfo {
     /// Describes a scope, with no flag set.
     pub fn new(id: ScopeId, quota: Quota) -> Self {
-        let [count, period_nanos, burst, _refuses_all] = quota.words();
+        let [count, period_nanos, burst, _flags] = quota.as_bucket().words();
         let id = id.raw().to_le_bytes();
         Self {
             id,

@@ -94,6 +94,7 @@ fn a_message() -> impl Strategy<Value = SyncMessage> {
     let summary = (prop::option::of(number()), number(), number(), any::<bool>()).prop_map(
         |(history_from, digest_check, scopes_check, is_loading)| Summary {
             ban_checks: Default::default(),
+            wall_millis: None,
             history_from,
             digest_check,
             scopes_check,

@@ -43,12 +43,14 @@ pub(in super::super) struct KeyRule {
 pub(in super::super) struct Assignment {
     pub(in super::super) tier: Arc<Tier>,
     pub(in super::super) plan: Arc<Plan>,
+    /// The quota of the tier, with its time zone.
+    pub(in super::super) quota: Quota,
 }
 
 impl RuleBook {
     /// Maps the keys with a quota to its index. `digests` has one digest for each entry of `keys`, in their order.
     pub(in super::super) fn assigned(&self, digests: impl Iterator<Item = Digest>) -> HashMap<Digest, u16> {
-        digests.zip(self.keys.values()).filter_map(|(digest, rule)| Some((digest, rule.quota?))).collect()
+        digests.zip(self.keys.values()).filter_map(|(digest, rule)| Some((digest.stem(), rule.quota?))).collect()
     }
 
     /// Returns each plan once. All quotas of single keys have the same plan, which comes last.
@@ -78,11 +80,11 @@ impl Plan {
         Self { id, policy, rule, quota, tally: Tally::default(), reported: Mutex::default() }
     }
 
-    pub(super) fn set_tier(&self, tier: Option<&Tier>) {
-        if let Some(tier) = tier {
-            self.quota.write(tier.quota.quota.words());
+    pub(super) fn set_tier(&self, tier: Option<(&Tier, Quota)>) {
+        if let Some((_, quota)) = tier {
+            self.quota.write(quota.words());
         }
-        self.rule.write(tier.map_or([0; Rule::WORDS], |tier| tier.rule.words()));
+        self.rule.write(tier.map_or([0; Rule::WORDS], |(tier, _)| tier.rule.words()));
     }
 
     /// Returns the id by which peers know the plan; `None` for the quotas of single keys.

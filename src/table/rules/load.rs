@@ -100,9 +100,9 @@ impl Table {
     /// Returns a 48-bit hash of the names, quotas, modes and rules of the scopes that this node has created.
     pub fn rules_fingerprint(&self) -> u64 {
         let hash = |spec: &Arc<ScopeSpec>| {
-            let [count, period, burst, refuses_all] = spec.quota().words();
+            let [count, period, burst, flags] = spec.quota().words();
             let (shadow, rules) = (spec.controls().is_shadow(), spec.controls().book().fingerprint);
-            let words = [spec.id().raw(), count, period, burst, refuses_all, shadow.into(), rules as u64];
+            let words = [spec.id().raw(), count, period, burst, flags, shadow.into(), rules as u64];
             DigestKey::PUBLIC.digest(words.map(u64::to_le_bytes).as_flattened()).word()
         };
         self.scopes.all().iter().filter(|spec| !spec.is_learned()).map(hash).fold(0, u64::wrapping_add) >> 16
@@ -116,7 +116,7 @@ impl Table {
         for (plan, quota) in &checked.quotas {
             let name = plan.as_deref().unwrap_or(CUSTOM);
             let error = |problem| RulesError::new(format!("plan {name:?}"), problem);
-            let quota = KeyQuota { plan: plan.as_ref().map(|name| id.of_plan(name)), quota: *quota };
+            let quota = KeyQuota::new(plan.as_ref().map(|name| id.of_plan(name)), *quota);
             match index.and_then(|index| self.tiers.find(index, quota)).filter(|tier| !tier.is_foreign()) {
                 Some(tier) => existing.push(tier),
                 None if *room == 0 => {
@@ -146,12 +146,17 @@ impl Table {
             // Keeps the scope's quota from changing while buckets move to it.
             let _changing = self.scopes.changing.lock();
             self.for_each_bucket(clock, |slot, now| {
-                if self.tiers.scope_of(slot.quota_id()) != spec.index() {
+                // A count means the same under every quota, so it can wait for its next request.
+                if self.tiers.scope_of(slot.quota_id()) != spec.index()
+                    || self.tiers.window_of(slot.quota_id()).is_some()
+                {
                     return;
                 }
                 // A bucket stays on the plan that a caller has named, but not on one that a rule has given it.
-                let held = self.tiers.get(slot.quota_id()).filter(|_| !was_assigned.contains_key(&slot.digest()));
-                let wanted = spec.controls().tier_for(slot.digest(), held.as_ref().and_then(|tier| tier.quota.plan));
+                let held =
+                    self.tiers.get(slot.quota_id()).filter(|_| !was_assigned.contains_key(&slot.digest().stem()));
+                let wanted =
+                    spec.controls().tier_for(slot.digest(), held.as_ref().and_then(|tier| tier.quota.plan), None);
                 // Later rules may still bring the quota of a foreign tier.
                 if wanted.is_some() || held.is_none_or(|tier| !tier.is_foreign()) {
                     self.try_move(
@@ -176,15 +181,18 @@ impl Table {
         let mut known: HashMap<_, _> = known.map(|plan| (plan.id(), plan)).collect();
         let (mut book, mut plans) =
             (RuleBook { fingerprint, count: checked.count(), ..RuleBook::default() }, HashMap::new());
-        for (quota, policy) in quotas {
+        for ((quota, policy), (_, with_zone)) in quotas.into_iter().zip(&checked.quotas) {
             let tier = self.tiers.own(spec, quota);
+            if quota.quota.window().is_some() {
+                self.calendar.note_use();
+            }
             let reuse = || known.remove(&quota.plan).unwrap_or_else(|| Arc::new(Plan::new(quota.plan, policy)));
             let plan = Arc::clone(plans.entry(quota.plan).or_insert_with(reuse));
             if let Some(id) = quota.plan {
-                plan.set_tier(Some(&tier));
+                plan.set_tier(Some((&tier, *with_zone)));
                 book.plans.insert(id, book.quotas.len() as u16);
             }
-            book.quotas.push(Assignment { tier, plan });
+            book.quotas.push(Assignment { tier, plan, quota: *with_zone });
         }
         for plan in known.values() {
             plan.set_tier(None);

@@ -182,7 +182,7 @@ impl Engine {
             // because the applied amount is not recorded.
             Op::Charge => self
                 .terms_of(request)
-                .is_some_and(|(_, rule)| decision.reset_after < rule.gcra.latest(now).until_full(now)),
+                .is_some_and(|(_, rule)| decision.reset_after < rule.gcra.until_full(rule.gcra.latest(now), now)),
             Op::Peek | Op::Refund => false,
         }
     }

@@ -12,7 +12,7 @@ use std::{
 use rand::RngExt as _;
 
 use crate::{
-    bucket::{Decision, Tat, Timestamp},
+    bucket::{Decision, Timestamp},
     crdt::{RunId, ScopeId},
     gossip::{
         peer::Peer,
@@ -350,7 +350,7 @@ impl Engine {
             if answer.allowed { kept } else { self.replica.table.effective_rule(&kept, request.digest, now) }.gcra;
         // The owner has rounded the time up, which could hide a whole permit.
         let reset_after = answer.reset_after.saturating_sub(Duration::from_nanos(1));
-        let tat = Tat::full_at(now.saturating_add(reset_after)).min(gcra.latest(now));
+        let tat = gcra.full_after(reset_after, now).min(gcra.latest(now));
         let decision = if answer.allowed { gcra.allowed(tat, now) } else { gcra.refused(tat, now, request.cost()) };
         Some(decision.by(rule.name))
     }

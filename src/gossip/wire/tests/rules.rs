@@ -36,7 +36,14 @@ fn bans_and_quotas_keep_their_bytes() {
     }));
     batch.set_quota(key(), quota());
     let ban_checks = std::array::from_fn(|shard| u64::from(shard == 0));
-    let summary = Summary { history_from: None, digest_check: 1, scopes_check: 2, is_loading: false, ban_checks };
+    let summary = Summary {
+        history_from: None,
+        digest_check: 1,
+        scopes_check: 2,
+        is_loading: false,
+        ban_checks,
+        wall_millis: None,
+    };
     for (message, bytes) in [
         (SyncMessage::Bans(Duration::ZERO, vec![ban]), format!("0800 01 0500000000000000 {KEY} 09 08 fb2c01 07 0a")),
         (

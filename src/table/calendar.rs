@@ -1,0 +1,316 @@
+//! The calendar of one node: which window is current, and which windows must keep their counts.
+//!
+//! Wall clocks can be wrong, so no single clock may discard a count. The calendar knows several: the node's own, the
+//! ones that it had before its clock jumped, and those of its peers. Each runs on at the pace of the monotonic clock.
+//! A count stays while any of them is in its window.
+
+use std::{
+    ops::Range,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use crate::{
+    bucket::{Decision, Quota, Timestamp, Window, WindowId},
+    time_zones::ZoneId,
+};
+
+use super::shared_words::SharedWords;
+
+const SECOND: i64 = 1_000_000_000;
+/// For how many seconds a count outlasts its window, for requests that are still in transit.
+const GRACE: i64 = 2;
+
+/// The difference between the wall clock and the monotonic clock, in nanoseconds. The node's clock sets it.
+///
+/// Relaxed ordering is enough, because no other data depends on the value.
+#[derive(Clone, Debug, Default)]
+pub struct WallOffset(Arc<AtomicI64>);
+
+impl WallOffset {
+    /// Records that the wall clock shows `wall`, counted from 1970, at the time `now`.
+    pub fn set(&self, wall: Duration, now: Timestamp) {
+        self.0.store(Offset::of(wall, now).0, Relaxed);
+    }
+
+    /// Returns what the wall clock shows at the time `now`, counted from 1970.
+    pub fn wall_at(&self, now: Timestamp) -> Duration {
+        self.get().wall_at(now)
+    }
+
+    #[inline]
+    fn get(&self) -> Offset {
+        Offset(self.0.load(Relaxed))
+    }
+}
+
+/// A wall clock, as its distance from the monotonic clock in nanoseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Offset(i64);
+
+impl Offset {
+    fn of(wall: Duration, now: Timestamp) -> Self {
+        Self(i64::try_from(wall.as_nanos()).unwrap_or(i64::MAX) - now.as_nanos().cast_signed())
+    }
+
+    fn wall_at(self, now: Timestamp) -> Duration {
+        Duration::from_nanos(self.0.saturating_add(now.as_nanos().cast_signed()).max(0).cast_unsigned())
+    }
+
+    fn second_at(self, now: Timestamp) -> i64 {
+        self.wall_at(now).as_secs().cast_signed()
+    }
+
+    /// Returns when this clock reaches a Unix time.
+    fn reaches(self, second: i64) -> Timestamp {
+        let nanos = i128::from(second) * i128::from(SECOND) - i128::from(self.0);
+        Timestamp::from_nanos(nanos.clamp(0, u64::MAX.into()) as u64)
+    }
+
+    fn is_near(self, other: Self) -> bool {
+        self.0.abs_diff(other.0) <= SECOND.cast_unsigned()
+    }
+
+    /// Returns whether the window is current on this clock, has just ended, or comes next.
+    fn holds(self, kind: Window, end: i64, now: Timestamp) -> bool {
+        // Months differ in length, so allow a tenth more than two windows.
+        (end - kind.seconds() * 21 / 10 - GRACE..end + GRACE).contains(&self.second_at(now))
+    }
+}
+
+/// A wall clock, and the time in which it was this node's own, or in which a peer reported it.
+#[derive(Clone, Copy, Debug)]
+struct Known {
+    offset: Offset,
+    from: Timestamp,
+    until: Timestamp,
+}
+
+#[derive(Debug, Default)]
+struct Clocks {
+    own: Option<Known>,
+    /// This node's clocks before each jump.
+    former: Vec<Known>,
+    peers: Vec<Known>,
+}
+
+/// The window in which requests count now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Current {
+    pub(crate) id: WindowId,
+    end: Timestamp,
+}
+
+impl Current {
+    /// Adds the window's end to a decision by a count. Other decisions keep their times.
+    #[inline]
+    pub(super) fn describe(self, decision: Decision, now: Timestamp) -> Decision {
+        let named = Decision { window: self.id.tag(), ..decision };
+        if decision.window != 0 || decision.exempt || decision.imposed.is_some() {
+            return named;
+        }
+        let left = self.end.saturating_since(now);
+        Decision { reset_after: left, retry_after: decision.retry_after.map(|_| left), ..named }
+    }
+}
+
+/// A window as it was last calculated.
+#[derive(Clone, Copy)]
+pub(super) struct Cached {
+    /// The [`Quota::calendar_word`] that the window belongs to.
+    key: u64,
+    offset: Offset,
+    valid_until: Timestamp,
+    pub(super) window: Current,
+}
+
+/// The wall clocks that a node knows, and a cache of the current windows.
+#[derive(Debug, Default)]
+pub struct Calendar {
+    /// Without a source, the wall clock equals the monotonic clock.
+    source: OnceLock<WallOffset>,
+    /// Whether this node or a peer counts in windows. It only rises, so `Relaxed` is enough.
+    is_used: AtomicBool,
+    /// The write lock also guards the writers of `cache`.
+    clocks: RwLock<Clocks>,
+    cache: OnceLock<Box<[SharedWords<5>]>>,
+}
+
+impl Calendar {
+    const CACHED: u64 = 64;
+    /// The maximum number of former clocks, and of different clocks of peers.
+    const MAX_CLOCKS: usize = 8;
+    /// For how long a peer's clock counts after its last report.
+    const PEER_CLOCK_TTL: Duration = Duration::from_secs(60 * 60);
+
+    /// Sets the source of the wall time. Only the first call has an effect.
+    pub fn follow(&self, source: WallOffset) {
+        self.source.get_or_init(|| source);
+    }
+
+    /// Returns whether this node or a peer counts in windows.
+    #[inline]
+    pub fn is_used(&self) -> bool {
+        self.is_used.load(Relaxed)
+    }
+
+    pub(super) fn note_use(&self) {
+        if !self.is_used() {
+            self.is_used.store(true, Relaxed);
+        }
+    }
+
+    #[inline]
+    fn offset(&self) -> Offset {
+        self.source.get().map(WallOffset::get).unwrap_or_default()
+    }
+
+    /// Returns what this node's wall clock shows, counted from 1970.
+    pub fn wall_at(&self, now: Timestamp) -> Duration {
+        self.offset().wall_at(now)
+    }
+
+    /// Records that the wall clock of a peer shows `wall`.
+    pub fn note_peer_clock(&self, wall: Duration, now: Timestamp) {
+        let (offset, peers) = (Offset::of(wall, now), &mut self.clocks.write().peers);
+        peers.retain(|peer| !peer.offset.is_near(offset));
+        if peers.len() == Self::MAX_CLOCKS {
+            peers.remove(0);
+        }
+        peers.push(Known { offset, from: now, until: now });
+    }
+
+    /// Returns the known clocks, after recording a jump of this node's clock.
+    fn clocks(&self, now: Timestamp) -> RwLockReadGuard<'_, Clocks> {
+        let clocks = self.clocks.read();
+        if clocks.own.is_some_and(|own| own.offset == self.offset()) {
+            return clocks;
+        }
+        drop(clocks);
+        let mut clocks = self.clocks.write();
+        clocks.observe(self.offset(), now);
+        RwLockWriteGuard::downgrade(clocks)
+    }
+
+    /// Records a jump of this node's clock. Call this about once a second.
+    pub(super) fn observe(&self, now: Timestamp) {
+        if self.is_used() {
+            drop(self.clocks(now));
+        }
+    }
+
+    /// Returns whether the counts of a window have to stay.
+    pub(super) fn is_live(&self, id: WindowId, now: Timestamp) -> bool {
+        let Some(kind) = id.kind() else { return false };
+        self.offset().holds(kind, id.end(), now) || {
+            let clocks = self.clocks(now);
+            clocks.former.iter().chain(clocks.recent_peers(now)).any(|clock| clock.offset.holds(kind, id.end(), now))
+        }
+    }
+
+    /// Returns when a window ends by this node's clock.
+    pub(super) fn end_of(&self, id: WindowId) -> Timestamp {
+        self.offset().reaches(id.end())
+    }
+
+    /// Returns the last window that was calculated for the [`Quota::calendar_word`] `key`. It may be outdated.
+    #[inline]
+    pub(super) fn cached(&self, key: u64) -> Option<Cached> {
+        let [key, offset, valid_until, id, end] = self.cache.get()?.get(Self::place_of(key))?.read();
+        let window = Current { id: WindowId::from_raw(id), end: Timestamp::from_raw(end) };
+        Some(Cached {
+            key,
+            offset: Offset(offset.cast_signed()),
+            valid_until: Timestamp::from_raw(valid_until),
+            window,
+        })
+    }
+
+    #[inline]
+    pub(super) fn is_valid(&self, cached: &Cached, key: u64, now: Timestamp) -> bool {
+        cached.key == key && now < cached.valid_until && cached.offset == self.offset()
+    }
+
+    /// Windows in UTC never share a place.
+    #[inline]
+    const fn place_of(key: u64) -> usize {
+        ((key ^ key >> 32) % Self::CACHED) as usize
+    }
+
+    /// Returns the window in which a request with this quota counts, or `None` if the quota is a token bucket.
+    pub(super) fn current(&self, quota: &Quota, now: Timestamp) -> Option<Current> {
+        let (kind, key) = (quota.window()?, quota.calendar_word());
+        if let Some(cached) = self.cached(key).filter(|cached| self.is_valid(cached, key, now)) {
+            return Some(cached.window);
+        }
+        let cache = self.cache.get_or_init(|| (0..Self::CACHED).map(|_| SharedWords::new([0; 5])).collect());
+        let (mut clocks, offset) = (self.clocks.write(), self.offset());
+        clocks.observe(offset, now);
+        let (window, changes) = clocks.current(offset, kind, quota.zone(), now);
+        // A peer's report may change the result, so calculate it again each second.
+        let valid_until = changes.min(now.saturating_add(Duration::from_secs(1)));
+        let words = [key, offset.0.cast_unsigned(), valid_until.raw(), window.id.raw(), window.end.raw()];
+        cache[Self::place_of(key)].write(words);
+        Some(window)
+    }
+}
+
+impl Clocks {
+    fn observe(&mut self, offset: Offset, now: Timestamp) {
+        let own = self.own.get_or_insert(Known { offset, from: now, until: now });
+        if !own.offset.is_near(offset) {
+            let replaced = Known { until: now, ..*own };
+            // A jump that undoes an earlier one continues the clock from before it.
+            let resumed = self.former.iter().position(|former| former.offset.is_near(offset));
+            own.from = resumed.map_or(now, |at| self.former.remove(at).from);
+            let briefest = (0..self.former.len()).min_by_key(|at| self.former[*at].tenure());
+            if let Some(at) = briefest.filter(|_| self.former.len() == Calendar::MAX_CLOCKS) {
+                self.former.remove(at);
+            }
+            self.former.push(replaced);
+        }
+        own.offset = offset;
+    }
+
+    fn recent_peers(&self, now: Timestamp) -> impl Iterator<Item = &Known> {
+        self.peers.iter().filter(move |peer| now.saturating_since(peer.until) < Calendar::PEER_CLOCK_TTL)
+    }
+
+    /// Returns the current window, and when another one may become current.
+    ///
+    /// If the clock was set back into a window whose counts may be gone, that window would grant its quota again. So
+    /// the later window continues instead, until it ends on the former clock.
+    fn current(&self, offset: Offset, kind: Window, zone: Option<ZoneId>, now: Timestamp) -> (Current, Timestamp) {
+        let shown = kind.around(offset.second_at(now), zone);
+        let continued = self.former.iter().filter(|former| former.offset > offset).find_map(|former| {
+            let window = kind.around(former.offset.second_at(former.until), zone);
+            let ends = former.offset.reaches(window.end);
+            (window.end > shown.end && now < ends && !self.has_counts(&shown, former, now)).then_some((window, ends))
+        });
+        let (window, changes) = continued.unwrap_or_else(|| (shown.clone(), offset.reaches(shown.end)));
+        let is_reached = offset.reaches(window.start) <= changes;
+        let end = if is_reached { offset.reaches(window.end) } else { changes };
+        (Current { id: WindowId::new(kind, window.end), end }, changes)
+    }
+
+    /// Returns whether some clock has kept the counts of `window`, while this node followed the clock `wrong`.
+    fn has_counts(&self, window: &Range<i64>, wrong: &Known, now: Timestamp) -> bool {
+        let is_in = |clock: &Known| (window.start..window.end + GRACE).contains(&clock.offset.second_at(now));
+        let is_older = |clock: &&Known| clock.from <= wrong.from;
+        // All clocks of the cluster may have been set back, after each node had dropped the counts.
+        let has_passed_end = wrong.offset.second_at(wrong.from) < window.end + GRACE;
+        self.former.iter().chain(&self.own).filter(is_older).any(is_in)
+            || (!has_passed_end && self.recent_peers(now).any(is_in))
+    }
+}
+
+impl Known {
+    fn tenure(&self) -> Duration {
+        self.until.saturating_since(self.from)
+    }
+}

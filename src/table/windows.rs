@@ -1,0 +1,125 @@
+//! Counts in calendar windows.
+//!
+//! A count is a bucket that never refills, under a digest that names its window. So a new window has new keys, both
+//! laws apply unchanged, and nodes need no message to reset a count.
+//!
+//! A count is always in a tier, even if its quota is that of the scope. Its updates thus state that it is a count, and
+//! a node whose scope is still a token bucket keeps the two apart.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::{
+    bucket::{Decision, Quota, Tat, Timestamp, Window},
+    crdt::Digest,
+};
+
+use super::{KeyQuota, Rule, ScopeSpec, Table, group::Slot, shared_words::SharedWords, sync::OnceLock, tiers::Tier};
+
+/// The tier of a scope whose own quota is for a calendar window.
+#[derive(Debug, Default)]
+pub(super) struct ScopeWindow {
+    /// The local rule of the tier, followed by the [`Quota::calendar_word`]. All zeros while there is no tier. Writers
+    /// hold the lock of `tier`.
+    words: OnceLock<Box<SharedWords<{ Rule::WORDS + 1 }>>>,
+    tier: Mutex<Option<Arc<Tier>>>,
+}
+
+impl ScopeWindow {
+    #[inline(always)]
+    fn read(&self, name: &'static str) -> Option<(Rule, u64)> {
+        let [rule @ .., calendar] = self.words.get()?.read();
+        (calendar != 0).then(|| (Rule::of_window(rule, name), calendar))
+    }
+
+    /// Releases the tier, after the scope's quota has changed.
+    pub(super) fn clear(&self) {
+        let mut tier = self.tier.lock();
+        if let Some(words) = tier.take().and(self.words.get()) {
+            words.write([0; Rule::WORDS + 1]);
+        }
+    }
+}
+
+impl Table {
+    /// Creates the tier for a scope's own quota now, so that this node can decide on requests of its peers.
+    pub(crate) fn prepare_window(&self, spec: &ScopeSpec) {
+        self.window_rule(spec);
+    }
+
+    /// Returns the local rule of a scope's own quota, if that is for a calendar window. Creates its tier if necessary.
+    ///
+    /// If there is no room for the tier, returns `None`, and the scope decides like a token bucket of the same rate.
+    pub(super) fn window_rule(&self, spec: &ScopeSpec) -> Option<Rule> {
+        if !spec.controls().has_window() {
+            return None;
+        }
+        if let Some((rule, _)) = spec.window.read(spec.name()) {
+            return Some(rule);
+        }
+        let mut held = spec.window.tier.lock();
+        let quota = Some(spec.quota()).filter(|quota| quota.window().is_some())?;
+        self.calendar.note_use();
+        let tier = self.tiers.foreign(spec, KeyQuota::new(Some(spec.id().of_own_quota()), quota))?;
+        let mut words = [quota.calendar_word(); Rule::WORDS + 1];
+        words[..Rule::WORDS].copy_from_slice(&tier.rule.words());
+        spec.window.words.get_or_init(|| Box::new(SharedWords::new([0; Rule::WORDS + 1]))).write(words);
+        Some(Rule { name: spec.name(), ..held.insert(tier).rule })
+    }
+
+    /// The fast path: decides on a key to which only the scope's quota applies. Returns `None`, and changes nothing, if
+    /// that quota is a token bucket, or if the current window has to be calculated first.
+    #[inline(always)]
+    pub fn decide_in_window(
+        &self,
+        spec: &ScopeSpec,
+        digest: Digest,
+        cost: u64,
+        clock: impl Fn() -> Timestamp,
+    ) -> Option<Decision> {
+        let (rule, calendar) = spec.window.read(spec.name())?;
+        let cached = self.calendar.cached(calendar)?;
+        // Locate the bucket first, so that the CPU prefetches it while the clock is read.
+        let place = self.place(digest.in_window(cached.window.id));
+        let now = clock();
+        if !self.calendar.is_valid(&cached, calendar, now) {
+            return None;
+        }
+        let decision = self.decide_at(place, &self.scopes.in_cluster(rule), cost, now, move || now);
+        Some(cached.window.describe(decision, now))
+    }
+
+    /// Returns the kind of window that a digest names, if that window has to keep its counts.
+    ///
+    /// The digest of a token bucket passes for such a digest with a probability below 10^-9. Its bucket then stops
+    /// refilling on this node, until this node decides on the key.
+    pub(super) fn live_window_of(&self, digest: Digest, now: Timestamp) -> Option<Window> {
+        digest.window().kind().filter(|_| self.calendar.is_live(digest.window(), now))
+    }
+
+    /// Returns a quota for a count whose update names none, such as a receipt.
+    pub(super) fn assumed_quota(&self, digest: Digest, now: Timestamp) -> Option<KeyQuota> {
+        let quota = Quota::calendar(Quota::MAX_BURST, self.live_window_of(digest, now)?).ok()?;
+        Some(KeyQuota::new(None, quota))
+    }
+
+    /// Returns whether a bucket is a count that no known clock needs any more.
+    #[inline]
+    pub(super) fn has_expired(&self, slot: &Slot<'_>, now: Timestamp) -> bool {
+        slot.is_count() && !self.calendar.is_live(slot.digest().window(), now)
+    }
+
+    /// Returns when a bucket is full again, as a TAT. For a count, that is the end of its window.
+    pub(super) fn full_again(&self, tat: Tat, digest: Digest) -> Tat {
+        if tat.is_count() { Tat::full_at(self.calendar.end_of(digest.window())) } else { tat }
+    }
+}
+
+impl Slot<'_> {
+    /// Returns whether the bucket is the count of a calendar window.
+    #[inline]
+    pub(super) fn is_count(&self) -> bool {
+        self.tat().is_count() && self.quota_id().is_tier()
+    }
+}
