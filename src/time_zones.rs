@@ -39,7 +39,7 @@ mod database {
     use jiff::{Timestamp, tz::TimeZone};
     use parking_lot::RwLock;
 
-    use super::{TimeZoneError, ZoneId};
+    use crate::time_zones::{TimeZoneError, ZoneId};
 
     /// The zones in use. The database bounds their number, at about 600.
     static ZONES: RwLock<BTreeMap<ZoneId, &'static TimeZone>> = RwLock::new(BTreeMap::new());

@@ -15,6 +15,7 @@ mod single;
 #[allow(dead_code, reason = "other parts of it are used by other benchmarks")]
 mod support;
 mod threads;
+mod windows;
 
 fn main() {
     if cluster::serves_as_peers() {
@@ -23,6 +24,7 @@ fn main() {
     let options = support::options::Options::read();
     single::run(&options);
     batch::run(&options);
+    windows::run(&options);
     cluster::run(&options);
     service::run(&options);
     floors::run(&options);

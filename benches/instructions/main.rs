@@ -8,7 +8,7 @@
 use std::hint::black_box;
 
 use peerlimit::{
-    Limiter, ManualClock, Quota,
+    Limiter, ManualClock, Quota, Window,
     bucket::Timestamp,
     table::{Table, TableOptions},
 };
@@ -19,14 +19,14 @@ const KEYS: usize = 1_000;
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 3] = [("allow", allow), ("refuse", refuse), ("publish", publish)];
+const CASES: [(&str, Case); 4] = [("allow", allow), ("refuse", refuse), ("publish", publish), ("window", window)];
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     let keys: Vec<String> = (0..KEYS).map(|key| format!("user:{key}")).collect();
     match args.as_slice() {
         [name, decisions] => {
-            let (_, case) = CASES.iter().find(|(case, _)| case == name).expect("allow, refuse or publish");
+            let (_, case) = CASES.iter().find(|(case, _)| case == name).expect("allow, refuse, publish or window");
             black_box(case(&keys, decisions.parse().expect("a number of decisions")));
         }
         _ => CASES.iter().for_each(|(name, case)| println!("{name}: {} of {KEYS} admitted", case(&keys, KEYS))),
@@ -40,6 +40,11 @@ fn allow(keys: &[String], decisions: usize) -> usize {
 
 fn refuse(keys: &[String], decisions: usize) -> usize {
     check(&Limiter::local_with_clock(Quota::per_hour(1), ManualClock::new()), keys, decisions)
+}
+
+fn window(keys: &[String], decisions: usize) -> usize {
+    let ample = Quota::per_calendar(Quota::MAX_BURST, Window::Month);
+    check(&Limiter::local_with_clock(ample, ManualClock::new()), keys, decisions)
 }
 
 /// Calls [`Limiter::check`] for keys that already have a bucket.

@@ -36,6 +36,11 @@ groups:
         for: 10m
         annotations:
           summary: "{{ $labels.node }} shares no limits with some peers; give all nodes the same digest secret"
+      - alert: PeerlimitClockSkew
+        expr: peerlimit_clock_skew_seconds > 10
+        for: 5m
+        annotations:
+          summary: "{{ $labels.node }} and {{ $labels.peer }} have different wall clocks, and may count in different windows"
       - alert: PeerlimitExactTrouble
         expr: peerlimit_exact_trouble == 1
         for: 1m

@@ -6,6 +6,7 @@ mod laws;
 mod parse;
 mod quota;
 mod share;
+mod window;
 
 use std::time::Duration;
 

@@ -89,6 +89,8 @@ struct Known {
     offset: Offset,
     from: Timestamp,
     until: Timestamp,
+    /// The number of jumps of this node's clock before it first followed this one.
+    order: u64,
 }
 
 #[derive(Debug, Default)]
@@ -97,6 +99,7 @@ struct Clocks {
     /// This node's clocks before each jump.
     former: Vec<Known>,
     peers: Vec<Known>,
+    jumps: u64,
 }
 
 /// The window in which requests count now.
@@ -182,7 +185,7 @@ impl Calendar {
         if peers.len() == Self::MAX_CLOCKS {
             peers.remove(0);
         }
-        peers.push(Known { offset, from: now, until: now });
+        peers.push(Known { offset, from: now, until: now, order: 0 });
     }
 
     /// Returns the known clocks, after recording a jump of this node's clock.
@@ -262,12 +265,13 @@ impl Calendar {
 
 impl Clocks {
     fn observe(&mut self, offset: Offset, now: Timestamp) {
-        let own = self.own.get_or_insert(Known { offset, from: now, until: now });
+        let own = self.own.get_or_insert(Known { offset, from: now, until: now, order: 0 });
         if !own.offset.is_near(offset) {
             let replaced = Known { until: now, ..*own };
             // A jump that undoes an earlier one continues the clock from before it.
             let resumed = self.former.iter().position(|former| former.offset.is_near(offset));
-            own.from = resumed.map_or(now, |at| self.former.remove(at).from);
+            self.jumps += 1;
+            *own = resumed.map_or(Known { from: now, order: self.jumps, ..*own }, |at| self.former.remove(at));
             let briefest = (0..self.former.len()).min_by_key(|at| self.former[*at].tenure());
             if let Some(at) = briefest.filter(|_| self.former.len() == Calendar::MAX_CLOCKS) {
                 self.former.remove(at);
@@ -301,7 +305,7 @@ impl Clocks {
     /// Returns whether some clock has kept the counts of `window`, while this node followed the clock `wrong`.
     fn has_counts(&self, window: &Range<i64>, wrong: &Known, now: Timestamp) -> bool {
         let is_in = |clock: &Known| (window.start..window.end + GRACE).contains(&clock.offset.second_at(now));
-        let is_older = |clock: &&Known| clock.from <= wrong.from;
+        let is_older = |clock: &&Known| clock.order <= wrong.order;
         // All clocks of the cluster may have been set back, after each node had dropped the counts.
         let has_passed_end = wrong.offset.second_at(wrong.from) < window.end + GRACE;
         self.former.iter().chain(&self.own).filter(is_older).any(is_in)

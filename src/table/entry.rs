@@ -91,6 +91,7 @@ impl Drop for Access<'_> {
         }
         // Each call of `grow` makes room for one new key.
         for _ in 0..self.new_keys.get() {
+            self.table.sweep_counts(self.now);
             self.table.grow();
             self.table.shortage.report(self.now);
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::bucket::Timestamp;
 
-use super::{Table, group::Slot, sync::atomic::Ordering::Relaxed};
+use super::{Table, group::Slot, index::Chain, sync::atomic::Ordering::Relaxed};
 
 /// The position at which a sweep continues. The default is the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,26 +33,39 @@ impl Table {
             return SweepPosition::default();
         }
         let len = self.index.len();
-        let (mut group, mut places, mut dropped) = (from.group, 0, 0);
+        let (mut group, mut places) = (from.group, 0);
         while group < len && places < count {
             let chain = self.index.lock_home(group);
             places += chain.places();
-            let dropped_here = chain.retain(|slot| {
-                let is_idle = self.is_evictable(&slot, full_since, now);
-                if is_idle {
-                    self.count_removed(slot.quota_id());
-                }
-                !is_idle
-            }) as u64;
-            if dropped_here != 0 {
-                // Update the key count before unlocking, or a concurrent insert could wrongly find the table full.
-                self.counters.keys.fetch_sub(dropped_here, Relaxed);
-                dropped += dropped_here;
-            }
+            self.evict_from(&chain, |slot| self.is_evictable(slot, full_since, now));
             group += 1;
         }
-        self.counters.idle.fetch_add(dropped, Relaxed);
         if group < len { SweepPosition { group } } else { SweepPosition::default() }
+    }
+
+    /// Drops the counts of past windows from the next group. Each new key calls this, because each window has new keys:
+    /// otherwise the table would grow with every window, until a sweep or the cap makes room.
+    pub(super) fn sweep_counts(&self, now: Timestamp) {
+        if self.calendar.is_used()
+            && let Some(chain) = self.index.try_lock_home(self.hand.fetch_add(1, Relaxed) % self.index.len())
+        {
+            self.evict_from(&chain, |slot| slot.is_published(self.publishes()) && self.has_expired(slot, now));
+        }
+    }
+
+    fn evict_from(&self, chain: &Chain<'_>, is_idle: impl Fn(&Slot<'_>) -> bool) {
+        let dropped = chain.retain(|slot| {
+            let is_idle = is_idle(&slot);
+            if is_idle {
+                self.count_removed(slot.quota_id());
+            }
+            !is_idle
+        }) as u64;
+        if dropped != 0 {
+            // Update the key count before unlocking, or a concurrent insert could wrongly find the table full.
+            self.counters.keys.fetch_sub(dropped, Relaxed);
+            self.counters.idle.fetch_add(dropped, Relaxed);
+        }
     }
 
     /// Returns whether a bucket has no unpublished permits, and was already full at `full_since` or has expired.

@@ -13,6 +13,7 @@ mod quotas;
 mod stats;
 mod sweep;
 mod urgency;
+mod windows;
 
 use std::{sync::Arc, time::Duration};
 

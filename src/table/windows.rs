@@ -44,7 +44,7 @@ impl ScopeWindow {
 
 impl Table {
     /// Creates the tier for a scope's own quota now, so that this node can decide on requests of its peers.
-    pub(crate) fn prepare_window(&self, spec: &ScopeSpec) {
+    pub fn prepare_window(&self, spec: &ScopeSpec) {
         self.window_rule(spec);
     }
 

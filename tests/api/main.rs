@@ -28,3 +28,4 @@ mod time;
 #[path = "../support/wait_async.rs"]
 mod wait_async;
 mod waiting;
+mod windows;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    bucket::Quota,
+    bucket::{Quota, Window},
     crdt::ScopedDigest,
     table::{Ban, KeyQuota},
 };
@@ -50,6 +50,10 @@ fn bans_and_quotas_keep_their_bytes() {
             SyncMessage::Records(batch),
             format!("0400 00 010500000000000000 01 00 {KEY} 00 00 0000 0100 71756f74 01 00 {QUOTA}"),
         ),
+        (
+            SyncMessage::Versions(Vec::new(), Some(Summary { wall_millis: Some(9), ..summary })),
+            format!("0300 00010200 62616e73 01{} 77616c6c 09", "00".repeat(31)),
+        ),
         (SyncMessage::Versions(Vec::new(), Some(summary)), format!("0300 00010200 62616e73 01{}", "00".repeat(31))),
     ] {
         assert_eq!(hex(&message.encode()), bytes.replace(' ', ""));
@@ -59,6 +63,25 @@ fn bans_and_quotas_keep_their_bytes() {
     writer.push_with_quota(&delta(1), Some(quota()), Duration::ZERO);
     let frames: Vec<_> = writer.into_frames().iter().map(|(tag, body)| (*tag as u8, hex(body))).collect();
     assert_eq!(frames, [(21, format!("0000 00 0500000000000000 {QUOTA} 01 {KEY} 01 05 03").replace(' ', ""))]);
+}
+
+#[test]
+fn calendar_quotas_keep_their_bytes_and_kinds() {
+    let written = |quota: KeyQuota| {
+        let mut writer = DeltaWriter::default();
+        writer.push_with_quota(&delta(1), Some(quota), Duration::ZERO);
+        writer.into_frames().pop().expect("one frame")
+    };
+    // 10 per second, and 721 ns.
+    let (_, body) = written(KeyQuota::new(None, Quota::per_calendar(10, Window::Second)));
+    assert!(hex(&body).contains("000afcd1cc9a3b0a"), "{}", hex(&body));
+    for window in Window::ALL {
+        for count in [1, 10_000, Quota::MAX_BURST] {
+            let quota = KeyQuota::new(quota().plan, Quota::per_calendar(count, window));
+            let (tag, body) = written(quota);
+            assert_eq!(DeltaFrame::decode_as(tag, &body).expect("a valid frame").quotas, [quota]);
+        }
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use peerlimit::bucket::Timestamp;
+use peerlimit::{bucket::Timestamp, table::WallOffset};
 use rand::{RngExt, rngs::Xoshiro256PlusPlus};
 
 use super::{Cluster, Node, SimEvent};
@@ -15,18 +15,25 @@ pub(super) struct Clock {
     drift: f64,
     /// When the clock was stopped. `None` while it runs.
     stopped: Option<Duration>,
+    /// The wall clock, as what it showed and when.
+    date: (Duration, Timestamp),
 }
 
 impl Clock {
     /// Returns a clock with a random offset and drift.
     pub(super) fn random(rng: &mut Xoshiro256PlusPlus) -> Self {
         let offset = Duration::from_secs_f64(rng.random_range(0.0..1e6));
-        Self { offset, drift: rng.random_range(-50e-6..50e-6), stopped: None }
+        Self { offset, drift: rng.random_range(-50e-6..50e-6), stopped: None, date: Default::default() }
     }
 
     pub(super) fn local(&self, now: Duration) -> Timestamp {
         let now = self.stopped.unwrap_or(now);
         Timestamp::from_nanos((self.offset + now.mul_f64(1.0 + self.drift)).as_nanos() as u64)
+    }
+
+    /// Sets the wall clock of a process.
+    pub(super) fn set_wall(&self, wall: &WallOffset) {
+        wall.set(self.date.0, self.date.1);
     }
 
     pub(super) fn true_time(&self, local: Timestamp) -> Duration {
@@ -36,6 +43,19 @@ impl Clock {
 }
 
 impl Cluster {
+    /// Returns the time on the monotonic clock of node `index`.
+    pub fn local(&self, index: usize) -> Timestamp {
+        self.clocks[index].local(self.now)
+    }
+
+    /// Sets the wall clock of node `index`, which need not be running, to a time since 1970.
+    pub fn set_date(&mut self, index: usize, date: Duration) {
+        self.clocks[index].date = (date, self.local(index));
+        if let Some(node) = &self.nodes[index].node {
+            self.clocks[index].set_wall(&node.wall);
+        }
+    }
+
     /// Makes the clock of node `index` jump forward.
     pub fn clock_jumps(&mut self, index: usize, by: Duration) {
         self.clocks[index].offset += by;

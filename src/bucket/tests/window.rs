@@ -1,0 +1,78 @@
+//! Calendar windows: their bounds, and their quotas as text and as words.
+
+use crate::bucket::{ParseQuotaError, Quota, Window, WindowId};
+
+const DAY: i64 = 24 * 60 * 60;
+
+#[test]
+fn windows_in_utc_have_known_bounds() {
+    // Monday, 1 February 2027.
+    let february = 1_801_440_000;
+    assert_eq!(Window::Month.around(february, None), february..february + 28 * DAY);
+    assert_eq!(Window::Month.around(february - 1, None), february - 31 * DAY..february);
+    assert_eq!(Window::Week.around(february + 7 * DAY - 1, None), february..february + 7 * DAY);
+    assert_eq!(Window::Year.around(february, None), february - 31 * DAY..february + 334 * DAY);
+    assert_eq!(Window::Minute.around(february + 61, None), february + 60..february + 120);
+    for kind in Window::ALL {
+        assert_eq!(WindowId::new(kind, kind.around(february, None).end).kind(), Some(kind));
+    }
+}
+
+#[cfg(feature = "time-zones")]
+#[test]
+fn months_agree_with_jiff_for_three_centuries() {
+    use jiff::{ToSpan as _, civil::date, tz::TimeZone};
+
+    let second = |day: jiff::civil::Date| TimeZone::UTC.to_timestamp(day.into()).unwrap().as_second();
+    for first in date(1970, 1, 1).series(1.month()).take(3_600) {
+        let month = second(first)..second(first + 1.month());
+        assert_eq!([month.start, month.end - 1].map(|at| Window::Month.around(at, None)), [month.clone(), month]);
+    }
+}
+
+#[cfg(feature = "time-zones")]
+#[test]
+fn windows_in_a_zone_cover_the_year_without_gaps() {
+    // These zones change their clocks at midnight, or by half an hour, or have an odd offset.
+    let zones = ["Europe/Berlin", "America/Havana", "America/Santiago", "Australia/Lord_Howe", "Asia/Kathmandu"];
+    let lengths = [[46, 50], [46, 50], [46, 50], [47, 49], [48, 48]];
+    for (name, half_hours) in zones.into_iter().zip(lengths) {
+        let zone = Quota::per_calendar(1, Window::Day).in_time_zone(name).unwrap().zone();
+        for (kind, count) in [(Window::Hour, 9_000), (Window::Day, 366), (Window::Week, 53), (Window::Month, 12)] {
+            let (mut at, mut lengths) = (kind.around(1_801_440_000, zone).end, Vec::new());
+            for _ in 0..count {
+                let end = kind.around(at, zone).end;
+                assert!(end > at && kind.around(end - 1, zone).end == end, "{kind} in {name} at {at}");
+                assert_eq!(WindowId::new(kind, end).kind(), Some(kind));
+                lengths.push((end - at) / 1_800);
+                at = end;
+            }
+            lengths.sort_unstable();
+            assert!(kind != Window::Day || [lengths[0], lengths[count - 1]] == half_hours, "{name}");
+        }
+    }
+}
+
+#[test]
+fn calendar_quota_is_parsed_and_written() {
+    let monthly = Quota::per_calendar(10_000, Window::Month);
+    for text in ["10000 per calendar month", "10k/Calendar-Month UTC", "10,000 requests a calendar month in utc"] {
+        assert_eq!(text.parse(), Ok(monthly), "{text}");
+    }
+    for window in Window::ALL {
+        for quota in [1, Quota::MAX_BURST].map(|count| Quota::per_calendar(count, window).refuse_all()) {
+            assert_eq!(quota.to_string().parse(), Ok(quota));
+            assert_eq!(Quota::from_foreign_words(quota.words()), Some(quota));
+            assert_eq!(Quota::from_foreign_words(quota.as_bucket().words()), Some(quota.as_bucket()));
+        }
+    }
+    for text in ["0 per calendar day", "5 per calendar day burst 6", "5 per calendar 2 days", "5 per calendar"] {
+        assert!(text.parse::<Quota>().is_err(), "{text}");
+    }
+    assert!(matches!("5/calendar day in Mars/Olympus".parse::<Quota>(), Err(ParseQuotaError::TimeZone { .. })));
+    #[cfg(feature = "time-zones")]
+    assert_eq!(
+        "5/calendar day in america/new_york, refuse all".parse::<Quota>().unwrap().to_string(),
+        "5 per calendar day in America/New_York refuse all"
+    );
+}

@@ -1,0 +1,211 @@
+//! Calendar windows in one process, on a manual clock, and on real nodes.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use peerlimit::{
+    Limiter, ManualClock, OnTimeout, Quota, RateLimiter as _, Reason, Refill, Rules, StaticDiscoverer, Window,
+};
+
+use crate::{ports::free_port, wait_async::eventually};
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// 1 March 2027, at midnight in UTC.
+const MARCH: Duration = Duration::from_secs(1_803_859_200);
+const DAILY: Quota = Quota::per_calendar(10, Window::Day);
+
+fn limiter_at(quota: Quota, date: Duration) -> (Limiter, ManualClock) {
+    let clock = ManualClock::new();
+    clock.set_date(UNIX_EPOCH + date);
+    (Limiter::local_with_clock(quota, clock.clone()), clock)
+}
+
+#[test]
+fn window_admits_its_quota_once_and_resets_at_its_end() {
+    let (limiter, clock) = limiter_at(Quota::per_calendar(10, Window::Month), MARCH - DAY * 28);
+    for days in [28, 31, 30] {
+        assert_eq!(limiter.check_n("ann", 9).reset_after, DAY * days);
+        clock.advance(DAY * days - Duration::from_nanos(1));
+        assert_eq!(limiter.check_many(&["ann", "ann"]).iter().filter(|decision| decision.allowed).count(), 1);
+        let refusal = limiter.check("ann");
+        assert_eq!((refusal.remaining, refusal.retry_after), (0, Some(Duration::from_nanos(1))));
+        assert_eq!(limiter.peek("ann"), refusal);
+        assert_eq!(limiter.check_n("ann", 11).reason(), Some(Reason::CostAboveBurst));
+        clock.advance(Duration::from_nanos(1));
+    }
+    assert_eq!(limiter.policy().refill, Refill::Window);
+}
+
+#[test]
+fn priorities_debt_and_several_limits_end_with_the_window() {
+    let (limiter, clock) = limiter_at(DAILY, MARCH + HOUR);
+    assert!(limiter.check_keeping("ann", 6, 4).allowed);
+    assert_eq!(limiter.check_keeping("ann", 1, 4).retry_after, Some(HOUR * 23));
+    limiter.charge("ann", 1_000);
+    limiter.refund("ann", 996);
+    let hourly = limiter.scope("hourly", Quota::per_calendar(3, Window::Hour));
+    let both = [(limiter.default_scope(), "ann"), (&hourly, "ann")];
+    assert_eq!(limiter.check_all(&both).retry_after, Some(HOUR * 23));
+    assert_eq!(hourly.peek("ann").remaining, 3);
+    limiter.charge("ann", 1_000);
+    clock.advance(HOUR * 23);
+    let decision = limiter.check_all(&both);
+    assert_eq!((decision.remaining, decision.reset_after), (2, HOUR));
+}
+
+#[tokio::test]
+async fn reservation_refunds_only_into_its_own_window() {
+    let ends: [fn(&ManualClock); 2] = [|clock| clock.advance(DAY), |clock| clock.set_date(UNIX_EPOCH + MARCH + DAY)];
+    for end_window in ends {
+        let (limiter, clock) = limiter_at(DAILY, MARCH);
+        let exact = limiter.default_scope().exact();
+        let (admission, early) = limiter.reserve(b"ann", 4).await.unwrap();
+        let late = [limiter.reserve(b"ann", 3).await.unwrap().1, exact.reserve(b"ann", 3).await.unwrap().1];
+        early.settle(1).await;
+        assert_eq!(limiter.peek("ann").remaining, 3);
+        end_window(&clock);
+        assert!(limiter.check_n("ann", 8).allowed);
+        for reservation in late {
+            reservation.settle(0).await;
+        }
+        assert_eq!(limiter.refund_after(b"ann", 1, admission, Duration::ZERO).await.unwrap().remaining, 2);
+        assert_eq!(exact.refund_after(b"ann", 1, admission, Duration::ZERO).await.unwrap().remaining, 2);
+    }
+}
+
+#[test]
+fn count_follows_a_key_between_quotas_of_one_kind() {
+    let (limiter, _clock) = limiter_at(DAILY, MARCH);
+    let scope = limiter.default_scope();
+    let rules = Rules::new().plan("pro", Quota::per_calendar(100, Window::Day)).plan("rate", Quota::per_hour(5));
+    scope.set_rules(rules.clone()).unwrap();
+    assert_eq!(scope.plan("pro").unwrap().check_n("ann", 70).remaining, 30);
+    assert!(!scope.allow("ann"));
+    assert_eq!(scope.plan("rate").unwrap().check("ann").remaining, 4);
+    scope.set_quota(Quota::per_calendar(75, Window::Day));
+    assert_eq!(scope.check("ann").remaining, 4);
+    scope.set_rules(rules.assign("ann", "pro")).unwrap();
+    assert_eq!(scope.check("ann").remaining, 28);
+    scope.reset("ann");
+    assert_eq!(scope.peek("ann").remaining, 100);
+
+    assert!(scope.check_n("bob", 75).allowed);
+    scope.set_quota(Quota::per_day(3));
+    assert_eq!(scope.check("bob").remaining, 2);
+    scope.set_quota(Quota::per_calendar(80, Window::Day));
+    assert_eq!(scope.check("bob").remaining, 4);
+}
+
+#[test]
+fn lockout_and_shadow_mode_apply_in_windows() {
+    let (limiter, clock) = limiter_at(DAILY, MARCH + HOUR * 23);
+    let scope = limiter.default_scope();
+    scope.set_shadow(true);
+    assert!(scope.check_n("ann", 10).allowed);
+    let shadowed = scope.check("ann");
+    assert_eq!((shadowed.shadowed, shadowed.reset_after), (true, HOUR));
+    scope.set_shadow(false);
+    scope.set_rules(Rules::new().lockout(HOUR * 2)).unwrap();
+    assert_eq!(scope.check("ann").retry_after, Some(HOUR * 2));
+    clock.advance(HOUR);
+    assert_eq!(scope.check("ann").reason(), Some(Reason::Banned));
+    scope.unban("ann").unwrap();
+    assert!(scope.allow("ann"));
+}
+
+#[tokio::test]
+async fn waiting_caller_passes_when_the_window_ends() {
+    let (limiter, clock) = limiter_at(DAILY, MARCH + HOUR * 23);
+    assert!(limiter.check_n("ann", 10).allowed);
+    limiter.until_ready_n("ann", 1, HOUR / 2).await.unwrap_err();
+    let (waited, ()) = tokio::join!(limiter.until_ready_n("ann", 1, HOUR), async { clock.advance(HOUR) });
+    waited.unwrap();
+    assert_eq!(limiter.peek("ann").remaining, 9);
+}
+
+/// Makes the limiter reuse the memory of all counts that it considers past.
+fn flood(limiter: &Limiter) {
+    let other = limiter.scope("flood", Quota::per_day(1));
+    let first = limiter.stats().keys;
+    assert!((first..first + 2_000).all(|key| other.allow(key.to_le_bytes())));
+}
+
+#[test]
+fn clock_that_is_set_back_resets_no_count() {
+    for back in [Duration::from_secs(1), HOUR * 2, DAY * 3] {
+        let (limiter, clock) = limiter_at(DAILY, MARCH - HOUR);
+        assert!(limiter.check_n("ann", 10).allowed);
+        let since = if back < HOUR { Duration::ZERO } else { HOUR };
+        clock.advance(HOUR + since);
+        assert!(limiter.check_n("ann", 10).allowed);
+        flood(&limiter);
+        clock.set_date(UNIX_EPOCH + MARCH + since - back);
+        for _ in 0..23 {
+            assert!(!limiter.allow("ann"), "{back:?}");
+            clock.advance(HOUR);
+        }
+        clock.advance(limiter.check("ann").retry_after.unwrap_or_default());
+        assert!(limiter.allow("ann"), "{back:?}");
+    }
+}
+
+#[test]
+fn short_windows_keep_resetting_after_the_clock_is_set_back() {
+    let (limiter, clock) = limiter_at(Quota::per_calendar(1, Window::Second), MARCH);
+    assert!(limiter.allow("ann"));
+    clock.set_date(UNIX_EPOCH + MARCH - HOUR);
+    for _ in 0..5 {
+        assert!(!limiter.allow("ann"));
+        clock.advance(Duration::from_secs(1));
+        assert!(limiter.allow("ann"));
+    }
+}
+
+#[test]
+fn corrected_clock_returns_to_its_counts() {
+    let (limiter, clock) = limiter_at(DAILY, MARCH);
+    assert!(limiter.check_n("ann", 7).allowed);
+    for error in [0, 5, 9] {
+        clock.set_date(UNIX_EPOCH + MARCH + DAY * 4_000);
+        clock.advance(HOUR);
+        assert_eq!(limiter.peek("ann").remaining, 10);
+        flood(&limiter);
+        clock.set_date(UNIX_EPOCH + MARCH + HOUR + Duration::from_secs(error));
+        assert_eq!(limiter.peek("ann").remaining, 3);
+    }
+}
+
+#[test]
+fn new_windows_reuse_the_memory_of_past_ones() {
+    let (limiter, clock) = limiter_at(DAILY, MARCH + HOUR);
+    for _ in 0..30 {
+        assert!((0..2_000_u32).all(|key| limiter.check(key.to_le_bytes()).remaining == 9));
+        clock.advance(DAY);
+    }
+    assert!(limiter.stats().keys < 5_000, "{:?}", limiter.stats());
+}
+
+#[tokio::test]
+async fn real_nodes_share_a_window() {
+    // A year ends during few runs of this test.
+    let quota = Quota::per_calendar(100, Window::Year);
+    let start = |seed: Option<&Limiter>| {
+        let seeds = StaticDiscoverer::new(seed.and_then(Limiter::local_addr).map(|addr| addr.to_string()));
+        Limiter::builder(quota).bind(([127, 0, 0, 1], free_port()).into()).discover(seeds).start()
+    };
+    let first = start(None).await.unwrap();
+    let left = first.check_n("ann", 30).reset_after;
+    let end = (std::time::SystemTime::now() + left + HOUR / 2).duration_since(UNIX_EPOCH).unwrap();
+    assert_eq!(end.as_secs() / 3_600 % 24, 0, "the year ends at midnight");
+    let second = start(Some(&first)).await.unwrap();
+    eventually("the count arrives", || second.peek("ann").remaining == 70).await;
+    for node in [&first, &second] {
+        let exact = node.default_scope().exact().timeout(Duration::from_secs(30)).unwrap().on_timeout(OnTimeout::Fail);
+        let (decision, reservation) = exact.reserve(b"ann", 40).await.unwrap();
+        assert!(decision.allowed && decision.reset_after.abs_diff(left) < HOUR, "{decision:?}");
+        reservation.settle(10).await;
+        let refusal = exact.decide(b"ann", 61).await.unwrap();
+        assert_eq!(refusal.retry_after, Some(refusal.reset_after));
+        assert_eq!(refusal.remaining, decision.remaining + 30);
+    }
+}
