@@ -1,0 +1,91 @@
+//! The settings of the node: flags on top of the library's environment variables.
+
+#![allow(clippy::doc_markdown, reason = "the comments are the text of --help")]
+
+use std::{collections::BTreeMap, env, net::SocketAddr};
+
+use anyhow::bail;
+use peerlimit::{Limiter, config::Config};
+
+const PREFIX: &str = "PEERLIMIT";
+const DEFAULT_GOSSIP: ([u8; 4], u16) = ([127, 0, 0, 1], 7946);
+/// The library's settings for scopes. The server takes these from rule files.
+const SCOPE_SETTINGS: [&str; 8] = ["QUOTA", "SCOPES", "PLANS", "KEYS", "SHADOW", "EXACT", "LOCKOUT", "LONGEST_BAN"];
+
+/// The most common settings. The library parses the values.
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Cluster")]
+#[group(id = "cluster")]
+pub(crate) struct Options {
+    /// The address for gossip, over UDP and TCP [env: PEERLIMIT_BIND] [default: 127.0.0.1:7946]
+    #[arg(long, value_name = "ADDRESS")]
+    gossip: Option<String>,
+    /// The address at which peers reach this instance [env: PEERLIMIT_ADVERTISE]
+    #[arg(long, value_name = "ADDRESS")]
+    advertise: Option<String>,
+    /// The gossip addresses of other instances, separated by commas [env: PEERLIMIT_PEERS]
+    #[arg(long, value_name = "HOST:PORT")]
+    peers: Vec<String>,
+    /// A DNS name that resolves to all instances [env: PEERLIMIT_DNS]
+    #[arg(long, value_name = "NAME:PORT")]
+    dns: Option<String>,
+    /// The file with the secret that encrypts gossip [env: PEERLIMIT_SECRET_FILE]
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<String>,
+    /// The memory for counts, such as 256MiB [env: PEERLIMIT_MAX_MEMORY] [default: 64MiB]
+    #[arg(long, value_name = "SIZE")]
+    max_memory: Option<String>,
+    /// The file that keeps counts and bans when all instances stop [env: PEERLIMIT_SNAPSHOT_FILE]
+    #[arg(long, value_name = "FILE")]
+    snapshot: Option<String>,
+}
+
+impl Options {
+    /// Starts the node.
+    pub(crate) async fn start(self) -> anyhow::Result<Limiter> {
+        let mut config = Config::from_vars(PREFIX, self.variables()?)?;
+        if config.bind.is_none() {
+            // Each instance would limit on its own.
+            if config.dns.is_some() || config.srv.is_some() || !config.peers.iter().all(|peer| is_loopback(peer)) {
+                bail!(
+                    "peers on other hosts cannot reach the default gossip address {}; set --gossip or {PREFIX}_BIND, \
+                     for example to 0.0.0.0:7946",
+                    SocketAddr::from(DEFAULT_GOSSIP)
+                );
+            }
+            config.bind = Some(DEFAULT_GOSSIP.into());
+        }
+        Ok(config.start().await?)
+    }
+
+    fn variables(self) -> anyhow::Result<BTreeMap<String, String>> {
+        let mut variables = BTreeMap::new();
+        for (name, value) in env::vars_os() {
+            let name = name.to_string_lossy().to_uppercase();
+            let Some(setting) = name.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix('_')) else { continue };
+            let Some(value) = value.to_str() else { bail!("{name:?} is not valid UTF-8") };
+            if SCOPE_SETTINGS.iter().any(|known| setting.split("__").next() == Some(known)) && !value.is_empty() {
+                bail!("{name:?} has no effect on the server, whose limits come from rule files; remove it");
+            } else if !setting.starts_with("SERVER_") {
+                variables.insert(name, value.to_owned());
+            }
+        }
+        let flags = [
+            // The library requires a quota for its default scope, which the server does not use.
+            ("QUOTA", Some("1/s".to_owned())),
+            ("BIND", self.gossip),
+            ("ADVERTISE", self.advertise),
+            ("PEERS", (!self.peers.is_empty()).then(|| self.peers.join(","))),
+            ("DNS", self.dns),
+            ("SECRET_FILE", self.secret_file),
+            ("MAX_MEMORY", self.max_memory),
+            ("SNAPSHOT_FILE", self.snapshot),
+        ];
+        variables.extend(flags.into_iter().filter_map(|(name, value)| Some((format!("{PREFIX}_{name}"), value?))));
+        Ok(variables)
+    }
+}
+
+fn is_loopback(peer: &str) -> bool {
+    peer.parse::<SocketAddr>().map_or_else(|_| peer.starts_with("localhost:"), |address| address.ip().is_loopback())
+}

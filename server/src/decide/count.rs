@@ -1,0 +1,130 @@
+//! Counting a request under the limits of its descriptors.
+
+use peerlimit::{Ask, Decision, Op, RateLimiter as _, Reason, Scope};
+use smallvec::SmallVec;
+
+use super::{FEW, Key, plans::Plan};
+
+/// Which requests count under a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Counting {
+    /// Each descriptor counts the request, whatever the others decide. A cost that does not fit uses up the rest,
+    /// because Envoy may report a cost after the response has been sent.
+    Every,
+    /// Only an admitted request counts.
+    Admitted,
+}
+
+/// A descriptor that has a limit.
+pub(super) struct Check<'a> {
+    /// The descriptor's position in the request.
+    pub(super) position: usize,
+    pub(super) plan: &'a Plan,
+    pub(super) key: Key,
+    pub(super) cost: u64,
+    pub(super) is_refund: bool,
+    pub(super) is_shadow: bool,
+    pub(super) is_exact: bool,
+    /// Set by [`count`].
+    pub(super) decision: Option<Decision>,
+}
+
+/// Decides on all checks. `is_banned` tells whether a ban already refuses the request.
+pub(super) async fn count(checks: &mut [Check<'_>], counting: Counting, is_banned: bool) {
+    for check in checks.iter_mut() {
+        if check.is_refund {
+            let state = check.call(Op::Refund, check.cost).await;
+            check.decision = Some(Decision::allow(state.limit, state.remaining, state.reset_after));
+        } else if check.cost == 0 {
+            // Counts stop at the limit, so a spent limit has to refuse a request that only asks.
+            check.decision = Some(check.call(Op::Peek, 1).await);
+        } else if counting == Counting::Every {
+            check.decision = Some(check.decide_or_use_up().await);
+        }
+    }
+    if counting == Counting::Admitted {
+        count_if_admitted(checks, is_banned).await;
+    }
+}
+
+async fn count_if_admitted(checks: &mut [Check<'_>], is_banned: bool) {
+    let mut is_refused = is_banned || checks.iter().any(Check::refuses);
+    let mut reservations = Vec::new();
+    if checks.iter().any(|check| check.is_exact) {
+        // A request that this node can refuse needs no round trip.
+        let mut local = checks.iter().filter(|check| check.is_open() && !check.is_exact);
+        is_refused |= local.any(|check| !check.peek().allowed);
+        for check in checks.iter_mut().filter(|check| check.is_open() && check.is_exact) {
+            if is_refused {
+                break;
+            }
+            let reserved = check.plan.exact.reserve(&check.key, check.cost).await;
+            let decision = reserved.as_ref().map_or_else(|_| check.timed_out(), |(decision, _)| *decision);
+            reservations.extend(reserved.ok().map(|(_, reservation)| reservation));
+            (check.decision, is_refused) = (Some(decision), !decision.allowed);
+        }
+    }
+    if !is_refused {
+        decide_together(checks);
+        is_refused = checks.iter().any(Check::refuses);
+    }
+    if is_refused {
+        for reservation in reservations {
+            reservation.settle(0).await;
+        }
+        // Their decisions date from before the refund.
+        for check in checks.iter_mut().filter(|check| check.is_exact && !check.is_refund) {
+            check.decision.iter_mut().filter(|it| it.allowed).for_each(|it| it.remaining += check.cost);
+        }
+    }
+    for check in checks.iter_mut().filter(|check| check.decision.is_none()) {
+        let decision = if is_refused { check.peek() } else { check.call(Op::Decide { keep: 0 }, check.cost).await };
+        check.decision = Some(decision);
+    }
+}
+
+/// Decides on the open checks at one instant: all consume permits, or none does.
+fn decide_together(checks: &mut [Check<'_>]) {
+    let open = checks.iter_mut().filter(|check| check.is_open());
+    let mut asks: SmallVec<[_; FEW]> =
+        open.map(|check| Ask::new(&check.plan.local, &check.key, check.cost, 0, &mut check.decision)).collect();
+    let is_decided = Scope::decide_all_now(&mut asks);
+    debug_assert!(is_decided || asks.is_empty(), "all scopes belong to one limiter");
+}
+
+impl Check<'_> {
+    /// Returns whether the check is not decided yet, and can refuse the request.
+    fn is_open(&self) -> bool {
+        self.decision.is_none() && !self.is_shadow
+    }
+
+    fn refuses(&self) -> bool {
+        !self.is_shadow && self.decision.is_some_and(|decision| !decision.allowed)
+    }
+
+    fn peek(&self) -> Decision {
+        self.plan.local.peek_n(&self.key, self.cost)
+    }
+
+    fn timed_out(&self) -> Decision {
+        let state = self.peek();
+        Decision::refuse(state.limit, state.remaining, state.reset_after, None).because(Reason::OwnerTimeout)
+    }
+
+    async fn call(&self, op: Op, permits: u64) -> Decision {
+        if self.is_exact {
+            return self.plan.exact.call(op, &self.key, permits).await.unwrap_or_else(|_| self.timed_out());
+        }
+        let Ok(decision) = self.plan.local.call(op, &self.key, permits).await;
+        decision
+    }
+
+    async fn decide_or_use_up(&self) -> Decision {
+        let mut decision = self.call(Op::Decide { keep: 0 }, self.cost).await;
+        if matches!(decision.reason(), Some(Reason::OverQuota | Reason::CostAboveBurst)) && decision.remaining != 0 {
+            decision.reset_after = self.call(Op::Charge, decision.remaining).await.reset_after;
+            decision.remaining = 0;
+        }
+        decision
+    }
+}

@@ -1,0 +1,314 @@
+//! The decision on a list of descriptors, for all protocols.
+
+mod count;
+mod plans;
+mod tally;
+mod verdict;
+
+use std::{fmt::Display, sync::Arc, time::Duration};
+
+use parking_lot::RwLock;
+use peerlimit::{BanError, Decision, Limiter, OnTimeout, Quota, Reason, Rules, Scope};
+use smallvec::SmallVec;
+
+use crate::{
+    limit::{Limit, Unit},
+    proto::{Descriptor, Entry},
+    rules::{Dialect, Level, Rule, RuleSet},
+};
+
+pub use count::Counting;
+pub use plans::MAX_OVERRIDES;
+pub use verdict::{Outcome, RequestError, Status, Verdict};
+
+use count::Check;
+use plans::{Plan, Plans};
+use tally::{RuleTally, Tally};
+
+/// The most descriptors in a request.
+pub const MAX_DESCRIPTORS: usize = 128;
+/// The most entries in a descriptor.
+pub const MAX_ENTRIES: usize = 32;
+/// The number of descriptors that are handled without a heap allocation.
+const FEW: usize = 2;
+
+type Key = SmallVec<[u8; 96]>;
+
+/// The settings of a [`Decider`].
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// Applies to the limits inside descriptors, as it does to rule files.
+    pub dialect: Dialect,
+    /// Whether all requests pass.
+    pub shadow_mode: bool,
+    /// How long an exact limit waits for the owner of a key.
+    pub exact_timeout: Duration,
+    /// What an exact limit does after that time.
+    pub on_timeout: OnTimeout,
+}
+
+/// Decides on requests under rules that can be replaced.
+#[derive(Debug)]
+pub struct Decider {
+    limiter: Limiter,
+    settings: Settings,
+    /// Has bans and no counts. So a ban needs no rule, and outlasts any change of the rules.
+    bans: Scope,
+    plans: Arc<Plans>,
+    loaded: RwLock<Arc<Loaded>>,
+    tally: Tally,
+}
+
+/// The rules in force.
+#[derive(Debug, Default)]
+struct Loaded {
+    rules: Arc<RuleSet>,
+    /// One for each limit of `rules`.
+    plans: Vec<Arc<Plan>>,
+    /// One for each rule.
+    tallies: Vec<RuleTally>,
+}
+
+impl Decider {
+    /// Returns a decider without rules.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a setting is out of range.
+    pub fn new(limiter: Limiter, settings: Settings) -> anyhow::Result<Self> {
+        let bans = limiter.try_scope("bans", Quota::per_second(1))?;
+        bans.set_rules(Rules::new().longest_ban(Rules::MAX_BAN))?;
+        let _valid = bans.exact().timeout(settings.exact_timeout).map_err(|error| anyhow::anyhow!("exact {error}"))?;
+        let plans = Arc::new(Plans::new(limiter.clone(), settings.exact_timeout, settings.on_timeout));
+        Ok(Self { limiter, settings, bans, plans, loaded: RwLock::default(), tally: Tally::new() })
+    }
+
+    /// Puts rules in force, and keeps the counts. This may visit all keys, so call it on a thread that can block.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the limiter has no room for the limits. The previous rules then stay in force.
+    pub fn load(&self, rules: RuleSet) -> anyhow::Result<()> {
+        let plans = self.plans.load(rules.limits())?;
+        let tallies = rules.rules().iter().map(|_| RuleTally::default()).collect();
+        let loaded = Arc::new(Loaded { rules: Arc::new(rules), plans, tallies });
+        // The old rules are freed after the lock is released.
+        let _old = std::mem::replace(&mut *self.loaded.write(), loaded);
+        Ok(())
+    }
+
+    /// Returns the rules in force. Each reload creates another `Arc`.
+    pub fn rules(&self) -> Arc<RuleSet> {
+        Arc::clone(&self.loaded.read().rules)
+    }
+
+    /// Returns whether a rule file has this domain.
+    pub fn has_domain(&self, domain: &str) -> bool {
+        self.loaded.read().rules.domain(domain).is_some()
+    }
+
+    /// Returns the node.
+    pub fn limiter(&self) -> &Limiter {
+        &self.limiter
+    }
+
+    /// Decides on a request that costs `hits`, or 1 if that is 0. Waits until the node has the cluster's counts.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the request is invalid. The error is counted and logged.
+    pub async fn decide(
+        &self,
+        domain: &str,
+        descriptors: &[Descriptor],
+        hits: u32,
+        counting: Counting,
+    ) -> Result<Verdict, RequestError> {
+        self.validate(domain, descriptors).inspect_err(|error| self.note_invalid(error))?;
+        if !self.limiter.is_ready() {
+            Box::pin(self.limiter.ready()).await;
+        }
+        let loaded = Arc::clone(&self.loaded.read());
+        let mut statuses = vec![Status::default(); descriptors.len()];
+        let Some(level) = loaded.rules.domain(domain) else {
+            self.tally.unknown_domain(domain);
+            return Ok(Verdict { allowed: true, statuses });
+        };
+        let overrides = self.overrides(descriptors).await.inspect_err(|error| self.note_invalid(error))?;
+        let rules = find_rules(level, descriptors);
+
+        let (mut checks, mut overrides) = (SmallVec::<[Check<'_>; FEW]>::new(), overrides.iter());
+        for (position, ((descriptor, rule), status)) in descriptors.iter().zip(&rules).zip(&mut statuses).enumerate() {
+            let own = descriptor.limit.and_then(|_| overrides.next());
+            let plan = own.or_else(|| Some(&loaded.plans[rule.as_ref()?.limit?]));
+            let is_shadow = rule.is_some_and(|rule| rule.is_shadow);
+            *status = Status {
+                outcome: if rule.is_some() { Outcome::Unlimited } else { Outcome::NoRule },
+                limit: plan.map(|plan| plan.limit),
+                name: rule.map(|rule| Arc::clone(rule.name.as_ref().unwrap_or(&rule.path))),
+                is_named: rule.is_some_and(|rule| rule.name.is_some()),
+                is_shadow: is_shadow || self.settings.shadow_mode,
+                decision: None,
+            };
+            let own_key = key(domain, &descriptor.entries, &[]);
+            if let Some(ban) = self.ban_of(&own_key).filter(|_| !descriptor.is_negative_hits) {
+                (status.outcome, status.decision) = (Outcome::Banned, Some(ban));
+            } else if let Some(plan) = plan {
+                let shared = rule.filter(|rule| !rule.shared.is_empty());
+                checks.push(Check {
+                    position,
+                    plan,
+                    key: shared.map_or(own_key, |rule| key(domain, &descriptor.entries, &rule.shared)),
+                    cost: descriptor.hits_addend.unwrap_or(hits.max(1).into()),
+                    is_refund: descriptor.is_negative_hits,
+                    is_shadow,
+                    is_exact: rule.map_or(self.settings.dialect.exact, |rule| rule.is_exact),
+                    decision: None,
+                });
+            }
+        }
+        count::count(&mut checks, counting, statuses.iter().any(|status| status.outcome.refuses())).await;
+        for Check { position, decision, is_shadow, .. } in &checks {
+            let over = if *is_shadow { Outcome::Shadowed } else { Outcome::Refused };
+            let status = &mut statuses[*position];
+            status.outcome = if decision.is_some_and(|decision| decision.allowed) { Outcome::Allowed } else { over };
+            status.decision = *decision;
+        }
+        Ok(self.conclude(&loaded, &rules, statuses))
+    }
+
+    /// Applies global shadow mode, and counts the request in the metrics.
+    fn conclude(&self, loaded: &Loaded, rules: &[Option<&Rule>], statuses: Vec<Status>) -> Verdict {
+        let shadow_mode = self.settings.shadow_mode;
+        for (rule, status) in rules.iter().zip(&statuses) {
+            let outcome = if shadow_mode && status.outcome.refuses() { Outcome::Shadowed } else { status.outcome };
+            rule.map_or(&self.tally.without_rule, |rule| &loaded.tallies[rule.index]).count(*rule, outcome);
+        }
+        let allowed = shadow_mode || !statuses.iter().any(|status| status.outcome.refuses());
+        let is_over = statuses.iter().any(|status| status.decision.is_some_and(|decision| !decision.allowed));
+        let counter = match (allowed, is_over) {
+            (false, _) => &self.tally.refused,
+            (true, true) => &self.tally.shadow_refused,
+            (true, false) => &self.tally.allowed,
+        };
+        counter.increment(1);
+        Verdict { allowed, statuses }
+    }
+
+    fn validate(&self, domain: &str, descriptors: &[Descriptor]) -> Result<(), RequestError> {
+        let invalid = |message: String| Err(RequestError::Invalid(message));
+        if domain.is_empty() {
+            return invalid("domain must not be empty".to_owned());
+        } else if !(1..=MAX_DESCRIPTORS).contains(&descriptors.len()) {
+            return invalid(format!("descriptors has {} items, must have 1 to {MAX_DESCRIPTORS}", descriptors.len()));
+        }
+        for (index, descriptor) in descriptors.iter().enumerate() {
+            let entries = descriptor.entries.len();
+            if !(1..=MAX_ENTRIES).contains(&entries) {
+                return invalid(format!("descriptors[{index}] has {entries} entries, must have 1 to {MAX_ENTRIES}"));
+            }
+            let Some(own) = descriptor.limit else { continue };
+            let Some(limit) = self.limit_inside(descriptor) else {
+                return invalid(format!("descriptors[{index}].limit.unit is {}, must be from 1 to 7", own.unit));
+            };
+            if let Err(error) = limit.quota() {
+                return invalid(format!("descriptors[{index}].limit: {error}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn limit_inside(&self, descriptor: &Descriptor) -> Option<Limit> {
+        let own = descriptor.limit?;
+        Some(Limit::new(own.requests_per_unit, Unit::from_number(own.unit)?, self.settings.dialect.token_buckets))
+    }
+
+    /// Returns one plan for each descriptor that has a limit inside.
+    async fn overrides(&self, descriptors: &[Descriptor]) -> Result<Vec<Arc<Plan>>, RequestError> {
+        let limits = || descriptors.iter().filter_map(|descriptor| self.limit_inside(descriptor));
+        loop {
+            if let Some(plans) = limits().map(|limit| self.plans.of_override(limit)).collect() {
+                return Ok(plans);
+            }
+            self.plans.check_room(1)?;
+            let (plans, mut limits) = (Arc::clone(&self.plans), limits().collect::<Vec<_>>());
+            limits.sort_unstable();
+            limits.dedup();
+            let adding = tokio::task::spawn_blocking(move || plans.add_overrides(limits));
+            adding.await.map_err(|error| RequestError::Internal(error.to_string()))??;
+        }
+    }
+
+    /// Frees the room of the limits that no descriptor has had since the last call. It may wait for a reload.
+    pub fn expire_overrides(&self) {
+        self.plans.expire_overrides();
+    }
+
+    /// Counts a request that could not be decided. Logs the first one after each [`Self::repeat_warnings`].
+    pub fn note_invalid(&self, error: &dyn Display) {
+        self.tally.invalid(error);
+    }
+
+    /// Lets the next invalid request and the next unknown domain be logged.
+    pub fn repeat_warnings(&self) {
+        self.tally.repeat_warnings();
+    }
+
+    /// Refuses all requests with exactly this descriptor, on all instances.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::ban`].
+    pub fn ban(&self, domain: &str, entries: &[Entry], length: Duration) -> Result<(), BanError> {
+        self.bans.ban(key(domain, entries, &[]), length)
+    }
+
+    /// Lifts a ban, on all instances.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::unban`].
+    pub fn unban(&self, domain: &str, entries: &[Entry]) -> Result<(), BanError> {
+        self.bans.unban(key(domain, entries, &[]))
+    }
+
+    /// Returns the time until a descriptor's ban ends, if it is banned.
+    pub fn ban_left(&self, domain: &str, entries: &[Entry]) -> Option<Duration> {
+        self.ban_of(&key(domain, entries, &[]))?.retry_after
+    }
+
+    fn ban_of(&self, key: &[u8]) -> Option<Decision> {
+        Some(self.bans.peek(key)).filter(|decision| decision.reason() == Some(Reason::Banned))
+    }
+}
+
+/// Returns the rule of each descriptor, unless it has a limit inside, or the rule of another one replaces it.
+fn find_rules<'a>(level: &'a Level, descriptors: &[Descriptor]) -> SmallVec<[Option<&'a Rule>; FEW]> {
+    let find = |descriptor: &Descriptor| level.find(&descriptor.entries).filter(|_| descriptor.limit.is_none());
+    let found: SmallVec<[_; FEW]> = descriptors.iter().map(find).collect();
+    let is_replaced = |name: &str| found.iter().flatten().flat_map(|rule| &rule.replaces).any(|other| other == name);
+    let applies = |rule: &&Rule| rule.limit.is_none() || !rule.name.as_deref().is_some_and(is_replaced);
+    found.iter().map(|rule| rule.filter(applies)).collect()
+}
+
+/// Returns the key of a descriptor. At the `shared` levels, the wildcard stands in for the value.
+///
+/// This is a stored format: peers and snapshots hold counts under these bytes. Each part has a tag and a length, so
+/// different descriptors never have the same key.
+fn key(domain: &str, entries: &[Entry], shared: &[(usize, Arc<str>)]) -> Key {
+    let mut key = Key::new();
+    let mut push = |tag: u8, part: &[u8]| {
+        key.push(tag);
+        key.extend_from_slice(&(part.len() as u32).to_le_bytes());
+        key.extend_from_slice(part);
+    };
+    push(b'd', domain.as_bytes());
+    for (depth, entry) in entries.iter().enumerate() {
+        push(b'k', &entry.key);
+        match shared.iter().find(|(level, _)| *level == depth) {
+            Some((_, wildcard)) => push(b'*', wildcard.as_bytes()),
+            None => push(b'v', &entry.value),
+        }
+    }
+    key
+}

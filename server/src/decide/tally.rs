@@ -1,0 +1,105 @@
+//! The metrics and warnings about requests. All labels come from rule files, never from requests.
+
+use std::{
+    fmt::Display,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use metrics::{Counter, counter, describe_counter};
+
+use crate::{abbreviated, quoted, rules::Rule};
+
+use super::Outcome;
+
+const REQUESTS: &str = "peerlimit_server_requests_total";
+const DESCRIPTORS: &str = "peerlimit_server_descriptors_total";
+
+/// The counters of one rule, by outcome. Each is registered at its first use, because files may have many idle rules.
+#[derive(Debug, Default)]
+pub(super) struct RuleTally([OnceLock<Counter>; 6]);
+
+impl RuleTally {
+    /// Counts a descriptor. Those without a rule have empty labels.
+    pub(super) fn count(&self, rule: Option<&Rule>, outcome: Outcome) {
+        let register = || {
+            let (domain, path) = rule.map(|rule| (rule.domain.to_string(), rule.path.to_string())).unwrap_or_default();
+            counter!(DESCRIPTORS, "domain" => domain, "rule" => path, "outcome" => label(outcome))
+        };
+        self.0[outcome as usize].get_or_init(register).increment(1);
+    }
+}
+
+fn label(outcome: Outcome) -> &'static str {
+    match outcome {
+        Outcome::NoRule => "no_rule",
+        Outcome::Unlimited => "unlimited",
+        Outcome::Allowed => "allowed",
+        Outcome::Shadowed => "shadow_refused",
+        Outcome::Refused => "refused",
+        Outcome::Banned => "banned",
+    }
+}
+
+/// The counters of whole requests.
+#[derive(Debug)]
+pub(super) struct Tally {
+    pub(super) allowed: Counter,
+    pub(super) refused: Counter,
+    pub(super) shadow_refused: Counter,
+    pub(super) without_rule: RuleTally,
+    invalid: Trouble,
+    unknown_domain: Trouble,
+}
+
+/// A kind of request that is not limited.
+#[derive(Debug)]
+struct Trouble {
+    counter: Counter,
+    /// Only limits the log, so `Relaxed` is enough.
+    is_logged: AtomicBool,
+}
+
+impl Trouble {
+    /// Counts a request, and returns whether to log it.
+    fn count(&self) -> bool {
+        self.counter.increment(1);
+        !self.is_logged.swap(true, Relaxed)
+    }
+}
+
+impl Tally {
+    pub(super) fn new() -> Self {
+        describe_counter!(REQUESTS, "Requests for a decision, by outcome");
+        describe_counter!(DESCRIPTORS, "Descriptors in requests, by rule and outcome");
+        let requests = |outcome: &'static str| counter!(REQUESTS, "outcome" => outcome);
+        let trouble = |outcome| Trouble { counter: requests(outcome), is_logged: AtomicBool::new(false) };
+        Self {
+            allowed: requests("allowed"),
+            refused: requests("refused"),
+            shadow_refused: requests("shadow_refused"),
+            without_rule: RuleTally::default(),
+            invalid: trouble("invalid"),
+            unknown_domain: trouble("unknown_domain"),
+        }
+    }
+
+    pub(super) fn invalid(&self, error: &dyn Display) {
+        if self.invalid.count() {
+            tracing::warn!(error = ?abbreviated(&error.to_string(), 300), "request rejected; the proxy may admit it unlimited");
+        }
+    }
+
+    pub(super) fn unknown_domain(&self, domain: &str) {
+        if self.unknown_domain.count() {
+            tracing::warn!(domain = %quoted(domain), "no rule file has the request's domain; allowing request");
+        }
+    }
+
+    pub(super) fn repeat_warnings(&self) {
+        self.invalid.is_logged.store(false, Relaxed);
+        self.unknown_domain.is_logged.store(false, Relaxed);
+    }
+}

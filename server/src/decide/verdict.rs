@@ -1,0 +1,74 @@
+//! The result of a decision on a list of descriptors.
+
+use std::sync::Arc;
+
+use peerlimit::Decision;
+
+use crate::limit::Limit;
+
+use super::MAX_OVERRIDES;
+
+/// The decision on a request.
+#[derive(Clone, Debug)]
+pub struct Verdict {
+    /// Whether the request may pass. In global shadow mode it always may, whatever the statuses are.
+    pub allowed: bool,
+    /// One status for each descriptor.
+    pub statuses: Vec<Status>,
+}
+
+/// The decision on one descriptor.
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    /// What the descriptor means for the request.
+    pub outcome: Outcome,
+    /// The limit that applies.
+    pub limit: Option<Limit>,
+    /// The rule's `name`, or else its path, such as `plan=free,user`. It may contain any characters.
+    pub name: Option<Arc<str>>,
+    /// Whether `name` is the rule's `name`.
+    pub is_named: bool,
+    /// Whether the rule or the whole server is in shadow mode.
+    pub is_shadow: bool,
+    /// The library's decision, if the descriptor has a limit or is banned. Shadow mode does not change it.
+    pub decision: Option<Decision>,
+}
+
+/// What a descriptor means for its request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Outcome {
+    /// No rule applies, or the rule of another descriptor replaces it.
+    #[default]
+    NoRule,
+    /// The rule is `unlimited`.
+    Unlimited,
+    /// The descriptor is within its limit.
+    Allowed,
+    /// The descriptor is over its limit, but its rule is in shadow mode.
+    Shadowed,
+    /// The descriptor is over its limit.
+    Refused,
+    /// The descriptor is banned.
+    Banned,
+}
+
+impl Outcome {
+    /// Returns whether the descriptor refuses its request.
+    pub fn refuses(self) -> bool {
+        matches!(self, Self::Refused | Self::Banned)
+    }
+}
+
+/// The reason why a request was not decided. It has consumed nothing. The message never contains a key or a value.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// The request is malformed, or exceeds a size limit.
+    #[error("{0}")]
+    Invalid(String),
+    /// There is no room for the limit inside a descriptor.
+    #[error("descriptors have more than {MAX_OVERRIDES} different limits; unused ones expire within two hours")]
+    TooManyLimits,
+    /// The limiter has rejected a plan.
+    #[error("cannot add the limit of a descriptor: {0}")]
+    Internal(String),
+}

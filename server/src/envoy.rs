@@ -1,0 +1,86 @@
+//! Envoy's rate limit service, apart from its encodings.
+
+use std::sync::Arc;
+
+use axum::http::HeaderName;
+
+use crate::{
+    cli::switch,
+    decide::{Counting, Decider, Outcome, RequestError, Status},
+    proto::{Code, CurrentLimit, DescriptorStatus, Header, Request, Response, Seconds},
+};
+
+/// The settings of gRPC and `/json`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Envoy")]
+#[group(id = "envoy")]
+pub(crate) struct Options {
+    /// Count only admitted requests. By default, each descriptor counts a request that another one refuses
+    #[arg(long, env = "STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT", value_parser = switch)]
+    all_or_nothing: bool,
+    /// Let Envoy add header fields for the limit with the fewest requests left
+    #[arg(long, env = "LIMIT_RESPONSE_HEADERS_ENABLED", value_parser = switch)]
+    response_headers: bool,
+    #[arg(long, env = "LIMIT_LIMIT_HEADER", default_value = "RateLimit-Limit", hide = true)]
+    limit_header: HeaderName,
+    #[arg(long, env = "LIMIT_REMAINING_HEADER", default_value = "RateLimit-Remaining", hide = true)]
+    remaining_header: HeaderName,
+    #[arg(long, env = "LIMIT_RESET_HEADER", default_value = "RateLimit-Reset", hide = true)]
+    reset_header: HeaderName,
+}
+
+#[derive(Debug)]
+pub(crate) struct Service {
+    pub(crate) decider: Arc<Decider>,
+    pub(crate) options: Options,
+}
+
+impl Service {
+    pub(crate) async fn answer(&self, request: &Request) -> Result<Response, RequestError> {
+        let counting = if self.options.all_or_nothing { Counting::Admitted } else { Counting::Every };
+        let verdict = self.decider.decide(&request.domain, &request.descriptors, request.hits_addend, counting).await?;
+        let statuses: Vec<_> = verdict.statuses.iter().map(descriptor_status).collect();
+        let headers = self.options.response_headers.then(|| self.headers(&statuses)).flatten();
+        Ok(Response {
+            overall_code: code(verdict.allowed),
+            statuses,
+            response_headers_to_add: headers.unwrap_or_default(),
+        })
+    }
+
+    fn headers(&self, statuses: &[DescriptorStatus]) -> Option<Vec<Header>> {
+        let limited = statuses.iter().filter(|status| status.current_limit.is_some());
+        let closest = limited.min_by_key(|status| (status.code() == Code::Ok, status.limit_remaining))?;
+        let fields = [
+            (&self.options.limit_header, closest.current_limit.as_ref()?.requests_per_unit.into()),
+            (&self.options.remaining_header, closest.limit_remaining.into()),
+            (&self.options.reset_header, closest.duration_until_reset?.seconds),
+        ];
+        Some(fields.map(|(name, value)| Header { key: name.to_string(), value: value.to_string() }).into())
+    }
+}
+
+fn code(allowed: bool) -> i32 {
+    if allowed { Code::Ok.into() } else { Code::OverLimit.into() }
+}
+
+fn descriptor_status(status: &Status) -> DescriptorStatus {
+    let remaining = match (status.outcome, status.decision) {
+        (Outcome::Unlimited, _) => u32::MAX,
+        (Outcome::Allowed, Some(decision)) => decision.remaining.try_into().unwrap_or(u32::MAX),
+        _ => 0,
+    };
+    let reset = status.decision.map(|decision| decision.retry_after.unwrap_or(decision.reset_after));
+    DescriptorStatus {
+        code: code(!status.outcome.refuses()),
+        current_limit: status.limit.map(|limit| CurrentLimit {
+            requests_per_unit: limit.count,
+            unit: limit.unit as i32,
+            name: status.name.as_deref().filter(|_| status.is_named).unwrap_or_default().to_owned(),
+        }),
+        limit_remaining: remaining,
+        duration_until_reset: reset
+            .map(|time| Seconds { seconds: time.as_secs() + u64::from(time.subsec_nanos() != 0) }),
+        shadow_over_limit: status.outcome == Outcome::Shadowed,
+    }
+}

@@ -1,0 +1,193 @@
+//! `POST /json`: Envoy's rate limit service in the JSON mapping of protobuf.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    body::Bytes,
+    extract::{DefaultBodyLimit, State, rejection::BytesRejection},
+    http::{HeaderValue, StatusCode, header::CONTENT_TYPE},
+    response::{IntoResponse as _, Response},
+    routing::post,
+};
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
+use serde_json::Value;
+
+use crate::{
+    abbreviated,
+    decide::RequestError,
+    envoy::Service,
+    limit::Unit,
+    proto::{self, Code, MAX_MESSAGE},
+};
+
+pub(crate) fn router(service: Arc<Service>) -> Router {
+    Router::new().route("/json", post(call).layer(DefaultBodyLimit::max(MAX_MESSAGE))).with_state(service)
+}
+
+async fn call(State(service): State<Arc<Service>>, body: Result<Bytes, BytesRejection>) -> Response {
+    let request = match decode(body) {
+        Ok(request) => request,
+        Err((status, message)) => {
+            service.decider.note_invalid(&message);
+            return (status, message + "\n").into_response();
+        }
+    };
+    let response = match service.answer(&request).await {
+        Ok(response) => response,
+        Err(error @ RequestError::Internal(_)) => return failure(&error),
+        Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
+    };
+    let status = if response.overall_code() == Code::Ok { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+    match serde_json::to_vec(&Answer::of(&response)) {
+        Ok(body) => (status, [(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response(),
+        Err(error) => failure(&error),
+    }
+}
+
+fn failure(error: &dyn std::error::Error) -> Response {
+    (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response()
+}
+
+fn decode(body: Result<Bytes, BytesRejection>) -> Result<proto::Request, (StatusCode, String)> {
+    let body = body.map_err(|rejection| match rejection.status() {
+        status @ StatusCode::PAYLOAD_TOO_LARGE => (status, format!("the body must have at most {MAX_MESSAGE} bytes")),
+        status => (status, rejection.body_text()),
+    })?;
+    let request: Request = serde_json::from_slice(&body).map_err(|error| {
+        let message = abbreviated(&error.to_string(), 300).replace(char::is_control, "?");
+        (StatusCode::BAD_REQUEST, format!("invalid request: {message}"))
+    })?;
+    let bytes = |text: Option<String>| Bytes::from(text.unwrap_or_default());
+    let entry = |entry: Entry| proto::Entry { key: bytes(entry.key), value: bytes(entry.value) };
+    let descriptors = request.descriptors.unwrap_or_default().into_iter().map(|descriptor| proto::Descriptor {
+        entries: descriptor.entries.unwrap_or_default().into_iter().map(entry).collect(),
+        limit: (descriptor.limit)
+            .map(|limit| proto::Override { requests_per_unit: limit.requests_per_unit.unwrap_or(0), unit: limit.unit }),
+        hits_addend: descriptor.hits_addend,
+        is_negative_hits: descriptor.is_negative_hits.unwrap_or(false),
+    });
+    Ok(proto::Request {
+        domain: request.domain.unwrap_or_default(),
+        descriptors: descriptors.collect(),
+        hits_addend: request.hits_addend.unwrap_or(0),
+    })
+}
+
+// The mapping allows `null` for every field, and two spellings of each name.
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "an object with domain and descriptors")]
+struct Request {
+    domain: Option<String>,
+    descriptors: Option<Vec<Descriptor>>,
+    #[serde(alias = "hitsAddend", deserialize_with = "number")]
+    hits_addend: Option<u32>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "an object with entries")]
+struct Descriptor {
+    entries: Option<Vec<Entry>>,
+    limit: Option<Override>,
+    #[serde(alias = "hitsAddend", deserialize_with = "number")]
+    hits_addend: Option<u64>,
+    #[serde(alias = "isNegativeHits")]
+    is_negative_hits: Option<bool>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with key and value")]
+struct Entry {
+    key: Option<String>,
+    value: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with requestsPerUnit and unit")]
+struct Override {
+    #[serde(default, alias = "requestsPerUnit", deserialize_with = "number")]
+    requests_per_unit: Option<u32>,
+    #[serde(deserialize_with = "unit")]
+    unit: i32,
+}
+
+/// Reads a whole number, which may be in quotes, or be written like `1e3`.
+fn number<'de, D: Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    let Some(value) = Option::<Value>::deserialize(deserializer)? else { return Ok(None) };
+    let float = value.as_f64().filter(|float| float.fract() == 0.0 && (0.0..1e15).contains(float));
+    let number = value.as_u64().or_else(|| value.as_str()?.parse().ok()).or(float.map(|float| float as u64));
+    let most = u64::MAX >> (64 - 8 * size_of::<T>());
+    let invalid = || D::Error::custom(format!("expected a whole number from 0 to {most}, got {value}"));
+    number.and_then(|number| number.try_into().ok()).map(Some).ok_or_else(invalid)
+}
+
+fn unit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::Error> {
+    let value = Value::deserialize(deserializer)?;
+    let unit = value.as_str().map_or_else(|| Unit::from_number(value.as_i64()?.try_into().ok()?), Unit::from_name);
+    let invalid = || D::Error::custom(format!("unit is {value}, must be one of {:?}", Unit::ALL.map(unit_name)));
+    unit.map(|unit| unit as i32).ok_or_else(invalid)
+}
+
+fn unit_name(unit: Unit) -> String {
+    unit.name().to_ascii_uppercase()
+}
+
+// The mapping leaves out the fields that have their default value.
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Answer<'a> {
+    overall_code: &'static str,
+    statuses: Vec<Status<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    response_headers_to_add: Vec<Value>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Status<'a> {
+    code: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    current_limit: Option<CurrentLimit<'a>>,
+    #[serde(skip_serializing_if = "is_zero")]
+    limit_remaining: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    duration_until_reset: Option<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct CurrentLimit<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    name: &'a str,
+    #[serde(skip_serializing_if = "is_zero")]
+    requests_per_unit: u32,
+    unit: Option<String>,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
+}
+
+impl<'a> Answer<'a> {
+    fn of(response: &'a proto::Response) -> Self {
+        let code = |code| if code == Code::Ok { "OK" } else { "OVER_LIMIT" };
+        let statuses = response.statuses.iter().map(|status| Status {
+            code: code(status.code()),
+            current_limit: status.current_limit.as_ref().map(|limit| CurrentLimit {
+                name: &limit.name,
+                requests_per_unit: limit.requests_per_unit,
+                unit: Unit::from_number(limit.unit).map(unit_name),
+            }),
+            limit_remaining: status.limit_remaining,
+            duration_until_reset: status.duration_until_reset.map(|time| format!("{}s", time.seconds)),
+        });
+        let header = |header: &proto::Header| serde_json::json!({ "key": header.key, "value": header.value });
+        Self {
+            overall_code: code(response.overall_code()),
+            statuses: statuses.collect(),
+            response_headers_to_add: response.response_headers_to_add.iter().map(header).collect(),
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! The parts of `peerlimit-server`, a rate limit server for proxies.
+//!
+//! They are public for the program's tests and benchmarks, and are not a stable API.
+//!
+//! A request enters through `grpc` or `json`. [`decide`] finds the [rule](rules) of each descriptor, and counts the
+//! request in a scope of the library. `serve` starts and stops all ports and tasks.
+
+pub mod cli;
+mod cluster;
+pub mod decide;
+mod envoy;
+mod grpc;
+mod json;
+pub mod limit;
+mod monitoring;
+pub mod proto;
+mod reload;
+pub mod rules;
+mod serve;
+
+/// Returns the first `most` characters of a text, and marks a cut with an ellipsis.
+fn abbreviated(text: &str, most: usize) -> String {
+    match text.char_indices().nth(most) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+/// Quotes a user's text for a message: short, and without control characters.
+fn quoted(text: &str) -> String {
+    format!("{:?}", abbreviated(text, 100))
+}

@@ -1,0 +1,95 @@
+//! Limits as rule files and descriptors state them, and their quotas.
+
+use std::{fmt, time::Duration};
+
+use peerlimit::{Quota, QuotaError, Window};
+
+/// The unit of time of a limit. The values are those of Envoy's protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "the names say it all")]
+pub enum Unit {
+    Second = 1,
+    Minute = 2,
+    Hour = 3,
+    Day = 4,
+    Week = 7,
+    Month = 5,
+    Year = 6,
+}
+
+impl Unit {
+    /// All units, shortest first.
+    pub const ALL: [Self; 7] = [Self::Second, Self::Minute, Self::Hour, Self::Day, Self::Week, Self::Month, Self::Year];
+
+    /// Returns the unit with this name, in upper or lower case.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|unit| unit.name().eq_ignore_ascii_case(name))
+    }
+
+    /// Returns the unit with this value in Envoy's protocol.
+    pub fn from_number(number: i32) -> Option<Self> {
+        Self::ALL.into_iter().find(|unit| *unit as i32 == number)
+    }
+
+    /// Returns the name in lower case.
+    pub fn name(self) -> &'static str {
+        self.facts().0
+    }
+
+    /// Returns the nominal length: a month has 30 days, and a year 365.
+    pub fn seconds(self) -> u64 {
+        self.facts().1
+    }
+
+    fn facts(self) -> (&'static str, u64, Window) {
+        const DAY: u64 = 24 * 60 * 60;
+        match self {
+            Self::Second => ("second", 1, Window::Second),
+            Self::Minute => ("minute", 60, Window::Minute),
+            Self::Hour => ("hour", 60 * 60, Window::Hour),
+            Self::Day => ("day", DAY, Window::Day),
+            Self::Week => ("week", 7 * DAY, Window::Week),
+            Self::Month => ("month", 30 * DAY, Window::Month),
+            Self::Year => ("year", 365 * DAY, Window::Year),
+        }
+    }
+}
+
+/// A number of requests for each unit of time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Limit {
+    /// The number of requests; 0 refuses all.
+    pub count: u32,
+    /// The unit of time.
+    pub unit: Unit,
+    /// The size of the token bucket, or `None` for calendar windows in UTC.
+    pub burst: Option<u32>,
+}
+
+impl Limit {
+    /// Returns a limit in calendar windows, or a token bucket that holds `count` permits.
+    pub fn new(count: u32, unit: Unit, is_token_bucket: bool) -> Self {
+        Self { count, unit, burst: (is_token_bucket && count != 0).then_some(count) }
+    }
+
+    /// Returns the library's quota.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the rate or the burst of a token bucket is out of range.
+    pub fn quota(self) -> Result<Quota, QuotaError> {
+        let (_, seconds, window) = self.unit.facts();
+        match (self.count, self.burst) {
+            (0, _) => Quota::calendar(1, window).map(Quota::refuse_all),
+            (count, None) => Quota::calendar(count.into(), window),
+            (count, Some(burst)) => Quota::new(count.into(), Duration::from_secs(seconds))?.with_burst(burst.into()),
+        }
+    }
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} per {}", self.count, self.unit.name())?;
+        self.burst.map_or(Ok(()), |burst| write!(f, ", token bucket of {burst}"))
+    }
+}

@@ -1,0 +1,115 @@
+//! Reloading the rule files.
+//!
+//! The server reads the files again and compares their contents. Unlike notifications, this works for every way to
+//! change them: in place, by renaming, by swapping a symbolic link at any level, and on network volumes.
+
+use std::{path::PathBuf, sync::Arc, thread, time::Duration};
+
+use metrics::{counter, describe_counter, describe_gauge, gauge};
+
+use crate::{
+    decide::Decider,
+    rules::{Dialect, Files, LoadError, RuleSet},
+};
+
+/// The time between two reads.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A change is loaded if a second read after this time agrees. A single read may see a half-written file, or some files
+/// from before a swap and some from after it.
+const SETTLE: Duration = Duration::from_millis(200);
+
+const RELOADS: &str = "peerlimit_server_reloads_total";
+const STALE: &str = "peerlimit_server_rules_stale";
+const FINGERPRINT: &str = "peerlimit_server_rules_fingerprint";
+
+/// The result of a read: the fingerprint of the files, or the reason why they cannot be read.
+type Reading = Result<u64, LoadError>;
+
+pub(crate) struct Reloader {
+    paths: Vec<PathBuf>,
+    dialect: Dialect,
+    /// The fingerprint of the rules in force.
+    in_force: u64,
+    /// The last reading that was loaded or rejected, so that each is logged once.
+    handled: Reading,
+}
+
+impl Reloader {
+    /// Reads the first rules.
+    pub(crate) fn new(paths: Vec<PathBuf>, dialect: Dialect) -> Result<(Self, RuleSet), LoadError> {
+        let files = Files::read(&paths)?;
+        let rules = parse(&files, dialect)?;
+        let in_force = files.fingerprint();
+        Ok((Self { paths, dialect, in_force, handled: Ok(in_force) }, rules))
+    }
+
+    /// Follows the files until the process ends.
+    pub(crate) fn spawn(mut self, decider: Arc<Decider>) -> std::io::Result<()> {
+        describe_counter!(RELOADS, "Changes of the rule files, by outcome");
+        describe_gauge!(STALE, "1 while the rule files are invalid and older rules are in force, else 0");
+        describe_gauge!(FINGERPRINT, "Hash of the rule files in force; equal on instances with equal files");
+        for outcome in ["loaded", "rejected"] {
+            counter!(RELOADS, "outcome" => outcome).increment(0);
+        }
+        self.log_loaded(&decider);
+        self.record();
+        let follow = move || {
+            loop {
+                thread::sleep(INTERVAL);
+                self.poll(&decider);
+                self.record();
+            }
+        };
+        thread::Builder::new().name("reload".to_owned()).spawn(follow).map(drop)
+    }
+
+    fn poll(&mut self, decider: &Decider) {
+        let first = Files::read(&self.paths).map(|files| files.fingerprint());
+        if first == self.handled {
+            return;
+        }
+        thread::sleep(SETTLE);
+        let files = Files::read(&self.paths);
+        if files.as_ref().map(Files::fingerprint) != first.as_ref().copied() {
+            return;
+        }
+        self.handled = first;
+        let load = || {
+            let files = files?;
+            decider.load(parse(&files, self.dialect)?)?;
+            anyhow::Ok(files.fingerprint())
+        };
+        match load() {
+            Ok(fingerprint) => {
+                self.in_force = fingerprint;
+                counter!(RELOADS, "outcome" => "loaded").increment(1);
+                self.record();
+                self.log_loaded(decider);
+            }
+            Err(error) => {
+                counter!(RELOADS, "outcome" => "rejected").increment(1);
+                self.record();
+                tracing::error!(%error, "rule files rejected; keeping the previous rules");
+            }
+        }
+    }
+
+    /// Sets the gauges. The recorder drops those that are not set regularly.
+    fn record(&self) {
+        gauge!(STALE).set(f64::from(self.handled != Ok(self.in_force)));
+        gauge!(FINGERPRINT).set(self.in_force as f64);
+    }
+
+    fn log_loaded(&self, decider: &Decider) {
+        let set = decider.rules();
+        let (domains, rules) = (set.domain_count(), set.rules().len());
+        tracing::info!(domains, rules, fingerprint = self.in_force, "rule files loaded");
+    }
+}
+
+fn parse(files: &Files, dialect: Dialect) -> Result<RuleSet, LoadError> {
+    for file in &files.skipped {
+        tracing::warn!(?file, "name does not end in .yaml or .yml; skipping the file");
+    }
+    files.parse(dialect)
+}

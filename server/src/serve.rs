@@ -1,0 +1,195 @@
+//! The life of the server: start, ports, background tasks and stop.
+
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use anyhow::{Context as _, anyhow};
+use axum::{Router, serve::ListenerExt as _};
+use peerlimit::OnTimeout;
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+use tonic::{
+    service::Routes,
+    transport::{Server, server::TcpIncoming},
+};
+
+use crate::{
+    cli::Serve,
+    decide::{Decider, Settings},
+    envoy, grpc, json,
+    monitoring::{self, Monitor},
+    reload::Reloader,
+};
+
+/// How long a stop waits for the requests in progress.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
+    let mut signals = stop_signals().context("cannot handle signals")?;
+    let recorder = monitoring::install_recorder()?;
+    let dialect = options.source.dialect();
+    let (reloader, rules) = Reloader::new(options.source.paths()?, dialect)?;
+    let limiter = options.cluster.start().await?;
+    limiter.local_addr().inspect(|address| tracing::info!(port = "gossip", %address, "listening"));
+
+    let serving = async {
+        let on_timeout = if options.refuse_on_timeout { OnTimeout::Refuse } else { OnTimeout::Decide };
+        let (shadow_mode, exact_timeout) = (options.shadow_mode, options.exact_timeout);
+        let settings = Settings { dialect, shadow_mode, exact_timeout, on_timeout };
+        let decider = Arc::new(Decider::new(limiter.clone(), settings)?);
+        decider.load(rules)?;
+        reloader.spawn(Arc::clone(&decider))?;
+        if shadow_mode {
+            tracing::warn!("shadow mode is on; allowing all requests");
+        }
+        let monitor =
+            Arc::new(Monitor { decider: Arc::clone(&decider), recorder, is_stopping: AtomicBool::new(false) });
+        keep_house(&monitor);
+
+        let service = Arc::new(envoy::Service { decider: Arc::clone(&decider), options: options.envoy });
+        let (routes, health) = grpc::routes(Arc::clone(&service));
+        grpc::report_health(&health, false).await;
+        let (mut ports, at) = (Ports::default(), &options.ports);
+        ports.grpc(&at.grpc_host, at.grpc_port, routes).await?;
+        if let Some(port) = at.debug_port {
+            ports.http("debug", &at.debug_host, port, monitor.debug_router()).await?;
+        }
+        if at.use_prometheus {
+            let (host, port) = &at.prometheus_addr;
+            ports.http("prometheus", host, *port, monitor.metrics_router(&at.prometheus_path)).await?;
+        }
+        ports.http("http", &at.host, at.port, monitor.router().merge(json::router(service))).await?;
+
+        let until_failure = async {
+            limiter.ready().await;
+            grpc::report_health(&health, true).await;
+            tracing::info!(members = limiter.members().len(), "ready");
+            ports.failure().await
+        };
+        tokio::select! {
+            error = until_failure => return Err(error),
+            _ = signals.recv() => {}
+        }
+        monitor.is_stopping.store(true, Relaxed);
+        grpc::report_health(&health, false).await;
+        tracing::info!(drain = ?options.drain, "stopping");
+        // A second signal ends the wait.
+        let _elapsed = timeout(options.drain, signals.recv()).await;
+        ports.stop().await;
+        Ok(())
+    };
+    let result = serving.await;
+    // Also after an error, so that peers and the snapshot get the last counts.
+    limiter.close().await;
+    result.inspect(|()| tracing::info!("stopped"))
+}
+
+/// Starts the periodic tasks.
+fn keep_house(monitor: &Arc<Monitor>) {
+    let every = |seconds, task: fn(&Monitor)| {
+        let monitor = Arc::clone(monitor);
+        tokio::spawn(async move {
+            loop {
+                sleep(Duration::from_secs(seconds)).await;
+                let monitor = Arc::clone(&monitor);
+                tokio::task::spawn_blocking(move || task(&monitor));
+            }
+        });
+    };
+    every(5, |monitor| monitor.recorder.run_upkeep());
+    every(60, |monitor| monitor.decider.repeat_warnings());
+    every(60 * 60, |monitor| monitor.decider.expire_overrides());
+}
+
+/// Returns a channel with one message for each SIGTERM or Ctrl-C.
+fn stop_signals() -> io::Result<mpsc::Receiver<()>> {
+    #[cfg(unix)]
+    let signals = {
+        use tokio::signal::unix::{SignalKind, signal};
+        [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?]
+    };
+    #[cfg(windows)]
+    let signals = [tokio::signal::windows::ctrl_c()?];
+    let (sender, receiver) = mpsc::channel(1);
+    for mut signal in signals {
+        let sender = sender.clone();
+        tokio::spawn(async move { while signal.recv().await.is_some() && sender.send(()).await.is_ok() {} });
+    }
+    Ok(receiver)
+}
+
+/// The servers on all TCP ports.
+#[derive(Default)]
+struct Ports {
+    servers: JoinSet<anyhow::Result<()>>,
+    stop: watch::Sender<()>,
+}
+
+impl Ports {
+    async fn http(&mut self, name: &str, host: &str, port: u16, router: Router) -> anyhow::Result<()> {
+        let listener = bind(name, host, port).await?.tap_io(|stream| {
+            if let Err(error) = stream.set_nodelay(true) {
+                tracing::debug!(%error, "cannot set TCP_NODELAY");
+            }
+        });
+        let server = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>());
+        let server = server.with_graceful_shutdown(self.stopping());
+        self.servers.spawn(async { Ok(server.await?) });
+        Ok(())
+    }
+
+    async fn grpc(&mut self, host: &str, port: u16, routes: Routes) -> anyhow::Result<()> {
+        let incoming = TcpIncoming::from(bind("grpc", host, port).await?).with_nodelay(Some(true));
+        let server = Server::builder().add_routes(routes).serve_with_incoming_shutdown(incoming, self.stopping());
+        self.servers.spawn(async { Ok(server.await?) });
+        Ok(())
+    }
+
+    fn stopping(&self) -> impl Future<Output = ()> + use<> {
+        let mut stop = self.stop.subscribe();
+        async move { drop(stop.changed().await) }
+    }
+
+    /// Waits until a server ends although it was not stopped.
+    async fn failure(&mut self) -> anyhow::Error {
+        let error = match self.servers.join_next().await {
+            Some(Ok(Err(error))) => error,
+            Some(Err(panic)) => panic.into(),
+            _ => anyhow!("its listener has closed"),
+        };
+        error.context("a port has stopped serving")
+    }
+
+    /// Closes the listeners, and waits for the requests in progress.
+    async fn stop(mut self) {
+        self.stop.send_replace(());
+        let finishing = async {
+            while let Some(ended) = self.servers.join_next().await {
+                if let Err(error) = ended.unwrap_or_else(|panic| Err(panic.into())) {
+                    tracing::warn!(%error, "port failed while stopping");
+                }
+            }
+        };
+        if timeout(STOP_TIMEOUT, finishing).await.is_err() {
+            tracing::warn!(waited = ?STOP_TIMEOUT, "connections are still open; closing them");
+        }
+    }
+}
+
+async fn bind(name: &str, host: &str, port: u16) -> anyhow::Result<TcpListener> {
+    let listener = TcpListener::bind((host.trim_matches(['[', ']']), port)).await;
+    let listener = listener.with_context(|| format!("cannot bind the {name} port {port} on {host:?}"))?;
+    tracing::info!(port = name, address = %listener.local_addr()?, "listening");
+    Ok(listener)
+}

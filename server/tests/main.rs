@@ -1,0 +1,10 @@
+//! The tests of the server. They are one program, because each takes seconds to link.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers fail by panicking")]
+#![allow(clippy::disallowed_methods, reason = "tests of processes run in real time")]
+
+mod decisions;
+mod envoy_api;
+mod operation;
+mod rules;
+mod support;

@@ -1,0 +1,159 @@
+//! Temporary folders, server processes, and a minimal HTTP client.
+
+use std::{
+    fs::{self, File},
+    io::{Read as _, Write as _},
+    net::{SocketAddr, TcpStream},
+    path::{Path, PathBuf},
+    process::{self, Child, Command, ExitStatus},
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    thread,
+    time::{Duration, Instant},
+};
+
+/// How long a test waits for anything. It is long, because the machine may be busy.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Polls until `probe` returns a value.
+#[track_caller]
+pub(crate) fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+    let start = Instant::now();
+    loop {
+        if let Some(value) = probe() {
+            return value;
+        }
+        assert!(start.elapsed() < PATIENCE, "timed out waiting for {what}");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// A folder that is removed on drop.
+pub(crate) struct Folder(PathBuf);
+
+impl Folder {
+    pub(crate) fn new() -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let path =
+            std::env::temp_dir().join(format!("peerlimit-server-{}-{}", process::id(), NEXT.fetch_add(1, Relaxed)));
+        fs::create_dir_all(&path).unwrap();
+        Self(path)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Writes a file, and creates the folders in its name.
+    pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
+        let path = self.0.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, content).unwrap();
+        path
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        let _removed = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Returns the command for the program, with free ports, and without the caller's environment.
+pub(crate) fn program() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_peerlimit-server"));
+    // Windows needs this variable for sockets.
+    command.env_clear().envs(std::env::var_os("SystemRoot").map(|root| ("SystemRoot", root)));
+    command.envs([("PORT", "0"), ("GRPC_PORT", "0"), ("PEERLIMIT_BIND", "127.0.0.1:0")]);
+    command
+}
+
+/// A server process. It is killed on drop.
+pub(crate) struct Server {
+    process: Child,
+    folder: Folder,
+}
+
+impl Server {
+    /// Starts a server, and waits until it is ready.
+    pub(crate) fn start(rules: &Path, args: &[&str]) -> Self {
+        Self::start_with(rules, args, &[])
+    }
+
+    pub(crate) fn start_with(rules: &Path, args: &[&str], env: &[(&str, &str)]) -> Self {
+        Self::spawn(program().arg(rules).args(args).envs(env.iter().copied())).ready()
+    }
+
+    pub(crate) fn spawn(command: &mut Command) -> Self {
+        let folder = Folder::new();
+        let process = command.stderr(File::create(folder.path().join("log")).unwrap()).spawn().unwrap();
+        Self { process, folder }
+    }
+
+    pub(crate) fn ready(mut self) -> Self {
+        wait_for("the server to be ready", || {
+            assert!(self.process.try_wait().unwrap().is_none(), "the server has exited");
+            self.log().contains("serve: ready").then_some(())
+        });
+        self
+    }
+
+    pub(crate) fn log(&self) -> String {
+        fs::read_to_string(self.folder.path().join("log")).unwrap()
+    }
+
+    /// Waits until the log has `count` lines that contain `text`.
+    #[track_caller]
+    pub(crate) fn wait_for_log(&self, text: &str, count: usize) {
+        wait_for(text, || (self.log().matches(text).count() >= count).then_some(()));
+    }
+
+    /// Returns the address of a port, such as `http`, `grpc` or `gossip`.
+    pub(crate) fn address(&self, port: &str) -> SocketAddr {
+        let start = format!("listening port=\"{port}\" address=");
+        wait_for(&start, || self.log().split_once(&start)?.1.split_once('\n')?.0.parse().ok())
+    }
+
+    pub(crate) fn get(&self, path: &str) -> (u16, String) {
+        http(self.address("http"), "GET", path, "")
+    }
+
+    pub(crate) fn post(&self, path: &str, body: &str) -> (u16, String) {
+        http(self.address("http"), "POST", path, body)
+    }
+
+    /// Returns the value of a series, which is written as in `/metrics`.
+    pub(crate) fn metric(&self, series: &str) -> Option<f64> {
+        self.get("/metrics").1.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok())
+    }
+
+    #[cfg(unix)]
+    pub(crate) fn signal(&self, name: &str) {
+        let kill = format!("kill -{name} {}", self.process.id());
+        assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());
+    }
+
+    pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
+        wait_for("the server to exit", || self.process.try_wait().unwrap())
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _killed = self.process.kill();
+        let _status = self.process.wait();
+        if thread::panicking() {
+            eprintln!("log of the server:\n{}", self.log());
+        }
+    }
+}
+
+/// Sends one request, and returns the status and the body.
+pub(crate) fn http(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let head = format!("{method} {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\ncontent-length: {}", body.len());
+    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    (response[9..12].parse().unwrap(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
+}
