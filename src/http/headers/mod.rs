@@ -104,6 +104,26 @@ pub enum HeaderStyle {
     XRateLimit,
 }
 
+impl HeaderStyle {
+    /// Writes the fields of this style for the limits of one request, as the layer does. Use it if you decide on requests
+    /// without the layer. It does not write `Retry-After`.
+    ///
+    /// ```
+    /// use http::HeaderMap;
+    /// use peerlimit::{Limiter, Quota, RateLimiter as _, http::HeaderStyle};
+    ///
+    /// let limiter = Limiter::local(Quota::per_minute(60));
+    /// let mut headers = HeaderMap::new();
+    /// HeaderStyle::Draft10.write(&mut headers, &[(limiter.check("user:123"), limiter.policy())]);
+    /// assert_eq!(headers["ratelimit-policy"], r#""default";q=60;w=60"#);
+    /// assert_eq!(headers["ratelimit"], r#""default";r=59;t=1"#);
+    /// ```
+    pub fn write(self, headers: &mut HeaderMap, limits: &[(Decision, Policy)]) {
+        let limits = limits.iter().map(|(decision, policy)| (decision, || *policy));
+        Fields::new(Styles::from_iter([self]), limits).write(headers);
+    }
+}
+
 /// The header styles that a layer writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Styles {
