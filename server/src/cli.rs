@@ -119,6 +119,9 @@ pub(crate) struct Ports {
     /// A port for probes, metrics and the list of rules, without decisions [default: off]
     #[arg(long, env = "DEBUG_PORT", value_name = "PORT")]
     pub(crate) debug_port: Option<u16>,
+    /// A port that sets and lifts bans, without authentication [default: off]
+    #[arg(long, env = "PEERLIMIT_SERVER_ADMIN", value_name = "HOST:PORT", value_parser = admin_address)]
+    pub(crate) admin: Option<(String, u16)>,
     #[arg(long, env = "USE_PROMETHEUS", value_parser = switch, hide = true)]
     pub(crate) use_prometheus: bool,
     #[arg(long, env = "PROMETHEUS_ADDR", default_value = "127.0.0.1:9090", value_parser = host_and_port, hide = true)]
@@ -229,6 +232,11 @@ fn host_and_port(text: &str) -> Result<(String, u16), &'static str> {
     let parts = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) = parts.ok_or("must be HOST:PORT or :PORT")?;
     Ok((if host.is_empty() { "0.0.0.0" } else { host }.to_owned(), port))
+}
+
+/// Parses the address of the admin port. Unless it names a host, the port is on loopback.
+fn admin_address(text: &str) -> Result<(String, u16), &'static str> {
+    text.trim_start_matches(':').parse().map(|port| ("127.0.0.1".to_owned(), port)).or_else(|_| host_and_port(text))
 }
 
 fn url_path(text: &str) -> Result<String, &'static str> {

@@ -2,13 +2,15 @@
 //!
 //! They are public for the program's tests and benchmarks, and are not a stable API.
 //!
-//! A request enters through `grpc` or `json`. [`decide`] finds the [rule](rules) of each descriptor, and counts the
-//! request in a scope of the library. `serve` starts and stops all ports and tasks.
+//! A request enters through `grpc`, `json` or `forward_auth`. [`decide`] finds the [rule](rules) of each descriptor,
+//! and counts the request in a scope of the library. `serve` starts and stops all ports and tasks.
 
+mod admin;
 pub mod cli;
 mod cluster;
 pub mod decide;
 mod envoy;
+mod forward_auth;
 mod grpc;
 mod json;
 pub mod limit;

@@ -25,9 +25,10 @@ use tonic::{
 };
 
 use crate::{
+    admin,
     cli::Serve,
     decide::{Decider, Settings},
-    envoy, grpc, json,
+    envoy, forward_auth, grpc, json,
     monitoring::{self, Monitor},
     reload::Reloader,
 };
@@ -69,7 +70,11 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
             let (host, port) = &at.prometheus_addr;
             ports.http("prometheus", host, *port, monitor.metrics_router(&at.prometheus_path)).await?;
         }
-        ports.http("http", &at.host, at.port, monitor.router().merge(json::router(service))).await?;
+        if let Some((host, port)) = &at.admin {
+            ports.http("admin", host, *port, admin::router(Arc::clone(&decider))).await?;
+        }
+        let decisions = json::router(service).merge(forward_auth::router(Arc::clone(&decider)));
+        ports.http("http", &at.host, at.port, monitor.router().merge(decisions)).await?;
 
         let until_failure = async {
             limiter.ready().await;

@@ -3,8 +3,13 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers fail by panicking")]
 #![allow(clippy::disallowed_methods, reason = "tests of processes run in real time")]
 
+mod bans;
+mod curl;
 mod decisions;
 mod envoy_api;
+mod forward_auth;
 mod operation;
+mod proxies;
 mod rules;
+mod sidecar;
 mod support;

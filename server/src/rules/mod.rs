@@ -132,10 +132,12 @@ impl Level {
         level.step(last)?.rule.as_deref()
     }
 
-    /// Returns all items with this key, whatever their value.
-    pub fn nodes(&self, key: &str) -> impl Iterator<Item = &Node> {
-        self.0.get(key.as_bytes()).into_iter().flat_map(|values| {
-            values.literal.values().chain(values.wildcards.iter().map(|(_, node)| node)).chain(&values.any)
+    /// Returns all items with this key, each with its value if it has one.
+    pub fn items(&self, key: &[u8]) -> impl Iterator<Item = (Option<&[u8]>, &Node)> {
+        self.0.get(key).into_iter().flat_map(|values| {
+            let literal = values.literal.iter().map(|(value, node)| (Some(&**value), node));
+            let wildcards = values.wildcards.iter().map(|(value, node)| (Some(value.as_bytes()), node));
+            literal.chain(wildcards).chain(values.any.iter().map(|node| (None, node)))
         })
     }
 

@@ -1,0 +1,69 @@
+//! The header fields that describe a verdict to the client.
+
+use std::collections::HashSet;
+
+use axum::http::{HeaderMap, HeaderValue, header::RETRY_AFTER};
+use parking_lot::RwLock;
+use peerlimit::{Decision, Policy, Refill, http::HeaderStyle};
+use smallvec::SmallVec;
+
+use crate::decide::{Outcome, Status, Verdict};
+
+/// The most names of rules that responses can have in the life of a process. Further rules appear as `"default"`.
+const MAX_NAMES: usize = 4_096;
+/// The library cuts names after this many characters.
+const MAX_NAME_LEN: usize = 64;
+
+#[derive(Default)]
+pub(super) struct Fields {
+    /// The library takes names that are never freed, so each name is allocated only once.
+    names: RwLock<HashSet<&'static str>>,
+}
+
+impl Fields {
+    /// Writes `RateLimit` and `RateLimit-Policy`, and `Retry-After` if a refused request can pass later.
+    pub(super) fn write(&self, verdict: &Verdict, headers: &mut HeaderMap) {
+        let limits: SmallVec<[_; 2]> = verdict.statuses.iter().filter_map(|status| self.limit(status)).collect();
+        HeaderStyle::Draft10.write(headers, &limits);
+        if limits.len() > 1 {
+            join_lines(headers, "ratelimit");
+            join_lines(headers, "ratelimit-policy");
+        }
+        if !verdict.allowed {
+            let mut refusals = verdict.statuses.iter().filter(|status| status.outcome.refuses());
+            let wait = refusals.try_fold(0, |wait, status| Some(status.decision?.retry_after?.as_nanos().max(wait)));
+            if let Some(seconds) = wait.and_then(|nanos| u64::try_from(nanos.div_ceil(1_000_000_000)).ok()) {
+                headers.insert(RETRY_AFTER, seconds.into());
+            }
+        }
+    }
+
+    /// Returns the state of a descriptor's limit. Clients would slow down for a limit in shadow mode, so it has none.
+    fn limit(&self, status: &Status) -> Option<(Decision, Policy)> {
+        let limit = status.limit.filter(|_| !status.is_shadow && status.outcome != Outcome::Banned)?;
+        let name = self.name(status.name.as_deref()?);
+        let refill = if limit.burst.is_some() { Refill::Steady } else { Refill::Window };
+        Some((status.decision?.by(name), Policy { name, quota: limit.quota().ok()?, refill }))
+    }
+
+    fn name(&self, name: &str) -> &'static str {
+        let name = name.char_indices().nth(MAX_NAME_LEN).map_or(name, |(end, _)| &name[..end]);
+        if let Some(known) = self.names.read().get(name) {
+            return known;
+        }
+        let mut names = self.names.write();
+        if names.len() < MAX_NAMES && !names.contains(name) {
+            names.insert(name.to_owned().leak());
+        }
+        names.get(name).copied().unwrap_or_default()
+    }
+}
+
+/// Joins the lines of a list field, because nginx before 1.23 passes on only the first one.
+fn join_lines(headers: &mut HeaderMap, name: &'static str) {
+    let lines: Vec<_> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
+    // Valid lines always give a valid value.
+    if let Ok(joined) = HeaderValue::from_bytes(&lines.join(&b", "[..])) {
+        headers.insert(name, joined);
+    }
+}

@@ -1,0 +1,98 @@
+//! Mappings: the parts of a request that form its descriptors. A proxy names its mapping in the URL that it calls.
+
+use axum::http::HeaderName;
+use bytes::Bytes;
+use percent_encoding::percent_decode_str;
+
+/// Maximum length of a mapping, in bytes.
+const MAX_LEN: usize = 1_024;
+const MAX_DESCRIPTORS: usize = 16;
+/// Maximum number of entries in a descriptor.
+const MAX_ENTRIES: usize = 8;
+
+/// A domain, and the recipe for each descriptor: `web/remote_address/user=header:x-user,path`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Mapping {
+    pub(super) domain: String,
+    pub(super) descriptors: Vec<Vec<Part>>,
+}
+
+/// The recipe for one entry of a descriptor.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Part {
+    pub(super) key: Bytes,
+    pub(super) source: Source,
+}
+
+/// The origin of an entry's value.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    /// The client's address, behind this many proxies.
+    Address(usize),
+    Method,
+    Host,
+    Path,
+    Header(HeaderName),
+    Query(String),
+    Value(Bytes),
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum MappingError {
+    #[error("the mapping must have at most {MAX_LEN} bytes, got {0}")]
+    Length(usize),
+    #[error("the mapping must have a domain and 1 to {MAX_DESCRIPTORS} descriptors, as in web/remote_address; got {0}")]
+    Descriptors(usize),
+    #[error("a descriptor must have at most {MAX_ENTRIES} entries, got {0}")]
+    Entries(usize),
+    #[error(
+        "invalid entry {0:?}; expected remote_address, remote_address:PROXIES, method, host, path, header:NAME, \
+         query:NAME or value:TEXT, optionally after KEY="
+    )]
+    Entry(String),
+}
+
+impl Mapping {
+    pub(super) fn parse(text: &str) -> Result<Self, MappingError> {
+        if text.len() > MAX_LEN {
+            return Err(MappingError::Length(text.len()));
+        }
+        let mut segments = text.split('/');
+        let domain = decode(segments.next().unwrap_or_default());
+        let descriptors: Vec<_> = segments.map(parse_descriptor).collect::<Result<_, _>>()?;
+        if !(1..=MAX_DESCRIPTORS).contains(&descriptors.len()) {
+            return Err(MappingError::Descriptors(descriptors.len()));
+        }
+        Ok(Self { domain, descriptors })
+    }
+}
+
+fn parse_descriptor(text: &str) -> Result<Vec<Part>, MappingError> {
+    let part = |entry: &str| parse_part(entry).ok_or_else(|| MappingError::Entry(entry.into()));
+    let parts: Vec<_> = text.split(',').map(part).collect::<Result<_, _>>()?;
+    if parts.len() > MAX_ENTRIES { Err(MappingError::Entries(parts.len())) } else { Ok(parts) }
+}
+
+fn parse_part(text: &str) -> Option<Part> {
+    let (key, source) = text.split_once('=').map_or((None, text), |(key, source)| (Some(decode(key)), source));
+    let (kind, argument) = source.split_once(':').map_or((source, None), |(kind, rest)| (kind, Some(decode(rest))));
+    let (default_key, source) = match (kind, argument.as_deref()) {
+        (_, Some("")) => return None,
+        ("remote_address", None) => (kind, Source::Address(1)),
+        ("remote_address", Some(hops)) => (kind, Source::Address(hops.parse().ok().filter(|hops| *hops > 0)?)),
+        ("method", None) => (kind, Source::Method),
+        ("host", None) => (kind, Source::Host),
+        ("path", None) => (kind, Source::Path),
+        ("header", Some(name)) => (name, Source::Header(name.parse().ok()?)),
+        ("query", Some(name)) => (name, Source::Query(name.into())),
+        // Envoy uses the same key for constants.
+        ("value", Some(value)) => ("generic_key", Source::Value(value.to_owned().into())),
+        _ => return None,
+    };
+    let key = key.unwrap_or_else(|| default_key.into());
+    (!key.is_empty()).then(|| Part { key: key.into(), source })
+}
+
+fn decode(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into()
+}

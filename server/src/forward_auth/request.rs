@@ -1,0 +1,140 @@
+//! The values of descriptors, read from the fields in which a proxy describes the client's request.
+//!
+//! Spellings that a service may treat alike get the same value, or a client could get a new count with each of them.
+//! A request that services read in different ways is rejected.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use axum::http::HeaderName;
+use bytes::Bytes;
+use peerlimit::http::{
+    RequestHead,
+    key::{self, ForwardedHeader, KeyExtractor as _, KeyWriter, TrustedProxies},
+};
+use percent_encoding::percent_decode;
+
+use super::mapping::Source;
+
+static FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+static HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+static METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
+static URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
+
+/// The value of a missing or empty field or parameter. Without a descriptor, omitting the field would escape the limit.
+const ABSENT: Bytes = Bytes::from_static(b"-");
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ValueError {
+    #[error("the proxy must set the header field {0}")]
+    NotForwarded(HeaderName),
+    #[error("the header field {0} must not be repeated")]
+    RepeatedHeader(HeaderName),
+    #[error("the query parameter {0:?} must not be repeated")]
+    RepeatedParameter(String),
+    #[error("the path must start with `/`, and must not have the segment `..`")]
+    AmbiguousPath,
+}
+
+impl Source {
+    pub(super) fn read(&self, head: &RequestHead<'_>) -> Result<Bytes, ValueError> {
+        let forwarded = |name| field(head, name)?.ok_or_else(|| ValueError::NotForwarded(name.clone()));
+        Ok(match self {
+            Self::Address(hops) => address(head, *hops).ok_or_else(|| ValueError::NotForwarded(FOR.clone()))?.into(),
+            Self::Method => method(forwarded(&METHOD)?).into(),
+            Self::Host => host(forwarded(&HOST)?).into(),
+            Self::Path => path(forwarded(&URI)?).ok_or(ValueError::AmbiguousPath)?.into(),
+            Self::Header(name) => field(head, name)?.map_or(ABSENT, Bytes::copy_from_slice),
+            Self::Query(name) => parameter(forwarded(&URI)?, name)?,
+            Self::Value(value) => value.clone(),
+        })
+    }
+
+    /// Returns whether a rule's value, which may have wildcards, is spelled like the values of this source.
+    pub(super) fn can_match(&self, value: &[u8]) -> bool {
+        match self {
+            Self::Method => method(value) == value,
+            Self::Host => host(value) == value,
+            Self::Path if value.starts_with(b"*") => self.can_match(&[b"/", value].concat()),
+            Self::Path => path(value).is_some_and(|path| path == value),
+            Self::Address(_) => !value.contains(&b':') || value.contains(&b'*') || value.ends_with(b"::/64"),
+            _ => true,
+        }
+    }
+}
+
+/// Returns the only value of a header field, unless it is missing or empty.
+fn field<'a>(head: &RequestHead<'a>, name: &HeaderName) -> Result<Option<&'a [u8]>, ValueError> {
+    let mut values = head.headers().get_all(name).into_iter();
+    match (values.next(), values.next()) {
+        (value, None) => Ok(value.map(|value| value.as_bytes()).filter(|value| !value.is_empty())),
+        _ => Err(ValueError::RepeatedHeader(name.clone())),
+    }
+}
+
+/// Returns the client's IPv4 address or IPv6 network as text.
+fn address(head: &RequestHead<'_>, hops: usize) -> Option<String> {
+    // No request has the extension `PeerAddr`, so the proxy itself never counts as the client.
+    let client = key::peer_addr().behind(TrustedProxies::hops(hops), ForwardedHeader::XForwardedFor);
+    let mut key = KeyWriter::new();
+    client.extract(head, &mut key).ok()?;
+    if let Ok(octets) = <[u8; 4]>::try_from(key.as_bytes()) {
+        return Some(Ipv4Addr::from(octets).to_string());
+    }
+    let address = Ipv6Addr::from(<[u8; 16]>::try_from(key.as_bytes()).ok()?);
+    // The library keeps all bits of some translated addresses.
+    Some(if address.to_bits().trailing_zeros() >= 64 { format!("{address}/64") } else { address.to_string() })
+}
+
+/// Returns a method in upper case. `HEAD` counts as `GET`, because services answer both with the same handler.
+fn method(method: &[u8]) -> Vec<u8> {
+    if method.eq_ignore_ascii_case(b"HEAD") { b"GET".into() } else { method.to_ascii_uppercase() }
+}
+
+/// Returns a host in lower case, without its port and a final dot.
+fn host(authority: &[u8]) -> Vec<u8> {
+    let host = match authority.iter().position(|byte| *byte == b']') {
+        Some(end) => &authority[..=end],
+        None => before(authority, b":"),
+    };
+    host.strip_suffix(b".").unwrap_or(host).to_ascii_lowercase()
+}
+
+/// Returns the decoded path of a URI in lower case, without empty segments, `.` and the parameters after a `;`.
+///
+/// Returns `None` for `..`. Only some services resolve it, so `/login/../health` could reach either handler.
+fn path(uri: &[u8]) -> Option<Vec<u8>> {
+    if !uri.starts_with(b"/") && uri != b"*" {
+        return None;
+    }
+    let decoded: std::borrow::Cow<'_, [u8]> = percent_decode(before(uri, b"?#")).into();
+    let mut path = Vec::with_capacity(decoded.len());
+    for segment in decoded.split(|byte| b"/\\".contains(byte)) {
+        match before(segment, b";") {
+            b"" | b"." => {}
+            b".." => return None,
+            name => {
+                path.push(b'/');
+                path.extend(name.iter().map(u8::to_ascii_lowercase));
+            }
+        }
+    }
+    if path.is_empty() {
+        path.push(b'/');
+    }
+    Some(path)
+}
+
+/// Returns the decoded value of a query parameter.
+fn parameter(uri: &[u8], name: &str) -> Result<Bytes, ValueError> {
+    let query = before(uri, b"#").splitn(2, |byte| *byte == b'?').nth(1).unwrap_or_default();
+    let mut values = form_urlencoded::parse(query).filter(|(found, _)| found == name).map(|(_, value)| value);
+    match (values.next(), values.next()) {
+        (value, None) => Ok(value.filter(|value| !value.is_empty()).map_or(ABSENT, |value| value.into_owned().into())),
+        _ => Err(ValueError::RepeatedParameter(name.into())),
+    }
+}
+
+/// Returns the text before the first of the given delimiters.
+fn before<'a>(text: &'a [u8], delimiters: &[u8]) -> &'a [u8] {
+    text.split(|byte| delimiters.contains(byte)).next().unwrap_or(text)
+}

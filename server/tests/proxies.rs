@@ -1,0 +1,118 @@
+//! The configurations of the guide, with real proxies and curl as the client.
+
+mod envoys;
+mod programs;
+
+use std::{
+    thread,
+    time::{Duration, SystemTime},
+};
+
+use crate::{
+    curl::curl,
+    support::{Folder, Server},
+};
+use programs::{Kind, Port, Proxy, Service, printed};
+
+const DAY: u64 = 86_400;
+
+fn unix_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap()
+}
+
+/// Waits for the next day if this one ends within two minutes, because daily windows would reset during the test.
+fn avoid_midnight() {
+    let left = DAY - unix_time().as_secs() % DAY;
+    if left < 120 {
+        thread::sleep(Duration::from_secs(left));
+    }
+}
+
+/// Spends the guide's ten daily logins through a proxy, and tries to get another one.
+fn limits_logins(kind: Kind) {
+    avoid_midnight();
+    let (folder, port, service) = (Folder::new(), Port::reserve(), Service::start());
+    let option = if kind == Kind::Envoy { "--grpc-port" } else { "--port" };
+    let rules = folder.write("rules.yaml", printed("rules.yaml"));
+    let server = Server::start(&rules, &[option, &port.number(), "--admin", "127.0.0.1:0"]);
+    let proxy = Proxy::start(kind, &port, &service);
+    let ask = |target: &str, options: &[&str]| curl(proxy.address(), target, options);
+
+    for left in (0..10).rev() {
+        let reply = ask("/login", &["--data", " ann"]);
+        assert_eq!((reply.status, reply.body.as_str()), (200, "hello ann"));
+        match kind {
+            Kind::Nginx | Kind::Caddy => {
+                assert!(reply.field("ratelimit").unwrap().contains(&format!(r#", "login";r={left};t="#)), "{reply:?}");
+                assert!(reply.field("ratelimit-policy").unwrap().ends_with(r#", "login";q=10;w=86400"#), "{reply:?}");
+            }
+            Kind::Envoy => assert_eq!(reply.field("x-ratelimit-remaining"), Some(&*left.to_string())),
+            Kind::Traefik => assert_eq!(reply.field("ratelimit"), None, "the guide says that Traefik drops it"),
+        }
+    }
+
+    let latest = DAY - unix_time().as_secs() % DAY;
+    let refused = ask("/login", &[]);
+    assert_eq!(refused.status, 429);
+    assert!(!refused.body.contains("hello"));
+    if kind != Kind::Envoy {
+        let earliest = DAY - unix_time().as_secs() % DAY;
+        assert!((earliest - 1..=latest + 1).contains(&refused.retry_after()), "{refused:?}");
+        assert!(refused.field("ratelimit").unwrap().contains(r#""login";r=0;"#), "{refused:?}");
+        for target in ["/LOGIN", "/login/", "/login;a=1", "/login%2F"] {
+            assert_eq!(ask(target, &[]).status, 429, "{target}");
+        }
+    }
+    for target in ["/login?a=1", "//login", "/./login", "/%6cogin", "http://example.com/login"] {
+        assert_eq!(ask(target, &[]).status, 429, "{target}");
+    }
+    // Traefik and Envoy resolve the path themselves.
+    let ambiguous = if matches!(kind, Kind::Nginx | Kind::Caddy) { 400 } else { 429 };
+    assert_eq!(ask("/a/../login", &[]).status, ambiguous);
+    for forged in [
+        "X-Forwarded-For: 192.0.2.1",
+        "X-Forwarded-For: 192.0.2.1, unknown",
+        "X-Real-IP: 192.0.2.1",
+        "Forwarded: for=192.0.2.1",
+        "X-Forwarded-Uri: /",
+        "Connection: X-Forwarded-For, X-Forwarded-Uri",
+    ] {
+        let status = ask("/login", &["--header", forged]).status;
+        // Envoy rejects a request that asks it to drop X-Forwarded-For.
+        assert!(status == 429 || (kind == Kind::Envoy && status == 400), "{forged}: {status}");
+    }
+
+    let other_client = ["--interface", "127.0.0.2"];
+    assert_eq!(ask("/", &[]).status, 200);
+    assert_eq!(ask("/private", &[]).status, 403, "the service's own refusal");
+    assert_eq!(ask("/login", &other_client).status, 200);
+    let ban = curl(server.address("admin"), "/bans/web/remote_address=127.0.0.2?duration=1h", &["-X", "PUT"]);
+    assert_eq!((ban.status, ask("/", &other_client).status), (200, 429));
+
+    drop(server);
+    assert_eq!(ask("/", &[]).status, if kind == Kind::Caddy { 502 } else { 500 }, "without the server");
+}
+
+#[test]
+#[cfg_attr(no_nginx, ignore = "needs nginx")]
+fn nginx_limits_logins() {
+    limits_logins(Kind::Nginx);
+}
+
+#[test]
+#[cfg_attr(no_caddy, ignore = "needs caddy")]
+fn caddy_limits_logins() {
+    limits_logins(Kind::Caddy);
+}
+
+#[test]
+#[cfg_attr(no_traefik, ignore = "needs traefik")]
+fn traefik_limits_logins() {
+    limits_logins(Kind::Traefik);
+}
+
+#[test]
+#[cfg_attr(no_envoy, ignore = "needs envoy")]
+fn envoy_limits_logins() {
+    limits_logins(Kind::Envoy);
+}

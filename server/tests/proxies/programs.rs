@@ -1,0 +1,164 @@
+//! Real proxies on loopback, which run the configurations of the guide.
+
+use std::{
+    fs::{self, File},
+    net::{Ipv4Addr, SocketAddr},
+    process::{Child, Command, Stdio},
+    thread,
+};
+
+use axum::{Router, http::StatusCode, routing::any};
+use socket2::{Domain, Socket, Type};
+use tokio::{net::TcpListener, runtime::Runtime};
+
+use crate::{
+    curl::curl,
+    support::{Folder, eventually},
+};
+
+/// Returns the code block of the guide that has the given title.
+pub(super) fn printed(title: &str) -> &'static str {
+    let (_, rest) = include_str!("../../docs/proxies.md").split_once(&format!(" title=\"{title}\"\n")).expect(title);
+    rest.split_once("```").unwrap().0
+}
+
+/// A loopback port that belongs to one test, also while no program listens on it.
+///
+/// The socket does not listen, so a program that also sets `SO_REUSEADDR` can bind the same port.
+pub(super) struct Port(Socket);
+
+impl Port {
+    pub(super) fn reserve() -> Self {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        socket.set_reuse_address(true).unwrap();
+        socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
+        Self(socket)
+    }
+
+    pub(super) fn address(&self) -> SocketAddr {
+        self.0.local_addr().unwrap().as_socket().unwrap()
+    }
+
+    pub(super) fn number(&self) -> String {
+        self.address().port().to_string()
+    }
+}
+
+/// The service behind the proxies. It answers with `hello` and the request's body, and with 403 under `/private`.
+pub(super) struct Service {
+    address: SocketAddr,
+    _runtime: Runtime,
+}
+
+impl Service {
+    pub(super) fn start() -> Self {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).unwrap();
+        let address = listener.local_addr().unwrap();
+        let routes = Router::new()
+            .route("/private", any(StatusCode::FORBIDDEN))
+            .fallback(async |body: String| format!("hello{body}"));
+        runtime.spawn(axum::serve(listener, routes).into_future());
+        Self { address, _runtime: runtime }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Nginx,
+    Caddy,
+    Traefik,
+    Envoy,
+}
+
+/// A running proxy. Dropping it kills the process.
+pub(super) struct Proxy {
+    child: Child,
+    port: Port,
+    folder: Folder,
+}
+
+impl Proxy {
+    /// Starts a proxy that asks the server on `limiter`, and waits until it has passed one request to the service.
+    pub(super) fn start(kind: Kind, limiter: &Port, service: &Service) -> Self {
+        let (folder, port) = (Folder::new(), Port::reserve());
+        let log = File::create(folder.path().join("log")).unwrap();
+        let mut command = command(kind, &folder, &port, limiter.address(), service.address);
+        // Caddy writes to these folders.
+        command.envs(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, folder.path())));
+        // Caddy and Traefik would send their requests to a proxy of the environment.
+        command.envs([("NO_PROXY", "*"), ("no_proxy", "*")]);
+        command.current_dir(folder.path()).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+        let child = command.spawn().unwrap_or_else(|error| panic!("cannot start {kind:?}; see .ci/proxies: {error}"));
+        let mut proxy = Self { child, port, folder };
+        eventually("the proxy passes a request", || {
+            assert_eq!(proxy.child.try_wait().unwrap(), None, "{kind:?} has exited");
+            // From an address that no test counts.
+            curl(proxy.address(), "/", &["--interface", "127.0.0.9"]).status == 200
+        });
+        proxy
+    }
+
+    pub(super) fn address(&self) -> SocketAddr {
+        self.port.address()
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        let _exited = self.child.kill().and_then(|()| self.child.wait());
+        if thread::panicking() {
+            println!("log of the proxy:\n{}", fs::read_to_string(self.folder.path().join("log")).unwrap_or_default());
+        }
+    }
+}
+
+/// Writes the guide's configuration with the addresses of this test. Turns off all that would contact other hosts.
+fn command(kind: Kind, folder: &Folder, port: &Port, limiter: SocketAddr, service: SocketAddr) -> Command {
+    let listen = port.address();
+    let adapt = |title, changes: &[(&str, String)]| {
+        changes.iter().fold(printed(title).to_owned(), |text, (old, new)| {
+            assert_eq!(text.matches(old).count(), 1, "{old} in {title}");
+            text.replace(old, new)
+        })
+    };
+    let [limiter_at, service_at] = [("127.0.0.1:8080", limiter.to_string()), ("127.0.0.1:3000", service.to_string())];
+    let mut command = Command::new(format!("{kind:?}").to_lowercase());
+    match kind {
+        Kind::Nginx => {
+            let site = adapt("site.conf", &[("listen 8000", format!("listen {listen}")), limiter_at, service_at]);
+            let folders =
+                ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|name| format!("{name}_temp_path {name};"));
+            let main = "daemon off; master_process off; pid nginx.pid; events {}";
+            let file =
+                folder.write("nginx.conf", format!("{main} http {{ access_log off; {} {site} }}", folders.concat()));
+            command.args(["-e", "stderr", "-p"]).arg(folder.path()).arg("-c").arg(file)
+        }
+        Kind::Caddy => {
+            let site = adapt("Caddyfile", &[(":8000", format!(":{}", listen.port())), limiter_at, service_at]);
+            folder.write("Caddyfile", format!("{{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\n}}\n{site}"));
+            command.args(["run", "--config", "Caddyfile"])
+        }
+        Kind::Traefik => {
+            folder.write("routes.yaml", adapt("traefik-routes.yaml", &[limiter_at, service_at]));
+            let settings = format!(
+                "global: {{ checkNewVersion: false, sendAnonymousUsage: false }}\n\
+                 entryPoints: {{ web: {{ address: '{listen}' }} }}\n\
+                 providers: {{ file: {{ filename: routes.yaml }} }}\n"
+            );
+            // Without this option, Traefik would prefer a file of the host.
+            command.arg("--configFile").arg(folder.write("settings.yaml", settings))
+        }
+        Kind::Envoy => {
+            let at = |address: SocketAddr| format!("{}, port_value: {}", address.ip(), address.port());
+            let changes = [
+                ("0.0.0.0, port_value: 8000", at(listen)),
+                ("127.0.0.1, port_value: 8081", at(limiter)),
+                ("127.0.0.1, port_value: 3000", at(service)),
+            ];
+            folder.write("envoy.yaml", adapt("envoy.yaml", &changes));
+            command.args(["-c", "envoy.yaml", "--concurrency", "1", "--disable-hot-restart", "--log-level", "warn"])
+        }
+    };
+    command
+}
