@@ -151,14 +151,49 @@ def fit_together(found, deployment):
     check(usual == other, "the two services for peers differ in more than publishNotReadyAddresses")
 
 
+def sidecar_fits_together(found):
+    """The tests of the server start it with the sidecar's arguments and rules."""
+    kinds = {document["kind"]: document for _, document in found}
+    template = kinds["Deployment"]["spec"]["template"]
+    pod, labels = template["spec"], template["metadata"]["labels"]
+    (sidecar,) = pod["initContainers"]
+    options = dict(argument.split("=", 1) for argument in sidecar["args"][1:])
+    service, policy = kinds["Service"], kinds["NetworkPolicy"]["spec"]
+    selectors = [kinds["Deployment"]["spec"]["selector"], policy["podSelector"], {"matchLabels": service["spec"]["selector"]}]
+    check(all(selector["matchLabels"] == labels for selector in selectors), "sidecar: a selector does not match the pods")
+    check(options["--dns"].startswith(service["metadata"]["name"] + "."), "sidecar: --dns does not name the service")
+
+    def numbers(ports, name):
+        return {(port[name], port.get("protocol", "TCP")) for port in ports}
+
+    debug, gossip = int(options["--debug-port"]), int(options["--dns"].rsplit(":")[-1])
+    ports = numbers(sidecar["ports"], "containerPort")
+    check(ports == {(debug, "TCP"), (gossip, "TCP"), (gossip, "UDP")}, f"sidecar: the ports {ports} differ from the arguments")
+    check(template["metadata"]["annotations"]["prometheus.io/port"] == str(debug), "sidecar: Prometheus scrapes another port")
+    allowed = numbers((port for rule in policy["ingress"] for port in rule["ports"]), "port")
+    check(ports <= allowed, f"sidecar: the network policy blocks {ports - allowed}")
+
+    mounts = {mount["name"]: mount["mountPath"] for mount in sidecar["volumeMounts"] if "subPath" not in mount}
+    volumes = {volume["name"]: volume for volume in pod["volumes"]}
+    check(set(mounts) == set(volumes), "sidecar: a volume is not mounted as a folder")
+    check(sidecar["args"][0] == mounts["rules"], "sidecar: the first argument is not the folder of the rules")
+    check(options["--secret-file"].startswith(mounts["secret"] + "/"), "sidecar: --secret-file is outside of its volume")
+    check(volumes["rules"]["configMap"]["name"] == kinds["ConfigMap"]["metadata"]["name"], "sidecar: wrong ConfigMap")
+    user = "{runAsUser}:{runAsGroup}".format(**sidecar["securityContext"])
+    check(f"\nUSER {user}\n" in (HOME / "sidecar/Dockerfile").read_text(), f"sidecar: the image's user is not {user}")
+
+
 found = [*documents("manifests/*.yaml"), *documents("variants/*.yaml")]
 (deployment,) = (document for _, document in found if document["kind"] == "Deployment")
 schemas(found)
 validator_detects_errors(deployment)
 fits_the_program(deployment)
 fit_together(found, deployment)
+sidecar = [*documents("sidecar/*.yaml")]
+schemas(sidecar)
+sidecar_fits_together(sidecar)
 for failure in failures:
     print(failure)
 if failures:
     sys.exit(1)
-print(f"{len(found)} documents are valid in Kubernetes {' and '.join(VERSIONS)}, and consistent with each other and the program")
+print(f"{len(found + sidecar)} documents are valid in Kubernetes {' and '.join(VERSIONS)}, and consistent with each other and the program")
