@@ -5,6 +5,7 @@
 //! | [`concepts`] | The terms that the guide and the API use. |
 //! | `middleware` | Keys, several limits, costs, headers, refusals. With the feature `tower`. |
 //! | [`exact`] | Limits that are exact even in a burst of traffic. |
+//! | [`in_flight`] | Limits on the operations that run at a time. |
 //! | `reservations` | Costs that are not known until the response ends. With the feature `tower`. |
 //! | `priorities` | Keeping permits for interactive requests. With the feature `tower`. |
 //! | `soft_limits` | Warnings instead of refusals. With the feature `tower`. |
@@ -35,6 +36,9 @@ pub mod rules {}
 
 #[doc = include_str!("guide/exact.md")]
 pub mod exact {}
+
+#[doc = include_str!("guide/in_flight.md")]
+pub mod in_flight {}
 
 #[cfg(feature = "tower")]
 #[doc = include_str!("guide/reservations.md")]

@@ -39,6 +39,7 @@
 //! - **Corrections and waiting.** [`RateLimiter::reserve`] charges an estimated cost, which you settle later.
 //!   [`Limiter::charge`] and [`Limiter::refund`] correct a cost directly. [`Limiter::check_all`] consumes permits only
 //!   if all given limits allow the request. [`Limiter::until_ready`] waits in line for a permit.
+//! - **In-flight limits.** [`Limiter::in_flight`] limits how many operations run at a time for each key.
 //! - **Operation.** [`Scope::set_quota`] changes a quota; consumed permits stay consumed. [`Scope::set_shadow`] marks
 //!   requests beyond a quota instead of refusing them. [`Scope::exempt`] and [`Scope::block`] override the quota for
 //!   one key.
@@ -110,11 +111,12 @@ pub use crdt::RunId;
 pub use discovery::DnsDiscoverer;
 pub use discovery::{DiscoverError, Discoverer, StaticDiscoverer};
 pub use gossip::{
-    Drops, Evictions, ExactStatus, Member, MemberState, PartitionPolicy, PeerHealth, Preset, Sealing, SecretError,
-    Secrets, Stats,
+    Drops, Evictions, ExactStatus, InFlightStatus, Member, MemberState, PartitionPolicy, PeerHealth, Preset, Sealing,
+    SecretError, Secrets, Stats,
 };
 pub use limiter::{
-    Builder, Exact, Health, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError, StartError, Wait, WaitError,
+    Acquiring, Builder, Exact, Health, InFlight, InFlightStats, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError,
+    Slot, SlotError, StartError, Wait, WaitError,
 };
 pub use node::{Clock, ManualClock};
 pub use rate_limiter::{Answer, Ask, DynError, DynRateLimiter, Op, Policy, RateLimiter, Refill};

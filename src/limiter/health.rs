@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use crate::gossip::{ExactStatus, MemberState, PeerHealth};
+use crate::gossip::{ExactStatus, InFlightStatus, MemberState, PeerHealth};
 
 use super::Limiter;
 
@@ -25,6 +25,8 @@ pub struct Health {
     pub sync_failing: bool,
     /// Whether exact scopes that refuse or fail after a timeout keep their promise.
     pub exact: ExactStatus,
+    /// Whether [in-flight limits](crate::InFlight) work as configured.
+    pub in_flight: InFlightStatus,
     /// The number of panics of background tasks, as in [`Stats::panics`](super::Stats::panics). After a panic of the
     /// gossip task, the node rejoins the cluster within seconds. Decisions continue meanwhile.
     pub panics: u64,
@@ -89,6 +91,9 @@ impl fmt::Display for Health {
         if self.exact != ExactStatus::Normal {
             write!(f, ", exact scopes: {}", self.exact.as_str())?;
         }
+        if self.in_flight != InFlightStatus::Normal {
+            write!(f, ", in-flight limits: {}", self.in_flight.as_str())?;
+        }
         if self.panics != 0 {
             write!(f, ", {} panics in background tasks", self.panics)?;
         }
@@ -151,6 +156,7 @@ impl Limiter {
             discovery_failing: stats.failing_discoverers != 0,
             sync_failing: stats.sync_failing,
             exact: stats.exact,
+            in_flight: self.shared.in_flight.slots.status(self.shared.clock.now()),
             panics: stats.panics,
             short_of_memory: self.shared.table.is_short_of_memory(self.shared.clock.now()),
             partial_merges: stats.partial_merges,

@@ -9,6 +9,7 @@ mod decision_times;
 mod error;
 mod exact;
 mod health;
+mod in_flight;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod rate_limiter;
@@ -39,6 +40,10 @@ pub use error::StartError;
 pub(crate) use error::write_with_sources;
 pub use exact::{Exact, OnTimeout, OwnerTimeout};
 pub use health::Health;
+#[cfg(feature = "config")]
+#[allow(unused_imports, reason = "for settings from a file")]
+pub(crate) use in_flight::InFlightSettings;
+pub use in_flight::{Acquiring, InFlight, InFlightStats, Slot, SlotError};
 pub use scope::{Scope, ScopeError};
 pub use wait::{Wait, WaitError};
 
@@ -66,6 +71,7 @@ pub(crate) struct Shared {
     table: Arc<Table>,
     clock: Clock,
     wait_queues: WaitQueues,
+    in_flight: in_flight::InFlightLimits,
     decision_times: Samples,
     #[cfg(feature = "config")]
     modes: configured::Modes,
@@ -112,6 +118,7 @@ impl Limiter {
             table,
             clock,
             wait_queues: WaitQueues::default(),
+            in_flight: in_flight::InFlightLimits::new(node.as_ref().map(|node| Arc::clone(&node.slots))),
             decision_times: Samples::default(),
             #[cfg(feature = "config")]
             modes: configured::Modes::default(),

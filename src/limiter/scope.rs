@@ -30,7 +30,7 @@ pub struct Scope {
     pub(super) plan: Option<Arc<Plan>>,
 }
 
-/// The reason why a scope or a plan is not available.
+/// The reason why a scope, a plan or an in-flight limit is not available.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScopeError {
@@ -62,6 +62,25 @@ pub enum ScopeError {
         /// The requested name, cut to 100 characters.
         name: String,
         /// The names of the scope's plans.
+        known: Vec<&'static str>,
+    },
+    /// The limiter already has 8,192 in-flight limits.
+    #[error(
+        "cannot create in-flight limit {name:?}: a limiter has at most {}; use keys instead",
+        super::InFlight::MAX_NAMES
+    )]
+    #[non_exhaustive]
+    TooManyInFlight {
+        /// The name of the new limit.
+        name: String,
+    },
+    /// The limiter has no in-flight limit with this name.
+    #[error("no in-flight limit is named {name:?}; the in-flight limits are {}", listed(known))]
+    #[non_exhaustive]
+    UnknownInFlight {
+        /// The requested name.
+        name: String,
+        /// The names of the limiter's in-flight limits.
         known: Vec<&'static str>,
     },
 }

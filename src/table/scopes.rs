@@ -361,7 +361,12 @@ impl Scopes {
 
     /// Returns a hash of the key with which this node calculates digests. Nodes share limits only if it is equal.
     pub(crate) fn digest_check(&self) -> u64 {
-        self.inner.read().secret.unwrap_or(self.default_key).digest(b"digest check").word()
+        self.digest_key().digest(b"digest check").word()
+    }
+
+    /// Returns the hash key with which this node calculates digests.
+    pub(crate) fn digest_key(&self) -> DigestKey {
+        self.inner.read().secret.unwrap_or(self.default_key)
     }
 
     /// Replaces or removes the secret that is used to hash the keys of all scopes, including scopes added later.

@@ -81,7 +81,7 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "limiter",
-        uses: &["setting", "bucket", "rate_limiter", "crdt", "table", "gossip", "discovery", "node"],
+        uses: &["names", "setting", "bucket", "rate_limiter", "crdt", "table", "gossip", "discovery", "node"],
         never: &["OUTSIDE"],
     },
     Layer {

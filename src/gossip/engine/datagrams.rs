@@ -69,12 +69,14 @@ impl Engine {
                 }
                 None => self.stats.drops.not_a_member += 1,
             },
-            Tag::Requests | Tag::Answers | Tag::Withdrawal | Tag::Handover if self.confirm(frame.sender) => {
-                if let Err(error) = self.handle_exact(now, frame) {
+            Tag::Requests | Tag::Answers | Tag::Withdrawal | Tag::Handover | Tag::Slots => {
+                let handle = if frame.tag == Tag::Slots { Self::handle_slots } else { Self::handle_exact };
+                if !self.confirm(frame.sender) {
+                    self.stats.drops.not_a_member += 1;
+                } else if let Err(error) = handle(self, now, frame) {
                     count_drop(&mut self.stats.drops, error);
                 }
             }
-            Tag::Requests | Tag::Answers | Tag::Withdrawal | Tag::Handover => self.stats.drops.not_a_member += 1,
             Tag::Sync | Tag::Sealed => self.stats.drops.unknown_tag += 1,
         }
     }

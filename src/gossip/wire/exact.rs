@@ -29,7 +29,7 @@ const RECEIPT: usize = 5 + 3 * 9;
 const _: () = assert!(PREFIX + MAX_STRICT * REQUEST + 9 <= MAX_SWIM);
 const _: () = assert!(PREFIX + MAX_STRICT * (ANSWER + 1 + RECEIPT) + PREFIX <= MAX_SWIM);
 const _: () = assert!(1 + PREFIX + MAX_STRICT * (8 + Digest::LEN + RECEIPT) <= MAX_SWIM);
-const _: () = assert!(PREFIX + 64 + MAX_FORMER * (9 + 9 + 1) <= MAX_SWIM);
+const _: () = assert!(PREFIX + 65 + MAX_FORMER * (9 + 9 + 1) <= MAX_SWIM);
 
 /// A message of exact scopes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,6 +120,8 @@ pub struct Report {
     pub version: Version,
     /// Members that have recently left or failed; at most [`MAX_FORMER`].
     pub former: Vec<Former>,
+    /// Whether the member takes part in in-flight limits. Earlier releases neither send nor read this field.
+    pub knows_slots: bool,
 }
 
 /// A former member in a [`Report`].
@@ -160,9 +162,9 @@ impl Receipt {
 }
 
 impl Report {
-    fn wire(&self) -> ReportWire {
+    fn wire(&self) -> (ReportWire, bool) {
         let Self { clock, role, term, owners, members, is_complete, backing, history_from, version, .. } = *self;
-        (
+        let fields = (
             clock.as_nanos(),
             role,
             term,
@@ -173,13 +175,27 @@ impl Report {
             history_from,
             version,
             self.former.clone(),
-        )
+        );
+        (fields, self.knows_slots)
     }
 
-    fn from_wire(wire: ReportWire) -> Result<Self, FrameError> {
-        let (clock, role, term, owners, members, is_complete, backing, history_from, version, former) = wire;
-        let clock = Timestamp::from_nanos(clock);
-        let report = Self { clock, role, term, owners, members, is_complete, backing, history_from, version, former };
+    fn take(body: &mut &[u8]) -> Result<Self, FrameError> {
+        let (clock, role, term, owners, members, is_complete, backing, history_from, version, former): ReportWire =
+            decode(body)?;
+        let (clock, knows_slots) = (Timestamp::from_nanos(clock), trailing(body)?.unwrap_or(false));
+        let report = Self {
+            clock,
+            role,
+            term,
+            owners,
+            members,
+            is_complete,
+            backing,
+            history_from,
+            version,
+            former,
+            knows_slots,
+        };
         if report.former.len() > MAX_FORMER { Err(FrameError::Malformed) } else { Ok(report) }
     }
 }
@@ -224,14 +240,15 @@ impl ExactMessage {
         let body = &mut body;
         let message = match tag {
             Tag::Requests => match RequestFrame::take(body)? {
-                frame if frame.requests.is_empty() && !body.is_empty() => Self::Poll(Report::from_wire(decode(body)?)?),
+                frame if frame.requests.is_empty() && !body.is_empty() => Self::Poll(Report::take(body)?),
                 frame => Self::Requests(frame, trailing(body)?.map(Timestamp::from_nanos)),
             },
             Tag::Withdrawal => Self::Withdrawal(RequestFrame::take(body)?),
             Tag::Answers => match AnswerFrame::take(body)? {
-                AnswerFrame { number, answers } if answers.is_empty() => {
-                    Self::Report(Timestamp::from_nanos(number), trailing(body)?.map(Report::from_wire).transpose()?)
-                }
+                AnswerFrame { number, answers } if answers.is_empty() => Self::Report(
+                    Timestamp::from_nanos(number),
+                    (!body.is_empty()).then(|| Report::take(body)).transpose()?,
+                ),
                 frame => {
                     let of = |(clock, receipts)| Receipts { clock: Timestamp::from_nanos(clock), receipts };
                     Self::Answers(frame, trailing(body)?.map(of))

@@ -60,6 +60,8 @@ pub enum Tag {
     Withdrawal = 8,
     /// The further messages of exact scopes: [`super::ExactMessage`]. Sent only in datagrams.
     Handover = 9,
+    /// The messages of in-flight limits: [`super::SlotMessage`]. Sent only in datagrams.
+    Slots = 10,
     /// Bans and unbans by the sender: [`super::encode_bans`]. Sent only in datagrams.
     Bans = 20,
     /// Like `Deltas`, for keys that do not have their scope's quota. Sent only in datagrams.
@@ -78,6 +80,7 @@ impl Tag {
             7 => Some(Self::Answers),
             8 => Some(Self::Withdrawal),
             9 => Some(Self::Handover),
+            10 => Some(Self::Slots),
             20 => Some(Self::Bans),
             21 => Some(Self::DeltasWithQuotas),
             _ => None,

@@ -88,6 +88,8 @@ pub(super) struct Member {
     pub(super) backing: Backing,
     /// When this node sent the latest poll that the peer has answered.
     pub(super) vouched: Option<Timestamp>,
+    /// Whether the peer takes part in in-flight limits; `None` until it has sent a poll or answered one.
+    pub(super) knows_slots: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -259,6 +261,7 @@ impl Engine {
             // Peers may still need an answer that was lost, or this node's last updates.
             handover.lingers_until = now.saturating_add((handover.patience() * 4).min(Duration::from_secs(1)));
         }
+        self.slots().close(now);
         self.revoke_unconfirmed(now);
         self.begin_round(now);
     }
@@ -287,7 +290,17 @@ impl Engine {
                 handover.catch_up.note_up(*run);
                 handover.majority.iter_mut().for_each(|majority| majority.note_up(*run, peer.addr));
                 let (role, backing, contact) = (Role::Candidate, Backing::Unknown, Contact::Pending(now));
-                Member { addr: peer.addr, role, term: 0, contact, since: now, holdings: None, backing, vouched: None }
+                Member {
+                    addr: peer.addr,
+                    role,
+                    term: 0,
+                    contact,
+                    since: now,
+                    holdings: None,
+                    backing,
+                    vouched: None,
+                    knows_slots: None,
+                }
             });
             if peer.is_leaving {
                 flushes |= member.is_older() && member.stays();
@@ -320,6 +333,7 @@ impl Engine {
             handover.round = Some(now);
             handover.poll_soon(now);
             self.merge_all_receipts(now);
+            self.follow_view(now);
         }
         self.update_sole_owner();
         self.try_to_settle(now);

@@ -15,6 +15,7 @@
 //! | `polls` | the messages of a round |
 //! | `catch_up` | the updates that a node needs before it takes over keys |
 //! | `majority` | the voters of [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority) |
+//! | `slots` | in-flight limits, which use the same owners |
 //! | `status` | what callers and operators see of the hand-over |
 
 mod catch_up;
@@ -24,6 +25,7 @@ mod owner;
 mod polls;
 mod receipts;
 mod requester;
+mod slots;
 mod status;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -39,7 +41,7 @@ use crate::{
 use super::{
     super::{
         EngineConfig,
-        wire::{ExactMessage, Frame, FrameError, OwnerRequest},
+        wire::{ExactMessage, Frame, FrameError, OwnerRequest, Tag},
     },
     Engine, Transmit,
 };
@@ -50,6 +52,7 @@ use handover::Handover;
 use owner::Performed;
 use receipts::{Kept, Unconfirmed};
 use requester::Requester;
+use slots::SlotState;
 
 /// An id by which the engine and its driver identify a request. It is never sent to peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -88,6 +91,7 @@ pub(super) struct ExactState {
     kept: Kept,
     unconfirmed: Unconfirmed,
     handover: Handover,
+    slots: SlotState,
     /// A separate, bounded, low-priority send queue, so that a flood of requests cannot delay failure detection.
     pub(super) transmits: VecDeque<Transmit>,
     replies: VecDeque<(RequestId, Reply)>,
@@ -102,6 +106,7 @@ impl ExactState {
             kept: Kept::default(),
             unconfirmed: Unconfirmed::default(),
             handover: Handover::new(config, now),
+            slots: SlotState::new(),
             transmits: VecDeque::new(),
             replies: VecDeque::new(),
         }
@@ -110,7 +115,7 @@ impl ExactState {
     /// Returns when to call [`Engine::handle_exact_timeout`] next.
     pub(super) fn next_timeout(&self) -> Timestamp {
         let timers = [self.requester.next_timeout(), self.unconfirmed.next_timeout(), self.kept.next_timeout()];
-        timers.into_iter().fold(self.handover.next_timeout(), Timestamp::min)
+        timers.into_iter().fold(self.handover.next_timeout().min(self.slots.next_timeout()), Timestamp::min)
     }
 }
 
@@ -151,6 +156,7 @@ impl Engine {
         self.send_requests(now);
         self.send_unconfirmed(now);
         self.merge_old_receipts(now);
+        self.handle_slot_timeout(now);
     }
 
     /// Handles a datagram of exact scopes.
@@ -174,11 +180,15 @@ impl Engine {
     }
 
     fn send_exact(&mut self, to: RunId, message: &ExactMessage) {
-        let Some(to) = self.roster.peers.get(&to).map(|peer| peer.addr) else { return };
         let (tag, body) = message.encode();
+        self.send_to_member(to, tag, &body);
+    }
+
+    fn send_to_member(&mut self, to: RunId, tag: Tag, body: &[u8]) {
+        let Some(to) = self.roster.peers.get(&to).map(|peer| peer.addr) else { return };
         if self.exact.transmits.len() >= Self::MAX_EXACT_TRANSMITS {
             self.stats.drops.backlog += 1;
-        } else if let Some(payload) = self.seal.datagram(tag, &body) {
+        } else if let Some(payload) = self.seal.datagram(tag, body) {
             self.stats.frames_out += 1;
             self.stats.bytes_out += payload.len() as u64;
             self.exact.transmits.push_back(Transmit { to, payload });

@@ -85,6 +85,7 @@ impl Engine {
             history_from: self.replica.history_from,
             version: self.replica.log.own_version(),
             former: self.former_members(now),
+            knows_slots: true,
         }
     }
 
@@ -169,7 +170,7 @@ impl Engine {
         let Some(report) = report else {
             let Some(member) = self.exact.handover.members.get_mut(&sender) else { return };
             if matches!(member.contact, Contact::Pending(_)) {
-                member.contact = Contact::Older;
+                (member.contact, member.knows_slots) = (Contact::Older, Some(false));
                 self.step_down(now);
             }
             return;
@@ -190,6 +191,7 @@ impl Engine {
         let handover = &mut self.exact.handover;
         handover.note_clock(sender, report.clock, now);
         let Some(member) = handover.members.get_mut(&sender) else { return };
+        let is_first_report = member.knows_slots.replace(report.knows_slots) != Some(report.knows_slots);
         let mut has_changed = false;
         if report.term >= member.term {
             member.backing = report.backing;
@@ -208,6 +210,8 @@ impl Engine {
         }
         if has_changed {
             self.begin_round(now);
+        } else if is_first_report {
+            self.follow_view(now);
         }
     }
 }

@@ -192,7 +192,12 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
         history_from: Some(6),
         version: Version::from_raw(7),
         former: vec![Former { run: 8, version: Version::from_raw(9), has_resigned: true }],
+        knows_slots: true,
     };
+    // Earlier releases end a report before its last field.
+    let (tag, body) = ExactMessage::Poll(report.clone()).encode();
+    let earlier = ExactMessage::Poll(Report { knows_slots: false, ..report.clone() });
+    assert_eq!(ExactMessage::decode(tag, &body[..body.len() - 1]), Ok(earlier));
     let info = ScopeInfo::new(scope, crate::Quota::per_second(10));
     let cases = [
         (
@@ -203,8 +208,8 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
             ExactMessage::Answers(AnswerFrame { number: 7, answers }, Some(receipts)),
             "07 07 02 00 01010200 fb2c01 02 00 01 02050106".to_owned(),
         ),
-        (ExactMessage::Poll(report.clone()), format!("06 fb2c01 00 {REPORT}")),
-        (ExactMessage::Report(clock, Some(report)), format!("07 fb2c01 00 {REPORT}")),
+        (ExactMessage::Poll(report.clone()), format!("06 fb2c01 00 {REPORT} 01")),
+        (ExactMessage::Report(clock, Some(report)), format!("07 fb2c01 00 {REPORT} 01")),
         (ExactMessage::Report(clock, None), "07 fb2c01 00".to_owned()),
         (ExactMessage::Keep(7, vec![delta]), format!("09 00 07 01 {KEY} 02050106")),
         (ExactMessage::Kept(7), "09 01 07".to_owned()),

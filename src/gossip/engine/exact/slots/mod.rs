@@ -1,0 +1,243 @@
+//! In-flight limits: the owner of a key grants its slots, and the holders are the truth about them.
+//!
+//! Each node sends *claims* for the keys that it uses: how many slots it holds, and how many more it requests. The
+//! owner only adds up the latest claims. A slot has no expiry; it ends with a claim, or with its holder's membership.
+//!
+//! A node's *view* is the members that may hold slots, and the owners among them. Three rules move keys safely:
+//!
+//! 1. When its view changes, a holder discards all grants in transit. It then sends each owner an *inventory*: all its
+//!    claims for that owner's keys.
+//! 2. An owner gives up a key at once when it learns of an owner with a higher weight.
+//! 3. It takes over a key only at the end of a *round*, in which each holder has sent it an inventory for the same view.
+//!
+//! The roles come from the hand-over of exact scopes. Members of releases without slots are left out of the view.
+//!
+//! | module | holds |
+//! |---|---|
+//! | `link` | this node's claims at one owner: retries and inventories |
+//! | `registry` | the claims of all members at this node, and its decisions |
+//! | `view` | the view, and the rounds |
+
+mod link;
+mod registry;
+mod view;
+
+use std::{collections::BTreeMap, mem, sync::Arc};
+
+use crate::{
+    bucket::Timestamp,
+    crdt::RunId,
+    gossip::{
+        slots::{InFlightStatus, Slots},
+        wire::{Claims, Frame, FrameError, MAX_CLAIMS, SlotMessage, Tag},
+    },
+};
+
+use super::{Engine, owner_among};
+
+use link::Link;
+use registry::{Handled, Registry};
+use view::{Round, View};
+
+/// The state of in-flight limits. It causes no traffic until a member uses one.
+#[derive(Debug)]
+pub(super) struct SlotState {
+    ledger: Arc<Slots>,
+    is_active: bool,
+    view: View,
+    /// One link for each owner of the view, including this node.
+    links: BTreeMap<RunId, Link>,
+    /// Exceeds the datagram numbers of all links that were dropped.
+    first_number: u64,
+    /// Whether this node may request slots; see [`Engine::is_introduced`].
+    is_introduced: bool,
+    registry: Registry,
+    round: Round,
+    /// No timer is due before this time.
+    next_timeout: Timestamp,
+    logged: InFlightStatus,
+}
+
+impl SlotState {
+    pub(super) fn new() -> Self {
+        Self {
+            ledger: Arc::new(Slots::of_engine()),
+            is_active: false,
+            view: View::default(),
+            links: BTreeMap::new(),
+            first_number: 0,
+            is_introduced: false,
+            registry: Registry::default(),
+            round: Round::default(),
+            next_timeout: Timestamp::MAX,
+            logged: InFlightStatus::Normal,
+        }
+    }
+
+    pub(super) fn next_timeout(&self) -> Timestamp {
+        self.next_timeout
+    }
+}
+
+impl Engine {
+    /// Returns the slots of this node's callers.
+    pub fn slots(&self) -> Arc<Slots> {
+        Arc::clone(&self.exact.slots.ledger)
+    }
+
+    /// Returns the number of claims that this node keeps as an owner: one for each key and holder.
+    pub fn slot_claims(&self) -> usize {
+        self.exact.slots.registry.len()
+    }
+
+    /// Continues with the slots of an engine that has panicked.
+    pub(in super::super) fn take_over_slots(&mut self, former: &Self) {
+        self.exact.slots.ledger = former.slots();
+    }
+
+    /// Sends the changes of this node's [`Slots`] to the owners of their keys.
+    pub fn handle_slot_changes(&mut self, now: Timestamp) {
+        if self.exact.slots.is_active || self.exact.slots.ledger.is_used() {
+            self.notice_pause(now);
+            self.activate_slots(now);
+            self.send_changes(now);
+        }
+    }
+
+    fn activate_slots(&mut self, now: Timestamp) {
+        if !self.has_resigned() && !mem::replace(&mut self.exact.slots.is_active, true) {
+            self.activate_handover(now);
+            self.follow_view(now);
+        }
+    }
+
+    fn send_changes(&mut self, now: Timestamp) {
+        let slots = &mut self.exact.slots;
+        let mut owners = Vec::new();
+        for (digest, is_used) in slots.ledger.take_changes() {
+            // Without any owner, the key waits for the next view.
+            let Some(owner) = owner_among(slots.links.keys().copied(), digest) else { continue };
+            slots.links.entry(owner).and_modify(|link| link.touch(digest, is_used));
+            owners.push(owner);
+        }
+        owners.sort_unstable();
+        owners.dedup();
+        owners.into_iter().for_each(|owner| self.send_claims(now, owner));
+    }
+
+    pub(super) fn handle_slot_timeout(&mut self, now: Timestamp) {
+        self.handle_slot_changes(now);
+        if !self.exact.slots.is_active {
+            return;
+        }
+        if self.exact.slots.next_timeout <= now {
+            self.exact.slots.next_timeout = Timestamp::MAX;
+            self.send_inquiries(now);
+            for owner in self.exact.slots.links.keys().copied().collect::<Vec<_>>() {
+                let repeats = self.exact.slots.links.get_mut(&owner).map(|link| link.handle_timeout(now));
+                repeats.into_iter().flatten().for_each(|claims| self.send_slots(owner, &SlotMessage::Claims(claims)));
+                self.send_claims(now, owner);
+            }
+        }
+        self.log_slot_status(now);
+    }
+
+    /// Handles a datagram of in-flight limits.
+    pub(in super::super) fn handle_slots(&mut self, now: Timestamp, frame: &Frame<'_>) -> Result<(), FrameError> {
+        let (sender, message) = (frame.sender, SlotMessage::decode(frame.body)?);
+        self.activate_slots(now);
+        let slots = &mut self.exact.slots;
+        match (message, slots.links.get_mut(&sender)) {
+            (SlotMessage::Claims(claims), _) => {
+                if let Some(grants) = self.handle_claims(now, sender, &claims) {
+                    self.send_slots(sender, &SlotMessage::Grants(claims.number, grants));
+                }
+                self.send_claims(now, self.config.run);
+            }
+            (SlotMessage::Grants(number, grants), Some(link)) => {
+                link.handle_grants(now, &slots.ledger, number, &grants)
+            }
+            (SlotMessage::Offers(keys), Some(link)) => keys.into_iter().for_each(|digest| link.handle_offer(digest)),
+            (SlotMessage::Inquiry(round), Some(link)) if link.round != round => {
+                link.round = round;
+                link.restart();
+            }
+            _ => {}
+        }
+        self.send_claims(now, sender);
+        Ok(())
+    }
+
+    /// Applies the claims of a holder, which may be this node. Returns the answers, if it needs any.
+    fn handle_claims(&mut self, now: Timestamp, holder: RunId, claims: &Claims) -> Option<Vec<Option<u32>>> {
+        let (may_decide, own) = (self.may_grant_slots(now), self.config.run);
+        let SlotState { registry, round, view, ledger, .. } = &mut self.exact.slots;
+        let decides = |digest| may_decide && round.owner_of(digest) == Some(own);
+        let handled = registry.handle_claims(now, holder, claims, view.hash, decides);
+        if mem::take(&mut registry.is_short) {
+            ledger.note_shortage(now);
+        }
+        match handled {
+            Handled::Answer(grants) => {
+                claims.inventory.into_iter().for_each(|inventory| self.note_inventory(holder, inventory));
+                Some(grants)
+            }
+            Handled::Ignored => None,
+            Handled::Reset => {
+                self.begin_slot_round(now, true);
+                None
+            }
+        }
+    }
+
+    /// Sends the pending offers, and the new datagrams of the link to `owner`.
+    fn send_claims(&mut self, now: Timestamp, owner: RunId) {
+        let may_ask = self.is_introduced(now);
+        loop {
+            self.send_offers();
+            let SlotState { links, ledger, view, next_timeout, .. } = &mut self.exact.slots;
+            let Some(link) = links.get_mut(&owner) else { return };
+            let Some(claims) = link.poll_claims(now, ledger, view.hash, may_ask) else {
+                return *next_timeout = link.next_timeout().min(*next_timeout);
+            };
+            if owner != self.config.run {
+                self.send_slots(owner, &SlotMessage::Claims(claims));
+            } else if let Some(grants) = self.handle_claims(now, owner, &claims) {
+                let SlotState { links, ledger, .. } = &mut self.exact.slots;
+                links.entry(owner).and_modify(|link| link.handle_grants(now, ledger, claims.number, &grants));
+            }
+        }
+    }
+
+    fn send_offers(&mut self) {
+        for (holder, keys) in mem::take(&mut self.exact.slots.registry.offers) {
+            if holder != self.config.run {
+                keys.chunks(MAX_CLAIMS).for_each(|keys| self.send_slots(holder, &SlotMessage::Offers(keys.to_vec())));
+            } else if let Some(link) = self.exact.slots.links.get_mut(&holder) {
+                keys.into_iter().for_each(|digest| link.handle_offer(digest));
+            }
+        }
+    }
+
+    fn send_slots(&mut self, to: RunId, message: &SlotMessage) {
+        self.send_to_member(to, Tag::Slots, &message.encode());
+    }
+
+    fn log_slot_status(&mut self, now: Timestamp) {
+        let status = self.exact.slots.ledger.status(now);
+        if mem::replace(&mut self.exact.slots.logged, status) == status {
+            return;
+        }
+        match status {
+            InFlightStatus::Normal => tracing::info!("in-flight limits are back to normal"),
+            InFlightStatus::OwnerTimeouts => {
+                tracing::warn!("an owner of in-flight slots did not answer in time; applying on_timeout");
+            }
+            InFlightStatus::ShortOfMemory => tracing::warn!(
+                keys = Slots::MAX,
+                claims = Registry::MAX_GRANTING,
+                "too many keys or callers in in-flight limits; granting no slots for further keys"
+            ),
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! In-flight limits: how many operations may run at a time for each key.
+
+mod acquire;
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use parking_lot::RwLock;
+
+use crate::{gossip::Slots, names::permanent, setting::InvalidSetting, table::Scopes};
+
+use super::{Exact, Limiter, OnTimeout, ScopeError, Shared};
+
+pub use acquire::{Acquiring, Slot, SlotError};
+
+/// A limit on the operations that run at a time for each key, in the whole cluster. Created by
+/// [`Limiter::in_flight`].
+///
+/// Each running operation holds a [`Slot`]. The key's owner grants it, as in an [exact scope](Exact). A slot never
+/// expires: it is free when it is dropped, or when its node leaves the cluster or is declared down.
+/// [The guide](crate::guide::in_flight) states what holds in deploys, crashes and partitions.
+///
+/// Cloning is cheap. Methods such as [`max_wait`](Self::max_wait) return a handle for the same slots, with one setting
+/// replaced.
+///
+/// ```
+/// use peerlimit::{Limiter, Quota};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), peerlimit::SlotError> {
+/// # let limiter = Limiter::local(Quota::per_second(100));
+/// let exports = limiter.in_flight("exports", 1);
+/// let slot = exports.acquire("acme").await?;
+/// assert!(exports.acquire("acme").await.is_err());
+/// drop(slot);
+/// assert!(exports.acquire("acme").await.is_ok());
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct InFlight {
+    named: Arc<Named>,
+    shared: Arc<Shared>,
+    limit: Arc<AtomicU32>,
+    replaced: Replaced,
+}
+
+/// The settings in which a handle differs from the other handles of its limit.
+#[derive(Clone, Copy, Debug, Default)]
+struct Replaced {
+    max_wait: Option<Duration>,
+    max_waiting: Option<u32>,
+    timeout: Option<Duration>,
+    on_timeout: Option<OnTimeout>,
+}
+
+/// The settings of an in-flight limit, except the limit itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct InFlightSettings {
+    pub(crate) max_wait: Duration,
+    pub(crate) max_waiting: u32,
+    pub(crate) timeout: Duration,
+    pub(crate) on_timeout: OnTimeout,
+}
+
+impl Default for InFlightSettings {
+    fn default() -> Self {
+        let timeout = Duration::from_millis(200);
+        Self { max_wait: Duration::ZERO, max_waiting: 100, timeout, on_timeout: OnTimeout::default() }
+    }
+}
+
+/// What all handles with one name share. No other data depends on the atomics, so `Relaxed` is enough.
+#[derive(Debug, Default)]
+struct Named {
+    name: &'static str,
+    limit: Arc<AtomicU32>,
+    settings: RwLock<InFlightSettings>,
+    held: AtomicU64,
+    waiting: AtomicU64,
+    granted: AtomicU64,
+    refused: AtomicU64,
+    owner_timeouts: AtomicU64,
+}
+
+/// The figures of an in-flight limit on one node, for all keys together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct InFlightStats {
+    /// Slots that callers hold now.
+    pub held: u64,
+    /// Callers that wait now, for a slot or for the owner's answer.
+    pub waiting: u64,
+    /// Requests that got a slot.
+    pub granted: u64,
+    /// Requests that ended with a [`SlotError`].
+    pub refused: u64,
+    /// Requests whose owner did not answer in time. They also count as granted or refused.
+    pub owner_timeouts: u64,
+}
+
+/// The in-flight limits of a limiter.
+#[derive(Debug)]
+pub(super) struct InFlightLimits {
+    pub(super) slots: Arc<Slots>,
+    by_name: RwLock<BTreeMap<&'static str, Arc<Named>>>,
+}
+
+impl InFlightLimits {
+    /// `slots` are those of the node, if there is one.
+    pub(super) fn new(slots: Option<Arc<Slots>>) -> Self {
+        Self { slots: slots.unwrap_or_else(|| Arc::new(Slots::local())), by_name: RwLock::default() }
+    }
+}
+
+impl Limiter {
+    /// Returns the in-flight limit with the given name: at most `limit` [slots](Slot) at a time for each key, on all
+    /// members together. These names are separate from those of scopes.
+    ///
+    /// The first call for a name sets the limit. A later call with a different limit keeps it and logs a warning; use
+    /// [`InFlight::set_limit`] to change it. Call this method when the service starts, so that the members agree on the
+    /// owners of keys before the first request.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `name` is new and the limiter already has 8,192 in-flight limits. Use names for kinds of operations,
+    /// and keys for tenants or users. [`try_in_flight`](Self::try_in_flight) returns an error instead.
+    #[allow(clippy::panic, reason = "documented: so many limits are a programming error")]
+    pub fn in_flight(&self, name: &str, limit: u32) -> InFlight {
+        self.try_in_flight(name, limit).unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Returns the in-flight limit with the given name like [`in_flight`](Self::in_flight), but never panics.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ScopeError::TooManyInFlight`] if `name` is new and the limiter already has 8,192 in-flight limits.
+    pub fn try_in_flight(&self, name: &str, limit: u32) -> Result<InFlight, ScopeError> {
+        let limits = &self.shared.in_flight;
+        let mut by_name = limits.by_name.write();
+        let named = match by_name.get(name) {
+            Some(named) => Arc::clone(named),
+            None if by_name.len() >= InFlight::MAX_NAMES => {
+                return Err(ScopeError::TooManyInFlight { name: name.into() });
+            }
+            None => {
+                let name = permanent(name);
+                let named = Arc::new(Named { name, limit: Arc::new(limit.into()), ..Named::default() });
+                by_name.insert(name, Arc::clone(&named));
+                named
+            }
+        };
+        drop(by_name);
+        limits.slots.announce();
+        let handle = self.handle_of(&named);
+        if handle.limit() != limit {
+            tracing::warn!(
+                name,
+                kept = handle.limit(),
+                ignored = limit,
+                "in-flight limit already exists with a different value; keeping the existing one"
+            );
+        }
+        Ok(handle)
+    }
+
+    /// Returns an in-flight limit that this node has already created, for example from a configuration file.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ScopeError::UnknownInFlight`], which lists the existing names, if there is no such limit.
+    pub fn existing_in_flight(&self, name: &str) -> Result<InFlight, ScopeError> {
+        let by_name = self.shared.in_flight.by_name.read();
+        let unknown = || ScopeError::UnknownInFlight { name: name.into(), known: by_name.keys().copied().collect() };
+        by_name.get(name).map(|named| self.handle_of(named)).ok_or_else(unknown)
+    }
+
+    /// Returns the in-flight limits that this node has created, sorted by name.
+    #[must_use]
+    pub fn in_flight_limits(&self) -> Vec<InFlight> {
+        self.shared.in_flight.by_name.read().values().map(|named| self.handle_of(named)).collect()
+    }
+
+    fn handle_of(&self, named: &Arc<Named>) -> InFlight {
+        let (limit, shared) = (Arc::clone(&named.limit), Arc::clone(&self.shared));
+        InFlight { named: Arc::clone(named), shared, limit, replaced: Replaced::default() }
+    }
+}
+
+impl InFlight {
+    /// Maximum number of in-flight limits of one limiter.
+    pub(crate) const MAX_NAMES: usize = Scopes::MAX;
+
+    /// Returns the name of the limit.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.named.name
+    }
+
+    /// Returns how many slots each key has.
+    #[must_use]
+    pub fn limit(&self) -> u32 {
+        self.limit.load(Relaxed)
+    }
+
+    /// Changes the limit on this node, also for callers that already wait. Slots that are held stay valid, even above
+    /// the new limit. A limit of 0 grants no slots.
+    ///
+    /// A request is judged by the limit of the node that makes it, so change the limit on all members. A handle from
+    /// [`with_limit`](Self::with_limit) and its clones have their own limit, which changes separately.
+    pub fn set_limit(&self, limit: u32) {
+        if self.limit.swap(limit, Relaxed) != limit {
+            self.shared.in_flight.slots.review(self.shared.clock.now(), &self.limit);
+        }
+    }
+
+    /// Returns a handle with another limit, such as that of a customer's plan. The slots of a key count under all
+    /// handles, so switching plans frees none.
+    pub fn with_limit(&self, limit: u32) -> Self {
+        Self { limit: Arc::new(limit.into()), ..self.clone() }
+    }
+
+    /// Returns a handle whose callers wait this long for a slot. Default: zero, so a caller is refused if all slots are
+    /// in use. With `Duration::MAX`, it waits for as long as necessary.
+    ///
+    /// The callers of one node are served in order of arrival, and the nodes take turns. A caller that arrives while
+    /// a slot seems free always awaits the owner's answer, which may take up to one [`timeout`](Self::timeout) longer.
+    pub fn max_wait(&self, max_wait: Duration) -> Self {
+        Self { replaced: Replaced { max_wait: Some(max_wait), ..self.replaced }, ..self.clone() }
+    }
+
+    /// Returns a handle with another bound on the callers that wait for one key on this node. Default: 100. Further
+    /// callers get [`SlotError::QueueFull`].
+    pub fn max_waiting(&self, max_waiting: u32) -> Self {
+        Self { replaced: Replaced { max_waiting: Some(max_waiting), ..self.replaced }, ..self.clone() }
+    }
+
+    /// Returns a handle that waits this long for an answer of the owner. From 1 ms to 1 minute; default: 200 ms.
+    ///
+    /// Choose at least ten times the usual round trip between members, so that callers outlast a move of their key.
+    /// With a shorter timeout, they wait less while an owner is down. If it is too short,
+    /// [`InFlightStats::owner_timeouts`] rises although no node has failed.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the timeout is out of range.
+    pub fn timeout(&self, timeout: Duration) -> Result<Self, InvalidSetting> {
+        InvalidSetting::check_range("timeout", timeout, Exact::TIMEOUTS)?;
+        Ok(Self { replaced: Replaced { timeout: Some(timeout), ..self.replaced }, ..self.clone() })
+    }
+
+    /// Returns a handle with another policy for an owner that does not answer in time, and for a closed node.
+    ///
+    /// | policy | the caller |
+    /// |---|---|
+    /// | [`Decide`](OnTimeout::Decide), the default | gets a slot if this node alone holds fewer than the limit |
+    /// | [`Refuse`](OnTimeout::Refuse) | gets [`SlotError::Unconfirmed`], but not before the end of its [`max_wait`](Self::max_wait) |
+    /// | [`Fail`](OnTimeout::Fail) | gets [`SlotError::OwnerTimeout`] |
+    pub fn on_timeout(&self, on_timeout: OnTimeout) -> Self {
+        Self { replaced: Replaced { on_timeout: Some(on_timeout), ..self.replaced }, ..self.clone() }
+    }
+
+    /// Returns this node's figures for all handles of this limit.
+    #[must_use]
+    pub fn stats(&self) -> InFlightStats {
+        let Named { held, waiting, granted, refused, owner_timeouts, .. } = &*self.named;
+        let [held, waiting, granted, refused, owner_timeouts] =
+            [held, waiting, granted, refused, owner_timeouts].map(|count| count.load(Relaxed));
+        InFlightStats { held, waiting, granted, refused, owner_timeouts }
+    }
+
+    /// Sets the limit, and the settings of all handles that have not replaced them.
+    #[cfg(feature = "config")]
+    #[allow(dead_code, reason = "for settings from a file")]
+    pub(crate) fn configure(&self, limit: u32, settings: InFlightSettings) {
+        *self.named.settings.write() = settings;
+        self.set_limit(limit);
+    }
+
+    /// Returns the settings of this handle.
+    pub(crate) fn settings(&self) -> InFlightSettings {
+        let (common, own) = (*self.named.settings.read(), self.replaced);
+        InFlightSettings {
+            max_wait: own.max_wait.unwrap_or(common.max_wait),
+            max_waiting: own.max_waiting.unwrap_or(common.max_waiting),
+            timeout: own.timeout.unwrap_or(common.timeout),
+            on_timeout: own.on_timeout.unwrap_or(common.on_timeout),
+        }
+    }
+}
