@@ -1,1 +1,202 @@
+//! Settings, reloads, clusters and stops of running servers.
 
+use std::{fs, net::UdpSocket, path::Path, thread};
+
+use crate::support::{Folder, Server, http, program, wait_for, yearly};
+
+const LOADED: &str = "rule files loaded";
+const REJECTED: &str = "rule files rejected";
+
+fn join(rules: &Path, seed: &Server, args: &[&str]) -> Server {
+    Server::start(rules, &[&["--peers", &seed.address("gossip").to_string()], args].concat())
+}
+
+#[test]
+fn variables_of_the_reference_set_the_folder_and_the_ports() {
+    let folder = Folder::new();
+    folder.write("ratelimit/config/a.yaml", yearly(5));
+    let mut command = program();
+    command.env("RUNTIME_ROOT", folder.path()).envs([
+        ("RUNTIME_SUBDIRECTORY", "/ratelimit"),
+        ("DEBUG_PORT", "0"),
+        ("USE_PROMETHEUS", "true"),
+        ("PROMETHEUS_ADDR", "127.0.0.1:0"),
+        ("PROMETHEUS_PATH", "/stats"),
+        ("SHADOW_MODE", ""),
+        ("CONFIG_TYPE", "FILE"),
+        ("REDIS_URL", "ignored"),
+        // Kubernetes sets this for a service called `peerlimit-server`.
+        ("PEERLIMIT_SERVER_PORT", "tcp://10.0.0.1:8081"),
+    ]);
+    let server = Server::spawn(&mut command).ready();
+    assert!(["http", "grpc", "debug", "gossip"].iter().all(|port| server.address(port).ip().is_loopback()));
+    assert_eq!(server.ask("user", "ann", 6), (429, 0));
+    assert_eq!(server.get("/healthcheck"), (200, "OK".into()));
+
+    let debug = |path| http(server.address("debug"), "GET", path, "");
+    assert_eq!(debug("/rlconfig"), (200, "d user: 5 per year\n".into()));
+    assert!(debug("/cluster").1.starts_with("ready, 0 peers"));
+    assert_eq!((debug("/ready").0, debug("/json").0, server.get("/rlconfig").0), (200, 404, 404));
+    assert!(http(server.address("prometheus"), "GET", "/stats", "").1.contains("peerlimit_members"));
+}
+
+#[test]
+fn bad_settings_end_the_start_with_their_name() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", yearly(5));
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken_port = taken.local_addr().unwrap().port().to_string();
+    for (name, value, expected) in [
+        ("GRPC_SERVER_USE_TLS", "true", "GRPC_SERVER_USE_TLS=\"true\" is not supported"),
+        ("CONFIG_TYPE", "GRPC_XDS_SOTW", "CONFIG_TYPE=\"GRPC_XDS_SOTW\" is not supported"),
+        ("SHADOW_MODE", "ture", "must be true or false"),
+        ("PORT", "70000", "70000"),
+        ("GRPC_PORT", &taken_port, "cannot bind the grpc port"),
+        ("PEERLIMIT_MAX_MEMORY", "lots", "PEERLIMIT_MAX_MEMORY"),
+        ("PEERLIMIT_PEER", "x", "unknown field"),
+        ("PEERLIMIT_SCOPES__A", "1/s", "limits come from rule files"),
+        ("PEERLIMIT_SERVER_EXACT_TIMEOUT", "0s", "exact timeout is 0ns, must be from 1ms to 60s"),
+    ] {
+        let mut server = Server::spawn(program().arg(&rules).env(name, value));
+        assert!(!server.wait_for_exit().success() && server.log().contains(expected), "{name}");
+    }
+    let mut server = Server::spawn(program().arg(folder.write("b.yaml", "domain:")));
+    assert!(!server.wait_for_exit().success() && server.log().contains("b.yaml:1: `domain` is missing"));
+}
+
+#[test]
+fn reload_keeps_counts_and_survives_invalid_files() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", yearly(5));
+    let server = Server::start(&rules, &[]);
+    let fingerprint = || server.metric("peerlimit_server_rules_fingerprint").unwrap();
+    let first = fingerprint();
+    assert_eq!(server.ask("user", "ann", 2), (200, 3));
+
+    folder.write("a.yaml", yearly(9).replace("year", "yeer"));
+    server.wait_for_log("a.yaml:4: rule \"user\": `unit` is \"yeer\"", 1);
+    fs::remove_file(&rules).unwrap();
+    server.wait_for_log(REJECTED, 2);
+    assert_eq!(server.ask("user", "ann", 1), (200, 2));
+    assert_eq!((server.metric("peerlimit_server_rules_stale"), fingerprint()), (Some(1.0), first));
+
+    folder.write("a.yaml", yearly(9));
+    server.wait_for_log(LOADED, 2);
+    assert_eq!(server.ask("user", "ann", 1), (200, 5));
+    assert_eq!(server.metric("peerlimit_server_rules_stale"), Some(0.0));
+    assert_ne!(fingerprint(), first);
+    let reloads = |outcome| server.metric(&format!("peerlimit_server_reloads_total{{outcome=\"{outcome}\"}}"));
+    assert_eq!((reloads("loaded"), reloads("rejected")), (Some(1.0), Some(2.0)));
+}
+
+#[cfg(unix)]
+#[test]
+fn reload_follows_the_symlink_swap_of_kubernetes() {
+    use std::os::unix::fs::symlink;
+
+    let folder = Folder::new();
+    let publish = |version: &str, count| {
+        folder.write(&format!("{version}/a.yaml"), yearly(count));
+        symlink(version, folder.path().join("..data_tmp")).unwrap();
+        fs::rename(folder.path().join("..data_tmp"), folder.path().join("..data")).unwrap();
+    };
+    publish("..1", 5);
+    symlink("..data/a.yaml", folder.path().join("a.yaml")).unwrap();
+    let servers = [folder.path(), &folder.path().join("a.yaml")].map(|rules| Server::start(rules, &[]));
+    assert!(servers.iter().all(|server| server.ask("user", "ann", 2) == (200, 3)));
+    publish("..2", 8);
+    fs::remove_dir_all(folder.path().join("..1")).unwrap();
+    for server in servers {
+        server.wait_for_log(LOADED, 2);
+        assert_eq!(server.ask("user", "ann", 1), (200, 5));
+    }
+}
+
+#[test]
+fn instances_share_counts_and_refunds_under_different_rules() {
+    let folder = Folder::new();
+    let secret = folder.write("secret", "4f1d0c7a9be2356d88a1f04c6e97b3d25a60c8e1f7439b0d2c5e8a7164f3b9d0");
+    let args = ["--secret-file", secret.to_str().unwrap(), "--max-memory", "16MiB"];
+    let old = Server::start(&folder.write("old.yaml", yearly(10)), &args);
+    assert!(!old.log().contains("no secret is set"));
+    assert!((0..50).all(|user| old.ask("user", &user.to_string(), 6) == (200, 4)));
+    let new = join(&folder.write("new.yaml", yearly(20)), &old, &args);
+    assert!((0..50).all(|user| new.ask("user", &user.to_string(), 1) == (200, 13)));
+    wait_for("the admission", || (old.ask("user", "49", 0) == (200, 3)).then_some(()));
+
+    let refund = r#"{"domain": "d", "descriptors": [
+        {"entries": [{"key": "user", "value": "49"}], "hitsAddend": 5, "isNegativeHits": true}]}"#;
+    assert_eq!(old.post("/json", refund).0, 200);
+    wait_for("the refund", || (new.ask("user", "49", 0) == (200, 18)).then_some(()));
+}
+
+#[test]
+fn exact_limits_admit_no_request_twice() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", yearly(1));
+    let args = ["--exact", "--refuse-on-timeout", "--exact-timeout", "30s"];
+    let first = Server::start(&rules, &args);
+    let servers = [join(&rules, &first, &args), first];
+    for user in 0..30 {
+        let mut statuses = thread::scope(|scope| {
+            let asking = servers.each_ref().map(|it| scope.spawn(move || it.ask("user", &user.to_string(), 1).0));
+            asking.map(|thread| thread.join().unwrap())
+        });
+        statuses.sort_unstable();
+        assert_eq!(statuses, [200, 429], "user {user}");
+    }
+}
+
+#[test]
+fn decisions_wait_until_the_instance_is_ready() {
+    let (folder, silent) = (Folder::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let peer = silent.local_addr().unwrap().to_string();
+    let server = Server::spawn(program().arg(folder.write("a.yaml", yearly(5))).args(["--peers", &peer]));
+    assert_eq!(server.get("/live").0, 200);
+    let status = server.get("/ready").0;
+    assert!(status == 503 || server.log().contains("no peers reachable"), "{status}");
+    assert_eq!(server.ask("user", "ann", 1), (200, 4));
+    assert_eq!(server.get("/ready").0, 200);
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn sigterm_fails_readiness_drains_and_hands_over_the_counts() {
+    use tonic_health::pb::health_check_response::ServingStatus;
+
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", yearly(5));
+    let mut old = Server::start(&rules, &["--drain", "10min"]);
+    let new = join(&rules, &old, &[]);
+    old.signal("TERM");
+    old.wait_for_log("stopping", 1);
+    assert_eq!(["/ready", "/healthcheck", "/live"].map(|path| old.get(path).0), [503, 500, 200]);
+    assert_eq!(crate::envoy_api::health(&old, "").await, ServingStatus::NotServing);
+    assert_eq!(old.ask("user", "ann", 2), (200, 3));
+
+    old.signal("TERM");
+    assert!(old.wait_for_exit().success());
+    wait_for("the last admission", || (new.ask("user", "ann", 0) == (200, 3)).then_some(()));
+}
+
+#[cfg(unix)]
+#[test]
+fn a_paused_instance_catches_up() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", yearly(9));
+    let first = Server::start(&rules, &[]);
+    let second = join(&rules, &first, &[]);
+    second.signal("STOP");
+    assert_eq!(first.ask("user", "ann", 9), (200, 0));
+    second.signal("CONT");
+    wait_for("the admission", || (second.ask("user", "ann", 0).0 == 429).then_some(()));
+}
+
+#[test]
+fn the_log_can_be_json() {
+    let folder = Folder::new();
+    let server = Server::spawn(program().arg(folder.write("a.yaml", yearly(5))).env("LOG_FORMAT", "json"));
+    server.wait_for_log(r#""message":"ready""#, 1);
+    let first: serde_json::Value = serde_json::from_str(server.log().lines().next().unwrap()).unwrap();
+    assert!(first["level"].is_string() && first["message"].is_string());
+}

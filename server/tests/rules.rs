@@ -1,1 +1,214 @@
+//! Loading rule files, and the subcommand `check`.
 
+use peerlimit_server::rules::{Dialect, Files, MAX_LIMITS};
+
+use crate::support::{Folder, program};
+
+/// Returns the list of rules in a folder, or the error without the folder's path.
+fn load_folder(folder: &Folder, dialect: Dialect) -> Result<String, String> {
+    let rules = Files::read(&[folder.path().to_owned()]).and_then(|files| files.parse(dialect));
+    let prefix = format!("{}{}", folder.path().display(), std::path::MAIN_SEPARATOR);
+    rules.map(|rules| rules.to_string()).map_err(|error| error.to_string().replace(&prefix, ""))
+}
+
+fn load(content: impl AsRef<[u8]>) -> Result<String, String> {
+    let folder = Folder::new();
+    folder.write("a.yaml", content);
+    load_folder(&folder, Dialect::default())
+}
+
+fn with_items(items: &str) -> String {
+    format!("domain: d\ndescriptors:\n{items}")
+}
+
+fn with_limit(fields: &str) -> String {
+    with_items(&format!("- key: k\n  rate_limit: {{{fields}}}"))
+}
+
+#[track_caller]
+fn assert_rejected(content: impl AsRef<[u8]>, expected: &str) {
+    let error = load(content).unwrap_err();
+    assert!(error.contains(expected), "{error:?} lacks {expected:?}");
+}
+
+#[test]
+fn example_in_the_manual_loads() {
+    let page = include_str!("../docs/rules.md").replace('\r', "");
+    let block = |language: &str| page.split_once(&format!("```{language}\n")).unwrap().1.split_once("```").unwrap().0;
+    assert_eq!(load(block("yaml")).unwrap(), block("text").split_once("valid;").unwrap().0);
+}
+
+#[test]
+fn values_keep_their_spelling() {
+    let items = ["1.10", "007", "true", "No", "'null'", "10.0.0.1", "2026-01-31", "'a: b'", "Äß"]
+        .map(|value| format!("- {{key: k, value: {value}, rate_limit: {{unlimited: yes}}}}\n"));
+    let listed = load(with_items(&items.concat())).unwrap();
+    let values: Vec<_> = listed.lines().map(|line| &line[4..line.len() - ": unlimited".len()]).collect();
+    assert_eq!(values, ["1.10", "007", "true", "No", "null", "10.0.0.1", "2026-01-31", "a: b", "Äß"]);
+}
+
+#[test]
+fn counts_are_read_in_every_clear_spelling() {
+    for count in ["1000", "1_000", "'1000'", "+1000", "0x3e8", "0o1750"] {
+        let file = with_limit(&format!("unit: Hour, requests_per_unit: {count}"));
+        assert_eq!(load(file).unwrap(), "d k: 1000 per hour\n");
+    }
+    for count in ["-1", "1.5", "1.000", "'1,000'", "1k", "010", "4294967296"] {
+        assert_rejected(with_limit(&format!("unit: hour, requests_per_unit: {count}")), "`requests_per_unit` is \"");
+    }
+}
+
+#[test]
+fn encodings_and_line_ends_do_not_matter() {
+    let text = with_items("# Größe\n- key: größe\n  rate_limit:\n    unit: day\n    requests_per_unit: 3\n");
+    let utf16 = |bytes: fn(u16) -> [u8; 2]| format!("\u{feff}{text}").encode_utf16().flat_map(bytes).collect();
+    let variants: [Vec<u8>; 7] = [
+        format!("\u{feff}{text}").into(),
+        text.replace('\n', "\r\n").into(),
+        text.replace('\n', "\r").into(),
+        format!("---\n{text}---\n").into(),
+        [b"# Gr\xf6\xdfe\n", text.as_bytes()].concat(),
+        utf16(u16::to_le_bytes),
+        utf16(u16::to_be_bytes),
+    ];
+    for variant in variants {
+        assert_eq!(load(variant).unwrap(), "d größe: 3 per day\n");
+    }
+    assert_rejected(b"domain: gr\xf6\xdfe", "a.yaml:1: invalid UTF-8");
+    assert_rejected("domain: d\n\0descriptors: []", "zero byte");
+}
+
+#[test]
+fn anchors_and_merge_keys_work() {
+    let items = "- {key: a, rate_limit: &base {unit: day, requests_per_unit: 5}}\n\
+                 - {key: b, rate_limit: *base}\n\
+                 - {key: c, rate_limit: {requests_per_unit: 9, <<: *base}}";
+    assert_eq!(load(with_items(items)).unwrap(), "d a: 5 per day\nd b: 5 per day\nd c: 9 per day\n");
+}
+
+#[test]
+fn fields_for_statistics_are_ignored() {
+    let items = "- {key: k, detailed_metric: true, value_to_metric: true, quota_mode: false, metadata: {a: [1, {b: c}]},\n   \
+                 rate_limit: {unit: day, requests_per_unit: 1, detailed_metric: true}}";
+    assert_eq!(load(with_items(items)).unwrap(), "d k: 1 per day\n");
+}
+
+#[test]
+fn errors_name_the_file_the_line_the_rule_and_the_cause() {
+    let nested = "- key: plan\n  value: free\n  descriptors:\n  - key: user\n    rate_limit:\n      unit: fortnight";
+    assert_eq!(
+        load(with_items(nested)).unwrap_err(),
+        "a.yaml:8: rule \"plan=free,user\": `unit` is \"fortnight\", must be one of second, minute, hour, day, week, \
+         month, year"
+    );
+    for (file, expected) in [
+        (String::new(), "a.yaml:1: the file is empty"),
+        ("descriptors: []".into(), "`domain` is missing"),
+        ("- domain: d".into(), "a rule file is a list, must be a mapping"),
+        ("domain: [".into(), "invalid YAML"),
+        ("domain: d\ndomain: e".into(), "a.yaml:2: the field \"domain\" is set twice"),
+        ("domain: d\n---\ndomain: e".into(), "a.yaml:3: a second YAML document"),
+        ("domain: d\ndescriptors: {key: k}".into(), "`descriptors` is a mapping, must be a list"),
+        ("domain: d\n[a]: b".into(), "the name of a field must be text"),
+        (with_items("- k"), "an item of `descriptors` is \"k\""),
+        (with_items("- value: v"), "`key` is missing"),
+        (with_items("- Key: k"), "unknown field \"Key\""),
+        (with_items("- {key: k, \"a\\nb\": 1}"), "unknown field \"a\\nb\""),
+        (with_items("- {key: k, quota_mode: true}"), "rule \"k\": `quota_mode` is not supported"),
+        (with_items("- {key: k, shadow_mode: maybe}"), "`shadow_mode` is \"maybe\", must be true or false"),
+        (with_items("- {key: k, value: v, share_threshold: true}"), "`share_threshold` needs"),
+        (with_items("- {key: k, rate_limit: , unit: day}"), "\"unit\" belongs inside `rate_limit`"),
+        (with_items("- {key: k}\n- {key: k, value: ''}"), "a.yaml:4: rule \"k\": duplicate"),
+        (with_items("- {key: k, value: v}\n- {key: k, value: v}"), "rule \"k=v\": duplicate"),
+        (with_items("- {key: k, value: v*}\n- {key: k, value: v*}"), "rule \"k=v*\": duplicate"),
+        (with_limit("unit: day"), "`requests_per_unit` is missing"),
+        (with_limit("requests_per_unit: 1"), "`unit` is missing"),
+        (with_limit("unlimited: true, unit: day"), "`unlimited` cannot be combined with `unit`"),
+        (with_limit("unlimited: true, shadow_mode: true"), "\"shadow_mode\" belongs next to `key`"),
+        (with_limit("unlimited: true, name: n, replaces: [{name: n}]"), "the rule \"n\" replaces itself"),
+        (with_limit("unlimited: true, replaces: [{}]"), "`name` is missing"),
+        (with_limit("unit: day, requests_per_unit: 1, burst: 0"), "burst is 0"),
+        (with_limit("unit: year, requests_per_unit: 1, burst: 1"), "1 per year, token bucket of 1: quota rate"),
+    ] {
+        assert_rejected(file, expected);
+    }
+}
+
+#[test]
+fn sizes_are_bounded() {
+    let items = |count: usize, item: fn(usize) -> String| with_items(&(1..=count).map(item).collect::<String>());
+    let limit = |n| format!("- {{key: k{n}, rate_limit: {{unit: day, requests_per_unit: {n}}}}}\n");
+    assert_eq!(load(items(MAX_LIMITS, limit)).unwrap().lines().count(), MAX_LIMITS);
+    assert_rejected(items(MAX_LIMITS + 1, limit), "more than 750 different limits");
+    assert_rejected(items(2_001, |n| format!("- {{key: k, value: {n}*}}\n")), "more than 2000 wildcards");
+    assert_rejected(with_items(&format!("- key: {}", "k".repeat(4_097))), "`key` has 4097 bytes");
+    assert_rejected(vec![b'\n'; (8 << 20) + 1], "more than 8 MiB together");
+
+    let nested = |depth| with_items(&format!("- {}{}", "{key: k, descriptors: [".repeat(depth), "]}".repeat(depth)));
+    assert_eq!(load(nested(16)).unwrap(), "");
+    assert_rejected(nested(17), "more than 16 levels of descriptors");
+    assert_rejected(format!("domain:\n{}x", "- ".repeat(10_000)), "more than 64 levels");
+    assert_rejected(format!("domain: {}", "[".repeat(10_000)), "a.yaml:1: ");
+
+    let list = |prefix: &str, rest: &str| (0..300).map(|n| format!("{{key: {prefix}{n}{rest}}},")).collect::<String>();
+    let square = format!("{{key: k, descriptors: &a [{}]}}, {}", list("a", ""), list("b", ", descriptors: *a"));
+    assert_rejected(format!("domain: d\ndescriptors: [{square}]"), "more than 50000 descriptors");
+}
+
+#[test]
+fn aliases_cannot_expand_without_bound() {
+    let chain = |count, copies| {
+        let level = |n: usize| format!("a{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(copies));
+        format!("a0: &a0 x\n{}", (1..count).map(level).collect::<String>())
+    };
+    assert_rejected(chain(12, 10), "aliases expand to more than 8 MiB");
+    assert_rejected(chain(100, 1), "more than 64 levels");
+    assert_rejected("domain: &a [*a]", "an alias inside its own anchor");
+}
+
+#[test]
+fn folders_load_visible_yaml_files_at_any_depth() {
+    let (folder, rule) = (Folder::new(), "descriptors: [{key: k, rate_limit: {unlimited: true}}]");
+    assert!(load_folder(&folder, Dialect::default()).unwrap_err().contains("the folder has no file"));
+    for (file, domain) in [("b.YML", "b"), ("a.yaml", "a"), ("c/d.yaml", "c"), (".e.yaml", "e"), ("a.yaml.bak", "a")] {
+        folder.write(file, format!("domain: {domain}\n{rule}"));
+    }
+    assert_eq!(load_folder(&folder, Dialect::default()).unwrap(), "a k: unlimited\nb k: unlimited\nc k: unlimited\n");
+    #[cfg(unix)]
+    {
+        std::os::unix::fs::symlink(".", folder.path().join("cycle")).unwrap();
+        assert!(load_folder(&folder, Dialect::default()).unwrap_err().contains("more than 8 levels of folders"));
+    }
+}
+
+#[test]
+fn domains_merge_only_on_request() {
+    let (folder, merging) = (Folder::new(), Dialect { merge_domains: true, ..Dialect::default() });
+    folder.write("a.yaml", with_items("- {key: a, rate_limit: {unlimited: true}}"));
+    folder.write("b.yaml", with_items("- {key: b, rate_limit: {unlimited: true}}"));
+    assert!(
+        load_folder(&folder, Dialect::default()).unwrap_err().starts_with("b.yaml:1: the domain \"d\" is also in a")
+    );
+    assert_eq!(load_folder(&folder, merging).unwrap(), "d a: unlimited\nd b: unlimited\n");
+    folder.write("c.yaml", with_items("- key: a"));
+    assert!(load_folder(&folder, merging).unwrap_err().starts_with("c.yaml:3: rule \"a\": duplicate"));
+}
+
+#[test]
+fn check_lists_rules_or_fails_with_the_cause() {
+    let folder = Folder::new();
+    let check = || {
+        let output = program().args(["check", "--token-buckets"]).arg(folder.path()).output().unwrap();
+        (output.status.code(), String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
+    };
+    folder.write("a.yaml", with_limit("unit: day, requests_per_unit: 7"));
+    folder.write("notes.txt", "");
+    let (code, list, warning) = check();
+    assert_eq!((code, &*list), (Some(0), "d k: 7 per day, token bucket of 7\nvalid; domains: 1, rules: 1\n"));
+    assert!(warning.contains("notes.txt"), "{warning}");
+
+    folder.write("a.yaml", with_limit("unit: days"));
+    let (code, list, error) = check();
+    assert_eq!((code, &*list), (Some(1), ""));
+    assert!(error.contains("a.yaml:4: rule \"k\": `unit` is \"days\""), "{error}");
+}

@@ -11,8 +11,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use peerlimit_server::proto::{Descriptor, Entry};
+use serde_json::{Value, json};
+
 /// How long a test waits for anything. It is long, because the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Returns rules for the domain `d`, with a limit for the key `user`. Its window is a year, so that no test sees it end.
+pub(crate) fn yearly(count: u32) -> String {
+    format!("domain: d\ndescriptors:\n- key: user\n  rate_limit: {{unit: year, requests_per_unit: {count}}}\n")
+}
 
 /// Polls until `probe` returns a value.
 #[track_caller]
@@ -31,6 +39,13 @@ pub(crate) fn wait_for<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T
 #[track_caller]
 pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     wait_for(what, || condition().then_some(()));
+}
+
+/// Parses a descriptor such as `plan=free,user=ann`.
+pub(crate) fn descriptor(text: &str) -> Descriptor {
+    Descriptor::new(
+        text.split(',').map(|entry| entry.split_once('=').unwrap()).map(|(k, v)| Entry::new(k, v)).collect(),
+    )
 }
 
 /// A folder that is removed on drop.
@@ -125,6 +140,14 @@ impl Server {
 
     pub(crate) fn post(&self, path: &str, body: &str) -> (u16, String) {
         http(self.address("http"), "POST", path, body)
+    }
+
+    /// Decides on one descriptor of the domain `d`, and returns the status and the remaining count.
+    pub(crate) fn ask(&self, key: &str, value: &str, hits: u64) -> (u16, u64) {
+        let descriptor = json!({ "entries": [{ "key": key, "value": value }], "hitsAddend": hits });
+        let (status, body) = self.post("/json", &json!({ "domain": "d", "descriptors": [descriptor] }).to_string());
+        let answer: Value = serde_json::from_str(&body).expect(&body);
+        (status, answer["statuses"][0]["limitRemaining"].as_u64().unwrap_or(0))
     }
 
     /// Returns the value of a series, which is written as in `/metrics`.
