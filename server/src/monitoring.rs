@@ -15,7 +15,8 @@ use axum::{
     response::IntoResponse,
     routing::get,
 };
-use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use metrics_util::MetricKindMask;
 
 use crate::decide::Decider;
@@ -24,8 +25,47 @@ use crate::decide::Decider;
 const GAUGE_LIFE: Duration = Duration::from_secs(60);
 
 /// Installs the recorder. Counters that were registered earlier record nothing.
-pub(crate) fn install_recorder() -> Result<PrometheusHandle, BuildError> {
-    PrometheusBuilder::new().idle_timeout(MetricKindMask::GAUGE, Some(GAUGE_LIFE)).install_recorder()
+pub(crate) fn install_recorder() -> anyhow::Result<PrometheusHandle> {
+    let recorder = PrometheusBuilder::new().idle_timeout(MetricKindMask::GAUGE, Some(GAUGE_LIFE)).build_recorder();
+    let handle = recorder.handle();
+    metrics::set_global_recorder(WithoutPlans(recorder))?;
+    Ok(handle)
+}
+
+/// Drops the library's metrics about plans. The limits inside descriptors are plans, so requests would choose the labels
+/// of one metric, and change the value of the other.
+struct WithoutPlans(PrometheusRecorder);
+
+impl Recorder for WithoutPlans {
+    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
+        match key.name() {
+            "peerlimit_plan_decisions_total" => Counter::noop(),
+            _ => self.0.register_counter(key, metadata),
+        }
+    }
+
+    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
+        match key.name() {
+            "peerlimit_rules_fingerprint" => Gauge::noop(),
+            _ => self.0.register_gauge(key, metadata),
+        }
+    }
+
+    fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
+        self.0.register_histogram(key, metadata)
+    }
+
+    fn describe_counter(&self, name: KeyName, unit: Option<Unit>, text: SharedString) {
+        self.0.describe_counter(name, unit, text);
+    }
+
+    fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, text: SharedString) {
+        self.0.describe_gauge(name, unit, text);
+    }
+
+    fn describe_histogram(&self, name: KeyName, unit: Option<Unit>, text: SharedString) {
+        self.0.describe_histogram(name, unit, text);
+    }
 }
 
 pub(crate) struct Monitor {

@@ -32,15 +32,18 @@ pub(crate) struct Reloader {
     in_force: u64,
     /// The last reading that was loaded or rejected, so that each is logged once.
     handled: Reading,
+    /// The skipped files that have been logged.
+    skipped: Vec<PathBuf>,
 }
 
 impl Reloader {
     /// Reads the first rules.
     pub(crate) fn new(paths: Vec<PathBuf>, dialect: Dialect) -> Result<(Self, RuleSet), LoadError> {
         let files = Files::read(&paths)?;
-        let rules = parse(&files, dialect)?;
         let in_force = files.fingerprint();
-        Ok((Self { paths, dialect, in_force, handled: Ok(in_force) }, rules))
+        let mut this = Self { paths, dialect, in_force, handled: Ok(in_force), skipped: Vec::new() };
+        this.log_skipped(&files);
+        Ok((this, files.parse(dialect)?))
     }
 
     /// Follows the files until the process ends.
@@ -64,7 +67,7 @@ impl Reloader {
     }
 
     fn poll(&mut self, decider: &Decider) {
-        let first = Files::read(&self.paths).map(|files| files.fingerprint());
+        let first = Files::read(&self.paths).inspect(|files| self.log_skipped(files)).map(|files| files.fingerprint());
         if first == self.handled {
             return;
         }
@@ -76,7 +79,7 @@ impl Reloader {
         self.handled = first;
         let load = || {
             let files = files?;
-            decider.load(parse(&files, self.dialect)?)?;
+            decider.load(files.parse(self.dialect)?)?;
             anyhow::Ok(files.fingerprint())
         };
         match load() {
@@ -105,11 +108,11 @@ impl Reloader {
         let (domains, rules) = (set.domain_count(), set.rules().len());
         tracing::info!(domains, rules, fingerprint = self.in_force, "rule files loaded");
     }
-}
 
-fn parse(files: &Files, dialect: Dialect) -> Result<RuleSet, LoadError> {
-    for file in &files.skipped {
-        tracing::warn!(?file, "name does not end in .yaml or .yml; skipping the file");
+    fn log_skipped(&mut self, files: &Files) {
+        for file in files.skipped.iter().filter(|file| !self.skipped.contains(file)) {
+            tracing::warn!(?file, "name does not end in .yaml or .yml; skipping the file");
+        }
+        self.skipped.clone_from(&files.skipped);
     }
-    files.parse(dialect)
 }

@@ -1,8 +1,14 @@
 //! Decisions on descriptors, in one process and in virtual time.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    net::SocketAddr,
+    pin::pin,
+    sync::Arc,
+    task::{Context, Waker},
+    time::{Duration, UNIX_EPOCH},
+};
 
-use peerlimit::{Limiter, ManualClock, OnTimeout, Quota};
+use peerlimit::{DiscoverError, Discoverer, Limiter, ManualClock, OnTimeout, Quota};
 use peerlimit_server::{
     decide::{
         Counting, Decider, MAX_OVERRIDES,
@@ -13,6 +19,7 @@ use peerlimit_server::{
     proto::{Descriptor, Override},
     rules::{Dialect, Files},
 };
+use tokio::sync::Semaphore;
 
 use crate::support::{Folder, descriptor};
 
@@ -303,6 +310,27 @@ async fn a_ban_needs_no_rule_and_outlasts_reloads() {
     assert_eq!(rig.states("k=v ip=1 ip=2", 1).await, [(Allowed, 8), (Banned, 0), (NoRule, 0)]);
     rig.advance(60);
     assert_eq!(rig.states("k=v ip=1", 1).await, [(Allowed, 7), (NoRule, 0)]);
+}
+
+#[tokio::test]
+async fn a_decision_waits_until_the_node_is_ready() {
+    struct Gate(Arc<Semaphore>);
+
+    impl Discoverer for Gate {
+        async fn discover(&self) -> Result<Vec<SocketAddr>, DiscoverError> {
+            drop(self.0.acquire().await);
+            Ok(Vec::new())
+        }
+    }
+
+    let gate = Arc::new(Semaphore::new(0));
+    let builder = Limiter::builder(Quota::per_second(1)).bind(([127, 0, 0, 1], 0).into());
+    let decider = Decider::new(builder.discover(Gate(Arc::clone(&gate))).start().await.unwrap(), SETTINGS).unwrap();
+    let descriptors = [descriptor("k=v")];
+    let mut deciding = pin!(decider.decide("d", &descriptors, 1, Counting::Every));
+    assert!(deciding.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    gate.add_permits(1);
+    assert!(deciding.await.unwrap().allowed && decider.limiter().is_ready());
 }
 
 /// Instances of different versions, and snapshots, must agree on these names and bytes.

@@ -91,7 +91,7 @@ async fn grpc_reports_the_status_of_each_descriptor() {
 async fn a_client_cannot_escape_its_limit_with_an_odd_value() {
     let (_folder, server) = start(&[]);
     let channel = connect(&server).await;
-    for value in [b"\xff\xfe\r\nsecret".to_vec(), vec![b'x'; 200_000], Vec::new()] {
+    for value in [b"\xff\xfe\r\nforged".to_vec(), vec![b'x'; 200_000], Vec::new()] {
         let request = request(vec![Descriptor::new(vec![Entry::new("user", value)])], 5);
         assert_eq!(call(&channel, request.clone()).await.unwrap().overall_code(), Code::Ok);
         assert_eq!(call(&channel, request).await.unwrap().overall_code(), Code::OverLimit);
@@ -100,7 +100,17 @@ async fn a_client_cannot_escape_its_limit_with_an_odd_value() {
         server.metric(r#"peerlimit_server_descriptors_total{domain="d",rule="user",outcome="refused"}"#),
         Some(3.0)
     );
-    assert!(!server.get("/metrics").1.contains("secret") && !server.log().contains("\nsecret"));
+    assert!(!server.get("/metrics").1.contains("forged") && !server.log().contains("\nforged"));
+}
+
+#[tokio::test]
+async fn a_limit_inside_a_descriptor_never_becomes_a_label() {
+    let (_folder, server) = start(&[]);
+    let limit = Some(proto::Override { requests_per_unit: 4_711, unit: 4 });
+    let request = request(vec![Descriptor { limit, ..descriptor("user=ann") }], 1);
+    assert_eq!(call(&connect(&server).await, request).await.unwrap().statuses[0].limit_remaining, 4_710);
+    let (_, metrics) = server.get("/metrics");
+    assert!(metrics.contains("\"window-day\"") && !metrics.contains("\"4711\""), "{metrics}");
 }
 
 #[tokio::test]

@@ -2,6 +2,8 @@
 
 use std::{fs, net::UdpSocket, path::Path, thread};
 
+use serde_json::json;
+
 use crate::support::{Folder, Server, http, program, wait_for, yearly};
 
 const LOADED: &str = "rule files loaded";
@@ -104,6 +106,8 @@ fn reload_follows_the_symlink_swap_of_kubernetes() {
     symlink("..data/a.yaml", folder.path().join("a.yaml")).unwrap();
     let servers = [folder.path(), &folder.path().join("a.yaml")].map(|rules| Server::start(rules, &[]));
     assert!(servers.iter().all(|server| server.ask("user", "ann", 2) == (200, 3)));
+    folder.write("b.conf", yearly(1));
+    servers[0].wait_for_log("b.conf", 1);
     publish("..2", 8);
     fs::remove_dir_all(folder.path().join("..1")).unwrap();
     for server in servers {
@@ -148,15 +152,55 @@ fn exact_limits_admit_no_request_twice() {
 }
 
 #[test]
-fn decisions_wait_until_the_instance_is_ready() {
+fn an_instance_is_not_ready_while_it_looks_for_peers() {
     let (folder, silent) = (Folder::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
-    let peer = silent.local_addr().unwrap().to_string();
-    let server = Server::spawn(program().arg(folder.write("a.yaml", yearly(5))).args(["--peers", &peer]));
-    assert_eq!(server.get("/live").0, 200);
-    let status = server.get("/ready").0;
-    assert!(status == 503 || server.log().contains("no peers reachable"), "{status}");
-    assert_eq!(server.ask("user", "ann", 1), (200, 4));
-    assert_eq!(server.get("/ready").0, 200);
+    let mut command = program();
+    command.arg(folder.write("a.yaml", yearly(5))).args(["--dns", "peers.test.:7946"]);
+    command.env("PEERLIMIT_NAME_SERVERS", silent.local_addr().unwrap().to_string());
+    let server = Server::spawn(&mut command);
+    let statuses = ["/ready", "/healthcheck", "/live"].map(|path| server.get(path).0);
+    // After ten seconds, it gives up waiting.
+    assert!(statuses == [503, 500, 200] || server.log().contains("serve: ready"), "{statuses:?}");
+
+    let mut unreachable = Server::spawn(command.env_remove("PEERLIMIT_BIND"));
+    assert!(!unreachable.wait_for_exit().success() && unreachable.log().contains("set --gossip"));
+}
+
+#[test]
+fn a_limit_inside_a_descriptor_is_shared_and_survives_a_deploy() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", "domain: d");
+    let ask = |server: &Server, count: u32| {
+        let descriptor = json!({ "entries": [{ "key": "k" }], "limit": { "requestsPerUnit": count, "unit": "YEAR" } });
+        server.post("/json", &json!({ "domain": "d", "descriptors": [descriptor], "hitsAddend": 4 }).to_string()).1
+    };
+    let first = Server::start(&rules, &[]);
+    assert!(ask(&first, 10).contains(r#""limitRemaining":6"#));
+    // This instance never sees the limit.
+    let second = join(&rules, &first, &[]);
+    drop(first);
+    assert!(ask(&join(&rules, &second, &[]), 11).contains(r#""limitRemaining":3"#));
+}
+
+#[cfg(unix)]
+#[test]
+fn a_stop_completes_the_request_in_progress() {
+    use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+
+    let folder = Folder::new();
+    let mut server = Server::start(&folder.write("a.yaml", yearly(5)), &[]);
+    let body = r#"{"domain": "d", "descriptors": [{"entries": [{"key": "user"}]}]}"#;
+    let mut stream = BufReader::new(std::net::TcpStream::connect(server.address("http")).unwrap());
+    let head = format!("POST /json HTTP/1.1\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n", body.len());
+    stream.get_mut().write_all(head.as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_line(&mut response).unwrap();
+    server.signal("TERM");
+    server.wait_for_log("stopping", 1);
+    stream.get_mut().write_all(body.as_bytes()).unwrap();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.contains(r#""limitRemaining":4"#), "{response}");
+    assert!(server.wait_for_exit().success());
 }
 
 #[cfg(unix)]

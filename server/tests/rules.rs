@@ -105,6 +105,8 @@ fn errors_name_the_file_the_line_the_rule_and_the_cause() {
         (String::new(), "a.yaml:1: the file is empty"),
         ("descriptors: []".into(), "`domain` is missing"),
         ("- domain: d".into(), "a rule file is a list, must be a mapping"),
+        ("domain:\u{a0}d\ndescriptors: []".into(), "line 1 has U+00A0"),
+        (with_items("- key: k\u{a0}"), "a.yaml:3: \"k\\u{a0}\" starts or ends with an invisible character"),
         ("domain: [".into(), "invalid YAML"),
         ("domain: d\ndomain: e".into(), "a.yaml:2: the field \"domain\" is set twice"),
         ("domain: d\n---\ndomain: e".into(), "a.yaml:3: a second YAML document"),

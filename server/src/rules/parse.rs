@@ -60,7 +60,7 @@ impl Parser {
     pub(super) fn add(&mut self, file: &str, text: &str) -> Result<(), LoadError> {
         self.file(file, text).map_err(|Fault { line, cause }| {
             let rule = if self.stack.is_empty() { String::new() } else { format!(": rule {:?}", self.path()) };
-            LoadError { place: format!("{file}:{line}{rule}"), cause }
+            LoadError { place: format!("{file}:{line}{rule}"), cause: cause + &yaml::hint(text).unwrap_or_default() }
         })
     }
 

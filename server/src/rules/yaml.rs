@@ -72,6 +72,19 @@ pub(super) fn parse(text: &str, expanded: &mut usize) -> Result<Rc<Node>, Fault>
     }
 }
 
+/// Returns a hint about the first character outside of comments that only looks like a space.
+pub(super) fn hint(text: &str) -> Option<String> {
+    (1..).zip(text.lines()).find_map(|(number, line)| {
+        let code = u32::from(line.split('#').next()?.chars().find(|char| is_false_space(*char))?);
+        Some(format!("; line {number} has U+{code:04X}, which YAML does not treat as a space"))
+    })
+}
+
+/// Text from a web page may have such characters. In a key or a value, they would keep the rule from ever matching.
+fn is_false_space(char: char) -> bool {
+    !char.is_ascii() && (char.is_whitespace() || matches!(char, '\u{200b}' | '\u{feff}'))
+}
+
 pub(super) fn fault(line: usize, cause: impl Into<String>) -> Fault {
     Fault { line, cause: cause.into() }
 }
@@ -100,6 +113,11 @@ impl Tree<'_> {
         let (value, anchor) = match event {
             Event::Scalar(text, ..) if text.contains(char::REPLACEMENT_CHARACTER) => {
                 return Err(fault(line, "invalid UTF-8; save the file as UTF-8"));
+            }
+            Event::Scalar(text, TScalarStyle::Plain, ..)
+                if text.starts_with(is_false_space) || text.ends_with(is_false_space) =>
+            {
+                return Err(fault(line, format!("{} starts or ends with an invisible character", quoted(&text))));
             }
             Event::Scalar(text, TScalarStyle::Plain, anchor, None)
                 if matches!(&*text, "" | "~" | "null" | "Null" | "NULL") =>
