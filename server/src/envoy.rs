@@ -76,6 +76,7 @@ fn descriptor_status(status: &Status) -> DescriptorStatus {
         current_limit: status.limit.map(|limit| CurrentLimit {
             requests_per_unit: limit.count,
             unit: limit.unit as i32,
+            unit_multiplier: Some(limit.units).filter(|units| *units != 1),
             name: status.name.as_deref().filter(|_| status.is_named).unwrap_or_default().to_owned(),
         }),
         limit_remaining: remaining,

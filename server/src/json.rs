@@ -62,8 +62,11 @@ fn decode(body: Result<Bytes, BytesRejection>) -> Result<proto::Request, (Status
     let entry = |entry: Entry| proto::Entry { key: bytes(entry.key), value: bytes(entry.value) };
     let descriptors = request.descriptors.unwrap_or_default().into_iter().map(|descriptor| proto::Descriptor {
         entries: descriptor.entries.unwrap_or_default().into_iter().map(entry).collect(),
-        limit: (descriptor.limit)
-            .map(|limit| proto::Override { requests_per_unit: limit.requests_per_unit.unwrap_or(0), unit: limit.unit }),
+        limit: (descriptor.limit).map(|limit| proto::Override {
+            requests_per_unit: limit.requests_per_unit.unwrap_or(0),
+            unit: limit.unit,
+            unit_multiplier: limit.unit_multiplier,
+        }),
         hits_addend: descriptor.hits_addend,
         is_negative_hits: descriptor.is_negative_hits.unwrap_or(false),
     });
@@ -110,6 +113,8 @@ struct Override {
     requests_per_unit: Option<u32>,
     #[serde(deserialize_with = "unit")]
     unit: i32,
+    #[serde(default, alias = "unitMultiplier", deserialize_with = "number")]
+    unit_multiplier: Option<u32>,
 }
 
 /// Reads a whole number, which may be in quotes, or be written like `1e3`.
@@ -164,6 +169,8 @@ struct CurrentLimit<'a> {
     #[serde(skip_serializing_if = "is_zero")]
     requests_per_unit: u32,
     unit: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unit_multiplier: Option<u32>,
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -179,6 +186,7 @@ impl<'a> Answer<'a> {
                 name: &limit.name,
                 requests_per_unit: limit.requests_per_unit,
                 unit: Unit::from_number(limit.unit).map(unit_name),
+                unit_multiplier: limit.unit_multiplier,
             }),
             limit_remaining: status.limit_remaining,
             duration_until_reset: status.duration_until_reset.map(|time| format!("{}s", time.seconds)),

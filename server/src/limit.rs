@@ -62,6 +62,8 @@ pub struct Limit {
     pub count: u32,
     /// The unit of time.
     pub unit: Unit,
+    /// The number of units in the period. Above 1, the limit is a token bucket.
+    pub units: u32,
     /// The size of the token bucket, or `None` for calendar windows in UTC.
     pub burst: Option<u32>,
 }
@@ -69,7 +71,7 @@ pub struct Limit {
 impl Limit {
     /// Returns a limit in calendar windows, or a token bucket that holds `count` permits.
     pub fn new(count: u32, unit: Unit, is_token_bucket: bool) -> Self {
-        Self { count, unit, burst: (is_token_bucket && count != 0).then_some(count) }
+        Self { count, unit, units: 1, burst: (is_token_bucket && count != 0).then_some(count) }
     }
 
     /// Returns the library's quota.
@@ -82,7 +84,10 @@ impl Limit {
         match (self.count, self.burst) {
             (0, _) => Quota::calendar(1, window).map(Quota::refuse_all),
             (count, None) => Quota::calendar(count.into(), window),
-            (count, Some(burst)) => Quota::new(count.into(), Duration::from_secs(seconds))?.with_burst(burst.into()),
+            (count, Some(burst)) => {
+                let period = Duration::from_secs(seconds * u64::from(self.units));
+                Quota::new(count.into(), period)?.with_burst(burst.into())
+            }
         }
     }
 }

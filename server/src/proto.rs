@@ -78,6 +78,9 @@ pub struct Override {
     /// The number of a [`Unit`](crate::limit::Unit).
     #[prost(int32, tag = "2")]
     pub unit: i32,
+    /// The number of units in the period, if it is not 1.
+    #[prost(message, optional, tag = "3")]
+    pub unit_multiplier: Option<u32>,
 }
 
 /// `RateLimitResponse.Code`.
@@ -137,6 +140,9 @@ pub struct CurrentLimit {
     /// The `name` in the rule file, if there is one.
     #[prost(string, tag = "3")]
     pub name: String,
+    /// The number of units in the period, if it is not 1.
+    #[prost(message, optional, tag = "4")]
+    pub unit_multiplier: Option<u32>,
 }
 
 /// `google.protobuf.Duration`, without the fraction, which Envoy would cut off.

@@ -92,7 +92,10 @@ fn daily(fields: &str, count: u32, more: &str) -> String {
 }
 
 fn with_limit(text: &str, requests_per_unit: u32, unit: Unit) -> Descriptor {
-    Descriptor { limit: Some(Override { requests_per_unit, unit: unit as i32 }), ..descriptor(text) }
+    Descriptor {
+        limit: Some(Override { requests_per_unit, unit: unit as i32, unit_multiplier: None }),
+        ..descriptor(text)
+    }
 }
 
 #[tokio::test]
@@ -269,6 +272,21 @@ async fn a_limit_inside_a_descriptor_overrides_the_rules() {
 }
 
 #[tokio::test]
+async fn a_period_of_several_units_is_a_token_bucket() {
+    let rig = Rig::new(&[]);
+    let of = |units| {
+        let limit = Override { requests_per_unit: 1, unit: Unit::Minute as i32, unit_multiplier: Some(units) };
+        Descriptor { limit: Some(limit), ..descriptor("k=v") }
+    };
+    for (wait, outcome) in [(0, Allowed), (599, Refused), (1, Allowed)] {
+        rig.advance(wait);
+        assert_eq!(rig.state_of(of(10)).await, (outcome, 0));
+    }
+    let error = rig.try_decide(&[of(u32::MAX)], 1).await.unwrap_err().to_string();
+    assert!(error.starts_with("descriptors[0].limit: quota rate is"), "{error}");
+}
+
+#[tokio::test]
 async fn limits_inside_descriptors_are_bounded_and_expire() {
     let rig = Rig::new(&[daily("key: k", 9, "")]);
     let limits: Vec<_> = (1..=MAX_OVERRIDES as u32).map(|n| with_limit(&format!("n={n}"), n, Unit::Day)).collect();
@@ -289,7 +307,7 @@ async fn limits_inside_descriptors_are_bounded_and_expire() {
 #[tokio::test]
 async fn an_invalid_request_consumes_nothing() {
     let (rig, valid) = (Rig::new(&[daily("key: k", 9, "")]), descriptor("k=v"));
-    let no_unit = Descriptor { limit: Some(Override { requests_per_unit: 1, unit: 0 }), ..valid.clone() };
+    let no_unit = Descriptor { limit: Some(Override::default()), ..valid.clone() };
     for (descriptors, message) in [
         (vec![], "descriptors has 0 items, must have 1 to 128"),
         (vec![valid.clone(); 129], "descriptors has 129 items, must have 1 to 128"),

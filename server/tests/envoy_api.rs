@@ -45,20 +45,26 @@ pub(crate) async fn health(server: &Server, service: &str) -> ServingStatus {
 /// The bytes follow Envoy's protocol files, independently of the attributes in `proto.rs`.
 #[test]
 fn messages_have_the_field_numbers_of_envoy() {
-    let bytes = b"\x0a\x01d\x12\x14\x0a\x06\x0a\x01k\x12\x01v\x12\x04\x08\x09\x10\x04\x1a\x02\x08\x07\x20\x01\x18\x03";
-    let limit = Some(proto::Override { requests_per_unit: 9, unit: 4 });
+    let bytes = b"\x0a\x01d\x12\x18\x0a\x06\x0a\x01k\x12\x01v\x12\x08\x08\x09\x10\x04\x1a\x02\x08\x02\x1a\x02\x08\x07\x20\x01\x18\x03";
+    let limit = Some(proto::Override { requests_per_unit: 9, unit: 4, unit_multiplier: Some(2) });
     let expected = Descriptor { limit, hits_addend: Some(7), is_negative_hits: true, ..descriptor("k=v") };
     assert_eq!(Request::decode(&bytes[..]).unwrap(), request(vec![expected], 3));
 
     let status = proto::DescriptorStatus {
         code: Code::Ok.into(),
-        current_limit: Some(proto::CurrentLimit { requests_per_unit: 9, unit: 4, name: "n".into() }),
+        current_limit: Some(proto::CurrentLimit {
+            requests_per_unit: 9,
+            unit: 4,
+            name: "n".into(),
+            unit_multiplier: Some(2),
+        }),
         limit_remaining: 8,
         duration_until_reset: Some(proto::Seconds { seconds: 60 }),
         shadow_over_limit: true,
     };
     let response = Response { overall_code: Code::OverLimit.into(), statuses: vec![status], ..Response::default() };
-    let bytes = b"\x08\x02\x12\x13\x08\x01\x12\x07\x08\x09\x10\x04\x1a\x01n\x18\x08\x22\x02\x08\x3c\x30\x01";
+    let bytes =
+        b"\x08\x02\x12\x17\x08\x01\x12\x0b\x08\x09\x10\x04\x1a\x01n\x22\x02\x08\x02\x18\x08\x22\x02\x08\x3c\x30\x01";
     assert_eq!(response.encode_to_vec(), bytes);
 }
 
@@ -106,7 +112,7 @@ async fn a_client_cannot_escape_its_limit_with_an_odd_value() {
 #[tokio::test]
 async fn a_limit_inside_a_descriptor_never_becomes_a_label() {
     let (_folder, server) = start(&[]);
-    let limit = Some(proto::Override { requests_per_unit: 4_711, unit: 4 });
+    let limit = Some(proto::Override { requests_per_unit: 4_711, unit: 4, unit_multiplier: None });
     let request = request(vec![Descriptor { limit, ..descriptor("user=ann") }], 1);
     assert_eq!(call(&connect(&server).await, request).await.unwrap().statuses[0].limit_remaining, 4_710);
     let (_, metrics) = server.get("/metrics");

@@ -4,7 +4,7 @@ use std::{fs, net::UdpSocket, path::Path, thread};
 
 use serde_json::json;
 
-use crate::support::{Folder, Server, http, program, wait_for, yearly};
+use crate::support::{Folder, Server, eventually, http, program, yearly};
 
 const LOADED: &str = "rule files loaded";
 const REJECTED: &str = "rule files rejected";
@@ -126,12 +126,12 @@ fn instances_share_counts_and_refunds_under_different_rules() {
     assert!((0..50).all(|user| old.ask("user", &user.to_string(), 6) == (200, 4)));
     let new = join(&folder.write("new.yaml", yearly(20)), &old, &args);
     assert!((0..50).all(|user| new.ask("user", &user.to_string(), 1) == (200, 13)));
-    wait_for("the admission", || (old.ask("user", "49", 0) == (200, 3)).then_some(()));
+    eventually("the admission", || old.ask("user", "49", 0) == (200, 3));
 
     let refund = r#"{"domain": "d", "descriptors": [
         {"entries": [{"key": "user", "value": "49"}], "hitsAddend": 5, "isNegativeHits": true}]}"#;
     assert_eq!(old.post("/json", refund).0, 200);
-    wait_for("the refund", || (new.ask("user", "49", 0) == (200, 18)).then_some(()));
+    eventually("the refund", || new.ask("user", "49", 0) == (200, 18));
 }
 
 #[test]
@@ -220,7 +220,7 @@ async fn sigterm_fails_readiness_drains_and_hands_over_the_counts() {
 
     old.signal("TERM");
     assert!(old.wait_for_exit().success());
-    wait_for("the last admission", || (new.ask("user", "ann", 0) == (200, 3)).then_some(()));
+    eventually("the last admission", || new.ask("user", "ann", 0) == (200, 3));
 }
 
 #[cfg(unix)]
@@ -233,7 +233,7 @@ fn a_paused_instance_catches_up() {
     second.signal("STOP");
     assert_eq!(first.ask("user", "ann", 9), (200, 0));
     second.signal("CONT");
-    wait_for("the admission", || (second.ask("user", "ann", 0).0 == 429).then_some(()));
+    eventually("the admission", || second.ask("user", "ann", 0).0 == 429);
 }
 
 #[test]

@@ -220,7 +220,10 @@ impl Decider {
 
     fn limit_inside(&self, descriptor: &Descriptor) -> Option<Limit> {
         let own = descriptor.limit?;
-        Some(Limit::new(own.requests_per_unit, Unit::from_number(own.unit)?, self.settings.dialect.token_buckets))
+        // The calendar has no windows of several units.
+        let units = own.unit_multiplier.unwrap_or(1).max(1);
+        let is_token_bucket = self.settings.dialect.token_buckets || units > 1;
+        Some(Limit { units, ..Limit::new(own.requests_per_unit, Unit::from_number(own.unit)?, is_token_bucket) })
     }
 
     /// Returns one plan for each descriptor that has a limit inside.

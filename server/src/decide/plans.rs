@@ -142,5 +142,7 @@ impl Plans {
 }
 
 fn plan_name(limit: Limit) -> String {
-    limit.burst.map_or_else(|| limit.count.to_string(), |burst| format!("{}-burst-{burst}", limit.count))
+    let period = if limit.units == 1 { String::new() } else { format!("-in-{}", limit.units) };
+    let burst = limit.burst.map(|burst| format!("-burst-{burst}")).unwrap_or_default();
+    format!("{}{period}{burst}", limit.count)
 }
