@@ -20,7 +20,7 @@ use tonic_prost::ProstCodec;
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let listener = bind("http").await?.tap_io(|stream| drop(stream.set_nodelay(true)));
-    let http = axum::serve(listener, Router::new().route("/forward_auth/{*mapping}", any(async || ())));
+    let http = axum::serve(listener, Router::new().route("/forward_auth/web/remote_address", any(async || ())));
 
     let incoming = TcpIncoming::from(bind("grpc").await?).with_nodelay(Some(true));
     let routes = Routes::from(Router::new().route(proto::METHOD, post(call)));

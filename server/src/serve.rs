@@ -1,8 +1,8 @@
 //! The life of the server: start, ports, background tasks and stop.
 
 use std::{
+    convert::Infallible,
     io,
-    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use axum::{Router, serve::ListenerExt as _};
+use axum::{ServiceExt as _, extract::Request, response::Response, serve::ListenerExt as _};
 use peerlimit::OnTimeout;
 use tokio::{
     net::TcpListener,
@@ -73,8 +73,8 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
         if let Some((host, port)) = &at.admin {
             ports.http("admin", host, *port, admin::router(Arc::clone(&decider))).await?;
         }
-        let decisions = json::router(service).merge(forward_auth::router(Arc::clone(&decider)));
-        ports.http("http", &at.host, at.port, monitor.router().merge(decisions)).await?;
+        let routes = forward_auth::before(monitor.router().merge(json::router(service)), Arc::clone(&decider));
+        ports.http("http", &at.host, at.port, routes).await?;
 
         let until_failure = async {
             limiter.ready().await;
@@ -142,13 +142,16 @@ struct Ports {
 }
 
 impl Ports {
-    async fn http(&mut self, name: &str, host: &str, port: u16, router: Router) -> anyhow::Result<()> {
+    async fn http<S>(&mut self, name: &str, host: &str, port: u16, routes: S) -> anyhow::Result<()>
+    where
+        S: tower::Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone + Send + 'static,
+    {
         let listener = bind(name, host, port).await?.tap_io(|stream| {
             if let Err(error) = stream.set_nodelay(true) {
                 tracing::debug!(%error, "cannot set TCP_NODELAY");
             }
         });
-        let server = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>());
+        let server = axum::serve(listener, routes.into_make_service());
         let server = server.with_graceful_shutdown(self.stopping());
         self.servers.spawn(async { Ok(server.await?) });
         Ok(())

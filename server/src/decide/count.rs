@@ -85,6 +85,13 @@ async fn count_if_admitted(checks: &mut [Check<'_>], is_banned: bool) {
 
 /// Decides on the open checks at one instant: all consume permits, or none does.
 fn decide_together(checks: &mut [Check<'_>]) {
+    // A single decision takes a third of the instructions.
+    if let [check] = checks
+        && check.is_open()
+    {
+        check.decision = Some(check.plan.local.check_n(&check.key, check.cost));
+        return;
+    }
     let open = checks.iter_mut().filter(|check| check.is_open());
     let mut asks: SmallVec<[_; FEW]> =
         open.map(|check| Ask::new(&check.plan.local, &check.key, check.cost, 0, &mut check.decision)).collect();

@@ -6,6 +6,8 @@ mod request;
 
 use std::{
     collections::HashMap,
+    convert::Infallible,
+    mem,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -14,13 +16,14 @@ use std::{
 
 use axum::{
     Router,
-    extract::{Request, State},
+    extract::Request,
     http::{HeaderName, StatusCode},
     response::{IntoResponse as _, Response},
-    routing::any,
 };
 use parking_lot::RwLock;
 use peerlimit::http::RequestHead;
+use smallvec::SmallVec;
+use tower::ServiceExt as _;
 
 use crate::{
     decide::{Counting, Decider, RequestError},
@@ -38,28 +41,21 @@ const MAX_MAPPINGS: usize = 1_024;
 /// Contains the status for the client when nginx gets a 403.
 const REAL_STATUS: HeaderName = HeaderName::from_static("peerlimit-status");
 
-pub(crate) fn router(decider: Arc<Decider>) -> Router {
-    let service =
-        Service { decider, mappings: RwLock::default(), fields: Fields::default(), faults: AtomicU64::new(0) };
-    // The mapping is in the path, because Caddy appends the client's query to the URL.
-    Router::new()
-        .route("/forward_auth/{*mapping}", any(forward_auth))
-        .route("/auth_request/{*mapping}", any(auth_request))
-        .with_state(Arc::new(service))
-}
-
-async fn forward_auth(State(service): State<Arc<Service>>, request: Request) -> Response {
-    service.answer(&request.map(drop)).await.unwrap_or_else(|error| service.report(&error))
-}
-
-/// Refuses with 403, because nginx turns all other refusals into a 500.
-async fn auth_request(service: State<Arc<Service>>, request: Request) -> Response {
-    let mut response = forward_auth(service, request).await;
-    if response.status().is_client_error() {
-        let status = std::mem::replace(response.status_mut(), StatusCode::FORBIDDEN);
-        response.headers_mut().insert(REAL_STATUS, status.as_u16().into());
-    }
-    response
+/// Returns a service for forward authentication, which passes all other requests to `others`.
+///
+/// These routes are not in the router, which would take a sixth of their instructions.
+pub(crate) fn before(
+    others: Router,
+    decider: Arc<Decider>,
+) -> impl tower::Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone + Send {
+    let service = Arc::new(Service {
+        others: others.with_state(()),
+        decider,
+        mappings: RwLock::default(),
+        fields: Fields::default(),
+        faults: AtomicU64::new(0),
+    });
+    tower::service_fn(move |request| Arc::clone(&service).call(request))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +71,7 @@ enum Error {
 }
 
 struct Service {
+    others: Router,
     decider: Arc<Decider>,
     mappings: RwLock<Mappings>,
     fields: Fields,
@@ -90,20 +87,44 @@ struct Mappings {
 }
 
 impl Service {
-    async fn answer(&self, request: &Request<()>) -> Result<Response, Error> {
-        let mapping = self.mapping(request.uri().path().splitn(3, '/').nth(2).unwrap_or_default())?;
-        let head = RequestHead::of(request);
-        let entry = |part: &Part| Ok(Entry { key: part.key.clone(), value: part.source.read(&head)? });
-        let descriptor = |parts: &Vec<Part>| parts.iter().map(entry).collect::<Result<_, _>>().map(Descriptor::new);
-        let descriptors = mapping.descriptors.iter().map(descriptor).collect::<Result<Vec<_>, ValueError>>()?;
+    async fn call(self: Arc<Self>, request: Request) -> Result<Response, Infallible> {
+        // The mapping is in the path, because Caddy appends the client's query to the URL.
+        let path = request.uri().path();
+        let for_nginx = path.strip_prefix("/auth_request/");
+        let Some(mapping) = for_nginx.or_else(|| path.strip_prefix("/forward_auth/")) else {
+            return self.others.clone().oneshot(request).await;
+        };
+        let (mapping, is_nginx) = (self.mapping(mapping), for_nginx.is_some());
+        let mut response = self.answer(mapping, request).await.unwrap_or_else(|error| self.report(&error));
+        // nginx turns all refusals other than 401 and 403 into a 500.
+        if is_nginx && response.status().is_client_error() {
+            let status = mem::replace(response.status_mut(), StatusCode::FORBIDDEN);
+            response.headers_mut().insert(REAL_STATUS, status.as_u16().into());
+        }
+        Ok(response)
+    }
+
+    async fn answer(&self, mapping: Result<Arc<Mapping>, Error>, request: Request) -> Result<Response, Error> {
+        let mapping = mapping?;
+        let mut descriptors = SmallVec::<[_; 2]>::new();
+        for parts in &mapping.descriptors {
+            let mut entries = Vec::with_capacity(parts.len());
+            for part in parts {
+                entries.push(Entry { key: part.key.clone(), value: part.source.read(&RequestHead::of(&request))? });
+            }
+            descriptors.push(Descriptor::new(entries));
+        }
+        // The response reuses the memory of the request's fields.
+        let mut headers = request.into_parts().0.headers;
+        headers.clear();
 
         let verdict = self.decider.decide(&mapping.domain, &descriptors, 1, Counting::Admitted).await?;
-        let mut response = if verdict.allowed {
-            Response::default()
-        } else {
-            (StatusCode::TOO_MANY_REQUESTS, "Too Many Requests\n").into_response()
-        };
-        self.fields.write(&verdict, response.headers_mut());
+        self.fields.write(&verdict, &mut headers);
+        if !verdict.allowed {
+            return Ok((StatusCode::TOO_MANY_REQUESTS, headers, "Too Many Requests\n").into_response());
+        }
+        let mut response = Response::default();
+        *response.headers_mut() = headers;
         Ok(response)
     }
 

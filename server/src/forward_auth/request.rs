@@ -39,7 +39,7 @@ impl Source {
     pub(super) fn read(&self, head: &RequestHead<'_>) -> Result<Bytes, ValueError> {
         let forwarded = |name| field(head, name)?.ok_or_else(|| ValueError::NotForwarded(name.clone()));
         Ok(match self {
-            Self::Address(hops) => address(head, *hops).ok_or_else(|| ValueError::NotForwarded(FOR.clone()))?.into(),
+            Self::Address(hops) => address(head, *hops).ok_or_else(|| ValueError::NotForwarded(FOR.clone()))?,
             Self::Method => method(forwarded(&METHOD)?).into(),
             Self::Host => host(forwarded(&HOST)?).into(),
             Self::Path => path(forwarded(&URI)?).ok_or(ValueError::AmbiguousPath)?.into(),
@@ -72,17 +72,23 @@ fn field<'a>(head: &RequestHead<'a>, name: &HeaderName) -> Result<Option<&'a [u8
 }
 
 /// Returns the client's IPv4 address or IPv6 network as text.
-fn address(head: &RequestHead<'_>, hops: usize) -> Option<String> {
+fn address(head: &RequestHead<'_>, hops: usize) -> Option<Bytes> {
+    // Most fields are one IPv4 address, and the parser accepts only its normal form.
+    if let Ok(Some(text)) = field(head, &FOR)
+        && str::from_utf8(text).is_ok_and(|text| text.parse::<Ipv4Addr>().is_ok())
+    {
+        return Some(Bytes::copy_from_slice(text));
+    }
     // No request has the extension `PeerAddr`, so the proxy itself never counts as the client.
     let client = key::peer_addr().behind(TrustedProxies::hops(hops), ForwardedHeader::XForwardedFor);
     let mut key = KeyWriter::new();
     client.extract(head, &mut key).ok()?;
     if let Ok(octets) = <[u8; 4]>::try_from(key.as_bytes()) {
-        return Some(Ipv4Addr::from(octets).to_string());
+        return Some(Ipv4Addr::from(octets).to_string().into());
     }
     let address = Ipv6Addr::from(<[u8; 16]>::try_from(key.as_bytes()).ok()?);
     // The library keeps all bits of some translated addresses.
-    Some(if address.to_bits().trailing_zeros() >= 64 { format!("{address}/64") } else { address.to_string() })
+    Some(if address.to_bits().trailing_zeros() >= 64 { format!("{address}/64") } else { address.to_string() }.into())
 }
 
 /// Returns a method in upper case. `HEAD` counts as `GET`, because services answer both with the same handler.

@@ -23,8 +23,9 @@ const SECONDS: u32 = 20;
 const OUTAGE: Range<u32> = 7..11;
 /// `D` of docs/guarantees.md: a one-way delay of 1 ms, plus the default `push_gap`.
 const DELAY: Duration = Duration::from_millis(6);
-/// A request that takes this long shows that a process has waited for a core, and has delayed its updates too.
-const STALL: Duration = Duration::from_millis(25);
+/// A request takes about 2 ms. One that takes this long shows that a process has waited for a core,
+/// and has delayed its updates too.
+const STALL: Duration = Duration::from_millis(10);
 
 /// A client with its own address and limit. It sends ten times its quota.
 struct Client {
@@ -38,7 +39,7 @@ struct Client {
 }
 
 const CLIENTS: [Client; 2] = [
-    Client { address: Ipv4Addr::new(127, 0, 0, 2), unit: "second", quota: 50, windows: SECONDS, connections: 8 },
+    Client { address: Ipv4Addr::new(127, 0, 0, 2), unit: "second", quota: 30, windows: SECONDS, connections: 8 },
     // This client has spent its quota before the outage, so a restarted server that forgot the count would admit it.
     Client { address: Ipv4Addr::new(127, 0, 0, 3), unit: "day", quota: 100, windows: 1, connections: 2 },
 ];
@@ -78,20 +79,30 @@ impl Client {
     }
 
     fn check(&self, samples: &[Sample]) {
-        let admitted: Vec<_> = samples.iter().filter(|sample| sample.status == 200).collect();
-        // The last requests of the run may be decided in the window after it.
-        let in_time = admitted.iter().filter(|sample| sample.answered.as_secs() < SECONDS.into()).count() as f64;
+        let (mut total, mut stalled) = (0, 0);
+        for window in 0..self.windows {
+            let is_inside = |time: &Duration| time.as_secs() / u64::from(SECONDS / self.windows) == u64::from(window);
+            let admitted = samples.iter().filter(|sample| sample.status == 200).map(|sample| sample.answered);
+            let mut admitted: Vec<_> = admitted.filter(is_inside).collect();
+            admitted.sort_unstable();
+            total += admitted.len();
+            // Tolerate one wrong admission for each request that was stalled when the quota ran out.
+            if let Some([spent, excess @ ..]) = admitted.get(self.quota as usize - 1..) {
+                let is_open = |sample: &&Sample| sample.sent <= *spent + DELAY && sample.answered + DELAY >= *spent;
+                let slow = samples.iter().filter(is_open).filter(|sample| sample.answered - sample.sent > STALL);
+                stalled += slow.count().min(excess.len());
+            }
+        }
         let quota = f64::from(self.quota * self.windows);
-        let overshoot = f64::from(NODES - 1) * self.rate() * DELAY.as_secs_f64() * f64::from(self.windows);
-        let stalled = admitted.iter().filter(|sample| sample.answered - sample.sent > STALL).count() as f64;
-        let (unit, sent, total) = (self.unit, samples.len(), admitted.len());
+        let overshoot = f64::from((NODES - 1) * self.windows) * self.rate() * DELAY.as_secs_f64();
+        let (unit, sent) = (self.unit, samples.len());
         let report = format!(
             "per {unit}: {sent} sent, {total} admitted; quota {quota}, overshoot {overshoot:.1}, {stalled} stalled"
         );
         println!("{report}");
         assert!(sent as f64 >= 3.0 * quota, "too little load; {report}");
         assert!(total as f64 >= 0.98 * quota, "{report}");
-        assert!(in_time <= 1.02 * quota + overshoot + stalled, "{report}");
+        assert!((total - stalled) as f64 <= 1.02 * quota + overshoot, "{report}");
     }
 }
 
