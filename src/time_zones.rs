@@ -47,7 +47,9 @@ mod database {
     impl ZoneId {
         pub(super) fn load(name: &str) -> Result<Self, TimeZoneError> {
             let unknown = || TimeZoneError::Unknown { name: name.chars().take(100).collect() };
-            let zone = TimeZone::get(name).map_err(|_| unknown())?;
+            // Some systems list their own zone as `localtime`, which may differ between nodes.
+            let zone =
+                TimeZone::get(name).ok().filter(|_| !name.eq_ignore_ascii_case("localtime")).ok_or_else(unknown)?;
             let hash = xxhash_rust::xxh3::xxh3_64(zone.iana_name().ok_or_else(unknown)?.as_bytes());
             let id = Self(NonZeroU32::new(hash as u32).unwrap_or(NonZeroU32::MIN));
             ZONES.write().entry(id).or_insert_with(|| Box::leak(Box::new(zone)));
@@ -79,7 +81,7 @@ mod database {
     fn zones_have_different_ids() {
         let names: Vec<_> = jiff::tz::db().available().filter_map(|name| TimeZone::get(name.as_str()).ok()).collect();
         assert!(names.len() > 300);
-        for name in names.iter().filter_map(TimeZone::iana_name) {
+        for name in names.iter().filter_map(TimeZone::iana_name).filter(|name| *name != "localtime") {
             assert_eq!(ZoneId::load(name).unwrap().name(), Some(name));
         }
     }

@@ -126,9 +126,7 @@ impl WindowId {
 
     /// Returns the kind, or `None` if no window has this id.
     pub(crate) fn kind(self) -> Option<Window> {
-        let kind = Window::from_code((self.0 >> Self::END_BITS) ^ (Self::MARK << 3))?;
-        // The offset of every time zone is a multiple of 15 minutes, since 1980.
-        (self.end() % kind.seconds().min(15 * 60) == 0).then_some(kind)
+        Window::from_code((self.0 >> Self::END_BITS) ^ (Self::MARK << 3))
     }
 
     pub(crate) const fn end(self) -> i64 {

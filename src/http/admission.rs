@@ -37,13 +37,14 @@ pub(super) struct Check<'a, L: Clone> {
 
 impl<L: RateLimiter + Clone> Check<'_, L> {
     async fn ask(&self, op: Op, permits: u64) -> Result<Decision, L::Error> {
-        match correct_now(&*self.limiter, op, self.key.as_bytes(), permits, self.answer) {
+        match correct_now(&*self.limiter, op, self.key.as_bytes(), permits, self.receipt()) {
             Some(answer) => answer,
-            None => {
-                let receipt = self.answer.zip(self.answered_at).map(|(admission, at)| Receipt { admission, at });
-                correct(&*self.limiter, op, self.key.as_bytes(), permits, receipt).await
-            }
+            None => correct(&*self.limiter, op, self.key.as_bytes(), permits, self.receipt()).await,
         }
+    }
+
+    fn receipt(&self) -> Option<Receipt> {
+        self.answer.map(|admission| Receipt { admission, at: self.answered_at })
     }
 
     /// Charges or refunds permits after the decision.
@@ -96,7 +97,7 @@ impl<L: RateLimiter + Clone> Check<'_, L> {
     /// Copies the limiter, key and permit count, so that the charge can be adjusted after this `Check` is dropped.
     fn to_consumed(&self) -> Consumed<L> {
         let (limiter, key) = (self.limiter.clone().into_owned(), self.key.as_bytes().into());
-        let receipt = self.answer.and_then(|answer| Receipt::new(&limiter, answer));
+        let receipt = self.answer.map(|answer| Receipt::new(&limiter, answer));
         Consumed { limiter, key, permits: self.consumed(), receipt }
     }
 }
@@ -197,7 +198,7 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'static, L> {
             // Skip limiters that failed: they may never have charged the request.
             let is_charged = check.answer.is_some_and(|answer| !answer.exempt) && !check.reserves;
             if is_charged && let Some((op, permits)) = correction(check.cost) {
-                match correct_now(&*check.limiter, op, check.key.as_bytes(), permits, check.answer) {
+                match correct_now(&*check.limiter, op, check.key.as_bytes(), permits, check.receipt()) {
                     Some(answer) => check.record_correction(op, permits, answer),
                     None => waiting.push((at, (op, permits))),
                 }

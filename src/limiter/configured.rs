@@ -235,10 +235,20 @@ impl RateLimiter for Configured {
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {
         match self.current_exact() {
             Some(exact) => exact.refund_after(key, permits, admission, age),
-            None => {
-                let Ok(state) = self.scope.refund_after(key, permits, admission, age).into_inner();
-                Box::pin(ready(Ok(state)))
-            }
+            None => Box::pin(ready(Ok(self.scope.take_back(key, permits, admission, age)))),
+        }
+    }
+
+    fn refund_after_now(
+        &self,
+        key: &[u8],
+        permits: u64,
+        admission: Decision,
+        age: Duration,
+    ) -> Option<Result<Decision, OwnerTimeout>> {
+        match self.current_exact() {
+            Some(exact) => exact.refund_after_now(key, permits, admission, age),
+            None => Some(Ok(self.scope.take_back(key, permits, admission, age))),
         }
     }
 

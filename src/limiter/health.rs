@@ -45,6 +45,9 @@ pub struct Health {
     /// Whether a ban has found no room, and the number of bans has not fallen since. The remedy is a higher
     /// [`Builder::max_memory`](super::Builder::max_memory).
     pub bans_full: bool,
+    /// Whether a calendar scope, or a plan that only peers have, has found no room among the 4,096 such quotas of a
+    /// limiter. Its keys then count in token buckets.
+    pub quotas_full: bool,
 }
 
 impl Health {
@@ -106,6 +109,9 @@ impl fmt::Display for Health {
         if self.bans_full {
             f.write_str(", no room for bans: raise max_memory")?;
         }
+        if self.quotas_full {
+            f.write_str(", no room for more quotas")?;
+        }
         if self.rules != 0 {
             write!(f, ", rules fingerprint {}", self.rules_fingerprint)?;
         }
@@ -163,6 +169,7 @@ impl Limiter {
             rules: self.shared.table.scopes().all().iter().map(|spec| spec.controls().rule_count()).sum(),
             rules_fingerprint: self.rules_fingerprint(),
             bans_full: self.shared.table.bans().stats(self.shared.clock.now()).is_full,
+            quotas_full: self.shared.table.lacks_tiers(),
         }
         .with_deprecated_fields()
     }

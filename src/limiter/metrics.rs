@@ -63,6 +63,7 @@ impl Limiter {
     /// | `peerlimit_keys`, `peerlimit_cells`, `peerlimit_runs` | | current numbers of buckets, G-Counter cells and known runs (each start of a node is a new run) |
     /// | `peerlimit_evictions_total` | `cause` | see [`Evictions`](crate::Evictions) |
     /// | `peerlimit_short_of_memory` | | 1 while counts are wrong because not all keys fit into `max_memory`, else 0 |
+    /// | `peerlimit_quotas_full` | | 1 while [`Health::quotas_full`](crate::Health::quotas_full), else 0 |
     /// | `peerlimit_mismatched_peers` | | peers that hash keys with another secret, and so share no limits with this node |
     /// | `peerlimit_ready` | | 1 once [`ready`](Self::ready) has resolved, else 0 |
     /// | `peerlimit_members` | | members considered alive, including this node |
@@ -103,6 +104,7 @@ impl Limiter {
             ("peerlimit_failing_discoverers", stats.failing_discoverers),
             ("peerlimit_sync_failing", u64::from(stats.sync_failing)),
             ("peerlimit_short_of_memory", u64::from(health.short_of_memory)),
+            ("peerlimit_quotas_full", u64::from(health.quotas_full)),
             ("peerlimit_mismatched_peers", health.peers.iter().filter(|peer| !peer.shares_limits).count() as u64),
         ] {
             gauge!(name, "node" => node.to_owned()).set(value as f64);
@@ -249,6 +251,7 @@ fn describe() {
     describe_gauge!("peerlimit_runs", "Current number of known runs (each start of a node is a new run)");
     describe_counter!("peerlimit_evictions_total", "Evicted buckets and cells, by cause");
     describe_gauge!("peerlimit_short_of_memory", "1 while counts are wrong because not all keys fit, else 0");
+    describe_gauge!("peerlimit_quotas_full", "1 while a calendar scope or a plan of peers has no room, else 0");
     describe_gauge!("peerlimit_mismatched_peers", "Peers that hash keys with another secret");
     describe_counter!("peerlimit_partial_merges_total", "Exchanges in which two nodes could not add up their counts");
     describe_gauge!("peerlimit_ready", "1 once the node is ready, else 0");

@@ -13,6 +13,14 @@ use crate::{
 
 use super::{Limiter, Scope, check::decide_together};
 
+impl Scope {
+    /// Refunds permits of an admission, unless its calendar window has ended.
+    pub(super) fn take_back(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Decision {
+        let (terms, clock) = (self.terms(key, 0), self.clock());
+        terms.refund(if terms.takes_refund(&admission, age, clock) { permits } else { 0 }, clock)
+    }
+}
+
 impl RateLimiter for Scope {
     type Error = Infallible;
     type Deciding = Ready<Result<Decision, Infallible>>;
@@ -46,8 +54,17 @@ impl RateLimiter for Scope {
     }
 
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {
-        let (terms, clock) = (self.terms(key, 0), self.clock());
-        ready(Ok(terms.refund(if terms.takes_refund(&admission, age, clock) { permits } else { 0 }, clock)))
+        ready(Ok(self.take_back(key, permits, admission, age)))
+    }
+
+    fn refund_after_now(
+        &self,
+        key: &[u8],
+        permits: u64,
+        admission: Decision,
+        age: Duration,
+    ) -> Option<Result<Decision, Infallible>> {
+        Some(Ok(self.take_back(key, permits, admission, age)))
     }
 
     fn refund_clock(&self) -> Option<Duration> {
@@ -90,6 +107,16 @@ impl RateLimiter for Limiter {
 
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {
         self.default.refund_after(key, permits, admission, age)
+    }
+
+    fn refund_after_now(
+        &self,
+        key: &[u8],
+        permits: u64,
+        admission: Decision,
+        age: Duration,
+    ) -> Option<Result<Decision, Infallible>> {
+        self.default.refund_after_now(key, permits, admission, age)
     }
 
     fn refund_clock(&self) -> Option<Duration> {

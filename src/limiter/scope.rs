@@ -148,7 +148,7 @@ impl Scope {
     /// fetches the counts again, which takes about as long as a join.
     ///
     /// A token bucket and each kind of [calendar window](Quota::per_calendar) count separately. After a change between
-    /// them, or to a time zone with other windows, every key starts with the whole new quota.
+    /// them, or to a time zone with other windows, only what a key has used under the new kind counts.
     pub fn set_quota(&self, quota: Quota) {
         self.shared.table.set_quota(&self.spec, quota, || self.shared.clock.now());
     }

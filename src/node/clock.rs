@@ -262,8 +262,8 @@ impl ManualClock {
     /// Sets the date and time of the wall clock, which determines [calendar windows](crate::guide::windows). Dates from
     /// 1970 to 2262 are supported. [`advance`](Self::advance) moves the wall clock too.
     ///
-    /// No time passes, so token buckets do not refill. After its first decision, a limiter treats this call like a
-    /// system clock that is set.
+    /// No time passes, so token buckets do not refill, and waiting callers do not wake. After its first decision, a
+    /// limiter treats this call like a system clock that is set.
     pub fn set_date(&self, date: SystemTime) {
         self.0.wall.set(since_1970(date), self.now());
     }

@@ -70,6 +70,16 @@ impl RateLimiter for DynRateLimiter {
         self.0.refund_after(key, permits, admission, age)
     }
 
+    fn refund_after_now(
+        &self,
+        key: &[u8],
+        permits: u64,
+        admission: Decision,
+        age: Duration,
+    ) -> Option<Result<Decision, DynError>> {
+        self.0.refund_after_now(key, permits, admission, age)
+    }
+
     fn refund_clock(&self) -> Option<Duration> {
         self.0.refund_clock()
     }
@@ -83,6 +93,13 @@ trait Erased: Send + Sync {
     fn policy_for(&self, key: &[u8]) -> Policy;
     fn has_lockout(&self) -> bool;
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Answer<DynError>;
+    fn refund_after_now(
+        &self,
+        key: &[u8],
+        permits: u64,
+        admission: Decision,
+        age: Duration,
+    ) -> Option<Result<Decision, DynError>>;
     fn refund_clock(&self) -> Option<Duration>;
 }
 
@@ -111,6 +128,16 @@ impl<L: RateLimiter + Send + Sync> Erased for L {
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Answer<DynError> {
         let deciding = RateLimiter::refund_after(self, key, permits, admission, age);
         Box::pin(async move { deciding.await.map_err(DynError::new) })
+    }
+
+    fn refund_after_now(
+        &self,
+        key: &[u8],
+        permits: u64,
+        admission: Decision,
+        age: Duration,
+    ) -> Option<Result<Decision, DynError>> {
+        RateLimiter::refund_after_now(self, key, permits, admission, age).map(|answer| answer.map_err(DynError::new))
     }
 
     fn refund_clock(&self) -> Option<Duration> {

@@ -122,7 +122,7 @@ pub trait RateLimiter {
         let (deciding, limiter, key) = (self.decide(key, estimate), self.clone(), Box::from(key));
         async move {
             let decision = deciding.await?;
-            let receipt = Receipt::new(&limiter, decision);
+            let receipt = Some(Receipt::new(&limiter, decision));
             let admitted = decision.allowed.then_some(Consumed { limiter, key, permits: estimate, receipt });
             Ok((decision, reservation(admitted.into_iter().collect())))
         }
@@ -154,10 +154,32 @@ pub trait RateLimiter {
         self.call(Op::Refund, key, permits)
     }
 
+    /// Does the same as [`refund_after`](Self::refund_after), but only if the answer is available immediately; see
+    /// [`call_now`](Self::call_now).
+    ///
+    /// The default implementation refunds with `call_now`, unless a peek shows that the request's calendar window has
+    /// ended.
+    fn refund_after_now(
+        &self,
+        key: &[u8],
+        permits: u64,
+        admission: Decision,
+        age: Duration,
+    ) -> Option<Result<Decision, Self::Error>> {
+        let _ = age;
+        if admission.window != 0 {
+            let state = self.call_now(Op::Peek, key, 0)?;
+            if !state.as_ref().is_ok_and(|state| state.window == admission.window) {
+                return Some(state);
+            }
+        }
+        self.call_now(Op::Refund, key, permits)
+    }
+
     /// Reads the clock that measures the `age` of [`refund_after`](Self::refund_after). Its origin is arbitrary.
     ///
     /// Returns `None`, the default, if the age of a refund does not matter. A limiter that wraps another one should
-    /// forward both methods.
+    /// forward all three methods.
     fn refund_clock(&self) -> Option<Duration> {
         None
     }

@@ -19,31 +19,32 @@ pub(crate) struct Consumed<L> {
 pub(crate) struct Receipt {
     pub(crate) admission: Decision,
     /// The limiter's [`refund_clock`](RateLimiter::refund_clock), soon after the admission.
-    pub(crate) at: Duration,
+    pub(crate) at: Option<Duration>,
 }
 
 impl Receipt {
-    /// Returns `None` if the limiter needs no receipt.
-    pub(crate) fn new(limiter: &impl RateLimiter, admission: Decision) -> Option<Self> {
-        limiter.refund_clock().map(|at| Self { admission, at })
+    pub(crate) fn new(limiter: &impl RateLimiter, admission: Decision) -> Self {
+        Self { admission, at: limiter.refund_clock() }
+    }
+
+    /// Returns the least age of the admission.
+    fn age(&self, limiter: &impl RateLimiter) -> Duration {
+        self.at.and_then(|at| limiter.refund_clock()?.checked_sub(at)).unwrap_or_default()
     }
 }
 
-/// Like [`correct`], but only if the limiter answers immediately. Skips a refund whose calendar window has ended.
+/// Like [`correct`], but only if the limiter answers immediately.
 pub(crate) fn correct_now<L: RateLimiter>(
     limiter: &L,
     op: Op,
     key: &[u8],
     permits: u64,
-    admission: Option<Decision>,
+    receipt: Option<Receipt>,
 ) -> Option<Result<Decision, L::Error>> {
-    if let Some(admission) = admission.filter(|admission| op == Op::Refund && admission.window != 0) {
-        let state = limiter.call_now(Op::Peek, key, 0)?;
-        if !state.as_ref().is_ok_and(|state| state.window == admission.window) {
-            return Some(state);
-        }
+    match receipt.filter(|_| op == Op::Refund) {
+        Some(receipt) => limiter.refund_after_now(key, permits, receipt.admission, receipt.age(limiter)),
+        None => limiter.call_now(op, key, permits),
     }
-    limiter.call_now(op, key, permits)
 }
 
 /// Sends a charge or refund for a request that was admitted earlier.
@@ -54,11 +55,9 @@ pub(crate) fn correct<L: RateLimiter>(
     permits: u64,
     receipt: Option<Receipt>,
 ) -> L::Deciding {
-    match (op, receipt, limiter.refund_clock()) {
-        (Op::Refund, Some(Receipt { admission, at }), Some(now)) => {
-            limiter.refund_after(key, permits, admission, now.saturating_sub(at))
-        }
-        _ => limiter.call(op, key, permits),
+    match receipt.filter(|receipt| op == Op::Refund && (receipt.at.is_some() || receipt.admission.window != 0)) {
+        Some(receipt) => limiter.refund_after(key, permits, receipt.admission, receipt.age(limiter)),
+        None => limiter.call(op, key, permits),
     }
 }
 
@@ -68,7 +67,7 @@ pub(crate) fn reservation<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<
         let mut waiting = Vec::new();
         for Consumed { limiter, key, permits, receipt } in consumed {
             let Some((op, permits)) = Op::correction(permits, cost) else { continue };
-            match correct_now(&limiter, op, &key, permits, receipt.map(|receipt| receipt.admission)) {
+            match correct_now(&limiter, op, &key, permits, receipt) {
                 Some(answer) => log_failure(answer),
                 None => waiting.push((limiter, key, op, permits, receipt)),
             }

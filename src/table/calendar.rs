@@ -5,7 +5,7 @@
 //! A count stays while any of them is in its window.
 
 use std::{
-    ops::Range,
+    mem,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
@@ -89,7 +89,8 @@ struct Known {
     offset: Offset,
     from: Timestamp,
     until: Timestamp,
-    /// The number of jumps of this node's clock before it first followed this one.
+    /// The number of jumps of this node's clock before it first followed this one. For a peer's clock, 0 if it is the
+    /// first that any peer has reported.
     order: u64,
 }
 
@@ -100,6 +101,9 @@ struct Clocks {
     former: Vec<Known>,
     peers: Vec<Known>,
     jumps: u64,
+    /// The value of `jumps` at the last warning.
+    logged_jumps: u64,
+    has_met_peer: bool,
 }
 
 /// The window in which requests count now.
@@ -180,18 +184,20 @@ impl Calendar {
 
     /// Records that the wall clock of a peer shows `wall`.
     pub fn note_peer_clock(&self, wall: Duration, now: Timestamp) {
-        let (offset, peers) = (Offset::of(wall, now), &mut self.clocks.write().peers);
-        peers.retain(|peer| !peer.offset.is_near(offset));
-        if peers.len() == Self::MAX_CLOCKS {
-            peers.remove(0);
-        }
-        peers.push(Known { offset, from: now, until: now, order: 0 });
+        let mut clocks = self.clocks.write();
+        let order = mem::replace(&mut clocks.has_met_peer, true).into();
+        clocks.note(Known { offset: Offset::of(wall, now), from: now, until: now, order });
+    }
+
+    /// Keeps the counts of the windows around `wall` for an hour, as if a peer had reported that time.
+    pub fn hold_windows_at(&self, wall: Duration, now: Timestamp) {
+        self.clocks.write().note(Known { offset: Offset::of(wall, now), from: now, until: now, order: 1 });
     }
 
     /// Returns the known clocks, after recording a jump of this node's clock.
     fn clocks(&self, now: Timestamp) -> RwLockReadGuard<'_, Clocks> {
         let clocks = self.clocks.read();
-        if clocks.own.is_some_and(|own| own.offset == self.offset()) {
+        if clocks.own.is_some_and(|own| own.offset.is_near(self.offset())) {
             return clocks;
         }
         drop(clocks);
@@ -254,11 +260,17 @@ impl Calendar {
         let cache = self.cache.get_or_init(|| (0..Self::CACHED).map(|_| SharedWords::new([0; 5])).collect());
         let (mut clocks, offset) = (self.clocks.write(), self.offset());
         clocks.observe(offset, now);
-        let (window, changes) = clocks.current(offset, kind, quota.zone(), now);
+        let ((window, changes), jumps) = (clocks.current(offset, kind, quota.zone(), now), clocks.jumps);
         // A peer's report may change the result, so calculate it again each second.
         let valid_until = changes.min(now.saturating_add(Duration::from_secs(1)));
         let words = [key, offset.0.cast_unsigned(), valid_until.raw(), window.id.raw(), window.end.raw()];
         cache[Self::place_of(key)].write(words);
+        let has_jumped = mem::replace(&mut clocks.logged_jumps, jumps) != jumps;
+        // A log subscriber may use the limiter.
+        drop(clocks);
+        if has_jumped {
+            tracing::warn!(%kind, ends_in = ?window.end.saturating_since(now), "wall clock jumped; keeping the counts");
+        }
         Some(window)
     }
 }
@@ -271,14 +283,24 @@ impl Clocks {
             // A jump that undoes an earlier one continues the clock from before it.
             let resumed = self.former.iter().position(|former| former.offset.is_near(offset));
             self.jumps += 1;
-            *own = resumed.map_or(Known { from: now, order: self.jumps, ..*own }, |at| self.former.remove(at));
+            let new = Known { offset, from: now, until: now, order: self.jumps };
+            *own = resumed.map_or(new, |at| self.former.remove(at));
             let briefest = (0..self.former.len()).min_by_key(|at| self.former[*at].tenure());
             if let Some(at) = briefest.filter(|_| self.former.len() == Calendar::MAX_CLOCKS) {
                 self.former.remove(at);
             }
             self.former.push(replaced);
         }
-        own.offset = offset;
+    }
+
+    fn note(&mut self, mut peer: Known) {
+        for earlier in self.peers.extract_if(.., |earlier| earlier.offset.is_near(peer.offset)) {
+            peer.order = peer.order.min(earlier.order);
+        }
+        if self.peers.len() == Calendar::MAX_CLOCKS {
+            self.peers.remove(0);
+        }
+        self.peers.push(peer);
     }
 
     fn recent_peers(&self, now: Timestamp) -> impl Iterator<Item = &Known> {
@@ -292,9 +314,13 @@ impl Clocks {
     fn current(&self, offset: Offset, kind: Window, zone: Option<ZoneId>, now: Timestamp) -> (Current, Timestamp) {
         let shown = kind.around(offset.second_at(now), zone);
         let continued = self.former.iter().filter(|former| former.offset > offset).find_map(|former| {
-            let window = kind.around(former.offset.second_at(former.until), zone);
-            let ends = former.offset.reaches(window.end);
-            (window.end > shown.end && now < ends && !self.has_counts(&shown, former, now)).then_some((window, ends))
+            let (trusted, at) = (self.trusted_before(former, offset), former.until);
+            let [window, landed] = [trusted.offset, offset].map(|clock| kind.around(clock.second_at(at), zone));
+            let is_in = |clock: &Known| (landed.start..landed.end + GRACE).contains(&clock.offset.second_at(at));
+            // Later clocks of peers prove nothing: they may have been set back too, after they had dropped the counts.
+            let has_counts = is_in(trusted) || self.recent_peers(now).any(|peer| peer.order == 0 && is_in(peer));
+            let ends = trusted.offset.reaches(window.end);
+            (window.end > shown.end && now < ends && !has_counts).then_some((window, ends))
         });
         let (window, changes) = continued.unwrap_or_else(|| (shown.clone(), offset.reaches(shown.end)));
         let is_reached = offset.reaches(window.start) <= changes;
@@ -302,14 +328,11 @@ impl Clocks {
         (Current { id: WindowId::new(kind, window.end), end }, changes)
     }
 
-    /// Returns whether some clock has kept the counts of `window`, while this node followed the clock `wrong`.
-    fn has_counts(&self, window: &Range<i64>, wrong: &Known, now: Timestamp) -> bool {
-        let is_in = |clock: &Known| (window.start..window.end + GRACE).contains(&clock.offset.second_at(now));
-        let is_older = |clock: &&Known| clock.order <= wrong.order;
-        // All clocks of the cluster may have been set back, after each node had dropped the counts.
-        let has_passed_end = wrong.offset.second_at(wrong.from) < window.end + GRACE;
-        self.former.iter().chain(&self.own).filter(is_older).any(is_in)
-            || (!has_passed_end && self.recent_peers(now).any(is_in))
+    /// Returns the clock that was right before this node left `former` for `offset`. That is an older clock if the jump
+    /// has brought the node closer to it, and so has corrected `former`.
+    fn trusted_before<'c>(&'c self, former: &'c Known, offset: Offset) -> &'c Known {
+        let candidates = self.former.iter().chain(&self.own).filter(|clock| clock.order <= former.order);
+        candidates.min_by_key(|clock| clock.offset.0.abs_diff(offset.0)).unwrap_or(former)
     }
 }
 

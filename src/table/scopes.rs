@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use crate::{
-    bucket::{Gcra, Quota},
+    bucket::{Gcra, Quota, Window},
     crdt::{Digest, DigestKey, ScopeId},
     names::permanent,
 };
@@ -40,6 +40,8 @@ pub struct ScopeSpec {
     /// The quota as the caller specified it. Reads are lock-free, because the middleware reads it on every request.
     /// Writers must hold the write lock on `Scopes::inner`.
     quota: SharedWords<4>,
+    /// The quota of `rule`. If `quota` becomes one for a calendar window, the token buckets keep their rate.
+    bucket_quota: SharedWords<4>,
     pub(super) window: ScopeWindow,
     controls: Controls,
     tally: Tally,
@@ -52,6 +54,8 @@ pub struct ScopeSpec {
 struct BucketState {
     /// Buckets for keys that the table has no room for. Created when the first such key is used.
     shared: OnceLock<SharedBuckets>,
+    /// The same for each kind of calendar window.
+    shared_counts: [OnceLock<SharedBuckets>; Window::ALL.len()],
     /// The debt limit, in permits, to which a level was last cut; 0 if none was. It is only a hint, so `Relaxed` is
     /// enough.
     cut_to: AtomicU64,
@@ -159,8 +163,8 @@ impl ScopeSpec {
         if rank(other) < rank(one) { other } else { one }
     }
 
-    pub(super) fn shared_buckets(&self) -> &OnceLock<SharedBuckets> {
-        &self.buckets.shared
+    pub(super) fn shared_buckets(&self, window: Option<Window>) -> &OnceLock<SharedBuckets> {
+        window.map_or(&self.buckets.shared, |window| &self.buckets.shared_counts[window.code() as usize - 1])
     }
 }
 
@@ -305,6 +309,7 @@ impl Scopes {
             rule: SharedWords::new(rule.words()),
             intervals: std::array::from_fn(|generation| AtomicU64::new(interval(generation))),
             quota: SharedWords::new(quota.words()),
+            bucket_quota: SharedWords::new(quota.as_bucket().words()),
             window: ScopeWindow::default(),
             controls: Controls::default(),
             tally: Tally::default(),
@@ -348,11 +353,14 @@ impl Scopes {
         if spec.quota() == quota {
             return false;
         }
-        let quota_id = spec.next_quota_id(&quota);
-        let rule = self.in_cluster(Rule::local(spec.index, quota_id, &quota.as_bucket(), spec.name));
-        spec.intervals[quota_id.generation()].store(rule.gcra.interval(), Relaxed);
+        if quota.window().is_none() {
+            let quota_id = spec.next_quota_id(&quota);
+            let rule = self.in_cluster(Rule::local(spec.index, quota_id, &quota, spec.name));
+            spec.intervals[quota_id.generation()].store(rule.gcra.interval(), Relaxed);
+            spec.bucket_quota.write(quota.words());
+            spec.rule.write(rule.words());
+        }
         spec.quota.write(quota.words());
-        spec.rule.write(rule.words());
         spec.window.clear();
         spec.controls.set_window(quota.window().is_some());
         self.changes.fetch_add(1, Relaxed);
@@ -392,7 +400,8 @@ impl Scopes {
         let inner = self.inner.write();
         self.cluster.write([peers as u64, missed as u64]);
         for spec in &inner.specs {
-            let rule = Rule::local(spec.index, spec.rule().quota_id, &spec.quota().as_bucket(), spec.name);
+            let quota = Quota::from_words(spec.bucket_quota.read());
+            let rule = Rule::local(spec.index, spec.rule().quota_id, &quota, spec.name);
             spec.rule.write(self.in_cluster(rule).words());
         }
     }

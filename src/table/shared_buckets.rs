@@ -141,11 +141,14 @@ impl Table {
     }
 
     /// Calls `work` with the sketch of a scope or tier. Each tier has its own, because the TATs of different quotas
-    /// cannot be compared.
+    /// cannot be compared. Counts can, so each kind of window has one for the whole scope.
     fn with_sketch<R>(&self, quota_id: QuotaId, work: impl FnOnce(&OnceLock<SharedBuckets>) -> R) -> Option<R> {
         match self.tiers.get(quota_id) {
-            Some(tier) => Some(work(&tier.shared_buckets)),
-            None => Some(work(self.scopes.get(self.tiers.scope_of(quota_id))?.shared_buckets())),
+            Some(tier) if !tier.rule.gcra.is_window() => Some(work(&tier.shared_buckets)),
+            tier => {
+                let window = tier.and_then(|tier| tier.quota.quota.window());
+                Some(work(self.scopes.get(self.tiers.scope_of(quota_id))?.shared_buckets(window)))
+            }
         }
     }
 }

@@ -170,11 +170,13 @@ impl Terms<'_> {
 
     /// Returns whether a refund belongs to the current window. Its request received `admission` at least `age` ago.
     pub fn takes_refund(&self, admission: &Decision, age: Duration, clock: impl Fn() -> Timestamp) -> bool {
-        if admission.window != 0 || self.window.is_none() {
+        let window = self.window.filter(|_| admission.window == 0 && admission.policy != self.rule.name);
+        let Some((id, kind)) = window.and_then(|window| Some((window.id, window.id.kind()?))) else {
             return admission.window == tag_of(self.window);
-        }
+        };
         // Another limiter has admitted the request, such as the primary of a failover.
-        age.saturating_add(self.describe(Decision::allow(0, 0, age), clock).reset_after) <= self.quota().period()
+        let admitted = self.table.calendar.wall_at(clock()).saturating_sub(age);
+        admitted.as_secs().cast_signed() >= kind.around(id.end() - 1, self.quota().zone()).start
     }
 
     /// Returns whether the scope was in shadow mode when the terms were looked up.

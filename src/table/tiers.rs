@@ -154,6 +154,10 @@ impl Tiers {
         Self::MAX.saturating_sub(registry.by_quota.len() - registry.foreign)
     }
 
+    pub(super) fn lacks_room(&self) -> bool {
+        self.registry.read().lacks_room
+    }
+
     pub(super) fn of_request(&self, id: ScopeId) -> Option<Arc<Tier>> {
         let registry = self.registry.read();
         registry.by_index[*registry.by_request_id.get(&id)?].clone()
@@ -234,6 +238,7 @@ impl Tiers {
             }
         }
         if registry.free.len() != were_free {
+            registry.lacks_room &= registry.foreign >= Self::MAX;
             for (index, tier) in registry.by_index.iter().enumerate() {
                 let Some(tier) = tier else { continue };
                 registry.by_request_id.entry(tier.request_id).or_insert(index);

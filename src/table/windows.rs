@@ -45,12 +45,20 @@ impl ScopeWindow {
 impl Table {
     /// Creates the tier for a scope's own quota now, so that this node can decide on requests of its peers.
     pub fn prepare_window(&self, spec: &ScopeSpec) {
-        self.window_rule(spec);
+        if self.window_rule(spec).is_none() && spec.controls().has_window() {
+            self.tiers.collect();
+            self.window_rule(spec);
+        }
+    }
+
+    /// Returns whether the last quota of a peer or a calendar scope has found no room for its tier.
+    pub fn lacks_tiers(&self) -> bool {
+        self.tiers.lacks_room()
     }
 
     /// Returns the local rule of a scope's own quota, if that is for a calendar window. Creates its tier if necessary.
     ///
-    /// If there is no room for the tier, returns `None`, and the scope decides like a token bucket of the same rate.
+    /// If there is no room for the tier, returns `None`, and the scope decides with its token bucket.
     pub(super) fn window_rule(&self, spec: &ScopeSpec) -> Option<Rule> {
         if !spec.controls().has_window() {
             return None;
@@ -94,8 +102,10 @@ impl Table {
     ///
     /// The digest of a token bucket passes for such a digest with a probability below 10^-9. Its bucket then stops
     /// refilling on this node, until this node decides on the key.
-    pub(super) fn live_window_of(&self, digest: Digest, now: Timestamp) -> Option<Window> {
-        digest.window().kind().filter(|_| self.calendar.is_live(digest.window(), now))
+    fn live_window_of(&self, digest: Digest, now: Timestamp) -> Option<Window> {
+        let id = digest.window();
+        // The offset of every time zone is a multiple of 15 minutes, since 1980.
+        id.kind().filter(|kind| id.end() % kind.seconds().min(15 * 60) == 0 && self.calendar.is_live(id, now))
     }
 
     /// Returns a quota for a count whose update names none, such as a receipt.

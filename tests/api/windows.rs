@@ -176,6 +176,88 @@ fn corrected_clock_returns_to_its_counts() {
 }
 
 #[test]
+fn corrected_clock_never_returns_to_the_wrong_window() {
+    for corrected in [MARCH + HOUR * 20 - HOUR / 6, MARCH + HOUR * 20 + HOUR / 6] {
+        let (limiter, clock) = limiter_at(DAILY, MARCH + HOUR * 20);
+        assert!(limiter.check_n("ann", 10).allowed);
+        clock.set_date(UNIX_EPOCH + MARCH + DAY * 400 + HOUR);
+        assert!(limiter.peek("ann").allowed);
+        clock.set_date(UNIX_EPOCH + corrected);
+        let next_minute = || {
+            clock.advance(HOUR / 60);
+            limiter.check_n("ann", 10).allowed
+        };
+        assert_eq!(std::iter::repeat_with(next_minute).take(600).filter(|allowed| *allowed).count(), 1);
+    }
+}
+
+#[test]
+fn small_steps_back_add_up_to_a_jump() {
+    let (limiter, clock) = limiter_at(DAILY, MARCH + Duration::from_secs(3));
+    assert!(limiter.check_n("ann", 10).allowed);
+    for step in 1..10 {
+        clock.set_date(UNIX_EPOCH + MARCH + Duration::from_secs(3) - Duration::from_millis(900) * step);
+        assert!(!limiter.allow("ann"));
+    }
+}
+
+#[test]
+fn refund_of_another_limiter_needs_an_admission_in_the_window() {
+    let foreign = peerlimit::Decision::allow(10, 9, HOUR).by("store");
+    for first in [MARCH - DAY * 28, MARCH] {
+        let (limiter, _clock) = limiter_at(Quota::per_calendar(10, Window::Month), first + HOUR);
+        assert!(limiter.check_n("ann", 10).allowed);
+        let refund = |age| limiter.refund_after_now(b"ann", 1, foreign, age).unwrap().unwrap().remaining;
+        assert_eq!([HOUR * 2, HOUR / 2].map(refund), [0, 1]);
+    }
+}
+
+#[tokio::test]
+async fn reservation_from_a_token_bucket_refunds_no_count() {
+    let (limiter, _clock) = limiter_at(Quota::per_hour(10), MARCH + HOUR);
+    let (_, reservation) = limiter.reserve(b"ann", 8).await.unwrap();
+    limiter.default_scope().set_quota(DAILY);
+    assert!(limiter.check_n("ann", 10).allowed);
+    reservation.settle(0).await;
+    assert!(!limiter.allow("ann"));
+}
+
+#[cfg(feature = "failover")]
+#[tokio::test]
+async fn failover_refunds_into_no_later_window() {
+    let (fallback, clock) = limiter_at(DAILY, MARCH);
+    let primary = Limiter::local_with_clock(DAILY, clock.clone());
+    let both = peerlimit::stores::failover::Failover::new(primary, fallback.clone());
+    let (_, reservation) = both.reserve(b"ann", 8).await.unwrap();
+    clock.advance(DAY);
+    assert!(both.decide(b"ann", 10).await.unwrap().allowed);
+    reservation.settle(0).await;
+    assert!(!fallback.allow("ann"));
+}
+
+#[test]
+fn token_buckets_refill_while_their_scope_has_a_window() {
+    let (limiter, clock) = limiter_at(Quota::per_minute(10), MARCH);
+    assert!(limiter.check_n("ann", 10).allowed);
+    limiter.default_scope().set_quota(DAILY);
+    clock.advance(HOUR / 60);
+    limiter.default_scope().set_quota(Quota::per_minute(10));
+    assert_eq!(limiter.peek("ann").remaining, 10);
+}
+
+#[test]
+fn only_quotas_in_use_need_room() {
+    let (limiter, _clock) = limiter_at(DAILY, MARCH);
+    for count in 2..5_000 {
+        limiter.default_scope().set_quota(Quota::per_calendar(count, Window::Day));
+        assert_eq!(limiter.check("ann").remaining, 1);
+    }
+    assert!(!limiter.health().quotas_full);
+    (0..4_096).for_each(|number| drop(limiter.scope(&number.to_string(), DAILY)));
+    assert!(limiter.health().quotas_full);
+}
+
+#[test]
 fn new_windows_reuse_the_memory_of_past_ones() {
     let (limiter, clock) = limiter_at(DAILY, MARCH + HOUR);
     for _ in 0..30 {

@@ -193,14 +193,18 @@ fn node_that_starts_with_a_wrong_clock_passes_counts_on() {
 
 #[test]
 fn clocks_that_are_all_set_back_grant_no_second_quota() {
-    let mut cluster = start(1, MONTHLY, Link::LAN, MARCH - secs(10));
-    assert!(spend(&mut cluster, 0, 0, LIMIT));
-    cluster.run_for(secs(200));
-    assert!(spend(&mut cluster, 1, 0, LIMIT));
-    (0..3).for_each(|node| cluster.set_date(node, MARCH - secs(100)));
-    for _ in 0..20 {
-        cluster.run_for(secs(10));
-        assert!((0..3).all(|node| !spend(&mut cluster, node, 0, 1)));
+    for started in [MARCH - secs(10), MARCH + secs(20)] {
+        let mut cluster = start(1, MONTHLY, Link::LAN, started);
+        assert!(spend(&mut cluster, 0, 0, LIMIT));
+        cluster.run_for(secs(200));
+        assert_eq!(spend(&mut cluster, 1, 0, LIMIT), started < MARCH);
+        for step in 0..20 {
+            if step < 3 {
+                cluster.set_date(step, MARCH - secs(100 - 10 * step as u64));
+            }
+            cluster.run_for(secs(10));
+            assert!((0..3).all(|node| !spend(&mut cluster, node, 0, 1)));
+        }
     }
 }
 

@@ -84,7 +84,11 @@ impl Request {
     }
 
     fn send_now<L: RateLimiter>(&self, limiter: &L) -> Option<Result<Decision, Failure<L::Error>>> {
-        Some(limiter.call_now(self.op, &self.key, self.permits)?.map_err(Failure::Error))
+        let answer = match self.admitted {
+            Some((admission, age)) => limiter.refund_after_now(&self.key, self.permits, admission, age),
+            None => limiter.call_now(self.op, &self.key, self.permits),
+        };
+        Some(answer?.map_err(Failure::Error))
     }
 }
 
@@ -122,12 +126,15 @@ where
 
     /// The synchronous fast path during an outage, which asks only the fallback. Returns `None`, with no side effects,
     /// if the primary should be tried or the fallback has to be awaited.
-    pub(super) fn call_now(&self, op: Op, key: &[u8], permits: u64) -> Option<Answered<P, F>> {
+    pub(super) fn call_now(
+        &self,
+        ask: impl FnOnce(&F) -> Option<Result<Decision, F::Error>>,
+    ) -> Option<Answered<P, F>> {
         let until = self.breaker.lock().fallback_until()?;
         if self.clock.now() >= until {
             return None;
         }
-        let answer = self.fallback.call_now(op, key, permits)?;
+        let answer = ask(&self.fallback)?;
         Some(self.conclude(None, answer.map_err(Failure::Error)))
     }
 

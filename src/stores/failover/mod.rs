@@ -148,13 +148,23 @@ where
         Box::pin(Arc::clone(&self.0).call(Request { op: Op::Refund, key: key.into(), permits, admitted }))
     }
 
+    fn refund_after_now(
+        &self,
+        key: &[u8],
+        permits: u64,
+        admission: Decision,
+        age: Duration,
+    ) -> Option<Result<Decision, Self::Error>> {
+        self.0.call_now(|fallback| fallback.refund_after_now(key, permits, admission, age))
+    }
+
     fn refund_clock(&self) -> Option<Duration> {
         self.0.primary.refund_clock().or_else(|| self.0.fallback.refund_clock())
     }
 
     /// Returns `Some` only while the primary is bypassed, and only if the fallback can answer immediately.
     fn call_now(&self, op: Op, key: &[u8], permits: u64) -> Option<Result<Decision, Self::Error>> {
-        self.0.call_now(op, key, permits)
+        self.0.call_now(|fallback| fallback.call_now(op, key, permits))
     }
 
     /// Returns the policy of the active limiter. To see which limiter made a decision, use [`Decision::policy`].

@@ -21,6 +21,9 @@ fn keys_without_room_keep_their_quota_and_reset() {
         assert!(admitted > 500, "{admitted} in hour {hour}");
         assert!((0..512).all(|key| decide(key, 1).retry_after == Some(Duration::from_millis(HOUR))));
         assert!(table.is_short_of_memory(now));
+        table.set_quota(&spec, Quota::per_calendar(4, Window::Hour), || now);
+        assert!((0..512).all(|key| !decide(key, 2).allowed), "shared counts follow the quota");
+        table.set_quota(&spec, Quota::per_calendar(3, Window::Hour), || now);
     }
     assert!(table.stats().untracked > 0);
     assert!(!table.is_short_of_memory(Timestamp::from_millis(4 * HOUR)));
