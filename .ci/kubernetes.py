@@ -15,6 +15,8 @@ HOME = pathlib.Path("examples/kubernetes")
 VERSIONS = ["1.30", "1.37"]
 # The maximum time that `Limiter::close` takes, in seconds.
 CLOSE = 3
+# Only the StatefulSet sets these variables.
+SNAPSHOT_VARIABLES = {"SNAPSHOT", "DIGEST_SECRET"}
 
 failures = []
 
@@ -81,6 +83,8 @@ def fits_the_program(deployment):
     read = set(re.findall(r'(?:parsed|text)(?:::<\w+>)?\("([A-Z_]+)"', settings))
     # The file LIMITS replaces these two.
     read -= {"RATE_PER_SECOND", "BURST"}
+    check(read > SNAPSHOT_VARIABLES, f"settings.rs does not read {sorted(SNAPSHOT_VARIABLES)}")
+    read -= SNAPSHOT_VARIABLES
     given = {variable["name"]: variable.get("value") for variable in container["env"]}
     check(read == set(given) - {"POD_NAMESPACE"}, f"settings.rs reads {sorted(read)}, the deployment sets {sorted(given)}")
 
@@ -183,12 +187,28 @@ def sidecar_fits_together(found):
     check(f"\nUSER {user}\n" in (HOME / "sidecar/Dockerfile").read_text(), f"sidecar: the image's user is not {user}")
 
 
+def adds_only_a_volume(stateful_set, deployment):
+    spec = copy.deepcopy(stateful_set["spec"])
+    (container,) = spec["template"]["spec"]["containers"]
+    (claim,) = spec["volumeClaimTemplates"]
+    mount = container["volumeMounts"].pop(0)
+    check(mount["name"] == claim["metadata"]["name"] and not mount.get("readOnly"), "the claim is not mounted for writing")
+    added = {variable["name"]: variable.get("value") for variable in container["env"][-len(SNAPSHOT_VARIABLES) :]}
+    del container["env"][-len(SNAPSHOT_VARIABLES) :]
+    check(set(added) == SNAPSHOT_VARIABLES, f"the StatefulSet adds the variables {sorted(added)}")
+    check(added.get("SNAPSHOT", "").startswith(mount["mountPath"] + "/"), "SNAPSHOT is outside of the claimed volume")
+    for field in ("template", "selector", "replicas"):
+        check(spec[field] == deployment["spec"][field], f"the StatefulSet and the deployment differ in their {field}")
+
+
 found = [*documents("manifests/*.yaml"), *documents("variants/*.yaml")]
 (deployment,) = (document for _, document in found if document["kind"] == "Deployment")
 schemas(found)
 validator_detects_errors(deployment)
 fits_the_program(deployment)
 fit_together(found, deployment)
+(stateful_set,) = (document for _, document in found if document["kind"] == "StatefulSet")
+adds_only_a_volume(stateful_set, deployment)
 sidecar = [*documents("sidecar/*.yaml")]
 schemas(sidecar)
 sidecar_fits_together(sidecar)

@@ -12,6 +12,7 @@
 //! | [`windows`] | Quotas for a calendar day or month, time zones, wrong clocks. |
 //! | [`rules`] | Plans, quotas for single customers, bans and lockouts. |
 //! | [`operations`] | Changing quotas, blocking keys, waiting for permits, costs that are known only after a request. |
+//! | [`snapshots`] | Counts that survive a stop of all nodes. |
 //! | `configuration` | Which settings matter; files and environment variables. With the feature `config`. |
 //! | [`platforms`] | Where nodes can gossip, and where they cannot. |
 //! | `kubernetes` | A headless service, probes, rolling deploys. With the feature `dns`. |
@@ -54,6 +55,9 @@ pub mod soft_limits {}
 
 #[doc = include_str!("guide/operations.md")]
 pub mod operations {}
+
+#[doc = include_str!("guide/snapshots.md")]
+pub mod snapshots {}
 
 #[cfg(feature = "config")]
 #[doc = include_str!("guide/configuration.md")]

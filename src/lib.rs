@@ -49,6 +49,7 @@
 //! - **Life cycle.** [`Limiter::ready`] resolves when the node has received the cluster's state, or has found no peers.
 //!   It also resolves if peers do not answer in time. [`Limiter::close`] publishes the remaining updates and leaves the
 //!   cluster.
+//! - **Snapshots.** With [`Builder::snapshot_file`], counts and bans survive a stop of all nodes.
 //! - **Observability.** [`Limiter::health`] shows whether the cluster is in sync, [`Limiter::stats`] returns counters,
 //!   and [`Scope::top_keys`] lists the keys that request the most permits. Events are logged through `tracing`.
 //! - **Encryption.** [`Builder::secret`] encrypts and authenticates all traffic between members. Without a secret, any
@@ -83,6 +84,8 @@ pub mod crdt;
 #[doc(hidden)]
 pub mod gossip;
 #[doc(hidden)]
+pub mod snapshot;
+#[doc(hidden)]
 pub mod table;
 
 mod compat;
@@ -116,12 +119,13 @@ pub use gossip::{
 };
 pub use limiter::{
     Acquiring, Builder, Exact, Health, InFlight, InFlightStats, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError,
-    Slot, SlotError, StartError, Wait, WaitError,
+    Slot, SlotError, SnapshotHealth, StartError, Wait, WaitError,
 };
 pub use node::{Clock, ManualClock};
 pub use rate_limiter::{Answer, Ask, DynError, DynRateLimiter, Op, Policy, RateLimiter, Refill};
 pub use reservation::{Reservation, Settling};
 pub use setting::InvalidSetting;
+pub use snapshot::{OnBadSnapshot, SnapshotError};
 pub use table::{BanError, Rules, RulesError, TopKey};
 pub use time_zones::TimeZoneError;
 

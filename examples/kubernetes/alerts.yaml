@@ -27,6 +27,14 @@ groups:
         expr: peerlimit_short_of_memory == 1
         annotations:
           summary: "{{ $labels.node }} has no room for all keys, so some counts are wrong; raise max_memory"
+      - alert: PeerlimitSnapshotOld
+        expr: peerlimit_snapshot_age_seconds > 300
+        annotations:
+          summary: "{{ $labels.node }} has saved no snapshot for five minutes; check its disk"
+      - alert: PeerlimitSnapshotRejected
+        expr: peerlimit_snapshot_rejected == 1
+        annotations:
+          summary: "{{ $labels.node }} has started without its snapshot, and may lack counts"
       - alert: PeerlimitPartialMerge
         expr: increase(peerlimit_partial_merges_total[1h]) > 0
         annotations:

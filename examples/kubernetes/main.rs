@@ -93,7 +93,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
         Ok(ended) => ended??,
         Err(_) => tracing::warn!(timeout = ?DRAIN, "pending requests took too long and were cut off"),
     }
-    // Close the limiter last: admissions after `close` are not published to the peers.
+    // Close the limiter last: admissions after `close` are neither published to the peers nor saved.
     limiter.close().await;
     tracing::info!("closed");
     Ok(())
@@ -113,6 +113,12 @@ async fn start(settings: &Settings) -> Result<Limiter, Box<dyn Error>> {
     }
     if let Some(path) = &settings.key_ring {
         builder = builder.secret(Secrets::from_file(path)?);
+    }
+    if let Some(secret) = &settings.digest_secret {
+        builder = builder.digest_secret(secret);
+    }
+    if let Some(path) = &settings.snapshot {
+        builder = builder.snapshot_file(path);
     }
     Ok(builder.start().await?)
 }

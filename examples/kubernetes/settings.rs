@@ -18,7 +18,6 @@ const ADMIN_PORT: u16 = 9090;
 /// The port for gossip, over UDP and TCP.
 const GOSSIP_PORT: u16 = 7946;
 
-#[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) listen: SocketAddr,
     pub(crate) admin: SocketAddr,
@@ -29,6 +28,10 @@ pub(crate) struct Settings {
     pub(crate) peers: Option<String>,
     pub(crate) cluster: String,
     pub(crate) key_ring: Option<PathBuf>,
+    /// Keeps the counts and the snapshots valid when the key ring changes.
+    pub(crate) digest_secret: Option<String>,
+    /// The file in which the counts survive a stop of all pods.
+    pub(crate) snapshot: Option<PathBuf>,
     /// The file with the quota and the rules.
     pub(crate) limits: Option<PathBuf>,
     /// The quota if there is no such file.
@@ -43,6 +46,8 @@ pub(crate) enum SettingError {
     Missing(&'static str),
     #[error("{name} must be {expected}, got {value:?}")]
     Invalid { name: &'static str, value: String, expected: &'static str },
+    #[error("DIGEST_SECRET must be UTF-8 text")]
+    BinarySecret,
     #[error("RATE_PER_SECOND and BURST are not a valid quota")]
     Quota(#[from] QuotaError),
 }
@@ -63,6 +68,9 @@ impl Settings {
             peers: text("PEERS")?,
             cluster: text("CLUSTER")?.unwrap_or_default(),
             key_ring: text("KEY_RING")?.map(PathBuf::from),
+            // The error of `text` would show the secret.
+            digest_secret: text("DIGEST_SECRET").map_err(|_| SettingError::BinarySecret)?,
+            snapshot: text("SNAPSHOT")?.map(PathBuf::from),
             limits: text("LIMITS")?.map(PathBuf::from),
             quota: Quota::new(rate, Duration::from_secs(1))?.with_burst(burst)?,
             memory: parsed("MEMORY_MIB", POSITIVE)?.unwrap_or(64),

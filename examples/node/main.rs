@@ -3,11 +3,12 @@
 //!
 //! The first line of output is `listening on ADDR`. Commands run one at a time. Most print lines of `key=value` pairs;
 //! an invalid command prints one `error:` line. On `quit` or end of input, the node leaves the cluster gracefully. A
-//! signal kills the process without notifying the peers, like a crash.
+//! signal kills the process without notifying the peers, like a crash. With `--snapshot`, SIGTERM acts like `quit`.
 
 #![allow(clippy::disallowed_methods, reason = "this program measures real time")]
 
 mod load;
+mod users;
 
 use std::{
     error::Error,
@@ -23,7 +24,7 @@ use std::{
 use clap::Parser;
 use peerlimit::{
     Decision, DnsDiscoverer, DynRateLimiter, Limiter, MemberState, OnTimeout, Quota, RateLimiter as _, Secrets,
-    StaticDiscoverer, Stats,
+    SnapshotHealth, StaticDiscoverer, Stats,
 };
 use tokio::sync::mpsc;
 use tracing_subscriber::{EnvFilter, filter::LevelFilter};
@@ -37,6 +38,8 @@ load KEY RATE SECONDS [MS]  send RATE requests per second, and report the result
                             every MS milliseconds, with the Unix times of the first and the last request. The last
                             line then also contains late_us, the longest delay of a timer on a busy machine
 each PREFIX COUNT RATE      request one permit of each key from PREFIX0 on, RATE per second, and print the admitted keys
+fill FIRST END STEP         request 1 + N % 97 permits of the key userN, for each STEP-th N from FIRST to below END
+audit END                   count the keys below userEND that have used fewer or more permits than one fill requests
 members                     list the members of the cluster
 stats                       show counters and sizes
 ready                       wait until this node has received the state of the cluster
@@ -71,7 +74,8 @@ struct Args {
     /// Name of this node [default: the host name]
     #[arg(long)]
     name: Option<String>,
-    /// Allowed rate per second, minute, hour or day: 100/s, 300/m, 1000/h, 50/d
+    /// Allowed rate per second, minute, hour or day: 100/s, 300/m, 1000/h, 50/d. Or a quota such as "10000 per
+    /// calendar month"
     #[arg(long, default_value = "100/s", value_parser = rate)]
     rate: Quota,
     /// Burst size [default: the number in --rate, such as 100 for 100/s]
@@ -96,6 +100,15 @@ struct Args {
     /// How long to keep an idle key whose bucket is full
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10m")]
     key_ttl: Duration,
+    /// Memory limit of the limiter, in MiB
+    #[arg(long, value_name = "MIB", default_value = "64")]
+    memory: u16,
+    /// File from which the counts are restored, and to which they are saved
+    #[arg(long, value_name = "FILE")]
+    snapshot: Option<PathBuf>,
+    /// Time between two saves [default: set by the library]
+    #[arg(long, value_name = "TIME", value_parser = duration, requires = "snapshot")]
+    snapshot_interval: Option<Duration>,
 }
 
 fn dns_name(text: &str) -> Result<(String, u16), String> {
@@ -121,6 +134,9 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 fn rate(text: &str) -> Result<Quota, String> {
+    if text.contains(' ') {
+        return text.parse::<Quota>().map_err(|error| error.to_string());
+    }
     let (count, unit) = text.split_once('/').unwrap_or((text, "s"));
     let period = match unit {
         "s" => 1,
@@ -154,6 +170,17 @@ async fn run() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
 
     let exact = args.exact;
+    let (sender, mut lines) = mpsc::channel(16);
+    #[cfg(unix)]
+    if args.snapshot.is_some() {
+        let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+        let sender = sender.downgrade();
+        tokio::spawn(async move {
+            terminate.recv().await;
+            sender.upgrade()?.send("quit".to_owned()).await.ok()
+        });
+    }
+    read_input(sender);
     let limiter = start(args).await?;
     let decider = match exact {
         None => DynRateLimiter::new(limiter.clone()),
@@ -165,7 +192,6 @@ async fn run() -> Result<(), Box<dyn Error>> {
     if let Some(addr) = limiter.local_addr() {
         emit(&format!("listening on {addr}"))?;
     }
-    let mut lines = input();
     while let Some(line) = lines.recv().await {
         match Command::parse(&line) {
             Ok(Command::Quit) => break,
@@ -184,6 +210,13 @@ async fn start(args: Args) -> Result<Limiter, Box<dyn Error>> {
         None => args.rate,
     };
     let mut builder = Limiter::builder(quota).bind(args.bind).key_ttl(args.key_ttl);
+    builder = builder.max_memory(usize::from(args.memory).saturating_mul(1 << 20));
+    if let Some(path) = args.snapshot {
+        builder = builder.snapshot_file(path);
+    }
+    if let Some(interval) = args.snapshot_interval {
+        builder = builder.snapshot_interval(interval);
+    }
     if let Some(addr) = args.advertise {
         builder = builder.advertise(addr);
     }
@@ -220,9 +253,8 @@ async fn start(args: Args) -> Result<Limiter, Box<dyn Error>> {
     Ok(builder.start().await?)
 }
 
-/// Returns the lines of stdin. Uses a dedicated thread, because a blocked read would prevent runtime shutdown.
-fn input() -> mpsc::Receiver<String> {
-    let (sender, receiver) = mpsc::channel(16);
+/// Sends the lines of stdin. Uses a dedicated thread, because a blocked read would prevent runtime shutdown.
+fn read_input(sender: mpsc::Sender<String>) {
     thread::spawn(move || {
         for line in io::stdin().lock().split(b'\n').map_while(Result::ok) {
             if sender.blocking_send(String::from_utf8_lossy(&line).into_owned()).is_err() {
@@ -230,7 +262,6 @@ fn input() -> mpsc::Receiver<String> {
             }
         }
     });
-    receiver
 }
 
 /// Prints a line. Unlike `println!` it does not panic if the output has been closed.
@@ -246,6 +277,7 @@ enum Command {
     Peek { key: String },
     Load { key: String, rate: f64, time: Duration, step: Option<Duration> },
     Each { prefix: String, count: u32, rate: NonZeroU32 },
+    Users(users::Command),
     Members,
     Stats,
     Ready,
@@ -293,6 +325,7 @@ impl Command {
                 });
                 parsed.ok_or_else(|| "usage: each PREFIX COUNT RATE, with whole numbers and a positive RATE".into())
             }
+            [word @ ("fill" | "audit"), ref numbers @ ..] => users::Command::parse(word, numbers).map(Self::Users),
             ["close"] => Ok(Self::Close),
             ["members"] => Ok(Self::Members),
             ["stats"] => Ok(Self::Stats),
@@ -311,12 +344,13 @@ impl Command {
             Self::Peek { key } => emit(&decision("peek", &key, &decider.peek(key.as_bytes()).await?))?,
             Self::Load { key, rate, time, step } => load(decider, &key, rate, time, step).await?,
             Self::Each { prefix, count, rate } => each(decider, &prefix, count, rate).await?,
+            Self::Users(command) => emit(&command.run(limiter).await)?,
             Self::Close => {
                 limiter.close().await;
                 emit("closed")?;
             }
             Self::Members => members(limiter)?,
-            Self::Stats => emit(&stats(&limiter.stats()))?,
+            Self::Stats => emit(&stats(&limiter.stats(), limiter.health().snapshots.unwrap_or_default()))?,
             Self::Ready => {
                 limiter.ready().await;
                 emit("ready")?;
@@ -353,7 +387,7 @@ fn members(limiter: &Limiter) -> io::Result<()> {
     emit(&text)
 }
 
-fn stats(stats: &Stats) -> String {
+fn stats(stats: &Stats, snapshots: SnapshotHealth) -> String {
     let fields = [
         ("keys", stats.keys),
         ("cells", stats.cells),
@@ -377,6 +411,8 @@ fn stats(stats: &Stats) -> String {
         ("evicted_recycled", stats.evictions.recycled),
         ("evicted_untracked", stats.evictions.untracked),
         ("evicted_cells", stats.evictions.cells),
+        ("snapshots", snapshots.saves),
+        ("snapshot_age_ms", snapshots.age.as_millis() as u64),
     ];
     fields.into_iter().fold("stats".to_owned(), |text, (name, value)| text + &format!(" {name}={value}"))
 }

@@ -375,6 +375,13 @@ impl Gcra {
         self.missing_without(tat, now, 0)
     }
 
+    /// Returns a level after it has refilled for the time `elapsed`. The count of a calendar window stays as it is.
+    pub(crate) fn refilled(&self, missing: Missing, elapsed: Duration) -> Missing {
+        let ticks = if self.is_window { 0 } else { elapsed.as_nanos() * u128::from(TICKS_PER_NANO) };
+        let refill = (ticks << Missing::FRACTION_BITS).div_ceil(self.interval.into());
+        Missing(missing.0.saturating_sub(saturate(refill)))
+    }
+
     /// Like [`Gcra::missing`], but does not count this node's `unpublished` permits, which are negative for refunds.
     /// Assumes that the node's share of the quota has not changed since these permits were admitted.
     pub(crate) const fn missing_without(&self, tat: Tat, now: Timestamp, unpublished: i64) -> Missing {

@@ -13,6 +13,7 @@ use crate::{
     compat::config::EvictIdleField,
     gossip::{PartitionPolicy, Preset, Sealing, Secrets},
     limiter::ExactSettings,
+    snapshot::OnBadSnapshot,
 };
 
 use super::{
@@ -88,6 +89,12 @@ pub(super) struct Fields {
     key_ttl: Option<Duration>,
     #[serde(default, deserialize_with = "text::bytes")]
     max_memory: Option<usize>,
+    #[serde(default, deserialize_with = "text::optional")]
+    snapshot_file: Option<PathBuf>,
+    #[serde(default, deserialize_with = "text::optional")]
+    snapshot_interval: Option<Duration>,
+    #[serde(default, deserialize_with = "text::choice")]
+    on_bad_snapshot: Option<OnBadSnapshot>,
     secret: Option<Secret>,
     #[serde(default, deserialize_with = "text::optional")]
     digest_secret: Option<DigestSecret>,
@@ -138,6 +145,9 @@ impl TryFrom<Fields> for Config {
             on_partition: fields.on_partition,
             key_ttl: fields.key_ttl,
             max_memory: fields.max_memory,
+            snapshot_file: fields.snapshot_file,
+            snapshot_interval: fields.snapshot_interval,
+            on_bad_snapshot: fields.on_bad_snapshot,
             secret,
             secrets,
             digest_secret: fields.digest_secret,

@@ -32,6 +32,7 @@ use crate::{
     discovery::{DnsDiscoverer, StaticDiscoverer},
     gossip::{PartitionPolicy, Preset, Sealing, Secrets},
     limiter::{Builder, Limiter},
+    snapshot::OnBadSnapshot,
 };
 
 pub use crate::limiter::Configured;
@@ -121,6 +122,12 @@ pub struct Config {
     pub key_ttl: Option<Duration>,
     /// See [`Builder::max_memory`]. A number of bytes, or text such as `64 MiB`.
     pub max_memory: Option<usize>,
+    /// See [`Builder::snapshot_file`].
+    pub snapshot_file: Option<PathBuf>,
+    /// See [`Builder::snapshot_interval`].
+    pub snapshot_interval: Option<Duration>,
+    /// See [`Builder::on_bad_snapshot`]: `fail` or `warn`.
+    pub on_bad_snapshot: Option<OnBadSnapshot>,
     /// The file with the secrets for [`Builder::secret`]. Takes precedence over [`secrets`](Self::secrets).
     pub secret: Option<SecretFile>,
     /// The secrets, if the setting `secret` holds them instead of naming a file, as `PEERLIMIT_SECRET` does.
@@ -187,6 +194,9 @@ impl Config {
         if !self.name_servers.is_empty() && self.dns.is_none() && self.srv.is_none() {
             return Err(ConfigError::field("name_servers", "has no effect without `dns` or `srv`"));
         }
+        if self.snapshot_interval.is_some() && self.snapshot_file.is_none() {
+            return Err(ConfigError::field("snapshot_interval", "has no effect without `snapshot_file`"));
+        }
         let mut builder = self.apply_deprecated(Limiter::builder(self.quota));
         builder = set(builder, self.preset, Builder::preset);
         builder = set(builder, self.node, Builder::node);
@@ -214,6 +224,9 @@ impl Config {
         builder = set(builder, self.on_partition, Builder::on_partition);
         builder = set(builder, self.key_ttl, Builder::key_ttl);
         builder = set(builder, self.max_memory, Builder::max_memory);
+        builder = set(builder, self.snapshot_file, Builder::snapshot_file);
+        builder = set(builder, self.snapshot_interval, Builder::snapshot_interval);
+        builder = set(builder, self.on_bad_snapshot, Builder::on_bad_snapshot);
         builder = set(builder, self.secrets, Builder::secret);
         builder = set(builder, self.digest_secret, |builder, secret| builder.digest_secret(secret.0.as_bytes()));
         if let Some(SecretFile { file, sealing }) = self.secret {

@@ -50,6 +50,9 @@ suspicion_timeout = "1m"
 on_partition = "conservative"
 max_memory = '32 MiB'
 key_ttl = "1h 30m"
+snapshot_file = "/data/counts"
+snapshot_interval = "1m"
+on_bad_snapshot = "warn"
 
 [scopes]
 login = "5/m"
@@ -81,6 +84,9 @@ max_memory: 33554432
 scopes:
   login: 5/m
 key_ttl: 1h 30m
+snapshot_file: /data/counts
+snapshot_interval: 1m
+on_bad_snapshot: warn
 "#;
 
 const VARS: &[(&str, &str)] = &[
@@ -106,6 +112,9 @@ const VARS: &[(&str, &str)] = &[
     ("PL_MAX_MEMORY", "32MiB"),
     ("PL_SCOPES__LOGIN", "5/m"),
     ("PL_KEY_TTL", "1h 30m"),
+    ("PL_SNAPSHOT_FILE", "/data/counts"),
+    ("PL_SNAPSHOT_INTERVAL", "1m"),
+    ("PL_ON_BAD_SNAPSHOT", "warn"),
     ("PLANET", "belongs to another program"),
 ];
 

@@ -8,7 +8,7 @@ use crate::{
 };
 
 use super::{
-    PartitionPolicy,
+    PartitionPolicy, SnapshotState,
     seal::Secrets,
     wire::{ClusterId, MAX_RUNS, NodeName},
 };
@@ -43,6 +43,10 @@ pub struct EngineConfig {
     pub on_partition: PartitionPolicy,
     /// The sizes that bound the node's memory.
     pub limits: Limits,
+    /// Which snapshots the table includes. The engine keeps this up to date for the next snapshot.
+    pub snapshot_state: SnapshotState,
+    /// Whether the members save snapshots. In a new cluster, this node then waits for those of its peers.
+    pub expects_snapshots: bool,
 }
 
 /// The maximum size of a node's state.
@@ -150,6 +154,8 @@ impl EngineConfig {
             forget_after: Duration::from_secs(60 * 60),
             on_partition: PartitionPolicy::default(),
             limits: Limits { max_keys: 1 << 20, max_cells: 1 << 24 },
+            snapshot_state: SnapshotState::default(),
+            expects_snapshots: false,
         }
     }
 

@@ -8,7 +8,7 @@ use crate::{
     table::Calendar,
 };
 
-use super::Member;
+use super::{Member, Origin};
 
 /// Another member, to which this node publishes its admissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +30,8 @@ pub(super) struct Peer {
     pub(super) is_confirmed: bool,
     /// Whether the peer has sent a leave message. The peer stays a member until SWIM removes it.
     pub(super) is_leaving: bool,
+    /// The origin that the peer has last reported while this node was joining.
+    pub(super) origin: Option<Box<Origin>>,
     /// How old the updates of the peer are when this node merges them.
     pub(super) lag: Lag,
     /// Number of request datagrams in a row that the peer has not answered.
@@ -50,6 +52,7 @@ impl Peer {
             is_established,
             is_confirmed: false,
             is_leaving: false,
+            origin: None,
             lag: Lag::default(),
             unanswered: 0,
             avoided: BTreeMap::new(),

@@ -70,7 +70,7 @@ enum Sending {
     /// The peer's `Versions` have not arrived yet. If the peer has asked for the whole state, this holds the members.
     Waiting(Option<Vec<MemberUpdate>>),
     Transfer(Box<Transfer>),
-    /// The peer needs no records, so only `Done` is left to send.
+    /// The peer needs no records, or must not get them, so only `Done` is left to send.
     Nothing,
     Done,
 }
@@ -193,7 +193,7 @@ impl Exchange {
             (SyncMessage::Members(members), _) if opened_here && !self.received_all => Step::LearnMembers(members),
             (SyncMessage::Versions(held, summary), sent) if self.theirs.is_none() && opened_here == sent.is_none() => {
                 let held = held.into_iter().map(|held| (held.run, held)).collect();
-                self.theirs = Some((PeerLog { held, summary, notes: Notes::default() }, now));
+                self.theirs = Some((PeerLog { held, summary, notes: Notes::default(), replaces: false }, now));
                 Step::Plan
             }
             (SyncMessage::Scopes(scopes), Some(_)) if is_receiving => Step::LearnScopes(scopes),
@@ -242,6 +242,7 @@ impl Exchange {
         let calendar = replica.table.calendar();
         let summary = Summary {
             history_from: replica.history_from,
+            origin: replica.origin(),
             digest_check: replica.table.scopes().digest_check(),
             scopes_check: replica.scopes_check(),
             is_loading,
@@ -249,6 +250,13 @@ impl Exchange {
             wall_millis: calendar.is_used().then(|| calendar.wall_at(now).as_millis() as u64),
         };
         SyncMessage::Versions(held.take(MAX_RUNS).collect(), Some(summary))
+    }
+
+    /// Sends no levels and no cells in this exchange, instead of a [plan](Self::plan). If `replaces` is set, the
+    /// peer's levels replace those of this node.
+    pub(super) fn withhold(&mut self, replaces: bool) {
+        self.sending = Sending::Nothing;
+        self.theirs.iter_mut().for_each(|(peer, _)| peer.replaces = replaces);
     }
 
     /// Decides what to send, once the peer's versions have arrived. A node that `is_leaving` has no later chance, so it

@@ -67,7 +67,9 @@ impl Transfer {
         let recipient = Recipient { is_newcomer: members.is_some(), reads_notes: peer.summary.is_some() };
         // The version vector does not show that a peer lacks the permits of runs that this node has forgotten.
         let histories = replica.history_from.zip(peer.summary.and_then(|summary| summary.history_from));
-        let needs_levels = recipient.is_newcomer || histories.is_some_and(|(own, theirs)| own < theirs);
+        let needs_levels = recipient.is_newcomer
+            || histories.is_some_and(|(own, theirs)| own < theirs)
+            || peer.summary.is_some_and(|summary| !summary.origin.includes(&replica.origin()));
         let describes =
             peer.summary.is_some_and(|summary| needs_levels || summary.scopes_check != replica.scopes_check());
         let theirs = peer.held.values().map(|held| (held.run, held.version)).collect();

@@ -15,11 +15,12 @@ use crate::{
         seal::{DIGEST_SECRET_LEN, DigestSecretError, digest_key},
         wire::{ClusterId, MAX_NAME_LEN, NameError, NodeName},
     },
-    node::{Clock, Network, Node, Sockets, has_complete_runtime, random_u64},
+    node::{Clock, Network, Node, Sockets, blocking, has_complete_runtime, random_u64},
     setting::InvalidSetting,
+    table::TableOptions,
 };
 
-use super::{Limiter, StartError, new_table};
+use super::{Limiter, StartError, new_counts, snapshots::SnapshotSettings};
 
 /// Default of [`Builder::max_memory`]: 64 MiB.
 pub(super) const DEFAULT_MEMORY: usize = 64 << 20;
@@ -46,6 +47,7 @@ pub struct Builder {
     on_partition: PartitionPolicy,
     key_ttl: Duration,
     max_memory: usize,
+    pub(super) snapshots: SnapshotSettings,
 }
 
 impl Builder {
@@ -65,6 +67,7 @@ impl Builder {
             key_ttl: EngineConfig::DEFAULT_KEY_TTL,
             on_partition: PartitionPolicy::default(),
             max_memory: DEFAULT_MEMORY,
+            snapshots: SnapshotSettings::default(),
         }
     }
 
@@ -277,7 +280,7 @@ impl Builder {
         self
     }
 
-    /// Binds the port and starts the node. Returns without waiting for peers. To wait until the node has received the
+    /// Binds the port, restores any snapshots, and starts the node. Returns without waiting for peers. To wait until the node has received the
     /// cluster's state, call [`Limiter::ready`].
     ///
     /// # Errors
@@ -296,23 +299,35 @@ impl Builder {
         }
         self.validate()?;
         let name = self.name()?;
+        let (hash_key, expects_snapshots) = (self.hash_key()?, self.snapshots.are_used());
         let sockets = Sockets::bind(self.bind).map_err(|source| StartError::Bind { addr: self.bind, source })?;
         let advertise = advertised(self.advertise, self.advertise_network.transpose()?, &sockets)?;
         let run = RunId::from_raw(random_u64().map_err(StartError::Randomness)?);
         let limits = EngineConfig::limits_in(self.max_memory);
+        let (settings, quota, clock) = (self.snapshots, self.quota, Clock::system());
+        let restore = move || {
+            settings.start(false, |_| {
+                let counts = new_counts(limits.max_keys, true, None, quota, clock);
+                counts.table.scopes().set_secret(hash_key);
+                counts
+            })
+        };
+        let seed = random_u64().map_err(StartError::Randomness)?;
+        let snapshots =
+            if expects_snapshots { blocking(restore).await.ok_or(StartError::NoRuntime)? } else { restore() }?;
         let config = EngineConfig {
+            snapshot_state: snapshots.counts.state.clone(),
+            expects_snapshots,
             cluster: ClusterId::new(&self.cluster),
             secrets: self.secrets,
             digest_key: self.digest_key.transpose()?,
-            seed: random_u64().map_err(StartError::Randomness)?,
+            seed,
             pace: self.pace,
             on_partition: self.on_partition,
             key_ttl: self.key_ttl,
             limits,
             ..EngineConfig::new(name.clone(), advertise, run)
         };
-        let clock = Clock::system();
-        let (table, default) = new_table(limits.max_keys, true, self.quota, &clock);
         match config.secrets.as_ref().map(Secrets::sealing) {
             Some(Sealing::Required) => {}
             Some(stage) => tracing::warn!(?stage, "accepting unencrypted frames until Sealing::Required is set"),
@@ -325,12 +340,47 @@ impl Builder {
             ),
         }
         tracing::info!(node = name.as_str(), bind = %sockets.local_addr(), %advertise, %run, "starting peerlimit");
-        let node =
-            Node::start(sockets, config, Arc::clone(&table), clock.clone(), self.discoverers, self.discover_interval);
-        let limiter = Limiter::assemble(table, default, clock, Some(node));
+        let (table, clock) = (Arc::clone(&snapshots.counts.table), snapshots.counts.clock.clone());
+        let node = Node::start(sockets, config, table, clock, self.discoverers, self.discover_interval);
+        let limiter = Limiter::assemble(snapshots, quota, Some(node));
         #[cfg(feature = "metrics")]
         limiter.record_metrics_regularly();
         Ok(limiter)
+    }
+
+    /// Starts a [local limiter](Limiter::local), which needs no network and no async runtime. It uses the settings for
+    /// memory, secrets and snapshots, and ignores the others. Blocks while it restores the snapshots.
+    ///
+    /// With a [snapshot file](Self::snapshot_file), dropping the last handle saves it like [`Limiter::close`], and blocks
+    /// until that is done.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`StartError`] if a setting is invalid, or a snapshot cannot be restored.
+    pub fn start_local(self) -> Result<Limiter, StartError> {
+        self.start_local_with_clock(Clock::system())
+    }
+
+    /// Like [`start_local`](Self::start_local), with a clock of your choice. The
+    /// [`snapshot_interval`](Self::snapshot_interval) is in real time.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`start_local`](Self::start_local).
+    pub fn start_local_with_clock(self, clock: impl Into<Clock>) -> Result<Limiter, StartError> {
+        self.validate()?;
+        let (hash_key, max_keys) = (self.hash_key()?, self.max_memory / TableOptions::BYTES_PER_BUCKET);
+        let snapshots = self.snapshots.start(true, |private_key| {
+            let counts = new_counts(max_keys, false, private_key, self.quota, clock.into());
+            counts.table.scopes().set_secret(hash_key);
+            counts
+        })?;
+        Ok(Limiter::assemble(snapshots, self.quota, None))
+    }
+
+    /// Returns the key for digests that the secrets determine, if there are any.
+    fn hash_key(&self) -> Result<Option<DigestKey>, InvalidSetting> {
+        Ok(self.digest_key.clone().transpose()?.or_else(|| self.secrets.as_ref()?.digest_key()))
     }
 
     /// Checks the settings without starting the node. The `bind` and `advertise` addresses are not checked.
@@ -362,6 +412,7 @@ impl Builder {
         InvalidSetting::check_range("datagram_budget", pace.datagram_budget as usize, 10..=1_000_000)?;
         self.digest_key.clone().transpose()?;
         self.advertise_network.clone().transpose()?;
+        self.snapshots.validate()?;
         self.name()?;
         self.discoverers.iter().try_for_each(|discoverer| Ok(discoverer.validate_dyn()?))
     }

@@ -1,8 +1,8 @@
 //! Errors when starting a limiter.
 
-use std::{error::Error, fmt, io, net::SocketAddr};
+use std::{error::Error, fmt, io, net::SocketAddr, path::PathBuf};
 
-use crate::{discovery::DiscoverError, setting::InvalidSetting};
+use crate::{discovery::DiscoverError, setting::InvalidSetting, snapshot::SnapshotError};
 
 /// The reason why a limiter did not start. No task is left running, and no port stays bound.
 ///
@@ -43,6 +43,15 @@ pub enum StartError {
     /// The operating system returned no random numbers.
     #[error("the operating system returned no random numbers")]
     Randomness(#[source] io::Error),
+    /// A snapshot cannot be restored, or the folder of the snapshot file is not writable. The file is unchanged.
+    #[error("cannot use {}", file.as_ref().map_or("the snapshot".into(), |file| format!("the snapshot file {file:?}")))]
+    #[non_exhaustive]
+    Snapshot {
+        /// The snapshot file; `None` for the bytes of [`Builder::restore`](super::Builder::restore).
+        file: Option<PathBuf>,
+        /// The reason.
+        source: SnapshotError,
+    },
 }
 
 impl fmt::Debug for StartError {

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use crate::gossip::{ExactStatus, InFlightStatus, MemberState, PeerHealth};
 
-use super::Limiter;
+use super::{Limiter, SnapshotHealth};
 
 /// Whether a node is ready, and how up to date it is with each peer. For readiness probes and operators.
 ///
@@ -48,6 +48,9 @@ pub struct Health {
     /// Whether a calendar scope, or a plan that only peers have, has found no room among the 4,096 such quotas of a
     /// limiter. Its keys then count in token buckets.
     pub quotas_full: bool,
+    /// The state of the [snapshot file](super::Builder::snapshot_file). `None` if there is none, and no snapshot was
+    /// rejected.
+    pub snapshots: Option<SnapshotHealth>,
 }
 
 impl Health {
@@ -112,6 +115,12 @@ impl fmt::Display for Health {
         if self.quotas_full {
             f.write_str(", no room for more quotas")?;
         }
+        if let Some(snapshots) = self.snapshots.filter(|snapshots| snapshots.is_failing) {
+            write!(f, ", no snapshot saved for {:.0?}", snapshots.age)?;
+        }
+        if self.snapshots.is_some_and(|snapshots| snapshots.was_rejected) {
+            f.write_str(", snapshot rejected at the start")?;
+        }
         if self.rules != 0 {
             write!(f, ", rules fingerprint {}", self.rules_fingerprint)?;
         }
@@ -170,6 +179,7 @@ impl Limiter {
             rules_fingerprint: self.rules_fingerprint(),
             bans_full: self.shared.table.bans().stats(self.shared.clock.now()).is_full,
             quotas_full: self.shared.table.lacks_tiers(),
+            snapshots: self.shared.snapshots.health(),
         }
         .with_deprecated_fields()
     }

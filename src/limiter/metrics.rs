@@ -19,7 +19,7 @@ use crate::{
     table::{BanStats, Outcome, ScopeSpec},
 };
 
-use super::{Limiter, Shared};
+use super::{Limiter, Shared, SnapshotHealth};
 
 /// How often a running node reports its metrics. Monitoring systems usually collect them at longer intervals.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -33,6 +33,7 @@ pub(super) struct Reported(Mutex<Known>);
 struct Known {
     stats: Stats,
     bans: BanStats,
+    snapshots: SnapshotHealth,
     /// For each scope, the number of its decisions by outcome.
     outcomes: Vec<[u64; Outcome::ALL.len()]>,
     /// The peers with which this node has never been in sync, and when each was first reported.
@@ -65,6 +66,9 @@ impl Limiter {
     /// | `peerlimit_short_of_memory` | | 1 while counts are wrong because not all keys fit into `max_memory`, else 0 |
     /// | `peerlimit_quotas_full` | | 1 while [`Health::quotas_full`](crate::Health::quotas_full), else 0 |
     /// | `peerlimit_mismatched_peers` | | peers that hash keys with another secret, and so share no limits with this node |
+    /// | `peerlimit_snapshots_total` | `outcome` | saves of the [snapshot file](super::Builder::snapshot_file): `saved` or `failed` |
+    /// | `peerlimit_snapshot_age_seconds` | | time since the last successful save, or since the start; 0 without a file |
+    /// | `peerlimit_snapshot_rejected` | | 1 if the node has started without a snapshot that it could not use, else 0 |
     /// | `peerlimit_ready` | | 1 once [`ready`](Self::ready) has resolved, else 0 |
     /// | `peerlimit_members` | | members considered alive, including this node |
     /// | `peerlimit_isolated` | | 1 if the node limits on its own although discovery finds others, or while discovery fails, else 0 |
@@ -114,6 +118,7 @@ impl Limiter {
             gauge.set(f64::from(stats.exact == status));
         }
         self.record_peers(node, &health.peers);
+        self.record_snapshots(node, health.snapshots.unwrap_or_default());
         self.record_deprecated_metrics(node, self.shared.table.unpublished());
         let times = histogram!("peerlimit_decision_seconds", "node" => node.to_owned());
         self.shared.decision_times.drain().for_each(|time| times.record(time.as_secs_f64()));
@@ -135,6 +140,16 @@ impl Limiter {
             gauge!("peerlimit_clock_skew_seconds", &labels).set(clock_skew.as_secs_f64());
             gauge!("peerlimit_sync_age_seconds", &labels).set(age.as_secs_f64());
         }
+    }
+
+    fn record_snapshots(&self, node: &str, now: SnapshotHealth) {
+        let before = mem::replace(&mut self.shared.reported.0.lock().snapshots, now);
+        for (outcome, now, before) in [("saved", now.saves, before.saves), ("failed", now.failures, before.failures)] {
+            let counter = counter!("peerlimit_snapshots_total", "node" => node.to_owned(), "outcome" => outcome);
+            counter.increment(now.saturating_sub(before));
+        }
+        gauge!("peerlimit_snapshot_age_seconds", "node" => node.to_owned()).set(now.age.as_secs_f64());
+        gauge!("peerlimit_snapshot_rejected", "node" => node.to_owned()).set(f64::from(now.was_rejected));
     }
 
     fn record_counters(&self, node: &str, stats: Stats, bans: BanStats) {
@@ -254,6 +269,9 @@ fn describe() {
     describe_gauge!("peerlimit_quotas_full", "1 while a calendar scope or a plan of peers has no room, else 0");
     describe_gauge!("peerlimit_mismatched_peers", "Peers that hash keys with another secret");
     describe_counter!("peerlimit_partial_merges_total", "Exchanges in which two nodes could not add up their counts");
+    describe_counter!("peerlimit_snapshots_total", "Saves of the snapshot file, by outcome");
+    describe_gauge!("peerlimit_snapshot_age_seconds", Unit::Seconds, "Time since the snapshot file was last saved");
+    describe_gauge!("peerlimit_snapshot_rejected", "1 if the node has started without a bad snapshot, else 0");
     describe_gauge!("peerlimit_ready", "1 once the node is ready, else 0");
     describe_gauge!("peerlimit_members", "Members considered alive, including this node");
     describe_gauge!("peerlimit_isolated", "1 if the node has no peers while discovery finds others or fails, else 0");

@@ -16,6 +16,7 @@ mod rate_limiter;
 mod rules;
 mod scope;
 mod secrets;
+mod snapshots;
 mod wait;
 
 #[cfg(test)]
@@ -25,9 +26,10 @@ use std::{net::SocketAddr, sync::Arc};
 
 use crate::{
     bucket::Quota,
+    crdt::DigestKey,
     gossip::{Member, Secrets, Stats},
-    node::{Clock, Node, WaitQueues, unguessable_u64},
-    table::{ScopeSpec, Table, TableOptions},
+    node::{Clock, Counts, Node, WaitQueues, unguessable_u64},
+    table::{Table, TableOptions},
 };
 
 pub use builder::Builder;
@@ -45,10 +47,12 @@ pub use health::Health;
 pub(crate) use in_flight::InFlightSettings;
 pub use in_flight::{Acquiring, InFlight, InFlightStats, Slot, SlotError};
 pub use scope::{Scope, ScopeError};
+pub use snapshots::SnapshotHealth;
 pub use wait::{Wait, WaitError};
 
 use builder::DEFAULT_MEMORY;
 use decision_times::Samples;
+use snapshots::Snapshots;
 
 /// A rate limit shared by all instances of a service.
 ///
@@ -77,6 +81,7 @@ pub(crate) struct Shared {
     modes: configured::Modes,
     #[cfg(feature = "metrics")]
     reported: metrics::Reported,
+    snapshots: Snapshots,
     /// `None` for a local limiter.
     node: Option<Node>,
 }
@@ -91,7 +96,8 @@ impl Limiter {
     /// runtime.
     ///
     /// It uses at most 64 MiB, which is enough for more than a million keys. Beyond that, new keys evict buckets that
-    /// have refilled; see [`Builder::max_memory`].
+    /// have refilled; see [`Builder::max_memory`]. For other settings, such as a snapshot file, use
+    /// [`Builder::start_local`].
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -108,12 +114,13 @@ impl Limiter {
     /// Creates a local limiter like [`Limiter::local`], with a clock of your choice, such as a
     /// [`ManualClock`](crate::ManualClock) in tests.
     pub fn local_with_clock(quota: Quota, clock: impl Into<Clock>) -> Self {
-        let clock = clock.into();
-        let (table, spec) = new_table(DEFAULT_MEMORY / TableOptions::BYTES_PER_BUCKET, false, quota, &clock);
-        Self::assemble(table, spec, clock, None)
+        let max_keys = DEFAULT_MEMORY / TableOptions::BYTES_PER_BUCKET;
+        Self::assemble(Snapshots::unused(new_counts(max_keys, false, None, quota, clock.into())), quota, None)
     }
 
-    fn assemble(table: Arc<Table>, default: Arc<ScopeSpec>, clock: Clock, node: Option<Node>) -> Self {
+    fn assemble(snapshots: Snapshots, quota: Quota, node: Option<Node>) -> Self {
+        let Counts { table, clock, .. } = snapshots.counts.clone();
+        let default = table.scopes().get_or_add("", quota);
         let shared = Arc::new(Shared {
             table,
             clock,
@@ -124,6 +131,7 @@ impl Limiter {
             modes: configured::Modes::default(),
             #[cfg(feature = "metrics")]
             reported: metrics::Reported::default(),
+            snapshots,
             node,
         });
         Self { default: Scope::from_spec(default, &shared), shared }
@@ -335,21 +343,25 @@ impl Limiter {
     }
 
     /// Publishes the last admissions, sends a leave message, and stops all tasks. Returns when the port is free, or
-    /// after three seconds.
+    /// after three seconds. With a [snapshot file](Builder::snapshot_file), it then saves the last snapshot, and waits
+    /// for the disk. [`health`](Self::health) shows whether that has failed.
     ///
     /// The limiter can still be used afterwards; this node then limits on its own. Further calls do nothing.
     pub async fn close(&self) {
         if let Some(node) = &self.shared.node {
             node.close().await;
         }
+        self.shared.snapshots.close().await;
     }
 }
 
 /// Creates a table together with its default scope, which must exist before the first update from a peer arrives.
-fn new_table(max_keys: usize, publish: bool, quota: Quota, clock: &Clock) -> (Arc<Table>, Arc<ScopeSpec>) {
-    let table = Table::new(TableOptions { max_keys, publish, seed: [unguessable_u64(), unguessable_u64()] });
-    let default = table.scopes().get_or_add("", quota);
+fn new_counts(max_keys: usize, publish: bool, private_key: Option<DigestKey>, quota: Quota, clock: Clock) -> Counts {
+    let mut table = Table::new(TableOptions { max_keys, publish, seed: [unguessable_u64(), unguessable_u64()] });
+    if let Some(key) = private_key {
+        table = table.with_private_key(key);
+    }
     table.calendar().follow(clock.wall_offset().clone());
-    table.prepare_window(&default);
-    (Arc::new(table), default)
+    table.prepare_window(&table.scopes().get_or_add("", quota));
+    Counts { table: Arc::new(table), state: Default::default(), clock }
 }

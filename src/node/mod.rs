@@ -2,7 +2,7 @@
 //!
 //! [`Sockets::bind`] binds the port. [`Node::start`] spawns two tasks: one for discovery, and the driver of the
 //! [engine](crate::gossip::Engine). The driver spawns one task for each stream. All of these tasks end when the
-//! [`Node`] is dropped or closed.
+//! [`Node`] is dropped or closed. A [`Saver`] has a thread of its own.
 
 mod addresses;
 mod clock;
@@ -10,6 +10,8 @@ mod discovery;
 mod driver;
 mod drop_log;
 mod handle;
+mod saver;
+mod snapshot_file;
 mod sockets;
 mod streams;
 mod tasks;
@@ -25,10 +27,12 @@ pub(crate) use addresses::Network;
 pub(crate) use clock::wall_millis;
 pub use clock::{Clock, ManualClock};
 pub(crate) use handle::Node;
+pub(crate) use saver::{Counts, Saver};
+pub(crate) use snapshot_file::SnapshotFile;
 pub(crate) use sockets::Sockets;
 #[cfg(feature = "metrics")]
 pub(crate) use tasks::every;
-pub(crate) use tasks::has_complete_runtime;
+pub(crate) use tasks::{blocking, has_complete_runtime};
 pub(crate) use wait_queue::WaitQueues;
 
 /// Returns 64 random bits.

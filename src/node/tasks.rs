@@ -51,6 +51,13 @@ pub(crate) fn every(period: Duration, mut work: impl FnMut() -> bool + Send + 's
     });
 }
 
+/// Runs `work` on a thread that may block, with the caller's log subscriber. Returns `None` if the runtime shuts down.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let log = tracing::dispatcher::get_default(Clone::clone);
+    let result = tokio::task::spawn_blocking(move || tracing::dispatcher::with_default(&log, work)).await;
+    result.map_err(|error| error.try_into_panic().map(std::panic::resume_unwind)).ok()
+}
+
 fn message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     text.unwrap_or("no message").to_owned()

@@ -19,6 +19,7 @@
 //! | `decide` | decisions, on one bucket or several |
 //! | `charge` | other changes of buckets: updates from peers, later costs, refunds |
 //! | `publish`, `outbox` | unpublished permits, and their collection |
+//! | `levels` | all buckets with their quotas, for snapshots |
 //! | `eviction` | the sweep of idle buckets |
 //! | `insert` | room for new keys, and eviction at the cap |
 //! | `shared_buckets`, `shortage` | keys that the table has no room for, and the warning about them |
@@ -44,6 +45,7 @@ mod groups;
 mod hasher;
 mod index;
 mod insert;
+mod levels;
 mod outbox;
 mod publish;
 mod quotas;
@@ -86,6 +88,7 @@ pub use controls::{Controls, Override};
 pub use decide::{Decisions, Request, strictest};
 pub use eviction::SweepPosition;
 pub use index::Place;
+pub use levels::{BucketKind, Level};
 pub use rule::{QuotaId, Rule, ScopeIndex};
 pub use rules::{Plan, Rules, RulesError, ScopeSettings};
 pub use scopes::{ScopeSpec, Scopes};
@@ -229,6 +232,12 @@ impl Table {
             unmatched_refunds: Outbox::new(0),
             hand: CachePadded::default(),
         }
+    }
+
+    /// Replaces the random hash key of a table that does not publish, and has no scopes yet.
+    #[must_use]
+    pub fn with_private_key(self, key: DigestKey) -> Self {
+        Self { scopes: Scopes::new(key), ..self }
     }
 
     /// Returns the scopes to which the buckets of this table belong.

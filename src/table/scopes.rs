@@ -377,6 +377,11 @@ impl Scopes {
         self.inner.read().secret.unwrap_or(self.default_key)
     }
 
+    /// Returns the hash key, if it is neither public nor derived from a secret.
+    pub(crate) fn private_key(&self) -> Option<DigestKey> {
+        Some(self.default_key).filter(|key| *key != DigestKey::PUBLIC && self.inner.read().secret.is_none())
+    }
+
     /// Replaces or removes the secret that is used to hash the keys of all scopes, including scopes added later.
     ///
     /// This changes the digests of all keys, so every key gets a new bucket. The new bucket is full, unless peers have

@@ -260,7 +260,7 @@ impl Table {
     }
 
     /// Returns the rule with which a bucket refills, and its tier.
-    fn held_rule(&self, slot: &Slot<'_>, spec: &ScopeSpec, now: Timestamp) -> (Rule, Option<Arc<Tier>>) {
+    pub(super) fn held_rule(&self, slot: &Slot<'_>, spec: &ScopeSpec, now: Timestamp) -> (Rule, Option<Arc<Tier>>) {
         let tier = self.tiers.get(slot.quota_id());
         (tier.as_ref().map_or_else(|| self.convert_tat(slot, spec, now), |tier| self.rule_of(tier)), tier)
     }

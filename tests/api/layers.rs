@@ -1,6 +1,6 @@
 //! Checks that the source code of the library respects its layers.
 //!
-//! The layers are `names, setting, time_zones, bucket < crdt < table < gossip < node, discovery < limiter`. No layer may use a
+//! The layers are `names, setting, time_zones, bucket < crdt < table < gossip < snapshot < node, discovery < limiter`. No layer may use a
 //! layer to its right. Of these layers, only `node` and `discovery` use clocks, sockets and tasks, and only `node` gets
 //! random numbers from the operating system. The other layers get times and random seeds as arguments.
 //!
@@ -66,8 +66,13 @@ const LAYERS: &[Layer] = &[
         never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"],
     },
     Layer { name: "gossip", uses: &["bucket", "rate_limiter", "crdt", "table"], never: &["OUTSIDE", "ASYNC"] },
+    Layer { name: "snapshot", uses: &["bucket", "crdt", "table", "gossip"], never: &["OUTSIDE", "ASYNC", "std::fs"] },
     Layer { name: "discovery", uses: &[], never: &["getrandom", "rand::rng", "SystemTime"] },
-    Layer { name: "node", uses: &["bucket", "rate_limiter", "crdt", "table", "gossip", "discovery"], never: &[] },
+    Layer {
+        name: "node",
+        uses: &["bucket", "rate_limiter", "crdt", "table", "gossip", "snapshot", "discovery"],
+        never: &[],
+    },
     // `tokio` is allowed here, for connections to servers and for timeouts.
     Layer {
         name: "stores",
@@ -76,12 +81,23 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "config",
-        uses: &["setting", "bucket", "table", "discovery", "gossip", "limiter", "http", "compat"],
+        uses: &["setting", "bucket", "table", "discovery", "gossip", "snapshot", "limiter", "http", "compat"],
         never: &["LOCKS", "OUTSIDE", "RANDOM"],
     },
     Layer {
         name: "limiter",
-        uses: &["names", "setting", "bucket", "rate_limiter", "crdt", "table", "gossip", "discovery", "node"],
+        uses: &[
+            "names",
+            "setting",
+            "bucket",
+            "rate_limiter",
+            "crdt",
+            "table",
+            "gossip",
+            "snapshot",
+            "discovery",
+            "node",
+        ],
         never: &["OUTSIDE"],
     },
     Layer {

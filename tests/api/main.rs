@@ -24,6 +24,9 @@ mod log;
 #[path = "../support/ports.rs"]
 mod ports;
 mod rules;
+#[path = "../support/scratch.rs"]
+mod scratch;
+mod snapshots;
 mod time;
 #[path = "../support/wait_async.rs"]
 mod wait_async;

@@ -24,6 +24,8 @@ mod million;
 mod pair;
 mod rules;
 #[cfg(target_os = "linux")]
+#[path = "../support/scratch.rs"]
+mod scratch;
 mod shutdown;
 #[cfg(target_os = "linux")]
 mod soak;

@@ -286,6 +286,29 @@ async fn node_is_isolated_while_discovery_fails_or_hangs() {
 }
 
 #[test]
+fn saves_and_rejected_snapshots_are_reported() {
+    let (folder, clock) = (crate::scratch::Scratch::new(), ManualClock::new());
+    std::fs::write(folder.0.join("counts"), "no snapshot").unwrap();
+    let builder = Limiter::builder(Quota::per_day(1)).snapshot_file(folder.0.join("counts"));
+    let limiter =
+        builder.on_bad_snapshot(peerlimit::OnBadSnapshot::Warn).start_local_with_clock(clock.clone()).unwrap();
+    assert_eq!(folder.names().len(), 1);
+    limiter.save_snapshot().unwrap();
+    clock.advance(Duration::from_secs(7));
+    drop(folder);
+    assert!(limiter.save_snapshot().is_err());
+    let mut recorded = Recorded::new();
+    for (name, expected) in [
+        ("peerlimit_snapshots_total{node=local,outcome=saved}", 1.0),
+        ("peerlimit_snapshots_total{node=local,outcome=failed}", 1.0),
+        ("peerlimit_snapshot_age_seconds{node=local}", 7.0),
+        ("peerlimit_snapshot_rejected{node=local}", 1.0),
+    ] {
+        assert_eq!(recorded.of(&limiter).value(name), expected, "{name}");
+    }
+}
+
+#[test]
 fn dashboard_shows_all_metrics_and_no_unknown_ones() {
     let dashboard: serde_json::Value = serde_json::from_str(include_str!("../../examples/grafana.json")).unwrap();
     let mut recorded = Recorded::new();

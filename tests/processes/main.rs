@@ -18,6 +18,9 @@ mod loopback;
 mod namespaces;
 #[path = "../support/node_process.rs"]
 mod node_process;
+#[path = "../support/scratch.rs"]
+mod scratch;
+mod snapshots;
 mod vouchers;
 #[path = "../support/wait.rs"]
 mod wait;

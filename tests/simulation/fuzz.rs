@@ -5,6 +5,7 @@
 //! `.ci/fuzz` lets libFuzzer search for inputs instead. The search starts from the corpus that
 //! `write_corpus` writes.
 
+mod snapshot;
 mod targets;
 
 use std::{
@@ -17,6 +18,8 @@ use std::{
 use rand::{Rng, RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use crate::pair;
+
+const SNAPSHOT: &[u8] = include_bytes!("../../fuzz/corpus/snapshot/format-1");
 
 /// Runs a fuzz target once per seed. `make` builds each input from a seeded RNG and a random length.
 fn with_seeds(
@@ -73,6 +76,19 @@ fn errors_about_secrets_never_contain_a_secret() {
         (0..length).map(|_| CHARACTERS[rng.random_range(0..CHARACTERS.len())]).collect()
     };
     with_seeds(20_000, 400, text, targets::secrets);
+}
+
+#[test]
+fn snapshot_reader_survives_damaged_records() {
+    let damaged = |rng: &mut Xoshiro256PlusPlus, _| {
+        let mut bytes = SNAPSHOT.to_vec();
+        for _ in 0..rng.random_range(0..5) {
+            let (place, byte) = (rng.random_range(0..bytes.len()), [0, 0xff, rng.random()][rng.random_range(0..3)]);
+            bytes[place..].iter_mut().take([1, 8][rng.random_range(0..2)]).for_each(|old| *old = byte);
+        }
+        bytes
+    };
+    with_seeds(3_000, 1, damaged, snapshot::restore);
 }
 
 #[test]

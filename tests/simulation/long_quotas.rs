@@ -6,6 +6,7 @@ mod partitions;
 mod plans;
 mod random_faults;
 mod refunds;
+mod snapshots;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 

@@ -9,11 +9,13 @@
 //! | `credits` | refunds that arrive before their admissions |
 //! | `scopes` | scopes that peers have created before this node |
 //! | `real_levels` | the levels of buckets while this node may use only a share of the quota |
+//! | `restored` | levels that come from snapshots |
 //! | `sweep` | eviction of idle buckets and cells |
 
 mod credits;
 mod real_levels;
 mod records;
+mod restored;
 mod scopes;
 mod sweep;
 
@@ -31,6 +33,7 @@ pub(super) use records::PeerLog;
 
 use credits::Credits;
 use real_levels::RealLevels;
+use restored::Restored;
 use scopes::LateScopes;
 use sweep::Sweep;
 
@@ -54,6 +57,7 @@ pub(super) struct Replica {
     doubts: Credits,
     late_scopes: LateScopes,
     real_levels: RealLevels,
+    restored: Restored,
     sweep: Sweep,
 }
 
@@ -90,7 +94,7 @@ impl Replica {
     const REORDERING: Duration = Duration::from_millis(50);
 
     /// Creates a replica with an empty log. `first_sweep` is the time of its first sweep.
-    pub(super) fn new(config: &EngineConfig, table: Arc<Table>, first_sweep: Timestamp) -> Self {
+    pub(super) fn new(config: &EngineConfig, table: Arc<Table>, first_sweep: Timestamp, now: Timestamp) -> Self {
         let limits = config.limits;
         // A frame has the age of its youngest delta, so an admission may seem later by the time between two flushes.
         let tolerance = Self::REORDERING.saturating_add(config.pace.sync_interval);
@@ -106,7 +110,8 @@ impl Replica {
             own_credits: Credits::new(limits.max_cells / 16, tolerance),
             doubts: Credits::new(limits.max_cells / 32, Self::REORDERING),
             late_scopes: LateScopes::new(limits),
-            real_levels: RealLevels::new(limits.max_cells / 4),
+            real_levels: RealLevels::new(limits.max_cells / 4, config.snapshot_state.clone()),
+            restored: Restored::new(config, now),
             sweep: Sweep::new(first_sweep, config.sweep_interval()),
         }
     }
@@ -129,7 +134,10 @@ impl Replica {
         let Some(spec) = self.table.scopes().get(scope) else { return };
         let admissions = ScopedDigest { scope: spec.id(), digest };
         let key = if is_refund { admissions.of_refunds() } else { admissions };
-        self.knows_refunds |= is_refund;
+        if is_refund {
+            self.knows_refunds = true;
+            self.restored.note_refund(now);
+        }
         self.real_levels.note_published(&self.table, &spec, unpublished, now);
         if unpublished.quota.map_or_else(|| spec.gcra(), |own| Gcra::new(&own.quota)).is_slow() {
             // Repeat the admissions that a peer may lack, so that their refund does not arrive without them.
@@ -137,7 +145,8 @@ impl Replica {
                 send(self.log.publish(admissions, 0, now));
             }
             // A count that starts at 0 needs no baseline, which a peer may have dropped.
-            if self.log.own_version_of(key).is_some_and(|version| version <= self.acknowledged) {
+            let may_restart = !(is_refund && self.restored.keeps_refunds(now));
+            if may_restart && self.log.own_version_of(key).is_some_and(|version| version <= self.acknowledged) {
                 self.log.restart(key);
             }
         }
@@ -272,6 +281,7 @@ impl Replica {
     /// all members, including unreachable ones.
     pub(super) fn tick(&mut self, horizon: Timestamp, now: Timestamp) {
         self.table.tidy(now);
+        self.note_forgotten_refunds(now);
         self.log.renew_epoch();
         self.log.set_horizon(horizon);
         self.collect_own_credits(now);

@@ -4,7 +4,7 @@
 //! the partition by far. So this module tracks the levels without it. Peers get these levels, and the buckets return to
 //! them when no member is missing any more.
 
-use std::{collections::BTreeMap, mem};
+use std::mem;
 
 use crate::{
     bucket::{Missing, Tat, Timestamp},
@@ -12,12 +12,14 @@ use crate::{
     table::{Charge, Rule, ScopeSpec, Table, Unpublished},
 };
 
+use super::super::SnapshotState;
+
 #[derive(Debug)]
 pub(super) struct RealLevels {
     /// When the share was reduced; `None` while this node may use the whole quota.
     since: Option<Timestamp>,
-    /// For each key that was used since then: its level without unpublished permits, and the time of that level.
-    by_key: BTreeMap<ScopedDigest, (Missing, Timestamp)>,
+    /// Has the real level of each key that was used since then, because snapshots need these levels too.
+    state: SnapshotState,
     /// At this number of keys, further keys keep their surcharge.
     max_keys: usize,
     /// Whether a refund has filled a bucket before its key was tracked. The real level may then be too low.
@@ -25,12 +27,16 @@ pub(super) struct RealLevels {
 }
 
 impl RealLevels {
-    pub(super) fn new(max_keys: usize) -> Self {
-        Self { since: None, by_key: BTreeMap::new(), max_keys, has_guessed: false }
+    pub(super) fn new(max_keys: usize, state: SnapshotState) -> Self {
+        Self { since: None, state, max_keys, has_guessed: false }
     }
 
     pub(super) fn is_active(&self) -> bool {
         self.since.is_some()
+    }
+
+    fn tracked(&self, key: ScopedDigest) -> Option<(Missing, Timestamp)> {
+        self.is_active().then(|| self.state.real_levels().lock().get(&key).copied())?
     }
 
     pub(super) fn begin(&mut self, now: Timestamp) {
@@ -45,8 +51,8 @@ impl RealLevels {
 
     /// Returns the real level of a key, if it differs from that of its bucket.
     pub(super) fn get(&self, rule: &Rule, key: ScopedDigest, now: Timestamp) -> Option<Missing> {
-        let (missing, at) = self.by_key.get(&key).filter(|_| self.applies_to(rule, now))?;
-        Some(rule.gcra.missing(rule.gcra.raise(Tat::FULL, *at, *missing), now))
+        let (missing, at) = self.tracked(key).filter(|_| self.applies_to(rule, now))?;
+        Some(rule.gcra.missing(rule.gcra.raise(Tat::FULL, at, missing), now))
     }
 
     /// Records permits that this node is about to publish. The bucket already reflects them.
@@ -59,7 +65,7 @@ impl RealLevels {
         let (permits, refunded) = if own.is_refund { (0, own.permits) } else { (own.permits, 0) };
         self.has_guessed |= own.is_refund
             && self.applies_to(&rule, now)
-            && !self.by_key.contains_key(&key)
+            && self.tracked(key).is_none()
             && table.is_full(spec.index(), key.digest, now);
         let before = || {
             let tat = rule.gcra.raise(Tat::FULL, now, table.missing(&rule, key.digest, now));
@@ -80,20 +86,24 @@ impl RealLevels {
         now: Timestamp,
     ) {
         // A level alone adds no surcharge.
-        if (charge.permits, charge.refunded) != (0, 0) || self.by_key.contains_key(&key) {
+        if (charge.permits, charge.refunded) != (0, 0) || self.tracked(key).is_some() {
             self.update(rule, key, charge, || table.missing(rule, key.digest, now), now);
         }
     }
 
     /// Applies a charge to a key's real level. `before` returns that level if the key is not tracked yet.
     fn update(&mut self, rule: &Rule, key: ScopedDigest, charge: Charge, before: impl Fn() -> Missing, now: Timestamp) {
-        if !self.applies_to(rule, now) || (self.by_key.len() >= self.max_keys && !self.by_key.contains_key(&key)) {
+        if !self.applies_to(rule, now) {
+            return;
+        }
+        let mut by_key = self.state.real_levels().lock();
+        if by_key.len() >= self.max_keys && !by_key.contains_key(&key) {
             return;
         }
         let gcra = rule.gcra.whole();
-        let (missing, at) = self.by_key.get(&key).copied().unwrap_or_else(|| (before(), now));
+        let (missing, at) = by_key.get(&key).copied().unwrap_or_else(|| (before(), now));
         let (after, _left_over) = charge.applied_to(&gcra, gcra.raise(Tat::FULL, at, missing), 0, now);
-        if self.by_key.insert(key, (gcra.missing(after, now), now)).is_none() && self.by_key.len() == self.max_keys {
+        if by_key.insert(key, (gcra.missing(after, now), now)).is_none() && by_key.len() == self.max_keys {
             tracing::warn!(
                 keys = self.max_keys,
                 "too many keys used while members are missing; further keys keep their surcharge; raise max_memory"
@@ -104,7 +114,8 @@ impl RealLevels {
     /// Returns all buckets to their real levels. Call this after the share has become the whole quota again.
     /// Returns whether some of these levels may be too low.
     pub(super) fn restore(&mut self, table: &Table, now: Timestamp) -> bool {
-        for (key, (missing, at)) in mem::take(&mut self.by_key) {
+        let by_key = mem::take(&mut *self.state.real_levels().lock());
+        for (key, (missing, at)) in by_key {
             let rule = table.scopes().find(key.scope).map(|spec| table.rule_of_bucket(&spec, key.digest).0);
             if let Some(rule) = rule.filter(|rule| self.applies_to(rule, now)) {
                 table.charge(&rule, key.digest, Charge::replacing(missing, at), now);

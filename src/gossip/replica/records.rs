@@ -29,6 +29,8 @@ pub(in super::super) struct PeerLog {
     pub(in super::super) summary: Option<Summary>,
     /// The notes of the last batch that had any.
     pub(in super::super) notes: Notes,
+    /// Whether the peer's levels replace those that this node has restored from a snapshot.
+    pub(in super::super) replaces: bool,
 }
 
 /// The facts that apply to all records of a batch.
@@ -41,6 +43,8 @@ struct Context<'a> {
     /// Whether this node's levels may lack refunds whose cells the peer has dropped, and the peer lacks nothing except
     /// cells that this node still has.
     may_lower: bool,
+    /// Whether the peer's levels may reflect cells that the peer does not have.
+    may_overlap: bool,
 }
 
 /// The records of one key, after their cells were merged into the log.
@@ -120,7 +124,11 @@ impl Replica {
             as_of,
             now,
             distrusts_levels: self.knows_refunds && is_ahead && !is_behind && !peer.notes.sends_all_levels,
-            may_lower: is_behind && !is_ahead && histories.is_some_and(|(theirs, own)| theirs <= own),
+            may_lower: is_behind
+                && !is_ahead
+                && histories.is_some_and(|(theirs, own)| theirs <= own)
+                && peer.summary.is_some_and(|summary| summary.origin.includes(&self.origin())),
+            may_overlap: self.may_overlap(peer),
         };
         for (first, second, fidelity) in batch.keys() {
             let Some(subject) = self.subject(first.scope) else {
@@ -142,7 +150,7 @@ impl Replica {
             }
             // A bucket that was moved while this node's rules lagged cannot hold the peer's level.
             let is_too_small = quota.is_some() && first.missing.is_some_and(|missing| rule.gcra.cuts(missing));
-            if is_too_small || (admitted.permits != 0 && first.missing.is_some()) {
+            if is_too_small || ((admitted.permits != 0 || peer.replaces) && first.missing.is_some()) {
                 rule = self.table.rule_for_update(&subject.spec, key.digest, quota, Adopt::Always, now);
             }
             let earlier = admitted.earlier;
@@ -213,8 +221,9 @@ impl Replica {
         let Merged { key, records: [admissions, refunds], fidelity, admitted, refunded } = merged;
         let Context { peer, as_of, now, .. } = *context;
         let (is_slow, refill_time) = (rule.gcra.is_slow(), rule.gcra.refill_time());
-        let is_whole = is_slow && fidelity != Fidelity::Partial;
-        let is_ignored = is_slow && context.distrusts_levels && (admitted.unsure, refunded.unsure) == (0, 0);
+        let is_whole = is_slow && fidelity != Fidelity::Partial && !context.may_overlap;
+        let is_ignored =
+            is_slow && context.distrusts_levels && !peer.replaces && (admitted.unsure, refunded.unsure) == (0, 0);
         let level = admissions.and_then(|record| record.missing).filter(|_| !is_ignored);
         let more = if is_whole { self.lacked(key, admissions, true, refill_time, peer) } else { Lacked::default() };
         let fewer = self.lacked(key.of_refunds(), refunds, is_whole, refill_time, peer);
@@ -228,6 +237,11 @@ impl Replica {
             level.map_or(0, |(_, unmatched)| unmatched.saturating_add(their_credit.saturating_sub(more.least)));
         let (refunded_permits, uncharged) = (refunded.permits, admitted.uncharged);
         let mut charge = Charge { permits, refunded: refunded_permits, missing, credit, as_of, uncharged };
+        if peer.replaces && level.is_some() {
+            self.restored.note_replaced(self.table.salt().hash(key.digest));
+            self.charge(rule, key, Charge { permits: 0, refunded: u64::MAX, ..charge }, now, stats);
+            return;
+        }
         let is_exact = is_whole && more.least == more.most && fewer.least == fewer.most;
         if level.is_none() || !is_exact {
             self.doubts.add(key, refunded.unsure, now);

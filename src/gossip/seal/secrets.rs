@@ -187,7 +187,7 @@ impl Secrets {
 
     /// Derives the hash key for digests from the first secret. Returns `None` at the stage [`Sealing::Prepared`], where
     /// the node does not encrypt yet.
-    pub(in crate::gossip) fn digest_key(&self) -> Option<DigestKey> {
+    pub(crate) fn digest_key(&self) -> Option<DigestKey> {
         let sealing = self.keys().next().filter(|_| self.sealing != Sealing::Prepared)?;
         Some(derive::digest_key(sealing))
     }

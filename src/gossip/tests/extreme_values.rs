@@ -52,6 +52,7 @@ fn exchange(node: &mut Node, rng: &mut Xoshiro256PlusPlus, runs: &[RunId], recor
     let summary = Summary {
         ban_checks: Default::default(),
         wall_millis: Some(u64::MAX),
+        origin: Default::default(),
         history_from: rng.random::<bool>().then(|| number(rng)),
         digest_check: number(rng),
         scopes_check: number(rng),

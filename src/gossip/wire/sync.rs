@@ -11,6 +11,7 @@ use crate::{
 };
 
 use super::{
+    super::{Origin, SnapshotId},
     FrameError, Identity, RecordBatch,
     codec::{EncodeError, decode, encode},
     decode_bans, encode_bans,
@@ -31,6 +32,7 @@ pub const MAX_RUNS: usize = 1600;
 ///
 /// Nodes of the release 6bbf910 send no [`Summary`]. They get neither `Scopes` nor [`Notes`](super::Notes).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "messages are handled one at a time, and never stored")]
 pub enum SyncMessage {
     /// Message 1: the sender requests an exchange.
     Start,
@@ -65,14 +67,18 @@ pub struct Summary {
     /// The hashes of the sender's bans. They follow the other fields and the label `bans`, unless they are all 0.
     #[serde(skip)]
     pub ban_checks: BanChecks,
-    /// The sender's wall clock, in milliseconds since the Unix epoch. It comes last, after the label `wall`. Only nodes
+    /// The sender's wall clock, in milliseconds since the Unix epoch. It follows, after the label `wall`. Only nodes
     /// that know of a calendar window send it.
     #[serde(skip)]
     pub wall_millis: Option<u64>,
+    /// The snapshots that the sender's levels include. It follows, after the label `snap`, unless it is empty.
+    #[serde(skip)]
+    pub origin: Origin,
 }
 
 const BAN_CHECKS: [u8; 4] = *b"bans";
 const WALL_CLOCK: [u8; 4] = *b"wall";
+const ORIGIN: [u8; 4] = *b"snap";
 
 impl Summary {
     fn encode(&self, body: &mut Vec<u8>) -> Result<(), EncodeError> {
@@ -80,13 +86,20 @@ impl Summary {
         if self.ban_checks != BanChecks::default() {
             encode((BAN_CHECKS, self.ban_checks), body)?;
         }
-        self.wall_millis.map_or(Ok(()), |millis| encode((WALL_CLOCK, millis), body))
+        self.wall_millis.map_or(Ok(()), |millis| encode((WALL_CLOCK, millis), body))?;
+        let origin @ Origin { first_history, refunded_at, forgotten_refund_at, .. } = self.origin;
+        let fields = (first_history, refunded_at, forgotten_refund_at, origin.snapshots());
+        if origin == Origin::default() { Ok(()) } else { encode((ORIGIN, fields), body) }
     }
 
     fn decode(body: &mut &[u8]) -> Result<Option<Self>, FrameError> {
         let Some(summary) = appended(body)? else { return Ok(None) };
         let ban_checks = labelled(BAN_CHECKS, body)?.unwrap_or_default();
-        Ok(Some(Self { ban_checks, wall_millis: labelled(WALL_CLOCK, body)?, ..summary }))
+        let (wall_millis, mut origin, snapshots) = (labelled(WALL_CLOCK, body)?, Origin::default(), &mut Vec::new());
+        (origin.first_history, origin.refunded_at, origin.forgotten_refund_at, *snapshots) =
+            labelled(ORIGIN, body)?.unwrap_or_default();
+        snapshots.iter().for_each(|id: &SnapshotId| origin.add(*id));
+        Ok(Some(Self { ban_checks, wall_millis, origin, ..summary }))
     }
 }
 

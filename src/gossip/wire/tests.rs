@@ -95,6 +95,7 @@ fn a_message() -> impl Strategy<Value = SyncMessage> {
         |(history_from, digest_check, scopes_check, is_loading)| Summary {
             ban_checks: Default::default(),
             wall_millis: None,
+            origin: Default::default(),
             history_from,
             digest_check,
             scopes_check,

@@ -124,6 +124,7 @@ fn summaries_notes_and_scopes_match_their_golden_bytes() {
         is_loading: true,
         ban_checks: Default::default(),
         wall_millis: None,
+        origin: Default::default(),
     };
     let dropped = crate::crdt::Dropped { run: RUN, epoch: Epoch::from_raw(2), version: Version::from_raw(9) };
     let mut batch = RecordBatch::with_notes(Duration::ZERO, Notes { sends_all_levels: true, dropped: vec![dropped] });

@@ -1,0 +1,223 @@
+//! Snapshots in the builder and in the limiter: settings, restoring at the start, and saving.
+
+use std::{
+    io::{Cursor, Read, Seek},
+    path::PathBuf,
+    time::Duration,
+};
+
+use crate::{
+    crdt::DigestKey,
+    node::{Counts, Saver, SnapshotFile},
+    setting::InvalidSetting,
+    snapshot::{Checked, OnBadSnapshot, SnapshotError},
+};
+
+use super::{Builder, Limiter, StartError};
+
+/// The state of a limiter's snapshots; see [`Health::snapshots`](super::Health::snapshots).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotHealth {
+    /// How many snapshots were saved to the file since the start.
+    pub saves: u64,
+    /// How many saves have failed since the start, for example because the disk was full.
+    pub failures: u64,
+    /// Whether the last save has failed.
+    pub is_failing: bool,
+    /// Whether the limiter has started without one of its snapshots, under [`OnBadSnapshot::Warn`].
+    pub was_rejected: bool,
+    /// The time since the last successful save, or since the start; zero without a file. A crash of all nodes loses
+    /// the counts of this time.
+    pub age: Duration,
+}
+
+/// The settings of a [`Builder`] for snapshots.
+pub(super) struct SnapshotSettings {
+    file: Option<PathBuf>,
+    interval: Duration,
+    on_bad: OnBadSnapshot,
+    passed: Vec<Vec<u8>>,
+}
+
+impl Default for SnapshotSettings {
+    fn default() -> Self {
+        Self { file: None, interval: Duration::from_secs(30), on_bad: OnBadSnapshot::default(), passed: Vec::new() }
+    }
+}
+
+/// The snapshots of a running limiter.
+#[derive(Debug)]
+pub(super) struct Snapshots {
+    pub(super) counts: Counts,
+    saver: Option<Saver>,
+    was_rejected: bool,
+}
+
+impl Builder {
+    /// Restores the counts and bans from this file at the start. Saves them to it at regular
+    /// [intervals](Self::snapshot_interval), and in [`Limiter::close`]. The counts then survive a stop of all nodes.
+    /// Default: no file.
+    ///
+    /// The file need not exist, but its folder must exist and be writable. The [guide](crate::guide::snapshots)
+    /// explains what is restored.
+    pub fn snapshot_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.snapshots.file = Some(path.into());
+        self
+    }
+
+    /// Sets how often the [snapshot file](Self::snapshot_file) is saved. A crash of all nodes loses the counts of up to
+    /// one interval, provided that a save takes less than a third of it. Each save writes 27 bytes for each key. From
+    /// 100 ms to one day. Default: 30 s.
+    pub fn snapshot_interval(mut self, interval: Duration) -> Self {
+        self.snapshots.interval = interval;
+        self
+    }
+
+    /// Sets what happens if a snapshot is damaged, has a newer version, or was saved with another digest key. Such a
+    /// file is never overwritten. Default: [`OnBadSnapshot::Fail`].
+    pub fn on_bad_snapshot(mut self, action: OnBadSnapshot) -> Self {
+        self.snapshots.on_bad = action;
+        self
+    }
+
+    /// Restores the bytes of [`Limiter::snapshot`] at the start, for example from an object store. If you pass several
+    /// snapshots, each key gets its highest count.
+    pub fn restore(mut self, snapshot: impl Into<Vec<u8>>) -> Self {
+        self.snapshots.passed.push(snapshot.into());
+        self
+    }
+}
+
+trait Input: Read + Seek {}
+
+impl<T: Read + Seek> Input for T {}
+
+/// A snapshot to restore.
+struct Source<'s> {
+    input: Box<dyn Input + 's>,
+    /// `None` for bytes that the caller has passed.
+    file: Option<&'s SnapshotFile>,
+    checked: Result<Checked, SnapshotError>,
+}
+
+impl<'s> Source<'s> {
+    fn new(mut input: impl Input + 's, file: Option<&'s SnapshotFile>) -> Self {
+        Self { checked: Checked::read(&mut input), input: Box::new(input), file }
+    }
+
+    /// Returns whether the snapshot was restored.
+    fn restore(self, counts: &Counts, on_bad: OnBadSnapshot) -> Result<bool, SnapshotError> {
+        let Self { mut input, file, checked } = self;
+        let restored = checked.and_then(|checked| {
+            input.rewind()?;
+            checked.restore(&mut input, (&counts.table, &counts.state), counts.unix_time(), counts.clock.now())
+        });
+        drop(input);
+        let Err(error) = restored else { return Ok(true) };
+        // A file that cannot be read may be intact.
+        if on_bad == OnBadSnapshot::Fail || matches!(error, SnapshotError::Io(_)) {
+            return Err(error);
+        }
+        let moved_to = file.map(|file| file.set_aside(counts.unix_time().as_millis())).transpose()?;
+        tracing::warn!(%error, ?moved_to, "snapshot rejected; starting without its counts");
+        Ok(false)
+    }
+}
+
+impl SnapshotSettings {
+    pub(super) fn validate(&self) -> Result<(), InvalidSetting> {
+        let range = Duration::from_millis(100)..=Duration::from_secs(24 * 60 * 60);
+        InvalidSetting::check_range("snapshot_interval", self.interval, range)
+    }
+
+    pub(super) fn are_used(&self) -> bool {
+        self.file.is_some() || !self.passed.is_empty()
+    }
+
+    /// Restores all snapshots, and then starts saving. Blocks while it reads the file.
+    ///
+    /// `create` returns empty counts. Its argument is the hash key of the local limiter that has saved the snapshots.
+    pub(super) fn start(
+        self,
+        saves_on_drop: bool,
+        create: impl FnOnce(Option<DigestKey>) -> Counts,
+    ) -> Result<Snapshots, StartError> {
+        let of_file = |error: std::io::Error| StartError::Snapshot { file: self.file.clone(), source: error.into() };
+        let file = self.file.as_deref().map(SnapshotFile::prepare).transpose().map_err(of_file)?;
+        let opened = file.as_ref().map(SnapshotFile::open).transpose().map_err(of_file)?.flatten();
+        let passed = self.passed.iter().map(|bytes| Source::new(Cursor::new(bytes), None));
+        let sources: Vec<_> = opened.map(|input| Source::new(input, file.as_ref())).into_iter().chain(passed).collect();
+        let counts = create(sources.iter().find_map(|source| source.checked.as_ref().ok()?.private_key()));
+        let mut was_rejected = false;
+        for source in sources {
+            let file = source.file.and(self.file.clone());
+            let restored = source.restore(&counts, self.on_bad);
+            was_rejected |= !restored.map_err(|source| StartError::Snapshot { file, source })?;
+        }
+        let saver = file.map(|file| Saver::start(counts.clone(), file, self.interval, saves_on_drop));
+        Ok(Snapshots { saver: saver.transpose().map_err(of_file)?, counts, was_rejected })
+    }
+}
+
+impl Snapshots {
+    pub(super) fn unused(counts: Counts) -> Self {
+        Self { counts, saver: None, was_rejected: false }
+    }
+
+    pub(super) fn health(&self) -> Option<SnapshotHealth> {
+        let without_file = SnapshotHealth { was_rejected: self.was_rejected, ..SnapshotHealth::default() };
+        let Some(saves) = self.saver.as_ref().map(Saver::saves) else {
+            return self.was_rejected.then_some(without_file);
+        };
+        Some(SnapshotHealth {
+            saves: saves.saved,
+            failures: saves.failed,
+            is_failing: saves.is_failing,
+            age: self.counts.clock.now().saturating_since(saves.last),
+            ..without_file
+        })
+    }
+
+    pub(super) async fn close(&self) {
+        if let Some(saver) = &self.saver {
+            saver.close().await;
+        }
+    }
+}
+
+impl Limiter {
+    /// Returns the counts and bans of all scopes as bytes for [`Builder::restore`]. To include the last admissions,
+    /// call this after [`close`](Self::close).
+    ///
+    /// Decisions continue during the call. It visits every key, so run it on a thread that can block.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// let limiter = Limiter::local(Quota::per_day(100));
+    /// assert!(limiter.check_n("acme", 70).allowed);
+    /// let bytes = limiter.snapshot();
+    ///
+    /// let restarted = Limiter::builder(Quota::per_day(100)).restore(bytes).start_local()?;
+    /// assert_eq!(restarted.check("acme").remaining, 29);
+    /// # Ok::<(), peerlimit::StartError>(())
+    /// ```
+    #[must_use]
+    pub fn snapshot(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        let written = self.shared.snapshots.counts.write(&mut bytes);
+        debug_assert!(written.is_ok(), "writing to memory cannot fail");
+        bytes
+    }
+
+    /// Saves the [snapshot file](Builder::snapshot_file) now, and blocks until it is on the disk.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SnapshotError::NoFile`] if no file is set, and [`SnapshotError::Io`] if the save fails. The last good
+    /// file then stays.
+    pub fn save_snapshot(&self) -> Result<(), SnapshotError> {
+        Ok(self.shared.snapshots.saver.as_ref().ok_or(SnapshotError::NoFile)?.save()?)
+    }
+}

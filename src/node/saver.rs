@@ -1,0 +1,162 @@
+//! The thread that saves snapshots. It needs no runtime, and a slow disk delays no task.
+
+use std::{
+    io::{self, Write},
+    mem,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+        mpsc::{self, RecvTimeoutError},
+    },
+    thread::{self, JoinHandle},
+    time::{Duration, UNIX_EPOCH},
+};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::{bucket::Timestamp, gossip::SnapshotState, snapshot, table::Table};
+
+use super::{Clock, SnapshotFile};
+
+/// All that a snapshot is taken from, or restored to.
+#[derive(Clone, Debug)]
+pub(crate) struct Counts {
+    pub(crate) table: Arc<Table>,
+    pub(crate) state: SnapshotState,
+    pub(crate) clock: Clock,
+}
+
+impl Counts {
+    pub(crate) fn unix_time(&self) -> Duration {
+        self.clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default()
+    }
+
+    pub(crate) fn write(&self, out: impl Write) -> io::Result<()> {
+        snapshot::write(&self.table, &self.state, self.unix_time(), || self.clock.now(), out)
+    }
+}
+
+/// The results of a limiter's saves.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Saves {
+    pub(crate) saved: u64,
+    pub(crate) failed: u64,
+    pub(crate) is_failing: bool,
+    /// When the last successful save began, or the saver did.
+    pub(crate) last: Timestamp,
+}
+
+/// Saves snapshots to a file at regular intervals, until it is closed or dropped.
+#[derive(Debug)]
+pub(crate) struct Saver {
+    shared: Arc<Shared>,
+    /// A message requests the last save. Closing the channel stops the thread without one.
+    close: mpsc::Sender<()>,
+    /// This channel closes when the thread ends.
+    ended: watch::Receiver<()>,
+    /// The thread, if dropping this value has to wait for a last save.
+    awaited: Option<JoinHandle<()>>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    counts: Counts,
+    /// Locked during a save, so that an earlier snapshot never replaces a later one.
+    file: Mutex<SnapshotFile>,
+    saves: Mutex<Saves>,
+    /// Keeps a running save from replacing the file of a later limiter. It guards no data, so `Relaxed` is enough.
+    is_abandoned: AtomicBool,
+}
+
+impl Saver {
+    pub(crate) fn start(
+        counts: Counts,
+        file: SnapshotFile,
+        interval: Duration,
+        saves_on_drop: bool,
+    ) -> io::Result<Self> {
+        let saves = Mutex::new(Saves { last: counts.clock.now(), ..Saves::default() });
+        let shared = Arc::new(Shared { counts, file: Mutex::new(file), saves, is_abandoned: AtomicBool::new(false) });
+        let ((close, closing), (alive, ended)) = (mpsc::channel(), watch::channel(()));
+        let (own, log) = (Arc::clone(&shared), tracing::dispatcher::get_default(Clone::clone));
+        let thread = thread::Builder::new().name("peerlimit-saver".into()).spawn(move || {
+            // A subscriber that is installed later applies only if this thread has none of its own.
+            let _log = (!log.is::<tracing::subscriber::NoSubscriber>()).then(|| tracing::dispatcher::set_default(&log));
+            own.run(&closing, interval);
+            drop(alive);
+        })?;
+        Ok(Self { shared, close, ended, awaited: saves_on_drop.then_some(thread) })
+    }
+
+    /// Saves a snapshot on the caller's thread.
+    pub(crate) fn save(&self) -> io::Result<()> {
+        self.shared.save()
+    }
+
+    pub(crate) fn saves(&self) -> Saves {
+        *self.shared.saves.lock()
+    }
+
+    /// Saves a last snapshot, and waits until the thread has ended.
+    pub(crate) async fn close(&self) {
+        // Both calls fail only because the thread has ended.
+        let _ended = self.close.send(());
+        let _ended = self.ended.clone().changed().await;
+    }
+}
+
+impl Drop for Saver {
+    fn drop(&mut self) {
+        let Some(thread) = self.awaited.take() else { return self.shared.is_abandoned.store(true, Relaxed) };
+        let _ended = self.close.send(());
+        if thread.join().is_err() {
+            tracing::error!("the thread that saves snapshots has panicked");
+        }
+    }
+}
+
+impl Shared {
+    fn run(&self, closing: &mpsc::Receiver<()>, interval: Duration) {
+        let mut pause = interval;
+        loop {
+            let is_last = match closing.recv_timeout(pause) {
+                Ok(()) => true,
+                Err(RecvTimeoutError::Timeout) => false,
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
+            let began = self.counts.clock.now();
+            // `save` logs and counts a failure.
+            let _reported = self.save();
+            if is_last {
+                return;
+            }
+            // The next save must end, not begin, one interval after this one began.
+            let took = self.counts.clock.now().saturating_since(began);
+            pause = interval.saturating_sub(took.saturating_mul(2)).max(interval / 4);
+        }
+    }
+
+    fn save(&self) -> io::Result<()> {
+        let (file, clock) = (self.file.lock(), &self.counts.clock);
+        let began = clock.now();
+        let result = file.replace(|out| self.counts.write(out), || !self.is_abandoned.load(Relaxed));
+        let was_failing = {
+            let mut saves = self.saves.lock();
+            if result.is_ok() {
+                (saves.saved, saves.last) = (saves.saved + 1, began);
+            } else {
+                saves.failed += 1;
+            }
+            mem::replace(&mut saves.is_failing, result.is_err())
+        };
+        let path = file.path();
+        match (&result, was_failing) {
+            (Ok(()), false) => tracing::debug!(?path, took = ?clock.now().saturating_since(began), "snapshot saved"),
+            (Ok(()), true) => tracing::info!(?path, "saving snapshots works again"),
+            (Err(error), false) => tracing::error!(?path, %error, "cannot save a snapshot; keeping the last good file"),
+            (Err(_), true) => {}
+        }
+        result
+    }
+}

@@ -1,0 +1,199 @@
+//! The contents of a snapshot's blocks: the header, and records for bans, kinds of buckets, and buckets.
+
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, TryGetError};
+
+use crate::{
+    bucket::{Missing, Quota},
+    crdt::{Digest, DigestKey, ScopeId, ScopedDigest},
+    gossip::{Origin, SnapshotId},
+    table::{Ban, BucketKind, KeyQuota, Level, Rules},
+};
+
+const BAN: u8 = 1;
+const KIND: u8 = 2;
+const BUCKET: u8 = 3;
+/// The number of a kind is below this.
+const MAX_KINDS: usize = 1 << 15;
+
+/// What is wrong with the contents of a block.
+pub(super) struct Invalid(pub(super) &'static str);
+
+impl From<TryGetError> for Invalid {
+    fn from(_: TryGetError) -> Self {
+        Self("incomplete record")
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Header {
+    /// The time since the Unix epoch.
+    pub(super) saved_at: Duration,
+    pub(super) digest_check: u64,
+    pub(super) private_key: Option<DigestKey>,
+    pub(super) was_short_of_memory: bool,
+    pub(super) history_from: u64,
+    pub(super) origin: Origin,
+}
+
+impl Header {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let origin = &self.origin;
+        put_words(&[u64::try_from(self.saved_at.as_nanos()).unwrap_or(u64::MAX), self.digest_check], out);
+        out.put_u8(self.was_short_of_memory.into());
+        put_optional(self.private_key, out, |key, out| put_words(&key.words(), out));
+        put_words(&[self.history_from, origin.refunded_at], out);
+        put_optional(origin.first_history, out, |first, out| out.put_u64_le(first));
+        out.put_u8(origin.snapshots().len() as u8);
+        for id in origin.snapshots() {
+            put_words(&[id.saved_at, id.history_from], out);
+            out.put_u32_le(id.checksum);
+        }
+    }
+
+    pub(super) fn decode(mut block: &[u8]) -> Result<Self, Invalid> {
+        let block = &mut block;
+        let [saved_at, digest_check] = words(block)?;
+        let was_short_of_memory = flag(block)?;
+        let private_key = optional(block, |block| words(block).map(DigestKey::new))?;
+        let [history_from, refunded_at] = words(block)?;
+        let mut origin = Origin::default();
+        origin.refunded_at = refunded_at;
+        origin.first_history = optional(block, |block| Ok(block.try_get_u64_le()?))?;
+        for _ in 0..block.try_get_u8()? {
+            let [saved_at, history_from] = words(block)?;
+            origin.add(SnapshotId { saved_at, history_from, checksum: block.try_get_u32_le()? });
+        }
+        if !block.is_empty() {
+            return Err(Invalid("data after the header"));
+        }
+        let saved_at = Duration::from_nanos(saved_at);
+        Ok(Self { saved_at, digest_check, private_key, was_short_of_memory, history_from, origin })
+    }
+}
+
+pub(super) enum Record<'k> {
+    Ban(Ban),
+    Level(&'k BucketKind, Digest, Missing),
+}
+
+/// The kinds of buckets that the snapshot has defined so far, by their numbers.
+#[derive(Default)]
+pub(super) struct Kinds(Vec<Option<Box<BucketKind>>>);
+
+impl Kinds {
+    fn get(&self, number: u16) -> Option<&BucketKind> {
+        self.0.get(usize::from(number))?.as_deref()
+    }
+
+    fn define(&mut self, number: u16, kind: BucketKind) {
+        let at = usize::from(number);
+        self.0.resize(self.0.len().max(at + 1), None);
+        self.0[at] = Some(Box::new(kind));
+    }
+
+    /// Appends a bucket, after its kind if that is new.
+    pub(super) fn encode_level(&mut self, level: &Level, out: &mut Vec<u8>) {
+        let Level { kind, kind_number, digest, missing, .. } = level;
+        if self.get(*kind_number) != Some(kind) {
+            self.define(*kind_number, *kind);
+            out.put_u8(KIND);
+            out.put_u16_le(*kind_number);
+            out.put_u64_le(kind.scope.raw());
+            put_words(&kind.quota.words(), out);
+            out.put_u8(kind.is_shadow.into());
+            put_optional(kind.own, out, |own, out| {
+                put_words(&own.quota.words(), out);
+                put_optional(own.plan, out, |plan, out| out.put_u64_le(plan.raw()));
+            });
+        }
+        out.put_u8(BUCKET);
+        out.put_u16_le(*kind_number);
+        put_words(&[digest.word(), digest.other_word(), missing.raw()], out);
+    }
+
+    /// Passes all bans and buckets of a block to `visit`.
+    pub(super) fn decode_all(&mut self, mut block: &[u8], mut visit: impl FnMut(Record<'_>)) -> Result<(), Invalid> {
+        let block = &mut block;
+        while !block.is_empty() {
+            match block.try_get_u8()? {
+                BAN => visit(Record::Ban(decode_ban(block)?)),
+                KIND => self.decode_kind(block)?,
+                BUCKET => {
+                    let kind = self.get(block.try_get_u16_le()?).ok_or(Invalid("bucket of an undefined kind"))?;
+                    let [word, other, missing] = words(block)?;
+                    visit(Record::Level(kind, Digest::from_words(word, other), Missing::from_raw(missing)));
+                }
+                _ => return Err(Invalid("unknown record")),
+            }
+        }
+        Ok(())
+    }
+
+    fn decode_kind(&mut self, block: &mut &[u8]) -> Result<(), Invalid> {
+        let id = |block: &mut &[u8]| Ok(ScopeId::from_raw(block.try_get_u64_le()?));
+        let quota = |block: &mut &[u8]| Quota::from_foreign_words(words(block)?).ok_or(Invalid("invalid quota"));
+        let number = block.try_get_u16_le()?;
+        if usize::from(number) >= MAX_KINDS {
+            return Err(Invalid("invalid number of a kind"));
+        }
+        let kind = BucketKind {
+            scope: id(block)?,
+            quota: quota(block)?,
+            is_shadow: flag(block)?,
+            own: optional(block, |block| Ok(KeyQuota { quota: quota(block)?, plan: optional(block, id)? }))?,
+        };
+        self.define(number, kind);
+        Ok(())
+    }
+}
+
+pub(super) fn encode_ban(ban: &Ban, out: &mut Vec<u8>) {
+    let Ban { key: ScopedDigest { scope, digest }, stamp, lifted, length, left, kept } = *ban;
+    out.put_u8(BAN);
+    put_words(&[scope.raw(), digest.word(), digest.other_word(), stamp, lifted], out);
+    [length, left, kept].into_iter().for_each(|millis| out.put_u32_le(millis));
+}
+
+fn decode_ban(block: &mut &[u8]) -> Result<Ban, Invalid> {
+    let [scope, word, other, stamp, lifted] = words(block)?;
+    let [length, left, kept] = [block.try_get_u32_le()?, block.try_get_u32_le()?, block.try_get_u32_le()?];
+    let key = ScopedDigest { scope: ScopeId::from_raw(scope), digest: Digest::from_words(word, other) };
+    // A stamp must leave room for later ones.
+    if left > length || u128::from(length) > Rules::MAX_BAN.as_millis() || stamp.max(lifted) > u64::MAX / 2 {
+        return Err(Invalid("invalid ban"));
+    }
+    Ok(Ban { key, stamp, lifted, length, left, kept })
+}
+
+fn put_words(words: &[u64], out: &mut Vec<u8>) {
+    words.iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
+}
+
+fn words<const N: usize>(block: &mut &[u8]) -> Result<[u64; N], Invalid> {
+    let mut words = [0; N];
+    for word in &mut words {
+        *word = block.try_get_u64_le()?;
+    }
+    Ok(words)
+}
+
+fn flag(block: &mut &[u8]) -> Result<bool, Invalid> {
+    match block.try_get_u8()? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(Invalid("invalid flag")),
+    }
+}
+
+fn put_optional<T>(value: Option<T>, out: &mut Vec<u8>, put: impl FnOnce(T, &mut Vec<u8>)) {
+    out.put_u8(value.is_some().into());
+    if let Some(value) = value {
+        put(value, out);
+    }
+}
+
+fn optional<T>(block: &mut &[u8], get: impl FnOnce(&mut &[u8]) -> Result<T, Invalid>) -> Result<Option<T>, Invalid> {
+    flag(block)?.then(|| get(block)).transpose()
+}

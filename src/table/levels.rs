@@ -1,0 +1,96 @@
+//! The levels of all buckets with their quotas: what a snapshot saves and restores.
+
+use std::time::Duration;
+
+use crate::{
+    bucket::{Gcra, Missing, Quota, Timestamp},
+    crdt::{Digest, ScopeId},
+};
+
+use super::{Adopt, Charge, KeyQuota, Scopes, Table};
+
+/// The scope and the quota of a bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BucketKind {
+    /// The scope.
+    pub scope: ScopeId,
+    /// The scope's quota, without a time zone.
+    pub quota: Quota,
+    /// Whether the scope is in shadow mode.
+    pub is_shadow: bool,
+    /// The bucket's quota, if it is not that of the scope.
+    pub own: Option<KeyQuota>,
+}
+
+impl BucketKind {
+    /// Returns a level after it has refilled for the time `elapsed`.
+    pub fn refilled(&self, missing: Missing, elapsed: Duration) -> Missing {
+        Gcra::new(&self.own.map_or(self.quota, |own| own.quota)).refilled(missing, elapsed)
+    }
+}
+
+/// A bucket that is not full.
+#[derive(Clone, Copy, Debug)]
+pub struct Level {
+    /// The bucket's scope and quota.
+    pub kind: BucketKind,
+    /// A number that buckets of another kind have only after a change of quotas.
+    pub kind_number: u16,
+    /// The key.
+    pub digest: Digest,
+    /// The level, including the unpublished permits.
+    pub missing: Missing,
+    /// The unpublished admissions minus the unpublished refunds.
+    pub unpublished: i64,
+}
+
+impl Table {
+    /// Appends the buckets of one home group to `levels`, as [`Table::keys_of`] finds them. Returns `false` if `home` is
+    /// out of range.
+    ///
+    /// The levels count from `as_of`, so a bucket that was used later seems emptier by the refill since then.
+    pub fn levels_of(
+        &self,
+        home: usize,
+        as_of: Timestamp,
+        clock: impl Fn() -> Timestamp,
+        levels: &mut Vec<Level>,
+    ) -> bool {
+        let Some(chain) = (home < self.index.len()).then(|| self.index.lock_home(home)) else { return false };
+        let now = clock();
+        for slot in chain.slots().filter(|slot| !slot.tat().is_full_since(now) && !self.has_expired(slot, now)) {
+            let Some(spec) = self.scopes.get(self.tiers.scope_of(slot.quota_id())) else { continue };
+            let (rule, tier) = self.held_rule(&slot, &spec, now);
+            let (quota, is_shadow) = (spec.quota().without_zone(), spec.controls().is_shadow());
+            let missing = rule.gcra.missing(slot.tat(), as_of);
+            if missing == Missing::default() && slot.unpublished() == 0 {
+                continue;
+            }
+            levels.push(Level {
+                kind: BucketKind { scope: spec.id(), quota, is_shadow, own: tier.map(|tier| tier.quota) },
+                kind_number: rule.quota_id.raw(),
+                digest: slot.digest(),
+                missing,
+                unpublished: slot.unpublished(),
+            });
+        }
+        true
+    }
+
+    /// Raises a bucket to a level by the max law, and publishes nothing. An unknown scope is learned, and an unknown
+    /// quota becomes a foreign tier. Returns `false` if there is no room for the scope.
+    pub fn restore_level(&self, kind: &BucketKind, digest: Digest, missing: Missing, now: Timestamp) -> bool {
+        let learn = || {
+            self.scopes.learn(kind.scope, kind.quota, Scopes::MAX);
+            self.scopes.find(kind.scope).inspect(|spec| spec.controls().set_shadow(kind.is_shadow))
+        };
+        let Some(spec) = self.scopes.find(kind.scope).or_else(learn) else { return false };
+        // The program may set the real quota of its default scope after the start. Until then, the level must not shrink.
+        let gcra = spec.gcra();
+        let would_shrink = || gcra.cuts(missing) || (!gcra.is_slow() && Gcra::new(&kind.quota).is_slow());
+        let own = kind.own.or_else(|| would_shrink().then(|| KeyQuota::new(None, kind.quota.as_bucket())));
+        let rule = self.rule_for_update(&spec, digest, own, Adopt::Always, now);
+        self.charge(&rule, digest, Charge { missing: Some(missing), as_of: now, ..Charge::default() }, now);
+        true
+    }
+}

@@ -1,0 +1,165 @@
+//! The snapshot file: when it is saved, and what happens to a bad file or on a bad disk.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use peerlimit::{Builder, Limiter, OnBadSnapshot, SnapshotError, StartError};
+
+use super::{DAILY, MONTHLY, left};
+use crate::{log::Log, scratch::Scratch, wait_async::eventually};
+
+fn builder(folder: &Scratch) -> Builder {
+    Limiter::builder(DAILY).snapshot_file(folder.0.join("counts"))
+}
+
+/// Returns what the file has left for the key `alice`.
+fn saved(folder: &Scratch) -> u64 {
+    let bytes = fs::read(folder.0.join("counts")).unwrap();
+    left(Limiter::builder(DAILY).restore(bytes).start_local().unwrap().default_scope(), "alice")
+}
+
+#[test]
+fn local_limiter_saves_when_it_is_dropped() {
+    let folder = Scratch::new();
+    for expected in [60, 20] {
+        assert_eq!(builder(&folder).start_local().unwrap().check_n("alice", 40).remaining, expected);
+    }
+    assert_eq!(folder.names(), ["counts"]);
+    assert!(!fs::read(folder.0.join("counts")).unwrap().windows(5).any(|bytes| bytes == b"alice"));
+    #[cfg(unix)]
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&fs::metadata(folder.0.join("counts")).unwrap()) & 0o777, 0o600);
+}
+
+#[tokio::test]
+async fn file_is_saved_regularly_until_close() {
+    let folder = Scratch::new();
+    let limiter = builder(&folder).snapshot_interval(Duration::from_millis(100)).start_local().unwrap();
+    limiter.save_snapshot().unwrap();
+    assert!(limiter.check_n("alice", 10).allowed);
+    eventually("the admission is saved", || saved(&folder) == 90).await;
+    assert!(limiter.check_n("alice", 10).allowed);
+    limiter.close().await;
+    assert_eq!(saved(&folder), 80);
+    assert!(limiter.check_n("alice", 10).allowed);
+    limiter.close().await;
+    drop(limiter);
+    assert_eq!(saved(&folder), 80, "a closed limiter may have a successor");
+}
+
+#[test]
+fn failed_saves_are_logged_once_and_counted() {
+    let (folder, elsewhere, log) = (Scratch::new(), Scratch::new(), Log::default());
+    let writer = log.clone();
+    let _log = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(move || writer.clone()).finish());
+    let limiter = builder(&folder).start_local().unwrap();
+    assert!(limiter.check_n("alice", 10).allowed);
+    limiter.save_snapshot().unwrap();
+
+    let moved = elsewhere.0.join("moved");
+    fs::rename(&folder.0, &moved).unwrap();
+    assert!(limiter.check_n("alice", 10).allowed);
+    (0..2).for_each(|_| assert!(matches!(limiter.save_snapshot(), Err(SnapshotError::Io(_)))));
+    let health = limiter.health().snapshots.unwrap();
+    assert_eq!((health.saves, health.failures, health.is_failing), (1, 2, true));
+    assert!(limiter.health().to_string().contains("no snapshot saved for"));
+    assert_eq!(log.take().matches("cannot save a snapshot").count(), 1);
+
+    fs::rename(&moved, &folder.0).unwrap();
+    assert_eq!(saved(&folder), 90);
+    limiter.save_snapshot().unwrap();
+    assert!(!limiter.health().snapshots.unwrap().is_failing && log.take().contains("works again"));
+    assert!(matches!(Limiter::local(DAILY).save_snapshot(), Err(SnapshotError::NoFile)));
+}
+
+#[test]
+fn bad_file_is_reported_and_never_overwritten() {
+    let good = Limiter::local(DAILY).snapshot();
+    let changed = |at: usize, byte: u8| [&good[..at], &[byte], &good[at + 1..]].concat();
+    let other_key = Limiter::builder(DAILY).digest_secret("another secret for digests").start_local().unwrap();
+    for (bytes, problem) in [
+        (b"quota = '1/s'\nbind = ':7946'".to_vec(), "not a peerlimit snapshot"),
+        (changed(12, 2), "format version 2"),
+        (changed(30, !good[30]), "wrong checksum in the block at byte 16"),
+        (good[..good.len() - 12].to_vec(), "unexpected end"),
+        (other_key.snapshot(), "another digest key"),
+    ] {
+        let folder = Scratch::new();
+        fs::write(folder.0.join("counts"), &bytes).unwrap();
+        let error = format!("{:?}", builder(&folder).start_local().unwrap_err());
+        assert!(error.contains("counts") && error.contains(problem), "{error}");
+        assert_eq!(folder.names(), ["counts"]);
+
+        let limiter = builder(&folder).on_bad_snapshot(OnBadSnapshot::Warn).start_local().unwrap();
+        assert!(limiter.health().snapshots.unwrap().was_rejected && limiter.allow("alice"));
+        drop(limiter);
+        assert_eq!(saved(&folder), 99);
+        let rejected = &folder.names()[1];
+        assert!(rejected.starts_with("counts.rejected-"));
+        assert_eq!(fs::read(folder.0.join(rejected)).unwrap(), bytes);
+    }
+}
+
+#[test]
+fn unusable_path_fails_the_start() {
+    let folder = Scratch::new();
+    for (path, problem) in [(folder.0.join("absent/counts"), "its folder"), (folder.0.clone(), "regular file")] {
+        let builder = Limiter::builder(DAILY).snapshot_file(path).on_bad_snapshot(OnBadSnapshot::Warn);
+        let error = builder.start_local().unwrap_err();
+        assert!(matches!(error, StartError::Snapshot { .. }) && format!("{error:?}").contains(problem), "{error:?}");
+    }
+    let error = builder(&folder).snapshot_interval(Duration::ZERO).start_local().unwrap_err();
+    assert!(error.to_string().contains("snapshot_interval"), "{error}");
+}
+
+#[test]
+fn start_removes_only_leftover_temporary_files() {
+    let folder = Scratch::new();
+    for name in ["counts.tmp-0123456789abcdef", "counts.tmp-notes", "other.tmp-0123456789abcdef"] {
+        fs::write(folder.0.join(name), "partial").unwrap();
+    }
+    drop(builder(&folder).start_local().unwrap());
+    assert_eq!(folder.names(), ["counts", "counts.tmp-notes", "other.tmp-0123456789abcdef"]);
+}
+
+#[cfg(feature = "config")]
+#[tokio::test]
+async fn configured_scopes_get_their_counts() {
+    let folder = Scratch::new();
+    let text = format!(
+        "quota = '1/s'\nbind = '127.0.0.1:0'\nsnapshot_file = '{}'\nsnapshot_interval = '1m'\non_bad_snapshot = 'warn'\n\
+         [scopes.api]\nquota = '10/d'\nquotas = {{ alice = '500 per calendar year' }}",
+        folder.0.join("counts").display()
+    );
+    for expected in [300, 100] {
+        let limiter = peerlimit::config::Config::from_toml(&text).unwrap().start().await.unwrap();
+        assert_eq!(limiter.existing_scope("api").unwrap().check_n("alice", 200).remaining, expected);
+        limiter.close().await;
+    }
+}
+
+#[test]
+#[ignore = "measures the time for a million keys"]
+fn time_and_size_of_large_snapshots() {
+    for keys in [100_000_u32, 300_000, 1_000_000] {
+        let folder = Scratch::new();
+        let start = || Limiter::builder(MONTHLY).snapshot_file(folder.0.join("counts")).start_local().unwrap();
+        let limiter = start();
+        (0..keys).for_each(|key| assert!(limiter.check_n(key.to_le_bytes(), u64::from(1 + key % 97)).allowed));
+        let (mut saving, mut restoring) = (Vec::new(), Vec::new());
+        for _ in 0..5 {
+            let begin = Instant::now();
+            limiter.save_snapshot().unwrap();
+            saving.push(begin.elapsed());
+            let begin = Instant::now();
+            let restored = start();
+            restoring.push(begin.elapsed());
+            assert_eq!(restored.stats().keys, u64::from(keys));
+        }
+        let [saving, restoring] = [saving, restoring].map(|mut times| *times.select_nth_unstable(2).1);
+        let size = fs::metadata(folder.0.join("counts")).unwrap().len();
+        println!("{keys} keys: {size} bytes, saved in {saving:.0?}, restored in {restoring:.0?}");
+        assert!(size <= 32 * u64::from(keys));
+    }
+}

@@ -1,0 +1,146 @@
+//! Processes that all stop at once, and start again from their snapshots.
+//!
+//! `PEERLIMIT_RUNS` sets the number of kills; the default is 3.
+
+use std::{
+    env,
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+
+use crate::{
+    node_process::{Node, eventually, example},
+    scratch::Scratch,
+};
+
+const MONTHLY: &str = "10000 per calendar month";
+
+/// Starts nodes with the snapshots `files`, one after the other, and waits until all are ready.
+fn start(folder: &Scratch, files: &[&str], interval: &str) -> Vec<Node> {
+    let mut nodes: Vec<Node> = Vec::new();
+    for file in files {
+        let file = folder.0.join(file);
+        let mut args = vec!["--rate", MONTHLY, "--memory", "96"];
+        args.extend(["--snapshot", file.to_str().unwrap(), "--snapshot-interval", interval]);
+        args.extend(nodes.iter().flat_map(|node| ["--peer", &node.addr]));
+        nodes.push(Node::start(&args));
+    }
+    nodes.iter_mut().for_each(|node| assert_eq!(node.ask("ready"), "ready"));
+    nodes
+}
+
+/// Spreads the users over the nodes.
+fn fill(nodes: &mut [Node], users: usize) {
+    let step = nodes.len();
+    nodes.iter_mut().enumerate().for_each(|(first, node)| node.send_command(&format!("fill {first} {users} {step}")));
+    nodes.iter().for_each(|node| assert_eq!(node.line(), "fill refused=0"));
+}
+
+fn terminate(mut nodes: Vec<Node>) {
+    nodes.iter().for_each(|node| node.signal("TERM"));
+    nodes.iter_mut().for_each(|node| assert!(node.wait().success()));
+}
+
+fn await_exact_counts(nodes: &mut [Node], users: usize) {
+    for node in nodes {
+        eventually("the node has all keys", || node.number("stats", "keys") >= users as u64);
+        assert_eq!(node.ask(&format!("audit {users}")), "audit fewer=0 more=0");
+    }
+}
+
+fn survive_sigterm(users: usize) {
+    let folder = Scratch::new();
+    let mut nodes = start(&folder, &["a", "b", "c"], "30s");
+    // The signal follows at once, so the nodes have not received all updates of each other.
+    fill(&mut nodes, users);
+    for files in [&["a", "b", "c"][..], &["new", "c", "a", "other"], &["other"]] {
+        terminate(nodes);
+        let begin = Instant::now();
+        nodes = start(&folder, files, "30s");
+        let ready = begin.elapsed();
+        await_exact_counts(&mut nodes, users);
+        println!("{users} users, snapshots {files:?}: ready after {ready:.1?}, all counts exact");
+    }
+}
+
+#[test]
+fn every_count_survives_sigterm_of_all_nodes() {
+    survive_sigterm(10_000);
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn million_counts_survive_sigterm_of_all_nodes() {
+    survive_sigterm(1_000_000);
+}
+
+#[test]
+fn full_disk_keeps_the_last_good_file() {
+    let folder = Scratch::new();
+    let mut nodes = start(&folder, &["a"], "30s");
+    fill(&mut nodes, 10);
+    terminate(nodes);
+
+    // With a limit on the size of files, a write fails in the middle of the snapshot.
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"trap '' XFSZ; ulimit -f 8; exec "$@""#, "sh"]).arg(example("node"));
+    command.args(["--rate", MONTHLY, "--snapshot"]).arg(folder.0.join("a"));
+    let mut node = Node::spawn(command.stderr(Stdio::piped()));
+    assert_eq!(node.ask("fill 0 5000 1"), "fill refused=0");
+    assert_eq!(node.ask("close"), "closed");
+    eventually("the failure is logged", || node.logged("cannot save a snapshot") == 1);
+    assert_eq!(folder.names(), ["a"]);
+    await_exact_counts(&mut start(&folder, &["a"], "30s"), 10);
+}
+
+#[test]
+fn kill_of_all_nodes_forgets_only_unsaved_counts() {
+    const USERS: usize = 20_000;
+    const FILES: [&str; 3] = ["a", "b", "c"];
+    let kills = env::var("PEERLIMIT_RUNS").map_or(3, |text| text.parse().expect("PEERLIMIT_RUNS is a number"));
+    let (folder, mut rng) = (Scratch::new(), StdRng::seed_from_u64(0));
+    let mut nodes = start(&folder, &FILES, "200ms");
+    fill(&mut nodes, USERS);
+    terminate(nodes);
+    nodes = start(&folder, &FILES, "200ms");
+    let (mut during_saves, mut longest_loss) = (0, Duration::ZERO);
+    for kill in 0..kills {
+        // Each node admits requests for a key of its own, and for one that all share. These are the times of the answers.
+        let (keys, mut admitted) = (FILES.map(|node| format!("{kill}{node}")), [const { Vec::new() }; 3]);
+        let end = Instant::now() + Duration::from_millis(rng.random_range(0..600));
+        while Instant::now() < end && admitted[0].len() < 3_000 {
+            for ((node, key), times) in nodes.iter_mut().zip(&keys).zip(&mut admitted) {
+                assert!(node.ask(&format!("check {key}")).contains("allowed=true"));
+                times.push(Instant::now());
+                assert!(node.ask(&format!("check {kill}")).contains("allowed=true"));
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let saved_at =
+            |node: &mut Node| Instant::now() - Duration::from_millis(node.number("stats", "snapshot_age_ms") + 2);
+        let saved_at: Vec<_> = nodes.iter_mut().map(saved_at).collect();
+        let is_saving = || folder.names().len() > FILES.len();
+        if kill % 3 == 0 {
+            eventually("a node is saving", is_saving);
+        }
+        nodes.iter_mut().for_each(|node| _ = node.kill());
+        during_saves += u32::from(is_saving());
+
+        nodes = start(&folder, &FILES, "200ms");
+        await_exact_counts(&mut nodes, USERS);
+        for node in &mut nodes {
+            let mut used = |key: &str| 10_000 - node.number(&format!("peek {key}"), "remaining") as usize;
+            assert!(used(&kill.to_string()) <= 3 * admitted[0].len(), "a shared key was charged twice");
+        }
+        for (((node, key), times), saved_at) in nodes.iter_mut().zip(&keys).zip(&admitted).zip(saved_at) {
+            let used = 10_000 - node.number(&format!("peek {key}"), "remaining") as usize;
+            let saved = times.partition_point(|time| *time < saved_at);
+            assert!((saved..=times.len()).contains(&used), "{used} used, {saved} saved, {} admitted", times.len());
+            longest_loss =
+                longest_loss.max(times.get(used).map_or(Duration::ZERO, |lost| times[times.len() - 1] - *lost));
+        }
+    }
+    println!("{kills} kills, {during_saves} during a save; at most {longest_loss:.0?} forgotten");
+}
