@@ -13,6 +13,12 @@ fn join(rules: &Path, seed: &Server, args: &[&str]) -> Server {
     Server::start(rules, &[&["--peers", &seed.address("gossip").to_string()], args].concat())
 }
 
+/// Asks for four permits under a yearly limit inside the descriptor, and returns the body.
+fn ask_with_limit(server: &Server, key: &str, count: u32) -> String {
+    let descriptor = json!({ "entries": [{ "key": key }], "limit": { "requestsPerUnit": count, "unit": "YEAR" } });
+    server.post("/json", &json!({ "domain": "d", "descriptors": [descriptor], "hitsAddend": 4 }).to_string()).1
+}
+
 #[test]
 fn variables_of_the_reference_set_the_folder_and_the_ports() {
     let folder = Folder::new();
@@ -152,6 +158,37 @@ fn exact_limits_admit_no_request_twice() {
 }
 
 #[test]
+fn an_owner_decides_under_a_limit_that_it_has_never_seen() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", "domain: d");
+    let args = ["--exact", "--refuse-on-timeout", "--exact-timeout", "10s"];
+    let idle = Server::start(&rules, &args);
+    let busy = join(&rules, &idle, &args);
+    for user in 0..20 {
+        let answer = ask_with_limit(&busy, &user.to_string(), 10);
+        assert!(answer.contains(r#""limitRemaining":6"#), "{answer}");
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn a_snapshot_keeps_counts_while_all_instances_are_stopped() {
+    let folder = Folder::new();
+    let snapshot = folder.path().join("counts");
+    let start =
+        |count| Server::start(&folder.write("a.yaml", yearly(count)), &["--snapshot", snapshot.to_str().unwrap()]);
+    let mut first = start(5);
+    assert_eq!(first.ask("user", "ann", 3), (200, 2));
+    assert!(ask_with_limit(&first, "bob", 10).contains(r#""limitRemaining":6"#));
+    first.signal("TERM");
+    assert!(first.wait_for_exit().success());
+
+    let second = start(9);
+    assert_eq!(second.ask("user", "ann", 1), (200, 5));
+    assert!(ask_with_limit(&second, "bob", 10).contains(r#""limitRemaining":2"#));
+}
+
+#[test]
 fn an_instance_is_not_ready_while_it_looks_for_peers() {
     let (folder, silent) = (Folder::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
     let mut command = program();
@@ -170,10 +207,7 @@ fn an_instance_is_not_ready_while_it_looks_for_peers() {
 fn a_limit_inside_a_descriptor_is_shared_and_survives_a_deploy() {
     let folder = Folder::new();
     let rules = folder.write("a.yaml", "domain: d");
-    let ask = |server: &Server, count: u32| {
-        let descriptor = json!({ "entries": [{ "key": "k" }], "limit": { "requestsPerUnit": count, "unit": "YEAR" } });
-        server.post("/json", &json!({ "domain": "d", "descriptors": [descriptor], "hitsAddend": 4 }).to_string()).1
-    };
+    let ask = |server: &Server, count| ask_with_limit(server, "ann", count);
     let first = Server::start(&rules, &[]);
     assert!(ask(&first, 10).contains(r#""limitRemaining":6"#));
     // This instance never sees the limit.
