@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods, reason = "this program measures real time")]
 
 mod load;
+mod slots;
 mod users;
 
 use std::{
@@ -40,6 +41,9 @@ load KEY RATE SECONDS [MS]  send RATE requests per second, and report the result
 each PREFIX COUNT RATE      request one permit of each key from PREFIX0 on, RATE per second, and print the admitted keys
 fill FIRST END STEP         request 1 + N % 97 permits of the key userN, for each STEP-th N from FIRST to below END
 audit END                   count the keys below userEND that have used fewer or more permits than one fill requests
+slots hold KEY LIMIT        acquire a slot of an in-flight limit, and keep it
+slots release               release the slots that `slots hold` has acquired
+slots work KEYS LIMIT SECS  run operations of 20 ms under an in-flight limit, with two clients for each of KEYS keys
 members                     list the members of the cluster
 stats                       show counters and sizes
 ready                       wait until this node has received the state of the cluster
@@ -192,7 +196,12 @@ async fn run() -> Result<(), Box<dyn Error>> {
     if let Some(addr) = limiter.local_addr() {
         emit(&format!("listening on {addr}"))?;
     }
+    let mut slots = slots::Slots::default();
     while let Some(line) = lines.recv().await {
+        if let Some(words) = line.trim_start().strip_prefix("slots") {
+            slots.run(&limiter, words).await?;
+            continue;
+        }
         match Command::parse(&line) {
             Ok(Command::Quit) => break,
             Ok(Command::Nothing) => {}

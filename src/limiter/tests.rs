@@ -99,6 +99,24 @@ async fn node_rejoins_after_its_engine_panicked() {
     assert_eq!((first.health().panics, first.stats().panics, peer.health().panics), (2, 2, 0));
 }
 
+#[tokio::test]
+async fn slots_outlast_a_panic_of_the_engine() {
+    let first = builder("first").start().await.expect("the limiter starts");
+    let peer = peer_of(&first).await;
+    let exports = |node: &Limiter| node.in_flight("exports", 1).timeout(Duration::from_secs(60)).expect("in range");
+    let slot = exports(&first).acquire("acme").await.expect("the slot is free");
+    first.shared.node.as_ref().expect("the limiter has a node").panic_in_gossip().await;
+    eventually("the panic is reported", || first.health().panics == 1).await;
+    eventually("the node has a new run", || first.members().len() == 2).await;
+    // Some of these keys belong to the peer, which then has the node's inventory.
+    for key in 0..40_u8 {
+        drop(exports(&first).acquire([key]).await.expect("the slot is free"));
+    }
+    assert!(exports(&peer).acquire("acme").await.is_err());
+    drop(slot);
+    assert!(exports(&peer).max_wait(Duration::from_secs(60)).acquire("acme").await.is_ok());
+}
+
 /// A discoverer that panics on its first call.
 struct PanicsOnce(Arc<AtomicU32>, SocketAddr);
 

@@ -4,6 +4,7 @@ mod addresses;
 mod discovery;
 mod exact;
 mod hostile_keys;
+mod in_flight;
 mod loopback;
 mod runtimes;
 mod sealed;

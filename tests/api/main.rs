@@ -17,6 +17,7 @@ mod controls;
 mod dns_server;
 #[cfg(feature = "tower")]
 mod http;
+mod in_flight;
 mod layers;
 mod limits;
 #[path = "../support/log.rs"]

@@ -14,6 +14,7 @@
 #[path = "../../src/discovery/dns/test_server.rs"]
 mod dns_server;
 mod exact;
+mod in_flight;
 mod loopback;
 mod namespaces;
 #[path = "../support/node_process.rs"]

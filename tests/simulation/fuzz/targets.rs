@@ -3,19 +3,19 @@
 //!
 //! Any panic is a bug in the library, whether it comes from the library itself or from a target's assertion.
 
-use std::{collections::VecDeque, net::SocketAddr, time::Duration};
+use std::{collections::VecDeque, net::SocketAddr, sync::Arc, task::Waker, time::Duration};
 
 use foca::Codec;
 use peerlimit::{
     Op, Secrets,
     bucket::Timestamp,
-    crdt::{Delta, Epoch, RunId, Version},
+    crdt::{Delta, Digest, Epoch, RunId, Version},
     gossip::{
-        RequestId, StreamCommand, StreamId,
+        RequestId, SlotOutcome, SlotRequest, StreamCommand, StreamId, Ticket, WhenSilent,
         wire::{
-            self, AnswerFrame, ClusterId, DeltaFrame, DeltaWriter, ExactMessage, Former, Frame, Identity, MAX_DATAGRAM,
-            NodeName, OwnerAnswer, OwnerRequest, Report, RequestFrame, Role, SealedHeader, SwimCodec, SyncMessage, Tag,
-            encode_frame, read_swim_header, retain_updates,
+            self, AnswerFrame, Claim, Claims, ClusterId, DeltaFrame, DeltaWriter, ExactMessage, Former, Frame,
+            Identity, Inventory, MAX_DATAGRAM, NodeName, OwnerAnswer, OwnerRequest, Report, RequestFrame, Role,
+            SealedHeader, SlotMessage, SwimCodec, SyncMessage, Tag, encode_frame, read_swim_header, retain_updates,
         },
     },
 };
@@ -52,6 +52,9 @@ fn bodies(body: &[u8]) {
         if let Ok(message) = ExactMessage::decode(tag, body) {
             assert_eq!(ExactMessage::decode(tag, &message.encode().1), Ok(message));
         }
+    }
+    if let Ok(message) = SlotMessage::decode(body) {
+        assert_eq!(SlotMessage::decode(&message.encode()), Ok(message));
     }
     if let Ok(bans) = wire::decode_bans(body) {
         assert_eq!(wire::decode_bans(&wire::encode_bans(&bans)), Ok(bans));
@@ -95,12 +98,14 @@ pub struct Engine {
     streams: Vec<StreamId>,
     /// Recipients of the datagrams that the engine sent after the last input.
     transmits: VecDeque<SocketAddr>,
+    /// The callers of an in-flight limit: their keys, and their tickets until they hold a slot.
+    callers: VecDeque<(Digest, Option<Ticket>)>,
 }
 
 impl Default for Engine {
     fn default() -> Self {
         let (node, real, now) = pair();
-        Self { node, real, now, streams: Vec::new(), transmits: VecDeque::new() }
+        Self { node, real, now, streams: Vec::new(), transmits: VecDeque::new(), callers: VecDeque::new() }
     }
 }
 
@@ -183,6 +188,11 @@ impl Engine {
                 });
                 self.receive(Tag::Answers, &AnswerFrame { number, answers: answers.take(26).collect() }.encode());
             }
+            11 if operation >= 180 => self.use_slots(operation / 12, program),
+            11 if operation >= 84 => {
+                let message = self.slot_message(operation / 12, program);
+                self.receive(Tag::Slots, &message.encode());
+            }
             _ => {
                 let [a, b] = number(program).to_le_bytes();
                 engine.handle_found(now, &[SocketAddr::from(([127, 0, a, b], 7_946))]);
@@ -197,6 +207,7 @@ impl Engine {
         let role = [Role::Candidate, Role::Owner, Role::Resigned][usize::from(role % 3)];
         let former = vec![Former { run: u64::from(term % 4), version, has_resigned: term > 200 }];
         let report = Report { clock, role, term: term.into(), is_complete: true, version, former, ..Report::default() };
+        let report = Report { knows_slots: term % 8 != 0, ..report };
         let OwnerRequest { scope, digest, permits, .. } = request;
         let delta = Delta { scope, digest, epoch: Epoch::from_raw(term.into()), from: 0, to: permits, version };
         match kind % 5 {
@@ -206,6 +217,50 @@ impl Engine {
             3 => ExactMessage::Kept(permits),
             _ => ExactMessage::Requests(RequestFrame { number: term.into(), requests: vec![request] }, Some(clock)),
         }
+    }
+
+    /// Returns a well-formed message of in-flight limits, with arbitrary contents.
+    fn slot_message(&self, kind: u8, program: &mut &[u8]) -> SlotMessage {
+        let ([low, count], digest) = (number(program).to_le_bytes(), self.request(program).digest);
+        // Small numbers match those of the engine, and the others are at the end of their range.
+        let (number, slots) = (u64::from(low % 16).wrapping_sub(2), u32::from(count % 8).wrapping_sub(2));
+        let claim = Claim {
+            held: slots,
+            wanted: u32::from(count / 8 % 4).wrapping_sub(1),
+            limit: low.into(),
+            waits: count > 127,
+        };
+        let inventory = (low > 127).then_some(Inventory { since: number, round: number, view: 0 });
+        match kind % 5 {
+            0 => SlotMessage::Grants(number, vec![Some(slots); usize::from(count / 128)]),
+            1 => SlotMessage::Inquiry(number),
+            2 => SlotMessage::Offers(vec![digest]),
+            _ => SlotMessage::Claims(Claims { number, base: number & !3, claims: vec![(digest, claim); 2], inventory }),
+        }
+    }
+
+    /// Adds a caller of an in-flight limit, or lets the oldest one take its next step.
+    fn use_slots(&mut self, kind: u8, program: &mut &[u8]) {
+        let (slots, now, digest) = (self.node.engine.slots(), at(self.now), self.request(program).digest);
+        let [limit, wait] = number(program).to_le_bytes();
+        let (max_wait, timeout) = (Duration::from_secs((wait % 4).into()), Duration::from_millis(wait.into()));
+        let when_silent = [WhenSilent::Decide, WhenSilent::Wait, WhenSilent::GiveUp][usize::from(wait % 3)];
+        let limit = Arc::new(u32::from(limit % 4).wrapping_sub(1).into());
+        let request = SlotRequest { digest, limit, max_wait, max_waiting: 2, timeout, when_silent };
+        let step = match kind.is_multiple_of(2).then(|| self.callers.pop_front()).flatten() {
+            None => Some((digest, slots.enter(now, request))),
+            Some((digest, Some(ticket))) if wait < 200 => {
+                Some((digest, slots.poll(now, ticket, Waker::noop()).map_err(|_| ticket)))
+            }
+            Some((digest, ticket)) => {
+                ticket.map_or_else(|| slots.release(now, digest), |ticket| slots.cancel(now, ticket));
+                None
+            }
+        };
+        let goes_on =
+            |(_, result): &(_, _)| matches!(result, Err(_) | Ok(SlotOutcome::Granted | SlotOutcome::GrantedAlone));
+        self.callers.extend(step.filter(goes_on).map(|(digest, result)| (digest, result.err())));
+        self.node.engine.handle_slot_changes(now);
     }
 
     /// Returns a request for one of the 20 keys that `check` inspects.
@@ -245,6 +300,8 @@ impl Engine {
         // A generous bound: one input may trigger 1,000 datagrams per member, plus 2,000 others.
         assert!(self.transmits.len() <= 1_000 * (2 + stats.members as usize), "{} datagrams", self.transmits.len());
         self.transmits.clear();
+        let keys = self.node.engine.slots().keys();
+        assert!(keys.iter().all(|key| self.callers.iter().any(|(digest, _)| digest == key)), "a slot has no caller");
         let debt_limit = 2 * QUOTA.refill_time() + Duration::from_millis(1);
         for key in 0_u64..20 {
             let digest = self.node.scope.digest(&key.to_le_bytes());

@@ -224,6 +224,27 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
 }
 
 #[test]
+fn messages_of_in_flight_limits_match_their_golden_bytes() {
+    const KEY: &str = "6e2008d7e595164dea92e558c5cecaad";
+    let key = digest("default", "user-42");
+    let claims = vec![(key, Claim { held: 1, wanted: 2, limit: 300, waits: true })];
+    let inventory = Some(Inventory { since: 5, round: 3, view: 1 << 32 });
+    let cases = [
+        (
+            SlotMessage::Claims(Claims { number: 7, base: 6, claims, inventory }),
+            format!("0a 00 07 06 01 {KEY} 01 02 fb2c01 01 01 05 03 fd0000000001000000"),
+        ),
+        (SlotMessage::Grants(7, vec![None, Some(2)]), "0a 01 07 02 00 0102".to_owned()),
+        (SlotMessage::Inquiry(3), "0a 02 03".to_owned()),
+        (SlotMessage::Offers(vec![key]), format!("0a 03 01 {KEY}")),
+    ];
+    for (message, bytes) in cases {
+        assert_eq!(frame(Tag::Slots, &message.encode()), bytes.replace(' ', ""), "{message:?}");
+        assert_eq!(SlotMessage::decode(&message.encode()), Ok(message));
+    }
+}
+
+#[test]
 fn swim_message_matches_its_golden_bytes() {
     let source = Identity {
         addr: "10.0.0.1:7946".parse().expect("an address"),

@@ -14,6 +14,7 @@ fn read_all(bytes: &[u8]) {
     let _step = SyncMessage::decode(bytes);
     let _requests = RequestFrame::decode(bytes);
     let _answers = AnswerFrame::decode(bytes);
+    let _slots = SlotMessage::decode(bytes);
     let mut codec = SwimCodec;
     let mut rest = bytes;
     let read = codec.decode_header(&mut rest).is_ok();
@@ -191,6 +192,33 @@ fn messages_with_too_many_run_ids_are_malformed() {
         assert!(SyncMessage::decode(&list(number, many - 1, each)).is_ok());
         assert_eq!(SyncMessage::decode(&list(number, many, each)), Err(FrameError::Malformed));
     }
+}
+
+#[test]
+fn slot_messages_beyond_their_bounds_are_malformed() {
+    let largest =
+        (Digest::from_bytes([7; 16]), Claim { held: u32::MAX, wanted: u32::MAX, limit: u32::MAX, waits: true });
+    let inventory = Some(Inventory { since: u64::MAX - 1, round: u64::MAX, view: u64::MAX });
+    let full =
+        Claims { number: u64::MAX - 1, base: u64::MAX - CLAIMS_WINDOW, claims: vec![largest; MAX_CLAIMS], inventory };
+    let body = SlotMessage::Claims(full.clone()).encode();
+    assert!(body.len() <= MAX_SWIM && SlotMessage::decode(&body).is_ok());
+    assert!((0..body.len()).all(|length| SlotMessage::decode(&body[..length]) == Err(FrameError::Malformed)));
+    for message in [
+        SlotMessage::Claims(Claims { claims: vec![largest; MAX_CLAIMS + 1], ..full.clone() }),
+        SlotMessage::Claims(Claims { base: full.base - 1, ..full.clone() }),
+        SlotMessage::Claims(Claims { base: u64::MAX, ..full.clone() }),
+        SlotMessage::Claims(Claims { number: u64::MAX - 2, ..full }),
+        SlotMessage::Grants(1, vec![None; MAX_CLAIMS + 1]),
+        SlotMessage::Offers(vec![largest.0; MAX_CLAIMS + 1]),
+    ] {
+        assert_eq!(SlotMessage::decode(&message.encode()), Err(FrameError::Malformed), "{message:?}");
+    }
+    assert_eq!(
+        SlotMessage::decode(&[3, 0xfd, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f]),
+        Err(FrameError::Malformed)
+    );
+    assert_eq!(SlotMessage::decode(&[4]), Err(FrameError::UnknownTag(4)));
 }
 
 #[test]

@@ -88,10 +88,11 @@ impl Cluster {
         if self.is_cut(from, to) || self.rng.random_bool(self.link.loss) {
             return;
         }
+        let payload = self.between_releases(from, to, transmit.payload);
         let copies = 1 + usize::from(self.rng.random_bool(self.link.duplicate));
         for _ in 0..copies {
             let at = self.now + self.link.draw_delay(&mut self.rng);
-            self.schedule(at, SimEvent::Datagram { from, to, payload: transmit.payload.clone() });
+            self.schedule(at, SimEvent::Datagram { from, to, payload: payload.clone() });
         }
     }
 

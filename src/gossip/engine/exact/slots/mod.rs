@@ -22,6 +22,9 @@ mod link;
 mod registry;
 mod view;
 
+#[cfg(test)]
+mod tests;
+
 use std::{collections::BTreeMap, mem, sync::Arc};
 
 use crate::{
