@@ -38,6 +38,7 @@ fn use_cluster(cluster: &mut Cluster, step: usize) {
     admissions_and_refunds_add_up(cluster);
     nodes_share_one_limit(cluster, step);
     owners_decide_exactly(cluster, step);
+    current_nodes_share_slots(cluster, step);
 }
 
 /// Each node admits and refunds for the same keys in every step, so their counts pass through both versions.
@@ -72,6 +73,22 @@ fn owners_decide_exactly(cluster: &mut Cluster, step: usize) {
     cluster.record(&group, 60);
     cluster.await_counts();
     refund_on_all(cluster, &group, 10);
+}
+
+/// All nodes that know in-flight limits request the only slot of each key. Older nodes must not disturb them.
+fn current_nodes_share_slots(cluster: &Cluster, step: usize) {
+    let hold = |group: &str| -> Vec<u64> {
+        let answers = ask_all(cluster, &format!("hold {group} 100"));
+        answers.iter().filter(|answer| *answer != "unsupported").map(|slots| slots.parse().unwrap()).collect()
+    };
+    let slots = hold(&format!("export-{step}"));
+    assert_eq!(slots.len(), step.min(2 * SIZE - step));
+    assert!(slots.is_empty() || slots.iter().sum::<u64>() == 100, "{slots:?}");
+    // The first upgraded node keeps these slots while their keys move, until it is rolled back.
+    let is_free = step == 1 || step == SIZE + 1;
+    if step <= SIZE + 1 {
+        assert_eq!(hold("kept").iter().sum::<u64>(), if is_free { 100 } else { 0 }, "step {step}");
+    }
 }
 
 /// Requests permits for each key on all nodes at once. Returns the number of admitted requests.

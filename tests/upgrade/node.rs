@@ -1,5 +1,5 @@
 //! One node of the upgrade test. It is built against both the last release and the working tree, so it uses only the
-//! public API of that release.
+//! public API of that release, except with the feature `unreleased`.
 //!
 //! Usage: `upgrade-node CLUSTER sealed|plain PEER...`. The node prints its address when it is ready. It then reads one
 //! command per line, and answers each with one line. It exits at the end of its input.
@@ -11,6 +11,7 @@
 //! | `remaining SCOPE GROUP KEYS` | reads this node's buckets | the lowest and the highest number of permits left |
 //! | `start-load GROUP` | requests one permit for each key, in the background | `done` |
 //! | `stop-load` | ends these requests | the number of keys used |
+//! | `hold GROUP KEYS` | acquires a slot of each key, with a limit of 1 | the number of slots; `unsupported` in the last release |
 //! | `stats` | | counters, as `name=value` |
 //! | `close` | leaves the cluster | `done` |
 //!
@@ -54,6 +55,8 @@ struct Node {
     exact: Exact,
     /// The background load: the sender that stops it, and its task.
     load: Option<(oneshot::Sender<()>, JoinHandle<u64>)>,
+    #[cfg(feature = "unreleased")]
+    slots: Vec<peerlimit::Slot>,
 }
 
 impl Node {
@@ -72,7 +75,15 @@ impl Node {
         let (named, exact_buckets) = (limiter.scope("named", QUOTA), limiter.scope("exact", QUOTA));
         let exact = exact_buckets.exact().timeout(PATIENCE).unwrap().on_timeout(OnTimeout::Fail);
         limiter.ready().await;
-        Self { limiter, named, exact_buckets, exact, load: None }
+        Self {
+            limiter,
+            named,
+            exact_buckets,
+            exact,
+            load: None,
+            #[cfg(feature = "unreleased")]
+            slots: Vec::new(),
+        }
     }
 
     async fn answer(&mut self, command: &str) -> String {
@@ -101,6 +112,10 @@ impl Node {
                 drop(stop);
                 return task.await.unwrap().to_string();
             }
+            #[cfg(feature = "unreleased")]
+            ["hold", group, keys] => return self.hold(group, number(keys)).await.to_string(),
+            #[cfg(not(feature = "unreleased"))]
+            ["hold", ..] => return "unsupported".to_owned(),
             ["stats"] => return self.stats(),
             ["close"] => self.limiter.close().await,
             _ => panic!("unknown command: {command}"),
@@ -126,6 +141,17 @@ impl Node {
         }
         let scope = self.buckets(scope);
         keys.filter(|key| scope.call_now(op, key.as_bytes(), permits).unwrap().unwrap().allowed).count()
+    }
+
+    /// Requests a slot of each key of a group at once, and keeps the slots. Returns their number.
+    #[cfg(feature = "unreleased")]
+    async fn hold(&mut self, group: &str, keys: u64) -> usize {
+        let limit = self.limiter.in_flight("slots", 1).timeout(PATIENCE).unwrap().on_timeout(OnTimeout::Fail);
+        let calls: JoinSet<_> = (0..keys).map(|index| limit.acquire(key(group, index))).collect();
+        let (before, results) = (self.slots.len(), calls.join_all().await);
+        assert!(results.iter().all(|result| result.as_ref().err().is_none_or(|error| error.is_refusal())));
+        self.slots.extend(results.into_iter().flatten());
+        self.slots.len() - before
     }
 
     fn stats(&self) -> String {

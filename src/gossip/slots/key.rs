@@ -220,6 +220,9 @@ impl Key {
         let decides = |head: &Caller| mode == Mode::Local || head.request.when_silent == WhenSilent::Decide;
         while mode != Mode::Cluster && self.grant(mailbox, decides) {}
         self.is_refused &= mode == Mode::Cluster && !self.queue.is_empty();
+        if self.queue.capacity() > 4 * self.queue.len() {
+            self.queue.shrink_to(2 * self.queue.len());
+        }
         let begins_to_ask = asked.claim.wanted == 0 && self.has_room_for_head();
         if begins_to_ask {
             self.answer_due = now;

@@ -44,23 +44,49 @@ fn limit_holds_when_owners_crash() {
     let run = |seed, link| {
         let mut service = Service::start(seed, 10, link, |_| {});
         service.add_crowd();
-        for turn in 0..3 {
+        for restarts in [true, false] {
             service.run(secs(1));
-            // A node may crash just after another has joined, and may restart before its peers notice.
+            // An owner may crash just after a node has joined, and may restart before its peers notice.
             service.add_node();
             let time = millis(service.cluster.rng.random_range(0..40));
             service.run(time);
-            let node = *service.cluster.running_nodes().choose(&mut service.cluster.rng).expect("nodes are running");
-            service.crash(node);
-            service.run(secs(if turn == 0 { 6 } else { 1 }));
-            if turn == 1 {
-                service.start_node(node);
+            let claims = |node: &usize| service.cluster.engine(*node).slot_claims();
+            let owner = service.cluster.running_nodes().into_iter().max_by_key(claims).expect("nodes are running");
+            service.crash(owner);
+            service.run(millis(500));
+            if restarts {
+                service.start_node(owner);
             }
         }
-        service.run(secs(5));
+        while !service.cluster.all_see_all() {
+            service.run(millis(100));
+        }
+        service.run(secs(1));
         service.finish()
     };
-    play("limit_holds_when_owners_crash", run, |figures| figures.peak == 2);
+    play("limit_holds_when_owners_crash", run, |figures| figures.peak == 2 && figures.timed_out > 0);
+}
+
+#[test]
+fn limit_holds_in_random_faults() {
+    let run = |seed, link| {
+        let mut service = Service::start(seed, 5, link, |_| {});
+        service.add_crowd();
+        for _ in 0..20 {
+            let (nodes, rng) = (service.open_nodes(), &mut service.cluster.rng);
+            let (node, time) = (*nodes.choose(rng).expect("nodes are running"), millis(rng.random_range(0..700)));
+            match rng.random_range(0..8) {
+                0 | 1 if nodes.len() > 3 => _ = service.draining.insert(node),
+                2 if nodes.len() > 3 => service.crash(node),
+                3 | 4 => service.cluster.freeze(node),
+                _ => _ = service.add_node(),
+            }
+            service.run(time);
+            service.cluster.thaw(node);
+        }
+        service.finish()
+    };
+    play("limit_holds_in_random_faults", run, |figures| figures.peak == 2);
 }
 
 #[test]
