@@ -158,7 +158,7 @@ impl Engine {
                 self.send_claims(now, self.config.run);
             }
             (SlotMessage::Grants(number, grants), Some(link)) => {
-                link.handle_grants(now, &slots.ledger, number, &grants)
+                link.handle_grants(now, &slots.ledger, number, &grants);
             }
             (SlotMessage::Offers(keys), Some(link)) => keys.into_iter().for_each(|digest| link.handle_offer(digest)),
             (SlotMessage::Inquiry(round), Some(link)) if link.round != round => {
