@@ -54,6 +54,16 @@ impl Window {
         zone.and_then(|zone| self.in_zone(second, zone)).unwrap_or_else(|| self.in_utc(second))
     }
 
+    /// Returns the length in seconds of the window with this [tag](WindowId::tag), or the usual one if it is no such tag.
+    #[cfg(feature = "tower")]
+    pub(crate) fn seconds_of(self, tag: u32, zone: Option<ZoneId>) -> i64 {
+        // A tag has the low 29 bits of the end. Only one choice of the other bits makes it a multiple of 15 minutes.
+        let mut ends = (0..1 << (WindowId::END_BITS - 29)).map(|high| high << 29 | i64::from(tag >> 3));
+        let is_end = |end: &i64| end % (15 * 60) == 0 && WindowId::new(self, *end).tag() == tag;
+        let window = (self >= Self::Day).then(|| ends.find(is_end)).flatten().map(|end| self.around(end - 1, zone));
+        window.map_or(self.seconds(), |window| window.end - window.start)
+    }
+
     fn in_zone(self, second: i64, zone: ZoneId) -> Option<Range<i64>> {
         let offset = zone.offset_at(second)?;
         let local = self.in_utc(second + offset);

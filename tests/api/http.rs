@@ -1,4 +1,6 @@
 //! Tests the HTTP middleware, with services in the same process and with real servers.
+//!
+//! An `InFlightLayer` changes what all rate limiting layers of the process allocate, so its tests are in `isolated`.
 
 #![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
@@ -18,3 +20,4 @@ mod servers;
 mod several;
 mod stores;
 mod support;
+mod windows;

@@ -38,6 +38,8 @@ impl Parameters {
 struct Written {
     policy: &'static str,
     quota: Quota,
+    /// The tag of the calendar window, whose length is part of `member`.
+    window: u32,
     /// The name of the policy, in quotes and with escapes.
     name: String,
     /// The description of the policy in the field `RateLimit-Policy`.
@@ -57,8 +59,10 @@ pub(super) fn write(headers: &mut HeaderMap, parameters: &Parameters, limits: &[
         let reset = whole_seconds(until_more(decision, policy)).max(parameters.least_reset);
         let state = [(parameters.remaining, decision.remaining), (parameters.reset, reset)];
         LAST.with_borrow_mut(|last| {
-            let _other = last.take_if(|last| last.policy != decision.policy || last.quota != policy.quota);
-            let written = last.get_or_insert_with(|| Written::new(decision.policy, policy.quota));
+            let _other = last.take_if(|last| {
+                last.policy != decision.policy || last.quota != policy.quota || last.window != decision.window
+            });
+            let written = last.get_or_insert_with(|| Written::new(decision, policy.quota));
             headers.append(&POLICY, written.member.clone());
             headers.append(&LIMIT, member(&mut written.name, &state));
         });
@@ -66,14 +70,17 @@ pub(super) fn write(headers: &mut HeaderMap, parameters: &Parameters, limits: &[
 }
 
 impl Written {
-    fn new(policy: &'static str, quota: Quota) -> Self {
+    fn new(&Decision { policy, window: tag, .. }: &Decision, quota: Quota) -> Self {
         let mut name = format!("\"{}\"", name(policy).replace('\\', r"\\").replace('"', r#"\""#));
-        let (window, burst) = (Window::of(&quota), quota.burst_size());
+        let (mut window, burst) = (Window::of(&quota), quota.burst_size());
+        if let Some(kind) = quota.window() {
+            window.seconds = kind.seconds_of(tag, quota.zone()).unsigned_abs();
+        }
         // The draft has no parameter for the burst size. Custom parameters need a vendor prefix, hence
         // `peerlimit-burst` (section 3.1 of draft 10).
         let all = [(";q=", window.permits), (";w=", window.seconds), (";peerlimit-burst=", burst)];
         let member = member(&mut name, if burst == quota.count() { &all[..2] } else { &all });
-        Self { policy, quota, name, member }
+        Self { policy, quota, window: tag, name, member }
     }
 }
 

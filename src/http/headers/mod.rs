@@ -56,12 +56,13 @@ pub enum HeaderStyle {
     /// - `q` and `w` are the sustained rate: `q` permits per `w` seconds. `w` is the period of the quota. If the
     ///   period is not a whole number of seconds, both values are scaled: 10 per 500 ms becomes `q=20;w=1`, and 1 per
     ///   1.5 s becomes `q=2;w=3`. If the exact values would be very large, the rate is rounded by at most 0.0032 %. `q`
-    ///   is 0 if the quota [refuses all requests](crate::Quota::refuse_all).
+    ///   is 0 if the quota [refuses all requests](crate::Quota::refuse_all). For a calendar quota, `w` is the length of
+    ///   the current window, such as 28 days in February.
     /// - `peerlimit-burst` is the burst size. It is present only if the burst size differs from the number of permits
     ///   per period. `r` may then exceed `q`.
     /// - `r` is the number of remaining permits.
     /// - `t` is the time until more permits are available, or 0 if the bucket is full. For a steadily refilling bucket,
-    ///   this is the time until the next permit. For a fixed window, it is the time until the window resets. `t` is
+    ///   this is the time until the next permit. For a fixed or calendar window, it is the time until the window resets. `t` is
     ///   capped at `Retry-After`, as section 6 of the draft requires. During a ban, it is the time left.
     /// - The string is the name of the scope, or `"default"` for a limiter's default scope. Under a plan, it is
     ///   [`Decision::policy`], such as `"api/pro"`, and the other values are those of the plan. Names are cut after 64
