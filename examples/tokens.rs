@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Each request first reserves 500 tokens. At the end of the stream, or when the client disconnects, the user is
-//! charged only for the tokens that were sent.
+//! charged only for the tokens that were sent. A user can receive two answers at a time; a third request gets status
+//! 429, and costs nothing.
 
 use std::{convert::Infallible, error::Error, net::SocketAddr, time::Duration};
 
@@ -20,13 +21,15 @@ use axum::{
 use clap::Parser;
 use peerlimit::{
     Decision, Limiter, Quota, Reservation,
-    http::{Limit, RateLimitLayer, key},
+    http::{InFlightLayer, Limit, RateLimitLayer, key},
 };
 use tokio::{io::AsyncReadExt as _, net::TcpListener};
 use tokio_stream::{Stream, StreamExt as _};
 
 /// The estimated number of tokens of an answer.
 const ESTIMATE: u64 = 500;
+/// The number of answers that a user can receive at the same time.
+const ANSWERS_AT_A_TIME: u32 = 2;
 /// The time between two tokens of an answer. It imitates the speed of a language model.
 const PACE: Duration = Duration::from_millis(10);
 
@@ -42,11 +45,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // This limiter applies to one process. To share a limiter between replicas, create it with `Limiter::builder`.
     let tokens = Limiter::local(Quota::per_day(1_000).burst(10_000));
     let reserve = Limit::new(tokens.clone(), key::bearer_token()).reserve(|_| ESTIMATE);
+    // A request holds its slot until its stream ends.
+    let in_flight = InFlightLayer::new(tokens.in_flight("answers", ANSWERS_AT_A_TIME), key::bearer_token());
     // A request with a cost of 0 reads the bucket, but consumes nothing.
     let read = Limit::new(tokens, key::bearer_token()).cost(|_| 0);
     let router = Router::new()
         // A request that never reaches the handler, such as a `POST`, costs nothing.
-        .route("/answer", get(answer).layer(RateLimitLayer::limits(reserve).cost_if_untaken(0)))
+        .route("/answer", get(answer).layer((RateLimitLayer::limits(reserve).cost_if_untaken(0), in_flight)))
         .route("/left", get(left).layer(RateLimitLayer::limits(read).insert_decisions()));
 
     let listener = TcpListener::bind(Settings::parse().listen).await?;

@@ -49,6 +49,8 @@ pub enum Reason {
     Banned,
     /// In an [exact scope](crate::Exact), no owner of the key answered in time. The key may well have permits.
     OwnerTimeout,
+    /// The middleware found no free slot of an [in-flight limit](crate::InFlight).
+    TooManyInFlight,
 }
 
 impl Decision {

@@ -3,6 +3,7 @@
 use std::{
     panic::AssertUnwindSafe,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -85,8 +86,8 @@ impl<B: From<Bytes>> Bodies<B> for Kept {
 }
 
 pin_project! {
-    /// The response body of [`RateLimit`](super::RateLimit): either the body of the wrapped service, or the short text
-    /// of a refusal.
+    /// The response body of [`RateLimit`](super::RateLimit) and [`InFlightService`](super::InFlightService): either the
+    /// body of the wrapped service, or the short text of a refusal.
     ///
     /// This wrapper is needed because not every body type can hold the text of a refusal. hyper's `Incoming` cannot be
     /// created from bytes, and the bodies of axum and tonic would need boxing. The wrapper costs one comparison per
@@ -104,6 +105,15 @@ pin_project! {
         Own { data: Option<Bytes> },
         // A panic cannot leave the watch half done: it settles at most once.
         Watched { #[pin] body: B, watch: AssertUnwindSafe<Box<Watch>> },
+        // Fields are dropped in order, so the work in the body stops before the slot is free.
+        Holding { #[pin] body: B, slot: AssertUnwindSafe<Option<Arc<dyn Send + Sync>>> },
+    }
+}
+
+impl<B> ResponseBody<B> {
+    /// Wraps a body that holds `slot` until it ends or is dropped.
+    pub(super) fn holding(body: B, slot: Option<Arc<dyn Send + Sync>>) -> Self {
+        Self { kind: Kind::Holding { body, slot: AssertUnwindSafe(slot) } }
     }
 }
 
@@ -161,12 +171,20 @@ where
             KindProj::Inner { body } => body.poll_frame(cx),
             KindProj::Own { data } => Poll::Ready(data.take().map(|data| Ok(Frame::data(data.into())))),
             KindProj::Watched { body, watch } => watch.poll_frame(body, cx),
+            KindProj::Holding { mut body, slot } => {
+                let frame = ready!(body.as_mut().poll_frame(cx));
+                // Release before the last frame is sent. The client may start its next request as soon as it arrives.
+                if !matches!(&frame, Some(Ok(frame)) if frame.is_data()) || body.is_end_stream() {
+                    slot.0 = None;
+                }
+                Poll::Ready(frame)
+            }
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.kind {
-            Kind::Inner { body } => body.is_end_stream(),
+            Kind::Inner { body } | Kind::Holding { body, .. } => body.is_end_stream(),
             Kind::Own { data } => data.is_none(),
             Kind::Watched { body, watch } => watch.held.is_none() && body.is_end_stream(),
         }
@@ -174,7 +192,7 @@ where
 
     fn size_hint(&self) -> SizeHint {
         match &self.kind {
-            Kind::Inner { body } | Kind::Watched { body, .. } => body.size_hint(),
+            Kind::Inner { body } | Kind::Watched { body, .. } | Kind::Holding { body, .. } => body.size_hint(),
             Kind::Own { data } => SizeHint::with_exact(data.as_ref().map_or(0, |data| data.len() as u64)),
         }
     }

@@ -41,6 +41,35 @@ pub enum MissingKey {
     Share,
 }
 
+impl MissingKey {
+    /// Writes the key of a request. Returns whether the limit applies to the request.
+    #[inline(always)]
+    pub(super) fn write_key(
+        self,
+        extractor: &(impl KeyExtractor + ?Sized),
+        head: &RequestHead<'_>,
+        key: &mut KeyWriter,
+    ) -> Result<bool, KeyError> {
+        let Err(error) = extractor.extract(head, key) else {
+            // Escape real keys that could collide with `MISSING`. All others stay as they are, so that they match the
+            // keys that are passed to `Scope::block` or `Scope::exempt`.
+            if self == Self::Share && key.as_bytes().starts_with(MISSING) {
+                key.write([0]);
+            }
+            return Ok(true);
+        };
+        match self {
+            Self::Refuse => Err(error),
+            Self::Exempt => Ok(false),
+            Self::Share => {
+                *key = KeyWriter::new();
+                key.write(MISSING);
+                Ok(true)
+            }
+        }
+    }
+}
+
 type PermitsFn = Arc<dyn Fn(&RequestHead<'_>) -> u64 + Send + Sync>;
 
 /// Chooses the limiter and the cost for a request.
@@ -214,22 +243,8 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limits for
         check.cost = self.cost.as_ref().map_or(check.cost, |cost| cost(head));
         check.keep = self.keep.as_ref().map_or(0, |keep| keep(head));
         check.reserves = self.reserves;
-        let key = &mut check.key;
-        let Err(error) = self.key.extract(head, key) else {
-            // Escape real keys that could collide with `MISSING`. All others stay as they are, so that they match the
-            // keys that are passed to `Scope::block` or `Scope::exempt`.
-            if self.missing == MissingKey::Share && key.as_bytes().starts_with(MISSING) {
-                key.write([0]);
-            }
-            return Ok(());
-        };
-        match self.missing {
-            MissingKey::Refuse => return Err(error),
-            MissingKey::Exempt => drop(checks.0.pop()),
-            MissingKey::Share => {
-                *key = KeyWriter::new();
-                key.write(MISSING);
-            }
+        if !self.missing.write_key(&self.key, head, &mut check.key)? {
+            checks.0.pop();
         }
         Ok(())
     }

@@ -33,6 +33,7 @@
 //!   layers behave differently: if the inner layer refuses a request, the outer layer has already charged it.
 //! - **Choose the limit by request,** for example by plan: [`Limit::resolve`]. The [`Rules`](crate::Rules) of a scope
 //!   need no setting in the layer.
+//! - **Limit how many requests run at the same time:** [`InFlightLayer`].
 //! - **Lock a client out after failed logins:** [`ByResponse::count_failures`] on a scope with a
 //!   [lockout](crate::Rules::lockout).
 //! - **Charge some requests more than others:** [`Limit::cost`]. Use [`ByResponse`] if the cost depends on the
@@ -89,7 +90,8 @@
 //!   [`Limiter`](crate::Limiter) answers immediately.
 //! - With a single limit on a `Limiter`, an admitted request allocates only for the rate limit headers, which you can
 //!   [disable](RateLimitLayer::headers). Keys longer than 64 bytes, reservations, [`ByResponse`] and
-//!   [`RateLimitLayer::insert_decisions`] need further allocations.
+//!   [`RateLimitLayer::insert_decisions`] need further allocations. So does each request once the process has created
+//!   an [`InFlightLayer`], whose refusals have to be refunded.
 //! - Dropping a response future while it waits for a store refunds the limits that were already charged. The pending
 //!   call to the store may still consume permits, which are not refunded.
 //! - Dropping a response future after the service was called never makes a request cheaper; see [`ByResponse`].
@@ -100,6 +102,7 @@ mod by_response;
 mod future;
 mod head;
 mod headers;
+mod in_flight;
 pub mod key;
 mod layer;
 mod limits;
@@ -113,6 +116,7 @@ pub use by_response::ByResponse;
 pub use future::ResponseFuture;
 pub use head::{RequestHead, ResponseHead};
 pub use headers::HeaderStyle;
+pub use in_flight::{InFlightFuture, InFlightLayer, InFlightService};
 pub use layer::{OnError, RateLimitLayer};
 pub use limits::{And, Limit, Limits, MissingKey};
 pub use refusal::Refusal;

@@ -21,6 +21,7 @@ use super::{
     future::{After, FutureState, ResponseFuture, WaitingRequest},
     head::RequestHead,
     headers::Styles,
+    in_flight::{self, RefusedBy},
     layer::{Options, Shared},
     limits::Limits,
     refusal::Refusal,
@@ -127,7 +128,7 @@ pub(super) fn admit<ReqBody, L: RateLimiter + Clone + Send + Sync + 'static>(
         request.extensions_mut().insert(reservation);
     }
     let styles = options.styles;
-    if options.by_response.is_some() || untaken.is_some() {
+    if options.by_response.is_some() || untaken.is_some() || in_flight::is_in_use() {
         let (by_response, checks) = (options.by_response.clone(), mem::take(checks).into_owned());
         After::Settle(Box::new(Settlement { by_response, untaken, checks, styles }))
     } else if styles == Styles::NONE {
@@ -146,16 +147,17 @@ pub(super) fn refuse<S: Service<Request<ReqBody>>, ReqBody, R: Limits>(
     options: &Options,
 ) -> FutureState<S, ReqBody, R> {
     let head = RequestHead::of(request);
-    let mut response =
-        options.refusal.as_ref().map_or_else(|| refusal.response(&head), |refuse| refuse(&head, refusal));
+    let mut response = refusal.respond(&head, options.refusal.as_deref());
     checks.fields(options.styles).write(response.headers_mut());
-    refusal.write_retry_after(response.headers_mut());
+    if in_flight::is_in_use() {
+        response.extensions_mut().insert(RefusedBy::RateLimit);
+    }
     FutureState::Refused { response: Some(response) }
 }
 
 /// Returns whether the request is a CORS preflight request, as the Fetch standard defines it.
 #[inline]
-fn is_preflight(head: &RequestHead<'_>) -> bool {
+pub(super) fn is_preflight(head: &RequestHead<'_>) -> bool {
     head.method() == Method::OPTIONS
         && head.headers().contains_key(ORIGIN)
         && head.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD)

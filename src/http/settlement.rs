@@ -10,7 +10,7 @@ use std::{
 use http::{Extensions, HeaderMap, Response};
 
 use crate::{
-    rate_limiter::RateLimiter,
+    rate_limiter::{Op, RateLimiter},
     reservation::{Reservation, Settling},
 };
 
@@ -19,6 +19,7 @@ use super::{
     by_response::{ByResponse, Outcome},
     head::ResponseHead,
     headers::Styles,
+    in_flight::RefusedBy,
     refusal::grpc,
     warning,
 };
@@ -62,7 +63,11 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Settlement<L> {
             if needs_trailers {
                 warn_of_hidden_trailers();
             }
-            match self.settle(head.as_ref().map_or(Outcome::Failed, Outcome::Answered)) {
+            let correcting = match head.and_then(|head| head.extensions().get()) {
+                Some(RefusedBy::InFlightLimit) => self.refund(),
+                _ => self.settle(head.as_ref().map_or(Outcome::Failed, Outcome::Answered)),
+            };
+            match correcting {
                 Some(correcting) => return Settled::Waiting(correcting),
                 None => Settled::Done,
             }
@@ -76,7 +81,17 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Settlement<L> {
     /// Charges or refunds permits, at the first call only. Returns a future if a limiter has to be awaited.
     fn settle(&mut self, outcome: Outcome<'_>) -> Option<Correcting<L>> {
         let by_response = self.by_response.take()?;
-        let waiting = self.checks.correct_now(|cost| by_response.correction(outcome, cost));
+        self.correct(|cost| by_response.correction(outcome, cost))
+    }
+
+    /// Gives back all permits of a request that never reached the service.
+    fn refund(&mut self) -> Option<Correcting<L>> {
+        let is_charged = self.by_response.take().is_none_or(|by_response| by_response.charges_first);
+        self.correct(|cost| Op::correction(cost, 0).filter(|_| is_charged))
+    }
+
+    fn correct(&mut self, correction: impl Fn(u64) -> Option<(Op, u64)>) -> Option<Correcting<L>> {
+        let waiting = self.checks.correct_now(correction);
         (!waiting.is_empty()).then(|| Correcting(Some(mem::take(&mut self.checks).correct(waiting))))
     }
 }

@@ -202,6 +202,31 @@ async fn tokens_example_charges_only_streamed_tokens() {
     assert_eq!(replica.end(), "closed\n");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tokens_example_streams_two_answers_at_a_time() {
+    let replica = Replica::start("tokens", &[]);
+    let (client, ann) = (Client::builder(TokioExecutor::new()).build_http(), [("authorization", "Bearer ann")]);
+    let mut streams = Vec::new();
+    for _ in 0..2 {
+        let request =
+            Request::get(format!("http://{}/answer?tokens=100000", replica.listen)).header(ann[0].0, ann[0].1);
+        streams.push(client.request(request.body(Empty::<Bytes>::new()).unwrap()).await.unwrap());
+    }
+    assert!(streams.iter().all(|response| response.status() == 200));
+    let (status, fields) = replica.ask("/answer?tokens=1", &ann).await;
+    assert_eq!((status, fields["retry-after"].to_str().unwrap()), (429, "1"));
+    assert_eq!(replica.read("/left", &ann).await.2, "9000\n", "the refused request should cost nothing");
+    assert_eq!(replica.ask("/answer?tokens=1", &[("authorization", "Bearer bob")]).await.0, 200);
+    drop(streams);
+    for attempt in 0.. {
+        if replica.ask("/answer?tokens=1", &ann).await.0 == 200 {
+            break;
+        }
+        assert!(attempt < 3_000, "the disconnects released no slot");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
 #[test]
 fn client_example_stays_within_the_limit() {
     let output = start("client", &[]).wait_with_output().unwrap();

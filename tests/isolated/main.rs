@@ -13,6 +13,12 @@
 
 #[cfg(target_os = "linux")]
 mod floods;
+#[cfg(feature = "tower")]
+#[path = "../api/http/support/mod.rs"]
+#[allow(dead_code, reason = "the tests in `api` use the other helpers")]
+mod http_support;
+#[cfg(feature = "tower")]
+mod in_flight_layer;
 #[path = "../support/log.rs"]
 mod log;
 mod logs;

@@ -1,14 +1,13 @@
 //! Refusals: the reasons for refusing a request, and the responses to refused requests.
 
 pub(super) mod grpc;
-mod retry_after;
 
 use std::{error::Error, fmt::Write as _, sync::Once};
 
 use bytes::Bytes;
 use http::{
-    HeaderValue, Response, StatusCode,
-    header::{CONTENT_TYPE, WWW_AUTHENTICATE},
+    HeaderMap, HeaderValue, Response, StatusCode,
+    header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE},
 };
 
 use crate::bucket::{Decision, Reason};
@@ -17,6 +16,7 @@ use super::{
     head::RequestHead,
     headers::{name, whole_seconds},
     key::KeyError,
+    layer::RefusalFn,
 };
 
 const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
@@ -132,9 +132,26 @@ impl<'a> Refusal<'a> {
         }
     }
 
+    /// Returns the response of `custom`, or the default one, with `Retry-After`.
+    pub(super) fn respond(&self, head: &RequestHead<'_>, custom: Option<&RefusalFn>) -> Response<Bytes> {
+        let mut response = custom.map_or_else(|| self.response(head), |respond| respond(head, self));
+        self.write_retry_after(response.headers_mut());
+        response
+    }
+
+    /// Sets `Retry-After` in seconds, rounded up, if a retry can succeed. Keeps an existing value.
+    fn write_retry_after(&self, headers: &mut HeaderMap) {
+        if let Some(wait) = self.decision().and_then(|decision| decision.retry_after) {
+            headers.entry(RETRY_AFTER).or_insert_with(|| whole_seconds(wait).into());
+        }
+    }
+
     /// Returns the sentence that explains the refusal to the client.
     fn detail(&self) -> String {
         match self {
+            Self::Limited { decision } if decision.reason() == Some(Reason::TooManyInFlight) => {
+                "Too many requests are in progress. Try again when one has ended.".into()
+            }
             Self::Limited { decision: Decision { retry_after: Some(wait), .. } } => {
                 format!("Try again in {} s.", whole_seconds(*wait))
             }

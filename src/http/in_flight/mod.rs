@@ -1,0 +1,214 @@
+//! Middleware for in-flight limits: the layer and its settings.
+
+mod service;
+
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http::Response;
+use tower_layer::Layer;
+
+use crate::limiter::InFlight;
+
+use super::{head::RequestHead, key::KeyExtractor, layer::RefusalFn, limits::MissingKey, refusal::Refusal};
+
+pub use service::{InFlightFuture, InFlightService};
+
+/// Set when the process creates its first [`InFlightLayer`].
+///
+/// A rate limiting layer can refund a request only if it keeps the key until the response, which costs an allocation.
+/// Routers erase the types of their services, so it cannot see whether it wraps an `InFlightLayer`.
+///
+/// `Relaxed` is enough: a thread that serves a route has received that route after its layers were created.
+static IN_USE: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether an [`InFlightLayer`] may be on the route of a request.
+#[inline]
+pub(super) fn is_in_use() -> bool {
+    IN_USE.load(Relaxed)
+}
+
+/// An extension of a refusal. An outer layer of the other kind gives back what the request has consumed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RefusedBy {
+    RateLimit,
+    InFlightLimit,
+}
+
+/// A [`Layer`] that limits how many requests of a key are in progress at the same time.
+///
+/// A request takes a slot of an [`InFlight`] limit before the service is called. It holds the slot until the response
+/// **body** ends, so streams and gRPC calls count for their whole length. The slot is also released if the service fails
+/// or panics, or if the server drops the request because the client has disconnected.
+///
+/// ```
+/// use axum::{Router, routing::get};
+/// use peerlimit::{Limiter, Quota, http::{InFlightLayer, RateLimitLayer, key}};
+/// use std::time::Duration;
+///
+/// let limiter = Limiter::local(Quota::per_hour(100));
+/// // Each user runs two exports at a time. A third one waits for up to five seconds.
+/// let exports = limiter.in_flight("exports", 2).max_wait(Duration::from_secs(5));
+/// let app: Router = Router::new()
+///     .route("/export", get(|| async { "a long file" }))
+///     .layer(InFlightLayer::new(exports, key::bearer_token()))
+///     .layer(RateLimitLayer::new(limiter, key::bearer_token()));
+/// ```
+///
+/// # Refusals
+///
+/// | the request gets no slot because | status | [`Refusal::reason`] |
+/// |---|---|---|
+/// | all slots are in use, or too many requests wait | 429 | [`TooManyInFlight`](crate::Reason::TooManyInFlight) |
+/// | the limit is 0 | 429, without `Retry-After` | [`RefusesAll`](crate::Reason::RefusesAll) |
+/// | the key's owner is silent, with [`OnTimeout::Refuse`](crate::OnTimeout::Refuse) | 429 | [`OwnerTimeout`](crate::Reason::OwnerTimeout) |
+/// | the same with [`OnTimeout::Fail`](crate::OnTimeout::Fail) | 503 | `None` |
+///
+/// gRPC calls get `RESOURCE_EXHAUSTED` and `UNAVAILABLE` instead. The layer writes no `RateLimit` header fields.
+///
+/// # With rate limits
+///
+/// If this layer refuses a request, every [`RateLimitLayer`](super::RateLimitLayer) around it refunds the request,
+/// including its reservation. If a `RateLimitLayer` inside refuses a request, the slot is released at once. Prefer the
+/// rate limit outside, so that a request over its quota neither waits for a slot nor asks another node.
+///
+/// A request that is dropped while it waits for a slot is not refunded.
+#[derive(Clone, Debug)]
+#[must_use = "a layer has no effect until it wraps a service"]
+pub struct InFlightLayer {
+    settings: Arc<Settings>,
+}
+
+type Choose = dyn Fn(&RequestHead<'_>) -> Option<InFlight> + Send + Sync;
+
+#[derive(Clone)]
+struct Settings {
+    choose: Arc<Choose>,
+    key: Arc<dyn KeyExtractor + Send + Sync>,
+    missing: MissingKey,
+    retry_after: Duration,
+    counts_preflight: bool,
+    inserts_slot: bool,
+    refusal: Option<Arc<RefusalFn>>,
+}
+
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Settings")
+            .field("missing", &self.missing)
+            .field("retry_after", &self.retry_after)
+            .finish_non_exhaustive()
+    }
+}
+
+impl InFlightLayer {
+    /// Creates a layer in which each request takes one slot of its key.
+    ///
+    /// The handle `limit` determines whether requests [wait](InFlight::max_wait) for a slot, and what happens if the
+    /// key's owner [does not answer](InFlight::on_timeout).
+    pub fn new(limit: InFlight, key: impl KeyExtractor + Send + Sync + 'static) -> Self {
+        Self::resolve(move |_| Some(limit.clone()), key)
+    }
+
+    /// Creates a layer whose limit depends on the request, for example on its plan. `choose` returns `None` if the
+    /// request needs no slot.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota, http::{InFlightLayer, key}};
+    ///
+    /// #[derive(Clone)]
+    /// struct Paying; // set by the authentication layer
+    ///
+    /// let exports = Limiter::local(Quota::per_second(100)).in_flight("exports", 2);
+    /// let layer = InFlightLayer::resolve(
+    ///     move |head| Some(if head.extensions().get::<Paying>().is_some() { exports.with_limit(10) } else { exports.clone() }),
+    ///     key::bearer_token(),
+    /// );
+    /// ```
+    pub fn resolve(
+        choose: impl Fn(&RequestHead<'_>) -> Option<InFlight> + Send + Sync + 'static,
+        key: impl KeyExtractor + Send + Sync + 'static,
+    ) -> Self {
+        IN_USE.store(true, Relaxed);
+        let settings = Settings {
+            choose: Arc::new(choose),
+            key: Arc::new(key),
+            missing: MissingKey::default(),
+            retry_after: Duration::from_secs(1),
+            counts_preflight: false,
+            inserts_slot: false,
+            refusal: None,
+        };
+        Self { settings: Arc::new(settings) }
+    }
+
+    fn set(mut self, set: impl FnOnce(&mut Settings)) -> Self {
+        set(Arc::make_mut(&mut self.settings));
+        self
+    }
+
+    /// Sets what happens to requests without a key. Default: [`MissingKey::Refuse`].
+    pub fn missing_key(self, missing: MissingKey) -> Self {
+        self.set(|settings| settings.missing = missing)
+    }
+
+    /// Sets the `Retry-After` of refusals, which is rounded up to whole seconds. Default: 1 s.
+    ///
+    /// The layer cannot know when a slot becomes free. Choose about the time that a request usually takes.
+    pub fn retry_after(self, time: Duration) -> Self {
+        self.set(|settings| settings.retry_after = time)
+    }
+
+    /// Limits CORS preflight requests too; see [`RateLimitLayer::count_preflight`](super::RateLimitLayer::count_preflight).
+    pub fn count_preflight(self) -> Self {
+        self.set(|settings| settings.counts_preflight = true)
+    }
+
+    /// Adds an `Arc<Slot>` to the extensions of requests that have taken a slot. The slot is then held until the
+    /// response has ended and all clones are dropped.
+    ///
+    /// Use it for work that outlives the response: a WebSocket, a spawned task or a blocking thread. With stacked
+    /// layers, the extension is the slot of the innermost layer that has this setting.
+    ///
+    /// ```
+    /// use axum::{Extension, http::StatusCode};
+    /// use peerlimit::Slot;
+    /// use std::sync::Arc;
+    ///
+    /// # fn export() {}
+    /// async fn start_export(Extension(slot): Extension<Arc<Slot>>) -> StatusCode {
+    ///     tokio::task::spawn_blocking(move || {
+    ///         export();
+    ///         drop(slot);
+    ///     });
+    ///     StatusCode::ACCEPTED
+    /// }
+    /// ```
+    pub fn insert_slot(self) -> Self {
+        self.set(|settings| settings.inserts_slot = true)
+    }
+
+    /// Sets a function that creates the response to refused requests; see
+    /// [`RateLimitLayer::refuse_with`](super::RateLimitLayer::refuse_with).
+    pub fn refuse_with<F>(self, refusal: F) -> Self
+    where
+        F: Fn(&RequestHead<'_>, &Refusal<'_>) -> Response<Bytes> + Send + Sync + 'static,
+    {
+        self.set(|settings| settings.refusal = Some(Arc::new(refusal)))
+    }
+}
+
+impl<S> Layer<S> for InFlightLayer {
+    type Service = InFlightService<S>;
+
+    fn layer(&self, inner: S) -> Self::Service {
+        InFlightService::new(inner, Arc::clone(&self.settings))
+    }
+}
