@@ -1,12 +1,15 @@
 //! Applying the settings of scopes to a running limiter.
 
-use crate::{limiter::Limiter, table::ScopeSettings};
+use crate::{
+    limiter::{InFlight, Limiter},
+    table::ScopeSettings,
+};
 
 use super::{Config, ConfigError, scopes::Details};
 
 impl Limiter {
     /// Puts the quotas, rules and modes of `config` in force on this node, for the default scope and for all scopes that
-    /// it lists. Missing scopes are created. The [guide](crate::guide::configuration) describes the settings.
+    /// it lists. Does the same for in-flight limits. Missing ones are created. The [guide](crate::guide::configuration) describes the settings.
     ///
     /// Consumed permits stay consumed, as with [`Scope::set_quota`](crate::Scope::set_quota).
     ///
@@ -28,9 +31,16 @@ impl Limiter {
     ///
     /// # Errors
     ///
-    /// Returns [`ConfigError::Rules`] if the limiter has no room for the scopes or their plans. Nothing has changed
-    /// then. Invalid rules were already rejected when `config` was read.
+    /// Returns [`ConfigError::Rules`] if the limiter has no room for the scopes or their plans, and
+    /// [`ConfigError::Field`] if it has none for the in-flight limits. Nothing has changed then.
+    /// Invalid rules were already rejected when `config` was read.
     pub fn apply(&self, config: &Config) -> Result<(), ConfigError> {
+        let others = self.in_flight_limits().into_iter().filter(|limit| !config.in_flight.contains_key(limit.name()));
+        let (total, most) = (config.in_flight.len() + others.count(), InFlight::MAX_NAMES);
+        if total > most {
+            let reason = format!("{total} limits with those of the limiter, must be at most {most}");
+            return Err(ConfigError::field("in_flight", &reason));
+        }
         let named = config.scopes.iter().filter(|(name, _)| !name.is_empty());
         let scopes = [(&String::new(), &config.quota)]
             .into_iter()
@@ -40,7 +50,7 @@ impl Limiter {
                 (ScopeSettings { name: name.clone(), quota: *quota, shadow, rules }, exact)
             })
             .collect();
-        self.configure(scopes).map_err(ConfigError::Rules)?;
+        self.configure(scopes, &config.in_flight).map_err(ConfigError::Rules)?;
         if config.scopes.contains_key("") {
             tracing::warn!(
                 "scopes has an entry with an empty name; using the top-level settings for the default scope"

@@ -12,13 +12,14 @@ use crate::{
     bucket::Quota,
     compat::config::EvictIdleField,
     gossip::{PartitionPolicy, Preset, Sealing, Secrets},
-    limiter::ExactSettings,
+    limiter::{ExactSettings, InFlightEntries},
     snapshot::OnBadSnapshot,
 };
 
 use super::{
     Config, ConfigError, DigestSecret, SecretFile,
     error::shown_name,
+    in_flight,
     keys::KeyKind,
     scopes::{self, Details, Entries, Item, ScopeEntry, ScopeTable},
     text::{self, FromText},
@@ -51,6 +52,8 @@ pub(super) struct Fields {
     #[serde(default, deserialize_with = "scopes::exact")]
     exact: Option<ExactSettings>,
     scopes: Option<BTreeMap<String, ScopeEntry>>,
+    #[serde(default, deserialize_with = "in_flight::limits")]
+    in_flight: InFlightEntries,
     #[serde(default, deserialize_with = "text::choice")]
     preset: Option<Preset>,
     node: Option<String>,
@@ -125,6 +128,7 @@ impl TryFrom<Fields> for Config {
             quota,
             scopes,
             details,
+            in_flight: fields.in_flight,
             preset: fields.preset,
             node: fields.node.filter(|name| !name.is_empty()),
             cluster: fields.cluster.filter(|name| !name.is_empty()),

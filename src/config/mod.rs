@@ -6,6 +6,7 @@ mod apply;
 mod error;
 mod fields;
 mod formats;
+mod in_flight;
 mod keys;
 mod scopes;
 mod sources;
@@ -31,7 +32,7 @@ use crate::{
     bucket::Quota,
     discovery::{DnsDiscoverer, StaticDiscoverer},
     gossip::{PartitionPolicy, Preset, Sealing, Secrets},
-    limiter::{Builder, Limiter},
+    limiter::{Builder, InFlightEntries, Limiter},
     snapshot::OnBadSnapshot,
 };
 
@@ -42,7 +43,7 @@ pub use error::ConfigError;
 #[doc(hidden)]
 pub use crate::compat::config::EvictIdle;
 
-/// All settings of a [`Builder`], and the quotas and rules of scopes, as read from a file or from variables.
+/// All settings of a [`Builder`], the quotas and rules of scopes, and in-flight limits, from a file or from variables.
 ///
 /// Most fields have the name of the builder method that sets the same value. A missing field has the builder's default.
 /// Unknown fields are rejected, so that misspelled names are detected. Durations are text with units, such as `200ms`
@@ -82,6 +83,8 @@ pub struct Config {
     pub scopes: BTreeMap<String, Quota>,
     /// The rules and modes of scopes. The default scope has the empty name.
     details: BTreeMap<String, scopes::Details>,
+    /// The [in-flight limits](crate::InFlight), which [`Limiter::apply`] creates.
+    in_flight: InFlightEntries,
     /// See [`Builder::preset`]. The fields below take precedence over the preset.
     pub preset: Option<Preset>,
     /// See [`Builder::node`].
@@ -243,7 +246,7 @@ impl Config {
     }
 
     /// Starts a limiter with these settings and creates its scopes with their rules. [`Limiter::existing_scope`] and
-    /// [`Limiter::configured`] return a scope by its name.
+    /// [`Limiter::configured`] return a scope by its name, and [`Limiter::existing_in_flight`] an in-flight limit.
     ///
     /// # Errors
     ///

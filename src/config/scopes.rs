@@ -223,7 +223,7 @@ impl From<ExactTable> for ExactSettings {
     }
 }
 
-fn timeout<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+pub(super) fn timeout<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
     let check = |timeout| InvalidSetting::check_range("timeout", timeout, Exact::TIMEOUTS).map(|()| timeout);
     text::optional(from)?.map(check).transpose().map_err(de::Error::custom)
 }

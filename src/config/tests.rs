@@ -1,9 +1,11 @@
 //! Valid settings in all formats, and the errors for common mistakes.
 
+mod in_flight;
 mod leaks;
 mod limits;
 mod rules;
 mod spellings;
+mod windows;
 
 use std::{sync::Arc, time::Duration};
 
@@ -132,7 +134,7 @@ fn toml_yaml_and_environment_give_equal_settings() {
     assert_eq!(format!("{:?}", Config::from_yaml(YAML).unwrap()), expected);
     assert_eq!(format!("{:?}", Config::from_vars("PL", vars(VARS)).unwrap()), expected);
     // The constants above set every field except the four for secrets, the two deprecated ones, and three of a scope.
-    assert_eq!(expected.matches(": None").count(), 9, "{expected}");
+    assert_eq!(expected.replace("window: None, zone: None", "").matches(": None").count(), 9, "{expected}");
     assert!(toml.into_builder().is_ok());
 }
 

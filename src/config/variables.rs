@@ -72,10 +72,10 @@ fn find<'a>(root: &'a mut Node, setting: &str) -> Result<(String, &'a mut Node),
         if path == ["secret"] {
             node.expand("value");
         }
-        let is_scope = matches!(&path[..], [scopes, _] if scopes == "scopes");
-        if is_scope {
-            node.expand("quota");
+        if let Some(field) = main_field(&path) {
+            node.expand(field);
         }
+        let is_scope = main_field(&path) == Some("quota");
         if (is_scope || path.is_empty()) && ["assign", "quotas", "exempt", "block"].contains(&part) {
             return Err("rules for single keys belong in a file, where keys keep their spelling".to_owned());
         }
@@ -84,11 +84,20 @@ fn find<'a>(root: &'a mut Node, setting: &str) -> Result<(String, &'a mut Node),
         path.push(name);
     }
     // A scope's variable sets its quota, and leaves its rules alone.
-    if matches!((&path[..], &*node), ([scopes, _], Node::Table(_)) if scopes == "scopes") {
-        node = node.child("quota");
-        path.push("quota".to_owned());
+    if let Some(field) = main_field(&path).filter(|_| matches!(node, Node::Table(_))) {
+        node = node.child(field);
+        path.push(field.to_owned());
     }
     Ok((path.join("."), node))
+}
+
+/// Returns the field that the short form of a scope or of an in-flight limit stands for.
+fn main_field(path: &[String]) -> Option<&'static str> {
+    match path {
+        [table, _] if table == "scopes" => Some("quota"),
+        [table, _] if table == "in_flight" => Some("limit"),
+        _ => None,
+    }
 }
 
 /// Returns the name in the file that a part of a variable's name stands for, or the part itself if there is none.
@@ -114,8 +123,7 @@ fn existing_name(parent: &mut Node, part: &str) -> Result<String, String> {
 fn is_set_by_kubernetes(setting: &str, value: &str) -> bool {
     let has_port = |rest: &str| rest.split('_').next().is_some_and(|port| port.parse::<u16>().is_ok());
     // Never ignore a scope's setting, even if its name looks like a Kubernetes variable, as `SCOPES__PORT_2` does.
-    !setting.starts_with("scopes__")
-        && !setting.starts_with("plans__")
+    !["scopes__", "plans__", "in_flight__"].iter().any(|table| setting.starts_with(table))
         && (setting.ends_with("service_host")
             || setting.contains("service_port")
             || (setting.ends_with("port") && value.contains("://"))

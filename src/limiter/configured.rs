@@ -1,4 +1,4 @@
-//! Scopes that are exact or ordinary, depending on the settings.
+//! The settings of a file on a running limiter, and scopes that are exact or ordinary depending on them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use crate::{
     table::{Rules, RulesError, ScopeSettings},
 };
 
-use super::{Exact, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError};
+use super::{Exact, InFlightSettings, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError};
 
 /// The settings of an exact scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,11 +36,21 @@ impl Default for ExactSettings {
     }
 }
 
+/// The limit and the other settings of in-flight limits, by name.
+pub(crate) type InFlightEntries = BTreeMap<String, (u32, InFlightSettings)>;
+
+/// The names that the last settings have listed.
+#[derive(Debug, Default)]
+struct Applied {
+    scopes: Vec<&'static str>,
+    in_flight: Vec<String>,
+}
+
 /// The modes of a limiter's scopes.
 #[derive(Debug, Default)]
 pub(super) struct Modes {
-    /// The scopes of the last settings. Locked while settings are applied, so that two calls cannot mix theirs.
-    applied: Mutex<Vec<&'static str>>,
+    /// Locked while settings are applied, so that two calls cannot mix theirs.
+    applied: Mutex<Applied>,
     /// The scopes that have been configured, or have had a [`Configured`] handle.
     by_name: RwLock<BTreeMap<&'static str, Arc<Mode>>>,
     fingerprint: AtomicU64,
@@ -61,7 +71,7 @@ impl Modes {
         Arc::clone(self.by_name.write().entry(scope.name()).or_default())
     }
 
-    /// Returns a 48-bit hash of the settings of exact scopes; 0 if there are none.
+    /// Returns a 48-bit hash of the settings of exact scopes and in-flight limits; 0 if there are none.
     pub(super) fn fingerprint(&self) -> u64 {
         self.fingerprint.load(Relaxed)
     }
@@ -117,14 +127,18 @@ impl Limiter {
     }
 
     /// Puts the settings of scopes in force, all or none. A scope that only the previous call has listed keeps its
-    /// quota, and loses its other settings.
-    pub(crate) fn configure(&self, scopes: Vec<(ScopeSettings, Option<ExactSettings>)>) -> Result<(), RulesError> {
+    /// quota, and loses its other settings. The same holds for in-flight limits, for which the limiter must have room.
+    pub(crate) fn configure(
+        &self,
+        scopes: Vec<(ScopeSettings, Option<ExactSettings>)>,
+        in_flight: &InFlightEntries,
+    ) -> Result<(), RulesError> {
         let modes = &self.shared.modes;
         let mut applied = modes.applied.lock();
         let (mut settings, mut exact): (Vec<_>, Vec<_>) = scopes.into_iter().unzip();
         let listed = settings.len();
         let names: BTreeSet<_> = settings.iter().map(|scope| scope.name.as_str()).collect();
-        let removed = applied.iter().filter(|name| !names.contains(**name));
+        let removed = applied.scopes.iter().filter(|name| !names.contains(**name));
         let removed: Vec<_> = removed.filter_map(|name| Scope::existing(&self.shared, name).ok()).collect();
         for scope in &removed {
             let (name, quota) = (scope.name().to_owned(), scope.quota());
@@ -133,7 +147,7 @@ impl Limiter {
         }
         let specs = self.shared.table.configure(settings, self.default.clock())?;
         let scopes: Vec<_> = specs.into_iter().map(|spec| Scope::from_spec(spec, &self.shared)).collect();
-        let mut fingerprint = 0_u64;
+        let mut fingerprint = self.configure_in_flight(in_flight, &mut applied.in_flight);
         for (scope, exact) in scopes.iter().zip(exact) {
             let mode = modes.of(scope);
             *mode.exact.write() = exact;
@@ -147,7 +161,7 @@ impl Limiter {
             }
         }
         modes.fingerprint.store(fingerprint >> 16, Relaxed);
-        *applied = scopes.iter().take(listed).map(Scope::name).collect();
+        applied.scopes = scopes.iter().take(listed).map(Scope::name).collect();
         for scope in removed {
             tracing::warn!(
                 scope = scope.name(),
@@ -155,6 +169,30 @@ impl Limiter {
             );
         }
         Ok(())
+    }
+
+    /// Puts in-flight limits in force, and replaces the names in `applied`. Returns a hash of the settings.
+    fn configure_in_flight(&self, entries: &InFlightEntries, applied: &mut Vec<String>) -> u64 {
+        let removed = applied.iter().filter(|name| !entries.contains_key(*name));
+        for limit in removed.filter_map(|name| self.existing_in_flight(name).ok()) {
+            limit.configure(limit.limit(), InFlightSettings::default());
+            tracing::warn!(name = limit.name(), "in-flight limit was removed from the settings; keeping its limit");
+        }
+        *applied = entries.keys().cloned().collect();
+        let mut fingerprint = 0_u64;
+        for (name, &(limit, settings)) in entries {
+            match self.existing_in_flight(name).or_else(|_| self.try_in_flight(name, limit)) {
+                Ok(handle) => handle.configure(limit, settings),
+                // Another thread has used up the room since the caller checked it.
+                Err(error) => tracing::error!(%error, "cannot create in-flight limit; skipping it"),
+            }
+            let InFlightSettings { max_wait, max_waiting, timeout, on_timeout } = settings;
+            let [max_wait, timeout] = [max_wait, timeout].map(|time| time.as_nanos() as u64);
+            let words = [limit.into(), max_wait, max_waiting.into(), timeout, on_timeout as u64];
+            let hash = DigestKey::PUBLIC.of_scope(name).digest(words.map(u64::to_le_bytes).as_flattened()).word();
+            fingerprint = fingerprint.wrapping_add(hash);
+        }
+        fingerprint
     }
 }
 

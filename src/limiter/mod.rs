@@ -36,14 +36,13 @@ pub use builder::Builder;
 #[cfg(feature = "config")]
 pub use configured::Configured;
 #[cfg(feature = "config")]
-pub(crate) use configured::ExactSettings;
+pub(crate) use configured::{ExactSettings, InFlightEntries};
 pub use error::StartError;
 #[cfg(feature = "config")]
 pub(crate) use error::write_with_sources;
 pub use exact::{Exact, OnTimeout, OwnerTimeout};
 pub use health::Health;
 #[cfg(feature = "config")]
-#[allow(unused_imports, reason = "for settings from a file")]
 pub(crate) use in_flight::InFlightSettings;
 pub use in_flight::{Acquiring, InFlight, InFlightStats, Slot, SlotError};
 pub use scope::{Scope, ScopeError};

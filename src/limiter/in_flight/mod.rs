@@ -278,7 +278,6 @@ impl InFlight {
 
     /// Sets the limit, and the settings of all handles that have not replaced them.
     #[cfg(feature = "config")]
-    #[allow(dead_code, reason = "for settings from a file")]
     pub(crate) fn configure(&self, limit: u32, settings: InFlightSettings) {
         *self.named.settings.write() = settings;
         self.set_limit(limit);
