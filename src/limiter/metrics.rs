@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
-    gossip::{ExactStatus, PeerHealth, Stats},
+    gossip::{ExactStatus, InFlightStatus, PeerHealth, Stats},
     node::{Node, every},
     table::{BanStats, Outcome, ScopeSpec},
 };
 
-use super::{Limiter, Shared, SnapshotHealth};
+use super::{InFlightStats, Limiter, Shared, SnapshotHealth};
 
 /// How often a running node reports its metrics. Monitoring systems usually collect them at longer intervals.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -36,6 +36,7 @@ struct Known {
     snapshots: SnapshotHealth,
     /// For each scope, the number of its decisions by outcome.
     outcomes: Vec<[u64; Outcome::ALL.len()]>,
+    in_flight: BTreeMap<&'static str, InFlightStats>,
     /// The peers with which this node has never been in sync, and when each was first reported.
     never_in_sync: BTreeMap<RunId, Timestamp>,
 }
@@ -60,6 +61,10 @@ impl Limiter {
     /// | `peerlimit_rules_fingerprint` | | see [`Health::rules_fingerprint`](super::Health::rules_fingerprint) |
     /// | `peerlimit_bans` | | current number of bans in the cluster, including lifted ones that this node still remembers |
     /// | `peerlimit_bans_total` | `outcome` | bans and lockouts that this node has `started`, and those that it has `dropped` for lack of room |
+    /// | `peerlimit_in_flight_slots`, `peerlimit_in_flight_waiting` | `limit` | slots of an [in-flight limit](crate::InFlight) that this node holds, and its callers that wait for one |
+    /// | `peerlimit_in_flight_decisions_total` | `limit`, `outcome` | requests for a slot that were `granted` or `refused` |
+    /// | `peerlimit_in_flight_owner_timeouts_total` | `limit` | requests for a slot that no owner answered in time |
+    /// | `peerlimit_in_flight_trouble` | `cause` | 1 while in-flight limits have this [status](crate::InFlightStatus), else 0 |
     /// | `peerlimit_decision_seconds` | | histogram of decision times; each thread measures one decision in 1,024 |
     /// | `peerlimit_keys`, `peerlimit_cells`, `peerlimit_runs` | | current numbers of buckets, G-Counter cells and known runs (each start of a node is a new run) |
     /// | `peerlimit_evictions_total` | `cause` | see [`Evictions`](crate::Evictions) |
@@ -117,11 +122,35 @@ impl Limiter {
             let gauge = gauge!("peerlimit_exact_trouble", "node" => node.to_owned(), "cause" => status.as_str());
             gauge.set(f64::from(stats.exact == status));
         }
+        self.record_in_flight(node, health.in_flight);
         self.record_peers(node, &health.peers);
         self.record_snapshots(node, health.snapshots.unwrap_or_default());
         self.record_deprecated_metrics(node, self.shared.table.unpublished());
         let times = histogram!("peerlimit_decision_seconds", "node" => node.to_owned());
         self.shared.decision_times.drain().for_each(|time| times.record(time.as_secs_f64()));
+    }
+
+    fn record_in_flight(&self, node: &str, current: InFlightStatus) {
+        for status in [InFlightStatus::OwnerTimeouts, InFlightStatus::ShortOfMemory] {
+            let gauge = gauge!("peerlimit_in_flight_trouble", "node" => node.to_owned(), "cause" => status.as_str());
+            gauge.set(f64::from(current == status));
+        }
+        let mut known = self.shared.reported.0.lock();
+        for limit in self.in_flight_limits() {
+            let now = limit.stats();
+            let before = known.in_flight.insert(limit.name(), now).unwrap_or_default();
+            let labels = [("node", node.to_owned()), ("limit", limit.name().to_owned())];
+            gauge!("peerlimit_in_flight_slots", &labels).set(now.held as f64);
+            gauge!("peerlimit_in_flight_waiting", &labels).set(now.waiting as f64);
+            counter!("peerlimit_in_flight_owner_timeouts_total", &labels)
+                .increment(now.owner_timeouts.saturating_sub(before.owner_timeouts));
+            for (outcome, now, before) in
+                [("granted", now.granted, before.granted), ("refused", now.refused, before.refused)]
+            {
+                let labels = [&labels[..], &[("outcome", outcome.to_owned())]].concat();
+                counter!("peerlimit_in_flight_decisions_total", &labels).increment(now.saturating_sub(before));
+            }
+        }
     }
 
     fn record_peers(&self, node: &str, peers: &[PeerHealth]) {
@@ -260,6 +289,11 @@ fn describe() {
     describe_gauge!("peerlimit_rules_fingerprint", "Hash of the quotas and rules; equal on nodes with equal settings");
     describe_gauge!("peerlimit_bans", "Current number of bans, including lifted ones that are still remembered");
     describe_counter!("peerlimit_bans_total", "Bans that this node has started, or dropped for lack of room");
+    describe_gauge!("peerlimit_in_flight_slots", "Slots of an in-flight limit that this node holds");
+    describe_gauge!("peerlimit_in_flight_waiting", "Callers on this node that wait for a slot");
+    describe_counter!("peerlimit_in_flight_decisions_total", "Requests for a slot, by limit and outcome");
+    describe_counter!("peerlimit_in_flight_owner_timeouts_total", "Requests for a slot that no owner answered in time");
+    describe_gauge!("peerlimit_in_flight_trouble", "1 while in-flight limits cannot keep their promise for this cause");
     describe_histogram!("peerlimit_decision_seconds", Unit::Seconds, "Time per decision, measured for one in 1,024");
     describe_gauge!("peerlimit_keys", "Current number of buckets");
     describe_gauge!("peerlimit_cells", "Current number of G-Counter cells");

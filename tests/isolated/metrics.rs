@@ -145,6 +145,28 @@ async fn waiting_request_is_counted_once() {
     assert_eq!(decisions(recorded.of(&limiter), "default"), [2.0, 2.0, 0.0, 0.0]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn in_flight_limits_report_slots_and_outcomes() {
+    let limiter = Limiter::local(Quota::per_hour(1));
+    let exports = limiter.in_flight("exports", 2);
+    let slots = (exports.acquire("ann").await.unwrap(), exports.acquire("ann").await.unwrap());
+    exports.acquire("ann").await.unwrap_err();
+    let waiter = tokio::spawn(exports.max_wait(Duration::MAX).acquire("ann"));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let mut recorded = Recorded::new();
+    let mut values = || {
+        let recorded = recorded.of(&limiter);
+        let of =
+            |name, outcome| recorded.value(&format!("peerlimit_in_flight_{name}{{limit=exports,node=local{outcome}}}"));
+        let decisions = [",outcome=granted", ",outcome=refused"].map(|outcome| of("decisions_total", outcome));
+        (["slots", "waiting", "owner_timeouts_total"].map(|name| of(name, "")), decisions)
+    };
+    assert_eq!(values(), ([2.0, 1.0, 0.0], [2.0, 1.0]));
+    drop(slots);
+    drop(waiter.await.unwrap().unwrap());
+    assert_eq!(values(), ([0.0, 0.0, 0.0], [3.0, 1.0]));
+}
+
 #[test]
 fn one_in_1024_decisions_is_timed() {
     let limiter = Limiter::local(Quota::per_hour(1));
@@ -315,11 +337,12 @@ fn dashboard_shows_all_metrics_and_no_unknown_ones() {
     let limiter = Limiter::local(Quota::per_second(1));
     limiter.default_scope().set_rules(Rules::new().quota_for("acme", Quota::per_second(2))).unwrap();
     assert!(limiter.allow("acme"));
+    let _exports = limiter.in_flight("exports", 1);
     recorded.of(&limiter);
     let known: Vec<&str> =
         recorded.sums.keys().chain(recorded.samples.keys()).map(|name| name.split('{').next().unwrap()).collect();
     // Only limiters with peers record these metrics.
-    let of_peers = ["peerlimit_sync_age_seconds", "peerlimit_merge_lag_seconds"];
+    let of_peers = ["peerlimit_sync_age_seconds", "peerlimit_merge_lag_seconds", "peerlimit_clock_skew_seconds"];
     let mut shown = BTreeSet::new();
     for panel in dashboard["panels"].as_array().unwrap() {
         for target in panel["targets"].as_array().unwrap() {
