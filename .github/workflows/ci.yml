@@ -21,7 +21,7 @@ jobs:
     container:
       image: rust:1.95.0-bookworm
       options: --privileged
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
         with:
@@ -30,7 +30,9 @@ jobs:
       # The checkout belongs to the user of the runner, but the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add rustfmt clippy
-      - run: .ci/run
+      # Traefik comes from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/run --all
 
   # The `rust-version` of Cargo.toml applies to the library, not to the dependencies of its tests.
   oldest-rust:
@@ -52,7 +54,7 @@ jobs:
       - run: brew install redis memcached
       - name: Add the loopback addresses that the tests use
         run: for host in 2 3 4 99; do sudo ifconfig lo0 alias "127.0.0.$host"; done
-      - run: cargo test --locked --all-features --no-fail-fast
+      - run: cargo test --locked --all-features --no-fail-fast -p peerlimit -p peerlimit-tests
         env:
           PEERLIMIT_REQUIRE_SERVICES: 1
 
@@ -67,4 +69,4 @@ jobs:
       - run: git config --global core.autocrlf false
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo test --locked --all-features --no-fail-fast
+      - run: cargo test --locked --all-features --no-fail-fast -p peerlimit -p peerlimit-tests

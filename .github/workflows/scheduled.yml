@@ -32,7 +32,7 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends redis-server memcached
       # One at a time, because some of these tests need gigabytes of memory. `write_corpus` only writes files.
       - run: >-
-          cargo test --locked --release --all-features --tests --no-fail-fast
+          cargo test --locked --release --all-features --tests --no-fail-fast -p peerlimit -p peerlimit-tests
           -- --ignored --skip write_corpus --test-threads 1
 
   fuzz:

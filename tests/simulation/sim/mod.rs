@@ -7,7 +7,7 @@
 //!
 //! | environment variable | effect |
 //! |---|---|
-//! | `PEERLIMIT_ALL_SEEDS=1` | runs all seeds that a test asks for, as CI does; without it, a fifth of them |
+//! | `PEERLIMIT_ALL_SEEDS=1` | runs all seeds that a test asks for, as `.ci/run --all` does; without it, a fifth of them |
 //! | `PEERLIMIT_SEEDS=1000` | runs each scenario with that many seeds |
 //! | `PEERLIMIT_SEED=81` | runs only that seed and traces it; select one test, and pass `--nocapture` |
 //! | `RUST_LOG=peerlimit=trace` | together with `PEERLIMIT_SEED`: prints the logs of the engines |
