@@ -189,9 +189,19 @@ impl Calendar {
         clocks.note(Known { offset: Offset::of(wall, now), from: now, until: now, order });
     }
 
-    /// Keeps the counts of the windows around `wall` for an hour, as if a peer had reported that time.
+    /// Takes note of a snapshot that was saved at the time `wall`, and keeps the counts of its windows for an hour. If
+    /// that time is up to a day ahead, the clock counts as set back. Beyond that, the saving node's clock counts as wrong.
     pub fn hold_windows_at(&self, wall: Duration, now: Timestamp) {
-        self.clocks.write().note(Known { offset: Offset::of(wall, now), from: now, until: now, order: 1 });
+        let (saved, own) = (Offset::of(wall, now), self.offset());
+        let mut clocks = self.clocks.write();
+        clocks.note(Known { offset: saved, from: now, until: now, order: 1 });
+        if clocks.own.is_none()
+            && saved > own
+            && saved.0.abs_diff(own.0) <= (Window::Day.seconds() * SECOND).cast_unsigned()
+        {
+            clocks.observe(saved, now);
+            clocks.observe(own, now);
+        }
     }
 
     /// Returns the known clocks, after recording a jump of this node's clock.

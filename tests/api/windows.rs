@@ -192,6 +192,18 @@ fn corrected_clock_never_returns_to_the_wrong_window() {
 }
 
 #[test]
+fn restart_with_an_earlier_clock_resets_no_count() {
+    let (limiter, _clock) = limiter_at(DAILY, MARCH + HOUR);
+    assert!(limiter.check_n("ann", 10).allowed);
+    let passes_at = |date| {
+        let clock = ManualClock::new();
+        clock.set_date(UNIX_EPOCH + date);
+        Limiter::builder(DAILY).restore(limiter.snapshot()).start_local_with_clock(clock).unwrap().allow("ann")
+    };
+    assert_eq!([MARCH - HOUR, MARCH - DAY * 400].map(passes_at), [false, true]);
+}
+
+#[test]
 fn small_steps_back_add_up_to_a_jump() {
     let (limiter, clock) = limiter_at(DAILY, MARCH + Duration::from_secs(3));
     assert!(limiter.check_n("ann", 10).allowed);
