@@ -118,6 +118,11 @@ impl Origin {
         }
     }
 
+    /// Like [`Origin::is_outdated_by`], for a peer that has no history yet: its snapshots contain a later refund.
+    pub(super) fn lacks_refunds_of(&self, theirs: &Self) -> bool {
+        theirs.forgotten_refund_at <= theirs.newest() && self.is_outdated_by(theirs, u64::MAX, true)
+    }
+
     /// Returns whether the cells of a history can be added to these snapshots: the snapshots reflect none of the cells,
     /// and no refund is missing from the cells.
     pub(super) fn precedes(&self, theirs: &Self, history: u64) -> bool {

@@ -17,15 +17,19 @@ use crate::{
 
 const MONTHLY: &str = "10000 per calendar month";
 
+fn launch(folder: &Scratch, file: &str, interval: &str, peers: &[Node]) -> Node {
+    let file = folder.0.join(file);
+    let mut args = vec!["--rate", MONTHLY, "--memory", "96"];
+    args.extend(["--snapshot", file.to_str().unwrap(), "--snapshot-interval", interval]);
+    args.extend(peers.iter().flat_map(|node| ["--peer", &node.addr]));
+    Node::start(&args)
+}
+
 /// Starts nodes with the snapshots `files`, one after the other, and waits until all are ready.
 fn start(folder: &Scratch, files: &[&str], interval: &str) -> Vec<Node> {
     let mut nodes: Vec<Node> = Vec::new();
     for file in files {
-        let file = folder.0.join(file);
-        let mut args = vec!["--rate", MONTHLY, "--memory", "96"];
-        args.extend(["--snapshot", file.to_str().unwrap(), "--snapshot-interval", interval]);
-        args.extend(nodes.iter().flat_map(|node| ["--peer", &node.addr]));
-        nodes.push(Node::start(&args));
+        nodes.push(launch(folder, file, interval, &nodes));
     }
     nodes.iter_mut().for_each(|node| assert_eq!(node.ask("ready"), "ready"));
     nodes
@@ -62,6 +66,15 @@ fn survive_sigterm(users: usize) {
         let ready = begin.elapsed();
         await_exact_counts(&mut nodes, users);
         println!("{users} users, snapshots {files:?}: ready after {ready:.1?}, all counts exact");
+    }
+    // A snapshot from a cluster that is still running.
+    for _ in 0..2 {
+        let begin = Instant::now();
+        let mut second = [launch(&folder, "second", "30s", &nodes)];
+        assert_eq!(second[0].ask("ready"), "ready");
+        println!("joined after {:.1?}", begin.elapsed());
+        await_exact_counts(&mut second, users);
+        terminate(second.into());
     }
 }
 

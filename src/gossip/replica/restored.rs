@@ -86,11 +86,16 @@ impl Replica {
         }
         // A node of the release 6bbf910 reports no history.
         let Some(summary) = &peer.summary else { return !own.snapshots().is_empty() && peer_started <= own.newest() };
-        summary.digest_check == self.table.scopes().digest_check()
-            && summary.history_from.is_some_and(|theirs| {
+        if summary.digest_check != self.table.scopes().digest_check() {
+            return false;
+        }
+        match summary.history_from {
+            Some(theirs) => {
                 self.history_from.is_none_or(|history| theirs < history)
                     && own.is_outdated_by(&summary.origin, theirs, is_joining)
-            })
+            }
+            None => is_joining && own.lacks_refunds_of(&summary.origin),
+        }
     }
 
     /// Prepares an exchange in which both nodes merge their levels. Call this before records arrive.
@@ -150,7 +155,7 @@ impl Replica {
             let former = mem::take(origin);
             origin.merge_refunds(&former);
         });
-        tracing::info!("the running cluster has later counts than the snapshot; using those of the cluster");
+        tracing::info!("a peer has later counts than the snapshot; using those of the peer");
     }
 
     /// Frees the memory of a transfer that was meant to replace this node's levels.

@@ -220,8 +220,12 @@ fn older_snapshot_undoes_no_refund_in_a_newer_one() {
         let older = service.stop(1);
         service.correct(0);
         let newer = service.stop_all().remove(0);
-        for file in [newer, older] {
-            service.restart(&[Some(&file)], Service::check);
+        let mut files = [Some(&*newer), None, Some(&*older), Some(&*older)];
+        if seed & 1 == 0 {
+            files.shuffle(&mut service.cluster.rng);
+            service.restart(&files, Service::check);
+        } else {
+            files.into_iter().for_each(|file| _ = service.restart(&[file], Service::check));
         }
         service.run(secs(5));
         service.check();
