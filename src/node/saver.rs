@@ -118,7 +118,8 @@ impl Drop for Saver {
 
 impl Shared {
     fn run(&self, closing: &mpsc::Receiver<()>, interval: Duration) {
-        let mut pause = interval;
+        // The duration of a save is not known yet.
+        let mut pause = interval / 2;
         loop {
             let is_last = match closing.recv_timeout(pause) {
                 Ok(()) => true,
@@ -131,9 +132,9 @@ impl Shared {
             if is_last {
                 return;
             }
-            // The next save must end, not begin, one interval after this one began.
+            // The next save must end, not begin, one interval after this one began, even if it is a little slower.
             let took = self.counts.clock.now().saturating_since(began);
-            pause = interval.saturating_sub(took.saturating_mul(2)).max(interval / 4);
+            pause = (interval * 9 / 10).saturating_sub(took.saturating_mul(2)).max(interval / 4);
         }
     }
 

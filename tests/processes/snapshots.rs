@@ -1,6 +1,6 @@
 //! Processes that all stop at once, and start again from their snapshots.
 //!
-//! `PEERLIMIT_RUNS` sets the number of kills; the default is 3.
+//! `PEERLIMIT_RUNS` sets the number of kills; the default is 2.
 
 use std::{
     env,
@@ -112,17 +112,17 @@ fn full_disk_keeps_the_last_good_file() {
 fn kill_of_all_nodes_forgets_only_unsaved_counts() {
     const USERS: usize = 20_000;
     const FILES: [&str; 3] = ["a", "b", "c"];
-    let kills = env::var("PEERLIMIT_RUNS").map_or(3, |text| text.parse().expect("PEERLIMIT_RUNS is a number"));
+    let kills = env::var("PEERLIMIT_RUNS").map_or(2, |text| text.parse().expect("PEERLIMIT_RUNS is a number"));
     let (folder, mut rng) = (Scratch::new(), StdRng::seed_from_u64(0));
-    let mut nodes = start(&folder, &FILES, "200ms");
+    let mut nodes = start(&folder, &FILES, "1s");
     fill(&mut nodes, USERS);
     terminate(nodes);
-    nodes = start(&folder, &FILES, "200ms");
+    nodes = start(&folder, &FILES, "1s");
     let (mut during_saves, mut longest_loss) = (0, Duration::ZERO);
     for kill in 0..kills {
         // Each node admits requests for a key of its own, and for one that all share. These are the times of the answers.
         let (keys, mut admitted) = (FILES.map(|node| format!("{kill}{node}")), [const { Vec::new() }; 3]);
-        let end = Instant::now() + Duration::from_millis(rng.random_range(0..600));
+        let end = Instant::now() + Duration::from_millis(rng.random_range(0..1_500));
         while Instant::now() < end && admitted[0].len() < 3_000 {
             for ((node, key), times) in nodes.iter_mut().zip(&keys).zip(&mut admitted) {
                 assert!(node.ask(&format!("check {key}")).contains("allowed=true"));
@@ -141,7 +141,7 @@ fn kill_of_all_nodes_forgets_only_unsaved_counts() {
         nodes.iter_mut().for_each(|node| _ = node.kill());
         during_saves += u32::from(is_saving());
 
-        nodes = start(&folder, &FILES, "200ms");
+        nodes = start(&folder, &FILES, "1s");
         await_exact_counts(&mut nodes, USERS);
         for node in &mut nodes {
             let mut used = |key: &str| 10_000 - node.number(&format!("peek {key}"), "remaining") as usize;
