@@ -332,11 +332,13 @@ impl Builder {
             Some(Sealing::Required) => {}
             Some(stage) => tracing::warn!(?stage, "accepting unencrypted frames until Sealing::Required is set"),
             None if config.digest_key.is_some() => {
-                tracing::warn!("no secret is set: any process that reaches the port can join; see Builder::secret");
+                tracing::warn!(
+                    "no secret is set: any process that reaches the port can join; see the setting `secret`"
+                );
             }
             None => tracing::warn!(
                 "no secret is set: any process that reaches the port can join, and clients can construct keys that share the \
-                 bucket of another key; see Builder::secret"
+                 bucket of another key; see the setting `secret`"
             ),
         }
         tracing::info!(node = name.as_str(), bind = %sockets.local_addr(), %advertise, %run, "starting peerlimit");
