@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use tracing::level_filters::LevelFilter;
 
 use crate::{
@@ -137,6 +137,13 @@ enum LogFormat {
 }
 
 impl Cli {
+    /// Parses the arguments and the environment, or exits with a message. An empty variable counts as unset.
+    pub fn from_process() -> Self {
+        let is_empty = |arg: &clap::Arg| arg.get_env().and_then(env::var_os).is_some_and(|value| value.is_empty());
+        let command = Self::command().mut_args(|arg| if is_empty(&arg) { arg.env(None::<&str>) } else { arg });
+        Self::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
+    }
+
     /// Runs the command. The server returns after SIGTERM or Ctrl-C.
     ///
     /// # Errors
@@ -152,6 +159,7 @@ impl Cli {
             LogFormat::Text => log.with_ansi(false).init(),
             LogFormat::Json => log.json().flatten_event(true).init(),
         }
+        warn_of_unknown_variables();
         let runtime = tokio::runtime::Runtime::new().context("cannot start threads")?;
         let result = runtime.block_on(serve::run(self.serve));
         // A read from a hanging volume must not keep the process alive.
@@ -198,6 +206,19 @@ impl Source {
 /// Returns the value of a variable. An empty one counts as unset.
 fn variable(name: &str) -> Option<String> {
     env::var_os(name).map(|value| value.to_string_lossy().into_owned()).filter(|value| !value.is_empty())
+}
+
+/// Only warns, because Kubernetes sets variables with this prefix for services such as `peerlimit-server-peers`.
+fn warn_of_unknown_variables() {
+    let command = Cli::command();
+    for (name, value) in env::vars_os() {
+        let is_known = command.get_arguments().any(|arg| arg.get_env() == Some(name.as_os_str()));
+        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        let is_of_service = name.contains("_SERVICE_") || name.contains("_PORT_") || value.contains("://");
+        if name.starts_with("PEERLIMIT_SERVER_") && !is_known && !is_of_service {
+            tracing::warn!(?name, "unknown environment variable; ignoring it");
+        }
+    }
 }
 
 fn reject_unsupported_variables() -> anyhow::Result<()> {

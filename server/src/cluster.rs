@@ -4,8 +4,8 @@
 
 use std::{collections::BTreeMap, env, net::SocketAddr};
 
-use anyhow::bail;
-use peerlimit::{Limiter, config::Config};
+use anyhow::{anyhow, bail};
+use peerlimit::{Limiter, SnapshotError, config::Config};
 
 const PREFIX: &str = "PEERLIMIT";
 const DEFAULT_GOSSIP: ([u8; 4], u16) = ([127, 0, 0, 1], 7946);
@@ -55,7 +55,17 @@ impl Options {
             }
             config.bind = Some(DEFAULT_GOSSIP.into());
         }
-        Ok(config.start().await?)
+        config.start().await.map_err(|error| {
+            let error = anyhow::Error::from(error);
+            if error.chain().any(|cause| cause.is::<SnapshotError>()) {
+                anyhow!(
+                    "{error:#}. To start without a damaged file, set {PREFIX}_ON_BAD_SNAPSHOT=warn. Counts survive a \
+                     new secret only with {PREFIX}_DIGEST_SECRET_FILE"
+                )
+            } else {
+                error
+            }
+        })
     }
 
     fn variables(self) -> anyhow::Result<BTreeMap<String, String>> {

@@ -12,6 +12,7 @@ pub mod decide;
 mod envoy;
 mod forward_auth;
 mod grpc;
+pub mod http;
 mod json;
 pub mod limit;
 mod monitoring;

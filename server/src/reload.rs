@@ -9,6 +9,7 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 
 use crate::{
     decide::Decider,
+    quoted,
     rules::{Dialect, Files, LoadError, RuleSet},
 };
 
@@ -77,6 +78,7 @@ impl Reloader {
             return;
         }
         self.handled = first;
+        let previous = decider.rules();
         let load = || {
             let files = files?;
             decider.load(files.parse(self.dialect)?)?;
@@ -87,6 +89,9 @@ impl Reloader {
                 self.in_force = fingerprint;
                 counter!(RELOADS, "outcome" => "loaded").increment(1);
                 self.record();
+                for domain in previous.domain_names().filter(|domain| !decider.has_domain(domain)) {
+                    tracing::warn!(domain = %quoted(domain), "no rule file has this domain any more; its limits are gone");
+                }
                 self.log_loaded(decider);
             }
             Err(error) => {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use axum::{ServiceExt as _, extract::Request, response::Response, serve::ListenerExt as _};
+use axum::{extract::Request, response::Response, serve::ListenerExt as _};
 use peerlimit::OnTimeout;
 use tokio::{
     net::TcpListener,
@@ -28,7 +28,7 @@ use crate::{
     admin,
     cli::Serve,
     decide::{Decider, Settings},
-    envoy, forward_auth, grpc, json,
+    envoy, forward_auth, grpc, http, json,
     monitoring::{self, Monitor},
     reload::Reloader,
 };
@@ -61,7 +61,8 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
         let service = Arc::new(envoy::Service { decider: Arc::clone(&decider), options: options.envoy });
         let (routes, health) = grpc::routes(Arc::clone(&service));
         grpc::report_health(&health, false).await;
-        let (mut ports, at) = (Ports::default(), &options.ports);
+        let mut ports = Ports { decider: Arc::clone(&decider), servers: JoinSet::new(), stop: watch::Sender::new(()) };
+        let at = &options.ports;
         ports.grpc(&at.grpc_host, at.grpc_port, routes).await?;
         if let Some(port) = at.debug_port {
             ports.http("debug", &at.debug_host, port, monitor.debug_router()).await?;
@@ -117,11 +118,17 @@ fn keep_house(monitor: &Arc<Monitor>) {
     every(60 * 60, |monitor| monitor.decider.expire_overrides());
 }
 
-/// Returns a channel with one message for each SIGTERM or Ctrl-C.
+/// Returns a channel with one message for each SIGTERM or Ctrl-C. Keeps SIGHUP from ending the process.
 fn stop_signals() -> io::Result<mpsc::Receiver<()>> {
     #[cfg(unix)]
     let signals = {
         use tokio::signal::unix::{SignalKind, signal};
+        let mut hangups = signal(SignalKind::hangup())?;
+        tokio::spawn(async move {
+            while hangups.recv().await.is_some() {
+                tracing::info!("SIGHUP received; changed rule files are loaded within two seconds");
+            }
+        });
         [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?]
     };
     #[cfg(windows)]
@@ -135,8 +142,9 @@ fn stop_signals() -> io::Result<mpsc::Receiver<()>> {
 }
 
 /// The servers on all TCP ports.
-#[derive(Default)]
 struct Ports {
+    /// Counts the requests that cannot be parsed.
+    decider: Arc<Decider>,
     servers: JoinSet<anyhow::Result<()>>,
     stop: watch::Sender<()>,
 }
@@ -151,9 +159,11 @@ impl Ports {
                 tracing::debug!(%error, "cannot set TCP_NODELAY");
             }
         });
-        let server = axum::serve(listener, routes.into_make_service());
-        let server = server.with_graceful_shutdown(self.stopping());
-        self.servers.spawn(async { Ok(server.await?) });
+        let server = http::serve(listener, routes, Arc::clone(&self.decider), self.stop.subscribe());
+        self.servers.spawn(async {
+            server.await;
+            Ok(())
+        });
         Ok(())
     }
 

@@ -305,6 +305,40 @@ async fn limits_inside_descriptors_are_bounded_and_expire() {
 }
 
 #[tokio::test]
+async fn an_unusable_limit_hides_no_ban_and_no_spent_limit() {
+    let rig = Rig::new(&[daily("key: k", 1, "")]);
+    let unusable = Descriptor { limit: Some(Override::default()), ..descriptor("n=1") };
+    let beside = async |other: Descriptor| rig.try_decide(&[unusable.clone(), other], 1).await.map(|it| it.allowed);
+    for other in [descriptor("k=v"), with_limit("m=1", 1, Unit::Day)] {
+        assert!(beside(other.clone()).await.is_err());
+        assert_eq!(rig.state_of(other.clone()).await, (Allowed, 0));
+        assert_eq!(beside(other).await, Ok(false));
+    }
+    rig.decider.ban("d", &unusable.entries, Duration::from_secs(60)).unwrap();
+    assert_eq!(beside(descriptor("k=w")).await, Ok(false));
+    assert_eq!(rig.state_of(descriptor("k=w")).await, (Allowed, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_half_sent_request_is_closed() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    client.write_all(b"GET / HTTP/1.1\r\nhost: ").await.unwrap();
+    let (_stop, stopping) = tokio::sync::watch::channel(());
+    let routes: axum::Router = axum::Router::new();
+    tokio::spawn(peerlimit_server::http::serve(listener, routes, Arc::new(Rig::new(&[]).decider), stopping));
+    // Each timeout advances the paused clock by a second. A reset also shows that the server has closed.
+    for _ in 0..100_000 {
+        if tokio::time::timeout(Duration::from_secs(1), client.read_to_end(&mut Vec::new())).await.is_ok() {
+            return;
+        }
+    }
+    panic!("the connection is still open");
+}
+
+#[tokio::test]
 async fn an_invalid_request_consumes_nothing() {
     let (rig, valid) = (Rig::new(&[daily("key: k", 9, "")]), descriptor("k=v"));
     let no_unit = Descriptor { limit: Some(Override::default()), ..valid.clone() };

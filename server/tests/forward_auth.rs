@@ -107,6 +107,8 @@ fn invalid_requests_get_the_cause_and_consume_nothing() {
         ("/path", &["x-forwarded-uri: /a", "x-forwarded-uri: /b"], 400, "x-forwarded-uri must not be repeated"),
         ("/path", &["x-forwarded-uri: /a/../b"], 400, "`..`"),
         ("/path", &["x-forwarded-uri: /a/%2e.;x%2fb"], 400, "`..`"),
+        ("/path", &["x-forwarded-uri: /login;a=%2Fb"], 400, "encoded slash"),
+        ("/path", &["x-forwarded-uri: /login;a=%5cb"], 400, "encoded slash"),
         ("/path", &["x-forwarded-uri: http://example.com/a"], 400, "must start with `/`"),
         ("/path", &[], 500, "must set the header field x-forwarded-uri"),
         ("/remote_address", &[], 500, "must set the header field x-forwarded-for"),
@@ -128,7 +130,7 @@ fn invalid_requests_get_the_cause_and_consume_nothing() {
     assert_eq!(ask(&server, "/forward_auth/web/once=value:a", &[]).status, 200);
 
     let metrics = server.get("/metrics").1;
-    assert!(metrics.contains("peerlimit_server_forward_auth_errors_total{status=\"400\"} 6\n"), "{metrics}");
+    assert!(metrics.contains("peerlimit_server_forward_auth_errors_total{status=\"400\"} 8\n"), "{metrics}");
     assert!(metrics.contains("peerlimit_server_forward_auth_errors_total{status=\"500\"} 11\n"), "{metrics}");
     eventually("the error is logged", || server.log().contains("cannot apply the proxy's mapping"));
 }
@@ -145,4 +147,16 @@ fn rules_that_cannot_match_are_logged_after_each_reload() {
     folder.write("rules.yaml", RULES.replace("/Accounts/Login/", "/Sign-In"));
     eventually("the new path is logged", || has_logged("/Sign-In"));
     assert_eq!(server.log().matches("/Accounts/Login/").count(), 1);
+}
+
+#[test]
+fn many_fields_pass_and_unreadable_requests_are_counted() {
+    let (server, _folder) = start(&[]);
+    let status = |fields: &[&str]| ask(&server, "/forward_auth/web/free=value:a", fields).status;
+    assert_eq!(status(&["x: 1"; 1_000]), 200);
+    assert_eq!(status(&["x: 1"; 1_025]), 431);
+    assert_eq!(status(&["x: \x01"]), 400);
+    eventually("both are counted", || {
+        server.metric("peerlimit_server_requests_total{outcome=\"invalid\"}") == Some(2.0)
+    });
 }

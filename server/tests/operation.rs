@@ -278,3 +278,35 @@ fn the_log_can_be_json() {
     let first: serde_json::Value = serde_json::from_str(server.log().lines().next().unwrap()).unwrap();
     assert!(first["level"].is_string() && first["message"].is_string());
 }
+
+#[test]
+fn empty_variables_are_unset_and_misspelt_ones_are_logged() {
+    let folder = Folder::new();
+    let empty = ["DEBUG_PORT", "LOG_FORMAT", "PEERLIMIT_SERVER_ADMIN", "PEERLIMIT_SERVER_DRAIN"].map(|name| (name, ""));
+    let others = [("PEERLIMIT_SERVER_EXCAT", "true"), ("PEERLIMIT_SERVER_SERVICE_HOST", "x")];
+    let log = Server::start_with(&folder.write("a.yaml", yearly(5)), &[], &[&empty[..], &others].concat()).log();
+    assert!(log.contains("PEERLIMIT_SERVER_EXCAT") && log.matches("unknown environment").count() == 1, "{log}");
+    assert!(!log.contains("port=\"admin\"") && !log.contains("port=\"debug\""), "{log}");
+}
+
+#[cfg(unix)]
+#[test]
+fn sighup_keeps_the_server_and_a_lost_domain_is_logged() {
+    let folder = Folder::new();
+    folder.write("a.yaml", yearly(5));
+    let other = folder.write("b.yaml", "domain: other");
+    let server = Server::start(folder.path(), &[]);
+    fs::remove_file(other).unwrap();
+    server.signal("HUP");
+    server.wait_for_log("SIGHUP", 1);
+    server.wait_for_log("its limits are gone domain=\"other\"", 1);
+    assert_eq!(server.ask("user", "ann", 1), (200, 4));
+}
+
+#[test]
+fn unusable_snapshot_names_the_way_out() {
+    let folder = Folder::new();
+    let (rules, snapshot) = (folder.write("a.yaml", yearly(5)), folder.write("counts", "not a snapshot"));
+    let mut server = Server::spawn(program().arg(rules).arg("--snapshot").arg(snapshot));
+    assert!(!server.wait_for_exit().success() && server.log().contains("PEERLIMIT_ON_BAD_SNAPSHOT"));
+}

@@ -59,9 +59,9 @@ fn limits_logins(kind: Kind) {
         let earliest = DAY - unix_time().as_secs() % DAY;
         assert!((earliest - 1..=latest + 1).contains(&refused.retry_after()), "{refused:?}");
         assert!(refused.field("ratelimit").unwrap().contains(r#""login";r=0;"#), "{refused:?}");
-        for target in ["/LOGIN", "/login/", "/login;a=1", "/login%2F"] {
-            assert_eq!(ask(target, &[]).status, 429, "{target}");
-        }
+    }
+    for target in ["/LOGIN", "/login/", "/login;a=1", "/login%2F"] {
+        assert_eq!(ask(target, &[]).status, 429, "{target}");
     }
     for target in ["/login?a=1", "//login", "/./login", "/%6cogin", "http://example.com/login"] {
         assert_eq!(ask(target, &[]).status, 429, "{target}");

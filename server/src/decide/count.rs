@@ -47,6 +47,15 @@ pub(super) async fn count(checks: &mut [Check<'_>], counting: Counting, is_banne
     }
 }
 
+/// Decides on all checks without counting. Returns whether one refuses the request.
+pub(super) fn peek(checks: &mut [Check<'_>]) -> bool {
+    for check in checks.iter_mut() {
+        let cost = if check.is_refund { 0 } else { check.cost.max(1) };
+        check.decision = Some(check.plan.local.peek_n(&check.key, cost));
+    }
+    checks.iter().any(Check::refuses)
+}
+
 async fn count_if_admitted(checks: &mut [Check<'_>], is_banned: bool) {
     let mut is_refused = is_banned || checks.iter().any(Check::refuses);
     let mut reservations = Vec::new();

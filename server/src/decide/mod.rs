@@ -116,7 +116,8 @@ impl Decider {
     ///
     /// # Errors
     ///
-    /// Returns an error if the request is invalid. The error is counted and logged.
+    /// Returns an error if the request is invalid. The error is counted and logged. If only a limit inside a descriptor
+    /// is unusable, a ban or another limit can still refuse the request. It consumes nothing in either case.
     pub async fn decide(
         &self,
         domain: &str,
@@ -124,7 +125,7 @@ impl Decider {
         hits: u32,
         counting: Counting,
     ) -> Result<Verdict, RequestError> {
-        self.validate(domain, descriptors).inspect_err(|error| self.note_invalid(error))?;
+        Self::validate(domain, descriptors).inspect_err(|error| self.note_invalid(error))?;
         if !self.limiter.is_ready() {
             Box::pin(self.limiter.ready()).await;
         }
@@ -134,12 +135,15 @@ impl Decider {
             self.tally.unknown_domain(domain);
             return Ok(Verdict { allowed: true, statuses });
         };
-        let overrides = self.overrides(descriptors).await.inspect_err(|error| self.note_invalid(error))?;
+        let (overrides, unusable) = match self.overrides(descriptors).await {
+            Ok(plans) => (plans.into_iter().map(Some).collect(), None),
+            Err(error) => (self.known_overrides(descriptors), Some(error)),
+        };
         let rules = find_rules(level, descriptors);
 
         let (mut checks, mut overrides) = (SmallVec::<[Check<'_>; FEW]>::new(), overrides.iter());
         for (position, ((descriptor, rule), status)) in descriptors.iter().zip(&rules).zip(&mut statuses).enumerate() {
-            let own = descriptor.limit.and_then(|_| overrides.next());
+            let own = descriptor.limit.and_then(|_| overrides.next()?.as_ref());
             let plan = own.or_else(|| Some(&loaded.plans[rule.as_ref()?.limit?]));
             let is_shadow = rule.is_some_and(|rule| rule.is_shadow);
             *status = Status {
@@ -167,7 +171,17 @@ impl Decider {
                 });
             }
         }
-        count::count(&mut checks, counting, statuses.iter().any(|status| status.outcome.refuses())).await;
+        let is_banned = statuses.iter().any(|status| status.outcome.refuses());
+        if let Some(error) = unusable {
+            self.note_invalid(&error);
+            // Envoy admits a request after an error, which must not override a ban or a spent limit.
+            let is_refused = count::peek(&mut checks) || is_banned;
+            if !is_refused || self.settings.shadow_mode {
+                return Err(error);
+            }
+        } else {
+            count::count(&mut checks, counting, is_banned).await;
+        }
         for Check { position, decision, is_shadow, .. } in &checks {
             let over = if *is_shadow { Outcome::Shadowed } else { Outcome::Refused };
             let status = &mut statuses[*position];
@@ -195,7 +209,7 @@ impl Decider {
         Verdict { allowed, statuses }
     }
 
-    fn validate(&self, domain: &str, descriptors: &[Descriptor]) -> Result<(), RequestError> {
+    fn validate(domain: &str, descriptors: &[Descriptor]) -> Result<(), RequestError> {
         let invalid = |message: String| Err(RequestError::Invalid(message));
         if domain.is_empty() {
             return invalid("domain must not be empty".to_owned());
@@ -207,6 +221,13 @@ impl Decider {
             if !(1..=MAX_ENTRIES).contains(&entries) {
                 return invalid(format!("descriptors[{index}] has {entries} entries, must have 1 to {MAX_ENTRIES}"));
             }
+        }
+        Ok(())
+    }
+
+    fn validate_limits(&self, descriptors: &[Descriptor]) -> Result<(), RequestError> {
+        let invalid = |message: String| Err(RequestError::Invalid(message));
+        for (index, descriptor) in descriptors.iter().enumerate() {
             let Some(own) = descriptor.limit else { continue };
             let Some(limit) = self.limit_inside(descriptor) else {
                 return invalid(format!("descriptors[{index}].limit.unit is {}, must be from 1 to 7", own.unit));
@@ -226,8 +247,15 @@ impl Decider {
         Some(Limit { units, ..Limit::new(own.requests_per_unit, Unit::from_number(own.unit)?, is_token_bucket) })
     }
 
+    /// Returns the plan, if it exists, for each descriptor that has a limit inside.
+    fn known_overrides(&self, descriptors: &[Descriptor]) -> Vec<Option<Arc<Plan>>> {
+        let with_limit = descriptors.iter().filter(|descriptor| descriptor.limit.is_some());
+        with_limit.map(|descriptor| self.plans.of_override(self.limit_inside(descriptor)?)).collect()
+    }
+
     /// Returns one plan for each descriptor that has a limit inside.
     async fn overrides(&self, descriptors: &[Descriptor]) -> Result<Vec<Arc<Plan>>, RequestError> {
+        self.validate_limits(descriptors)?;
         let limits = || descriptors.iter().filter_map(|descriptor| self.limit_inside(descriptor));
         loop {
             if let Some(plans) = limits().map(|limit| self.plans.of_override(limit)).collect() {

@@ -31,7 +31,7 @@ pub(super) enum ValueError {
     RepeatedHeader(HeaderName),
     #[error("the query parameter {0:?} must not be repeated")]
     RepeatedParameter(String),
-    #[error("the path must start with `/`, and must not have the segment `..`")]
+    #[error("the path must start with `/`, and must have neither the segment `..` nor an encoded slash after `;`")]
     AmbiguousPath,
 }
 
@@ -108,11 +108,18 @@ fn host(authority: &[u8]) -> Vec<u8> {
 /// Returns the decoded path of a URI in lower case, without empty segments, `.` and the parameters after a `;`.
 ///
 /// Returns `None` for `..`. Only some services resolve it, so `/login/../health` could reach either handler.
+/// The same applies to an encoded slash in a parameter, as in `/login;a=%2Fb`.
 fn path(uri: &[u8]) -> Option<Vec<u8>> {
     if !uri.starts_with(b"/") && uri != b"*" {
         return None;
     }
-    let decoded: std::borrow::Cow<'_, [u8]> = percent_decode(before(uri, b"?#")).into();
+    let encoded = before(uri, b"?#");
+    let hides_slash =
+        |segment| percent_decode(segment).skip_while(|byte| *byte != b';').any(|byte| b"/\\".contains(&byte));
+    if encoded.split(|byte| *byte == b'/').any(hides_slash) {
+        return None;
+    }
+    let decoded: std::borrow::Cow<'_, [u8]> = percent_decode(encoded).into();
     let mut path = Vec::with_capacity(decoded.len());
     for segment in decoded.split(|byte| b"/\\".contains(byte)) {
         match before(segment, b";") {

@@ -91,6 +91,10 @@ impl RuleSet {
         self.domains.get(name)
     }
 
+    pub(crate) fn domain_names(&self) -> impl Iterator<Item = &str> {
+        self.domains.keys().map(String::as_str)
+    }
+
     pub(crate) fn domain_count(&self) -> usize {
         self.domains.len()
     }
