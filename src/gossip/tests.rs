@@ -6,6 +6,7 @@ mod exact;
 mod extreme_values;
 mod handover;
 mod hostile;
+mod in_flight;
 mod interop;
 mod isolation;
 mod joins;

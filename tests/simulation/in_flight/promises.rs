@@ -7,7 +7,7 @@ use super::{Figures, Service, millis, play, secs};
 use crate::sim::cluster::Release;
 
 fn is_seamless(figures: &Figures) -> bool {
-    figures.peak == 2 && figures.timed_out * 100 <= figures.granted
+    figures.peak == 2 && figures.timed_out * 1_000 <= figures.granted
 }
 
 impl Service {
@@ -68,9 +68,6 @@ fn sequential_client_is_never_refused() {
         (service.habits.limit, service.habits.pause, service.habits.long) = (1, 0..2, 0.0);
         (0..20).for_each(|key| service.add_client(key, Some(0)));
         service.run(secs(2));
-        assert_eq!(service.figures.timed_out, 0);
-        // With loss, moving a key can take longer than the default timeout.
-        service.habits.timeout = if link.loss == 0.0 { service.habits.timeout } else { secs(2) };
         service.deploy(1..4);
         service.finish()
     };
@@ -160,5 +157,5 @@ fn limit_holds_during_an_upgrade_and_a_rollback() {
         service.run(secs(1));
         service.finish()
     };
-    play("limit_holds_during_an_upgrade_and_a_rollback", run, |of| of.peak == 2 && of.timed_out * 20 <= of.granted);
+    play("limit_holds_during_an_upgrade_and_a_rollback", run, is_seamless);
 }

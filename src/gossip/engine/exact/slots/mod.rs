@@ -195,8 +195,11 @@ impl Engine {
 
     /// Sends the pending offers, and the new datagrams of the link to `owner`.
     fn send_claims(&mut self, now: Timestamp, owner: RunId) {
+        /// This node answers its own claims at once, so no window limits them. Applying a large inventory in one step
+        /// would delay all other work, and could even look like a pause of the process.
+        const STEPS: usize = 32;
         let may_ask = self.is_introduced(now);
-        loop {
+        for _ in 0..STEPS {
             self.send_offers();
             let SlotState { links, ledger, view, next_timeout, .. } = &mut self.exact.slots;
             let Some(link) = links.get_mut(&owner) else { return };
@@ -210,6 +213,7 @@ impl Engine {
                 links.entry(owner).and_modify(|link| link.handle_grants(now, ledger, claims.number, &grants));
             }
         }
+        self.exact.slots.next_timeout = now;
     }
 
     fn send_offers(&mut self) {

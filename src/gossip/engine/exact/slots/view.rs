@@ -69,6 +69,28 @@ impl Round {
     }
 }
 
+impl SlotState {
+    /// Makes the links match the owners, and gives each key to the link of its owner.
+    fn move_keys(&mut self, now: Timestamp, min_gap: Duration) {
+        let Self { view, links, first_number, ledger, .. } = self;
+        let owner_of = |digest| owner_among(view.owners.iter().copied(), digest);
+        let mut moved = if links.is_empty() { ledger.keys() } else { Vec::new() };
+        links.retain(|owner, link| {
+            *first_number = link.next.max(*first_number);
+            let (first, stays) = (moved.len(), view.owners.contains(owner));
+            moved.extend(link.keys().filter(|digest| owner_of(*digest) != Some(*owner)));
+            moved[first..].iter().filter(|_| stays).for_each(|digest| link.remove(*digest));
+            stays
+        });
+        for owner in &view.owners {
+            links.entry(*owner).or_insert_with(|| Link::new(now, *first_number, min_gap));
+        }
+        for digest in moved {
+            owner_of(digest).and_then(|owner| links.get_mut(&owner)).into_iter().for_each(|link| link.adopt(digest));
+        }
+    }
+}
+
 impl Engine {
     /// Catches up after the members, their roles or their known releases have changed.
     pub(in super::super) fn follow_view(&mut self, now: Timestamp) {
@@ -80,23 +102,13 @@ impl Engine {
         if view == slots.view {
             return;
         }
-        let was_away = mem::replace(&mut slots.view, view).term != slots.view.term;
-        let SlotState { view, links, first_number, ledger, registry, .. } = slots;
-        links.retain(|owner, link| {
-            *first_number = link.next.max(*first_number);
-            view.owners.contains(owner)
-        });
-        let owner_of = |digest| owner_among(view.owners.iter().copied(), digest);
-        for owner in &view.owners {
-            let link = links.entry(*owner).or_insert_with(|| Link::new(now, *first_number, handover.pace.push_gap));
-            let moved: Vec<Digest> = link.keys().filter(|digest| owner_of(*digest) != Some(*owner)).collect();
-            moved.into_iter().for_each(|digest| link.remove(digest));
-            link.restart();
+        let before = mem::replace(&mut slots.view, view);
+        if before.owners != slots.view.owners {
+            slots.move_keys(now, handover.pace.push_gap);
         }
-        for digest in ledger.keys() {
-            owner_of(digest).and_then(|owner| links.get_mut(&owner)).into_iter().for_each(|link| link.adopt(digest));
-        }
-        registry.set_holders(&view.holders);
+        slots.links.values_mut().for_each(Link::restart);
+        slots.registry.set_holders(&slots.view.holders);
+        let was_away = before.term != slots.view.term;
         self.begin_slot_round(now, was_away);
         // The timer sends the inventories, so that several changes at one instant cause only one.
         self.exact.slots.next_timeout = now;
