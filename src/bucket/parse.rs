@@ -31,7 +31,10 @@ const NOUNS: [&str; 9] = ["r", "req", "request", "permit", "call", "hit", "op", 
 #[non_exhaustive]
 pub enum ParseQuotaError {
     /// The text does not have the form of a quota.
-    #[error("{text:?} is not a quota; expected COUNT/PERIOD, as in \"100/s\", \"5/10m\" or \"100/s burst 50\"")]
+    #[error(
+        "{text:?} is not a quota; expected COUNT/PERIOD, as in \"100/s\", \"5/10m\" or \"100/s burst 50\", or a \
+         calendar window, as in \"1000 per calendar day in Europe/Berlin\""
+    )]
     Form {
         /// The text.
         text: String,

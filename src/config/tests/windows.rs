@@ -74,6 +74,7 @@ fn invalid_calendar_quota_names_its_place_and_cause() {
     assert_rejected("100 per calendar day burst 5", "a calendar window has no separate burst");
     assert_rejected("100 per month", "per calendar month");
     assert_rejected("100 per calendar quarter", "day, week, month or year");
+    assert_rejected("100/d in Europe/Berlin", "per calendar day in Europe/Berlin");
     assert_rejected("0 per calendar day", "must be from 1 to");
 }
 
