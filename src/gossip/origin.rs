@@ -9,7 +9,13 @@
 //! All times are in milliseconds since the Unix epoch. A *history* is one uninterrupted life of a cluster, identified
 //! by [`Summary::history_from`](super::wire::Summary::history_from).
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -19,9 +25,11 @@ use crate::{
     crdt::ScopedDigest,
 };
 
-/// Identifies a snapshot. Later snapshots compare greater.
+/// Identifies a restored snapshot. One that was restored later compares greater, so even an old file enters a full list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SnapshotId {
+    /// When a node restored the snapshot.
+    pub restored_at: u64,
     /// When the snapshot was saved.
     pub saved_at: u64,
     /// The history in which it was saved.
@@ -33,11 +41,9 @@ pub struct SnapshotId {
 /// The snapshots that a node's levels include, and the times of the refunds that another snapshot could undo.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// Newest first, without duplicates. Only the first `len` entries count; the others have the default value.
+    /// Greatest first, without duplicates. Only the first `len` entries count; the others have the default value.
     snapshots: [SnapshotId; Self::MAX_SNAPSHOTS],
     len: usize,
-    /// The first history from which the snapshots have inherited levels; `None` without snapshots.
-    pub first_history: Option<u64>,
     /// The time of the last refund; 0 if there was none.
     pub refunded_at: u64,
     /// The time of the last refund that the log may no longer have; 0 if there is none.
@@ -45,17 +51,17 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// The number of snapshots that an origin lists. Older ones count as included.
+    /// The number of snapshots that an origin lists. Those that were restored earlier count as included.
     pub const MAX_SNAPSHOTS: usize = 16;
-    /// Snapshots that are at most this far apart count as saved at the same stop of a cluster.
-    const SAME_STOP_MILLIS: u64 = 60_000;
+    /// How far apart the last saves of nodes that stop together, or the wall clocks of two nodes, usually are at most.
+    const SKEW_MILLIS: u64 = 3_000;
 
-    /// Returns the snapshots, newest first.
+    /// Returns the snapshots, last restored first.
     pub fn snapshots(&self) -> &[SnapshotId] {
         &self.snapshots[..self.len]
     }
 
-    /// Adds a snapshot, unless the list is full of newer ones.
+    /// Adds a snapshot, unless the list is full of later ones.
     pub fn add(&mut self, id: SnapshotId) {
         if let Some(at) = self.place_for(&id) {
             self.snapshots.copy_within(at..Self::MAX_SNAPSHOTS - 1, at + 1);
@@ -71,8 +77,25 @@ impl Origin {
     /// Adds the origin of levels that were merged completely.
     pub fn merge(&mut self, other: &Self) {
         other.snapshots().iter().for_each(|id| self.add(*id));
-        self.first_history = self.first_history.into_iter().chain(other.first_history).min();
         self.merge_refunds(other);
+    }
+
+    /// Returns the origin of a node that restores a snapshot with this origin. `id` is `None` if the snapshot has no
+    /// other counts than those that its node had restored.
+    pub(crate) fn restored(&self, id: Option<SnapshotId>, now: u64) -> Self {
+        let mut origin =
+            Self { refunded_at: self.refunded_at, forgotten_refund_at: self.refunded_at, ..Self::default() };
+        let rank = |id: &SnapshotId| (id.saved_at, *id);
+        let restored_at = now.max(self.snapshots[0].restored_at.saturating_add(1));
+        let last = id.or_else(|| self.snapshots().iter().copied().max_by_key(rank));
+        last.into_iter().for_each(|id| origin.add(SnapshotId { restored_at: restored_at.max(id.saved_at), ..id }));
+        // One snapshot for each earlier history is enough to tell how much of it the levels include.
+        for id in self.snapshots().iter().filter(|id| last.is_some_and(|last| last.history_from != id.history_from)) {
+            if !self.snapshots().iter().any(|other| other.history_from == id.history_from && rank(other) > rank(id)) {
+                origin.add(*id);
+            }
+        }
+        origin
     }
 
     pub(super) fn merge_refunds(&mut self, other: &Self) {
@@ -80,7 +103,7 @@ impl Origin {
         self.forgotten_refund_at = self.forgotten_refund_at.max(other.forgotten_refund_at);
     }
 
-    /// Returns the snapshots that `other` lacks, newest first.
+    /// Returns the snapshots that `other` lacks.
     fn beyond<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a SnapshotId> {
         self.snapshots().iter().filter(|id| other.place_for(id).is_some())
     }
@@ -91,36 +114,41 @@ impl Origin {
 
     /// Returns the time of the newest snapshot; 0 if there is none.
     pub(super) fn newest(&self) -> u64 {
-        self.snapshots[0].saved_at
+        self.snapshots().iter().map(|id| id.saved_at).max().unwrap_or_default()
     }
 
     /// Returns whether a cluster with the origin `theirs` and the given history makes these snapshots obsolete.
     ///
+    /// That needs a later refund, and the cluster must have followed the history of each snapshot up to its save. If
+    /// the cluster `has_run_long`, it may lack the last moments of that history.
+    ///
     /// A wrong `true` loses counts, and a wrong `false` at worst undoes refunds. So histories are compared for equality,
     /// which no clock error can cause.
-    pub(super) fn is_outdated_by(&self, theirs: &Self, history: u64, is_joining: bool) -> bool {
-        let their_first = theirs.first_history.map_or(history, |first| first.min(history));
-        if theirs.includes(self) || self.first_history.is_some_and(|first| first < their_first) {
-            return false;
-        }
-        match self.beyond(theirs).filter(|id| id.history_from == history).last() {
-            // The cluster has kept running since it saved a snapshot. Later ones come from lone restarts of this node.
-            Some(own) => {
-                let is_covered = |id: &SnapshotId| id >= own || id.saved_at <= theirs.newest();
-                self.beyond(theirs).all(is_covered) && (is_joining || theirs.refunded_at != 0)
+    pub(super) fn is_outdated_by(&self, theirs: &Self, history: u64, has_run_long: bool) -> bool {
+        let slack = if has_run_long { Self::SKEW_MILLIS } else { 0 };
+        let is_covered = |id: &SnapshotId| {
+            let covers = |of: &SnapshotId| {
+                of.history_from == id.history_from && of.saved_at.saturating_add(slack) >= id.saved_at
+            };
+            id.history_from == history || theirs.snapshots().iter().any(covers)
+        };
+        let misses_refund = |id: &SnapshotId| {
+            if id.history_from == history {
+                theirs.refunded_at != 0 && theirs.refunded_at.saturating_add(Self::SKEW_MILLIS) > id.saved_at
+            } else {
+                // The cluster subtracts the refunds that its log still has.
+                theirs.forgotten_refund_at > id.saved_at
             }
-            // The cluster has restored other snapshots, and cannot subtract its later refunds from these.
-            None => {
-                theirs.forgotten_refund_at > self.newest()
-                    && theirs.len != 0
-                    && self.newest() <= theirs.newest().saturating_add(Self::SAME_STOP_MILLIS)
-            }
-        }
+        };
+        self.beyond(theirs).all(is_covered)
+            && self.beyond(theirs).max_by_key(|id| id.saved_at).is_some_and(misses_refund)
     }
 
     /// Like [`Origin::is_outdated_by`], for a peer that has no history yet: its snapshots contain a later refund.
     pub(super) fn lacks_refunds_of(&self, theirs: &Self) -> bool {
-        theirs.forgotten_refund_at <= theirs.newest() && self.is_outdated_by(theirs, u64::MAX, true)
+        self.newest() < theirs.forgotten_refund_at
+            && theirs.forgotten_refund_at <= theirs.newest()
+            && self.is_outdated_by(theirs, u64::MAX, false)
     }
 
     /// Returns whether the cells of a history can be added to these snapshots: the snapshots reflect none of the cells,
@@ -140,6 +168,9 @@ pub struct SnapshotState(Arc<Shared>);
 struct Shared {
     /// The origin, and the current history.
     origin: Mutex<(Origin, u64)>,
+    /// Whether an engine has published or merged a count. It guards no data, so `Relaxed` is enough.
+    has_changed: AtomicBool,
+    has_engine: AtomicBool,
     real_levels: Mutex<TimedLevels>,
 }
 
@@ -163,6 +194,16 @@ impl SnapshotState {
 
     pub(super) fn set_history_from(&self, millis: u64) {
         self.0.origin.lock().1 = millis;
+        self.0.has_engine.store(true, Relaxed);
+    }
+
+    pub(super) fn note_change(&self) {
+        self.0.has_changed.store(true, Relaxed);
+    }
+
+    /// Returns whether an engine has published or merged a count since the start. Without an engine, that is unknown.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.0.has_changed.load(Relaxed) || !self.0.has_engine.load(Relaxed)
     }
 
     /// Returns the levels of the keys whose buckets contain the surcharge of a reduced share.

@@ -354,7 +354,7 @@ impl Builder {
     /// memory, secrets and snapshots, and ignores the others. Blocks while it restores the snapshots.
     ///
     /// With a [snapshot file](Self::snapshot_file), dropping the last handle saves it like [`Limiter::close`], and blocks
-    /// until that is done.
+    /// until that is done. After `close`, only [`Limiter::save_snapshot`] saves the file.
     ///
     /// # Errors
     ///

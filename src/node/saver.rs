@@ -9,7 +9,7 @@ use std::{
         mpsc::{self, RecvTimeoutError},
     },
     thread::{self, JoinHandle},
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use parking_lot::Mutex;
@@ -65,6 +65,8 @@ struct Shared {
     /// Locked during a save, so that an earlier snapshot never replaces a later one.
     file: Mutex<SnapshotFile>,
     saves: Mutex<Saves>,
+    /// The time of the file after this limiter last read or wrote it, and whether another one had written it before.
+    seen: Mutex<(Option<SystemTime>, bool)>,
     /// Keeps a running save from replacing the file of a later limiter. It guards no data, so `Relaxed` is enough.
     is_abandoned: AtomicBool,
 }
@@ -77,7 +79,9 @@ impl Saver {
         saves_on_drop: bool,
     ) -> io::Result<Self> {
         let saves = Mutex::new(Saves { last: counts.clock.now(), ..Saves::default() });
-        let shared = Arc::new(Shared { counts, file: Mutex::new(file), saves, is_abandoned: AtomicBool::new(false) });
+        let seen = Mutex::new((file.modified(), false));
+        let shared =
+            Arc::new(Shared { counts, file: Mutex::new(file), saves, seen, is_abandoned: AtomicBool::new(false) });
         let ((close, closing), (alive, ended)) = (mpsc::channel(), watch::channel(()));
         let (own, log) = (Arc::clone(&shared), tracing::dispatcher::get_default(Clone::clone));
         let thread = thread::Builder::new().name("peerlimit-saver".into()).spawn(move || {
@@ -141,7 +145,13 @@ impl Shared {
     fn save(&self) -> io::Result<()> {
         let (file, clock) = (self.file.lock(), &self.counts.clock);
         let began = clock.now();
+        let (modified, mut seen) = (file.modified(), self.seen.lock());
+        let is_shared = modified.is_some() && modified != seen.0;
+        if is_shared && !seen.1 {
+            tracing::warn!(path = ?file.path(), "another process has written the snapshot file; overwriting its counts");
+        }
         let result = file.replace(|out| self.counts.write(out), || !self.is_abandoned.load(Relaxed));
+        *seen = (file.modified().or(seen.0), is_shared);
         let was_failing = {
             let mut saves = self.saves.lock();
             if result.is_ok() {

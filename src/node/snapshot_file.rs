@@ -5,12 +5,16 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, ErrorKind},
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 use super::unguessable_u64;
 
 /// Follows the name of the snapshot in the name of a temporary file. Sixteen hexadecimal digits come next.
 const TEMPORARY: &str = ".tmp-";
+
+/// The number of symbolic links to follow, as on Linux. With more, opening the file fails.
+const MAX_LINKS: usize = 40;
 
 #[derive(Debug)]
 pub(crate) struct SnapshotFile {
@@ -23,8 +27,13 @@ pub(crate) struct SnapshotFile {
 impl SnapshotFile {
     /// Checks that the folder is writable, and removes the temporary files of processes that were killed.
     pub(crate) fn prepare(path: &Path) -> io::Result<Self> {
-        // Follow a symbolic link, which a rename would replace.
-        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+        // Follow symbolic links, which a rename would replace. Their target may not exist yet.
+        let mut path = std::path::absolute(path)?;
+        for _ in 0..MAX_LINKS {
+            let Ok(target) = fs::read_link(&path) else { break };
+            path.pop();
+            path.push(target);
+        }
         if path.file_name().is_none() || fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
             return Err(io::Error::new(ErrorKind::InvalidInput, "the path must name a regular file"));
         }
@@ -57,6 +66,11 @@ impl SnapshotFile {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             opened => opened.map(Some),
         }
+    }
+
+    /// Returns when the file was last written, if it exists.
+    pub(super) fn modified(&self) -> Option<SystemTime> {
+        fs::metadata(&self.path).and_then(|found| found.modified()).ok()
     }
 
     /// Renames the file, so that no save overwrites it. Returns the new path.

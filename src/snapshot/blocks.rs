@@ -14,7 +14,7 @@ pub(super) const VERSION: u32 = 1;
 /// Maximum length of a block's contents.
 const MAX_BLOCK: usize = 1 << 16;
 /// The room that [`BlockWriter::room`] guarantees. It is enough for the header, or for a bucket with its kind.
-const ROOM: usize = 512;
+const ROOM: usize = 1024;
 
 pub(super) struct BlockWriter<W> {
     out: W,

@@ -50,7 +50,9 @@ pub enum SnapshotError {
         version: u32,
     },
     /// The keys in the snapshot were hashed with another secret, so none of its counts would apply.
-    #[error("the snapshot was saved with another digest key; set the digest_secret or secret that was in use then")]
+    #[error(
+        "the snapshot was saved with another digest key; it needs the digest_secret or secret of that time; without one, start and start_local cannot share snapshots"
+    )]
     OtherDigestKey,
     /// The limiter has no [snapshot file](crate::Builder::snapshot_file).
     #[error("no snapshot_file is set")]
@@ -98,6 +100,7 @@ pub fn write(
         digest_check: table.scopes().digest_check(),
         private_key: table.scopes().private_key(),
         was_short_of_memory: table.is_short_of_memory(as_of),
+        has_changed: table.unpublished() != 0 || state.has_changed(),
         history_from: state.history_from(),
         origin: state.origin(),
     };
@@ -185,11 +188,9 @@ impl Checked {
                 }
             }
         })?;
-        let (mut origin, history_from) = (header.origin, header.history_from);
-        let saved_at = header.saved_at.as_millis() as u64;
-        origin.add(SnapshotId { saved_at, history_from, checksum: self.checksum as u32 });
-        origin.first_history = Some(origin.first_history.map_or(history_from, |first| first.min(history_from)));
-        origin.forgotten_refund_at = origin.refunded_at;
+        let (saved_at, history_from) = (header.saved_at.as_millis() as u64, header.history_from);
+        let id = SnapshotId { restored_at: 0, saved_at, history_from, checksum: self.checksum as u32 };
+        let origin = header.origin.restored(header.has_changed.then_some(id), wall.as_millis() as u64);
         state.change_origin(|own| own.merge(&origin));
 
         tracing::info!(buckets, ?age, "snapshot restored");

@@ -33,6 +33,8 @@ pub(super) struct Header {
     pub(super) digest_check: u64,
     pub(super) private_key: Option<DigestKey>,
     pub(super) was_short_of_memory: bool,
+    /// Whether the counts differ from those that the node had restored, other than by refill.
+    pub(super) has_changed: bool,
     pub(super) history_from: u64,
     pub(super) origin: Origin,
 }
@@ -41,13 +43,12 @@ impl Header {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let origin = &self.origin;
         put_words(&[u64::try_from(self.saved_at.as_nanos()).unwrap_or(u64::MAX), self.digest_check], out);
-        out.put_u8(self.was_short_of_memory.into());
+        out.extend([self.was_short_of_memory, self.has_changed].map(u8::from));
         put_optional(self.private_key, out, |key, out| put_words(&key.words(), out));
         put_words(&[self.history_from, origin.refunded_at], out);
-        put_optional(origin.first_history, out, |first, out| out.put_u64_le(first));
         out.put_u8(origin.snapshots().len() as u8);
         for id in origin.snapshots() {
-            put_words(&[id.saved_at, id.history_from], out);
+            put_words(&[id.restored_at, id.saved_at, id.history_from], out);
             out.put_u32_le(id.checksum);
         }
     }
@@ -55,21 +56,20 @@ impl Header {
     pub(super) fn decode(mut block: &[u8]) -> Result<Self, Invalid> {
         let block = &mut block;
         let [saved_at, digest_check] = words(block)?;
-        let was_short_of_memory = flag(block)?;
+        let [was_short_of_memory, has_changed] = [flag(block)?, flag(block)?];
         let private_key = optional(block, |block| words(block).map(DigestKey::new))?;
         let [history_from, refunded_at] = words(block)?;
         let mut origin = Origin::default();
         origin.refunded_at = refunded_at;
-        origin.first_history = optional(block, |block| Ok(block.try_get_u64_le()?))?;
         for _ in 0..block.try_get_u8()? {
-            let [saved_at, history_from] = words(block)?;
-            origin.add(SnapshotId { saved_at, history_from, checksum: block.try_get_u32_le()? });
+            let [restored_at, saved_at, history_from] = words(block)?;
+            origin.add(SnapshotId { restored_at, saved_at, history_from, checksum: block.try_get_u32_le()? });
         }
         if !block.is_empty() {
             return Err(Invalid("data after the header"));
         }
         let saved_at = Duration::from_nanos(saved_at);
-        Ok(Self { saved_at, digest_check, private_key, was_short_of_memory, history_from, origin })
+        Ok(Self { saved_at, digest_check, private_key, was_short_of_memory, has_changed, history_from, origin })
     }
 }
 

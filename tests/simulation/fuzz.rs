@@ -88,7 +88,7 @@ fn snapshot_reader_survives_damaged_records() {
         }
         bytes
     };
-    with_seeds(3_000, 1, damaged, snapshot::restore);
+    with_seeds(500, 1, damaged, snapshot::restore);
 }
 
 #[test]

@@ -134,6 +134,7 @@ impl Replica {
         let Some(spec) = self.table.scopes().get(scope) else { return };
         let admissions = ScopedDigest { scope: spec.id(), digest };
         let key = if is_refund { admissions.of_refunds() } else { admissions };
+        self.restored.state.note_change();
         if is_refund {
             self.knows_refunds = true;
             self.restored.note_refund(now);
@@ -190,6 +191,7 @@ impl Replica {
         let permits = new.charge(refill_time);
         if is_refund {
             self.knows_refunds = true;
+            self.restored.note_refund(now);
             let charge = Charge { refunded: permits, as_of, ..Charge::default() };
             let left_over = self.charge(&rule, key.of_refunds(), charge, now, stats);
             self.credits.add(key.of_refunds(), left_over, now);
@@ -232,6 +234,7 @@ impl Replica {
             return 0;
         }
         stats.merges += 1;
+        self.restored.state.note_change();
         self.real_levels.note_charge(&self.table, rule, key, charge, now);
         self.table.charge(rule, key.digest, charge, now)
     }

@@ -17,7 +17,7 @@ use super::{
 
 #[derive(Debug)]
 pub(super) struct Restored {
-    state: SnapshotState,
+    pub(super) state: SnapshotState,
     /// A timestamp, and the wall clock's time then, in milliseconds since the Unix epoch.
     wall_clock: (Timestamp, u64),
     /// Until then, the log keeps whole counts of refunds, to subtract them from the snapshots of nodes that start later.
@@ -91,8 +91,9 @@ impl Replica {
         }
         match summary.history_from {
             Some(theirs) => {
+                let age = Duration::from_millis(self.restored.wall_clock.1.saturating_sub(theirs));
                 self.history_from.is_none_or(|history| theirs < history)
-                    && own.is_outdated_by(&summary.origin, theirs, is_joining)
+                    && own.is_outdated_by(&summary.origin, theirs, age >= self.key_ttl)
             }
             None => is_joining && own.lacks_refunds_of(&summary.origin),
         }
@@ -155,7 +156,10 @@ impl Replica {
             let former = mem::take(origin);
             origin.merge_refunds(&former);
         });
-        tracing::info!("a peer has later counts than the snapshot; using those of the peer");
+        tracing::warn!(
+            "the cluster has refunds from after the snapshot; using its counts, and dropping any admissions that only the \
+             snapshot had"
+        );
     }
 
     /// Frees the memory of a transfer that was meant to replace this node's levels.

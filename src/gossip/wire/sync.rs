@@ -87,8 +87,8 @@ impl Summary {
             encode((BAN_CHECKS, self.ban_checks), body)?;
         }
         self.wall_millis.map_or(Ok(()), |millis| encode((WALL_CLOCK, millis), body))?;
-        let origin @ Origin { first_history, refunded_at, forgotten_refund_at, .. } = self.origin;
-        let fields = (first_history, refunded_at, forgotten_refund_at, origin.snapshots());
+        let origin @ Origin { refunded_at, forgotten_refund_at, .. } = self.origin;
+        let fields = (refunded_at, forgotten_refund_at, origin.snapshots());
         if origin == Origin::default() { Ok(()) } else { encode((ORIGIN, fields), body) }
     }
 
@@ -96,8 +96,7 @@ impl Summary {
         let Some(summary) = appended(body)? else { return Ok(None) };
         let ban_checks = labelled(BAN_CHECKS, body)?.unwrap_or_default();
         let (wall_millis, mut origin, snapshots) = (labelled(WALL_CLOCK, body)?, Origin::default(), &mut Vec::new());
-        (origin.first_history, origin.refunded_at, origin.forgotten_refund_at, *snapshots) =
-            labelled(ORIGIN, body)?.unwrap_or_default();
+        (origin.refunded_at, origin.forgotten_refund_at, *snapshots) = labelled(ORIGIN, body)?.unwrap_or_default();
         snapshots.iter().for_each(|id: &SnapshotId| origin.add(*id));
         Ok(Some(Self { ban_checks, wall_millis, origin, ..summary }))
     }

@@ -101,6 +101,27 @@ fn bad_file_is_reported_and_never_overwritten() {
     }
 }
 
+#[cfg(unix)]
+#[test]
+fn link_to_an_absent_file_stays_a_link() {
+    let (folder, volume) = (Scratch::new(), Scratch::new());
+    std::os::unix::fs::symlink(volume.0.join("counts"), folder.0.join("counts")).unwrap();
+    assert!(builder(&folder).start_local().unwrap().allow("alice"));
+    assert_eq!(saved(&volume), 99);
+}
+
+#[test]
+fn second_writer_of_a_file_is_logged() {
+    let (folder, log) = (Scratch::new(), Log::default());
+    let writer = log.clone();
+    let _log = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(move || writer.clone()).finish());
+    let [first, second] = [(); 2].map(|()| builder(&folder).start_local().unwrap());
+    (0..2).for_each(|_| first.save_snapshot().unwrap());
+    assert!(!log.take().contains("another process"));
+    second.save_snapshot().unwrap();
+    assert!(log.take().contains("another process"));
+}
+
 #[test]
 fn unusable_path_fails_the_start() {
     let folder = Scratch::new();

@@ -35,6 +35,7 @@ impl Service {
     fn stop_all(&mut self) -> Vec<Vec<u8>> {
         let snapshots = self.nodes.clone().into_iter().map(|node| self.stop(node)).collect();
         self.run(secs(1));
+        self.next_address = 0;
         snapshots
     }
 
@@ -227,6 +228,66 @@ fn older_snapshot_undoes_no_refund_in_a_newer_one() {
         } else {
             files.into_iter().for_each(|file| _ = service.restart(&[file], Service::check));
         }
+        service.run(secs(5));
+        service.check();
+    });
+}
+
+impl Service {
+    /// Stops all nodes and starts them again, `times` times. Each time, they admit a request and refund it.
+    fn cycle(&mut self, times: usize) {
+        for _ in 0..times {
+            assert!(self.request(self.nodes[0], KEYS, 1));
+            self.run(secs(1));
+            self.refund(self.nodes[0], KEYS, 1);
+            self.run(secs(2));
+            let files = self.stop_all();
+            self.restart(&files.iter().map(|file| Some(&**file)).collect::<Vec<_>>(), |_| {});
+        }
+    }
+}
+
+#[test]
+fn newest_snapshot_counts_after_restarts_without_it() {
+    for restarts in [1, 18] {
+        let mut service = busy(restarts as u64, 2);
+        let older = service.stop(0);
+        service.spend(1, 0..KEYS, 20);
+        let newest = service.stop_all().remove(0);
+        service.restart(&[Some(&older)], |_| {});
+        service.cycle(restarts);
+        service.restart(&[Some(&newest)], |_| {});
+        service.run(secs(5));
+        service.check();
+    }
+}
+
+#[test]
+fn old_snapshot_undoes_nothing_after_many_restarts() {
+    let mut service = busy(0, 4);
+    let old = service.stop(3);
+    service.correct(0);
+    service.cycle(6);
+    let mut file = service.stop_all().remove(0);
+    for _ in 0..20 {
+        let node = service.launch(&[Some(&file)], true)[0];
+        file = service.stop(node);
+    }
+    for file in [file, old] {
+        service.restart(&[Some(&file)], Service::check);
+    }
+    service.run(secs(5));
+    service.check();
+}
+
+#[test]
+fn running_cluster_gains_what_only_a_snapshot_has() {
+    play("running_cluster_gains_what_only_a_snapshot_has", |seed| {
+        let mut service = busy(seed, 3);
+        (0..KEYS + 50).for_each(|key| assert!(service.request(2, key, 9)));
+        let file = service.stop(2);
+        service.run(secs(6));
+        service.restart(&[Some(&file)], |_| {});
         service.run(secs(5));
         service.check();
     });

@@ -47,10 +47,10 @@ fn bans_and_quotas_keep_their_bytes() {
         origin: Default::default(),
     };
     let mut restored = Summary { ban_checks: Default::default(), ..summary };
-    restored.origin.add(SnapshotId { saved_at: 7, history_from: 6, checksum: 8 });
-    (restored.origin.first_history, restored.origin.refunded_at, restored.origin.forgotten_refund_at) = (Some(3), 5, 4);
+    restored.origin.add(SnapshotId { restored_at: 9, saved_at: 7, history_from: 6, checksum: 8 });
+    (restored.origin.refunded_at, restored.origin.forgotten_refund_at) = (5, 4);
     for (message, bytes) in [
-        (SyncMessage::Versions(Vec::new(), Some(restored)), "0300 00010200 736e6170 0103 05 04 01 070608".into()),
+        (SyncMessage::Versions(Vec::new(), Some(restored)), "0300 00010200 736e6170 05 04 01 09070608".into()),
         (SyncMessage::Bans(Duration::ZERO, vec![ban]), format!("0800 01 0500000000000000 {KEY} 09 08 fb2c01 07 0a")),
         (
             SyncMessage::Records(batch),
