@@ -101,6 +101,19 @@ async fn changed_limit_applies_to_waiting_callers_and_keeps_slots() {
 }
 
 #[test]
+fn caller_whose_limit_is_reached_holds_back_no_other() {
+    let limit = limiter().in_flight("exports", 2).max_wait(Duration::MAX);
+    let (_never, first) = (waiting(&limit.with_limit(0)), take(&limit, "key").unwrap());
+    let mut small = waiting(&limit.with_limit(1));
+    let second = take(&limit, "key").unwrap();
+    let mut large = waiting(&limit);
+    drop(first);
+    assert!(poll(&mut small).is_none());
+    drop((second, poll(&mut large).unwrap().unwrap()));
+    assert!(poll(&mut small).unwrap().is_ok());
+}
+
+#[test]
 fn threads_never_exceed_the_limit() {
     let limit = limiter().in_flight("exports", 2).max_wait(Duration::MAX);
     let running = AtomicU32::new(0);

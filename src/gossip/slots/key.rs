@@ -1,7 +1,8 @@
 //! The slots of one key on this node, and the queue of its callers.
 //!
 //! Every caller without an outcome is in the queue. A caller that does not wait has a deadline in the past, and stays
-//! only until the owner has answered once.
+//! only until the owner has answered once. Callers are served in order, except that a caller whose limit is reached
+//! does not hold back one with a higher limit.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,8 +24,10 @@ pub(super) struct Key {
     held: u32,
     /// Ordered by ticket.
     queue: VecDeque<Caller>,
-    /// Whether the owner has refused callers that are still in the queue.
-    is_refused: bool,
+    /// Whether the callers may have different limits. Otherwise, the first one stands for all, and no search is needed.
+    is_mixed: bool,
+    /// The highest limit of a caller in the queue under which the owner has no free slot.
+    refused: Option<u32>,
     /// While this node requests slots, the time from which the owner owes an answer.
     answer_due: Timestamp,
 }
@@ -109,12 +112,23 @@ impl Key {
         self.queue.iter().any(|caller| Arc::ptr_eq(&caller.request.limit, limit))
     }
 
-    /// Returns the claim. It covers the first callers, as far as they have the same limit and this node is below it.
+    /// Returns the callers that a search by limit must look at.
+    fn samples(&self) -> impl Iterator<Item = &Caller> {
+        self.queue.iter().take(if self.is_mixed { usize::MAX } else { 1 })
+    }
+
+    /// Returns the limit under which to request slots, or `None` if this node alone has reached the limits of all callers.
+    fn next_limit(&self) -> Option<u32> {
+        let mut limits = self.samples().map(Caller::limit).filter(|limit| self.held < *limit);
+        if self.refused.is_some() { limits.max() } else { limits.next() }
+    }
+
+    /// Returns the claim. It covers the first callers with the next limit.
     pub(super) fn ask(&self) -> Ask {
-        let limit = self.queue.front().map_or(0, Caller::limit);
+        let limit = self.next_limit().unwrap_or(0);
         let room = limit.saturating_sub(self.held).min(Self::MAX_WANTED);
         let mut ask = Ask { claim: Claim { held: self.held, ..Claim::default() }, last: 0 };
-        for caller in self.queue.iter().take(room as usize).take_while(|caller| caller.limit() == limit) {
+        for caller in self.queue.iter().filter(|caller| caller.limit() == limit).take(room as usize) {
             let waits = ask.claim.waits || !caller.request.max_wait.is_zero();
             ask = Ask { claim: Claim { wanted: ask.claim.wanted + 1, limit, waits, ..ask.claim }, last: caller.ticket };
         }
@@ -125,19 +139,24 @@ impl Key {
         (self.ask(), self.queue.front().map(|head| head.ticket))
     }
 
-    fn has_room_for_head(&self) -> bool {
-        self.queue.front().is_some_and(|head| self.held < head.limit())
+    /// Returns the highest limit that is known to be reached. Callers with at most this limit wait for a release.
+    fn reached(&self) -> u32 {
+        self.held.max(self.refused.unwrap_or(0))
     }
 
-    /// Returns whether the callers in the queue are known to wait for a release.
-    fn is_blocked(&self) -> bool {
-        self.is_refused || (!self.queue.is_empty() && !self.has_room_for_head())
+    /// Returns how many of the first `count` callers have a limit above `reached`.
+    fn callers_above(&self, reached: u32, count: usize) -> usize {
+        let above = self.samples().take(count).filter(|caller| caller.limit() > reached).count();
+        if self.is_mixed { above } else { above * count }
     }
 
     /// Returns how many callers wait for a release ahead of a new request, or `None` if a slot may be free for it.
     pub(super) fn waiting_ahead_of(&self, request: &SlotRequest) -> Option<usize> {
-        let room = request.limit.load(Relaxed).saturating_sub(self.held);
-        self.queue.len().checked_sub(if self.is_blocked() { 0 } else { room as usize })
+        let (limit, callers) = (request.limit.load(Relaxed), self.queue.len());
+        if limit <= self.reached() {
+            return Some(callers);
+        }
+        self.callers_above(self.reached(), callers).checked_sub((limit - self.held) as usize)
     }
 
     pub(super) fn take_slot(&mut self) {
@@ -151,6 +170,7 @@ impl Key {
     }
 
     pub(super) fn enqueue(&mut self, now: Timestamp, ticket: u64, request: SlotRequest) {
+        self.is_mixed |= self.queue.front().is_some_and(|head| head.limit() != request.limit.load(Relaxed));
         self.queue.push_back(Caller { ticket, since: now, request, waker: None });
     }
 
@@ -163,35 +183,41 @@ impl Key {
         mailbox.unused.extend(caller.and_then(|caller| caller.waker));
     }
 
-    /// Has all callers poll again, because their limit or the mode has changed.
+    /// Has all callers poll again, because their limit or the state of the node has changed.
     pub(super) fn review(&mut self, now: Timestamp, mailbox: &mut Mailbox) {
+        self.is_mixed = self.queue.iter().any(|caller| caller.limit() != self.queue[0].limit());
         self.answer_due = now;
         self.queue.iter_mut().for_each(|caller| caller.wake(mailbox));
     }
 
     /// Applies the deadlines of a caller. If it stays in the queue, returns its next deadline.
+    ///
+    /// The owner's timeout begins no earlier than `joined`.
     pub(super) fn poll(
         &mut self,
         now: Timestamp,
-        mode: Mode,
+        (mode, joined): (Mode, Timestamp),
         ticket: u64,
         waker: &Waker,
         mailbox: &mut Mailbox,
     ) -> Result<SlotOutcome, Timestamp> {
-        let is_asking = mode == Mode::Cluster && self.has_room_for_head();
         let Some(position) = self.position(ticket) else { return Ok(SlotOutcome::Busy) };
+        let limit = self.queue[position].limit();
+        let (is_asking, is_reached) = (mode == Mode::Cluster && self.held < limit, limit <= self.reached());
+        let has_room = self.callers_above(self.held, position) < limit.saturating_sub(self.held) as usize;
         let caller = &mut self.queue[position];
-        let silent_at = is_asking.then(|| self.answer_due.max(caller.since).saturating_add(caller.request.timeout));
+        let asks_since = self.answer_due.max(caller.since).max(joined);
+        let silent_at = is_asking.then(|| asks_since.saturating_add(caller.request.timeout));
         let (is_silent, is_overdue) = (silent_at.is_some_and(|at| at <= now), caller.is_overdue(now));
         let outcome = match caller.request.when_silent {
             WhenSilent::Wait | WhenSilent::GiveUp if mode == Mode::Closed => SlotOutcome::TimedOut,
             WhenSilent::GiveUp if is_silent => SlotOutcome::TimedOut,
             WhenSilent::Wait if is_silent && is_overdue => SlotOutcome::TimedOut,
-            WhenSilent::Decide if is_silent && position < caller.limit().saturating_sub(self.held) as usize => {
+            WhenSilent::Decide if is_silent && has_room => {
                 self.held += 1;
                 SlotOutcome::GrantedAlone
             }
-            _ if is_overdue && (is_silent || !is_asking || self.is_refused) => SlotOutcome::Busy,
+            _ if is_overdue && (is_silent || !is_asking || is_reached) => SlotOutcome::Busy,
             _ => {
                 if caller.waker.as_ref().is_none_or(|known| !known.will_wake(waker)) {
                     mailbox.unused.extend(caller.waker.replace(waker.clone()));
@@ -205,31 +231,36 @@ impl Key {
         Ok(outcome)
     }
 
-    /// Gives a slot to the head of the queue, if this node is below its limit and `may` accepts it.
-    fn grant(&mut self, mailbox: &mut Mailbox, may: impl Fn(&Caller) -> bool) -> bool {
-        let grants = self.has_room_for_head() && self.queue.front().is_some_and(may);
-        if grants && let Some(mut head) = self.queue.pop_front() {
-            self.held += 1;
-            head.finish(SlotOutcome::Granted, mailbox);
-        }
-        grants
+    /// Gives a slot to the first caller that is below its limit and that `may` accepts. Returns whether there was one.
+    fn grant(&mut self, outcome: SlotOutcome, mailbox: &mut Mailbox, may: impl Fn(&Caller) -> bool) -> bool {
+        let position = self.samples().position(|caller| self.held < caller.limit() && may(caller));
+        let Some(mut caller) = position.and_then(|position| self.queue.remove(position)) else { return false };
+        self.held += 1;
+        caller.finish(outcome, mailbox);
+        true
     }
 
     /// Completes a change. `before` is the summary from before it.
-    pub(super) fn advance(&mut self, now: Timestamp, mode: Mode, (asked, head): Summary, mailbox: &mut Mailbox) {
-        let decides = |head: &Caller| mode == Mode::Local || head.request.when_silent == WhenSilent::Decide;
-        while mode != Mode::Cluster && self.grant(mailbox, decides) {}
-        self.is_refused &= mode == Mode::Cluster && !self.queue.is_empty();
+    pub(super) fn advance(&mut self, now: Timestamp, mode: Mode, before: Summary, mailbox: &mut Mailbox) {
+        let (asked, head) = before;
+        let decides = |caller: &Caller| mode == Mode::Local || caller.request.when_silent == WhenSilent::Decide;
+        while mode != Mode::Cluster && self.grant(mode.own_grant(), mailbox, decides) {}
+        let refused = self.refused.filter(|_| mode == Mode::Cluster);
+        self.refused = refused.and_then(|most| self.samples().map(Caller::limit).filter(|limit| *limit <= most).max());
+        self.is_mixed &= !self.queue.is_empty();
         if self.queue.capacity() > 4 * self.queue.len() {
             self.queue.shrink_to(2 * self.queue.len());
         }
-        let begins_to_ask = asked.claim.wanted == 0 && self.has_room_for_head();
+        let begins_to_ask = asked.claim.wanted == 0 && self.next_limit().is_some();
         if begins_to_ask {
             self.answer_due = now;
         }
         // The head must watch the owner's timeout. When it leaves, the next caller takes over.
         if let Some(first) = self.queue.front_mut().filter(|first| begins_to_ask || head != Some(first.ticket)) {
             first.wake(mailbox);
+        }
+        if self.is_mixed && self.summary() != before {
+            self.queue.iter_mut().for_each(|caller| caller.wake(mailbox));
         }
     }
 
@@ -241,19 +272,23 @@ impl Key {
         let repeat = batched(now, Self::REPEAT);
         if is_decided {
             // The callers may have changed. A slot that was granted under a higher limit is of no use to them.
-            (0..gained).all(|_| self.grant(mailbox, |head| head.limit() >= limit));
+            (0..gained).all(|_| self.grant(SlotOutcome::Granted, mailbox, |caller| caller.limit() >= limit));
+            self.refused.take_if(|refused| *refused >= limit);
             if gained < wanted {
-                self.turn_away(mailbox, |caller| caller.ticket <= ask.last && caller.is_overdue(now));
+                let is_refused = |caller: &Caller| caller.ticket <= ask.last && caller.limit() <= limit;
+                self.turn_away(mailbox, |caller| is_refused(caller) && caller.is_overdue(now));
+                let waiting = self.queue.iter().filter(|caller| is_refused(caller));
+                self.refused = self.refused.max(waiting.map(Caller::limit).max());
             }
-            self.is_refused = gained < wanted && self.queue.front().is_some_and(|head| head.ticket <= ask.last);
-            if self.is_blocked() {
-                self.turn_away(mailbox, |caller| caller.is_overdue(now));
-                self.shorten_queue(mailbox);
+            let reached = self.reached();
+            if self.samples().any(|caller| caller.limit() <= reached) {
+                self.turn_away(mailbox, |caller| caller.limit() <= reached && caller.is_overdue(now));
+                self.shorten_queue(reached, mailbox);
             }
-            self.answer_due = if self.is_refused { repeat } else { now };
+            self.answer_due = if self.awaits_release() { repeat } else { now };
         }
         let is_in_line = waits && is_decided && gained < wanted;
-        match self.has_room_for_head() {
+        match self.next_limit().is_some() {
             _ if self.held != held.saturating_add(gained) => FollowUp::Now,
             false if is_in_line => FollowUp::Now,
             false => FollowUp::Never,
@@ -261,9 +296,14 @@ impl Key {
                 let (shortest, longest) = Self::RETRY;
                 FollowUp::At(batched(now, (now.saturating_since(self.answer_due) / 4).clamp(shortest, longest)))
             }
-            true if is_decided && self.is_refused => FollowUp::At(repeat),
+            true if is_decided && self.awaits_release() => FollowUp::At(repeat),
             true => FollowUp::Now,
         }
+    }
+
+    /// Returns whether the owner has refused the limit under which this node would request slots.
+    fn awaits_release(&self) -> bool {
+        self.refused.is_some() && self.next_limit() <= self.refused
     }
 
     fn turn_away(&mut self, mailbox: &mut Mailbox, is_refused: impl Fn(&Caller) -> bool) {
@@ -271,8 +311,10 @@ impl Key {
     }
 
     /// Enforces `max_waiting` for the callers that have entered while a slot seemed to be free.
-    fn shorten_queue(&mut self, mailbox: &mut Mailbox) {
-        self.retain(mailbox, |caller, ahead| (ahead >= caller.request.max_waiting).then_some(SlotOutcome::QueueFull));
+    fn shorten_queue(&mut self, reached: u32, mailbox: &mut Mailbox) {
+        self.retain(mailbox, |caller, ahead| {
+            (caller.limit() <= reached && ahead >= caller.request.max_waiting).then_some(SlotOutcome::QueueFull)
+        });
     }
 
     /// Removes the callers for which `judge` has an outcome. It also gets the number of callers that stay ahead.

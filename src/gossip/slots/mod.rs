@@ -64,7 +64,7 @@ pub enum WhenSilent {
 pub enum SlotOutcome {
     /// The caller holds a slot, and must [release](Slots::release) it.
     Granted,
-    /// Like `Granted`, but the owner did not answer in time.
+    /// Like `Granted`, but the owner did not answer in time, or this node is closed.
     GrantedAlone,
     /// All slots are in use.
     Busy,
@@ -91,7 +91,7 @@ pub enum InFlightStatus {
     #[default]
     Normal,
     /// In the last ten seconds, an owner did not answer in time. Depending on [`OnTimeout`](crate::OnTimeout), callers
-    /// were refused, or the limit may have been exceeded. This is expected after a crash.
+    /// were refused, or the limit may have been exceeded. This is expected after a crash, and on a closed node.
     OwnerTimeouts,
     /// In the last ten seconds, this node had no room for the slots of a key; see
     /// [the guide](crate::guide::in_flight#memory-and-traffic).
@@ -120,8 +120,17 @@ enum Mode {
     Closed,
 }
 
+impl Mode {
+    /// Returns the outcome for a slot that the ledger grants itself.
+    fn own_grant(self) -> SlotOutcome {
+        if self == Self::Local { SlotOutcome::Granted } else { SlotOutcome::GrantedAlone }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Ledger {
+    /// When the node has joined, or when callers stop waiting for that. `None` before the join and the first caller.
+    joined: Option<Timestamp>,
     mode: Mode,
     is_used: bool,
     /// Each key has slots or callers.
@@ -141,6 +150,9 @@ impl Slots {
     pub const MAX: usize = 100_000;
     /// How long [`Slots::status`] shows a problem.
     const TROUBLE_SHOWS: Duration = Duration::from_secs(10);
+
+    /// How long after the first request callers wait for the node to join.
+    const JOIN_WAIT: Duration = Duration::from_secs(5);
 
     /// Returns the slots of a limiter without peers.
     pub fn local() -> Self {
@@ -180,6 +192,7 @@ impl Slots {
                 return Ok(ledger.note(now, SlotOutcome::NoRoom));
             }
             (ledger.is_used, ledger.tickets) = (true, ledger.tickets + 1);
+            ledger.joined.get_or_insert(now.saturating_add(Self::JOIN_WAIT));
             let ticket = Ticket { digest: request.digest, number: ledger.tickets };
             ledger.update(now, ticket.digest, |key, _| key.enqueue(now, ticket.number, request));
             Err(ticket)
@@ -194,11 +207,11 @@ impl Slots {
     pub fn poll(&self, now: Timestamp, ticket: Ticket, waker: &Waker) -> Result<SlotOutcome, Timestamp> {
         self.with(|ledger| {
             if let Some(outcome) = ledger.mailbox.outcomes.remove(&ticket.number) {
-                return Ok(outcome);
+                return Ok(ledger.note(now, outcome));
             }
-            let mode = ledger.mode;
+            let node = (ledger.mode, ledger.joined.unwrap_or(now));
             let polled =
-                ledger.update(now, ticket.digest, |key, mailbox| key.poll(now, mode, ticket.number, waker, mailbox));
+                ledger.update(now, ticket.digest, |key, mailbox| key.poll(now, node, ticket.number, waker, mailbox));
             polled.map(|outcome| ledger.note(now, outcome))
         })
     }
@@ -206,7 +219,9 @@ impl Slots {
     /// Gives up a ticket. If a slot was granted meanwhile, releases it.
     pub fn cancel(&self, now: Timestamp, ticket: Ticket) {
         self.with(|ledger| match ledger.mailbox.outcomes.remove(&ticket.number) {
-            Some(SlotOutcome::Granted) => ledger.update(now, ticket.digest, |key, _| key.release(now)),
+            Some(SlotOutcome::Granted | SlotOutcome::GrantedAlone) => {
+                ledger.update(now, ticket.digest, |key, _| key.release(now))
+            }
             Some(_) => {}
             None => ledger.update(now, ticket.digest, |key, mailbox| key.dequeue(ticket.number, mailbox)),
         });
@@ -251,6 +266,14 @@ impl Slots {
 
     pub(super) fn is_used(&self) -> bool {
         self.ledger.lock().is_used
+    }
+
+    /// Starts the callers' timeouts, because this node can now ask owners.
+    pub(super) fn note_joined(&self, now: Timestamp) {
+        self.with(|ledger| {
+            ledger.joined = Some(now);
+            ledger.review(now, |key| key.callers() != 0);
+        });
     }
 
     pub(super) fn note_shortage(&self, now: Timestamp) {
@@ -301,7 +324,7 @@ impl Slots {
 impl Ledger {
     fn decide_now(&mut self, now: Timestamp, request: &SlotRequest) -> Option<SlotOutcome> {
         if self.mode == Mode::Closed && request.when_silent != WhenSilent::Decide {
-            return Some(SlotOutcome::TimedOut);
+            return Some(self.note(now, SlotOutcome::TimedOut));
         }
         let key = self.keys.get(&request.digest);
         // `changed` also has released keys. It grows while the engine hangs.
@@ -314,7 +337,7 @@ impl Ledger {
             None if self.mode == Mode::Cluster => None,
             None => {
                 self.update(now, request.digest, |key, _| key.take_slot());
-                Some(SlotOutcome::Granted)
+                Some(self.note(now, self.mode.own_grant()))
             }
         }
     }

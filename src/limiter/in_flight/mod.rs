@@ -102,7 +102,7 @@ pub struct InFlightStats {
     pub granted: u64,
     /// Requests that ended with a [`SlotError`].
     pub refused: u64,
-    /// Requests whose owner did not answer in time. They also count as granted or refused.
+    /// Requests whose owner did not answer in time, or whose node was closed. They also count as granted or refused.
     pub owner_timeouts: u64,
 }
 
@@ -222,7 +222,7 @@ impl InFlight {
     }
 
     /// Returns a handle with another limit, such as that of a customer's plan. The slots of a key count under all
-    /// handles, so switching plans frees none.
+    /// handles, so switching plans frees none. A waiting caller whose limit is reached does not hold back others.
     pub fn with_limit(&self, limit: u32) -> Self {
         Self { limit: Arc::new(limit.into()), ..self.clone() }
     }
@@ -245,7 +245,8 @@ impl InFlight {
     /// Returns a handle that waits this long for an answer of the owner. From 1 ms to 1 minute; default: 200 ms.
     ///
     /// Choose at least ten times the usual round trip between members, so that callers outlast a move of their key.
-    /// With a shorter timeout, they wait less while an owner is down. If it is too short,
+    /// While this node joins, the time does not run, for at most five seconds after the first request.
+    /// With a shorter timeout, callers wait less while an owner is down. If it is too short,
     /// [`InFlightStats::owner_timeouts`] rises although no node has failed.
     ///
     /// # Errors

@@ -4,7 +4,7 @@ use peerlimit::Preset;
 use rand::RngExt as _;
 
 use super::{Figures, Service, millis, play, secs};
-use crate::sim::cluster::Release;
+use crate::sim::{cluster::Release, network::Cut};
 
 fn is_seamless(figures: &Figures) -> bool {
     figures.peak == 2 && figures.timed_out * 1_000 <= figures.granted
@@ -72,6 +72,30 @@ fn sequential_client_is_never_refused() {
         service.finish()
     };
     play("sequential_client_is_never_refused", run, |of| of.busy + of.timed_out == 0 && of.granted > 1_000);
+}
+
+#[test]
+fn joining_node_waits_for_the_owners() {
+    const KEYS: usize = 20;
+    let run = |seed, link| {
+        let mut service = Service::start(seed, 3, link, |_| {});
+        (service.habits.limit, service.habits.when_silent) = (1, super::WhenSilent::Decide);
+        assert_eq!(service.acquire(0, 0..KEYS), KEYS);
+        // The join takes longer than the timeout.
+        let from = service.cluster.now;
+        service.cluster.cuts.push(Cut {
+            from,
+            until: from + millis(300),
+            a: vec![3],
+            b: vec![0, 1, 2],
+            one_way: false,
+        });
+        let node = service.add_node();
+        (0..KEYS).for_each(|key| service.add_client(key, Some(node)));
+        service.run(secs(3));
+        service.figures
+    };
+    play("joining_node_waits_for_the_owners", run, |figures| figures.granted == 0 && figures.busy > 0);
 }
 
 #[test]

@@ -54,6 +54,8 @@ pub(super) struct SlotState {
     first_number: u64,
     /// Whether this node may request slots; see [`Engine::is_introduced`].
     is_introduced: bool,
+    /// Whether this node has been introduced and has known an owner.
+    has_joined: bool,
     registry: Registry,
     round: Round,
     /// No timer is due before this time.
@@ -70,6 +72,7 @@ impl SlotState {
             links: BTreeMap::new(),
             first_number: 0,
             is_introduced: false,
+            has_joined: false,
             registry: Registry::default(),
             round: Round::default(),
             next_timeout: Timestamp::MAX,
@@ -199,6 +202,10 @@ impl Engine {
         /// would delay all other work, and could even look like a pause of the process.
         const STEPS: usize = 32;
         let may_ask = self.is_introduced(now);
+        let slots = &mut self.exact.slots;
+        if may_ask && !slots.links.is_empty() && !mem::replace(&mut slots.has_joined, true) {
+            slots.ledger.note_joined(now);
+        }
         for _ in 0..STEPS {
             self.send_offers();
             let SlotState { links, ledger, view, next_timeout, .. } = &mut self.exact.slots;

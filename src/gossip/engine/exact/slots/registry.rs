@@ -1,7 +1,7 @@
 //! The owner's side: the claims of all members for this node's keys, and the decisions on them.
 //!
-//! Members whose callers wait for a key stand in a line. A free slot is kept for the first of them, so a member cannot
-//! starve the others by taking back each slot that it releases.
+//! Members whose callers wait for a key stand in a line. A free slot is kept for the first whose limit allows it, so a
+//! member cannot starve the others by taking back each slot that it releases.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -162,7 +162,8 @@ impl Registry {
         usage.line.retain(|place| place.holder == run || now.saturating_since(place.renewed) < Self::PLACE_LASTS);
         let ahead = usage.line.iter().position(|place| place.holder == run).unwrap_or(usage.line.len());
         usage.line.remove(ahead);
-        let free = u64::from(claim.limit).saturating_sub(usage.held + ahead as u64);
+        let keep = |taken: u64, place: &Place| taken + u64::from(taken < place.limit.into());
+        let free = u64::from(claim.limit).saturating_sub(usage.line.iter().take(ahead).fold(usage.held, keep));
         let granted = if decides { free.min(claim.wanted.into()) as u32 } else { 0 };
         usage.held += u64::from(granted);
         let waits = decides && claim.waits && granted < claim.wanted;
@@ -199,8 +200,11 @@ impl Registry {
     /// Offers the free slots of a key to the members in its line. Forgets the key if it is unused.
     fn offer(&mut self, digest: Digest) {
         let Some(usage) = self.keys.get_mut(&digest) else { return };
-        for (ahead, place) in usage.line.iter_mut().enumerate() {
-            if usage.held + (ahead as u64) < u64::from(place.limit) && !mem::replace(&mut place.has_offer, true) {
+        let mut taken = usage.held;
+        for place in &mut usage.line {
+            let fits = taken < u64::from(place.limit);
+            taken += u64::from(fits);
+            if fits && !mem::replace(&mut place.has_offer, true) {
                 self.offers.entry(place.holder).or_default().push(digest);
             }
         }

@@ -83,3 +83,15 @@ fn full_registry_declines_new_keys_and_stops_growing() {
     fill(&mut registry, Registry::MAX_GRANTING..Registry::MAX + 10);
     assert_eq!(registry.len(), Registry::MAX);
 }
+
+#[test]
+fn no_slot_is_kept_for_a_member_whose_limit_is_reached() {
+    let mut registry = registry();
+    let under = |limit, held, number| {
+        let claims = vec![(Digest::from_words(1, 0), Claim { held, wanted: 1, limit, waits: true })];
+        Claims { claims, ..claim(number, 1, 0, 0) }
+    };
+    assert_eq!(send(&mut registry, ONE, &under(2, 0, 1)), granted(1));
+    assert_eq!(send(&mut registry, OTHER, &under(1, 0, 1)), granted(0));
+    assert_eq!(send(&mut registry, ONE, &under(2, 1, 2)), granted(1));
+}
