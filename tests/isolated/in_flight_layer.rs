@@ -99,6 +99,16 @@ async fn failure_panic_and_cancellation_release_the_slot() {
     }
 }
 
+#[test]
+fn panic_releases_the_slot_before_the_future_is_dropped() {
+    let limit = exports(1);
+    let panics = service_fn(async |_: Request<Body>| -> Result<Response<Body>, Infallible> { panic!("on purpose") });
+    let mut future = Box::pin(by_user(&limit).layer(panics).oneshot(ann()));
+    let poll = std::panic::AssertUnwindSafe(|| drop(crate::http_support::now(future.as_mut())));
+    assert!(std::panic::catch_unwind(poll).is_err());
+    assert_eq!((limit.stats().granted, limit.stats().held), (1, 0));
+}
+
 #[tokio::test(start_paused = true)]
 async fn requests_wait_in_order_in_a_bounded_queue() {
     let clock = ManualClock::new();

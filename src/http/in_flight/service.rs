@@ -182,9 +182,13 @@ where
                         Err(error) => State::without_slot(&waiting.request, &waiting.limit, error, &waiting.settings),
                     }
                 }
-                StateProj::Running { future, slot } => {
-                    let result = ready!(future.poll(cx));
-                    let slot = slot.take();
+                StateProj::Running { future, slot: held } => {
+                    // A panic drops this local before the server's frames unwind and close the connection.
+                    let slot = held.take();
+                    let Poll::Ready(result) = future.poll(cx) else {
+                        *held = slot;
+                        return Poll::Pending;
+                    };
                     // The service's future may still hold the request, with a clone of the slot.
                     state.set(State::Done { refusal: None });
                     return Poll::Ready(result.map(|response| {
