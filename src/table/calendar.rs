@@ -117,23 +117,22 @@ impl Current {
     /// Adds the window's end to a decision by a count. Other decisions keep their times.
     #[inline]
     pub(super) fn describe(self, decision: Decision, now: Timestamp) -> Decision {
-        let named = Decision { window: self.id.tag(), ..decision };
         if decision.window != 0 || decision.exempt || decision.imposed.is_some() {
-            return named;
+            return Decision { window: self.id.tag(), ..decision };
         }
-        let left = self.end.saturating_since(now);
-        Decision { reset_after: left, retry_after: decision.retry_after.map(|_| left), ..named }
+        self.describe_count(decision, now)
     }
-}
 
-/// A window as it was last calculated.
-#[derive(Clone, Copy)]
-pub(super) struct Cached {
-    /// The [`Quota::calendar_word`] that the window belongs to.
-    key: u64,
-    offset: Offset,
-    valid_until: Timestamp,
-    pub(super) window: Current,
+    #[inline(always)]
+    pub(super) fn describe_count(self, decision: Decision, now: Timestamp) -> Decision {
+        let left = self.end.saturating_since(now);
+        Decision {
+            reset_after: left,
+            retry_after: decision.retry_after.map(|_| left),
+            window: self.id.tag(),
+            ..decision
+        }
+    }
 }
 
 /// The wall clocks that a node knows, and a cache of the current windows.
@@ -237,22 +236,12 @@ impl Calendar {
         self.offset().reaches(id.end())
     }
 
-    /// Returns the last window that was calculated for the [`Quota::calendar_word`] `key`. It may be outdated.
-    #[inline]
-    pub(super) fn cached(&self, key: u64) -> Option<Cached> {
-        let [key, offset, valid_until, id, end] = self.cache.get()?.get(Self::place_of(key))?.read();
-        let window = Current { id: WindowId::from_raw(id), end: Timestamp::from_raw(end) };
-        Some(Cached {
-            key,
-            offset: Offset(offset.cast_signed()),
-            valid_until: Timestamp::from_raw(valid_until),
-            window,
-        })
-    }
-
-    #[inline]
-    pub(super) fn is_valid(&self, cached: &Cached, key: u64, now: Timestamp) -> bool {
-        cached.key == key && now < cached.valid_until && cached.offset == self.offset()
+    /// Returns the current window for a [`Quota::calendar_word`], unless it has to be calculated.
+    #[inline(always)]
+    pub(super) fn cached(&self, key: u64, now: Timestamp) -> Option<Current> {
+        let [of, offset, valid_until, id, end] = self.cache.get()?.get(Self::place_of(key))?.read();
+        let is_valid = of == key && now.raw() < valid_until && offset == self.offset().0.cast_unsigned();
+        is_valid.then_some(Current { id: WindowId::from_raw(id), end: Timestamp::from_raw(end) })
     }
 
     /// Windows in UTC never share a place.
@@ -264,8 +253,8 @@ impl Calendar {
     /// Returns the window in which a request with this quota counts, or `None` if the quota is a token bucket.
     pub(super) fn current(&self, quota: &Quota, now: Timestamp) -> Option<Current> {
         let (kind, key) = (quota.window()?, quota.calendar_word());
-        if let Some(cached) = self.cached(key).filter(|cached| self.is_valid(cached, key, now)) {
-            return Some(cached.window);
+        if let Some(window) = self.cached(key, now) {
+            return Some(window);
         }
         let cache = self.cache.get_or_init(|| (0..Self::CACHED).map(|_| SharedWords::new([0; 5])).collect());
         let (mut clocks, offset) = (self.clocks.write(), self.offset());

@@ -6,12 +6,15 @@
 //! A count is always in a tier, even if its quota is that of the scope. Its updates thus state that it is a count, and
 //! a node whose scope is still a token bucket keeps the two apart.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
 use parking_lot::Mutex;
 
 use crate::{
-    bucket::{Decision, Quota, Tat, Timestamp, Window},
+    bucket::{Decision, Quota, Tat, Timestamp, Window, WindowId},
     crdt::Digest,
 };
 
@@ -24,6 +27,8 @@ pub(super) struct ScopeWindow {
     /// hold the lock of `tier`.
     words: OnceLock<Box<SharedWords<{ Rule::WORDS + 1 }>>>,
     tier: Mutex<Option<Arc<Tier>>>,
+    /// The id of the window of the last decision. It is only a hint, so `Relaxed` is enough.
+    last: AtomicU64,
 }
 
 impl ScopeWindow {
@@ -86,16 +91,17 @@ impl Table {
         cost: u64,
         clock: impl Fn() -> Timestamp,
     ) -> Option<Decision> {
-        let (rule, calendar) = spec.window.read(spec.name())?;
-        let cached = self.calendar.cached(calendar)?;
-        // Locate the bucket first, so that the CPU prefetches it while the clock is read.
-        let place = self.place(digest.in_window(cached.window.id));
+        // Locate the bucket first, so that the CPU prefetches it while the clock and the settings are read.
+        let guess = WindowId::from_raw(spec.window.last.load(Relaxed));
+        let place = self.place(digest.in_window(guess));
         let now = clock();
-        if !self.calendar.is_valid(&cached, calendar, now) {
+        let (rule, calendar) = spec.window.read(spec.name())?;
+        let window = self.calendar.cached(calendar, now)?;
+        if window.id != guess {
+            spec.window.last.store(window.id.raw(), Relaxed);
             return None;
         }
-        let decision = self.decide_at(place, &self.scopes.in_cluster(rule), cost, now, move || now);
-        Some(cached.window.describe(decision, now))
+        Some(window.describe_count(self.decide_at(place, &self.scopes.in_cluster(rule), cost, now, move || now), now))
     }
 
     /// Returns the kind of window that a digest names, if that window has to keep its counts.
