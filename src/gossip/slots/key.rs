@@ -117,7 +117,7 @@ impl Key {
         self.queue.iter().take(if self.is_mixed { usize::MAX } else { 1 })
     }
 
-    /// Returns the limit under which to request slots, or `None` if this node alone has reached the limits of all callers.
+    /// Returns the limit under which to request slots, or `None` if this node alone is at the limits of all callers.
     fn next_limit(&self) -> Option<u32> {
         let mut limits = self.samples().map(Caller::limit).filter(|limit| self.held < *limit);
         if self.refused.is_some() { limits.max() } else { limits.next() }

@@ -19,7 +19,7 @@ use super::{super::OwnerTimeout, InFlight, InFlightSettings, Named, OnTimeout, S
 /// The right to run one operation under an [`InFlight`] limit. Dropping it releases the slot, on any thread.
 ///
 /// The node keeps running as long as a slot exists, unless it is [closed](super::Limiter::close). If the last
-/// slot stops a node that was not closed, its peers see a crash, and free the slot only when they declare the node down.
+/// slot stops a node that was not closed, its peers see a crash, and free the slot only when the node is down.
 #[must_use = "the slot is released when it is dropped"]
 pub struct Slot {
     named: Arc<Named>,

@@ -8,7 +8,7 @@
 //! 1. When its view changes, a holder discards all grants in transit. It then sends each owner an *inventory*: all its
 //!    claims for that owner's keys.
 //! 2. An owner gives up a key at once when it learns of an owner with a higher weight.
-//! 3. It takes over a key only at the end of a *round*, in which each holder has sent it an inventory for the same view.
+//! 3. It takes over a key only at the end of a *round*, in which each holder has sent an inventory for the same view.
 //!
 //! The roles come from the hand-over of exact scopes. Members of releases without slots are left out of the view.
 //!
