@@ -5,6 +5,7 @@
 
 mod decision;
 mod gcra;
+mod level;
 mod parse;
 mod quota;
 mod timestamp;
@@ -14,7 +15,8 @@ mod window;
 mod tests;
 
 pub use decision::{Decision, Reason};
-pub use gcra::{Gcra, Missing, Tat};
+pub use gcra::Gcra;
+pub use level::{Missing, Tat};
 pub use parse::ParseQuotaError;
 pub use quota::{Quota, QuotaError};
 pub use timestamp::{Now, Timestamp};

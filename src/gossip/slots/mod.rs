@@ -220,7 +220,7 @@ impl Slots {
     pub fn cancel(&self, now: Timestamp, ticket: Ticket) {
         self.with(|ledger| match ledger.mailbox.outcomes.remove(&ticket.number) {
             Some(SlotOutcome::Granted | SlotOutcome::GrantedAlone) => {
-                ledger.update(now, ticket.digest, |key, _| key.release(now))
+                ledger.update(now, ticket.digest, |key, _| key.release(now));
             }
             Some(_) => {}
             None => ledger.update(now, ticket.digest, |key, mailbox| key.dequeue(ticket.number, mailbox)),

@@ -1,0 +1,208 @@
+//! The start of a limiter: checks the settings, binds the port, and restores the snapshots.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use crate::{
+    crdt::{DigestKey, RunId},
+    gossip::{
+        EngineConfig, Sealing, Secrets,
+        wire::{ClusterId, MAX_NAME_LEN, NameError, NodeName},
+    },
+    node::{Clock, Network, Node, Sockets, blocking, has_complete_runtime, random_u64},
+    setting::InvalidSetting,
+    table::TableOptions,
+};
+
+use super::{
+    super::{Limiter, StartError, new_counts},
+    Builder,
+};
+
+impl Builder {
+    /// Binds the port, restores any snapshots, and starts the node. Returns without waiting for peers. To wait until
+    /// the node has received the cluster's state, call [`Limiter::ready`].
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`StartError`] that names the invalid setting or the failed step. After an error, no task is left
+    /// running.
+    ///
+    /// # Panics
+    ///
+    /// tokio reveals that a runtime lacks I/O or timers only by panicking. This method catches that panic and returns
+    /// [`StartError::NoRuntime`], but the panic hook still runs, and with `panic = "abort"` the process ends. No panic
+    /// occurs outside a runtime, or on a runtime from `#[tokio::main]` or `enable_all`.
+    pub async fn start(self) -> Result<Limiter, StartError> {
+        if !has_complete_runtime() {
+            return Err(StartError::NoRuntime);
+        }
+        self.validate()?;
+        let name = self.name()?;
+        let (hash_key, expects_snapshots) = (self.hash_key()?, self.snapshots.are_used());
+        let sockets = Sockets::bind(self.bind).map_err(|source| StartError::Bind { addr: self.bind, source })?;
+        let advertise = advertised(self.advertise, self.advertise_network.transpose()?, &sockets)?;
+        let run = RunId::from_raw(random_u64().map_err(StartError::Randomness)?);
+        let limits = EngineConfig::limits_in(self.max_memory);
+        let (settings, quota, clock) = (self.snapshots, self.quota, Clock::system());
+        let restore = move || {
+            settings.start(false, |_| {
+                let counts = new_counts(limits.max_keys, true, None, quota, clock);
+                counts.table.scopes().set_secret(hash_key);
+                counts
+            })
+        };
+        let seed = random_u64().map_err(StartError::Randomness)?;
+        let snapshots =
+            if expects_snapshots { blocking(restore).await.ok_or(StartError::NoRuntime)? } else { restore() }?;
+        let config = EngineConfig {
+            snapshot_state: snapshots.counts.state.clone(),
+            expects_snapshots,
+            cluster: ClusterId::new(&self.cluster),
+            secrets: self.secrets,
+            digest_key: self.digest_key.transpose()?,
+            seed,
+            pace: self.pace,
+            on_partition: self.on_partition,
+            key_ttl: self.key_ttl,
+            limits,
+            ..EngineConfig::new(name.clone(), advertise, run)
+        };
+        match config.secrets.as_ref().map(Secrets::sealing) {
+            Some(Sealing::Required) => {}
+            Some(stage) => tracing::warn!(?stage, "accepting unencrypted frames until Sealing::Required is set"),
+            None if config.digest_key.is_some() => {
+                tracing::warn!(
+                    "no secret is set: any process that reaches the port can join; see the setting `secret`"
+                );
+            }
+            None => tracing::warn!(
+                "no secret is set: any process that reaches the port can join, and clients can construct keys that share the \
+                 bucket of another key; see the setting `secret`"
+            ),
+        }
+        tracing::info!(node = name.as_str(), bind = %sockets.local_addr(), %advertise, %run, "starting peerlimit");
+        let (table, clock) = (Arc::clone(&snapshots.counts.table), snapshots.counts.clock.clone());
+        let node = Node::start(sockets, config, table, clock, self.discoverers, self.discover_interval);
+        let limiter = Limiter::assemble(snapshots, quota, Some(node));
+        #[cfg(feature = "metrics")]
+        limiter.record_metrics_regularly();
+        Ok(limiter)
+    }
+
+    /// Starts a [local limiter](Limiter::local), which needs no network and no async runtime. It uses the settings for
+    /// memory, secrets and snapshots, and ignores the others. Blocks while it restores the snapshots.
+    ///
+    /// With a [snapshot file](Self::snapshot_file), dropping the last handle saves it like [`Limiter::close`], and blocks
+    /// until that is done. After `close`, only [`Limiter::save_snapshot`] saves the file.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`StartError`] if a setting is invalid, or a snapshot cannot be restored.
+    pub fn start_local(self) -> Result<Limiter, StartError> {
+        self.start_local_with_clock(Clock::system())
+    }
+
+    /// Like [`start_local`](Self::start_local), with a clock of your choice. The
+    /// [`snapshot_interval`](Self::snapshot_interval) is in real time.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`start_local`](Self::start_local).
+    pub fn start_local_with_clock(self, clock: impl Into<Clock>) -> Result<Limiter, StartError> {
+        self.validate()?;
+        let (hash_key, max_keys) = (self.hash_key()?, self.max_memory / TableOptions::BYTES_PER_BUCKET);
+        let snapshots = self.snapshots.start(true, |private_key| {
+            let counts = new_counts(max_keys, false, private_key, self.quota, clock.into());
+            counts.table.scopes().set_secret(hash_key);
+            counts
+        })?;
+        Ok(Limiter::assemble(snapshots, self.quota, None))
+    }
+
+    /// Returns the key for digests that the secrets determine, if there are any.
+    fn hash_key(&self) -> Result<Option<DigestKey>, InvalidSetting> {
+        Ok(self.digest_key.clone().transpose()?.or_else(|| self.secrets.as_ref()?.digest_key()))
+    }
+
+    /// Checks the settings without starting the node. The `bind` and `advertise` addresses are not checked.
+    ///
+    /// # Errors
+    ///
+    /// Returns the [`StartError`] with which [`start`](Self::start) would fail.
+    pub fn validate(&self) -> Result<(), StartError> {
+        const MS: fn(u64) -> Duration = Duration::from_millis;
+        const SECS: fn(u64) -> Duration = Duration::from_secs;
+        const DAY: u64 = 24 * 60 * 60;
+        let pace = &self.pace;
+        for (field, value, range) in [
+            ("discover_interval", self.discover_interval, MS(100)..=SECS(DAY)),
+            // Must stay far below 3 s: permits may wait longer than one interval to be published, and
+            // `table::Unpublished::age` can only measure waits of up to 3 s.
+            ("sync_interval", pace.sync_interval, MS(10)..=SECS(1)),
+            ("push_gap", pace.push_gap, MS(1)..=MS(250)),
+            ("anti_entropy_interval", pace.anti_entropy_interval, MS(100)..=SECS(60)),
+            ("probe_interval", pace.probe_interval, MS(100)..=SECS(60)),
+            ("suspicion_timeout", pace.suspicion_timeout, MS(100)..=SECS(600)),
+            ("key_ttl", self.key_ttl, SECS(1)..=SECS(365 * DAY)),
+        ] {
+            InvalidSetting::check_range(field, value, range)?;
+        }
+        // The upper bound of `max_memory`: 64 GiB, or the whole address space of a 32-bit system.
+        let memory_bound = usize::try_from(64_u64 << 30).unwrap_or(usize::MAX);
+        InvalidSetting::check_range("max_memory", self.max_memory, 1 << 20..=memory_bound)?;
+        InvalidSetting::check_range("datagram_budget", pace.datagram_budget as usize, 10..=1_000_000)?;
+        self.digest_key.clone().transpose()?;
+        self.advertise_network.clone().transpose()?;
+        self.snapshots.validate()?;
+        self.name()?;
+        self.discoverers.iter().try_for_each(|discoverer| Ok(discoverer.validate_dyn()?))
+    }
+
+    fn name(&self) -> Result<NodeName, StartError> {
+        let name = match &self.node {
+            Some(name) => name.clone(),
+            None => host_name(),
+        };
+        NodeName::try_from(name).map_err(|NameError(len)| {
+            let length = |bytes| format!("{bytes} bytes long");
+            InvalidSetting::new("node", length(len), format!("at most {}", length(MAX_NAME_LEN))).into()
+        })
+    }
+}
+
+/// Returns the default node name: the host name, truncated to the maximum length. Empty if the host has no name.
+fn host_name() -> String {
+    let mut name = hostname::get().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    while name.len() > MAX_NAME_LEN {
+        name.pop();
+    }
+    name
+}
+
+/// Returns the address to advertise: the configured one, or the one in `network`, or [`Sockets::default_advertise`].
+fn advertised(
+    wanted: Option<SocketAddr>,
+    network: Option<Network>,
+    sockets: &Sockets,
+) -> Result<SocketAddr, StartError> {
+    let bind = sockets.local_addr();
+    let Some(mut addr) = wanted else {
+        let Some(network) = network else {
+            return sockets.default_advertise().ok_or(StartError::AdvertiseUnknown { bind });
+        };
+        let bounds = if bind.is_ipv4() && network.is_ipv6() {
+            format!("an IPv4 network, because `bind` is {bind}; for IPv6, bind [::]")
+        } else {
+            format!("a network in which this host has an address that `bind` ({bind}) includes")
+        };
+        let invalid = || InvalidSetting::new("advertise_network", network.to_string(), bounds).into();
+        return sockets.address_in(network).ok_or_else(invalid);
+    };
+    if addr.port() == 0 {
+        addr.set_port(sockets.local_addr().port());
+    }
+    if addr.ip().is_unspecified() || addr.ip().is_multicast() {
+        return Err(StartError::Advertise { addr });
+    }
+    Ok(addr)
+}
