@@ -182,7 +182,8 @@ where
         };
         let Some(known) = self.counted("fallback", mirrored) else { return answer };
         if is_request && (!known.allowed || known.remaining < answer.remaining) && self.is_recovering() {
-            if !known.allowed && !answer.exempt && request.op != Op::Peek && request.permits > 0 {
+            let has_consumed = !answer.exempt && request.op != Op::Peek && request.permits > 0;
+            if !known.allowed && has_consumed && !self.must_catch_up(&answer, &known) {
                 // Spawned, so that the refund outlives a caller that stops waiting.
                 let refunding = tokio::spawn(self.take_back(request, answer));
                 tokio::select! {
@@ -208,6 +209,17 @@ where
         // most one burst), and one to fill up.
         let recovery = self.fallback.policy().quota.refill_time() * 2;
         self.breaker.lock().has_failed_within(recovery, self.clock.now())
+    }
+
+    /// Returns whether the primary keeps the permits of a request that the fallback has refused.
+    ///
+    /// A key that stays spent would otherwise find the primary's bucket full when the recovery ends, and get a second
+    /// burst. So in the last refill time, refused requests drain that bucket, but never below the fallback's.
+    fn must_catch_up(&self, primary: &Decision, fallback: &Decision) -> bool {
+        let refill_time = self.fallback.policy().quota.refill_time();
+        primary.limit == fallback.limit
+            && primary.remaining >= fallback.remaining
+            && !self.breaker.lock().has_failed_within(refill_time, self.clock.now())
     }
 
     /// Returns whether the fallback has refused a mirrored request, but should count it all the same; see [`MAX_DEBT`].

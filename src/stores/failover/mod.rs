@@ -35,7 +35,8 @@
 //! - Switching limiters does not grant the quota twice. Permits granted by the primary are also charged to the
 //!   fallback. For two refill times after an outage, a request must pass both limiters. This is because the primary
 //!   missed the requests during the outage, and may have lost its data. Only instances that saw the primary fail do
-//!   this double check. If the fallback refuses a request, the primary gets its permits back.
+//!   this double check. If the fallback refuses a request, the primary gets its permits back. Only in the second
+//!   refill time does it keep them, while it has more than a fallback with the same burst.
 //! - Failover charges no request twice to one limiter, even if the primary counted it but did not answer in time.
 //! - A call that is dropped before it completes consumes at most its own cost, and does not delay other calls.
 //!

@@ -105,6 +105,23 @@ async fn primary_decides_alone_once_the_fallback_bucket_has_refilled() {
     assert_eq!((decision.policy, decision.remaining), ("store", 49));
 }
 
+#[tokio::test(start_paused = true)]
+async fn spent_key_gets_no_second_burst_when_the_recovery_ends() {
+    let clock = clock();
+    let (store, local) = pair(Quota::per_second(10).burst(50), &clock);
+    let failover = Failover::builder(store.clone(), local).clock(clock).build().unwrap();
+    open(&failover, &store).await;
+    close(&failover, &store).await;
+    assert!(failover.fallback().check_n("user", 50).allowed);
+    let (begin, mut admitted) = (Instant::now(), 0);
+    for _ in 0..150 {
+        sleep(Duration::from_millis(100)).await;
+        admitted += take(&failover, 5).await;
+    }
+    let refilled = begin.elapsed().as_millis() as u64 / 100;
+    assert!(admitted.abs_diff(refilled) <= 2, "{admitted} admitted, {refilled} refilled");
+}
+
 /// The primary counts requests, but its answers time out. These requests must not be charged again after it recovers.
 #[tokio::test(start_paused = true)]
 async fn requests_that_time_out_are_charged_once() {

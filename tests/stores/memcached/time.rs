@@ -46,7 +46,14 @@ async fn retries_after_the_reported_wait_are_admitted() {
         tokio::spawn(async move {
             sleep(Duration::from_millis(key * 67)).await;
             assert!(limiter.decide(&key.to_be_bytes(), 1).await.unwrap().allowed);
-            let wait = limiter.decide(&key.to_be_bytes(), 1).await.unwrap().retry_after.unwrap();
+            // A tick between two requests ends the window, and the second request begins another.
+            let mut wait = None;
+            for _ in 0..2 {
+                if wait.is_none() {
+                    wait = limiter.decide(&key.to_be_bytes(), 1).await.unwrap().retry_after;
+                }
+            }
+            let wait = wait.unwrap();
             sleep(wait).await;
             (wait, limiter.peek(&key.to_be_bytes()).await.unwrap().allowed)
         })
