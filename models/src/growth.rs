@@ -153,7 +153,7 @@ pub(super) fn key_without_a_bucket_keeps_its_quota() {
     let spec = table.scopes().get_or_add("model", Quota::per_day(1));
     // Create the shared buckets before the other thread starts, because loom does not see that a `OnceLock`
     // synchronizes threads.
-    spec.shared_buckets().get_or_init(|| SharedBuckets::new(1, 0));
+    spec.shared_buckets(None).get_or_init(|| SharedBuckets::new(1, 0));
     table.sketches.store(1, std::sync::atomic::Ordering::Relaxed);
     admit(&table, &spec.rule(), 0);
     let decide = move |table: &Table| table.decide(&spec.rule(), d(1), 1, NOW).allowed;
