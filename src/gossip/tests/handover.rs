@@ -64,6 +64,24 @@ fn admission_survives_an_owner_whose_broadcasts_are_all_lost() {
 }
 
 #[test]
+fn owner_declines_the_requests_whose_receipts_might_not_fit() {
+    let mut net = net();
+    let key = net.key_held_by(1);
+    net.begin(0, key, Op::Peek);
+    net.settle();
+    let last_with = |net: &Net, tag| net.datagrams.iter().rfind(|(.., of)| has_tag(of, tag)).expect("sent").2.clone();
+    // Earlier releases write this many requests into a datagram.
+    let frame = wire::RequestFrame { number: 7, requests: vec![net.nodes[0].request(key, Op::Peek, 1); 20] };
+    let (_, body) = ExactMessage::Requests(frame, Some(Timestamp::MAX)).encode();
+    let datagram = [&last_with(&net, Tag::Requests)[..HEADER_LEN], &body].concat();
+    net.nodes[1].engine.handle_datagram(net.now, &datagram);
+    net.settle();
+    let answers = ExactMessage::decode(Tag::Answers, &last_with(&net, Tag::Answers)[HEADER_LEN..]);
+    let Ok(ExactMessage::Answers(frame, _)) = answers else { panic!("{answers:?}") };
+    assert_eq!((frame.answers.len(), frame.answers.iter().flatten().count()), (20, wire::MAX_STRICT));
+}
+
+#[test]
 fn own_caller_waits_until_a_peer_has_the_receipt() {
     let mut net = net();
     let key = net.key_held_by(1);

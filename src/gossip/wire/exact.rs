@@ -20,15 +20,20 @@ use super::{
     owner::{ANSWER, PREFIX, REQUEST},
 };
 
-/// Maximum number of strict requests, or of receipts, in one datagram.
-pub const MAX_STRICT: usize = 20;
+/// Maximum number of strict requests, or of receipts, that a node writes into one datagram.
+pub const MAX_STRICT: usize = 12;
+/// Maximum number that a node reads. Earlier releases write this many, because their receipts have no quotas.
+const MAX_STRICT_READ: usize = 20;
 /// Maximum number of former members in a [`Report`].
 pub const MAX_FORMER: usize = 48;
 /// Maximum length of a [`Receipt`].
 const RECEIPT: usize = 5 + 3 * 9;
-const _: () = assert!(PREFIX + MAX_STRICT * REQUEST + 9 <= MAX_SWIM);
-const _: () = assert!(PREFIX + MAX_STRICT * (ANSWER + 1 + RECEIPT) + PREFIX <= MAX_SWIM);
-const _: () = assert!(1 + PREFIX + MAX_STRICT * (8 + Digest::LEN + RECEIPT) <= MAX_SWIM);
+/// Maximum length of an entry of [`BucketQuotas`].
+const BUCKET_QUOTA: usize = 1 + KeyQuotaWire::LEN;
+const _: () = assert!(PREFIX + MAX_STRICT_READ * REQUEST + 9 <= MAX_SWIM);
+// The owner declines the requests beyond `MAX_STRICT`, which takes one byte in each of the three lists.
+const _: () = assert!(3 * PREFIX + MAX_STRICT * (ANSWER + RECEIPT + BUCKET_QUOTA) + 3 * MAX_STRICT_READ <= MAX_SWIM);
+const _: () = assert!(2 + PREFIX + MAX_STRICT * (8 + Digest::LEN + RECEIPT + BUCKET_QUOTA) <= MAX_SWIM);
 const _: () = assert!(PREFIX + 65 + MAX_FORMER * (9 + 9 + 1) <= MAX_SWIM);
 
 /// A message of exact scopes.
@@ -46,7 +51,7 @@ pub enum ExactMessage {
     Report(Timestamp, Option<Report>),
     /// Asks the recipient to keep the receipts of admissions that the sender has made for its own callers. The number
     /// is a random id.
-    Keep(u64, Vec<Delta>),
+    Keep(u64, Vec<Delta>, BucketQuotas),
     /// Confirms the `Keep` with this id.
     Kept(u64),
     /// Describes a scope to an owner that may lack it.
@@ -62,7 +67,14 @@ pub struct Receipts {
     pub clock: Timestamp,
     /// One entry for each answer. It is `Some` if the request has consumed permits.
     pub receipts: Vec<Option<Receipt>>,
+    /// The quotas of the receipts.
+    pub quotas: BucketQuotas,
 }
+
+/// For each entry of a list of receipts, the quota of the owner's bucket; `None` for the scope's quota. Under another
+/// quota, the recipient would cut or refill the permits. Earlier releases neither send nor read this list; it is then
+/// empty.
+pub type BucketQuotas = Vec<Option<KeyQuota>>;
 
 /// A [`Delta`] without its key, which the recipient knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -207,8 +219,8 @@ impl ExactMessage {
             Self::Requests(frame, expires) => (Tag::Requests, append(frame.encode(), expires.map(Timestamp::as_nanos))),
             Self::Withdrawal(frame) => (Tag::Withdrawal, frame.encode()),
             Self::Answers(frame, receipts) => {
-                let receipts = receipts.as_ref().map(|all| (all.clock.as_nanos(), &all.receipts));
-                (Tag::Answers, append(frame.encode(), receipts))
+                let body = append(frame.encode(), receipts.as_ref().map(|all| (all.clock.as_nanos(), &all.receipts)));
+                (Tag::Answers, append_quotas(body, receipts.as_ref().map_or(&[], |all| &all.quotas)))
             }
             Self::Poll(report) => {
                 let frame = RequestFrame { number: report.clock.as_nanos(), requests: Vec::new() };
@@ -218,10 +230,10 @@ impl ExactMessage {
                 let frame = AnswerFrame { number: asked.as_nanos(), answers: Vec::new() };
                 (Tag::Answers, append(frame.encode(), report.as_ref().map(Report::wire)))
             }
-            Self::Keep(number, deltas) => {
+            Self::Keep(number, deltas, quotas) => {
                 let wire = |of: &Delta| (of.scope.raw().to_le_bytes(), of.digest.to_bytes(), Receipt::of(of));
                 let deltas: Vec<DeltaWire> = deltas.iter().map(wire).collect();
-                (Tag::Handover, append(vec![KEEP], Some((number, deltas))))
+                (Tag::Handover, append_quotas(append(vec![KEEP], Some((number, deltas))), quotas))
             }
             Self::Kept(number) => (Tag::Handover, append(vec![KEPT], Some(number))),
             Self::Scope(info) => (Tag::Handover, append(vec![SCOPE], Some(info))),
@@ -250,8 +262,9 @@ impl ExactMessage {
                     (!body.is_empty()).then(|| Report::take(body)).transpose()?,
                 ),
                 frame => {
-                    let of = |(clock, receipts)| Receipts { clock: Timestamp::from_nanos(clock), receipts };
-                    Self::Answers(frame, trailing(body)?.map(of))
+                    let (receipts, quotas) = (trailing(body)?, take_quotas(body)?);
+                    let of = |(clock, receipts)| Receipts { clock: Timestamp::from_nanos(clock), receipts, quotas };
+                    Self::Answers(frame, receipts.map(of))
                 }
             },
             Tag::Handover => match decode(body)? {
@@ -260,7 +273,7 @@ impl ExactMessage {
                     let delta = |(scope, digest, receipt): DeltaWire| {
                         receipt.with_key(ScopeId::from_raw(u64::from_le_bytes(scope)), Digest::from_bytes(digest))
                     };
-                    Self::Keep(number, deltas.into_iter().map(delta).collect())
+                    Self::Keep(number, deltas.into_iter().map(delta).collect(), take_quotas(body)?)
                 }
                 KEPT => Self::Kept(decode(body)?),
                 SCOPE => Self::Scope(decode(body)?),
@@ -273,9 +286,13 @@ impl ExactMessage {
             other => return Err(FrameError::UnknownTag(other as u8)),
         };
         let is_valid = match &message {
-            Self::Requests(frame, Some(_)) => frame.requests.len() <= MAX_STRICT,
-            Self::Answers(frame, Some(all)) => all.receipts.len() == frame.answers.len(),
-            Self::Keep(_, deltas) => deltas.len() <= MAX_STRICT,
+            Self::Requests(frame, Some(_)) => frame.requests.len() <= MAX_STRICT_READ,
+            Self::Answers(frame, Some(Receipts { receipts, quotas, .. })) => {
+                receipts.len() == frame.answers.len() && [0, receipts.len()].contains(&quotas.len())
+            }
+            Self::Keep(_, deltas, quotas) => {
+                deltas.len() <= MAX_STRICT_READ && [0, deltas.len()].contains(&quotas.len())
+            }
             _ => true,
         };
         if is_valid { Ok(message) } else { Err(FrameError::Malformed) }
@@ -288,6 +305,16 @@ fn append(mut body: Vec<u8>, field: Option<impl Serialize>) -> Vec<u8> {
         debug_assert!(written.is_ok() && body.len() <= MAX_SWIM, "{written:?}, {} bytes", body.len());
     }
     body
+}
+
+fn append_quotas(body: Vec<u8>, quotas: &[Option<KeyQuota>]) -> Vec<u8> {
+    let quotas: Vec<_> = quotas.iter().map(|quota| quota.as_ref().map(KeyQuotaWire::new)).collect();
+    append(body, Some(quotas).filter(|quotas| !quotas.is_empty()))
+}
+
+fn take_quotas(body: &mut &[u8]) -> Result<BucketQuotas, FrameError> {
+    let quotas: Vec<Option<KeyQuotaWire>> = trailing(body)?.unwrap_or_default();
+    quotas.into_iter().map(|quota| quota.map(KeyQuotaWire::check).transpose()).collect()
 }
 
 /// Decodes a field that older nodes do not send.

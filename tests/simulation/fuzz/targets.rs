@@ -7,7 +7,7 @@ use std::{collections::VecDeque, net::SocketAddr, sync::Arc, task::Waker, time::
 
 use foca::Codec;
 use peerlimit::{
-    Op, Secrets,
+    Op, Quota, Secrets,
     bucket::Timestamp,
     crdt::{Delta, Digest, Epoch, RunId, Version},
     gossip::{
@@ -18,6 +18,7 @@ use peerlimit::{
             SealedHeader, SlotMessage, SwimCodec, SyncMessage, Tag, encode_frame, read_swim_header, retain_updates,
         },
     },
+    table::KeyQuota,
 };
 
 use super::pair::{Node, QUOTA, at, pair};
@@ -213,7 +214,10 @@ impl Engine {
         match kind % 5 {
             0 => ExactMessage::Poll(report),
             1 => ExactMessage::Report(at(0), Some(report).filter(|_| term != 0)),
-            2 => ExactMessage::Keep(permits, vec![delta]),
+            2 => {
+                let quota = (term % 2 == 0).then(|| KeyQuota::new(None, Quota::per_day(1 << (term % 24))));
+                ExactMessage::Keep(permits, vec![delta], vec![quota; usize::from(term % 3 != 0)])
+            }
             3 => ExactMessage::Kept(permits),
             _ => ExactMessage::Requests(RequestFrame { number: term.into(), requests: vec![request] }, Some(clock)),
         }

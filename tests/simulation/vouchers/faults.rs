@@ -5,7 +5,7 @@ use std::time::Duration;
 use peerlimit::{ExactStatus, PartitionPolicy, crdt::RunId, gossip::EngineConfig};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
-use super::{ADDRESSES, Figures, Shop, millis, play, secs, size};
+use super::{ADDRESSES, Figures, Shop, millis, owner_among, play, secs, size};
 use crate::sim::network::{Cut, Link};
 
 pub fn is_seamless(figures: &Figures) -> bool {
@@ -111,14 +111,6 @@ fn restarted_seed_waits_for_the_members_that_it_does_not_know() {
     play("restarted_seed_waits_for_the_members_that_it_does_not_know", run, |figures| figures.repeated.is_empty());
 }
 
-/// The rendezvous hash. All releases must agree on it.
-fn weight(run: RunId, word: u64) -> u64 {
-    let mixed = run.raw() ^ word;
-    let mixed = (mixed ^ mixed >> 33).wrapping_mul(0xff51_afd7_ed55_8ccd);
-    let mixed = (mixed ^ mixed >> 33).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
-    mixed ^ mixed >> 33
-}
-
 #[test]
 fn crash_blocks_only_the_keys_of_that_owner() {
     let run = |seed, link: Link| {
@@ -135,9 +127,7 @@ fn crash_blocks_only_the_keys_of_that_owner() {
         let timed_out = shop.cluster.requests.iter().filter(|request| request.timed_out);
         assert!(timed_out.clone().count() > 100, "the owner must not be bypassed");
         let unexplained = timed_out.filter(|request| {
-            let digest = shop.cluster.exact_digest(request.key).to_bytes();
-            let word = u64::from_le_bytes(*digest.first_chunk().expect("a digest has 16 bytes"));
-            let owner = runs.iter().max_by_key(|run| weight(**run, word));
+            let owner = owner_among(&runs, shop.cluster.exact_digest(request.key));
             owner != runs.first() || request.decided > detected + secs(1)
         });
         // With 10 % loss, all eight attempts fail for about one request in 600,000.

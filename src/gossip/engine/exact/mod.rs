@@ -168,7 +168,7 @@ impl Engine {
             ExactMessage::Answers(frame, receipts) => self.handle_answers(now, sender, frame, receipts),
             ExactMessage::Poll(report) => self.handle_poll(now, sender, &report),
             ExactMessage::Report(asked, report) => self.handle_report(now, sender, asked, report.as_ref()),
-            ExactMessage::Keep(number, deltas) => self.handle_keep(now, sender, number, deltas),
+            ExactMessage::Keep(number, deltas, quotas) => self.handle_keep(now, sender, number, &deltas, &quotas),
             ExactMessage::Kept(number) => self.handle_kept(sender, number),
             ExactMessage::Quota(scope, quota) => self.replica.table.learn_quota(scope, quota),
             ExactMessage::Scope(info) => {

@@ -13,15 +13,15 @@ use std::collections::{HashMap, VecDeque};
 
 use crate::{
     bucket::{Decision, Timestamp},
-    crdt::{Delta, RunId},
+    crdt::RunId,
     gossip::wire::{
-        AnswerFrame, ExactMessage, MAX_REQUESTS, OwnerAnswer, OwnerRequest, Receipt, Receipts, RequestFrame,
+        AnswerFrame, ExactMessage, MAX_REQUESTS, MAX_STRICT, OwnerAnswer, OwnerRequest, Receipt, Receipts, RequestFrame,
     },
     rate_limiter::Op,
     table::Rule,
 };
 
-use super::{super::Phase, Engine};
+use super::{super::Phase, Engine, receipts::Admitted};
 
 /// The datagrams that this node has handled for its peers.
 #[derive(Debug, Default)]
@@ -86,6 +86,8 @@ impl Engine {
                 (Some(before), _) if before.declined & 1 << place != 0 => None,
                 (Some(before), _) => self.repeat(request, before.consumed & 1 << place != 0, now),
                 (None, Some(expires)) if expires < now => None,
+                // The receipt might not fit into the datagram. The sender tries again.
+                (None, Some(_)) if place >= MAX_STRICT => None,
                 (None, Some(_)) => self.perform_strict(request, now),
                 (None, None) => self.perform(request, now),
             };
@@ -105,23 +107,25 @@ impl Engine {
             self.handle_urgent(now);
             return self.send_exact(sender, &ExactMessage::Answers(answers, None));
         };
-        let deltas = self.publish_outcome(&frame, outcome, now);
-        let receipts = deltas.iter().map(|delta| delta.as_ref().map(Receipt::of)).collect();
-        let answers = ExactMessage::Answers(answers, Some(Receipts { clock: now, receipts }));
+        let admitted = self.publish_outcome(&frame, outcome, now);
+        let split =
+            |of: &Option<Admitted>| of.map_or((None, None), |(delta, quota)| (Some(Receipt::of(&delta)), quota));
+        let (receipts, quotas) = admitted.iter().map(split).unzip();
+        let answers = ExactMessage::Answers(answers, Some(Receipts { clock: now, receipts, quotas }));
         // A decline is remembered too, because the sender retries strict requests in a new datagram.
         if before.is_none() {
             outcome.is_held = outcome.consumed != 0 && !self.exact.handover.is_enough(&[sender]);
             self.exact.performed.replace(datagram, outcome);
         }
         if outcome.is_held {
-            self.answer_once_kept([now, expires], (sender, frame), answers, deltas.into_iter().flatten().collect());
+            self.answer_once_kept([now, expires], (sender, frame), answers, admitted.into_iter().flatten().collect());
         } else {
             self.send_exact(sender, &answers);
         }
     }
 
-    /// Publishes what the strict requests of a datagram have changed. Returns a delta for each that consumed permits.
-    fn publish_outcome(&mut self, frame: &RequestFrame, outcome: Outcome, now: Timestamp) -> Vec<Option<Delta>> {
+    /// Publishes what the strict requests of a datagram have changed. Returns a receipt for each that consumed permits.
+    fn publish_outcome(&mut self, frame: &RequestFrame, outcome: Outcome, now: Timestamp) -> Vec<Option<Admitted>> {
         let publish = |(place, request): (usize, &OwnerRequest)| {
             if outcome.consumed & 1 << place != 0 {
                 return self.publish_admission(request, now);

@@ -30,8 +30,11 @@ use crate::{
 
 use super::{Call, Engine, Reply};
 
-/// The receipts that this node keeps for other owners: when each arrived, its owner, the delta, and the key's quota if
-/// this node has made the request under one. Oldest first.
+/// The delta of an admission, and the quota of the owner's bucket if that is not the scope's.
+pub(super) type Admitted = (Delta, Option<KeyQuota>);
+
+/// The receipts that this node keeps for other owners: when each arrived, its owner, and the parts of [`Admitted`].
+/// Oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Kept(VecDeque<(Timestamp, RunId, Delta, Option<Box<KeyQuota>>)>);
 
@@ -54,7 +57,7 @@ pub(super) struct Unconfirmed {
 struct Admissions {
     recipient: Recipient,
     /// For this node's callers, filled when the batch is first sent.
-    deltas: Vec<Delta>,
+    receipts: Vec<Admitted>,
     /// The peers that have the receipts, or get them with the answers.
     keepers: Vec<RunId>,
     deadline: Timestamp,
@@ -71,7 +74,7 @@ enum Recipient {
 impl Kept {
     /// How long a node waits for the broadcast of a delta: at least this long, and at most twice as long.
     const WAIT: Duration = Duration::from_millis(25);
-    /// Maximum number of receipts (4 MB in total). A further one has the oldest merged.
+    /// Maximum number of receipts (4 MB in total, or 8 MB with quotas). A further one has the oldest merged.
     const MAX: usize = 1 << 16;
 
     pub(super) fn next_timeout(&self) -> Timestamp {
@@ -106,16 +109,18 @@ impl Engine {
         self.publish_soon(&unpublished, now).filter(|_| !unpublished.is_refund)
     }
 
-    /// Returns a delta that covers an admitted request. There is none if the key uses shared buckets.
-    pub(super) fn publish_admission(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Delta> {
-        self.publish_key(request, now).or_else(|| {
+    /// Returns a receipt that covers an admitted request. There is none if the key uses shared buckets.
+    pub(super) fn publish_admission(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Admitted> {
+        let (spec, _) = self.terms_of(request)?;
+        let (scope, digest) = (spec.id(), request.digest);
+        let delta = self.publish_key(request, now).or_else(|| {
             // The permits were published together with those of another request.
-            let (scope, digest) = (self.terms_of(request)?.0.id(), request.digest);
             let cell =
                 self.replica.log.cells_of(ScopedDigest { scope, digest }).find(|of| of.run == self.config.run)?;
             let (epoch, to) = (cell.count.epoch, cell.count.permits);
             Some(Delta { scope, digest, epoch, from: to.saturating_sub(request.permits), to, version: cell.version })
-        })
+        })?;
+        Some((delta, self.replica.table.rule_of_bucket(&spec, digest).1))
     }
 
     /// Replies to a strict request that this node has performed for its own caller. An admission waits for a peer.
@@ -131,7 +136,7 @@ impl Engine {
         let batch = unconfirmed.batches.entry(number).or_insert_with(|| {
             unconfirmed.due.insert((now, number));
             let (recipient, deadline) = (Recipient::Callers(Vec::new()), call.deadline);
-            Admissions { recipient, deltas: Vec::new(), keepers: Vec::new(), deadline, sends: 0 }
+            Admissions { recipient, receipts: Vec::new(), keepers: Vec::new(), deadline, sends: 0 }
         });
         batch.deadline = batch.deadline.min(call.deadline);
         if let Recipient::Callers(calls) = &mut batch.recipient {
@@ -140,17 +145,19 @@ impl Engine {
         }
     }
 
-    /// Holds back the answers to a peer until enough other peers have confirmed the `deltas`.
+    /// Holds back the answers to a peer until enough other peers have confirmed the `receipts`.
     pub(super) fn answer_once_kept(
         &mut self,
         [now, deadline]: [Timestamp; 2],
         (sender, frame): (RunId, RequestFrame),
         answers: ExactMessage,
-        deltas: Vec<Delta>,
+        receipts: Vec<Admitted>,
     ) {
         let (recipient, number) = (Recipient::Peer(sender, frame, answers), self.exact.numbers.random());
         let unconfirmed = &mut self.exact.unconfirmed;
-        unconfirmed.batches.insert(number, Admissions { recipient, deltas, keepers: vec![sender], deadline, sends: 0 });
+        unconfirmed
+            .batches
+            .insert(number, Admissions { recipient, receipts, keepers: vec![sender], deadline, sends: 0 });
         unconfirmed.due.insert((now, number));
     }
 
@@ -161,8 +168,8 @@ impl Engine {
             self.exact.unconfirmed.due.pop_first();
             let Some(mut batch) = self.exact.unconfirmed.batches.remove(&number) else { continue };
             if let (Recipient::Callers(calls), 0) = (&batch.recipient, batch.sends) {
-                let deltas = calls.iter().filter_map(|(call, _)| self.publish_admission(&call.request, now));
-                batch.deltas = deltas.collect();
+                let receipts = calls.iter().filter_map(|(call, _)| self.publish_admission(&call.request, now));
+                batch.receipts = receipts.collect();
             }
             let Some(keepers) = self.next_keepers(&batch) else {
                 self.grant(batch);
@@ -175,7 +182,8 @@ impl Engine {
             if batch.sends != 0 {
                 self.ask_if_down(now);
             }
-            let message = ExactMessage::Keep(number, batch.deltas.clone());
+            let (deltas, quotas) = batch.receipts.iter().copied().unzip();
+            let message = ExactMessage::Keep(number, deltas, quotas);
             keepers.into_iter().for_each(|keeper| self.send_exact(keeper, &message));
             let interval = batch.deadline.saturating_since(now) / Self::SENDS.saturating_sub(batch.sends).max(1);
             let interval = interval.clamp(Duration::from_micros(100), self.exact.handover.patience());
@@ -238,10 +246,22 @@ impl Engine {
         mem::take(&mut self.exact.unconfirmed).batches.into_values().for_each(|batch| self.revoke(now, batch));
     }
 
-    pub(super) fn handle_keep(&mut self, now: Timestamp, sender: RunId, number: u64, deltas: Vec<Delta>) {
+    pub(super) fn handle_keep(
+        &mut self,
+        now: Timestamp,
+        sender: RunId,
+        number: u64,
+        deltas: &[Delta],
+        quotas: &[Option<KeyQuota>],
+    ) {
         // This node may already have reported all that it has of a former owner.
         if self.exact.handover.is_owner(sender) {
-            self.keep_receipts(now, sender, deltas, None);
+            for (place, delta) in deltas.iter().enumerate() {
+                // If the owner names no quotas, the bucket keeps the one that it has.
+                let table = &self.replica.table;
+                let held = || table.rule_of_bucket(&*table.scopes().find(delta.scope)?, delta.digest).1;
+                self.keep_receipt(now, sender, (*delta, quotas.get(place).copied().unwrap_or_else(held)));
+            }
             self.send_exact(sender, &ExactMessage::Kept(number));
         }
     }
@@ -260,15 +280,8 @@ impl Engine {
         }
     }
 
-    pub(super) fn keep_receipts(
-        &mut self,
-        now: Timestamp,
-        owner: RunId,
-        deltas: impl IntoIterator<Item = Delta>,
-        quota: Option<KeyQuota>,
-    ) {
-        let at = self.pauses.arrival(now);
-        self.exact.kept.0.extend(deltas.into_iter().map(|delta| (at, owner, delta, quota.map(Box::new))));
+    pub(super) fn keep_receipt(&mut self, now: Timestamp, owner: RunId, (delta, quota): Admitted) {
+        self.exact.kept.0.push_back((self.pauses.arrival(now), owner, delta, quota.map(Box::new)));
         let excess = self.exact.kept.0.len().saturating_sub(Kept::MAX);
         self.merge_receipts(excess, now);
     }
@@ -293,11 +306,7 @@ impl Engine {
             }
             self.replica.collect_own_credits(now);
             let arrival = Arrival { sender, at: now, as_of: at, follows_gap: true };
-            // The owner's own receipts name no quota, so the bucket keeps the one that it has.
-            let table = &self.replica.table;
-            let held = || table.rule_of_bucket(&*table.scopes().find(delta.scope)?, delta.digest).1;
-            let quota = quota.map(|quota| *quota).or_else(held);
-            let new = self.replica.merge_delta(&delta, quota, &arrival, now, &mut self.stats);
+            let new = self.replica.merge_delta(&delta, quota.map(|quota| *quota), &arrival, now, &mut self.stats);
             self.stats.drops.cells_refused += u64::from(new.is_none());
         }
     }

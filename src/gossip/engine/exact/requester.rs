@@ -309,12 +309,13 @@ impl Engine {
             return self.exact.replies.extend(batch.calls.iter().map(|call| (call.id, Reply::NoOwner)));
         }
         let Some(batch) = self.exact.requester.remove(id) else { return };
-        if let Some(Receipts { clock, receipts }) = receipts.filter(|_| terms.is_strict) {
+        if let Some(Receipts { clock, receipts, quotas }) = receipts.filter(|_| terms.is_strict) {
             self.exact.handover.note_clock(sender, clock, now);
-            for (receipt, Call { request, .. }) in receipts.iter().zip(&batch.calls) {
+            for (place, (receipt, Call { request, .. })) in receipts.iter().zip(&batch.calls).enumerate() {
                 let Some((receipt, (spec, rule))) = receipt.zip(self.terms_of(request)) else { continue };
                 let delta = receipt.delta(&OwnerRequest { scope: spec.id(), ..*request });
-                self.keep_receipts(now, sender, [delta], self.replica.table.key_quota_of(&rule));
+                let quota = quotas.get(place).copied().unwrap_or_else(|| self.replica.table.key_quota_of(&rule));
+                self.keep_receipt(now, sender, (delta, quota));
             }
             if is_declined {
                 self.describe_scope(sender, &batch.calls[0].request);

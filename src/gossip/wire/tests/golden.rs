@@ -177,11 +177,17 @@ fn messages_of_exact_scopes_match_their_golden_bytes() {
 fn messages_of_the_hand_over_match_their_golden_bytes() {
     const KEY: &str = "53f7461f97af94bd 6e2008d7e595164dea92e558c5cecaad";
     const REPORT: &str = "fb2c01 01 03 04 05 01 02 0106 07 01 08 09 01";
+    const ANSWERS: &str = "07 07 02 00 01010200 fb2c01 02 00 01 02050106";
+    const QUOTA: &str = "01 00 0a fc00ca9a3b 0a";
     let (scope, digest, clock) = (scope("default"), digest("default", "user-42"), Timestamp::from_nanos(300));
     let requests = vec![OwnerRequest { scope, digest, op: Op::Decide { keep: 0 }, permits: 1 }];
     let answers = vec![None, Some(OwnerAnswer { allowed: true, reset_after: Duration::from_secs(2) })];
     let delta = Delta { scope, digest, epoch: Epoch::from_raw(2), from: 4, to: 5, version: Version::from_raw(6) };
-    let receipts = Receipts { clock, receipts: vec![None, Some(Receipt::of(&delta))] };
+    let quota = Some(crate::table::KeyQuota::new(None, crate::Quota::per_second(10)));
+    let with_receipts = |quotas| {
+        let receipts = Receipts { clock, receipts: vec![None, Some(Receipt::of(&delta))], quotas };
+        ExactMessage::Answers(AnswerFrame { number: 7, answers: answers.clone() }, Some(receipts))
+    };
     let report = Report {
         clock,
         role: Role::Owner,
@@ -205,14 +211,13 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
             ExactMessage::Requests(RequestFrame { number: 7, requests }, Some(clock)),
             format!("06 07 01 {KEY} 000001 fb2c01"),
         ),
-        (
-            ExactMessage::Answers(AnswerFrame { number: 7, answers }, Some(receipts)),
-            "07 07 02 00 01010200 fb2c01 02 00 01 02050106".to_owned(),
-        ),
+        (with_receipts(Vec::new()), ANSWERS.to_owned()),
+        (with_receipts(vec![None, quota]), format!("{ANSWERS} 02 00 {QUOTA}")),
         (ExactMessage::Poll(report.clone()), format!("06 fb2c01 00 {REPORT} 01")),
         (ExactMessage::Report(clock, Some(report)), format!("07 fb2c01 00 {REPORT} 01")),
         (ExactMessage::Report(clock, None), "07 fb2c01 00".to_owned()),
-        (ExactMessage::Keep(7, vec![delta]), format!("09 00 07 01 {KEY} 02050106")),
+        (ExactMessage::Keep(7, vec![delta], Vec::new()), format!("09 00 07 01 {KEY} 02050106")),
+        (ExactMessage::Keep(7, vec![delta], vec![quota]), format!("09 00 07 01 {KEY} 02050106 01 {QUOTA}")),
         (ExactMessage::Kept(7), "09 01 07".to_owned()),
         (ExactMessage::Scope(info), "09 02 53f7461f97af94bd 0a fc00ca9a3b 0a 00000000".to_owned()),
     ];

@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
-use peerlimit::gossip::{StreamCommand, Transmit};
+use peerlimit::gossip::{StreamCommand, Transmit, wire::HEADER_LEN};
 use rand::RngExt;
 
 use super::{Cluster, End, Peer, addr_of, index_of};
@@ -85,7 +85,8 @@ impl Cluster {
         self.longest_datagram = self.longest_datagram.max(transmit.payload.len());
         let Some(to) = index_of(transmit.to).filter(|to| *to < self.nodes.len()) else { return };
         self.note_answers(from, to, &transmit.payload);
-        if self.is_cut(from, to) || self.rng.random_bool(self.link.loss) {
+        let has_lost_tag = self.lost_tag.is_some_and(|tag| transmit.payload.get(HEADER_LEN - 1) == Some(&(tag as u8)));
+        if has_lost_tag || self.is_cut(from, to) || self.rng.random_bool(self.link.loss) {
             return;
         }
         let payload = self.between_releases(from, to, transmit.payload);
