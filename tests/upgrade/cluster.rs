@@ -2,7 +2,9 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, process, thread,
+    fmt,
+    path::Path,
+    process, thread,
     time::{Duration, Instant},
 };
 
@@ -44,20 +46,23 @@ pub struct Cluster {
     failed_during_stops: u64,
     /// Frames from non-members that were dropped while a node was joining.
     rejected_during_joins: u64,
+    /// Whether current nodes send frames that the released ones must skip.
+    pub has_new_frames: bool,
 }
 
 impl Cluster {
-    pub fn start(version: Version, sealed: bool) -> Self {
+    pub fn start(name: &str, version: Version, sealed: bool) -> Self {
         let mut cluster = Self {
-            name: format!("upgrade-{}-{sealed}", process::id()),
+            name: format!("{name}-{}-{sealed}", process::id()),
             sealed,
             nodes: Vec::new(),
             consumed: BTreeMap::new(),
             stopped: BTreeMap::new(),
             failed_during_stops: 0,
             rejected_during_joins: 0,
+            has_new_frames: false,
         };
-        (0..SIZE).for_each(|_| cluster.join(version));
+        (0..SIZE).for_each(|_| cluster.join(version, None));
         cluster
     }
 
@@ -70,17 +75,17 @@ impl Cluster {
         }
         self.await_exchanges();
         let mut keys = vec![self.nodes[0].ask("stop-load")];
-        self.stop_oldest();
-        self.join(version);
+        self.stop(0);
+        self.join(version, None);
         keys.extend(self.nodes[..SIZE - 1].iter().map(|node| node.ask("stop-load")));
         for (index, keys) in keys.iter().enumerate() {
             self.record(&Group { scope: "default", name: name(index), keys: keys.parse().unwrap() }, 1);
         }
     }
 
-    fn stop_oldest(&mut self) {
+    pub fn stop(&mut self, index: usize) {
         let failed_before = self.total("syncs_failed");
-        let node = self.nodes.remove(0);
+        let node = self.nodes.remove(index);
         node.ask("close");
         for (name, value) in node.stats() {
             *self.stopped.entry(name).or_default() += value;
@@ -91,9 +96,9 @@ impl Cluster {
         self.failed_during_stops += self.total("syncs_failed") - failed_before;
     }
 
-    fn join(&mut self, version: Version) {
+    pub fn join(&mut self, version: Version, snapshot: Option<&Path>) {
         let (rejected_before, stalls_before) = (self.total("drops.not_a_member"), self.total("stalls"));
-        self.nodes.push(Node::start(version, &self.name, self.sealed, &self.nodes));
+        self.nodes.push(Node::start(version, &self.name, self.sealed, &self.nodes, snapshot));
         // A ready node has all earlier counts, unless it gave up on peers that were stalled.
         if let Err(error) = self.compare(self.nodes.last().unwrap()) {
             assert!(self.total("stalls") > stalls_before, "just after it became ready, {error}");
@@ -167,6 +172,7 @@ impl Cluster {
 
     fn assert_frames_understood(&self) {
         let mut faults = self.totals();
+        faults.retain(|name, _| !(self.has_new_frames && name == "drops.unknown_tag"));
         let is_harmful = |name: &str| name.strip_prefix("drops.").is_some_and(|cause| !HARMLESS_DROPS.contains(&cause));
         faults.retain(|name, value| *value > 0 && (name == "panics" || is_harmful(name)));
         assert!(faults.is_empty(), "nodes dropped frames or panicked: {faults:?}");

@@ -8,6 +8,8 @@
 mod cluster;
 mod process;
 
+use std::{env, fs};
+
 use cluster::{Cluster, Group, SIZE};
 use process::Version;
 
@@ -21,8 +23,48 @@ fn upgrade_and_rollback_with_a_secret() {
     upgrade_and_roll_back(true);
 }
 
+#[test]
+fn snapshot_repeats_no_admission_and_undoes_no_refund_of_released_nodes() {
+    let file = env::temp_dir().join(format!("peerlimit-upgrade-{}", std::process::id()));
+    let mut cluster = Cluster::start("snapshot", Version::Released, false);
+    cluster.stop(0);
+    cluster.join(Version::Current, Some(&file));
+    let groups = ["default", "named"].map(|scope| Group { scope, name: "saved".to_owned(), keys: 200 });
+    for group in &groups {
+        assert_eq!(decide_on_all(&cluster, group, 10), SIZE as u64 * group.keys);
+        cluster.record(group, SIZE as i64 * 10);
+    }
+    cluster.await_counts();
+    cluster.stop(SIZE - 1);
+    refund_on_all(&mut cluster, &groups[1], 5);
+    cluster.join(Version::Current, Some(&file));
+    cluster.await_exchanges();
+    cluster.await_counts();
+    cluster.assert_no_failures();
+    drop(cluster);
+    fs::remove_file(file).unwrap();
+}
+
+#[test]
+fn current_nodes_share_a_calendar_window_beside_a_released_node() {
+    let mut cluster = Cluster::start("calendar", Version::Released, false);
+    cluster.has_new_frames = true;
+    (1..SIZE).for_each(|step| cluster.replace_oldest(Version::Current, step));
+    let group = Group { scope: "calendar", name: "plan".to_owned(), keys: 200 };
+    for node in &cluster.nodes[1..] {
+        assert_eq!(node.ask(&format!("decide {group} 30")), group.keys.to_string());
+    }
+    // The released node misses these updates, and must still get the later ones.
+    admissions_and_refunds_add_up(&mut cluster);
+    cluster.replace_oldest(Version::Current, SIZE);
+    cluster.await_exchanges();
+    cluster.record(&group, 60);
+    cluster.await_counts();
+    cluster.assert_no_failures();
+}
+
 fn upgrade_and_roll_back(sealed: bool) {
-    let mut cluster = Cluster::start(Version::Released, sealed);
+    let mut cluster = Cluster::start("upgrade", Version::Released, sealed);
     use_cluster(&mut cluster, 0);
     for (step, version) in (1..).zip([[Version::Current; SIZE], [Version::Released; SIZE]].concat()) {
         cluster.replace_oldest(version, step);
@@ -100,7 +142,7 @@ fn decide_on_all(cluster: &Cluster, group: &Group, permits: i64) -> u64 {
 /// Refunds permits to each key on all nodes at once, and waits until each node has applied all refunds.
 fn refund_on_all(cluster: &mut Cluster, group: &Group, permits: i64) {
     ask_all(cluster, &format!("refund {group} {permits}"));
-    cluster.record(group, SIZE as i64 * -permits);
+    cluster.record(group, cluster.nodes.len() as i64 * -permits);
     cluster.await_counts();
 }
 

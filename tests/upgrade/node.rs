@@ -2,7 +2,8 @@
 //! public API of that release, except with the feature `unreleased`.
 //!
 //! Usage: `upgrade-node CLUSTER sealed|plain PEER...`. The node prints its address when it is ready. It then reads one
-//! command per line, and answers each with one line. It exits at the end of its input.
+//! command per line, and answers each with one line. It exits at the end of its input. A current node keeps a snapshot
+//! in the file that the variable `SNAPSHOT` names.
 //!
 //! | command | effect | answer |
 //! |---|---|---|
@@ -15,7 +16,8 @@
 //! | `stats` | | counters, as `name=value` |
 //! | `close` | leaves the cluster | `done` |
 //!
-//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named` and `exact`.
+//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named` and `exact`. Current
+//! nodes also have `calendar`.
 #![allow(clippy::disallowed_methods, reason = "the program measures its own stalls")]
 
 use std::{
@@ -70,6 +72,10 @@ impl Node {
         if sealed {
             builder = builder.secret(Secrets::new([[7; 32]]).unwrap());
         }
+        #[cfg(feature = "unreleased")]
+        if let Some(path) = env::var_os("SNAPSHOT") {
+            builder = builder.snapshot_file(path);
+        }
         let limiter = builder.start().await.unwrap();
         // The runtime has one thread, so the scopes exist before the node receives its first frame.
         let (named, exact_buckets) = (limiter.scope("named", QUOTA), limiter.scope("exact", QUOTA));
@@ -123,11 +129,13 @@ impl Node {
         "done".to_owned()
     }
 
-    fn buckets(&self, scope: &str) -> &Scope {
+    fn buckets(&self, scope: &str) -> Scope {
         match scope {
-            "default" => self.limiter.default_scope(),
-            "named" => &self.named,
-            "exact" => &self.exact_buckets,
+            "default" => self.limiter.default_scope().clone(),
+            "named" => self.named.clone(),
+            "exact" => self.exact_buckets.clone(),
+            #[cfg(feature = "unreleased")]
+            "calendar" => self.limiter.scope(scope, Quota::per_calendar(100, peerlimit::Window::Year)),
             _ => panic!("unknown scope: {scope}"),
         }
     }

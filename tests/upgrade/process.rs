@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     env, fmt,
     io::{BufRead as _, BufReader, Write as _},
+    path::Path,
     process::{Child, Command, Stdio},
     sync::mpsc::{self, Receiver},
     thread,
@@ -29,13 +30,14 @@ pub struct Node {
 
 impl Node {
     /// Starts a node, and waits until it is ready.
-    pub fn start(version: Version, cluster: &str, sealed: bool, peers: &[Self]) -> Self {
+    pub fn start(version: Version, cluster: &str, sealed: bool, peers: &[Self], snapshot: Option<&Path>) -> Self {
         let program = match version {
             Version::Released => env::var_os("PEERLIMIT_RELEASED_NODE").expect("run this test with .ci/upgrade"),
             Version::Current => env!("CARGO_BIN_EXE_upgrade-node").into(),
         };
         let mut command = Command::new(program);
         command.args([cluster, if sealed { "sealed" } else { "plain" }]).args(peers.iter().map(|peer| &peer.addr));
+        command.env_remove("SNAPSHOT").envs(snapshot.map(|path| ("SNAPSHOT", path)));
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         let (sender, answers) = mpsc::channel();
