@@ -11,7 +11,7 @@ pub(super) const TICKS_PER_NANO: u64 = 16;
 
 /// A point in time on the monotonic clock of one process, in ticks.
 ///
-/// A timestamp is never sent to other processes. All arithmetic saturates.
+/// It has no meaning on the clock of another process. All arithmetic saturates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(u64);
 

@@ -69,6 +69,12 @@ fn decoders_survive_noise_and_damaged_traffic() {
 }
 
 #[test]
+fn times_beyond_the_range_of_a_clock_survive_a_round_trip() {
+    // A report that answers a poll from the time `u64::MAX`.
+    targets::decoders(&[&[0xfd][..], &[0xff; 8], &[0; 16]].concat());
+}
+
+#[test]
 fn errors_about_secrets_never_contain_a_secret() {
     // Characters that are valid in secrets, and some that are not.
     let text = |rng: &mut Xoshiro256PlusPlus, length| {

@@ -194,7 +194,7 @@ impl Report {
     fn take(body: &mut &[u8]) -> Result<Self, FrameError> {
         let (clock, role, term, owners, members, is_complete, backing, history_from, version, former): ReportWire =
             decode(body)?;
-        let (clock, knows_slots) = (Timestamp::from_nanos(clock), trailing(body)?.unwrap_or(false));
+        let (clock, knows_slots) = (time_of(clock), trailing(body)?.unwrap_or(false));
         let report = Self {
             clock,
             role,
@@ -253,17 +253,16 @@ impl ExactMessage {
         let message = match tag {
             Tag::Requests => match RequestFrame::take(body)? {
                 frame if frame.requests.is_empty() && !body.is_empty() => Self::Poll(Report::take(body)?),
-                frame => Self::Requests(frame, trailing(body)?.map(Timestamp::from_nanos)),
+                frame => Self::Requests(frame, trailing(body)?.map(time_of)),
             },
             Tag::Withdrawal => Self::Withdrawal(RequestFrame::take(body)?),
             Tag::Answers => match AnswerFrame::take(body)? {
-                AnswerFrame { number, answers } if answers.is_empty() => Self::Report(
-                    Timestamp::from_nanos(number),
-                    (!body.is_empty()).then(|| Report::take(body)).transpose()?,
-                ),
+                AnswerFrame { number, answers } if answers.is_empty() => {
+                    Self::Report(time_of(number), (!body.is_empty()).then(|| Report::take(body)).transpose()?)
+                }
                 frame => {
                     let (receipts, quotas) = (trailing(body)?, take_quotas(body)?);
-                    let of = |(clock, receipts)| Receipts { clock: Timestamp::from_nanos(clock), receipts, quotas };
+                    let of = |(clock, receipts)| Receipts { clock: time_of(clock), receipts, quotas };
                     Self::Answers(frame, receipts.map(of))
                 }
             },
@@ -305,6 +304,11 @@ fn append(mut body: Vec<u8>, field: Option<impl Serialize>) -> Vec<u8> {
         debug_assert!(written.is_ok() && body.len() <= MAX_SWIM, "{written:?}, {} bytes", body.len());
     }
     body
+}
+
+/// Converts a peer's time. [`Timestamp::MAX`] is no whole number of nanoseconds, so it could not be written back.
+fn time_of(nanos: u64) -> Timestamp {
+    Timestamp::from_nanos(nanos.min(Timestamp::MAX.as_nanos()))
 }
 
 fn append_quotas(body: Vec<u8>, quotas: &[Option<KeyQuota>]) -> Vec<u8> {
