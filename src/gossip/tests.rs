@@ -13,6 +13,7 @@ mod joins;
 mod lifecycle;
 mod networks;
 mod non_members;
+mod plans;
 mod reports;
 mod sealed;
 mod settings;

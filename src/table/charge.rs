@@ -149,7 +149,7 @@ impl Table {
             return self.refund(rule, digest, permits, clock);
         }
         let _state = self.refund(&held, digest, permits, clock);
-        self.peek(rule, digest, 0, clock)
+        self.with_entry(rule, digest, clock, |entry| entry.rule.state(entry.tat(), entry.now()))
     }
 
     /// Takes the parts of this node's refunds that did not fit into their buckets. Only slow quotas record them.

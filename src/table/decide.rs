@@ -175,12 +175,18 @@ impl Table {
 
     /// Returns what [`Table::decide`] would decide, without consuming permits.
     pub fn peek(&self, rule: &Rule, digest: Digest, cost: u64, clock: impl Now) -> Decision {
-        let (tat, rule, now) = self.with_entry(rule, digest, clock, |entry| (entry.tat(), entry.rule, entry.now()));
-        match rule.gcra.admit(tat, now, cost) {
-            // Describe the bucket as it is, not as it would be after the request: a peek consumes no permits.
-            Some(_) => rule.allowed(tat, now),
-            None => rule.refused(tat, now, cost),
-        }
+        self.with_entry(rule, digest, clock, |mut entry| {
+            let (tat, rule, now) = (entry.tat(), entry.rule, entry.now());
+            if rule.gcra.admit(tat, now, cost).is_some() {
+                // Describe the bucket as it is, not as it would be after the request: a peek consumes no permits.
+                return rule.allowed(tat, now);
+            }
+            // Otherwise, a quota that a peer has invented could keep refusing a caller that only peeks.
+            if entry.is_foreign() {
+                entry.adopt_rule();
+            }
+            rule.refused(tat, now, cost)
+        })
     }
 
     /// Decides on all requests atomically: if one is refused, no bucket changes. Costs for the same key are added up.

@@ -11,7 +11,7 @@ use super::{
     Rule, ScopeIndex, Table,
     group::{NewMarks, Slot},
     index::Chain,
-    tiers::Tier,
+    tiers::{Move, Tier},
 };
 
 /// One key in a locked chain. The key may have no bucket of its own.
@@ -24,8 +24,8 @@ pub(super) struct Entry<'c> {
     digest: Digest,
     /// The rule that applies to the bucket. It is newer than the caller's rule if the quota has just changed.
     pub(super) rule: Rule,
-    /// The bucket's TAT under `rule`, if the bucket still has another quota; see [`Entry::adopt_rule`].
-    converted: Option<Tat>,
+    /// The move to `rule`, if the bucket still has another quota; see [`Entry::adopt_rule`].
+    pending: Option<Move>,
     /// Keeps the tier of `rule` from being freed before a bucket refers to it.
     pub(super) tier: Option<Arc<Tier>>,
 }
@@ -71,13 +71,13 @@ impl Access<'_> {
     pub(super) fn entry<'c>(&'c self, chain: &'c Chain<'c>, rule: &Rule, digest: Digest) -> Entry<'c> {
         let (table, now) = (self.table, self.now);
         let slot = table.find(chain, rule.scope, digest);
-        let mut entry = Entry { access: self, chain, slot, digest, rule: *rule, converted: None, tier: None };
+        let mut entry = Entry { access: self, chain, slot, digest, rule: *rule, pending: None, tier: None };
         if slot.map_or(rule.quota_id.is_tier(), |slot| slot.quota_id() != rule.quota_id)
             && let Some(spec) = table.scopes.get(rule.scope)
         {
             (entry.rule, entry.tier) = table.current_rule(&spec, rule);
             if let Some(slot) = &slot {
-                (entry.rule, entry.converted) = table.view(slot, &spec, entry.rule, now);
+                (entry.rule, entry.pending) = table.view(slot, &spec, entry.rule, now);
             }
         }
         entry
@@ -110,15 +110,23 @@ impl Entry<'_> {
     /// Returns the TAT of the key's bucket, or that of its shared buckets if it has none.
     pub(super) fn tat(&self) -> Tat {
         let Access { table, now, .. } = self.access;
-        let own = self.converted.or_else(|| self.slot.map(|slot| slot.tat()));
+        let own = self.pending.map(|pending| pending.tat).or_else(|| self.slot.map(|slot| slot.tat()));
         own.unwrap_or_else(|| table.shared_tat(&self.rule, self.digest, *now))
     }
 
-    /// Gives the bucket the quota of `rule`, so that it refills at that rate from now on. A peek does not call this.
+    /// Gives the bucket the quota of `rule`, so that it refills at that rate from now on.
     pub(super) fn adopt_rule(&mut self) {
-        if let Some((slot, tat)) = self.slot.zip(self.converted.take()) {
-            self.access.table.move_bucket(&slot, self.rule.quota_id, tat);
+        let Access { table, now, .. } = self.access;
+        match self.slot.zip(self.pending.take()) {
+            Some((slot, Move { tat, is_from_foreign: true })) => table.leave_foreign_tier(&slot, &self.rule, tat, *now),
+            Some((slot, Move { tat, .. })) => table.move_bucket(&slot, self.rule.quota_id, tat),
+            None => {}
         }
+    }
+
+    /// Returns whether the bucket has a quota that only peers have, and that does not apply to this request.
+    pub(super) fn is_foreign(&self) -> bool {
+        self.pending.is_some_and(|pending| pending.is_from_foreign)
     }
 
     /// Returns the bucket's unpublished admissions minus its unpublished refunds.

@@ -130,10 +130,19 @@ impl Table {
         self.tiers.get(rule.quota_id).map(|tier| tier.quota)
     }
 
-    /// Keeps a peer's quota for its next requests. It is forgotten within a second or two unless a bucket takes it on.
+    /// Returns the scope and the quota that the id of a request stands for, or `None` if it is the id of a scope.
+    pub fn quota_of_request(&self, id: ScopeId, digest: Digest) -> Option<(ScopeId, KeyQuota)> {
+        let named = self.tiers.of_request(id)?;
+        let (spec, rule) = self.rule_for_request(id, digest)?;
+        // A peer may have reported another quota for the same plan.
+        let own = self.tiers.get(rule.quota_id).filter(|own| own.request_id == id);
+        Some((spec.id(), own.unwrap_or(named).quota))
+    }
+
+    /// Keeps a peer's quota for its next requests.
     pub fn learn_quota(&self, scope: ScopeId, quota: KeyQuota) {
-        if let Some(spec) = self.scopes.find(scope) {
-            self.tiers.foreign(&spec, quota);
+        if let Some(tier) = self.scopes.find(scope).and_then(|spec| self.tiers.foreign(&spec, quota)) {
+            self.tiers.prefer(&tier);
         }
     }
 

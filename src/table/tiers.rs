@@ -15,7 +15,7 @@ use std::{
     sync::{
         Arc,
         atomic::{
-            AtomicBool, AtomicU16, AtomicU32,
+            AtomicBool, AtomicU8, AtomicU16, AtomicU32,
             Ordering::{Acquire, Relaxed, Release},
         },
     },
@@ -62,6 +62,15 @@ pub enum Adopt {
     IfFull,
 }
 
+/// A bucket's move to another quota, before it is made.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Move {
+    /// The bucket's TAT under the new quota.
+    pub(super) tat: Tat,
+    /// Whether the bucket leaves a foreign tier, and may be cut.
+    pub(super) is_from_foreign: bool,
+}
+
 /// A quota within one scope. It never changes: a new quota for a plan is a new tier.
 #[derive(Debug)]
 pub(super) struct Tier {
@@ -70,8 +79,11 @@ pub(super) struct Tier {
     pub(super) quota: KeyQuota,
     /// See [`KeyQuota::request_id`].
     pub(super) request_id: ScopeId,
-    /// Changes only to `false`, under the write lock of the registry. A stale `true` only cuts a level once more.
+    /// Changes under the write lock of the registry; to `true` only while nothing refers to the tier. A stale `true`
+    /// only cuts a level once more.
     is_foreign: AtomicBool,
+    /// For how many seconds nothing has referred to the tier.
+    idle_secs: AtomicU8,
     pub(super) shared_buckets: OnceLock<SharedBuckets>,
 }
 
@@ -82,6 +94,9 @@ impl Tier {
 }
 
 /// The tiers of all scopes. A tier is freed once no rule, bucket or thread refers to it.
+///
+/// In a cluster, an unused tier first stays as a foreign one for [`Tiers::LINGER_SECS`], if there is room. Requests to
+/// owners refer to it by its id, and may still be answered, repeated or withdrawn.
 #[derive(Debug, Default)]
 pub(super) struct Tiers {
     /// One entry for each index, readable without a lock. Allocated with the first tier.
@@ -101,7 +116,7 @@ struct Use {
 struct Registry {
     by_index: Vec<Option<Arc<Tier>>>,
     by_quota: HashMap<(ScopeIndex, KeyQuota), usize>,
-    /// The index of the newest tier with each request id, or of any other once that is freed.
+    /// For each request id, the index of the tier that was last added or learned, or of any other once that is freed.
     by_request_id: HashMap<ScopeId, usize>,
     /// Reused oldest first, so that a thread with an outdated rule hardly ever finds another tier at its index.
     free: VecDeque<usize>,
@@ -113,6 +128,8 @@ struct Registry {
 impl Tiers {
     /// The maximum number of tiers of this node's rules. As many again may be foreign.
     pub(super) const MAX: usize = 1 << (QuotaId::INDEX_BITS - 1);
+    /// Longer than the longest timeout of a request and its withdrawal.
+    const LINGER_SECS: u8 = 120;
 
     /// Returns whether there has ever been a tier.
     pub(super) fn are_used(&self) -> bool {
@@ -160,7 +177,14 @@ impl Tiers {
 
     pub(super) fn of_request(&self, id: ScopeId) -> Option<Arc<Tier>> {
         let registry = self.registry.read();
-        registry.by_index[*registry.by_request_id.get(&id)?].clone()
+        registry.by_index[*registry.by_request_id.get(&id)?].clone().inspect(|tier| tier.idle_secs.store(0, Relaxed))
+    }
+
+    /// Makes a tier the one that its request id stands for. All quotas that a plan has had share one id.
+    pub(super) fn prefer(&self, tier: &Arc<Tier>) {
+        if !self.of_request(tier.request_id).is_some_and(|current| Arc::ptr_eq(&current, tier)) {
+            self.registry.write().by_request_id.insert(tier.request_id, tier.rule.quota_id.index().into());
+        }
     }
 
     /// Returns an existing tier.
@@ -214,6 +238,7 @@ impl Tiers {
             quota,
             request_id,
             is_foreign: AtomicBool::new(true),
+            idle_secs: AtomicU8::new(0),
             shared_buckets: OnceLock::new(),
         });
         registry.by_index[index] = Some(Arc::clone(&tier));
@@ -223,18 +248,27 @@ impl Tiers {
         tier
     }
 
-    /// Frees the tiers that are no longer in use.
-    pub(super) fn collect(&self) {
+    /// Frees the tiers that are no longer in use. If they may linger, `elapsed_secs` is added to their idle time.
+    fn collect(&self, may_linger: bool, elapsed_secs: u8) {
         let Some(uses) = self.uses.get() else { return };
         let registry = &mut *self.registry.write();
         let were_free = registry.free.len();
         for (index, (place, of)) in registry.by_index.iter_mut().zip(uses).enumerate() {
+            let Some(tier) = place else { continue };
             // `get_mut` synchronizes with the drop of the last other `Arc`, so the count includes that thread's bucket.
-            if let Some(tier) = place.take_if(|tier| Arc::get_mut(tier).is_some() && of.buckets.load(Acquire) == 0) {
+            if Arc::get_mut(tier).is_none() || of.buckets.load(Acquire) != 0 {
+                tier.idle_secs.store(0, Relaxed);
+                continue;
+            }
+            registry.foreign -= usize::from(tier.is_foreign.swap(true, Relaxed));
+            let is_recent = tier.idle_secs.fetch_add(elapsed_secs, Relaxed) < Self::LINGER_SECS;
+            if may_linger && is_recent && registry.foreign < Self::MAX / 2 {
+                registry.foreign += 1;
+            } else {
                 registry.by_quota.remove(&(tier.rule.scope, tier.quota));
-                registry.foreign -= usize::from(tier.is_foreign());
-                registry.free.push_back(index);
                 registry.by_request_id.remove(&tier.request_id);
+                registry.free.push_back(index);
+                *place = None;
             }
         }
         if registry.free.len() != were_free {
@@ -265,20 +299,20 @@ impl Table {
         (tier.as_ref().map_or_else(|| self.convert_tat(slot, spec, now), |tier| self.rule_of(tier)), tier)
     }
 
-    /// Returns the rule with which to decide a request that comes with `wanted`. The second value is the bucket's TAT
-    /// under that rule, if the bucket has to move first.
-    pub(super) fn view(&self, slot: &Slot<'_>, spec: &ScopeSpec, wanted: Rule, now: Timestamp) -> (Rule, Option<Tat>) {
+    /// Returns the rule with which to decide a request that comes with `wanted`, and the move that the bucket has to
+    /// make first.
+    pub(super) fn view(&self, slot: &Slot<'_>, spec: &ScopeSpec, wanted: Rule, now: Timestamp) -> (Rule, Option<Move>) {
         let (held, tier) = self.held_rule(slot, spec, now);
         if held.quota_id == wanted.quota_id || (tier.is_none() && !wanted.quota_id.is_tier()) {
             return (Rule { name: wanted.name, ..held.keeping(wanted.gcra.kept()) }, None);
         }
         if tier.is_some_and(|tier| tier.is_foreign()) && !(held.gcra.is_window() && wanted.gcra.is_window()) {
-            self.leave_foreign_tier(slot, spec, &held, &wanted, now);
-            return (wanted, None);
+            let tat = wanted.gcra.convert_from(slot.tat(), now, &held.gcra);
+            return (wanted, Some(Move { tat, is_from_foreign: true }));
         }
         let burst = wanted.gcra.most_missing() / 2;
         match wanted.gcra.carry_over(slot.tat(), now, &held.gcra, burst - 1) {
-            Some(tat) => (wanted, Some(tat)),
+            Some(tat) => (wanted, Some(Move { tat, is_from_foreign: false })),
             None => (Rule { gcra: wanted.gcra.at_rate_of(&held.gcra), name: wanted.name, ..held }, None),
         }
     }
@@ -291,7 +325,7 @@ impl Table {
             return held;
         }
         if tier.is_some_and(|tier| tier.is_foreign()) {
-            self.leave_foreign_tier(slot, spec, &held, &wanted, now);
+            self.leave_foreign_tier(slot, &wanted, wanted.gcra.convert_from(slot.tat(), now, &held.gcra), now);
         } else if let Some(tat) = wanted.gcra.carry_over(slot.tat(), now, &held.gcra, wanted.gcra.most_missing()) {
             self.move_bucket(slot, wanted.quota_id, tat);
         } else {
@@ -300,10 +334,11 @@ impl Table {
         wanted
     }
 
-    fn leave_foreign_tier(&self, slot: &Slot<'_>, spec: &ScopeSpec, held: &Rule, wanted: &Rule, now: Timestamp) {
-        let tat = wanted.gcra.convert_from(slot.tat(), now, &held.gcra);
+    /// Moves a bucket out of a foreign tier. `tat` is its level under `wanted`, cut to that debt limit.
+    pub(super) fn leave_foreign_tier(&self, slot: &Slot<'_>, wanted: &Rule, tat: Tat, now: Timestamp) {
         // This node's rules may lag. Once they change, it fetches the permits that it has cut off or refilled too fast.
-        if tat == wanted.gcra.latest(now) || (!wanted.quota_id.is_tier() && !tat.is_full_since(now)) {
+        let is_cut = tat == wanted.gcra.latest(now) || (!wanted.quota_id.is_tier() && !tat.is_full_since(now));
+        if is_cut && let Some(spec) = self.scopes.get(wanted.scope) {
             spec.note_cut();
         }
         self.move_bucket(slot, wanted.quota_id, tat);
@@ -373,10 +408,15 @@ impl Table {
         }
     }
 
-    /// Frees the tiers that are no longer in use, and forgets the bans that have ended.
+    /// Makes room for further tiers.
+    pub(super) fn collect_tiers(&self) {
+        self.tiers.collect(self.publishes(), 0);
+    }
+
+    /// Frees the tiers that are no longer in use, and forgets the bans that have ended. Call it once a second.
     pub fn tidy(&self, now: Timestamp) {
         self.calendar.observe(now);
-        self.tiers.collect();
+        self.tiers.collect(self.publishes(), 1);
         self.bans.expire(now);
     }
 }

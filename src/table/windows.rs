@@ -51,7 +51,7 @@ impl Table {
     /// Creates the tier for a scope's own quota now, so that this node can decide on requests of its peers.
     pub fn prepare_window(&self, spec: &ScopeSpec) {
         if self.window_rule(spec).is_none() && spec.controls().has_window() {
-            self.tiers.collect();
+            self.collect_tiers();
             self.window_rule(spec);
         }
     }

@@ -36,7 +36,7 @@ impl Net {
     }
 
     /// Returns an unused key that node `index` holds.
-    fn key_held_by(&mut self, index: usize) -> u64 {
+    pub(super) fn key_held_by(&mut self, index: usize) -> u64 {
         let holds = |key: &u64| {
             self.begin(index, *key, Op::Peek);
             let holds = self.nodes[index].engine.poll_reply().is_some();
@@ -72,7 +72,7 @@ fn owner_declines_the_requests_whose_receipts_might_not_fit() {
     let last_with = |net: &Net, tag| net.datagrams.iter().rfind(|(.., of)| has_tag(of, tag)).expect("sent").2.clone();
     // Earlier releases write this many requests into a datagram.
     let frame = wire::RequestFrame { number: 7, requests: vec![net.nodes[0].request(key, Op::Peek, 1); 20] };
-    let (_, body) = ExactMessage::Requests(frame, Some(Timestamp::MAX)).encode();
+    let (_, body) = ExactMessage::Requests(frame, Some(wire::Strict { expires: Timestamp::MAX, quota: None })).encode();
     let datagram = [&last_with(&net, Tag::Requests)[..HEADER_LEN], &body].concat();
     net.nodes[1].engine.handle_datagram(net.now, &datagram);
     net.settle();

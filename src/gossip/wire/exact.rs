@@ -30,7 +30,7 @@ pub const MAX_FORMER: usize = 48;
 const RECEIPT: usize = 5 + 3 * 9;
 /// Maximum length of an entry of [`BucketQuotas`].
 const BUCKET_QUOTA: usize = 1 + KeyQuotaWire::LEN;
-const _: () = assert!(PREFIX + MAX_STRICT_READ * REQUEST + 9 <= MAX_SWIM);
+const _: () = assert!(PREFIX + MAX_STRICT_READ * REQUEST + 9 + 8 + KeyQuotaWire::LEN <= MAX_SWIM);
 // The owner declines the requests beyond `MAX_STRICT`, which takes one byte in each of the three lists.
 const _: () = assert!(3 * PREFIX + MAX_STRICT * (ANSWER + RECEIPT + BUCKET_QUOTA) + 3 * MAX_STRICT_READ <= MAX_SWIM);
 const _: () = assert!(2 + PREFIX + MAX_STRICT * (8 + Digest::LEN + RECEIPT + BUCKET_QUOTA) <= MAX_SWIM);
@@ -39,8 +39,8 @@ const _: () = assert!(PREFIX + 65 + MAX_FORMER * (9 + 9 + 1) <= MAX_SWIM);
 /// A message of exact scopes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExactMessage {
-    /// Requests to an owner. Strict requests state when they expire, by the clock of the owner.
-    Requests(RequestFrame, Option<Timestamp>),
+    /// Requests to an owner, and their terms if they are strict.
+    Requests(RequestFrame, Option<Strict>),
     /// Cancels requests that were not answered in time.
     Withdrawal(RequestFrame),
     /// The answers to one datagram of requests. Answers to strict requests have receipts.
@@ -58,6 +58,16 @@ pub enum ExactMessage {
     Scope(ScopeInfo),
     /// Describes a plan or the quota of a single key in a scope, to an owner that may lack it.
     Quota(ScopeId, KeyQuota),
+}
+
+/// What follows strict requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Strict {
+    /// When the requests expire, by the clock of the owner.
+    pub expires: Timestamp,
+    /// The scope and the quota of the requests, unless they have the scope's quota. The owner may lack that quota, or
+    /// have an outdated one for the plan. Earlier releases neither send nor read this field.
+    pub quota: Option<(ScopeId, KeyQuota)>,
 }
 
 /// What follows the answers to strict requests.
@@ -149,6 +159,7 @@ pub struct Former {
 
 type ReportWire = (u64, Role, u32, u64, u64, bool, Backing, Option<u64>, Version, Vec<Former>);
 type DeltaWire = ([u8; 8], [u8; Digest::LEN], Receipt);
+type ScopedQuotaWire = ([u8; 8], KeyQuotaWire);
 
 /// The first byte of a [`Tag::Handover`] frame.
 const KEEP: u8 = 0;
@@ -216,7 +227,10 @@ impl ExactMessage {
     /// Returns the tag and the body of the frame.
     pub fn encode(&self) -> (Tag, Vec<u8>) {
         match self {
-            Self::Requests(frame, expires) => (Tag::Requests, append(frame.encode(), expires.map(Timestamp::as_nanos))),
+            Self::Requests(frame, strict) => {
+                let body = append(frame.encode(), strict.map(|strict| strict.expires.as_nanos()));
+                (Tag::Requests, append(body, strict.and_then(|strict| strict.quota).map(scoped_quota)))
+            }
             Self::Withdrawal(frame) => (Tag::Withdrawal, frame.encode()),
             Self::Answers(frame, receipts) => {
                 let body = append(frame.encode(), receipts.as_ref().map(|all| (all.clock.as_nanos(), &all.receipts)));
@@ -237,9 +251,7 @@ impl ExactMessage {
             }
             Self::Kept(number) => (Tag::Handover, append(vec![KEPT], Some(number))),
             Self::Scope(info) => (Tag::Handover, append(vec![SCOPE], Some(info))),
-            Self::Quota(scope, quota) => {
-                (Tag::Handover, append(vec![QUOTA], Some((scope.raw().to_le_bytes(), KeyQuotaWire::new(quota)))))
-            }
+            Self::Quota(scope, quota) => (Tag::Handover, append(vec![QUOTA], Some(scoped_quota((*scope, *quota))))),
         }
     }
 
@@ -253,7 +265,10 @@ impl ExactMessage {
         let message = match tag {
             Tag::Requests => match RequestFrame::take(body)? {
                 frame if frame.requests.is_empty() && !body.is_empty() => Self::Poll(Report::take(body)?),
-                frame => Self::Requests(frame, trailing(body)?.map(time_of)),
+                frame => {
+                    let (expires, quota) = (trailing(body)?, trailing(body)?.map(check_scoped_quota).transpose()?);
+                    Self::Requests(frame, expires.map(|expires| Strict { expires: time_of(expires), quota }))
+                }
             },
             Tag::Withdrawal => Self::Withdrawal(RequestFrame::take(body)?),
             Tag::Answers => match AnswerFrame::take(body)? {
@@ -277,8 +292,8 @@ impl ExactMessage {
                 KEPT => Self::Kept(decode(body)?),
                 SCOPE => Self::Scope(decode(body)?),
                 QUOTA => {
-                    let (scope, quota): ([u8; 8], KeyQuotaWire) = decode(body)?;
-                    Self::Quota(ScopeId::from_raw(u64::from_le_bytes(scope)), quota.check()?)
+                    let (scope, quota) = check_scoped_quota(decode(body)?)?;
+                    Self::Quota(scope, quota)
                 }
                 unknown => return Err(FrameError::UnknownTag(unknown)),
             },
@@ -309,6 +324,14 @@ fn append(mut body: Vec<u8>, field: Option<impl Serialize>) -> Vec<u8> {
 /// Converts a peer's time. [`Timestamp::MAX`] is no whole number of nanoseconds, so it could not be written back.
 fn time_of(nanos: u64) -> Timestamp {
     Timestamp::from_nanos(nanos.min(Timestamp::MAX.as_nanos()))
+}
+
+fn scoped_quota((scope, quota): (ScopeId, KeyQuota)) -> ScopedQuotaWire {
+    (scope.raw().to_le_bytes(), KeyQuotaWire::new(&quota))
+}
+
+fn check_scoped_quota((scope, quota): ScopedQuotaWire) -> Result<(ScopeId, KeyQuota), FrameError> {
+    Ok((ScopeId::from_raw(u64::from_le_bytes(scope)), quota.check()?))
 }
 
 fn append_quotas(body: Vec<u8>, quotas: &[Option<KeyQuota>]) -> Vec<u8> {

@@ -54,7 +54,7 @@ impl Table {
     /// Returns an error, and changes nothing, if the rules are invalid or exceed a limit.
     pub fn set_rules(&self, spec: &ScopeSpec, rules: Rules, clock: impl Fn() -> Timestamp) -> Result<(), RulesError> {
         let _loading = self.loading_rules.lock();
-        self.tiers.collect();
+        self.collect_tiers();
         let prepared = self.prepare(spec.name(), rules, &mut self.tiers.room());
         self.commit(spec, prepared.map_err(|error| error.in_scope(spec.name()))?, clock);
         Ok(())
@@ -71,7 +71,7 @@ impl Table {
         clock: impl Fn() -> Timestamp + Copy,
     ) -> Result<Vec<Arc<ScopeSpec>>, RulesError> {
         let _loading = self.loading_rules.lock();
-        self.tiers.collect();
+        self.collect_tiers();
         let too_many = |name: &str| {
             RulesError::new("scopes", format!("a limiter has at most {} scopes", Scopes::MAX)).in_scope(name)
         };

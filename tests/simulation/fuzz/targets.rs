@@ -15,7 +15,8 @@ use peerlimit::{
         wire::{
             self, AnswerFrame, Claim, Claims, ClusterId, DeltaFrame, DeltaWriter, ExactMessage, Former, Frame,
             Identity, Inventory, MAX_DATAGRAM, NodeName, OwnerAnswer, OwnerRequest, Report, RequestFrame, Role,
-            SealedHeader, SlotMessage, SwimCodec, SyncMessage, Tag, encode_frame, read_swim_header, retain_updates,
+            SealedHeader, SlotMessage, Strict, SwimCodec, SyncMessage, Tag, encode_frame, read_swim_header,
+            retain_updates,
         },
     },
     table::KeyQuota,
@@ -211,15 +212,16 @@ impl Engine {
         let report = Report { knows_slots: term % 8 != 0, ..report };
         let OwnerRequest { scope, digest, permits, .. } = request;
         let delta = Delta { scope, digest, epoch: Epoch::from_raw(term.into()), from: 0, to: permits, version };
+        let quota = (term % 2 == 0).then(|| KeyQuota::new(None, Quota::per_day(1 << (term % 24))));
         match kind % 5 {
             0 => ExactMessage::Poll(report),
             1 => ExactMessage::Report(at(0), Some(report).filter(|_| term != 0)),
-            2 => {
-                let quota = (term % 2 == 0).then(|| KeyQuota::new(None, Quota::per_day(1 << (term % 24))));
-                ExactMessage::Keep(permits, vec![delta], vec![quota; usize::from(term % 3 != 0)])
-            }
+            2 => ExactMessage::Keep(permits, vec![delta], vec![quota; usize::from(term % 3 != 0)]),
             3 => ExactMessage::Kept(permits),
-            _ => ExactMessage::Requests(RequestFrame { number: term.into(), requests: vec![request] }, Some(clock)),
+            _ => {
+                let strict = Strict { expires: clock, quota: quota.map(|quota| (scope, quota)) };
+                ExactMessage::Requests(RequestFrame { number: term.into(), requests: vec![request] }, Some(strict))
+            }
         }
     }
 

@@ -163,7 +163,12 @@ impl Engine {
     pub(super) fn handle_exact(&mut self, now: Timestamp, frame: &Frame<'_>) -> Result<(), FrameError> {
         let sender = frame.sender;
         match ExactMessage::decode(frame.tag, frame.body)? {
-            ExactMessage::Requests(frame, expires) => self.handle_requests(now, sender, frame, expires),
+            ExactMessage::Requests(frame, strict) => {
+                if let Some((scope, quota)) = strict.and_then(|strict| strict.quota) {
+                    self.replica.table.learn_quota(scope, quota);
+                }
+                self.handle_requests(now, sender, frame, strict.map(|strict| strict.expires));
+            }
             ExactMessage::Withdrawal(frame) => self.handle_withdrawal(now, sender, &frame),
             ExactMessage::Answers(frame, receipts) => self.handle_answers(now, sender, frame, receipts),
             ExactMessage::Poll(report) => self.handle_poll(now, sender, &report),

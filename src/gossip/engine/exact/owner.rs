@@ -18,7 +18,7 @@ use crate::{
         AnswerFrame, ExactMessage, MAX_REQUESTS, MAX_STRICT, OwnerAnswer, OwnerRequest, Receipt, Receipts, RequestFrame,
     },
     rate_limiter::Op,
-    table::Rule,
+    table::{Rule, ScopeSpec},
 };
 
 use super::{super::Phase, Engine, receipts::Admitted};
@@ -84,7 +84,11 @@ impl Engine {
         for (place, request) in frame.requests.iter().enumerate() {
             let decision = match (before, expires) {
                 (Some(before), _) if before.declined & 1 << place != 0 => None,
-                (Some(before), _) => self.repeat(request, before.consumed & 1 << place != 0, now),
+                (Some(before), _) => match self.repeat(request, before.consumed & 1 << place != 0, now) {
+                    // After a decline, the sender would have the request performed again.
+                    None => return,
+                    decision => decision,
+                },
                 (None, Some(expires)) if expires < now => None,
                 // The receipt might not fit into the datagram. The sender tries again.
                 (None, Some(_)) if place >= MAX_STRICT => None,
@@ -172,8 +176,8 @@ impl Engine {
 
     /// Refunds the permits that a request has consumed.
     pub(super) fn undo(&mut self, request: &OwnerRequest, now: Timestamp) {
-        let Some((_, rule)) = self.terms_of(request) else { return };
-        let _state = self.replica.table.refund(&rule, request.digest, request.permits, now);
+        let Some((spec, rule)) = self.terms_of(request) else { return };
+        let _state = self.replica.table.refund_in(&spec, &rule, request.digest, request.permits, now);
         // Otherwise the refund would cancel out the key's next admission, which would then have no delta.
         self.publish_key(request, now);
     }
@@ -194,7 +198,7 @@ impl Engine {
     /// Performs an ordinary request. Returns `None` if this node has not created the scope, or is joining or leaving.
     pub(super) fn perform(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Decision> {
         let (spec, rule) = self.terms_of(request)?;
-        (self.phase == Phase::Ready && !spec.is_learned()).then(|| self.apply(&rule, request, now))
+        (self.phase == Phase::Ready && !spec.is_learned()).then(|| self.apply(&spec, &rule, request, now))
     }
 
     /// Performs a strict request. Returns `None` if this node does not hold the key, or lacks the scope's counts.
@@ -205,21 +209,21 @@ impl Engine {
         let decides = self.holds_key(request.digest, now)
             && self.replica.has_counts_of(spec.id())
             && !self.exact.unconfirmed.is_full();
-        decides.then(|| self.apply(&rule, request, now))
+        decides.then(|| self.apply(&spec, &rule, request, now))
     }
 
-    fn apply(&self, rule: &Rule, request: &OwnerRequest, now: Timestamp) -> Decision {
+    fn apply(&self, spec: &ScopeSpec, rule: &Rule, request: &OwnerRequest, now: Timestamp) -> Decision {
         let (table, OwnerRequest { digest, op, permits, .. }) = (&self.replica.table, *request);
         match op {
             Op::Decide { keep } => table.decide(&rule.keeping(keep), digest, permits, now),
             Op::Peek => table.peek(rule, digest, permits, now),
             Op::Charge => table.spend(rule, digest, permits, now),
-            Op::Refund => table.refund(rule, digest, permits, now),
+            Op::Refund => table.refund_in(spec, rule, digest, permits, now),
         }
     }
 
     /// Returns the answer to a repeated request, without performing the request again. `consumed` tells whether the
-    /// request consumed permits the first time.
+    /// request consumed permits the first time. Returns `None` if this node no longer has the request's quota.
     fn repeat(&self, request: &OwnerRequest, consumed: bool, now: Timestamp) -> Option<Decision> {
         let (_, rule) = self.terms_of(request)?;
         let state = self.replica.table.peek(&rule, request.digest, request.cost(), now);

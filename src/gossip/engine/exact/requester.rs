@@ -18,7 +18,7 @@ use crate::{
         peer::Peer,
         wire::{
             AnswerFrame, ExactMessage, MAX_REQUESTS, MAX_STRICT, OwnerAnswer, OwnerRequest, Receipts, RequestFrame,
-            ScopeInfo,
+            ScopeInfo, Strict,
         },
     },
     rate_limiter::Op,
@@ -223,8 +223,11 @@ impl Engine {
     fn ask(&mut self, now: Timestamp, (owner, number): BatchId, batch: &Batch) {
         let Progress::Asking(sends) = batch.progress else { return };
         let ends = now.saturating_add(batch.left_after(sends - 1));
-        let expires = batch.terms.is_strict.then(|| self.exact.handover.on_clock_of(owner, ends));
-        self.send_exact(owner, &ExactMessage::Requests(batch.frame(number), expires));
+        let strict = batch.terms.is_strict.then(|| Strict {
+            expires: self.exact.handover.on_clock_of(owner, ends),
+            quota: self.replica.table.quota_of_request(batch.terms.scope, batch.calls[0].request.digest),
+        });
+        self.send_exact(owner, &ExactMessage::Requests(batch.frame(number), strict));
     }
 
     /// Repeats the strict requests to a member ahead of time, because it no longer owns keys and may stop soon.
@@ -324,6 +327,11 @@ impl Engine {
         for (call, answer) in batch.calls.iter().zip(frame.answers) {
             match answer.and_then(|answer| self.decision_of(&call.request, answer, now)) {
                 Some(decision) => self.exact.replies.push_back((call.id, Reply::Decided(decision))),
+                // This node no longer has the request's quota. The owner has performed it, so it must not be repeated.
+                None if answer.is_some() => {
+                    self.stats.owner_timeouts += 1;
+                    self.exact.replies.push_back((call.id, Reply::TimedOut));
+                }
                 // An owner never performs a strict request that it has declined.
                 None if terms.is_strict => self.exact.requester.park(now, *call),
                 // The member declined the first attempt, so at least 7/8 of the timeout is left. Ask another member.
@@ -333,7 +341,8 @@ impl Engine {
         }
     }
 
-    /// Sends the quotas of a request to an owner, which may have declined because it lacks the scope or the plan.
+    /// Sends the quotas of a request to an owner, which may have declined because it lacks the scope. An owner
+    /// of an earlier release may also lack the plan.
     fn describe_scope(&mut self, owner: RunId, request: &OwnerRequest) {
         let Some((spec, rule)) = self.terms_of(request) else { return };
         self.send_exact(owner, &ExactMessage::Scope(ScopeInfo::new(spec.id(), spec.quota())));

@@ -184,6 +184,10 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
     let answers = vec![None, Some(OwnerAnswer { allowed: true, reset_after: Duration::from_secs(2) })];
     let delta = Delta { scope, digest, epoch: Epoch::from_raw(2), from: 4, to: 5, version: Version::from_raw(6) };
     let quota = Some(crate::table::KeyQuota::new(None, crate::Quota::per_second(10)));
+    let strict = |quota| {
+        let frame = RequestFrame { number: 7, requests: requests.clone() };
+        ExactMessage::Requests(frame, Some(Strict { expires: clock, quota }))
+    };
     let with_receipts = |quotas| {
         let receipts = Receipts { clock, receipts: vec![None, Some(Receipt::of(&delta))], quotas };
         ExactMessage::Answers(AnswerFrame { number: 7, answers: answers.clone() }, Some(receipts))
@@ -207,9 +211,10 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
     assert_eq!(ExactMessage::decode(tag, &body[..body.len() - 1]), Ok(earlier));
     let info = ScopeInfo::new(scope, crate::Quota::per_second(10));
     let cases = [
+        (strict(None), format!("06 07 01 {KEY} 000001 fb2c01")),
         (
-            ExactMessage::Requests(RequestFrame { number: 7, requests }, Some(clock)),
-            format!("06 07 01 {KEY} 000001 fb2c01"),
+            strict(quota.map(|quota| (scope, quota))),
+            format!("06 07 01 {KEY} 000001 fb2c01 53f7461f97af94bd 00 0a fc00ca9a3b 0a"),
         ),
         (with_receipts(Vec::new()), ANSWERS.to_owned()),
         (with_receipts(vec![None, quota]), format!("{ANSWERS} 02 00 {QUOTA}")),
