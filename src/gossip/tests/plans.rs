@@ -1,10 +1,12 @@
-//! Strict requests with the quota of a plan or a rule, while the rules change or only the requester has them.
+//! Requests to owners with the quota of a plan or a rule, while the rules change or only the requester has them.
 
 use super::{exact::has_tag, *};
 use crate::{gossip::wire::OwnerRequest, rate_limiter::Op, table::Rules};
 
 const TIMEOUT: Duration = Duration::from_secs(8);
 const DECIDE: Op = Op::Decide { keep: 0 };
+
+type Handle = fn(&mut Engine, Timestamp, RequestId, OwnerRequest, Duration);
 
 /// Returns two nodes whose scope refills within a second, and a key that node 1 holds.
 fn net() -> (Net, u64) {
@@ -32,11 +34,15 @@ impl Net {
 
     /// Starts a strict request on node 0.
     fn begin_under(&mut self, plan: Option<&str>, key: u64, op: Op, permits: u64) {
+        self.begin_with(Engine::handle_strict_request, plan, key, op, permits);
+    }
+
+    fn begin_with(&mut self, handle: Handle, plan: Option<&str>, key: u64, op: Op, permits: u64) {
         let (node, now, bytes) = (&mut self.nodes[0], self.now, key.to_le_bytes());
         let plan = plan.map(|name| node.spec.controls().plan(node.spec.id().of_plan(name)).expect("a known plan"));
         let terms = node.table.terms(&node.spec, plan.as_deref(), &bytes, node.key(key), 0, || now);
         let request = OwnerRequest { scope: terms.request_id(), digest: terms.digest, op, permits };
-        node.engine.handle_strict_request(now, RequestId(key), request, TIMEOUT);
+        handle(&mut node.engine, now, RequestId(key), request, TIMEOUT);
         node.engine.handle_timeout(now);
         self.settle();
     }
@@ -83,17 +89,21 @@ fn request_is_performed_once_while_its_quota_is_replaced() {
 
 #[test]
 fn request_whose_quota_is_forgotten_is_not_repeated() {
-    for forgetting in [0, 1] {
+    let [strict, ordinary]: [Handle; 2] = [Engine::handle_strict_request, Engine::handle_request];
+    // Only a strict request gives its quota back to the owner.
+    for (handle, forgetting, times_out) in
+        [(strict, 0, true), (strict, 1, false), (ordinary, 0, true), (ordinary, 1, true)]
+    {
         let (mut net, key) = net();
         (0..2).for_each(|node| net.set_rules(node, &own_quota(key, 100)));
         assert!(net.decide_under(None, key, 50).allowed);
         net.wire = lose_answers;
-        net.begin_under(None, key, Op::Refund, 10);
+        net.begin_with(handle, None, key, Op::Refund, 10);
         net.set_rules(forgetting, &own_quota(key, 101));
         // A node also frees a quota this early if it is short of room.
         (0..200).for_each(|_| net.nodes[forgetting].table.tidy(net.now));
         net.wire = pass;
-        assert_eq!(net.next_reply() == Reply::TimedOut, forgetting == 0);
+        assert_eq!(net.next_reply() == Reply::TimedOut, times_out, "node {forgetting}");
         (0..2).for_each(|node| net.set_rules(node, &own_quota(key, 101)));
         assert_eq!(net.decide_under(None, key, 0).remaining, 61, "node {forgetting}");
     }
