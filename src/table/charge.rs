@@ -82,6 +82,14 @@ impl Table {
         })
     }
 
+    /// Returns how many of a report's permits the debt limit would cut off.
+    pub fn beyond_debt_limit(&self, rule: &Rule, digest: Digest, charge: Charge, now: Timestamp) -> u64 {
+        let thousandths = self.with_entry(rule, digest, now, |entry| {
+            entry.rule.gcra.beyond_debt_limit(entry.tat(), charge.as_of, charge.permits)
+        });
+        thousandths.saturating_add(500) / 1_000
+    }
+
     /// Updates the statistic of permits that exceeded the quota and are never paid back. There are two kinds:
     ///
     /// - Permits that would push the bucket past its debt limit.

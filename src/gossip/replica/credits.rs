@@ -1,4 +1,6 @@
 //! Credits: refunded permits that found their bucket full, because the admissions that they reverse are late.
+//!
+//! The same type keeps the reverse: admissions that found their bucket at its debt limit, because their refunds are late.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -55,6 +55,8 @@ pub(super) struct Replica {
     own_credits: Credits,
     /// Refunds of peers that this node may have missed, because their cell had no baseline. A later record settles them.
     doubts: Credits,
+    /// Missed admissions that the debt limit has cut off. They cancel the refunds that this node has missed with them.
+    overflows: Credits,
     late_scopes: LateScopes,
     real_levels: RealLevels,
     restored: Restored,
@@ -109,6 +111,7 @@ impl Replica {
             credits: Credits::new(limits.max_cells / 8, tolerance),
             own_credits: Credits::new(limits.max_cells / 16, tolerance),
             doubts: Credits::new(limits.max_cells / 32, Self::REORDERING),
+            overflows: Credits::new(limits.max_cells / 32, tolerance),
             late_scopes: LateScopes::new(limits),
             real_levels: RealLevels::new(limits.max_cells / 4, config.snapshot_state.clone()),
             restored: Restored::new(config, now),
@@ -189,17 +192,24 @@ impl Replica {
         let rule = self.table.rule_for_update(&spec, key.digest, quota, adopt, now);
         let refill_time = rule.gcra.refill_time();
         let permits = new.charge(refill_time);
+        // Updates of refunds and of admissions change the same bucket.
+        let key = if is_refund { key.of_refunds() } else { key };
+        let earlier = |credits: &Credits| if credits.may_precede(key, as_of) { permits } else { permits - new.recent };
         if is_refund {
             self.knows_refunds = true;
             self.restored.note_refund(now);
-            let charge = Charge { refunded: permits, as_of, ..Charge::default() };
-            let left_over = self.charge(&rule, key.of_refunds(), charge, now, stats);
-            self.credits.add(key.of_refunds(), left_over, now);
+            let cancelled = self.overflows.take(key, earlier(&self.overflows), refill_time, now);
+            let charge = Charge { refunded: permits - cancelled, as_of, ..Charge::default() };
+            let left_over = self.charge(&rule, key, charge, now, stats);
+            self.credits.add(key, left_over, now);
         } else {
-            let earlier =
-                |credits: &Credits| if credits.may_precede(key, as_of) { permits } else { permits - new.recent };
             let cancellable = if is_backdated { permits - new.recent } else { earlier(&self.credits) };
             let cancelled = self.credits.take(key, cancellable, refill_time, now);
+            // A reduced share has a lower debt limit, but the real level keeps these permits.
+            if (new.missed != 0 || self.overflows.of(key) != 0) && rule.gcra.is_slow() && !self.is_reduced() {
+                let cut = self.table.beyond_debt_limit(&rule, key.digest, Charge::of(permits - cancelled, as_of), now);
+                self.overflows.add(key, cut, now);
+            }
             let uncharged = new.uncharged(refill_time);
             self.charge(
                 &rule,
@@ -288,7 +298,7 @@ impl Replica {
         self.log.renew_epoch();
         self.log.set_horizon(horizon);
         self.collect_own_credits(now);
-        for credits in [&mut self.credits, &mut self.own_credits, &mut self.doubts] {
+        for credits in [&mut self.credits, &mut self.own_credits, &mut self.doubts, &mut self.overflows] {
             credits.expire(horizon.max(now.saturating_sub(self.key_ttl)));
         }
     }

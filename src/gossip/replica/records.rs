@@ -235,7 +235,8 @@ impl Replica {
         let missing = level.map(|(missing, _)| missing);
         let credit =
             level.map_or(0, |(_, unmatched)| unmatched.saturating_add(their_credit.saturating_sub(more.least)));
-        let (refunded_permits, uncharged) = (refunded.permits, admitted.uncharged);
+        let refunded_permits = refunded.permits - self.overflows.take(key, refunded.permits, refill_time, now);
+        let uncharged = admitted.uncharged;
         let mut charge = Charge { permits, refunded: refunded_permits, missing, credit, as_of, uncharged };
         if peer.replaces && level.is_some() {
             self.restored.note_replaced(self.table.salt().hash(key.digest));

@@ -1,5 +1,7 @@
 //! Refunds are as urgent and as reliable as admissions.
 
+use peerlimit::gossip::wire::Tag;
+
 use super::{partitions::partition, *};
 use crate::sim::network::Cut;
 
@@ -156,6 +158,24 @@ fn two_nodes_refund_an_admission_that_they_have_not_received_yet() {
             service.run(millis(5));
         }
         service.run(secs(8));
+        service.check();
+    });
+}
+
+#[test]
+fn missed_reservations_beyond_the_debt_limit_cost_what_was_used() {
+    play("missed_reservations_beyond_the_debt_limit_cost_what_was_used", |seed| {
+        let mut service = Service::new(seed, 2, DAILY, |config| config.pace.anti_entropy_interval = secs(30));
+        for round in 0..10 {
+            // Node 1 gets only the last reservation. Its deltas reveal the others, before anti-entropy does.
+            service.cluster.lost_tag = (round < 9).then_some(Tag::Deltas);
+            service.spend(0, 0..20, 50);
+            service.run(millis(20));
+            (0..20).for_each(|key| service.refund(0, key, 45));
+            service.run(millis(if round == 8 { 300 } else { 20 }));
+        }
+        service.check();
+        service.run(secs(60));
         service.check();
     });
 }
