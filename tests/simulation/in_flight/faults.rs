@@ -6,7 +6,7 @@ use peerlimit::{InFlightStatus, PartitionPolicy, gossip::WhenSilent};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
 use super::{Figures, Service, State, millis, play, secs};
-use crate::sim::network::Cut;
+use crate::sim::network::{Cut, Link};
 
 impl Service {
     fn cut(&mut self, a: Vec<usize>, b: Vec<usize>, time: Duration) {
@@ -144,7 +144,7 @@ fn lost_release_heals() {
 
 #[test]
 fn limit_holds_in_pauses_that_are_not_taken_for_a_crash() {
-    let run = |seed, link| {
+    let run = |seed, link: Link| {
         let mut service = Service::start(seed, 5, link, |_| {});
         service.add_crowd();
         for (node, length) in [300, 1_500].into_iter().enumerate() {
@@ -154,9 +154,13 @@ fn limit_holds_in_pauses_that_are_not_taken_for_a_crash() {
             service.cluster.thaw(node);
         }
         service.run(secs(5));
-        service.finish()
+        // With loss, the peers rarely do take a pause for a crash. The paused node's slots then count on top.
+        let was_down = link.loss > 0.0 && service.cluster.members_lost != 0;
+        let figures = service.finish();
+        assert!(figures.peak == 2 || was_down, "seed {seed}: {figures:?}");
+        figures
     };
-    play("limit_holds_in_pauses_that_are_not_taken_for_a_crash", run, |figures| figures.peak == 2);
+    play("limit_holds_in_pauses_that_are_not_taken_for_a_crash", run, |figures| (2..=4).contains(&figures.peak));
 }
 
 #[test]
