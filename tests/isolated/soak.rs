@@ -25,7 +25,7 @@ use fleet::{Fleet, NODES};
 use load::{Load, STEADY_KEYS};
 use peerlimit::Quota;
 
-use crate::{in_own_process, resident, wait::eventually};
+use crate::{in_own_process, own_address, resident, wait::eventually};
 
 /// Allowed memory growth between the first and the last quarter of the samples (medians): 5 % plus 4 MB.
 ///
@@ -77,6 +77,7 @@ fn soak(length: Duration, seed: u64) {
         // The steady load is still running, so its keys are expected to survive the cleanup.
         check_cleanup(&fleet);
     });
+    check_departure(&fleet);
     check_updates(&fleet);
     assert_eq!(panics(), panics_before, "a task or thread panicked");
 }
@@ -140,16 +141,26 @@ fn check_membership(fleet: &Fleet) {
     });
 }
 
-/// Checks that the nodes forget former members and unused keys.
+/// Checks that the nodes forget unused keys.
 fn check_cleanup(fleet: &Fleet) {
     let nodes = fleet.nodes();
     let most = |what: fn(&peerlimit::Stats) -> u64| nodes.iter().map(|node| what(&node.stats())).max().unwrap_or(0);
     println!("before the cleanup: at most {} runs, {} cells", most(|stats| stats.runs), most(|stats| stats.cells));
-    // A crashed node looks like one behind a partition, so its run stays for an hour, which only simulations can test.
-    let runs = NODES + fleet.crashed();
-    eventually("old runs and cells are removed", || {
-        most(|stats| stats.runs) <= runs as u64 && most(|stats| stats.cells) <= (NODES * STEADY_KEYS) as u64
-    });
+    eventually("old cells are removed", || most(|stats| stats.cells) <= (NODES * STEADY_KEYS) as u64);
+}
+
+/// Checks that all nodes forget the run of a member that has closed.
+///
+/// This needs a quiet cluster. During the flood, leave messages get lost, and a closed node then looks like one behind a
+/// partition. Its run stays for an hour, which only simulations can test.
+fn check_departure(fleet: &Fleet) {
+    check_membership(fleet);
+    let runs = || fleet.nodes().iter().map(|node| node.stats().runs).collect::<Vec<_>>();
+    let before = runs();
+    fleet.close_newest();
+    eventually("the run is removed", || runs().iter().zip(&before).all(|(now, before)| now < before));
+    fleet.start_node(own_address());
+    check_membership(fleet);
 }
 
 /// Checks that the admissions of each node reach all other nodes.

@@ -33,15 +33,13 @@ pub(crate) struct Fleet {
     /// The running nodes. The permanent ones come first.
     nodes: RwLock<Vec<Limiter>>,
     started: AtomicUsize,
-    crashed: AtomicUsize,
 }
 
 impl Fleet {
     /// Starts all nodes, without waiting until they see each other.
     pub(crate) fn start() -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let fleet =
-            Self { runtime, nodes: RwLock::default(), started: AtomicUsize::new(0), crashed: AtomicUsize::new(0) };
+        let fleet = Self { runtime, nodes: RwLock::default(), started: AtomicUsize::new(0) };
         for _ in 0..NODES {
             fleet.start_node(own_address());
         }
@@ -53,13 +51,14 @@ impl Fleet {
         self.nodes.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns how many nodes have stopped without a leave message.
-    pub(crate) fn crashed(&self) -> usize {
-        self.crashed.load(Ordering::Relaxed)
+    /// Closes the node that was started last.
+    pub(crate) fn close_newest(&self) {
+        let newest = self.nodes.write().unwrap_or_else(PoisonError::into_inner).pop().expect("a running node");
+        self.runtime.block_on(newest.close());
     }
 
     /// Starts a node whose list of peers contains all running nodes.
-    fn start_node(&self, bind: SocketAddr) {
+    pub(crate) fn start_node(&self, bind: SocketAddr) {
         let number = self.started.fetch_add(1, Ordering::Relaxed);
         let peers: Vec<_> = self.nodes().iter().filter_map(Limiter::local_addr).map(|addr| addr.to_string()).collect();
         let builder = Limiter::builder(QUOTA)
@@ -95,8 +94,6 @@ impl Fleet {
         let addr = stopped.local_addr().expect("a node on the network");
         if rng.random() {
             self.runtime.block_on(stopped.close());
-        } else {
-            self.crashed.fetch_add(1, Ordering::Relaxed);
         }
         drop(stopped);
         if rng.random() {
