@@ -156,6 +156,9 @@ fn check_cleanup(fleet: &Fleet) {
 fn check_departure(fleet: &Fleet) {
     check_membership(fleet);
     let runs = || fleet.nodes().iter().map(|node| node.stats().runs).collect::<Vec<_>>();
+    eventually("all nodes know all runs", || {
+        fleet.nodes().iter().all(|node| node.is_ready() && node.stats().runs >= NODES as u64)
+    });
     let before = runs();
     fleet.close_newest();
     eventually("the run is removed", || runs().iter().zip(&before).all(|(now, before)| now < before));
