@@ -1,5 +1,7 @@
 //! Tests of network partitions: two-way and one-way.
 
+use std::{thread, time::Duration};
+
 use super::{
     cluster::{ABOVE, ALL, BELOW, BURST, Cluster, Loads, RATE, REFILL},
     host::Host,
@@ -21,7 +23,9 @@ fn each_side_of_a_partition_admits_the_full_quota() {
 
     // Continue the load while the two sides reconnect. Otherwise the buckets would become full again, and the nodes
     // would not notice that both sides together exceeded the quota.
-    (0..ALL).for_each(|node| cluster.begin_offer(node, ABOVE, 3.0));
+    (0..ALL).for_each(|node| cluster.begin_offer(node, 4 * ABOVE, 4.0));
+    // The estimate of the excess falls with each permit in the bucket, so use up those from the gap between the loads.
+    thread::sleep(Duration::from_secs_f64(REFILL));
     cluster.hosts.iter().for_each(Host::heal);
     (0..ALL).for_each(|node| cut.add(cluster.end_offer(node)));
     cluster.wait_until_complete();
