@@ -230,6 +230,12 @@ impl Replica {
         }
     }
 
+    /// Forgets the refunds of this node that found the key's bucket too full.
+    pub(super) fn drop_own_credit(&mut self, key: ScopedDigest, now: Timestamp) {
+        self.collect_own_credits(now);
+        self.own_credits.correct(key, 0);
+    }
+
     /// Completes a refund of this node, now that up to `earlier` permits have arrived that were admitted before it.
     fn repeat_refund(&mut self, rule: &Rule, key: ScopedDigest, earlier: u64, now: Timestamp) {
         let permits = self.own_credits.take(key, earlier, rule.gcra.refill_time(), now);

@@ -82,6 +82,19 @@ fn owner_declines_the_requests_whose_receipts_might_not_fit() {
 }
 
 #[test]
+fn refund_without_an_admission_cancels_none_of_another_node() {
+    let mut net = net();
+    let key = net.key_held_by(1);
+    net.begin(1, key, Op::Refund);
+    assert!(matches!(net.nodes[1].engine.poll_reply(), Some((_, Reply::Decided(_)))));
+    // This stands for an admission by the next owner.
+    assert!(net.nodes[0].check(net.now, key, 1).allowed);
+    net.nodes[0].engine.handle_urgent(net.now);
+    net.run_until(net.now.saturating_add(Duration::from_secs(1)));
+    assert_eq!(net.redeem(1, key), Some(false));
+}
+
+#[test]
 fn own_caller_waits_until_a_peer_has_the_receipt() {
     let mut net = net();
     let key = net.key_held_by(1);

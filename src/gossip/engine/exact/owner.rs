@@ -13,7 +13,7 @@ use std::collections::{HashMap, VecDeque};
 
 use crate::{
     bucket::{Decision, Timestamp},
-    crdt::RunId,
+    crdt::{RunId, ScopedDigest},
     gossip::wire::{
         AnswerFrame, ExactMessage, MAX_REQUESTS, MAX_STRICT, OwnerAnswer, OwnerRequest, Receipt, Receipts, RequestFrame,
     },
@@ -209,7 +209,13 @@ impl Engine {
         let decides = self.holds_key(request.digest, now)
             && self.replica.has_counts_of(spec.id())
             && !self.exact.unconfirmed.is_full();
-        decides.then(|| self.apply(&spec, &rule, request, now))
+        let decision = decides.then(|| self.apply(&spec, &rule, request, now))?;
+        if request.op == Op::Refund {
+            // The holder has all admissions of its key. If the rest of the refund waited, it would cancel those of the
+            // next owner.
+            self.replica.drop_own_credit(ScopedDigest { scope: spec.id(), digest: request.digest }, now);
+        }
+        Some(decision)
     }
 
     fn apply(&self, spec: &ScopeSpec, rule: &Rule, request: &OwnerRequest, now: Timestamp) -> Decision {
