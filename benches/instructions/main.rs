@@ -62,7 +62,7 @@ fn publish(keys: &[String], decisions: usize) -> usize {
     table.scopes().set_peers(9, 0);
     let decide = |key: &String| {
         let digest = spec.digest(key.as_bytes());
-        black_box(table.decide(&spec.rule(), digest, 1, Timestamp::from_millis(1))).allowed
+        black_box(table.decide(&spec.meter(), digest, 1, Timestamp::from_millis(1))).allowed
     };
     let used = keys.iter().filter(|key| decide(key)).count();
     assert_eq!(used, keys.len(), "each key's first request passes");

@@ -15,7 +15,7 @@ use peerlimit::{
     Clock, Limiter, Quota,
     bucket::{Gcra, Tat},
     crdt::{Digest, DigestKey, KeyHasher},
-    table::{Rule, ScopeSpec, Table, TableOptions},
+    table::{Meter, ScopeSpec, Table, TableOptions},
 };
 
 /// The table capacity. It is close to that of [`Limiter::local`] (about 1.2 million keys), to keep the comparison fair.
@@ -55,8 +55,8 @@ impl BareTable {
         Self::new(quota, TableOptions { max_keys: MAX_KEYS, publish: false, seed: [1, 2] })
     }
 
-    pub fn rule(&self) -> Rule {
-        self.spec.rule()
+    pub fn meter(&self) -> Meter {
+        self.spec.meter()
     }
 
     pub fn digest(&self, key: &str) -> Digest {
@@ -69,7 +69,7 @@ impl Rival for BareTable {
     fn allow(&self, _thread: usize, key: &String) -> bool {
         let place = self.table.place(self.digest(key));
         let now = self.clock.now();
-        self.table.decide_at(place, &self.rule(), 1, now, || now).allowed
+        self.table.decide_at(place, &self.meter(), 1, now, || now).allowed
     }
 }
 

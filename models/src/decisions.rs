@@ -8,14 +8,14 @@ pub(super) fn lock_keeps_all_updates() {
     let work = |group: &Group| {
         for _ in 0..2 {
             group.lock();
-            let slot = find_in(group, 5).expect("the key has a bucket");
+            let seat = find_in(group, 5).expect("the key has a bucket");
             assert_eq!(
-                slot.tat().raw().cast_signed(),
-                slot.unpublished(),
+                seat.tat().raw().cast_signed(),
+                seat.unpublished(),
                 "saw a partial update while holding the lock"
             );
-            count(&slot);
-            slot.add_unpublished(1, slot.tat(), &rule(), NOW);
+            count(&seat);
+            seat.add_unpublished(1, seat.tat(), &meter(), NOW);
             group.unlock();
         }
     };
@@ -41,7 +41,7 @@ pub(super) fn lock_works_for_three_threads() {
         other.join().unwrap();
     }
     group.lock();
-    assert_eq!(group.slots().map(|slot| slot.tat().raw()).collect::<Vec<_>>(), [3]);
+    assert_eq!(group.seats().map(|seat| seat.tat().raw()).collect::<Vec<_>>(), [3]);
     group.unlock();
 }
 
@@ -51,13 +51,13 @@ pub(super) fn lock_works_for_two_threads() {
     count_or_add(&group);
     other.join().unwrap();
     group.lock();
-    assert_eq!(group.slots().map(|slot| slot.tat().raw()).collect::<Vec<_>>(), [2]);
+    assert_eq!(group.seats().map(|seat| seat.tat().raw()).collect::<Vec<_>>(), [2]);
     group.unlock();
 }
 
 pub(super) fn decisions_share_one_quota() {
     let table = table(1);
-    let decide = |table: &Table| table.decide(&single_permit_rule(), d(0), 1, NOW).allowed;
+    let decide = |table: &Table| table.decide(&single_permit_meter(), d(0), 1, NOW).allowed;
     let other = spawn(&table, decide);
     assert!(decide(&table) != other.join().unwrap());
 }
@@ -66,28 +66,28 @@ pub(super) fn quota_change_keeps_missing_permits() {
     let table = table(1);
     let spec = table.scopes().get_or_add("model", Quota::per_second(10));
     let shared = Arc::clone(&spec);
-    let other = spawn(&table, move |table| admit(table, &shared.rule(), 0));
+    let other = spawn(&table, move |table| admit(table, &shared.meter(), 0));
     table.set_quota(&spec, Quota::per_second(5), || NOW);
     other.join().unwrap();
     // The other thread may have raced with the quota change and created its bucket with the old quota. `Table::missing`
     // converts the bucket as a side effect.
-    let _missing = table.missing(&spec.rule(), d(0), NOW);
+    let _missing = table.missing(&spec.meter(), d(0), NOW);
     let chain = table.index.lock(table.place(d(0)));
-    let slot = find(&chain, 0);
-    assert_eq!(slot.quota_id(), spec.rule().quota_id);
-    assert_eq!(slot.tat().until_full(NOW), Duration::from_millis(200), "exactly one permit should be missing");
+    let seat = find(&chain, 0);
+    assert_eq!(seat.quota_id(), spec.meter().quota_id);
+    assert_eq!(seat.tat().until_full(NOW), Duration::from_millis(200), "exactly one permit should be missing");
 }
 
 pub(super) fn decision_on_two_keys_is_atomic() {
     let table = table(2);
     table.index.grow_for(2, |_, _| {});
-    let rule = single_permit_rule();
-    let other = spawn(&table, move |table| table.decide(&rule, d(1), 1, NOW).allowed);
-    let requests = [0, 1].map(|key| Request { rule, digest: d(key), cost: 1 });
+    let meter = single_permit_meter();
+    let other = spawn(&table, move |table| table.decide(&meter, d(1), 1, NOW).allowed);
+    let requests = [0, 1].map(|key| Request { meter, digest: d(key), cost: 1 });
     let both = table.decide_all(&requests, || NOW).overall().expect("there are requests").allowed;
     assert!(both != other.join().unwrap());
-    assert_eq!(table.is_full(rule.scope, d(0), NOW), !both);
-    assert!(!table.is_full(rule.scope, d(1), NOW));
+    assert_eq!(table.is_full(meter.scope, d(0), NOW), !both);
+    assert!(!table.is_full(meter.scope, d(1), NOW));
     check_marks(&table);
 }
 

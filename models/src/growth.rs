@@ -5,7 +5,7 @@ use super::*;
 /// Counts the buckets, and checks the result against the table's statistics and `max_keys`. Call only after joining the
 /// other threads.
 fn count_buckets(table: &Table) -> u64 {
-    let held = (0..table.index.len()).map(|home| table.index.lock_home(home).slots().count() as u64).sum();
+    let held = (0..table.index.len()).map(|home| table.index.lock_home(home).seats().count() as u64).sum();
     assert_eq!(table.stats().keys, held);
     assert!(held <= table.max_keys);
     held
@@ -23,10 +23,10 @@ fn check_keys(table: &Table, expected: &[(u64, i64)]) {
 
 pub(super) fn growth_moves_a_bucket_in_use() {
     let table = table(2);
-    admit(&table, &rule(), 1);
-    let other = spawn(&table, |table| admit(table, &rule(), 1));
+    admit(&table, &meter(), 1);
+    let other = spawn(&table, |table| admit(table, &meter(), 1));
     // Adding key 0 grows the index, which moves key 1 to a new group.
-    admit(&table, &rule(), 0);
+    admit(&table, &meter(), 0);
     other.join().unwrap();
     assert_eq!(table.index.len(), 2);
     check_keys(&table, &[(0, 1), (1, 2)]);
@@ -34,9 +34,9 @@ pub(super) fn growth_moves_a_bucket_in_use() {
 
 pub(super) fn growth_makes_room_for_two_new_keys() {
     let table = table(3);
-    admit(&table, &rule(), 1);
-    let other = spawn(&table, |table| admit(table, &rule(), 3));
-    admit(&table, &rule(), 2);
+    admit(&table, &meter(), 1);
+    let other = spawn(&table, |table| admit(table, &meter(), 3));
+    admit(&table, &meter(), 2);
     other.join().unwrap();
     check_keys(&table, &[(1, 1), (2, 1), (3, 1)]);
 }
@@ -76,8 +76,8 @@ pub(super) fn growth_never_hides_buckets_locked_together() {
 
 pub(super) fn growth_keeps_urgent_permits() {
     let table = table(2);
-    admit(&table, &urgent_rule(), 1);
-    let other = spawn(&table, |table| admit(table, &urgent_rule(), 0));
+    admit(&table, &urgent_meter(), 1);
+    let other = spawn(&table, |table| admit(table, &urgent_meter(), 0));
     let mut drained = Vec::new();
     table.drain_urgent(NOW, &mut drained);
     other.join().unwrap();
@@ -86,8 +86,8 @@ pub(super) fn growth_keeps_urgent_permits() {
 
 pub(super) fn growth_keeps_unpublished_permits() {
     let table = table(2);
-    admit(&table, &rule(), 1);
-    let other = spawn(&table, |table| admit(table, &rule(), 0));
+    admit(&table, &meter(), 1);
+    let other = spawn(&table, |table| admit(table, &meter(), 0));
     let mut drained = Vec::new();
     table.drain_dirty_from(0, usize::MAX, NOW, &mut drained);
     other.join().unwrap();
@@ -103,12 +103,12 @@ pub(super) fn overflow_group_is_reused_by_another_chain() {
     for key in [0, 2, 4, 6, 8, 1, 3, 5, 7] {
         insert(&index, key);
     }
-    let other = spawn(&index, |index| index.lock_home(0).retain(|slot| slot.digest() != d(2)));
+    let other = spawn(&index, |index| index.lock_home(0).retain(|seat| seat.digest() != d(2)));
     insert(&index, 9);
     other.join().unwrap();
     for (home, keys) in [(0, &[0, 4, 6, 8][..]), (1, &[1, 3, 5, 7, 9])] {
         let chain = index.lock_home(home);
-        assert_eq!(chain.slots().count(), keys.len());
+        assert_eq!(chain.seats().count(), keys.len());
         for key in keys {
             assert_eq!(find(&chain, *key).tat().raw(), *key);
         }
@@ -120,11 +120,11 @@ pub(super) fn overflow_group_is_reused_by_another_chain() {
 fn add_at_the_cap(known: [u64; 2], new: [u64; 2]) {
     let table = table_of(2, false);
     for key in known {
-        admit(&table, &rule(), key);
+        admit(&table, &meter(), key);
     }
     assert_eq!(table.index.len(), 2);
-    let other = spawn(&table, move |table| table.decide(&rule(), d(new[0]), 1, LATER).allowed);
-    assert!(table.decide(&rule(), d(new[1]), 1, LATER).allowed);
+    let other = spawn(&table, move |table| table.decide(&meter(), d(new[0]), 1, LATER).allowed);
+    assert!(table.decide(&meter(), d(new[1]), 1, LATER).allowed);
     assert!(other.join().unwrap());
     count_buckets(&table);
 }
@@ -139,9 +139,9 @@ pub(super) fn keys_are_counted_when_another_group_makes_room() {
 
 pub(super) fn sweep_spares_a_bucket_in_use() {
     let table = table(1);
-    admit(&table, &rule(), 0);
+    admit(&table, &meter(), 0);
     table.drain_dirty_from(0, usize::MAX, NOW, &mut Vec::new());
-    let other = spawn(&table, |table| table.decide(&rule(), d(0), 1, LATER).allowed);
+    let other = spawn(&table, |table| table.decide(&meter(), d(0), 1, LATER).allowed);
     table.sweep(SweepPosition::default(), 64, Duration::from_secs(1), LATER);
     assert!(other.join().unwrap());
     check_keys(&table, &[(0, 1)]);
@@ -155,8 +155,8 @@ pub(super) fn key_without_a_bucket_keeps_its_quota() {
     // synchronizes threads.
     spec.shared_buckets(None).get_or_init(|| SharedBuckets::new(1, 0));
     table.sketches.store(1, std::sync::atomic::Ordering::Relaxed);
-    admit(&table, &spec.rule(), 0);
-    let decide = move |table: &Table| table.decide(&spec.rule(), d(1), 1, NOW).allowed;
+    admit(&table, &spec.meter(), 0);
+    let decide = move |table: &Table| table.decide(&spec.meter(), d(1), 1, NOW).allowed;
     let other = spawn(&table, decide.clone());
     assert!(decide(&table) != other.join().unwrap());
     let mut drained = Vec::new();

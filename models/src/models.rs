@@ -19,7 +19,7 @@ use std::{
 use loom::thread::{self, JoinHandle};
 
 use super::{
-    group::{Group, Slot},
+    group::{Group, Seat},
     index::Chain,
     shared_buckets::SharedBuckets,
     shared_words::SharedWords,
@@ -119,7 +119,7 @@ models! {
 }
 
 const NOW: Timestamp = Timestamp::from_millis(1_000);
-/// Four seconds after [`NOW`]: long enough for an empty bucket to refill under [`rule`].
+/// Four seconds after [`NOW`]: long enough for an empty bucket to refill under [`meter`].
 const LATER: Timestamp = Timestamp::from_millis(5_000);
 
 /// A fixed hash seed, so that [`d`] can predict where each key is stored.
@@ -155,50 +155,50 @@ fn allocate(index: &Index) {
     drop(index.lock_home(0));
 }
 
-fn rule() -> Rule {
-    Rule::local(super::ScopeIndex(0), QuotaId::from_raw(0), &Quota::per_second(10), "model")
+fn meter() -> Meter {
+    Meter::local(super::ScopeIndex(0), QuotaId::from_raw(0), &Quota::per_second(10), "model")
 }
 
-/// Like [`rule`], but each consumed permit is urgent: the node must publish it without delay.
-fn urgent_rule() -> Rule {
-    Rule { push_weight: u64::MAX / 4, ..rule() }
+/// Like [`meter`], but each consumed permit is urgent: the node must publish it without delay.
+fn urgent_meter() -> Meter {
+    Meter { push_weight: u64::MAX / 4, ..meter() }
 }
 
-fn single_permit_rule() -> Rule {
-    Rule { gcra: Gcra::new(&Quota::per_day(1)), ..rule() }
+fn single_permit_meter() -> Meter {
+    Meter { gcra: Gcra::new(&Quota::per_day(1)), ..meter() }
 }
 
 /// Adds a full bucket to a group. If the group is shared with other threads, the caller must hold its lock.
-fn add(group: &Group, key: u64) -> Slot<'_> {
-    let slot = group.free_slot().expect("the group has room");
-    slot.fill(rule().quota_id, d(key));
-    slot
+fn add(group: &Group, key: u64) -> Seat<'_> {
+    let seat = group.free_seat().expect("the group has room");
+    seat.fill(meter().quota_id, d(key));
+    seat
 }
 
 /// Inserts a bucket and stores the key in its TAT field, so that a model can identify the bucket later.
 fn insert(index: &Index, key: u64) {
     let chain = index.lock(index.place(d(key)));
-    let slot = chain.free_slot().expect("the chain has room");
-    slot.fill(rule().quota_id, d(key));
-    slot.set_tat(Tat::from_raw(key));
+    let seat = chain.free_seat().expect("the chain has room");
+    seat.fill(meter().quota_id, d(key));
+    seat.set_tat(Tat::from_raw(key));
 }
 
-fn find<'c>(chain: &'c Chain<'_>, key: u64) -> Slot<'c> {
+fn find<'c>(chain: &'c Chain<'_>, key: u64) -> Seat<'c> {
     chain.find(d(key), |_| true).expect("the key has a bucket")
 }
 
-fn find_in(group: &Group, key: u64) -> Option<Slot<'_>> {
-    group.find(d(key), |quota_id| quota_id == rule().quota_id)
+fn find_in(group: &Group, key: u64) -> Option<Seat<'_>> {
+    group.find(d(key), |quota_id| quota_id == meter().quota_id)
 }
 
-/// Consumes one permit of a key. Panics if `rule` refuses the request.
-fn admit(table: &Table, rule: &Rule, key: u64) {
-    assert!(table.decide(rule, d(key), 1, NOW).allowed);
+/// Consumes one permit of a key. Panics if `meter` refuses the request.
+fn admit(table: &Table, meter: &Meter, key: u64) {
+    assert!(table.decide(meter, d(key), 1, NOW).allowed);
 }
 
 /// Increments the bucket's TAT non-atomically, so that a broken lock shows up as a lost update.
-fn count(slot: &Slot<'_>) {
-    slot.set_tat(Tat::from_raw(slot.tat().raw() + 1));
+fn count(seat: &Seat<'_>) {
+    seat.set_tat(Tat::from_raw(seat.tat().raw() + 1));
 }
 
 /// Runs `work` on a new thread, with a reference to `shared`.

@@ -10,8 +10,8 @@ fn collect_by_marks(writers: usize, permits_each: u64) {
     let write = move |(group, marks): &(Group, Marks)| {
         for _ in 0..permits_each {
             group.lock();
-            let slot = find_in(group, 0).expect("the key has a bucket");
-            if slot.add_unpublished(1, slot.tat(), &rule(), NOW).dirty {
+            let seat = find_in(group, 0).expect("the key has a bucket");
+            if seat.add_unpublished(1, seat.tat(), &meter(), NOW).dirty {
                 marks.set(0);
             }
             group.unlock();
@@ -51,9 +51,9 @@ pub(super) fn marks_lose_no_permit_of_two_writers() {
 pub(super) fn check_marks(table: &Table) {
     for home in 0..table.index.len() {
         let is_marked = |marks: &Marks| marks.peek(home / Marks::PER_WORD) >> (home % Marks::PER_WORD) & 1 == 1;
-        for slot in table.index.lock_home(home).slots().filter(|slot| slot.unpublished() != 0) {
+        for seat in table.index.lock_home(home).seats().filter(|seat| seat.unpublished() != 0) {
             assert!(is_marked(&table.dirty), "a group has unpublished permits but is not marked dirty");
-            if slot.is_urgent() {
+            if seat.is_urgent() {
                 assert!(is_marked(&table.urgent), "a bucket is marked urgent but its group is not");
                 assert!(table.is_urgent(), "a bucket is marked urgent but `any_urgent` is not set");
             }
@@ -64,8 +64,8 @@ pub(super) fn check_marks(table: &Table) {
 pub(super) fn drain_loses_no_permit() {
     let table = table(1);
     let writer = spawn(&table, |table| {
-        admit(table, &rule(), 0);
-        admit(table, &rule(), 0);
+        admit(table, &meter(), 0);
+        admit(table, &meter(), 0);
     });
     let mut drained = Vec::new();
     table.drain_dirty_from(0, usize::MAX, NOW, &mut drained);
@@ -117,8 +117,8 @@ pub(super) fn drain_rest(table: &Table, mut drained: Vec<Unpublished>) -> u64 {
 fn drain_urgent_permits(drains: usize) {
     let table = table(1);
     let writer = spawn(&table, |table| {
-        admit(table, &urgent_rule(), 0);
-        admit(table, &urgent_rule(), 0);
+        admit(table, &urgent_meter(), 0);
+        admit(table, &urgent_meter(), 0);
     });
     let mut drained = Vec::new();
     for _ in 0..drains {
@@ -138,8 +138,8 @@ pub(super) fn urgent_permits_are_drained_once() {
 
 pub(super) fn urgent_permits_of_two_writers_are_drained() {
     let table = table(1);
-    admit(&table, &rule(), 0);
-    let write = |table: &Table| admit(table, &urgent_rule(), 0);
+    admit(&table, &meter(), 0);
+    let write = |table: &Table| admit(table, &urgent_meter(), 0);
     let writers = [spawn(&table, write), spawn(&table, write)];
     let mut drained = Vec::new();
     table.drain_urgent(NOW, &mut drained);
@@ -151,7 +151,7 @@ pub(super) fn urgent_permits_of_two_writers_are_drained() {
 
 pub(super) fn key_stays_urgent_while_it_has_unpublished_permits() {
     let table = table(1);
-    let writer = spawn(&table, |table| admit(table, &urgent_rule(), 0));
+    let writer = spawn(&table, |table| admit(table, &urgent_meter(), 0));
     let mut drained = Vec::new();
     table.drain_dirty(NOW, &mut drained);
     writer.join().unwrap();
@@ -161,8 +161,8 @@ pub(super) fn key_stays_urgent_while_it_has_unpublished_permits() {
 pub(super) fn key_that_a_partial_drain_misses_stays_urgent() {
     let table = table(1);
     let writer = spawn(&table, |table| {
-        admit(table, &urgent_rule(), 0);
-        admit(table, &urgent_rule(), 0);
+        admit(table, &urgent_meter(), 0);
+        admit(table, &urgent_meter(), 0);
     });
     let mut drained = Vec::new();
     table.drain_dirty_from(0, usize::MAX, NOW, &mut drained);
@@ -174,9 +174,9 @@ pub(super) fn key_that_a_partial_drain_misses_stays_urgent() {
 pub(super) fn key_becomes_urgent_again_after_a_refund() {
     let table = table(1);
     let writer = spawn(&table, |table| {
-        admit(table, &urgent_rule(), 0);
-        let _state = table.refund(&urgent_rule(), d(0), 1, NOW);
-        admit(table, &urgent_rule(), 0);
+        admit(table, &urgent_meter(), 0);
+        let _state = table.refund(&urgent_meter(), d(0), 1, NOW);
+        admit(table, &urgent_meter(), 0);
     });
     let mut drained = Vec::new();
     table.drain_urgent(NOW, &mut drained);

@@ -5,7 +5,7 @@ use std::{collections::HashMap, time::Duration};
 use crate::{
     bucket::{Decision, Tat, Timestamp},
     crdt::Digest,
-    table::{Rule, Table},
+    table::{Meter, Table},
 };
 
 /// A cache of recent refusals from key owners, for one `Exact` handle and its clones.
@@ -63,20 +63,21 @@ impl Refusals {
     pub fn repeat(
         &mut self,
         table: &Table,
-        rule: &Rule,
+        meter: &Meter,
         digest: Digest,
         cost: u64,
         now: Timestamp,
     ) -> Option<Decision> {
         let OwnerRefusal { at, reset_after, round_trip, own_tat, .. } =
-            self.by_key.get_mut(&digest).filter(|refusal| refusal.policy == rule.name)?;
-        let rule = &table.effective_rule(rule, digest, now);
-        let own = table.peek(rule, digest, cost, now);
-        let (tat, own_tat_now) = (rule.gcra.full_after(*reset_after, *at), rule.gcra.full_after(own.reset_after, now));
+            self.by_key.get_mut(&digest).filter(|refusal| refusal.policy == meter.name)?;
+        let meter = &table.effective_meter(meter, digest, now);
+        let own = table.peek(meter, digest, cost, now);
+        let (tat, own_tat_now) =
+            (meter.gcra.full_after(*reset_after, *at), meter.gcra.full_after(own.reset_after, now));
         *own_tat = own_tat_now.max(*own_tat);
         // Look two round trips ahead: asking the owner takes up to one, and `tat` may be up to one too late.
         let latest = now.saturating_add(*round_trip * 2);
-        let is_certain = !own.allowed && own_tat_now == *own_tat && rule.gcra.admit(tat, latest, cost).is_none();
-        is_certain.then(|| rule.gcra.refused(tat, now, cost).by(rule.name))
+        let is_certain = !own.allowed && own_tat_now == *own_tat && meter.gcra.admit(tat, latest, cost).is_none();
+        is_certain.then(|| meter.gcra.refused(tat, now, cost).by(meter.name))
     }
 }

@@ -80,11 +80,11 @@ impl Node {
     }
 
     fn check(&mut self, now: Timestamp, key: u64, cost: u64) -> Decision {
-        self.table.decide(&self.spec.rule(), self.key(key), cost, now)
+        self.table.decide(&self.spec.meter(), self.key(key), cost, now)
     }
 
     fn remaining(&self, now: Timestamp, key: u64) -> u64 {
-        self.table.peek(&self.spec.rule(), self.key(key), 1, now).remaining
+        self.table.peek(&self.spec.meter(), self.key(key), 1, now).remaining
     }
 
     /// Drains the engine's outputs, and returns them as text.

@@ -187,8 +187,9 @@ impl Writer<'_> {
         let Self { replica, recipient, now, .. } = *self;
         let subject = replica.subject(key.scope);
         let key = if subject.as_ref().is_some_and(|subject| subject.is_refund) { key.of_refunds() } else { key };
-        let bucket = subject.map(|subject| (replica.table.rule_of_bucket(&subject.spec, key.digest), subject.spec));
-        let level = bucket.as_ref().map(|((rule, _), spec)| replica.level(spec, rule, key, recipient.is_newcomer, now));
+        let bucket = subject.map(|subject| (replica.table.meter_of_bucket(&subject.spec, key.digest), subject.spec));
+        let level =
+            bucket.as_ref().map(|((meter, _), spec)| replica.level(spec, meter, key, recipient.is_newcomer, now));
         let fidelity = level.filter(|_| recipient.reads_notes).map_or(Fidelity::Partial, |(_, fidelity)| fidelity);
         let missing = level.map(|(missing, _)| missing);
         let may_lower = fidelity == Fidelity::Authoritative && !recipient.is_newcomer;

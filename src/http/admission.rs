@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use crate::{
     bucket::{Decision, Reason},
-    rate_limiter::{Ask, Consumed, Op, Policy, RateLimiter, Receipt, correct, correct_now, reservation},
+    rate_limiter::{Admitted, Ask, Consumed, Op, Policy, RateLimiter, correct, correct_now, reservation},
     reservation::Reservation,
 };
 
@@ -37,14 +37,14 @@ pub(super) struct Check<'a, L: Clone> {
 
 impl<L: RateLimiter + Clone> Check<'_, L> {
     async fn ask(&self, op: Op, permits: u64) -> Result<Decision, L::Error> {
-        match correct_now(&*self.limiter, op, self.key.as_bytes(), permits, self.receipt()) {
+        match correct_now(&*self.limiter, op, self.key.as_bytes(), permits, self.admitted()) {
             Some(answer) => answer,
-            None => correct(&*self.limiter, op, self.key.as_bytes(), permits, self.receipt()).await,
+            None => correct(&*self.limiter, op, self.key.as_bytes(), permits, self.admitted()).await,
         }
     }
 
-    fn receipt(&self) -> Option<Receipt> {
-        self.answer.map(|admission| Receipt { admission, at: self.answered_at })
+    fn admitted(&self) -> Option<Admitted> {
+        self.answer.map(|admission| Admitted { admission, at: self.answered_at })
     }
 
     /// Charges or refunds permits after the decision.
@@ -97,8 +97,8 @@ impl<L: RateLimiter + Clone> Check<'_, L> {
     /// Copies the limiter, key and permit count, so that the charge can be adjusted after this `Check` is dropped.
     fn to_consumed(&self) -> Consumed<L> {
         let (limiter, key) = (self.limiter.clone().into_owned(), self.key.as_bytes().into());
-        let receipt = self.answer.map(|answer| Receipt::new(&limiter, answer));
-        Consumed { limiter, key, permits: self.consumed(), receipt }
+        let admitted = self.answer.map(|answer| Admitted::new(&limiter, answer));
+        Consumed { limiter, key, permits: self.consumed(), admitted }
     }
 }
 
@@ -198,7 +198,7 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'static, L> {
             // Skip limiters that failed: they may never have charged the request.
             let is_charged = check.answer.is_some_and(|answer| !answer.exempt) && !check.reserves;
             if is_charged && let Some((op, permits)) = correction(check.cost) {
-                match correct_now(&*check.limiter, op, check.key.as_bytes(), permits, check.receipt()) {
+                match correct_now(&*check.limiter, op, check.key.as_bytes(), permits, check.admitted()) {
                     Some(answer) => check.record_correction(op, permits, answer),
                     None => waiting.push((at, (op, permits))),
                 }

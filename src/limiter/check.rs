@@ -215,7 +215,7 @@ fn decide_by_quotas<L>(shared: &Shared, asks: &mut [Ask<'_, L>], scope: impl Fn(
     let mut requests = SmallVec::<[Request; FEW]>::new();
     for ask in &*asks {
         let spec = &scope(ask.limiter).spec;
-        requests.push(Request { rule: spec.rule().keeping(ask.keep), digest: spec.digest(ask.key), cost: ask.cost });
+        requests.push(Request { meter: spec.meter().keeping(ask.keep), digest: spec.digest(ask.key), cost: ask.cost });
     }
     let Decisions(decisions) = &shared.table.decide_all(&requests, || shared.clock.now());
     let is_admitted = decisions.iter().all(|decision| decision.allowed);

@@ -46,7 +46,7 @@ impl RateLimiter for Scope {
 
     fn policy_for(&self, key: &[u8]) -> Policy {
         let terms = self.terms(key, 0);
-        policy(terms.rule.name, terms.quota())
+        policy(terms.meter.name, terms.quota())
     }
 
     fn has_lockout(&self) -> bool {

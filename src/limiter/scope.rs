@@ -198,7 +198,7 @@ impl Scope {
         let place = self.shared.table.place(digest);
         let (table, clock) = (&self.shared.table, self.clock());
         let now = if WAS_REFUSED.get() {
-            match table.refusal_at(place, &self.spec.rule(), cost, clock) {
+            match table.refusal_at(place, &self.spec.meter(), cost, clock) {
                 ControlFlow::Break(refusal) => {
                     self.spec.tally().count(Outcome::Refused);
                     return refusal;
@@ -211,7 +211,7 @@ impl Scope {
         } else {
             clock()
         };
-        let decision = table.decide_at(place, &self.spec.rule(), cost, now, clock);
+        let decision = table.decide_at(place, &self.spec.meter(), cost, now, clock);
         if !decision.allowed {
             WAS_REFUSED.set(true);
         }
@@ -280,13 +280,13 @@ impl Scope {
             // Look up all buckets before the first decision, so that their memory is fetched in parallel.
             let look_up = |key: &K| table.place(self.spec.digest(key.as_ref()));
             let places: SmallVec<[_; Self::BATCH]> = keys.iter().map(look_up).collect();
-            let (rule, has_controls, clock) = (self.spec.rule(), self.spec.controls().in_use(), self.clock());
+            let (meter, has_controls, clock) = (self.spec.meter(), self.spec.controls().in_use(), self.clock());
             let now = clock();
             decisions.extend(keys.iter().zip(&places).map(|(key, place)| {
                 if has_controls && self.may_have_terms(place.digest()) {
                     return self.perform_on_terms(Op::Decide { keep: 0 }, key.as_ref(), place.digest(), 1);
                 }
-                let decision = table.decide_at(*place, &rule, 1, now, clock);
+                let decision = table.decide_at(*place, &meter, 1, now, clock);
                 self.spec.tally().count(&decision);
                 decision
             }));

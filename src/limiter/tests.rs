@@ -62,10 +62,10 @@ fn outdated_clock_reading_does_not_cause_a_refusal() {
         assert!(limiter.allow("key"));
         clock.advance(Duration::from_millis(20));
     }
-    let (table, rule) = (&limiter.shared.table, scope.spec.rule());
-    let stale = table.decide(&rule, digest, 1, read);
+    let (table, meter) = (&limiter.shared.table, scope.spec.meter());
+    let stale = table.decide(&meter, digest, 1, read);
     assert_eq!(stale.retry_after, Some(Duration::from_millis(60)));
-    let decide = || table.decide_at(table.place(digest), &rule, 1, read, || limiter.shared.clock.now());
+    let decide = || table.decide_at(table.place(digest), &meter, 1, read, || limiter.shared.clock.now());
     assert!(decide().allowed);
     // The next request is correctly refused, and the returned wait is exact.
     assert_eq!(decide().retry_after, Some(Duration::from_millis(20)));

@@ -12,7 +12,7 @@ use crate::{
 };
 
 pub use dynamic::{DynError, DynRateLimiter};
-pub(crate) use reservation::{Consumed, Receipt, reservation};
+pub(crate) use reservation::{Admitted, Consumed, reservation};
 #[cfg(feature = "tower")]
 pub(crate) use reservation::{correct, correct_now};
 
@@ -122,8 +122,8 @@ pub trait RateLimiter {
         let (deciding, limiter, key) = (self.decide(key, estimate), self.clone(), Box::from(key));
         async move {
             let decision = deciding.await?;
-            let receipt = Some(Receipt::new(&limiter, decision));
-            let admitted = decision.allowed.then_some(Consumed { limiter, key, permits: estimate, receipt });
+            let admitted = Some(Admitted::new(&limiter, decision));
+            let admitted = decision.allowed.then_some(Consumed { limiter, key, permits: estimate, admitted });
             Ok((decision, reservation(admitted.into_iter().collect())))
         }
     }

@@ -11,18 +11,18 @@ pub(crate) struct Consumed<L> {
     pub(crate) limiter: L,
     pub(crate) key: Box<[u8]>,
     pub(crate) permits: u64,
-    pub(crate) receipt: Option<Receipt>,
+    pub(crate) admitted: Option<Admitted>,
 }
 
 /// What [`RateLimiter::refund_after`] needs to know about an admitted request.
 #[derive(Clone, Copy)]
-pub(crate) struct Receipt {
+pub(crate) struct Admitted {
     pub(crate) admission: Decision,
     /// The limiter's [`refund_clock`](RateLimiter::refund_clock), soon after the admission.
     pub(crate) at: Option<Duration>,
 }
 
-impl Receipt {
+impl Admitted {
     pub(crate) fn new(limiter: &impl RateLimiter, admission: Decision) -> Self {
         Self { admission, at: limiter.refund_clock() }
     }
@@ -39,10 +39,10 @@ pub(crate) fn correct_now<L: RateLimiter>(
     op: Op,
     key: &[u8],
     permits: u64,
-    receipt: Option<Receipt>,
+    admitted: Option<Admitted>,
 ) -> Option<Result<Decision, L::Error>> {
-    match receipt.filter(|_| op == Op::Refund) {
-        Some(receipt) => limiter.refund_after_now(key, permits, receipt.admission, receipt.age(limiter)),
+    match admitted.filter(|_| op == Op::Refund) {
+        Some(admitted) => limiter.refund_after_now(key, permits, admitted.admission, admitted.age(limiter)),
         None => limiter.call_now(op, key, permits),
     }
 }
@@ -53,10 +53,10 @@ pub(crate) fn correct<L: RateLimiter>(
     op: Op,
     key: &[u8],
     permits: u64,
-    receipt: Option<Receipt>,
+    admitted: Option<Admitted>,
 ) -> L::Deciding {
-    match receipt.filter(|receipt| op == Op::Refund && (receipt.at.is_some() || receipt.admission.window != 0)) {
-        Some(receipt) => limiter.refund_after(key, permits, receipt.admission, receipt.age(limiter)),
+    match admitted.filter(|admitted| op == Op::Refund && (admitted.at.is_some() || admitted.admission.window != 0)) {
+        Some(admitted) => limiter.refund_after(key, permits, admitted.admission, admitted.age(limiter)),
         None => limiter.call(op, key, permits),
     }
 }
@@ -65,19 +65,19 @@ pub(crate) fn correct<L: RateLimiter>(
 pub(crate) fn reservation<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<Consumed<L>>) -> Reservation {
     Reservation::new(move |cost| {
         let mut waiting = Vec::new();
-        for Consumed { limiter, key, permits, receipt } in consumed {
+        for Consumed { limiter, key, permits, admitted } in consumed {
             let Some((op, permits)) = Op::correction(permits, cost) else { continue };
-            match correct_now(&limiter, op, &key, permits, receipt) {
+            match correct_now(&limiter, op, &key, permits, admitted) {
                 Some(answer) => log_failure(answer),
-                None => waiting.push((limiter, key, op, permits, receipt)),
+                None => waiting.push((limiter, key, op, permits, admitted)),
             }
         }
         if waiting.is_empty() {
             return None;
         }
         Some(Box::pin(async move {
-            for (limiter, key, op, permits, receipt) in waiting {
-                log_failure(correct(&limiter, op, &key, permits, receipt).await);
+            for (limiter, key, op, permits, admitted) in waiting {
+                log_failure(correct(&limiter, op, &key, permits, admitted).await);
             }
         }))
     })

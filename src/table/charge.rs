@@ -5,7 +5,7 @@ use crate::{
     crdt::Digest,
 };
 
-use super::{Rule, ScopeSpec, Table, Unpublished, sync::atomic::Ordering::Relaxed};
+use super::{Meter, ScopeSpec, Table, Unpublished, sync::atomic::Ordering::Relaxed};
 
 /// A report from peers about one bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,15 +63,15 @@ impl Table {
     /// Applies a report from peers to a bucket. Creates the bucket if necessary, unless it would be full anyway.
     ///
     /// Returns the refunded permits that did not fit into the bucket.
-    pub fn charge(&self, rule: &Rule, digest: Digest, charge: Charge, now: Timestamp) -> u64 {
-        self.with_entry(rule, digest, now, |entry| {
-            let (rule, before) = (entry.rule, entry.tat());
-            let (after, left_over) = charge.applied_to(&rule.gcra, before, entry.unpublished(), now);
+    pub fn charge(&self, meter: &Meter, digest: Digest, charge: Charge, now: Timestamp) -> u64 {
+        self.with_entry(meter, digest, now, |entry| {
+            let (meter, before) = (entry.meter, entry.tat());
+            let (after, left_over) = charge.applied_to(&meter.gcra, before, entry.unpublished(), now);
             let permits = charge.permits.saturating_sub(charge.refunded);
-            self.count_excess(&rule, before, &Charge { permits, ..charge }, now);
-            let is_cut = rule.gcra.beyond_debt_limit(before, charge.as_of, permits) != 0
-                || charge.missing.is_some_and(|missing| rule.gcra.cuts(missing));
-            if is_cut && let Some(spec) = self.scopes.get(rule.scope) {
+            self.count_excess(&meter, before, &Charge { permits, ..charge }, now);
+            let is_cut = meter.gcra.beyond_debt_limit(before, charge.as_of, permits) != 0
+                || charge.missing.is_some_and(|missing| meter.gcra.cuts(missing));
+            if is_cut && let Some(spec) = self.scopes.get(meter.scope) {
                 spec.note_cut();
             }
             // Shared buckets cannot take a refund, and a full bucket needs no memory.
@@ -83,9 +83,9 @@ impl Table {
     }
 
     /// Returns how many of a report's permits the debt limit would cut off.
-    pub fn beyond_debt_limit(&self, rule: &Rule, digest: Digest, charge: Charge, now: Timestamp) -> u64 {
-        let thousandths = self.with_entry(rule, digest, now, |entry| {
-            entry.rule.gcra.beyond_debt_limit(entry.tat(), charge.as_of, charge.permits)
+    pub fn beyond_debt_limit(&self, meter: &Meter, digest: Digest, charge: Charge, now: Timestamp) -> u64 {
+        let thousandths = self.with_entry(meter, digest, now, |entry| {
+            entry.meter.gcra.beyond_debt_limit(entry.tat(), charge.as_of, charge.permits)
         });
         thousandths.saturating_add(500) / 1_000
     }
@@ -97,9 +97,9 @@ impl Table {
     ///   local bucket is empty, by half if it is half full, and not at all if it is full.
     ///
     /// Any other excess is paid back: the bucket goes into debt and refuses requests until it recovers.
-    fn count_excess(&self, rule: &Rule, before: Tat, charge: &Charge, now: Timestamp) {
-        let beyond_debt_limit = rule.gcra.beyond_debt_limit(before, charge.as_of, charge.permits);
-        let uncharged = rule.gcra.used_part(before, now, charge.uncharged);
+    fn count_excess(&self, meter: &Meter, before: Tat, charge: &Charge, now: Timestamp) {
+        let beyond_debt_limit = meter.gcra.beyond_debt_limit(before, charge.as_of, charge.permits);
+        let uncharged = meter.gcra.used_part(before, now, charge.uncharged);
         // A hostile peer may report any number of permits, so limit what one report adds to the counter.
         let more = beyond_debt_limit.saturating_add(uncharged).min(u64::from(u32::MAX));
         if more != 0 {
@@ -109,15 +109,15 @@ impl Table {
 
     /// Consumes the permits of a request that was already admitted. If the bucket has too few permits, it goes into
     /// debt, up to the debt limit. Returns the resulting state of the bucket.
-    pub fn spend(&self, rule: &Rule, digest: Digest, permits: u64, clock: impl Now) -> Decision {
-        self.with_entry(rule, digest, clock, |entry| {
-            let (rule, before, now) = (entry.rule, entry.tat(), entry.now());
-            let after = rule.gcra.charge(before, now, permits);
+    pub fn spend(&self, meter: &Meter, digest: Digest, permits: u64, clock: impl Now) -> Decision {
+        self.with_entry(meter, digest, clock, |entry| {
+            let (meter, before, now) = (entry.meter, entry.tat(), entry.now());
+            let after = meter.gcra.charge(before, now, permits);
             if after != before {
                 // A refund could not reverse permits that peers have charged, but this bucket has not.
-                entry.store(after, rule.gcra.counted(before, now, permits));
+                entry.store(after, meter.gcra.counted(before, now, permits));
             }
-            rule.state(after, now)
+            meter.state(after, now)
         })
     }
 
@@ -128,36 +128,36 @@ impl Table {
     ///
     /// The permits that do not fit may belong to admissions that this node has not received yet; see
     /// [`Table::take_unmatched_refunds`].
-    pub fn refund(&self, rule: &Rule, digest: Digest, permits: u64, clock: impl Now) -> Decision {
-        self.with_entry(rule, digest, clock, |entry| {
-            let (rule, before, now) = (entry.rule, entry.tat(), entry.now());
-            let (after, given) = if entry.has_bucket() { rule.gcra.refund(before, now, permits) } else { (before, 0) };
+    pub fn refund(&self, meter: &Meter, digest: Digest, permits: u64, clock: impl Now) -> Decision {
+        self.with_entry(meter, digest, clock, |entry| {
+            let (meter, before, now) = (entry.meter, entry.tat(), entry.now());
+            let (after, given) = if entry.has_bucket() { meter.gcra.refund(before, now, permits) } else { (before, 0) };
             entry.store_refund(after, given);
             // A refund above the debt limit is a reset, which reverses no particular admission.
-            let is_reset = permits > rule.gcra.most_missing();
-            if given < permits && !is_reset && rule.gcra.is_slow() && rule.has_peers() {
-                self.unmatched_refunds.add(rule.scope, digest, permits - given, now);
+            let is_reset = permits > meter.gcra.most_missing();
+            if given < permits && !is_reset && meter.gcra.is_slow() && meter.has_peers() {
+                self.unmatched_refunds.add(meter.scope, digest, permits - given, now);
             }
-            rule.state(after, now)
+            meter.state(after, now)
         })
     }
 
-    /// Like [`Table::refund`], but the bucket keeps its quota if that is not the one of `rule`. So a refund or a reset
+    /// Like [`Table::refund`], but the bucket keeps its quota if that is not the one of `meter`. So a refund or a reset
     /// need not name the key's plan.
     pub fn refund_in(
         &self,
         spec: &ScopeSpec,
-        rule: &Rule,
+        meter: &Meter,
         digest: Digest,
         permits: u64,
         clock: impl Now + Copy,
     ) -> Decision {
-        let (held, _) = self.rule_of_bucket(spec, digest);
-        if held.quota_id == rule.quota_id {
-            return self.refund(rule, digest, permits, clock);
+        let (held, _) = self.meter_of_bucket(spec, digest);
+        if held.quota_id == meter.quota_id {
+            return self.refund(meter, digest, permits, clock);
         }
         let _state = self.refund(&held, digest, permits, clock);
-        self.with_entry(rule, digest, clock, |entry| entry.rule.state(entry.tat(), entry.now()))
+        self.with_entry(meter, digest, clock, |entry| entry.meter.state(entry.tat(), entry.now()))
     }
 
     /// Takes the parts of this node's refunds that did not fit into their buckets. Only slow quotas record them.

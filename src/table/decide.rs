@@ -9,13 +9,13 @@ use crate::{
     crdt::Digest,
 };
 
-use super::{Place, Rule, Table, index::Chain, tiers::Tier};
+use super::{Meter, Place, Table, index::Chain, tiers::Tier};
 
 /// A request to take permits from one key's bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
     /// The settings of the key's scope.
-    pub rule: Rule,
+    pub meter: Meter,
     /// The key. Several requests may have the same key.
     pub digest: Digest,
     /// The number of permits.
@@ -25,10 +25,10 @@ pub struct Request {
 /// All requests for one bucket in a call of [`Table::decide_all`], with their costs added up.
 struct Demand {
     digest: Digest,
-    rule: Rule,
+    meter: Meter,
     tat: Tat,
     cost: u64,
-    /// Keeps the tier of `rule` from being freed.
+    /// Keeps the tier of `meter` from being freed.
     _tier: Option<Arc<Tier>>,
 }
 
@@ -41,8 +41,8 @@ impl Table {
 
     /// Checks a request against the key's bucket, and consumes `cost` permits if it is admitted.
     #[inline]
-    pub fn decide(&self, rule: &Rule, digest: Digest, cost: u64, now: Timestamp) -> Decision {
-        self.decide_at(self.place(digest), rule, cost, now, move || now)
+    pub fn decide(&self, meter: &Meter, digest: Digest, cost: u64, now: Timestamp) -> Decision {
+        self.decide_at(self.place(digest), meter, cost, now, move || now)
     }
 
     /// Like [`Table::decide`], for a key that was already looked up. `now` may be slightly stale: the clock is read
@@ -51,12 +51,12 @@ impl Table {
     pub fn decide_at<'t>(
         &'t self,
         place: Place<'t>,
-        rule: &Rule,
+        meter: &Meter,
         cost: u64,
         now: Timestamp,
         clock: impl Fn() -> Timestamp + Copy,
     ) -> Decision {
-        self.attempt(place, rule, cost, now, clock, Self::TRIES)
+        self.attempt(place, meter, cost, now, clock, Self::TRIES)
     }
 
     /// Returns the refusal of a request, or else the current time, with which to call [`Table::decide_at`].
@@ -67,27 +67,27 @@ impl Table {
     pub fn refusal_at<'t>(
         &'t self,
         place: Place<'t>,
-        rule: &Rule,
+        meter: &Meter,
         cost: u64,
         clock: impl Fn() -> Timestamp,
     ) -> ControlFlow<Decision, Timestamp> {
-        let tat = self.index.lock(place).find_current(rule.quota_id, place.digest()).map(|slot| slot.tat());
+        let tat = self.index.lock(place).find_current(meter.quota_id, place.digest()).map(|seat| seat.tat());
         let now = clock();
-        match tat.filter(|tat| rule.gcra.admit(*tat, now, cost).is_none()) {
-            Some(tat) => ControlFlow::Break(rule.refused(tat, now, cost)),
+        match tat.filter(|tat| meter.gcra.admit(*tat, now, cost).is_none()) {
+            Some(tat) => ControlFlow::Break(meter.refused(tat, now, cost)),
             None => ControlFlow::Continue(now),
         }
     }
 
     /// Decides on the request. `tries` is the number of retries left; see [`Table::refuse`].
     // Always inlined, so that the compiler can skip a division when the caller reads only one field of the decision, as
-    // most do. The cold paths take the rule by value, because a reference would force it out of registers on the hot
+    // most do. The cold paths take the meter by value, because a reference would force it out of registers on the hot
     // path too.
     #[inline(always)]
     fn attempt<'t>(
         &'t self,
         place: Place<'t>,
-        rule: &Rule,
+        meter: &Meter,
         cost: u64,
         now: Timestamp,
         clock: impl Fn() -> Timestamp + Copy,
@@ -95,19 +95,19 @@ impl Table {
     ) -> Decision {
         let digest = place.digest();
         let chain = self.index.lock(place);
-        let Some(slot) = chain.find_current(rule.quota_id, digest) else {
-            return self.decide_slow(chain, Request { rule: *rule, digest, cost }, now, clock, tries);
+        let Some(seat) = chain.find_current(meter.quota_id, digest) else {
+            return self.decide_slow(chain, Request { meter: *meter, digest, cost }, now, clock, tries);
         };
-        let tat = slot.tat();
-        let Some(admitted) = rule.gcra.admit(tat, now, cost) else {
+        let tat = seat.tat();
+        let Some(admitted) = meter.gcra.admit(tat, now, cost) else {
             drop(chain);
-            return self.refuse(rule, digest, cost, tat, clock, tries);
+            return self.refuse(meter, digest, cost, tat, clock, tries);
         };
         if cost != 0 {
-            let marks = self.consume(slot, admitted, cost, rule, now);
+            let marks = self.consume(seat, admitted, cost, meter, now);
             self.mark(chain, marks);
         }
-        rule.allowed(admitted, now)
+        meter.allowed(admitted, now)
     }
 
     /// Like [`Table::attempt`], but not inlined.
@@ -120,7 +120,7 @@ impl Table {
         clock: impl Fn() -> Timestamp + Copy,
         tries: u32,
     ) -> Decision {
-        self.attempt(self.place(request.digest), &request.rule, request.cost, now, clock, tries)
+        self.attempt(self.place(request.digest), &request.meter, request.cost, now, clock, tries)
     }
 
     /// The slow path, taken if the key has no bucket yet or the quota has changed.
@@ -133,23 +133,23 @@ impl Table {
         clock: impl Fn() -> Timestamp + Copy,
         tries: u32,
     ) -> Decision {
-        let Request { rule, digest, cost } = request;
+        let Request { meter, digest, cost } = request;
         let access = self.access(now);
         // Move the lock after the guard, so that the lock is released first.
         let chain = chain;
-        let mut entry = access.entry(&chain, &rule, digest);
-        entry.adopt_rule();
-        let (rule, tat) = (entry.rule, entry.tat());
-        let Some(admitted) = rule.gcra.admit(tat, now, cost) else {
+        let mut entry = access.entry(&chain, &meter, digest);
+        entry.adopt_meter();
+        let (meter, tat) = (entry.meter, entry.tat());
+        let Some(admitted) = meter.gcra.admit(tat, now, cost) else {
             drop(entry);
             drop(chain);
-            return self.refuse(&rule, digest, cost, tat, clock, tries);
+            return self.refuse(&meter, digest, cost, tat, clock, tries);
         };
         // A zero-cost request needs no bucket, because an absent bucket counts as full.
         if cost != 0 {
             entry.store(admitted, cost);
         }
-        rule.allowed(admitted, now)
+        meter.allowed(admitted, now)
     }
 
     /// Refuses the request, or retries it if a fresh clock reading shows that it would now pass. `tat` is the bucket
@@ -159,7 +159,7 @@ impl Table {
     #[inline(always)]
     fn refuse(
         &self,
-        rule: &Rule,
+        meter: &Meter,
         digest: Digest,
         cost: u64,
         tat: Tat,
@@ -167,25 +167,25 @@ impl Table {
         tries: u32,
     ) -> Decision {
         let now = clock();
-        if tries > 0 && rule.gcra.wait(tat, now, cost) == Some(0) {
-            return self.attempt_again(Request { rule: *rule, digest, cost }, now, clock, tries - 1);
+        if tries > 0 && meter.gcra.wait(tat, now, cost) == Some(0) {
+            return self.attempt_again(Request { meter: *meter, digest, cost }, now, clock, tries - 1);
         }
-        rule.refused(tat, now, cost)
+        meter.refused(tat, now, cost)
     }
 
     /// Returns what [`Table::decide`] would decide, without consuming permits.
-    pub fn peek(&self, rule: &Rule, digest: Digest, cost: u64, clock: impl Now) -> Decision {
-        self.with_entry(rule, digest, clock, |mut entry| {
-            let (tat, rule, now) = (entry.tat(), entry.rule, entry.now());
-            if rule.gcra.admit(tat, now, cost).is_some() {
+    pub fn peek(&self, meter: &Meter, digest: Digest, cost: u64, clock: impl Now) -> Decision {
+        self.with_entry(meter, digest, clock, |mut entry| {
+            let (tat, meter, now) = (entry.tat(), entry.meter, entry.now());
+            if meter.gcra.admit(tat, now, cost).is_some() {
                 // Describe the bucket as it is, not as it would be after the request: a peek consumes no permits.
-                return rule.allowed(tat, now);
+                return meter.allowed(tat, now);
             }
             // Otherwise, a quota that a peer has invented could keep refusing a caller that only peeks.
             if entry.is_foreign() {
-                entry.adopt_rule();
+                entry.adopt_meter();
             }
-            rule.refused(tat, now, cost)
+            meter.refused(tat, now, cost)
         })
     }
 
@@ -203,35 +203,35 @@ impl Table {
         access = self.access(now);
         let mut demands: SmallVec<[Demand; FEW]> = SmallVec::new();
         let mut demand_of: SmallVec<[usize; FEW]> = SmallVec::new();
-        for Request { rule, digest, cost } in requests {
-            let same = demands.iter().position(|demand| demand.digest == *digest && demand.rule.scope == rule.scope);
+        for Request { meter, digest, cost } in requests {
+            let same = demands.iter().position(|demand| demand.digest == *digest && demand.meter.scope == meter.scope);
             demand_of.push(same.unwrap_or(demands.len()));
             if let Some(same) = same {
                 demands[same].cost = demands[same].cost.saturating_add(*cost);
                 continue;
             }
-            let mut entry = access.entry(chains.of(*digest), rule, *digest);
-            entry.adopt_rule();
+            let mut entry = access.entry(chains.of(*digest), meter, *digest);
+            entry.adopt_meter();
             demands.push(Demand {
                 digest: *digest,
-                rule: entry.rule,
+                meter: entry.meter,
                 tat: entry.tat(),
                 cost: *cost,
                 _tier: entry.tier,
             });
         }
-        let all_pass = demands.iter().all(|demand| demand.rule.gcra.admit(demand.tat, now, demand.cost).is_some());
-        let decide = |Demand { digest, rule, tat, cost, .. }: &Demand| match rule.gcra.admit(*tat, now, *cost) {
+        let all_pass = demands.iter().all(|demand| demand.meter.gcra.admit(demand.tat, now, demand.cost).is_some());
+        let decide = |Demand { digest, meter, tat, cost, .. }: &Demand| match meter.gcra.admit(*tat, now, *cost) {
             Some(after) if all_pass && *cost != 0 => {
                 // Look the key up again, because an earlier key of this call may have evicted its bucket.
-                let mut entry = access.entry(chains.of(*digest), rule, *digest);
+                let mut entry = access.entry(chains.of(*digest), meter, *digest);
                 // The bucket still has the quota with which `after` was calculated.
-                entry.rule = *rule;
+                entry.meter = *meter;
                 entry.store(after, *cost);
-                rule.allowed(after, now)
+                meter.allowed(after, now)
             }
-            Some(_) => rule.allowed(*tat, now),
-            None => rule.refused(*tat, now, *cost),
+            Some(_) => meter.allowed(*tat, now),
+            None => meter.refused(*tat, now, *cost),
         };
         let decisions: SmallVec<[Decision; FEW]> = demands.iter().map(decide).collect();
         Decisions(demand_of.iter().map(|demand| decisions[*demand]).collect())

@@ -8,8 +8,8 @@ use crate::{
 };
 
 use super::{
-    Rule, ScopeIndex, Table,
-    group::{NewMarks, Slot},
+    Meter, ScopeIndex, Table,
+    group::{NewMarks, Seat},
     index::Chain,
     tiers::{Move, Tier},
 };
@@ -20,13 +20,13 @@ use super::{
 pub(super) struct Entry<'c> {
     access: &'c Access<'c>,
     chain: &'c Chain<'c>,
-    slot: Option<Slot<'c>>,
+    seat: Option<Seat<'c>>,
     digest: Digest,
-    /// The rule that applies to the bucket. It is newer than the caller's rule if the quota has just changed.
-    pub(super) rule: Rule,
-    /// The move to `rule`, if the bucket still has another quota; see [`Entry::adopt_rule`].
+    /// The meter that applies to the bucket. It is newer than the caller's meter if the quota has just changed.
+    pub(super) meter: Meter,
+    /// The move to `meter`, if the bucket still has another quota; see [`Entry::adopt_meter`].
     pending: Option<Move>,
-    /// Keeps the tier of `rule` from being freed before a bucket refers to it.
+    /// Keeps the tier of `meter` from being freed before a bucket refers to it.
     pub(super) tier: Option<Arc<Tier>>,
 }
 
@@ -43,7 +43,7 @@ impl Table {
     /// Locks a key, reads the clock, and calls `work` with the key's entry.
     pub(super) fn with_entry<R>(
         &self,
-        rule: &Rule,
+        meter: &Meter,
         digest: Digest,
         clock: impl Now,
         work: impl FnOnce(Entry<'_>) -> R,
@@ -53,11 +53,11 @@ impl Table {
         let access;
         let chain = self.index.lock(self.place(digest));
         access = self.access(clock.now());
-        work(access.entry(&chain, rule, digest))
+        work(access.entry(&chain, meter, digest))
     }
 
     /// Finds the bucket of a key, whichever quota it has.
-    pub(super) fn find<'c>(&self, chain: &'c Chain<'_>, scope: ScopeIndex, digest: Digest) -> Option<Slot<'c>> {
+    pub(super) fn find<'c>(&self, chain: &'c Chain<'_>, scope: ScopeIndex, digest: Digest) -> Option<Seat<'c>> {
         chain.find(digest, |quota_id| self.tiers.scope_of(quota_id) == scope)
     }
 
@@ -68,16 +68,16 @@ impl Table {
 
 impl Access<'_> {
     /// Returns the entry of a key that belongs to `chain`.
-    pub(super) fn entry<'c>(&'c self, chain: &'c Chain<'c>, rule: &Rule, digest: Digest) -> Entry<'c> {
+    pub(super) fn entry<'c>(&'c self, chain: &'c Chain<'c>, meter: &Meter, digest: Digest) -> Entry<'c> {
         let (table, now) = (self.table, self.now);
-        let slot = table.find(chain, rule.scope, digest);
-        let mut entry = Entry { access: self, chain, slot, digest, rule: *rule, pending: None, tier: None };
-        if slot.map_or(rule.quota_id.is_tier(), |slot| slot.quota_id() != rule.quota_id)
-            && let Some(spec) = table.scopes.get(rule.scope)
+        let seat = table.find(chain, meter.scope, digest);
+        let mut entry = Entry { access: self, chain, seat, digest, meter: *meter, pending: None, tier: None };
+        if seat.map_or(meter.quota_id.is_tier(), |seat| seat.quota_id() != meter.quota_id)
+            && let Some(spec) = table.scopes.get(meter.scope)
         {
-            (entry.rule, entry.tier) = table.current_rule(&spec, rule);
-            if let Some(slot) = &slot {
-                (entry.rule, entry.pending) = table.view(slot, &spec, entry.rule, now);
+            (entry.meter, entry.tier) = table.current_meter(&spec, meter);
+            if let Some(seat) = &seat {
+                (entry.meter, entry.pending) = table.view(seat, &spec, entry.meter, now);
             }
         }
         entry
@@ -104,22 +104,24 @@ impl Entry<'_> {
     }
 
     pub(super) fn has_bucket(&self) -> bool {
-        self.slot.is_some()
+        self.seat.is_some()
     }
 
     /// Returns the TAT of the key's bucket, or that of its shared buckets if it has none.
     pub(super) fn tat(&self) -> Tat {
         let Access { table, now, .. } = self.access;
-        let own = self.pending.map(|pending| pending.tat).or_else(|| self.slot.map(|slot| slot.tat()));
-        own.unwrap_or_else(|| table.shared_tat(&self.rule, self.digest, *now))
+        let own = self.pending.map(|pending| pending.tat).or_else(|| self.seat.map(|seat| seat.tat()));
+        own.unwrap_or_else(|| table.shared_tat(&self.meter, self.digest, *now))
     }
 
-    /// Gives the bucket the quota of `rule`, so that it refills at that rate from now on.
-    pub(super) fn adopt_rule(&mut self) {
+    /// Gives the bucket the quota of `meter`, so that it refills at that rate from now on.
+    pub(super) fn adopt_meter(&mut self) {
         let Access { table, now, .. } = self.access;
-        match self.slot.zip(self.pending.take()) {
-            Some((slot, Move { tat, is_from_foreign: true })) => table.leave_foreign_tier(&slot, &self.rule, tat, *now),
-            Some((slot, Move { tat, .. })) => table.move_bucket(&slot, self.rule.quota_id, tat),
+        match self.seat.zip(self.pending.take()) {
+            Some((seat, Move { tat, is_from_foreign: true })) => {
+                table.leave_foreign_tier(&seat, &self.meter, tat, *now);
+            }
+            Some((seat, Move { tat, .. })) => table.move_bucket(&seat, self.meter.quota_id, tat),
             None => {}
         }
     }
@@ -131,36 +133,36 @@ impl Entry<'_> {
 
     /// Returns the bucket's unpublished admissions minus its unpublished refunds.
     pub(super) fn unpublished(&self) -> i64 {
-        self.slot.map_or(0, |slot| slot.unpublished())
+        self.seat.map_or(0, |seat| seat.unpublished())
     }
 
     /// Stores a new TAT, and publishes the permits that this node has `admitted`. Falls back to the shared buckets if
     /// there is no room for a new bucket.
     pub(super) fn store(mut self, tat: Tat, admitted: u64) {
-        self.adopt_rule();
-        let (Access { table, now, new_keys, .. }, rule) = (self.access, &self.rule);
-        let slot = self.slot.or_else(|| {
+        self.adopt_meter();
+        let (Access { table, now, new_keys, .. }, meter) = (self.access, &self.meter);
+        let seat = self.seat.or_else(|| {
             new_keys.set(new_keys.get() + 1);
-            table.insert(self.chain, rule.quota_id, self.digest, *now)
+            table.insert(self.chain, meter.quota_id, self.digest, *now)
         });
-        let Some(slot) = slot else { return table.share(rule.quota_id, self.digest, tat, admitted, *now) };
-        let mut marks = table.consume(slot, tat, admitted, rule, *now);
+        let Some(seat) = seat else { return table.share(meter.quota_id, self.digest, tat, admitted, *now) };
+        let mut marks = table.consume(seat, tat, admitted, meter, *now);
         // If an update from a peer has nearly emptied the bucket, peers need this node's admissions without delay.
-        if admitted == 0 && slot.unpublished() > 0 && table.publishes() {
-            marks.urgent = slot.becomes_urgent(slot.unpublished().unsigned_abs(), tat, rule, *now);
+        if admitted == 0 && seat.unpublished() > 0 && table.publishes() {
+            marks.urgent = seat.becomes_urgent(seat.unpublished().unsigned_abs(), tat, meter, *now);
         }
         self.mark(marks);
     }
 
     /// Stores the TAT after a refund by this node, and publishes the refund. Does nothing without a bucket.
     pub(super) fn store_refund(mut self, tat: Tat, refunded: u64) {
-        self.adopt_rule();
+        self.adopt_meter();
         let Access { table, now, .. } = self.access;
-        let Some(slot) = self.slot else { return };
+        let Some(seat) = self.seat else { return };
         if refunded != 0 && table.publishes() {
-            self.mark(slot.take_back(refunded, &self.rule, *now));
+            self.mark(seat.take_back(refunded, &self.meter, *now));
         }
-        slot.set_tat(tat);
+        seat.set_tat(tat);
     }
 
     fn mark(&self, marks: NewMarks) {

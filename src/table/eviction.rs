@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::bucket::Timestamp;
 
-use super::{Table, group::Slot, index::Chain, sync::atomic::Ordering::Relaxed};
+use super::{Table, group::Seat, index::Chain, sync::atomic::Ordering::Relaxed};
 
 /// The position at which a sweep continues. The default is the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl SweepPosition {
 
 impl Table {
     /// Drops buckets that have stayed full for the `idle` duration, and the counts of past windows, unless they have
-    /// permits to publish. Each call scans about `count` slots, used or free, and locks only one group at a time.
+    /// permits to publish. Each call scans about `count` seats, used or free, and locks only one group at a time.
     ///
     /// Returns the position to continue from.
     pub fn sweep(&self, from: SweepPosition, count: usize, idle: Duration, now: Timestamp) -> SweepPosition {
@@ -37,7 +37,7 @@ impl Table {
         while group < len && places < count {
             let chain = self.index.lock_home(group);
             places += chain.places();
-            self.evict_from(&chain, |slot| self.is_evictable(slot, full_since, now));
+            self.evict_from(&chain, |seat| self.is_evictable(seat, full_since, now));
             group += 1;
         }
         if group < len { SweepPosition { group } } else { SweepPosition::default() }
@@ -49,15 +49,15 @@ impl Table {
         if self.calendar.is_used()
             && let Some(chain) = self.index.try_lock_home(self.hand.fetch_add(1, Relaxed) % self.index.len())
         {
-            self.evict_from(&chain, |slot| slot.is_published(self.publishes()) && self.has_expired(slot, now));
+            self.evict_from(&chain, |seat| seat.is_published(self.publishes()) && self.has_expired(seat, now));
         }
     }
 
-    fn evict_from(&self, chain: &Chain<'_>, is_idle: impl Fn(&Slot<'_>) -> bool) {
-        let dropped = chain.retain(|slot| {
-            let is_idle = is_idle(&slot);
+    fn evict_from(&self, chain: &Chain<'_>, is_idle: impl Fn(&Seat<'_>) -> bool) {
+        let dropped = chain.retain(|seat| {
+            let is_idle = is_idle(&seat);
             if is_idle {
-                self.count_removed(slot.quota_id());
+                self.count_removed(seat.quota_id());
             }
             !is_idle
         }) as u64;
@@ -69,12 +69,12 @@ impl Table {
     }
 
     /// Returns whether a bucket has no unpublished permits, and was already full at `full_since` or has expired.
-    pub(super) fn is_evictable(&self, slot: &Slot<'_>, full_since: Timestamp, now: Timestamp) -> bool {
-        slot.is_published(self.publishes()) && (slot.tat().is_full_since(full_since) || self.has_expired(slot, now))
+    pub(super) fn is_evictable(&self, seat: &Seat<'_>, full_since: Timestamp, now: Timestamp) -> bool {
+        seat.is_published(self.publishes()) && (seat.tat().is_full_since(full_since) || self.has_expired(seat, now))
     }
 }
 
-impl Slot<'_> {
+impl Seat<'_> {
     pub(super) fn is_published(&self, publishes: bool) -> bool {
         !publishes || self.unpublished() == 0
     }

@@ -8,7 +8,7 @@ use crate::{
 };
 
 use super::{
-    QuotaId, Rule, Unpublished,
+    Meter, QuotaId, Unpublished,
     sync::{
         Backoff,
         atomic::{
@@ -20,7 +20,7 @@ use super::{
 };
 
 /// The number of buckets in a group.
-pub(super) const SLOTS: usize = 4;
+pub(super) const SEATS: usize = 4;
 
 /// A group of buckets: 128 bytes, which processors fetch as a pair of cache lines.
 ///
@@ -29,25 +29,25 @@ pub(super) const SLOTS: usize = 4;
 #[derive(Debug, Default)]
 #[repr(C, align(128))]
 pub(super) struct Group {
-    digests: [[AtomicU64; SLOTS]; 2],
-    tats: [AtomicU64; SLOTS],
+    digests: [[AtomicU64; SEATS]; 2],
+    tats: [AtomicU64; SEATS],
     /// The number of unpublished permits of each bucket: the difference between admissions and refunds. It would
     /// saturate only if this node admitted or refunded 2^32 permits of one key between two flushes.
-    unpublished: [AtomicU32; SLOTS],
+    unpublished: [AtomicU32; SEATS],
     /// Each bucket's [`QuotaId`], packed together with its [`URGENT`] flag.
-    quota_ids: [AtomicU16; SLOTS],
+    quota_ids: [AtomicU16; SEATS],
     /// When each bucket's oldest unpublished permit was admitted, as a [`CoarseTime`]. The value [`REFUND`] means
     /// that the permits were refunded instead.
-    since: [AtomicU8; SLOTS],
-    /// From the lowest bit up: whether the group is locked (1 bit), which slots are occupied (4 bits), and the
+    since: [AtomicU8; SEATS],
+    /// From the lowest bit up: whether the group is locked (1 bit), which seats are occupied (4 bits), and the
     /// [`OverflowLink`] to the next overflow group (27 bits).
     header: AtomicU32,
 }
 
 const LOCKED: u32 = 1;
 const OCCUPIED_SHIFT: u32 = 1;
-const OCCUPIED: u32 = ((1 << SLOTS) - 1) << OCCUPIED_SHIFT;
-const LINK_SHIFT: u32 = OCCUPIED_SHIFT + SLOTS as u32;
+const OCCUPIED: u32 = ((1 << SEATS) - 1) << OCCUPIED_SHIFT;
+const LINK_SHIFT: u32 = OCCUPIED_SHIFT + SEATS as u32;
 /// A flag in `quota_ids`: the unpublished permits of the bucket must not wait for the next regular flush.
 const URGENT: u16 = 1 << QuotaId::BITS;
 /// A value in `since` that no [`CoarseTime`] has.
@@ -124,32 +124,32 @@ impl Group {
     /// Finds a bucket by digest. `is_match` must check the scope, because clients can construct keys in different
     /// scopes that have the same digest.
     #[inline]
-    pub(super) fn find(&self, digest: Digest, is_match: impl Fn(QuotaId) -> bool) -> Option<Slot<'_>> {
+    pub(super) fn find(&self, digest: Digest, is_match: impl Fn(QuotaId) -> bool) -> Option<Seat<'_>> {
         let mut matching = 0;
         for (at, word) in self.digests[0].iter().enumerate() {
             matching |= u32::from(word.load(Relaxed) == digest.word()) << at;
         }
         matching &= self.occupied();
         while matching != 0 {
-            let slot = self.slot(matching.trailing_zeros() as usize);
-            let other_word = self.digests[1][slot.at].load(Relaxed);
-            if other_word == digest.other_word() && is_match(slot.quota_id()) {
-                return Some(slot);
+            let seat = self.seat(matching.trailing_zeros() as usize);
+            let other_word = self.digests[1][seat.at].load(Relaxed);
+            if other_word == digest.other_word() && is_match(seat.quota_id()) {
+                return Some(seat);
             }
             matching &= matching - 1;
         }
         None
     }
 
-    /// Returns the slots in use.
-    pub(super) fn slots(&self) -> impl Iterator<Item = Slot<'_>> {
+    /// Returns the seats in use.
+    pub(super) fn seats(&self) -> impl Iterator<Item = Seat<'_>> {
         let occupied = self.occupied();
-        (0..SLOTS).filter(move |at| occupied & 1 << at != 0).map(|at| self.slot(at))
+        (0..SEATS).filter(move |at| occupied & 1 << at != 0).map(|at| self.seat(at))
     }
 
-    pub(super) fn free_slot(&self) -> Option<Slot<'_>> {
+    pub(super) fn free_seat(&self) -> Option<Seat<'_>> {
         let at = self.occupied().trailing_ones() as usize;
-        (at < SLOTS).then(|| self.slot(at))
+        (at < SEATS).then(|| self.seat(at))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -168,8 +168,8 @@ impl Group {
         self.update_header(|header| header & (LOCKED | OCCUPIED) | raw << LINK_SHIFT);
     }
 
-    fn slot(&self, at: usize) -> Slot<'_> {
-        Slot { group: self, at: at % SLOTS }
+    fn seat(&self, at: usize) -> Seat<'_> {
+        Seat { group: self, at: at % SEATS }
     }
 
     fn occupied(&self) -> u32 {
@@ -181,11 +181,11 @@ impl Group {
     }
 }
 
-/// A reference to one bucket in a group. Only use it while holding the group's lock.
+/// The room for one bucket in a group. Only use it while holding the group's lock.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Slot<'g> {
+pub(super) struct Seat<'g> {
     group: &'g Group,
-    /// Below [`SLOTS`].
+    /// Below [`SEATS`].
     at: usize,
 }
 
@@ -198,7 +198,7 @@ pub(super) struct NewMarks {
     pub(super) urgent: bool,
 }
 
-impl Slot<'_> {
+impl Seat<'_> {
     #[inline]
     pub(super) fn digest(&self) -> Digest {
         let [words, others] = &self.group.digests;
@@ -242,7 +242,7 @@ impl Slot<'_> {
         self.group.quota_ids[self.at].load(Relaxed) & URGENT != 0
     }
 
-    /// Overwrites this slot with a full bucket for `digest`.
+    /// Overwrites this seat with a full bucket for `digest`.
     pub(super) fn fill(&self, quota_id: QuotaId, digest: Digest) {
         let (group, at) = (self.group, self.at);
         group.digests[0][at].store(digest.word(), Relaxed);
@@ -254,13 +254,13 @@ impl Slot<'_> {
         group.update_header(|header| header | 1 << at << OCCUPIED_SHIFT);
     }
 
-    /// Frees this slot.
+    /// Frees this seat.
     pub(super) fn clear(&self) {
         self.group.update_header(|header| header & !(1 << self.at << OCCUPIED_SHIFT));
     }
 
-    /// Overwrites another slot with a copy of this bucket.
-    pub(super) fn copy_to(&self, to: &Slot<'_>) {
+    /// Overwrites another seat with a copy of this bucket.
+    pub(super) fn copy_to(&self, to: &Seat<'_>) {
         to.fill(self.quota_id(), self.digest());
         to.set_tat(self.tat());
         to.group.unpublished[to.at].store(self.group.unpublished[self.at].load(Relaxed), Relaxed);
@@ -271,25 +271,25 @@ impl Slot<'_> {
     /// Adds the `cost` of an admitted request to the bucket's unpublished permits. `tat` is the bucket's TAT after the
     /// admission.
     #[inline]
-    pub(super) fn add_unpublished(&self, cost: u64, tat: Tat, rule: &Rule, now: Timestamp) -> NewMarks {
+    pub(super) fn add_unpublished(&self, cost: u64, tat: Tat, meter: &Meter, now: Timestamp) -> NewMarks {
         let unpublished = &self.group.unpublished[self.at];
         let before = unpublished.load(Relaxed);
         if before == 0 {
             self.group.since[self.at].store(CoarseTime::of(now).raw(), Relaxed);
         } else if self.has_refund_mark() {
             let net = self.change_unpublished(cost.try_into().unwrap_or(i64::MAX), now);
-            return NewMarks { dirty: false, urgent: self.becomes_urgent(net.max(0).unsigned_abs(), tat, rule, now) };
+            return NewMarks { dirty: false, urgent: self.becomes_urgent(net.max(0).unsigned_abs(), tat, meter, now) };
         }
         let after = before.saturating_add(u32::try_from(cost).unwrap_or(u32::MAX));
         unpublished.store(after, Relaxed);
-        NewMarks { dirty: before == 0, urgent: self.becomes_urgent(after.into(), tat, rule, now) }
+        NewMarks { dirty: before == 0, urgent: self.becomes_urgent(after.into(), tat, meter, now) }
     }
 
     /// Sets the `URGENT` flag if `unpublished > remaining / (2 * peers)`. Returns `true` if the flag is newly set.
     #[inline]
-    pub(super) fn becomes_urgent(&self, unpublished: u64, tat: Tat, rule: &Rule, now: Timestamp) -> bool {
-        let weight = unpublished.saturating_mul(rule.push_weight);
-        if weight <= rule.gcra.slack(tat, now) || self.is_urgent() {
+    pub(super) fn becomes_urgent(&self, unpublished: u64, tat: Tat, meter: &Meter, now: Timestamp) -> bool {
+        let weight = unpublished.saturating_mul(meter.push_weight);
+        if weight <= meter.gcra.slack(tat, now) || self.is_urgent() {
             return false;
         }
         let quota_id = &self.group.quota_ids[self.at];
@@ -299,12 +299,12 @@ impl Slot<'_> {
 
     /// Subtracts a refund from the unpublished permits. Call this before the refund changes the TAT: a refund is urgent
     /// if it is large compared with what peers believe to be left.
-    pub(super) fn take_back(&self, permits: u64, rule: &Rule, now: Timestamp) -> NewMarks {
+    pub(super) fn take_back(&self, permits: u64, meter: &Meter, now: Timestamp) -> NewMarks {
         let net = self.change_unpublished(-permits.try_into().unwrap_or(i64::MAX), now);
-        NewMarks { dirty: net < 0, urgent: net < 0 && self.becomes_urgent(net.unsigned_abs(), self.tat(), rule, now) }
+        NewMarks { dirty: net < 0, urgent: net < 0 && self.becomes_urgent(net.unsigned_abs(), self.tat(), meter, now) }
     }
 
-    /// Adds admissions, or subtracts refunds. Returns the new value of [`Slot::unpublished`].
+    /// Adds admissions, or subtracts refunds. Returns the new value of [`Seat::unpublished`].
     #[cold]
     fn change_unpublished(self, change: i64, now: Timestamp) -> i64 {
         let (group, at, before) = (self.group, self.at, self.unpublished());

@@ -6,7 +6,7 @@ use crate::crdt::{Digest, Salt};
 
 use super::{
     QuotaId,
-    group::{Group, OverflowLink, SLOTS, Slot},
+    group::{Group, OverflowLink, SEATS, Seat},
     groups::{Groups, Overflow},
     sync::{
         Mutex,
@@ -142,9 +142,9 @@ impl Index {
     /// Grows the table if it is too small for the given number of keys. Adds at most two groups per call, to spread the
     /// work among threads. That is enough, because callers usually add only one key per call.
     ///
-    /// Calls `moved` with the new group index and slot of each relocated bucket, while that group is locked. The caller
+    /// Calls `moved` with the new group index and seat of each relocated bucket, while that group is locked. The caller
     /// of `grow_for` must not hold a lock.
-    pub(super) fn grow_for(&self, keys: usize, mut moved: impl FnMut(usize, Slot<'_>)) {
+    pub(super) fn grow_for(&self, keys: usize, mut moved: impl FnMut(usize, Seat<'_>)) {
         for _ in 0..2 {
             let (len, wanted) = (self.len.load(Relaxed), Self::homes_for(keys).min(self.most));
             if len >= wanted {
@@ -163,7 +163,7 @@ impl Index {
         }
     }
 
-    fn divide(&self, moved: &mut impl FnMut(usize, Slot<'_>)) {
+    fn divide(&self, moved: &mut impl FnMut(usize, Seat<'_>)) {
         let new = self.len.load(Relaxed);
         if new >= self.most {
             return;
@@ -172,13 +172,13 @@ impl Index {
         let old = new & ((new + 1).next_power_of_two() - 1) >> 1;
         let to = self.lock_home(new);
         let from = self.lock_home(old);
-        from.retain(|slot| {
-            if home_of(self.salt.hash(slot.digest()), new + 1) == old {
+        from.retain(|seat| {
+            if home_of(self.salt.hash(seat.digest()), new + 1) == old {
                 return true;
             }
             // These buckets always fit: the new group can get as many overflow groups as the old group had.
-            if let Some(place) = to.free_slot() {
-                slot.copy_to(&place);
+            if let Some(place) = to.free_seat() {
+                seat.copy_to(&place);
                 moved(new, place);
             }
             false
@@ -259,45 +259,45 @@ impl Chain<'_> {
     }
 
     #[inline]
-    pub(super) fn find(&self, digest: Digest, is_in_scope: impl Fn(QuotaId) -> bool) -> Option<Slot<'_>> {
+    pub(super) fn find(&self, digest: Digest, is_in_scope: impl Fn(QuotaId) -> bool) -> Option<Seat<'_>> {
         self.groups().find_map(|group| group.find(digest, &is_in_scope))
     }
 
     /// Finds a key's bucket. Returns `None` if there is none, or if the bucket uses a different quota.
     #[inline]
-    pub(super) fn find_current(&self, quota_id: QuotaId, digest: Digest) -> Option<Slot<'_>> {
+    pub(super) fn find_current(&self, quota_id: QuotaId, digest: Digest) -> Option<Seat<'_>> {
         let here = self.home.find(digest, |found| found == quota_id);
         here.or_else(|| self.home.link().and_then(|link| self.find_current_from(link, quota_id, digest)))
     }
 
     #[cold]
-    fn find_current_from(&self, link: OverflowLink, quota_id: QuotaId, digest: Digest) -> Option<Slot<'_>> {
+    fn find_current_from(&self, link: OverflowLink, quota_id: QuotaId, digest: Digest) -> Option<Seat<'_>> {
         self.groups_from(Some(link)).find_map(|group| group.find(digest, |found| found == quota_id))
     }
 
-    /// Returns the number of slots, in use or not.
+    /// Returns the number of seats, in use or not.
     pub(super) fn places(&self) -> usize {
-        self.groups().count() * SLOTS
+        self.groups().count() * SEATS
     }
 
-    /// Returns the slots in use.
-    pub(super) fn slots(&self) -> impl Iterator<Item = Slot<'_>> {
-        self.groups().flat_map(Group::slots)
+    /// Returns the seats in use.
+    pub(super) fn seats(&self) -> impl Iterator<Item = Seat<'_>> {
+        self.groups().flat_map(Group::seats)
     }
 
-    /// Returns a free slot of the home group.
-    pub(super) fn home_slot(&self) -> Option<Slot<'_>> {
-        self.home.free_slot()
+    /// Returns a free seat of the home group.
+    pub(super) fn home_seat(&self) -> Option<Seat<'_>> {
+        self.home.free_seat()
     }
 
-    /// Returns a free slot, and adds an overflow group if necessary. Returns `None` if the chain has reached its
+    /// Returns a free seat, and adds an overflow group if necessary. Returns `None` if the chain has reached its
     /// maximum length.
-    pub(super) fn free_slot(&self) -> Option<Slot<'_>> {
+    pub(super) fn free_seat(&self) -> Option<Seat<'_>> {
         let mut last = self.home;
         let mut groups = 0;
         for group in self.groups() {
-            if let Some(slot) = group.free_slot() {
-                return Some(slot);
+            if let Some(seat) = group.free_seat() {
+                return Some(seat);
             }
             (last, groups) = (group, groups + 1);
         }
@@ -306,27 +306,27 @@ impl Chain<'_> {
         }
         let link = self.index.overflow.take()?;
         last.set_link(Some(link));
-        self.index.overflow.group(link).free_slot()
+        self.index.overflow.group(link).free_seat()
     }
 
     /// Drops the buckets that `keep` rejects and returns how many were dropped. Also compacts the chain and releases
     /// empty overflow groups.
-    pub(super) fn retain(&self, mut keep: impl FnMut(Slot<'_>) -> bool) -> usize {
+    pub(super) fn retain(&self, mut keep: impl FnMut(Seat<'_>) -> bool) -> usize {
         let mut dropped = 0;
-        for slot in self.slots() {
-            if !keep(slot) {
-                slot.clear();
+        for seat in self.seats() {
+            if !keep(seat) {
+                seat.clear();
                 dropped += 1;
             }
         }
         while let Some((before, last)) = self.last_link() {
             let overflow = self.index.overflow.group(last);
-            while let Some(slot) = overflow.slots().next()
+            while let Some(seat) = overflow.seats().next()
                 && let Some(place) =
-                    self.groups().take_while(|group| !std::ptr::eq(*group, overflow)).find_map(Group::free_slot)
+                    self.groups().take_while(|group| !std::ptr::eq(*group, overflow)).find_map(Group::free_seat)
             {
-                slot.copy_to(&place);
-                slot.clear();
+                seat.copy_to(&place);
+                seat.clear();
             }
             if !overflow.is_empty() {
                 break;

@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::AtomicU32};
 use crate::{bucket::Timestamp, crdt::Digest};
 
 use super::{
-    QuotaId, ScopeIndex, ScopeSpec, Scopes, Table, group::Slot, index::Chain, sync::atomic::Ordering::Relaxed,
+    QuotaId, ScopeIndex, ScopeSpec, Scopes, Table, group::Seat, index::Chain, sync::atomic::Ordering::Relaxed,
 };
 
 /// The number of buckets of each scope. The numbers only guide eviction, so `Relaxed` is enough.
@@ -84,13 +84,13 @@ impl Table {
         quota_id: QuotaId,
         digest: Digest,
         now: Timestamp,
-    ) -> Option<Slot<'c>> {
+    ) -> Option<Seat<'c>> {
         let scope = self.tiers.scope_of(quota_id);
-        let slot = self.slot_for_new_key(chain, scope, now)?;
-        slot.fill(quota_id, digest);
+        let seat = self.seat_for_new_key(chain, scope, now)?;
+        seat.fill(quota_id, digest);
         self.sizes.add(scope);
         self.tiers.add_bucket(quota_id);
-        Some(slot)
+        Some(seat)
     }
 
     /// Updates the sizes of the scope and the tier that lose a bucket.
@@ -99,20 +99,20 @@ impl Table {
         self.tiers.remove_bucket(quota_id);
     }
 
-    /// Finds a slot for a new key and updates the key count. If there is no room, evicts a bucket.
-    fn slot_for_new_key<'c>(&self, chain: &'c Chain<'_>, scope: ScopeIndex, now: Timestamp) -> Option<Slot<'c>> {
+    /// Finds a seat for a new key and updates the key count. If there is no room, evicts a bucket.
+    fn seat_for_new_key<'c>(&self, chain: &'c Chain<'_>, scope: ScopeIndex, now: Timestamp) -> Option<Seat<'c>> {
         let counters = &self.counters;
         let is_below_cap = counters.keys.fetch_add(1, Relaxed) < self.max_keys;
-        if is_below_cap && let Some(slot) = chain.home_slot() {
-            return Some(slot);
+        if is_below_cap && let Some(seat) = chain.home_seat() {
+            return Some(seat);
         }
-        // To save memory, reuse the slot of a fully refilled bucket even if the table is below `max_keys`.
-        let full = chain.slots().find(|slot| self.is_evictable(slot, now, now));
+        // To save memory, reuse the seat of a fully refilled bucket even if the table is below `max_keys`.
+        let full = chain.seats().find(|seat| self.is_evictable(seat, now, now));
         if is_below_cap
             && full.is_none()
-            && let Some(slot) = chain.free_slot()
+            && let Some(seat) = chain.free_seat()
         {
-            return Some(slot);
+            return Some(seat);
         }
         // The new key either replaces another one or gets no bucket, so undo the increment.
         counters.keys.fetch_sub(1, Relaxed);
@@ -124,12 +124,12 @@ impl Table {
         }
         // Below the cap, only this chain is full, so it does not help to evict a bucket elsewhere.
         self.evict_for(chain, scope, if is_below_cap { 0 } else { Self::RECYCLE_GROUPS }, now)?;
-        let slot = chain.free_slot();
-        if slot.is_none() {
+        let seat = chain.free_seat();
+        if seat.is_none() {
             // No new key replaces the evicted one, so the table now has one key fewer.
             counters.keys.fetch_sub(1, Relaxed);
         }
-        slot
+        seat
     }
 
     /// Evicts the best candidate among the buckets of `chain` and of a number of other `groups`. Returns `None` if
@@ -155,37 +155,37 @@ impl Table {
         // candidate only for a moment, while its permits are unpublished.
         let victim = best.filter(|victim| victim.loss <= Loss::Precision || !search.saw_much_larger)?;
         let holder = elsewhere.as_ref().unwrap_or(chain);
-        let slot = holder.find_current(victim.quota_id, victim.digest)?;
+        let seat = holder.find_current(victim.quota_id, victim.digest)?;
         match victim.loss {
             Loss::Nothing => {}
-            Loss::Precision => self.share(victim.quota_id, victim.digest, slot.tat(), 0, now),
+            Loss::Precision => self.share(victim.quota_id, victim.digest, seat.tat(), 0, now),
             _ => {
                 self.counters.forgotten.fetch_add(1, Relaxed);
-                self.shortage.note(self.full_again(slot.tat(), victim.digest), now);
+                self.shortage.note(self.full_again(seat.tat(), victim.digest), now);
             }
         }
         self.counters.recycled.fetch_add(1, Relaxed);
         self.count_removed(victim.quota_id);
         // `retain` also frees an overflow group that is no longer needed, so that a flood cannot raise the memory use.
-        holder.retain(|slot| (slot.quota_id(), slot.digest()) != (victim.quota_id, victim.digest));
+        holder.retain(|seat| (seat.quota_id(), seat.digest()) != (victim.quota_id, victim.digest));
         Some(())
     }
 }
 
 impl Search<'_> {
     fn best_in(&mut self, chain: &Chain<'_>) -> Option<Victim> {
-        let victims = chain.slots().filter_map(|slot| {
-            Some(Victim { loss: self.loss_of(&slot)?, quota_id: slot.quota_id(), digest: slot.digest() })
+        let victims = chain.seats().filter_map(|seat| {
+            Some(Victim { loss: self.loss_of(&seat)?, quota_id: seat.quota_id(), digest: seat.digest() })
         });
         victims.min_by_key(|victim| victim.loss)
     }
 
     /// Returns what the eviction of a bucket would lose, or `None` if the bucket must stay.
-    fn loss_of(&mut self, slot: &Slot<'_>) -> Option<Loss> {
-        let (table, scope, tat) = (self.table, self.table.tiers.scope_of(slot.quota_id()), slot.tat());
-        let is_published = slot.is_published(table.publishes());
-        let is_full = table.full_again(tat, slot.digest()).is_full_since(self.now);
-        if is_published && (is_full || table.has_expired(slot, self.now)) {
+    fn loss_of(&mut self, seat: &Seat<'_>) -> Option<Loss> {
+        let (table, scope, tat) = (self.table, self.table.tiers.scope_of(seat.quota_id()), seat.tat());
+        let is_published = seat.is_published(table.publishes());
+        let is_full = table.full_again(tat, seat.digest()).is_full_since(self.now);
+        if is_published && (is_full || table.has_expired(seat, self.now)) {
             return Some(Loss::Nothing);
         }
         if self.last_spec.as_ref().is_none_or(|spec| spec.index() != scope) {
@@ -202,7 +202,7 @@ impl Search<'_> {
         if !is_published {
             return None;
         }
-        let gcra = table.tiers.get(slot.quota_id()).map_or_else(|| spec.gcra(), |tier| table.rule_of(&tier).gcra);
+        let gcra = table.tiers.get(seat.quota_id()).map_or_else(|| spec.gcra(), |tier| table.meter_of(&tier).gcra);
         let gives_way = !self.is_shadow && spec.controls().is_shadow() && size >= table.max_keys / 16;
         if gcra.admit(tat, self.now, 1).is_none() {
             return (is_much_larger || gives_way).then_some(Loss::Precision);

@@ -58,20 +58,20 @@ impl Table {
     ) -> bool {
         let Some(chain) = (home < self.index.len()).then(|| self.index.lock_home(home)) else { return false };
         let now = clock();
-        for slot in chain.slots().filter(|slot| !slot.tat().is_full_since(now) && !self.has_expired(slot, now)) {
-            let Some(spec) = self.scopes.get(self.tiers.scope_of(slot.quota_id())) else { continue };
-            let (rule, tier) = self.held_rule(&slot, &spec, now);
+        for seat in chain.seats().filter(|seat| !seat.tat().is_full_since(now) && !self.has_expired(seat, now)) {
+            let Some(spec) = self.scopes.get(self.tiers.scope_of(seat.quota_id())) else { continue };
+            let (meter, tier) = self.held_meter(&seat, &spec, now);
             let (quota, is_shadow) = (spec.quota().without_zone(), spec.controls().is_shadow());
-            let missing = rule.gcra.missing(slot.tat(), as_of);
-            if missing == Missing::default() && slot.unpublished() == 0 {
+            let missing = meter.gcra.missing(seat.tat(), as_of);
+            if missing == Missing::default() && seat.unpublished() == 0 {
                 continue;
             }
             levels.push(Level {
                 kind: BucketKind { scope: spec.id(), quota, is_shadow, own: tier.map(|tier| tier.quota) },
-                kind_number: rule.quota_id.raw(),
-                digest: slot.digest(),
+                kind_number: meter.quota_id.raw(),
+                digest: seat.digest(),
                 missing,
-                unpublished: slot.unpublished(),
+                unpublished: seat.unpublished(),
             });
         }
         true
@@ -89,8 +89,8 @@ impl Table {
         let gcra = spec.gcra();
         let would_shrink = || gcra.cuts(missing) || (!gcra.is_slow() && Gcra::new(&kind.quota).is_slow());
         let own = kind.own.or_else(|| would_shrink().then(|| KeyQuota::new(None, kind.quota.as_bucket())));
-        let rule = self.rule_for_update(&spec, digest, own, Adopt::Always, now);
-        self.charge(&rule, digest, Charge { missing: Some(missing), as_of: now, ..Charge::default() }, now);
+        let meter = self.meter_for_update(&spec, digest, own, Adopt::Always, now);
+        self.charge(&meter, digest, Charge { missing: Some(missing), as_of: now, ..Charge::default() }, now);
         true
     }
 }

@@ -23,7 +23,7 @@
 //! | `eviction` | the sweep of idle buckets |
 //! | `insert` | room for new keys, and eviction at the cap |
 //! | `shared_buckets`, `shortage` | keys that the table has no room for, and the warning about them |
-//! | `scopes`, `rule`, `quotas` | named quotas, and changes of them |
+//! | `scopes`, `meter`, `quotas` | named quotas, and changes of them |
 //! | `rules`, `tiers` | plans and rules for single keys; buckets whose quota is not that of their scope |
 //! | `windows`, `calendar` | counts in calendar windows; which windows are current |
 //! | `bans` | keys that are refused for a time, on all nodes |
@@ -46,10 +46,10 @@ mod hasher;
 mod index;
 mod insert;
 mod levels;
+mod meter;
 mod outbox;
 mod publish;
 mod quotas;
-mod rule;
 mod rules;
 mod scopes;
 mod shared_buckets;
@@ -89,7 +89,7 @@ pub use decide::{Decisions, Request, strictest};
 pub use eviction::SweepPosition;
 pub use index::Place;
 pub use levels::{BucketKind, Level};
-pub use rule::{QuotaId, Rule, ScopeIndex};
+pub use meter::{Meter, QuotaId, ScopeIndex};
 pub use rules::{Plan, Rules, RulesError, ScopeSettings};
 pub use scopes::{ScopeSpec, Scopes};
 pub use tally::{Outcome, Tally};
@@ -281,15 +281,15 @@ impl Table {
 
     /// Returns how many permits are missing from a bucket, for reporting to peers. Excludes unpublished permits: peers
     /// will receive them in a delta, and must not charge them twice.
-    pub fn missing(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Missing {
-        self.level(rule, digest, now).map(|(missing, _)| missing).unwrap_or_default()
+    pub fn missing(&self, meter: &Meter, digest: Digest, now: Timestamp) -> Missing {
+        self.level(meter, digest, now).map(|(missing, _)| missing).unwrap_or_default()
     }
 
     /// Like [`Table::missing`], but returns `None` if the key has no bucket of its own. The second value is the number
     /// of unpublished permits that the bucket does not lack any more, because a peer's refund has replaced them.
-    pub fn level(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Option<(Missing, u64)> {
-        self.with_entry(rule, digest, now, |entry| {
-            let (gcra, unpublished) = (entry.rule.gcra, entry.unpublished());
+    pub fn level(&self, meter: &Meter, digest: Digest, now: Timestamp) -> Option<(Missing, u64)> {
+        self.with_entry(meter, digest, now, |entry| {
+            let (gcra, unpublished) = (entry.meter.gcra, entry.unpublished());
             let tat = entry.has_bucket().then(|| entry.tat())?;
             let overdrawn =
                 if unpublished > 0 { gcra.missing(tat, now).adjusted(0, unpublished.unsigned_abs()).1 } else { 0 };
@@ -298,30 +298,30 @@ impl Table {
     }
 
     /// Returns the permits that this node has refunded to a key, but not published yet.
-    pub fn unpublished_refund(&self, rule: &Rule, digest: Digest, now: Timestamp) -> u64 {
-        self.with_entry(rule, digest, now, |entry| entry.unpublished().min(0).unsigned_abs())
+    pub fn unpublished_refund(&self, meter: &Meter, digest: Digest, now: Timestamp) -> u64 {
+        self.with_entry(meter, digest, now, |entry| entry.unpublished().min(0).unsigned_abs())
     }
 
     /// Like [`Table::missing`], for a key that uses the shared buckets.
     ///
     /// The result may include other keys' usage. Send it only to new members, which have no data yet. If all members
     /// exchanged these overestimates, they would spread through the cluster.
-    pub fn shared_level(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Missing {
-        let unpublished = self.shared_outbox.permits_of(rule.scope, digest);
-        rule.gcra.missing_without(self.shared_tat(rule, digest, now), now, unpublished.cast_signed())
+    pub fn shared_level(&self, meter: &Meter, digest: Digest, now: Timestamp) -> Missing {
+        let unpublished = self.shared_outbox.permits_of(meter.scope, digest);
+        meter.gcra.missing_without(self.shared_tat(meter, digest, now), now, unpublished.cast_signed())
     }
 
     /// Returns the keys that have a bucket in a home group or its overflow groups, or `None` if `home` is out of range.
     /// Visiting all groups in order never skips a bucket, but may report one twice if the table grows meanwhile.
     pub fn keys_of(&self, home: usize) -> Option<SmallVec<[ScopedDigest; 8]>> {
         let chain = (home < self.index.len()).then(|| self.index.lock_home(home))?;
-        let key = |slot: group::Slot<'_>| {
+        let key = |seat: group::Seat<'_>| {
             Some(ScopedDigest {
-                scope: self.scopes.get(self.tiers.scope_of(slot.quota_id()))?.id(),
-                digest: slot.digest(),
+                scope: self.scopes.get(self.tiers.scope_of(seat.quota_id()))?.id(),
+                digest: seat.digest(),
             })
         };
-        Some(chain.slots().filter_map(key).collect())
+        Some(chain.seats().filter_map(key).collect())
     }
 
     /// Returns the number of buckets of one scope.
@@ -337,7 +337,7 @@ impl Table {
 
     /// Returns `true` if the key's bucket is full or does not exist.
     pub fn is_full(&self, scope: ScopeIndex, digest: Digest, now: Timestamp) -> bool {
-        self.find(&self.index.lock(self.place(digest)), scope, digest).is_none_or(|slot| slot.tat().is_full_since(now))
+        self.find(&self.index.lock(self.place(digest)), scope, digest).is_none_or(|seat| seat.tat().is_full_since(now))
     }
 
     /// Returns the current counters. They are read one after the other, so they may not be consistent with each other.
@@ -356,12 +356,12 @@ impl Table {
     fn grow(&self) {
         let keys = usize::try_from(self.counters.keys.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
         let mut urgent = false;
-        self.index.grow_for(keys, |group, slot| {
+        self.index.grow_for(keys, |group, seat| {
             // Mark the bucket's new group, so that the gossip task still finds the unpublished permits.
-            if slot.unpublished() != 0 {
+            if seat.unpublished() != 0 {
                 self.dirty.set(group);
             }
-            if slot.is_urgent() {
+            if seat.is_urgent() {
                 self.urgent.set(group);
                 urgent = true;
             }

@@ -7,7 +7,7 @@ use crate::{
     crdt::ScopeId,
 };
 
-use super::{Rule, ScopeSpec, Table, group::Slot};
+use super::{Meter, ScopeSpec, Table, group::Seat};
 
 impl Table {
     /// Returns the scope called `name`, like [`Scopes::get_or_add`](super::Scopes::get_or_add). If the scope was learned
@@ -77,38 +77,38 @@ impl Table {
     /// `Scopes::changing`.
     fn convert_all<'s>(&self, specs: impl IntoIterator<Item = &'s ScopeSpec>, clock: impl Fn() -> Timestamp) {
         let specs: BTreeMap<_, _> = specs.into_iter().map(|spec| (spec.index().0, spec)).collect();
-        self.for_each_bucket(clock, |slot, now| {
-            if let Some(spec) = specs.get(&slot.quota_id().index()).filter(|_| !slot.quota_id().is_tier()) {
-                self.convert_tat(slot, spec, now);
+        self.for_each_bucket(clock, |seat, now| {
+            if let Some(spec) = specs.get(&seat.quota_id().index()).filter(|_| !seat.quota_id().is_tier()) {
+                self.convert_tat(seat, spec, now);
             }
         });
     }
 
     /// Visits all buckets, and locks one group at a time.
-    pub(super) fn for_each_bucket(&self, clock: impl Fn() -> Timestamp, mut visit: impl FnMut(&Slot<'_>, Timestamp)) {
+    pub(super) fn for_each_bucket(&self, clock: impl Fn() -> Timestamp, mut visit: impl FnMut(&Seat<'_>, Timestamp)) {
         let mut home = 0;
         // Groups that are added during the loop come last, so the loop visits them too.
         while home < self.index.len() {
             let chain = self.index.lock_home(home);
             let now = clock();
-            chain.slots().for_each(|slot| visit(&slot, now));
+            chain.seats().for_each(|seat| visit(&seat, now));
             home += 1;
         }
     }
 
     /// Recalculates the TAT of a bucket that is in no tier, if the scope's quota has changed since the TAT was set.
-    /// Returns the scope's current rule.
-    pub(super) fn convert_tat(&self, slot: &Slot<'_>, spec: &ScopeSpec, now: Timestamp) -> Rule {
-        let rule = spec.rule();
-        let quota_id = slot.quota_id();
-        if quota_id != rule.quota_id {
-            let tat = rule.gcra.convert_tat(slot.tat(), now, spec.interval_of(quota_id));
-            if tat == rule.gcra.latest(now) {
+    /// Returns the scope's current meter.
+    pub(super) fn convert_tat(&self, seat: &Seat<'_>, spec: &ScopeSpec, now: Timestamp) -> Meter {
+        let meter = spec.meter();
+        let quota_id = seat.quota_id();
+        if quota_id != meter.quota_id {
+            let tat = meter.gcra.convert_tat(seat.tat(), now, spec.interval_of(quota_id));
+            if tat == meter.gcra.latest(now) {
                 spec.note_cut();
             }
-            slot.set_tat(tat);
-            slot.set_quota_id(rule.quota_id);
+            seat.set_tat(tat);
+            seat.set_quota_id(meter.quota_id);
         }
-        rule
+        meter
     }
 }

@@ -9,7 +9,7 @@ use crate::{
 };
 
 use super::{
-    Controls, Override, QuotaId, Rule, ScopeIndex, Tally,
+    Controls, Meter, Override, QuotaId, ScopeIndex, Tally,
     hasher::ScopeHasher,
     shared_buckets::SharedBuckets,
     shared_words::SharedWords,
@@ -30,8 +30,8 @@ pub struct ScopeSpec {
     id: ScopeId,
     name: &'static str,
     hasher: ScopeHasher,
-    /// The current [`Rule`] of this scope, without its `name`. It is always that of a token bucket; see `window`.
-    rule: SharedWords<{ Rule::WORDS }>,
+    /// The current [`Meter`] of this scope, without its `name`. It is always that of a token bucket; see `window`.
+    meter: SharedWords<{ Meter::WORDS }>,
     /// The refill interval, in ticks, of each recent quota. Indexed by `QuotaId::generation`.
     ///
     /// `Relaxed` is enough: an entry is written before any bucket refers to it, and the bucket's group lock makes the
@@ -40,7 +40,7 @@ pub struct ScopeSpec {
     /// The quota as the caller specified it. Reads are lock-free, because the middleware reads it on every request.
     /// Writers must hold the write lock on `Scopes::inner`.
     quota: SharedWords<4>,
-    /// The quota of `rule`. If `quota` becomes one for a calendar window, the token buckets keep their rate.
+    /// The quota of `meter`. If `quota` becomes one for a calendar window, the token buckets keep their rate.
     bucket_quota: SharedWords<4>,
     pub(super) window: ScopeWindow,
     controls: Controls,
@@ -114,7 +114,7 @@ impl ScopeSpec {
 
     /// Returns the quota that this node applies, in ticks. It is reduced while members are unreachable.
     pub fn gcra(&self) -> Gcra {
-        self.rule().gcra
+        self.meter().gcra
     }
 
     /// Returns the digest of a key in this scope.
@@ -142,8 +142,8 @@ impl ScopeSpec {
 
     /// Returns a snapshot of the scope's current settings for token buckets.
     #[inline(always)]
-    pub fn rule(&self) -> Rule {
-        Rule::of_bucket(self.rule.read(), self.name)
+    pub fn meter(&self) -> Meter {
+        Meter::of_bucket(self.meter.read(), self.name)
     }
 
     /// Returns the refill interval of the given quota, in ticks.
@@ -156,7 +156,7 @@ impl ScopeSpec {
     /// A preempted thread may still decide with an earlier identifier. That is harmless while the identifier keeps its
     /// refill interval. So this takes one that already has the new interval, or else the one that was replaced first.
     fn next_quota_id(&self, quota: &Quota) -> QuotaId {
-        let (current, interval) = (self.rule().quota_id, Gcra::new(&quota.as_bucket()).interval());
+        let (current, interval) = (self.meter().quota_id, Gcra::new(&quota.as_bucket()).interval());
         let previous = self.buckets.previous_generation.swap(current.generation() as u64, Relaxed);
         let [one, other] = [1, 2].map(|step| current.with_generation(current.generation() + step));
         let rank = |id: QuotaId| (self.interval_of(id) != interval, id.generation() as u64 == previous);
@@ -173,7 +173,7 @@ impl ScopeSpec {
 pub struct Scopes {
     /// The hash key to use while no secret is set.
     default_key: DigestKey,
-    /// Changing a scope's rule requires the write lock.
+    /// Changing a scope's meter requires the write lock.
     inner: RwLock<Inner>,
     /// A thread that changes a quota holds this lock until all buckets are converted to the new quota.
     pub(super) changing: Mutex<()>,
@@ -224,10 +224,10 @@ impl Scopes {
         self.changes.fetch_add(1, Relaxed);
     }
 
-    /// Adapts a local rule to the current size of the cluster.
+    /// Adapts a local meter to the current size of the cluster.
     #[inline]
-    pub(super) fn in_cluster(&self, rule: Rule) -> Rule {
-        rule.in_cluster(self.cluster.read())
+    pub(super) fn in_cluster(&self, meter: Meter) -> Meter {
+        meter.in_cluster(self.cluster.read())
     }
 
     /// Returns how many more scopes this node can create.
@@ -293,20 +293,20 @@ impl Scopes {
         former: Option<&ScopeSpec>,
     ) -> Arc<ScopeSpec> {
         let quota_id = match former {
-            Some(former) if former.quota() == quota.as_bucket() => former.rule().quota_id,
+            Some(former) if former.quota() == quota.as_bucket() => former.meter().quota_id,
             Some(former) => former.next_quota_id(&quota),
             None => QuotaId::first(ScopeIndex(inner.specs.len() as u16)),
         };
         let (is_learned, name) = (name.is_none(), name.unwrap_or_default());
         let index = ScopeIndex(quota_id.index());
-        let rule = self.in_cluster(Rule::local(index, quota_id, &quota.as_bucket(), name));
+        let meter = self.in_cluster(Meter::local(index, quota_id, &quota.as_bucket(), name));
         let interval = |generation: usize| former.map_or(0, |former| former.intervals[generation].load(Relaxed));
         let spec = Arc::new(ScopeSpec {
             index,
             id,
             name,
             hasher: ScopeHasher::new(self.default_key.hasher(name), inner.secret.map(|secret| secret.of_scope(name))),
-            rule: SharedWords::new(rule.words()),
+            meter: SharedWords::new(meter.words()),
             intervals: std::array::from_fn(|generation| AtomicU64::new(interval(generation))),
             quota: SharedWords::new(quota.words()),
             bucket_quota: SharedWords::new(quota.as_bucket().words()),
@@ -316,7 +316,7 @@ impl Scopes {
             is_learned,
             buckets: former.map_or_else(Arc::default, |former| Arc::clone(&former.buckets)),
         });
-        spec.intervals[quota_id.generation()].store(rule.gcra.interval(), Relaxed);
+        spec.intervals[quota_id.generation()].store(meter.gcra.interval(), Relaxed);
         spec.controls.set_window(quota.window().is_some());
         if let Some(former) = former {
             inner.by_id.remove(&former.id);
@@ -355,10 +355,10 @@ impl Scopes {
         }
         if quota.window().is_none() {
             let quota_id = spec.next_quota_id(&quota);
-            let rule = self.in_cluster(Rule::local(spec.index, quota_id, &quota, spec.name));
-            spec.intervals[quota_id.generation()].store(rule.gcra.interval(), Relaxed);
+            let meter = self.in_cluster(Meter::local(spec.index, quota_id, &quota, spec.name));
+            spec.intervals[quota_id.generation()].store(meter.gcra.interval(), Relaxed);
             spec.bucket_quota.write(quota.words());
-            spec.rule.write(rule.words());
+            spec.meter.write(meter.words());
         }
         spec.quota.write(quota.words());
         spec.window.clear();
@@ -406,8 +406,8 @@ impl Scopes {
         self.cluster.write([peers as u64, missed as u64]);
         for spec in &inner.specs {
             let quota = Quota::from_words(spec.bucket_quota.read());
-            let rule = Rule::local(spec.index, spec.rule().quota_id, &quota, spec.name);
-            spec.rule.write(self.in_cluster(rule).words());
+            let meter = Meter::local(spec.index, spec.meter().quota_id, &quota, spec.name);
+            spec.meter.write(self.in_cluster(meter).words());
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::{
 };
 
 use super::{
-    QuotaId, Rule, Table,
+    Meter, QuotaId, Table,
     sync::{
         OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -111,16 +111,16 @@ impl Table {
     const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
     /// Looks up a key's TAT in the scope's shared buckets. Returns `Tat::FULL` if the scope has none.
-    pub(super) fn shared_tat(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Tat {
+    pub(super) fn shared_tat(&self, meter: &Meter, digest: Digest, now: Timestamp) -> Tat {
         if self.sketches.load(Relaxed) == 0 {
             return Tat::FULL;
         }
-        let limit = rule.gcra.latest(now.saturating_add(Self::CLOCK_TOLERANCE));
+        let limit = meter.gcra.latest(now.saturating_add(Self::CLOCK_TOLERANCE));
         let (hash, second) = (self.salt().hash(digest), self.calendar.wall_at(now).as_secs() as u32);
         let read = |sketch: &SharedBuckets| {
-            if rule.gcra.is_window() { sketch.count(hash, second) } else { sketch.tat(hash, limit) }
+            if meter.gcra.is_window() { sketch.count(hash, second) } else { sketch.tat(hash, limit) }
         };
-        let tat = self.with_sketch(rule.quota_id, |sketch| sketch.get().map(read));
+        let tat = self.with_sketch(meter.quota_id, |sketch| sketch.get().map(read));
         tat.flatten().unwrap_or(Tat::FULL)
     }
 
@@ -144,7 +144,7 @@ impl Table {
     /// cannot be compared. Counts can, so each kind of window has one for the whole scope.
     fn with_sketch<R>(&self, quota_id: QuotaId, work: impl FnOnce(&OnceLock<SharedBuckets>) -> R) -> Option<R> {
         match self.tiers.get(quota_id) {
-            Some(tier) if !tier.rule.gcra.is_window() => Some(work(&tier.shared_buckets)),
+            Some(tier) if !tier.meter.gcra.is_window() => Some(work(&tier.shared_buckets)),
             tier => {
                 let window = tier.and_then(|tier| tier.quota.quota.window());
                 Some(work(self.scopes.get(self.tiers.scope_of(quota_id))?.shared_buckets(window)))

@@ -7,7 +7,7 @@ use crate::{
     crdt::{Digest, ScopeId, ScopedDigest},
 };
 
-use super::{BanError, Current, KeyQuota, Override, Plan, Request, Rule, ScopeSpec, Table, rules::Assignment};
+use super::{BanError, Current, KeyQuota, Meter, Override, Plan, Request, ScopeSpec, Table, rules::Assignment};
 
 /// All that applies to one request for a key. Every operation beside the fast path of a decision begins with this.
 pub struct Terms<'a> {
@@ -20,8 +20,8 @@ pub struct Terms<'a> {
     pub digest: Digest,
     /// The calendar window in which the request counts.
     pub window: Option<Current>,
-    /// The rule of the key's plan or own quota, or else of the scope.
-    pub rule: Rule,
+    /// The meter of the key's plan or own quota, or else of the scope.
+    pub meter: Meter,
     /// The decision if the key is exempt, blocked or banned. The bucket is then left alone.
     pub imposed: Option<Decision>,
     /// For how long a refusal by the quota bans the key.
@@ -68,18 +68,19 @@ impl Table {
     ) -> Terms<'a> {
         let controls = spec.controls();
         let (fixed, assignment) = controls.of_key(key, digest);
-        let (rule, source) = match (assignment, plan.and_then(|plan| Some((plan.rule()?, plan)))) {
-            (Some(own), _) => (Rule { name: own.plan.policy(), ..self.rule_of(&own.tier) }, Source::Rules(own)),
-            (None, Some((rule, plan))) => (self.scopes.in_cluster(rule), Source::Caller(plan)),
-            (None, None) => {
-                (self.window_rule(spec).map_or_else(|| spec.rule(), |rule| self.scopes.in_cluster(rule)), Source::Scope)
-            }
+        let (meter, source) = match (assignment, plan.and_then(|plan| Some((plan.meter()?, plan)))) {
+            (Some(own), _) => (Meter { name: own.plan.policy(), ..self.meter_of(&own.tier) }, Source::Rules(own)),
+            (None, Some((meter, plan))) => (self.scopes.in_cluster(meter), Source::Caller(plan)),
+            (None, None) => (
+                self.window_meter(spec).map_or_else(|| spec.meter(), |meter| self.scopes.in_cluster(meter)),
+                Source::Scope,
+            ),
         };
-        let window = rule.gcra.is_window().then(|| self.calendar.current(&source.quota(spec), clock())).flatten();
-        // The quota has just changed to a token bucket, after its rule was read.
-        let rule = if rule.gcra.is_window() && window.is_none() { spec.rule() } else { rule };
-        let rule = rule.keeping(keep);
-        let limit = rule.gcra.burst();
+        let window = meter.gcra.is_window().then(|| self.calendar.current(&source.quota(spec), clock())).flatten();
+        // The quota has just changed to a token bucket, after its meter was read.
+        let meter = if meter.gcra.is_window() && window.is_none() { spec.meter() } else { meter };
+        let meter = meter.keeping(keep);
+        let limit = meter.gcra.burst();
         let imposed = match fixed {
             Some(Override::Exempt) => Some(Decision { exempt: true, ..Decision::allow(limit, limit, Duration::ZERO) }),
             Some(Override::Blocked) => Some(Decision::refuse(limit, 0, Duration::ZERO, None).because(Reason::Blocked)),
@@ -95,8 +96,8 @@ impl Table {
             key_digest: digest,
             digest: window.map_or(digest, |window| digest.in_window(window.id)),
             window,
-            rule,
-            imposed: imposed.map(|decision| Decision { window: tag_of(window), ..decision.by(rule.name) }),
+            meter,
+            imposed: imposed.map(|decision| Decision { window: tag_of(window), ..decision.by(meter.name) }),
             // A low-priority request is refused while the key is still within its quota.
             lockout: controls.lockout().filter(|_| keep == 0),
             is_shadow: controls.is_shadow(),
@@ -104,38 +105,40 @@ impl Table {
         }
     }
 
-    /// Returns the scope and the rule for a request to a key's owner. `id` is from [`Terms::request_id`].
+    /// Returns the scope and the meter for a request to a key's owner. `id` is from [`Terms::request_id`].
     ///
     /// This node's rules apply if they have the key or the plan. Otherwise, the requester's quota does. Returns `None` if
     /// this node does not know that quota; see [`Table::learn_quota`].
-    pub fn rule_for_request(&self, id: ScopeId, digest: Digest) -> Option<(Arc<ScopeSpec>, Rule)> {
+    pub fn meter_for_request(&self, id: ScopeId, digest: Digest) -> Option<(Arc<ScopeSpec>, Meter)> {
         let (spec, named) = match self.scopes.find(id) {
             Some(spec) => (spec, None),
-            None => self.tiers.of_request(id).and_then(|tier| Some((self.scopes.get(tier.rule.scope)?, Some(tier))))?,
+            None => {
+                self.tiers.of_request(id).and_then(|tier| Some((self.scopes.get(tier.meter.scope)?, Some(tier))))?
+            }
         };
         let (plan, window) = named.as_ref().map_or((None, None), |tier| (tier.quota.plan, tier.quota.quota.window()));
         let is_own_window = plan == Some(spec.id().of_own_quota()) && window == spec.quota().window();
-        let rule = if let Some(own) = spec.controls().assignment_for(digest, plan, window) {
-            Rule { name: own.plan.policy(), ..self.rule_of(&own.tier) }
-        } else if let Some(rule) = is_own_window.then(|| self.window_rule(&spec)).flatten() {
-            self.scopes.in_cluster(rule)
+        let meter = if let Some(own) = spec.controls().assignment_for(digest, plan, window) {
+            Meter { name: own.plan.policy(), ..self.meter_of(&own.tier) }
+        } else if let Some(meter) = is_own_window.then(|| self.window_meter(&spec)).flatten() {
+            self.scopes.in_cluster(meter)
         } else {
-            named.map_or_else(|| spec.rule(), |tier| Rule { name: spec.name(), ..self.rule_of(&tier) })
+            named.map_or_else(|| spec.meter(), |tier| Meter { name: spec.name(), ..self.meter_of(&tier) })
         };
-        Some((spec, rule))
+        Some((spec, meter))
     }
 
-    /// Returns the quota of a rule, if it is not that of the scope.
-    pub fn key_quota_of(&self, rule: &Rule) -> Option<KeyQuota> {
-        self.tiers.get(rule.quota_id).map(|tier| tier.quota)
+    /// Returns the quota of a meter, if it is not that of the scope.
+    pub fn key_quota_of(&self, meter: &Meter) -> Option<KeyQuota> {
+        self.tiers.get(meter.quota_id).map(|tier| tier.quota)
     }
 
     /// Returns the scope and the quota that the id of a request stands for, or `None` if it is the id of a scope.
     pub fn quota_of_request(&self, id: ScopeId, digest: Digest) -> Option<(ScopeId, KeyQuota)> {
         let named = self.tiers.of_request(id)?;
-        let (spec, rule) = self.rule_for_request(id, digest)?;
+        let (spec, meter) = self.meter_for_request(id, digest)?;
         // A peer may have reported another quota for the same plan.
-        let own = self.tiers.get(rule.quota_id).filter(|own| own.request_id == id);
+        let own = self.tiers.get(meter.quota_id).filter(|own| own.request_id == id);
         Some((spec.id(), own.unwrap_or(named).quota))
     }
 
@@ -146,10 +149,10 @@ impl Table {
         }
     }
 
-    /// Returns the rule with which a key's bucket decides a request that comes with `rule`. It has another rate if the
-    /// bucket cannot move to that rule yet.
-    pub fn effective_rule(&self, rule: &Rule, digest: Digest, now: Timestamp) -> Rule {
-        if self.tiers.are_used() { self.with_entry(rule, digest, now, |entry| entry.rule) } else { *rule }
+    /// Returns the meter with which a key's bucket decides a request that comes with `meter`. It has another rate if the
+    /// bucket cannot move to that meter yet.
+    pub fn effective_meter(&self, meter: &Meter, digest: Digest, now: Timestamp) -> Meter {
+        if self.tiers.are_used() { self.with_entry(meter, digest, now, |entry| entry.meter) } else { *meter }
     }
 }
 
@@ -179,7 +182,7 @@ impl Terms<'_> {
 
     /// Returns whether a refund belongs to the current window. Its request received `admission` at least `age` ago.
     pub fn takes_refund(&self, admission: &Decision, age: Duration, clock: impl Fn() -> Timestamp) -> bool {
-        let window = self.window.filter(|_| admission.window == 0 && admission.policy != self.rule.name);
+        let window = self.window.filter(|_| admission.window == 0 && admission.policy != self.meter.name);
         let Some((id, kind)) = window.and_then(|window| Some((window.id, window.id.kind()?))) else {
             return admission.window == tag_of(self.window);
         };
@@ -195,7 +198,7 @@ impl Terms<'_> {
 
     /// Returns the request for [`Table::decide_all`].
     pub fn request(&self, cost: u64) -> Request {
-        Request { rule: self.rule, digest: self.digest, cost }
+        Request { meter: self.meter, digest: self.digest, cost }
     }
 
     /// Decides on the request, and counts it.
@@ -208,10 +211,10 @@ impl Terms<'_> {
     /// request will be tried again.
     #[inline]
     pub fn attempt(&self, cost: u64, clock: impl Fn() -> Timestamp + Copy) -> Decision {
-        let Self { table, rule, digest, .. } = self;
+        let Self { table, meter, digest, .. } = self;
         self.imposed.unwrap_or_else(|| {
             let now = clock();
-            self.describe(table.decide_at(table.place(*digest), rule, cost, now, clock), || now)
+            self.describe(table.decide_at(table.place(*digest), meter, cost, now, clock), || now)
         })
     }
 
@@ -226,7 +229,7 @@ impl Terms<'_> {
             && decision.reason() == Some(Reason::OverQuota)
             && let Some(left) = self.table.lock_out(self.spec, self.key_digest, lockout, clock())
         {
-            decision = Decision { window: decision.window, ..banned(decision.limit, left).by(self.rule.name) };
+            decision = Decision { window: decision.window, ..banned(decision.limit, left).by(self.meter.name) };
         }
         self.count(cost, &decision);
         decision
@@ -253,19 +256,19 @@ impl Terms<'_> {
 
     /// Returns what [`Terms::decide`] would return, except that a refusal starts no lockout. Changes nothing.
     pub fn peek(&self, cost: u64, clock: impl Fn() -> Timestamp) -> Decision {
-        let peek = || self.describe(self.table.peek(&self.rule, self.digest, cost, &clock), &clock);
+        let peek = || self.describe(self.table.peek(&self.meter, self.digest, cost, &clock), &clock);
         self.imposed.unwrap_or_else(|| self.softened(peek()))
     }
 
     /// Consumes permits unconditionally, unless the key is exempt. Returns the new state of the bucket.
     pub fn charge(&self, permits: u64, clock: impl Fn() -> Timestamp) -> Decision {
         self.exemption()
-            .unwrap_or_else(|| self.describe(self.table.spend(&self.rule, self.digest, permits, &clock), &clock))
+            .unwrap_or_else(|| self.describe(self.table.spend(&self.meter, self.digest, permits, &clock), &clock))
     }
 
     /// Gives permits back, unless the key is exempt. Returns the new state of the bucket.
     pub fn refund(&self, permits: u64, clock: impl Fn() -> Timestamp + Copy) -> Decision {
-        let refund = || self.table.refund_in(self.spec, &self.rule, self.digest, permits, clock);
+        let refund = || self.table.refund_in(self.spec, &self.meter, self.digest, permits, clock);
         self.exemption().unwrap_or_else(|| self.describe(refund(), clock))
     }
 

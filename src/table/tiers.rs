@@ -28,7 +28,7 @@ use crate::{
     crdt::{Digest, ScopeId},
 };
 
-use super::{QuotaId, Rule, ScopeIndex, ScopeSpec, Table, group::Slot, shared_buckets::SharedBuckets, sync::OnceLock};
+use super::{Meter, QuotaId, ScopeIndex, ScopeSpec, Table, group::Seat, shared_buckets::SharedBuckets, sync::OnceLock};
 
 /// The quota of a key that does not have its scope's quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -74,8 +74,8 @@ pub(super) struct Move {
 /// A quota within one scope. It never changes: a new quota for a plan is a new tier.
 #[derive(Debug)]
 pub(super) struct Tier {
-    /// The rule for a node without peers. It has no name.
-    pub(super) rule: Rule,
+    /// The meter for a node without peers. It has no name.
+    pub(super) meter: Meter,
     pub(super) quota: KeyQuota,
     /// See [`KeyQuota::request_id`].
     pub(super) request_id: ScopeId,
@@ -118,7 +118,7 @@ struct Registry {
     by_quota: HashMap<(ScopeIndex, KeyQuota), usize>,
     /// For each request id, the index of the tier that was last added or learned, or of any other once that is freed.
     by_request_id: HashMap<ScopeId, usize>,
-    /// Reused oldest first, so that a thread with an outdated rule hardly ever finds another tier at its index.
+    /// Reused oldest first, so that a thread with an outdated meter hardly ever finds another tier at its index.
     free: VecDeque<usize>,
     foreign: usize,
     /// Whether the last foreign tier did not fit.
@@ -183,7 +183,7 @@ impl Tiers {
     /// Makes a tier the one that its request id stands for. All quotas that a plan has had share one id.
     pub(super) fn prefer(&self, tier: &Arc<Tier>) {
         if !self.of_request(tier.request_id).is_some_and(|current| Arc::ptr_eq(&current, tier)) {
-            self.registry.write().by_request_id.insert(tier.request_id, tier.rule.quota_id.index().into());
+            self.registry.write().by_request_id.insert(tier.request_id, tier.meter.quota_id.index().into());
         }
     }
 
@@ -231,10 +231,10 @@ impl Tiers {
         });
         let uses = self.uses.get_or_init(|| (0..2 * Self::MAX).map(|_| Use::default()).collect());
         uses[index].scope.store(scope.0, Relaxed);
-        let rule = Rule::local(scope, QuotaId::of_tier(index), &quota.quota, "");
+        let meter = Meter::local(scope, QuotaId::of_tier(index), &quota.quota, "");
         let request_id = quota.request_id(spec.id());
         let tier = Arc::new(Tier {
-            rule,
+            meter,
             quota,
             request_id,
             is_foreign: AtomicBool::new(true),
@@ -265,7 +265,7 @@ impl Tiers {
             if may_linger && is_recent && registry.foreign < Self::MAX / 2 {
                 registry.foreign += 1;
             } else {
-                registry.by_quota.remove(&(tier.rule.scope, tier.quota));
+                registry.by_quota.remove(&(tier.meter.scope, tier.quota));
                 registry.by_request_id.remove(&tier.request_id);
                 registry.free.push_back(index);
                 *place = None;
@@ -282,52 +282,58 @@ impl Tiers {
 }
 
 impl Table {
-    pub(super) fn rule_of(&self, tier: &Tier) -> Rule {
-        self.scopes.in_cluster(tier.rule)
+    pub(super) fn meter_of(&self, tier: &Tier) -> Meter {
+        self.scopes.in_cluster(tier.meter)
     }
 
-    /// Returns the current form of a rule that may be outdated, and its tier.
-    pub(super) fn current_rule(&self, spec: &ScopeSpec, rule: &Rule) -> (Rule, Option<Arc<Tier>>) {
-        let tier = self.tiers.get(rule.quota_id).filter(|tier| tier.rule.scope == rule.scope);
-        let current = tier.as_ref().map_or_else(|| spec.rule(), |tier| self.rule_of(tier));
-        (Rule { name: rule.name, ..current.keeping(rule.gcra.kept()) }, tier)
+    /// Returns the current form of a meter that may be outdated, and its tier.
+    pub(super) fn current_meter(&self, spec: &ScopeSpec, meter: &Meter) -> (Meter, Option<Arc<Tier>>) {
+        let tier = self.tiers.get(meter.quota_id).filter(|tier| tier.meter.scope == meter.scope);
+        let current = tier.as_ref().map_or_else(|| spec.meter(), |tier| self.meter_of(tier));
+        (Meter { name: meter.name, ..current.keeping(meter.gcra.kept()) }, tier)
     }
 
-    /// Returns the rule with which a bucket refills, and its tier.
-    pub(super) fn held_rule(&self, slot: &Slot<'_>, spec: &ScopeSpec, now: Timestamp) -> (Rule, Option<Arc<Tier>>) {
-        let tier = self.tiers.get(slot.quota_id());
-        (tier.as_ref().map_or_else(|| self.convert_tat(slot, spec, now), |tier| self.rule_of(tier)), tier)
+    /// Returns the meter with which a bucket refills, and its tier.
+    pub(super) fn held_meter(&self, seat: &Seat<'_>, spec: &ScopeSpec, now: Timestamp) -> (Meter, Option<Arc<Tier>>) {
+        let tier = self.tiers.get(seat.quota_id());
+        (tier.as_ref().map_or_else(|| self.convert_tat(seat, spec, now), |tier| self.meter_of(tier)), tier)
     }
 
-    /// Returns the rule with which to decide a request that comes with `wanted`, and the move that the bucket has to
+    /// Returns the meter with which to decide a request that comes with `wanted`, and the move that the bucket has to
     /// make first.
-    pub(super) fn view(&self, slot: &Slot<'_>, spec: &ScopeSpec, wanted: Rule, now: Timestamp) -> (Rule, Option<Move>) {
-        let (held, tier) = self.held_rule(slot, spec, now);
+    pub(super) fn view(
+        &self,
+        seat: &Seat<'_>,
+        spec: &ScopeSpec,
+        wanted: Meter,
+        now: Timestamp,
+    ) -> (Meter, Option<Move>) {
+        let (held, tier) = self.held_meter(seat, spec, now);
         if held.quota_id == wanted.quota_id || (tier.is_none() && !wanted.quota_id.is_tier()) {
-            return (Rule { name: wanted.name, ..held.keeping(wanted.gcra.kept()) }, None);
+            return (Meter { name: wanted.name, ..held.keeping(wanted.gcra.kept()) }, None);
         }
         if tier.is_some_and(|tier| tier.is_foreign()) && !(held.gcra.is_window() && wanted.gcra.is_window()) {
-            let tat = wanted.gcra.convert_from(slot.tat(), now, &held.gcra);
+            let tat = wanted.gcra.convert_from(seat.tat(), now, &held.gcra);
             return (wanted, Some(Move { tat, is_from_foreign: true }));
         }
         let burst = wanted.gcra.most_missing() / 2;
-        match wanted.gcra.carry_over(slot.tat(), now, &held.gcra, burst - 1) {
+        match wanted.gcra.carry_over(seat.tat(), now, &held.gcra, burst - 1) {
             Some(tat) => (wanted, Some(Move { tat, is_from_foreign: false })),
-            None => (Rule { gcra: wanted.gcra.at_rate_of(&held.gcra), name: wanted.name, ..held }, None),
+            None => (Meter { gcra: wanted.gcra.at_rate_of(&held.gcra), name: wanted.name, ..held }, None),
         }
     }
 
-    /// Moves a bucket to the quota of `wanted` if it fits into the debt limit. Returns the bucket's rule afterwards. The
+    /// Moves a bucket to the quota of `wanted` if it fits into the debt limit. Returns the bucket's meter afterwards. The
     /// caller holds the tier of `wanted`.
-    pub(super) fn try_move(&self, slot: &Slot<'_>, spec: &ScopeSpec, wanted: Rule, now: Timestamp) -> Rule {
-        let (held, tier) = self.held_rule(slot, spec, now);
+    pub(super) fn try_move(&self, seat: &Seat<'_>, spec: &ScopeSpec, wanted: Meter, now: Timestamp) -> Meter {
+        let (held, tier) = self.held_meter(seat, spec, now);
         if held.quota_id == wanted.quota_id || (tier.is_none() && !wanted.quota_id.is_tier()) {
             return held;
         }
         if tier.is_some_and(|tier| tier.is_foreign()) {
-            self.leave_foreign_tier(slot, &wanted, wanted.gcra.convert_from(slot.tat(), now, &held.gcra), now);
-        } else if let Some(tat) = wanted.gcra.carry_over(slot.tat(), now, &held.gcra, wanted.gcra.most_missing()) {
-            self.move_bucket(slot, wanted.quota_id, tat);
+            self.leave_foreign_tier(seat, &wanted, wanted.gcra.convert_from(seat.tat(), now, &held.gcra), now);
+        } else if let Some(tat) = wanted.gcra.carry_over(seat.tat(), now, &held.gcra, wanted.gcra.most_missing()) {
+            self.move_bucket(seat, wanted.quota_id, tat);
         } else {
             return held;
         }
@@ -335,54 +341,54 @@ impl Table {
     }
 
     /// Moves a bucket out of a foreign tier. `tat` is its level under `wanted`, cut to that debt limit.
-    pub(super) fn leave_foreign_tier(&self, slot: &Slot<'_>, wanted: &Rule, tat: Tat, now: Timestamp) {
+    pub(super) fn leave_foreign_tier(&self, seat: &Seat<'_>, wanted: &Meter, tat: Tat, now: Timestamp) {
         // This node's rules may lag. Once they change, it fetches the permits that it has cut off or refilled too fast.
         let is_cut = tat == wanted.gcra.latest(now) || (!wanted.quota_id.is_tier() && !tat.is_full_since(now));
         if is_cut && let Some(spec) = self.scopes.get(wanted.scope) {
             spec.note_cut();
         }
-        self.move_bucket(slot, wanted.quota_id, tat);
+        self.move_bucket(seat, wanted.quota_id, tat);
     }
 
-    pub(super) fn move_bucket(&self, slot: &Slot<'_>, to: QuotaId, tat: Tat) {
+    pub(super) fn move_bucket(&self, seat: &Seat<'_>, to: QuotaId, tat: Tat) {
         self.tiers.add_bucket(to);
-        self.tiers.remove_bucket(slot.quota_id());
-        slot.set_quota_id(to);
-        slot.set_tat(tat);
+        self.tiers.remove_bucket(seat.quota_id());
+        seat.set_quota_id(to);
+        seat.set_tat(tat);
     }
 
-    /// Returns the rule with which a key's bucket refills, and its quota if that is not the scope's. For a key without a
+    /// Returns the meter with which a key's bucket refills, and its quota if that is not the scope's. For a key without a
     /// bucket, these are the ones that the rules give it.
-    pub fn rule_of_bucket(&self, spec: &ScopeSpec, digest: Digest) -> (Rule, Option<KeyQuota>) {
+    pub fn meter_of_bucket(&self, spec: &ScopeSpec, digest: Digest) -> (Meter, Option<KeyQuota>) {
         if !self.tiers.are_used() {
-            return (spec.rule(), None);
+            return (spec.meter(), None);
         }
         let chain = self.index.lock(self.place(digest));
         let ruled = |window| spec.controls().tier_for(digest, None, window);
         let tier = match self.find(&chain, spec.index(), digest) {
-            Some(slot) => self.tiers.get(slot.quota_id()),
+            Some(seat) => self.tiers.get(seat.quota_id()),
             None => ruled(None).or_else(|| ruled(digest.window().kind())),
         };
-        tier.map_or_else(|| (spec.rule(), None), |tier| (self.rule_of(&tier), Some(tier.quota)))
+        tier.map_or_else(|| (spec.meter(), None), |tier| (self.meter_of(&tier), Some(tier.quota)))
     }
 
-    /// Returns the rule with which to apply a peer's update, and moves the key's bucket to it. `reported` is the quota
+    /// Returns the meter with which to apply a peer's update, and moves the key's bucket to it. `reported` is the quota
     /// of the peer's bucket, or `None` if it has the scope's.
-    pub fn rule_for_update(
+    pub fn meter_for_update(
         &self,
         spec: &ScopeSpec,
         digest: Digest,
         reported: Option<KeyQuota>,
         adopt: Adopt,
         now: Timestamp,
-    ) -> Rule {
+    ) -> Meter {
         let names_no_window = reported.is_none_or(|reported| reported.quota.window().is_none());
         let (reported, adopt) = match names_no_window.then(|| self.assumed_quota(digest, now)).flatten() {
             Some(assumed) => (Some(assumed), Adopt::IfFull),
             None => (reported, adopt),
         };
         if reported.is_none() && !self.tiers.are_used() {
-            return spec.rule();
+            return spec.meter();
         }
         let window = reported.and_then(|reported| reported.quota.window());
         if window.is_some() {
@@ -397,13 +403,13 @@ impl Table {
             }
             _ => own,
         };
-        let wanted = tier.as_ref().map_or_else(|| spec.rule(), |tier| self.rule_of(tier));
+        let wanted = tier.as_ref().map_or_else(|| spec.meter(), |tier| self.meter_of(tier));
         let chain = self.index.lock(self.place(digest));
         match self.find(&chain, spec.index(), digest) {
-            Some(slot) if adopt == Adopt::Always || slot.tat().is_full_since(now) => {
-                self.try_move(&slot, spec, wanted, now)
+            Some(seat) if adopt == Adopt::Always || seat.tat().is_full_since(now) => {
+                self.try_move(&seat, spec, wanted, now)
             }
-            Some(slot) => self.held_rule(&slot, spec, now).0,
+            Some(seat) => self.held_meter(&seat, spec, now).0,
             None => wanted,
         }
     }

@@ -18,14 +18,14 @@ use crate::{
     crdt::Digest,
 };
 
-use super::{KeyQuota, Rule, ScopeSpec, Table, group::Slot, shared_words::SharedWords, sync::OnceLock, tiers::Tier};
+use super::{KeyQuota, Meter, ScopeSpec, Table, group::Seat, shared_words::SharedWords, sync::OnceLock, tiers::Tier};
 
 /// The tier of a scope whose own quota is for a calendar window.
 #[derive(Debug, Default)]
 pub(super) struct ScopeWindow {
-    /// The local rule of the tier, followed by the [`Quota::calendar_word`]. All zeros while there is no tier. Writers
+    /// The local meter of the tier, followed by the [`Quota::calendar_word`]. All zeros while there is no tier. Writers
     /// hold the lock of `tier`.
-    words: OnceLock<Box<SharedWords<{ Rule::WORDS + 1 }>>>,
+    words: OnceLock<Box<SharedWords<{ Meter::WORDS + 1 }>>>,
     tier: Mutex<Option<Arc<Tier>>>,
     /// The id of the window of the last decision. It is only a hint, so `Relaxed` is enough.
     last: AtomicU64,
@@ -33,16 +33,16 @@ pub(super) struct ScopeWindow {
 
 impl ScopeWindow {
     #[inline(always)]
-    fn read(&self, name: &'static str) -> Option<(Rule, u64)> {
-        let [rule @ .., calendar] = self.words.get()?.read();
-        (calendar != 0).then(|| (Rule::of_window(rule, name), calendar))
+    fn read(&self, name: &'static str) -> Option<(Meter, u64)> {
+        let [meter @ .., calendar] = self.words.get()?.read();
+        (calendar != 0).then(|| (Meter::of_window(meter, name), calendar))
     }
 
     /// Releases the tier, after the scope's quota has changed.
     pub(super) fn clear(&self) {
         let mut tier = self.tier.lock();
         if let Some(words) = tier.take().and(self.words.get()) {
-            words.write([0; Rule::WORDS + 1]);
+            words.write([0; Meter::WORDS + 1]);
         }
     }
 }
@@ -50,9 +50,9 @@ impl ScopeWindow {
 impl Table {
     /// Creates the tier for a scope's own quota now, so that this node can decide on requests of its peers.
     pub fn prepare_window(&self, spec: &ScopeSpec) {
-        if self.window_rule(spec).is_none() && spec.controls().has_window() {
+        if self.window_meter(spec).is_none() && spec.controls().has_window() {
             self.collect_tiers();
-            self.window_rule(spec);
+            self.window_meter(spec);
         }
     }
 
@@ -61,24 +61,24 @@ impl Table {
         self.tiers.lacks_room()
     }
 
-    /// Returns the local rule of a scope's own quota, if that is for a calendar window. Creates its tier if necessary.
+    /// Returns the local meter of a scope's own quota, if that is for a calendar window. Creates its tier if necessary.
     ///
     /// If there is no room for the tier, returns `None`, and the scope decides with its token bucket.
-    pub(super) fn window_rule(&self, spec: &ScopeSpec) -> Option<Rule> {
+    pub(super) fn window_meter(&self, spec: &ScopeSpec) -> Option<Meter> {
         if !spec.controls().has_window() {
             return None;
         }
-        if let Some((rule, _)) = spec.window.read(spec.name()) {
-            return Some(rule);
+        if let Some((meter, _)) = spec.window.read(spec.name()) {
+            return Some(meter);
         }
         let mut held = spec.window.tier.lock();
         let quota = Some(spec.quota()).filter(|quota| quota.window().is_some())?;
         self.calendar.note_use();
         let tier = self.tiers.foreign(spec, KeyQuota::new(Some(spec.id().of_own_quota()), quota))?;
-        let mut words = [quota.calendar_word(); Rule::WORDS + 1];
-        words[..Rule::WORDS].copy_from_slice(&tier.rule.words());
-        spec.window.words.get_or_init(|| Box::new(SharedWords::new([0; Rule::WORDS + 1]))).write(words);
-        Some(Rule { name: spec.name(), ..held.insert(tier).rule })
+        let mut words = [quota.calendar_word(); Meter::WORDS + 1];
+        words[..Meter::WORDS].copy_from_slice(&tier.meter.words());
+        spec.window.words.get_or_init(|| Box::new(SharedWords::new([0; Meter::WORDS + 1]))).write(words);
+        Some(Meter { name: spec.name(), ..held.insert(tier).meter })
     }
 
     /// The fast path: decides on a key to which only the scope's quota applies. Returns `None`, and changes nothing, if
@@ -95,13 +95,13 @@ impl Table {
         let guess = WindowId::from_raw(spec.window.last.load(Relaxed));
         let place = self.place(digest.in_window(guess));
         let now = clock();
-        let (rule, calendar) = spec.window.read(spec.name())?;
+        let (meter, calendar) = spec.window.read(spec.name())?;
         let window = self.calendar.cached(calendar, now)?;
         if window.id != guess {
             spec.window.last.store(window.id.raw(), Relaxed);
             return None;
         }
-        Some(window.describe_count(self.decide_at(place, &self.scopes.in_cluster(rule), cost, now, move || now), now))
+        Some(window.describe_count(self.decide_at(place, &self.scopes.in_cluster(meter), cost, now, move || now), now))
     }
 
     /// Returns the kind of window that a digest names, if that window has to keep its counts.
@@ -122,8 +122,8 @@ impl Table {
 
     /// Returns whether a bucket is a count that no known clock needs any more.
     #[inline]
-    pub(super) fn has_expired(&self, slot: &Slot<'_>, now: Timestamp) -> bool {
-        slot.is_count() && !self.calendar.is_live(slot.digest().window(), now)
+    pub(super) fn has_expired(&self, seat: &Seat<'_>, now: Timestamp) -> bool {
+        seat.is_count() && !self.calendar.is_live(seat.digest().window(), now)
     }
 
     /// Returns when a bucket is full again, as a TAT. For a count, that is the end of its window.
@@ -132,7 +132,7 @@ impl Table {
     }
 }
 
-impl Slot<'_> {
+impl Seat<'_> {
     /// Returns whether the bucket is the count of a calendar window.
     #[inline]
     pub(super) fn is_count(&self) -> bool {

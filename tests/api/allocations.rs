@@ -67,7 +67,7 @@ impl Publishing {
     fn decide(&self) {
         let spec = self.table.scopes().get_or_add("", AMPLE);
         for digest in self.digests.iter().cycle().take(10 * self.digests.len()) {
-            assert!(self.table.decide(&spec.rule(), *digest, 1, NOW).allowed);
+            assert!(self.table.decide(&spec.meter(), *digest, 1, NOW).allowed);
         }
     }
 
@@ -116,7 +116,7 @@ fn bucket_takes_at_most_the_documented_memory() {
         let table = Table::new(TableOptions { max_keys: 1 << 20, publish: false, seed: [1, 2] });
         let spec = table.scopes().get_or_add("", AMPLE);
         for digest in &digests {
-            assert!(table.decide(&spec.rule(), *digest, 1, NOW).allowed);
+            assert!(table.decide(&spec.meter(), *digest, 1, NOW).allowed);
         }
         table
     });

@@ -363,7 +363,7 @@ fn layer_violations_are_reported_with_file_and_line() {
         ["src/table/shard.rs:1: `table` must not use `crate::gossip`"]
     );
     assert_eq!(check("table", "table/mod.rs", "use super::gossip::Engine;").len(), 1);
-    assert!(check("table", "table/shard.rs", "use super::Rule;").is_empty());
+    assert!(check("table", "table/shard.rs", "use super::Meter;").is_empty());
 
     for (layer, line) in [
         ("bucket", "use std::time::{Duration, Instant};"),

@@ -62,7 +62,7 @@ fn decisions_during(node: &Node, work: impl FnOnce()) -> f64 {
             while !done.load(Ordering::Relaxed) {
                 for digest in &digests {
                     // A decision with a cost of 0 does not change the table, so it causes no work for the engine.
-                    assert!(table.decide(&scope.rule(), *digest, 0, at(3_000)).allowed);
+                    assert!(table.decide(&scope.meter(), *digest, 0, at(3_000)).allowed);
                 }
                 decided.fetch_add(digests.len() as u64, Ordering::Relaxed);
             }

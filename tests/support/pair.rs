@@ -59,7 +59,7 @@ pub fn pair() -> (Node, Vec<Bytes>, u64) {
         if millis % 50 == 0 {
             for key in 0_u64..20 {
                 let digest = other.scope.digest(&key.to_le_bytes());
-                assert!(other.table.decide(&other.scope.rule(), digest, 1, at(millis)).allowed);
+                assert!(other.table.decide(&other.scope.meter(), digest, 1, at(millis)).allowed);
             }
         }
         for node in [&mut one, &mut other] {

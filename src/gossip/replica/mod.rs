@@ -24,7 +24,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     bucket::{Gcra, Missing, Timestamp},
     crdt::{Delta, NewPermits, ReplicaLog, RunId, ScopeId, ScopedDigest, Version},
-    table::{Adopt, Charge, KeyQuota, Rule, ScopeSpec, Table, Unpublished},
+    table::{Adopt, Charge, KeyQuota, Meter, ScopeSpec, Table, Unpublished},
 };
 
 use super::{EngineConfig, Stats, wire::Fidelity};
@@ -189,8 +189,8 @@ impl Replica {
             return self.late_scopes.park(update, quota);
         };
         let adopt = if is_refund || new == NewPermits::default() { Adopt::IfFull } else { Adopt::Always };
-        let rule = self.table.rule_for_update(&spec, key.digest, quota, adopt, now);
-        let refill_time = rule.gcra.refill_time();
+        let meter = self.table.meter_for_update(&spec, key.digest, quota, adopt, now);
+        let refill_time = meter.gcra.refill_time();
         let permits = new.charge(refill_time);
         // Updates of refunds and of admissions change the same bucket.
         let key = if is_refund { key.of_refunds() } else { key };
@@ -200,25 +200,25 @@ impl Replica {
             self.restored.note_refund(now);
             let cancelled = self.overflows.take(key, earlier(&self.overflows), refill_time, now);
             let charge = Charge { refunded: permits - cancelled, as_of, ..Charge::default() };
-            let left_over = self.charge(&rule, key, charge, now, stats);
+            let left_over = self.charge(&meter, key, charge, now, stats);
             self.credits.add(key, left_over, now);
         } else {
             let cancellable = if is_backdated { permits - new.recent } else { earlier(&self.credits) };
             let cancelled = self.credits.take(key, cancellable, refill_time, now);
             // A reduced share has a lower debt limit, but the real level keeps these permits.
-            if (new.missed != 0 || self.overflows.of(key) != 0) && rule.gcra.is_slow() && !self.is_reduced() {
-                let cut = self.table.beyond_debt_limit(&rule, key.digest, Charge::of(permits - cancelled, as_of), now);
+            if (new.missed != 0 || self.overflows.of(key) != 0) && meter.gcra.is_slow() && !self.is_reduced() {
+                let cut = self.table.beyond_debt_limit(&meter, key.digest, Charge::of(permits - cancelled, as_of), now);
                 self.overflows.add(key, cut, now);
             }
             let uncharged = new.uncharged(refill_time);
             self.charge(
-                &rule,
+                &meter,
                 key,
                 Charge { missing, uncharged, ..Charge::of(permits - cancelled, as_of) },
                 now,
                 stats,
             );
-            self.repeat_refund(&rule, key, earlier(&self.own_credits), now);
+            self.repeat_refund(&meter, key, earlier(&self.own_credits), now);
         }
     }
 
@@ -237,45 +237,45 @@ impl Replica {
     }
 
     /// Completes a refund of this node, now that up to `earlier` permits have arrived that were admitted before it.
-    fn repeat_refund(&mut self, rule: &Rule, key: ScopedDigest, earlier: u64, now: Timestamp) {
-        let permits = self.own_credits.take(key, earlier, rule.gcra.refill_time(), now);
+    fn repeat_refund(&mut self, meter: &Meter, key: ScopedDigest, earlier: u64, now: Timestamp) {
+        let permits = self.own_credits.take(key, earlier, meter.gcra.refill_time(), now);
         if permits != 0 {
-            let _state = self.table.refund(rule, key.digest, permits, now);
+            let _state = self.table.refund(meter, key.digest, permits, now);
         }
     }
 
     /// Changes a bucket. Returns the refunded permits that did not fit into it.
-    fn charge(&mut self, rule: &Rule, key: ScopedDigest, charge: Charge, now: Timestamp, stats: &mut Stats) -> u64 {
+    fn charge(&mut self, meter: &Meter, key: ScopedDigest, charge: Charge, now: Timestamp, stats: &mut Stats) -> u64 {
         if charge.is_empty() {
             return 0;
         }
         stats.merges += 1;
         self.restored.state.note_change();
-        self.real_levels.note_charge(&self.table, rule, key, charge, now);
-        self.table.charge(rule, key.digest, charge, now)
+        self.real_levels.note_charge(&self.table, meter, key, charge, now);
+        self.table.charge(meter, key.digest, charge, now)
     }
 
     /// Returns the level of a bucket for a peer, and the highest fidelity that its record may claim.
     pub(super) fn level(
         &self,
         spec: &ScopeSpec,
-        rule: &Rule,
+        meter: &Meter,
         key: ScopedDigest,
         is_for_newcomer: bool,
         now: Timestamp,
     ) -> (Missing, Fidelity) {
-        let (missing, overdrawn) = match self.real_levels.get(rule, key, now) {
+        let (missing, overdrawn) = match self.real_levels.get(meter, key, now) {
             Some(missing) => (missing, 0),
-            None => self.table.level(rule, key.digest, now).unwrap_or_else(|| {
-                let shared = is_for_newcomer.then(|| self.table.shared_level(rule, key.digest, now));
+            None => self.table.level(meter, key.digest, now).unwrap_or_else(|| {
+                let shared = is_for_newcomer.then(|| self.table.shared_level(meter, key.digest, now));
                 (shared.unwrap_or_default(), 0)
             }),
         };
         // The level leaves out this node's unpublished refund, so that much of a credit fits into it.
-        let fitting = self.credits.of(key).min(self.refund_beside_credit(rule, key, now));
+        let fitting = self.credits.of(key).min(self.refund_beside_credit(meter, key, now));
         let (missing, _) = missing.adjusted(0, fitting);
         let credit = (self.credits.of(key) - fitting).saturating_add(overdrawn);
-        let fidelity = if !rule.gcra.is_slow() {
+        let fidelity = if !meter.gcra.is_slow() {
             Fidelity::Partial
         } else if credit != 0 {
             Fidelity::WithCredit(credit)
@@ -292,8 +292,8 @@ impl Replica {
     }
 
     /// Returns this node's unpublished refund for a key that has a credit, and 0 for other keys.
-    fn refund_beside_credit(&self, rule: &Rule, key: ScopedDigest, now: Timestamp) -> u64 {
-        if self.credits.of(key) == 0 { 0 } else { self.table.unpublished_refund(rule, key.digest, now) }
+    fn refund_beside_credit(&self, meter: &Meter, key: ScopedDigest, now: Timestamp) -> u64 {
+        if self.credits.of(key) == 0 { 0 } else { self.table.unpublished_refund(meter, key.digest, now) }
     }
 
     /// Does the work that is due about once a second. `horizon` is the time at which this node was last in sync with

@@ -9,7 +9,7 @@ use std::mem;
 use crate::{
     bucket::{Missing, Tat, Timestamp},
     crdt::ScopedDigest,
-    table::{Charge, Rule, ScopeSpec, Table, Unpublished},
+    table::{Charge, Meter, ScopeSpec, Table, Unpublished},
 };
 
 use super::super::SnapshotState;
@@ -43,16 +43,16 @@ impl RealLevels {
         self.since.get_or_insert(now);
     }
 
-    /// Returns whether buckets with this rule return to their real level. After more than a refill time they do not:
+    /// Returns whether buckets with this meter return to their real level. After more than a refill time they do not:
     /// the updates of the other side are then too old to be charged, so the key would get another burst.
-    fn applies_to(&self, rule: &Rule, now: Timestamp) -> bool {
-        self.since.is_some_and(|since| rule.gcra.is_slow() && now.saturating_since(since) <= rule.gcra.refill_time())
+    fn applies_to(&self, meter: &Meter, now: Timestamp) -> bool {
+        self.since.is_some_and(|since| meter.gcra.is_slow() && now.saturating_since(since) <= meter.gcra.refill_time())
     }
 
     /// Returns the real level of a key, if it differs from that of its bucket.
-    pub(super) fn get(&self, rule: &Rule, key: ScopedDigest, now: Timestamp) -> Option<Missing> {
-        let (missing, at) = self.tracked(key).filter(|_| self.applies_to(rule, now))?;
-        Some(rule.gcra.missing(rule.gcra.raise(Tat::FULL, at, missing), now))
+    pub(super) fn get(&self, meter: &Meter, key: ScopedDigest, now: Timestamp) -> Option<Missing> {
+        let (missing, at) = self.tracked(key).filter(|_| self.applies_to(meter, now))?;
+        Some(meter.gcra.missing(meter.gcra.raise(Tat::FULL, at, missing), now))
     }
 
     /// Records permits that this node is about to publish. The bucket already reflects them.
@@ -60,47 +60,54 @@ impl RealLevels {
         if !self.is_active() {
             return;
         }
-        let (rule, key) =
-            (table.rule_of_bucket(spec, own.digest).0, ScopedDigest { scope: spec.id(), digest: own.digest });
+        let (meter, key) =
+            (table.meter_of_bucket(spec, own.digest).0, ScopedDigest { scope: spec.id(), digest: own.digest });
         let (permits, refunded) = if own.is_refund { (0, own.permits) } else { (own.permits, 0) };
         self.has_guessed |= own.is_refund
-            && self.applies_to(&rule, now)
+            && self.applies_to(&meter, now)
             && self.tracked(key).is_none()
             && table.is_full(spec.index(), key.digest, now);
         let before = || {
-            let tat = rule.gcra.raise(Tat::FULL, now, table.missing(&rule, key.digest, now));
+            let tat = meter.gcra.raise(Tat::FULL, now, table.missing(&meter, key.digest, now));
             // A refund that has filled the bucket may have returned no surcharge.
-            let gcra = if tat.is_full_since(now) { rule.gcra.whole() } else { rule.gcra };
+            let gcra = if tat.is_full_since(now) { meter.gcra.whole() } else { meter.gcra };
             gcra.missing_without(tat, now, permits.cast_signed() - refunded.cast_signed())
         };
-        self.update(&rule, key, Charge { refunded, ..Charge::of(permits, now) }, before, now);
+        self.update(&meter, key, Charge { refunded, ..Charge::of(permits, now) }, before, now);
     }
 
     /// Records an update from peers. The bucket does not reflect it yet.
     pub(super) fn note_charge(
         &mut self,
         table: &Table,
-        rule: &Rule,
+        meter: &Meter,
         key: ScopedDigest,
         charge: Charge,
         now: Timestamp,
     ) {
         // A level alone adds no surcharge.
         if (charge.permits, charge.refunded) != (0, 0) || self.tracked(key).is_some() {
-            self.update(rule, key, charge, || table.missing(rule, key.digest, now), now);
+            self.update(meter, key, charge, || table.missing(meter, key.digest, now), now);
         }
     }
 
     /// Applies a charge to a key's real level. `before` returns that level if the key is not tracked yet.
-    fn update(&mut self, rule: &Rule, key: ScopedDigest, charge: Charge, before: impl Fn() -> Missing, now: Timestamp) {
-        if !self.applies_to(rule, now) {
+    fn update(
+        &mut self,
+        meter: &Meter,
+        key: ScopedDigest,
+        charge: Charge,
+        before: impl Fn() -> Missing,
+        now: Timestamp,
+    ) {
+        if !self.applies_to(meter, now) {
             return;
         }
         let mut by_key = self.state.real_levels().lock();
         if by_key.len() >= self.max_keys && !by_key.contains_key(&key) {
             return;
         }
-        let gcra = rule.gcra.whole();
+        let gcra = meter.gcra.whole();
         let (missing, at) = by_key.get(&key).copied().unwrap_or_else(|| (before(), now));
         let (after, _left_over) = charge.applied_to(&gcra, gcra.raise(Tat::FULL, at, missing), 0, now);
         if by_key.insert(key, (gcra.missing(after, now), now)).is_none() && by_key.len() == self.max_keys {
@@ -116,9 +123,9 @@ impl RealLevels {
     pub(super) fn restore(&mut self, table: &Table, now: Timestamp) -> bool {
         let by_key = mem::take(&mut *self.state.real_levels().lock());
         for (key, (missing, at)) in by_key {
-            let rule = table.scopes().find(key.scope).map(|spec| table.rule_of_bucket(&spec, key.digest).0);
-            if let Some(rule) = rule.filter(|rule| self.applies_to(rule, now)) {
-                table.charge(&rule, key.digest, Charge::replacing(missing, at), now);
+            let meter = table.scopes().find(key.scope).map(|spec| table.meter_of_bucket(&spec, key.digest).0);
+            if let Some(meter) = meter.filter(|meter| self.applies_to(meter, now)) {
+                table.charge(&meter, key.digest, Charge::replacing(missing, at), now);
             }
         }
         self.since = None;

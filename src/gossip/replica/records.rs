@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::{
     bucket::Timestamp,
     crdt::{Cell, Dropped, KeyRecord, NewPermits, RunCell, RunId, ScopedDigest, Version},
-    table::{Adopt, Charge, KeyQuota, Rule},
+    table::{Adopt, Charge, KeyQuota, Meter},
 };
 
 use super::{
@@ -137,25 +137,26 @@ impl Replica {
             };
             let key = ScopedDigest { scope: subject.spec.id(), digest: first.digest };
             let quota = batch.quota_of(key);
-            let mut rule = self.table.rule_for_update(&subject.spec, key.digest, quota, Adopt::IfFull, now);
+            let mut meter = self.table.meter_for_update(&subject.spec, key.digest, quota, Adopt::IfFull, now);
             let records = if subject.is_refund { [second, Some(first)] } else { [Some(first), second] };
             self.knows_refunds |= records[1].is_some();
             let [admitted, refunded] = records.map(|record| {
-                record.map_or_else(Gained::default, |record| self.merge_cells(record, &rule, now, stats, &mut note_lag))
+                record
+                    .map_or_else(Gained::default, |record| self.merge_cells(record, &meter, now, stats, &mut note_lag))
             });
-            if admitted.unsure != 0 && records[0].is_some_and(|record| record.missing.is_none()) && rule.gcra.is_slow()
+            if admitted.unsure != 0 && records[0].is_some_and(|record| record.missing.is_none()) && meter.gcra.is_slow()
             {
                 // The peer does not know the scope, so it cannot report how many of these permits still count.
                 self.late_scopes.note_incomplete(key.scope);
             }
             // A bucket that was moved while this node's rules lagged cannot hold the peer's level.
-            let is_too_small = quota.is_some() && first.missing.is_some_and(|missing| rule.gcra.cuts(missing));
+            let is_too_small = quota.is_some() && first.missing.is_some_and(|missing| meter.gcra.cuts(missing));
             if is_too_small || ((admitted.permits != 0 || peer.replaces) && first.missing.is_some()) {
-                rule = self.table.rule_for_update(&subject.spec, key.digest, quota, Adopt::Always, now);
+                meter = self.table.meter_for_update(&subject.spec, key.digest, quota, Adopt::Always, now);
             }
             let earlier = admitted.earlier;
-            self.charge_key(&rule, Merged { key, records, fidelity, admitted, refunded }, &context, stats);
-            self.repeat_refund(&rule, key, earlier, now);
+            self.charge_key(&meter, Merged { key, records, fidelity, admitted, refunded }, &context, stats);
+            self.repeat_refund(&meter, key, earlier, now);
         }
     }
 
@@ -163,12 +164,12 @@ impl Replica {
     fn merge_cells(
         &mut self,
         record: &KeyRecord,
-        rule: &Rule,
+        meter: &Meter,
         now: Timestamp,
         stats: &mut Stats,
         note_lag: &mut impl FnMut(RunId, Duration),
     ) -> Gained {
-        let (mut gained, refill_time) = (Gained::default(), rule.gcra.refill_time());
+        let (mut gained, refill_time) = (Gained::default(), meter.gcra.refill_time());
         for cell in &record.cells {
             let Some((new, has_baseline)) = self.merge_cell(record.key(), cell, now, stats) else { continue };
             let (permits, unsure) = (new.charge(refill_time), if has_baseline { 0 } else { cell.count.permits });
@@ -217,10 +218,10 @@ impl Replica {
     }
 
     /// Applies the records of a key's admissions and refunds to its bucket, as one net change.
-    fn charge_key(&mut self, rule: &Rule, merged: Merged<'_>, context: &Context<'_>, stats: &mut Stats) {
+    fn charge_key(&mut self, meter: &Meter, merged: Merged<'_>, context: &Context<'_>, stats: &mut Stats) {
         let Merged { key, records: [admissions, refunds], fidelity, admitted, refunded } = merged;
         let Context { peer, as_of, now, .. } = *context;
-        let (is_slow, refill_time) = (rule.gcra.is_slow(), rule.gcra.refill_time());
+        let (is_slow, refill_time) = (meter.gcra.is_slow(), meter.gcra.refill_time());
         let is_whole = is_slow && fidelity != Fidelity::Partial && !context.may_overlap;
         let is_ignored =
             is_slow && context.distrusts_levels && !peer.replaces && (admitted.unsure, refunded.unsure) == (0, 0);
@@ -240,23 +241,23 @@ impl Replica {
         let mut charge = Charge { permits, refunded: refunded_permits, missing, credit, as_of, uncharged };
         if peer.replaces && level.is_some() {
             self.restored.note_replaced(self.table.salt().hash(key.digest));
-            self.charge(rule, key, Charge { permits: 0, refunded: u64::MAX, ..charge }, now, stats);
+            self.charge(meter, key, Charge { permits: 0, refunded: u64::MAX, ..charge }, now, stats);
             return;
         }
         let is_exact = is_whole && more.least == more.most && fewer.least == fewer.most;
         if level.is_none() || !is_exact {
             self.doubts.add(key, refunded.unsure, now);
-            let left_over = self.charge(rule, key, charge, now, stats);
+            let left_over = self.charge(meter, key, charge, now, stats);
             return self.credits.add(key, left_over, now);
         }
         // The peer's sum is exact, so it corrects a refund that turns out too large.
         let replaces = context.may_lower && fidelity == Fidelity::Authoritative;
         let unsure = refunded.unsure.saturating_add(self.doubts.take(key, u64::MAX, refill_time, now));
         charge.refunded = if replaces { u64::MAX } else { charge.refunded.saturating_add(unsure) };
-        let left_over = self.charge(rule, key, charge, now, stats);
+        let left_over = self.charge(meter, key, charge, now, stats);
         self.credits.add(key, left_over, now);
         // The sum has used up all refunds except the unmatched ones, and it leaves out this node's unpublished refund.
-        let (_, own_unmatched) = missing.unwrap_or_default().adjusted(0, self.refund_beside_credit(rule, key, now));
+        let (_, own_unmatched) = missing.unwrap_or_default().adjusted(0, self.refund_beside_credit(meter, key, now));
         self.credits.correct(key, credit.saturating_add(own_unmatched));
     }
 

@@ -170,14 +170,14 @@ impl Replica {
     /// Lowers a level that the peer does not have to the permits that the peer has not received yet.
     fn clear_restored(&mut self, key: ScopedDigest, peer: &PeerLog, now: Timestamp, stats: &mut Stats) {
         let Some(spec) = self.table.scopes().find(key.scope) else { return };
-        let (rule, _) = self.table.rule_of_bucket(&spec, key.digest);
+        let (meter, _) = self.table.meter_of_bucket(&spec, key.digest);
         let [admitted, refunded] = [key, key.of_refunds()].map(|key| {
             let lacked = self.log.cells_of(key).filter(|cell| cell.version > peer.version_of(cell.run));
             lacked.map(|cell| cell.count.permits).fold(0, u64::saturating_add)
         });
         let (level, _) = Missing::default().adjusted(admitted, refunded);
-        if level < self.table.missing(&rule, key.digest, now) {
-            self.charge(&rule, key, Charge::replacing(level, now), now, stats);
+        if level < self.table.missing(&meter, key.digest, now) {
+            self.charge(&meter, key, Charge::replacing(level, now), now, stats);
         }
     }
 }

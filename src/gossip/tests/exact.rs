@@ -33,7 +33,7 @@ impl Node {
 
     /// Returns the number of permits missing from the bucket of a key. The quota is 10 permits per second.
     fn missing(&self, now: Timestamp, key: u64) -> u128 {
-        self.table.peek(&self.spec.rule(), self.key(key), 0, now).reset_after.as_millis() / 100
+        self.table.peek(&self.spec.meter(), self.key(key), 0, now).reset_after.as_millis() / 100
     }
 }
 
@@ -342,17 +342,17 @@ fn owner_is_asked_again_when_permits_may_be_available() {
     let mut refusals = Refusals::default();
     refusals.note(key, &refusal, now, after(2));
     let repeats = |refusals: &mut Refusals, node: &Node, cost, now| {
-        refusals.repeat(&node.table, &node.spec.rule(), key, cost, now).is_some()
+        refusals.repeat(&node.table, &node.spec.meter(), key, cost, now).is_some()
     };
     assert!(!repeats(&mut refusals, &node, 1, after(2)), "must ask the owner while the local bucket is full");
     // Bring this node's bucket two permits into debt. The owner's bucket is empty, but not in debt.
-    let rule = node.spec.rule();
-    let _ = node.table.spend(&rule, key, 12, after(2));
+    let meter = node.spec.meter();
+    let _ = node.table.spend(&meter, key, 12, after(2));
     assert!(repeats(&mut refusals, &node, 1, after(2)));
     assert!(repeats(&mut refusals, &node, 1, after(359_000)), "the owner's bucket should still be empty");
     // A refund of one permit arrives. This node's bucket stays in debt, but the owner's bucket may have a permit now.
-    node.table.charge(&rule, key, Charge { refunded: 1, ..Charge::default() }, after(359_000));
-    assert!(!node.table.peek(&rule, key, 1, after(359_000)).allowed);
+    node.table.charge(&meter, key, Charge { refunded: 1, ..Charge::default() }, after(359_000));
+    assert!(!node.table.peek(&meter, key, 1, after(359_000)).allowed);
     assert!(!repeats(&mut refusals, &node, 1, after(359_000)) && !repeats(&mut refusals, &node, 1, after(359_000)));
     // The owner reports that 3 permits are left. So this node forwards a request for 3 permits to the owner, but
     // refuses a request for 4 permits itself.

@@ -121,13 +121,13 @@ fn play(seed: u64) {
                 exchange(node, rng, &runs, KeyRecord { scope, digest, missing, cells }, now);
             }
             5 => {
-                let _decision = node.table.decide(&spec.rule(), digest, number(rng), now);
+                let _decision = node.table.decide(&spec.meter(), digest, number(rng), now);
             }
             6 => {
-                let _state = node.table.spend(&spec.rule(), digest, number(rng), now);
+                let _state = node.table.spend(&spec.meter(), digest, number(rng), now);
             }
             7 => {
-                let _state = node.table.refund(&spec.rule(), digest, number(rng), now);
+                let _state = node.table.refund(&spec.meter(), digest, number(rng), now);
             }
             _ => node.table.set_quota(spec, quota(rng), || now),
         }

@@ -162,13 +162,13 @@ fn equal_digests_in_two_scopes_are_different_keys() {
     let other = node.table.scopes().get_or_add("other", Quota::per_second(10));
     node.table.set_quota(&other, Quota::per_second(20), || now);
     let key = other.digest(b"user");
-    assert!(node.table.decide(&other.rule(), key, 5, now).allowed);
+    assert!(node.table.decide(&other.meter(), key, 5, now).allowed);
     let forged = Delta { digest: key, ..node.delta(1, 0, 1, 1) };
     node.engine.handle_datagram(now, &datagram(peer, &[forged]));
-    assert_eq!(node.table.peek(&other.rule(), key, 1, now).remaining, 15);
-    assert_eq!(node.table.peek(&node.spec.rule(), key, 1, now).remaining, 9);
-    node.table.charge(&other.rule(), key, Charge::of(1, now), now);
-    assert_eq!(node.table.peek(&other.rule(), key, 1, now).remaining, 14);
+    assert_eq!(node.table.peek(&other.meter(), key, 1, now).remaining, 15);
+    assert_eq!(node.table.peek(&node.spec.meter(), key, 1, now).remaining, 9);
+    node.table.charge(&other.meter(), key, Charge::of(1, now), now);
+    assert_eq!(node.table.peek(&other.meter(), key, 1, now).remaining, 14);
 }
 
 /// In a full member list, a node that makes direct contact replaces one that is known only second-hand.

@@ -12,7 +12,7 @@ use crate::{
     crdt::{Digest, ScopeId},
 };
 
-use super::super::{Outcome, Override, Rule, Tally, shared_words::SharedWords, tiers::Tier};
+use super::super::{Meter, Outcome, Override, Tally, shared_words::SharedWords, tiers::Tier};
 
 /// The rules of one scope. A new set of rules is a new book.
 #[derive(Default)]
@@ -66,8 +66,8 @@ pub struct Plan {
     id: Option<ScopeId>,
     /// The name in decisions: `scope/plan`, or `plan` in the default scope.
     policy: &'static str,
-    /// The local rule of the plan's tier; all zeros while the rules lack the plan. Writers hold `Table::loading_rules`.
-    rule: SharedWords<{ Rule::WORDS }>,
+    /// The local meter of the plan's tier; all zeros while the rules lack the plan. Writers hold `Table::loading_rules`.
+    meter: SharedWords<{ Meter::WORDS }>,
     quota: SharedWords<4>,
     tally: Tally,
     /// The totals that [`Plan::take_outcomes`] has last seen.
@@ -76,15 +76,15 @@ pub struct Plan {
 
 impl Plan {
     pub(super) fn new(id: Option<ScopeId>, policy: &'static str) -> Self {
-        let (rule, quota) = (SharedWords::new([0; Rule::WORDS]), SharedWords::new([0; 4]));
-        Self { id, policy, rule, quota, tally: Tally::default(), reported: Mutex::default() }
+        let (meter, quota) = (SharedWords::new([0; Meter::WORDS]), SharedWords::new([0; 4]));
+        Self { id, policy, meter, quota, tally: Tally::default(), reported: Mutex::default() }
     }
 
     pub(super) fn set_tier(&self, tier: Option<(&Tier, Quota)>) {
         if let Some((_, quota)) = tier {
             self.quota.write(quota.words());
         }
-        self.rule.write(tier.map_or([0; Rule::WORDS], |(tier, _)| tier.rule.words()));
+        self.meter.write(tier.map_or([0; Meter::WORDS], |(tier, _)| tier.meter.words()));
     }
 
     /// Returns the id by which peers know the plan; `None` for the quotas of single keys.
@@ -104,13 +104,13 @@ impl Plan {
 
     /// Returns the plan's quota, or `None` if the rules no longer have the plan.
     pub fn quota(&self) -> Option<Quota> {
-        self.rule().map(|_| Quota::from_words(self.quota.read()))
+        self.meter().map(|_| Quota::from_words(self.quota.read()))
     }
 
-    /// Returns the rule for a node without peers, or `None` if the rules no longer have the plan.
+    /// Returns the meter for a node without peers, or `None` if the rules no longer have the plan.
     #[inline]
-    pub(in super::super) fn rule(&self) -> Option<Rule> {
-        Some(Rule::from_words(self.rule.read(), self.policy)).filter(|rule| rule.quota_id.is_tier())
+    pub(in super::super) fn meter(&self) -> Option<Meter> {
+        Some(Meter::from_words(self.meter.read(), self.policy)).filter(|meter| meter.quota_id.is_tier())
     }
 
     pub(in super::super) fn tally(&self) -> &Tally {

@@ -145,24 +145,24 @@ impl Table {
         if !book.quotas.is_empty() || !former.quotas.is_empty() {
             // Keeps the scope's quota from changing while buckets move to it.
             let _changing = self.scopes.changing.lock();
-            self.for_each_bucket(clock, |slot, now| {
+            self.for_each_bucket(clock, |seat, now| {
                 // A count means the same under every quota, so it can wait for its next request.
-                if self.tiers.scope_of(slot.quota_id()) != spec.index()
-                    || self.tiers.window_of(slot.quota_id()).is_some()
+                if self.tiers.scope_of(seat.quota_id()) != spec.index()
+                    || self.tiers.window_of(seat.quota_id()).is_some()
                 {
                     return;
                 }
                 // A bucket stays on the plan that a caller has named, but not on one that a rule has given it.
                 let held =
-                    self.tiers.get(slot.quota_id()).filter(|_| !was_assigned.contains_key(&slot.digest().stem()));
+                    self.tiers.get(seat.quota_id()).filter(|_| !was_assigned.contains_key(&seat.digest().stem()));
                 let wanted =
-                    spec.controls().tier_for(slot.digest(), held.as_ref().and_then(|tier| tier.quota.plan), None);
+                    spec.controls().tier_for(seat.digest(), held.as_ref().and_then(|tier| tier.quota.plan), None);
                 // Later rules may still bring the quota of a foreign tier.
                 if wanted.is_some() || held.is_none_or(|tier| !tier.is_foreign()) {
                     self.try_move(
-                        slot,
+                        seat,
                         spec,
-                        wanted.as_ref().map_or_else(|| spec.rule(), |tier| self.rule_of(tier)),
+                        wanted.as_ref().map_or_else(|| spec.meter(), |tier| self.meter_of(tier)),
                         now,
                     );
                 }

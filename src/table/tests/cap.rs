@@ -13,7 +13,7 @@ fn flood_of_keys_stays_under_the_cap() {
     let (table, spec) = table_of(cap, false, slow());
     let now = Timestamp::from_millis(1_000);
     for key in 0..10 * cap as u64 {
-        assert!(table.decide(&spec.rule(), digest(&spec, key), 1, now).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, key), 1, now).allowed);
         assert!(table.stats().keys <= cap as u64);
     }
     let stats = table.stats();
@@ -26,7 +26,7 @@ fn cap_need_not_be_a_power_of_two() {
     let cap = 1_025;
     let (table, spec) = table_of(cap, false, slow());
     for key in 0..10 * cap as u64 {
-        assert!(table.decide(&spec.rule(), digest(&spec, key), 1, Timestamp::from_millis(1_000)).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, key), 1, Timestamp::from_millis(1_000)).allowed);
     }
     assert!(table.stats().keys <= cap as u64, "{:?} at a cap of {cap}", table.stats());
 }
@@ -37,7 +37,7 @@ fn updates_from_peers_respect_max_keys() {
     let (table, spec) = table_of(cap, true, slow());
     for key in 0..4 * cap as u64 {
         let charge = Charge::of(1, Timestamp::from_millis(1_000));
-        table.charge(&spec.rule(), digest(&spec, key), charge, Timestamp::from_millis(1_000));
+        table.charge(&spec.meter(), digest(&spec, key), charge, Timestamp::from_millis(1_000));
         assert!(table.stats().keys <= cap as u64);
     }
 }
@@ -49,13 +49,13 @@ fn spent_keys_stay_refused_during_a_flood_of_keys() {
     let now = Timestamp::from_millis(1_000);
     let spent: Vec<Digest> = (0..100).map(|key| digest(&spec, u64::MAX - key)).collect();
     for key in &spent {
-        assert!(table.decide(&spec.rule(), *key, 10, now).allowed);
+        assert!(table.decide(&spec.meter(), *key, 10, now).allowed);
     }
     for key in 0..10 * cap as u64 {
-        let _admitted = table.decide(&spec.rule(), digest(&spec, key), 1, now);
+        let _admitted = table.decide(&spec.meter(), digest(&spec, key), 1, now);
     }
     for key in &spent {
-        assert!(!table.decide(&spec.rule(), *key, 1, now).allowed, "{key:?} got its permits back");
+        assert!(!table.decide(&spec.meter(), *key, 1, now).allowed, "{key:?} got its permits back");
     }
 }
 
@@ -66,15 +66,15 @@ fn full_buckets_are_evicted_before_those_in_use() {
     let (start, later) = (Timestamp::from_millis(1_000), Timestamp::from_millis(100_000));
     // Fill the table with keys, wait until all buckets are full again, and then use one key.
     for key in 0..4 * cap as u64 {
-        let _admitted = table.decide(&spec.rule(), digest(&spec, key), 1, start);
+        let _admitted = table.decide(&spec.meter(), digest(&spec, key), 1, start);
     }
     let in_use = digest(&spec, u64::MAX);
-    assert!(table.decide(&spec.rule(), in_use, 5, later).allowed);
+    assert!(table.decide(&spec.meter(), in_use, 5, later).allowed);
     // Let new keys replace a quarter of the buckets. The table must choose idle buckets, and keep the one in use.
     for key in 0..cap as u64 / 4 {
-        let _admitted = table.decide(&spec.rule(), digest(&spec, (1 << 40) + key), 1, later);
+        let _admitted = table.decide(&spec.meter(), digest(&spec, (1 << 40) + key), 1, later);
     }
-    assert_eq!(table.peek(&spec.rule(), in_use, 1, later).remaining, 5);
+    assert_eq!(table.peek(&spec.meter(), in_use, 1, later).remaining, 5);
 }
 
 /// Returns a table filled to capacity with empty buckets, which take hours to regain a permit. The returned scope has no
@@ -84,7 +84,7 @@ fn full_of_spent_buckets(cap: usize, login: Quota) -> (Table, Arc<ScopeSpec>) {
     spec.controls().set_shadow(true);
     let flood = table.scopes().get_or_add("flood", Quota::per_day(10));
     for key in 0..cap as u64 {
-        assert!(table.decide(&flood.rule(), digest(&flood, key), 10, Timestamp::from_millis(1_000)).allowed);
+        assert!(table.decide(&flood.meter(), digest(&flood, key), 10, Timestamp::from_millis(1_000)).allowed);
     }
     assert_eq!(table.stats().keys, cap as u64);
     table.drain_dirty(Timestamp::from_millis(1_000), &mut Vec::new());
@@ -100,11 +100,11 @@ fn quota_applies_to_new_keys_even_if_no_bucket_is_free() {
     let (mut passed, mut asked, mut refused) = (0, 0, 0);
     for tenth in 0..MINUTES * 600 {
         let now = Timestamp::from_millis(1_000 + tenth * 100);
-        passed += u64::from(table.decide(&spec.rule(), attacked, 1, now).allowed);
+        passed += u64::from(table.decide(&spec.meter(), attacked, 1, now).allowed);
         // A hundred other keys each send one request every 15 seconds.
         if tenth % 150 < 100 {
             asked += 1;
-            refused += u64::from(!table.decide(&spec.rule(), digest(&spec, tenth % 150), 1, now).allowed);
+            refused += u64::from(!table.decide(&spec.meter(), digest(&spec, tenth % 150), 1, now).allowed);
         }
     }
     let quota = login.burst_size() + MINUTES * login.count();
@@ -116,10 +116,10 @@ fn quota_applies_to_new_keys_even_if_no_bucket_is_free() {
 #[test]
 fn updates_are_sent_and_applied_for_keys_in_shared_buckets() {
     let (table, spec) = full_of_spent_buckets(1 << 10, Quota::per_minute(60));
-    let (rule, now) = (spec.rule(), Timestamp::from_millis(1_000));
+    let (meter, now) = (spec.meter(), Timestamp::from_millis(1_000));
     let (here, there) = (digest(&spec, 1), digest(&spec, 2));
     for _ in 0..3 {
-        assert!(table.decide(&rule, here, 2, now).allowed);
+        assert!(table.decide(&meter, here, 2, now).allowed);
     }
     assert_eq!(table.unpublished(), 6);
     let mut drained = Vec::new();
@@ -128,10 +128,10 @@ fn updates_are_sent_and_applied_for_keys_in_shared_buckets() {
         drained.iter().map(|unpublished| (unpublished.scope, unpublished.digest, unpublished.permits)).collect();
     assert_eq!((of_key, table.unpublished()), (vec![(spec.index(), here, 6)], 0));
 
-    table.charge(&rule, there, Charge::of(50, now), now);
-    assert_eq!(table.peek(&rule, there, 1, now).remaining, 10);
-    assert!(!table.decide(&rule, there, 11, now).allowed);
-    let state = table.spend(&rule, there, 20, now);
+    table.charge(&meter, there, Charge::of(50, now), now);
+    assert_eq!(table.peek(&meter, there, 1, now).remaining, 10);
+    assert!(!table.decide(&meter, there, 11, now).allowed);
+    let state = table.spend(&meter, there, 20, now);
     assert_eq!((state.allowed, state.retry_after), (false, Some(Duration::from_secs(10))));
 }
 
@@ -140,15 +140,15 @@ fn key_gets_its_whole_burst_after_shared_buckets_refill() {
     let (table, spec) = full_of_spent_buckets(1 << 10, Quota::per_day(10));
     let now = Timestamp::from_millis(1_000);
     let key = digest(&spec, 1);
-    assert!(table.decide(&spec.rule(), key, 8, now).allowed);
+    assert!(table.decide(&spec.meter(), key, 8, now).allowed);
     table.drain_dirty(now, &mut Vec::new());
     // The table was full, so the key used shared buckets. A day later, every bucket has refilled, and the table can
     // evict old keys to make room.
     let later = now.saturating_add(Duration::from_secs(24 * 60 * 60));
-    assert!(table.decide(&spec.rule(), digest(&spec, 2), 1, later).allowed);
+    assert!(table.decide(&spec.meter(), digest(&spec, 2), 1, later).allowed);
     assert_eq!(table.stats().recycled, 1);
-    assert!(table.decide(&spec.rule(), key, 10, later).allowed, "the shared buckets are full again");
-    assert!(!table.decide(&spec.rule(), key, 1, later).allowed);
+    assert!(table.decide(&spec.meter(), key, 10, later).allowed, "the shared buckets are full again");
+    assert!(!table.decide(&spec.meter(), key, 1, later).allowed);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn full_table_does_not_lose_unpublished_permits() {
     let (table, spec) = table_of(cap, true, slow());
     let now = Timestamp::from_millis(1_000);
     let admitted: u64 =
-        (0..4 * cap as u64).map(|key| u64::from(table.decide(&spec.rule(), digest(&spec, key), 1, now).allowed)).sum();
+        (0..4 * cap as u64).map(|key| u64::from(table.decide(&spec.meter(), digest(&spec, key), 1, now).allowed)).sum();
     assert!(admitted > cap as u64);
     let mut drained = Vec::new();
     table.drain_dirty(Timestamp::ZERO, &mut drained);
@@ -170,7 +170,7 @@ fn table_is_reusable_after_a_flood() {
     for round in 0..3_u64 {
         let now = Timestamp::from_millis(1_000 + round * 100_000);
         for key in 0..1 << 13 {
-            assert!(table.decide(&spec.rule(), digest(&spec, round << 20 | key), 10, now).allowed);
+            assert!(table.decide(&spec.meter(), digest(&spec, round << 20 | key), 10, now).allowed);
         }
         sweep_all(&table, Duration::from_secs(1), now.saturating_add(Duration::from_secs(10)));
         assert_eq!(table.stats().keys, 0);
@@ -179,13 +179,13 @@ fn table_is_reusable_after_a_flood() {
     // the moved buckets.
     let now = Timestamp::from_millis(1_000_000);
     for key in 0..1 << 13 {
-        assert!(table.decide(&spec.rule(), digest(&spec, key), if key % 100 == 0 { 10 } else { 1 }, now).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, key), if key % 100 == 0 { 10 } else { 1 }, now).allowed);
     }
     // After 500 ms, the keys that used one permit have fully refilled. The keys that used all ten have not.
     let later = now.saturating_add(Duration::from_millis(500));
     sweep_all(&table, Duration::ZERO, later);
     for key in 0..1 << 13 {
-        let remaining = table.peek(&spec.rule(), digest(&spec, key), 1, later).remaining;
+        let remaining = table.peek(&spec.meter(), digest(&spec, key), 1, later).remaining;
         assert_eq!(remaining, if key % 100 == 0 { 5 } else { 10 }, "key {key}");
     }
 }
@@ -196,13 +196,13 @@ fn detached_table_evicts_buckets_with_unpublished_permits() {
     let (table, spec) = table_of(cap, true, Quota::per_second(10));
     let now = Timestamp::from_millis(1_000);
     for key in 0..4 * cap as u64 {
-        assert!(table.decide(&spec.rule(), digest(&spec, key), 1, now).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, key), 1, now).allowed);
     }
     assert!(table.stats().untracked > 0, "buckets with unpublished permits are not recycled");
     table.detach();
     let (later, before) = (Timestamp::from_millis(2_000), table.stats().untracked);
     for key in 0..4 * cap as u64 {
-        assert!(table.decide(&spec.rule(), digest(&spec, u64::MAX - key), 1, later).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, u64::MAX - key), 1, later).allowed);
     }
     assert_eq!(table.stats().untracked, before);
     assert!(table.stats().keys <= cap as u64);
@@ -215,13 +215,13 @@ fn eviction_prefers_the_buckets_that_have_used_least() {
     let now = Timestamp::from_millis(1_000);
     // Half of the keys have one permit left, and the others 48.
     for key in 0..cap as u64 {
-        assert!(table.decide(&spec.rule(), digest(&spec, key), if key % 2 == 0 { 49 } else { 2 }, now).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, key), if key % 2 == 0 { 49 } else { 2 }, now).allowed);
     }
     assert!(!table.is_short_of_memory(now));
     for key in 0..cap as u64 {
-        assert!(table.decide(&spec.rule(), digest(&spec, u64::MAX - key), 2, now).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, u64::MAX - key), 2, now).allowed);
     }
-    let is_forgotten = |key: &u64| table.peek(&spec.rule(), digest(&spec, *key), 1, now).remaining == 50;
+    let is_forgotten = |key: &u64| table.peek(&spec.meter(), digest(&spec, *key), 1, now).remaining == 50;
     let forgotten = (0..cap as u64).step_by(2).filter(is_forgotten).count();
     assert!(forgotten <= 2, "{forgotten} nearly spent keys were forgotten");
     assert_eq!(table.stats().forgotten, cap as u64);
@@ -232,7 +232,7 @@ fn shortage_lasts_until_the_forgotten_bucket_would_be_full() {
     let (table, spec) = table_of(1, false, Quota::per_day(24));
     let hours = |hours: u64| Timestamp::from_millis(1_000 + hours * 3_600_000);
     for key in 0..2 {
-        assert!(table.decide(&spec.rule(), digest(&spec, key), 5, hours(0)).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, key), 5, hours(0)).allowed);
     }
     assert_eq!([4, 5].map(|at| table.is_short_of_memory(hours(at))), [true, false]);
 }
@@ -246,20 +246,20 @@ fn flood_in_one_scope_makes_no_small_scope_forget() {
         let (table, paid) = table_of(cap, false, Quota::per_day(100));
         let trial = table.scopes().get_or_add("trial", Quota::per_day(20));
         let flood = |from: u64| {
-            (from..from + 10_000).for_each(|key| _ = table.decide(&trial.rule(), digest(&trial, key), cost, now));
+            (from..from + 10_000).for_each(|key| _ = table.decide(&trial.meter(), digest(&trial, key), cost, now));
         };
         if is_first {
             flood(0);
         }
         for key in 0..500 {
-            assert!(table.decide(&paid.rule(), digest(&paid, key), 10, now).allowed);
+            assert!(table.decide(&paid.meter(), digest(&paid, key), 10, now).allowed);
         }
         flood(10_000);
         assert_eq!(table.keys_in(paid.index()), 500, "cost {cost}, flood first: {is_first}");
         assert_eq!(table.keys_in(trial.index()) + 500, table.stats().keys);
-        assert!((0..500).all(|key| table.peek(&paid.rule(), digest(&paid, key), 1, now).remaining == 90));
+        assert!((0..500).all(|key| table.peek(&paid.meter(), digest(&paid, key), 1, now).remaining == 90));
         if cost == 20 && is_first {
-            let passed = (0..1_000).filter(|key| table.decide(&trial.rule(), digest(&trial, *key), 1, now).allowed);
+            let passed = (0..1_000).filter(|key| table.decide(&trial.meter(), digest(&trial, *key), 1, now).allowed);
             assert_eq!(passed.count(), 0, "a spent key that had to move got its permits back");
         }
     }
@@ -273,9 +273,9 @@ fn flood_in_a_shadow_scope_makes_no_enforced_scope_forget() {
     let trial = table.scopes().get_or_add("trial", Quota::per_day(20));
     trial.controls().set_shadow(true);
     for key in 0..4_000 {
-        assert!(table.decide(&paid.rule(), digest(&paid, key), 90, now).allowed);
+        assert!(table.decide(&paid.meter(), digest(&paid, key), 90, now).allowed);
     }
-    (0..10_000).for_each(|key| _ = table.decide(&trial.rule(), digest(&trial, key), 1, now));
+    (0..10_000).for_each(|key| _ = table.decide(&trial.meter(), digest(&trial, key), 1, now));
     assert_eq!(table.keys_in(paid.index()), 4_000);
 }
 
@@ -286,9 +286,9 @@ fn enforced_keys_evict_a_shadow_scope_first() {
     let trial = table.scopes().get_or_add("trial", Quota::per_day(20));
     trial.controls().set_shadow(true);
     let spend =
-        |keys: std::ops::Range<_>| keys.for_each(|key| _ = table.decide(&paid.rule(), digest(&paid, key), 1, now));
+        |keys: std::ops::Range<_>| keys.for_each(|key| _ = table.decide(&paid.meter(), digest(&paid, key), 1, now));
     spend(0..2_400);
-    (0..5_000).for_each(|key| _ = table.decide(&trial.rule(), digest(&trial, key), 15, now));
+    (0..5_000).for_each(|key| _ = table.decide(&trial.meter(), digest(&trial, key), 15, now));
     spend(2_400..2_700);
     assert_eq!(table.keys_in(paid.index()), 2_700);
 }

@@ -60,7 +60,7 @@ fn turns(publish: bool, seed: u64) {
                             1 => thread::yield_now(),
                             pause => (0..pause).for_each(|_| hint::spin_loop()),
                         }
-                        let allowed = table.decide_at(place, &spec.rule(), 1, time(), time).allowed;
+                        let allowed = table.decide_at(place, &spec.meter(), 1, time(), time).allowed;
                         admitted[key].fetch_add(allowed.into(), Ordering::Relaxed);
                     }
                     turn.wait();
@@ -73,7 +73,7 @@ fn turns(publish: bool, seed: u64) {
                 turn.wait();
                 for key in 0..NEWCOMERS {
                     let newcomer = digest(&slow, epoch * NEWCOMERS + key);
-                    assert!(table.decide(&slow.rule(), newcomer, 1, time()).allowed);
+                    assert!(table.decide(&slow.meter(), newcomer, 1, time()).allowed);
                 }
                 turn.wait();
             }
@@ -148,19 +148,19 @@ fn lookup_result_stays_valid_after_the_bucket_is_dropped() {
     let key = digest(&spec, 1);
     let start = Timestamp::from_millis(1_000);
     let full_again = start.saturating_add(quota().refill_time());
-    assert!(table.decide(&spec.rule(), key, BURST, start).allowed);
+    assert!(table.decide(&spec.meter(), key, BURST, start).allowed);
     let before = table.place(key);
     sweep_all(&table, Duration::ZERO, full_again);
     assert_eq!(table.stats().keys, 0, "the bucket was not dropped");
     // Decide on the key again, which creates a new bucket. Then add other keys, so that the index grows.
-    assert!(table.decide(&spec.rule(), key, 5, full_again).allowed);
+    assert!(table.decide(&spec.meter(), key, 5, full_again).allowed);
     for other in 2..5_000 {
-        assert!(table.decide(&spec.rule(), digest(&spec, other), BURST, full_again).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, other), BURST, full_again).allowed);
     }
-    let decision = table.decide_at(before, &spec.rule(), 1, full_again, || full_again);
+    let decision = table.decide_at(before, &spec.meter(), 1, full_again, || full_again);
     assert_eq!((decision.allowed, decision.remaining), (true, BURST - 6));
     let keys = table.stats().keys;
-    assert!(!table.decide_at(before, &spec.rule(), BURST, full_again, || full_again).allowed);
+    assert!(!table.decide_at(before, &spec.meter(), BURST, full_again, || full_again).allowed);
     assert_eq!(table.stats().keys, keys, "one key has two buckets");
 }
 
@@ -174,19 +174,19 @@ fn waiting_for_a_locked_group_blocks_no_other_group() {
     let works: [(&str, Work); 4] = [
         ("sweep", |table, _, _, now| sweep_all(table, Duration::ZERO, now)),
         ("drain", |table, _, _, now| table.drain_dirty(now, &mut Vec::new())),
-        ("merge", |table, spec, key, now| _ = table.charge(&spec.rule(), key, Charge::of(1, now), now)),
+        ("merge", |table, spec, key, now| _ = table.charge(&spec.meter(), key, Charge::of(1, now), now)),
         ("check", |table, spec, key, now| {
-            let _decision = table.decide(&spec.rule(), key, 1, now);
+            let _decision = table.decide(&spec.meter(), key, 1, now);
         }),
     ];
     for (what, work) in works {
         let (table, spec) = table_of(1 << 14, true, Quota::per_second(10));
         let keys: Vec<Digest> = (0..1_000).map(|key| digest(&spec, key)).collect();
         for key in &keys {
-            assert!(table.decide(&spec.rule(), *key, 1, now).allowed);
+            assert!(table.decide(&spec.meter(), *key, 1, now).allowed);
         }
         let held = table.index.lock_home(GROUPS / 2);
-        let inside = held.slots().next().expect("the group has a key").digest();
+        let inside = held.seats().next().expect("the group has a key").digest();
         let outside: Vec<Digest> = keys.iter().copied().filter(|key| held.find(*key, |_| true).is_none()).collect();
         assert!(outside.len() > 950, "{} keys are in other groups", outside.len());
         let (table, spec, outside) = (&table, &spec, &outside);
@@ -200,9 +200,9 @@ fn waiting_for_a_locked_group_blocks_no_other_group() {
             let (passed, has_passed) = mpsc::channel();
             scope.spawn(move || {
                 for key in outside {
-                    let _decision = table.decide(&spec.rule(), *key, 1, later);
-                    table.charge(&spec.rule(), *key, Charge::of(1, later), later);
-                    let _level = table.missing(&spec.rule(), *key, later);
+                    let _decision = table.decide(&spec.meter(), *key, 1, later);
+                    table.charge(&spec.meter(), *key, Charge::of(1, later), later);
+                    let _level = table.missing(&spec.meter(), *key, later);
                 }
                 passed.send(()).expect("the receiver is alive");
             });

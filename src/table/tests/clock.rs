@@ -24,13 +24,13 @@ fn decisions_stay_within_quota_while_time_goes_back() {
                 0 => {
                     let permits = rng.next_u64() % 3;
                     charged += permits;
-                    table.charge(&spec.rule(), key, Charge::of(permits, now.saturating_sub(behind)), now);
+                    table.charge(&spec.meter(), key, Charge::of(permits, now.saturating_sub(behind)), now);
                 }
                 1 => table.drain_urgent(now, &mut drained),
                 2 => table.drain_dirty(now, &mut drained),
                 3 => sweep_all(&table, Duration::from_millis(rng.next_u64() % 3_000), now),
                 4 => {
-                    let missing = table.missing(&spec.rule(), key, now).raw() >> 16;
+                    let missing = table.missing(&spec.meter(), key, now).raw() >> 16;
                     assert!(
                         missing <= 3 * quota.burst_size(),
                         "seed {seed}, step {step}: {missing} permits are missing"
@@ -38,7 +38,7 @@ fn decisions_stay_within_quota_while_time_goes_back() {
                 }
                 _ => {
                     let cost = rng.next_u64() % 4;
-                    let decision = table.decide(&spec.rule(), key, cost, now);
+                    let decision = table.decide(&spec.meter(), key, cost, now);
                     admitted += if decision.allowed { cost } else { 0 };
                     let longest = 2 * quota.refill_time() + 2 * BACK + Duration::from_nanos(1);
                     assert!(decision.remaining <= decision.limit, "seed {seed}, step {step}: {decision:?}");
@@ -68,14 +68,14 @@ fn spent_buckets_survive_a_sweep_whose_clock_is_behind() {
     for behind in [Duration::from_nanos(1), Duration::from_millis(1), BACK] {
         let (table, spec) = table_of(1 << 12, false, quota);
         let (now, idle) = (Timestamp::from_millis(10_000), Duration::from_millis(100));
-        assert!(table.decide(&spec.rule(), digest(&spec, 1), 1, now).allowed);
-        table.charge(&spec.rule(), digest(&spec, 2), Charge::of(1, now), now);
+        assert!(table.decide(&spec.meter(), digest(&spec, 1), 1, now).allowed);
+        table.charge(&spec.meter(), digest(&spec, 2), Charge::of(1, now), now);
         for idle in [Duration::ZERO, idle] {
             sweep_all(&table, idle, now.saturating_sub(behind));
             assert_eq!(table.stats().keys, 2, "clock {behind:?} behind, idle time {idle:?}");
         }
         for key in [1, 2] {
-            assert!(!table.decide(&spec.rule(), digest(&spec, key), 1, now).allowed);
+            assert!(!table.decide(&spec.meter(), digest(&spec, key), 1, now).allowed);
         }
         // The buckets are dropped once they have been idle for long enough.
         sweep_all(&table, idle, now.saturating_add(idle + Duration::from_micros(1)));
@@ -87,13 +87,13 @@ fn spent_buckets_survive_a_sweep_whose_clock_is_behind() {
 #[test]
 fn peeks_and_corrections_read_the_clock_under_the_lock() {
     let (table, spec) = table_of(1 << 10, false, Quota::per_second(50).burst(1));
-    let (rule, key) = (spec.rule(), digest(&spec, 1));
+    let (meter, key) = (spec.meter(), digest(&spec, 1));
     let clock = || {
         let unlocked = (0..table.index.len()).filter_map(|home| table.index.try_lock_home(home)).count();
         assert_eq!(unlocked, table.index.len() - 1);
         Timestamp::from_millis(1_000)
     };
-    assert!(table.peek(&rule, key, 1, clock).allowed);
-    assert_eq!(table.spend(&rule, key, 1, clock).remaining, 0);
-    assert_eq!(table.refund(&rule, key, 1, clock).remaining, 1);
+    assert!(table.peek(&meter, key, 1, clock).allowed);
+    assert_eq!(table.spend(&meter, key, 1, clock).remaining, 0);
+    assert_eq!(table.refund(&meter, key, 1, clock).remaining, 1);
 }

@@ -44,11 +44,11 @@ fn storm(quota: Quota, keys: u64, calls: u64, cost: u64) -> Outcome {
                 let (table, spec, admitted, digests, start) = (&table, &spec, &admitted, &digests, &start);
                 scope.spawn(move || {
                     let mut rng = TestRng(thread);
-                    let rule = spec.rule();
+                    let meter = spec.meter();
                     start.wait();
                     for _ in 0..calls {
                         let key = (rng.next_u64() % keys) as usize;
-                        if table.decide(&rule, digests[key], cost, now).allowed {
+                        if table.decide(&meter, digests[key], cost, now).allowed {
                             admitted[key].fetch_add(cost, Ordering::Relaxed);
                         }
                     }
@@ -141,19 +141,19 @@ fn concurrent_decisions_lose_no_charge_from_peers() {
         for _ in 0..4 {
             scope.spawn(|| {
                 for _ in 0..100 {
-                    let allowed = table.decide(&spec.rule(), digest, 1, now).allowed;
+                    let allowed = table.decide(&spec.meter(), digest, 1, now).allowed;
                     admitted.fetch_add(allowed.into(), Ordering::Relaxed);
                 }
             });
             scope.spawn(|| {
                 for _ in 0..100 {
-                    table.charge(&spec.rule(), digest, Charge::of(1, now), now);
+                    table.charge(&spec.meter(), digest, Charge::of(1, now), now);
                 }
             });
         }
     });
     assert_eq!(admitted.into_inner(), 400);
-    assert_eq!(table.peek(&spec.rule(), digest, 1, now).remaining, 200);
+    assert_eq!(table.peek(&spec.meter(), digest, 1, now).remaining, 200);
     // This node publishes only the permits that it admitted itself, not those that peers admitted.
     let mut drained = Vec::new();
     table.drain_dirty(Timestamp::ZERO, &mut drained);
@@ -165,7 +165,7 @@ fn key_stays_urgent_while_it_has_unpublished_permits() {
     let (table, spec) = table_of(1 << 12, true, Quota::per_day(1_000_000));
     // With 2^30 peers, every permit must be published immediately: the threshold is `remaining / (2 * peers)`.
     table.scopes().set_peers(1 << 30, 0);
-    let (rule, key, now) = (spec.rule(), digest(&spec, 1), Timestamp::from_millis(1_000));
+    let (meter, key, now) = (spec.meter(), digest(&spec, 1), Timestamp::from_millis(1_000));
     let rounds = 50_000;
     let (started, decided) = (AtomicU64::new(0), AtomicU64::new(0));
     let wait_for = |reached: &AtomicU64, round| {
@@ -183,7 +183,7 @@ fn key_stays_urgent_while_it_has_unpublished_permits() {
         scope.spawn(|| {
             for round in 1..=rounds {
                 wait_for(&started, round);
-                let _allowed = table.decide(&rule, key, 1, now);
+                let _allowed = table.decide(&meter, key, 1, now);
                 decided.store(round, Ordering::Release);
             }
         });

@@ -9,7 +9,7 @@ fn at(secs: u64) -> Timestamp {
 }
 
 fn remaining(table: &Table, spec: &ScopeSpec, key: u64, now: Timestamp) -> u64 {
-    table.peek(&spec.rule(), digest(spec, key), 1, now).remaining
+    table.peek(&spec.meter(), digest(spec, key), 1, now).remaining
 }
 
 /// Drains all pending updates, and returns the total `(admitted, refunded)` permits.
@@ -23,22 +23,22 @@ fn drain_all(table: &Table, now: Timestamp) -> (u64, u64) {
 #[test]
 fn charge_creates_debt_up_to_the_debt_limit() {
     let (table, spec) = table_of(1000, true, QUOTA);
-    let (rule, key) = (spec.rule(), digest(&spec, 1));
-    let state = table.spend(&rule, key, 30, at(1));
+    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    let state = table.spend(&meter, key, 30, at(1));
     assert_eq!((state.allowed, state.remaining), (true, 70));
-    let state = table.spend(&rule, key, 100, at(1));
+    let state = table.spend(&meter, key, 100, at(1));
     assert_eq!((state.allowed, state.remaining, state.retry_after), (false, 0, Some(Duration::from_secs(30))));
-    let state = table.spend(&rule, key, u64::MAX, at(1));
+    let state = table.spend(&meter, key, u64::MAX, at(1));
     assert_eq!(state.retry_after, Some(Duration::from_secs(100)), "the debt is limited to one burst");
     assert_eq!(remaining(&table, &spec, 1, at(102)), 1);
-    assert!(table.decide(&rule, key, 1, at(102)).allowed);
+    assert!(table.decide(&meter, key, 1, at(102)).allowed);
 }
 
 #[test]
 fn charge_is_published() {
     let (table, spec) = table_of(1000, true, QUOTA);
-    let _state = table.spend(&spec.rule(), digest(&spec, 1), 30, at(1));
-    let _state = table.spend(&spec.rule(), digest(&spec, 2), 0, at(1));
+    let _state = table.spend(&spec.meter(), digest(&spec, 1), 30, at(1));
+    let _state = table.spend(&spec.meter(), digest(&spec, 2), 0, at(1));
     assert_eq!(drain_all(&table, at(1)), (30, 0));
     assert_eq!(table.stats().keys, 1, "charging 0 permits must not create a bucket");
 }
@@ -46,47 +46,47 @@ fn charge_is_published() {
 #[test]
 fn refund_never_overfills_a_bucket() {
     let (table, spec) = table_of(1000, false, QUOTA);
-    let (rule, key) = (spec.rule(), digest(&spec, 1));
-    let _state = table.spend(&rule, key, 130, at(1));
-    assert_eq!(table.refund(&rule, key, 40, at(1)).remaining, 10);
-    assert!(table.decide(&rule, key, 10, at(1)).allowed);
-    assert_eq!(table.refund(&rule, key, 150, at(1)).remaining, 100);
+    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    let _state = table.spend(&meter, key, 130, at(1));
+    assert_eq!(table.refund(&meter, key, 40, at(1)).remaining, 10);
+    assert!(table.decide(&meter, key, 10, at(1)).allowed);
+    assert_eq!(table.refund(&meter, key, 150, at(1)).remaining, 100);
     // The bucket had room for only 100 of the 150 permits. The other 50 permits are not credited later.
-    assert!(table.decide(&rule, key, 100, at(2)).allowed);
-    assert!(!table.decide(&rule, key, 1, at(2)).allowed);
-    assert_eq!(table.refund(&rule, key, 1, at(2)).remaining, 1);
+    assert!(table.decide(&meter, key, 100, at(2)).allowed);
+    assert!(!table.decide(&meter, key, 1, at(2)).allowed);
+    assert_eq!(table.refund(&meter, key, 1, at(2)).remaining, 1);
 }
 
 #[test]
 fn refund_for_a_key_without_a_bucket_does_nothing() {
     let (table, spec) = table_of(1000, true, QUOTA);
-    assert_eq!(table.refund(&spec.rule(), digest(&spec, 1), 50, at(1)).remaining, 100);
+    assert_eq!(table.refund(&spec.meter(), digest(&spec, 1), 50, at(1)).remaining, 100);
     assert_eq!((table.stats().keys, drain_all(&table, at(1))), (0, (0, 0)));
-    assert!(!table.decide(&spec.rule(), digest(&spec, 1), 101, at(1)).allowed);
+    assert!(!table.decide(&spec.meter(), digest(&spec, 1), 101, at(1)).allowed);
 }
 
 #[test]
 fn refund_of_unpublished_permits_is_not_published() {
     let (table, spec) = table_of(1000, true, QUOTA);
-    let (rule, key) = (spec.rule(), digest(&spec, 1));
-    assert!(table.decide(&rule, key, 10, at(1)).allowed);
+    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    assert!(table.decide(&meter, key, 10, at(1)).allowed);
     assert_eq!(drain_all(&table, at(1)), (10, 0));
-    assert!(table.decide(&rule, key, 5, at(1)).allowed);
-    let _state = table.refund(&rule, key, 8, at(1));
-    assert_eq!(table.missing(&rule, key, at(1)).raw() >> 16, 10, "peers know of neither change");
+    assert!(table.decide(&meter, key, 5, at(1)).allowed);
+    let _state = table.refund(&meter, key, 8, at(1));
+    assert_eq!(table.missing(&meter, key, at(1)).raw() >> 16, 10, "peers know of neither change");
     assert_eq!(drain_all(&table, at(1)), (0, 3));
-    assert_eq!(table.missing(&rule, key, at(1)).raw() >> 16, 7);
+    assert_eq!(table.missing(&meter, key, at(1)).raw() >> 16, 7);
 }
 
 #[test]
 fn admission_after_a_refund_publishes_the_difference() {
     for (cost, published) in [(4, (0, 6)), (10, (0, 0)), (25, (15, 0))] {
         let (table, spec) = table_of(1000, true, QUOTA);
-        let (rule, key) = (spec.rule(), digest(&spec, 1));
-        assert!(table.decide(&rule, key, 50, at(1)).allowed);
+        let (meter, key) = (spec.meter(), digest(&spec, 1));
+        assert!(table.decide(&meter, key, 50, at(1)).allowed);
         drain_all(&table, at(1));
-        let _state = table.refund(&rule, key, 10, at(1));
-        assert!(table.decide(&rule, key, cost, at(1)).allowed);
+        let _state = table.refund(&meter, key, 10, at(1));
+        assert!(table.decide(&meter, key, cost, at(1)).allowed);
         assert_eq!(drain_all(&table, at(1)), published);
     }
 }
@@ -95,10 +95,10 @@ fn admission_after_a_refund_publishes_the_difference() {
 fn largest_burst_is_published_and_refunded_whole() {
     const MOST: u64 = Quota::MAX_BURST;
     let (table, spec) = table_of(1000, true, Quota::per_day(MOST));
-    let (rule, key) = (spec.rule(), digest(&spec, 1));
-    assert!(table.decide(&rule, key, MOST, at(1)).allowed);
+    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    assert!(table.decide(&meter, key, MOST, at(1)).allowed);
     assert_eq!(drain_all(&table, at(1)), (MOST, 0));
-    let _state = table.refund(&rule, key, u64::MAX, at(1));
+    let _state = table.refund(&meter, key, u64::MAX, at(1));
     assert_eq!(drain_all(&table, at(1)), (0, MOST));
 }
 
@@ -107,7 +107,7 @@ fn no_admission_time_is_mistaken_for_a_refund() {
     let (table, spec) = table_of(1000, true, QUOTA);
     for step in 0..300 {
         let now = Timestamp::from_millis(1_000 + 16 * step);
-        assert!(table.decide(&spec.rule(), digest(&spec, step), 1, now).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, step), 1, now).allowed);
         assert_eq!(drain_all(&table, now), (1, 0));
     }
 }
@@ -117,10 +117,10 @@ fn large_refund_is_urgent_and_a_small_one_is_not() {
     for (permits, is_urgent) in [(39, true), (2, false)] {
         let (table, spec) = table_of(1000, true, QUOTA);
         table.scopes().set_peers(2, 0);
-        let (rule, key) = (spec.rule(), digest(&spec, 1));
-        assert!(table.decide(&rule, key, 40, at(1)).allowed);
+        let (meter, key) = (spec.meter(), digest(&spec, 1));
+        assert!(table.decide(&meter, key, 40, at(1)).allowed);
         drain_all(&table, at(1));
-        let _state = table.refund(&rule, key, permits, at(1));
+        let _state = table.refund(&meter, key, permits, at(1));
         assert_eq!(table.is_urgent(), is_urgent, "a refund of {permits}");
     }
 }
@@ -128,24 +128,24 @@ fn large_refund_is_urgent_and_a_small_one_is_not() {
 #[test]
 fn published_refunds_are_rounded_up_to_whole_permits() {
     let (table, spec) = table_of(1000, true, QUOTA);
-    let (rule, key) = (spec.rule(), digest(&spec, 1));
-    assert!(table.decide(&rule, key, 1, at(1)).allowed);
+    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    assert!(table.decide(&meter, key, 1, at(1)).allowed);
     assert_eq!(drain_all(&table, at(1)), (1, 0));
     let half = Timestamp::from_nanos(1_500_000_000);
-    assert_eq!(table.refund(&rule, key, 7, half).remaining, 100);
+    assert_eq!(table.refund(&meter, key, 7, half).remaining, 100);
     assert_eq!(drain_all(&table, half), (0, 1));
 }
 
 #[test]
 fn every_bucket_can_have_an_unpublished_refund() {
     let (table, spec) = table_of(1 << 18, true, QUOTA);
-    let rule = spec.rule();
+    let meter = spec.meter();
     for key in 0..70_000 {
-        assert!(table.decide(&rule, digest(&spec, key), 1, at(1)).allowed);
+        assert!(table.decide(&meter, digest(&spec, key), 1, at(1)).allowed);
     }
     assert_eq!(drain_all(&table, at(1)).0, 70_000);
     for key in 0..70_000 {
-        let _state = table.refund(&rule, digest(&spec, key), 1, at(1));
+        let _state = table.refund(&meter, digest(&spec, key), 1, at(1));
     }
     assert_eq!(drain_all(&table, at(1)), (0, 70_000));
 }

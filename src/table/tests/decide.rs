@@ -13,11 +13,11 @@ fn tables() -> (Table, Arc<ScopeSpec>, Arc<ScopeSpec>) {
 const NOW: Timestamp = Timestamp::from_nanos(1_000_000_000);
 
 fn request(spec: &ScopeSpec, key: u64, cost: u64) -> Request {
-    Request { rule: spec.rule(), digest: digest(spec, key), cost }
+    Request { meter: spec.meter(), digest: digest(spec, key), cost }
 }
 
 fn remaining(table: &Table, spec: &ScopeSpec, key: u64) -> u64 {
-    table.peek(&spec.rule(), digest(spec, key), 1, NOW).remaining
+    table.peek(&spec.meter(), digest(spec, key), 1, NOW).remaining
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn all_buckets_or_none_are_charged_while_the_table_grows() {
 fn costs_of_several_requests_for_one_key_add_up() {
     let (table, spec) = table_of(1000, false, Quota::per_hour(10));
     let now = Timestamp::from_millis(1_000);
-    let request = |cost| Request { rule: spec.rule(), digest: digest(&spec, 1), cost };
+    let request = |cost| Request { meter: spec.meter(), digest: digest(&spec, 1), cost };
     let impossible = table.decide_all(&[request(6), request(6)], || now).overall().expect("two requests");
     assert!(impossible.is_impossible());
     assert!(table.decide_all(&[request(4), request(4)], || now).overall().is_some_and(|decision| decision.allowed));

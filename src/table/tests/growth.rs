@@ -21,14 +21,14 @@ fn buckets_keep_their_state_when_the_table_grows() {
     let (table, spec) = table_of(1 << 17, true, slow());
     let level = |key: u64| 1 + key % 1_000;
     for key in 0..100_000 {
-        assert!(table.decide(&spec.rule(), digest(&spec, key), level(key), NOW).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, key), level(key), NOW).allowed);
         // Check a key that was added earlier. Its bucket may have moved several times since then.
         let earlier = key / 7;
-        assert_eq!(table.peek(&spec.rule(), digest(&spec, earlier), 1, NOW).remaining, 1_000 - level(earlier));
+        assert_eq!(table.peek(&spec.meter(), digest(&spec, earlier), 1, NOW).remaining, 1_000 - level(earlier));
     }
     assert_eq!(table.stats(), TableStats { keys: 100_000, ..TableStats::default() });
     for key in 0..100_000 {
-        assert_eq!(table.peek(&spec.rule(), digest(&spec, key), 1, NOW).remaining, 1_000 - level(key), "key {key}");
+        assert_eq!(table.peek(&spec.meter(), digest(&spec, key), 1, NOW).remaining, 1_000 - level(key), "key {key}");
     }
     // The drain must find all unpublished permits, even in buckets that have moved.
     let mut drained = Vec::new();
@@ -45,10 +45,10 @@ fn urgent_bucket_stays_urgent_when_the_table_grows() {
     table.scopes().set_peers(3, 0);
     // The first thousand keys use up all their permits. Ten thousand others use one each, and make the table grow.
     for key in 0..1_000 {
-        assert!(table.decide(&spec.rule(), digest(&spec, key), 1_000, NOW).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, key), 1_000, NOW).allowed);
     }
     for key in 1_000..11_000 {
-        assert!(table.decide(&spec.rule(), digest(&spec, key), 1, NOW).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, key), 1, NOW).allowed);
     }
     let mut drained = Vec::new();
     table.drain_urgent(NOW, &mut drained);
@@ -64,7 +64,7 @@ fn overflow_groups_are_reused() {
     for round in 1..80 {
         let now = Timestamp::from_millis(round * 100_000);
         for key in 0..1 << 14 {
-            assert!(table.decide(&spec.rule(), digest(&spec, round << 32 | key), 10, now).allowed);
+            assert!(table.decide(&spec.meter(), digest(&spec, round << 32 | key), 10, now).allowed);
         }
         assert_eq!(table.stats().keys, 1 << 14);
         sweep_all(&table, Duration::from_secs(1), now.saturating_add(Duration::from_secs(10)));
@@ -79,7 +79,7 @@ fn similar_digests_spread_over_all_groups() {
     for number in 0..1 << 14 {
         // These digests differ in only 14 bits, and their low bits are equal.
         let digest = Digest::from_words(number << 40, 77);
-        assert!(table.decide(&spec.rule(), digest, 1_000, NOW).allowed);
+        assert!(table.decide(&spec.meter(), digest, 1_000, NOW).allowed);
     }
     let stats = table.stats();
     assert_eq!((stats.keys, stats.untracked, stats.recycled), (1 << 14, 0, 0));
@@ -93,10 +93,10 @@ fn colliding_keys_that_get_no_bucket_are_still_limited() {
     let crowd = (0..).map(|number| digest(&spec, number)).filter(|digest| hash(*digest) % (1 << 14) == 5);
     let crowd: Vec<Digest> = crowd.take(60).collect();
     for key in &crowd {
-        assert!(table.decide(&spec.rule(), *key, 1_000, NOW).allowed);
-        assert!(!table.decide(&spec.rule(), *key, 1, NOW).allowed, "{key:?} exceeded its burst");
+        assert!(table.decide(&spec.meter(), *key, 1_000, NOW).allowed);
+        assert!(!table.decide(&spec.meter(), *key, 1, NOW).allowed, "{key:?} exceeded its burst");
     }
-    // The home group and its eight overflow groups have four slots each.
+    // The home group and its eight overflow groups have four seats each.
     let stats = table.stats();
     assert_eq!((stats.keys, stats.untracked), (36, 24));
 }
@@ -105,9 +105,9 @@ fn colliding_keys_that_get_no_bucket_are_still_limited() {
 fn key_with_a_zero_digest_works_like_any_other() {
     let (table, spec) = table_of(1 << 12, false, slow());
     let zero = Digest::from_bytes([0; Digest::LEN]);
-    assert_eq!(table.peek(&spec.rule(), zero, 1, NOW).remaining, 1_000);
-    assert!(table.decide(&spec.rule(), zero, 1_000, NOW).allowed);
-    assert!(!table.decide(&spec.rule(), zero, 1, NOW).allowed);
+    assert_eq!(table.peek(&spec.meter(), zero, 1, NOW).remaining, 1_000);
+    assert!(table.decide(&spec.meter(), zero, 1_000, NOW).allowed);
+    assert!(!table.decide(&spec.meter(), zero, 1, NOW).allowed);
     assert_eq!(table.stats().keys, 1);
 }
 
@@ -131,15 +131,15 @@ fn compare_with_a_map(table: &Table, spec: &ScopeSpec, seed: u64) -> u64 {
         match rng.next_u64() % 8 {
             0 => {
                 let charge = Charge::of(cost, now);
-                table.charge(&spec.rule(), digest(spec, key), charge, now);
+                table.charge(&spec.meter(), digest(spec, key), charge, now);
                 model.insert(key, gcra.charge(tat, now, cost));
             }
             1 => {
-                let remaining = table.peek(&spec.rule(), digest(spec, key), 1, now).remaining;
+                let remaining = table.peek(&spec.meter(), digest(spec, key), 1, now).remaining;
                 assert_eq!(remaining, gcra.allowed(tat, now).remaining, "seed {seed}, step {step}");
             }
             _ => {
-                let allowed = table.decide(&spec.rule(), digest(spec, key), cost, now).allowed;
+                let allowed = table.decide(&spec.meter(), digest(spec, key), cost, now).allowed;
                 let after = gcra.admit(tat, now, cost);
                 assert_eq!(allowed, after.is_some(), "seed {seed}, step {step}");
                 if let (Some(after), 1..) = (after, cost) {
@@ -198,7 +198,7 @@ fn table_grows_fast_enough_for_requests_with_many_keys() {
     let (table, spec) = table_of(1 << 16, false, slow());
     let now = Timestamp::from_millis(1_000);
     for first in (0..KEYS).step_by(64) {
-        let request = |key| Request { rule: spec.rule(), digest: digest(&spec, key), cost: 1 };
+        let request = |key| Request { meter: spec.meter(), digest: digest(&spec, key), cost: 1 };
         let requests: Vec<_> = (first..first + 64).map(request).collect();
         assert!(table.decide_all(&requests, || now).overall().is_some_and(|decision| decision.allowed));
     }

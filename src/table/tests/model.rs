@@ -134,11 +134,11 @@ fn run(steps: &[Step], publish: bool) -> Result<(), TestCaseError> {
                     }
                     None => gcra.refused(tat, now, cost).by(specs[scope].name()),
                 };
-                let (rule, digest) = (specs[scope].rule(), digest(&specs[scope], key));
+                let (meter, digest) = (specs[scope].meter(), digest(&specs[scope], key));
                 let answer = if consumes {
-                    table.decide(&rule, digest, cost, now)
+                    table.decide(&meter, digest, cost, now)
                 } else {
-                    table.peek(&rule, digest, cost, now)
+                    table.peek(&meter, digest, cost, now)
                 };
                 prop_assert_eq!(answer, expected, "{:?}", step);
             }
@@ -158,13 +158,13 @@ fn run(steps: &[Step], publish: bool) -> Result<(), TestCaseError> {
                     model.rate(scope, key, &gcra, now);
                 }
                 let charge = Charge { missing: Some(missing), ..Charge::of(permits, as_of) };
-                table.charge(&specs[scope].rule(), digest(&specs[scope], key), charge, now);
+                table.charge(&specs[scope].meter(), digest(&specs[scope], key), charge, now);
             }
             Step::Missing { scope, key } => {
                 let bucket = model.of(scope, key);
                 let gcra = specs[scope].gcra();
                 let expected = gcra.missing_without(bucket.tat, now, bucket.unpublished as i64);
-                prop_assert_eq!(table.missing(&specs[scope].rule(), digest(&specs[scope], key), now), expected);
+                prop_assert_eq!(table.missing(&specs[scope].meter(), digest(&specs[scope], key), now), expected);
             }
             Step::IsFull { scope, key } => {
                 let full = model.of(scope, key).tat.is_full_since(now);
@@ -219,16 +219,16 @@ fn equal_keys_of_two_scopes_have_separate_buckets() {
     let now = Timestamp::from_millis(1_000);
     let (a, b) = (slow.digest(b"key"), fast.digest(b"key"));
     assert_ne!(a, b);
-    assert!(table.decide(&slow.rule(), a, 1, now).allowed);
-    assert!(!table.decide(&slow.rule(), a, 1, now).allowed);
-    assert_eq!(table.decide(&fast.rule(), b, 1, now).remaining, 4);
+    assert!(table.decide(&slow.meter(), a, 1, now).allowed);
+    assert!(!table.decide(&slow.meter(), a, 1, now).allowed);
+    assert_eq!(table.decide(&fast.meter(), b, 1, now).remaining, 4);
     // The sweep drops the bucket that is full again, and keeps the other bucket.
     let mut drained = Vec::new();
     table.drain_dirty(Timestamp::ZERO, &mut drained);
     assert_eq!(drained.len(), 2);
     sweep_all(&table, Duration::ZERO, Timestamp::from_millis(10_000));
     assert_eq!((table.stats().keys, table.stats().idle), (1, 1));
-    assert!(!table.decide(&slow.rule(), a, 1, Timestamp::from_millis(10_000)).allowed);
+    assert!(!table.decide(&slow.meter(), a, 1, Timestamp::from_millis(10_000)).allowed);
 }
 
 #[test]

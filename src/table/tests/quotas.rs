@@ -20,11 +20,11 @@ const FAST: Quota = Quota::per_minute(120).burst(200);
 
 /// Returns the permits missing from the bucket of a key under the current quota.
 fn missing(table: &Table, spec: &ScopeSpec, key: u64, now: Timestamp) -> u64 {
-    table.missing(&spec.rule(), digest(spec, key), now).raw() >> 16
+    table.missing(&spec.meter(), digest(spec, key), now).raw() >> 16
 }
 
 fn spend(table: &Table, spec: &ScopeSpec, key: u64, cost: u64, now: Timestamp) -> bool {
-    table.decide(&spec.rule(), digest(spec, key), cost, now).allowed
+    table.decide(&spec.meter(), digest(spec, key), cost, now).allowed
 }
 
 fn at(secs: u64) -> Timestamp {
@@ -40,7 +40,7 @@ fn quota_change_keeps_the_number_of_used_permits() {
     table.set_quota(&spec, FAST, || at(1));
     for key in 0..500 {
         assert_eq!(missing(&table, &spec, key, at(1)), 60);
-        assert_eq!(table.peek(&spec.rule(), digest(&spec, key), 1, at(1)).remaining, 140);
+        assert_eq!(table.peek(&spec.meter(), digest(&spec, key), 1, at(1)).remaining, 140);
     }
     // The bucket now refills twice as fast.
     assert_eq!(missing(&table, &spec, 7, at(11)), 40);
@@ -54,7 +54,7 @@ fn lowered_quota_refuses_until_the_debt_is_paid() {
     let (table, spec) = table_of(1000, false, SLOW);
     assert!(spend(&table, &spec, 1, 30, at(1)) && spend(&table, &spec, 2, 90, at(1)));
     table.set_quota(&spec, Quota::per_minute(60).burst(20), || at(1));
-    let refused = table.decide(&spec.rule(), digest(&spec, 1), 1, at(1));
+    let refused = table.decide(&spec.meter(), digest(&spec, 1), 1, at(1));
     assert!(!refused.allowed);
     assert_eq!((refused.limit, refused.remaining), (20, 0));
     assert_eq!(refused.retry_after, Some(Duration::from_secs(11)));
@@ -70,7 +70,7 @@ fn bucket_refills_even_while_all_requests_are_refused() {
     assert!(spend(&table, &spec, 1, 60, at(1)));
     table.set_quota(&spec, SLOW.refuse_all(), || at(1));
     for key in [1, 2] {
-        let refused = table.decide(&spec.rule(), digest(&spec, key), 1, at(1));
+        let refused = table.decide(&spec.meter(), digest(&spec, key), 1, at(1));
         assert!(refused.is_impossible());
         assert_eq!((refused.limit, refused.remaining), (0, 0));
     }
@@ -85,7 +85,7 @@ fn bucket_refills_even_while_all_requests_are_refused() {
 fn quota_change_during_a_decision_loses_no_permits() {
     let (table, spec) = table_of(1000, false, SLOW);
     // Simulate a thread that reads the scope's settings before the quota changes, but decides afterwards.
-    let late = spec.rule();
+    let late = spec.meter();
     assert!(spend(&table, &spec, 1, 60, at(1)));
     table.set_quota(&spec, FAST, || at(1));
     assert!(table.decide(&late, digest(&spec, 2), 60, at(1)).allowed);
@@ -101,7 +101,7 @@ fn quota_change_during_a_decision_loses_no_permits() {
 #[test]
 fn charges_and_refunds_use_the_current_quota() {
     let (table, spec) = table_of(1000, true, SLOW);
-    let late = spec.rule();
+    let late = spec.meter();
     assert!(spend(&table, &spec, 1, 10, at(1)));
     table.set_quota(&spec, FAST, || at(1));
     table.charge(&late, digest(&spec, 1), Charge::of(10, at(1)), at(1));
@@ -175,7 +175,7 @@ fn delayed_quota_change_uses_the_current_time() {
         may_go_on.wait();
         assert!(waiting.join().is_ok());
     });
-    assert_eq!(table.peek(&few.rule(), digest(&few, 1), 1, time()).remaining, 9);
+    assert_eq!(table.peek(&few.meter(), digest(&few, 1), 1, time()).remaining, 9);
 }
 
 /// A client can construct two keys, in different scopes, that have the same digest.
@@ -185,11 +185,11 @@ fn equal_digests_in_two_scopes_have_separate_buckets() {
     let login = table.scopes().get_or_add("login", Quota::per_minute(5));
     let key = digest(&search, 1);
     table.set_quota(&search, FAST, || at(1));
-    assert!(table.decide(&search.rule(), key, 60, at(1)).allowed);
-    assert!(table.decide(&login.rule(), key, 5, at(1)).allowed);
-    table.charge(&login.rule(), key, Charge::of(1, at(1)), at(1));
-    assert_eq!(table.peek(&search.rule(), key, 1, at(1)).remaining, 140);
-    let requests = [&search, &login].map(|spec| Request { rule: spec.rule(), digest: key, cost: 1 });
+    assert!(table.decide(&search.meter(), key, 60, at(1)).allowed);
+    assert!(table.decide(&login.meter(), key, 5, at(1)).allowed);
+    table.charge(&login.meter(), key, Charge::of(1, at(1)), at(1));
+    assert_eq!(table.peek(&search.meter(), key, 1, at(1)).remaining, 140);
+    let requests = [&search, &login].map(|spec| Request { meter: spec.meter(), digest: key, cost: 1 });
     let refused = table.decide_all(&requests, || at(1)).overall().expect("two requests");
     assert_eq!((refused.allowed, refused.policy), (false, "login"));
     assert_eq!((table.is_full(search.index(), key, at(100)), table.stats().keys), (true, 2));
@@ -201,12 +201,12 @@ fn created_scope_takes_over_the_buckets_of_a_learned_one() {
     let (id, key) = (crate::crdt::ScopeId::of("late"), digest(&other, 1));
     table.scopes().learn(id, SLOW, 1);
     let learned = table.scopes().find(id).expect("there is room");
-    table.charge(&learned.rule(), key, Charge::of(60, at(1)), at(1));
+    table.charge(&learned.meter(), key, Charge::of(60, at(1)), at(1));
     let created = table.scope("late", FAST, || at(1));
     assert_eq!((created.name(), created.quota(), created.is_learned()), ("late", FAST, false));
-    // The gossip task may still use the rule of the learned scope.
-    table.charge(&learned.rule(), key, Charge::of(10, at(1)), at(1));
-    assert_eq!(table.peek(&created.rule(), key, 1, at(1)).remaining, 130);
+    // The gossip task may still use the meter of the learned scope.
+    table.charge(&learned.meter(), key, Charge::of(10, at(1)), at(1));
+    assert_eq!(table.peek(&created.meter(), key, 1, at(1)).remaining, 130);
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn rules_still_apply_after_a_change_of_the_secret() {
     };
     assert!(!decide(b"abuser").allowed && decide(b"probe").exempt);
     assert_eq!(decide(b"acme").limit, 7);
-    assert_eq!(table.rule_for_update(&spec, spec.digest(b"acme"), None, Adopt::Always, at(1)).gcra.burst(), 7);
+    assert_eq!(table.meter_for_update(&spec, spec.digest(b"acme"), None, Adopt::Always, at(1)).gcra.burst(), 7);
 }
 
 #[test]
@@ -240,10 +240,10 @@ fn invented_quota_of_a_peer_does_not_prolong_a_refusal() {
     for invented in [Quota::per_day(1).burst(3_000), Quota::per_second(1_000).burst(Quota::MAX_BURST)] {
         let (table, spec) = table_of(1 << 10, true, Quota::per_second(10));
         let (key, reported) = (digest(&spec, 1), KeyQuota { plan: None, quota: invented });
-        let rule = table.rule_for_update(&spec, key, Some(reported), Adopt::Always, at(1));
-        table.charge(&rule, key, Charge::of(u64::MAX, at(1)), at(1));
-        assert_eq!(table.peek(&spec.rule(), key, 1, at(1)).reset_after, Duration::from_secs(2));
-        assert!(table.decide(&spec.rule(), key, 10, at(1).saturating_add(Duration::from_secs(2))).allowed);
+        let meter = table.meter_for_update(&spec, key, Some(reported), Adopt::Always, at(1));
+        table.charge(&meter, key, Charge::of(u64::MAX, at(1)), at(1));
+        assert_eq!(table.peek(&spec.meter(), key, 1, at(1)).reset_after, Duration::from_secs(2));
+        assert!(table.decide(&spec.meter(), key, 10, at(1).saturating_add(Duration::from_secs(2))).allowed);
     }
 }
 

@@ -12,7 +12,7 @@ fn at(millis: u64) -> Timestamp {
 fn permits_are_unpublished_until_they_are_collected() {
     let (table, spec) = table_of(1 << 16, true, QUOTA);
     for key in 0..1_000 {
-        assert!(table.decide(&spec.rule(), digest(&spec, key), 1 + key % 3, at(1)).allowed);
+        assert!(table.decide(&spec.meter(), digest(&spec, key), 1 + key % 3, at(1)).allowed);
     }
     let admitted = (0..1_000).map(|key| 1 + key % 3).sum::<u64>();
     assert_eq!(table.unpublished(), admitted);
@@ -21,7 +21,7 @@ fn permits_are_unpublished_until_they_are_collected() {
     let mut taken = Vec::new();
     table.drain_dirty(at(2), &mut taken);
     assert_eq!((table.unpublished(), taken.len()), (0, 1_000));
-    assert!(table.decide(&spec.rule(), digest(&spec, 7), 2, at(2)).allowed);
+    assert!(table.decide(&spec.meter(), digest(&spec, 7), 2, at(2)).allowed);
     assert_eq!(table.unpublished(), 2);
 }
 
@@ -29,18 +29,18 @@ fn permits_are_unpublished_until_they_are_collected() {
 fn excess_statistic_counts_only_uncharged_permits() {
     let (table, spec) = table_of(1 << 10, true, QUOTA);
     let charge = |key, charge| {
-        table.charge(&spec.rule(), digest(&spec, key), charge, at(1));
+        table.charge(&spec.meter(), digest(&spec, key), charge, at(1));
         table.stats().excess
     };
     // The first charge takes the bucket exactly to its debt limit, so all ten permits are charged.
-    assert!(table.decide(&spec.rule(), digest(&spec, 1), 10, at(1)).allowed);
+    assert!(table.decide(&spec.meter(), digest(&spec, 1), 10, at(1)).allowed);
     assert_eq!(charge(1, Charge::of(10, at(1))), 0);
     assert_eq!(charge(1, Charge::of(7, at(1))), 7, "permits over the debt limit count as excess");
     // The other side of a partition admitted 100 permits per key. How many count as excess depends on the local bucket:
     // all if it is empty (key 1), 50 if half full (key 2), and none if full (key 3).
     let behind = |uncharged| Charge { uncharged, ..Charge::default() };
     assert_eq!(charge(1, behind(100)), 107);
-    assert!(table.decide(&spec.rule(), digest(&spec, 2), 5, at(1)).allowed);
+    assert!(table.decide(&spec.meter(), digest(&spec, 2), 5, at(1)).allowed);
     assert_eq!(charge(2, behind(100)), 157);
     assert_eq!(charge(3, behind(100)), 157);
 }

@@ -37,7 +37,7 @@ fn update_without_a_quota_counts_in_its_window() {
     table.set_rules(&spec, Rules::new().plan("pro", Quota::per_calendar(10, Window::Month)), || now).unwrap();
     let plan = spec.controls().plan(spec.id().of_plan("pro"));
     let terms = table.terms(&spec, plan.as_deref(), b"ann", spec.digest(b"ann"), 0, || now);
-    let rule = table.rule_for_update(&spec, terms.digest, None, Adopt::Always, now);
-    table.charge(&rule, terms.digest, Charge::of(7, now), now);
+    let meter = table.meter_for_update(&spec, terms.digest, None, Adopt::Always, now);
+    table.charge(&meter, terms.digest, Charge::of(7, now), now);
     assert_eq!(terms.decide(1, || later).remaining, 2);
 }

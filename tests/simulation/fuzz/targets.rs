@@ -311,7 +311,7 @@ impl Engine {
         let debt_limit = 2 * QUOTA.refill_time() + Duration::from_millis(1);
         for key in 0_u64..20 {
             let digest = self.node.scope.digest(&key.to_le_bytes());
-            let decision = self.node.table.peek(&self.node.scope.rule(), digest, 1, at(self.now));
+            let decision = self.node.table.peek(&self.node.scope.meter(), digest, 1, at(self.now));
             assert!(decision.reset_after <= debt_limit, "key {key} is blocked for {:?}", decision.reset_after);
         }
         assert!(self.node.engine.poll_timeout() > Timestamp::ZERO, "the engine's timer is stuck at time zero");

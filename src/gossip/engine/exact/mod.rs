@@ -35,7 +35,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use crate::{
     bucket::{Decision, Timestamp},
     crdt::{Digest, RunId},
-    table::{Rule, ScopeSpec},
+    table::{Meter, ScopeSpec},
 };
 
 use super::{
@@ -200,9 +200,9 @@ impl Engine {
         }
     }
 
-    /// Returns the scope and the rule of a request. The scope may be one that only peers have created.
-    fn terms_of(&self, request: &OwnerRequest) -> Option<(Arc<ScopeSpec>, Rule)> {
-        self.replica.table.rule_for_request(request.scope, request.digest)
+    /// Returns the scope and the meter of a request. The scope may be one that only peers have created.
+    fn terms_of(&self, request: &OwnerRequest) -> Option<(Arc<ScopeSpec>, Meter)> {
+        self.replica.table.meter_for_request(request.scope, request.digest)
     }
 }
 

@@ -18,7 +18,7 @@ use crate::{
         AnswerFrame, ExactMessage, MAX_REQUESTS, MAX_STRICT, OwnerAnswer, OwnerRequest, Receipt, Receipts, RequestFrame,
     },
     rate_limiter::Op,
-    table::{Rule, ScopeSpec},
+    table::{Meter, ScopeSpec},
 };
 
 use super::{super::Phase, Engine, receipts::Admitted};
@@ -176,8 +176,8 @@ impl Engine {
 
     /// Refunds the permits that a request has consumed.
     pub(super) fn undo(&mut self, request: &OwnerRequest, now: Timestamp) {
-        let Some((spec, rule)) = self.terms_of(request) else { return };
-        let _state = self.replica.table.refund_in(&spec, &rule, request.digest, request.permits, now);
+        let Some((spec, meter)) = self.terms_of(request) else { return };
+        let _state = self.replica.table.refund_in(&spec, &meter, request.digest, request.permits, now);
         // Otherwise the refund would cancel out the key's next admission, which would then have no delta.
         self.publish_key(request, now);
     }
@@ -190,26 +190,26 @@ impl Engine {
             // because the applied amount is not recorded.
             Op::Charge => self
                 .terms_of(request)
-                .is_some_and(|(_, rule)| decision.reset_after < rule.gcra.until_full(rule.gcra.latest(now), now)),
+                .is_some_and(|(_, meter)| decision.reset_after < meter.gcra.until_full(meter.gcra.latest(now), now)),
             Op::Peek | Op::Refund => false,
         }
     }
 
     /// Performs an ordinary request. Returns `None` if this node has not created the scope, or is joining or leaving.
     pub(super) fn perform(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Decision> {
-        let (spec, rule) = self.terms_of(request)?;
-        (self.phase == Phase::Ready && !spec.is_learned()).then(|| self.apply(&spec, &rule, request, now))
+        let (spec, meter) = self.terms_of(request)?;
+        (self.phase == Phase::Ready && !spec.is_learned()).then(|| self.apply(&spec, &meter, request, now))
     }
 
     /// Performs a strict request. Returns `None` if this node does not hold the key, or lacks the scope's counts.
     ///
     /// No other member may decide instead, so this node also decides in a scope that only its peers have created.
     pub(super) fn perform_strict(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Decision> {
-        let (spec, rule) = self.terms_of(request)?;
+        let (spec, meter) = self.terms_of(request)?;
         let decides = self.holds_key(request.digest, now)
             && self.replica.has_counts_of(spec.id())
             && !self.exact.unconfirmed.is_full();
-        let decision = decides.then(|| self.apply(&spec, &rule, request, now))?;
+        let decision = decides.then(|| self.apply(&spec, &meter, request, now))?;
         if request.op == Op::Refund {
             // The holder has all admissions of its key. If the rest of the refund waited, it would cancel those of the
             // next owner.
@@ -218,21 +218,21 @@ impl Engine {
         Some(decision)
     }
 
-    fn apply(&self, spec: &ScopeSpec, rule: &Rule, request: &OwnerRequest, now: Timestamp) -> Decision {
+    fn apply(&self, spec: &ScopeSpec, meter: &Meter, request: &OwnerRequest, now: Timestamp) -> Decision {
         let (table, OwnerRequest { digest, op, permits, .. }) = (&self.replica.table, *request);
         match op {
-            Op::Decide { keep } => table.decide(&rule.keeping(keep), digest, permits, now),
-            Op::Peek => table.peek(rule, digest, permits, now),
-            Op::Charge => table.spend(rule, digest, permits, now),
-            Op::Refund => table.refund_in(spec, rule, digest, permits, now),
+            Op::Decide { keep } => table.decide(&meter.keeping(keep), digest, permits, now),
+            Op::Peek => table.peek(meter, digest, permits, now),
+            Op::Charge => table.spend(meter, digest, permits, now),
+            Op::Refund => table.refund_in(spec, meter, digest, permits, now),
         }
     }
 
     /// Returns the answer to a repeated request, without performing the request again. `consumed` tells whether the
     /// request consumed permits the first time. Returns `None` if this node no longer has the request's quota.
     fn repeat(&self, request: &OwnerRequest, consumed: bool, now: Timestamp) -> Option<Decision> {
-        let (_, rule) = self.terms_of(request)?;
-        let state = self.replica.table.peek(&rule, request.digest, request.cost(), now);
+        let (_, meter) = self.terms_of(request)?;
+        let state = self.replica.table.peek(&meter, request.digest, request.cost(), now);
         let allowed = if matches!(request.op, Op::Decide { .. }) { consumed } else { state.allowed };
         Some(Decision { allowed, ..state })
     }

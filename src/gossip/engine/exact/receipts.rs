@@ -104,8 +104,8 @@ impl Engine {
 
     /// Publishes a key's unpublished permits ahead of pacing. Returns the delta of its admissions, if there is one.
     pub(super) fn publish_key(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Delta> {
-        let (_, rule) = self.terms_of(request)?;
-        let unpublished = self.replica.table.take_unpublished(&rule, request.digest, now)?;
+        let (_, meter) = self.terms_of(request)?;
+        let unpublished = self.replica.table.take_unpublished(&meter, request.digest, now)?;
         self.publish_soon(&unpublished, now).filter(|_| !unpublished.is_refund)
     }
 
@@ -120,7 +120,7 @@ impl Engine {
             let (epoch, to) = (cell.count.epoch, cell.count.permits);
             Some(Delta { scope, digest, epoch, from: to.saturating_sub(request.permits), to, version: cell.version })
         })?;
-        Some((delta, self.replica.table.rule_of_bucket(&spec, digest).1))
+        Some((delta, self.replica.table.meter_of_bucket(&spec, digest).1))
     }
 
     /// Replies to a strict request that this node has performed for its own caller. An admission waits for a peer.
@@ -259,7 +259,7 @@ impl Engine {
             for (place, delta) in deltas.iter().enumerate() {
                 // If the owner names no quotas, the bucket keeps the one that it has.
                 let table = &self.replica.table;
-                let held = || table.rule_of_bucket(&*table.scopes().find(delta.scope)?, delta.digest).1;
+                let held = || table.meter_of_bucket(&*table.scopes().find(delta.scope)?, delta.digest).1;
                 self.keep_receipt(now, sender, (*delta, quotas.get(place).copied().unwrap_or_else(held)));
             }
             self.send_exact(sender, &ExactMessage::Kept(number));

@@ -33,7 +33,7 @@ pub(super) struct Requester {
     /// The next deadline of each entry of `batches`, earliest first.
     due: BTreeSet<(Timestamp, BatchId)>,
     /// The unsent batches with room for more requests.
-    open: BTreeMap<(RunId, Terms), BatchId>,
+    open: BTreeMap<(RunId, BatchKind), BatchId>,
     /// Strict requests whose key is between two owners, by the time of their next attempt and their id.
     parked: BTreeMap<(Timestamp, u64), Call>,
 }
@@ -43,7 +43,7 @@ type BatchId = (RunId, u64);
 
 /// What the requests of a batch have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Terms {
+struct BatchKind {
     scope: ScopeId,
     timeout: Duration,
     is_strict: bool,
@@ -52,7 +52,7 @@ struct Terms {
 /// The requests of one datagram.
 #[derive(Debug)]
 struct Batch {
-    terms: Terms,
+    kind: BatchKind,
     /// At least one.
     calls: Vec<Call>,
     progress: Progress,
@@ -78,7 +78,7 @@ impl Requester {
     /// Returns the batches whose callers wait for a strict answer of `owner`.
     pub(super) fn awaited_from(&self, owner: RunId) -> impl Iterator<Item = BatchId> {
         let batches = self.batches.range((owner, 0)..=(owner, u64::MAX));
-        batches.filter(|(_, batch)| batch.terms.is_strict && batch.is_awaited()).map(|(id, _)| *id)
+        batches.filter(|(_, batch)| batch.kind.is_strict && batch.is_awaited()).map(|(id, _)| *id)
     }
 
     /// Keeps a strict request for a later attempt. The delay doubles with each attempt.
@@ -98,8 +98,8 @@ impl Requester {
     fn remove(&mut self, id: BatchId) -> Option<Batch> {
         let batch = self.batches.remove(&id)?;
         self.due.remove(&(batch.due, id));
-        if batch.progress == Progress::Collecting && self.open.get(&(id.0, batch.terms)) == Some(&id) {
-            self.open.remove(&(id.0, batch.terms));
+        if batch.progress == Progress::Collecting && self.open.get(&(id.0, batch.kind)) == Some(&id) {
+            self.open.remove(&(id.0, batch.kind));
         }
         Some(batch)
     }
@@ -121,7 +121,7 @@ impl Batch {
 
     /// Returns the part of the timeout that is left after this many transmissions have gone unanswered.
     fn left_after(&self, sends: u32) -> Duration {
-        self.terms.timeout / Engine::SENDS * Engine::SENDS.saturating_sub(sends)
+        self.kind.timeout / Engine::SENDS * Engine::SENDS.saturating_sub(sends)
     }
 }
 
@@ -180,16 +180,16 @@ impl Engine {
     }
 
     fn enqueue(&mut self, now: Timestamp, owner: RunId, call: Call, timeout: Duration, is_strict: bool) {
-        let terms = Terms { scope: call.request.scope, timeout, is_strict };
+        let kind = BatchKind { scope: call.request.scope, timeout, is_strict };
         let (requester, numbers) = (&mut self.exact.requester, &mut self.exact.numbers);
-        let id = *requester.open.entry((owner, terms)).or_insert_with(|| (owner, numbers.random()));
+        let id = *requester.open.entry((owner, kind)).or_insert_with(|| (owner, numbers.random()));
         let batch = requester.batches.entry(id).or_insert_with(|| {
             requester.due.insert((now, id));
-            Batch { terms, calls: Vec::new(), progress: Progress::Collecting, due: now }
+            Batch { kind, calls: Vec::new(), progress: Progress::Collecting, due: now }
         });
         batch.calls.push(call);
         if batch.calls.len() == if is_strict { MAX_STRICT } else { MAX_REQUESTS } {
-            requester.open.remove(&(owner, terms));
+            requester.open.remove(&(owner, kind));
         }
     }
 
@@ -215,7 +215,7 @@ impl Engine {
                 Progress::Withdrawing(_) => self.send_exact(owner, &ExactMessage::Withdrawal(batch.frame(number))),
                 Progress::Collecting | Progress::Asking(_) => self.ask(now, id, &batch),
             }
-            batch.due = now.saturating_add(batch.terms.timeout / Self::SENDS);
+            batch.due = now.saturating_add(batch.kind.timeout / Self::SENDS);
             self.exact.requester.insert(id, batch);
         }
     }
@@ -223,9 +223,9 @@ impl Engine {
     fn ask(&mut self, now: Timestamp, (owner, number): BatchId, batch: &Batch) {
         let Progress::Asking(sends) = batch.progress else { return };
         let ends = now.saturating_add(batch.left_after(sends - 1));
-        let strict = batch.terms.is_strict.then(|| Strict {
+        let strict = batch.kind.is_strict.then(|| Strict {
             expires: self.exact.handover.on_clock_of(owner, ends),
-            quota: self.replica.table.quota_of_request(batch.terms.scope, batch.calls[0].request.digest),
+            quota: self.replica.table.quota_of_request(batch.kind.scope, batch.calls[0].request.digest),
         });
         self.send_exact(owner, &ExactMessage::Requests(batch.frame(number), strict));
     }
@@ -253,14 +253,14 @@ impl Engine {
     fn is_silent(&mut self, now: Timestamp, owner: RunId, batch: &Batch) -> bool {
         let Some(peer) = self.roster.peers.get_mut(&owner) else { return true };
         // A silent member may still decide, so strict requests never bypass it.
-        let (Progress::Asking(sends), false) = (batch.progress, batch.terms.is_strict) else { return false };
+        let (Progress::Asking(sends), false) = (batch.progress, batch.kind.is_strict) else { return false };
         peer.unanswered += 1;
         // Wait for at least half of the timeout, in case the network is just slow.
         let is_silent = peer.unanswered >= Self::SILENT_AFTER && sends >= Self::SENDS / 2;
         if is_silent {
             // A member that has never contacted this node may not exist. Skip it until it sends a message.
             let until = if peer.is_confirmed { now.saturating_add(Self::AVOID_FOR) } else { Timestamp::MAX };
-            peer.avoided.insert(batch.terms.scope, until);
+            peer.avoided.insert(batch.kind.scope, until);
         }
         is_silent
     }
@@ -277,7 +277,7 @@ impl Engine {
             if left.is_zero() || (was_sent && call.request.op == Op::Refund) {
                 self.stats.owner_timeouts += 1;
                 self.exact.replies.push_back((call.id, Reply::TimedOut));
-            } else if batch.terms.is_strict {
+            } else if batch.kind.is_strict {
                 self.exact.requester.park(now, *call);
             } else {
                 self.route(now, *call, left);
@@ -300,24 +300,24 @@ impl Engine {
         let id = (sender, frame.number);
         let batch = self.exact.requester.batches.get_mut(&id).filter(|batch| batch.calls.len() == frame.answers.len());
         let Some(batch) = batch else { return };
-        let (terms, is_declined) = (batch.terms, frame.answers.contains(&None));
-        if is_declined && !terms.is_strict {
-            peer.avoided.insert(terms.scope, now.saturating_add(Self::AVOID_FOR));
+        let (kind, is_declined) = (batch.kind, frame.answers.contains(&None));
+        if is_declined && !kind.is_strict {
+            peer.avoided.insert(kind.scope, now.saturating_add(Self::AVOID_FOR));
         }
         // Otherwise the answers are too late: this node has already stopped waiting for them.
         let Progress::Asking(sends) = batch.progress else { return };
-        if !terms.is_strict && sends > 1 && frame.answers.iter().all(Option::is_none) {
+        if !kind.is_strict && sends > 1 && frame.answers.iter().all(Option::is_none) {
             // The owner may have declined an early attempt and performed a later one, so withdraw the requests.
             batch.progress = Progress::Withdrawing(0);
             return self.exact.replies.extend(batch.calls.iter().map(|call| (call.id, Reply::NoOwner)));
         }
         let Some(batch) = self.exact.requester.remove(id) else { return };
-        if let Some(Receipts { clock, receipts, quotas }) = receipts.filter(|_| terms.is_strict) {
+        if let Some(Receipts { clock, receipts, quotas }) = receipts.filter(|_| kind.is_strict) {
             self.exact.handover.note_clock(sender, clock, now);
             for (place, (receipt, Call { request, .. })) in receipts.iter().zip(&batch.calls).enumerate() {
-                let Some((receipt, (spec, rule))) = receipt.zip(self.terms_of(request)) else { continue };
+                let Some((receipt, (spec, meter))) = receipt.zip(self.terms_of(request)) else { continue };
                 let delta = receipt.delta(&OwnerRequest { scope: spec.id(), ..*request });
-                let quota = quotas.get(place).copied().unwrap_or_else(|| self.replica.table.key_quota_of(&rule));
+                let quota = quotas.get(place).copied().unwrap_or_else(|| self.replica.table.key_quota_of(&meter));
                 self.keep_receipt(now, sender, (delta, quota));
             }
             if is_declined {
@@ -333,7 +333,7 @@ impl Engine {
                     self.exact.replies.push_back((call.id, Reply::TimedOut));
                 }
                 // An owner never performs a strict request that it has declined.
-                None if terms.is_strict => self.exact.requester.park(now, *call),
+                None if kind.is_strict => self.exact.requester.park(now, *call),
                 // The member declined the first attempt, so at least 7/8 of the timeout is left. Ask another member.
                 None if sends == 1 => self.route(now, *call, batch.left_after(1)),
                 None => self.exact.replies.push_back((call.id, Reply::NoOwner)),
@@ -344,24 +344,24 @@ impl Engine {
     /// Sends the quotas of a request to an owner, which may have declined because it lacks the scope. An owner
     /// of an earlier release may also lack the plan.
     fn describe_scope(&mut self, owner: RunId, request: &OwnerRequest) {
-        let Some((spec, rule)) = self.terms_of(request) else { return };
+        let Some((spec, meter)) = self.terms_of(request) else { return };
         self.send_exact(owner, &ExactMessage::Scope(ScopeInfo::new(spec.id(), spec.quota())));
-        if let Some(quota) = self.replica.table.key_quota_of(&rule) {
+        if let Some(quota) = self.replica.table.key_quota_of(&meter) {
             self.send_exact(owner, &ExactMessage::Quota(spec.id(), quota));
         }
     }
 
     /// Converts an owner's answer to a decision, clamping the reported debt to one burst.
     fn decision_of(&self, request: &OwnerRequest, answer: OwnerAnswer, now: Timestamp) -> Option<Decision> {
-        let (_, rule) = self.terms_of(request)?;
+        let (_, meter) = self.terms_of(request)?;
         // A key that has consumed more than its new quota can hold still refills at its former rate.
-        let kept = rule.keeping(request.op.keep());
+        let kept = meter.keeping(request.op.keep());
         let gcra =
-            if answer.allowed { kept } else { self.replica.table.effective_rule(&kept, request.digest, now) }.gcra;
+            if answer.allowed { kept } else { self.replica.table.effective_meter(&kept, request.digest, now) }.gcra;
         // The owner has rounded the time up, which could hide a whole permit.
         let reset_after = answer.reset_after.saturating_sub(Duration::from_nanos(1));
         let tat = gcra.full_after(reset_after, now).min(gcra.latest(now));
         let decision = if answer.allowed { gcra.allowed(tat, now) } else { gcra.refused(tat, now, request.cost()) };
-        Some(decision.by(rule.name))
+        Some(decision.by(meter.name))
     }
 }

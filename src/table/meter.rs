@@ -1,4 +1,4 @@
-//! Rules: the settings with which a bucket is decided, and the numbers by which a bucket refers to them.
+//! Meters: the settings with which a bucket is decided, and the numbers by which a bucket refers to them.
 
 use crate::bucket::{Decision, Gcra, Quota, Tat, Timestamp};
 
@@ -57,9 +57,9 @@ impl QuotaId {
     }
 }
 
-/// A snapshot of a scope's settings, precomputed for fast decisions.
+/// The settings by which a bucket is measured: a quota of a scope or a tier, precomputed for fast decisions.
 #[derive(Clone, Copy, Debug)]
-pub struct Rule {
+pub struct Meter {
     /// The scope.
     pub scope: ScopeIndex,
     /// Identifies the quota.
@@ -73,7 +73,7 @@ pub struct Rule {
     pub name: &'static str,
 }
 
-impl Rule {
+impl Meter {
     pub(super) const WORDS: usize = 6;
 
     #[inline(always)]
@@ -81,13 +81,13 @@ impl Rule {
         Self::assemble(words, words[Self::WORDS - 1] >> 32 != 0, name)
     }
 
-    /// Like [`Rule::from_words`], for a token bucket. The compiler can then leave out the code for windows.
+    /// Like [`Meter::from_words`], for a token bucket. The compiler can then leave out the code for windows.
     #[inline(always)]
     pub(super) fn of_bucket(words: [u64; Self::WORDS], name: &'static str) -> Self {
         Self::assemble(words, false, name)
     }
 
-    /// Like [`Rule::from_words`], for a calendar window.
+    /// Like [`Meter::from_words`], for a calendar window.
     #[inline(always)]
     pub(super) fn of_window(words: [u64; Self::WORDS], name: &'static str) -> Self {
         Self::assemble(words, true, name)
@@ -106,12 +106,12 @@ impl Rule {
         [interval, price, tolerance, burst, self.push_weight, ids]
     }
 
-    /// Returns the rule of a node without peers.
+    /// Returns the meter of a node without peers.
     pub(super) fn local(scope: ScopeIndex, quota_id: QuotaId, quota: &Quota, name: &'static str) -> Self {
         Self { scope, quota_id, gcra: Gcra::new(quota), push_weight: 0, name }
     }
 
-    /// Adapts a [local](Self::local) rule to a cluster with `peers` reachable members and `missed` unreachable ones.
+    /// Adapts a [local](Self::local) meter to a cluster with `peers` reachable members and `missed` unreachable ones.
     #[inline]
     pub(super) fn in_cluster(self, [peers, missed]: [u64; 2]) -> Self {
         let count = |members: u64| u32::try_from(members.saturating_add(1)).unwrap_or(u32::MAX);
@@ -130,7 +130,7 @@ impl Rule {
         self.push_weight != 0
     }
 
-    /// Returns a stricter rule that keeps the given number of permits in reserve.
+    /// Returns a stricter meter that keeps the given number of permits in reserve.
     #[must_use]
     pub fn keeping(self, permits: u64) -> Self {
         Self { gcra: self.gcra.keeping(permits), ..self }
