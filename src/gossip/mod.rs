@@ -15,7 +15,6 @@ mod peer;
 mod refusals;
 mod replica;
 pub mod seal;
-mod slots;
 mod state_exchange;
 mod stats;
 mod transfer;
@@ -25,12 +24,14 @@ pub mod wire;
 mod tests;
 
 pub use config::{EngineConfig, Limits, Pace, Preset};
-pub use engine::{Engine, Event, ExactStatus, Reply, RequestId, StreamCommand, StreamId, StrictCallers, Transmit};
+pub use engine::{
+    Engine, Event, ExactStatus, InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StreamCommand,
+    StreamId, StrictCallers, Ticket, Transmit, WhenSilent,
+};
 pub use membership::{Member, MemberState};
 pub use origin::{Origin, SnapshotId, SnapshotState};
 pub use partition::PartitionPolicy;
 pub use peer::PeerHealth;
 pub use refusals::Refusals;
 pub use seal::{Sealing, SecretError, Secrets};
-pub use slots::{InFlightStatus, SlotOutcome, SlotRequest, Slots, Ticket, WhenSilent};
 pub use stats::{Drops, Evictions, Stats};

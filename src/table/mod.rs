@@ -1,4 +1,4 @@
-//! The buckets of one node: the hot path.
+//! The buckets of one node, and the settings that apply to them.
 //!
 //! The table maps each key's digest to a bucket, which holds a TAT and a count of permits not yet published to peers.
 //! Four buckets form a group, which takes two cache lines and has a one-bit lock. A decision locks the group, finds the
@@ -9,6 +9,8 @@
 //! to the buckets.
 //!
 //! The replicated counters live in `crdt`, so evicting a full bucket does not affect them.
+//!
+//! The files of this folder store and change the buckets. They are the hot path.
 //!
 //! | module | holds |
 //! |---|---|
@@ -23,14 +25,21 @@
 //! | `eviction` | the sweep of idle buckets |
 //! | `insert` | room for new keys, and eviction at the cap |
 //! | `shared_buckets`, `shortage` | keys that the table has no room for, and the warning about them |
-//! | `scopes`, `meter`, `quotas` | named quotas, and changes of them |
-//! | `rules`, `tiers` | plans and rules for single keys; buckets whose quota is not that of their scope |
-//! | `windows`, `calendar` | counts in calendar windows; which windows are current |
-//! | `bans` | keys that are refused for a time, on all nodes |
-//! | `terms`, `filter` | what applies to one request; the quick test for keys to which nothing special applies |
-//! | `hasher`, `shared_words` | the digests of a scope's keys; values that are read without a lock |
-//! | `controls`, `top_keys`, `tally` | overrides, observation and counts for operators |
+//! | `meter` | a quota in the form in which decisions use it |
+//! | `filter` | the quick test for keys that have no rule and no ban |
+//! | `shared_words` | values that are read without a lock |
 //! | `sync` | locks and atomics |
+//!
+//! The subfolders determine which meter applies to a request, and whether its bucket decides at all.
+//!
+//! | folder | holds |
+//! |---|---|
+//! | `scopes` | named quotas, changes of them, and the digests of their keys |
+//! | `rules` | plans and rules for single keys; the terms of one request |
+//! | `tiers` | buckets whose quota is not that of their scope |
+//! | `calendar` | which windows are current, and the counts in them |
+//! | `bans` | keys that are refused for a time, on all nodes |
+//! | `controls` | overrides, observation and counts for operators |
 
 mod bans;
 mod calendar;
@@ -42,14 +51,12 @@ mod eviction;
 mod filter;
 mod group;
 mod groups;
-mod hasher;
 mod index;
 mod insert;
 mod levels;
 mod meter;
 mod outbox;
 mod publish;
-mod quotas;
 mod rules;
 mod scopes;
 mod shared_buckets;
@@ -58,11 +65,7 @@ mod shortage;
 // Locks and atomics. The loom models in the folder `models` use loom's versions instead.
 #[cfg_attr(peerlimit_models, path = "../../models/src/sync.rs")]
 mod sync;
-mod tally;
-mod terms;
 mod tiers;
-mod top_keys;
-mod windows;
 
 #[cfg(test)]
 mod tests;
@@ -84,18 +87,15 @@ use crate::{
 pub use bans::{Ban, BanChecks, BanError, BanStats, Bans};
 pub use calendar::{Calendar, Current, WallOffset};
 pub use charge::Charge;
-pub use controls::{Controls, Override};
+pub use controls::{Controls, Outcome, Override, Tally, TopKey};
 pub use decide::{Decisions, Request, strictest};
 pub use eviction::SweepPosition;
 pub use index::Place;
 pub use levels::{BucketKind, Level};
 pub use meter::{Meter, QuotaId, ScopeIndex};
-pub use rules::{Plan, Rules, RulesError, ScopeSettings};
+pub use rules::{Plan, Rules, RulesError, ScopeSettings, Terms};
 pub use scopes::{ScopeSpec, Scopes};
-pub use tally::{Outcome, Tally};
-pub use terms::Terms;
 pub use tiers::{Adopt, KeyQuota};
-pub use top_keys::TopKey;
 
 use index::Index;
 use insert::ScopeSizes;

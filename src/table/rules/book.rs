@@ -10,51 +10,50 @@ use parking_lot::Mutex;
 use crate::{
     bucket::Quota,
     crdt::{Digest, ScopeId},
+    table::{Meter, Outcome, Override, Tally, shared_words::SharedWords, tiers::Tier},
 };
-
-use super::super::{Meter, Outcome, Override, Tally, shared_words::SharedWords, tiers::Tier};
 
 /// The rules of one scope. A new set of rules is a new book.
 #[derive(Default)]
-pub(in super::super) struct RuleBook {
-    pub(in super::super) keys: HashMap<Box<[u8]>, KeyRule>,
+pub(in crate::table) struct RuleBook {
+    pub(in crate::table) keys: HashMap<Box<[u8]>, KeyRule>,
     /// The plans, followed by the different quotas of single keys.
-    pub(in super::super) quotas: Vec<Assignment>,
+    pub(in crate::table) quotas: Vec<Assignment>,
     /// The index of each plan in `quotas`.
-    pub(in super::super) plans: HashMap<ScopeId, u16>,
+    pub(in crate::table) plans: HashMap<ScopeId, u16>,
     /// Plans of earlier rules that callers still hold. They apply again if later rules have their names.
     pub(super) retired: Vec<Weak<Plan>>,
-    pub(in super::super) longest_ban_millis: u32,
-    pub(in super::super) lockout_millis: u32,
-    pub(in super::super) count: usize,
+    pub(in crate::table) longest_ban_millis: u32,
+    pub(in crate::table) lockout_millis: u32,
+    pub(in crate::table) count: usize,
     pub(super) fingerprint: u128,
 }
 
 /// What the rules say about one key.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in super::super) struct KeyRule {
+pub(in crate::table) struct KeyRule {
     /// An index into [`RuleBook::quotas`].
-    pub(in super::super) quota: Option<u16>,
-    pub(in super::super) fixed: Option<Override>,
+    pub(in crate::table) quota: Option<u16>,
+    pub(in crate::table) fixed: Option<Override>,
 }
 
 /// A quota of the rules, and the plan under whose name its requests appear.
 #[derive(Clone, Debug)]
-pub(in super::super) struct Assignment {
-    pub(in super::super) tier: Arc<Tier>,
-    pub(in super::super) plan: Arc<Plan>,
+pub(in crate::table) struct Assignment {
+    pub(in crate::table) tier: Arc<Tier>,
+    pub(in crate::table) plan: Arc<Plan>,
     /// The quota of the tier, with its time zone.
-    pub(in super::super) quota: Quota,
+    pub(in crate::table) quota: Quota,
 }
 
 impl RuleBook {
     /// Maps the keys with a quota to its index. `digests` has one digest for each entry of `keys`, in their order.
-    pub(in super::super) fn assigned(&self, digests: impl Iterator<Item = Digest>) -> HashMap<Digest, u16> {
+    pub(in crate::table) fn assigned(&self, digests: impl Iterator<Item = Digest>) -> HashMap<Digest, u16> {
         digests.zip(self.keys.values()).filter_map(|(digest, rule)| Some((digest.stem(), rule.quota?))).collect()
     }
 
     /// Returns each plan once. All quotas of single keys have the same plan, which comes last.
-    pub(in super::super) fn all_plans(&self) -> impl Iterator<Item = &Arc<Plan>> {
+    pub(in crate::table) fn all_plans(&self) -> impl Iterator<Item = &Arc<Plan>> {
         self.quotas.iter().take(self.plans.len() + 1).map(|assignment| &assignment.plan)
     }
 }
@@ -109,11 +108,11 @@ impl Plan {
 
     /// Returns the meter for a node without peers, or `None` if the rules no longer have the plan.
     #[inline]
-    pub(in super::super) fn meter(&self) -> Option<Meter> {
+    pub(in crate::table) fn meter(&self) -> Option<Meter> {
         Some(Meter::from_words(self.meter.read(), self.policy)).filter(|meter| meter.quota_id.is_tier())
     }
 
-    pub(in super::super) fn tally(&self) -> &Tally {
+    pub(in crate::table) fn tally(&self) -> &Tally {
         &self.tally
     }
 

@@ -5,10 +5,12 @@
 //! | `check` | validation, and the fingerprint |
 //! | `load` | putting rules in force |
 //! | `book` | the rules in force |
+//! | `terms` | what applies to one request |
 
 mod book;
 mod check;
 mod load;
+mod terms;
 
 use std::{fmt, time::Duration};
 
@@ -17,6 +19,7 @@ use crate::bucket::Quota;
 pub use book::Plan;
 pub(super) use book::{Assignment, RuleBook};
 pub use load::ScopeSettings;
+pub use terms::Terms;
 
 /// The name of the plan of keys that have a quota of their own.
 const CUSTOM: &str = "custom";

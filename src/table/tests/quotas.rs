@@ -9,9 +9,9 @@ use std::{
 };
 
 use super::*;
-use crate::table::Request;
 use crate::{
     crdt::DigestKey,
+    table::Request,
     table::{Adopt, KeyQuota, Override, Plan},
 };
 

@@ -46,6 +46,7 @@ use super::{
     Engine, Transmit,
 };
 
+pub use slots::{InFlightStatus, SlotOutcome, SlotRequest, Slots, Ticket, WhenSilent};
 pub use status::{ExactStatus, StrictCallers};
 
 use handover::Handover;

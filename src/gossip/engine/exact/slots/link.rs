@@ -13,11 +13,10 @@ use std::{
 use crate::{
     bucket::Timestamp,
     crdt::Digest,
-    gossip::{
-        slots::{Ask, FollowUp, Slots},
-        wire::{CLAIMS_WINDOW, Claim, Claims, Inventory, MAX_CLAIMS},
-    },
+    gossip::wire::{CLAIMS_WINDOW, Claim, Claims, Inventory, MAX_CLAIMS},
 };
+
+use super::ledger::{Ask, FollowUp, Slots};
 
 /// This node's claims at one owner.
 #[derive(Debug)]

@@ -14,10 +14,12 @@
 //!
 //! | module | holds |
 //! |---|---|
+//! | `ledger` | the slots that this node's callers hold or wait for |
 //! | `link` | this node's claims at one owner: retries and inventories |
 //! | `registry` | the claims of all members at this node, and its decisions |
 //! | `view` | the view, and the rounds |
 
+mod ledger;
 mod link;
 mod registry;
 mod view;
@@ -30,13 +32,12 @@ use std::{collections::BTreeMap, mem, sync::Arc};
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
-    gossip::{
-        slots::{InFlightStatus, Slots},
-        wire::{Claims, Frame, FrameError, MAX_CLAIMS, SlotMessage, Tag},
-    },
+    gossip::wire::{Claims, Frame, FrameError, MAX_CLAIMS, SlotMessage, Tag},
 };
 
 use super::{Engine, owner_among};
+
+pub use ledger::{InFlightStatus, SlotOutcome, SlotRequest, Slots, Ticket, WhenSilent};
 
 use link::Link;
 use registry::{Handled, Registry};

@@ -12,11 +12,10 @@ use std::{
 use crate::{
     bucket::Timestamp,
     crdt::{Digest, RunId},
-    gossip::{
-        slots::Slots,
-        wire::{Claim, Claims},
-    },
+    gossip::wire::{Claim, Claims},
 };
+
+use super::ledger::Slots;
 
 /// The claims that this node has received.
 #[derive(Debug, Default)]

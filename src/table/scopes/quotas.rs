@@ -5,12 +5,11 @@ use std::{collections::BTreeMap, sync::Arc};
 use crate::{
     bucket::{Quota, Timestamp},
     crdt::ScopeId,
+    table::{Meter, ScopeSpec, Table, group::Seat},
 };
 
-use super::{Meter, ScopeSpec, Table, group::Seat};
-
 impl Table {
-    /// Returns the scope called `name`, like [`Scopes::get_or_add`](super::Scopes::get_or_add). If the scope was learned
+    /// Returns the scope called `name`, like [`Scopes::get_or_add`](crate::table::Scopes::get_or_add). If the scope was learned
     /// from peers with another quota, converts its buckets.
     /// Returns `None` if there is no room for another scope.
     pub fn try_scope(&self, name: &str, quota: Quota, clock: impl Fn() -> Timestamp) -> Option<Arc<ScopeSpec>> {
@@ -49,7 +48,7 @@ impl Table {
     }
 
     /// Wakes the gossip task, which may hold updates for a new scope, or may have to fetch levels for a new quota.
-    pub(super) fn wake_for_scopes(&self) {
+    pub(in crate::table) fn wake_for_scopes(&self) {
         if self.publishes() {
             self.raise_urgent();
         }
@@ -85,7 +84,11 @@ impl Table {
     }
 
     /// Visits all buckets, and locks one group at a time.
-    pub(super) fn for_each_bucket(&self, clock: impl Fn() -> Timestamp, mut visit: impl FnMut(&Seat<'_>, Timestamp)) {
+    pub(in crate::table) fn for_each_bucket(
+        &self,
+        clock: impl Fn() -> Timestamp,
+        mut visit: impl FnMut(&Seat<'_>, Timestamp),
+    ) {
         let mut home = 0;
         // Groups that are added during the loop come last, so the loop visits them too.
         while home < self.index.len() {
@@ -98,7 +101,7 @@ impl Table {
 
     /// Recalculates the TAT of a bucket that is in no tier, if the scope's quota has changed since the TAT was set.
     /// Returns the scope's current meter.
-    pub(super) fn convert_tat(&self, seat: &Seat<'_>, spec: &ScopeSpec, now: Timestamp) -> Meter {
+    pub(in crate::table) fn convert_tat(&self, seat: &Seat<'_>, spec: &ScopeSpec, now: Timestamp) -> Meter {
         let meter = spec.meter();
         let quota_id = seat.quota_id();
         if quota_id != meter.quota_id {

@@ -1,12 +1,13 @@
 //! The hash function that turns a scope's keys into digests.
 
-use crate::crdt::{Digest, DigestKey, KeyHasher};
-
-use super::{
-    shared_words::SharedWords,
-    sync::atomic::{
-        AtomicBool,
-        Ordering::{Acquire, Release},
+use crate::{
+    crdt::{Digest, DigestKey, KeyHasher},
+    table::{
+        shared_words::SharedWords,
+        sync::atomic::{
+            AtomicBool,
+            Ordering::{Acquire, Release},
+        },
     },
 };
 

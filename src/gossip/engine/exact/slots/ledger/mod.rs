@@ -163,7 +163,7 @@ impl Slots {
         Self { ledger: Mutex::new(Ledger { mode: Mode::Cluster, ..Ledger::default() }), on_change: OnceLock::new() }
     }
 
-    /// Sets the callback that has the driver call [`Engine::handle_slot_changes`](super::Engine::handle_slot_changes).
+    /// Sets the callback that has the driver call [`Engine::handle_slot_changes`](crate::gossip::Engine::handle_slot_changes).
     pub fn on_change(&self, wake: impl Fn() + Send + Sync + 'static) {
         self.on_change.get_or_init(|| Box::new(wake));
     }

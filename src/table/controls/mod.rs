@@ -1,5 +1,8 @@
 //! The controls of a scope: its rules, shadow mode, exempt and blocked keys, and the keys that request the most permits.
 
+mod tally;
+mod top_keys;
+
 use std::{
     collections::HashMap,
     mem,
@@ -22,8 +25,12 @@ use super::{
     filter::Filter,
     rules::{Assignment, RuleBook},
     tiers::Tier,
-    top_keys::{TopKey, TopKeys},
 };
+
+pub use tally::{Outcome, Tally};
+pub use top_keys::TopKey;
+
+use top_keys::TopKeys;
 
 /// A fixed decision for a key, regardless of its bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,8 @@
 //! The scopes of one node: named quotas.
 
+mod hasher;
+mod quotas;
+
 use std::{collections::HashMap, sync::Arc};
 
 use crate::{
@@ -10,15 +13,16 @@ use crate::{
 
 use super::{
     Controls, Meter, Override, QuotaId, ScopeIndex, Tally,
-    hasher::ScopeHasher,
+    calendar::ScopeWindow,
     shared_buckets::SharedBuckets,
     shared_words::SharedWords,
     sync::{
         Mutex, MutexGuard, OnceLock, RwLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    windows::ScopeWindow,
 };
+
+use hasher::ScopeHasher;
 
 /// A named quota with its own key space.
 ///

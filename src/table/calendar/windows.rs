@@ -16,13 +16,12 @@ use parking_lot::Mutex;
 use crate::{
     bucket::{Decision, Quota, Tat, Timestamp, Window, WindowId},
     crdt::Digest,
+    table::{KeyQuota, Meter, ScopeSpec, Table, group::Seat, shared_words::SharedWords, sync::OnceLock, tiers::Tier},
 };
-
-use super::{KeyQuota, Meter, ScopeSpec, Table, group::Seat, shared_words::SharedWords, sync::OnceLock, tiers::Tier};
 
 /// The tier of a scope whose own quota is for a calendar window.
 #[derive(Debug, Default)]
-pub(super) struct ScopeWindow {
+pub(in crate::table) struct ScopeWindow {
     /// The local meter of the tier, followed by the [`Quota::calendar_word`]. All zeros while there is no tier. Writers
     /// hold the lock of `tier`.
     words: OnceLock<Box<SharedWords<{ Meter::WORDS + 1 }>>>,
@@ -39,7 +38,7 @@ impl ScopeWindow {
     }
 
     /// Releases the tier, after the scope's quota has changed.
-    pub(super) fn clear(&self) {
+    pub(in crate::table) fn clear(&self) {
         let mut tier = self.tier.lock();
         if let Some(words) = tier.take().and(self.words.get()) {
             words.write([0; Meter::WORDS + 1]);
@@ -64,7 +63,7 @@ impl Table {
     /// Returns the local meter of a scope's own quota, if that is for a calendar window. Creates its tier if necessary.
     ///
     /// If there is no room for the tier, returns `None`, and the scope decides with its token bucket.
-    pub(super) fn window_meter(&self, spec: &ScopeSpec) -> Option<Meter> {
+    pub(in crate::table) fn window_meter(&self, spec: &ScopeSpec) -> Option<Meter> {
         if !spec.controls().has_window() {
             return None;
         }
@@ -115,19 +114,19 @@ impl Table {
     }
 
     /// Returns a quota for a count whose update names none, such as a receipt.
-    pub(super) fn assumed_quota(&self, digest: Digest, now: Timestamp) -> Option<KeyQuota> {
+    pub(in crate::table) fn assumed_quota(&self, digest: Digest, now: Timestamp) -> Option<KeyQuota> {
         let quota = Quota::calendar(Quota::MAX_BURST, self.live_window_of(digest, now)?).ok()?;
         Some(KeyQuota::new(None, quota))
     }
 
     /// Returns whether a bucket is a count that no known clock needs any more.
     #[inline]
-    pub(super) fn has_expired(&self, seat: &Seat<'_>, now: Timestamp) -> bool {
+    pub(in crate::table) fn has_expired(&self, seat: &Seat<'_>, now: Timestamp) -> bool {
         seat.is_count() && !self.calendar.is_live(seat.digest().window(), now)
     }
 
     /// Returns when a bucket is full again, as a TAT. For a count, that is the end of its window.
-    pub(super) fn full_again(&self, tat: Tat, digest: Digest) -> Tat {
+    pub(in crate::table) fn full_again(&self, tat: Tat, digest: Digest) -> Tat {
         if tat.is_count() { Tat::full_at(self.calendar.end_of(digest.window())) } else { tat }
     }
 }
@@ -135,7 +134,7 @@ impl Table {
 impl Seat<'_> {
     /// Returns whether the bucket is the count of a calendar window.
     #[inline]
-    pub(super) fn is_count(&self) -> bool {
+    pub(in crate::table) fn is_count(&self) -> bool {
         self.tat().is_count() && self.quota_id().is_tier()
     }
 }

@@ -4,6 +4,8 @@
 //! ones that it had before its clock jumped, and those of its peers. Each runs on at the pace of the monotonic clock.
 //! A count stays while any of them is in its window.
 
+mod windows;
+
 use std::{
     mem,
     sync::{
@@ -21,6 +23,8 @@ use crate::{
 };
 
 use super::shared_words::SharedWords;
+
+pub(super) use windows::ScopeWindow;
 
 const SECOND: i64 = 1_000_000_000;
 /// For how many seconds a count outlasts its window, for requests that are still in transit.

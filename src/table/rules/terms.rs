@@ -5,9 +5,8 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     bucket::{Decision, Quota, Reason, Timestamp},
     crdt::{Digest, ScopeId, ScopedDigest},
+    table::{BanError, Current, KeyQuota, Meter, Override, Plan, Request, ScopeSpec, Table, rules::Assignment},
 };
-
-use super::{BanError, Current, KeyQuota, Meter, Override, Plan, Request, ScopeSpec, Table, rules::Assignment};
 
 /// All that applies to one request for a key. Every operation beside the fast path of a decision begins with this.
 pub struct Terms<'a> {

@@ -10,6 +10,8 @@
 //! knows only from peers is *foreign*. It holds the level for later, but never decides a local request: the bucket
 //! first moves to a quota of this node, and is cut to that debt limit. So a peer cannot prolong a refusal by inventing a quota.
 
+mod moves;
+
 use std::{
     collections::{HashMap, VecDeque},
     sync::{
@@ -24,11 +26,14 @@ use std::{
 use parking_lot::RwLock;
 
 use crate::{
-    bucket::{Quota, Tat, Timestamp, Window},
-    crdt::{Digest, ScopeId},
+    bucket::{Quota, Timestamp, Window},
+    crdt::ScopeId,
 };
 
-use super::{Meter, QuotaId, ScopeIndex, ScopeSpec, Table, group::Seat, shared_buckets::SharedBuckets, sync::OnceLock};
+use super::{Meter, QuotaId, ScopeIndex, ScopeSpec, Table, shared_buckets::SharedBuckets, sync::OnceLock};
+
+pub use moves::Adopt;
+pub(super) use moves::Move;
 
 /// The quota of a key that does not have its scope's quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -51,24 +56,6 @@ impl KeyQuota {
         // No plan has such a name.
         self.plan.unwrap_or_else(|| scope.of_plan(&format!("{count}/{period}/{burst}"))).of_kind(self.quota.window())
     }
-}
-
-/// When a bucket takes on the quota that a peer reports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Adopt {
-    /// The peer has admitted permits under that quota.
-    Always,
-    /// The report may be older than the bucket's quota, so only a full or absent bucket takes it on.
-    IfFull,
-}
-
-/// A bucket's move to another quota, before it is made.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Move {
-    /// The bucket's TAT under the new quota.
-    pub(super) tat: Tat,
-    /// Whether the bucket leaves a foreign tier, and may be cut.
-    pub(super) is_from_foreign: bool,
 }
 
 /// A quota within one scope. It never changes: a new quota for a plan is a new tier.
@@ -282,138 +269,6 @@ impl Tiers {
 }
 
 impl Table {
-    pub(super) fn meter_of(&self, tier: &Tier) -> Meter {
-        self.scopes.in_cluster(tier.meter)
-    }
-
-    /// Returns the current form of a meter that may be outdated, and its tier.
-    pub(super) fn current_meter(&self, spec: &ScopeSpec, meter: &Meter) -> (Meter, Option<Arc<Tier>>) {
-        let tier = self.tiers.get(meter.quota_id).filter(|tier| tier.meter.scope == meter.scope);
-        let current = tier.as_ref().map_or_else(|| spec.meter(), |tier| self.meter_of(tier));
-        (Meter { name: meter.name, ..current.keeping(meter.gcra.kept()) }, tier)
-    }
-
-    /// Returns the meter with which a bucket refills, and its tier.
-    pub(super) fn held_meter(&self, seat: &Seat<'_>, spec: &ScopeSpec, now: Timestamp) -> (Meter, Option<Arc<Tier>>) {
-        let tier = self.tiers.get(seat.quota_id());
-        (tier.as_ref().map_or_else(|| self.convert_tat(seat, spec, now), |tier| self.meter_of(tier)), tier)
-    }
-
-    /// Returns the meter with which to decide a request that comes with `wanted`, and the move that the bucket has to
-    /// make first.
-    pub(super) fn view(
-        &self,
-        seat: &Seat<'_>,
-        spec: &ScopeSpec,
-        wanted: Meter,
-        now: Timestamp,
-    ) -> (Meter, Option<Move>) {
-        let (held, tier) = self.held_meter(seat, spec, now);
-        if held.quota_id == wanted.quota_id || (tier.is_none() && !wanted.quota_id.is_tier()) {
-            return (Meter { name: wanted.name, ..held.keeping(wanted.gcra.kept()) }, None);
-        }
-        if tier.is_some_and(|tier| tier.is_foreign()) && !(held.gcra.is_window() && wanted.gcra.is_window()) {
-            let tat = wanted.gcra.convert_from(seat.tat(), now, &held.gcra);
-            return (wanted, Some(Move { tat, is_from_foreign: true }));
-        }
-        let burst = wanted.gcra.most_missing() / 2;
-        match wanted.gcra.carry_over(seat.tat(), now, &held.gcra, burst - 1) {
-            Some(tat) => (wanted, Some(Move { tat, is_from_foreign: false })),
-            None => (Meter { gcra: wanted.gcra.at_rate_of(&held.gcra), name: wanted.name, ..held }, None),
-        }
-    }
-
-    /// Moves a bucket to the quota of `wanted` if it fits into the debt limit. Returns the bucket's meter afterwards. The
-    /// caller holds the tier of `wanted`.
-    pub(super) fn try_move(&self, seat: &Seat<'_>, spec: &ScopeSpec, wanted: Meter, now: Timestamp) -> Meter {
-        let (held, tier) = self.held_meter(seat, spec, now);
-        if held.quota_id == wanted.quota_id || (tier.is_none() && !wanted.quota_id.is_tier()) {
-            return held;
-        }
-        if tier.is_some_and(|tier| tier.is_foreign()) {
-            self.leave_foreign_tier(seat, &wanted, wanted.gcra.convert_from(seat.tat(), now, &held.gcra), now);
-        } else if let Some(tat) = wanted.gcra.carry_over(seat.tat(), now, &held.gcra, wanted.gcra.most_missing()) {
-            self.move_bucket(seat, wanted.quota_id, tat);
-        } else {
-            return held;
-        }
-        wanted
-    }
-
-    /// Moves a bucket out of a foreign tier. `tat` is its level under `wanted`, cut to that debt limit.
-    pub(super) fn leave_foreign_tier(&self, seat: &Seat<'_>, wanted: &Meter, tat: Tat, now: Timestamp) {
-        // This node's rules may lag. Once they change, it fetches the permits that it has cut off or refilled too fast.
-        let is_cut = tat == wanted.gcra.latest(now) || (!wanted.quota_id.is_tier() && !tat.is_full_since(now));
-        if is_cut && let Some(spec) = self.scopes.get(wanted.scope) {
-            spec.note_cut();
-        }
-        self.move_bucket(seat, wanted.quota_id, tat);
-    }
-
-    pub(super) fn move_bucket(&self, seat: &Seat<'_>, to: QuotaId, tat: Tat) {
-        self.tiers.add_bucket(to);
-        self.tiers.remove_bucket(seat.quota_id());
-        seat.set_quota_id(to);
-        seat.set_tat(tat);
-    }
-
-    /// Returns the meter with which a key's bucket refills, and its quota if that is not the scope's. For a key without a
-    /// bucket, these are the ones that the rules give it.
-    pub fn meter_of_bucket(&self, spec: &ScopeSpec, digest: Digest) -> (Meter, Option<KeyQuota>) {
-        if !self.tiers.are_used() {
-            return (spec.meter(), None);
-        }
-        let chain = self.index.lock(self.place(digest));
-        let ruled = |window| spec.controls().tier_for(digest, None, window);
-        let tier = match self.find(&chain, spec.index(), digest) {
-            Some(seat) => self.tiers.get(seat.quota_id()),
-            None => ruled(None).or_else(|| ruled(digest.window().kind())),
-        };
-        tier.map_or_else(|| (spec.meter(), None), |tier| (self.meter_of(&tier), Some(tier.quota)))
-    }
-
-    /// Returns the meter with which to apply a peer's update, and moves the key's bucket to it. `reported` is the quota
-    /// of the peer's bucket, or `None` if it has the scope's.
-    pub fn meter_for_update(
-        &self,
-        spec: &ScopeSpec,
-        digest: Digest,
-        reported: Option<KeyQuota>,
-        adopt: Adopt,
-        now: Timestamp,
-    ) -> Meter {
-        let names_no_window = reported.is_none_or(|reported| reported.quota.window().is_none());
-        let (reported, adopt) = match names_no_window.then(|| self.assumed_quota(digest, now)).flatten() {
-            Some(assumed) => (Some(assumed), Adopt::IfFull),
-            None => (reported, adopt),
-        };
-        if reported.is_none() && !self.tiers.are_used() {
-            return spec.meter();
-        }
-        let window = reported.and_then(|reported| reported.quota.window());
-        if window.is_some() {
-            self.calendar.note_use();
-        }
-        let own = spec.controls().tier_for(digest, reported.and_then(|reported| reported.plan), window);
-        // This node's rules apply, unless they could not hold all that the peer admits.
-        let holds = |own: &Arc<Tier>, reported: KeyQuota| own.quota.quota.burst_size() >= reported.quota.burst_size();
-        let tier = match reported {
-            Some(reported) if !own.as_ref().is_some_and(|own| holds(own, reported)) => {
-                self.tiers.foreign(spec, reported).or(own)
-            }
-            _ => own,
-        };
-        let wanted = tier.as_ref().map_or_else(|| spec.meter(), |tier| self.meter_of(tier));
-        let chain = self.index.lock(self.place(digest));
-        match self.find(&chain, spec.index(), digest) {
-            Some(seat) if adopt == Adopt::Always || seat.tat().is_full_since(now) => {
-                self.try_move(&seat, spec, wanted, now)
-            }
-            Some(seat) => self.held_meter(&seat, spec, now).0,
-            None => wanted,
-        }
-    }
-
     /// Makes room for further tiers.
     pub(super) fn collect_tiers(&self) {
         self.tiers.collect(self.publishes(), 0);

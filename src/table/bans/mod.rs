@@ -6,6 +6,8 @@
 //! *Stamps* order bans and unbans. A stamp is the wall clock's time in milliseconds, raised above the stamps that the
 //! node knows for the key. They never determine when a ban ends: nodes send each other the time that is left.
 
+mod changes;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
@@ -20,7 +22,7 @@ use crate::{
     crdt::{Digest, DigestKey, ScopeId, ScopedDigest},
 };
 
-use super::{ScopeSpec, Table, filter::Filter};
+use super::filter::Filter;
 
 /// The reason why a key was not banned or unbanned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -267,91 +269,6 @@ impl Bans {
             self.filter.add(key.0, list.entries.len(), || list.entries.keys().map(|key| key.0));
         }
         Ok(())
-    }
-}
-
-/// A change of a key's ban by this node.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Change {
-    Ban(Duration),
-    /// Like `Ban`, but it never extends a ban, and leaves room for the operator's bans.
-    Lockout(Duration),
-    Unban,
-}
-
-impl Table {
-    /// Bans a key for `length` from now, unless it has a ban that ends later.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the scope allows no such ban, or there is no room for it.
-    pub fn ban(&self, spec: &ScopeSpec, digest: Digest, length: Duration, now: Timestamp) -> Result<(), BanError> {
-        self.change_ban(spec, digest, Change::Ban(length), now).map(drop)
-    }
-
-    /// Lifts a key's ban.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the scope has no bans, or there is no room to record the change.
-    pub fn unban(&self, spec: &ScopeSpec, digest: Digest, now: Timestamp) -> Result<(), BanError> {
-        self.change_ban(spec, digest, Change::Unban, now).map(drop)
-    }
-
-    /// Bans a key that its quota has refused. Returns the time until its ban ends, or `None` if there is no room.
-    #[cold]
-    pub(super) fn lock_out(
-        &self,
-        spec: &ScopeSpec,
-        digest: Digest,
-        length: Duration,
-        now: Timestamp,
-    ) -> Option<Duration> {
-        self.change_ban(spec, digest, Change::Lockout(length), now).ok().map(|before| before.unwrap_or(length))
-    }
-
-    /// Returns the time that the key's ban had left before the change.
-    fn change_ban(
-        &self,
-        spec: &ScopeSpec,
-        digest: Digest,
-        change: Change,
-        now: Timestamp,
-    ) -> Result<Option<Duration>, BanError> {
-        let longest = spec.controls().longest_ban().ok_or(BanError::NotEnabled)?;
-        let (bans, key) = (&self.bans, (digest, spec.id()));
-        let mut list = bans.list.write();
-        let former = list.entries.get(&key).copied();
-        let before = former.and_then(|former| former.time_left(longest, now));
-        let (length, room) = match change {
-            Change::Ban(length) if length.as_millis() == 0 || length.as_millis() > longest.as_millis() => {
-                return Err(BanError::Length { length, longest });
-            }
-            Change::Lockout(_) if before.is_some() => return Ok(before),
-            // A longer ban gets a new stamp, or an earlier unban that is still in transit would end this one too.
-            Change::Ban(length) => (length.max(before.unwrap_or_default()), bans.most),
-            Change::Lockout(length) => (length, bans.most / 8 * 7),
-            Change::Unban => (longest.min(Bans::UNMATCHED_UNBAN), bans.most),
-        };
-        let wall_clock = list.wall_clock.1.saturating_add(now.saturating_since(list.wall_clock.0).as_millis() as u64);
-        let stamp = wall_clock.max(former.map_or(0, |former| former.stamp.max(former.lifted)) + 1);
-        let ends = now.saturating_add(length);
-        let mut entry = Entry { stamp, lifted: 0, length: length.as_millis() as u32, ends, kept_until: ends };
-        if change == Change::Unban {
-            entry.lifted = stamp;
-        } else if let Some(former) = former.filter(|former| former.merged(entry).stamp != stamp) {
-            // The former ban only seems to end later: its node's clock is ahead, or it exceeds the longest ban.
-            entry.lifted = former.stamp;
-        }
-        bans.store(&mut list, key, entry, room, now)?;
-        list.stats.started += u64::from(change != Change::Unban);
-        if self.publishes() {
-            list.unpublished.insert(key);
-            bans.has_unpublished.store(true, Relaxed);
-            drop(list);
-            self.raise_urgent();
-        }
-        Ok(before)
     }
 }
 
