@@ -1,13 +1,10 @@
 //! Deprecated names of the middleware.
 
-use std::{cmp::Reverse, net::IpAddr};
+use std::net::IpAddr;
 
 use http::Extensions;
 
-use crate::{
-    bucket::Decision,
-    http::{HeaderStyle, Limits, RateLimit, RateLimitLayer},
-};
+use crate::http::{HeaderStyle, Limits, RateLimit, RateLimitLayer};
 
 #[deprecated(note = "write `Limit<L, K>` instead of `Limit<Always<L>, K>`")]
 #[doc(hidden)]
@@ -57,14 +54,5 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
     #[doc(hidden)]
     pub fn insert_decision(self) -> Self {
         self.set(|options| options.inserts_tightest = true)
-    }
-}
-
-/// Inserts the decision that leaves the fewest permits. Ties go to the bucket that takes longest to refill.
-#[cold]
-pub(crate) fn insert_tightest(extensions: &mut Extensions, decisions: impl Iterator<Item = Decision>) {
-    let tightness = |decision: &Decision| (decision.allowed, decision.remaining, Reverse(decision.reset_after));
-    if let Some(tightest) = decisions.min_by_key(tightness) {
-        extensions.insert(tightest);
     }
 }

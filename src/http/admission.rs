@@ -13,7 +13,7 @@ use crate::{
 use super::{
     headers::{Fields, Styles},
     key::KeyWriter,
-    layer::OnError,
+    options::OnError,
     refusal::Refusal,
 };
 

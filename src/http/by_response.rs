@@ -6,7 +6,7 @@ use http::HeaderName;
 
 use crate::rate_limiter::Op;
 
-use super::{head::ResponseHead, refusal::grpc};
+use super::{grpc, head::ResponseHead};
 
 /// Calculates the final cost of a request from the response (`None` if the service failed) and the initial cost.
 type Cost = dyn Fn(Option<&ResponseHead<'_>>, u64) -> u64 + Send + Sync;

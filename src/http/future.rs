@@ -1,6 +1,7 @@
 //! The future that the middleware returns. It waits for the limiters and the service.
 
 use std::{
+    cmp::Reverse,
     future::Future,
     marker::PhantomData,
     mem,
@@ -10,19 +11,21 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{Extensions, Request, Response};
 use pin_project_lite::pin_project;
 use tower_service::Service;
 
-use crate::rate_limiter::RateLimiter;
+use crate::{bucket::Decision, rate_limiter::RateLimiter, reservation::Reservation};
 
 use super::{
     admission::{Asking, Checks, Verdict},
     body::{Bodies, Wrapped},
+    head::RequestHead,
     headers::{Fields, Styles},
-    layer::Shared,
     limits::Limits,
-    service::{admit, refuse},
+    options::{Options, Shared},
+    refusal::Refusal,
+    refused_by::{self, RefusedBy},
     settlement::{Correcting, Settled, Settlement},
 };
 
@@ -184,5 +187,68 @@ where
         };
         state.set(next);
         Poll::Ready(None)
+    }
+}
+
+/// Adds decisions and reservations to the extensions of an admitted request, and returns what to do once the response
+/// arrives. Leaves `checks` empty if the cost depends on the response.
+#[inline(always)]
+pub(super) fn admit<ReqBody, L: RateLimiter + Clone + Send + Sync + 'static>(
+    request: &mut Request<ReqBody>,
+    checks: &mut Checks<'_, L>,
+    options: &Options,
+) -> After<L> {
+    if options.inserts_decisions {
+        let decisions = checks.0.iter().filter_map(|check| check.answer);
+        request.extensions_mut().get_or_insert_default::<Vec<Decision>>().extend(decisions);
+    }
+    if options.inserts_tightest {
+        insert_tightest(request.extensions_mut(), checks.0.iter().filter_map(|check| check.answer));
+    }
+    let mut untaken = None;
+    if let Some(reservation) = checks.reservation() {
+        untaken = options.cost_if_untaken.map(|cost| (reservation.clone(), cost));
+        // An outer layer may have reserved permits too. Combine both reservations, so that the handler settles both
+        // with a single call.
+        let reservation = match request.extensions_mut().remove::<Reservation>() {
+            Some(outer) => outer.and(reservation),
+            None => reservation,
+        };
+        request.extensions_mut().insert(reservation);
+    }
+    let styles = options.styles;
+    if options.by_response.is_some() || untaken.is_some() || refused_by::is_needed() {
+        let (by_response, checks) = (options.by_response.clone(), mem::take(checks).into_owned());
+        After::Settle(Box::new(Settlement { by_response, untaken, checks, styles }))
+    } else if styles == Styles::NONE {
+        After::Nothing
+    } else {
+        After::Describe(checks.fields(styles))
+    }
+}
+
+/// Builds the response to a refused request, including the rate limit headers.
+#[cold]
+pub(super) fn refuse<S: Service<Request<ReqBody>>, ReqBody, R: Limits>(
+    request: &Request<ReqBody>,
+    checks: &Checks<'_, R::Limiter>,
+    refusal: &Refusal<'_>,
+    options: &Options,
+) -> FutureState<S, ReqBody, R> {
+    let head = RequestHead::of(request);
+    let mut response = refusal.respond(&head, options.refusal.as_deref());
+    checks.fields(options.styles).write(response.headers_mut());
+    if refused_by::is_needed() {
+        response.extensions_mut().insert(RefusedBy::RateLimit);
+    }
+    FutureState::Refused { response: Some(response) }
+}
+
+/// Inserts the decision that leaves the fewest permits. Ties go to the bucket that takes longest to refill.
+#[cold]
+fn insert_tightest(extensions: &mut Extensions, decisions: impl Iterator<Item = Decision>) {
+    let tightness = |decision: &Decision| (decision.allowed, decision.remaining, Reverse(decision.reset_after));
+    if let Some(tightest) = decisions.min_by_key(tightness) {
+        extensions.insert(tightest);
     }
 }

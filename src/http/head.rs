@@ -1,8 +1,11 @@
 //! Views of requests and responses without the body, passed to user callbacks.
 
-use http::{Extensions, HeaderMap, Method, Request, Response, StatusCode, Uri, Version};
+use http::{
+    Extensions, HeaderMap, Method, Request, Response, StatusCode, Uri, Version,
+    header::{ACCESS_CONTROL_REQUEST_METHOD, ORIGIN},
+};
 
-use super::refusal::grpc;
+use super::grpc;
 
 /// A request without its body: method, URI, version, header fields and extensions.
 ///
@@ -53,6 +56,14 @@ impl<'a> RequestHead<'a> {
     /// Returns the extensions: typed values that the server and other middleware have added.
     pub fn extensions(&self) -> &'a Extensions {
         self.extensions
+    }
+
+    /// Returns whether the request is a CORS preflight request, as the Fetch standard defines it.
+    #[inline]
+    pub(super) fn is_preflight(&self) -> bool {
+        self.method == Method::OPTIONS
+            && self.headers.contains_key(ORIGIN)
+            && self.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
     }
 }
 

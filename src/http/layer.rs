@@ -1,6 +1,6 @@
-//! The layer and its settings.
+//! The layer, and the methods that configure it.
 
-use std::{fmt, marker::PhantomData, sync::Arc};
+use std::{marker::PhantomData, sync::Arc};
 
 use bytes::Bytes;
 use http::Response;
@@ -12,9 +12,10 @@ use super::{
     body::{Kept, Wrapped},
     by_response::ByResponse,
     head::RequestHead,
-    headers::{HeaderStyle, Styles},
+    headers::HeaderStyle,
     key::KeyExtractor,
     limits::{Limit, Limits},
+    options::{OnError, Options, Shared},
     refusal::Refusal,
     service::RateLimit,
 };
@@ -40,20 +41,6 @@ use super::{
 pub struct RateLimitLayer<R, M = Wrapped> {
     shared: Arc<Shared<R>>,
     bodies: PhantomData<M>,
-}
-
-/// State shared by all services of a layer. A single `Arc` keeps clones cheap, since servers clone a service for each
-/// connection or even each request.
-#[derive(Debug)]
-pub(super) struct Shared<R> {
-    pub(super) limits: Arc<R>,
-    pub(super) options: Options,
-}
-
-impl<R> Clone for Shared<R> {
-    fn clone(&self) -> Self {
-        Self { limits: Arc::clone(&self.limits), options: self.options.clone() }
-    }
 }
 
 impl<R, M> Clone for RateLimitLayer<R, M> {
@@ -203,49 +190,5 @@ impl<S, R: Limits, M> Layer<S> for RateLimitLayer<R, M> {
 
     fn layer(&self, inner: S) -> Self::Service {
         RateLimit::new(inner, Arc::clone(&self.shared))
-    }
-}
-
-/// What happens to a request if the limiter fails, for example because a Redis server is down.
-///
-/// Set it with [`RateLimitLayer::on_error`](super::RateLimitLayer::on_error). A [`Limiter`](crate::Limiter) never
-/// fails.
-///
-/// The stores of this crate log a warning when an outage begins, and the number of failures when it ends. The
-/// middleware logs each failure only at debug level. If you implement [`RateLimiter`](crate::RateLimiter) yourself, log
-/// outages in your implementation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OnError {
-    /// Fail open: skip the limit, so that the service stays available while the store is down. The skipped limit does
-    /// not appear in the response headers. This is the default.
-    #[default]
-    Pass,
-    /// The request is refused with status 503. Choose this if requests must never bypass the limit.
-    Refuse,
-}
-
-pub(super) type RefusalFn = dyn Fn(&RequestHead<'_>, &Refusal<'_>) -> Response<Bytes> + Send + Sync;
-
-#[derive(Clone, Default)]
-pub(crate) struct Options {
-    pub(super) styles: Styles,
-    pub(super) on_error: OnError,
-    pub(super) counts_preflight: bool,
-    pub(super) inserts_decisions: bool,
-    /// Set only by the deprecated `insert_decision`.
-    pub(crate) inserts_tightest: bool,
-    pub(super) by_response: Option<ByResponse>,
-    pub(super) cost_if_untaken: Option<u64>,
-    pub(super) refusal: Option<Arc<RefusalFn>>,
-}
-
-impl fmt::Debug for Options {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Options")
-            .field("styles", &self.styles)
-            .field("on_error", &self.on_error)
-            .field("by_response", &self.by_response)
-            .finish_non_exhaustive()
     }
 }

@@ -7,25 +7,17 @@ use std::{
     task::{Context, Poll},
 };
 
-use http::{
-    Method, Request, Response,
-    header::{ACCESS_CONTROL_REQUEST_METHOD, ORIGIN},
-};
+use http::{Request, Response};
 use tower_service::Service;
-
-use crate::{bucket::Decision, rate_limiter::RateLimiter, reservation::Reservation};
 
 use super::{
     admission::{Admission, Checks, Progress},
     body::{Bodies, Wrapped},
-    future::{After, FutureState, ResponseFuture, WaitingRequest},
+    future::{FutureState, ResponseFuture, WaitingRequest, admit, refuse},
     head::RequestHead,
-    headers::Styles,
-    in_flight::{self, RefusedBy},
-    layer::{Options, Shared},
     limits::Limits,
+    options::Shared,
     refusal::Refusal,
-    settlement::Settlement,
 };
 
 /// A service whose requests are limited. [`RateLimitLayer`](super::RateLimitLayer) creates it.
@@ -68,7 +60,7 @@ where
         let Shared { limits, options } = &*self.shared;
         let head = RequestHead::of(&request);
         let mut checks = Checks::default();
-        if (options.counts_preflight || !is_preflight(&head))
+        if (options.counts_preflight || !head.is_preflight())
             && let Err(error) = limits.collect(&head, &mut checks)
         {
             return ResponseFuture::new(refuse(&request, &checks, &Refusal::no_key(&error), options));
@@ -96,69 +88,4 @@ where
         }
         ResponseFuture::new(FutureState::Running { future: self.inner.call(request), after })
     }
-}
-
-/// Adds decisions and reservations to the extensions of an admitted request, and returns what to do once the response
-/// arrives. Leaves `checks` empty if the cost depends on the response.
-#[inline(always)]
-pub(super) fn admit<ReqBody, L: RateLimiter + Clone + Send + Sync + 'static>(
-    request: &mut Request<ReqBody>,
-    checks: &mut Checks<'_, L>,
-    options: &Options,
-) -> After<L> {
-    if options.inserts_decisions {
-        let decisions = checks.0.iter().filter_map(|check| check.answer);
-        request.extensions_mut().get_or_insert_default::<Vec<Decision>>().extend(decisions);
-    }
-    if options.inserts_tightest {
-        crate::compat::http::insert_tightest(
-            request.extensions_mut(),
-            checks.0.iter().filter_map(|check| check.answer),
-        );
-    }
-    let mut untaken = None;
-    if let Some(reservation) = checks.reservation() {
-        untaken = options.cost_if_untaken.map(|cost| (reservation.clone(), cost));
-        // An outer layer may have reserved permits too. Combine both reservations, so that the handler settles both
-        // with a single call.
-        let reservation = match request.extensions_mut().remove::<Reservation>() {
-            Some(outer) => outer.and(reservation),
-            None => reservation,
-        };
-        request.extensions_mut().insert(reservation);
-    }
-    let styles = options.styles;
-    if options.by_response.is_some() || untaken.is_some() || in_flight::is_in_use() {
-        let (by_response, checks) = (options.by_response.clone(), mem::take(checks).into_owned());
-        After::Settle(Box::new(Settlement { by_response, untaken, checks, styles }))
-    } else if styles == Styles::NONE {
-        After::Nothing
-    } else {
-        After::Describe(checks.fields(styles))
-    }
-}
-
-/// Builds the response to a refused request, including the rate limit headers.
-#[cold]
-pub(super) fn refuse<S: Service<Request<ReqBody>>, ReqBody, R: Limits>(
-    request: &Request<ReqBody>,
-    checks: &Checks<'_, R::Limiter>,
-    refusal: &Refusal<'_>,
-    options: &Options,
-) -> FutureState<S, ReqBody, R> {
-    let head = RequestHead::of(request);
-    let mut response = refusal.respond(&head, options.refusal.as_deref());
-    checks.fields(options.styles).write(response.headers_mut());
-    if in_flight::is_in_use() {
-        response.extensions_mut().insert(RefusedBy::RateLimit);
-    }
-    FutureState::Refused { response: Some(response) }
-}
-
-/// Returns whether the request is a CORS preflight request, as the Fetch standard defines it.
-#[inline]
-pub(super) fn is_preflight(head: &RequestHead<'_>) -> bool {
-    head.method() == Method::OPTIONS
-        && head.headers().contains_key(ORIGIN)
-        && head.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD)
 }

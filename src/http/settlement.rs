@@ -17,10 +17,10 @@ use crate::{
 use super::{
     admission::{Asking, Checks},
     by_response::{ByResponse, Outcome},
+    grpc,
     head::ResponseHead,
     headers::Styles,
-    in_flight::RefusedBy,
-    refusal::grpc,
+    refused_by::RefusedBy,
     warning,
 };
 
@@ -56,7 +56,7 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Settlement<L> {
         }
         let head = response.as_deref().map(ResponseHead::of);
         let needs_trailers = self.by_response.as_ref().is_some_and(|by_response| by_response.reads_trailers)
-            && head.is_some_and(|head| grpc::has_status_in_trailers(&head));
+            && head.is_some_and(|head| grpc::has_status_in_trailers(head.status(), head.headers()));
         let settled = if needs_trailers && sees_trailers {
             Settled::ByTrailers
         } else {

@@ -59,11 +59,13 @@ const LAYERS: &[Layer] = &[
         uses: &["bucket", "compat", "rate_limiter", "reservation"],
         never: &["LOCKS", "OUTSIDE", "RANDOM"],
     },
+    // The only state of the middleware that layers share: one atomic flag.
+    Layer { name: "http/refused_by", uses: &[], never: &["Mutex", "RwLock", "parking_lot", "OUTSIDE", "RANDOM"] },
     // Only a `Limiter` has in-flight limits, so their middleware needs no trait.
     Layer {
         name: "http/in_flight",
         uses: &["bucket", "http", "limiter", "reservation"],
-        never: &["Mutex", "RwLock", "parking_lot", "OUTSIDE", "RANDOM"],
+        never: &["LOCKS", "OUTSIDE", "RANDOM"],
     },
     Layer { name: "crdt", uses: &["bucket"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer {
@@ -325,7 +327,9 @@ fn layers_use_only_lower_layers() {
         assert!(!files.is_empty(), "layer {} has no sources", layer.name);
         let is_nested = |other: &&Layer| other.name.starts_with(&format!("{}/", layer.name));
         let nested: Vec<_> = LAYERS.iter().filter(is_nested).map(|other| root.join(other.name)).collect();
-        for path in files.into_iter().filter(|path| !nested.iter().any(|folder| path.starts_with(folder))) {
+        for path in
+            files.into_iter().filter(|path| !nested.iter().any(|layer| path.with_extension("").starts_with(layer)))
+        {
             let source = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
             let file = path.strip_prefix(&root).expect("below the root").to_string_lossy().replace('\\', "/");
             for violation in violations(layer, &file, &source) {

@@ -2,14 +2,7 @@
 
 mod service;
 
-use std::{
-    fmt,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::Response;
@@ -17,30 +10,11 @@ use tower_layer::Layer;
 
 use crate::limiter::InFlight;
 
-use super::{head::RequestHead, key::KeyExtractor, layer::RefusalFn, limits::MissingKey, refusal::Refusal};
+use super::{head::RequestHead, key::KeyExtractor, limits::MissingKey, refusal::Refusal, refused_by};
 
 pub use service::{InFlightFuture, InFlightService};
 
-/// Set when the process creates its first [`InFlightLayer`].
-///
-/// A rate limiting layer can refund a request only if it keeps the key until the response, which costs an allocation.
-/// Routers erase the types of their services, so it cannot see whether it wraps an `InFlightLayer`.
-///
-/// `Relaxed` is enough: a thread that serves a route has received that route after its layers were created.
-static IN_USE: AtomicBool = AtomicBool::new(false);
-
-/// Returns whether an [`InFlightLayer`] may be on the route of a request.
-#[inline]
-pub(super) fn is_in_use() -> bool {
-    IN_USE.load(Relaxed)
-}
-
-/// An extension of a refusal. An outer layer of the other kind gives back what the request has consumed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RefusedBy {
-    RateLimit,
-    InFlightLimit,
-}
+use service::Settings;
 
 /// A [`Layer`] that limits how many requests of a key are in progress at the same time.
 ///
@@ -86,28 +60,6 @@ pub struct InFlightLayer {
     settings: Arc<Settings>,
 }
 
-type Choose = dyn Fn(&RequestHead<'_>) -> Option<InFlight> + Send + Sync;
-
-#[derive(Clone)]
-struct Settings {
-    choose: Arc<Choose>,
-    key: Arc<dyn KeyExtractor + Send + Sync>,
-    missing: MissingKey,
-    retry_after: Duration,
-    counts_preflight: bool,
-    inserts_slot: bool,
-    refusal: Option<Arc<RefusalFn>>,
-}
-
-impl fmt::Debug for Settings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Settings")
-            .field("missing", &self.missing)
-            .field("retry_after", &self.retry_after)
-            .finish_non_exhaustive()
-    }
-}
-
 impl InFlightLayer {
     /// Creates a layer in which each request takes one slot of its key.
     ///
@@ -136,7 +88,7 @@ impl InFlightLayer {
         choose: impl Fn(&RequestHead<'_>) -> Option<InFlight> + Send + Sync + 'static,
         key: impl KeyExtractor + Send + Sync + 'static,
     ) -> Self {
-        IN_USE.store(true, Relaxed);
+        refused_by::require();
         let settings = Settings {
             choose: Arc::new(choose),
             key: Arc::new(key),

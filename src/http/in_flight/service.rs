@@ -1,6 +1,7 @@
 //! The service that takes a slot for each request, and its future.
 
 use std::{
+    fmt,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -18,15 +19,37 @@ use crate::{
     http::{
         body::{Bodies, ResponseBody, Wrapped},
         head::RequestHead,
-        key::KeyWriter,
-        refusal::Refusal,
-        service::is_preflight,
+        key::{KeyExtractor, KeyWriter},
+        limits::MissingKey,
+        refusal::{Refusal, RefusalFn},
+        refused_by::RefusedBy,
     },
     limiter::{Acquiring, InFlight, Slot, SlotError},
     reservation::Reservation,
 };
 
-use super::{RefusedBy, Settings};
+type Choose = dyn Fn(&RequestHead<'_>) -> Option<InFlight> + Send + Sync;
+
+/// The settings of a layer, which its services share.
+#[derive(Clone)]
+pub(super) struct Settings {
+    pub(super) choose: Arc<Choose>,
+    pub(super) key: Arc<dyn KeyExtractor + Send + Sync>,
+    pub(super) missing: MissingKey,
+    pub(super) retry_after: Duration,
+    pub(super) counts_preflight: bool,
+    pub(super) inserts_slot: bool,
+    pub(super) refusal: Option<Arc<RefusalFn>>,
+}
+
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Settings")
+            .field("missing", &self.missing)
+            .field("retry_after", &self.retry_after)
+            .finish_non_exhaustive()
+    }
+}
 
 /// A service whose requests each hold a slot. [`InFlightLayer`](super::InFlightLayer) creates it.
 ///
@@ -59,7 +82,7 @@ where
 
     fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
         let (settings, head, mut key) = (&self.settings, RequestHead::of(&request), KeyWriter::new());
-        let limit = (settings.counts_preflight || !is_preflight(&head)).then(|| (settings.choose)(&head)).flatten();
+        let limit = (settings.counts_preflight || !head.is_preflight()).then(|| (settings.choose)(&head)).flatten();
         let limit = limit.map_or(Ok(None), |limit| {
             settings.missing.write_key(&*settings.key, &head, &mut key).map(|applies| applies.then_some(limit))
         });

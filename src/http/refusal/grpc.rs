@@ -1,71 +1,24 @@
-//! The status of gRPC responses, and responses to refused calls. The latter consist of headers only; the gRPC protocol
-//! calls this "Trailers-Only".
+//! Responses to refused gRPC calls. They consist of headers only; the gRPC protocol calls this "Trailers-Only".
 
 use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header::CONTENT_TYPE};
+use http::{HeaderName, HeaderValue, Response, StatusCode, header::CONTENT_TYPE};
 
 use super::Refusal;
-use crate::http::head::{RequestHead, ResponseHead};
+use crate::http::grpc::{STATUS, closest_code};
 
-const GRPC: &[u8] = b"application/grpc";
-static STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
 /// Time to wait before a retry, in milliseconds. A negative value means: do not retry (gRFC A6).
 const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 
-// gRPC status codes.
-const UNKNOWN: u8 = 2;
-const INVALID_ARGUMENT: u8 = 3;
-const DEADLINE_EXCEEDED: u8 = 4;
-const PERMISSION_DENIED: u8 = 7;
-const RESOURCE_EXHAUSTED: u8 = 8;
-const UNIMPLEMENTED: u8 = 12;
-const INTERNAL: u8 = 13;
-const UNAVAILABLE: u8 = 14;
-const DATA_LOSS: u8 = 15;
-const UNAUTHENTICATED: u8 = 16;
-
-/// Returns the content type of a gRPC request, or `None` for other requests. A suffix such as `+proto` or `-web` may
-/// follow `application/grpc`.
-pub(super) fn content_type<'a>(head: &RequestHead<'a>) -> Option<&'a HeaderValue> {
-    head.headers().get(CONTENT_TYPE).filter(|value| starts_with_grpc(value, b"+-; "))
-}
-
-/// Returns whether a content type is `application/grpc`, alone or followed by one of `separators`.
-fn starts_with_grpc(content_type: &HeaderValue, separators: &[u8]) -> bool {
-    content_type.as_bytes().split_at_checked(GRPC.len()).is_some_and(|(kind, rest)| {
-        kind.eq_ignore_ascii_case(GRPC) && rest.first().is_none_or(|next| separators.contains(next))
-    })
-}
-
-/// Returns the code in `grpc-status`.
-pub(in crate::http) fn status(headers: &HeaderMap) -> Option<u32> {
-    let code = headers.get(&STATUS)?.to_str().ok().and_then(|code| code.parse().ok());
-    Some(code.unwrap_or(UNKNOWN.into()))
-}
-
-/// Returns whether a gRPC status corresponds to an HTTP status of 500 or above, as `google.rpc.Code` maps them.
-pub(in crate::http) fn is_server_error(code: u32) -> bool {
-    matches!(u8::try_from(code), Ok(UNKNOWN | DEADLINE_EXCEEDED | UNIMPLEMENTED | INTERNAL | UNAVAILABLE | DATA_LOSS))
-}
-
-/// Returns whether this is a gRPC response whose status follows in trailers. gRPC-Web has no trailers.
-pub(in crate::http) fn has_status_in_trailers(head: &ResponseHead<'_>) -> bool {
-    let is_grpc = |value: &HeaderValue| starts_with_grpc(value, b"+; ");
-    head.headers().get(CONTENT_TYPE).is_some_and(is_grpc)
-        && head.status() == StatusCode::OK
-        && !head.headers().contains_key(&STATUS)
-}
-
 pub(super) fn response(refusal: &Refusal<'_>, status: StatusCode, content_type: HeaderValue) -> Response<Bytes> {
     let mut response = Response::new(Bytes::new());
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, content_type);
-    let (code, message) = (code(status), refusal.detail());
+    let (code, message) = (closest_code(status), refusal.detail());
     headers.insert(&STATUS, HeaderValue::from(u16::from(code)));
     if let Ok(message) = HeaderValue::try_from(percent_encoded(&message)) {
         headers.insert(MESSAGE, message);
@@ -80,19 +33,6 @@ pub(super) fn response(refusal: &Refusal<'_>, status: StatusCode, content_type: 
         }
     }
     response
-}
-
-/// Returns the gRPC status that is closest to an HTTP status.
-fn code(status: StatusCode) -> u8 {
-    match status {
-        StatusCode::TOO_MANY_REQUESTS | StatusCode::PAYLOAD_TOO_LARGE => RESOURCE_EXHAUSTED,
-        StatusCode::SERVICE_UNAVAILABLE => UNAVAILABLE,
-        StatusCode::UNAUTHORIZED => UNAUTHENTICATED,
-        StatusCode::FORBIDDEN => PERMISSION_DENIED,
-        status if status.is_client_error() => INVALID_ARGUMENT,
-        status if status.is_server_error() => INTERNAL,
-        _ => UNKNOWN,
-    }
 }
 
 /// Percent-encodes a `grpc-message` value: escapes `%` and all bytes outside printable ASCII.

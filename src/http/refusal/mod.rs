@@ -1,6 +1,6 @@
 //! Refusals: the reasons for refusing a request, and the responses to refused requests.
 
-pub(super) mod grpc;
+mod grpc;
 
 use std::{error::Error, fmt::Write as _, sync::Once};
 
@@ -13,10 +13,10 @@ use http::{
 use crate::bucket::{Decision, Reason};
 
 use super::{
+    grpc::content_type,
     head::RequestHead,
     headers::{name, whole_seconds},
     key::KeyError,
-    layer::RefusalFn,
 };
 
 const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
@@ -24,6 +24,9 @@ const QUOTA_EXCEEDED: &str = "https://iana.org/assignments/http-problem-types#qu
 const QUOTA_EXCEEDED_TITLE: &str = "Request cannot be satisfied as assigned quota has been exceeded";
 /// The `type` in a JSON error body when the HTTP status alone explains the error (RFC 9457, section 4.2.1).
 const BLANK: &str = "about:blank";
+
+/// A user's function that creates the response to a refused request.
+pub(super) type RefusalFn = dyn Fn(&RequestHead<'_>, &Refusal<'_>) -> Response<Bytes> + Send + Sync;
 
 /// The reason why a request is refused.
 ///
@@ -126,7 +129,7 @@ impl<'a> Refusal<'a> {
     /// gRPC call gets the closest gRPC status, such as `PERMISSION_DENIED` for 403.
     #[must_use]
     pub fn response_as(&self, head: &RequestHead<'_>, status: StatusCode) -> Response<Bytes> {
-        match grpc::content_type(head) {
+        match content_type(head.headers()) {
             Some(content_type) => grpc::response(self, status, content_type.clone()),
             None => problem(self, status),
         }

@@ -1,0 +1,61 @@
+//! The settings of a rate limiting layer, which its services and futures share.
+
+use std::{fmt, sync::Arc};
+
+use super::{by_response::ByResponse, headers::Styles, refusal::RefusalFn};
+
+/// State shared by all services of a layer. A single `Arc` keeps clones cheap, since servers clone a service for each
+/// connection or even each request.
+#[derive(Debug)]
+pub(super) struct Shared<R> {
+    pub(super) limits: Arc<R>,
+    pub(super) options: Options,
+}
+
+impl<R> Clone for Shared<R> {
+    fn clone(&self) -> Self {
+        Self { limits: Arc::clone(&self.limits), options: self.options.clone() }
+    }
+}
+
+/// What happens to a request if the limiter fails, for example because a Redis server is down.
+///
+/// Set it with [`RateLimitLayer::on_error`](super::RateLimitLayer::on_error). A [`Limiter`](crate::Limiter) never
+/// fails.
+///
+/// The stores of this crate log a warning when an outage begins, and the number of failures when it ends. The
+/// middleware logs each failure only at debug level. If you implement [`RateLimiter`](crate::RateLimiter) yourself, log
+/// outages in your implementation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnError {
+    /// Fail open: skip the limit, so that the service stays available while the store is down. The skipped limit does
+    /// not appear in the response headers. This is the default.
+    #[default]
+    Pass,
+    /// The request is refused with status 503. Choose this if requests must never bypass the limit.
+    Refuse,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Options {
+    pub(super) styles: Styles,
+    pub(super) on_error: OnError,
+    pub(super) counts_preflight: bool,
+    pub(super) inserts_decisions: bool,
+    /// Set only by the deprecated `insert_decision`.
+    pub(crate) inserts_tightest: bool,
+    pub(super) by_response: Option<ByResponse>,
+    pub(super) cost_if_untaken: Option<u64>,
+    pub(super) refusal: Option<Arc<RefusalFn>>,
+}
+
+impl fmt::Debug for Options {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Options")
+            .field("styles", &self.styles)
+            .field("on_error", &self.on_error)
+            .field("by_response", &self.by_response)
+            .finish_non_exhaustive()
+    }
+}
