@@ -149,7 +149,7 @@ fn isolated_node_recovers_after_a_flood_of_keys() {
 
 /// Simulates a long incident: ten minutes of new keys, first on a standalone node, then on one cut off from its peers.
 #[test]
-#[ignore = "takes a minute: cargo test --release ten_minutes -- --ignored"]
+#[ignore = "takes a minute: cargo test --test simulation ten_minutes -- --ignored"]
 fn queues_are_empty_after_a_flood_of_ten_minutes() {
     isolated_node(600);
     cut_off_for(600);

@@ -3,7 +3,7 @@
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use super::*;
-use crate::{
+use peerlimit::{
     bucket::Missing,
     crdt::{Dropped, ScopeId},
     gossip::wire::{Covered, Fidelity, HeldRun, Notes, ScopeInfo, Summary},

@@ -3,7 +3,7 @@
 use foca::Codec;
 
 use super::*;
-use crate::{
+use peerlimit::{
     gossip::wire::{Identity, MAX_RUNS, SwimCodec, retain_updates},
     table::Charge,
 };
