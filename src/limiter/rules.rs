@@ -83,8 +83,9 @@ impl Scope {
 
     /// Ends a key's ban on all members. Call it on one member.
     ///
-    /// If the key is banned and the scope has a [lockout](Rules::lockout), this also [resets](Self::reset) its bucket.
-    /// Otherwise, the next request would start another ban.
+    /// If the scope's [lockout](Rules::lockout) has started the ban, this also [resets](Self::reset) the key, or its
+    /// next request would start another one. After a call of [`ban`](Self::ban), consumed permits stay consumed. If the
+    /// key has both kinds of ban, the one that ends last counts.
     ///
     /// # Errors
     ///

@@ -20,6 +20,7 @@ mod http;
 mod in_flight;
 mod layers;
 mod limits;
+mod lockouts;
 #[path = "../support/log.rs"]
 mod log;
 #[path = "../support/ports.rs"]

@@ -8,7 +8,7 @@ use crate::{
     table::{ScopeSpec, Table},
 };
 
-use super::{BanError, Bans, Entry};
+use super::{BanError, Bans, Cause, Entry};
 
 /// A change of a key's ban by this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,20 +63,23 @@ impl Table {
         let mut list = bans.list.write();
         let former = list.entries.get(&key).copied();
         let before = former.and_then(|former| former.time_left(longest, now));
-        let (length, room) = match change {
+        let (length, cause, room) = match change {
             Change::Ban(length) if length.as_millis() == 0 || length.as_millis() > longest.as_millis() => {
                 return Err(BanError::Length { length, longest });
             }
             Change::Lockout(_) if before.is_some() => return Ok(before),
             // A longer ban gets a new stamp, or an earlier unban that is still in transit would end this one too.
-            Change::Ban(length) => (length.max(before.unwrap_or_default()), bans.most),
-            Change::Lockout(length) => (length, bans.most / 8 * 7),
-            Change::Unban => (longest.min(Bans::UNMATCHED_UNBAN), bans.most),
+            Change::Ban(length) => match former.zip(before) {
+                Some((former, left)) if left > length => (left, Cause::of_length(former.length), bans.most),
+                _ => (length, Cause::Call, bans.most),
+            },
+            Change::Lockout(length) => (length, Cause::Lockout, bans.most / 8 * 7),
+            Change::Unban => (longest.min(Bans::UNMATCHED_UNBAN), Cause::Call, bans.most),
         };
         let wall_clock = list.wall_clock.1.saturating_add(now.saturating_since(list.wall_clock.0).as_millis() as u64);
         let stamp = wall_clock.max(former.map_or(0, |former| former.stamp.max(former.lifted)) + 1);
         let ends = now.saturating_add(length);
-        let mut entry = Entry { stamp, lifted: 0, length: length.as_millis() as u32, ends, kept_until: ends };
+        let mut entry = Entry { stamp, lifted: 0, length: cause.length(length), ends, kept_until: ends };
         if change == Change::Unban {
             entry.lifted = stamp;
         } else if let Some(former) = former.filter(|former| former.merged(entry).stamp != stamp) {

@@ -5,6 +5,9 @@
 //!
 //! *Stamps* order bans and unbans. A stamp is the wall clock's time in milliseconds, raised above the stamps that the
 //! node knows for the key. They never determine when a ban ends: nodes send each other the time that is left.
+//!
+//! The lowest bit of a ban's length is its [`Cause`]. So the cause reaches all nodes and snapshots, also through nodes
+//! of earlier releases.
 
 mod changes;
 
@@ -58,7 +61,7 @@ pub struct Ban {
     pub stamp: u64,
     /// Bans with this stamp or an earlier one are lifted.
     pub lifted: u64,
-    /// The whole length of the ban, in milliseconds.
+    /// The whole length of the ban, in milliseconds. It is odd if a lockout has started the ban, and otherwise even.
     pub length: u32,
     /// Milliseconds until the ban ends; at most `length`.
     pub left: u32,
@@ -80,6 +83,26 @@ pub struct BanStats {
     pub dropped: u64,
     /// Whether a ban has found no room, and the list has not shrunk since.
     pub is_full: bool,
+}
+
+/// What has started a ban.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    /// A call of [`Scope::ban`](crate::Scope::ban).
+    Call,
+    Lockout,
+}
+
+impl Cause {
+    fn of_length(millis: u32) -> Self {
+        if millis % 2 == 1 { Self::Lockout } else { Self::Call }
+    }
+
+    /// Returns the length that an entry records. It is rounded down, so that it never exceeds the longest ban.
+    fn length(self, length: Duration) -> u32 {
+        let millis = length.as_millis() as u32;
+        if Self::of_length(millis) == self { millis } else { millis.saturating_sub(1) }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -167,6 +190,12 @@ impl Bans {
         let entry =
             self.may_contain(key.digest).then(|| self.list.read().entries.get(&(key.digest, key.scope)).copied());
         entry??.time_left(longest, clock())
+    }
+
+    /// Returns whether a lockout has started the key's last ban.
+    pub(super) fn is_lockout(&self, key: ScopedDigest) -> bool {
+        let list = self.list.read();
+        list.entries.get(&(key.digest, key.scope)).is_some_and(|entry| Cause::of_length(entry.length) == Cause::Lockout)
     }
 
     /// Returns the counters.

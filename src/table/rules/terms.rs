@@ -271,14 +271,16 @@ impl Terms<'_> {
         self.exemption().unwrap_or_else(|| self.describe(refund(), clock))
     }
 
-    /// Lifts the key's ban.
+    /// Lifts the key's ban. If a lockout has started the ban, also resets the key.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Table::unban`].
     pub fn unban(&self, clock: impl Fn() -> Timestamp + Copy) -> Result<(), BanError> {
+        let is_banned = self.imposed.is_some_and(|decision| decision.reason() == Some(Reason::Banned));
+        let key = ScopedDigest { scope: self.spec.id(), digest: self.key_digest };
         // Refill the bucket first, so that no request between the two steps starts another lockout.
-        if self.lockout.is_some() && self.imposed.is_some_and(|decision| decision.reason() == Some(Reason::Banned)) {
+        if is_banned && self.lockout.is_some() && self.table.bans.is_lockout(key) {
             let _state = self.refund(u64::MAX, clock);
         }
         self.table.unban(self.spec, self.key_digest, clock())
