@@ -14,7 +14,7 @@ use crate::{
 use super::{Limiter, Scope, check::decide_together};
 
 impl Scope {
-    /// Refunds permits of an admission, unless its calendar window has ended.
+    /// Refunds permits of an admission, unless the key now counts in another bucket or window.
     pub(super) fn take_back(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Decision {
         let (terms, clock) = (self.terms(key, 0), self.clock());
         terms.refund(if terms.takes_refund(&admission, age, clock) { permits } else { 0 }, clock)

@@ -157,8 +157,8 @@ pub trait RateLimiter {
     /// Does the same as [`refund_after`](Self::refund_after), but only if the answer is available immediately; see
     /// [`call_now`](Self::call_now).
     ///
-    /// The default implementation refunds with `call_now`, unless a peek shows that the request's calendar window has
-    /// ended.
+    /// The default implementation refunds with `call_now`, unless a peek shows that the key now counts in another
+    /// calendar window than the request, or that only one of the two counts in a window.
     fn refund_after_now(
         &self,
         key: &[u8],
@@ -167,7 +167,7 @@ pub trait RateLimiter {
         age: Duration,
     ) -> Option<Result<Decision, Self::Error>> {
         let _ = age;
-        if admission.window != 0 {
+        if admission.window != 0 || self.policy_for(key).quota.window().is_some() {
             let state = self.call_now(Op::Peek, key, 0)?;
             if !state.as_ref().is_ok_and(|state| state.window == admission.window) {
                 return Some(state);

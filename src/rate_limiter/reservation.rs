@@ -55,7 +55,7 @@ pub(crate) fn correct<L: RateLimiter>(
     permits: u64,
     admitted: Option<Admitted>,
 ) -> L::Deciding {
-    match admitted.filter(|admitted| op == Op::Refund && (admitted.at.is_some() || admitted.admission.window != 0)) {
+    match admitted.filter(|_| op == Op::Refund) {
         Some(admitted) => limiter.refund_after(key, permits, admitted.admission, admitted.age(limiter)),
         None => limiter.call(op, key, permits),
     }

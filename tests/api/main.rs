@@ -18,6 +18,7 @@ mod dns_server;
 #[cfg(feature = "tower")]
 mod http;
 mod in_flight;
+mod kinds;
 mod layers;
 mod limits;
 mod lockouts;

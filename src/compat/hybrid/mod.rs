@@ -134,6 +134,16 @@ where
         Box::pin(async move { deciding.await.or_else(|error| hybrid.recover(error)) })
     }
 
+    fn refund_after_now(
+        &self,
+        key: &[u8],
+        permits: u64,
+        admission: Decision,
+        age: std::time::Duration,
+    ) -> Option<Result<Decision, Self::Error>> {
+        Some(self.failover.refund_after_now(key, permits, admission, age)?.or_else(|error| self.recover(error)))
+    }
+
     fn refund_clock(&self) -> Option<std::time::Duration> {
         self.failover.refund_clock()
     }

@@ -4,7 +4,7 @@ mod tally;
 mod top_keys;
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     mem,
     sync::{
         Arc,
@@ -76,6 +76,9 @@ struct Keys {
     /// The [stems](Digest::stem) of the keys to which the rules give a quota, for updates from peers. The values are
     /// indexes into the book's quotas.
     assigned: Arc<HashMap<Digest, u16>>,
+    /// The names in decisions of all plans that the scope has ever had. A reservation may outlast its plan. The limit
+    /// on the names of a process bounds this set.
+    policies: HashSet<&'static str>,
 }
 
 impl Keys {
@@ -180,6 +183,11 @@ impl Controls {
         self.book().all_plans().cloned().collect()
     }
 
+    /// Returns whether `policy` is the name in decisions of a plan that the scope has, or has had.
+    pub(super) fn has_had_policy(&self, policy: &str) -> bool {
+        self.keys.read().policies.contains(policy)
+    }
+
     /// Returns the number of rules.
     pub fn rule_count(&self) -> usize {
         self.keys.read().book.count
@@ -203,6 +211,7 @@ impl Controls {
             }
             self.longest_ban.store(book.longest_ban_millis, Relaxed);
             self.lockout.store(book.lockout_millis, Relaxed);
+            keys.policies.extend(book.all_plans().map(|plan| plan.policy()));
             let former = (mem::replace(&mut keys.book, book), mem::replace(&mut keys.assigned, assigned));
             self.filter.rebuild(keys.len(), keys.overrides.keys().map(|key| hash(key)).chain(digests));
             self.update_flags(&keys);

@@ -179,13 +179,20 @@ impl Terms<'_> {
         self.window.map_or(decision, |window| window.describe(decision, clock()))
     }
 
-    /// Returns whether a refund belongs to the current window. Its request received `admission` at least `age` ago.
+    /// Returns whether a request counts in the bucket or window that the key has now, so that its refund belongs there.
+    /// The request received `admission` at least `age` ago.
     pub fn takes_refund(&self, admission: &Decision, age: Duration, clock: impl Fn() -> Timestamp) -> bool {
-        let window = self.window.filter(|_| admission.window == 0 && admission.policy != self.meter.name);
-        let Some((id, kind)) = window.and_then(|window| Some((window.id, window.id.kind()?))) else {
-            return admission.window == tag_of(self.window);
+        let Some((id, kind)) = self.window.and_then(|window| Some((window.id, window.id.kind()?))) else {
+            return admission.window == 0;
         };
-        // Another limiter has admitted the request, such as the primary of a failover.
+        if admission.window != 0 {
+            return admission.window == id.tag();
+        }
+        // A token bucket of this scope has admitted the request, under whichever plan the key had then.
+        if admission.policy == self.spec.name() || self.spec.controls().has_had_policy(admission.policy) {
+            return false;
+        }
+        // Another limiter has admitted the request, such as the primary of a failover, and passed it on to this scope.
         let admitted = self.table.calendar.wall_at(clock()).saturating_sub(age);
         admitted.as_secs().cast_signed() >= kind.around(id.end() - 1, self.quota().zone()).start
     }
