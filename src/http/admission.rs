@@ -94,11 +94,17 @@ impl<L: RateLimiter + Clone> Check<'_, L> {
         self.answer.filter(|answer| answer.allowed && !answer.exempt).map_or(0, |_| self.cost)
     }
 
+    /// Returns whether the layer corrects the cost, not a handler. A limiter that has failed is left alone: it may
+    /// never have charged the request.
+    fn is_settled_by_layer(&self) -> bool {
+        self.answer.is_some_and(|answer| !answer.exempt) && !self.reserves
+    }
+
     /// Copies the limiter, key and permit count, so that the charge can be adjusted after this `Check` is dropped.
-    fn to_consumed(&self) -> Consumed<L> {
+    fn to_consumed(&self, confirms: bool) -> Consumed<L> {
         let (limiter, key) = (self.limiter.clone().into_owned(), self.key.as_bytes().into());
         let admitted = self.answer.map(|answer| Admitted::new(&limiter, answer));
-        Consumed { limiter, key, permits: self.consumed(), admitted }
+        Consumed { limiter, key, permits: self.consumed(), admitted, confirms }
     }
 }
 
@@ -161,7 +167,7 @@ impl<'a, L: RateLimiter + Clone + Send + Sync + 'static> Checks<'a, L> {
         reserved.peek()?;
         // Skip limiters that failed: they may never have charged the estimate.
         let is_charged = |check: &&Check<'_, L>| check.answer.is_some_and(|answer| !answer.exempt);
-        Some(reservation(reserved.filter(is_charged).map(Check::to_consumed).collect()))
+        Some(reservation(reserved.filter(is_charged).map(|check| check.to_consumed(true)).collect()))
     }
 
     /// Returns the header fields for the limits that decided on the request.
@@ -188,20 +194,23 @@ impl<'a, L: RateLimiter + Clone + Send + Sync + 'static> Checks<'a, L> {
 }
 
 impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'static, L> {
-    /// Charges or refunds permits once the final cost is known. The closure maps the initial cost to the adjustment.
+    /// Charges or refunds permits once the final cost is known. The closure maps the initial cost to the final one.
+    /// `charges_first` is whether the initial cost is charged.
     /// Limits with a [`Reservation`] are skipped, because the handler settles them.
     ///
     /// Returns the adjustments that have to be awaited, with the index of their limit. Pass them to [`Self::correct`].
-    pub(super) fn correct_now(&mut self, correction: impl Fn(u64) -> Option<(Op, u64)>) -> Vec<(usize, (Op, u64))> {
+    pub(super) fn correct_now(&mut self, charges_first: bool, total: impl Fn(u64) -> u64) -> Vec<(usize, (Op, u64))> {
         let mut waiting = Vec::new();
-        for (at, check) in self.0.iter_mut().enumerate() {
-            // Skip limiters that failed: they may never have charged the request.
-            let is_charged = check.answer.is_some_and(|answer| !answer.exempt) && !check.reserves;
-            if is_charged && let Some((op, permits)) = correction(check.cost) {
-                match correct_now(&*check.limiter, op, check.key.as_bytes(), permits, check.admitted()) {
-                    Some(answer) => check.record_correction(op, permits, answer),
-                    None => waiting.push((at, (op, permits))),
-                }
+        for (at, check) in self.0.iter_mut().enumerate().filter(|(_, check)| check.is_settled_by_layer()) {
+            let total = total(check.cost);
+            if charges_first && total > 0 {
+                check.limiter.confirm(check.key.as_bytes(), total);
+            }
+            let charged = if charges_first { check.cost } else { 0 };
+            let Some((op, permits)) = Op::correction(charged, total) else { continue };
+            match correct_now(&*check.limiter, op, check.key.as_bytes(), permits, check.admitted()) {
+                Some(answer) => check.record_correction(op, permits, answer),
+                None => waiting.push((at, (op, permits))),
             }
         }
         waiting
@@ -245,6 +254,8 @@ const INLINE_LIMITS: usize = 4;
 pub(super) struct Admission {
     /// Whether requests are charged before the service is called.
     pub(super) charges_first: bool,
+    /// Whether the response may lower the cost that is charged first.
+    pub(super) may_refund: bool,
     pub(super) on_error: OnError,
 }
 
@@ -255,13 +266,12 @@ impl Admission {
     pub(super) fn decide_now<L: RateLimiter + Clone>(self, checks: &mut [Check<'_, L>]) -> Progress<L::Error> {
         if checks.len() > 1
             && self.charges_first
-            && let Some(verdict) = decide_together(checks)
+            && let Some(verdict) = self.decide_together(checks)
         {
             return Progress::Decided(verdict);
         }
         for (next, check) in checks.iter_mut().enumerate() {
-            let (op, permits) = self.operation(check);
-            let Some(answer) = check.limiter.call_now(op, check.key.as_bytes(), permits) else {
+            let Some(answer) = self.ask_now(check) else {
                 return Progress::Waiting(next, None);
             };
             match self.record(check, answer) {
@@ -302,8 +312,10 @@ impl Admission {
             if verdict.is_none() {
                 let refund_if_dropped = self.refund_if_dropped(&checks[..at]);
                 let check = &mut checks[at];
-                let (op, permits) = self.operation(check);
-                let answer = check.ask(op, permits).await;
+                let answer = match self.ask_now(check) {
+                    Some(answer) => answer,
+                    None => self.ask(check).await,
+                };
                 refund_if_dropped.iter().for_each(Reservation::keep_estimate_if_dropped);
                 verdict = self.record(check, answer);
             }
@@ -331,7 +343,7 @@ impl Admission {
         L: RateLimiter + Clone + Send + Sync + 'static,
     {
         let consumed = checks.iter().filter(|check| self.is_charged_first(check) && check.consumed() > 0);
-        let consumed: Vec<_> = consumed.map(Check::to_consumed).collect();
+        let consumed: Vec<_> = consumed.map(|check| check.to_consumed(false)).collect();
         (!consumed.is_empty()).then(|| reservation(consumed)).inspect(|guard| guard.set_cost_if_dropped(0))
     }
 
@@ -346,6 +358,30 @@ impl Admission {
         !self.is_charged_first(check)
             && check.answer.is_some_and(|answer| answer.reason() == Some(Reason::OverQuota))
             && check.limiter.has_lockout()
+    }
+
+    /// Returns whether the request may be refunded after its admission. A low-priority request starts no lockout, so
+    /// it needs no such decision.
+    fn is_refundable<L: Clone>(self, check: &Check<'_, L>) -> bool {
+        (self.may_refund || check.reserves) && check.keep == 0
+    }
+
+    /// Asks one limit for its decision, if it answers immediately.
+    #[inline(always)]
+    fn ask_now<L: RateLimiter + Clone>(self, check: &Check<'_, L>) -> Option<Result<Decision, L::Error>> {
+        if self.is_refundable(check) {
+            return check.limiter.decide_refundable_now(check.key.as_bytes(), check.cost);
+        }
+        let (op, permits) = self.operation(check);
+        check.limiter.call_now(op, check.key.as_bytes(), permits)
+    }
+
+    fn ask<L: RateLimiter + Clone>(self, check: &Check<'_, L>) -> L::Deciding {
+        if self.is_refundable(check) {
+            return check.limiter.decide_refundable(check.key.as_bytes(), check.cost);
+        }
+        let (op, permits) = self.operation(check);
+        check.limiter.call(op, check.key.as_bytes(), permits)
     }
 
     fn operation<L: Clone>(self, check: &Check<'_, L>) -> (Op, u64) {
@@ -375,17 +411,19 @@ impl Admission {
             Err(error) => Some(Verdict::Failed(error)),
         }
     }
-}
 
-/// Checks all limits in one step. Returns `None`, without consuming permits, if the limiters do not support that.
-#[inline(never)]
-fn decide_together<L: RateLimiter + Clone>(checks: &mut [Check<'_, L>]) -> Option<Verdict<L::Error>> {
-    let asks = checks.iter_mut().map(|Check { limiter, key, cost, keep, answer, .. }| {
-        Ask::new(&**limiter, key.as_bytes(), *cost, *keep, answer)
-    });
-    if !L::decide_all_now(&mut asks.collect::<SmallVec<[_; INLINE_LIMITS]>>()) {
-        return None;
+    /// Checks all limits in one step. Returns `None`, without consuming permits, if the limiters do not support that.
+    #[inline(never)]
+    fn decide_together<L: RateLimiter + Clone>(self, checks: &mut [Check<'_, L>]) -> Option<Verdict<L::Error>> {
+        let asks = checks.iter_mut().map(|check| {
+            let is_refundable = self.is_refundable(check);
+            let Check { limiter, key, cost, keep, answer, .. } = check;
+            Ask { is_refundable, ..Ask::new(&**limiter, key.as_bytes(), *cost, *keep, answer) }
+        });
+        if !L::decide_all_now(&mut asks.collect::<SmallVec<[_; INLINE_LIMITS]>>()) {
+            return None;
+        }
+        let passes = checks.iter().all(|check| check.answer.is_none_or(|answer| answer.allowed));
+        Some(if passes { Verdict::Pass } else { Verdict::Refused })
     }
-    let passes = checks.iter().all(|check| check.answer.is_none_or(|answer| answer.allowed));
-    Some(if passes { Verdict::Pass } else { Verdict::Refused })
 }

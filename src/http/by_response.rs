@@ -4,8 +4,6 @@ use std::{fmt, sync::Arc};
 
 use http::HeaderName;
 
-use crate::rate_limiter::Op;
-
 use super::{grpc, head::ResponseHead};
 
 /// Calculates the final cost of a request from the response (`None` if the service failed) and the initial cost.
@@ -95,6 +93,8 @@ impl ByResponse {
     }
 
     /// Charges all requests. Refunds a request if `refunds` returns `true` for its response.
+    ///
+    /// In a scope with a [lockout](crate::Rules::lockout), requests in progress can cause a refusal, but no ban.
     pub fn refund_if(refunds: impl Fn(&ResponseHead<'_>) -> bool + Send + Sync + 'static) -> Self {
         let cost = move |head: Option<&ResponseHead<'_>>, cost| if head.is_none_or(&refunds) { 0 } else { cost };
         Self { charges_first: true, reads_trailers: false, cost: Arc::new(cost) }
@@ -164,14 +164,13 @@ impl ByResponse {
         Self { reads_trailers: true, ..self }
     }
 
-    /// Returns the charge or refund due at the end of a request, if any. `cost` is the request's initial cost.
-    pub(super) fn correction(&self, outcome: Outcome<'_>, cost: u64) -> Option<(Op, u64)> {
-        let total = match outcome {
+    /// Returns the final cost of a request. `cost` is the request's initial cost.
+    pub(super) fn total(&self, outcome: Outcome<'_>, cost: u64) -> u64 {
+        match outcome {
             Outcome::Answered(head) => (self.cost)(Some(head), cost),
             Outcome::Failed => (self.cost)(None, cost),
             Outcome::Abandoned => cost,
-        };
-        Op::correction(if self.charges_first { cost } else { 0 }, total)
+        }
     }
 }
 

@@ -66,7 +66,8 @@ where
             return ResponseFuture::new(refuse(&request, &checks, &Refusal::no_key(&error), options));
         }
         let charges_first = options.by_response.as_ref().is_none_or(|by_response| by_response.charges_first);
-        let admission = Admission { charges_first, on_error: options.on_error };
+        let may_refund = charges_first && options.by_response.is_some();
+        let admission = Admission { charges_first, may_refund, on_error: options.on_error };
         let after = match admission.decide_now(&mut checks.0) {
             Progress::Decided(verdict) => match checks.refusal(&verdict) {
                 Some(refusal) => return ResponseFuture::new(refuse(&request, &checks, &refusal, options)),

@@ -10,7 +10,7 @@ use std::{
 use http::{Extensions, HeaderMap, Response};
 
 use crate::{
-    rate_limiter::{Op, RateLimiter},
+    rate_limiter::RateLimiter,
     reservation::{Reservation, Settling},
 };
 
@@ -81,17 +81,17 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Settlement<L> {
     /// Charges or refunds permits, at the first call only. Returns a future if a limiter has to be awaited.
     fn settle(&mut self, outcome: Outcome<'_>) -> Option<Correcting<L>> {
         let by_response = self.by_response.take()?;
-        self.correct(|cost| by_response.correction(outcome, cost))
+        self.correct(by_response.charges_first, |cost| by_response.total(outcome, cost))
     }
 
     /// Gives back all permits of a request that never reached the service.
     fn refund(&mut self) -> Option<Correcting<L>> {
         let is_charged = self.by_response.take().is_none_or(|by_response| by_response.charges_first);
-        self.correct(|cost| Op::correction(cost, 0).filter(|_| is_charged))
+        self.correct(is_charged, |_| 0)
     }
 
-    fn correct(&mut self, correction: impl Fn(u64) -> Option<(Op, u64)>) -> Option<Correcting<L>> {
-        let waiting = self.checks.correct_now(correction);
+    fn correct(&mut self, charges_first: bool, total: impl Fn(u64) -> u64) -> Option<Correcting<L>> {
+        let waiting = self.checks.correct_now(charges_first, total);
         (!waiting.is_empty()).then(|| Correcting(Some(mem::take(&mut self.checks).correct(waiting))))
     }
 }

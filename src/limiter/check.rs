@@ -93,7 +93,13 @@ impl Limiter {
     ///
     /// Panics if a scope belongs to another limiter.
     pub fn check_all<K: AsRef<[u8]>>(&self, limits: &[(&Scope, K)]) -> Decision {
-        let limits = limits.iter().map(|(scope, key)| ScopeLimit { scope, key: key.as_ref(), cost: 1, keep: 0 });
+        let limits = limits.iter().map(|(scope, key)| ScopeLimit {
+            scope,
+            key: key.as_ref(),
+            cost: 1,
+            keep: 0,
+            is_refundable: false,
+        });
         overall(&check_all(&self.shared, limits))
     }
 
@@ -103,7 +109,13 @@ impl Limiter {
     ///
     /// Panics if a scope belongs to another limiter.
     pub fn check_all_n<K: AsRef<[u8]>>(&self, limits: &[(&Scope, K, u64)]) -> Decision {
-        let limits = limits.iter().map(|(scope, key, n)| ScopeLimit { scope, key: key.as_ref(), cost: *n, keep: 0 });
+        let limits = limits.iter().map(|(scope, key, n)| ScopeLimit {
+            scope,
+            key: key.as_ref(),
+            cost: *n,
+            keep: 0,
+            is_refundable: false,
+        });
         overall(&check_all(&self.shared, limits))
     }
 
@@ -135,6 +147,7 @@ struct ScopeLimit<'a> {
     cost: u64,
     /// The number of permits that must remain after the request.
     keep: u64,
+    is_refundable: bool,
 }
 
 /// Maximum number of limits that are checked without a heap allocation.
@@ -147,9 +160,11 @@ const FEW: usize = 4;
 /// consume permits only if the enforced limits admit the request.
 fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'a>>) -> SmallVec<[Answer; FEW]> {
     let clock = || shared.clock.now();
-    let look_up = |ScopeLimit { scope, key, cost, keep }| {
+    let look_up = |ScopeLimit { scope, key, cost, keep, is_refundable }| {
         assert!(Arc::ptr_eq(&scope.shared, shared), "scope {:?} belongs to another limiter", scope.name());
-        (scope.terms(key, keep), cost)
+        let mut terms = scope.terms(key, keep);
+        terms.is_refundable = is_refundable;
+        (terms, cost)
     };
     let limits: SmallVec<[(Terms<'_>, u64); FEW]> = limits.map(look_up).collect();
     let is_enforced = |terms: &Terms<'_>| terms.imposed.is_none() && !terms.is_shadow();
@@ -203,8 +218,13 @@ pub(super) fn decide_together<L>(asks: &mut [Ask<'_, L>], scope: impl Fn(&L) -> 
         decide_by_quotas(shared, asks, scope);
         return true;
     }
-    let limits =
-        asks.iter().map(|ask| ScopeLimit { scope: scope(ask.limiter), key: ask.key, cost: ask.cost, keep: ask.keep });
+    let limits = asks.iter().map(|ask| ScopeLimit {
+        scope: scope(ask.limiter),
+        key: ask.key,
+        cost: ask.cost,
+        keep: ask.keep,
+        is_refundable: ask.is_refundable,
+    });
     let answers = check_all(shared, limits);
     asks.iter_mut().zip(answers).for_each(|(ask, answer)| *ask.answer = Some(answer.decision));
     true

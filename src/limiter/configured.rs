@@ -254,7 +254,10 @@ impl RateLimiter for Configured {
         if asks.iter().any(|ask| ask.limiter.is_exact()) {
             return false;
         }
-        let asks = asks.iter_mut().map(|ask| Ask::new(&ask.limiter.scope, ask.key, ask.cost, ask.keep, ask.answer));
+        let asks = asks.iter_mut().map(|ask| Ask {
+            is_refundable: ask.is_refundable,
+            ..Ask::new(&ask.limiter.scope, ask.key, ask.cost, ask.keep, ask.answer)
+        });
         Scope::decide_all_now(&mut asks.collect::<SmallVec<[_; 4]>>())
     }
 
@@ -268,6 +271,24 @@ impl RateLimiter for Configured {
 
     fn has_lockout(&self) -> bool {
         self.scope.has_lockout()
+    }
+
+    fn decide_refundable(&self, key: &[u8], cost: u64) -> Self::Deciding {
+        match self.current_exact() {
+            Some(exact) => exact.decide_refundable(key, cost),
+            None => Box::pin(ready(Ok(self.scope.check_refundable(key, cost)))),
+        }
+    }
+
+    fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, OwnerTimeout>> {
+        match self.current_exact() {
+            Some(exact) => exact.decide_refundable_now(key, cost),
+            None => Some(Ok(self.scope.check_refundable(key, cost))),
+        }
+    }
+
+    fn confirm(&self, key: &[u8], permits: u64) {
+        self.scope.confirm(key, permits);
     }
 
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {

@@ -14,6 +14,16 @@ use crate::{
 use super::{Limiter, Scope, check::decide_together};
 
 impl Scope {
+    /// Decides on a request that the caller may refund later.
+    pub(super) fn check_refundable(&self, key: &[u8], cost: u64) -> Decision {
+        if !self.has_lockout() {
+            return self.perform(Op::Decide { keep: 0 }, key, cost);
+        }
+        let mut terms = self.terms(key, 0);
+        terms.is_refundable = true;
+        terms.decide(cost, self.clock())
+    }
+
     /// Refunds permits of an admission, unless the key now counts in another bucket or window.
     pub(super) fn take_back(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Decision {
         let (terms, clock) = (self.terms(key, 0), self.clock());
@@ -51,6 +61,20 @@ impl RateLimiter for Scope {
 
     fn has_lockout(&self) -> bool {
         self.spec.controls().lockout().is_some()
+    }
+
+    fn decide_refundable(&self, key: &[u8], cost: u64) -> Self::Deciding {
+        ready(Ok(self.check_refundable(key, cost)))
+    }
+
+    fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, Infallible>> {
+        Some(Ok(self.check_refundable(key, cost)))
+    }
+
+    fn confirm(&self, key: &[u8], permits: u64) {
+        if self.has_lockout() {
+            self.terms(key, 0).confirm(permits, self.clock());
+        }
     }
 
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {
@@ -103,6 +127,18 @@ impl RateLimiter for Limiter {
 
     fn has_lockout(&self) -> bool {
         self.default.has_lockout()
+    }
+
+    fn decide_refundable(&self, key: &[u8], cost: u64) -> Self::Deciding {
+        self.default.decide_refundable(key, cost)
+    }
+
+    fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, Infallible>> {
+        self.default.decide_refundable_now(key, cost)
+    }
+
+    fn confirm(&self, key: &[u8], permits: u64) {
+        self.default.confirm(key, permits);
     }
 
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {

@@ -66,6 +66,18 @@ impl RateLimiter for DynRateLimiter {
         self.0.has_lockout()
     }
 
+    fn decide_refundable(&self, key: &[u8], cost: u64) -> Answer<DynError> {
+        self.0.decide_refundable(key, cost)
+    }
+
+    fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, DynError>> {
+        self.0.decide_refundable_now(key, cost)
+    }
+
+    fn confirm(&self, key: &[u8], permits: u64) {
+        self.0.confirm(key, permits);
+    }
+
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Answer<DynError> {
         self.0.refund_after(key, permits, admission, age)
     }
@@ -92,6 +104,9 @@ trait Erased: Send + Sync {
     fn policy(&self) -> Policy;
     fn policy_for(&self, key: &[u8]) -> Policy;
     fn has_lockout(&self) -> bool;
+    fn decide_refundable(&self, key: &[u8], cost: u64) -> Answer<DynError>;
+    fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, DynError>>;
+    fn confirm(&self, key: &[u8], permits: u64);
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Answer<DynError>;
     fn refund_after_now(
         &self,
@@ -123,6 +138,19 @@ impl<L: RateLimiter + Send + Sync> Erased for L {
 
     fn has_lockout(&self) -> bool {
         RateLimiter::has_lockout(self)
+    }
+
+    fn decide_refundable(&self, key: &[u8], cost: u64) -> Answer<DynError> {
+        let deciding = RateLimiter::decide_refundable(self, key, cost);
+        Box::pin(async move { deciding.await.map_err(DynError::new) })
+    }
+
+    fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, DynError>> {
+        RateLimiter::decide_refundable_now(self, key, cost).map(|answer| answer.map_err(DynError::new))
+    }
+
+    fn confirm(&self, key: &[u8], permits: u64) {
+        RateLimiter::confirm(self, key, permits);
     }
 
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Answer<DynError> {

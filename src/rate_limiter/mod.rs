@@ -93,6 +93,31 @@ pub trait RateLimiter {
         self.call(Op::Decide { keep: 0 }, key, cost)
     }
 
+    /// Like [`decide`](Self::decide), but for a request that may be refunded later. When such a request has been
+    /// admitted and has ended, pass its final cost to [`confirm`](Self::confirm). [`reserve`](Self::reserve) and the
+    /// middleware do both.
+    ///
+    /// A refusal starts a [lockout](crate::Rules::lockout) only if the confirmed permits alone leave too few for the
+    /// request. The default implementation does the same as `decide`.
+    fn decide_refundable(&self, key: &[u8], cost: u64) -> Self::Deciding {
+        self.decide(key, cost)
+    }
+
+    /// Does the same as [`decide_refundable`](Self::decide_refundable), but only if the answer is available
+    /// immediately; see [`call_now`](Self::call_now).
+    fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, Self::Error>> {
+        self.call_now(Op::Decide { keep: 0 }, key, cost)
+    }
+
+    /// Records that a [refundable](Self::decide_refundable) request has finally cost `permits`. They then count towards
+    /// a lockout. The call neither consumes permits nor gives any back.
+    ///
+    /// The default implementation does nothing. A limiter that wraps another one should forward this method,
+    /// `decide_refundable` and `decide_refundable_now` together.
+    fn confirm(&self, key: &[u8], permits: u64) {
+        let (_, _) = (key, permits);
+    }
+
     /// Like [`decide`](Self::decide), but for a request whose cost is only an estimate. Once the real cost is known,
     /// use the returned [`Reservation`] to charge or refund the difference. If the request is refused, the reservation
     /// does nothing.
@@ -119,12 +144,12 @@ pub trait RateLimiter {
     where
         Self: Clone + Send + Sync + 'static,
     {
-        let (deciding, limiter, key) = (self.decide(key, estimate), self.clone(), Box::from(key));
+        let (deciding, limiter, key) = (self.decide_refundable(key, estimate), self.clone(), Box::from(key));
         async move {
             let decision = deciding.await?;
             let admitted = Some(Admitted::new(&limiter, decision));
-            let admitted = decision.allowed.then_some(Consumed { limiter, key, permits: estimate, admitted });
-            Ok((decision, reservation(admitted.into_iter().collect())))
+            let consumed = || Consumed { limiter, key, permits: estimate, admitted, confirms: true };
+            Ok((decision, reservation(decision.allowed.then(consumed).into_iter().collect())))
         }
     }
 
@@ -258,12 +283,14 @@ pub struct Ask<'a, L> {
     pub keep: u64,
     /// An output parameter: the limiter stores its decision here for the caller.
     pub answer: &'a mut Option<Decision>,
+    /// Whether the caller may refund the request later; see [`RateLimiter::decide_refundable`].
+    pub is_refundable: bool,
 }
 
 impl<'a, L> Ask<'a, L> {
-    /// Creates an `Ask` from its fields.
+    /// Creates an `Ask` from its fields. The request is not refundable.
     pub fn new(limiter: &'a L, key: &'a [u8], cost: u64, keep: u64, answer: &'a mut Option<Decision>) -> Self {
-        Self { limiter, key, cost, keep, answer }
+        Self { limiter, key, cost, keep, answer, is_refundable: false }
     }
 }
 

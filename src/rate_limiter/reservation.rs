@@ -1,17 +1,27 @@
 //! Builds a [`Reservation`], which lets the caller correct the cost of a request afterwards.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use crate::{bucket::Decision, reservation::Reservation};
 
 use super::{Op, RateLimiter};
 
 /// The number of permits that a request has consumed for one key.
-pub(crate) struct Consumed<L> {
+pub(crate) struct Consumed<L: RateLimiter> {
     pub(crate) limiter: L,
     pub(crate) key: Box<[u8]>,
     pub(crate) permits: u64,
     pub(crate) admitted: Option<Admitted>,
+    /// Whether dropping this value [confirms](RateLimiter::confirm) the permits.
+    pub(crate) confirms: bool,
+}
+
+impl<L: RateLimiter> Drop for Consumed<L> {
+    fn drop(&mut self) {
+        if self.confirms && self.permits > 0 {
+            self.limiter.confirm(&self.key, self.permits);
+        }
+    }
 }
 
 /// What [`RateLimiter::refund_after`] needs to know about an admitted request.
@@ -65,19 +75,20 @@ pub(crate) fn correct<L: RateLimiter>(
 pub(crate) fn reservation<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<Consumed<L>>) -> Reservation {
     Reservation::new(move |cost| {
         let mut waiting = Vec::new();
-        for Consumed { limiter, key, permits, admitted } in consumed {
-            let Some((op, permits)) = Op::correction(permits, cost) else { continue };
-            match correct_now(&limiter, op, &key, permits, admitted) {
+        for mut limit in consumed {
+            let estimate = mem::replace(&mut limit.permits, cost);
+            let Some((op, permits)) = Op::correction(estimate, cost) else { continue };
+            match correct_now(&limit.limiter, op, &limit.key, permits, limit.admitted) {
                 Some(answer) => log_failure(answer),
-                None => waiting.push((limiter, key, op, permits, admitted)),
+                None => waiting.push((limit, op, permits)),
             }
         }
         if waiting.is_empty() {
             return None;
         }
         Some(Box::pin(async move {
-            for (limiter, key, op, permits, admitted) in waiting {
-                log_failure(correct(&limiter, op, &key, permits, admitted).await);
+            for (limit, op, permits) in waiting {
+                log_failure(correct(&limit.limiter, op, &limit.key, permits, limit.admitted).await);
             }
         }))
     })

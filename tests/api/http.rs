@@ -12,6 +12,7 @@ mod cors;
 mod fields;
 mod grpc;
 mod keys;
+mod lockouts;
 mod migration;
 mod reasons;
 mod reserve;

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use peerlimit::{Limiter, ManualClock, Quota, Reason, Rules, Scope, StaticDiscoverer};
+use peerlimit::{
+    DynRateLimiter, Limiter, ManualClock, OnTimeout, Quota, RateLimiter, Reason, Reservation, Rules, Scope,
+    StaticDiscoverer, Window,
+};
 
 use crate::{ports::free_port, wait_async::eventually};
 
@@ -113,4 +116,97 @@ async fn another_node_lifts_each_ban_according_to_its_cause() {
         assert_eq!(scopes[2].peek(key).remaining, remaining, "{key}");
         eventually("all nodes have lifted the ban", || all_have(key, remaining)).await;
     }
+}
+
+/// Reserves one permit, and returns why that was refused.
+async fn refusal(limiter: &(impl RateLimiter + Clone + Send + Sync + 'static)) -> Option<Reason> {
+    limiter.reserve(b"ann", 1).await.unwrap().0.reason()
+}
+
+/// Reserves all five permits, in turn from each limiter.
+async fn reserve_all<L: RateLimiter + Clone + Send + Sync + 'static>(limiters: &[L]) -> Vec<Reservation> {
+    let mut open = Vec::new();
+    for limiter in limiters.iter().cycle().take(5) {
+        let (decision, reservation) = limiter.reserve(b"ann", 1).await.unwrap();
+        assert!(decision.allowed);
+        open.push(reservation);
+    }
+    open
+}
+
+async fn assert_only_settled_permits_ban<L: RateLimiter + Clone + Send + Sync + 'static>(scope: &Scope, limiter: L) {
+    let limiters = [limiter];
+    // The second round shows that lifting the lockout has forgotten the settled permits.
+    for _round in 0..2 {
+        let open = reserve_all(&limiters).await;
+        assert_eq!(refusal(&limiters[0]).await, Some(Reason::OverQuota));
+        for reservation in open {
+            reservation.settle(0).await;
+        }
+        // A dropped reservation costs its estimate.
+        for reservation in reserve_all(&limiters).await {
+            assert_eq!(refusal(&limiters[0]).await, Some(Reason::OverQuota));
+            drop(reservation);
+        }
+        assert_eq!(refusal(&limiters[0]).await, Some(Reason::Banned));
+        scope.unban("ann").unwrap();
+    }
+}
+
+#[tokio::test]
+async fn open_reservations_start_no_ban_and_settled_ones_do() {
+    for quota in [QUOTA, Quota::per_calendar(5, Window::Month)] {
+        let scopes = [(); 5].map(|()| local());
+        scopes[..4].iter().for_each(|scope| scope.set_quota(quota));
+        assert_only_settled_permits_ban(&scopes[0], scopes[0].clone()).await;
+        assert_only_settled_permits_ban(&scopes[1], scopes[1].exact()).await;
+        assert_only_settled_permits_ban(&scopes[2], DynRateLimiter::new(scopes[2].clone())).await;
+        #[cfg(feature = "failover")]
+        {
+            let both =
+                peerlimit::stores::failover::Failover::new(scopes[3].clone(), Limiter::local(Quota::per_day(99)));
+            assert_only_settled_permits_ban(&scopes[3], both).await;
+        }
+        scopes[4].set_quota(Quota::per_day(1));
+        scopes[4].set_rules(Rules::new().lockout(HOUR).quota_for("ann", quota)).unwrap();
+        assert_only_settled_permits_ban(&scopes[4], scopes[4].clone()).await;
+    }
+}
+
+#[tokio::test]
+async fn final_cost_counts_towards_a_lockout_until_a_reset() {
+    let scope = local();
+    scope.reserve(b"ann", 1).await.unwrap().1.settle(5).await;
+    scope.reset("ann");
+    let (_, reservation) = scope.reserve(b"ann", 5).await.unwrap();
+    assert_eq!(refusal(&scope).await, Some(Reason::OverQuota));
+    reservation.settle(1).await;
+    scope.reserve(b"ann", 1).await.unwrap().1.settle(4).await;
+    assert_eq!(refusal(&scope).await, Some(Reason::Banned));
+}
+
+/// The last limiter has none of the open reservations.
+async fn assert_cluster_bans_by_settled_permits<L>(scopes: &[Scope; 3], limiters: [L; 3])
+where
+    L: RateLimiter + Clone + Send + Sync + 'static,
+{
+    let open = reserve_all(&limiters[..2]).await;
+    eventually("all nodes have the count", || scopes.iter().all(|scope| !scope.peek("ann").allowed)).await;
+    assert_eq!(refusal(&limiters[2]).await, Some(Reason::OverQuota));
+    drop(open);
+    let ban = async {
+        while refusal(&limiters[2]).await != Some(Reason::Banned) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), ban).await.expect("the settled permits reach the third node");
+}
+
+#[tokio::test]
+async fn reservations_on_other_nodes_ban_only_once_settled() {
+    let scopes = cluster().await.each_ref().map(logins);
+    assert_cluster_bans_by_settled_permits(&scopes, scopes.clone()).await;
+    let scopes = cluster().await.each_ref().map(logins);
+    let exact = |scope: &Scope| scope.exact().timeout(Duration::from_secs(30)).unwrap().on_timeout(OnTimeout::Fail);
+    assert_cluster_bans_by_settled_permits(&scopes, scopes.each_ref().map(exact)).await;
 }

@@ -129,6 +129,19 @@ where
         self.failover.has_lockout()
     }
 
+    fn decide_refundable(&self, key: &[u8], cost: u64) -> Self::Deciding {
+        let (hybrid, deciding) = (self.clone(), self.failover.decide_refundable(key, cost));
+        Box::pin(async move { deciding.await.or_else(|error| hybrid.recover(error)) })
+    }
+
+    fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, Self::Error>> {
+        Some(self.failover.decide_refundable_now(key, cost)?.or_else(|error| self.recover(error)))
+    }
+
+    fn confirm(&self, key: &[u8], permits: u64) {
+        self.failover.confirm(key, permits);
+    }
+
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: std::time::Duration) -> Self::Deciding {
         let (hybrid, deciding) = (self.clone(), self.failover.refund_after(key, permits, admission, age));
         Box::pin(async move { deciding.await.or_else(|error| hybrid.recover(error)) })

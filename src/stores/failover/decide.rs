@@ -66,16 +66,25 @@ pub(super) struct Request {
     pub(super) op: Op,
     pub(super) key: Box<[u8]>,
     pub(super) permits: u64,
-    /// The arguments of [`RateLimiter::refund_after`], if the caller used that method.
-    pub(super) admitted: Option<(Decision, Duration)>,
+    pub(super) method: Method,
+}
+
+/// The method of [`RateLimiter`] that performs a [`Request`].
+#[derive(Clone, Copy)]
+pub(super) enum Method {
+    Call,
+    DecideRefundable,
+    /// Has the admission and its age.
+    RefundAfter(Decision, Duration),
 }
 
 impl Request {
     /// Sends the request to a limiter, and waits up to `timeout` for its answer.
     async fn send<L: RateLimiter>(&self, limiter: &L, timeout: Duration) -> Result<Decision, Failure<L::Error>> {
-        let deciding = match self.admitted {
-            Some((admission, age)) => limiter.refund_after(&self.key, self.permits, admission, age),
-            None => limiter.call(self.op, &self.key, self.permits),
+        let deciding = match self.method {
+            Method::DecideRefundable => limiter.decide_refundable(&self.key, self.permits),
+            Method::RefundAfter(admission, age) => limiter.refund_after(&self.key, self.permits, admission, age),
+            Method::Call => limiter.call(self.op, &self.key, self.permits),
         };
         match time::timeout(timeout, deciding).await {
             Ok(answer) => answer.map_err(Failure::Error),
@@ -84,9 +93,10 @@ impl Request {
     }
 
     fn send_now<L: RateLimiter>(&self, limiter: &L) -> Option<Result<Decision, Failure<L::Error>>> {
-        let answer = match self.admitted {
-            Some((admission, age)) => limiter.refund_after_now(&self.key, self.permits, admission, age),
-            None => limiter.call_now(self.op, &self.key, self.permits),
+        let answer = match self.method {
+            Method::DecideRefundable => limiter.decide_refundable_now(&self.key, self.permits),
+            Method::RefundAfter(admission, age) => limiter.refund_after_now(&self.key, self.permits, admission, age),
+            Method::Call => limiter.call_now(self.op, &self.key, self.permits),
         };
         Some(answer?.map_err(Failure::Error))
     }
@@ -194,7 +204,7 @@ where
             return known;
         }
         if self.may_overdraw(request.op, &known) {
-            let charge = Request { op: Op::Charge, ..request };
+            let charge = Request { op: Op::Charge, method: Method::Call, ..request };
             match charge.send_now(&self.fallback) {
                 Some(charged) => _ = self.counted("fallback", charged),
                 None => _ = tokio::spawn(self.mirror(charge)),
@@ -236,13 +246,16 @@ where
     async fn mirror(self: Arc<Self>, request: Request) {
         let known = self.counted("fallback", request.send(&self.fallback, self.timeout).await);
         if known.is_some_and(|known| self.may_overdraw(request.op, &known)) {
-            self.counted("fallback", Request { op: Op::Charge, ..request }.send(&self.fallback, self.timeout).await);
+            self.counted(
+                "fallback",
+                Request { op: Op::Charge, method: Method::Call, ..request }.send(&self.fallback, self.timeout).await,
+            );
         }
     }
 
     /// Refunds the primary's permits of a request that the fallback has refused.
     async fn take_back(self: Arc<Self>, request: Request, admission: Decision) {
-        let refund = Request { op: Op::Refund, admitted: Some((admission, Duration::ZERO)), ..request };
+        let refund = Request { op: Op::Refund, method: Method::RefundAfter(admission, Duration::ZERO), ..request };
         self.counted("primary", refund.send(&self.primary, self.timeout).await);
     }
 

@@ -78,7 +78,7 @@ pub use decide::FailoverStats;
 pub use error::{FailoverError, Failure};
 
 pub(crate) use decide::Observer;
-use decide::{Request, Shared};
+use decide::{Method, Request, Shared};
 
 /// A limiter that switches to a fallback while its primary is down. See the [module documentation](self) for an
 /// example.
@@ -141,12 +141,12 @@ where
     type Deciding = Answer<Self::Error>;
 
     fn call(&self, op: Op, key: &[u8], permits: u64) -> Self::Deciding {
-        Box::pin(Arc::clone(&self.0).call(Request { op, key: key.into(), permits, admitted: None }))
+        Box::pin(Arc::clone(&self.0).call(Request { op, key: key.into(), permits, method: Method::Call }))
     }
 
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {
-        let admitted = Some((admission, age));
-        Box::pin(Arc::clone(&self.0).call(Request { op: Op::Refund, key: key.into(), permits, admitted }))
+        let method = Method::RefundAfter(admission, age);
+        Box::pin(Arc::clone(&self.0).call(Request { op: Op::Refund, key: key.into(), permits, method }))
     }
 
     fn refund_after_now(
@@ -185,6 +185,20 @@ where
 
     fn has_lockout(&self) -> bool {
         self.0.primary.has_lockout() || self.0.fallback.has_lockout()
+    }
+
+    fn decide_refundable(&self, key: &[u8], cost: u64) -> Self::Deciding {
+        let (op, method) = (Op::Decide { keep: 0 }, Method::DecideRefundable);
+        Box::pin(Arc::clone(&self.0).call(Request { op, key: key.into(), permits: cost, method }))
+    }
+
+    fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, Self::Error>> {
+        self.0.call_now(|fallback| fallback.decide_refundable_now(key, cost))
+    }
+
+    fn confirm(&self, key: &[u8], permits: u64) {
+        self.0.primary.confirm(key, permits);
+        self.0.fallback.confirm(key, permits);
     }
 }
 

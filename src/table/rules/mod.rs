@@ -122,7 +122,8 @@ impl Rules {
     ///
     /// A ban does not refill the bucket. Choose a quota that regains a permit within the lockout, or the next request
     /// after it starts another one. Peeks, waiting callers, low-priority requests, impossible costs and shadow mode
-    /// never start a ban.
+    /// never start a ban. A [refundable](crate::RateLimiter::decide_refundable) request, such as a reservation, starts
+    /// one only if the settled requests have used up the quota.
     pub fn lockout(self, lockout: Duration) -> Self {
         Self { lockout: Some(lockout), ..self }
     }

@@ -25,6 +25,8 @@ pub struct Terms<'a> {
     pub imposed: Option<Decision>,
     /// For how long a refusal by the quota bans the key.
     pub lockout: Option<Duration>,
+    /// Whether the caller may refund the request later, and [confirms](Terms::confirm) it otherwise.
+    pub is_refundable: bool,
     is_shadow: bool,
     source: Source<'a>,
 }
@@ -99,6 +101,7 @@ impl Table {
             imposed: imposed.map(|decision| Decision { window: tag_of(window), ..decision.by(meter.name) }),
             // A low-priority request is refused while the key is still within its quota.
             lockout: controls.lockout().filter(|_| keep == 0),
+            is_refundable: false,
             is_shadow: controls.is_shadow(),
             source,
         }
@@ -233,12 +236,42 @@ impl Terms<'_> {
             decision = Decision { remaining, reset_after, ..decision };
         } else if let Some(lockout) = self.lockout
             && decision.reason() == Some(Reason::OverQuota)
+            && (!self.is_refundable || self.exceeds_confirmed(cost, clock))
             && let Some(left) = self.table.lock_out(self.spec, self.key_digest, lockout, clock())
         {
             decision = Decision { window: decision.window, ..banned(decision.limit, left).by(self.meter.name) };
         }
         self.count(cost, &decision);
         decision
+    }
+
+    /// Records the final cost of a refundable request, if the scope has a lockout.
+    ///
+    /// The key's own bucket cannot tell final permits from those of requests in progress, which may be on any node. So
+    /// a second bucket with the same quota counts only the final ones. Peers receive it like any other. If its updates
+    /// are late, a lockout starts later, never earlier.
+    pub fn confirm(&self, permits: u64, clock: impl Fn() -> Timestamp) {
+        if self.lockout.is_some() && permits > 0 && self.exemption().is_none() {
+            let _state = self.table.spend(&self.meter, self.confirmed_digest(), permits, clock);
+        }
+    }
+
+    /// Forgets the confirmed permits, if a refund of `permits` resets the key.
+    pub fn reset_confirmed(&self, permits: u64, clock: impl Fn() -> Timestamp + Copy) {
+        if self.lockout.is_some() && permits == u64::MAX {
+            let _state = self.table.refund_in(self.spec, &self.meter, self.confirmed_digest(), permits, clock);
+        }
+    }
+
+    /// Returns whether the quota would refuse the request even if all requests in progress were refunded.
+    fn exceeds_confirmed(&self, cost: u64, clock: impl Fn() -> Timestamp) -> bool {
+        !self.table.peek(&self.meter, self.confirmed_digest(), cost, clock).allowed
+    }
+
+    /// Returns the digest of the bucket of confirmed permits. It keeps the bits that name a calendar window. All nodes
+    /// and snapshots must agree on it.
+    fn confirmed_digest(&self) -> Digest {
+        Digest::from_words(!self.digest.word(), self.digest.other_word())
     }
 
     /// Counts a final decision in the metrics and among the top keys.
@@ -274,6 +307,7 @@ impl Terms<'_> {
 
     /// Gives permits back, unless the key is exempt. Returns the new state of the bucket.
     pub fn refund(&self, permits: u64, clock: impl Fn() -> Timestamp + Copy) -> Decision {
+        self.reset_confirmed(permits, clock);
         let refund = || self.table.refund_in(self.spec, &self.meter, self.digest, permits, clock);
         self.exemption().unwrap_or_else(|| self.describe(refund(), clock))
     }

@@ -1,0 +1,80 @@
+//! Tests lockouts in layers that charge up front and refund later.
+
+use std::time::Duration;
+
+use peerlimit::{
+    DynRateLimiter, Limiter, ManualClock, Quota, Reason, Rules, Scope,
+    http::{ByResponse, Limit, Limits, RateLimitLayer, key},
+};
+use tower::Service as _;
+
+use super::support::{behind, request, send};
+
+/// Returns the scope of the guide's recipe, and a generous one of the same limiter.
+fn scopes() -> (Scope, Scope) {
+    let limiter = Limiter::local_with_clock(Quota::per_day(1_000), ManualClock::new());
+    let logins = limiter.scope("logins", Quota::every(Duration::from_secs(3 * 60)).burst(5));
+    logins.set_rules(Rules::new().lockout(Duration::from_secs(15 * 60))).unwrap();
+    (logins, limiter.default_scope().clone())
+}
+
+fn refund_successes<R: Limits>(limits: R) -> RateLimitLayer<R> {
+    RateLimitLayer::limits(limits).by_response(ByResponse::refund_if(|head| head.status().is_success()))
+}
+
+async fn assert_only_failures_ban<R: Limits>(logins: &Scope, limits: R) {
+    let (mut service, _) = behind(&refund_successes(limits));
+    // A request is in progress from the call until its future is polled.
+    let mut at_once = async |statuses: [&str; 6]| {
+        let mut answers = Vec::new();
+        for response in statuses.map(|status| service.call(request(&[("x-status", status)]))) {
+            answers.push(response.await.unwrap().status().as_u16());
+        }
+        answers
+    };
+    assert_eq!(at_once(["200"; 6]).await, [200, 200, 200, 200, 200, 429]);
+    assert_eq!((logins.peek("").reason(), logins.peek("").remaining), (None, 5));
+    assert_eq!(at_once(["401", "401", "401", "401", "200", "200"]).await, [401, 401, 401, 401, 200, 429]);
+    assert_eq!((logins.peek("").reason(), logins.peek("").remaining), (None, 1));
+    assert_eq!(at_once(["401"; 6]).await, [401, 429, 429, 429, 429, 429]);
+    let answer = send(&service, request(&[])).await;
+    assert_eq!((answer.status, answer.field("retry-after")), (429, "900"));
+    assert_eq!(logins.peek("").reason(), Some(Reason::Banned));
+}
+
+#[tokio::test]
+async fn logins_in_progress_start_no_ban_and_failed_ones_do() {
+    let (logins, _) = scopes();
+    assert_only_failures_ban(&logins, Limit::new(logins.clone(), key::same())).await;
+    let (logins, _) = scopes();
+    assert_only_failures_ban(&logins, Limit::new(DynRateLimiter::new(logins.exact()), key::same())).await;
+    let (logins, all) = scopes();
+    assert_only_failures_ban(&logins, Limit::new(all, key::same()).and(Limit::new(logins.clone(), key::same()))).await;
+}
+
+#[tokio::test]
+async fn abandoned_requests_count_towards_a_lockout() {
+    for reserves in [false, true] {
+        let (logins, _) = scopes();
+        let limit = Limit::new(logins.clone(), key::same());
+        let (service, _) = behind(&refund_successes(if reserves { limit.reserve(|_| 1) } else { limit }));
+        for _ in 0..5 {
+            drop(service.clone().call(request(&[])));
+        }
+        assert_eq!(send(&service, request(&[])).await.field("retry-after"), "900", "reserves: {reserves}");
+    }
+}
+
+#[tokio::test]
+async fn reservation_of_a_handler_starts_no_ban() {
+    let (logins, _) = scopes();
+    let handler = tower::service_fn(async |request: http::Request<_>| {
+        request.extensions().get::<peerlimit::Reservation>().unwrap().settle(0).await;
+        Ok::<_, std::convert::Infallible>(http::Response::new(String::new()))
+    });
+    let layer = RateLimitLayer::limits(Limit::new(logins.clone(), key::same()).reserve(|_| 5));
+    let mut service = tower::Layer::layer(&layer, handler);
+    let [first, second] = [(); 2].map(|()| service.call(request(&[])));
+    assert_eq!([second.await.unwrap().status(), first.await.unwrap().status()], [429, 200]);
+    assert_eq!((logins.peek("").reason(), logins.peek("").remaining), (None, 5));
+}
