@@ -1,22 +1,20 @@
-//! The command line, and the environment variables of envoyproxy/ratelimit.
+//! The commands of the program.
 
 #![allow(clippy::doc_markdown, reason = "the comments are the text of --help")]
 
 use std::{
     env,
     io::{self, Write as _},
-    path::PathBuf,
-    time::Duration,
 };
 
 use anyhow::{Context as _, bail};
-use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
-use tracing::level_filters::LevelFilter;
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::{
-    cluster, envoy, quoted,
-    rules::{Dialect, Files},
+    quoted,
+    rules::Files,
     serve,
+    settings::{LogFormat, Serve, Source, switch, variable},
 };
 
 /// Switches of envoyproxy/ratelimit that change answers or protect a port. Ignoring them would hide a fault.
@@ -49,91 +47,6 @@ pub struct Cli {
 enum Command {
     /// Check rule files as the server would load them, and list their rules
     Check(Source),
-}
-
-/// The rule files, and how to read them.
-#[derive(Debug, Args)]
-pub(crate) struct Source {
-    /// Rule files, or folders with .yaml files [default: $RUNTIME_ROOT/$RUNTIME_SUBDIRECTORY/$RUNTIME_APPDIRECTORY]
-    rules: Vec<PathBuf>,
-    /// Allow several files with the same domain
-    #[arg(long, env = "MERGE_DOMAIN_CONFIG", value_parser = switch)]
-    merge_domains: bool,
-    /// Refill all limits steadily, instead of at the end of each window
-    #[arg(long, env = "PEERLIMIT_SERVER_TOKEN_BUCKETS", value_parser = switch)]
-    token_buckets: bool,
-    /// Let one instance decide on each descriptor, which costs a round trip
-    #[arg(long, env = "PEERLIMIT_SERVER_EXACT", value_parser = switch)]
-    exact: bool,
-}
-
-/// The settings of the server.
-#[derive(Debug, Args)]
-pub(crate) struct Serve {
-    #[command(flatten)]
-    pub(crate) source: Source,
-    /// Count and report as usual, but admit all requests
-    #[arg(long, env = "SHADOW_MODE", value_parser = switch)]
-    pub(crate) shadow_mode: bool,
-    /// How long an exact limit waits for the deciding instance
-    #[arg(long, env = "PEERLIMIT_SERVER_EXACT_TIMEOUT", value_name = "TIME", default_value = "50ms", value_parser = humantime::parse_duration)]
-    pub(crate) exact_timeout: Duration,
-    /// Refuse a request after that time, instead of deciding locally
-    #[arg(long, env = "PEERLIMIT_SERVER_REFUSE_ON_TIMEOUT", value_parser = switch)]
-    pub(crate) refuse_on_timeout: bool,
-    /// How long to keep answering after SIGTERM, while readiness fails
-    #[arg(long, env = "PEERLIMIT_SERVER_DRAIN", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
-    pub(crate) drain: Duration,
-    /// error, warn, info, debug or trace
-    #[arg(long, env = "LOG_LEVEL", value_name = "LEVEL", default_value = "info", value_parser = log_level)]
-    log_level: LevelFilter,
-    /// The format of the log, which goes to standard error
-    #[arg(long, env = "LOG_FORMAT", value_name = "FORMAT", default_value = "text", ignore_case = true)]
-    log_format: LogFormat,
-    #[command(flatten)]
-    pub(crate) ports: Ports,
-    #[command(flatten)]
-    pub(crate) cluster: cluster::Options,
-    #[command(flatten)]
-    pub(crate) envoy: envoy::Options,
-}
-
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Ports")]
-pub(crate) struct Ports {
-    /// The address for HTTP
-    #[arg(long, env = "HOST", default_value = "127.0.0.1")]
-    pub(crate) host: String,
-    /// The port for HTTP: decisions, probes and metrics
-    #[arg(long, env = "PORT", default_value_t = 8080)]
-    pub(crate) port: u16,
-    /// The address for gRPC
-    #[arg(long, env = "GRPC_HOST", value_name = "HOST", default_value = "127.0.0.1")]
-    pub(crate) grpc_host: String,
-    /// The port for gRPC
-    #[arg(long, env = "GRPC_PORT", value_name = "PORT", default_value_t = 8081)]
-    pub(crate) grpc_port: u16,
-    /// The address of the debug port
-    #[arg(long, env = "DEBUG_HOST", value_name = "HOST", default_value = "127.0.0.1")]
-    pub(crate) debug_host: String,
-    /// A port for probes, metrics and the list of rules, without decisions [default: off]
-    #[arg(long, env = "DEBUG_PORT", value_name = "PORT")]
-    pub(crate) debug_port: Option<u16>,
-    /// A port that sets and lifts bans, without authentication [default: off]
-    #[arg(long, env = "PEERLIMIT_SERVER_ADMIN", value_name = "HOST:PORT", value_parser = admin_address)]
-    pub(crate) admin: Option<(String, u16)>,
-    #[arg(long, env = "USE_PROMETHEUS", value_parser = switch, hide = true)]
-    pub(crate) use_prometheus: bool,
-    #[arg(long, env = "PROMETHEUS_ADDR", default_value = "127.0.0.1:9090", value_parser = host_and_port, hide = true)]
-    pub(crate) prometheus_addr: (String, u16),
-    #[arg(long, env = "PROMETHEUS_PATH", default_value = "/metrics", value_parser = url_path, hide = true)]
-    pub(crate) prometheus_path: String,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum LogFormat {
-    Text,
-    Json,
 }
 
 impl Cli {
@@ -169,26 +82,6 @@ impl Cli {
 }
 
 impl Source {
-    pub(crate) fn dialect(&self) -> Dialect {
-        Dialect { merge_domains: self.merge_domains, token_buckets: self.token_buckets, exact: self.exact }
-    }
-
-    pub(crate) fn paths(&self) -> anyhow::Result<Vec<PathBuf>> {
-        if !self.rules.is_empty() {
-            return Ok(self.rules.clone());
-        }
-        let [root, below, folder] = ["RUNTIME_ROOT", "RUNTIME_SUBDIRECTORY", "RUNTIME_APPDIRECTORY"].map(variable);
-        let is_set = root.is_some() || below.is_some() || folder.is_some();
-        let mut path = PathBuf::from(root.as_deref().unwrap_or("/srv/runtime_data/current"));
-        path.extend(
-            [below.as_deref().unwrap_or(""), folder.as_deref().unwrap_or("config")].map(|p| p.trim_matches('/')),
-        );
-        if !is_set && !path.exists() {
-            bail!("no rules; name a rule file or a folder, as in `peerlimit-server rules.yaml`, or set RUNTIME_ROOT");
-        }
-        Ok(vec![path])
-    }
-
     fn check(&self) -> anyhow::Result<()> {
         let files = Files::read(&self.paths()?)?;
         for file in &files.skipped {
@@ -201,11 +94,6 @@ impl Source {
             _ => Ok(()),
         }
     }
-}
-
-/// Returns the value of a variable. An empty one counts as unset.
-fn variable(name: &str) -> Option<String> {
-    env::var_os(name).map(|value| value.to_string_lossy().into_owned()).filter(|value| !value.is_empty())
 }
 
 /// Only warns, because Kubernetes sets variables with this prefix for services such as `peerlimit-server-peers`.
@@ -228,39 +116,4 @@ fn reject_unsupported_variables() -> anyhow::Result<()> {
         Some((name, value)) => bail!("{name}={} is not supported; remove the variable", quoted(&value)),
         None => Ok(()),
     }
-}
-
-/// Parses the value of a switch. Templates leave unused variables empty, which means off.
-pub(crate) fn switch(text: &str) -> Result<bool, &'static str> {
-    match &*text.trim().to_ascii_lowercase() {
-        "true" | "t" | "1" => Ok(true),
-        "false" | "f" | "0" | "" => Ok(false),
-        _ => Err("must be true or false"),
-    }
-}
-
-fn log_level(text: &str) -> Result<LevelFilter, &'static str> {
-    match &*text.trim().to_ascii_lowercase() {
-        "" => Ok(LevelFilter::INFO),
-        "warning" => Ok(LevelFilter::WARN),
-        "fatal" | "panic" => Ok(LevelFilter::ERROR),
-        name => name.parse().map_err(|_| "must be error, warn, info, debug or trace"),
-    }
-}
-
-/// Parses an address as Go does: a missing host stands for all interfaces.
-fn host_and_port(text: &str) -> Result<(String, u16), &'static str> {
-    let parts = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = parts.ok_or("must be HOST:PORT or :PORT")?;
-    Ok((if host.is_empty() { "0.0.0.0" } else { host }.to_owned(), port))
-}
-
-/// Parses the address of the admin port. Unless it names a host, the port is on loopback.
-fn admin_address(text: &str) -> Result<(String, u16), &'static str> {
-    text.trim_start_matches(':').parse().map(|port| ("127.0.0.1".to_owned(), port)).or_else(|_| host_and_port(text))
-}
-
-fn url_path(text: &str) -> Result<String, &'static str> {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-_.".contains(&byte));
-    if text.starts_with('/') && is_plain { Ok(text.to_owned()) } else { Err("must be a path such as /metrics") }
 }

@@ -2,37 +2,16 @@
 
 use std::sync::Arc;
 
-use axum::http::HeaderName;
-
 use crate::{
-    cli::switch,
     decide::{Counting, Decider, Outcome, RequestError, Status},
     proto::{Code, CurrentLimit, DescriptorStatus, Header, Request, Response, Seconds},
+    settings::Envoy,
 };
-
-/// The settings of gRPC and `/json`.
-#[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "Envoy")]
-#[group(id = "envoy")]
-pub(crate) struct Options {
-    /// Count only admitted requests. By default, each descriptor counts a request that another one refuses
-    #[arg(long, env = "STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT", value_parser = switch)]
-    all_or_nothing: bool,
-    /// Let Envoy add header fields for the limit with the fewest requests left
-    #[arg(long, env = "LIMIT_RESPONSE_HEADERS_ENABLED", value_parser = switch)]
-    response_headers: bool,
-    #[arg(long, env = "LIMIT_LIMIT_HEADER", default_value = "RateLimit-Limit", hide = true)]
-    limit_header: HeaderName,
-    #[arg(long, env = "LIMIT_REMAINING_HEADER", default_value = "RateLimit-Remaining", hide = true)]
-    remaining_header: HeaderName,
-    #[arg(long, env = "LIMIT_RESET_HEADER", default_value = "RateLimit-Reset", hide = true)]
-    reset_header: HeaderName,
-}
 
 #[derive(Debug)]
 pub(crate) struct Service {
     pub(crate) decider: Arc<Decider>,
-    pub(crate) options: Options,
+    pub(crate) options: Envoy,
 }
 
 impl Service {

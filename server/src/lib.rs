@@ -20,6 +20,7 @@ pub mod proto;
 mod reload;
 pub mod rules;
 mod serve;
+mod settings;
 
 /// Returns the first `most` characters of a text, and marks a cut with an ellipsis.
 fn abbreviated(text: &str, most: usize) -> String {

@@ -26,11 +26,11 @@ use tonic::{
 
 use crate::{
     admin,
-    cli::Serve,
     decide::{Decider, Settings},
     envoy, forward_auth, grpc, http, json,
     monitoring::{self, Monitor},
     reload::Reloader,
+    settings::Serve,
 };
 
 /// How long a stop waits for the requests in progress.
