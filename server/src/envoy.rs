@@ -1,9 +1,10 @@
 //! Envoy's rate limit service, apart from its encodings.
 
-use std::sync::Arc;
+use std::{fmt::Display, sync::Arc};
 
 use crate::{
     decide::{Counting, Decider, Outcome, RequestError, Status},
+    grpc::Limits,
     proto::{Code, CurrentLimit, DescriptorStatus, Header, Request, Response, Seconds},
     settings::Envoy,
 };
@@ -14,8 +15,8 @@ pub(crate) struct Service {
     pub(crate) options: Envoy,
 }
 
-impl Service {
-    pub(crate) async fn answer(&self, request: &Request) -> Result<Response, RequestError> {
+impl Limits for Service {
+    async fn answer(&self, request: &Request) -> Result<Response, RequestError> {
         let counting = if self.options.all_or_nothing { Counting::Admitted } else { Counting::Every };
         let verdict = self.decider.decide(&request.domain, &request.descriptors, request.hits_addend, counting).await?;
         let statuses: Vec<_> = verdict.statuses.iter().map(descriptor_status).collect();
@@ -27,6 +28,12 @@ impl Service {
         })
     }
 
+    fn note_invalid(&self, error: &dyn Display) {
+        self.decider.note_invalid(error);
+    }
+}
+
+impl Service {
     fn headers(&self, statuses: &[DescriptorStatus]) -> Option<Vec<Header>> {
         let limited = statuses.iter().filter(|status| status.current_limit.is_some());
         let closest = limited.min_by_key(|status| (status.code() == Code::Ok, status.limit_remaining))?;

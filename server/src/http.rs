@@ -2,12 +2,12 @@
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
-use axum::{body::Body, extract::Request, response::Response, serve::Listener};
+use axum::{body::Body, extract::Request, response::Response};
 use hyper::{body::Incoming, server::conn::http1};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::{sync::watch, task::JoinSet};
+use tokio::sync::watch;
 
-use crate::decide::Decider;
+use crate::{decide::Decider, listener::Listener};
 
 /// The most header fields in a request. A proxy passes on all fields of its client.
 const MAX_FIELDS: usize = 1_024;
@@ -16,26 +16,19 @@ const MAX_FIELDS: usize = 1_024;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Serves connections until `stop` changes, and then waits for the requests in progress.
-pub async fn serve<S>(mut listener: impl Listener, routes: S, decider: Arc<Decider>, mut stop: watch::Receiver<()>)
+pub async fn serve<S>(listener: Listener, routes: S, decider: Arc<Decider>, stop: watch::Receiver<()>)
 where
     S: tower::Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
     let mut settings = http1::Builder::new();
     settings.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_headers(MAX_FIELDS);
-    let (mut connections, unchanged) = (JoinSet::new(), stop.clone());
-    loop {
-        let stream = tokio::select! {
-            (stream, _) = listener.accept() => stream,
-            // The panic hook has already reported a panic.
-            Some(_ended) = connections.join_next() => continue,
-            _ = stop.changed() => break,
-        };
-        let (routes, decider, mut stop) = (routes.clone(), Arc::clone(&decider), unchanged.clone());
+    let connect = move |stream, mut stop: watch::Receiver<()>| {
+        let (routes, decider) = (routes.clone(), Arc::clone(&decider));
         // All routes are always ready.
         let service =
             hyper::service::service_fn(move |request: Request<Incoming>| routes.clone().call(request.map(Body::new)));
         let connection = settings.serve_connection(TokioIo::new(stream), service);
-        connections.spawn(async move {
+        async move {
             let mut connection = pin!(connection);
             let result = tokio::select! {
                 result = connection.as_mut() => result,
@@ -49,8 +42,7 @@ where
                 Err(error) => tracing::debug!(%error, "connection closed"),
                 Ok(()) => {}
             }
-        });
-    }
-    drop(listener);
-    while connections.join_next().await.is_some() {}
+        }
+    };
+    listener.serve(stop, connect).await;
 }

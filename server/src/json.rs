@@ -1,33 +1,46 @@
 //! `POST /json`: Envoy's rate limit service in the JSON mapping of protobuf.
 
-use std::sync::Arc;
+use std::{fmt, future::poll_fn, pin::Pin, sync::Arc};
 
 use axum::{
     Router,
-    body::Bytes,
-    extract::{DefaultBodyLimit, State, rejection::BytesRejection},
+    body::{Body, Bytes, HttpBody as _},
+    extract::State,
     http::{HeaderValue, StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse as _, Response},
     routing::post,
 };
-use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{self, Error as _, IgnoredAny, SeqAccess, Visitor},
+};
 use serde_json::Value;
 
 use crate::{
     abbreviated,
     decide::RequestError,
     envoy::Service,
+    grpc::Limits as _,
     limit::Unit,
-    proto::{self, Code, MAX_MESSAGE},
+    proto::{self, Code, MAX_DESCRIPTORS, MAX_ENTRIES},
+    uploads::{self, Room},
 };
 
+/// The largest request, in bytes.
+const MAX_BODY: usize = 1 << 20;
+
+/// The status and the cause for a request that cannot be read.
+type Rejection = (StatusCode, String);
+
 pub(crate) fn router(service: Arc<Service>) -> Router {
-    Router::new().route("/json", post(call).layer(DefaultBodyLimit::max(MAX_MESSAGE))).with_state(service)
+    Router::new().route("/json", post(call)).with_state(service)
 }
 
-async fn call(State(service): State<Arc<Service>>, body: Result<Bytes, BytesRejection>) -> Response {
-    let request = match decode(body) {
-        Ok(request) => request,
+async fn call(State(service): State<Arc<Service>>, body: Body) -> Response {
+    let body = uploads::in_time(read(body)).await;
+    let body = body.unwrap_or_else(|error| Err((StatusCode::REQUEST_TIMEOUT, error.to_string())));
+    let (request, _room) = match body.and_then(|(body, room)| Ok((decode(&body)?, room))) {
+        Ok(decoded) => decoded,
         Err((status, message)) => {
             service.decider.note_invalid(&message);
             return (status, message + "\n").into_response();
@@ -49,19 +62,37 @@ fn failure(error: &dyn std::error::Error) -> Response {
     (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response()
 }
 
-fn decode(body: Result<Bytes, BytesRejection>) -> Result<proto::Request, (StatusCode, String)> {
-    let body = body.map_err(|rejection| match rejection.status() {
-        status @ StatusCode::PAYLOAD_TOO_LARGE => (status, format!("the body must have at most {MAX_MESSAGE} bytes")),
-        status => (status, rejection.body_text()),
-    })?;
-    let request: Request = serde_json::from_slice(&body).map_err(|error| {
+async fn read(mut body: Body) -> Result<(Vec<u8>, Room), Rejection> {
+    let most = body.size_hint().upper().map_or(MAX_BODY, |length| length.min(MAX_BODY as u64) as usize);
+    let (mut all, mut room) = (Vec::new(), None);
+    loop {
+        // A body in chunks states no length, so it reserves room only when it turns out to be large.
+        if room.is_none() && body.size_hint().lower().saturating_add(all.len() as u64) > uploads::SMALL as u64 {
+            room =
+                uploads::reserve(most).await.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+            all.reserve_exact(most.saturating_sub(all.len()));
+        }
+        let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await else {
+            return Ok((all, room));
+        };
+        let frame = frame.map_err(|error| (StatusCode::BAD_REQUEST, format!("cannot read the body: {error}")))?;
+        let chunk = frame.into_data().unwrap_or_default();
+        if all.len() + chunk.len() > MAX_BODY {
+            return Err((StatusCode::PAYLOAD_TOO_LARGE, format!("the body must have at most {MAX_BODY} bytes")));
+        }
+        all.extend_from_slice(&chunk);
+    }
+}
+
+fn decode(body: &[u8]) -> Result<proto::Request, Rejection> {
+    let request: Request = serde_json::from_slice(body).map_err(|error| {
         let message = abbreviated(&error.to_string(), 300).replace(char::is_control, "?");
         (StatusCode::BAD_REQUEST, format!("invalid request: {message}"))
     })?;
     let bytes = |text: Option<String>| Bytes::from(text.unwrap_or_default());
     let entry = |entry: Entry| proto::Entry { key: bytes(entry.key), value: bytes(entry.value) };
-    let descriptors = request.descriptors.unwrap_or_default().into_iter().map(|descriptor| proto::Descriptor {
-        entries: descriptor.entries.unwrap_or_default().into_iter().map(entry).collect(),
+    let descriptors = List::items(request.descriptors).into_iter().map(|descriptor| proto::Descriptor {
+        entries: List::items(descriptor.entries).into_iter().map(entry).collect(),
         limit: (descriptor.limit).map(|limit| proto::Override {
             requests_per_unit: limit.requests_per_unit.unwrap_or(0),
             unit: limit.unit,
@@ -83,7 +114,7 @@ fn decode(body: Result<Bytes, BytesRejection>) -> Result<proto::Request, (Status
 #[serde(default, deny_unknown_fields, expecting = "an object with domain and descriptors")]
 struct Request {
     domain: Option<String>,
-    descriptors: Option<Vec<Descriptor>>,
+    descriptors: Option<List<Descriptor, MAX_DESCRIPTORS>>,
     #[serde(alias = "hitsAddend", deserialize_with = "number")]
     hits_addend: Option<u32>,
 }
@@ -91,7 +122,7 @@ struct Request {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "an object with entries")]
 struct Descriptor {
-    entries: Option<Vec<Entry>>,
+    entries: Option<List<Entry, MAX_ENTRIES>>,
     limit: Option<Override>,
     #[serde(alias = "hitsAddend", deserialize_with = "number")]
     hits_addend: Option<u64>,
@@ -117,9 +148,74 @@ struct Override {
     unit_multiplier: Option<u32>,
 }
 
+/// A list that may have `MOST` items. It keeps only one more, which shows that it is too long.
+struct List<T, const MOST: usize>(Vec<T>);
+
+impl<T, const MOST: usize> List<T, MOST> {
+    fn items(list: Option<Self>) -> Vec<T> {
+        list.map(|list| list.0).unwrap_or_default()
+    }
+}
+
+impl<'de, T: Deserialize<'de>, const MOST: usize> Deserialize<'de> for List<T, MOST> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(Self(Vec::new()))
+    }
+}
+
+impl<'de, T: Deserialize<'de>, const MOST: usize> Visitor<'de> for List<T, MOST> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<Self, A::Error> {
+        while self.0.len() <= MOST {
+            let Some(item) = items.next_element()? else { return Ok(self) };
+            self.0.push(item);
+        }
+        IgnoredAny.visit_seq(items).map(|_| self)
+    }
+}
+
+/// Reads a [`Value`] other than a list or an object, which would take many times their size in memory.
+struct Scalar;
+
+impl Visitor<'_> for Scalar {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a number or a string")
+    }
+
+    fn visit_unit<E: de::Error>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_u64<E: de::Error>(self, number: u64) -> Result<Value, E> {
+        Ok(number.into())
+    }
+
+    fn visit_i64<E: de::Error>(self, number: i64) -> Result<Value, E> {
+        Ok(number.into())
+    }
+
+    fn visit_f64<E: de::Error>(self, number: f64) -> Result<Value, E> {
+        Ok(number.into())
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Value, E> {
+        Ok(text.into())
+    }
+}
+
 /// Reads a whole number, which may be in quotes, or be written like `1e3`.
 fn number<'de, D: Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) -> Result<Option<T>, D::Error> {
-    let Some(value) = Option::<Value>::deserialize(deserializer)? else { return Ok(None) };
+    let value = deserializer.deserialize_any(Scalar)?;
+    if value.is_null() {
+        return Ok(None);
+    }
     let float = value.as_f64().filter(|float| float.fract() == 0.0 && (0.0..1e15).contains(float));
     let number = value.as_u64().or_else(|| value.as_str()?.parse().ok()).or(float.map(|float| float as u64));
     let most = u64::MAX >> (64 - 8 * size_of::<T>());
@@ -128,7 +224,7 @@ fn number<'de, D: Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) -> Result
 }
 
 fn unit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::Error> {
-    let value = Value::deserialize(deserializer)?;
+    let value = deserializer.deserialize_any(Scalar)?;
     let unit = value.as_str().map_or_else(|| Unit::from_number(value.as_i64()?.try_into().ok()?), Unit::from_name);
     let invalid = || D::Error::custom(format!("unit is {value}, must be one of {:?}", Unit::ALL.map(unit_name)));
     unit.map(|unit| unit as i32).ok_or_else(invalid)

@@ -11,16 +11,18 @@ mod cluster;
 pub mod decide;
 mod envoy;
 mod forward_auth;
-mod grpc;
+pub mod grpc;
 pub mod http;
 mod json;
 pub mod limit;
+pub mod listener;
 mod monitoring;
 pub mod proto;
 mod reload;
 pub mod rules;
 mod serve;
 mod settings;
+mod uploads;
 
 /// Returns the first `most` characters of a text, and marks a cut with an ellipsis.
 fn abbreviated(text: &str, most: usize) -> String {

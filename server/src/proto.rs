@@ -1,14 +1,21 @@
 //! The messages of `envoy.service.ratelimit.v3`, with the fields that the server uses.
 
 use bytes::Bytes;
-use prost::Message;
+use prost::{
+    DecodeError, Message,
+    encoding::{self, DecodeContext},
+};
 
 /// The name of the gRPC service.
 pub const SERVICE: &str = "envoy.service.ratelimit.v3.RateLimitService";
 /// The path of its only method.
 pub const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
-/// The largest request, in bytes, as protobuf or as JSON.
-pub const MAX_MESSAGE: usize = 1 << 20;
+/// The largest request, in bytes. It is the usual limit of gRPC.
+pub const MAX_MESSAGE: usize = 4 << 20;
+/// The most descriptors in a request.
+pub const MAX_DESCRIPTORS: usize = 128;
+/// The most entries in a descriptor.
+pub const MAX_ENTRIES: usize = 32;
 
 /// `RateLimitRequest`.
 #[derive(Clone, PartialEq, Message)]
@@ -22,6 +29,28 @@ pub struct Request {
     /// The cost of the request; 0 means 1.
     #[prost(uint32, tag = "3")]
     pub hits_addend: u32,
+}
+
+impl Request {
+    /// Decodes a request, but keeps only one descriptor and one entry more than are valid. An empty descriptor has two
+    /// bytes in a message, and takes 40 times as many in memory.
+    pub(crate) fn decode_bounded(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        const DESCRIPTORS: u32 = 2;
+        let mut request = Self::default();
+        while !bytes.is_empty() {
+            let (tag, wire_type) = encoding::decode_key(&mut bytes)?;
+            if tag != DESCRIPTORS {
+                request.merge_field(tag, wire_type, &mut bytes, DecodeContext::default())?;
+                continue;
+            }
+            let mut descriptor = Bytes::new();
+            encoding::bytes::merge(wire_type, &mut descriptor, &mut bytes, DecodeContext::default())?;
+            if request.descriptors.len() <= MAX_DESCRIPTORS {
+                request.descriptors.push(Descriptor::decode_bounded(descriptor)?);
+            }
+        }
+        Ok(request)
+    }
 }
 
 /// `RateLimitDescriptor`: a path through the rules, and the key of a count.
@@ -45,6 +74,16 @@ impl Descriptor {
     /// Returns a descriptor with the request's cost and the limit of its rule.
     pub fn new(entries: Vec<Entry>) -> Self {
         Self { entries, ..Self::default() }
+    }
+
+    fn decode_bounded(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let mut descriptor = Self::default();
+        while !bytes.is_empty() {
+            let (tag, wire_type) = encoding::decode_key(&mut bytes)?;
+            descriptor.merge_field(tag, wire_type, &mut bytes, DecodeContext::default())?;
+            descriptor.entries.truncate(MAX_ENTRIES + 1);
+        }
+        Ok(descriptor)
     }
 }
 

@@ -11,23 +11,19 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use axum::{extract::Request, response::Response, serve::ListenerExt as _};
+use axum::{extract::Request, response::Response};
 use peerlimit::OnTimeout;
 use tokio::{
-    net::TcpListener,
     sync::{mpsc, watch},
     task::JoinSet,
     time::{sleep, timeout},
-};
-use tonic::{
-    service::Routes,
-    transport::{Server, server::TcpIncoming},
 };
 
 use crate::{
     admin,
     decide::{Decider, Settings},
     envoy, forward_auth, grpc, http, json,
+    listener::{self, Listener},
     monitoring::{self, Monitor},
     reload::Reloader,
     settings::Serve,
@@ -38,6 +34,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
     let mut signals = stop_signals().context("cannot handle signals")?;
+    listener::raise_file_limit();
     let recorder = monitoring::install_recorder()?;
     let dialect = options.source.dialect();
     let (reloader, rules) = Reloader::new(options.source.paths()?, dialect)?;
@@ -59,11 +56,13 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
         keep_house(&monitor);
 
         let service = Arc::new(envoy::Service { decider: Arc::clone(&decider), options: options.envoy });
-        let (routes, health) = grpc::routes(Arc::clone(&service));
-        grpc::report_health(&health, false).await;
-        let mut ports = Ports { decider: Arc::clone(&decider), servers: JoinSet::new(), stop: watch::Sender::new(()) };
         let at = &options.ports;
-        ports.grpc(&at.grpc_host, at.grpc_port, routes).await?;
+        let lifetime = grpc::Lifetime { age: at.grpc_max_connection_age, grace: at.grpc_max_connection_age_grace };
+        let grpc = grpc::Server::new(Arc::clone(&service), lifetime);
+        grpc.report_health(false).await;
+        let mut ports = Ports { decider: Arc::clone(&decider), servers: JoinSet::new(), stop: watch::Sender::new(()) };
+        let listener = bind("grpc", &at.grpc_host, at.grpc_port).await?;
+        ports.servers.spawn(Arc::clone(&grpc).serve(listener, ports.stop.subscribe()));
         if let Some(port) = at.debug_port {
             ports.http("debug", &at.debug_host, port, monitor.debug_router()).await?;
         }
@@ -79,7 +78,7 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
 
         let until_failure = async {
             limiter.ready().await;
-            grpc::report_health(&health, true).await;
+            grpc.report_health(true).await;
             tracing::info!(members = limiter.members().len(), "ready");
             ports.failure().await
         };
@@ -88,7 +87,7 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
             _ = signals.recv() => {}
         }
         monitor.is_stopping.store(true, Relaxed);
-        grpc::report_health(&health, false).await;
+        grpc.report_health(false).await;
         tracing::info!(drain = ?options.drain, "stopping");
         // A second signal ends the wait.
         let _elapsed = timeout(options.drain, signals.recv()).await;
@@ -145,44 +144,23 @@ fn stop_signals() -> io::Result<mpsc::Receiver<()>> {
 struct Ports {
     /// Counts the requests that cannot be parsed.
     decider: Arc<Decider>,
-    servers: JoinSet<anyhow::Result<()>>,
+    servers: JoinSet<()>,
     stop: watch::Sender<()>,
 }
 
 impl Ports {
-    async fn http<S>(&mut self, name: &str, host: &str, port: u16, routes: S) -> anyhow::Result<()>
+    async fn http<S>(&mut self, name: &'static str, host: &str, port: u16, routes: S) -> anyhow::Result<()>
     where
         S: tower::Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone + Send + 'static,
     {
-        let listener = bind(name, host, port).await?.tap_io(|stream| {
-            if let Err(error) = stream.set_nodelay(true) {
-                tracing::debug!(%error, "cannot set TCP_NODELAY");
-            }
-        });
-        let server = http::serve(listener, routes, Arc::clone(&self.decider), self.stop.subscribe());
-        self.servers.spawn(async {
-            server.await;
-            Ok(())
-        });
+        let listener = bind(name, host, port).await?;
+        self.servers.spawn(http::serve(listener, routes, Arc::clone(&self.decider), self.stop.subscribe()));
         Ok(())
-    }
-
-    async fn grpc(&mut self, host: &str, port: u16, routes: Routes) -> anyhow::Result<()> {
-        let incoming = TcpIncoming::from(bind("grpc", host, port).await?).with_nodelay(Some(true));
-        let server = Server::builder().add_routes(routes).serve_with_incoming_shutdown(incoming, self.stopping());
-        self.servers.spawn(async { Ok(server.await?) });
-        Ok(())
-    }
-
-    fn stopping(&self) -> impl Future<Output = ()> + use<> {
-        let mut stop = self.stop.subscribe();
-        async move { drop(stop.changed().await) }
     }
 
     /// Waits until a server ends although it was not stopped.
     async fn failure(&mut self) -> anyhow::Error {
         let error = match self.servers.join_next().await {
-            Some(Ok(Err(error))) => error,
             Some(Err(panic)) => panic.into(),
             _ => anyhow!("its listener has closed"),
         };
@@ -194,7 +172,7 @@ impl Ports {
         self.stop.send_replace(());
         let finishing = async {
             while let Some(ended) = self.servers.join_next().await {
-                if let Err(error) = ended.unwrap_or_else(|panic| Err(panic.into())) {
+                if let Err(error) = ended {
                     tracing::warn!(%error, "port failed while stopping");
                 }
             }
@@ -205,9 +183,6 @@ impl Ports {
     }
 }
 
-async fn bind(name: &str, host: &str, port: u16) -> anyhow::Result<TcpListener> {
-    let listener = TcpListener::bind((host.trim_matches(['[', ']']), port)).await;
-    let listener = listener.with_context(|| format!("cannot bind the {name} port {port} on {host:?}"))?;
-    tracing::info!(port = name, address = %listener.local_addr()?, "listening");
-    Ok(listener)
+async fn bind(name: &'static str, host: &str, port: u16) -> anyhow::Result<Listener> {
+    Listener::bind(name, host, port).await.with_context(|| format!("cannot bind the {name} port {port} on {host:?}"))
 }

@@ -61,7 +61,7 @@ pub(crate) struct Serve {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Ports")]
 pub(crate) struct Ports {
-    /// The address for HTTP
+    /// The address for HTTP; :: stands for all interfaces, with IPv4 and IPv6
     #[arg(long, env = "HOST", default_value = "127.0.0.1")]
     pub(crate) host: String,
     /// The port for HTTP: decisions, probes and metrics
@@ -73,6 +73,12 @@ pub(crate) struct Ports {
     /// The port for gRPC
     #[arg(long, env = "GRPC_PORT", value_name = "PORT", default_value_t = 8081)]
     pub(crate) grpc_port: u16,
+    /// The age at which a gRPC connection is replaced; 0s: never
+    #[arg(long, env = "GRPC_MAX_CONNECTION_AGE", value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
+    pub(crate) grpc_max_connection_age: Duration,
+    /// How long its open calls may take after that; 0s: any time
+    #[arg(long, env = "GRPC_MAX_CONNECTION_AGE_GRACE", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
+    pub(crate) grpc_max_connection_age_grace: Duration,
     /// The address of the debug port
     #[arg(long, env = "DEBUG_HOST", value_name = "HOST", default_value = "127.0.0.1")]
     pub(crate) debug_host: String,
@@ -159,11 +165,11 @@ fn log_level(text: &str) -> Result<LevelFilter, &'static str> {
     }
 }
 
-/// Parses an address as Go does: a missing host stands for all interfaces.
+/// Parses an address as Go does: the host may be empty.
 fn host_and_port(text: &str) -> Result<(String, u16), &'static str> {
     let parts = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) = parts.ok_or("must be HOST:PORT or :PORT")?;
-    Ok((if host.is_empty() { "0.0.0.0" } else { host }.to_owned(), port))
+    Ok((host.to_owned(), port))
 }
 
 /// Parses the address of the admin port. Unless it names a host, the port is on loopback.

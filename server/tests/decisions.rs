@@ -16,6 +16,7 @@ use peerlimit_server::{
         RequestError, Settings, Verdict,
     },
     limit::Unit,
+    listener::Listener,
     proto::{Descriptor, Override},
     rules::{Dialect, Files},
 };
@@ -323,8 +324,8 @@ async fn an_unusable_limit_hides_no_ban_and_no_spent_limit() {
 async fn a_half_sent_request_is_closed() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut client = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let listener = Listener::bind("http", "127.0.0.1", 0).await.unwrap();
+    let mut client = tokio::net::TcpStream::connect(listener.address().unwrap()).await.unwrap();
     client.write_all(b"GET / HTTP/1.1\r\nhost: ").await.unwrap();
     let (_stop, stopping) = tokio::sync::watch::channel(());
     let routes: axum::Router = axum::Router::new();

@@ -21,18 +21,18 @@ fn start(env: &[(&str, &str)]) -> (Folder, Server) {
     (folder, server)
 }
 
-async fn connect(server: &Server) -> Channel {
+pub(crate) async fn connect(server: &Server) -> Channel {
     Channel::from_shared(format!("http://{}", server.address("grpc"))).unwrap().connect().await.unwrap()
 }
 
-async fn call(channel: &Channel, request: impl Message + 'static) -> Result<Response, Status> {
+pub(crate) async fn call(channel: &Channel, request: impl Message + 'static) -> Result<Response, Status> {
     let mut client = Grpc::new(channel.clone());
     client.ready().await.unwrap();
     let path = PathAndQuery::from_static(proto::METHOD);
     client.unary(tonic::Request::new(request), path, ProstCodec::default()).await.map(tonic::Response::into_inner)
 }
 
-fn request(descriptors: Vec<Descriptor>, hits_addend: u32) -> Request {
+pub(crate) fn request(descriptors: Vec<Descriptor>, hits_addend: u32) -> Request {
     Request { domain: "d".into(), descriptors, hits_addend }
 }
 
@@ -128,7 +128,7 @@ async fn bad_grpc_requests_are_rejected_counted_and_logged_once() {
     assert_eq!((status.code(), status.message()), (tonic::Code::InvalidArgument, "domain must not be empty"));
     let huge = Descriptor::new(vec![Entry::new("user", vec![b'x'; proto::MAX_MESSAGE])]);
     let status = call(&channel, request(vec![descriptor("user=ann"), huge], 1)).await.unwrap_err();
-    assert!(status.message().contains("1048576"), "{status}");
+    assert!(status.message().contains("4194304"), "{status}");
     assert!(call(&channel, proto::Seconds { seconds: 1 }).await.unwrap_err().message().contains("decode"));
 
     assert_eq!(server.ask("user", "ann", 1), (200, 4));
@@ -172,13 +172,13 @@ fn bad_json_gets_a_clear_error_and_consumes_nothing() {
         (format!(r#"{{{valid}, "hits\n": 1}}"#), "unknown field `hits?`"),
         (format!(r#"{{{valid}, "hitsAddend": -1}}"#), "from 0 to 4294967295, got -1"),
         (format!(r#"{{{valid}, "hitsAddend": 4294967296}}"#), "from 0 to 4294967295, got 4294967296"),
-        (format!(r#"{{{valid}, "hitsAddend": {}}}"#, "[".repeat(10_000)), "recursion limit"),
+        (format!(r#"{{{valid}, "hitsAddend": {}}}"#, "[".repeat(10_000)), "expected a number or a string"),
         (r#"{"descriptors": [{"limit": {"unit": "EON"}}]}"#.into(), "unit is \"EON\", must be one of"),
     ] {
         let (status, message) = server.post("/json", &body);
         assert!(status == 400 && message.contains(expected), "{status} {message}");
     }
-    let too_long = server.post("/json", &" ".repeat(proto::MAX_MESSAGE + 1));
+    let too_long = server.post("/json", &" ".repeat((1 << 20) + 1));
     assert_eq!(too_long, (413, "the body must have at most 1048576 bytes\n".into()));
     assert_eq!(server.ask("user", "ann", 1), (200, 4));
 }

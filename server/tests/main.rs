@@ -8,8 +8,11 @@ mod curl;
 mod decisions;
 mod envoy_api;
 mod forward_auth;
+mod grpc;
 mod operation;
 mod proxies;
 mod rules;
 mod sidecar;
 mod support;
+#[cfg(target_os = "linux")]
+mod surroundings;

@@ -14,8 +14,9 @@ use std::{
 use peerlimit_server::proto::{Descriptor, Entry};
 use serde_json::{Value, json};
 
+const PROGRAM: &str = env!("CARGO_BIN_EXE_peerlimit-server");
 /// How long a test waits for anything. It is long, because the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns rules for the domain `d`, with a limit for the key `user`. Its window is a year, so that no test sees it end.
 pub(crate) fn yearly(count: u32) -> String {
@@ -81,7 +82,18 @@ impl Drop for Folder {
 
 /// Returns the command for the program, with free ports, and without the caller's environment.
 pub(crate) fn program() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_peerlimit-server"));
+    isolated(Command::new(PROGRAM))
+}
+
+/// Like [`program`], but runs a shell command first, such as `ulimit`.
+#[cfg(target_os = "linux")]
+pub(crate) fn program_after(script: &str) -> Command {
+    let mut command = isolated(Command::new("/bin/sh"));
+    command.args(["-c", &format!("{script} && exec \"$@\""), "-", PROGRAM]);
+    command
+}
+
+fn isolated(mut command: Command) -> Command {
     // Windows needs this variable for sockets.
     command.env_clear().envs(std::env::var_os("SystemRoot").map(|root| ("SystemRoot", root)));
     command.envs([("PORT", "0"), ("GRPC_PORT", "0"), ("PEERLIMIT_BIND", "127.0.0.1:0")]);
@@ -153,6 +165,11 @@ impl Server {
     /// Returns the value of a series, which is written as in `/metrics`.
     pub(crate) fn metric(&self, series: &str) -> Option<f64> {
         self.get("/metrics").1.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok())
+    }
+
+    #[cfg(target_os = "linux")]
+    pub(crate) fn id(&self) -> u32 {
+        self.process.id()
     }
 
     #[cfg(unix)]

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::{
     limit::{Limit, Unit},
-    proto::{Descriptor, Entry},
+    proto::{Descriptor, Entry, MAX_DESCRIPTORS, MAX_ENTRIES},
     rules::{Dialect, Level, Rule, RuleSet},
 };
 
@@ -25,10 +25,6 @@ use count::Check;
 use plans::{Plan, Plans};
 use tally::{RuleTally, Tally};
 
-/// The most descriptors in a request.
-pub const MAX_DESCRIPTORS: usize = 128;
-/// The most entries in a descriptor.
-pub const MAX_ENTRIES: usize = 32;
 /// The number of descriptors that are handled without a heap allocation.
 const FEW: usize = 2;
 

@@ -1,0 +1,134 @@
+//! The TCP ports: binding, accepting, and a task for each connection.
+
+use std::{
+    io::{self, ErrorKind},
+    mem,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use metrics::{Counter, counter, describe_counter};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{
+    net::{TcpListener, TcpSocket, TcpStream, lookup_host},
+    sync::watch,
+    task::JoinSet,
+    time::sleep,
+};
+
+/// The most connections that wait to be accepted. The kernel may allow fewer.
+const BACKLOG: u32 = 4_096;
+/// The pause after a failed accept. The connection stays in the queue, so an immediate retry would fail again.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Lets the kernel close a connection whose peer has vanished.
+const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(60));
+
+const ACCEPT_ERRORS: &str = "peerlimit_server_accept_errors_total";
+
+/// Raises the soft limit of open files to the hard one. Many hosts start a program with 1,024.
+pub(crate) fn raise_file_limit() {
+    if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
+        tracing::warn!(%error, "cannot raise the limit of open files; keeping it");
+    }
+}
+
+/// A bound port.
+#[derive(Debug)]
+pub struct Listener {
+    name: &'static str,
+    socket: TcpListener,
+    errors: Counter,
+    is_failing: bool,
+}
+
+impl Listener {
+    /// Binds the first usable address of `host`. The host `::` and an empty one stand for all interfaces, with both
+    /// IP families if the machine has them.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the host is unknown, or if none of its addresses can be bound.
+    pub async fn bind(name: &'static str, host: &str, port: u16) -> io::Result<Self> {
+        let host = Some(host.trim_matches(['[', ']'])).filter(|host| !host.is_empty()).unwrap_or("::");
+        let mut result = Err(io::Error::other("the host has no address"));
+        for address in lookup_host((host, port)).await? {
+            result = result.or_else(|_| listen(address));
+        }
+        let socket = result?;
+        tracing::info!(port = name, address = %socket.local_addr()?, "listening");
+        describe_counter!(ACCEPT_ERRORS, "Failed attempts to accept a connection, by port");
+        Ok(Self { name, socket, errors: counter!(ACCEPT_ERRORS, "port" => name), is_failing: false })
+    }
+
+    /// Returns the bound address.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the operating system.
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    /// Starts a task for each connection until `stop` changes, and then waits for these tasks.
+    pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
+        mut self,
+        mut stop: watch::Receiver<()>,
+        connect: impl Fn(TcpStream, watch::Receiver<()>) -> F,
+    ) {
+        let (mut connections, unchanged) = (JoinSet::new(), stop.clone());
+        loop {
+            tokio::select! {
+                stream = self.accept() => drop(connections.spawn(connect(stream, unchanged.clone()))),
+                // The panic hook has already reported a panic.
+                Some(_ended) = connections.join_next() => {}
+                _ = stop.changed() => break,
+            }
+        }
+        drop(self);
+        while connections.join_next().await.is_some() {}
+    }
+
+    async fn accept(&mut self) -> TcpStream {
+        let (stream, _) = loop {
+            match self.socket.accept().await {
+                Ok(accepted) => break accepted,
+                // Only one connection is lost, because its client has left.
+                Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) => {}
+                Err(error) => {
+                    self.errors.increment(1);
+                    if !mem::replace(&mut self.is_failing, true) {
+                        tracing::error!(port = self.name, %error, "cannot accept connections; retrying");
+                    }
+                    sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        };
+        if mem::take(&mut self.is_failing) {
+            tracing::info!(port = self.name, "accepting connections again");
+        }
+        if let Err(error) = stream.set_nodelay(true).and(SockRef::from(&stream).set_tcp_keepalive(&KEEP_ALIVE)) {
+            tracing::debug!(%error, "cannot set the options of a connection");
+        }
+        stream
+    }
+}
+
+fn listen(mut address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address.ip() {
+        IpAddr::V4(_) => TcpSocket::new_v4()?,
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => {
+            let both =
+                TcpSocket::new_v6().and_then(|socket| SockRef::from(&socket).set_only_v6(false).map(|()| socket));
+            both.or_else(|error| {
+                tracing::warn!(%error, "IPv6 is not available; listening only on IPv4");
+                address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+                TcpSocket::new_v4()
+            })?
+        }
+        IpAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    // A restarted server must not wait for old connections. On Windows, the option would let it take a port in use.
+    socket.set_reuseaddr(cfg!(not(windows)))?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}

@@ -1,0 +1,273 @@
+//! The connections of the gRPC port, with a service that can panic and hang.
+
+use std::{
+    fmt::Display,
+    future::{pending, poll_fn},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use axum::http;
+use bytes::Bytes;
+use h2::client::{ResponseFuture, SendRequest};
+use peerlimit_server::{
+    decide::RequestError,
+    grpc::{Lifetime, Limits, Server},
+    listener::Listener,
+    proto::{self, Descriptor, Entry, Request, Response},
+};
+use prost::Message as _;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    sync::watch,
+    task::JoinHandle,
+    time::timeout,
+};
+use tonic::Code;
+use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
+
+use crate::{
+    envoy_api::{call, connect, request},
+    support::{self, Folder, PATIENCE, descriptor, yearly},
+};
+
+/// Does what the request's domain says. Publishes the number of calls, and the sizes of the last request.
+#[derive(Default)]
+struct Scripted(watch::Sender<(usize, Vec<usize>)>);
+
+impl Limits for Scripted {
+    async fn answer(&self, request: &Request) -> Result<Response, RequestError> {
+        self.0
+            .send_modify(|seen| *seen = (seen.0 + 1, request.descriptors.iter().map(|it| it.entries.len()).collect()));
+        match &*request.domain {
+            "panic" => panic!("injected by a test"),
+            "hang" => pending().await,
+            _ => Ok(Response::default()),
+        }
+    }
+
+    fn note_invalid(&self, _: &dyn Display) {}
+}
+
+struct Rig {
+    limits: Arc<Scripted>,
+    address: SocketAddr,
+    _running: watch::Sender<()>,
+}
+
+impl Rig {
+    async fn start() -> Self {
+        let (listener, limits) = (Listener::bind("grpc", "127.0.0.1", 0).await.unwrap(), Arc::<Scripted>::default());
+        let (address, (running, stop)) = (listener.address().unwrap(), watch::channel(()));
+        tokio::spawn(Server::new(Arc::clone(&limits), Lifetime::default()).serve(listener, stop));
+        Self { limits, address, _running: running }
+    }
+}
+
+/// One connection, which is never replaced.
+pub(crate) struct Client {
+    calls: SendRequest<Bytes>,
+    connection: JoinHandle<Result<(), h2::Error>>,
+}
+
+impl Client {
+    pub(crate) async fn connect(address: SocketAddr) -> Self {
+        let stream = TcpStream::connect(address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let (calls, connection) = h2::client::handshake(stream).await.unwrap();
+        Self { calls, connection: tokio::spawn(connection) }
+    }
+
+    /// Starts a call, and sends `body`. With `ends`, that is the whole body.
+    pub(crate) async fn send(
+        &mut self,
+        fields: &[(&str, &str)],
+        body: Bytes,
+        ends: bool,
+    ) -> (ResponseFuture, h2::SendStream<Bytes>) {
+        let head = http::Request::post(format!("http://test{}", proto::METHOD));
+        let head = fields.iter().fold(head, |head, (name, value)| head.header(*name, *value));
+        poll_fn(|context| self.calls.poll_ready(context)).await.unwrap();
+        let (response, mut stream) = self.calls.send_request(head.body(()).unwrap(), false).unwrap();
+        stream.send_data(body, ends).unwrap();
+        (response, stream)
+    }
+
+    async fn call(&mut self, fields: &[(&str, &str)], body: Bytes) -> Code {
+        code(self.send(fields, body, true).await.0).await
+    }
+}
+
+pub(crate) async fn code(response: ResponseFuture) -> Code {
+    let (head, mut body) = timeout(PATIENCE, response).await.unwrap().unwrap().into_parts();
+    while let Some(chunk) = body.data().await {
+        body.flow_control().release_capacity(chunk.unwrap().len()).unwrap();
+    }
+    Code::from_bytes(body.trailers().await.unwrap().unwrap_or(head.headers)["grpc-status"].as_bytes())
+}
+
+pub(crate) fn framed(message: &[u8]) -> Bytes {
+    [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into()
+}
+
+fn of_domain(domain: &str) -> Bytes {
+    framed(&Request { domain: domain.into(), ..Request::default() }.encode_to_vec())
+}
+
+#[tokio::test]
+async fn a_panic_fails_only_its_call() {
+    let rig = Rig::start().await;
+    let mut client = Client::connect(rig.address).await;
+    assert_eq!(client.call(&[], of_domain("panic")).await, Code::Internal);
+    assert_eq!(client.call(&[], of_domain("d")).await, Code::Ok);
+}
+
+#[tokio::test]
+async fn a_waiting_call_ends_at_its_grpc_timeout() {
+    let rig = Rig::start().await;
+    let mut client = Client::connect(rig.address).await;
+    for time in ["5m", "5000u", "5000000n", "0S", "0M", "0H"] {
+        assert_eq!(client.call(&[("grpc-timeout", time)], of_domain("hang")).await, Code::DeadlineExceeded, "{time}");
+    }
+    for time in ["", "m", "soon", "99999999H"] {
+        assert_eq!(client.call(&[("grpc-timeout", time)], of_domain("d")).await, Code::Ok, "{time}");
+    }
+    assert_eq!(client.calls.current_max_send_streams(), 1_024);
+}
+
+#[tokio::test]
+async fn a_call_has_exactly_one_plain_message_in_any_pieces() {
+    let rig = Rig::start().await;
+    let (mut client, valid) = (Client::connect(rig.address).await, of_domain("d"));
+    for (body, expected) in [
+        (Bytes::new(), Code::Internal),
+        (valid.slice(..3), Code::Internal),
+        (valid.slice(..6), Code::Internal),
+        (valid.repeat(2).into(), Code::Internal),
+        ([&[1], &valid[1..]].concat().into(), Code::Unimplemented),
+        (Bytes::from_static(b"\0\xff\xff\xff\xff"), Code::OutOfRange),
+    ] {
+        assert_eq!(client.call(&[], body.clone()).await, expected, "{body:?}");
+    }
+    let (response, mut stream) = client.send(&[], Bytes::new(), false).await;
+    for at in 0..valid.len() {
+        stream.send_data(valid.slice(at..=at), at + 1 == valid.len()).unwrap();
+    }
+    assert_eq!(code(response).await, Code::Ok);
+}
+
+#[tokio::test]
+async fn decoding_keeps_one_descriptor_and_entry_beyond_the_limits() {
+    let rig = Rig::start().await;
+    let mut descriptors = vec![Descriptor::default(); 1_000];
+    descriptors[0].entries = vec![Entry::default(); 1_000];
+    let message = framed(&request(descriptors, 1).encode_to_vec());
+    assert_eq!(Client::connect(rig.address).await.call(&[], message).await, Code::Ok);
+    let sizes = rig.limits.0.borrow().1.clone();
+    assert_eq!((sizes.len(), sizes[0]), (129, 33));
+}
+
+#[tokio::test]
+async fn cancelled_calls_count_and_keep_the_connection() {
+    let frame = |kind: u8, flags: u8, stream: u32, data: &[u8]| {
+        [&(data.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), data].concat()
+    };
+    // In HPACK: POST, http, and the path.
+    let head = [&[0x83, 0x86, 0x04, proto::METHOD.len() as u8], proto::METHOD.as_bytes()].concat();
+    let mut bytes = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat();
+    for stream in (1..).step_by(2).take(300) {
+        let cancel = frame(3, 0, stream, &8_u32.to_be_bytes());
+        bytes.extend([frame(1, 4, stream, &head), frame(0, 1, stream, &of_domain("d")), cancel].concat());
+    }
+    let rig = Rig::start().await;
+    let mut stream = TcpStream::connect(rig.address).await.unwrap();
+    stream.write_all(&bytes).await.unwrap();
+    let mut seen = rig.limits.0.subscribe();
+    timeout(PATIENCE, seen.wait_for(|seen| seen.0 == 300)).await.unwrap().unwrap();
+    stream.write_all(&[frame(1, 4, 601, &head), frame(0, 1, 601, &of_domain("d"))].concat()).await.unwrap();
+    timeout(PATIENCE, seen.wait_for(|seen| seen.0 == 301)).await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_connection_is_closed() {
+    let rig = Rig::start().await;
+    let mut stream = TcpStream::connect(rig.address).await.unwrap();
+    // Each timeout advances the paused clock by a second.
+    for _ in 0..10_000 {
+        if timeout(Duration::from_secs(1), stream.read_to_end(&mut Vec::new())).await.is_ok() {
+            return;
+        }
+    }
+    panic!("the connection is still open");
+}
+
+#[tokio::test]
+async fn large_messages_on_one_connection_all_get_their_turn() {
+    let folder = Folder::new();
+    let server = support::Server::start(&folder.write("a.yaml", yearly(100)), &[]);
+    let large = Descriptor::new(vec![Entry::new("other", vec![b'x'; proto::MAX_MESSAGE - 100])]);
+    let message = framed(&request(vec![descriptor("user=ann"), large], 1).encode_to_vec());
+    let (mut client, mut responses) = (Client::connect(server.address("grpc")).await, Vec::new());
+    // Only four of them have room at a time.
+    for _ in 0..8 {
+        responses.push(client.send(&[], message.clone(), true).await.0);
+    }
+    for response in responses {
+        assert_eq!(code(response).await, Code::Ok);
+    }
+    assert_eq!(server.ask("user", "ann", 0), (200, 92));
+}
+
+#[tokio::test]
+async fn stalled_uploads_are_bounded_and_delay_no_small_call() {
+    let folder = Folder::new();
+    let server = support::Server::start(&folder.write("a.yaml", yearly(5)), &[]);
+    let (mut client, mut responses) = (Client::connect(server.address("grpc")).await, tokio::task::JoinSet::new());
+    // Four have room, 256 wait, and one is too many.
+    for _ in 0..4 + 256 + 1 {
+        let (response, stream) = client.send(&[], Bytes::from_static(b"\0\0\x40\0\0"), false).await;
+        responses.spawn(async move { (code(response).await, stream).0 });
+    }
+    assert_eq!(responses.join_next().await.unwrap().unwrap(), Code::ResourceExhausted);
+    let small = framed(&request(vec![descriptor("user=ann")], 1).encode_to_vec());
+    assert_eq!(client.call(&[], small).await, Code::Ok);
+    assert_eq!(server.ask("user", "ann", 1), (200, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_upload_is_rejected() {
+    let rig = Rig::start().await;
+    // While a blocking task runs, the paused clock stands still. Otherwise it could skip the time for the handshake.
+    let (resume, paused) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || paused.recv());
+    let mut client = Client::connect(rig.address).await;
+    let (response, _stream) = client.send(&[], of_domain("d").slice(..6), false).await;
+    assert_eq!(client.call(&[], of_domain("d")).await, Code::Ok);
+    tokio::time::advance(Duration::from_secs(10)).await;
+    assert_eq!(code(response).await, Code::DeadlineExceeded);
+    drop(resume);
+}
+
+#[tokio::test]
+async fn an_old_connection_is_closed() {
+    let folder = Folder::new();
+    let env = [("GRPC_MAX_CONNECTION_AGE", "100ms")];
+    let server = support::Server::start_with(&folder.write("a.yaml", yearly(5)), &[], &env);
+    let client = Client::connect(server.address("grpc")).await;
+    timeout(PATIENCE, client.connection).await.unwrap().unwrap().unwrap();
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn a_watch_of_the_health_sees_the_stop() {
+    let folder = Folder::new();
+    let server = support::Server::start(&folder.write("a.yaml", yearly(5)), &["--drain", "10min"]);
+    let channel = connect(&server).await;
+    let mut statuses = HealthClient::new(channel.clone()).watch(HealthCheckRequest::default()).await.unwrap();
+    assert_eq!(statuses.get_mut().message().await.unwrap().unwrap().status(), ServingStatus::Serving);
+    server.signal("TERM");
+    assert_eq!(statuses.get_mut().message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
+    assert_eq!(call(&channel, request(vec![descriptor("user=ann")], 1)).await.unwrap().statuses[0].limit_remaining, 4);
+}

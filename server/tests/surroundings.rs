@@ -1,0 +1,57 @@
+//! The process under the limits and faults of its host.
+
+use std::{fs, net::TcpStream};
+
+use crate::support::{Folder, Server, eventually, http, program_after, yearly};
+
+fn idle_connections(server: &Server, count: usize) -> Vec<TcpStream> {
+    let address = server.address("grpc");
+    (0..count).map(|_| TcpStream::connect(address).unwrap()).collect()
+}
+
+#[test]
+fn the_soft_limit_of_open_files_is_raised() {
+    let folder = Folder::new();
+    let server = Server::spawn(program_after("ulimit -Sn 64").arg(folder.write("a.yaml", yearly(5)))).ready();
+    let _idle = idle_connections(&server, 100);
+    eventually("all are accepted", || fs::read_dir(format!("/proc/{}/fd", server.id())).unwrap().count() > 100);
+    assert_eq!(server.ask("user", "ann", 1), (200, 4));
+}
+
+#[test]
+fn a_failed_accept_is_logged_counted_and_repeated() {
+    let folder = Folder::new();
+    let server = Server::spawn(program_after("ulimit -n 64").arg(folder.write("a.yaml", yearly(5)))).ready();
+    let idle = idle_connections(&server, 100);
+    server.wait_for_log("cannot accept connections; retrying port=\"grpc\"", 1);
+    drop(idle);
+    server.wait_for_log("accepting connections again", 1);
+    assert!(server.metric(r#"peerlimit_server_accept_errors_total{port="grpc"}"#).unwrap() >= 1.0);
+}
+
+#[test]
+fn connections_have_tcp_keep_alive() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("a.yaml", yearly(5)), &[]);
+    for address in ["grpc", "http"].map(|port| server.address(port)) {
+        let _idle = TcpStream::connect(address).unwrap();
+        let local = format!("0100007F:{:04X}", address.port());
+        eventually("the socket has the timer of keep-alive", || {
+            let sockets = fs::read_to_string("/proc/net/tcp").unwrap();
+            let mut rows = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+            rows.any(|row| row[1] == local && row[5].starts_with("02:"))
+        });
+    }
+}
+
+#[test]
+fn all_interfaces_include_both_ip_families() {
+    let folder = Folder::new();
+    let env = [("HOST", "::"), ("USE_PROMETHEUS", "true"), ("PROMETHEUS_ADDR", ":0")];
+    let server = Server::start_with(&folder.write("a.yaml", yearly(5)), &["--debug-host=", "--debug-port=0"], &env);
+    for port in ["http", "prometheus", "debug"].map(|name| server.address(name).port()) {
+        for host in ["127.0.0.1", "[::1]"] {
+            assert_eq!(http(format!("{host}:{port}").parse().unwrap(), "GET", "/metrics", "").0, 200);
+        }
+    }
+}
