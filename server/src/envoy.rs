@@ -1,6 +1,6 @@
 //! Envoy's rate limit service, apart from its encodings.
 
-use std::{fmt::Display, sync::Arc};
+use std::{cmp::Reverse, fmt::Display, sync::Arc};
 
 use crate::{
     decide::{Counting, Decider, Outcome, RequestError, Status},
@@ -17,7 +17,11 @@ pub(crate) struct Service {
 
 impl Limits for Service {
     async fn answer(&self, request: &Request) -> Result<Response, RequestError> {
-        let counting = if self.options.all_or_nothing { Counting::Admitted } else { Counting::Every };
+        let counting = match (self.options.all_or_nothing, self.options.stop_increment) {
+            (true, _) => Counting::Admitted,
+            (false, true) => Counting::AdmittedOrOver,
+            (false, false) => Counting::Every,
+        };
         let verdict = self.decider.decide(&request.domain, &request.descriptors, request.hits_addend, counting).await?;
         let statuses: Vec<_> = verdict.statuses.iter().map(descriptor_status).collect();
         let headers = self.options.response_headers.then(|| self.headers(&statuses)).flatten();
@@ -36,7 +40,10 @@ impl Limits for Service {
 impl Service {
     fn headers(&self, statuses: &[DescriptorStatus]) -> Option<Vec<Header>> {
         let limited = statuses.iter().filter(|status| status.current_limit.is_some());
-        let closest = limited.min_by_key(|status| (status.code() == Code::Ok, status.limit_remaining))?;
+        let closest = limited.min_by_key(|status| {
+            let wait = status.duration_until_reset.map(|time| time.seconds);
+            (status.code() == Code::Ok, status.limit_remaining, Reverse(wait))
+        })?;
         let fields = [
             (&self.options.limit_header, closest.current_limit.as_ref()?.requests_per_unit.into()),
             (&self.options.remaining_header, closest.limit_remaining.into()),

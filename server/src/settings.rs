@@ -107,9 +107,12 @@ pub(crate) enum LogFormat {
 #[command(next_help_heading = "Envoy")]
 pub(crate) struct Envoy {
     /// Count only admitted requests. By default, each descriptor counts a request that another one refuses
-    #[arg(long, env = "STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT", value_parser = switch)]
+    #[arg(long, env = "PEERLIMIT_SERVER_ALL_OR_NOTHING", value_parser = switch)]
     pub(crate) all_or_nothing: bool,
-    /// Let Envoy add header fields for the limit with the fewest requests left
+    /// Count a refused request only under the limits that refuse it
+    #[arg(long, env = "STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT", value_parser = switch)]
+    pub(crate) stop_increment: bool,
+    /// Let Envoy add header fields for the limit with the longest wait, or the fewest requests left
     #[arg(long, env = "LIMIT_RESPONSE_HEADERS_ENABLED", value_parser = switch)]
     pub(crate) response_headers: bool,
     #[arg(long, env = "LIMIT_LIMIT_HEADER", default_value = "RateLimit-Limit", hide = true)]

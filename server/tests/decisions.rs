@@ -34,14 +34,14 @@ const SETTINGS: Settings = Settings {
     on_timeout: OnTimeout::Decide,
 };
 
-struct Rig {
-    decider: Decider,
-    clock: ManualClock,
-    counting: Counting,
+pub(crate) struct Rig {
+    pub(crate) decider: Decider,
+    pub(crate) clock: ManualClock,
+    pub(crate) counting: Counting,
 }
 
 impl Rig {
-    fn new(items: &[String]) -> Self {
+    pub(crate) fn new(items: &[String]) -> Self {
         Self::with(SETTINGS, items)
     }
 
@@ -60,7 +60,7 @@ impl Rig {
         self.decider.load(Files::read(&[file]).unwrap().parse(Dialect::default()).unwrap()).unwrap();
     }
 
-    async fn try_decide(&self, descriptors: &[Descriptor], hits: u32) -> Result<Verdict, RequestError> {
+    pub(crate) async fn try_decide(&self, descriptors: &[Descriptor], hits: u32) -> Result<Verdict, RequestError> {
         self.decider.decide("d", descriptors, hits, self.counting).await
     }
 
@@ -69,11 +69,11 @@ impl Rig {
         self.try_decide(&descriptors.split(' ').map(descriptor).collect::<Vec<_>>(), hits).await.unwrap()
     }
 
-    async fn states(&self, descriptors: &str, hits: u32) -> Vec<(Outcome, u64)> {
+    pub(crate) async fn states(&self, descriptors: &str, hits: u32) -> Vec<(Outcome, u64)> {
         states(&self.decide(descriptors, hits).await)
     }
 
-    async fn state_of(&self, descriptor: Descriptor) -> (Outcome, u64) {
+    pub(crate) async fn state_of(&self, descriptor: Descriptor) -> (Outcome, u64) {
         states(&self.try_decide(&[descriptor], 1).await.unwrap())[0]
     }
 
@@ -88,7 +88,7 @@ fn states(verdict: &Verdict) -> Vec<(Outcome, u64)> {
 }
 
 /// Returns an item with a daily limit. `fields` and `more` go into the item and into its `rate_limit`.
-fn daily(fields: &str, count: u32, more: &str) -> String {
+pub(crate) fn daily(fields: &str, count: u32, more: &str) -> String {
     format!("{{{fields}, rate_limit: {{unit: day, requests_per_unit: {count}, {more}}}}}")
 }
 
@@ -300,7 +300,7 @@ async fn limits_inside_descriptors_are_bounded_and_expire() {
     rig.decider.expire_overrides();
     assert_eq!(rig.state_of(limits[4].clone()).await, (Allowed, 3));
     rig.decider.expire_overrides();
-    assert_eq!(states(&rig.try_decide(&one_more, 1).await.unwrap()), [(Allowed, 8), (Allowed, 998)]);
+    assert_eq!(states(&rig.try_decide(&one_more, 1).await.unwrap()), [(Allowed, 7), (Allowed, 998)]);
     assert_eq!(rig.state_of(limits[4].clone()).await, (Allowed, 2));
     assert_eq!(rig.state_of(limits[5].clone()).await, (Allowed, 4), "the count outlives its limit");
 }
@@ -312,12 +312,11 @@ async fn an_unusable_limit_hides_no_ban_and_no_spent_limit() {
     let beside = async |other: Descriptor| rig.try_decide(&[unusable.clone(), other], 1).await.map(|it| it.allowed);
     for other in [descriptor("k=v"), with_limit("m=1", 1, Unit::Day)] {
         assert!(beside(other.clone()).await.is_err());
-        assert_eq!(rig.state_of(other.clone()).await, (Allowed, 0));
         assert_eq!(beside(other).await, Ok(false));
     }
     rig.decider.ban("d", &unusable.entries, Duration::from_secs(60)).unwrap();
     assert_eq!(beside(descriptor("k=w")).await, Ok(false));
-    assert_eq!(rig.state_of(descriptor("k=w")).await, (Allowed, 0));
+    assert_eq!(rig.state_of(descriptor("k=w")).await, (Refused, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -340,19 +339,30 @@ async fn a_half_sent_request_is_closed() {
 }
 
 #[tokio::test]
-async fn an_invalid_request_consumes_nothing() {
-    let (rig, valid) = (Rig::new(&[daily("key: k", 9, "")]), descriptor("k=v"));
-    let no_unit = Descriptor { limit: Some(Override::default()), ..valid.clone() };
-    for (descriptors, message) in [
-        (vec![], "descriptors has 0 items, must have 1 to 128"),
-        (vec![valid.clone(); 129], "descriptors has 129 items, must have 1 to 128"),
-        (vec![valid.clone(), Descriptor::default()], "descriptors[1] has 0 entries, must have 1 to 32"),
-        (vec![valid.clone(), descriptor(&["k=v"; 33].join(","))], "descriptors[1] has 33 entries, must have 1 to 32"),
-        (vec![valid.clone(), no_unit], "descriptors[1].limit.unit is 0, must be from 1 to 7"),
+async fn valid_descriptors_count_and_refuse_beside_an_invalid_one() {
+    let no_unit = Descriptor { limit: Some(Override::default()), ..descriptor("k=v") };
+    for (invalid, message) in [
+        (vec![descriptor("other=v"); 128], "descriptors has more than 128 items"),
+        (vec![descriptor(&["k=v"; 33].join(","))], "descriptors[1] has more than 32 entries"),
+        (vec![no_unit], "descriptors[1].limit.unit is 0, must be from 1 to 7"),
     ] {
-        assert_eq!(rig.try_decide(&descriptors, 1).await.unwrap_err().to_string(), message);
+        for counting in [Counting::Every, Counting::Admitted, Counting::AdmittedOrOver] {
+            let rig = Rig { counting, ..Rig::new(&[daily("key: k", 1, "")]) };
+            let descriptors = [vec![descriptor("k=v")], invalid.clone()].concat();
+            assert_eq!(rig.try_decide(&descriptors, 1).await.unwrap_err().to_string(), message);
+            assert!(!rig.try_decide(&descriptors, 1).await.unwrap().allowed, "{message}");
+        }
     }
-    assert_eq!(rig.state_of(valid).await, (Allowed, 8));
+    let error = Rig::new(&[]).try_decide(&[], 1).await.unwrap_err();
+    assert_eq!(error.to_string(), "descriptors has 0 items, must have 1 to 128");
+}
+
+#[tokio::test]
+async fn a_descriptor_without_entries_has_no_rule() {
+    let (rig, descriptors) = (Rig::new(&[daily("key: k", 1, "")]), [Descriptor::default(), descriptor("k=v")]);
+    for outcome in [Allowed, Refused] {
+        assert_eq!(states(&rig.try_decide(&descriptors, 1).await.unwrap()), [(NoRule, 0), (outcome, 0)]);
+    }
 }
 
 #[tokio::test]

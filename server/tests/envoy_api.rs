@@ -208,3 +208,20 @@ async fn variables_of_the_reference_change_the_answers() {
     assert_eq!(headers, [("x-limit", true), ("ratelimit-remaining", true), ("ratelimit-reset", false)]);
     assert_eq!(server.metric(r#"peerlimit_server_requests_total{outcome="shadow_refused"}"#), Some(1.0));
 }
+
+#[tokio::test]
+async fn the_fields_name_the_longest_wait() {
+    let folder = Folder::new();
+    let bucket =
+        |key, unit| format!("- {{key: {key}, rate_limit: {{unit: {unit}, requests_per_unit: 1, burst: 1}}}}\n");
+    let rules = format!("domain: d\ndescriptors:\n{}{}", bucket("a", "hour"), bucket("b", "week"));
+    let server = Server::start(&folder.write("a.yaml", rules), &["--response-headers"]);
+    let channel = connect(&server).await;
+    for (keys, code) in
+        [(["a=1", "b=1"], Code::Ok), (["a=1", "b=1"], Code::OverLimit), (["b=1", "a=1"], Code::OverLimit)]
+    {
+        let response = call(&channel, request(keys.map(descriptor).into(), 1)).await.unwrap();
+        assert_eq!(response.overall_code(), code);
+        assert!(response.response_headers_to_add[2].value.parse::<u32>().unwrap() > 3_600, "{response:?}");
+    }
+}

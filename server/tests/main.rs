@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests of processes run in real time")]
 
 mod bans;
+mod costs;
 mod curl;
 mod decisions;
 mod envoy_api;

@@ -13,7 +13,12 @@ pub enum Counting {
     Every,
     /// Only an admitted request counts.
     Admitted,
+    /// A refused request counts only under the limits that refuse it, as in [`Self::Every`].
+    AdmittedOrOver,
 }
+
+/// The most steps in which a refund above the limit is returned.
+const MAX_REFUND_STEPS: usize = 8;
 
 /// A descriptor that has a limit.
 pub(super) struct Check<'a> {
@@ -25,6 +30,7 @@ pub(super) struct Check<'a> {
     pub(super) is_refund: bool,
     pub(super) is_shadow: bool,
     pub(super) is_exact: bool,
+    pub(super) allows_debt: bool,
     /// Set by [`count`].
     pub(super) decision: Option<Decision>,
 }
@@ -33,32 +39,30 @@ pub(super) struct Check<'a> {
 pub(super) async fn count(checks: &mut [Check<'_>], counting: Counting, is_banned: bool) {
     for check in checks.iter_mut() {
         if check.is_refund {
-            let state = check.call(Op::Refund, check.cost).await;
+            let state = check.refund().await;
             check.decision = Some(Decision::allow(state.limit, state.remaining, state.reset_after));
         } else if check.cost == 0 {
             // Counts stop at the limit, so a spent limit has to refuse a request that only asks.
             check.decision = Some(check.call(Op::Peek, 1).await);
-        } else if counting == Counting::Every {
-            check.decision = Some(check.decide_or_use_up().await);
+        } else if counting == Counting::Every || (counting == Counting::AdmittedOrOver && check.allows_debt) {
+            let decision = check.call(Op::Decide { keep: 0 }, check.cost).await;
+            check.decision = Some(check.charge_if_over(decision).await);
         }
     }
-    if counting == Counting::Admitted {
+    if counting != Counting::Every {
         count_if_admitted(checks, is_banned).await;
     }
-}
-
-/// Decides on all checks without counting. Returns whether one refuses the request.
-pub(super) fn peek(checks: &mut [Check<'_>]) -> bool {
-    for check in checks.iter_mut() {
-        let cost = if check.is_refund { 0 } else { check.cost.max(1) };
-        check.decision = Some(check.plan.local.peek_n(&check.key, cost));
+    if counting == Counting::AdmittedOrOver {
+        for check in checks.iter_mut().filter(|check| check.cost != 0 && !check.allows_debt) {
+            let Some(decision) = check.decision else { continue };
+            check.decision = Some(check.charge_if_over(decision).await);
+        }
     }
-    checks.iter().any(Check::refuses)
 }
 
 async fn count_if_admitted(checks: &mut [Check<'_>], is_banned: bool) {
     let mut is_refused = is_banned || checks.iter().any(Check::refuses);
-    let mut reservations = Vec::new();
+    let (mut reservations, mut reserved_at) = (Vec::new(), Vec::new());
     if checks.iter().any(|check| check.is_exact) {
         // A request that this node can refuse needs no round trip.
         let mut local = checks.iter().filter(|check| check.is_open() && !check.is_exact);
@@ -70,6 +74,7 @@ async fn count_if_admitted(checks: &mut [Check<'_>], is_banned: bool) {
             let reserved = check.plan.exact.reserve(&check.key, check.cost).await;
             let decision = reserved.as_ref().map_or_else(|_| check.timed_out(), |(decision, _)| *decision);
             reservations.extend(reserved.ok().map(|(_, reservation)| reservation));
+            reserved_at.push(check.position);
             (check.decision, is_refused) = (Some(decision), !decision.allowed);
         }
     }
@@ -82,7 +87,7 @@ async fn count_if_admitted(checks: &mut [Check<'_>], is_banned: bool) {
             reservation.settle(0).await;
         }
         // Their decisions date from before the refund.
-        for check in checks.iter_mut().filter(|check| check.is_exact && !check.is_refund) {
+        for check in checks.iter_mut().filter(|check| reserved_at.contains(&check.position)) {
             check.decision.iter_mut().filter(|it| it.allowed).for_each(|it| it.remaining += check.cost);
         }
     }
@@ -135,12 +140,41 @@ impl Check<'_> {
         decision
     }
 
-    async fn decide_or_use_up(&self) -> Decision {
-        let mut decision = self.call(Op::Decide { keep: 0 }, self.cost).await;
-        if matches!(decision.reason(), Some(Reason::OverQuota | Reason::CostAboveBurst)) && decision.remaining != 0 {
-            decision.reset_after = self.call(Op::Charge, decision.remaining).await.reset_after;
+    /// Returns whether a cost that does not fit is forgotten, so that the key gets more than its limit.
+    pub(super) fn loses_late_costs(&self, counting: Counting) -> bool {
+        !self.is_refund && (counting == Counting::Admitted || (self.plan.limit.burst.is_some() && !self.allows_debt))
+    }
+
+    /// Charges a cost that did not fit: all of it if the rule allows debt, and else the permits that are left.
+    async fn charge_if_over(&self, mut decision: Decision) -> Decision {
+        let permits = if self.allows_debt { self.cost } else { decision.remaining };
+        if matches!(decision.reason(), Some(Reason::OverQuota | Reason::CostAboveBurst)) && permits != 0 {
+            decision.reset_after = self.call(Op::Charge, permits).await.reset_after;
+            decision.retry_after = decision.retry_after.max(self.peek().retry_after);
             decision.remaining = 0;
         }
         decision
+    }
+
+    /// Refunds the cost, and returns the state of the count.
+    ///
+    /// The library keeps what does not fit into the count for admissions that are still on their way from peers. No
+    /// admitted request costs more than the limit, so a larger refund returns only what is known to be consumed.
+    /// Otherwise its rest would cancel the next admissions of the peers, again and again.
+    async fn refund(&self) -> Decision {
+        let (mut rest, size) = (self.cost, u64::from(self.plan.limit.burst.unwrap_or(self.plan.limit.count)));
+        if rest > size {
+            let mut state = self.call(Op::Peek, 1).await;
+            // While nothing remains, the state does not show the size of a debt.
+            for _ in 0..MAX_REFUND_STEPS {
+                if state.remaining != 0 || rest <= size {
+                    rest = rest.min(size.saturating_sub(state.remaining));
+                    break;
+                }
+                state = self.call(Op::Refund, size).await;
+                rest -= size;
+            }
+        }
+        self.call(Op::Refund, rest).await
     }
 }

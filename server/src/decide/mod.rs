@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::{
     limit::{Limit, Unit},
-    proto::{Descriptor, Entry, MAX_DESCRIPTORS, MAX_ENTRIES},
+    proto::{Descriptor, Entry, MAX_DESCRIPTORS, MAX_ENTRIES, Override},
     rules::{Dialect, Level, Rule, RuleSet},
 };
 
@@ -112,8 +112,8 @@ impl Decider {
     ///
     /// # Errors
     ///
-    /// Returns an error if the request is invalid. The error is counted and logged. If only a limit inside a descriptor
-    /// is unusable, a ban or another limit can still refuse the request. It consumes nothing in either case.
+    /// Returns an error if the request is invalid. The error is counted and logged. Valid descriptors count even beside
+    /// an invalid one, and their refusal takes precedence, because Envoy may admit a request after an error.
     pub async fn decide(
         &self,
         domain: &str,
@@ -121,7 +121,11 @@ impl Decider {
         hits: u32,
         counting: Counting,
     ) -> Result<Verdict, RequestError> {
-        Self::validate(domain, descriptors).inspect_err(|error| self.note_invalid(error))?;
+        let fault = self.validate(domain, descriptors).inspect_err(|error| self.note_invalid(error)).err();
+        if let Some(error) = fault.as_ref().filter(|_| domain.is_empty() || descriptors.is_empty()) {
+            return Err(error.clone());
+        }
+        let descriptors = &descriptors[..descriptors.len().min(MAX_DESCRIPTORS)];
         if !self.limiter.is_ready() {
             Box::pin(self.limiter.ready()).await;
         }
@@ -129,12 +133,10 @@ impl Decider {
         let mut statuses = vec![Status::default(); descriptors.len()];
         let Some(level) = loaded.rules.domain(domain) else {
             self.tally.unknown_domain(domain);
-            return Ok(Verdict { allowed: true, statuses });
+            return fault.map_or(Ok(Verdict { allowed: true, statuses }), Err);
         };
-        let (overrides, unusable) = match self.overrides(descriptors).await {
-            Ok(plans) => (plans.into_iter().map(Some).collect(), None),
-            Err(error) => (self.known_overrides(descriptors), Some(error)),
-        };
+        let (overrides, unusable) = self.overrides(descriptors).await;
+        let fault = fault.or_else(|| unusable.inspect(|error| self.note_invalid(error)));
         let rules = find_rules(level, descriptors);
 
         let (mut checks, mut overrides) = (SmallVec::<[Check<'_>; FEW]>::new(), overrides.iter());
@@ -163,38 +165,46 @@ impl Decider {
                     is_refund: descriptor.is_negative_hits,
                     is_shadow,
                     is_exact: rule.map_or(self.settings.dialect.exact, |rule| rule.is_exact),
+                    allows_debt: rule.is_some_and(|rule| rule.allows_debt),
                     decision: None,
                 });
             }
         }
         let is_banned = statuses.iter().any(|status| status.outcome.refuses());
-        if let Some(error) = unusable {
-            self.note_invalid(&error);
-            // Envoy admits a request after an error, which must not override a ban or a spent limit.
-            let is_refused = count::peek(&mut checks) || is_banned;
-            if !is_refused || self.settings.shadow_mode {
-                return Err(error);
+        count::count(&mut checks, counting, is_banned).await;
+        for check in &checks {
+            let over = if check.is_shadow { Outcome::Shadowed } else { Outcome::Refused };
+            let (status, rule) = (&mut statuses[check.position], rules[check.position]);
+            status.outcome = if check.decision.is_some_and(|it| it.allowed) { Outcome::Allowed } else { over };
+            status.decision = check.decision;
+            if check.cost != 1 && check.loses_late_costs(counting) {
+                self.tally_of(&loaded, rule).watch_costs(rule, check.cost, status.outcome);
             }
-        } else {
-            count::count(&mut checks, counting, is_banned).await;
         }
-        for Check { position, decision, is_shadow, .. } in &checks {
-            let over = if *is_shadow { Outcome::Shadowed } else { Outcome::Refused };
-            let status = &mut statuses[*position];
-            status.outcome = if decision.is_some_and(|decision| decision.allowed) { Outcome::Allowed } else { over };
-            status.decision = *decision;
-        }
-        Ok(self.conclude(&loaded, &rules, statuses))
+        self.conclude(&loaded, &rules, statuses, fault)
+    }
+
+    fn tally_of<'a>(&'a self, loaded: &'a Loaded, rule: Option<&Rule>) -> &'a RuleTally {
+        rule.map_or(&self.tally.without_rule, |rule| &loaded.tallies[rule.index])
     }
 
     /// Applies global shadow mode, and counts the request in the metrics.
-    fn conclude(&self, loaded: &Loaded, rules: &[Option<&Rule>], statuses: Vec<Status>) -> Verdict {
+    fn conclude(
+        &self,
+        loaded: &Loaded,
+        rules: &[Option<&Rule>],
+        statuses: Vec<Status>,
+        fault: Option<RequestError>,
+    ) -> Result<Verdict, RequestError> {
         let shadow_mode = self.settings.shadow_mode;
         for (rule, status) in rules.iter().zip(&statuses) {
             let outcome = if shadow_mode && status.outcome.refuses() { Outcome::Shadowed } else { status.outcome };
-            rule.map_or(&self.tally.without_rule, |rule| &loaded.tallies[rule.index]).count(*rule, outcome);
+            self.tally_of(loaded, *rule).count(*rule, outcome);
         }
         let allowed = shadow_mode || !statuses.iter().any(|status| status.outcome.refuses());
+        if let Some(error) = fault.filter(|_| allowed) {
+            return Err(error);
+        }
         let is_over = statuses.iter().any(|status| status.decision.is_some_and(|decision| !decision.allowed));
         let counter = match (allowed, is_over) {
             (false, _) => &self.tally.refused,
@@ -202,68 +212,63 @@ impl Decider {
             (true, false) => &self.tally.allowed,
         };
         counter.increment(1);
-        Verdict { allowed, statuses }
+        Ok(Verdict { allowed, statuses })
     }
 
-    fn validate(domain: &str, descriptors: &[Descriptor]) -> Result<(), RequestError> {
+    /// Returns the first fault of a request. A descriptor without entries is valid: Envoy sends it if a client omits an
+    /// optional header field.
+    fn validate(&self, domain: &str, descriptors: &[Descriptor]) -> Result<(), RequestError> {
         let invalid = |message: String| Err(RequestError::Invalid(message));
         if domain.is_empty() {
             return invalid("domain must not be empty".to_owned());
-        } else if !(1..=MAX_DESCRIPTORS).contains(&descriptors.len()) {
-            return invalid(format!("descriptors has {} items, must have 1 to {MAX_DESCRIPTORS}", descriptors.len()));
+        } else if descriptors.is_empty() {
+            return invalid(format!("descriptors has 0 items, must have 1 to {MAX_DESCRIPTORS}"));
+        } else if descriptors.len() > MAX_DESCRIPTORS {
+            return invalid(format!("descriptors has more than {MAX_DESCRIPTORS} items"));
         }
         for (index, descriptor) in descriptors.iter().enumerate() {
-            let entries = descriptor.entries.len();
-            if !(1..=MAX_ENTRIES).contains(&entries) {
-                return invalid(format!("descriptors[{index}] has {entries} entries, must have 1 to {MAX_ENTRIES}"));
+            if descriptor.entries.len() > MAX_ENTRIES {
+                return invalid(format!("descriptors[{index}] has more than {MAX_ENTRIES} entries"));
+            } else if let Some(Err(cause)) = descriptor.limit.map(|own| self.limit_of(own)) {
+                return invalid(format!("descriptors[{index}].{cause}"));
             }
         }
         Ok(())
     }
 
-    fn validate_limits(&self, descriptors: &[Descriptor]) -> Result<(), RequestError> {
-        let invalid = |message: String| Err(RequestError::Invalid(message));
-        for (index, descriptor) in descriptors.iter().enumerate() {
-            let Some(own) = descriptor.limit else { continue };
-            let Some(limit) = self.limit_inside(descriptor) else {
-                return invalid(format!("descriptors[{index}].limit.unit is {}, must be from 1 to 7", own.unit));
-            };
-            if let Err(error) = limit.quota() {
-                return invalid(format!("descriptors[{index}].limit: {error}"));
-            }
-        }
-        Ok(())
-    }
-
-    fn limit_inside(&self, descriptor: &Descriptor) -> Option<Limit> {
-        let own = descriptor.limit?;
+    fn limit_of(&self, own: Override) -> Result<Limit, String> {
+        let unit = Unit::from_number(own.unit);
+        let unit = unit.ok_or_else(|| format!("limit.unit is {}, must be from 1 to 7", own.unit))?;
         // The calendar has no windows of several units.
         let units = own.unit_multiplier.unwrap_or(1).max(1);
         let is_token_bucket = self.settings.dialect.token_buckets || units > 1;
-        Some(Limit { units, ..Limit::new(own.requests_per_unit, Unit::from_number(own.unit)?, is_token_bucket) })
+        let limit = Limit { units, ..Limit::new(own.requests_per_unit, unit, is_token_bucket) };
+        limit.quota().map(|_| limit).map_err(|error| format!("limit: {error}"))
     }
 
-    /// Returns the plan, if it exists, for each descriptor that has a limit inside.
-    fn known_overrides(&self, descriptors: &[Descriptor]) -> Vec<Option<Arc<Plan>>> {
-        let with_limit = descriptors.iter().filter(|descriptor| descriptor.limit.is_some());
-        with_limit.map(|descriptor| self.plans.of_override(self.limit_inside(descriptor)?)).collect()
-    }
-
-    /// Returns one plan for each descriptor that has a limit inside.
-    async fn overrides(&self, descriptors: &[Descriptor]) -> Result<Vec<Arc<Plan>>, RequestError> {
-        self.validate_limits(descriptors)?;
-        let limits = || descriptors.iter().filter_map(|descriptor| self.limit_inside(descriptor));
+    /// Returns an item for each descriptor that has a limit inside: its plan, unless the descriptor is invalid or the
+    /// plan cannot be added. In the latter case, it also returns the reason.
+    async fn overrides(&self, descriptors: &[Descriptor]) -> (Vec<Option<Arc<Plan>>>, Option<RequestError>) {
+        let usable = |it: &Descriptor| Some(self.limit_of(it.limit?).ok().filter(|_| it.entries.len() <= MAX_ENTRIES));
+        let (limits, mut fault) = (descriptors.iter().filter_map(usable).collect::<Vec<_>>(), None);
         loop {
-            if let Some(plans) = limits().map(|limit| self.plans.of_override(limit)).collect() {
-                return Ok(plans);
+            let plans: Vec<_> = limits.iter().map(|limit| self.plans.of_override((*limit)?)).collect();
+            let missing = limits.iter().zip(&plans).filter_map(|(limit, plan)| limit.filter(|_| plan.is_none()));
+            let missing: Vec<_> = missing.collect();
+            if missing.is_empty() || fault.is_some() {
+                return (plans, fault);
             }
-            self.plans.check_room(1)?;
-            let (plans, mut limits) = (Arc::clone(&self.plans), limits().collect::<Vec<_>>());
-            limits.sort_unstable();
-            limits.dedup();
-            let adding = tokio::task::spawn_blocking(move || plans.add_overrides(limits));
-            adding.await.map_err(|error| RequestError::Internal(error.to_string()))??;
+            fault = self.add_overrides(missing).await.err();
         }
+    }
+
+    async fn add_overrides(&self, mut limits: Vec<Limit>) -> Result<(), RequestError> {
+        self.plans.check_room(1)?;
+        limits.sort_unstable();
+        limits.dedup();
+        let plans = Arc::clone(&self.plans);
+        let adding = tokio::task::spawn_blocking(move || plans.add_overrides(limits));
+        adding.await.map_err(|error| RequestError::Internal(error.to_string()))?
     }
 
     /// Frees the room of the limits that no descriptor has had since the last call. It may wait for a reload.

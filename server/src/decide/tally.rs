@@ -19,7 +19,12 @@ const DESCRIPTORS: &str = "peerlimit_server_descriptors_total";
 
 /// The counters of one rule, by outcome. Each is registered at its first use, because files may have many idle rules.
 #[derive(Debug, Default)]
-pub(super) struct RuleTally([OnceLock<Counter>; 6]);
+pub(super) struct RuleTally {
+    counters: [OnceLock<Counter>; 6],
+    /// Whether a descriptor had a cost of 0. Both flags only control the log, so `Relaxed` is enough.
+    has_checks: AtomicBool,
+    has_warned: AtomicBool,
+}
 
 impl RuleTally {
     /// Counts a descriptor. Those without a rule have empty labels.
@@ -28,7 +33,23 @@ impl RuleTally {
             let (domain, path) = rule.map(|rule| (rule.domain.to_string(), rule.path.to_string())).unwrap_or_default();
             counter!(DESCRIPTORS, "domain" => domain, "rule" => path, "outcome" => label(outcome))
         };
-        self.0[outcome as usize].get_or_init(register).increment(1);
+        self.counters[outcome as usize].get_or_init(register).increment(1);
+    }
+
+    /// Warns once if a limit gets both checks without a cost and costs that do not fit. A proxy that reports costs
+    /// after the response sends such traffic.
+    pub(super) fn watch_costs(&self, rule: Option<&Rule>, cost: u64, outcome: Outcome) {
+        if cost == 0 {
+            self.has_checks.store(true, Relaxed);
+        } else if outcome != Outcome::Allowed && self.has_checks.load(Relaxed) && !self.has_warned.swap(true, Relaxed) {
+            let (domain, rule) = rule.map(|rule| (&*rule.domain, &*rule.path)).unwrap_or_default();
+            tracing::warn!(
+                ?domain,
+                ?rule,
+                "a cost above the remaining count was not charged in full; for costs that arrive after the response, \
+                 set `debt: true` in the rule, and leave --all-or-nothing off"
+            );
+        }
     }
 }
 

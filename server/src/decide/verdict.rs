@@ -13,7 +13,7 @@ use super::MAX_OVERRIDES;
 pub struct Verdict {
     /// Whether the request may pass. In global shadow mode it always may, whatever the statuses are.
     pub allowed: bool,
-    /// One status for each descriptor.
+    /// One status for each descriptor, up to the most that a request may have.
     pub statuses: Vec<Status>,
 }
 
@@ -59,7 +59,7 @@ impl Outcome {
     }
 }
 
-/// The reason why a request was not decided. It has consumed nothing. The message never contains a key or a value.
+/// The reason why a request was not decided. The message never contains a key or a value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The request is malformed, or exceeds a size limit.

@@ -81,6 +81,8 @@ pub struct Rule {
     pub(crate) limit: Option<usize>,
     pub(crate) is_shadow: bool,
     pub(crate) is_exact: bool,
+    /// Whether a cost that does not fit is charged in full.
+    pub(crate) allows_debt: bool,
     /// The levels with `share_threshold` on the way to the rule, and their wildcards.
     pub(crate) shared: Vec<(usize, Arc<str>)>,
 }
@@ -117,8 +119,12 @@ impl fmt::Display for RuleSet {
                 Some(limit) => write!(f, "{}", self.limits[limit])?,
                 None => f.write_str("unlimited")?,
             }
-            let modes =
-                [(!rule.shared.is_empty(), "shared"), (rule.is_shadow, "shadow mode"), (rule.is_exact, "exact")];
+            let modes = [
+                (!rule.shared.is_empty(), "shared"),
+                (rule.is_shadow, "shadow mode"),
+                (rule.is_exact, "exact"),
+                (rule.allows_debt, "debt"),
+            ];
             modes.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, mode)| write!(f, ", {mode}"))?;
             rule.name.iter().try_for_each(|name| write!(f, ", named {name:?}"))?;
             rule.replaces.iter().try_for_each(|name| write!(f, ", replaces {name:?}"))?;

@@ -27,7 +27,7 @@ const MAX_PATH: usize = 200;
 const FILE_FIELDS: &[&str] = &["domain", "descriptors"];
 const ITEM_FIELDS: &[&str] =
     &["key", "value", "rate_limit", "descriptors", "shadow_mode", "share_threshold", "quota_mode", "metadata"];
-const LIMIT_FIELDS: &[&str] = &["unit", "requests_per_unit", "unlimited", "name", "replaces", "burst", "exact"];
+const LIMIT_FIELDS: &[&str] = &["unit", "requests_per_unit", "unlimited", "name", "replaces", "burst", "exact", "debt"];
 /// Fields that only affect the statistics of envoyproxy/ratelimit. They are ignored wherever they are.
 const STATISTICS_FIELDS: &[&str] = &["detailed_metric", "value_to_metric"];
 
@@ -171,6 +171,7 @@ impl Parser {
             limit,
             is_shadow,
             is_exact: fields.flag("exact")?.unwrap_or(self.dialect.exact) && limit.is_some(),
+            allows_debt: fields.flag("debt")? == Some(true) && limit.is_some(),
             shared: shared.collect(),
         });
         self.set.rules.push(Arc::clone(&rule));
