@@ -5,16 +5,17 @@
 use std::{
     env,
     io::{self, Write as _},
+    process::ExitCode,
 };
 
 use anyhow::{Context as _, bail};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::{
-    quoted,
+    log, quoted,
     rules::Files,
     serve,
-    settings::{LogFormat, Serve, Source, switch, variable},
+    settings::{Serve, Source, switch, variable},
 };
 
 /// Switches of envoyproxy/ratelimit that change answers or protect a port. Ignoring them would hide a fault.
@@ -58,20 +59,21 @@ impl Cli {
     }
 
     /// Runs the command. The server returns after SIGTERM or Ctrl-C.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if settings or rule files are invalid, or if a port cannot be bound.
-    pub fn run(self) -> anyhow::Result<()> {
+    pub fn run(self) -> ExitCode {
+        let (last, code) = match self.try_run() {
+            Ok(()) => (String::new(), ExitCode::SUCCESS),
+            Err(error) => (format!("error: {error:#}\n"), ExitCode::FAILURE),
+        };
+        log::finish(&last);
+        code
+    }
+
+    fn try_run(self) -> anyhow::Result<()> {
         if let Some(Command::Check(source)) = self.command {
             return source.check();
         }
         reject_unsupported_variables()?;
-        let log = tracing_subscriber::fmt().with_max_level(self.serve.log_level).with_writer(io::stderr);
-        match self.serve.log_format {
-            LogFormat::Text => log.with_ansi(false).init(),
-            LogFormat::Json => log.json().flatten_event(true).init(),
-        }
+        log::start(self.serve.log_level, self.serve.log_format).context("cannot start threads")?;
         warn_of_unknown_variables();
         let runtime = tokio::runtime::Runtime::new().context("cannot start threads")?;
         let result = runtime.block_on(serve::run(self.serve));

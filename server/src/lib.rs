@@ -16,12 +16,14 @@ pub mod http;
 mod json;
 pub mod limit;
 pub mod listener;
+mod log;
 mod monitoring;
 pub mod proto;
 mod reload;
 pub mod rules;
 mod serve;
 mod settings;
+pub mod tasks;
 mod uploads;
 
 /// Returns the first `most` characters of a text, and marks a cut with an ellipsis.

@@ -19,7 +19,7 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use metrics_util::MetricKindMask;
 
-use crate::decide::Decider;
+use crate::{decide::Decider, log};
 
 /// A gauge that is not set for this long is dropped, such as that of a former peer.
 const GAUGE_LIFE: Duration = Duration::from_secs(60);
@@ -115,6 +115,7 @@ async fn metrics(State(monitor): State<Arc<Monitor>>) -> impl IntoResponse {
     // Many series take a while, and decisions must not wait for them.
     let text = tokio::task::spawn_blocking(move || {
         monitor.decider.limiter().record_metrics();
+        log::record_metrics();
         monitor.recorder.render()
     });
     let text = text.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()));

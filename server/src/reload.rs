@@ -11,6 +11,7 @@ use crate::{
     decide::Decider,
     quoted,
     rules::{Dialect, Files, LoadError, RuleSet},
+    tasks,
 };
 
 /// The time between two reads.
@@ -57,14 +58,11 @@ impl Reloader {
         }
         self.log_loaded(&decider);
         self.record();
-        let follow = move || {
-            loop {
-                thread::sleep(INTERVAL);
-                self.poll(&decider);
-                self.record();
-            }
-        };
-        thread::Builder::new().name("reload".to_owned()).spawn(follow).map(drop)
+        tasks::every("reload", INTERVAL, move || {
+            // First, so that the gauges are also set if each poll panics.
+            self.record();
+            self.poll(&decider);
+        })
     }
 
     fn poll(&mut self, decider: &Decider) {

@@ -16,7 +16,7 @@ use peerlimit::OnTimeout;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 use crate::{
@@ -27,6 +27,7 @@ use crate::{
     monitoring::{self, Monitor},
     reload::Reloader,
     settings::Serve,
+    tasks,
 };
 
 /// How long a stop waits for the requests in progress.
@@ -53,7 +54,7 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
         }
         let monitor =
             Arc::new(Monitor { decider: Arc::clone(&decider), recorder, is_stopping: AtomicBool::new(false) });
-        keep_house(&monitor);
+        keep_house(&monitor).context("cannot start threads")?;
 
         let service = Arc::new(envoy::Service { decider: Arc::clone(&decider), options: options.envoy });
         let at = &options.ports;
@@ -101,20 +102,14 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
 }
 
 /// Starts the periodic tasks.
-fn keep_house(monitor: &Arc<Monitor>) {
-    let every = |seconds, task: fn(&Monitor)| {
+fn keep_house(monitor: &Arc<Monitor>) -> io::Result<()> {
+    let every = |name, seconds, task: fn(&Monitor)| {
         let monitor = Arc::clone(monitor);
-        tokio::spawn(async move {
-            loop {
-                sleep(Duration::from_secs(seconds)).await;
-                let monitor = Arc::clone(&monitor);
-                tokio::task::spawn_blocking(move || task(&monitor));
-            }
-        });
+        tasks::every(name, Duration::from_secs(seconds), move || task(&monitor))
     };
-    every(5, |monitor| monitor.recorder.run_upkeep());
-    every(60, |monitor| monitor.decider.repeat_warnings());
-    every(60 * 60, |monitor| monitor.decider.expire_overrides());
+    every("metrics", 5, |monitor| monitor.recorder.run_upkeep())?;
+    every("warnings", 60, |monitor| monitor.decider.repeat_warnings())?;
+    every("overrides", 60 * 60, |monitor| monitor.decider.expire_overrides())
 }
 
 /// Returns a channel with one message for each SIGTERM or Ctrl-C. Keeps SIGHUP from ending the process.

@@ -133,6 +133,7 @@ async fn bad_grpc_requests_are_rejected_counted_and_logged_once() {
 
     assert_eq!(server.ask("user", "ann", 1), (200, 4));
     assert_eq!(server.metric(r#"peerlimit_server_requests_total{outcome="invalid"}"#), Some(3.0));
+    server.wait_for_log("request rejected", 1);
     assert_eq!(server.log().matches("request rejected").count(), 1);
 }
 
@@ -189,7 +190,8 @@ fn an_unknown_domain_passes_and_is_reported() {
     let request = json!({ "domain": "typo\nERROR forged", "descriptors": [{ "entries": [{ "key": "user" }] }] });
     assert_eq!(server.post("/json", &request.to_string()).0, 200);
     assert_eq!(server.metric(r#"peerlimit_server_requests_total{outcome="unknown_domain"}"#), Some(1.0));
-    assert!(server.log().contains(r#"domain="typo\nERROR forged""#) && !server.get("/metrics").1.contains("typo"));
+    server.wait_for_log(r#"domain="typo\nERROR forged""#, 1);
+    assert!(!server.get("/metrics").1.contains("typo"));
 }
 
 #[tokio::test]

@@ -310,3 +310,16 @@ fn unusable_snapshot_names_the_way_out() {
     let mut server = Server::spawn(program().arg(rules).arg("--snapshot").arg(snapshot));
     assert!(!server.wait_for_exit().success() && server.log().contains("PEERLIMIT_ON_BAD_SNAPSHOT"));
 }
+
+#[test]
+fn a_periodic_task_continues_after_a_panic() {
+    let (calls, called) = std::sync::mpsc::sync_channel(0);
+    let work = move || {
+        if calls.send(()).is_err() {
+            thread::park();
+        }
+        panic!("injected by a test");
+    };
+    peerlimit_server::tasks::every("test", std::time::Duration::from_millis(1), work).unwrap();
+    assert_eq!(called.iter().take(3).count(), 3);
+}

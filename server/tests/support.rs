@@ -122,6 +122,19 @@ impl Server {
         Self { process, folder }
     }
 
+    /// Starts a server whose log is a pipe, and reads that until the server is ready. Returns the pipe too.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn with_piped_log(command: &mut Command) -> (Self, impl std::io::BufRead + use<>) {
+        use std::io::{BufRead as _, BufReader};
+
+        let mut server =
+            Self { process: command.stderr(process::Stdio::piped()).spawn().unwrap(), folder: Folder::new() };
+        let (mut pipe, mut log) = (BufReader::new(server.process.stderr.take().unwrap()), String::new());
+        while !log.contains("serve: ready") && pipe.read_line(&mut log).unwrap() != 0 {}
+        server.folder.write("log", log);
+        (server.ready(), pipe)
+    }
+
     pub(crate) fn ready(mut self) -> Self {
         wait_for("the server to be ready", || {
             assert!(self.process.try_wait().unwrap().is_none(), "the server has exited");

@@ -1,8 +1,10 @@
 //! The process under the limits and faults of its host.
 
-use std::{fs, net::TcpStream};
+use std::{fs, io::BufRead as _, net::TcpStream};
 
-use crate::support::{Folder, Server, eventually, http, program_after, yearly};
+use crate::support::{Folder, Server, eventually, http, program, program_after, yearly};
+
+const DROPPED: &str = "peerlimit_server_log_lines_dropped_total";
 
 fn idle_connections(server: &Server, count: usize) -> Vec<TcpStream> {
     let address = server.address("grpc");
@@ -54,4 +56,34 @@ fn all_interfaces_include_both_ip_families() {
             assert_eq!(http(format!("{host}:{port}").parse().unwrap(), "GET", "/metrics", "").0, 200);
         }
     }
+}
+
+#[test]
+fn gossip_reloads_and_snapshots_outlive_the_reader_of_the_log() {
+    let folder = Folder::new();
+    let (rules, snapshot) = (folder.write("a.yaml", yearly(5)), folder.path().join("counts"));
+    let (mut server, pipe) = Server::with_piped_log(program().arg(&rules).arg("--snapshot").arg(&snapshot));
+    drop(pipe);
+    let peer = Server::start(&rules, &["--peers", &server.address("gossip").to_string()]);
+    assert_eq!(peer.ask("user", "ann", 2), (200, 3));
+    folder.write("a.yaml", yearly(9));
+    eventually("the admission and the new rules", || server.ask("user", "ann", 0) == (200, 7));
+    eventually("the lines are counted", || server.metric(DROPPED).unwrap() >= 2.0);
+    server.signal("TERM");
+    assert!(server.wait_for_exit().success());
+    assert_eq!(Server::start(&rules, &["--snapshot", snapshot.to_str().unwrap()]).ask("user", "ann", 0), (200, 7));
+}
+
+#[test]
+fn a_stalled_reader_of_the_log_delays_no_request() {
+    let folder = Folder::new();
+    let (server, pipe) = Server::with_piped_log(program().arg(folder.write("a.yaml", yearly(5))).arg("--admin=:0"));
+    // Each ban logs its key. Together, they are twice as long as the pipe and the queue.
+    let ban = format!("/bans/d/{}=v?duration=1h", "k".repeat(8_000));
+    for _ in 0..150 {
+        assert_eq!(http(server.address("admin"), "PUT", &ban, "").0, 200);
+    }
+    assert_eq!((server.get("/live").0, server.ask("user", "ann", 1)), (200, (200, 4)));
+    assert!(server.metric(DROPPED).unwrap() > 0.0);
+    assert!(pipe.lines().any(|line| line.unwrap().contains("lines of the log were dropped")));
 }
