@@ -7,6 +7,8 @@ use std::{collections::BTreeMap, env, net::SocketAddr};
 use anyhow::{anyhow, bail};
 use peerlimit::{Limiter, SnapshotError, config::Config};
 
+use crate::variables;
+
 const PREFIX: &str = "PEERLIMIT";
 const DEFAULT_GOSSIP: ([u8; 4], u16) = ([127, 0, 0, 1], 7946);
 /// The library's settings for scopes. The server takes these from rule files.
@@ -17,6 +19,9 @@ const SCOPE_SETTINGS: [&str; 8] = ["QUOTA", "SCOPES", "PLANS", "KEYS", "SHADOW",
 #[command(next_help_heading = "Cluster")]
 #[group(id = "cluster")]
 pub(crate) struct Options {
+    /// The name of the cluster. Instances with different names stay apart [env: PEERLIMIT_CLUSTER]
+    #[arg(long = "cluster", value_name = "NAME")]
+    name: Option<String>,
     /// The address for gossip, over UDP and TCP [env: PEERLIMIT_BIND] [default: 127.0.0.1:7946]
     #[arg(long, value_name = "ADDRESS")]
     gossip: Option<String>,
@@ -44,6 +49,12 @@ impl Options {
     /// Starts the node.
     pub(crate) async fn start(self) -> anyhow::Result<Limiter> {
         let mut config = Config::from_vars(PREFIX, self.variables()?)?;
+        if config.peers.is_empty() && config.dns.is_none() && config.srv.is_none() && variables::names_a_store() {
+            tracing::warn!(
+                "settings for Redis or memcached are ignored, and no peers are set; each instance grants the whole \
+                 limit; set --peers or --dns"
+            );
+        }
         if config.bind.is_none() {
             // Each instance would limit on its own.
             if config.dns.is_some() || config.srv.is_some() || !config.peers.iter().all(|peer| is_loopback(peer)) {
@@ -83,6 +94,7 @@ impl Options {
         let flags = [
             // The library requires a quota for its default scope, which the server does not use.
             ("QUOTA", Some("1/s".to_owned())),
+            ("CLUSTER", self.name),
             ("BIND", self.gossip),
             ("ADVERTISE", self.advertise),
             ("PEERS", (!self.peers.is_empty()).then(|| self.peers.join(","))),

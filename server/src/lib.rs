@@ -25,6 +25,7 @@ mod serve;
 mod settings;
 pub mod tasks;
 mod uploads;
+mod variables;
 
 /// Returns the first `most` characters of a text, and marks a cut with an ellipsis.
 fn abbreviated(text: &str, most: usize) -> String {

@@ -2,29 +2,33 @@
 
 #![allow(clippy::doc_markdown, reason = "the comments are the text of --help")]
 
-use std::{env, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::bail;
 use axum::http::HeaderName;
 use clap::{Args, ValueEnum};
 use tracing::level_filters::LevelFilter;
 
-use crate::{cluster, rules::Dialect};
+use crate::{
+    cluster,
+    rules::Dialect,
+    variables::{switch, variable},
+};
 
 /// The rule files, and how to read them.
 #[derive(Debug, Args)]
 pub(crate) struct Source {
     /// Rule files, or folders with .yaml files [default: $RUNTIME_ROOT/$RUNTIME_SUBDIRECTORY/$RUNTIME_APPDIRECTORY]
-    rules: Vec<PathBuf>,
+    pub(crate) rules: Vec<PathBuf>,
     /// Allow several files with the same domain
-    #[arg(long, env = "MERGE_DOMAIN_CONFIG", value_parser = switch)]
-    merge_domains: bool,
+    #[arg(long, global = true, env = "MERGE_DOMAIN_CONFIG", value_parser = switch)]
+    pub(crate) merge_domains: bool,
     /// Refill all limits steadily, instead of at the end of each window
-    #[arg(long, env = "PEERLIMIT_SERVER_TOKEN_BUCKETS", value_parser = switch)]
-    token_buckets: bool,
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_TOKEN_BUCKETS", value_parser = switch)]
+    pub(crate) token_buckets: bool,
     /// Let one instance decide on each descriptor, which costs a round trip
-    #[arg(long, env = "PEERLIMIT_SERVER_EXACT", value_parser = switch)]
-    exact: bool,
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_EXACT", value_parser = switch)]
+    pub(crate) exact: bool,
 }
 
 /// The settings of the server.
@@ -142,20 +146,6 @@ impl Source {
             bail!("no rules; name a rule file or a folder, as in `peerlimit-server rules.yaml`, or set RUNTIME_ROOT");
         }
         Ok(vec![path])
-    }
-}
-
-/// Returns the value of a variable. An empty one counts as unset.
-pub(crate) fn variable(name: &str) -> Option<String> {
-    env::var_os(name).map(|value| value.to_string_lossy().into_owned()).filter(|value| !value.is_empty())
-}
-
-/// Parses the value of a switch. Templates leave unused variables empty, which means off.
-pub(crate) fn switch(text: &str) -> Result<bool, &'static str> {
-    match &*text.trim().to_ascii_lowercase() {
-        "true" | "t" | "1" => Ok(true),
-        "false" | "f" | "0" | "" => Ok(false),
-        _ => Err("must be true or false"),
     }
 }
 

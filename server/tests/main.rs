@@ -13,6 +13,7 @@ mod grpc;
 mod operation;
 mod proxies;
 mod rules;
+mod settings;
 mod sidecar;
 mod support;
 #[cfg(target_os = "linux")]

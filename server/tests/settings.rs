@@ -1,0 +1,70 @@
+//! Flags and environment variables.
+
+use crate::support::{Folder, Server, program, yearly};
+
+#[test]
+fn ignored_settings_of_the_reference_are_named() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", yearly(5));
+    let env = [("REDIS_URL", "redis:6379"), ("REDIS_AUTH", "hunter2"), ("USE_STATSD", "false"), ("REDIS_TYPE", "")];
+    let alone = Server::start_with(&rules, &[], &env);
+    let log = alone.log();
+    assert!(log.contains(r#"names=["REDIS_AUTH", "REDIS_URL", "USE_STATSD"]"#) && !log.contains("hunter2"), "{log}");
+    assert!(log.contains("each instance grants the whole limit"), "{log}");
+
+    let log = Server::start_with(&rules, &["--peers", &alone.address("gossip").to_string()], &env).log();
+    assert!(log.contains("REDIS_URL") && !log.contains("grants the whole limit"), "{log}");
+}
+
+#[test]
+fn variables_of_kubernetes_services_are_no_settings() {
+    let (folder, url) = (Folder::new(), "tcp://127.0.0.1:1");
+    let env = [("GRPC_PORT", url), ("DEBUG_PORT", url), ("REDIS_PORT", url), ("REDIS_PORT_1_TCP_PROTO", "tcp")];
+    let mut command = program();
+    command.arg(folder.write("a.yaml", yearly(5))).envs(env).env("REDIS_SERVICE_HOST", "127.0.0.1");
+    // The default of the gRPC port may be in use. The debug port shows that a default applies.
+    let log = Server::spawn(command.arg("--grpc-port=0")).ready().log();
+    assert!(log.contains(r#"Kubernetes service; ignoring it name="GRPC_PORT""#), "{log}");
+    assert!(!log.contains("port=\"debug\"") && !log.contains("REDIS") && !log.contains("Redis"), "{log}");
+}
+
+#[test]
+fn clusters_with_different_names_stay_apart() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", yearly(5));
+    let first = Server::start(&rules, &["--cluster", "shop"]);
+    assert_eq!(first.ask("user", "ann", 2), (200, 3));
+    let seed = format!("--peers={}", first.address("gossip"));
+    let same = Server::start_with(&rules, &[&seed], &[("PEERLIMIT_CLUSTER", "shop")]);
+    assert_eq!(same.ask("user", "ann", 0), (200, 3));
+    let other = Server::start_with(&rules, &[&seed, "--cluster", "blog"], &[("PEERLIMIT_CLUSTER", "shop")]);
+    assert_eq!(other.ask("user", "ann", 0), (200, 5));
+}
+
+#[test]
+fn a_flag_can_turn_off_a_variable() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", yearly(5));
+    for (flag, variable, status) in [("--shadow-mode=false", "true", 429), ("--shadow-mode", "false", 200)] {
+        let server = Server::spawn(program().arg(flag).arg(&rules).env("SHADOW_MODE", variable)).ready();
+        assert_eq!(server.ask("user", "ann", 6).0, status, "{flag}");
+    }
+}
+
+#[test]
+fn flags_may_come_before_or_after_check() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", yearly(50));
+    for (args, variable, is_exact) in [
+        (&["--exact", "check"][..], "", true),
+        (&["--port", "0", "check", "--exact"], "false", true),
+        (&["check"], "true", true),
+        (&["--exact=false", "check"], "true", false),
+        (&["check", "--exact=false"], "true", false),
+        (&["check"], "", false),
+    ] {
+        let output = program().args(args).arg(&rules).env("PEERLIMIT_SERVER_EXACT", variable).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        assert_eq!(String::from_utf8(output.stdout).unwrap().contains(", exact"), is_exact, "{args:?}");
+    }
+}
