@@ -3,7 +3,8 @@
 #![allow(clippy::doc_markdown, reason = "the comments are the text of --help")]
 
 use std::{
-    io::{self, Write as _},
+    fmt::Display,
+    io::{self, Write},
     path::PathBuf,
     process::ExitCode,
 };
@@ -76,14 +77,24 @@ impl Source {
     fn check(&self) -> anyhow::Result<()> {
         let files = Files::read(&self.paths()?)?;
         for file in &files.skipped {
-            eprintln!("warning: skipped {file:?}, whose name does not end in .yaml or .yml");
+            warn(format_args!("skipped {file:?}, whose name does not end in .yaml or .yml"))?;
         }
         let rules = files.parse(self.dialect())?;
+        rules.warnings().iter().try_for_each(warn)?;
         let (domains, count) = (rules.domain_count(), rules.rules().len());
-        match writeln!(io::stdout().lock(), "{rules}valid; domains: {domains}, rules: {count}") {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context("cannot write the list"),
-            _ => Ok(()),
-        }
+        print(io::stdout(), format_args!("{rules}valid; domains: {domains}, rules: {count}"))
+    }
+}
+
+fn warn(warning: impl Display) -> anyhow::Result<()> {
+    print(io::stderr(), format_args!("warning: {warning}"))
+}
+
+/// Writes a line of `check`. A reader that has seen enough, such as `head`, causes no error.
+fn print(mut out: impl Write, line: impl Display) -> anyhow::Result<()> {
+    match writeln!(out, "{line}") {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context("cannot write the result"),
+        _ => Ok(()),
     }
 }
 

@@ -95,7 +95,9 @@ impl Reloader {
             Err(error) => {
                 counter!(RELOADS, "outcome" => "rejected").increment(1);
                 self.record();
-                tracing::error!(%error, "rule files rejected; keeping the previous rules");
+                for error in error.to_string().lines() {
+                    tracing::error!(%error, "rule files rejected; keeping the previous rules");
+                }
             }
         }
     }
@@ -108,6 +110,9 @@ impl Reloader {
 
     fn log_loaded(&self, decider: &Decider) {
         let set = decider.rules();
+        for warning in set.warnings() {
+            tracing::warn!(%warning, "rule is probably a mistake; loading it as written");
+        }
         let (domains, rules) = (set.domain_count(), set.rules().len());
         tracing::info!(domains, rules, fingerprint = self.in_force, "rule files loaded");
     }

@@ -139,6 +139,38 @@ async fn the_most_specific_item_at_the_same_depth_applies() {
 }
 
 #[tokio::test]
+async fn the_smallest_range_applies_after_the_exact_text() {
+    let values =
+        ["10.0.0.0/8", "10.1.0.0/16", "10.1.0.1", "1*", "2001:DB8::/32", "2001:db8::5", "::ffff:192.0.2.0/120"];
+    let items = (1..).zip(values).map(|(count, value)| daily(&format!("key: ip, value: '{value}'"), count, ""));
+    let rig = Rig::new(&items.collect::<Vec<_>>());
+    for (value, count) in [
+        ("10.255.255.255", Some(1)),
+        ("10.1.0.0/15", Some(1)),
+        ("10.1.0.2", Some(2)),
+        ("::ffff:10.1.0.2", Some(2)),
+        ("10.1.0.1", Some(3)),
+        ("10.1.0.1/32", Some(3)),
+        ("11.0.0.0", Some(4)),
+        ("10.0.0.0/7", Some(4)),
+        ("9.255.255.255", None),
+        ("2001:db8::/64", Some(5)),
+        ("2001:db8:0::5", Some(6)),
+        ("2001:db9::/64", None),
+        ("192.0.2.7", Some(7)),
+        ("a00::", None),
+    ] {
+        assert_eq!(rig.decide(&format!("ip={value}"), 1).await.statuses[0].limit.map(|it| it.count), count, "{value}");
+    }
+    let rig = Rig::new(&[
+        daily("key: ip, value: 10.0.0.0/8", 9, ""),
+        daily("key: ip, value: 11.0.0.0/8, share_threshold: true", 9, ""),
+    ]);
+    assert_eq!(rig.states("ip=10.0.0.1 ip=10.0.0.2", 1).await, [(Allowed, 8), (Allowed, 8)]);
+    assert_eq!(rig.states("ip=11.0.0.1 ip=11.0.0.2", 1).await, [(Allowed, 8), (Allowed, 7)]);
+}
+
+#[tokio::test]
 async fn each_value_has_its_own_count_unless_it_is_shared() {
     let nested = format!("key: file, value: s/*, share_threshold: true, descriptors: [{}]", daily("key: user", 5, ""));
     let rig = Rig::new(&[daily(&nested, 9, ""), daily("key: file, value: o/*", 9, "")]);

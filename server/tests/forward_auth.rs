@@ -160,3 +160,17 @@ fn many_fields_pass_and_unreadable_requests_are_counted() {
         server.metric("peerlimit_server_requests_total{outcome=\"invalid\"}") == Some(2.0)
     });
 }
+
+#[test]
+fn a_range_exempts_a_network_unless_it_is_smaller_than_a_client() {
+    let folder = Folder::new();
+    let exempt =
+        ["10.0.0.0/8", "2001:db8::/48", "2001:db8:1::/96"].map(|range| format!("- {{key: ip, value: '{range}'}}\n"));
+    let rules = "domain: web\ndescriptors:\n- {key: ip, rate_limit: {unit: day, requests_per_unit: 0}}\n";
+    let server = Server::start(&folder.write("a.yaml", rules.to_owned() + &exempt.concat()), &[]);
+    for (client, status) in [("10.1.2.3", 200), ("11.1.2.3", 429), ("2001:db8:0:7::1", 200), ("2001:db8:1::1", 429)] {
+        let reply = ask(&server, "/forward_auth/web/ip=remote_address", &[&format!("x-forwarded-for: {client}")]);
+        assert_eq!(reply.status, status, "{client}");
+    }
+    server.wait_for_log(r#"value="2001:db8:1::/96" others=0"#, 1);
+}

@@ -2,7 +2,7 @@
 
 use peerlimit_server::rules::{Dialect, Files, MAX_LIMITS};
 
-use crate::support::{Folder, program};
+use crate::support::{Folder, Server, program};
 
 /// Returns the list of rules in a folder, or the error without the folder's path.
 fn load_folder(folder: &Folder, dialect: Dialect) -> Result<String, String> {
@@ -23,6 +23,15 @@ fn with_items(items: &str) -> String {
 
 fn with_limit(fields: &str) -> String {
     with_items(&format!("- key: k\n  rate_limit: {{{fields}}}"))
+}
+
+/// Returns the warnings of `check` about a file with these items.
+fn warnings(items: &str) -> Vec<String> {
+    let folder = Folder::new();
+    folder.write("a.yaml", with_items(items));
+    let output = program().args(["check", "a.yaml"]).current_dir(folder.path()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap().lines().map(|line| line.replace("warning: a.yaml:", "")).collect()
 }
 
 #[track_caller]
@@ -49,11 +58,11 @@ fn values_keep_their_spelling() {
 
 #[test]
 fn counts_are_read_in_every_clear_spelling() {
-    for count in ["1000", "1_000", "'1000'", "+1000", "0x3e8", "0o1750"] {
+    for count in ["1000", "1_000", "'1000'", "+1000", "0x3e8", "0o1750", "1e+03", "1E3", "0.1e4"] {
         let file = with_limit(&format!("unit: Hour, requests_per_unit: {count}"));
         assert_eq!(load(file).unwrap(), "d k: 1000 per hour\n");
     }
-    for count in ["-1", "1.5", "1.000", "'1,000'", "1k", "010", "4294967296"] {
+    for count in ["-1", "1.5", "1.000", "'1,000'", "1k", "010", "4294967296", "1e-1", "1e+10", "-1e3", "1.2345e3"] {
         assert_rejected(with_limit(&format!("unit: hour, requests_per_unit: {count}")), "`requests_per_unit` is \"");
     }
 }
@@ -213,4 +222,73 @@ fn check_lists_rules_or_fails_with_the_cause() {
     let (code, list, error) = check();
     assert_eq!((code, &*list), (Some(1), ""));
     assert!(error.contains("a.yaml:4: rule \"k\": `unit` is \"days\""), "{error}");
+}
+
+#[test]
+fn a_name_beside_the_domain_is_ignored() {
+    assert_eq!(load(format!("name: d\n{}", with_limit("unlimited: true"))).unwrap(), "d k: unlimited\n");
+}
+
+#[test]
+fn all_errors_are_listed() {
+    let folder = Folder::new();
+    let nested = "- key: a\n  shadow: 1\n  rate_limit: {unit: eon}\n  descriptors:\n  - value: v\n- key: b\n- key: b";
+    folder.write("a.yaml", with_items(nested));
+    folder.write("b.yaml", "domain: [");
+    folder.write("c.yaml", "domain: e\nrules: []\ndescriptors: [k]");
+    let error = load_folder(&folder, Dialect::default()).unwrap_err();
+    let places: Vec<_> = error.lines().map(|line| line.split(": ").next().unwrap()).collect();
+    assert_eq!(places, ["a.yaml:4", "a.yaml:5", "a.yaml:7", "a.yaml:9", "b.yaml:2", "c.yaml:2", "c.yaml:3"], "{error}");
+
+    let many = load(with_items(&"- k\n".repeat(500))).unwrap_err();
+    assert_eq!((many.lines().count(), many.lines().last()), (101, Some("only the first 100 are listed")));
+}
+
+#[test]
+fn an_item_that_hides_a_nested_limit_gets_a_warning() {
+    let limit = "rate_limit: {unit: day, requests_per_unit: 1}";
+    let login = format!("descriptors: [{{key: path, value: /login, {limit}}}]");
+    for general in ["", "value: 10.*,", "value: 10.0.0.0/8,"] {
+        let lost = |specific: &str| {
+            let items =
+                format!("- {{key: ip, {general} {limit}, {login}}}\n- {{key: ip, value: 10.0.0.1, {specific}}}");
+            let found = warnings(&items);
+            assert!(found.iter().all(|it| it.starts_with("4: rule \"ip=10.0.0.1\": the limit of \"ip")), "{found:?}");
+            found.iter().map(|warning| warning.contains(",path=/login\" does not apply")).collect::<Vec<_>>()
+        };
+        assert_eq!(lost(limit), [true]);
+        assert_eq!(lost(&format!("{limit}, {}", login.replace("/login", "/other"))), [true]);
+        assert_eq!(lost(&login), [false], "the general item's own limit");
+        assert!(lost(&format!("{limit}, {login}")).is_empty());
+        assert!(lost(&format!("{limit}, descriptors: [{{key: path, rate_limit: {{unlimited: true}}}}]")).is_empty());
+    }
+    assert!(warnings(&format!("- {{key: ip, {limit}}}\n- {{key: ip, value: exempt}}")).is_empty());
+}
+
+#[test]
+fn probable_mistakes_get_a_warning() {
+    let base = "- {key: a, rate_limit: &base {name: a, unit: day, requests_per_unit: 5}}";
+    for (item, expected) in [
+        ("{key: b, rate_limit: {unlimited: true, replaces: [{name: a}]}}", None),
+        ("{key: b, rate_limit: {unlimited: true, replaces: [{name: A}]}}", Some("`replaces` has \"A\", but no rule")),
+        ("{key: b, rate_limit: {<<: *base, requests_per_unit: 9}}", None),
+        ("{key: b, rate_limit: {burst: 9, <<: *base}}", None),
+        ("{key: b, rate_limit: {requests_per_unit: 9, <<: *base}}", Some("\"requests_per_unit\" applies, but in")),
+        ("{key: b, value: 10.0.0.0/33}", Some("not a valid range")),
+        ("{key: b, value: 10.0.0.0/255.0.0.0}", Some("not a valid range")),
+        ("{key: b, value: 10.0.0.1-10.0.0.9}", Some("not a valid range")),
+        ("{key: b, value: 10.0.0.1/login}", None),
+        ("{key: b, value: 10.0.0.0/8}\n- {key: b, value: 10.0.0.1/8}", Some("an earlier item has the same addresses")),
+    ] {
+        let found = warnings(&format!("{base}\n- {item}"));
+        assert!(found.len() == usize::from(expected.is_some()), "{item}: {found:?}");
+        assert!(found.iter().zip(expected).all(|(found, expected)| found.contains(expected)), "{item}: {found:?}");
+    }
+}
+
+#[test]
+fn the_server_logs_the_warnings_of_check() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("a.yaml", with_limit("unlimited: true, replaces: [{name: n}]")), &[]);
+    assert!(server.log().contains("a.yaml:3: rule \"k\": `replaces` has \"n\""), "{}", server.log());
 }

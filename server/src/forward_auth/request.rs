@@ -3,7 +3,7 @@
 //! Spellings that a service may treat alike get the same value, or a client could get a new count with each of them.
 //! A request that services read in different ways is rejected.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use axum::http::HeaderName;
 use bytes::Bytes;
@@ -12,6 +12,8 @@ use peerlimit::http::{
     key::{self, ForwardedHeader, KeyExtractor as _, KeyWriter, TrustedProxies},
 };
 use percent_encoding::percent_decode;
+
+use crate::rules::parse_range;
 
 use super::mapping::Source;
 
@@ -56,7 +58,11 @@ impl Source {
             Self::Host => host(value) == value,
             Self::Path if value.starts_with(b"*") => self.can_match(&[b"/", value].concat()),
             Self::Path => path(value).is_some_and(|path| path == value),
-            Self::Address(_) => !value.contains(&b':') || value.contains(&b'*') || value.ends_with(b"::/64"),
+            Self::Address(_) => match parse_range(value) {
+                // A range must contain at least one whole client.
+                Some(range) => parse_range(client(range.addr()).as_bytes()).is_some_and(|one| range.contains(&one)),
+                None => value.contains(&b'*'),
+            },
             _ => true,
         }
     }
@@ -83,12 +89,22 @@ fn address(head: &RequestHead<'_>, hops: usize) -> Option<Bytes> {
     let client = key::peer_addr().behind(TrustedProxies::hops(hops), ForwardedHeader::XForwardedFor);
     let mut key = KeyWriter::new();
     client.extract(head, &mut key).ok()?;
-    if let Ok(octets) = <[u8; 4]>::try_from(key.as_bytes()) {
-        return Some(Ipv4Addr::from(octets).to_string().into());
+    Some(client_of_key(key.as_bytes()).into())
+}
+
+/// Returns the value that stands for the client with this address.
+fn client(address: IpAddr) -> String {
+    client_of_key(&key::of::addr(address))
+}
+
+/// Returns the library's key of an address as text. The key has the 4 or 16 bytes of an address.
+fn client_of_key(key: &[u8]) -> String {
+    if let Ok(octets) = <[u8; 4]>::try_from(key) {
+        return Ipv4Addr::from(octets).to_string();
     }
-    let address = Ipv6Addr::from(<[u8; 16]>::try_from(key.as_bytes()).ok()?);
+    let address = Ipv6Addr::from(<[u8; 16]>::try_from(key).unwrap_or_default());
     // The library keeps all bits of some translated addresses.
-    Some(if address.to_bits().trailing_zeros() >= 64 { format!("{address}/64") } else { address.to_string() }.into())
+    if address.to_bits().trailing_zeros() >= 64 { format!("{address}/64") } else { address.to_string() }
 }
 
 /// Returns a method in upper case. `HEAD` counts as `GET`, because services answer both with the same handler.

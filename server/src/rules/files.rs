@@ -55,13 +55,13 @@ impl Files {
     ///
     /// # Errors
     ///
-    /// Returns the first error, with its file, line and rule.
+    /// Returns the errors of all files, each with its file, line and rule.
     pub fn parse(&self, dialect: Dialect) -> Result<RuleSet, LoadError> {
         let mut parser = Parser::new(dialect);
         for (path, bytes) in &self.contents {
-            parser.add(&shown(path), &decode(bytes).map_err(|cause| error(path, cause))?)?;
+            parser.add(&shown(path), decode(bytes));
         }
-        Ok(parser.finish())
+        parser.finish()
     }
 
     fn visit(&mut self, path: &Path, depth: usize) -> Result<(), LoadError> {
@@ -131,5 +131,5 @@ fn shown(path: &Path) -> String {
 }
 
 fn error(path: &Path, cause: impl ToString) -> LoadError {
-    LoadError { place: shown(path), cause: cause.to_string() }
+    LoadError(vec![format!("{}: {}", shown(path), cause.to_string())])
 }

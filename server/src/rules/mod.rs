@@ -1,9 +1,13 @@
 //! Rule files in the format of envoyproxy/ratelimit, and the search for a descriptor's rule.
 //!
 //! `files` reads the files, `yaml` turns each into a tree of text, and `parse` turns the trees into a [`RuleSet`].
+//! `lint` adds warnings.
 
+mod fields;
 mod files;
+mod lint;
 mod parse;
+mod ranges;
 mod yaml;
 
 use std::{collections::HashMap, fmt, sync::Arc};
@@ -11,9 +15,16 @@ use std::{collections::HashMap, fmt, sync::Arc};
 use crate::{limit::Limit, proto::Entry};
 
 pub use files::Files;
+pub(crate) use ranges::parse_range;
+
+use ranges::Ranges;
 
 /// The most different limits in all files.
 pub const MAX_LIMITS: usize = 750;
+/// The most errors, and the most warnings, that are reported.
+const MAX_MESSAGES: usize = 100;
+/// The longest path of a rule in messages and metrics, in characters.
+const MAX_PATH: usize = 200;
 
 /// Settings that change the meaning of rule files.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,13 +37,24 @@ pub struct Dialect {
     pub exact: bool,
 }
 
-/// The reason why rule files were rejected.
+/// The reasons why rule files were rejected, one on each line.
+///
+/// Each starts with the file, followed by the line and the rule if they are known.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{place}: {cause}")]
-pub struct LoadError {
-    /// The file, followed by the line and the rule if they are known.
-    place: String,
-    cause: String,
+#[error("{}", .0.join("\n"))]
+pub struct LoadError(Vec<String>);
+
+/// A line of a file.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    file: Arc<str>,
+    line: usize,
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.file, self.line)
+    }
 }
 
 /// The rules of all domains.
@@ -43,6 +65,7 @@ pub struct RuleSet {
     rules: Vec<Arc<Rule>>,
     /// The different limits of the rules.
     limits: Vec<Limit>,
+    warnings: Vec<String>,
 }
 
 /// A list of `descriptors` in a file.
@@ -52,10 +75,12 @@ pub struct Level(HashMap<Box<[u8]>, Values>);
 /// The items of a list that have the same key.
 #[derive(Debug, Default)]
 struct Values {
-    literal: HashMap<Box<[u8]>, Node>,
+    literal: HashMap<Box<[u8]>, Arc<Node>>,
+    /// These items are in `literal` too.
+    ranges: Option<Box<Ranges>>,
     /// In the order of the files.
-    wildcards: Vec<(Arc<str>, Node)>,
-    any: Option<Node>,
+    wildcards: Vec<(Arc<str>, Arc<Node>)>,
+    any: Option<Arc<Node>>,
 }
 
 /// An item in a list of `descriptors`.
@@ -65,6 +90,7 @@ pub struct Node {
     pub rule: Option<Arc<Rule>>,
     /// The nested `descriptors`.
     pub next: Level,
+    place: Place,
 }
 
 /// A `rate_limit` in a file.
@@ -83,7 +109,7 @@ pub struct Rule {
     pub(crate) is_exact: bool,
     /// Whether a cost that does not fit is charged in full.
     pub(crate) allows_debt: bool,
-    /// The levels with `share_threshold` on the way to the rule, and their wildcards.
+    /// The levels with `share_threshold` on the way to the rule, and their wildcards or ranges.
     pub(crate) shared: Vec<(usize, Arc<str>)>,
 }
 
@@ -91,6 +117,11 @@ impl RuleSet {
     /// Returns the top level of a domain.
     pub fn domain(&self, name: &str) -> Option<&Level> {
         self.domains.get(name)
+    }
+
+    /// Returns what is valid but probably a mistake. Each warning starts with its file and line.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     pub(crate) fn domain_names(&self) -> impl Iterator<Item = &str> {
@@ -144,17 +175,34 @@ impl Level {
 
     /// Returns all items with this key, each with its value if it has one.
     pub fn items(&self, key: &[u8]) -> impl Iterator<Item = (Option<&[u8]>, &Node)> {
-        self.0.get(key).into_iter().flat_map(|values| {
-            let literal = values.literal.iter().map(|(value, node)| (Some(&**value), node));
-            let wildcards = values.wildcards.iter().map(|(value, node)| (Some(value.as_bytes()), node));
-            literal.chain(wildcards).chain(values.any.iter().map(|node| (None, node)))
-        })
+        self.0.get(key).into_iter().flat_map(Values::items)
     }
 
     fn step(&self, entry: &Entry) -> Option<&Node> {
-        let values = self.0.get(&entry.key[..])?;
-        let wildcard = || values.wildcards.iter().find(|(pattern, _)| matches(pattern.as_bytes(), &entry.value));
-        values.literal.get(&entry.value[..]).or_else(|| Some(&wildcard()?.1)).or(values.any.as_ref())
+        self.0.get(&entry.key[..])?.find(&entry.value).map(|node| &**node)
+    }
+}
+
+impl Values {
+    fn items(&self) -> impl Iterator<Item = (Option<&[u8]>, &Node)> {
+        let literal = self.literal.iter().map(|(value, node)| (Some(&**value), &**node));
+        let wildcards = self.wildcards.iter().map(|(value, node)| (Some(value.as_bytes()), &**node));
+        literal.chain(wildcards).chain(self.any.iter().map(|node| (None, &**node)))
+    }
+
+    /// Returns the most specific item for a value.
+    fn find(&self, value: &[u8]) -> Option<&Arc<Node>> {
+        let range = || self.ranges.as_ref()?.around(parse_range(value)?);
+        let wildcard = || Some(&self.wildcards.iter().find(|(pattern, _)| matches(pattern.as_bytes(), value))?.1);
+        self.literal.get(value).or_else(range).or_else(wildcard).or(self.any.as_ref())
+    }
+
+    /// Returns the item that would apply to the value of `item`, if `item` did not exist.
+    fn without(&self, value: &[u8], item: &Node) -> Option<&Node> {
+        let range = || self.ranges.as_ref()?.around(parse_range(value)?.supernet()?);
+        let mut others = self.wildcards.iter().filter(|(_, node)| !std::ptr::eq(&**node, item));
+        let wildcard = || Some(&others.find(|(pattern, _)| matches(pattern.as_bytes(), value))?.1);
+        range().or_else(wildcard).or(self.any.as_ref()).map(|node| &**node)
     }
 }
 

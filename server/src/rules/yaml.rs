@@ -16,6 +16,8 @@ use yaml_rust2::{
 
 use crate::quoted;
 
+use super::MAX_MESSAGES;
+
 /// The most levels of lists and mappings.
 const MAX_DEPTH: usize = 64;
 /// The most names, values, lists and mappings in a file.
@@ -54,9 +56,9 @@ pub(super) struct Field {
     pub(super) node: Rc<Node>,
 }
 
-/// Parses a file with one document. Adds the size of its aliases to `expanded`.
-pub(super) fn parse(text: &str, expanded: &mut usize) -> Result<Rc<Node>, Fault> {
-    let mut tree = Tree { parser: Parser::new_from_str(text), anchors: HashMap::new(), nodes: 0, expanded };
+/// Parses a file with one document. Adds the size of its aliases to `expanded`, and its ambiguities to `warnings`.
+pub(super) fn parse(text: &str, expanded: &mut usize, warnings: &mut Vec<Fault>) -> Result<Rc<Node>, Fault> {
+    let mut tree = Tree { parser: Parser::new_from_str(text), anchors: HashMap::new(), nodes: 0, expanded, warnings };
     let mut document = None;
     loop {
         match tree.next()? {
@@ -94,6 +96,7 @@ struct Tree<'a> {
     anchors: HashMap<usize, Rc<Node>>,
     nodes: usize,
     expanded: &'a mut usize,
+    warnings: &'a mut Vec<Fault>,
 }
 
 impl Tree<'_> {
@@ -124,7 +127,8 @@ impl Tree<'_> {
             {
                 (Value::Null, anchor)
             }
-            Event::Scalar(text, _, anchor, _) => (Value::Text(text), anchor),
+            // The parser reserves more memory than most values need.
+            Event::Scalar(text, _, anchor, _) => (Value::Text(text.as_str().into()), anchor),
             Event::Alias(anchor) => {
                 let node = self.anchors.get(&anchor).ok_or_else(|| fault(line, "an alias inside its own anchor"))?;
                 *self.expanded += node.size;
@@ -173,16 +177,25 @@ impl Tree<'_> {
             };
             let name = Rc::<str>::from(name.as_str());
             match (&*name, &node.value) {
-                ("<<", Value::List(maps)) => merged.extend(maps.iter().cloned()),
-                ("<<", _) => merged.push(node),
+                ("<<", Value::List(maps)) => merged.extend(maps.iter().map(|map| (Rc::clone(map), fields.len()))),
+                ("<<", _) => merged.push((node, fields.len())),
                 _ if names.insert(Rc::clone(&name)) => fields.push(Field { name, line, node }),
                 _ => return Err(fault(line, format!("the field {} is set twice", quoted(&name)))),
             }
         }
-        for node in merged {
+        for (node, before) in merged {
             let Value::Map(more) = &node.value else { return Err(fault(node.line, "`<<` must refer to a mapping")) };
+            if !fields[..before].is_empty() && self.warnings.len() < MAX_MESSAGES {
+                let merged: HashSet<_> = more.iter().map(|field| &field.name).collect();
+                let ambiguous = fields[..before].iter().find(|field| merged.contains(&field.name));
+                self.warnings.extend(ambiguous.map(|Field { name, line, .. }| {
+                    let cause = "applies, but in envoyproxy/ratelimit the `<<` after it does; put `<<` first";
+                    fault(*line, format!("the field {} {cause}", quoted(name)))
+                }));
+            }
             fields.extend(more.iter().filter(|field| names.insert(Rc::clone(&field.name))).cloned());
         }
+        fields.shrink_to_fit();
         Ok(fields)
     }
 }
