@@ -9,13 +9,16 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
+use ipnet::IpNet;
 use peerlimit::BanError;
 use percent_encoding::percent_decode_str;
 
-use crate::{decide::Decider, proto::Entry};
+use crate::{decide::Decider, forward_auth::normal_form, proto::Entry, rules::parse_range};
 
 /// Maximum length of a request's path and query, in bytes.
 const MAX_URI_LEN: usize = 8_192;
+/// The key under which Envoy sends a client's network.
+const MASKED: &[u8] = b"masked_remote_address";
 
 pub(crate) fn router(decider: Arc<Decider>) -> Router {
     // No route uses `POST`, which any web page could send to a loopback port.
@@ -30,6 +33,11 @@ enum AdminError {
     Path,
     #[error("no rule file has the domain {0:?}")]
     Domain(String),
+    #[error(
+        "{0} is a range, but a ban applies to one IPv4 address or one /64 network of IPv6; to refuse a range, give it \
+         a rule with `requests_per_unit: 0`"
+    )]
+    Range(IpNet),
     #[error("expected one query parameter, such as duration=1h")]
     NoDuration,
     #[error("invalid duration {0:?}: {1}")]
@@ -56,6 +64,8 @@ impl IntoResponse for AdminError {
 struct Target {
     domain: String,
     entries: Vec<Entry>,
+    /// All spellings in which a proxy may send the entries, including their own.
+    spellings: Vec<Vec<Entry>>,
 }
 
 impl Target {
@@ -74,10 +84,20 @@ impl Target {
         if !decider.has_domain(&domain) {
             return Err(AdminError::Domain(domain));
         }
-        let entries = entries.collect::<Result<_, _>>()?;
+        let entries: Vec<_> = entries.collect::<Result<_, _>>()?;
         // A new instance does not know the bans of the cluster yet.
         decider.limiter().ready().await;
-        Ok(Self { domain, entries })
+        Ok(Self { domain, spellings: spellings(&entries), entries })
+    }
+
+    /// Returns whether the rules have an item for these keys, whatever the values are.
+    fn has_known_keys(&self, decider: &Decider) -> bool {
+        let rules = decider.rules();
+        let mut levels = Vec::from_iter(rules.domain(&self.domain));
+        for entry in &self.entries {
+            levels = levels.iter().flat_map(|level| level.items(&entry.key)).map(|(_, node)| &node.next).collect();
+        }
+        !levels.is_empty()
     }
 
     /// Returns the keys for the log. Values may be secrets, such as API keys.
@@ -86,9 +106,33 @@ impl Target {
     }
 
     fn time_left(&self, decider: &Decider) -> Result<String, AdminError> {
-        let left = decider.ban_left(&self.domain, &self.entries).ok_or(AdminError::NotBanned)?;
+        let left = self.spellings.iter().filter_map(|entries| decider.ban_left(&self.domain, entries)).max();
+        let left = left.ok_or(AdminError::NotBanned)?;
         Ok(format!("banned for {} s\n", left.as_millis().div_ceil(1_000)))
     }
+}
+
+/// Returns the entries as they are written, with each address in its usual spelling, and in the normal form of forward
+/// authentication. That form includes an IPv6 client's whole network.
+fn spellings(entries: &[Entry]) -> Vec<Vec<Entry>> {
+    let spell = |entry: &Entry, is_normal: bool| {
+        let range = parse_range(&entry.value);
+        let normal = normal_form(&entry.key, &entry.value).filter(|_| is_normal && range.is_none_or(is_address));
+        let value = normal.map_or_else(|| entry.value.clone(), Into::into);
+        match parse_range(&value) {
+            Some(range) if is_address(range) && entry.key != MASKED => Entry::new(&entry.key, range.addr().to_string()),
+            Some(range) => Entry::new(&entry.key, range.to_string()),
+            None => Entry::new(&entry.key, value),
+        }
+    };
+    let [usual, normal] = [false, true].map(|is_normal| entries.iter().map(|entry| spell(entry, is_normal)).collect());
+    let mut spellings = vec![entries.to_vec(), usual, normal];
+    spellings.dedup();
+    spellings
+}
+
+fn is_address(range: IpNet) -> bool {
+    range.prefix_len() == range.max_prefix_len()
 }
 
 async fn show(State(decider): State<Arc<Decider>>, uri: Uri) -> Result<String, AdminError> {
@@ -97,17 +141,26 @@ async fn show(State(decider): State<Arc<Decider>>, uri: Uri) -> Result<String, A
 
 async fn ban(State(decider): State<Arc<Decider>>, uri: Uri) -> Result<String, AdminError> {
     let (target, duration) = (Target::of(&uri, &decider).await?, duration(&uri)?);
-    decider.ban(&target.domain, &target.entries, duration)?;
+    let mut ranges = target.entries.iter().filter(|it| it.key != MASKED).filter_map(|it| parse_range(&it.value));
+    if let Some(range) = ranges.find(|range| !is_address(*range) && range.prefix_len() != 64) {
+        return Err(AdminError::Range(range));
+    }
+    target.spellings.iter().try_for_each(|entries| decider.ban(&target.domain, entries, duration))?;
     tracing::info!(domain = ?target.domain, keys = ?target.keys(), ?duration, "descriptor banned");
     // An earlier ban may end later than this one. A very short ban may have ended already.
-    Ok(target.time_left(&decider).unwrap_or_else(|_| "banned for 0 s\n".into()))
+    let mut answer = target.time_left(&decider).unwrap_or_else(|_| "banned for 0 s\n".into());
+    if !target.has_known_keys(&decider) {
+        tracing::warn!(domain = ?target.domain, keys = ?target.keys(), "no rule has the keys of the ban");
+        answer += "warning: no rule has these keys; the ban applies only if a proxy sends exactly this descriptor\n";
+    }
+    Ok(answer)
 }
 
 async fn unban(State(decider): State<Arc<Decider>>, uri: Uri) -> Result<&'static str, AdminError> {
     let target = Target::of(&uri, &decider).await?;
     let was_banned = target.time_left(&decider);
     // Also without a known ban, because a peer's ban may still be on its way.
-    decider.unban(&target.domain, &target.entries)?;
+    target.spellings.iter().try_for_each(|entries| decider.unban(&target.domain, entries))?;
     was_banned?;
     tracing::info!(domain = ?target.domain, keys = ?target.keys(), "ban lifted");
     Ok("ban lifted\n")

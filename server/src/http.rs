@@ -2,10 +2,16 @@
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
-use axum::{body::Body, extract::Request, response::Response};
+use axum::{
+    body::Body,
+    extract::Request,
+    http::{HeaderValue, header::CACHE_CONTROL},
+    response::Response,
+};
 use hyper::{body::Incoming, server::conn::http1};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::watch;
+use tower::{Service as _, ServiceExt as _};
 
 use crate::{decide::Decider, listener::Listener};
 
@@ -25,8 +31,9 @@ where
     let connect = move |stream, mut stop: watch::Receiver<()>| {
         let (routes, decider) = (routes.clone(), Arc::clone(&decider));
         // All routes are always ready.
-        let service =
-            hyper::service::service_fn(move |request: Request<Incoming>| routes.clone().call(request.map(Body::new)));
+        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+            routes.clone().map_response(uncacheable).call(request.map(Body::new))
+        });
         let connection = settings.serve_connection(TokioIo::new(stream), service);
         async move {
             let mut connection = pin!(connection);
@@ -45,4 +52,10 @@ where
         }
     };
     listener.serve(stop, connect).await;
+}
+
+/// A proxy that caches one admission would admit all further requests.
+fn uncacheable(mut response: Response) -> Response {
+    response.headers_mut().insert(CACHE_CONTROL, const { HeaderValue::from_static("no-store") });
+    response
 }

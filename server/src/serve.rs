@@ -74,7 +74,8 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
         if let Some((host, port)) = &at.admin {
             ports.http("admin", host, *port, admin::router(Arc::clone(&decider))).await?;
         }
-        let routes = forward_auth::before(monitor.router().merge(json::router(service)), Arc::clone(&decider));
+        let routes = monitor.router().merge(json::router(service));
+        let routes = forward_auth::before(routes, Arc::clone(&decider), options.exempt_preflights);
         ports.http("http", &at.host, at.port, routes).await?;
 
         let until_failure = async {

@@ -45,6 +45,9 @@ pub(crate) struct Serve {
     /// Refuse a request after that time, instead of deciding locally
     #[arg(long, env = "PEERLIMIT_SERVER_REFUSE_ON_TIMEOUT", value_parser = switch)]
     pub(crate) refuse_on_timeout: bool,
+    /// In forward authentication, do not count CORS preflights under descriptors with a header or query entry
+    #[arg(long, env = "PEERLIMIT_SERVER_EXEMPT_PREFLIGHTS", value_parser = switch)]
+    pub(crate) exempt_preflights: bool,
     /// How long to keep answering after SIGTERM, while readiness fails
     #[arg(long, env = "PEERLIMIT_SERVER_DRAIN", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
     pub(crate) drain: Duration,

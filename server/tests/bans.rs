@@ -1,8 +1,10 @@
 //! The admin port.
 
+use serde_json::json;
+
 use crate::{
     curl::{Reply, curl},
-    support::{Folder, Server, eventually},
+    support::{Folder, Server, eventually, http},
 };
 
 const RULES: &str = "
@@ -87,6 +89,8 @@ fn invalid_bans_change_nothing() {
         ("PUT", "web/ann?duration=1h", 400, "KEY=VALUE"),
         ("PUT", "web/user=ann,?duration=1h", 400, "KEY=VALUE"),
         ("PUT", "web?duration=1h", 400, "KEY=VALUE"),
+        ("PUT", "web/ip=198.51.100.0/24?duration=1h", 400, "198.51.100.0/24 is a range"),
+        ("PUT", "web/user=ann,ip=2001:db8::/48?duration=1h", 400, "`requests_per_unit: 0`"),
         ("PUT", &long, 414, "at most 8192 bytes"),
         ("POST", "web/user=ann?duration=1h", 405, ""),
         ("DELETE", "web/user=ann", 404, "not banned"),
@@ -95,4 +99,45 @@ fn invalid_bans_change_nothing() {
         assert!(reply.0 == status && reply.1.contains(cause), "{method} {descriptor}: {reply:?}");
     }
     assert_eq!(ask(&server, "ann").status, 200);
+}
+
+#[test]
+fn a_ban_applies_in_each_spelling_that_a_proxy_sends() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("rules.yaml", RULES), &ADMIN);
+    for (key, written, sent, other) in [
+        ("remote_address", "2001:db8:0:1::5", "2001:db8:0:1::/64", "2001:db8:0:2::/64"),
+        ("remote_address", "2001:DB8:0:1:0::5", "2001:db8:0:1::5", "2001:db8:0:1::6"),
+        ("remote_address", "2001:db8:0:1::5/64", "2001:db8:0:1::/64", "2001:db8::/64"),
+        ("remote_address", "::ffff:192.0.2.2", "192.0.2.2", "192.0.2.3"),
+        ("ip", "64:ff9b::192.0.2.2", "192.0.2.2", "64:ff9b::/64"),
+        ("ip", "192.0.2.2/32", "192.0.2.2", "192.0.2.3"),
+        ("masked_remote_address", "192.0.2.2", "192.0.2.2/32", "192.0.2.3/32"),
+        ("masked_remote_address", "2001:db8:0:1::5", "2001:db8:0:1::/64", "2001:db8::/64"),
+        ("masked_remote_address", "198.51.100.7/24", "198.51.100.0/24", "198.51.100.0/32"),
+        ("path", "/Login/", "/login", "/log"),
+        ("path", "/Login/", "/Login/", "/Login"),
+        ("host", "Example.com:80", "example.com", "example.org"),
+        ("method", "post", "POST", "GET"),
+    ] {
+        let status = |value: &str| {
+            let descriptors = json!([{ "entries": [{ "key": key, "value": value }] }]);
+            server.post("/json", &json!({ "domain": "web", "descriptors": descriptors }).to_string()).0
+        };
+        let target = format!("/bans/web/{key}={written}");
+        let admin = |method, query| http(server.address("admin"), method, &format!("{target}{query}"), "").0;
+        assert_eq!([admin("PUT", "?duration=1h"), status(sent), status(other)], [200, 429, 200], "{target}");
+        assert_eq!([admin("GET", ""), admin("DELETE", ""), status(sent)], [200; 3], "{target}");
+    }
+}
+
+#[test]
+fn a_ban_with_keys_of_no_rule_gets_a_warning() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("rules.yaml", RULES), &ADMIN);
+    for (descriptor, is_unknown) in [("user=ann", false), ("usr=ann", true), ("user=ann,path=/", true)] {
+        let (status, body) = admin(&server, "PUT", &format!("web/{descriptor}?duration=1h"));
+        assert_eq!((status, body.contains("warning: no rule has these keys")), (200, is_unknown), "{descriptor}");
+    }
+    server.wait_for_log("no rule has the keys of the ban", 2);
 }

@@ -79,7 +79,7 @@ fn refused_request_consumes_no_other_limit() {
     }
     let for_nginx = ask(&server, &both.replace("forward_auth", "auth_request"), &[]);
     assert_eq!((for_nginx.status, for_nginx.field("peerlimit-status")), (403, Some("429")));
-    assert!(for_nginx.retry_after() > 0);
+    assert!(for_nginx.retry_after() > 0 && for_nginx.body.is_empty());
 
     let hopeless = ask(&server, "/forward_auth/web/once=value:a/never=value:a", &[]);
     assert_eq!((hopeless.status, hopeless.field("retry-after")), (429, None));
@@ -173,4 +173,34 @@ fn a_range_exempts_a_network_unless_it_is_smaller_than_a_client() {
         assert_eq!(reply.status, status, "{client}");
     }
     server.wait_for_log(r#"value="2001:db8:1::/96" others=0"#, 1);
+}
+
+#[test]
+fn no_answer_is_cacheable() {
+    let (server, _folder) = start(&[]);
+    let (once, unknown) = ("/auth_request/web/once=value:a", "/forward_auth/wbe/path");
+    for (target, status) in [(once, 200), (once, 403), (unknown, 500), ("/ready", 200), ("/other", 404)] {
+        let reply = ask(&server, target, &[]);
+        assert_eq!((reply.status, reply.field("cache-control")), (status, Some("no-store")));
+    }
+}
+
+#[test]
+fn preflights_can_be_exempt_from_limits_by_header_or_query() {
+    let preflight = ["x-forwarded-method: OPTIONS", "origin: https://a.test", "access-control-request-method: PUT"];
+    let statuses = |server: &Server, mapping: &str, fields: &[&str]| {
+        let fields = [fields, &["x-forwarded-for: 192.0.2.1", "x-forwarded-uri: /"]].concat();
+        [(); 4].map(|()| ask(server, &format!("/forward_auth/web/{mapping}"), &fields).status)
+    };
+    assert_eq!(statuses(&start(&[]).0, "once=header:key", &preflight), [200, 429, 429, 429]);
+
+    let (server, _folder) = start(&["--exempt-preflights", "--admin=:0"]);
+    assert_eq!(statuses(&server, "once=header:key/once=query:key", &preflight), [200; 4]);
+    assert_eq!(statuses(&server, "once=header:key/thrice=remote_address", &preflight), [200, 200, 200, 429]);
+    for missing in 0..preflight.len() {
+        let fields = [&preflight[..missing], &preflight[missing + 1..]].concat();
+        assert_eq!(statuses(&server, "never=header:key", &fields), [429; 4]);
+    }
+    assert_eq!(curl(server.address("admin"), "/bans/web/once=ann?duration=1h", &["-X", "PUT"]).status, 200);
+    assert_eq!(statuses(&server, "once=header:key", &[&preflight[..], &["key: ann"]].concat()), [429; 4]);
 }

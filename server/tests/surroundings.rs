@@ -78,7 +78,7 @@ fn gossip_reloads_and_snapshots_outlive_the_reader_of_the_log() {
 fn a_stalled_reader_of_the_log_delays_no_request() {
     let folder = Folder::new();
     let (server, pipe) = Server::with_piped_log(program().arg(folder.write("a.yaml", yearly(5))).arg("--admin=:0"));
-    // Each ban logs its key. Together, they are twice as long as the pipe and the queue.
+    // Each ban logs its key. Together, they are longer than the pipe and the queue.
     let ban = format!("/bans/d/{}=v?duration=1h", "k".repeat(8_000));
     for _ in 0..150 {
         assert_eq!(http(server.address("admin"), "PUT", &ban, "").0, 200);

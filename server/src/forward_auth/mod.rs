@@ -16,6 +16,7 @@ use std::{
 
 use axum::{
     Router,
+    body::Body,
     extract::Request,
     http::{HeaderName, StatusCode},
     response::{IntoResponse as _, Response},
@@ -32,8 +33,10 @@ use crate::{
     rules::{Level, RuleSet},
 };
 
+pub(crate) use request::normal_form;
+
 use fields::Fields;
-use mapping::{Mapping, MappingError, Part};
+use mapping::{Mapping, MappingError, Part, Source};
 use request::ValueError;
 
 /// The most mappings that are cached and compared with the rules. Others are parsed for each request.
@@ -47,10 +50,12 @@ const REAL_STATUS: HeaderName = HeaderName::from_static("peerlimit-status");
 pub(crate) fn before(
     others: Router,
     decider: Arc<Decider>,
+    exempts_preflights: bool,
 ) -> impl tower::Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone + Send {
     let service = Arc::new(Service {
         others: others.with_state(()),
         decider,
+        exempts_preflights,
         mappings: RwLock::default(),
         fields: Fields::default(),
         faults: AtomicU64::new(0),
@@ -73,6 +78,7 @@ enum Error {
 struct Service {
     others: Router,
     decider: Arc<Decider>,
+    exempts_preflights: bool,
     mappings: RwLock<Mappings>,
     fields: Fields,
     /// The number of requests that failed because of a proxy's configuration. It guards no other data.
@@ -100,6 +106,10 @@ impl Service {
         if is_nginx && response.status().is_client_error() {
             let status = mem::replace(response.status_mut(), StatusCode::FORBIDDEN);
             response.headers_mut().insert(REAL_STATUS, status.as_u16().into());
+            // nginx reads no body of a subrequest, so it would have to close the connection after each refusal.
+            if status == StatusCode::TOO_MANY_REQUESTS {
+                *response.body_mut() = Body::empty();
+            }
         }
         Ok(response)
     }
@@ -107,12 +117,21 @@ impl Service {
     async fn answer(&self, mapping: Result<Arc<Mapping>, Error>, request: Request) -> Result<Response, Error> {
         let mapping = mapping?;
         let mut descriptors = SmallVec::<[_; 2]>::new();
+        let is_preflight = self.exempts_preflights && request::is_preflight(request.headers());
+        if is_preflight {
+            // A new instance does not know the bans of the cluster yet.
+            Box::pin(self.decider.limiter().ready()).await;
+        }
         for parts in &mapping.descriptors {
             let mut entries = Vec::with_capacity(parts.len());
             for part in parts {
                 entries.push(Entry { key: part.key.clone(), value: part.source.read(&RequestHead::of(&request))? });
             }
-            descriptors.push(Descriptor::new(entries));
+            let is_exempt = is_preflight
+                && parts.iter().any(|part| matches!(part.source, Source::Header(_) | Source::Query(_)))
+                && self.decider.ban_left(&mapping.domain, &entries).is_none();
+            // A descriptor without entries has no rule.
+            descriptors.push(Descriptor::new(if is_exempt { Vec::new() } else { entries }));
         }
         // The response reuses the memory of the request's fields.
         let mut headers = request.into_parts().0.headers;

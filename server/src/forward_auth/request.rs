@@ -5,7 +5,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use axum::http::HeaderName;
+use axum::http::{
+    HeaderMap, HeaderName,
+    header::{ACCESS_CONTROL_REQUEST_METHOD, ORIGIN},
+};
 use bytes::Bytes;
 use peerlimit::http::{
     RequestHead,
@@ -66,6 +69,23 @@ impl Source {
             _ => true,
         }
     }
+}
+
+/// Returns the value that forward authentication reads from a request with `value`, if the entry has its usual key.
+pub(crate) fn normal_form(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+    match key {
+        b"method" => Some(method(value)),
+        b"host" => Some(host(value)),
+        b"path" => path(value),
+        _ => parse_range(value).map(|range| client(range.addr()).into()),
+    }
+}
+
+/// Returns whether the client's request is a CORS preflight.
+pub(super) fn is_preflight(headers: &HeaderMap) -> bool {
+    headers.get(&METHOD).is_some_and(|method| method == "OPTIONS")
+        && headers.contains_key(ORIGIN)
+        && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
 }
 
 /// Returns the only value of a header field, unless it is missing or empty.
