@@ -100,6 +100,19 @@ async fn node_rejoins_after_its_engine_panicked() {
 }
 
 #[tokio::test]
+async fn gossip_outlasts_a_log_that_panics() {
+    let first = builder("first").start().await.expect("the limiter starts");
+    let peer = peer_of(&first).await;
+    let broken = || -> std::io::Sink { panic!("the log cannot be written") };
+    let _log = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(broken).finish());
+    first.shared.node.as_ref().expect("the limiter has a node").panic_in_gossip().await;
+    eventually("the panic is reported", || first.health().panics != 0).await;
+    assert!(first.check_n("user", 40).allowed);
+    eventually("the peer has the admission", || peer.peek("user").remaining == 60).await;
+    assert_eq!((first.health().panics, peer.health().panics), (1, 0));
+}
+
+#[tokio::test]
 async fn slots_outlast_a_panic_of_the_engine() {
     let first = builder("first").start().await.expect("the limiter starts");
     let peer = peer_of(&first).await;

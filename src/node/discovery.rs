@@ -17,7 +17,11 @@ use tokio::{
 
 use crate::discovery::{DynDiscoverer, why_unreachable};
 
-use super::{addresses::Found, handle::Status, tasks::catch_panic};
+use super::{
+    addresses::Found,
+    handle::Status,
+    tasks::{catch_panic, log},
+};
 
 /// Timeout for one call to a discoverer. Long enough that a `DnsDiscoverer` always hits its own timeout first.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(70);
@@ -68,12 +72,12 @@ pub(super) async fn find(
         let is_skipping = !other_family.is_empty() && !is_wrong_family;
         if is_skipping && !was_skipping {
             let addresses = other_family.len();
-            tracing::info!(bind = %local, addresses, "skipping discovered addresses of another IP family");
+            log!(info, bind = %local, addresses, "skipping discovered addresses of another IP family");
         }
         if is_wrong_family {
             if !was_wrong_family {
-                tracing::warn!(
-                    bind = %local,
+                log!(
+                    warn, bind = %local,
                     peer = other_family.first().map(tracing::field::display),
                     "discovered peers use another IP family and cannot be contacted; bind [::] to use both families"
                 );
@@ -81,7 +85,7 @@ pub(super) async fn find(
             // The engine has to count these peers, so that the node reports that it is isolated.
             all.extend(other_family);
         } else if was_wrong_family {
-            tracing::info!("discovery no longer finds only peers of another IP family");
+            log!(info, "discovery no longer finds only peers of another IP family");
         }
         (was_wrong_family, was_skipping) = (is_wrong_family, is_skipping);
         if (is_complete || !all.is_empty()) && found.send(all).await.is_err() {
@@ -126,7 +130,7 @@ async fn ask(
             Ok(addrs) => {
                 if std::mem::take(&mut is_failing) {
                     shared.failing_discoverers.fetch_sub(1, Relaxed);
-                    tracing::info!("discovery works again");
+                    log!(info, "discovery works again");
                 }
                 if answers.send((index, addrs)).await.is_err() {
                     return;
@@ -141,9 +145,9 @@ async fn ask(
 /// Logs and counts a discoverer's failure, unless it is already failing.
 fn note_failure(error: &str, is_failing: &mut bool, shared: &Status) {
     if std::mem::replace(is_failing, true) {
-        tracing::debug!(error, "discovery still failing");
+        log!(debug, error, "discovery still failing");
     } else {
-        tracing::warn!(error, "discovery failed; retrying");
+        log!(warn, error, "discovery failed; retrying");
         shared.failing_discoverers.fetch_add(1, Relaxed);
     }
 }

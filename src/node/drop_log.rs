@@ -4,6 +4,8 @@ use std::{net::SocketAddr, time::Duration};
 
 use crate::{bucket::Timestamp, gossip::Drops};
 
+use super::tasks::log;
+
 /// Logs only the first drop for each cause, and the end of the drops, so that invalid frames cannot flood the log.
 #[derive(Debug, Default)]
 pub(super) struct DropLog {
@@ -59,9 +61,9 @@ impl Report {
         match self {
             Self::Began { from, causes } => {
                 let from = from.map(tracing::field::display);
-                tracing::warn!(from, causes, "dropping gossip frames");
+                log!(warn, from, causes, "dropping gossip frames");
             }
-            Self::Ended { causes } => tracing::info!(causes, "no frames dropped for a minute"),
+            Self::Ended { causes } => log!(info, causes, "no frames dropped for a minute"),
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use crate::{bucket::Timestamp, gossip::SnapshotState, snapshot, table::Table};
 
-use super::{Clock, SnapshotFile};
+use super::{Clock, SnapshotFile, tasks::log};
 
 /// All that a snapshot is taken from, or restored to.
 #[derive(Clone, Debug)]
@@ -115,7 +115,7 @@ impl Drop for Saver {
         let Some(thread) = self.awaited.take() else { return self.shared.is_abandoned.store(true, Relaxed) };
         let _ended = self.close.send(());
         if thread.join().is_err() {
-            tracing::error!("the thread that saves snapshots has panicked");
+            log!(error, "the thread that saves snapshots has panicked");
         }
     }
 }
@@ -148,7 +148,7 @@ impl Shared {
         let (modified, mut seen) = (file.modified(), self.seen.lock());
         let is_shared = modified.is_some() && modified != seen.0;
         if is_shared && !seen.1 {
-            tracing::warn!(path = ?file.path(), "another process has written the snapshot file; overwriting its counts");
+            log!(warn, path = ?file.path(), "another process has written the snapshot file; overwriting its counts");
         }
         let result = file.replace(|out| self.counts.write(out), || !self.is_abandoned.load(Relaxed));
         *seen = (file.modified().or(seen.0), is_shared);
@@ -163,9 +163,9 @@ impl Shared {
         };
         let path = file.path();
         match (&result, was_failing) {
-            (Ok(()), false) => tracing::debug!(?path, took = ?clock.now().saturating_since(began), "snapshot saved"),
-            (Ok(()), true) => tracing::info!(?path, "saving snapshots works again"),
-            (Err(error), false) => tracing::error!(?path, %error, "cannot save a snapshot; keeping the last good file"),
+            (Ok(()), false) => log!(debug, ?path, took = ?clock.now().saturating_since(began), "snapshot saved"),
+            (Ok(()), true) => log!(info, ?path, "saving snapshots works again"),
+            (Err(error), false) => log!(error, ?path, %error, "cannot save a snapshot; keeping the last good file"),
             (Err(_), true) => {}
         }
         result

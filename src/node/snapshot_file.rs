@@ -10,6 +10,8 @@ use std::{
 
 use super::unguessable_u64;
 
+use super::tasks::log;
+
 /// Follows the name of the snapshot in the name of a temporary file. Sixteen hexadecimal digits come next.
 const TEMPORARY: &str = ".tmp-";
 
@@ -123,6 +125,6 @@ fn remove(path: &Path) {
     if let Err(error) = fs::remove_file(path)
         && path.exists()
     {
-        tracing::warn!(?path, %error, "cannot remove a temporary file");
+        log!(warn, ?path, %error, "cannot remove a temporary file");
     }
 }

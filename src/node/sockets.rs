@@ -5,6 +5,8 @@ use std::{io, net::SocketAddr};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
+use super::tasks::log;
+
 /// The sockets of one node. UDP and TCP share the port.
 #[derive(Debug)]
 pub(crate) struct Sockets {
@@ -77,12 +79,13 @@ fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     // A smaller buffer causes no warning. Most Linux hosts grant less, and anti-entropy recovers the lost updates.
     match request_receive_buffer(&socket, UDP_BUFFER) {
         Ok(granted) if granted >= UDP_BUFFER => {}
-        Ok(granted) => tracing::info!(
+        Ok(granted) => log!(
+            info,
             granted,
             requested = UDP_BUFFER,
             "UDP receive buffer is capped, so bursts of updates may arrive late; on Linux, raise net.core.rmem_max"
         ),
-        Err(error) => tracing::info!(%error, "cannot set the UDP receive buffer size; using the system default"),
+        Err(error) => log!(info, %error, "cannot set the UDP receive buffer size; using the system default"),
     }
     UdpSocket::from_std(socket.into())
 }

@@ -16,6 +16,8 @@ use crate::gossip::{
     wire::{MAX_FIRST_FRAME, MAX_STREAM_FRAME},
 };
 
+use super::tasks::log;
+
 /// An event that a stream's task sends to the driver.
 #[derive(Debug)]
 pub(super) enum StreamEvent {
@@ -107,7 +109,7 @@ impl Streams {
                 && error.is_panic()
             {
                 // No need to notify the engine: the exchange on this stream will time out.
-                tracing::error!(%error, "stream task panicked");
+                log!(error, %error, "stream task panicked");
             }
         }
         self.open.retain(|_, open| !open.task.is_finished());
@@ -129,7 +131,7 @@ impl Streams {
         let events = self.events.clone();
         let task = self.tasks.spawn(async move {
             if let Err(error) = run(id, first, connect, receiver, &events).await {
-                tracing::debug!(%error, "stream ended");
+                log!(debug, %error, "stream ended");
             }
             // An error means that the driver has ended, so the event is not needed.
             let _driver_gone = events.send(StreamEvent::Closed(id)).await;

@@ -1,4 +1,4 @@
-//! Helpers for background tasks: catching panics, and calling a function at regular intervals.
+//! Helpers for background tasks: catching panics, logging without them, and calling a function at regular intervals.
 
 use std::{
     any::Any,
@@ -11,6 +11,17 @@ use std::{
 };
 
 use tokio::runtime::Handle;
+
+/// Logs like the macro of `tracing` that has the name of `level`, but survives a panic of the subscriber.
+///
+/// With its default settings, `tracing_subscriber::fmt` panics if neither its writer nor standard error can be written.
+macro_rules! log {
+    ($level:ident, $($event:tt)+) => {{
+        // There is no other place to report that the log is broken.
+        let _lost = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| tracing::$level!($($event)+)));
+    }};
+}
+pub(super) use log;
 
 /// Returns the output of `task`, or the message of the panic that ended it.
 ///
@@ -39,12 +50,14 @@ pub(crate) fn has_complete_runtime() -> bool {
 }
 
 /// Spawns a task that repeatedly sleeps for `period` and then calls `work`, until `work` returns `false`.
+/// A panic ends only one call.
 #[cfg(feature = "metrics")]
 pub(crate) fn every(period: Duration, mut work: impl FnMut() -> bool + Send + 'static) {
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(period).await;
-            if !work() {
+            // The panic hook reports a panic.
+            if !catch_unwind(AssertUnwindSafe(&mut work)).unwrap_or(true) {
                 return;
             }
         }
