@@ -33,6 +33,14 @@ use crate::{
     support::{self, Folder, PATIENCE, descriptor, yearly},
 };
 
+/// The start of an HTTP/2 connection, with empty settings.
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// Returns an HTTP/2 frame.
+pub(crate) fn frame(kind: u8, flags: u8, stream: u32, data: &[u8]) -> Vec<u8> {
+    [&(data.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), data].concat()
+}
+
 /// Does what the request's domain says. Publishes the number of calls, and the sizes of the last request.
 #[derive(Default)]
 struct Scripted(watch::Sender<(usize, Vec<usize>)>);
@@ -171,12 +179,9 @@ async fn decoding_keeps_one_descriptor_and_entry_beyond_the_limits() {
 
 #[tokio::test]
 async fn cancelled_calls_count_and_keep_the_connection() {
-    let frame = |kind: u8, flags: u8, stream: u32, data: &[u8]| {
-        [&(data.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), data].concat()
-    };
     // In HPACK: POST, http, and the path.
     let head = [&[0x83, 0x86, 0x04, proto::METHOD.len() as u8], proto::METHOD.as_bytes()].concat();
-    let mut bytes = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat();
+    let mut bytes = PREFACE.to_vec();
     for stream in (1..).step_by(2).take(300) {
         let cancel = frame(3, 0, stream, &8_u32.to_be_bytes());
         bytes.extend([frame(1, 4, stream, &head), frame(0, 1, stream, &of_domain("d")), cancel].concat());

@@ -1,6 +1,8 @@
 //! The configurations of the guide, with real proxies and curl as the client.
 
+mod envoy;
 mod envoys;
+mod nginx;
 mod programs;
 
 use std::{
@@ -12,7 +14,7 @@ use crate::{
     curl::curl,
     support::{Folder, Server},
 };
-use programs::{Kind, Port, Proxy, Service, printed};
+use programs::{Kind, Port, Proxy, Service, printed, replaced};
 
 const DAY: u64 = 86_400;
 
@@ -28,14 +30,41 @@ fn avoid_midnight() {
     }
 }
 
+/// A proxy with its server and its service.
+struct Site {
+    proxy: Proxy,
+    server: Server,
+    _rest: (Folder, Port, Service),
+}
+
+impl Site {
+    /// Starts a proxy whose configuration is that of the guide after `edit`.
+    fn start(kind: Kind, rules: &str, edit: impl Fn(&str) -> String) -> Self {
+        avoid_midnight();
+        let (folder, port, service) = (Folder::new(), Port::reserve(), Service::start());
+        let option = if kind == Kind::Envoy { "--grpc-port" } else { "--port" };
+        let server = Server::start(&folder.write("rules.yaml", rules), &[option, &port.number(), "--admin=:0"]);
+        Self { proxy: Proxy::start_edited(kind, &port, &service, edit), server, _rest: (folder, port, service) }
+    }
+
+    fn statuses<const N: usize>(&self, target: &str, options: &[&str]) -> [u16; N] {
+        [(); N].map(|()| curl(self.proxy.address(), target, options).status)
+    }
+}
+
+/// Returns rules with a daily limit for a key.
+fn daily(key: &str, count: u32) -> String {
+    format!("domain: web\ndescriptors:\n- {{key: {key}, rate_limit: {{unit: day, requests_per_unit: {count}}}}}\n")
+}
+
 /// Spends the guide's ten daily logins through a proxy, and tries to get another one.
 fn limits_logins(kind: Kind) {
-    avoid_midnight();
-    let (folder, port, service) = (Folder::new(), Port::reserve(), Service::start());
-    let option = if kind == Kind::Envoy { "--grpc-port" } else { "--port" };
-    let rules = folder.write("rules.yaml", printed("rules.yaml"));
-    let server = Server::start(&rules, &[option, &port.number(), "--admin", "127.0.0.1:0"]);
-    let proxy = Proxy::start(kind, &port, &service);
+    let (rules, key) = if kind == Kind::Envoy {
+        ("envoy-rules.yaml", "masked_remote_address")
+    } else {
+        ("rules.yaml", "remote_address")
+    };
+    let Site { proxy, server, _rest } = Site::start(kind, printed(rules), str::to_owned);
     let ask = |target: &str, options: &[&str]| curl(proxy.address(), target, options);
 
     for left in (0..10).rev() {
@@ -55,9 +84,9 @@ fn limits_logins(kind: Kind) {
     let refused = ask("/login", &[]);
     assert_eq!(refused.status, 429);
     assert!(!refused.body.contains("hello"));
+    let earliest = DAY - unix_time().as_secs() % DAY;
+    assert!((earliest - 1..=latest + 1).contains(&refused.retry_after()), "{refused:?}");
     if kind != Kind::Envoy {
-        let earliest = DAY - unix_time().as_secs() % DAY;
-        assert!((earliest - 1..=latest + 1).contains(&refused.retry_after()), "{refused:?}");
         assert!(refused.field("ratelimit").unwrap().contains(r#""login";r=0;"#), "{refused:?}");
     }
     for target in ["/LOGIN", "/login/", "/login;a=1", "/login%2F"] {
@@ -86,7 +115,7 @@ fn limits_logins(kind: Kind) {
     assert_eq!(ask("/", &[]).status, 200);
     assert_eq!(ask("/private", &[]).status, 403, "the service's own refusal");
     assert_eq!(ask("/login", &other_client).status, 200);
-    let ban = curl(server.address("admin"), "/bans/web/remote_address=127.0.0.2?duration=1h", &["-X", "PUT"]);
+    let ban = curl(server.address("admin"), &format!("/bans/web/{key}=127.0.0.2?duration=1h"), &["-X", "PUT"]);
     assert_eq!((ban.status, ask("/", &other_client).status), (200, 429));
 
     drop(server);
@@ -115,4 +144,15 @@ fn traefik_limits_logins() {
 #[cfg_attr(no_envoy, ignore = "needs envoy")]
 fn envoy_limits_logins() {
     limits_logins(Kind::Envoy);
+}
+
+#[test]
+#[cfg_attr(no_caddy, ignore = "needs caddy")]
+fn caddy_limits_only_the_handlers_inside_the_route() {
+    let handler = |path| format!("handle {path} {{\nrespond 204\n}}\n");
+    let site = Site::start(Kind::Caddy, &daily("remote_address", 1), |text| {
+        let text = replaced(text, "reverse_proxy", &(handler("/inside") + "reverse_proxy"));
+        replaced(&text, "route {", &(handler("/outside") + "route {"))
+    });
+    assert_eq!((site.statuses("/inside", &[]), site.statuses("/outside", &[])), ([204, 429], [204, 204]));
 }

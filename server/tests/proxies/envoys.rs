@@ -121,7 +121,7 @@ fn three_envoys_share_a_quota_through_a_restart() {
     avoid_midnight();
     let rule = |Client { address, unit, quota, .. }| {
         format!(
-            "- {{ key: remote_address, value: {address}, rate_limit: {{ unit: {unit}, requests_per_unit: {quota} }} }}\n"
+            "- {{ key: masked_remote_address, value: {address}, rate_limit: {{ unit: {unit}, requests_per_unit: {quota} }} }}\n"
         )
     };
     let (folder, service) = (Folder::new(), Service::start());

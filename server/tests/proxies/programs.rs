@@ -7,7 +7,11 @@ use std::{
     thread,
 };
 
-use axum::{Router, http::StatusCode, routing::any};
+use axum::{
+    Router,
+    http::{HeaderMap, StatusCode},
+    routing::any,
+};
 use socket2::{Domain, Socket, Type};
 use tokio::{net::TcpListener, runtime::Runtime};
 
@@ -20,6 +24,13 @@ use crate::{
 pub(super) fn printed(title: &str) -> &'static str {
     let (_, rest) = include_str!("../../docs/proxies.md").split_once(&format!(" title=\"{title}\"\n")).expect(title);
     rest.split_once("```").unwrap().0
+}
+
+/// Replaces a part of a configuration, which must exist.
+#[track_caller]
+pub(super) fn replaced(text: &str, old: &str, new: &str) -> String {
+    assert!(text.contains(old), "no {old:?} in {text}");
+    text.replace(old, new)
 }
 
 /// A loopback port that belongs to one test, also while no program listens on it.
@@ -45,6 +56,7 @@ impl Port {
 }
 
 /// The service behind the proxies. It answers with `hello` and the request's body, and with 403 under `/private`.
+/// `/session` demands the cookie `ann`, and `/answer` has the cost 600.
 pub(super) struct Service {
     address: SocketAddr,
     _runtime: Runtime,
@@ -57,6 +69,17 @@ impl Service {
         let address = listener.local_addr().unwrap();
         let routes = Router::new()
             .route("/private", any(StatusCode::FORBIDDEN))
+            .route(
+                "/session",
+                any(async |fields: HeaderMap| {
+                    if fields.get("cookie").is_some_and(|it| it == "ann") {
+                        StatusCode::OK
+                    } else {
+                        StatusCode::UNAUTHORIZED
+                    }
+                }),
+            )
+            .route("/answer", any([("x-cost", "600")]))
             .fallback(async |body: String| format!("hello{body}"));
         runtime.spawn(axum::serve(listener, routes).into_future());
         Self { address, _runtime: runtime }
@@ -79,11 +102,16 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy that asks the server on `limiter`, and waits until it has passed one request to the service.
+    /// Starts a proxy that asks the server on `limiter`, and waits until it has admitted one request.
     pub(super) fn start(kind: Kind, limiter: &Port, service: &Service) -> Self {
+        Self::start_edited(kind, limiter, service, str::to_owned)
+    }
+
+    /// Like [`Self::start`], but changes the guide's configuration first.
+    pub(super) fn start_edited(kind: Kind, limiter: &Port, service: &Service, edit: impl Fn(&str) -> String) -> Self {
         let (folder, port) = (Folder::new(), Port::reserve());
         let log = File::create(folder.path().join("log")).unwrap();
-        let mut command = command(kind, &folder, &port, limiter.address(), service.address);
+        let mut command = command(kind, &folder, &port, limiter.address(), service.address, &edit);
         // Caddy writes to these folders.
         command.envs(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, folder.path())));
         // Caddy and Traefik would send their requests to a proxy of the environment.
@@ -94,7 +122,7 @@ impl Proxy {
         eventually("the proxy passes a request", || {
             assert_eq!(proxy.child.try_wait().unwrap(), None, "{kind:?} has exited");
             // From an address that no test counts.
-            curl(proxy.address(), "/", &["--interface", "127.0.0.9"]).status == 200
+            matches!(curl(proxy.address(), "/", &["--interface", "127.0.0.9"]).status, 200 | 401)
         });
         proxy
     }
@@ -114,13 +142,17 @@ impl Drop for Proxy {
 }
 
 /// Writes the guide's configuration with the addresses of this test. Turns off all that would contact other hosts.
-fn command(kind: Kind, folder: &Folder, port: &Port, limiter: SocketAddr, service: SocketAddr) -> Command {
+fn command(
+    kind: Kind,
+    folder: &Folder,
+    port: &Port,
+    limiter: SocketAddr,
+    service: SocketAddr,
+    edit: &dyn Fn(&str) -> String,
+) -> Command {
     let listen = port.address();
     let adapt = |title, changes: &[(&str, String)]| {
-        changes.iter().fold(printed(title).to_owned(), |text, (old, new)| {
-            assert_eq!(text.matches(old).count(), 1, "{old} in {title}");
-            text.replace(old, new)
-        })
+        changes.iter().fold(edit(printed(title)), |text, (old, new)| replaced(&text, old, new))
     };
     let [limiter_at, service_at] = [("127.0.0.1:8080", limiter.to_string()), ("127.0.0.1:3000", service.to_string())];
     let mut command = Command::new(format!("{kind:?}").to_lowercase());

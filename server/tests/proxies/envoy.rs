@@ -1,0 +1,117 @@
+//! Envoy with optional and large header fields, clients that leave, and costs that follow the response.
+
+use std::{io::Write as _, net::TcpStream};
+
+use super::{
+    Site, daily,
+    programs::{Kind, printed, replaced},
+};
+use crate::{
+    curl::curl,
+    grpc::{PREFACE, frame},
+    support::{eventually, wait_for},
+};
+
+const KEY: &str = "masked_remote_address";
+const ADDRESS: &str = "{actions: [masked_remote_address: {}]}";
+
+/// Adds lines to the settings of the filter.
+fn with_settings(text: &str, lines: &str) -> String {
+    let indent = text.lines().find_map(|line| line.strip_suffix("domain: web")).unwrap();
+    replaced(text, "domain: web", &format!("domain: web\n{lines}").replace('\n', &format!("\n{indent}")))
+}
+
+/// Returns a descriptor for a header field that a client may omit.
+fn of_field(name: &str) -> String {
+    format!("{{actions: [request_headers: {{header_name: {name}, descriptor_key: k, skip_if_absent: true}}]}}")
+}
+
+#[test]
+#[cfg_attr(no_envoy, ignore = "needs envoy")]
+fn no_header_field_lets_a_client_escape() {
+    let deep =
+        format!("{{actions: [{}]}}", ["request_headers: {header_name: x-deep, descriptor_key: k}"; 33].join(","));
+    let limits = [vec![ADDRESS.to_owned(), deep], vec![of_field("x-user"); 20]].concat().join(",");
+    let site = Site::start(Kind::Envoy, &daily(KEY, 2), |text| {
+        let text = replaced(text, "failure_mode_deny: true", "failure_mode_deny: false");
+        // Otherwise a busy machine could cause an admission.
+        with_settings(&replaced(&text, "timeout: 1s", "timeout: 60s"), &format!("rate_limits: [{limits}]"))
+    });
+    let large = format!("X-User: {}", "a".repeat(55_000));
+    for (client, field) in [("127.0.0.2", "X-Other: a"), ("127.0.0.3", &large), ("127.0.0.4", "X-Deep: a")] {
+        assert_eq!(site.statuses("/", &["--interface", client, "--header", field]), [200, 200, 429], "{client}");
+    }
+    let invalid = site.server.metric(r#"peerlimit_server_requests_total{outcome="invalid"}"#);
+    assert_eq!(invalid, Some(3.0), "only the descriptor with 33 entries");
+}
+
+#[cfg(unix)]
+#[test]
+#[cfg_attr(no_envoy, ignore = "needs envoy")]
+fn clients_that_leave_keep_the_shared_connection_open() {
+    let site = Site::start(Kind::Envoy, &daily(KEY, 1_000), |text| replaced(text, "timeout: 1s", "timeout: 60s"));
+    let server = format!("0100007F:{:04X}", site.server.address("grpc").port());
+    // Returns Envoy's address, and the bytes that the server has not read.
+    let connection = || {
+        let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
+        let mut rows = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let row = rows.find(|row| row[1] == server && row[3] == "01")?;
+        Some((row[2].to_owned(), usize::from_str_radix(&row[4][9..], 16).unwrap()))
+    };
+    let unread = || wait_for("the connection", connection).1;
+    let (before, _) = wait_for("the connection", connection);
+
+    // While the server is paused, its socket collects the calls together with their cancellations.
+    site.server.signal("STOP");
+    let mut client = TcpStream::connect(site.proxy.address()).unwrap();
+    // In HPACK: GET, http, `/` and the host.
+    let pictures = (1..).step_by(2).take(50).flat_map(|stream| frame(1, 5, stream, b"\x82\x86\x84\x01\x03app"));
+    client.write_all(&[PREFACE, &pictures.collect::<Vec<_>>()].concat()).unwrap();
+    // A call has more than 60 bytes, and its cancellation has 13.
+    eventually("the calls", || unread() > 50 * 60);
+    let calls = unread();
+    drop(client);
+    eventually("the cancellations", || unread() >= calls + 25 * 13);
+    site.server.signal("CONT");
+
+    assert_eq!(site.statuses("/", &[]), [200]);
+    assert_eq!(wait_for("the connection", connection).0, before);
+}
+
+#[test]
+#[cfg_attr(no_envoy, ignore = "needs envoy")]
+fn costs_after_the_response_leave_a_debt() {
+    let site =
+        Site::start(Kind::Envoy, printed("cost-rules.yaml"), |text| with_settings(text, printed("envoy-costs.yaml")));
+    let ask = |target| curl(site.proxy.address(), target, &[]);
+    assert_eq!(ask("/answer").status, 200);
+    eventually("the first cost", || ask("/").field("x-ratelimit-remaining") == Some("400"));
+    assert_eq!(ask("/answer").status, 200);
+    eventually("the second cost", || ask("/").status == 429);
+    // One permit returns in 86.4 s, and the debt is 200.
+    assert!(ask("/").retry_after() > 100 * 86);
+}
+
+#[test]
+#[cfg_attr(no_envoy, ignore = "needs envoy")]
+fn retry_after_has_the_longest_wait() {
+    let bucket =
+        |key, unit| format!("- {{key: {key}, rate_limit: {{unit: {unit}, requests_per_unit: 1, burst: 1}}}}\n");
+    let rules = format!("domain: web\ndescriptors:\n{}{}", bucket(KEY, "hour"), bucket("k", "week"));
+    let limits = format!("rate_limits: [{ADDRESS}, {}]", of_field("x-user"));
+    let site = Site::start(Kind::Envoy, &rules, |text| with_settings(text, &limits));
+    let [first, second] = [(); 2].map(|()| curl(site.proxy.address(), "/", &["--header", "X-User: ann"]));
+    assert!(first.status == 200 && second.retry_after() > 3_600, "{second:?}");
+}
+
+#[test]
+#[cfg_attr(no_envoy, ignore = "needs envoy")]
+fn all_addresses_of_an_ipv6_client_share_a_count() {
+    // Envoy takes the client's address from the field, as it does behind a load balancer.
+    let site = Site::start(Kind::Envoy, &daily(KEY, 1), |text| {
+        replaced(text, "use_remote_address: true", "use_remote_address: false")
+    });
+    let statuses = ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"]
+        .map(|client| site.statuses("/", &["--header", &format!("X-Forwarded-For: {client}")]));
+    assert_eq!(statuses, [[200], [429], [200]]);
+}
