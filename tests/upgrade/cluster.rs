@@ -92,7 +92,9 @@ impl Cluster {
         }
         self.await_members();
         // An exchange with the stopped node fails at once, so it has been counted when later ones have completed.
-        self.await_exchanges();
+        if self.nodes.len() > 1 {
+            self.await_exchanges();
+        }
         self.failed_during_stops += self.total("syncs_failed") - failed_before;
     }
 
@@ -167,7 +169,7 @@ impl Cluster {
     }
 
     fn total(&self, name: &str) -> u64 {
-        if self.nodes.is_empty() { 0 } else { self.totals()[name] }
+        if self.nodes.is_empty() && self.stopped.is_empty() { 0 } else { self.totals()[name] }
     }
 
     fn assert_frames_understood(&self) {

@@ -1,5 +1,5 @@
-//! Tests that nodes of the last release and of the working tree form one cluster, during a rolling upgrade and a
-//! rollback. Run them with `.ci/upgrade`.
+//! Tests that nodes of a release and of the working tree form one cluster, during a rolling upgrade and a rollback.
+//! Run them with `.ci/upgrade`.
 //!
 //! Each step replaces one of three nodes under load, and then uses the cluster in several ways. No permit refills
 //! meanwhile, so the test knows the exact level of every bucket. It checks all of them, on all nodes.
@@ -8,7 +8,7 @@
 mod cluster;
 mod process;
 
-use std::{env, fs};
+use std::{array, env, fs};
 
 use cluster::{Cluster, Group, SIZE};
 use process::Version;
@@ -45,16 +45,45 @@ fn snapshot_repeats_no_admission_and_undoes_no_refund_of_released_nodes() {
     fs::remove_file(file).unwrap();
 }
 
+/// All nodes stop, so only the files carry the counts to the other version.
+#[test]
+fn snapshots_survive_an_upgrade_and_a_rollback() {
+    let files: [_; SIZE] =
+        array::from_fn(|index| env::temp_dir().join(format!("peerlimit-upgrade-{}-{index}", std::process::id())));
+    let mut cluster = Cluster::start("files", Version::Released, false);
+    // A release without snapshots only passes its counts to the first nodes with files.
+    let versions: &[_] = match cluster.nodes[0].is_complete {
+        true => &[Version::Released, Version::Current, Version::Released],
+        false => &[Version::Current, Version::Current],
+    };
+    admissions_and_refunds_add_up(&mut cluster);
+    for file in &files {
+        cluster.stop(0);
+        cluster.join(versions[0], Some(file));
+    }
+    for &version in &versions[1..] {
+        admissions_and_refunds_add_up(&mut cluster);
+        calendar_counts_add_up(&mut cluster);
+        (0..SIZE).for_each(|_| cluster.stop(0));
+        files.iter().for_each(|file| cluster.join(version, Some(file)));
+        cluster.await_exchanges();
+        cluster.await_counts();
+    }
+    cluster.assert_no_failures();
+    drop(cluster);
+    files.iter().for_each(|file| fs::remove_file(file).unwrap());
+}
+
 #[test]
 fn current_nodes_share_a_calendar_window_beside_a_released_node() {
     let mut cluster = Cluster::start("calendar", Version::Released, false);
-    cluster.has_new_frames = true;
+    cluster.has_new_frames = !cluster.nodes[0].is_complete;
     (1..SIZE).for_each(|step| cluster.replace_oldest(Version::Current, step));
     let group = Group { scope: "calendar", name: "plan".to_owned(), keys: 200 };
     for node in &cluster.nodes[1..] {
         assert_eq!(node.ask(&format!("decide {group} 30")), group.keys.to_string());
     }
-    // The released node misses these updates, and must still get the later ones.
+    // A node without calendar windows misses these updates, and must still get the later ones.
     admissions_and_refunds_add_up(&mut cluster);
     cluster.replace_oldest(Version::Current, SIZE);
     cluster.await_exchanges();
@@ -65,6 +94,18 @@ fn current_nodes_share_a_calendar_window_beside_a_released_node() {
 
 fn upgrade_and_roll_back(sealed: bool) {
     let mut cluster = Cluster::start("upgrade", Version::Released, sealed);
+    let release_is_complete = cluster.nodes[0].is_complete;
+    let mut slot_holders = Vec::new();
+    let mut use_cluster = |cluster: &mut Cluster, step| {
+        admissions_and_refunds_add_up(cluster);
+        nodes_share_one_limit(cluster, step);
+        owners_decide_exactly(cluster, step);
+        nodes_share_slots(cluster, step);
+        slots_last_as_long_as_their_node(cluster, step, &mut slot_holders);
+        if release_is_complete {
+            calendar_counts_add_up(cluster);
+        }
+    };
     use_cluster(&mut cluster, 0);
     for (step, version) in (1..).zip([[Version::Current; SIZE], [Version::Released; SIZE]].concat()) {
         cluster.replace_oldest(version, step);
@@ -74,13 +115,6 @@ fn upgrade_and_roll_back(sealed: bool) {
     cluster.await_exchanges();
     cluster.await_counts();
     cluster.assert_no_failures();
-}
-
-fn use_cluster(cluster: &mut Cluster, step: usize) {
-    admissions_and_refunds_add_up(cluster);
-    nodes_share_one_limit(cluster, step);
-    owners_decide_exactly(cluster, step);
-    current_nodes_share_slots(cluster, step);
 }
 
 /// Each node admits and refunds for the same keys in every step, so their counts pass through both versions.
@@ -94,6 +128,14 @@ fn admissions_and_refunds_add_up(cluster: &mut Cluster) {
     // A refund has no effect on a node that has not received the admission yet.
     cluster.await_counts();
     refund_on_all(cluster, &teams, 1);
+}
+
+fn calendar_counts_add_up(cluster: &mut Cluster) {
+    let group = Group { scope: "calendar", name: "plan".to_owned(), keys: 200 };
+    assert_eq!(decide_on_all(cluster, &group, 4), SIZE as u64 * group.keys);
+    cluster.record(&group, SIZE as i64 * 4);
+    cluster.await_counts();
+    refund_on_all(cluster, &group, 1);
 }
 
 /// The nodes take turns to request 40 of 100 permits, so the third node must refuse.
@@ -118,19 +160,32 @@ fn owners_decide_exactly(cluster: &mut Cluster, step: usize) {
 }
 
 /// All nodes that know in-flight limits request the only slot of each key. Older nodes must not disturb them.
-fn current_nodes_share_slots(cluster: &Cluster, step: usize) {
-    let hold = |group: &str| -> Vec<u64> {
-        let answers = ask_all(cluster, &format!("hold {group} 100"));
-        answers.iter().filter(|answer| *answer != "unsupported").map(|slots| slots.parse().unwrap()).collect()
-    };
-    let slots = hold(&format!("export-{step}"));
-    assert_eq!(slots.len(), step.min(2 * SIZE - step));
-    assert!(slots.is_empty() || slots.iter().sum::<u64>() == 100, "{slots:?}");
-    // The first upgraded node keeps these slots while their keys move, until it is rolled back.
-    let is_free = step == 1 || step == SIZE + 1;
-    if step <= SIZE + 1 {
-        assert_eq!(hold("kept").iter().sum::<u64>(), if is_free { 100 } else { 0 }, "step {step}");
+fn nodes_share_slots(cluster: &Cluster, step: usize) {
+    let slots = hold_on_all(cluster, &format!("export-{step}"));
+    assert!(slots.is_none_or(|slots| slots == 100), "{slots:?} slots in step {step}");
+}
+
+/// The newest node acquires slots. It keeps them while their keys move, until it is replaced. `earlier` lists the steps
+/// in which a node has done so.
+fn slots_last_as_long_as_their_node(cluster: &Cluster, step: usize, earlier: &mut Vec<usize>) {
+    for &held_since in earlier.iter().filter(|held_since| step - **held_since <= SIZE) {
+        let free = if step - held_since == SIZE { 100 } else { 0 };
+        let slots = hold_on_all(cluster, &format!("kept-{held_since}"));
+        assert!(slots.is_none_or(|slots| slots == free), "{slots:?} slots of step {held_since} in step {step}");
     }
+    let newest = cluster.nodes.last().unwrap();
+    if newest.is_complete {
+        assert_eq!(newest.ask(&format!("hold kept-{step} 100")), "100");
+        earlier.push(step);
+    }
+}
+
+/// Requests the slots of 100 keys on all nodes at once. Returns the number of granted slots, or `None` if no node has
+/// in-flight limits.
+fn hold_on_all(cluster: &Cluster, group: &str) -> Option<u64> {
+    let nodes = || cluster.nodes.iter().filter(|node| node.is_complete);
+    nodes().for_each(|node| node.send(&format!("hold {group} 100")));
+    nodes().map(|node| node.receive().parse::<u64>().unwrap()).reduce(|sum, slots| sum + slots)
 }
 
 /// Requests permits for each key on all nodes at once. Returns the number of admitted requests.

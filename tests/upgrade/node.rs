@@ -1,8 +1,8 @@
-//! One node of the upgrade test. It is built against both the last release and the working tree, so it uses only the
-//! public API of that release, except with the feature `unreleased`.
+//! One node of the upgrade test. It is built against both a release and the working tree, so it uses only the public
+//! API of the last release.
 //!
 //! Usage: `upgrade-node CLUSTER sealed|plain PEER...`. The node prints its address when it is ready. It then reads one
-//! command per line, and answers each with one line. It exits at the end of its input. A current node keeps a snapshot
+//! command per line, and answers each with one line. It exits at the end of its input. The node keeps a snapshot
 //! in the file that the variable `SNAPSHOT` names.
 //!
 //! | command | effect | answer |
@@ -12,12 +12,13 @@
 //! | `remaining SCOPE GROUP KEYS` | reads this node's buckets | the lowest and the highest number of permits left |
 //! | `start-load GROUP` | requests one permit for each key, in the background | `done` |
 //! | `stop-load` | ends these requests | the number of keys used |
-//! | `hold GROUP KEYS` | acquires a slot of each key, with a limit of 1 | the number of slots; `unsupported` in the last release |
+//! | `hold GROUP KEYS` | acquires a slot of each key, with a limit of 1 | the number of slots |
+//! | `is-complete` | | `false` for 6bbf910, which lacks `hold`, the scope `calendar` and snapshots |
 //! | `stats` | | counters, as `name=value` |
 //! | `close` | leaves the cluster | `done` |
 //!
-//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named` and `exact`. Current
-//! nodes also have `calendar`.
+//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named`, `exact` and
+//! `calendar`.
 #![allow(clippy::disallowed_methods, reason = "the program measures its own stalls")]
 
 use std::{
@@ -57,7 +58,7 @@ struct Node {
     exact: Exact,
     /// The background load: the sender that stops it, and its task.
     load: Option<(oneshot::Sender<()>, JoinHandle<u64>)>,
-    #[cfg(feature = "unreleased")]
+    #[cfg(not(feature = "release-6bbf910"))]
     slots: Vec<peerlimit::Slot>,
 }
 
@@ -72,7 +73,7 @@ impl Node {
         if sealed {
             builder = builder.secret(Secrets::new([[7; 32]]).unwrap());
         }
-        #[cfg(feature = "unreleased")]
+        #[cfg(not(feature = "release-6bbf910"))]
         if let Some(path) = env::var_os("SNAPSHOT") {
             builder = builder.snapshot_file(path);
         }
@@ -87,7 +88,7 @@ impl Node {
             exact_buckets,
             exact,
             load: None,
-            #[cfg(feature = "unreleased")]
+            #[cfg(not(feature = "release-6bbf910"))]
             slots: Vec::new(),
         }
     }
@@ -118,10 +119,9 @@ impl Node {
                 drop(stop);
                 return task.await.unwrap().to_string();
             }
-            #[cfg(feature = "unreleased")]
+            #[cfg(not(feature = "release-6bbf910"))]
             ["hold", group, keys] => return self.hold(group, number(keys)).await.to_string(),
-            #[cfg(not(feature = "unreleased"))]
-            ["hold", ..] => return "unsupported".to_owned(),
+            ["is-complete"] => return cfg!(not(feature = "release-6bbf910")).to_string(),
             ["stats"] => return self.stats(),
             ["close"] => self.limiter.close().await,
             _ => panic!("unknown command: {command}"),
@@ -134,7 +134,7 @@ impl Node {
             "default" => self.limiter.default_scope().clone(),
             "named" => self.named.clone(),
             "exact" => self.exact_buckets.clone(),
-            #[cfg(feature = "unreleased")]
+            #[cfg(not(feature = "release-6bbf910"))]
             "calendar" => self.limiter.scope(scope, Quota::per_calendar(100, peerlimit::Window::Year)),
             _ => panic!("unknown scope: {scope}"),
         }
@@ -152,7 +152,7 @@ impl Node {
     }
 
     /// Requests a slot of each key of a group at once, and keeps the slots. Returns their number.
-    #[cfg(feature = "unreleased")]
+    #[cfg(not(feature = "release-6bbf910"))]
     async fn hold(&mut self, group: &str, keys: u64) -> usize {
         let limit = self.limiter.in_flight("slots", 1).timeout(PATIENCE).unwrap().on_timeout(OnTimeout::Fail);
         let calls: JoinSet<_> = (0..keys).map(|index| limit.acquire(key(group, index))).collect();

@@ -24,6 +24,8 @@ pub enum Version {
 pub struct Node {
     version: Version,
     pub addr: String,
+    /// Whether the node has in-flight limits, calendar windows and snapshots.
+    pub is_complete: bool,
     child: Child,
     answers: Receiver<String>,
 }
@@ -42,8 +44,9 @@ impl Node {
         let output = BufReader::new(child.stdout.take().unwrap());
         let (sender, answers) = mpsc::channel();
         thread::spawn(move || output.lines().try_for_each(|line| sender.send(line.unwrap())));
-        let mut node = Self { version, addr: String::new(), child, answers };
+        let mut node = Self { version, addr: String::new(), is_complete: false, child, answers };
         node.addr = node.receive();
+        node.is_complete = node.ask("is-complete").parse().unwrap();
         node
     }
 
