@@ -56,8 +56,9 @@ impl Fields {
     }
 }
 
-/// Checks the fields at the start, in the middle, and at the end of a window.
-async fn fields_hold<C: Case>(case: &C)
+/// Checks the fields at the start, in the middle, and at the end of a window. Returns `false` if the host was too slow
+/// to send a request in the right second.
+async fn fields_hold<C: Case>(case: &C, name: &'static str) -> bool
 where
     <C::Limiter as RateLimiter>::Error: Send,
 {
@@ -65,8 +66,8 @@ where
     let (count, period) = (i64::try_from(quota.count()).unwrap(), i64::try_from(quota.period().as_secs()).unwrap());
     // The reported end of the window may be a little later than the real one.
     let longest = (WINDOW + C::RETURN.slack()).as_secs();
-    let limiter = case.limiter("fields", quota).await;
-    let name = case.policy_name("fields");
+    let limiter = case.limiter(name, quota).await;
+    let name = case.policy_name(name);
     let name = if name.is_empty() { "default" } else { name };
     let handler = service_fn(|_: Request<String>| async { Ok::<_, Infallible>(Response::new(String::new())) });
     let service = RateLimitLayer::new(limiter, key::same()).headers(ALL).layer(handler);
@@ -84,11 +85,13 @@ where
     // At the start, all permits are available.
     let begin = case.elapsed();
     let first = ask().await;
-    assert_eq!((first.status, first.limit.0, first.retry_after), (200, 3, None));
-    for left in [2, 1, 0] {
-        assert_eq!(ask().await.limit.0, left);
+    let started = case.elapsed();
+    let (rest, refused) = ([ask().await, ask().await, ask().await], ask().await);
+    if case.elapsed() >= begin + Duration::from_secs(1) {
+        return false;
     }
-    let refused = ask().await;
+    assert_eq!((first.status, first.limit.0, first.retry_after), (200, 3, None));
+    assert_eq!(rest.map(|fields| fields.limit.0), [2, 1, 0]);
     let wait = refused.retry_after.expect("a retry-after field");
     assert_eq!((refused.status, refused.limit.0), (429, 0));
     match C::RETURN {
@@ -105,8 +108,11 @@ where
         Return::Steadily | Return::AsTheyLeft => WINDOW / 2 + Duration::from_millis(100),
         Return::AtItsEnd => WINDOW / 2 - Duration::from_millis(500),
     };
-    case.pass((begin + half).saturating_sub(case.elapsed())).await;
+    case.pass((started + half).saturating_sub(case.elapsed())).await;
     let middle = ask().await;
+    if case.elapsed() >= begin + half + Duration::from_millis(900) {
+        return false;
+    }
     match C::RETURN {
         Return::Steadily => assert_eq!((middle.status, middle.limit.0), (200, 1)),
         Return::AsTheyLeft => assert_eq!((middle.status, middle.limit.0, middle.retry_after), (429, 0, Some(2))),
@@ -123,6 +129,7 @@ where
     case.pass((asked + Duration::from_secs(middle.older[1][2])).saturating_sub(case.elapsed())).await;
     let end = ask().await;
     assert_eq!((end.status, end.limit.0, end.retry_after), (200, 3, None));
+    true
 }
 
 macro_rules! fields {
@@ -131,7 +138,13 @@ macro_rules! fields {
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             $(#[$attribute])*
             async fn $case() {
-                fields_hold(&cases::$case().await).await;
+                let case = cases::$case().await;
+                for name in ["first", "second", "third", "fourth", "fifth", "sixth", "seventh", "eighth"] {
+                    if fields_hold(&case, name).await {
+                        return;
+                    }
+                }
+                panic!("the host was too slow in each attempt");
             }
         )*
     };

@@ -5,13 +5,9 @@
 //!
 //! Everything has to run on one thread. Otherwise, a delay could affect the answer but not the timer.
 
-use std::{
-    ops::AddAssign,
-    pin::pin,
-    time::{Duration, Instant},
-};
+use std::{ops::AddAssign, pin::pin, time::Duration};
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// The reference timer fires this long after the request's timeout.
 const TIMER_DELAY: Duration = Duration::from_millis(3);
@@ -24,7 +20,9 @@ const ATTEMPTS: u32 = 3;
 /// than `timeout`, unless this process itself was slow.
 pub async fn timed<T>(timeout: Duration, ask: impl Future<Output = T>) -> (T, Duration, bool) {
     let asked = Instant::now();
-    let (mut ask, mut timer) = (pin!(ask), pin!(sleep(timeout + TIMER_DELAY)));
+    // The timer starts after the first poll of the call. If it started earlier, a stall between the two would make the
+    // answer seem late.
+    let (mut ask, mut timer) = (pin!(ask), pin!(async { sleep(timeout + TIMER_DELAY).await }));
     tokio::select! {
         biased;
         answer = &mut ask => return (answer, asked.elapsed(), false),
@@ -74,6 +72,10 @@ impl AddAssign for Answers {
 pub async fn in_time(measure: impl AsyncFn() -> Vec<Answers>) {
     for _ in 0..ATTEMPTS {
         let all = measure().await;
+        // A long stall leaves a part of the measurement without any request.
+        if all.iter().any(|answers| answers.took.is_empty()) {
+            continue;
+        }
         for answers in &all {
             let (late, of) = (answers.late, answers.took.len());
             eprintln!("{late} of {of} answers late, p99 {:?} including delays of the machine", answers.p99());
@@ -82,27 +84,19 @@ pub async fn in_time(measure: impl AsyncFn() -> Vec<Answers>) {
             return;
         }
     }
-    panic!("answers were late in each of {ATTEMPTS} measurements");
+    panic!("answers were late or missing in each of {ATTEMPTS} measurements");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn answers_delayed_by_a_busy_thread_do_not_count_as_late() {
     const TIMEOUT: Duration = Duration::from_millis(20);
     let (_, took, late) = timed(TIMEOUT, sleep(TIMEOUT)).await;
     assert!(!late, "{took:?}");
     let (_, took, late) = timed(TIMEOUT, sleep(TIMEOUT * 10)).await;
     assert!(late, "{took:?}");
-    // Block the thread, so that the answer of another task is delayed. Other processes may disturb the measurement, so
-    // try up to three times.
-    let kept_waiting = async || {
-        let hog = tokio::spawn(async {
-            sleep(TIMEOUT / 2).await;
-            std::thread::sleep(TIMEOUT * 4);
-        });
-        let (_, took, late) = timed(TIMEOUT, tokio::spawn(sleep(TIMEOUT))).await;
-        hog.await.unwrap();
-        assert!(took >= TIMEOUT * 2, "{took:?}");
-        late
-    };
-    assert!(!kept_waiting().await || !kept_waiting().await || !kept_waiting().await);
+    // The time jumps, as it does for a thread that is blocked.
+    let stall = tokio::spawn(tokio::time::advance(TIMEOUT * 4));
+    let (_, took, late) = timed(TIMEOUT, tokio::spawn(sleep(TIMEOUT))).await;
+    stall.await.unwrap();
+    assert!(took >= TIMEOUT * 4 && !late, "{took:?}");
 }

@@ -293,11 +293,20 @@ async fn concurrent_callers_get_no_errors_if_the_primary_fails() {
         .cool_off(Duration::from_millis(10))
         .build()
         .unwrap();
-    let mut callers = JoinSet::new();
+    let (mut callers, begin) = (JoinSet::new(), Instant::now());
     for caller in 0..64_u64 {
         let failover = failover.clone();
         callers.spawn(async move {
-            for call in 0..200 {
+            for call in 0.. {
+                // A slow host may need more calls until the breaker has been in each state.
+                if call >= 200 {
+                    let stats = failover.stats();
+                    if stats.openings > 0 && stats.by_primary > 0 && stats.by_fallback > 0 {
+                        break;
+                    }
+                    assert!(begin.elapsed() < Duration::from_secs(60), "{stats:?}");
+                    sleep(Duration::from_millis(1)).await;
+                }
                 let key = (call % 7_u64).to_le_bytes();
                 if (caller + call) % 5 == 0 {
                     let _dropped = timeout(Duration::from_micros(300), failover.decide(&key, 1)).await;
@@ -316,7 +325,5 @@ async fn concurrent_callers_get_no_errors_if_the_primary_fails() {
     });
     callers.join_all().await;
     switching.abort();
-    let stats = failover.stats();
-    assert_eq!(stats.unanswered, 0);
-    assert!(stats.openings > 0 && stats.by_primary > 0 && stats.by_fallback > 0, "{stats:?}");
+    assert_eq!(failover.stats().unanswered, 0);
 }

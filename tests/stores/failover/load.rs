@@ -1,7 +1,10 @@
 //! Tests failover with a real Redis server that is suspended or killed under load.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -82,10 +85,8 @@ async fn stopped_under_load(cool_off: Duration, outage: Duration) -> Vec<Answers
         });
     }
     // On a busy host, timeouts may already have opened the breaker. Wait until the breaker is closed.
-    sleep(Duration::from_secs(1)).await;
-    while failover.state() != State::Closed {
-        sleep(Duration::from_millis(10)).await;
-    }
+    let is_warm = async || failover.stats().by_primary > 100 && failover.state() == State::Closed;
+    support::eventually("Redis decides", is_warm).await;
     let by_primary = failover.stats().by_primary;
     server.stop();
     let stopped = Instant::now();
@@ -108,7 +109,7 @@ async fn stopped_under_load(cool_off: Duration, outage: Duration) -> Vec<Answers
     callers.shutdown().await;
     let stats = failover.stats();
     eprintln!("open after {to_open:?}, back after {to_close:?}, {stats:?}");
-    assert!(by_primary > 100 && stats.by_primary > by_primary, "Redis must decide outside the outage");
+    assert!(stats.by_primary > by_primary, "Redis must decide outside the outage");
     assert_eq!(stats.unanswered, 0);
     let mut seconds: Vec<_> = (0..outage.as_secs()).map(|_| Answers::default()).collect();
     let mut waited = Answers::default();
@@ -159,7 +160,7 @@ async fn replicas_keep_to_the_quota_if_redis_is_down_for_10_seconds() {
     kill_and_restart(Duration::from_secs(10), Duration::from_secs(5)).await;
 }
 
-/// Sends ten times the quota during three phases: server up, down, and up again. `part` is the length of a phase.
+/// Sends ten times the quota during three phases: server up, down, and up again. A phase takes at least `part`.
 async fn kill_and_restart(part: Duration, cool_off: Duration) {
     let mut server = support::start();
     let nodes = cluster(3).await;
@@ -174,43 +175,45 @@ async fn kill_and_restart(part: Duration, cool_off: Duration) {
             sleep(Duration::from_millis(10)).await;
         }
     }
-    let begin = Instant::now();
+    // One central bucket gets the same requests, so it misses the same permits if the host sends none for a while.
+    let central = Limiter::local(QUOTA);
+    let admitted = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
     let mut callers = JoinSet::new();
     for replica in &replicas {
-        let replica = replica.clone();
+        let (replica, central, admitted) = (replica.clone(), central.clone(), Arc::clone(&admitted));
         callers.spawn(async move {
-            let (mut admitted, mut tick) = ([0_u64; 3], interval(Duration::from_millis(3)));
-            tick.set_missed_tick_behavior(MissedTickBehavior::Burst);
-            while begin.elapsed() < part * 3 {
+            let mut tick = interval(Duration::from_millis(3));
+            tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+            loop {
                 tick.tick().await;
-                let thirds = begin.elapsed().as_nanos() / part.as_nanos();
-                let allowed = replica.decide(b"hot", 1).await.unwrap().allowed;
-                admitted[(thirds as usize).min(2)] += u64::from(allowed);
+                admitted[0].fetch_add(replica.decide(b"hot", 1).await.unwrap().allowed.into(), Relaxed);
+                admitted[1].fetch_add(central.allow("hot").into(), Relaxed);
             }
-            admitted
         });
     }
-    sleep(part).await;
+    // A phase lasts until the central bucket has admitted the permits of its time.
+    let phase = async || {
+        let end = admitted[1].load(Relaxed) + part.as_secs() * QUOTA.count();
+        support::eventually("the end of the phase", async || admitted[1].load(Relaxed) >= end).await;
+    };
+    phase().await;
     block_in_place(|| server.kill());
-    sleep(part).await;
+    phase().await;
     assert!(replicas.iter().all(|replica| replica.state() != State::Closed));
     let by_primary: Vec<_> = replicas.iter().map(|replica| replica.stats().by_primary).collect();
     block_in_place(|| server.restart());
-    let mut thirds = [0; 3];
-    while let Some(admitted) = callers.join_next().await {
-        for (sum, admitted) in thirds.iter_mut().zip(admitted.unwrap()) {
-            *sum += admitted;
-        }
-    }
-    let central = 50.0 + 100.0 * begin.elapsed().as_secs_f64();
-    let ratio = thirds.iter().sum::<u64>() as f64 / central;
-    eprintln!("admitted {thirds:?}, {ratio:.4} of one central bucket");
+    phase().await;
     for (replica, by_primary) in replicas.iter().zip(by_primary) {
-        let stats = replica.stats();
-        eprintln!("{stats:?}");
-        assert!(stats.by_primary > by_primary + 100 && stats.unanswered == 0, "{stats:?}");
+        support::eventually("Redis decides again", async || replica.stats().by_primary > by_primary + 100).await;
+        assert_eq!(replica.stats().unanswered, 0);
     }
-    assert!((0.95..=1.05).contains(&ratio), "{thirds:?}: {ratio:.4} of one central bucket");
+    assert!(callers.try_join_next().is_none(), "a caller got an error");
+    callers.shutdown().await;
+
+    let [by_replicas, by_central] = admitted.each_ref().map(|count| count.load(Relaxed));
+    let ratio = by_replicas as f64 / by_central as f64;
+    eprintln!("admitted {by_replicas}, {ratio:.4} of one central bucket");
+    assert!((0.95..=1.05).contains(&ratio), "{by_replicas} admitted, but {by_central} by one central bucket");
     for node in nodes {
         node.close().await;
     }

@@ -12,17 +12,15 @@ const QUOTA: Quota = Quota::per_hour(1_000_000);
 /// The default timeout.
 const SHORT: Duration = Duration::from_millis(50);
 
-fn with_short_timeout(server: &Server) -> FixedWindow {
-    builder("api", QUOTA, server).timeout(SHORT).build().unwrap()
-}
-
-/// Sends requests until one succeeds.
-async fn until_it_works(limiter: &FixedWindow) {
-    let begin = Instant::now();
-    while limiter.decide(b"key", 1).await.is_err() {
-        assert!(begin.elapsed() < Duration::from_secs(20), "still fails after 20 s");
-        sleep(Duration::from_millis(1)).await;
-    }
+/// Sends requests until one succeeds. Returns how many it has sent.
+async fn until_it_works(limiter: &FixedWindow) -> u64 {
+    let mut sent = 0;
+    eventually("a request succeeds", async || {
+        sent += 1;
+        limiter.decide(b"key", 1).await.is_ok()
+    })
+    .await;
+    sent
 }
 
 #[tokio::test]
@@ -40,7 +38,7 @@ async fn client_connects_to_a_server_that_starts_later() {
 #[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn unreachable_server_is_an_error_not_a_refusal() {
     let mut server = start();
-    let limiter = with_short_timeout(&server);
+    let limiter = limiter("api", QUOTA, &server);
     until_it_works(&limiter).await;
     server.kill();
     for _ in 0..100 {
@@ -63,7 +61,7 @@ async fn unreachable_server_is_an_error_not_a_refusal() {
 #[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn restarted_server_is_used_again() {
     let mut server = start();
-    let limiter = with_short_timeout(&server);
+    let limiter = limiter("api", QUOTA, &server);
     for round in 0..3 {
         until_it_works(&limiter).await;
         server.kill();
@@ -90,6 +88,8 @@ async fn restart_between_requests_causes_no_error() {
     server.restart();
     // Wait until the client has noticed that the connection was closed.
     sleep(Duration::from_millis(20)).await;
+    // After a stall, this task wakes together with that of the connection.
+    tokio::task::yield_now().await;
     assert!(limiter.decide(b"key", 1).await.unwrap().allowed);
 }
 
@@ -103,9 +103,10 @@ async fn check_returns_in_time_if_the_server_is_suspended() {
 async fn while_stopped() -> Answers {
     const LOAD: Duration = Duration::from_millis(1_500);
     let server = start();
-    let limiter = with_short_timeout(&server);
-    until_it_works(&limiter).await;
-    let before = limiter.peek(b"key").await.unwrap().remaining;
+    let patient = limiter("api", QUOTA, &server);
+    let limiter = builder("api", QUOTA, &server).timeout(SHORT).build().unwrap();
+    let sent_before = until_it_works(&limiter).await;
+    let before = patient.peek(b"key").await.unwrap().remaining;
     server.stop();
     let begin = Instant::now();
     let mut tasks = JoinSet::new();
@@ -141,10 +142,10 @@ async fn while_stopped() -> Answers {
     eprintln!("{} checks of a suspended server, {waited} of which timed out", answers.took.len());
     assert!(waited >= 16, "fewer than 16 requests waited for the whole timeout");
     server.resume();
-    until_it_works(&limiter).await;
+    let sent_after = until_it_works(&limiter).await;
     // Each request without an answer may have been counted, but at most once.
-    let left = limiter.peek(b"key").await.unwrap().remaining;
-    let most = answers.took.len() as u64 + 2;
+    let left = patient.peek(b"key").await.unwrap().remaining;
+    let most = (sent_before - 1) + answers.took.len() as u64 + sent_after;
     assert!(left < before && left >= before - most, "{left} of {before}");
     answers
 }
@@ -186,7 +187,7 @@ async fn connection_closes_when_the_last_limiter_is_dropped() {
     // Take the minimum of 20 samples, because the server may still count a connection that was just closed.
     let current = || (0..20).map(|_| now()).min().unwrap();
     let before = current();
-    let limiter = with_short_timeout(&server);
+    let limiter = limiter("api", QUOTA, &server);
     let clone = limiter.scope("other", QUOTA).unwrap();
     until_it_works(&limiter).await;
     drop(limiter);

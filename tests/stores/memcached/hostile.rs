@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::punctual::{self, Answers, timed};
+use crate::punctual::timed;
 
 const SHORT: Duration = Duration::from_millis(50);
 
@@ -140,17 +140,19 @@ async fn client_reconnects_with_growing_pauses() {
     let limiter = impostor.builder().timeout(SHORT).build().unwrap();
     let begin = Instant::now();
     let mut asked = 0;
-    while begin.elapsed() < Duration::from_millis(1_500) {
+    while begin.elapsed() < Duration::from_millis(1_500) || impostor.connections.load(Relaxed) < 4 {
+        assert!(begin.elapsed() < TIMEOUT, "the client no longer reconnects");
         limiter.decide(b"key", 1).await.unwrap_err();
         asked += 1;
         sleep(Duration::from_millis(1)).await;
     }
     // The reconnect backoff starts at 5 to 10 ms, and doubles until it reaches 250 to 500 ms.
     let connections = impostor.connections.load(Relaxed);
-    assert!((4..=12).contains(&connections), "{connections} connections for {asked} requests");
+    let most = 6 + begin.elapsed().as_millis() as usize / 250;
+    assert!(connections <= most, "{connections} connections for {asked} requests, at most {most} expected");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn requests_fail_with_busy_if_too_many_are_waiting() {
     const MAX_QUEUED: usize = 16 * 1024;
     let impostor = Impostor::start(b"", false).await;
@@ -168,30 +170,31 @@ async fn requests_fail_with_busy_if_too_many_are_waiting() {
     assert!(timed_out >= MAX_QUEUED && busy >= MAX_QUEUED, "{busy} busy, {timed_out} timed out");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_request_has_its_own_timeout() {
-    punctual::in_time(async || {
-        let impostor = Impostor::start(b"", false).await;
-        let limiter = impostor.builder().timeout(SHORT).build().unwrap();
-        // The client sends the second request while the first one is still unanswered.
-        vec![time_out(&limiter, 2).await]
-    })
-    .await;
+    let impostor = Impostor::start(b"", false).await;
+    let limiter = impostor.builder().timeout(SHORT).build().unwrap();
+    // Virtual time stands still while a task is running.
+    let connecting = async {
+        while impostor.connections.load(Relaxed) == 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    // The client sends the second request while the first one is still unanswered.
+    tokio::join!(time_out(&limiter, 2), connecting);
 }
 
-/// Sends requests that must time out. Returns their response times.
-async fn time_out(limiter: &FixedWindow, count: usize) -> Answers {
-    let mut answers = Answers::default();
+/// Sends requests that must time out in time.
+async fn time_out(limiter: &FixedWindow, count: usize) {
     for _ in 0..count {
         let (answer, took, late) = timed(SHORT, limiter.decide(b"key", 1)).await;
         let error = answer.unwrap_err();
         assert!(matches!(error, MemcachedError::Timeout { .. }), "{error:?}");
-        answers.add(took, late);
+        assert!(took >= SHORT && !late, "{took:?}");
     }
-    answers
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn timeout_of_a_request_includes_connecting() {
     // A listener with a full queue does not answer further connection attempts.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -203,5 +206,5 @@ async fn timeout_of_a_request_includes_connecting() {
     assert!(held.len() < 16, "could not fill the listener's backlog");
     let builder = FixedWindow::builder("api", Quota::per_minute(10)).server(addr.to_string()).timeout(SHORT);
     let limiter = builder.build().unwrap();
-    punctual::in_time(async || vec![time_out(&limiter, 3).await]).await;
+    time_out(&limiter, 3).await;
 }

@@ -3,7 +3,7 @@
 use std::{
     io::{BufRead, BufReader, Write},
     net::TcpStream,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use peerlimit::{
@@ -11,7 +11,7 @@ use peerlimit::{
     stores::memcached::{Builder, FixedWindow},
 };
 
-use crate::{ports::free_port, servers::Server};
+use crate::{ports::free_port, redis::support::eventually, servers::Server};
 
 mod faults;
 mod formats;
@@ -23,7 +23,7 @@ mod time;
 mod window;
 
 /// A timeout that is long enough for a busy machine. Tests of timeouts use shorter ones.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn start() -> Server {
     start_at(free_port())
@@ -71,6 +71,18 @@ fn stat(server: &Server, name: &str) -> usize {
     let stats = raw(server, "stats");
     let value = stats.lines().find_map(|line| line.strip_prefix(&format!("STAT {name} ")));
     value.unwrap_or_else(|| panic!("no {name} in {stats}")).parse().unwrap()
+}
+
+/// Sleeps until `time` has passed for the server too. A thread advances its clock once a second, and does so late if it
+/// has to wait for a core.
+async fn sleep_with(server: &Server, time: Duration) {
+    let end = stat(server, "uptime") + time.as_secs() as usize;
+    tokio::time::sleep(time).await;
+    let begin = Instant::now();
+    while stat(server, "uptime") < end {
+        assert!(begin.elapsed() < TIMEOUT, "the server's clock stands still");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }
 
 /// Returns the number of open connections, including the one used for this query.

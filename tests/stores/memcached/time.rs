@@ -1,6 +1,6 @@
 //! Tests of when a fixed window begins and ends. Some take several seconds, because the server's clock is real.
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
 use peerlimit::Quota;
 use tokio::time::sleep;
@@ -20,9 +20,9 @@ fn seconds_left(server: &Server, key: &str) -> i64 {
 #[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn window_begins_with_the_first_request() {
     let server = start();
-    let limiter = limiter("api", Quota::new(3, Duration::from_secs(2)).unwrap(), &server);
+    let limiter = limiter("api", Quota::new(3, Duration::from_secs(5)).unwrap(), &server);
     let first = limiter.decide(b"ann", 1).await.unwrap();
-    assert_eq!((first.remaining, first.reset_after), (2, Duration::from_millis(2_070)));
+    assert_eq!((first.remaining, first.reset_after), (2, Duration::from_millis(5_100)));
     assert!(limiter.decide(b"ann", 2).await.unwrap().allowed);
     for _ in 0..5 {
         // A refused request does not extend the window.
@@ -31,34 +31,34 @@ async fn window_begins_with_the_first_request() {
         sleep(Duration::from_millis(50)).await;
     }
     let refused = limiter.decide(b"ann", 1).await.unwrap();
-    sleep(refused.retry_after.unwrap()).await;
+    sleep_with(&server, refused.retry_after.unwrap()).await;
     assert_eq!(limiter.decide(b"ann", 1).await.unwrap().remaining, 2);
 }
 
 #[tokio::test]
 #[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn retries_after_the_reported_wait_are_admitted() {
-    let server = start();
+    let server = Arc::new(start());
     let limiter = limiter("api", Quota::per_second(1), &server);
     // The server's clock ticks once a second. Stagger the windows, so that each starts at a different point in a tick.
-    let tries = (0..16).map(|key| {
-        let limiter = limiter.clone();
-        tokio::spawn(async move {
+    let try_key = |key: u64| {
+        let (limiter, server) = (limiter.clone(), Arc::clone(&server));
+        async move {
             sleep(Duration::from_millis(key * 67)).await;
             assert!(limiter.decide(&key.to_be_bytes(), 1).await.unwrap().allowed);
             // A tick between two requests ends the window, and the second request begins another.
-            let mut wait = None;
-            for _ in 0..2 {
-                if wait.is_none() {
-                    wait = limiter.decide(&key.to_be_bytes(), 1).await.unwrap().retry_after;
+            let begin = Instant::now();
+            let wait = loop {
+                assert!(begin.elapsed() < TIMEOUT, "key {key} is never refused");
+                if let Some(wait) = limiter.decide(&key.to_be_bytes(), 1).await.unwrap().retry_after {
+                    break wait;
                 }
-            }
-            let wait = wait.unwrap();
-            sleep(wait).await;
+            };
+            sleep_with(&server, wait).await;
             (wait, limiter.peek(&key.to_be_bytes()).await.unwrap().allowed)
-        })
-    });
-    let tries: Vec<_> = tries.collect();
+        }
+    };
+    let tries: Vec<_> = (0..16).map(|key| tokio::spawn(try_key(key))).collect();
     for (key, outcome) in tries.into_iter().enumerate() {
         let (wait, allowed) = outcome.await.unwrap();
         assert!(allowed, "key {key}: still refused after {wait:?}");
@@ -74,10 +74,14 @@ async fn at_most_twice_the_limit_is_admitted_per_period() {
     let limiter = limiter("api", Quota::per_second(LIMIT as u64), &server);
     let begin = Instant::now();
     let mut passed: Vec<(Duration, Duration)> = Vec::new();
-    while begin.elapsed() < Duration::from_millis(3_500) {
+    while passed.len() < 4 * LIMIT {
         let asked = begin.elapsed();
+
         if limiter.decide(b"hot", 1).await.unwrap().allowed {
             passed.push((asked, begin.elapsed()));
+        } else {
+            let (_, last) = passed.last().unwrap();
+            assert!(asked < *last + Duration::from_secs(3), "no new window has begun since {last:?}");
         }
         tokio::task::yield_now().await;
     }
@@ -87,9 +91,8 @@ async fn at_most_twice_the_limit_is_admitted_per_period() {
         let apart = one_too_many.1 - first.0;
         assert!(apart >= Duration::from_millis(998), "more than twice the limit within {apart:?} at {first:?}");
     }
-    // Requests are sent continuously, so a new window starts soon after each window has ended.
-    assert!(passed.len() >= 3 * LIMIT, "{} in 3.5 s", passed.len());
-    assert!(passed.len() <= 5 * LIMIT, "{} in 3.5 s", passed.len());
+    // Only the first window may be shorter than a second.
+    assert!(begin.elapsed() >= Duration::from_millis(2 * 998), "four windows in {:?}", begin.elapsed());
 }
 
 #[tokio::test]
@@ -157,7 +160,7 @@ async fn refund_applies_only_to_the_window_of_its_permits() {
     let check = async |seconds: u64| {
         let limiter = limiter(&format!("s{seconds}"), Quota::new(100, Duration::from_secs(seconds)).unwrap(), &server);
         let (reserved, reservation) = limiter.reserve(b"ann", 100).await.unwrap();
-        sleep(reserved.reset_after).await;
+        sleep_with(&server, reserved.reset_after).await;
         assert!(limiter.decide(b"ann", 100).await.unwrap().allowed);
         reservation.settle(0).await;
         assert_ne!(counter(&server, &format!("peerlimit:s{seconds}:=ann")), Some(0), "{seconds} s");

@@ -162,7 +162,8 @@ async fn flushed_scripts_and_moved_slots_cause_no_error() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn suspended_server_only_affects_its_own_keys() {
-    let servers = start().await;
+    // By default, the other servers reject all requests once they notice the failure.
+    let servers = start_with(&["--cluster-require-full-coverage", "no"]).await;
     let redis = Redis::cluster([support::url(&servers[0])]).timeout(Duration::from_millis(200)).build().unwrap();
     let bucket = redis.token_bucket("a", Quota::per_hour(1_000));
     while redis.ping().await.is_err() {}
@@ -172,15 +173,14 @@ async fn suspended_server_only_affects_its_own_keys() {
         }
     }
     servers[2].stop();
-    let (mut decided, mut failed, begin) = (0, 0, Instant::now());
+    let (mut decided, mut failed) = (0, 0);
     for index in 0..60 {
         let asked = bucket.decide(format!("k{index}").as_bytes(), 1);
         match tokio::time::timeout(Duration::from_secs(10), asked).await.expect("the request has a timeout") {
             Ok(_) => decided += 1,
             Err(_) => failed += 1,
         }
-        // Once the other servers notice the failure, they reject all requests. End the loop before that.
-        if begin.elapsed() > Duration::from_millis(1_500) {
+        if decided > 0 && failed >= 7 {
             break;
         }
     }

@@ -15,8 +15,8 @@ type Logged = (u64, u64, u64, Vec<Vec<u8>>, String, String);
 async fn all_keys_expire_and_a_missing_expiry_is_repaired() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
-    // The first quota has a window of 2 s, and the second one has the longest possible window.
-    for quota in [Quota::per_second(2).burst(4), Quota::every(Quota::MAX_INTERVAL).burst(120)] {
+    // No key of these quotas expires during the test. The second one has the longest possible window.
+    for quota in [Quota::per_hour(2).burst(4), Quota::every(Quota::MAX_INTERVAL).burst(120)] {
         let (log, bucket) = (redis.sliding_log("a", quota), redis.token_bucket("a", quota));
         check_expiries(&log, quota, &mut raw).await;
         check_expiries(&bucket, quota, &mut raw).await;
@@ -58,11 +58,20 @@ async fn check_expiries(limiter: &impl RateLimiter<Error = RedisError>, quota: Q
             assert!((0..=longest).contains(&expiries[0].1), "{way:?}, {persist}: {expiries:?}");
         }
     }
-    // The key expires once it no longer affects decisions.
-    if quota.refill_time() < Duration::from_secs(5) {
-        tokio::time::sleep(Duration::from_millis(5) + 2 * quota.refill_time()).await;
-        assert_eq!(raw.expiries().await, []);
+}
+
+#[tokio::test]
+#[cfg_attr(no_redis, ignore = "needs redis-server")]
+async fn keys_expire_once_they_no_longer_affect_decisions() {
+    let server = support::start();
+    let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
+    let quota = Quota::per_second(2).burst(4);
+    for limiter in [redis.sliding_log("a", quota), redis.token_bucket("a", quota)] {
+        assert!(!limiter.charged(b"k", 8).await.allowed);
+        let _refunded = limiter.refunded(b"k", 1).await;
     }
+    tokio::time::sleep(Duration::from_millis(5) + 2 * quota.refill_time()).await;
+    assert_eq!(raw.expiries().await, []);
 }
 
 #[tokio::test]

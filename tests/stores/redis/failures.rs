@@ -37,8 +37,9 @@ async fn flushing_scripts_under_load_causes_no_error() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     load.wait_for_decisions().await;
+    support::eventually("500 decisions", async || load.decided() > 500).await;
     let (decided, errors) = load.stop().await;
-    assert!(errors.is_empty() && decided > 500, "{decided} decided, {errors:?}");
+    assert!(errors.is_empty(), "{decided} decided, {errors:?}");
     let stats: String = raw.ask("INFO commandstats").await;
     let calls = stats.lines().find(|line| line.starts_with("cmdstat_eval:")).expect("scripts were sent again");
     assert!(!calls.contains("calls=1,") && !calls.contains("calls=2,"), "{calls}");
@@ -79,7 +80,7 @@ async fn requests_fail_fast_while_the_server_is_unreachable() {
     let mut server = support::start();
     let redis = support::builder(&server).timeout(Duration::from_millis(200)).build().unwrap();
     let bucket = redis.token_bucket("a", AMPLE);
-    redis.ping().await.unwrap();
+    support::until_it_works(&bucket).await;
     server.kill();
     // Requests fail immediately while the client is waiting to reconnect.
     let (killed, mut immediately) = (Instant::now(), 0);
@@ -116,13 +117,13 @@ async fn client_reconnects_with_growing_pauses_under_load() {
     let redis = Redis::builder(url).build().unwrap();
     let (begin, load) = (Instant::now(), Load::start(&redis));
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let (decided, errors) = load.stop().await;
+    support::eventually("attempts and errors", async || attempts.load(Relaxed) >= 3 && load.failed() > 100).await;
+    let (decided, _) = load.stop().await;
     server.abort();
     // Expect at most 7 quick attempts. After those, the backoff allows only one attempt every 250 ms.
     let (attempts, most) = (attempts.load(Relaxed), 7 + begin.elapsed().as_millis() as u64 / 250);
-    assert!((3..=most).contains(&attempts), "{attempts} attempts, at most {most} expected");
+    assert!(attempts <= most, "{attempts} attempts, at most {most} expected");
     assert_eq!(decided, 0);
-    assert!(errors.len() > 100, "{}", errors.len());
 }
 
 #[tokio::test]
@@ -146,7 +147,8 @@ async fn while_stopped() -> Answers {
         let (log, bucket) = (log.clone(), bucket.clone());
         callers.spawn(async move {
             let (mut answers, mut timeouts) = (Answers::default(), 0);
-            while begin.elapsed() < LOAD {
+            while begin.elapsed() < LOAD || timeouts <= 10 {
+                assert!(begin.elapsed() < Duration::from_secs(60), "only {timeouts} requests timed out");
                 let asked = tokio::join!(timed(TIMEOUT, log.decide(b"k", 1)), timed(TIMEOUT, bucket.decide(b"k", 1)));
                 for (answer, took, late) in [asked.0, asked.1] {
                     answers.add(took, late);
@@ -156,16 +158,13 @@ async fn while_stopped() -> Answers {
                 }
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            (answers, timeouts)
+            answers
         });
     }
-    let (mut answers, mut timeouts) = (Answers::default(), 0);
+    let mut answers = Answers::default();
     while let Some(caller) = callers.join_next().await {
-        let (more, some) = caller.unwrap();
-        answers += more;
-        timeouts += some;
+        answers += caller.unwrap();
     }
-    assert!(timeouts > 80, "{timeouts}");
     server.resume();
     support::until_it_works(&bucket).await;
     answers

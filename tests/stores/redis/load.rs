@@ -23,13 +23,15 @@ pub const AMPLE: Quota = Quota::per_second(1_000_000);
 pub struct Load {
     stop: Arc<AtomicBool>,
     decided: Arc<AtomicU64>,
+    failed: Arc<AtomicU64>,
     tasks: Vec<tokio::task::JoinHandle<Vec<RedisError>>>,
 }
 
 impl Load {
     /// Starts four tasks for each kind of limiter.
     pub fn start(redis: &Redis) -> Self {
-        let mut load = Self { stop: Arc::default(), decided: Arc::default(), tasks: Vec::new() };
+        let mut load =
+            Self { stop: Arc::default(), decided: Arc::default(), failed: Arc::default(), tasks: Vec::new() };
         for task in 0..4 {
             load.add(redis.sliding_log("load", Quota::per_second(1_000)), task);
             load.add(redis.token_bucket("load", AMPLE), task);
@@ -38,7 +40,7 @@ impl Load {
     }
 
     fn add(&mut self, limiter: impl RateLimiter<Error = RedisError, Deciding: Send> + Send + 'static, task: usize) {
-        let (stop, decided) = (Arc::clone(&self.stop), Arc::clone(&self.decided));
+        let (stop, decided, failed) = (Arc::clone(&self.stop), Arc::clone(&self.decided), Arc::clone(&self.failed));
         self.tasks.push(tokio::spawn(async move {
             let mut errors = Vec::new();
             let mut turn = 0_u64;
@@ -52,7 +54,7 @@ impl Load {
                         errors.push(error);
                         // A realistic caller pauses after an error.
                         tokio::time::sleep(Duration::from_millis(1)).await;
-                        0
+                        failed.fetch_add(1, Relaxed)
                     }
                 };
             }
@@ -62,6 +64,10 @@ impl Load {
 
     pub fn decided(&self) -> u64 {
         self.decided.load(Relaxed)
+    }
+
+    pub fn failed(&self) -> u64 {
+        self.failed.load(Relaxed)
     }
 
     /// Waits for 100 more decisions.

@@ -47,9 +47,10 @@ async fn server_is_used_again_after_it_was_read_only() {
     let mut raw = Raw::connect(&server).await;
     let redis = support::builder(&server).timeout(Duration::from_millis(100)).build().unwrap();
     let bucket = redis.token_bucket("a", AMPLE);
-    redis.ping().await.unwrap();
+    support::until_it_works(&bucket).await;
     // Make the server read-only, by making it a replica of a server that does not exist.
     let _ok: String = raw.ask(&format!("REPLICAOF 127.0.0.1 {}", free_port())).await;
+    let begin = Instant::now();
     let _before: String = raw.ask("CONFIG RESETSTAT").await;
     for _ in 0..50 {
         let error = bucket.decide(b"k", 1).await.unwrap_err();
@@ -59,7 +60,9 @@ async fn server_is_used_again_after_it_was_read_only() {
     // Check that the client did not open a new connection for every request.
     let stats: String = raw.ask("INFO stats").await;
     let line = stats.lines().find_map(|line| line.strip_prefix("total_connections_received:")).unwrap();
-    assert!(line.trim().parse::<u64>().unwrap() < 20, "{line} connections");
+    // After the first attempts, the backoff allows one every 250 ms.
+    let most = 8 + begin.elapsed().as_millis() / 250;
+    assert!(line.trim().parse::<u128>().unwrap() <= most, "{line} connections, at most {most} expected");
     let _ok: String = raw.ask("REPLICAOF NO ONE").await;
     support::until_it_works(&bucket).await;
 }

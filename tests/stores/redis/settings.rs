@@ -103,14 +103,17 @@ async fn each_decision_sends_one_command() {
 async fn wrong_password_returns_a_typed_error() {
     let server = support::start_with(&["--requirepass", "hush"]);
     let quota = Quota::per_hour(3);
-    let with = |user: &str| {
-        let url = format!("redis://{user}{}/2", server.addr());
-        support::with_long_timeouts(Redis::builder(url)).timeout(Duration::from_millis(500)).build().unwrap()
-    };
-    assert!(with(":hush@").token_bucket("a", quota).decided(b"k", 1).await.allowed);
+    let with = |user: &str| Redis::builder(format!("redis://{user}{}/2", server.addr()));
+    let right = support::with_long_timeouts(with(":hush@")).build().unwrap();
+    assert!(right.token_bucket("a", quota).decided(b"k", 1).await.allowed);
     for wrong in ["", ":not-hush@"] {
-        let error = with(wrong).token_bucket("a", quota).decide(b"k", 1).await.unwrap_err();
-        assert!(matches!(error, RedisError::Server { .. } | RedisError::Unavailable { .. }), "{error}");
-        assert!(!format!("{error} {error:?}").contains("hush"), "the error reveals the password: {error:?}");
+        let bucket = with(wrong).timeout(Duration::from_millis(500)).build().unwrap().token_bucket("a", quota);
+        // On a busy host, a request may time out before the server has answered.
+        support::eventually("a typed error", async || {
+            let error = bucket.decide(b"k", 1).await.unwrap_err();
+            assert!(!format!("{error} {error:?}").contains("hush"), "the error reveals the password: {error:?}");
+            matches!(error, RedisError::Server { .. } | RedisError::Unavailable { .. })
+        })
+        .await;
     }
 }
