@@ -79,7 +79,7 @@ impl Limiter {
     /// ```
     /// use peerlimit::{Limiter, Quota};
     ///
-    /// let limiter = Limiter::local(Quota::per_minute(100));
+    /// let limiter = Limiter::local(Quota::per_hour(100));
     /// let user = limiter.scope("user", Quota::per_minute(2));
     /// let tenant = limiter.default_scope();
     /// assert!(limiter.check_all(&[(tenant, "acme"), (&user, "ann")]).allowed);

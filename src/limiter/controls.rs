@@ -17,8 +17,8 @@ impl Scope {
     /// ```
     /// use peerlimit::{Limiter, Quota};
     ///
-    /// let limiter = Limiter::local(Quota::per_minute(100));
-    /// let soft = limiter.scope("soft", Quota::per_minute(80));
+    /// let limiter = Limiter::local(Quota::per_hour(100));
+    /// let soft = limiter.scope("soft", Quota::per_hour(80));
     /// soft.set_shadow(true);
     /// assert!(!soft.check_n("user:123", 80).shadowed);
     /// let decision = soft.check("user:123");

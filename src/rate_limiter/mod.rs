@@ -127,7 +127,7 @@ pub trait RateLimiter {
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let tokens = Limiter::local(Quota::per_hour(1_000));
+    /// let tokens = Limiter::local(Quota::per_day(1_000));
     /// let (decision, reservation) = tokens.reserve(b"user:123", 500).await?;
     /// assert_eq!((decision.allowed, decision.remaining), (true, 500));
     /// // The answer took only 120 tokens.

@@ -3,7 +3,10 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{
+            AtomicBool,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     time::{Duration, Instant},
 };
@@ -191,10 +194,10 @@ async fn quota_change_on_a_busy_cluster_does_not_refill_buckets() {
     let nodes = nodes().await;
     let slow = |burst: u64| Quota::per_day(10).burst(burst);
     let scopes = scopes(&nodes, "slow", slow(100));
-    let blocked = Arc::new(AtomicBool::new(false));
+    let [block_began, block_ended] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
     let (done, mut load) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
     for scope in scopes.clone() {
-        let (done, blocked) = (Arc::clone(&done), Arc::clone(&blocked));
+        let [done, block_began, block_ended] = [&done, &block_began, &block_ended].map(Arc::clone);
         load.spawn(async move {
             let check = |decision: Decision, might_block: bool| {
                 assert!(decision.remaining <= decision.limit && decision.limit <= 200, "{decision:?}");
@@ -203,9 +206,10 @@ async fn quota_change_on_a_busy_cluster_does_not_refill_buckets() {
             };
             let mut asked = 0_u64;
             while !done.load(Relaxed) {
-                let before = blocked.load(Relaxed);
+                // This thread may be preempted for the whole time of the block.
+                let had_ended = block_ended.load(SeqCst);
                 let decision = scope.check("busy");
-                check(decision, before || blocked.load(Relaxed));
+                check(decision, !had_ended && block_began.load(SeqCst));
                 asked += 1;
                 tokio::time::sleep(Duration::from_micros(200)).await;
             }
@@ -213,6 +217,7 @@ async fn quota_change_on_a_busy_cluster_does_not_refill_buckets() {
         });
     }
     let set = |quota: Quota| scopes.iter().for_each(|scope| scope.set_quota(quota));
+    eventually("the load has begun", || scopes.iter().all(|scope| scope.peek("busy").remaining < 100)).await;
     assert!(scopes[0].check_n("user", 60).allowed);
     agree(&scopes, "user", 40).await;
     set(slow(200));
@@ -228,11 +233,11 @@ async fn quota_change_on_a_busy_cluster_does_not_refill_buckets() {
         // The request needs 21 permits: 20 for the debt and one for itself. At 10 permits a day, this takes 2.1 days.
         assert!(!refused.allowed && (2.0..=2.11).contains(&days), "{refused:?}");
     }
-    blocked.store(true, Relaxed);
+    block_began.store(true, SeqCst);
     set(slow(50).refuse_all());
     assert!(scopes.iter().all(|scope| scope.check("user").is_impossible() && scope.check("new").is_impossible()));
     set(slow(100));
-    blocked.store(false, Relaxed);
+    block_ended.store(true, SeqCst);
     agree(&scopes, "user", 30).await;
     assert!(scopes[2].check_n("user", 30).allowed);
     agree(&scopes, "user", 0).await;

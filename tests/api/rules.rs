@@ -267,6 +267,10 @@ fn many_rules_load_while_decisions_continue() {
             }
             admitted
         });
+        // The loading must not end before the other thread has got a core.
+        while api.peek(0_u64.to_le_bytes()).remaining == FREE.burst_size() {
+            thread::yield_now();
+        }
         let loaded = [0, 7].map(|more| api.set_rules(rules(more)));
         is_done.store(true, Relaxed);
         assert_eq!(loaded, [Ok(()), Ok(())]);

@@ -192,7 +192,7 @@ fn health_and_metrics_show_that_a_cluster_is_in_sync() {
     in_own_process_on(runtime::Builder::new_current_thread(), async {
         let mut recorded = Recorded::of_process();
         let builder = |name: &str| {
-            let quota = Quota::per_hour(1_000);
+            let quota = Quota::per_day(1_000);
             Limiter::builder(quota).node(name).bind(own_address())
         };
         let first = builder("first").start().await.unwrap();
@@ -245,7 +245,7 @@ fn health_and_metrics_show_that_a_cluster_is_in_sync() {
 async fn node_without_tcp(name: &str, seeds: Vec<std::net::SocketAddr>) -> Limiter {
     let relay = tokio::net::UdpSocket::bind(own_address()).await.unwrap();
     let builder = Limiter::builder(Quota::per_day(50)).node(name).bind(own_address()).discover(seeds);
-    let builder = builder.probe_interval(Duration::from_millis(300)).suspicion_timeout(Duration::from_secs(1));
+    let builder = builder.probe_interval(Duration::from_millis(300));
     let limiter = builder.advertise(relay.local_addr().unwrap()).start().await.unwrap();
     let to = limiter.local_addr().unwrap();
     tokio::spawn(async move {

@@ -171,8 +171,9 @@ fn nodes_limit_locally_after_their_runtime_has_ended() {
         runtime.shutdown_timeout(Duration::from_secs(5));
         assert!(ports.into_iter().all(is_free), "a port is still in use");
         for node in &nodes {
-            assert!(node.allow("user"));
-            assert!(!node.check_n("user", 50).allowed);
+            let scope = node.scope("slow", SLOW);
+            assert!(scope.allow("user"));
+            assert!(!scope.check_n("user", SLOW.burst_size()).allowed);
         }
         // `ready` and `close` must return immediately. With tokio's clock paused, any sleep shows up as elapsed time.
         let runtime = runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();

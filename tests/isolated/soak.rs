@@ -18,7 +18,7 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use fleet::{Fleet, NODES};
@@ -91,16 +91,15 @@ impl<const N: usize> Drop for StopOnDrop<'_, N> {
     }
 }
 
-/// Samples resident memory once a second, skipping the first fifth of the run as warm-up. Also checks that the nodes
-/// keep admitting requests.
+/// Samples resident memory after each second's worth of the flood, skipping the first fifth as warm-up. A slow host thus
+/// takes longer, but gives the nodes the same warm-up. Also checks that the nodes keep admitting requests.
 fn sample_memory(load: &Load, length: Duration) -> Vec<f64> {
-    let begin = Instant::now();
     let mut samples = Vec::new();
-    while begin.elapsed() < length {
+    for second in 1..=length.as_secs() {
         let admitted = load.steady.admitted();
-        thread::sleep(Duration::from_secs(1));
+        eventually("the flood goes on", || load.flood_seconds() >= second);
         eventually("more requests are admitted", || load.steady.admitted() > admitted);
-        if begin.elapsed() > length / 5 {
+        if second >= length.as_secs() / 5 {
             samples.push(resident() as f64);
         }
     }

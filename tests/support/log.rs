@@ -20,6 +20,15 @@ impl std::io::Write for Log {
 }
 
 impl Log {
+    /// Writes the events of this thread to the log, until the returned guard is dropped.
+    pub(crate) fn capture_thread(&self) -> impl Sized + use<> {
+        // With a single subscriber, `tracing` would let the threads of other tests disable a shared log statement.
+        let second = tracing::Dispatch::new(tracing_subscriber::registry());
+        let writer = self.clone();
+        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
+        (tracing::subscriber::set_default(subscriber), second)
+    }
+
     /// Removes and returns all text that was written so far.
     pub(crate) fn take(&self) -> String {
         let written = std::mem::take(&mut *self.0.lock().expect("not poisoned"));

@@ -5,10 +5,10 @@ use super::*;
 #[test]
 fn clock_matches_std_instant_while_the_host_is_awake() {
     let (before, start) = (Instant::now(), uptime());
-    while before.elapsed() < Duration::from_millis(20) {}
+    std::thread::sleep(Duration::from_millis(20));
     let measured = uptime() - start;
     assert!(measured <= before.elapsed(), "{measured:?}");
-    // Expect about 20 ms, or less if the thread was preempted. A loose bound of 1 ms is enough to catch a wrong unit.
+    // Expect about 20 ms, or less if the clock is coarse. A loose bound of 1 ms is enough to catch a wrong unit.
     assert!(measured > Duration::from_millis(1), "{measured:?}");
 }
 

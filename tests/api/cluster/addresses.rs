@@ -21,7 +21,6 @@ fn builder(name: &str, bind: &str) -> Builder {
         .bind(bind.parse().unwrap())
         .discover_interval(Duration::from_millis(200))
         .probe_interval(Duration::from_millis(300))
-        .suspicion_timeout(Duration::from_millis(600))
 }
 
 fn addr(limiter: &Limiter) -> SocketAddr {
@@ -218,7 +217,7 @@ async fn reused_port_does_not_merge_two_clusters() {
 }
 
 /// A discoverer that finds the peer only in its fifth round. The earlier rounds fail, return no address, or return a
-/// stale address.
+/// stale address. Later rounds never end.
 struct Fails {
     rounds: Arc<AtomicUsize>,
     right: SocketAddr,
@@ -231,7 +230,8 @@ impl Discoverer for Fails {
             0 | 2 => Err(DiscoverError::new(std::io::Error::other("the catalog is closed"))),
             1 => Ok(Vec::new()),
             3 => Ok(vec![self.stale]),
-            _ => Ok(vec![self.stale, self.right]),
+            4 => Ok(vec![self.stale, self.right]),
+            _ => std::future::pending().await,
         }
     }
 }
@@ -246,6 +246,6 @@ async fn node_joins_as_soon_as_discovery_finds_a_peer() {
     let nodes = [first, second];
     eventually("the nodes see each other", || nodes.iter().all(|node| node.members().len() == 2)).await;
     let rounds = rounds.load(Ordering::Relaxed);
-    assert!((5..=7).contains(&rounds), "joined after {rounds} rounds, but the fifth round returned the peer's address");
+    assert!(rounds >= 5, "joined after {rounds} rounds, but only the fifth round returned the peer's address");
     share_one_limit(&nodes).await;
 }

@@ -21,6 +21,8 @@ const SLOW: Quota = Quota::per_day(100);
 async fn node(seed: Option<&Limiter>, secret: Option<Secrets>) -> Limiter {
     let seeds = StaticDiscoverer::new(seed.into_iter().filter_map(Limiter::local_addr).map(|addr| addr.to_string()));
     let builder = Limiter::builder(SLOW).bind(([127, 0, 0, 1], free_port()).into()).discover(seeds);
+    // A node that hangs must stay a member, however long the test takes.
+    let builder = builder.suspicion_timeout(Duration::from_secs(600));
     let builder = match secret {
         Some(secret) => builder.secret(secret),
         None => builder,

@@ -2,7 +2,7 @@
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use peerlimit::{Builder, Limiter, Quota, StartError, StaticDiscoverer};
@@ -17,7 +17,6 @@ fn builder(name: &str) -> Builder {
         .bind(([127, 0, 0, 1], free_port()).into())
         .discover_interval(Duration::from_millis(500))
         .probe_interval(Duration::from_millis(300))
-        .suspicion_timeout(Duration::from_millis(600))
 }
 
 fn addr(limiter: &Limiter) -> SocketAddr {
@@ -244,13 +243,13 @@ async fn idle_keys_are_evicted_on_all_nodes() {
     let second = builder("second").key_ttl(Duration::from_secs(1)).discover(seed);
     let nodes = [first, second.start().await.unwrap()];
     sees(&nodes, 2).await;
-    // The quota must be slow enough that the bucket is still refilling when the update arrives. Otherwise the peer
-    // would never create a bucket for the key.
-    let scopes: Vec<_> = nodes.iter().map(|node| node.scope("slow", Quota::per_second(2))).collect();
+    // Nothing refills at first, so no key is evicted before both nodes have all of them.
+    let scopes: Vec<_> = nodes.iter().map(|node| node.scope("slow", Quota::per_day(2))).collect();
     for key in 0..100 {
         assert!(scopes[key % 2].allow(key.to_string()));
     }
     eventually("both nodes have all keys", || nodes.iter().all(|node| node.stats().keys == 100)).await;
+    scopes.iter().for_each(|scope| scope.set_quota(Quota::per_second(2)));
     eventually("all keys are evicted", || nodes.iter().all(|node| node.stats().keys == 0 && node.stats().cells == 0))
         .await;
     assert!(nodes.iter().all(|node| node.stats().evictions.idle == 100));
@@ -262,17 +261,20 @@ async fn nodes_share_the_quota_of_a_hot_key() {
     for node in &nodes {
         node.ready().await;
     }
-    let start = Instant::now();
-    let mut admitted = 0;
-    while start.elapsed() < Duration::from_secs(2) {
-        admitted += nodes.iter().filter(|node| node.allow("hot")).count();
+    // One central bucket gets the same requests, so it misses the same permits if the host sends none for a while.
+    let central = Limiter::local(QUOTA);
+    let (mut admitted, mut expected) = (0, 0.0);
+    while expected < 250.0 {
+        for node in &nodes {
+            admitted += u32::from(node.allow("hot"));
+            expected += f64::from(u8::from(central.allow("hot")));
+        }
         tokio::task::yield_now().await;
     }
-    let expected = 50.0 + 100.0 * start.elapsed().as_secs_f64();
     // The tolerance is wide because tests run in parallel. It still catches nodes that do not share the limit, which
     // would admit three times the quota.
     assert!(
-        (admitted as f64) < 1.5 * expected && admitted as f64 > 0.8 * expected,
+        f64::from(admitted) < 1.5 * expected && f64::from(admitted) > 0.8 * expected,
         "{admitted} admitted, but a single bucket would admit {expected}"
     );
 }

@@ -21,7 +21,6 @@ fn builder(name: &str) -> Builder {
         .bind(([127, 0, 0, 1], free_port()).into())
         .discover_interval(Duration::from_millis(500))
         .probe_interval(Duration::from_millis(300))
-        .suspicion_timeout(Duration::from_millis(600))
         .anti_entropy_interval(Duration::from_millis(200))
 }
 
@@ -43,6 +42,13 @@ async fn cluster(count: usize, tune: impl Fn(Builder) -> Builder) -> Vec<Limiter
     }
     eventually("all nodes see each other", || nodes.iter().all(|node| node.members().len() == count)).await;
     nodes
+}
+
+/// Waits until each node has completed several more exchanges. By then, all earlier messages have arrived.
+async fn pending_messages(nodes: &[Limiter]) {
+    let before: Vec<_> = nodes.iter().map(|node| node.stats().syncs).collect();
+    eventually("more exchanges", || nodes.iter().zip(&before).all(|(node, before)| node.stats().syncs >= before + 4))
+        .await;
 }
 
 /// Creates a scope on each node, with a quota too slow to refill a permit during a test.
@@ -80,7 +86,7 @@ async fn running_cluster_can_replace_its_secret() {
     let scopes = slow(&nodes);
     // Let the messages of the join arrive before counting drops. A member may drop such a message if it does not know
     // the sender yet.
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    pending_messages(&nodes).await;
     let before: Vec<_> = nodes.iter().map(Limiter::stats).collect();
     // Keys are hashed with the first secret in the list. Switching to `[2, 1]` changes the key's digest, so the key
     // gets a new, full bucket.
@@ -92,7 +98,7 @@ async fn running_cluster_can_replace_its_secret() {
         }
         eventually("updates arrive", || scopes.iter().all(|scope| scope.peek("user").remaining == left)).await;
         // Let pending messages and exchanges finish before the next change.
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        pending_messages(&nodes).await;
     }
     for (node, before) in nodes.iter().zip(before) {
         let stats = node.stats();
@@ -194,14 +200,14 @@ async fn invalid_digest_secret_is_rejected_and_not_shown() {
 #[tokio::test]
 async fn running_cluster_can_introduce_its_first_secret() {
     let nodes = cluster(3, |builder| builder).await;
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    pending_messages(&nodes).await;
     let before: Vec<_> = nodes.iter().map(|node| node.stats().drops).collect();
     for stage in [Sealing::Prepared, Sealing::Preferred, Sealing::Required] {
         for node in &nodes {
             node.set_secrets(ring(&[3]).at_stage(stage)).await;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        tokio::time::sleep(Duration::from_millis(400)).await;
+        pending_messages(&nodes).await;
     }
     let scopes = slow(&nodes);
     assert!(scopes[1].check_n("user", 30).allowed);
@@ -217,9 +223,7 @@ async fn running_cluster_can_introduce_its_first_secret() {
 #[tokio::test]
 async fn start_warns_once_if_unencrypted_frames_are_accepted() {
     let log = Log::default();
-    let writer = log.clone();
-    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
-    let _logged = tracing::subscriber::set_default(subscriber);
+    let _capture = log.capture_thread();
     let warnings = || {
         let text = log.take();
         assert!(!text.contains("07070707"), "{text}");

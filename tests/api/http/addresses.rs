@@ -43,13 +43,10 @@ fn proxies() -> TrustedProxies {
 /// Returns the lines that `run` logs. It runs on a new thread, because warnings are counted for each thread.
 fn logged(run: impl FnOnce() + Send) -> Vec<String> {
     let log = Log::default();
-    let writer = log.clone();
-    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            // With a single subscriber, `tracing` would let the threads of other tests disable a shared log statement.
-            let _second = tracing::Dispatch::new(tracing_subscriber::registry());
-            tracing::subscriber::with_default(subscriber, run);
+            let _capture = log.capture_thread();
+            run();
         });
     });
     log.text().lines().map(String::from).collect()

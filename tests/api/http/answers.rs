@@ -62,7 +62,8 @@ async fn refusal_has_problem_details_and_header_fields() {
 
 #[tokio::test]
 async fn layer_adds_header_fields_to_custom_refusals() {
-    let layer = RateLimitLayer::new(Limiter::local(Quota::every(Duration::from_secs(60))), key::same());
+    let limiter = Limiter::local_with_clock(Quota::every(Duration::from_secs(60)), ManualClock::new());
+    let layer = RateLimitLayer::new(limiter, key::same());
     let layer = layer.refuse_with(|head, refusal| match refusal {
         Refusal::Limited { decision, .. } => {
             let wait = decision.retry_after.map(|wait| wait.as_secs() > 50);

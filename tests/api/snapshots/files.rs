@@ -51,8 +51,7 @@ async fn file_is_saved_regularly_until_close() {
 #[test]
 fn failed_saves_are_logged_once_and_counted() {
     let (folder, elsewhere, log) = (Scratch::new(), Scratch::new(), Log::default());
-    let writer = log.clone();
-    let _log = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(move || writer.clone()).finish());
+    let _capture = log.capture_thread();
     let limiter = builder(&folder).start_local().unwrap();
     assert!(limiter.check_n("alice", 10).allowed);
     limiter.save_snapshot().unwrap();
@@ -113,8 +112,7 @@ fn link_to_an_absent_file_stays_a_link() {
 #[test]
 fn second_writer_of_a_file_is_logged() {
     let (folder, log) = (Scratch::new(), Log::default());
-    let writer = log.clone();
-    let _log = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(move || writer.clone()).finish());
+    let _capture = log.capture_thread();
     let [first, second] = [(); 2].map(|()| builder(&folder).start_local().unwrap());
     (0..2).for_each(|_| first.save_snapshot().unwrap());
     assert!(!log.take().contains("another process"));

@@ -56,6 +56,11 @@ pub(crate) struct Load {
 }
 
 impl Load {
+    /// Returns how long the flood has lasted, measured by its requests.
+    pub(crate) fn flood_seconds(&self) -> u64 {
+        self.flood.offered.load(Ordering::Relaxed) / FLOOD as u64
+    }
+
     /// Sends requests to random nodes until the `on` flag is cleared. Clearing `flooding` stops all but the steady
     /// load.
     pub(crate) fn offer(&self, fleet: &Fleet, flooding: &AtomicBool, on: &AtomicBool, seed: u64) {

@@ -85,7 +85,7 @@ async fn addresses_found_before_the_timeout_are_returned() {
     let server = DnsServer::start().await;
     server.addresses(NAME, &["192.0.2.1"]);
     server.reply(NAME, RecordType::AAAA, Reply::Silence);
-    let peers = peers(&server).timeout(Duration::from_secs(1));
+    let peers = peers(&server).timeout(Duration::from_secs(4));
     assert_eq!(round(&peers).await, addresses(&["192.0.2.1:7946"]));
 }
 

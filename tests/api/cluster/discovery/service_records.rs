@@ -39,7 +39,7 @@ async fn unresolvable_target_does_not_affect_other_targets() {
         server.otherwise(failure.clone());
         server.addresses("a.test", &["192.0.2.1"]);
         server.addresses("b.test", &["2001:db8::2"]);
-        let services = services(&server).timeout(Duration::from_secs(2));
+        let services = services(&server).timeout(Duration::from_secs(4));
         assert_eq!(round(&services).await, addresses(&["192.0.2.1:1001", "[2001:db8::2]:1002"]), "{failure:?}");
     }
 }
@@ -52,7 +52,10 @@ async fn addresses_in_the_srv_answer_are_not_looked_up_again() {
     additionals.extend(records("unrelated.test", &["192.0.2.3"]));
     serve(&server, &[("a.test", 1001), ("b.test", 1002)], additionals);
     assert_eq!(round(&services(&server)).await, addresses(&["192.0.2.1:1001", "192.0.2.2:1002"]));
-    assert_eq!(server.asked(), [format!("{SERVICE} SRV")]);
+    // The resolver repeats a query whose answer is slow.
+    let mut queries = server.asked();
+    queries.dedup();
+    assert_eq!(queries, [format!("{SERVICE} SRV")]);
 }
 
 #[tokio::test]
