@@ -17,7 +17,7 @@ use crate::{
     rules::Files,
     serve,
     settings::{Serve, Source},
-    variables,
+    uploads, variables,
 };
 
 /// A rate limit server for Envoy, nginx, Caddy and Traefik. Instances share their counts by gossip.
@@ -63,6 +63,7 @@ impl Cli {
             return Source { rules, ..self.serve.source }.check();
         }
         variables::reject_unsupported()?;
+        uploads::release_large_blocks();
         log::start(self.serve.log_level, self.serve.log_format).context("cannot start threads")?;
         variables::warn_of_ignored(&Self::command());
         let runtime = tokio::runtime::Runtime::new().context("cannot start threads")?;

@@ -32,6 +32,18 @@ pub(crate) struct Crowded;
 #[error("the body must arrive within {TIMEOUT:?}")]
 pub(crate) struct Stalled;
 
+/// Makes glibc return large blocks to the system. By default, each thread keeps about twice its largest block, so the
+/// memory would grow by 8 MiB for each core despite [`MAX_BYTES`]. Call this before other threads start.
+pub(crate) fn release_large_blocks() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    #[allow(unsafe_code, reason = "the standard library has no such setting")]
+    // SAFETY: The call takes no pointer, and no other thread uses the allocator yet. The value is glibc's default, so it
+    // is accepted. Setting it keeps glibc from raising it.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
+    }
+}
+
 /// Waits until there is room for a body of `length` bytes.
 pub(crate) async fn reserve(length: usize) -> Result<Room, Crowded> {
     if length <= SMALL {

@@ -10,6 +10,8 @@ mod decisions;
 mod envoy_api;
 mod forward_auth;
 mod grpc;
+#[cfg(target_os = "linux")]
+mod memory;
 mod operation;
 mod proxies;
 mod rules;

@@ -45,3 +45,10 @@ fn sidecar_starts_with_the_arguments_of_its_manifest() {
     assert_eq!(ask("http").field("ratelimit-policy"), Some(r#""remote_address";q=100;w=60"#));
     assert_eq!(ask("debug").status, 404);
 }
+
+#[test]
+fn network_policy_follows_the_port_of_the_proxy() {
+    let documents = YamlLoader::load_from_str(include_str!("../../examples/kubernetes/sidecar/manifest.yaml")).unwrap();
+    let name = documents[1]["spec"]["template"]["spec"]["containers"][0]["ports"][0]["name"].as_str().unwrap();
+    assert_eq!(documents[3]["spec"]["ingress"][0]["ports"][0]["port"].as_str(), Some(name));
+}

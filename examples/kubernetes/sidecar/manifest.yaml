@@ -51,6 +51,8 @@ spec:
           image: registry.example.com/peerlimit-server:1
           args:
             - /etc/peerlimit/rules
+            # Pod addresses are reused, so messages of another cluster may arrive here.
+            - --cluster=$(POD_NAMESPACE)/gateway
             - --gossip=$(POD_IP)
             - --dns=gateway-peers.$(POD_NAMESPACE).svc.cluster.local.:7946
             - --secret-file=/etc/peerlimit/secret/keys
@@ -63,9 +65,9 @@ spec:
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
             - name: POD_NAMESPACE
               valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
-            # Pod addresses are reused, so messages of another cluster may arrive here.
-            - name: PEERLIMIT_CLUSTER
-              value: $(POD_NAMESPACE)/gateway
+            # By default, the server starts a thread for each core of the node.
+            - name: TOKIO_WORKER_THREADS
+              value: "4"
           ports:
             - { name: debug, containerPort: 6070 }
             - { name: gossip-udp, containerPort: 7946, protocol: UDP }
@@ -87,9 +89,10 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           # No CPU limit: a throttled process delays its decisions and its updates to peers.
+          # The memory is enough for 5,000 rules and 200 connections; see server/docs/operation.md.
           resources:
-            requests: { cpu: 100m, memory: 128Mi }
-            limits: { memory: 128Mi }
+            requests: { cpu: 100m, memory: 192Mi }
+            limits: { memory: 192Mi }
           securityContext:
             runAsNonRoot: true
             runAsUser: 65532
@@ -129,7 +132,8 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports:
-        - { port: 8000, protocol: TCP }
+        # The port of the proxy that has this name.
+        - { port: web, protocol: TCP }
     - from:
         - podSelector:
             matchLabels:

@@ -1,0 +1,101 @@
+//! The manual's sizing rule, under the requests and the reloads that need the most memory.
+
+use std::{fs, io::Write as _, net::TcpStream, process::Command, thread};
+
+use tonic::Code;
+use yaml_rust2::YamlLoader;
+
+use crate::{
+    grpc::{Client, code, framed},
+    support::{Folder, Server, program, program_after},
+};
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+const THREADS: usize = 16;
+const RULES: usize = 49_000;
+const UPLOADS: usize = 150;
+
+/// Returns the bytes that `docs/operation.md` demands.
+fn sizing_rule(max_memory: usize, threads: usize, items: usize, connections: usize) -> usize {
+    max_memory + 80 * MIB + threads * MIB + items * 4 * KIB + 8 * rules(items, 1).len() + connections * 64 * KIB
+}
+
+fn rules(count: usize, limit: u32) -> String {
+    let item = |n| {
+        let limit = format!("    rate_limit:\n      unit: year\n      requests_per_unit: {limit}\n");
+        format!("  - key: user\n    value: 10.0.{}.{}\n{limit}", n / 256, n % 256)
+    };
+    format!("domain: d\ndescriptors:\n{}", (0..count).map(item).collect::<String>())
+}
+
+/// Runs a server with `items` rules through all inputs, and returns its peak of resident memory.
+async fn peak(mut command: Command, items: usize) -> usize {
+    let folder = Folder::new();
+    command.arg(folder.write("a.yaml", rules(items, 1))).arg("--max-memory=8MiB");
+    let server = Server::spawn(command.env("TOKIO_WORKER_THREADS", THREADS.to_string())).ready();
+    let (http, grpc) = (server.address("http"), server.address("grpc"));
+    for limit in 2..=4 {
+        fs::rename(folder.write(".new", rules(items, limit)), folder.path().join("a.yaml")).unwrap();
+        let body = format!(r#"{{"domain": "d", "descriptors": [{}{{}}]}}"#, "{},".repeat(MIB / 3 - 20));
+        thread::scope(|scope| {
+            for _ in 0..THREADS {
+                scope.spawn(|| assert_eq!(server.post("/json", &body).0, 400));
+            }
+        });
+        // The domain is followed by empty descriptors, or by one with a long value.
+        let empty = [&b"\x0a\x01d"[..], &b"\x12\0".repeat(2 * MIB - 2)].concat();
+        let long = [&b"\x0a\x01d\x12\x8a\x80\xfc\x01\x0a\x85\x80\xfc\x01\x12\x80\x80\xfc\x01"[..], &vec![0; 63 << 16]];
+        for (message, expected) in [(framed(&empty), Code::InvalidArgument), (framed(&long.concat()), Code::Ok)] {
+            let mut calls = Vec::new();
+            for _ in 0..THREADS {
+                calls.push(Client::connect(grpc).await.send(&[], message.clone(), true).await.0);
+            }
+            for call in calls {
+                // On a busy machine, the last ones wait too long for room.
+                assert!([expected, Code::DeadlineExceeded].contains(&code(call).await));
+            }
+        }
+        let head = format!("POST /json HTTP/1.1\r\ncontent-length: {MIB}\r\n\r\n{}", " ".repeat(MIB - 1));
+        let stall = || {
+            let mut stream = TcpStream::connect(http).unwrap();
+            // The server closes the connection after its timeout.
+            let _closed = stream.write_all(head.as_bytes());
+            stream
+        };
+        let _stalled = thread::scope(|scope| [(); UPLOADS].map(|()| scope.spawn(stall)).map(|it| it.join().unwrap()));
+        server.wait_for_log("rule files loaded", limit as usize);
+        assert_eq!(server.ask("user", "10.0.0.0", 0), (200, limit.into()));
+    }
+    let status = fs::read_to_string(format!("/proc/{}/status", server.id())).unwrap();
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse().ok());
+    kib.map(|kib: usize| kib * KIB).unwrap()
+}
+
+#[tokio::test]
+#[ignore = "takes a minute"]
+async fn the_sizing_rule_holds() {
+    for items in [1, RULES] {
+        let bound = sizing_rule(8 * MIB, THREADS, items, UPLOADS);
+        let resident = peak(program(), items).await;
+        println!("{items} rules: {} MiB resident; the rule gives {} MiB", resident / MIB, bound / MIB);
+        assert!(resident <= bound);
+
+        let mut limited = program_after(&format!("ulimit -v {}", (bound + 64 * MIB + THREADS * 2 * MIB) / KIB));
+        limited.env("MALLOC_ARENA_MAX", "1");
+        peak(limited, items).await;
+    }
+}
+
+#[test]
+fn the_sidecar_follows_the_sizing_rule() {
+    let documents = YamlLoader::load_from_str(include_str!("../../examples/kubernetes/sidecar/manifest.yaml")).unwrap();
+    let sidecar = &documents[1]["spec"]["template"]["spec"]["initContainers"][0];
+    let mib = |text: &str| text.trim_end_matches(['M', 'i', 'B']).parse::<usize>().unwrap() * MIB;
+    let mut arguments = sidecar["args"].as_vec().unwrap().iter();
+    let max_memory = arguments.find_map(|it| it.as_str()?.strip_prefix("--max-memory=")).unwrap();
+    let mut variables = sidecar["env"].as_vec().unwrap().iter();
+    let threads = variables.find(|it| it["name"].as_str() == Some("TOKIO_WORKER_THREADS")).unwrap()["value"].as_str();
+    let needed = sizing_rule(mib(max_memory), threads.unwrap().parse().unwrap(), 5_000, 200);
+    assert!(mib(sidecar["resources"]["limits"]["memory"].as_str().unwrap()) >= needed);
+}
