@@ -4,13 +4,15 @@ use std::{
     ffi::OsString,
     fs::{self, File, OpenOptions},
     io::{self, ErrorKind},
+    panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
-use super::unguessable_u64;
-
-use super::tasks::log;
+use super::{
+    tasks::{log, message},
+    unguessable_u64,
+};
 
 /// Follows the name of the snapshot in the name of a temporary file. Sixteen hexadecimal digits come next.
 const TEMPORARY: &str = ".tmp-";
@@ -84,13 +86,16 @@ impl SnapshotFile {
 
     /// Replaces the file by what `write` writes, atomically and durably. Does nothing if `is_wanted` returns `false`
     /// after the data is written. The caller must not run two calls at a time.
+    ///
+    /// A panic of `write` becomes an error, so the saver reports it and keeps running.
     pub(super) fn replace(
         &self,
         write: impl FnOnce(&mut File) -> io::Result<()>,
         is_wanted: impl FnOnce() -> bool,
     ) -> io::Result<()> {
         let replaced = self.create_temporary().and_then(|mut file| {
-            write(&mut file)?;
+            let written = catch_unwind(AssertUnwindSafe(|| write(&mut file)));
+            written.map_err(|panic| io::Error::other(format!("panicked: {}", message(panic.as_ref()))))??;
             file.sync_all()?;
             drop(file);
             if is_wanted() { fs::rename(&self.temporary, &self.path) } else { Ok(()) }
@@ -128,3 +133,6 @@ fn remove(path: &Path) {
         log!(warn, ?path, %error, "cannot remove a temporary file");
     }
 }
+
+#[cfg(test)]
+mod tests;
