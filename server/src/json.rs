@@ -89,7 +89,7 @@ fn decode(body: &[u8]) -> Result<proto::Request, Rejection> {
         let message = abbreviated(&error.to_string(), 300).replace(char::is_control, "?");
         (StatusCode::BAD_REQUEST, format!("invalid request: {message}"))
     })?;
-    let bytes = |text: Option<String>| Bytes::from(text.unwrap_or_default());
+    let bytes = |text: Option<Text>| text.unwrap_or_default().0;
     let entry = |entry: Entry| proto::Entry { key: bytes(entry.key), value: bytes(entry.value) };
     let descriptors = List::items(request.descriptors).into_iter().map(|descriptor| proto::Descriptor {
         entries: List::items(descriptor.entries).into_iter().map(entry).collect(),
@@ -133,8 +133,8 @@ struct Descriptor {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with key and value")]
 struct Entry {
-    key: Option<String>,
-    value: Option<String>,
+    key: Option<Text>,
+    value: Option<Text>,
 }
 
 #[derive(Deserialize)]
@@ -142,10 +142,32 @@ struct Entry {
 struct Override {
     #[serde(default, alias = "requestsPerUnit", deserialize_with = "number")]
     requests_per_unit: Option<u32>,
-    #[serde(deserialize_with = "unit")]
+    #[serde(default, deserialize_with = "unit")]
     unit: i32,
     #[serde(default, alias = "unitMultiplier", deserialize_with = "number")]
     unit_multiplier: Option<u32>,
+}
+
+/// A string that need not be valid Unicode, as in [`proto::Entry`]. Otherwise a client could cause an error.
+#[derive(Default)]
+struct Text(Bytes);
+
+impl<'de> Deserialize<'de> for Text {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_bytes(Self::default())
+    }
+}
+
+impl Visitor<'_> for Text {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Self, E> {
+        Ok(Self(Bytes::copy_from_slice(bytes)))
+    }
 }
 
 /// A list that may have `MOST` items. It keeps only one more, which shows that it is too long.
@@ -223,11 +245,17 @@ fn number<'de, D: Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) -> Result
     number.and_then(|number| number.try_into().ok()).map(Some).ok_or_else(invalid)
 }
 
+/// Reads any unit that a protobuf message can have. An unusable one makes only its own descriptor invalid.
 fn unit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::Error> {
     let value = deserializer.deserialize_any(Scalar)?;
-    let unit = value.as_str().map_or_else(|| Unit::from_number(value.as_i64()?.try_into().ok()?), Unit::from_name);
+    let unit = match value.as_str() {
+        None if value.is_null() => Some(0),
+        None => value.as_i64().and_then(|number| number.try_into().ok()),
+        Some("UNKNOWN") => Some(0),
+        Some(name) => Unit::from_name(name).map(|unit| unit as i32),
+    };
     let invalid = || D::Error::custom(format!("unit is {value}, must be one of {:?}", Unit::ALL.map(unit_name)));
-    unit.map(|unit| unit as i32).ok_or_else(invalid)
+    unit.ok_or_else(invalid)
 }
 
 fn unit_name(unit: Unit) -> String {

@@ -1,5 +1,10 @@
 //! gRPC and `/json` of a running server.
 
+use std::{
+    io::{Read as _, Write as _},
+    net::TcpStream,
+};
+
 use axum::http::uri::PathAndQuery;
 use peerlimit_server::proto::{self, Code, Descriptor, Entry, Request, Response};
 use prost::Message;
@@ -8,7 +13,7 @@ use tonic::{Status, client::Grpc, transport::Channel};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 use tonic_prost::ProstCodec;
 
-use crate::support::{Folder, Server, descriptor, yearly};
+use crate::support::{Folder, PATIENCE, Server, descriptor, eventually, yearly};
 
 const MORE_RULES: &str = "\
 - {key: named, rate_limit: {name: gold, unit: year, requests_per_unit: 0}}
@@ -182,6 +187,64 @@ fn bad_json_gets_a_clear_error_and_consumes_nothing() {
     let too_long = server.post("/json", &" ".repeat((1 << 20) + 1));
     assert_eq!(too_long, (413, "the body must have at most 1048576 bytes\n".into()));
     assert_eq!(server.ask("user", "ann", 1), (200, 4));
+}
+
+#[test]
+fn valid_json_descriptors_count_beside_an_unusable_unit() {
+    let (_folder, server) = start(&[]);
+    let limits = [json!({}), json!({ "unit": null }), json!({ "unit": "UNKNOWN" }), json!({ "unit": 9 })];
+    for (user, limit) in limits.iter().enumerate() {
+        let entries = json!([{ "key": "user", "value": user.to_string() }]);
+        let descriptors = json!([{ "entries": [{ "key": "other" }], "limit": limit }, { "entries": entries }]);
+        let request = json!({ "domain": "d", "descriptors": descriptors, "hitsAddend": 5 }).to_string();
+        let (status, message) = server.post("/json", &request);
+        assert!(status == 400 && message.starts_with("descriptors[0].limit.unit is "), "{status} {message}");
+        assert_eq!(server.post("/json", &request).0, 429, "{limit}");
+    }
+}
+
+#[test]
+fn a_json_value_need_not_be_unicode() {
+    let (_folder, server) = start(&[]);
+    let post = |value: &str| {
+        let descriptor = format!(r#"{{"entries": [{{"key": "user", "value": {value}}}]}}"#);
+        server.post("/json", &format!(r#"{{"domain": "d", "descriptors": [{descriptor}], "hitsAddend": 5}}"#)).0
+    };
+    // Python writes such escapes for the bytes of a header field that are not UTF-8.
+    assert_eq!([r#""\udcff""#, r#""\udcff""#, r#""\ud800a""#].map(post), [200, 429, 200]);
+    assert_eq!([r#""\ud83d\ude00""#, "\"\u{1f600}\"", "null", r#""""#].map(post), [200, 429, 200, 429]);
+    assert_eq!(["7", "[97]"].map(post), [400; 2]);
+}
+
+#[test]
+fn large_json_bodies_that_stall_get_a_408_or_a_503() {
+    let (_folder, server) = start(&[]);
+    let (address, mut rejected) = (server.address("http"), 0.0);
+    let stall = |_| {
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(b"POST /json HTTP/1.1\r\nconnection: close\r\ncontent-length: 1048576\r\n\r\n").unwrap();
+        stream
+    };
+    // On a busy machine, the first bodies may time out before the last one begins.
+    eventually("a body finds no place to wait", || {
+        // 16 bodies have room, and 256 wait.
+        let streams: Vec<_> = (0..=16 + 256).map(stall).collect();
+        assert_eq!(server.ask("free", "small", 1).0, 200);
+        let mut is_crowded = false;
+        for mut stream in streams {
+            let mut response = String::new();
+            stream.read_to_string(&mut response).unwrap();
+            match (&response[9..12], response.split_once("\r\n\r\n").unwrap().1) {
+                ("503", "more than 256 requests above 65536 bytes are waiting\n") => is_crowded = true,
+                answer => assert_eq!(answer, ("408", "the body must arrive within 10s\n")),
+            }
+            rejected += 1.0;
+        }
+        is_crowded
+    });
+    assert_eq!(server.metric(r#"peerlimit_server_requests_total{outcome="invalid"}"#), Some(rejected));
+    assert_eq!(server.ask("user", &"x".repeat(1_000_000), 1), (200, 4), "the room is free again");
 }
 
 #[test]
