@@ -113,9 +113,12 @@ fn a_bucket_that_loses_late_costs_is_logged_once() {
 #[tokio::test]
 async fn a_refund_above_the_limit_pays_off_a_debt() {
     for (charged, refunded, left) in [(250, 180, 30), (250, 1_000, 100), (5_000, 4_990, 90), (30, 1_000, 100)] {
-        let rig = Rig::new(&[daily("key: k", 100, "debt: true")]);
-        rig.state_of(costing(charged)).await;
-        assert_eq!(rig.state_of(Descriptor { is_negative_hits: true, ..costing(refunded) }).await, (Allowed, left));
+        for more in ["debt: true", "debt: true, exact: true"] {
+            let rig = Rig::new(&[daily("key: k", 100, more)]);
+            rig.state_of(costing(charged)).await;
+            let refund = Descriptor { is_negative_hits: true, ..costing(refunded) };
+            assert_eq!(rig.state_of(refund).await, (Allowed, left), "{more}");
+        }
     }
 }
 
@@ -132,6 +135,19 @@ fn a_refund_above_the_limit_cancels_no_later_admission() {
         }
         eventually("all admissions", || servers.iter().all(|server| server.ask("user", "ann", 0) == (429, 0)));
     }
+}
+
+#[test]
+fn a_refund_above_a_large_debt_cancels_no_later_admission() {
+    let folder = Folder::new();
+    let servers: [_; 2] = cluster(&folder.write("a.yaml", yearly(20).replace('}', ", debt: true}")));
+    let [first, second] = &servers;
+    assert_eq!(first.ask("user", "ann", 400).0, 429);
+    eventually("the debt", || second.ask("user", "ann", 0).0 == 429);
+    refund(first, 1_000);
+    eventually("the refund", || second.ask("user", "ann", 0) == (200, 20));
+    assert_eq!(second.ask("user", "ann", 20).0, 200);
+    eventually("the admission", || servers.iter().all(|server| server.ask("user", "ann", 0) == (429, 0)));
 }
 
 #[test]

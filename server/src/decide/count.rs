@@ -162,16 +162,19 @@ impl Check<'_> {
     /// admitted request costs more than the limit, so a larger refund returns only what is known to be consumed.
     /// Otherwise its rest would cancel the next admissions of the peers, again and again.
     async fn refund(&self) -> Decision {
-        let (mut rest, size) = (self.cost, u64::from(self.plan.limit.burst.unwrap_or(self.plan.limit.count)));
-        if rest > size {
-            let mut state = self.call(Op::Peek, 1).await;
+        let mut rest = self.cost;
+        if rest > self.plan.size() {
+            let may_owe = self.allows_debt && self.call(Op::Peek, 1).await.remaining == 0;
+            let plan = self.plan.widest.as_deref().filter(|_| may_owe).unwrap_or(self.plan);
+            let (gauge, size) = (Check { plan, key: self.key.clone(), ..*self }, plan.size());
             // While nothing remains, the state does not show the size of a debt.
             for _ in 0..MAX_REFUND_STEPS {
-                if state.remaining != 0 || rest <= size {
-                    rest = rest.min(size.saturating_sub(state.remaining));
+                let remaining = gauge.call(Op::Peek, 1).await.remaining;
+                if remaining != 0 || rest <= size {
+                    rest = rest.min(size.saturating_sub(remaining));
                     break;
                 }
-                state = self.call(Op::Refund, size).await;
+                let _state = self.call(Op::Refund, size).await;
                 rest -= size;
             }
         }

@@ -32,6 +32,15 @@ pub(super) struct Plan {
     pub(super) limit: Limit,
     pub(super) local: Scope,
     pub(super) exact: Exact,
+    /// For a window, the same counts under the highest limit. It shows the size of a debt.
+    pub(super) widest: Option<Box<Plan>>,
+}
+
+impl Plan {
+    /// Returns the most permits that a key can have.
+    pub(super) fn size(&self) -> u64 {
+        self.limit.burst.unwrap_or(self.limit.count).into()
+    }
 }
 
 #[derive(Debug)]
@@ -121,7 +130,9 @@ impl Plans {
 
     fn plan(&self, state: &mut State, limit: Limit) -> anyhow::Result<Arc<Plan>> {
         let ((scope, exact), name) = (self.scope(state, limit)?, plan_name(limit));
-        Ok(Arc::new(Plan { limit, local: scope.plan(&name)?, exact: exact.plan(&name)? }))
+        let widest = Plan { limit: widest_window(limit), local: scope.clone(), exact: exact.clone(), widest: None };
+        let widest = limit.burst.is_none().then(|| Box::new(widest));
+        Ok(Arc::new(Plan { limit, local: scope.plan(&name)?, exact: exact.plan(&name)?, widest }))
     }
 
     fn scope<'a>(&self, state: &'a mut State, limit: Limit) -> anyhow::Result<&'a (Scope, Exact)> {
@@ -133,12 +144,16 @@ impl Plans {
         // No request has the scope's own quota. It holds the counts of removed plans, and must not lose them.
         let quota = match limit.burst {
             Some(_) => Quota::new(1, Duration::from_secs(limit.unit.seconds()).min(Quota::MAX_INTERVAL))?,
-            None => Limit::new(u32::MAX, limit.unit, false).quota()?,
+            None => widest_window(limit).quota()?,
         };
         let scope = self.limiter.try_scope(entry.key(), quota)?;
         let exact = scope.exact().timeout(self.exact_timeout)?.on_timeout(self.on_timeout);
         Ok(entry.insert((scope, exact)))
     }
+}
+
+fn widest_window(limit: Limit) -> Limit {
+    Limit::new(u32::MAX, limit.unit, false)
 }
 
 fn plan_name(limit: Limit) -> String {
