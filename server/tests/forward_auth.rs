@@ -197,6 +197,8 @@ fn preflights_can_be_exempt_from_limits_by_header_or_query() {
     let (server, _folder) = start(&["--exempt-preflights", "--admin=:0"]);
     assert_eq!(statuses(&server, "once=header:key/once=query:key", &preflight), [200; 4]);
     assert_eq!(statuses(&server, "once=header:key/thrice=remote_address", &preflight), [200, 200, 200, 429]);
+    let behind_proxy = [&preflight[..], &["x-real-ip: 192.0.2.9"]].concat();
+    assert_eq!(statuses(&server, "once=header:x-real-ip", &behind_proxy), [200, 429, 429, 429]);
     for missing in 0..preflight.len() {
         let fields = [&preflight[..missing], &preflight[missing + 1..]].concat();
         assert_eq!(statuses(&server, "never=header:key", &fields), [429; 4]);

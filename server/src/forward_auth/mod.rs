@@ -30,7 +30,7 @@ use crate::{
     decide::{Counting, Decider, RequestError},
     proto::{Descriptor, Entry},
     quoted,
-    rules::{Level, RuleSet},
+    rules::{Level, RuleSet, parse_range},
 };
 
 pub(crate) use request::normal_form;
@@ -128,7 +128,7 @@ impl Service {
                 entries.push(Entry { key: part.key.clone(), value: part.source.read(&RequestHead::of(&request))? });
             }
             let is_exempt = is_preflight
-                && parts.iter().any(|part| matches!(part.source, Source::Header(_) | Source::Query(_)))
+                && parts.iter().zip(&entries).any(|(part, entry)| may_be_api_key(&part.source, &entry.value))
                 && self.decider.ban_left(&mapping.domain, &entries).is_none();
             // A descriptor without entries has no rule.
             descriptors.push(Descriptor::new(if is_exempt { Vec::new() } else { entries }));
@@ -186,6 +186,15 @@ impl Service {
             }
         }
         (status, format!("{error}\n")).into_response()
+    }
+}
+
+/// Returns whether an entry exempts its descriptor in a preflight. A field with an address, such as `X-Real-IP`, does
+/// not: a proxy sets it, so it is a limit by address.
+fn may_be_api_key(source: &Source, value: &[u8]) -> bool {
+    match source {
+        Source::Header(_) => parse_range(value).is_none(),
+        other => matches!(other, Source::Query(_)),
     }
 }
 
