@@ -135,6 +135,12 @@ fn is_address(range: IpNet) -> bool {
     range.prefix_len() == range.max_prefix_len()
 }
 
+/// Returns whether a value is a wildcard, or is no client's address although its key calls for one.
+fn is_unlikely(entry: &Entry) -> bool {
+    let is_client = parse_range(&entry.value).is_some_and(|range| is_address(range) || range.prefix_len() == 64);
+    entry.value.contains(&b'*') || (entry.key.ends_with(b"remote_address") && !is_client)
+}
+
 async fn show(State(decider): State<Arc<Decider>>, uri: Uri) -> Result<String, AdminError> {
     Target::of(&uri, &decider).await?.time_left(&decider)
 }
@@ -152,6 +158,10 @@ async fn ban(State(decider): State<Arc<Decider>>, uri: Uri) -> Result<String, Ad
     if !target.has_known_keys(&decider) {
         tracing::warn!(domain = ?target.domain, keys = ?target.keys(), "no rule has the keys of the ban");
         answer += "warning: no rule has these keys; the ban applies only if a proxy sends exactly this descriptor\n";
+    }
+    if target.entries.iter().any(is_unlikely) {
+        tracing::warn!(domain = ?target.domain, keys = ?target.keys(), "a value of the ban names no single client");
+        answer += "warning: a value names no single client; the ban applies only if a proxy sends exactly this text\n";
     }
     Ok(answer)
 }

@@ -141,3 +141,21 @@ fn a_ban_with_keys_of_no_rule_gets_a_warning() {
     }
     server.wait_for_log("no rule has the keys of the ban", 2);
 }
+
+#[test]
+fn a_ban_that_names_no_single_client_gets_a_warning() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("rules.yaml", RULES), &ADMIN);
+    for (descriptor, is_unlikely) in [
+        ("remote_address=192.0.2.2", false),
+        ("masked_remote_address=2001:db8::/64", false),
+        ("remote_address=192.0.2.2:443", true),
+        ("remote_address=198.51.100.0-198.51.100.9", true),
+        ("masked_remote_address=198.51.100.0/24", true),
+        ("user=bot-*", true),
+    ] {
+        let (status, body) = admin(&server, "PUT", &format!("web/{descriptor}?duration=1h"));
+        assert_eq!((status, body.contains("names no single client")), (200, is_unlikely), "{descriptor}");
+    }
+    server.wait_for_log("names no single client", 4);
+}

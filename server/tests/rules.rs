@@ -278,6 +278,16 @@ fn probable_mistakes_get_a_warning() {
         ("{key: b, value: 10.0.0.0/255.0.0.0}", Some("not a valid range")),
         ("{key: b, value: 10.0.0.1-10.0.0.9}", Some("not a valid range")),
         ("{key: b, value: 10.0.0.1/login}", None),
+        ("{key: b, value: '10.0.0.0/8, 192.168.0.0/16'}", Some("not a valid range")),
+        ("{key: remote_address, value: 10.0.0/8}", Some("not a valid range")),
+        ("{key: masked_remote_address, value: '[2001:db8::]/32'}", Some("not a valid range")),
+        ("{key: remote_address, value: '-'}\n- {key: remote_address, value: '::ffff:10.0.0.0/104'}", None),
+        ("{key: b, value: 192.168.1.0/2}", Some("matches all of 192.0.0.0/2")),
+        ("{key: b, value: /api/*}\n- {key: b, value: /api/*/login}", Some("because \"/api/*\" comes first")),
+        ("{key: b, value: /api/*/login}\n- {key: b, value: /api/*}", None),
+        ("{key: b, shadow_mode: true, descriptors: [{key: c, rate_limit: *base}]}", Some("`shadow_mode` applies only")),
+        ("{key: b, shadow_mode: true, rate_limit: *base}", None),
+        ("{key: b, rate_limit: {unlimited: true, requests_per_unit: 5}}", Some("no effect beside `unlimited`")),
         ("{key: b, value: 10.0.0.0/8}\n- {key: b, value: 10.0.0.1/8}", Some("an earlier item has the same addresses")),
     ] {
         let found = warnings(&format!("{base}\n- {item}"));

@@ -2,6 +2,8 @@
 
 use std::{collections::HashMap, mem, net::IpAddr, sync::Arc};
 
+use ipnet::IpNet;
+
 use crate::{
     abbreviated,
     limit::{Limit, Unit},
@@ -11,7 +13,7 @@ use crate::{
 use super::{
     Dialect, Level, LoadError, MAX_LIMITS, MAX_MESSAGES, MAX_PATH, Node, Place, Rule, RuleSet, Values,
     fields::{FILE_FIELDS, Fields, ITEM_FIELDS, LIMIT_FIELDS},
-    lint, parse_range,
+    lint, matches, parse_range,
     yaml::{self, Fault},
 };
 
@@ -152,18 +154,21 @@ impl Parser {
             self.report::<()>(Err(fields.fault("quota_mode", "`quota_mode` is not supported")));
         }
         let is_shadow = self.report(fields.flag("shadow_mode")) == Some(Some(true));
+        if is_shadow && fields.get("rate_limit").is_none() {
+            self.warn(fields.fault("shadow_mode", "`shadow_mode` applies only to a `rate_limit` in the same item"));
+        }
         let rule = fields.get("rate_limit").map(|limit| self.rule(limit, is_shadow)).transpose();
         let place = Place { file: Arc::clone(&self.file), line: item.line };
         let mut node = Node { rule: self.report(rule).flatten(), next: Level::default(), place };
         self.descriptors(&fields, &mut node.next);
-        self.insert(&fields, value, Arc::new(node), level.0.entry(key.as_bytes().into()).or_default())
+        self.insert(&fields, (key, value), Arc::new(node), level.0.entry(key.as_bytes().into()).or_default())
     }
 
     /// Adds an item to those with the same key.
     fn insert(
         &mut self,
         fields: &Fields<'_>,
-        value: Option<&str>,
+        (key, value): (&str, Option<&str>),
         node: Arc<Node>,
         values: &mut Values,
     ) -> Result<(), Fault> {
@@ -173,17 +178,28 @@ impl Parser {
                     return Err(fields.fault("value", format!("more than {MAX_WILDCARDS} wildcards for one key")));
                 }
                 let exists = values.wildcards.iter().any(|(other, _)| **other == *wildcard);
+                // Only a `*` matches a `*`, so such a pattern matches all values of this one.
+                let mut earlier = values.wildcards.iter().map(|(other, _)| other);
+                if let Some(other) = earlier.find(|other| matches(other.as_bytes(), wildcard.as_bytes())) {
+                    let cause = format!("this item never matches, because {} comes first; swap them", quoted(other));
+                    self.warn(fields.fault("value", cause));
+                }
                 values.wildcards.push((wildcard.into(), node));
                 exists
             }
             Some(value) => {
+                let only_text = |cause| format!("{cause}; this item matches only its exact text");
                 let doubt = match parse_range(value.as_bytes()) {
-                    Some(range) => (!values.ranges.get_or_insert_default().insert(range, Arc::clone(&node)))
-                        .then_some("an earlier item has the same addresses"),
-                    None => looks_like_range(value).then_some("`value` is not a valid range such as 10.0.0.0/8"),
+                    Some(range) if !values.ranges.get_or_insert_default().insert(range, Arc::clone(&node)) => {
+                        Some(only_text("an earlier item has the same addresses"))
+                    }
+                    Some(range) => (value.parse::<IpNet>().is_ok_and(|written| written != written.trunc()))
+                        .then(|| format!("`value` is not the start of its range; this item matches all of {range}")),
+                    None => means_addresses(key, value)
+                        .then(|| only_text("`value` is not a valid range such as 10.0.0.0/8")),
                 };
                 if let Some(doubt) = doubt {
-                    self.warn(fields.fault("value", format!("{doubt}; this item matches only its exact text")));
+                    self.warn(fields.fault("value", doubt));
                 }
                 values.literal.insert(value.as_bytes().into(), node).is_some()
             }
@@ -212,6 +228,9 @@ impl Parser {
         let limit = if fields.flag("unlimited")? == Some(true) {
             if let Some(field) = ["unit", "burst"].into_iter().find(|field| !matches!(fields.text(field), Ok(None))) {
                 return Err(fields.fault(field, format!("`unlimited` cannot be combined with `{field}`")));
+            }
+            if fields.get("requests_per_unit").is_some() {
+                self.warn(fields.fault("requests_per_unit", "`requests_per_unit` has no effect beside `unlimited`"));
             }
             None
         } else {
@@ -258,9 +277,14 @@ impl Parser {
     }
 }
 
-/// Returns whether a value is an address with a prefix length or a mask, or the span between two addresses.
-fn looks_like_range(value: &str) -> bool {
-    let is_number = |text: &str| text.trim().bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let is_address = |text: &str| text.trim().parse::<IpAddr>().is_ok();
-    value.split_once(['/', '-']).is_some_and(|(first, rest)| is_address(first) && (is_number(rest) || is_address(rest)))
+/// Returns whether a value is probably meant as addresses: it has the key of a client's address, or begins with an
+/// address that is followed by a prefix length, a mask or another address.
+fn means_addresses(key: &str, value: &str) -> bool {
+    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let is_address = |text: &str| text.parse::<IpAddr>().is_ok();
+    let mut parts = value.split(['/', '-', ',', ' ']).filter(|part| !part.is_empty());
+    let is_range =
+        parts.next().is_some_and(is_address) && parts.next().is_none_or(|it| is_number(it) || is_address(it));
+    // `-` stands for a missing header field.
+    is_range || (key.ends_with("remote_address") && value != "-")
 }
