@@ -2,7 +2,11 @@
 
 #![allow(clippy::doc_markdown, reason = "the comments are the text of --help")]
 
-use std::{collections::BTreeMap, env, net::SocketAddr};
+use std::{
+    collections::BTreeMap,
+    env,
+    net::{Ipv4Addr, SocketAddr},
+};
 
 use anyhow::{anyhow, bail};
 use peerlimit::{Limiter, SnapshotError, config::Config};
@@ -95,8 +99,8 @@ impl Options {
             // The library requires a quota for its default scope, which the server does not use.
             ("QUOTA", Some("1/s".to_owned())),
             ("CLUSTER", self.name),
-            ("BIND", self.gossip),
-            ("ADVERTISE", self.advertise),
+            ("BIND", self.gossip.map(without_ipv4_brackets)),
+            ("ADVERTISE", self.advertise.map(without_ipv4_brackets)),
             ("PEERS", (!self.peers.is_empty()).then(|| self.peers.join(","))),
             ("DNS", self.dns),
             ("SECRET_FILE", self.secret_file),
@@ -105,6 +109,14 @@ impl Options {
         ];
         variables.extend(flags.into_iter().filter_map(|(name, value)| Some((format!("{PREFIX}_{name}"), value?))));
         Ok(variables)
+    }
+}
+
+/// Accepts `[10.0.0.1]:7946`, so that a manifest can have `[$(POD_IP)]:7946` for both IP families.
+fn without_ipv4_brackets(address: String) -> String {
+    match address.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((host, port)) if host.parse::<Ipv4Addr>().is_ok() && port.starts_with(':') => format!("{host}{port}"),
+        _ => address,
     }
 }
 

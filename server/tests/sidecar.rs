@@ -23,7 +23,7 @@ fn sidecar_starts_with_the_arguments_of_its_manifest() {
     command.env("PEERLIMIT_NAME_SERVERS", name_server.local_addr().unwrap().to_string());
     for argument in sidecar["args"].as_vec().unwrap() {
         let changes = [
-            ("--gossip=$(POD_IP)", "--gossip=127.0.0.1:0"),
+            ("--gossip=[$(POD_IP)]:7946", "--gossip=[127.0.0.1]:0"),
             ("$(POD_IP)", "127.0.0.1"),
             ("$(POD_NAMESPACE)", "default"),
             ("6070", "0"),

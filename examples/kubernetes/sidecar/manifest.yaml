@@ -53,7 +53,8 @@ spec:
             - /etc/peerlimit/rules
             # Pod addresses are reused, so messages of another cluster may arrive here.
             - --cluster=$(POD_NAMESPACE)/gateway
-            - --gossip=$(POD_IP)
+            # Without brackets, the end of an IPv6 address could be taken for a port.
+            - --gossip=[$(POD_IP)]:7946
             - --dns=gateway-peers.$(POD_NAMESPACE).svc.cluster.local.:7946
             - --secret-file=/etc/peerlimit/secret/keys
             - --max-memory=64MiB
