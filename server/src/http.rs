@@ -29,7 +29,6 @@ where
     let mut settings = http1::Builder::new();
     settings.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_headers(MAX_FIELDS);
     let connect = move |stream, mut stop: watch::Receiver<()>| {
-        let (routes, decider) = (routes.clone(), Arc::clone(&decider));
         // All routes are always ready.
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             routes.clone().map_response(uncacheable).call(request.map(Body::new))

@@ -8,6 +8,7 @@
 mod admin;
 pub mod cli;
 mod cluster;
+mod credentials;
 pub mod decide;
 mod envoy;
 mod forward_auth;
@@ -24,6 +25,8 @@ pub mod rules;
 mod serve;
 mod settings;
 pub mod tasks;
+mod tls;
+mod token;
 mod uploads;
 mod variables;
 

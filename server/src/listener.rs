@@ -4,17 +4,21 @@ use std::{
     io::{self, ErrorKind},
     mem,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
 use metrics::{Counter, counter, describe_counter};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpSocket, TcpStream, lookup_host},
     sync::watch,
     task::JoinSet,
     time::sleep,
 };
+
+use crate::tls::Acceptor;
 
 /// The most connections that wait to be accepted. The kernel may allow fewer.
 const BACKLOG: u32 = 4_096;
@@ -32,11 +36,19 @@ pub(crate) fn raise_file_limit() {
     }
 }
 
+/// A connection, with or without TLS.
+pub(crate) type Stream = Box<dyn Transport>;
+
+pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
+
 /// A bound port.
 #[derive(Debug)]
 pub struct Listener {
     name: &'static str,
     socket: TcpListener,
+    tls: Option<Arc<Acceptor>>,
     errors: Counter,
     is_failing: bool,
 }
@@ -57,7 +69,11 @@ impl Listener {
         let socket = result?;
         tracing::info!(port = name, address = %socket.local_addr()?, "listening");
         describe_counter!(ACCEPT_ERRORS, "Failed attempts to accept a connection, by port");
-        Ok(Self { name, socket, errors: counter!(ACCEPT_ERRORS, "port" => name), is_failing: false })
+        Ok(Self { name, socket, tls: None, errors: counter!(ACCEPT_ERRORS, "port" => name), is_failing: false })
+    }
+
+    pub(crate) fn with_tls(self, tls: Option<Acceptor>) -> Self {
+        Self { tls: tls.map(Arc::new), ..self }
     }
 
     /// Returns the bound address.
@@ -73,12 +89,26 @@ impl Listener {
     pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
         mut self,
         mut stop: watch::Receiver<()>,
-        connect: impl Fn(TcpStream, watch::Receiver<()>) -> F,
+        connect: impl FnOnce(Stream, watch::Receiver<()>) -> F + Clone + Send + 'static,
     ) {
         let (mut connections, unchanged) = (JoinSet::new(), stop.clone());
+        let tls = self.tls.take();
+        let connection = move |stream: TcpStream| {
+            let (tls, connect, mut stop) = (tls.clone(), connect.clone(), unchanged.clone());
+            async move {
+                let Some(tls) = tls else { return connect(Box::new(stream), stop).await };
+                let stream = tokio::select! {
+                    stream = Box::pin(tls.accept(stream)) => stream.map(Box::new),
+                    _ = stop.changed() => None,
+                };
+                if let Some(stream) = stream {
+                    connect(stream, stop).await;
+                }
+            }
+        };
         loop {
             tokio::select! {
-                stream = self.accept() => drop(connections.spawn(connect(stream, unchanged.clone()))),
+                stream = self.accept() => drop(connections.spawn(connection(stream))),
                 // The panic hook has already reported a panic.
                 Some(_ended) = connections.join_next() => {}
                 _ = stop.changed() => break,

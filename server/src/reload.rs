@@ -15,10 +15,10 @@ use crate::{
 };
 
 /// The time between two reads.
-const INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 /// A change is loaded if a second read after this time agrees. A single read may see a half-written file, or some files
 /// from before a swap and some from after it.
-const SETTLE: Duration = Duration::from_millis(200);
+pub(crate) const SETTLE: Duration = Duration::from_millis(200);
 
 const RELOADS: &str = "peerlimit_server_reloads_total";
 const STALE: &str = "peerlimit_server_rules_stale";

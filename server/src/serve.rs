@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use axum::{extract::Request, response::Response};
 use peerlimit::OnTimeout;
 use tokio::{
@@ -28,6 +28,8 @@ use crate::{
     reload::Reloader,
     settings::Serve,
     tasks,
+    tls::{self, Acceptor},
+    token,
 };
 
 /// How long a stop waits for the requests in progress.
@@ -39,6 +41,17 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
     let recorder = monitoring::install_recorder()?;
     let dialect = options.source.dialect();
     let (reloader, rules) = Reloader::new(options.source.paths()?, dialect)?;
+    let [grpc_tls, http_tls, admin_tls] = options.tls.settings()?;
+    let token_file = options.ports.admin_token_file.clone();
+    ensure!(
+        options.ports.admin.is_some() || (admin_tls.is_none() && token_file.is_none()),
+        "the token and TLS of the admin port need --admin"
+    );
+    let is_admin_open = token_file.is_none() && !admin_tls.as_ref().is_some_and(tls::Settings::checks_clients);
+    // Before the node starts, so that an instance with bad files never joins the cluster.
+    let start = |tls: Option<tls::Settings>| tls.map(Acceptor::start).transpose();
+    let (grpc_tls, http_tls, admin_tls) = (start(grpc_tls)?, start(http_tls)?, start(admin_tls)?);
+    let token = token_file.map(token::Guard::start).transpose()?;
     let limiter = options.cluster.start().await?;
     limiter.local_addr().inspect(|address| tracing::info!(port = "gossip", %address, "listening"));
 
@@ -62,21 +75,30 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
         let grpc = grpc::Server::new(Arc::clone(&service), lifetime);
         grpc.report_health(false).await;
         let mut ports = Ports { decider: Arc::clone(&decider), servers: JoinSet::new(), stop: watch::Sender::new(()) };
-        let listener = bind("grpc", &at.grpc_host, at.grpc_port).await?;
+        let listener = bind("grpc", &at.grpc_host, at.grpc_port).await?.with_tls(grpc_tls);
         ports.servers.spawn(Arc::clone(&grpc).serve(listener, ports.stop.subscribe()));
         if let Some(port) = at.debug_port {
-            ports.http("debug", &at.debug_host, port, monitor.debug_router()).await?;
+            ports.http(bind("debug", &at.debug_host, port).await?, monitor.debug_router());
         }
         if at.use_prometheus {
             let (host, port) = &at.prometheus_addr;
-            ports.http("prometheus", host, *port, monitor.metrics_router(&at.prometheus_path)).await?;
+            ports.http(bind("prometheus", host, *port).await?, monitor.metrics_router(&at.prometheus_path));
         }
         if let Some((host, port)) = &at.admin {
-            ports.http("admin", host, *port, admin::router(Arc::clone(&decider))).await?;
+            let listener = bind("admin", host, *port).await?.with_tls(admin_tls);
+            let address = listener.address()?;
+            if is_admin_open && !address.ip().to_canonical().is_loopback() {
+                tracing::warn!(
+                    %address,
+                    "admin port has no authentication and is not on loopback; set --admin-token-file or --admin-client-ca"
+                );
+            }
+            let routes = admin::router(Arc::clone(&decider));
+            ports.http(listener, if let Some(token) = token { token.before(routes) } else { routes });
         }
         let routes = monitor.router().merge(json::router(service));
         let routes = forward_auth::before(routes, Arc::clone(&decider), options.exempt_preflights);
-        ports.http("http", &at.host, at.port, routes).await?;
+        ports.http(bind("http", &at.host, at.port).await?.with_tls(http_tls), routes);
 
         let until_failure = async {
             limiter.ready().await;
@@ -145,13 +167,11 @@ struct Ports {
 }
 
 impl Ports {
-    async fn http<S>(&mut self, name: &'static str, host: &str, port: u16, routes: S) -> anyhow::Result<()>
+    fn http<S>(&mut self, listener: Listener, routes: S)
     where
         S: tower::Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone + Send + 'static,
     {
-        let listener = bind(name, host, port).await?;
         self.servers.spawn(http::serve(listener, routes, Arc::clone(&self.decider), self.stop.subscribe()));
-        Ok(())
     }
 
     /// Waits until a server ends although it was not stopped.

@@ -12,6 +12,7 @@ use tracing::level_filters::LevelFilter;
 use crate::{
     cluster,
     rules::Dialect,
+    tls,
     variables::{switch, variable},
 };
 
@@ -63,6 +64,8 @@ pub(crate) struct Serve {
     pub(crate) cluster: cluster::Options,
     #[command(flatten)]
     pub(crate) envoy: Envoy,
+    #[command(flatten)]
+    pub(crate) tls: tls::Options,
 }
 
 #[derive(Debug, Args)]
@@ -92,9 +95,12 @@ pub(crate) struct Ports {
     /// A port for probes, metrics and the list of rules, without decisions [default: off]
     #[arg(long, env = "DEBUG_PORT", value_name = "PORT")]
     pub(crate) debug_port: Option<u16>,
-    /// A port that sets and lifts bans, without authentication [default: off]
+    /// A port that sets and lifts bans [default: off]
     #[arg(long, env = "PEERLIMIT_SERVER_ADMIN", value_name = "HOST:PORT", value_parser = admin_address)]
     pub(crate) admin: Option<(String, u16)>,
+    /// The file with the token that each request to the admin port must have
+    #[arg(long, env = "PEERLIMIT_SERVER_ADMIN_TOKEN_FILE", value_name = "FILE")]
+    pub(crate) admin_token_file: Option<PathBuf>,
     #[arg(long, env = "USE_PROMETHEUS", value_parser = switch, hide = true)]
     pub(crate) use_prometheus: bool,
     #[arg(long, env = "PROMETHEUS_ADDR", default_value = "127.0.0.1:9090", value_parser = host_and_port, hide = true)]

@@ -6,14 +6,9 @@ use anyhow::bail;
 
 use crate::quoted;
 
-/// Switches of envoyproxy/ratelimit that change answers or protect a port. Ignoring them would hide a fault.
-const UNSUPPORTED_SWITCHES: [&str; 5] = [
-    "GRPC_SERVER_USE_TLS",
-    "QUOTA_MODE",
-    "RESPONSE_DYNAMIC_METADATA",
-    "LIMIT_PER_UNIT_HEADERS_ENABLED",
-    "LIMIT_REQUEST_HEADERS_ENABLED",
-];
+/// Switches of envoyproxy/ratelimit that change answers. Ignoring them would hide a fault.
+const UNSUPPORTED_SWITCHES: [&str; 4] =
+    ["QUOTA_MODE", "RESPONSE_DYNAMIC_METADATA", "LIMIT_PER_UNIT_HEADERS_ENABLED", "LIMIT_REQUEST_HEADERS_ENABLED"];
 /// Other such variables, each with the only value that describes this server.
 const FIXED_VALUES: [(&str, &str); 4] = [
     ("CONFIG_TYPE", "FILE"),
@@ -32,9 +27,7 @@ const IGNORED: &[&str] = &[
     "EXPIRATION_JITTER_",
     "EXTRA_TAGS",
     "FORCE_START_WITHOUT_INITIAL_CONFIG",
-    "GRPC_CLIENT_TLS_",
     "GRPC_MAX_CONCURRENT_STREAMS",
-    "GRPC_SERVER_TLS_",
     "HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED",
     "LIMIT_REQUEST_",
     "LOCAL_CACHE_",

@@ -20,3 +20,5 @@ mod sidecar;
 mod support;
 #[cfg(target_os = "linux")]
 mod surroundings;
+#[cfg(target_os = "linux")]
+mod tls;

@@ -55,7 +55,7 @@ fn bad_settings_end_the_start_with_their_name() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let taken_port = taken.local_addr().unwrap().port().to_string();
     for (name, value, expected) in [
-        ("GRPC_SERVER_USE_TLS", "true", "GRPC_SERVER_USE_TLS=\"true\" is not supported"),
+        ("GRPC_SERVER_USE_TLS", "true", "GRPC_SERVER_USE_TLS needs GRPC_SERVER_TLS_CERT and GRPC_SERVER_TLS_KEY"),
         ("CONFIG_TYPE", "GRPC_XDS_SOTW", "CONFIG_TYPE=\"GRPC_XDS_SOTW\" is not supported"),
         ("SHADOW_MODE", "ture", "must be true or false"),
         ("PORT", "70000", "70000"),

@@ -177,7 +177,14 @@ impl Server {
 
     /// Returns the value of a series, which is written as in `/metrics`.
     pub(crate) fn metric(&self, series: &str) -> Option<f64> {
-        self.get("/metrics").1.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok())
+        self.metric_at("http", series)
+    }
+
+    pub(crate) fn metric_at(&self, port: &str, series: &str) -> Option<f64> {
+        http(self.address(port), "GET", "/metrics", "")
+            .1
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.trim().parse().ok())
     }
 
     #[cfg(target_os = "linux")]

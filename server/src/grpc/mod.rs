@@ -16,7 +16,6 @@ use std::{
 use bytes::Bytes;
 use h2::server::Connection;
 use tokio::{
-    net::TcpStream,
     sync::watch,
     time::{sleep, timeout},
 };
@@ -28,7 +27,7 @@ use tonic_health::{
 
 use crate::{
     decide::RequestError,
-    listener::Listener,
+    listener::{Listener, Stream},
     proto::{self, Request, Response},
     uploads,
 };
@@ -92,14 +91,14 @@ impl<L: Limits> Server<L> {
 
     /// Serves connections until `stop` changes, and then waits for the calls in progress.
     pub async fn serve(self: Arc<Self>, listener: Listener, stop: watch::Receiver<()>) {
-        let connect = |stream, stop| {
-            let connection = Arc::clone(&self).connection(stream, stop);
+        let connect = move |stream, stop| {
+            let connection = self.connection(stream, stop);
             async { connection.await.unwrap_or_else(|error| tracing::debug!(%error, "connection closed")) }
         };
         listener.serve(stop, connect).await;
     }
 
-    async fn connection(self: Arc<Self>, stream: TcpStream, mut stop: watch::Receiver<()>) -> anyhow::Result<()> {
+    async fn connection(self: Arc<Self>, stream: Stream, mut stop: watch::Receiver<()>) -> anyhow::Result<()> {
         let handshake = h2::server::Builder::new()
             .initial_connection_window_size(WINDOW)
             .max_concurrent_streams(MAX_STREAMS)
@@ -128,7 +127,7 @@ impl<L: Limits> Server<L> {
     }
 
     /// Returns when the connection has closed. Dropping the future loses no call.
-    async fn answer_calls(self: &Arc<Self>, connection: &mut Connection<TcpStream, Bytes>) -> Result<(), h2::Error> {
+    async fn answer_calls(self: &Arc<Self>, connection: &mut Connection<Stream, Bytes>) -> Result<(), h2::Error> {
         let mut arrived = Vec::new();
         poll_fn(|context| {
             loop {

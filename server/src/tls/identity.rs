@@ -1,0 +1,112 @@
+//! The certificate, key and client authorities of a port, parsed and checked.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use metrics::{describe_gauge, gauge};
+use rustls::{
+    CertificateError, Error, RootCertStore, ServerConfig,
+    client::verify_server_cert_signed_by_trust_anchor,
+    crypto::ring,
+    pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject as _},
+    server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier},
+};
+
+use crate::credentials::{Credentials, Text};
+
+const EXPIRY: &str = "peerlimit_server_certificate_expiry_timestamp_seconds";
+
+pub(super) struct Identity {
+    pub(super) config: Arc<ServerConfig>,
+    expiry: UnixTime,
+}
+
+impl Credentials for Identity {
+    const KIND: &'static str = "tls";
+
+    fn record(&self, port: &'static str) {
+        describe_gauge!(EXPIRY, "The Unix time at which the certificate in force expires, by port");
+        gauge!(EXPIRY, "port" => port).set(self.expiry.as_secs() as f64);
+    }
+}
+
+impl Identity {
+    /// Parses the files of a port that speaks the ALPN protocol `protocol`.
+    pub(super) fn parse(cert: &Text, key: &Text, client_ca: Option<&Text>, protocol: &[u8]) -> anyhow::Result<Self> {
+        let chain = certificates(cert)?;
+        let expiry =
+            expiry(&chain[0]).map_err(|error| anyhow!("the first certificate in {:?} {error:#}", cert.path))?;
+        // The errors of the PEM parser quote lines, which may hold the key.
+        let private = PrivateKeyDer::from_pem_slice(key.content.as_bytes())
+            .map_err(|_| anyhow!("{:?} must have a complete private key in PEM, without a password", key.path))?;
+
+        #[allow(
+            deprecated,
+            reason = "it lacks post-quantum algorithms, but the other provider needs a second C library"
+        )]
+        let provider = Arc::new(ring::default_provider());
+        let verifier = match client_ca {
+            Some(text) => {
+                let mut roots = RootCertStore::empty();
+                for root in certificates(text)? {
+                    roots.add(root)?;
+                }
+                WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build()?
+            }
+            None => WebPkiClientVerifier::no_client_auth(),
+        };
+        let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+        let mut config = match builder.with_client_cert_verifier(verifier).with_single_cert(chain, private) {
+            Ok(config) => config,
+            Err(Error::InconsistentKeys(_)) => {
+                bail!("the key in {:?} does not match the first certificate in {:?}", key.path, cert.path)
+            }
+            Err(error) => {
+                bail!("the key in {:?} must be RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519: {error}", key.path)
+            }
+        };
+        config.alpn_protocols = vec![protocol.to_vec()];
+        // A resumed session would skip the check of a client certificate that has expired since.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(Self { config: Arc::new(config), expiry })
+    }
+}
+
+/// Returns the certificates of a file, at least one.
+fn certificates(Text { path, content }: &Text) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let all = CertificateDer::pem_slice_iter(content.as_bytes()).collect::<Result<Vec<_>, _>>().ok();
+    // The parser skips a certificate whose first line is damaged, or joined to the end of the previous one.
+    let all = all.filter(|all| content.matches(" CERTIFICATE-").count() == 2 * all.len());
+    let all = all.with_context(|| format!("{path:?} has an incomplete or damaged section of PEM"))?;
+    ensure!(!all.is_empty(), "{path:?} has no certificate in PEM");
+    // rustls would send the rest of a chain without parsing it.
+    for (number, certificate) in (1..).zip(&all) {
+        let parsed = RootCertStore::empty().add(certificate.clone());
+        parsed.with_context(|| format!("certificate {number} in {path:?} is damaged"))?;
+    }
+    Ok(all)
+}
+
+/// Returns the end of a certificate's validity, or an error if it is not valid now.
+fn expiry(certificate: &CertificateDer<'_>) -> anyhow::Result<UnixTime> {
+    let parsed = ParsedCertificate::try_from(certificate).context("is not valid X.509 of version 3")?;
+    // rustls reveals the dates only in its errors. It checks them before it looks for an authority.
+    let verify = |time| verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], time, &[]);
+    let date = |time: UnixTime| {
+        humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs()))
+    };
+    match [UnixTime::now(), UnixTime::since_unix_epoch(Duration::MAX)].map(verify) {
+        [Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })), _] => {
+            bail!("expired at {}", date(not_after))
+        }
+        [Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. })), _] => {
+            bail!("is not valid before {}", date(not_before))
+        }
+        [_, Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }))] => Ok(not_after),
+        _ => bail!("has invalid dates"),
+    }
+}
