@@ -184,7 +184,7 @@ def sidecar_fits_together(found):
     check(options["--secret-file"].startswith(mounts["secret"] + "/"), "sidecar: --secret-file is outside of its volume")
     check(volumes["rules"]["configMap"]["name"] == kinds["ConfigMap"]["metadata"]["name"], "sidecar: wrong ConfigMap")
     user = "{runAsUser}:{runAsGroup}".format(**sidecar["securityContext"])
-    check(f"\nUSER {user}\n" in (HOME / "sidecar/Dockerfile").read_text(), f"sidecar: the image's user is not {user}")
+    check(f"\nUSER {user}\n" in pathlib.Path("server/Dockerfile").read_text(), f"sidecar: the image's user is not {user}")
 
 
 def adds_only_a_volume(stateful_set, deployment):

@@ -44,12 +44,8 @@ spec:
           protocol: UDP
         - port: 7946
           protocol: TCP
-    # DNS.
-    - to:
-        - namespaceSelector:
-            matchLabels:
-              kubernetes.io/metadata.name: kube-system
-      ports:
+    # DNS at any address: no selector matches a node-local cache.
+    - ports:
         - port: 53
           protocol: UDP
         - port: 53

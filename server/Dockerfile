@@ -1,0 +1,26 @@
+# The image of peerlimit-server. Build it from the root of the repository:
+#
+#     docker build -f server/Dockerfile -t registry.example.com/peerlimit-server:1 .
+#
+# To use programs that are built already, add `--build-context build=FOLDER`, with FOLDER/amd64/peerlimit-server or
+# FOLDER/arm64/peerlimit-server.
+
+# Both stages use the same Debian release, so that the program finds the libc that it was built against.
+ARG BASE=gcr.io/distroless/cc-debian13:nonroot
+
+FROM docker.io/library/rust:1-trixie AS build
+ARG TARGETARCH
+WORKDIR /src
+COPY . .
+RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
+    --mount=type=cache,target=/src/target,sharing=locked,id=peerlimit-$TARGETARCH \
+    cargo build --release --locked -p peerlimit-server \
+    && install -D target/release/peerlimit-server /$TARGETARCH/peerlimit-server
+
+FROM $BASE
+ARG TARGETARCH
+COPY --from=build /$TARGETARCH/peerlimit-server /peerlimit-server
+USER 65532:65532
+# All ports bind to loopback unless a setting says otherwise.
+EXPOSE 8080/tcp 8081/tcp 6070/tcp 7946/udp 7946/tcp
+ENTRYPOINT ["/peerlimit-server"]

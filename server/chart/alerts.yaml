@@ -1,0 +1,118 @@
+# Alerts for one cluster of servers, as a rule file of Prometheus. The chart replaces the selector of the job.
+groups:
+  - name: peerlimit-server
+    rules:
+      - alert: PeerlimitServerDown
+        expr: absent(peerlimit_ready{job="peerlimit"} == 1)
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "no instance is ready, so proxies admit or refuse all requests"
+      - alert: PeerlimitServerIsolated
+        expr: peerlimit_isolated{job="peerlimit"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach its peers, and admits the whole quota on its own"
+      - alert: PeerlimitServerSplit
+        expr: peerlimit_members{job="peerlimit"} < scalar(count(peerlimit_members{job="peerlimit"}))
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} lacks some peers, so each part of the cluster admits the whole quota"
+      - alert: PeerlimitServerSyncFailing
+        expr: peerlimit_sync_failing{job="peerlimit"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot sync with its peers; open the gossip port for TCP too"
+      - alert: PeerlimitServerDiscoveryFailing
+        expr: peerlimit_failing_discoverers{job="peerlimit"} > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "DNS fails on {{ $labels.instance }}, so it may not find its peers"
+      - alert: PeerlimitServerMismatchedPeers
+        expr: peerlimit_mismatched_peers{job="peerlimit"} > 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} shares no limits with some peers; give all instances the same digest secret"
+      - alert: PeerlimitServerClockSkew
+        expr: peerlimit_clock_skew_seconds{job="peerlimit"} > 10
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} and {{ $labels.peer }} have different clocks, and may count in different windows"
+      - alert: PeerlimitServerShortOfMemory
+        expr: peerlimit_short_of_memory{job="peerlimit"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has no room for all counts, so some are wrong; raise the memory for counts"
+      - alert: PeerlimitServerPartialMerge
+        expr: increase(peerlimit_partial_merges_total{job="peerlimit"}[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} could not add up all counts after a partition; raise the memory for counts"
+      - alert: PeerlimitServerExactTrouble
+        expr: peerlimit_exact_trouble{job="peerlimit"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "exact limits on {{ $labels.instance }} cannot keep their promise: {{ $labels.cause }}"
+      - alert: PeerlimitServerSnapshotOld
+        expr: peerlimit_snapshot_age_seconds{job="peerlimit"} > 300
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has saved no snapshot for five minutes; check its disk"
+      - alert: PeerlimitServerSnapshotRejected
+        expr: peerlimit_snapshot_rejected{job="peerlimit"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has started without its snapshot, and may lack counts"
+      - alert: PeerlimitServerRulesStale
+        expr: peerlimit_server_rules_stale{job="peerlimit"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "the rule files of {{ $labels.instance }} are invalid; it keeps the old rules, and new instances cannot start"
+      - alert: PeerlimitServerRulesDiffer
+        expr: min(peerlimit_server_rules_fingerprint{job="peerlimit"}) != max(peerlimit_server_rules_fingerprint{job="peerlimit"})
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "the instances enforce different rules"
+      - alert: PeerlimitServerUndecided
+        expr: sum by (outcome) (rate(peerlimit_server_requests_total{job="peerlimit", outcome=~"invalid|unknown_domain"}[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "requests may pass without a limit: {{ $labels.outcome }}"
+      - alert: PeerlimitServerCredentialsStale
+        expr: peerlimit_server_credentials_stale{job="peerlimit"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the {{ $labels.kind }} files of the {{ $labels.port }} port on {{ $labels.instance }} are invalid; new instances cannot start"
+      - alert: PeerlimitServerCertificateExpiring
+        expr: peerlimit_server_certificate_expiry_timestamp_seconds{job="peerlimit"} - time() < 6 * 3600
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "the certificate of the {{ $labels.port }} port on {{ $labels.instance }} has less than six hours left"
+      - alert: PeerlimitServerHandshakesFailing
+        expr: rate(peerlimit_server_tls_handshake_errors_total{job="peerlimit"}[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "TLS handshakes fail on the {{ $labels.port }} port of {{ $labels.instance }}, so a proxy may get no decisions"
+      - alert: PeerlimitServerAcceptFailing
+        expr: increase(peerlimit_server_accept_errors_total{job="peerlimit"}[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot accept connections; raise its limit of open files"
+      - alert: PeerlimitServerPanicked
+        expr: increase(peerlimit_panics_total{job="peerlimit"}[1h]) > 0 or increase(peerlimit_server_task_panics_total{job="peerlimit"}[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "a background task of {{ $labels.instance }} panicked and was restarted"

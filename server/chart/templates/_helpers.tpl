@@ -1,0 +1,50 @@
+{{/* The name of the objects. The name of a StatefulSet has at most 52 characters. */}}
+{{- define "peerlimit.name" -}}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" .Release.Name) -}}
+{{- fail (printf "the release's name must start with a letter, and have at most 52 characters and no dot, got %q" .Release.Name) -}}
+{{- end -}}
+{{- .Release.Name -}}
+{{- end -}}
+
+{{- define "peerlimit.selector" -}}
+app.kubernetes.io/name: peerlimit-server
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{/* The metadata of an object. Takes the root, the end of the name, and optionally further labels. */}}
+{{- define "peerlimit.metadata" -}}
+{{- $root := first . -}}
+{{- $labels := include "peerlimit.selector" $root | fromYaml -}}
+{{- $_ := set $labels "app.kubernetes.io/managed-by" $root.Release.Service -}}
+{{- range slice . 2 }}{{ $labels = merge $labels . }}{{ end -}}
+metadata:
+  name: {{ print (include "peerlimit.name" $root) (index . 1) | quote }}
+  namespace: {{ $root.Release.Namespace | quote }}
+  labels: {{- toYaml $labels | nindent 4 }}
+{{- end -}}
+
+{{/* The open ports that can have TLS, each with its number and its settings. */}}
+{{- define "peerlimit.ports" -}}
+{{- range $name, $number := dict "grpc" 8081 "http" 8080 "admin" 8082 }}
+{{- $port := get $.Values $name }}
+{{- if or (eq $name "grpc") $port.enabled }}
+{{ $name }}: {{ merge (dict "number" $number) $port.tls | toJson }}
+{{- else if $port.tls.secret }}
+{{- fail (printf "%s.tls needs %s.enabled" $name $name) }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* The sizing rule of docs/operation.md, in MiB. The files of a ConfigMap have at most 1 MiB. */}}
+{{- define "peerlimit.memory" -}}
+{{- $connectionKiB := 64 -}}
+{{- range include "peerlimit.ports" . | fromYaml }}{{ if .secret }}{{ $connectionKiB = 192 }}{{ end }}{{ end -}}
+{{- with .Values.sizing -}}
+{{- add .countsMiB 80 .threads 8 .extraMiB (div (add (mul .ruleItems 4) (mul .connections $connectionKiB) 1023) 1024) -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Quotes a text for `args` or `env`, where Kubernetes would expand `$(NAME)`. */}}
+{{- define "peerlimit.literal" -}}
+{{- replace "$" "$$" . | toJson -}}
+{{- end -}}

@@ -1,0 +1,109 @@
+image:
+  repository: registry.example.com/peerlimit-server
+  # Default: the chart's appVersion. Put a tag such as "1.10" in quotes.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # The names of Secrets.
+  pullSecrets: []
+
+replicas: 3
+
+# Set one of these. Without either, the pods wait until the ConfigMap RELEASE-rules exists.
+rules:
+  # The text of each rule file, by a name that ends in .yaml or .yml.
+  files: {}
+  existingConfigMap: ""
+
+# Default: NAMESPACE/RELEASE. A new name splits a running cluster, and the new pods start without its counts.
+clusterName: ""
+# The DNS suffix of the Kubernetes cluster.
+clusterDomain: cluster.local
+
+# A Secret with the entries `keys` and `digest`, and `admin-token` if the admin port is on. By default, the chart
+# creates one, and keeps its values in upgrades. Set this with Argo CD or `helm template`, which would change them.
+existingSecret: ""
+
+# The chart computes the memory request and limit from these, by the server's sizing rule.
+sizing:
+  # The memory for counts.
+  countsMiB: 256
+  # The most items of `descriptors` in all rule files.
+  ruleItems: 5000
+  # The most open connections of a pod. Envoy opens one for each of its threads, and one for health checks.
+  connections: 500
+  threads: 4
+  # Added to the sum, for example for connections with requests above 64 KiB.
+  extraMiB: 0
+  # The CPU request. There is no limit: a throttled process delays its decisions and its updates to peers.
+  cpu: 250m
+
+# Port 8081, for Envoy.
+grpc:
+  tls:
+    # A Secret with `tls.crt` and `tls.key`. It turns TLS on.
+    secret: ""
+    # A Secret with `ca.crt`, which may be the same one. Clients then need a certificate from that authority.
+    clientCaSecret: ""
+    # The DNS name or IP address that their certificate must have.
+    clientName: ""
+
+# Port 8080, for forward authentication and /json.
+http:
+  enabled: false
+  tls: { secret: "", clientCaSecret: "", clientName: "" }
+
+# Port 8082, for bans. It always requires the token.
+admin:
+  enabled: false
+  tls: { secret: "", clientCaSecret: "", clientName: "" }
+
+# How long a stopping pod keeps answering, while it fails probes and health checks.
+drainSeconds: 10
+
+# Keeps counts and bans when all pods stop. The pods then belong to a StatefulSet, with a volume each.
+snapshots:
+  enabled: false
+  size: 1Gi
+  # Default: that of the Kubernetes cluster.
+  storageClass: ""
+
+disruptionBudget:
+  enabled: true
+
+# Each list has the `from` items of a NetworkPolicy. An empty list closes its ports.
+networkPolicy:
+  enabled: true
+  # The gRPC and HTTP ports. Default: the pods of this namespace.
+  clients:
+    - podSelector: {}
+  # The admin port.
+  admins: []
+  # Port 6070, with the metrics and the list of rules.
+  monitoring:
+    - namespaceSelector:
+        matchLabels:
+          kubernetes.io/metadata.name: monitoring
+
+# The first two need the Prometheus Operator. The labels must match its selectors, or those of Grafana's sidecar.
+serviceMonitor:
+  enabled: false
+  labels: {}
+alerts:
+  enabled: false
+  labels: {}
+dashboard:
+  enabled: false
+  labels:
+    grafana_dashboard: "1"
+
+# Further variables of the server, such as `SHADOW_MODE: "true"`.
+env: {}
+
+podLabels: {}
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
+affinity: {}
+priorityClassName: ""
+# The user and group of the pods. Set it to `auto` on a platform that assigns them, such as OpenShift.
+user: 65532

@@ -1,0 +1,185 @@
+"""The checks of .ci/central. Run that script: it installs the programs, and isolates the network."""
+
+import re
+import sys
+import time
+
+import monitoring
+import pods as kubelet
+import values
+from envoy import Envoy, Load, replaced
+from kubernetes import KINDS, RELEASE, Api, Namespace
+from support import Authority, request, wait_for
+from values import EVERYTHING, QUOTA, RULES
+
+SECRET = f"{RELEASE}-secret"
+REFUSED = 'peerlimit_server_requests_total{outcome="refused"}'
+ALLOWED = 'peerlimit_server_requests_total{outcome="allowed"}'
+
+
+def upgrade_keeps_the_secret(namespace, settings):
+    before = namespace.files("Secret", SECRET)
+    assert len(set(before.values())) == 3 and all(re.fullmatch("[0-9a-f]{64}", it) for it in before.values())
+    namespace.helm("upgrade", {**settings, "replicas": 4})
+    assert [it["spec"]["replicas"] for it in namespace.objects().values() if "replicas" in it.get("spec", {})] == [4]
+    assert namespace.files("Secret", SECRET) == before, "the upgrade has changed the secret"
+    return before
+
+
+def open_ports(namespace):
+    rules = namespace.objects()["NetworkPolicy", RELEASE]["spec"]["ingress"]
+    assert all(rule.get("from") for rule in rules), "a rule of the network policy allows all sources"
+    return {port["port"] for rule in rules for port in rule["ports"]}
+
+
+def memory(namespace):
+    return namespace.pod()["spec"]["containers"][0]["resources"]["limits"]["memory"]
+
+
+def pods_share_one_limit(envoy, pods):
+    envoy.wait_for_healthy(3)
+    assert envoy.statuses(2, QUOTA) == [200] * QUOTA
+    wait_for("the pods to publish", lambda: not any(pod.metric("peerlimit_unpublished_permits") for pod in pods))
+    published = time.monotonic()
+    for pod in pods:
+        wait_for("the updates", lambda: time.monotonic() - published > pod.metric("peerlimit_sync_age_seconds"))
+    # On its own, each pod would have two thirds of the quota left.
+    assert envoy.statuses(2, 12) == [429] * 12
+    assert all(pod.metric(ALLOWED) and pod.metric(REFUSED) for pod in pods), "a pod has not decided"
+    print(f"three pods have found each other by DNS, and admitted {QUOTA} of {QUOTA + 12} requests")
+
+
+def defaults(api, image):
+    namespace = Namespace(api, "defaults")
+    namespace.helm("install", {})
+    upgrade_keeps_the_secret(namespace, {})
+    assert open_ports(namespace) == {7946, 8081, 6070}
+    # 256 + 80 + 4 threads + 8 for the files + (5,000 * 4 KiB + 500 * 64 KiB).
+    assert memory(namespace) == "399Mi"
+
+    namespace.put("ConfigMap", f"{RELEASE}-rules", {"web.yaml": RULES})
+    pods, dns = kubelet.start(namespace, image)
+    envoy = Envoy("plain", {"unused": ""}, lambda it: replaced(it, "  transport_socket:.*", "  # /etc/envoy\n"))
+    pods_share_one_limit(envoy, pods)
+    envoy.stop()
+    for process in (dns, *(pod.process for pod in pods)):
+        process.kill()
+        process.wait()
+
+    for settings in ({"snapshots": {"enabled": True}}, {}):
+        upgrade_keeps_the_secret(namespace, settings)
+
+    existing = {"existingSecret": "own", "rules": {"existingConfigMap": "own"}, "user": "auto"}
+    namespace.helm("upgrade", {**existing, "networkPolicy": {"clients": [], "monitoring": []}})
+    rules, secret = namespace.pod()["spec"]["volumes"]
+    assert (rules["configMap"]["name"], secret["secret"]["secretName"]) == ("own", "own")
+    assert ("Secret", SECRET) not in namespace.objects() and open_ports(namespace) == {7946}
+    namespace.helm("uninstall")
+    assert not namespace.objects()
+    print("defaults: installed, upgraded with the same secret, and uninstalled")
+
+
+def strangers_get_no_decision(authority, pods):
+    def without_certificate(cluster):
+        return replaced(cluster, "        tls_certificate_sds_secret_configs:.*?(?=        validation_context)", "")
+
+    def without_checks(cluster):
+        """Otherwise Envoy would not even try to call."""
+        return replaced(cluster, "  health_checks:.*?(?=  #)", "")
+
+    def counts():
+        errors = 'peerlimit_server_tls_handshake_errors_total{port="grpc"}'
+        return [sum(pod.metric(series) for pod in pods) for series in (ALLOWED, errors)]
+
+    good = authority.issue("envoy.example.com")
+    for name, files, edit in [
+        ("anonymous", good, lambda cluster: without_checks(without_certificate(cluster))),
+        ("foreign", {**Authority("other").issue("envoy.example.com"), "ca.crt": good["ca.crt"]}, without_checks),
+        ("misnamed", authority.issue("other.example.com"), without_checks),
+    ]:
+        (allowed, errors), envoy = counts(), Envoy(name, files, edit)
+        assert envoy.statuses(3, 6) == [500] * 6, name
+        envoy.stop()
+        wait_for(f"the servers to reject the {name} client", lambda: counts()[1] > errors)
+        assert counts()[0] == allowed, name
+    print("an Envoy without a certificate, with a foreign one, or with the wrong name gets no decision")
+
+
+def no_request_fails(namespace, authority, envoy, pods):
+    def restart(pod):
+        kubelet.stop([pod])
+        pod.start()
+        pod.wait_until_ready()
+        envoy.wait_for_healthy(3)
+
+    def expiry(pod):
+        return pod.metric('peerlimit_server_certificate_expiry_timestamp_seconds{port="grpc"}')
+
+    load, old, old_client = Load(envoy, range(2, 8)), expiry(pods[0]), envoy.admin("/certs")
+    restart(pods[0])
+    renewed = authority.issue("peerlimit.example.com", days=20)
+    namespace.put("Secret", "server-tls", renewed)
+    for pod in pods:
+        pod.update_volumes()
+    wait_for("the servers' new certificate", lambda: all(expiry(pod) > old for pod in pods))
+    envoy.renew(authority.issue("envoy.example.com", days=20))
+    serials = r'"serial_number": "\w+"'
+    wait_for("Envoy's new certificate", lambda: re.findall(serials, envoy.admin("/certs")) != re.findall(serials, old_client))
+    # A new Envoy makes new handshakes with the servers that have not been restarted since.
+    second = Envoy("second", authority.issue("envoy.example.com"))
+    second.wait_for_healthy(3)
+    assert second.statuses(3, 6) == [200] * 6
+    second.stop()
+    restart(pods[1])
+    restart(pods[2])
+    results = load.finish()
+    total = sum(counts.total() for counts in results.values())
+    assert set(results.pop(2)) == {429}, "a client with a spent quota has got other results"
+    assert all(set(counts) == {200} for counts in results.values()), results
+    print(f"none of {total} requests has failed in a rolling restart and a renewal of the certificates")
+
+
+def everything(api, image):
+    namespace, authority = Namespace(api, "everything"), Authority("ca")
+    namespace.put("Secret", "server-tls", authority.issue("peerlimit.example.com"))
+    namespace.helm("install", EVERYTHING)
+    secret = upgrade_keeps_the_secret(namespace, EVERYTHING)
+    assert {kind for kind, _ in namespace.objects()} == set(KINDS) - {"Deployment"}
+    assert open_ports(namespace) == {7946, 8080, 8081, 8082, 6070}
+    # 64 + 80 + 2 threads + 8 for the files + 100 + (256 * 4 KiB + 16 * 192 KiB).
+    assert memory(namespace) == "258Mi"
+
+    pods, _dns = kubelet.start(namespace, image)
+    envoy = Envoy("envoy", authority.issue("envoy.example.com"))
+    pods_share_one_limit(envoy, pods)
+    no_request_fails(namespace, authority, envoy, pods)
+    assert envoy.statuses(2, 12) == [429] * 12 and envoy.statuses(3, 12) == [200] * 12
+    monitoring.check(namespace, pods)
+    strangers_get_no_decision(authority, pods)
+
+    tls, ban = authority.client("envoy.example.com"), "/bans/web/masked_remote_address=127.0.0.9/32?duration=1h"
+    token = {"Authorization": f"Bearer {secret['admin-token']}"}
+    statuses = [request(pods[0].address, 8082, ban, "PUT", headers=it, tls=tls)[0] for it in ({}, token)]
+    assert statuses == [401, 200], statuses
+    assert request(pods[0].address, 8080, "/ready", tls=tls)[0] == 200
+
+    kubelet.stop(pods)
+    envoy.wait_for_healthy(0)
+    for pod in pods:
+        pod.start()
+    envoy.wait_for_healthy(3)
+    assert envoy.statuses(2, 3) + envoy.statuses(9, 3) + envoy.statuses(3, 3) == [429] * 6 + [200] * 3
+    print("counts and bans have survived a stop of all pods")
+
+    namespace.helm("uninstall")
+    assert list(namespace.objects()) == [("Secret", SECRET)], "only the secret of the snapshots may remain"
+    namespace.helm("install", EVERYTHING)
+    assert namespace.files("Secret", SECRET) == secret
+    print("all options: installed, upgraded with the same secret, uninstalled, and installed again")
+
+
+kubelet.create_network()
+values.check()
+api, image = Api(), kubelet.Image(sys.argv[1])
+defaults(api, image)
+everything(api, image)

@@ -1,0 +1,131 @@
+"""The image, and a stand-in for the kubelet: each pod is a process in a network namespace and a chroot."""
+
+import json
+import pathlib
+import re
+import shutil
+
+from support import HOST, PATIENCE, SERVER, project, request, run, spawn, wait_for, write
+
+
+class Image:
+    """server/Dockerfile, with a program that is built already. The base is `scratch` with this machine's libc."""
+
+    def __init__(self, program):
+        def buildah(*words):
+            folder = pathlib.Path("buildah").absolute()
+            storage = ["--root", folder / "root", "--runroot", folder / "run", "--storage-driver", "vfs"]
+            return run("buildah", *storage, *words).stdout.strip()
+
+        base = buildah("from", "scratch")
+        for library in re.findall(r"/\S+", run("ldd", program).stdout):
+            buildah("copy", base, pathlib.Path(library).resolve(), library)
+        buildah("commit", base, "localhost/base")
+        programs = pathlib.Path("programs").absolute()
+        folder = programs / run("dpkg", "--print-architecture").stdout.strip()
+        folder.mkdir(parents=True)
+        shutil.copy(program, folder)
+        options = ["--pull-never", "--build-arg", "BASE=localhost/base", "--build-context", f"build={programs}"]
+        buildah("build", *options, "--file", SERVER / "Dockerfile", "--tag", "localhost/server", programs)
+        self.config = json.loads(buildah("inspect", "--type", "image", "localhost/server"))["OCIv1"]["config"]
+        self.root = buildah("mount", buildah("from", "--pull-never", "localhost/server"))
+
+
+def create_network():
+    run("ip", "link", "set", "lo", "up")
+    run("ip", "link", "add", "pods", "up", "type", "bridge")
+    run("ip", "address", "add", f"{HOST}/24", "dev", "pods")
+    for number in (1, 2, 3):
+        name = f"pod{number}"
+        run("ip", "netns", "add", name)
+        run("ip", "link", "add", name, "up", "master", "pods", "type", "veth", "peer", "name", "eth0", "netns", name)
+        run("ip", "-netns", name, "address", "add", f"10.0.0.{number}/24", "dev", "eth0")
+        for link in ("lo", "eth0"):
+            run("ip", "-netns", name, "link", "set", link, "up")
+
+
+class Pod:
+    def __init__(self, namespace, manifest, image, number):
+        self.namespace, self.image, self.spec = namespace, image, manifest["spec"]
+        self.number, self.address = number, f"10.0.0.{number}"
+        (self.container,) = self.spec["containers"]
+        self.ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
+        self.root = pathlib.Path(f"{namespace.name}-{number}").absolute()
+        shutil.copytree(image.root, self.root, symlinks=True)
+        self.root.chmod(0o755)
+        write(self.root / "etc/resolv.conf", f"nameserver {HOST}\n")
+        self.update_volumes()
+
+    def update_volumes(self):
+        volumes, group = {it["name"]: it for it in self.spec["volumes"]}, self.spec["securityContext"]["fsGroup"]
+        for mount in self.container["volumeMounts"]:
+            volume, folder = volumes[mount["name"]], self.root / mount["mountPath"].lstrip("/")
+            if "persistentVolumeClaim" in volume:
+                run("install", "-d", "-m", "775", "-g", group, folder)
+                continue
+            if source := volume.get("secret"):
+                files = self.namespace.files("Secret", source["secretName"])
+            else:
+                source = volume["configMap"]
+                files = self.namespace.files("ConfigMap", source["name"])
+            if "items" in source:
+                files = {item["path"]: files[item["key"]] for item in source["items"]}
+            project(folder, files, source["defaultMode"], group)
+
+    def start(self):
+        variables = {}
+
+        def expand(text):
+            return re.sub(r"\$\$|\$\((\w+)\)", lambda it: variables[it[1]] if it[1] else "$", text)
+
+        for variable in self.container["env"]:
+            field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
+            variables[variable["name"]] = {"status.podIP": self.address}[field] if field else expand(variable["value"])
+        environment = ["env", "-i", *(f"{name}={value}" for name, value in variables.items())]
+        user = "{runAsUser}:{runAsGroup}".format(**self.spec["securityContext"])
+        chroot = [shutil.which("chroot"), f"--userspec={user}", self.root]
+        command = [*self.image.config["Entrypoint"], *map(expand, self.container["args"])]
+        self.process = spawn(self.root.name, "ip", "netns", "exec", f"pod{self.number}", *environment, *chroot, *command)
+
+    def probe(self, name):
+        assert self.process.poll() is None, f"{self.root.name} has exited"
+        probe = self.container[name]["httpGet"]
+        return request(self.address, self.ports[probe["port"]], probe["path"])[0] == 200
+
+    def wait_until_ready(self):
+        for name in ("startupProbe", "readinessProbe", "livenessProbe"):
+            wait_for(name, lambda: self.probe(name))
+        wait_for("three members", lambda: self.metric("peerlimit_members") == 3)
+
+    def metric(self, series):
+        """Returns the value of a series, which is written as in /metrics. For a bare name, returns the highest one."""
+        text = request(self.address, self.ports["debug"], "/metrics")[1]
+        found = re.findall(rf"^{re.escape(series)}(?:{{.*}})? (\S+)$", text, re.MULTILINE)
+        return max(map(float, found), default=None)
+
+
+def start(namespace, image):
+    """Starts three pods of the release, and a DNS server with the names of its headless services."""
+    manifest = namespace.pod()
+    pods = [Pod(namespace, manifest, image, number) for number in (1, 2, 3)]
+    records = [
+        f"--host-record={name}.{namespace.name}.svc.cluster.local,{pod.address}"
+        for (kind, name), item in namespace.objects().items()
+        if kind == "Service" and item["spec"]["clusterIP"] == "None"
+        if item["spec"]["selector"].items() <= manifest["metadata"]["labels"].items()
+        for pod in pods
+    ]
+    alone = ["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/#/", "--bind-interfaces"]
+    dns = spawn("dns", "dnsmasq", *alone, f"--listen-address={HOST}", *records)
+    for pod in pods:
+        pod.start()
+    for pod in pods:
+        pod.wait_until_ready()
+    return pods, dns
+
+
+def stop(pods):
+    for pod in pods:
+        pod.process.terminate()
+    for pod in pods:
+        assert pod.process.wait(PATIENCE) == 0, f"{pod.root.name} has failed while stopping"
