@@ -23,33 +23,34 @@ jobs:
       options: --privileged
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # .ci/upgrade builds a released commit.
           fetch-depth: 0
       # The checkout belongs to the user of the runner, but the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add rustfmt clippy
-      # Traefik comes from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
+      # Traefik, Helm and the API server of Kubernetes come from conda-forge.
+      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/run --all
 
-  # The `rust-version` of Cargo.toml applies to the library, not to the dependencies of its tests.
+  # The `rust-version` of Cargo.toml applies to the library and the server, not to the dependencies of their tests.
   oldest-rust:
     runs-on: ubuntu-latest
     timeout-minutes: 15
     env:
       RUSTUP_TOOLCHAIN: 1.88.0
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo build --locked --package peerlimit --lib --all-features
+      - run: cargo build --locked --package peerlimit-server
 
   macos:
     runs-on: macos-latest
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: brew install redis memcached
       - name: Add the loopback addresses that the tests use
@@ -57,6 +58,7 @@ jobs:
       - run: cargo test --locked --all-features --no-fail-fast -p peerlimit -p peerlimit-tests
         env:
           PEERLIMIT_REQUIRE_SERVICES: 1
+      - run: cargo run --locked --package peerlimit-server -- --version
 
   # Redis and memcached are missing here, so their tests are reported as ignored.
   windows:
@@ -67,6 +69,7 @@ jobs:
         shell: bash
     steps:
       - run: git config --global core.autocrlf false
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo test --locked --all-features --no-fail-fast -p peerlimit -p peerlimit-tests
+      - run: cargo run --locked --package peerlimit-server -- --version
