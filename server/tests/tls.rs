@@ -126,6 +126,16 @@ fn each_port_answers_only_the_named_client() {
 }
 
 #[test]
+fn http_1_0_works_with_tls() {
+    let files = Files::new();
+    let server = files.start("--http-tls-cert=server --http-tls-key=server.key");
+    assert_eq!(
+        files.status(&format!("https://{}/live", server.address("http")), &["--cacert", "ca", "--http1.0"]),
+        200
+    );
+}
+
+#[test]
 fn bad_renewal_keeps_the_old_certificate() {
     let files = Files::new();
     files.authority("other");

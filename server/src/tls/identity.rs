@@ -34,8 +34,8 @@ impl Credentials for Identity {
 }
 
 impl Identity {
-    /// Parses the files of a port that speaks the ALPN protocol `protocol`.
-    pub(super) fn parse(cert: &Text, key: &Text, client_ca: Option<&Text>, protocol: &[u8]) -> anyhow::Result<Self> {
+    /// Parses the files of a port that speaks `protocols`, which are names for ALPN.
+    pub(super) fn parse(cert: &Text, key: &Text, client_ca: Option<&Text>, protocols: &[&str]) -> anyhow::Result<Self> {
         let chain = certificates(cert)?;
         let expiry =
             expiry(&chain[0]).map_err(|error| anyhow!("the first certificate in {:?} {error:#}", cert.path))?;
@@ -68,7 +68,7 @@ impl Identity {
                 bail!("the key in {:?} must be RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519: {error}", key.path)
             }
         };
-        config.alpn_protocols = vec![protocol.to_vec()];
+        config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         // A resumed session would skip the check of a client certificate that has expired since.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;

@@ -42,10 +42,10 @@ pub(crate) struct Acceptor {
 impl Acceptor {
     /// Loads the files, and follows them until the process ends.
     pub(crate) fn start(Settings { port, cert, key, client_ca, client_name }: Settings) -> anyhow::Result<Self> {
-        let protocol: &[u8] = if port == "grpc" { b"h2" } else { b"http/1.1" };
+        let protocols: &[&str] = if port == "grpc" { &["h2"] } else { &["http/1.1", "http/1.0"] };
         let paths = [cert, key].into_iter().chain(client_ca).collect();
         let identity =
-            Current::follow(port, paths, move |texts| Identity::parse(&texts[0], &texts[1], texts.get(2), protocol))
+            Current::follow(port, paths, move |texts| Identity::parse(&texts[0], &texts[1], texts.get(2), protocols))
                 .with_context(|| format!("TLS on the {port} port"))?;
         describe_counter!(HANDSHAKE_ERRORS, "TLS handshakes that the server or the client has rejected, by port");
         let errors = counter!(HANDSHAKE_ERRORS, "port" => port);
