@@ -59,6 +59,7 @@ jobs:
           manifest-path: server/Cargo.toml
           target: ${{ matrix.target }}
           build-tool: cargo
+          locked: true
           include: LICENSE
           checksum: sha256
           token: ${{ github.token }}
