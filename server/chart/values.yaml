@@ -31,6 +31,8 @@ sizing:
   ruleItems: 5000
   # The most open connections of a pod. Envoy opens one for each of its threads, and one for health checks.
   connections: 500
+  # The most gRPC calls that a pod has open at once. Most calls are answered as soon as they arrive.
+  calls: 256
   threads: 4
   # Added to the sum, for example for connections with requests above 64 KiB.
   extraMiB: 0

@@ -1,13 +1,19 @@
 //! The manual's sizing rule, under the requests and the reloads that need the most memory.
 
-use std::{fs, io::Write as _, net::TcpStream, process::Command, thread};
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    process::Command,
+    thread,
+};
 
 use tonic::Code;
 use yaml_rust2::YamlLoader;
 
 use crate::{
     grpc::{Client, code, framed},
-    support::{Folder, Server, program, program_after},
+    support::{Folder, PATIENCE, Server, program, program_after, yearly},
 };
 
 const KIB: usize = 1 << 10;
@@ -67,6 +73,11 @@ async fn peak(mut command: Command, items: usize) -> usize {
         server.wait_for_log("rule files loaded", limit as usize);
         assert_eq!(server.ask("user", "10.0.0.0", 0), (200, limit.into()));
     }
+    peak_of(&server)
+}
+
+/// Returns the most resident memory that a server has had, in bytes.
+fn peak_of(server: &Server) -> usize {
     let status = fs::read_to_string(format!("/proc/{}/status", server.id())).unwrap();
     let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse().ok());
     kib.map(|kib: usize| kib * KIB).unwrap()
@@ -84,6 +95,63 @@ async fn the_sizing_rule_holds() {
         let mut limited = program_after(&format!("ulimit -v {}", (bound + 64 * MIB + THREADS * 2 * MIB) / KIB));
         limited.env("MALLOC_ARENA_MAX", "1");
         peak(limited, items).await;
+    }
+}
+
+/// Returns the first size in a row of the manual's sizing rule, in bytes.
+fn allowance(row: &str) -> usize {
+    let (_, rest) = include_str!("../docs/operation.md").split_once(&format!("{row} | ")).unwrap();
+    rest.split_once(" KiB").unwrap().0.parse::<usize>().unwrap() * KIB
+}
+
+/// Returns a server that has answered a request, and its peak of resident memory.
+fn warm_server(folder: &Folder) -> (Server, usize) {
+    let server = Server::start_with(&folder.write("a.yaml", yearly(1)), &[], &[("TOKIO_WORKER_THREADS", "2")]);
+    assert_eq!(server.ask("user", "first", 1).0, 200);
+    let peak = peak_of(&server);
+    (server, peak)
+}
+
+#[test]
+fn connections_follow_the_sizing_rule() {
+    const CONNECTIONS: usize = 100;
+    for (row, field, body) in
+        [("up to 8 KiB", 1, 8_000), ("up to 64 KiB", 1, 65_000), ("larger requests", 390_000, 64 * KIB)]
+    {
+        let folder = Folder::new();
+        let (server, before) = warm_server(&folder);
+        let (field, spaces) = ("a".repeat(field), " ".repeat(body));
+        let request = format!("POST /json HTTP/1.1\r\nx: {field}\r\ncontent-length: {body}\r\n\r\n{spaces}");
+        // The first request enlarges the connection's buffer. The second one lacks its last byte, so its body stays too.
+        let _open = [(); CONNECTIONS].map(|()| {
+            let mut stream = TcpStream::connect(server.address("http")).unwrap();
+            stream.set_read_timeout(Some(PATIENCE)).unwrap();
+            stream.write_all(request.as_bytes()).unwrap();
+            stream.read_exact(&mut [0]).unwrap();
+            stream.write_all(&request.as_bytes()[..request.len() - 1]).unwrap();
+            stream
+        });
+        assert_eq!(server.ask("user", "last", 1).0, 200);
+        let each = (peak_of(&server) - before) / CONNECTIONS;
+        assert!(each <= allowance(row), "{row}: {each} bytes for each connection");
+    }
+}
+
+#[tokio::test]
+async fn open_calls_follow_the_sizing_rule() {
+    const CALLS: usize = 1_000;
+    for size in [1_000, 20_000] {
+        let folder = Folder::new();
+        let (server, before) = warm_server(&folder);
+        let (mut client, mut open) = (Client::connect(server.address("grpc")).await, Vec::new());
+        let message = framed(&vec![0; size]);
+        for _ in 0..CALLS {
+            open.push(client.send(&[], message.slice(..size), false).await);
+        }
+        // This call is as long as the others, so it ends after they have arrived. Zeros are not valid protobuf.
+        assert_eq!(code(client.send(&[], message, true).await.0).await, Code::Internal);
+        let each = (peak_of(&server) - before) / CALLS;
+        assert!(each <= allowance("each open gRPC call") + 2 * size, "{each} bytes for each call of {size}");
     }
 }
 

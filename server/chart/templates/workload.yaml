@@ -117,7 +117,7 @@ spec:
             - name: TOKIO_WORKER_THREADS
               value: {{ int .Values.sizing.threads | quote }}
             {{- range $variable, $value := .Values.env }}
-            {{- if regexMatch "^(POD_IP|TOKIO_WORKER_THREADS|(GRPC_|DEBUG_)?(HOST|PORT)|GRPC_(SERVER|CLIENT)_.*TLS.*|PEERLIMIT_(CLUSTER|BIND|DNS|MAX_MEMORY|SNAPSHOT_FILE|(DIGEST_)?SECRET(_FILE)?|SERVER_(DRAIN|ADMIN.*|GRPC_.*|HTTP_.*)))$" $variable }}
+            {{- if regexMatch "^(POD_IP|TOKIO_WORKER_THREADS|(GRPC_|DEBUG_)?(HOST|PORT)|GRPC_(SERVER|CLIENT)_.*TLS.*|PEERLIMIT_(CLUSTER|BIND|ADVERTISE|DNS|MAX_MEMORY|SNAPSHOT_FILE|(DIGEST_)?SECRET(_FILE)?|SERVER_(DRAIN|ADMIN.*|GRPC_.*|HTTP_.*)))$" $variable }}
             {{- fail (printf "env.%s conflicts with a setting of the chart; use the chart's value for it" $variable) }}
             {{- end }}
             - name: {{ quote $variable }}

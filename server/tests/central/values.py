@@ -25,13 +25,16 @@ EVERYTHING = {
     "rules": {"files": {"web.yaml": RULES}},
     "clusterName": 'shop:$(HOME)#"1"',
     "clusterDomain": "cluster.local.",
-    "sizing": {"countsMiB": 64, "ruleItems": 256, "connections": 16, "threads": 2, "extraMiB": 100, "cpu": 0.5},
+    "sizing": {"countsMiB": 64, "ruleItems": 256, "connections": 16, "calls": 128, "threads": 2, "extraMiB": 100, "cpu": 0.5},
     "grpc": {"tls": TLS},
     "http": {"enabled": True, "tls": TLS},
     "admin": {"enabled": True, "tls": TLS},
     "drainSeconds": 5,
     "snapshots": {"enabled": True, "size": "2Gi", "storageClass": "fast"},
-    "networkPolicy": {"clients": [{"ipBlock": {"cidr": "10.0.0.0/24"}}], "admins": [{"podSelector": {}}]},
+    "networkPolicy": {
+        "clients": [{"ipBlock": {"cidr": "10.0.0.0/24", "except": ["10.0.0.128/28"]}}],
+        "admins": [{"podSelector": {"matchExpressions": [{"key": "role", "operator": "In", "values": ["admin"]}]}}],
+    },
     "serviceMonitor": ADDITION,
     "alerts": ADDITION,
     "dashboard": ADDITION,
@@ -72,7 +75,16 @@ MISTAKES = [
     ({"env": {"GRPC_SERVER_USE_TLS": True}}, "conflicts"),
     ({"existingSecret": "test-secret"}, "Helm would delete"),
     ({"sizing": {"cpu": "0"}}, "cpu"),
-    ({"grpc": {"tls": {**TLS, "clientName": "a..b"}}}, "clientName"),
+    *(
+        ({"grpc": {"tls": {**TLS, "clientName": name}}}, "clientName")
+        for name in ("a..b", "10.0.0.256", "10.0.0", ":::", "a-.b", "a" * 64)
+    ),
+    ({"networkPolicy": {"clients": [{"ipBlock": {"cidr": "10.0.0.0/8", "exept": ["10.1.0.0/16"]}}]}}, "exept"),
+    ({"networkPolicy": {"clients": [{"ipBlock": {"cidr": "10.0.0.1"}}]}}, "cidr"),
+    ({"networkPolicy": {"admins": [{"podSelector": {"matchExpressions": [{"key": "a", "operator": "in"}]}}]}}, "operator"),
+    ({"tolerations": [{"name": "edge", "operator": "Exists"}]}, "tolerations"),
+    ({"podLabels": {"a b": "c"}}, "a b"),
+    ({"env": {"PEERLIMIT_ADVERTISE": "10.0.0.1:7946"}}, "conflicts"),
     ({"user": 0}, "user"),
 ]
 
@@ -85,6 +97,9 @@ def check():
     for values, cause in MISTAKES:
         result = run("helm", "template", "test", CHART, "--values", write("values.json", json.dumps(values)), check=False)
         assert result.returncode and cause in result.stderr, f"{values}: {result.stderr}"
+    for name in ("10.0.0.1", "2001:db8::1", "envoy", "_a.1b.Example.com"):
+        values = {"grpc": {"tls": {**TLS, "clientName": name}}}
+        run("helm", "template", "test", CHART, "--values", write("values.json", json.dumps(values)))
     for name in ("1st", "a.b", "a" * 53):
         assert "the release's name" in run("helm", "template", name, CHART, check=False).stderr, name
     print(f"the chart rejects {len(MISTAKES)} mistakes")
