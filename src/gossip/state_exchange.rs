@@ -39,10 +39,27 @@ pub(super) enum Purpose {
     /// This node is joining. `is_established` is set if the peer has been running long enough to know the cluster's
     /// state.
     Join { is_established: bool },
-    /// This node has joined, but needs all levels again, because it had to drop some.
-    Refetch,
+    /// This node has joined, but needs all levels again.
+    Fetch(FetchReason),
     /// Like `Compare`, but this node needs the peer's updates before it takes over the keys of exact scopes.
     Handover,
+}
+
+/// Why cells cannot bring a node up to date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FetchReason {
+    /// The node has missed updates of a scope that it did not know, or has cut levels to a quota that was raised since.
+    IncompleteScope,
+    /// The node became ready before a member had sent it the cluster's state.
+    BlindStart,
+    /// A new peer has been running for long, and may have levels from runs that it has already forgotten.
+    OldStranger,
+    /// The node has completed no exchange for so long that peers may have forgotten whole runs whose updates it lacks.
+    LongAbsence,
+    /// A refund under a reduced share has filled a bucket, so its real level is a guess.
+    GuessedLevels,
+    /// The peer has refunds from after this node's snapshot.
+    OutdatedSnapshot,
 }
 
 /// One end of an exchange.
@@ -60,8 +77,8 @@ pub(super) struct Exchange {
     records: usize,
     /// When this node sent its `Versions`; `None` until then.
     versions_sent: Option<Timestamp>,
-    /// What the peer has reported about its log, and when its `Versions` arrived; `None` until then.
-    theirs: Option<(PeerLog, Timestamp)>,
+    /// What the peer has reported about its log; `None` until its `Versions` have arrived.
+    theirs: Option<PeerLog>,
     sending: Sending,
     received_all: bool,
 }
@@ -90,7 +107,7 @@ pub(super) enum Step {
     /// Merge these records. The timestamp estimates when the peer read its buckets. It errs on the early side, so that
     /// no refill since then is overlooked.
     Merge(RecordBatch, Timestamp),
-    /// Record which versions this node has received, and which versions the peer [holds](Exchange::held_by_peer).
+    /// Record which versions this node has received, and which versions the peer holds.
     Finish(Vec<Covered>),
 }
 
@@ -117,7 +134,7 @@ impl Exchange {
 
     /// Returns whether this node has asked for the levels of all buckets.
     pub(super) fn asks_for_levels(&self) -> bool {
-        matches!(self.purpose, Purpose::Join { .. } | Purpose::Refetch)
+        matches!(self.purpose, Purpose::Join { .. } | Purpose::Fetch(_))
     }
 
     /// Returns whether this node is receiving the levels of all buckets.
@@ -160,18 +177,7 @@ impl Exchange {
     }
 
     pub(super) fn peer_log(&self) -> Option<&PeerLog> {
-        self.theirs.as_ref().map(|(peer, _)| peer)
-    }
-
-    /// Returns how far the peer has caught up with each node, as (run id, last contiguous version, time last in sync).
-    /// Leaves out nodes with which the peer was never in sync.
-    pub(super) fn held_by_peer(&self) -> impl Iterator<Item = (RunId, Version, Timestamp)> + '_ {
-        self.theirs.iter().flat_map(|(peer, received)| {
-            let in_sync = peer.held.values().filter(|held| held.age_secs != u32::MAX);
-            in_sync.map(|held| {
-                (held.run, held.version, received.saturating_sub(Duration::from_secs(held.age_secs.into())))
-            })
-        })
+        self.theirs.as_ref()
     }
 
     /// Handles a message from the peer. Returns `None` on a protocol violation. `members` returns the member list, if
@@ -193,7 +199,7 @@ impl Exchange {
             (SyncMessage::Members(members), _) if opened_here && !self.received_all => Step::LearnMembers(members),
             (SyncMessage::Versions(held, summary), sent) if self.theirs.is_none() && opened_here == sent.is_none() => {
                 let held = held.into_iter().map(|held| (held.run, held)).collect();
-                self.theirs = Some((PeerLog { held, summary, notes: Notes::default(), replaces: false }, now));
+                self.theirs = Some(PeerLog { held, received: now, summary, notes: Notes::default(), replaces: false });
                 Step::Plan
             }
             (SyncMessage::Scopes(scopes), Some(_)) if is_receiving => Step::LearnScopes(scopes),
@@ -203,7 +209,7 @@ impl Exchange {
             }
             (SyncMessage::Records(batch), Some(sent)) if is_receiving => {
                 self.records = self.records.saturating_add(batch.records().len());
-                if let Some(((peer, _), notes)) = self.theirs.as_mut().zip(batch.notes()) {
+                if let Some((peer, notes)) = self.theirs.as_mut().zip(batch.notes()) {
                     peer.notes.clone_from(notes);
                 }
                 let as_of = sent.saturating_add(batch.elapsed).min(now);
@@ -227,10 +233,10 @@ impl Exchange {
         now: Timestamp,
     ) -> SyncMessage {
         self.versions_sent = Some(now);
-        let log = &replica.log;
+        let log = replica.log();
         // A node of the release 6bbf910 sends only the levels of keys whose cells the peer lacks.
         let hides_versions =
-            self.purpose == Purpose::Refetch && self.peer_log().is_some_and(|peer| peer.summary.is_none());
+            matches!(self.purpose, Purpose::Fetch(_)) && self.peer_log().is_some_and(|peer| peer.summary.is_none());
         // Leave out an ended run that is only just arriving. The peer would conclude that this node has missed its start.
         let is_listed = |run, version| version != Version::NONE || is_peer(run) || log.in_sync(run).is_some();
         let held =
@@ -256,13 +262,13 @@ impl Exchange {
     /// peer's levels replace those of this node.
     pub(super) fn withhold(&mut self, replaces: bool) {
         self.sending = Sending::Nothing;
-        self.theirs.iter_mut().for_each(|(peer, _)| peer.replaces = replaces);
+        self.theirs.iter_mut().for_each(|peer| peer.replaces = replaces);
     }
 
     /// Decides what to send, once the peer's versions have arrived. A node that `is_leaving` has no later chance, so it
     /// sends its updates even to a peer that is busy.
     pub(super) fn plan(&mut self, replica: &Replica, hot_since: Timestamp, ended: &[RunId], is_leaving: bool) {
-        let (Some((peer, _)), Sending::Waiting(members)) = (&self.theirs, &mut self.sending) else { return };
+        let (Some(peer), Sending::Waiting(members)) = (&self.theirs, &mut self.sending) else { return };
         let is_busy = peer.summary.is_some_and(|summary| summary.is_loading);
         self.sending = if is_busy && members.is_none() && !is_leaving {
             Sending::Nothing
@@ -274,9 +280,9 @@ impl Exchange {
     /// Returns the next message for the peer, or `None` if there is nothing to send. Called when the previous message
     /// has been written.
     pub(super) fn next_piece(&mut self, replica: &Replica, now: Timestamp) -> Option<SyncMessage> {
-        let (_, received) = self.theirs.as_ref()?;
+        let received = self.theirs.as_ref()?.received;
         let message = match &mut self.sending {
-            Sending::Transfer(transfer) => transfer.next(replica, now.saturating_since(*received), now),
+            Sending::Transfer(transfer) => transfer.next(replica, now.saturating_since(received), now),
             Sending::Nothing => SyncMessage::Done(Vec::new()),
             Sending::Waiting(_) | Sending::Done => return None,
         };

@@ -9,6 +9,7 @@ use crate::{
 };
 
 use super::{
+    RarePath,
     replica::{PeerLog, Replica},
     wire::{
         BANS_PER_MESSAGE, Covered, Fidelity, MAX_MEMBERS_SENT, MAX_SCOPES_SENT, MemberUpdate, Notes, RecordBatch,
@@ -73,15 +74,15 @@ impl Transfer {
         let describes =
             peer.summary.is_some_and(|summary| needs_levels || summary.scopes_check != replica.scopes_check());
         let theirs = peer.held.values().map(|held| (held.run, held.version)).collect();
-        let mut hot = replica.log.hot_keys(hot_since, HOT_KEYS);
-        hot.extend(ended.iter().flat_map(|run| replica.log.keys_after_gap(*run, peer.version_of(*run))));
+        let mut hot = replica.log().hot_keys(hot_since, HOT_KEYS);
+        hot.extend(ended.iter().flat_map(|run| replica.log().keys_after_gap(*run, peer.version_of(*run))));
         let checks = replica.table.bans().checks();
         let differs = |shard: &usize| peer.summary.is_some_and(|summary| summary.ban_checks[*shard] != checks[*shard]);
         Self {
             ban_shards: ((0..checks.len()).filter(differs).collect(), None),
             members: members.unwrap_or_default(),
             scopes: if describes { replica.describe_scopes() } else { Vec::new() },
-            diff: Diff::new(&replica.log, theirs, hot),
+            diff: Diff::new(replica.log(), theirs, hot),
             levels: if needs_levels { Levels::From(0) } else { Levels::NotNeeded },
             recipient,
             oversized: VecDeque::new(),
@@ -107,9 +108,10 @@ impl Transfer {
             return SyncMessage::Records(batch);
         }
         let mut writer = self.writer(replica, elapsed, now);
-        self.diff.step(&replica.log, |diff, key| writer.add(diff, key, true));
+        self.diff.step(replica.log(), |diff, key| writer.add(diff, key, true));
         if writer.batch.records().is_empty() && writer.oversized.is_empty() {
             if self.levels == Levels::NotNeeded && self.diff.is_incomplete() {
+                RarePath::LevelsForDroppedCells.mark();
                 self.levels = Levels::From(0);
                 writer = self.writer(replica, elapsed, now);
             }
@@ -136,8 +138,8 @@ impl Transfer {
     fn writer<'r>(&self, replica: &'r Replica, elapsed: Duration, now: Timestamp) -> Writer<'r> {
         let batch = if self.recipient.reads_notes {
             // A peer can catch up only to this node's version. It must not wait for dropped cells beyond a gap.
-            let dropped = replica.log.all_dropped();
-            let dropped = dropped.map(|of| Dropped { version: of.version.min(replica.log.version_of(of.run)), ..of });
+            let dropped = replica.log().all_dropped();
+            let dropped = dropped.map(|of| Dropped { version: of.version.min(replica.log().version_of(of.run)), ..of });
             let notes = Notes { sends_all_levels: self.levels != Levels::NotNeeded, dropped: dropped.collect() };
             RecordBatch::with_notes(elapsed, notes)
         } else {
@@ -148,7 +150,7 @@ impl Transfer {
 
     fn done(&self, replica: &Replica) -> SyncMessage {
         let covered =
-            self.diff.covers().map(|(run, from, to)| Covered { run, from, to, dropped: replica.log.dropped(run) });
+            self.diff.covers().map(|(run, from, to)| Covered { run, from, to, dropped: replica.log().dropped(run) });
         SyncMessage::Done(covered.collect())
     }
 }
@@ -168,7 +170,7 @@ impl Writer<'_> {
         for group in from..from + GROUPS_PER_PIECE {
             let Some(keys) = self.replica.table.keys_of(group) else { return Levels::Sent };
             for key in keys {
-                let is_sent = self.recipient.is_newcomer && diff.has_visited(&self.replica.log, key);
+                let is_sent = self.recipient.is_newcomer && diff.has_visited(self.replica.log(), key);
                 if !is_sent && !self.add(diff, key, false) {
                     // The next batch resends the whole group. Duplicates are harmless.
                     return Levels::From(group);
@@ -198,7 +200,7 @@ impl Writer<'_> {
         }
         let whole_up_to = if fidelity == Fidelity::Partial { 0 } else { WHOLE_UP_TO };
         let [(admissions, has_all_admissions), (refunds, has_all_refunds)] =
-            [key, key.of_refunds()].map(|key| diff.record(&replica.log, key, whole_up_to, now));
+            [key, key.of_refunds()].map(|key| diff.record(replica.log(), key, whole_up_to, now));
         let records = (KeyRecord { missing, ..admissions }, Some(refunds).filter(|refunds| !refunds.cells.is_empty()));
         let fidelity = if has_all_admissions && has_all_refunds { fidelity } else { Fidelity::Partial };
         let Err(records) = self.batch.push_key(records, fidelity) else {
@@ -208,6 +210,7 @@ impl Writer<'_> {
             return true;
         };
         if self.batch.records().is_empty() {
+            RarePath::OversizedRecord.mark();
             let (admissions, refunds) = *records;
             self.oversized.extend(std::iter::once(admissions).chain(refunds));
         }

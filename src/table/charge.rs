@@ -1,5 +1,7 @@
 //! Bucket adjustments: updates from peers, costs charged after admission, and refunds.
 
+use std::time::Duration;
+
 use crate::{
     bucket::{Decision, Gcra, Missing, Now, Tat, Timestamp},
     crdt::Digest,
@@ -17,6 +19,8 @@ pub struct Charge {
     /// How many permits were missing from the bucket at least, without this node's unpublished permits. If the local
     /// bucket was fuller, it is drained to match.
     pub missing: Option<Missing>,
+    /// How `missing` combines with the bucket's level.
+    pub merge: Merge,
     /// Refunded permits that did not fit into `missing`. They cancel this node's unpublished admissions in that level.
     pub credit: u64,
     /// The time of the report; never in the future. The `permits` are treated as consumed at this time.
@@ -24,6 +28,16 @@ pub struct Charge {
     /// Permits that this node learned of late. The bucket may have refilled since they were consumed, so they only
     /// count in the statistics.
     pub uncharged: u64,
+}
+
+/// How a reported level combines with that of a bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Merge {
+    /// The bucket takes the permits and the refunds, and is then raised to the reported level.
+    #[default]
+    KeepHigher,
+    /// The bucket takes the reported level, even if it is lower. That level includes the permits and the refunds.
+    Replace,
 }
 
 impl Charge {
@@ -34,19 +48,33 @@ impl Charge {
 
     /// Returns a charge that replaces the bucket's level, even if the new level is lower.
     pub fn replacing(missing: Missing, as_of: Timestamp) -> Self {
-        Self { refunded: u64::MAX, missing: Some(missing), as_of, ..Self::default() }
+        Self { missing: Some(missing), merge: Merge::Replace, as_of, ..Self::default() }
     }
 
     /// Returns whether this charge has no effect.
     pub fn is_empty(&self) -> bool {
-        (self.permits, self.refunded, self.uncharged, self.missing.unwrap_or_default().raw()) == (0, 0, 0, 0)
+        let numbers = (self.permits, self.refunded, self.uncharged, self.missing.unwrap_or_default().raw());
+        numbers == (0, 0, 0, 0) && self.merge == Merge::KeepHigher
+    }
+
+    /// Returns the permits by which the bucket's own level rises.
+    fn net_permits(&self) -> u64 {
+        match self.merge {
+            Merge::KeepHigher => self.permits.saturating_sub(self.refunded),
+            Merge::Replace => 0,
+        }
     }
 
     /// Returns the TAT of a bucket after this charge, and the refunded permits that did not fit into the bucket.
     pub(crate) fn applied_to(&self, gcra: &Gcra, tat: Tat, unpublished: i64, now: Timestamp) -> (Tat, u64) {
-        let refunded = self.refunded.saturating_sub(self.permits);
-        let charged = gcra.charge(tat, self.as_of, self.permits.saturating_sub(self.refunded));
-        let (added, given) = gcra.refund(charged, now, refunded);
+        let (added, left_over) = match self.merge {
+            Merge::KeepHigher => {
+                let refunded = self.refunded.saturating_sub(self.permits);
+                let (added, given) = gcra.refund(gcra.charge(tat, self.as_of, self.net_permits()), now, refunded);
+                (added, refunded - given)
+            }
+            Merge::Replace => (tat.min(gcra.full_after(Duration::ZERO, now)), 0),
+        };
         let reported = self.missing.map_or(Tat::FULL, |missing| {
             // A fast bucket may have refilled the unpublished admissions already.
             let admitted = if gcra.is_slow() { unpublished.max(0) } else { 0 };
@@ -55,7 +83,7 @@ impl Charge {
             gcra.raise(Tat::FULL, self.as_of, missing)
         });
         // The permit count and the peer's bucket state can both underestimate usage, so take the stricter result.
-        (added.max(reported), refunded - given)
+        (added.max(reported), left_over)
     }
 }
 
@@ -67,7 +95,7 @@ impl Table {
         self.with_entry(meter, digest, now, |entry| {
             let (meter, before) = (entry.meter, entry.tat());
             let (after, left_over) = charge.applied_to(&meter.gcra, before, entry.unpublished(), now);
-            let permits = charge.permits.saturating_sub(charge.refunded);
+            let permits = charge.net_permits();
             self.count_excess(&meter, before, &Charge { permits, ..charge }, now);
             let is_cut = meter.gcra.beyond_debt_limit(before, charge.as_of, permits) != 0
                 || charge.missing.is_some_and(|missing| meter.gcra.cuts(missing));

@@ -1,18 +1,14 @@
 //! Datagrams that the engine receives and sends, and the counters of dropped datagrams.
 
-use std::{collections::VecDeque, net::SocketAddr, time::Duration};
+use std::{collections::VecDeque, net::SocketAddr};
 
 use bytes::Bytes;
 
-use crate::{
-    bucket::Timestamp,
-    crdt::{NewPermits, RunId},
-};
+use crate::{bucket::Timestamp, crdt::RunId};
 
 use super::{
     super::{
         Drops,
-        replica::Arrival,
         wire::{DeltaFrame, Frame, FrameError, MAX_DATAGRAM, Tag},
     },
     Engine, Transmit,
@@ -87,30 +83,10 @@ impl Engine {
             self.stats.drops.not_a_member += 1;
             return;
         }
-        // This node already has all updates in the frame. Either the sender repeated the datagram, or the network
-        // duplicated it.
-        if self.replica.log.holds(sender, frame.from, frame.to) {
-            return;
-        }
-        self.replica.collect_own_credits(now);
         let at = self.pauses.arrival(now);
-        let follows_gap = frame.from > self.replica.log.version_of(sender);
-        let arrival = Arrival { sender, at, as_of: at.saturating_sub(frame.age), follows_gap };
-        let mut oldest = Duration::ZERO;
-        for (index, delta) in frame.deltas.iter().enumerate() {
-            let quota = frame.quotas.get(index).copied();
-            let Some(new) = self.replica.merge_delta(delta, quota, &arrival, now, &mut self.stats) else {
-                self.stats.drops.cells_refused += 1;
-                continue;
-            };
-            if new != NewPermits::default() {
-                oldest = oldest.max(if new.missed == 0 { frame.age } else { new.gap });
-            }
+        if let Some(age) = self.replica.merge_frame(sender, frame, [at, now], &mut self.stats) {
+            self.roster.note_lag(sender, age.saturating_add(now.saturating_since(at)), now);
         }
-        if !self.replica.log.cover(sender, frame.from, frame.to, at) {
-            self.stats.gaps += 1;
-        }
-        self.roster.note_lag(sender, oldest.saturating_add(now.saturating_since(at)), now);
     }
 
     pub(super) fn send_to_peers(&mut self, frames: &[Bytes]) {

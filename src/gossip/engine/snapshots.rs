@@ -4,7 +4,7 @@
 use crate::{bucket::Timestamp, crdt::RunId};
 
 use super::{
-    super::{Origin, peer::Peer},
+    super::{Origin, peer::Peer, state_exchange::FetchReason},
     Engine, StreamId,
 };
 
@@ -22,7 +22,7 @@ impl Engine {
             let replaces = exchange.asks_for_levels();
             exchange.withhold(replaces);
             if !replaces && !is_joining && !self.exchanges.awaits_levels() {
-                self.refetch_from(sender, now);
+                self.fetch_levels(sender, FetchReason::OutdatedSnapshot, now);
             }
             return;
         }

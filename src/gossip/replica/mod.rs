@@ -1,62 +1,62 @@
 //! This node's copy of the cluster's counts: the buckets, and the log of recent updates.
 //!
-//! A bucket reflects every update that the log has or had. This module keeps both in step, and knows nothing of
-//! members or sockets.
+//! A bucket reflects every update that the log has or had. Only this module writes the log, so that both stay in sync.
+//! It knows nothing of members or sockets.
 //!
 //! | module | holds |
 //! |---|---|
-//! | `records` | records from anti-entropy: how a peer's level combines with what this node knows |
-//! | `credits` | refunds that arrive before their admissions |
+//! | `deltas` | updates that peers push |
+//! | `records` | records from anti-entropy |
+//! | `outcome` | the decision how a peer's level combines with what this node knows |
+//! | `peer_log` | the comparison of a peer's log with that of this node |
+//! | `unmatched` | refunds that arrive before their admissions, and the reverse |
 //! | `scopes` | scopes that peers have created before this node |
 //! | `real_levels` | the levels of buckets while this node may use only a share of the quota |
 //! | `restored` | levels that come from snapshots |
 //! | `sweep` | eviction of idle buckets and cells |
 
-mod credits;
+mod deltas;
+mod outcome;
+mod peer_log;
 mod real_levels;
 mod records;
 mod restored;
 mod scopes;
 mod sweep;
+mod unmatched;
 
 use std::{sync::Arc, time::Duration};
 
 use crate::{
     bucket::{Gcra, Missing, Timestamp},
-    crdt::{Delta, NewPermits, ReplicaLog, RunId, ScopeId, ScopedDigest, Version},
-    table::{Adopt, Charge, KeyQuota, Meter, ScopeSpec, Table, Unpublished},
+    crdt::{Delta, ReplicaLog, RunId, ScopeId, ScopedDigest, Version},
+    table::{Charge, Meter, ScopeSpec, Table, Unpublished},
 };
 
 use super::{EngineConfig, Stats, wire::Fidelity};
 
-pub(super) use records::PeerLog;
+pub(super) use peer_log::PeerLog;
 
-use credits::Credits;
+use deltas::Update;
 use real_levels::RealLevels;
 use restored::Restored;
 use scopes::LateScopes;
 use sweep::Sweep;
+use unmatched::{Kind, Unmatched};
 
 pub(super) struct Replica {
-    pub(super) log: ReplicaLog,
+    log: ReplicaLog,
     pub(super) table: Arc<Table>,
     /// See [`Summary::history_from`](super::wire::Summary::history_from).
     pub(super) history_from: Option<u64>,
     /// The version of this node's own run that all members are known to have.
-    pub(super) acknowledged: Version,
+    acknowledged: Version,
     key_ttl: Duration,
     /// The run id that this process had before its engine panicked; `None` if there was no panic.
     former_run: Option<RunId>,
     /// Whether this node has published or received a refund. Without refunds, a level never has to fall.
     knows_refunds: bool,
-    /// Refunds of peers that this node could not apply yet.
-    credits: Credits,
-    /// Refunds of this node that it could neither apply nor publish yet.
-    own_credits: Credits,
-    /// Refunds of peers that this node may have missed, because their cell had no baseline. A later record settles them.
-    doubts: Credits,
-    /// Missed admissions that the debt limit has cut off. They cancel the refunds that this node has missed with them.
-    overflows: Credits,
+    unmatched: Unmatched,
     late_scopes: LateScopes,
     real_levels: RealLevels,
     restored: Restored,
@@ -70,36 +70,10 @@ pub(super) struct Subject {
     pub(super) is_refund: bool,
 }
 
-/// The circumstances in which a frame of deltas has arrived.
-pub(super) struct Arrival {
-    pub(super) sender: RunId,
-    pub(super) at: Timestamp,
-    /// When the permits of the frame count as admitted.
-    pub(super) as_of: Timestamp,
-    /// Whether an earlier frame of the sender is missing.
-    pub(super) follows_gap: bool,
-}
-
-/// What one cell or one level reveals about a key.
-#[derive(Clone, Copy, Debug)]
-struct Update {
-    key: ScopedDigest,
-    new: NewPermits,
-    missing: Option<Missing>,
-    as_of: Timestamp,
-    /// Whether the update arrived during a pause. Its real time is then unknown, and `as_of` is too early.
-    is_backdated: bool,
-}
-
 impl Replica {
-    /// How much later than its refund an admission may arrive, for example because only its repetition does.
-    const REORDERING: Duration = Duration::from_millis(50);
-
     /// Creates a replica with an empty log. `first_sweep` is the time of its first sweep.
     pub(super) fn new(config: &EngineConfig, table: Arc<Table>, first_sweep: Timestamp, now: Timestamp) -> Self {
         let limits = config.limits;
-        // A frame has the age of its youngest delta, so an admission may seem later by the time between two flushes.
-        let tolerance = Self::REORDERING.saturating_add(config.pace.sync_interval);
         Self {
             log: ReplicaLog::new(config.run, limits.of_log(), config.key_ttl, table.salt()),
             table,
@@ -108,10 +82,7 @@ impl Replica {
             key_ttl: config.key_ttl,
             former_run: None,
             knows_refunds: false,
-            credits: Credits::new(limits.max_cells / 8, tolerance),
-            own_credits: Credits::new(limits.max_cells / 16, tolerance),
-            doubts: Credits::new(limits.max_cells / 32, Self::REORDERING),
-            overflows: Credits::new(limits.max_cells / 32, tolerance),
+            unmatched: Unmatched::new(limits.max_cells, config.pace.sync_interval),
             late_scopes: LateScopes::new(limits),
             real_levels: RealLevels::new(limits.max_cells / 4, config.snapshot_state.clone()),
             restored: Restored::new(config, now),
@@ -123,6 +94,10 @@ impl Replica {
     pub(super) fn take_over(&mut self, former: Self) {
         self.former_run = Some(former.log.own());
         self.real_levels = former.real_levels;
+    }
+
+    pub(super) fn log(&self) -> &ReplicaLog {
+        &self.log
     }
 
     /// Finds the scope with the identifier `id`, if this node has created or learned it.
@@ -157,88 +132,24 @@ impl Replica {
         send(self.log.publish(key, permits, now));
     }
 
-    /// Merges a delta. Returns the permits that were new, or `None` if the log rejects the delta.
-    pub(super) fn merge_delta(
-        &mut self,
-        delta: &Delta,
-        quota: Option<KeyQuota>,
-        arrival: &Arrival,
-        now: Timestamp,
-        stats: &mut Stats,
-    ) -> Option<NewPermits> {
-        let Arrival { sender, at, as_of, follows_gap } = *arrival;
-        // If an earlier delta of this cell was lost, and the log has no baseline, only a level can show its permits.
-        let is_in_doubt = follows_gap && delta.from != 0 && !self.log.has_baseline(delta.key(), sender, delta.epoch);
-        let new = self.log.apply_delta(sender, delta, at)?;
-        let gcra = |subject: Subject| quota.map_or_else(|| subject.spec.gcra(), |own| Gcra::new(&own.quota));
-        if is_in_doubt && self.subject(delta.scope).is_some_and(|subject| gcra(subject).is_slow()) {
-            self.log.require_exchange(sender, delta.version);
-        }
-        if is_in_doubt && self.subject(delta.scope).is_some_and(|subject| subject.is_refund) {
-            self.doubts.add(delta.key().of_refunds(), delta.from, now);
-        }
-        self.apply(Update { key: delta.key(), new, missing: None, as_of, is_backdated: at < now }, quota, now, stats);
-        Some(new)
-    }
-
-    /// Applies an update to its bucket, or parks it if this node does not know the scope. `quota` is that of the
-    /// sender's bucket, if it is not the scope's.
-    fn apply(&mut self, update: Update, quota: Option<KeyQuota>, now: Timestamp, stats: &mut Stats) {
-        let Update { key, new, missing, as_of, is_backdated } = update;
-        let Some(Subject { spec, is_refund }) = self.subject(key.scope) else {
-            return self.late_scopes.park(update, quota);
-        };
-        let adopt = if is_refund || new == NewPermits::default() { Adopt::IfFull } else { Adopt::Always };
-        let meter = self.table.meter_for_update(&spec, key.digest, quota, adopt, now);
-        let refill_time = meter.gcra.refill_time();
-        let permits = new.charge(refill_time);
-        // Updates of refunds and of admissions change the same bucket.
-        let key = if is_refund { key.of_refunds() } else { key };
-        let earlier = |credits: &Credits| if credits.may_precede(key, as_of) { permits } else { permits - new.recent };
-        if is_refund {
-            self.knows_refunds = true;
-            self.restored.note_refund(now);
-            let cancelled = self.overflows.take(key, earlier(&self.overflows), refill_time, now);
-            let charge = Charge { refunded: permits - cancelled, as_of, ..Charge::default() };
-            let left_over = self.charge(&meter, key, charge, now, stats);
-            self.credits.add(key, left_over, now);
-        } else {
-            let cancellable = if is_backdated { permits - new.recent } else { earlier(&self.credits) };
-            let cancelled = self.credits.take(key, cancellable, refill_time, now);
-            // A reduced share has a lower debt limit, but the real level keeps these permits.
-            if (new.missed != 0 || self.overflows.of(key) != 0) && meter.gcra.is_slow() && !self.is_reduced() {
-                let cut = self.table.beyond_debt_limit(&meter, key.digest, Charge::of(permits - cancelled, as_of), now);
-                self.overflows.add(key, cut, now);
-            }
-            let uncharged = new.uncharged(refill_time);
-            self.charge(
-                &meter,
-                key,
-                Charge { missing, uncharged, ..Charge::of(permits - cancelled, as_of) },
-                now,
-                stats,
-            );
-            self.repeat_refund(&meter, key, earlier(&self.own_credits), now);
-        }
-    }
-
     /// Collects the refunds of this node that found their bucket too full. Call this before merging updates.
-    pub(super) fn collect_own_credits(&mut self, now: Timestamp) {
+    fn collect_own_refunds(&mut self, now: Timestamp) {
         for Unpublished { scope, digest, permits, age, .. } in self.table.take_unmatched_refunds(now) {
             let Some(spec) = self.table.scopes().get(scope) else { continue };
-            self.own_credits.add(ScopedDigest { scope: spec.id(), digest }, permits, now.saturating_sub(age));
+            let key = ScopedDigest { scope: spec.id(), digest };
+            self.unmatched.add(key, Kind::OwnRefunds, permits, now.saturating_sub(age));
         }
     }
 
     /// Forgets the refunds of this node that found the key's bucket too full.
-    pub(super) fn drop_own_credit(&mut self, key: ScopedDigest, now: Timestamp) {
-        self.collect_own_credits(now);
-        self.own_credits.correct(key, 0);
+    pub(super) fn drop_own_refunds(&mut self, key: ScopedDigest, now: Timestamp) {
+        self.collect_own_refunds(now);
+        self.unmatched.correct(key, Kind::OwnRefunds, 0);
     }
 
     /// Completes a refund of this node, now that up to `earlier` permits have arrived that were admitted before it.
     fn repeat_refund(&mut self, meter: &Meter, key: ScopedDigest, earlier: u64, now: Timestamp) {
-        let permits = self.own_credits.take(key, earlier, meter.gcra.refill_time(), now);
+        let permits = self.unmatched.take(key, Kind::OwnRefunds, earlier, meter.gcra.refill_time(), now);
         if permits != 0 {
             let _state = self.table.refund(meter, key.digest, permits, now);
         }
@@ -272,18 +183,21 @@ impl Replica {
             }),
         };
         // The level leaves out this node's unpublished refund, so that much of a credit fits into it.
-        let fitting = self.credits.of(key).min(self.refund_beside_credit(meter, key, now));
+        let peer_refunds = self.unmatched.of(key, Kind::PeerRefunds);
+        let fitting = peer_refunds.min(self.refund_beside_credit(meter, key, now));
         let (missing, _) = missing.adjusted(0, fitting);
-        let credit = (self.credits.of(key) - fitting).saturating_add(overdrawn);
+        let credit = (peer_refunds - fitting).saturating_add(overdrawn);
+        // A level that may be too low must not replace a peer's.
+        let is_complete = || {
+            !spec.has_cut_levels() && !self.late_scopes.is_incomplete(spec.id()) && !self.table.is_short_of_memory(now)
+        };
         let fidelity = if !meter.gcra.is_slow() {
+            // The errors of a fast quota refill, so its records save the bytes of the other cells.
             Fidelity::Partial
         } else if credit != 0 {
             Fidelity::WithCredit(credit)
-        } else if self.knows_refunds
-            && !spec.has_cut_levels()
-            && !self.late_scopes.is_incomplete(spec.id())
-            && !self.table.is_short_of_memory(now)
-        {
+        } else if self.knows_refunds && is_complete() {
+            // Without refunds, no peer has to lower a level, so full buckets need not be sent.
             Fidelity::Authoritative
         } else {
             Fidelity::Whole
@@ -293,20 +207,32 @@ impl Replica {
 
     /// Returns this node's unpublished refund for a key that has a credit, and 0 for other keys.
     fn refund_beside_credit(&self, meter: &Meter, key: ScopedDigest, now: Timestamp) -> u64 {
-        if self.credits.of(key) == 0 { 0 } else { self.table.unpublished_refund(meter, key.digest, now) }
+        let has_credit = self.unmatched.of(key, Kind::PeerRefunds) != 0;
+        if has_credit { self.table.unpublished_refund(meter, key.digest, now) } else { 0 }
     }
 
     /// Does the work that is due about once a second. `horizon` is the time at which this node was last in sync with
-    /// all members, including unreachable ones.
-    pub(super) fn tick(&mut self, horizon: Timestamp, now: Timestamp) {
+    /// all members, including unreachable ones. All of them have this node's updates up to the version `acknowledged`.
+    pub(super) fn tick(&mut self, acknowledged: Version, horizon: Timestamp, now: Timestamp) {
+        self.acknowledged = acknowledged;
         self.table.tidy(now);
         self.note_forgotten_refunds(now);
         self.log.renew_epoch();
         self.log.set_horizon(horizon);
-        self.collect_own_credits(now);
-        for credits in [&mut self.credits, &mut self.own_credits, &mut self.doubts, &mut self.overflows] {
-            credits.expire(horizon.max(now.saturating_sub(self.key_ttl)));
-        }
+        self.collect_own_refunds(now);
+        self.unmatched.expire(horizon.max(now.saturating_sub(self.key_ttl)));
+    }
+
+    /// Records that the process was paused.
+    pub(super) fn note_pause(&mut self) {
+        // Peers may have dropped the cells of the current epoch meanwhile, and would not recognise new ones in it.
+        self.log.renew_epoch();
+    }
+
+    /// Records that a run began at the time `started`, and that this node has none of its updates. So each of its cells
+    /// is new.
+    pub(super) fn note_new_run(&mut self, run: RunId, started: Timestamp) {
+        self.log.note_in_sync(run, Version::NONE, started);
     }
 
     /// Updates the cluster size; see [`Scopes::set_peers`](crate::table::Scopes::set_peers).

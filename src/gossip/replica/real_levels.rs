@@ -9,10 +9,10 @@ use std::mem;
 use crate::{
     bucket::{Missing, Tat, Timestamp},
     crdt::ScopedDigest,
-    table::{Charge, Meter, ScopeSpec, Table, Unpublished},
+    table::{Charge, Merge, Meter, ScopeSpec, Table, Unpublished},
 };
 
-use super::super::SnapshotState;
+use super::super::{RarePath, SnapshotState};
 
 #[derive(Debug)]
 pub(super) struct RealLevels {
@@ -86,7 +86,8 @@ impl RealLevels {
         now: Timestamp,
     ) {
         // A level alone adds no surcharge.
-        if (charge.permits, charge.refunded) != (0, 0) || self.tracked(key).is_some() {
+        if (charge.permits, charge.refunded) != (0, 0) || charge.merge == Merge::Replace || self.tracked(key).is_some()
+        {
             self.update(meter, key, charge, || table.missing(meter, key.digest, now), now);
         }
     }
@@ -125,6 +126,7 @@ impl RealLevels {
         for (key, (missing, at)) in by_key {
             let meter = table.scopes().find(key.scope).map(|spec| table.meter_of_bucket(&spec, key.digest).0);
             if let Some(meter) = meter.filter(|meter| self.applies_to(meter, now)) {
+                RarePath::SurchargeRemoved.mark();
                 table.charge(&meter, key.digest, Charge::replacing(missing, at), now);
             }
         }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 use super::{
-    super::{Limits, wire::ScopeInfo},
+    super::{Limits, RarePath, wire::ScopeInfo},
     Replica, Stats, Update,
 };
 
@@ -71,9 +71,11 @@ impl LateScopes {
         if update.new == NewPermits::default() && update.missing.is_none() {
             return;
         }
+        RarePath::UpdateParked.mark();
         if self.parked.len() >= self.max_parked
             && let Some((oldest, _)) = self.parked.pop_front()
         {
+            RarePath::ParkedUpdateDropped.mark();
             self.note_incomplete(oldest.key.scope);
         }
         self.parked.push_back((update, quota.map(Box::new)));
@@ -128,6 +130,7 @@ impl Replica {
         self.late_scopes.failures = if self.lacks_levels() { self.late_scopes.failures + 1 } else { 0 };
         let gives_up = self.late_scopes.failures >= LateScopes::MAX_FAILURES;
         if gives_up {
+            RarePath::LateScopeGivenUp.mark();
             tracing::warn!("no peer has all counts of a scope that was created late; keeping the known counts");
         }
         if gives_up || !describes_scopes {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{bucket::Timestamp, table::SweepPosition};
+use crate::{bucket::Timestamp, crdt::RunId, table::SweepPosition};
 
 use super::{Replica, Stats, Subject};
 
@@ -32,8 +32,14 @@ impl Replica {
         self.sweep.due
     }
 
-    /// Runs one step of the sweep. Returns whether the pass is complete.
-    pub(in super::super) fn sweep(&mut self, now: Timestamp, stats: &mut Stats) -> bool {
+    /// Removes the runs that have ended, once the log does not need them any more.
+    pub(in super::super) fn forget_runs(&mut self, now: Timestamp, may_be_alive: impl Fn(RunId) -> bool) {
+        self.log.forget_runs(now, may_be_alive);
+    }
+
+    /// Runs one step of the sweep. Returns whether the pass is complete. `horizon` is as in [`Replica::tick`].
+    pub(in super::super) fn sweep(&mut self, horizon: Timestamp, now: Timestamp, stats: &mut Stats) -> bool {
+        self.log.set_horizon(horizon);
         let (sweep, table) = (&mut self.sweep, &self.table);
         if !sweep.buckets_done {
             sweep.at = table.sweep(sweep.at, Sweep::STEP, self.key_ttl, now);

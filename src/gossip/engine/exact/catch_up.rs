@@ -95,7 +95,7 @@ impl Engine {
     pub(super) fn former_members(&self, now: Timestamp) -> Vec<Former> {
         let former = |(run, has_resigned): (RunId, bool)| Former {
             run: run.raw(),
-            version: self.replica.log.newest_version(run),
+            version: self.replica.log().newest_version(run),
             has_resigned,
         };
         self.exact.handover.former(now).map(former).collect()
@@ -110,7 +110,7 @@ impl Engine {
     /// Returns whether a peer has reported updates that this node may lack.
     pub(super) fn lags_behind(&self, member: &Member) -> bool {
         let Some(holdings) = member.holdings.as_ref().filter(|of| of.fetch != Fetch::Completed) else { return false };
-        let log = &self.replica.log;
+        let log = self.replica.log();
         let histories = holdings.history_from.zip(self.replica.history_from);
         (self.exact.handover.catch_up.returned.is_some() && member.stays())
             || histories.is_some_and(|(theirs, own)| theirs < own)

@@ -213,7 +213,7 @@ impl Engine {
         if request.op == Op::Refund {
             // The holder has all admissions of its key. If the rest of the refund waited, it would cancel those of the
             // next owner.
-            self.replica.drop_own_credit(ScopedDigest { scope: spec.id(), digest: request.digest }, now);
+            self.replica.drop_own_refunds(ScopedDigest { scope: spec.id(), digest: request.digest }, now);
         }
         Some(decision)
     }

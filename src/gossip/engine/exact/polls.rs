@@ -83,7 +83,7 @@ impl Engine {
             is_complete,
             backing: handover.backing(now),
             history_from: self.replica.history_from,
-            version: self.replica.log.own_version(),
+            version: self.replica.log().own_version(),
             former: self.former_members(now),
             knows_slots: true,
         }

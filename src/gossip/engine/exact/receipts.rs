@@ -19,11 +19,8 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{
     bucket::{Decision, Timestamp},
-    crdt::{Delta, RunId, ScopedDigest, Version},
-    gossip::{
-        replica::Arrival,
-        wire::{ExactMessage, MAX_STRICT, OwnerRequest, RequestFrame},
-    },
+    crdt::{Delta, RunId, ScopedDigest},
+    gossip::wire::{ExactMessage, MAX_STRICT, OwnerRequest, RequestFrame},
     rate_limiter::Op,
     table::KeyQuota,
 };
@@ -116,7 +113,7 @@ impl Engine {
         let delta = self.publish_key(request, now).or_else(|| {
             // The permits were published together with those of another request.
             let cell =
-                self.replica.log.cells_of(ScopedDigest { scope, digest }).find(|of| of.run == self.config.run)?;
+                self.replica.log().cells_of(ScopedDigest { scope, digest }).find(|of| of.run == self.config.run)?;
             let (epoch, to) = (cell.count.epoch, cell.count.permits);
             Some(Delta { scope, digest, epoch, from: to.saturating_sub(request.permits), to, version: cell.version })
         })?;
@@ -300,14 +297,7 @@ impl Engine {
     /// Removes the oldest `count` receipts, and merges those whose broadcast has not arrived.
     fn merge_receipts(&mut self, count: usize, now: Timestamp) {
         for (at, sender, delta, quota) in self.exact.kept.0.drain(..count) {
-            let before = Version::from_raw(delta.version.raw().saturating_sub(1));
-            if self.replica.log.holds(sender, before, delta.version) {
-                continue;
-            }
-            self.replica.collect_own_credits(now);
-            let arrival = Arrival { sender, at: now, as_of: at, follows_gap: true };
-            let new = self.replica.merge_delta(&delta, quota.map(|quota| *quota), &arrival, now, &mut self.stats);
-            self.stats.drops.cells_refused += u64::from(new.is_none());
+            self.replica.merge_receipt((sender, &delta), quota.map(|quota| *quota), [at, now], &mut self.stats);
         }
     }
 }

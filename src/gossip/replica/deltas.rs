@@ -1,0 +1,171 @@
+//! Deltas: the updates that peers push, and those that receipts carry.
+
+use std::time::Duration;
+
+use crate::{
+    bucket::{Gcra, Missing, Timestamp},
+    crdt::{Delta, NewPermits, RunId, ScopedDigest, Version},
+    gossip::{RarePath, Stats, wire::DeltaFrame},
+    table::{Adopt, Charge, KeyQuota, Meter},
+};
+
+use super::{Replica, Subject, unmatched::Kind};
+
+/// The circumstances in which a delta has arrived.
+struct Arrival {
+    sender: RunId,
+    at: Timestamp,
+    /// When the permits count as admitted.
+    as_of: Timestamp,
+    /// Whether an earlier delta of the sender may be missing.
+    follows_gap: bool,
+}
+
+/// What one cell or one level reveals about a key.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Update {
+    pub(super) key: ScopedDigest,
+    pub(super) new: NewPermits,
+    pub(super) missing: Option<Missing>,
+    pub(super) as_of: Timestamp,
+    /// Whether the update arrived during a pause. Its real time is then unknown, and `as_of` is too early.
+    pub(super) is_backdated: bool,
+}
+
+impl Replica {
+    /// Merges a frame that has arrived at the time `at`, which is before `now` after a pause. Returns how old its
+    /// oldest new permits were by then, or `None` if this node already had the frame.
+    pub(in crate::gossip) fn merge_frame(
+        &mut self,
+        sender: RunId,
+        frame: &DeltaFrame,
+        [at, now]: [Timestamp; 2],
+        stats: &mut Stats,
+    ) -> Option<Duration> {
+        // Either the sender has repeated the datagram, or the network has duplicated it.
+        if self.log.holds(sender, frame.from, frame.to) {
+            return None;
+        }
+        self.collect_own_refunds(now);
+        let follows_gap = frame.from > self.log.version_of(sender);
+        let arrival = Arrival { sender, at, as_of: at.saturating_sub(frame.age), follows_gap };
+        let mut oldest = Duration::ZERO;
+        for (index, delta) in frame.deltas.iter().enumerate() {
+            let new = self.merge_delta(delta, frame.quotas.get(index).copied(), &arrival, now, stats);
+            if new != NewPermits::default() {
+                oldest = oldest.max(if new.missed == 0 { frame.age } else { new.gap });
+            }
+        }
+        if !self.log.cover(sender, frame.from, frame.to, at) {
+            stats.gaps += 1;
+        }
+        Some(oldest)
+    }
+
+    /// Merges the delta of a receipt from the time `as_of`, unless its broadcast has arrived.
+    pub(in crate::gossip) fn merge_receipt(
+        &mut self,
+        (sender, delta): (RunId, &Delta),
+        quota: Option<KeyQuota>,
+        [as_of, now]: [Timestamp; 2],
+        stats: &mut Stats,
+    ) {
+        let before = Version::from_raw(delta.version.raw().saturating_sub(1));
+        if self.log.holds(sender, before, delta.version) {
+            return;
+        }
+        RarePath::ReceiptMerged.mark();
+        self.collect_own_refunds(now);
+        self.merge_delta(delta, quota, &Arrival { sender, at: now, as_of, follows_gap: true }, now, stats);
+    }
+
+    /// Merges a delta into the log and the bucket. Returns the permits that were new.
+    fn merge_delta(
+        &mut self,
+        delta: &Delta,
+        quota: Option<KeyQuota>,
+        arrival: &Arrival,
+        now: Timestamp,
+        stats: &mut Stats,
+    ) -> NewPermits {
+        let Arrival { sender, at, as_of, follows_gap } = *arrival;
+        // If an earlier delta of this cell was lost, and the log has no baseline, only a level can show its permits.
+        let is_in_doubt = follows_gap && delta.from != 0 && !self.log.has_baseline(delta.key(), sender, delta.epoch);
+        let Some(new) = self.log.apply_delta(sender, delta, at) else {
+            stats.drops.cells_refused += 1;
+            return NewPermits::default();
+        };
+        if let Some(subject) = is_in_doubt.then(|| self.subject(delta.scope)).flatten() {
+            RarePath::DeltaWithoutBaseline.mark();
+            // With a fast quota, the error refills, and is not worth an exchange.
+            if quota.map_or_else(|| subject.spec.gcra(), |own| Gcra::new(&own.quota)).is_slow() {
+                self.log.require_exchange(sender, delta.version);
+            }
+            if subject.is_refund {
+                self.unmatched.add(delta.key().of_refunds(), Kind::DoubtfulRefunds, delta.from, now);
+            }
+        }
+        self.apply(Update { key: delta.key(), new, missing: None, as_of, is_backdated: at < now }, quota, now, stats);
+        new
+    }
+
+    /// Applies an update to its bucket, or parks it if this node does not know the scope. `quota` is that of the
+    /// sender's bucket, if it is not the scope's.
+    pub(super) fn apply(&mut self, update: Update, quota: Option<KeyQuota>, now: Timestamp, stats: &mut Stats) {
+        let Some(Subject { spec, is_refund }) = self.subject(update.key.scope) else {
+            return self.late_scopes.park(update, quota);
+        };
+        // Only new admissions show that the sender's quota is the key's current one.
+        let adopt = if is_refund || update.new == NewPermits::default() { Adopt::IfFull } else { Adopt::Always };
+        let meter = self.table.meter_for_update(&spec, update.key.digest, quota, adopt, now);
+        // Refunds have cells of their own, but change the same bucket.
+        let update = Update { key: ScopedDigest { scope: spec.id(), ..update.key }, ..update };
+        if is_refund {
+            self.apply_refunds(&meter, update, now, stats);
+        } else {
+            self.apply_admissions(&meter, update, now, stats);
+        }
+    }
+
+    fn apply_refunds(&mut self, meter: &Meter, update: Update, now: Timestamp, stats: &mut Stats) {
+        let (Update { key, new, as_of, .. }, refill_time) = (update, meter.gcra.refill_time());
+        self.knows_refunds = true;
+        self.restored.note_refund(now);
+        // The bucket has never charged the admissions that its debt limit cut off, so it must not get them back.
+        let earlier = self.permits_before(Kind::CutAdmissions, &update, refill_time);
+        let cancelled = self.unmatched.take(key, Kind::CutAdmissions, earlier, refill_time, now);
+        let charge = Charge { refunded: new.charge(refill_time) - cancelled, as_of, ..Charge::default() };
+        let left_over = self.charge(meter, key, charge, now, stats);
+        self.unmatched.add(key, Kind::PeerRefunds, left_over, now);
+    }
+
+    fn apply_admissions(&mut self, meter: &Meter, update: Update, now: Timestamp, stats: &mut Stats) {
+        let (Update { key, new, missing, as_of, is_backdated }, refill_time) = (update, meter.gcra.refill_time());
+        // A credit cancels only admissions from before its refund, or a key could exceed its burst. After a pause, the
+        // recent permits may be much later than they seem.
+        let cancellable = if is_backdated {
+            new.charge(refill_time) - new.recent
+        } else {
+            self.permits_before(Kind::PeerRefunds, &update, refill_time)
+        };
+        let cancelled = self.unmatched.take(key, Kind::PeerRefunds, cancellable, refill_time, now);
+        let charge = Charge::of(new.charge(refill_time) - cancelled, as_of);
+
+        // Missed admissions may exceed the debt limit only because their refunds were missed too. A reduced share has
+        // a lower debt limit, but the real level keeps these permits.
+        let has_missed_some = new.missed != 0 || self.unmatched.of(key, Kind::CutAdmissions) != 0;
+        if has_missed_some && meter.gcra.is_slow() && !self.is_reduced() {
+            let cut = self.table.beyond_debt_limit(meter, key.digest, charge, now);
+            self.unmatched.add(key, Kind::CutAdmissions, cut, now);
+        }
+        self.charge(meter, key, Charge { missing, uncharged: new.uncharged(refill_time), ..charge }, now, stats);
+        self.repeat_refund(meter, key, self.permits_before(Kind::OwnRefunds, &update, refill_time), now);
+    }
+
+    /// Returns the permits of an update that may date from before the key's unmatched permits of one kind.
+    fn permits_before(&self, kind: Kind, update: &Update, refill_time: Duration) -> u64 {
+        let permits = update.new.charge(refill_time);
+        // The missed permits are of unknown age, so they always may.
+        if self.unmatched.may_precede(update.key, kind, update.as_of) { permits } else { permits - update.new.recent }
+    }
+}

@@ -1,0 +1,150 @@
+//! Unmatched permits: halves of an admission and its refund that did not fit into a bucket, and wait for the other half.
+//!
+//! A bucket holds neither more than its burst, nor more debt than the debt limit. So if the two halves arrive in the
+//! wrong order, the first one would be cut off, and the second one would count in full.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{bucket::Timestamp, crdt::ScopedDigest, gossip::RarePath};
+
+/// The unmatched permits of all keys.
+#[derive(Debug)]
+pub(super) struct Unmatched {
+    /// No record is empty.
+    by_key: BTreeMap<ScopedDigest, Record>,
+    max_cells: usize,
+    /// How much later than it happened an update may seem to be.
+    tolerance: Duration,
+}
+
+/// The unmatched permits of one key.
+#[derive(Clone, Copy, Debug, Default)]
+struct Record {
+    peer_refunds: Pending,
+    own_refunds: Pending,
+    doubtful_refunds: Pending,
+    cut_admissions: Pending,
+}
+
+/// A field of a key's record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Refunds of peers that found the bucket full. They are this node's *credit*, and cancel earlier admissions.
+    PeerRefunds,
+    /// Refunds of this node that found the bucket full. It publishes them once earlier admissions have arrived.
+    OwnRefunds,
+    /// Refunds of peers that this node may have missed, because their cell had no baseline. A later record settles them.
+    DoubtfulRefunds,
+    /// Missed admissions that the debt limit has cut off. They cancel the refunds that this node has missed with them.
+    CutAdmissions,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Pending {
+    permits: u64,
+    /// When the last of these permits arrived.
+    at: Timestamp,
+}
+
+impl Kind {
+    const ALL: [Self; 4] = [Self::PeerRefunds, Self::OwnRefunds, Self::DoubtfulRefunds, Self::CutAdmissions];
+
+    fn rare_path(self) -> RarePath {
+        match self {
+            Self::PeerRefunds => RarePath::CreditUsed,
+            Self::OwnRefunds => RarePath::OwnRefundRepeated,
+            Self::DoubtfulRefunds => RarePath::DoubtSettled,
+            Self::CutAdmissions => RarePath::CutAdmissionCancelled,
+        }
+    }
+}
+
+impl Record {
+    fn field(&mut self, kind: Kind) -> &mut Pending {
+        match kind {
+            Kind::PeerRefunds => &mut self.peer_refunds,
+            Kind::OwnRefunds => &mut self.own_refunds,
+            Kind::DoubtfulRefunds => &mut self.doubtful_refunds,
+            Kind::CutAdmissions => &mut self.cut_admissions,
+        }
+    }
+
+    fn get(mut self, kind: Kind) -> Option<Pending> {
+        Some(*self.field(kind)).filter(|pending| pending.permits != 0)
+    }
+
+    fn is_empty(self) -> bool {
+        Kind::ALL.into_iter().all(|kind| self.get(kind).is_none())
+    }
+}
+
+impl Unmatched {
+    /// How much later than its refund an admission may arrive, for example because only its repetition does.
+    const REORDERING: Duration = Duration::from_millis(50);
+
+    pub(super) fn new(max_cells: usize, sync_interval: Duration) -> Self {
+        // A frame has the age of its youngest delta, so an admission may seem later by the time between two flushes.
+        Self { by_key: BTreeMap::new(), max_cells, tolerance: Self::REORDERING.saturating_add(sync_interval) }
+    }
+
+    fn get(&self, key: ScopedDigest, kind: Kind) -> Option<Pending> {
+        self.by_key.get(&key)?.get(kind)
+    }
+
+    /// Returns the unmatched permits of one kind.
+    pub(super) fn of(&self, key: ScopedDigest, kind: Kind) -> u64 {
+        self.get(key, kind).map_or(0, |pending| pending.permits)
+    }
+
+    /// Adds permits that have arrived at the time `at`. Drops them if there is no room for another key.
+    pub(super) fn add(&mut self, key: ScopedDigest, kind: Kind, permits: u64, at: Timestamp) {
+        if permits == 0 {
+            return;
+        }
+        let keys = self.by_key.values().filter(|record| record.get(kind).is_some()).count();
+        if keys < self.max_cells / [8, 16, 32, 32][kind as usize] || self.get(key, kind).is_some() {
+            let pending = self.by_key.entry(key).or_default().field(kind);
+            *pending = Pending { permits: pending.permits.saturating_add(permits), at };
+        }
+    }
+
+    /// Returns whether an update that seems to date from `as_of` may have happened before the key's unmatched permits.
+    pub(super) fn may_precede(&self, key: ScopedDigest, kind: Kind, as_of: Timestamp) -> bool {
+        self.get(key, kind).is_some_and(|pending| as_of.saturating_since(pending.at) <= self.tolerance)
+    }
+
+    /// Takes up to `most` permits, and returns how many. Permits that are older than the refill time are void, because
+    /// the bucket would have regained them.
+    pub(super) fn take(&mut self, key: ScopedDigest, kind: Kind, most: u64, refill: Duration, now: Timestamp) -> u64 {
+        let Some(pending) = self.get(key, kind) else { return 0 };
+        let valid = if now.saturating_since(pending.at) <= refill { pending.permits } else { 0 };
+        let taken = valid.min(most);
+        if taken != 0 {
+            kind.rare_path().mark();
+        }
+        self.correct(key, kind, valid - taken);
+        taken
+    }
+
+    /// Changes the number of permits, if the key has any of this kind.
+    pub(super) fn correct(&mut self, key: ScopedDigest, kind: Kind, permits: u64) {
+        let Some(record) = self.by_key.get_mut(&key).filter(|record| record.get(kind).is_some()) else { return };
+        record.field(kind).permits = permits;
+        if record.is_empty() {
+            self.by_key.remove(&key);
+        }
+    }
+
+    /// Drops the permits from before `horizon`: their other halves have arrived, or never will.
+    pub(super) fn expire(&mut self, horizon: Timestamp) {
+        self.by_key.retain(|_, record| {
+            for kind in Kind::ALL {
+                let tolerance = if kind == Kind::DoubtfulRefunds { Self::REORDERING } else { self.tolerance };
+                if horizon.saturating_since(record.field(kind).at) > tolerance {
+                    *record.field(kind) = Pending::default();
+                }
+            }
+            !record.is_empty()
+        });
+    }
+}
