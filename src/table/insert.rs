@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, atomic::AtomicU32};
 
+use smallvec::SmallVec;
+
 use crate::{bucket::Timestamp, crdt::Digest};
 
 use super::{
@@ -61,8 +63,8 @@ struct Search<'t> {
     is_shadow: bool,
     /// The scope of the last candidate. Most candidates have the same one.
     last_spec: Option<Arc<ScopeSpec>>,
-    /// Whether a candidate belongs to a scope that is more than twice as large.
-    saw_much_larger: bool,
+    /// The size of the largest scope among the candidates, including those that are unpublished or spent.
+    largest: u64,
 }
 
 /// A bucket that may be evicted.
@@ -137,23 +139,22 @@ impl Table {
     fn evict_for(&self, chain: &Chain<'_>, scope: ScopeIndex, groups: usize, now: Timestamp) -> Option<()> {
         let last_spec = self.scopes.get(scope);
         let is_shadow = last_spec.as_ref().is_some_and(|spec| spec.controls().is_shadow());
-        let mut search = Search { table: self, now, scope, is_shadow, last_spec, saw_much_larger: false };
+        let mut search = Search { table: self, now, scope, is_shadow, last_spec, largest: 0 };
         let (mut best, mut elsewhere) = (search.best_in(chain), None);
         let (len, hand) = (self.index.len(), self.hand.fetch_add(groups, Relaxed));
         for offset in 0..groups {
             // Skip locked groups: this thread already holds a lock, so waiting for another could deadlock.
             let Some(other) = self.index.try_lock_home(hand.wrapping_add(offset) % len) else { continue };
             let Some(victim) = search.best_in(&other) else { continue };
-            if best.is_none_or(|best| victim.loss < best.loss) {
+            if best.is_none_or(|best| search.rank(&victim) < search.rank(&best)) {
                 (best, elsewhere) = (Some(victim), Some(other));
             }
             if victim.loss == Loss::Nothing {
                 break;
             }
         }
-        // While a much larger scope takes the room, a small scope does not forget its own keys. The larger scope has no
-        // candidate only for a moment, while its permits are unpublished.
-        let victim = best.filter(|victim| victim.loss <= Loss::Precision || !search.saw_much_larger)?;
+        // The largest scope has no candidate only for a moment, while its permits are unpublished.
+        let victim = best.filter(|victim| !search.protects(victim))?;
         let holder = elsewhere.as_ref().unwrap_or(chain);
         let seat = holder.find_current(victim.quota_id, victim.digest)?;
         match victim.loss {
@@ -177,7 +178,26 @@ impl Search<'_> {
         let victims = chain.seats().filter_map(|seat| {
             Some(Victim { loss: self.loss_of(&seat)?, quota_id: seat.quota_id(), digest: seat.digest() })
         });
-        victims.min_by_key(|victim| victim.loss)
+        let victims: SmallVec<[Victim; 8]> = victims.collect();
+        victims.into_iter().min_by_key(|victim| self.rank(victim))
+    }
+
+    /// Returns the order in which candidates are evicted.
+    fn rank(&self, victim: &Victim) -> (bool, Loss) {
+        (self.protects(victim), victim.loss)
+    }
+
+    /// Returns whether a used bucket stays, because a scope of more than twice the size takes the room. It does not
+    /// matter which scope the new key belongs to.
+    fn protects(&self, victim: &Victim) -> bool {
+        let scope = self.table.tiers.scope_of(victim.quota_id);
+        let gives_way = || self.table.scopes.get(scope).is_some_and(|spec| self.gives_way(&spec));
+        victim.loss != Loss::Nothing && self.largest > 2 * self.table.sizes.of(scope) && !gives_way()
+    }
+
+    /// Returns whether a scope's buckets are evicted before those of enforced scopes.
+    fn gives_way(&self, spec: &ScopeSpec) -> bool {
+        !self.is_shadow && spec.controls().is_shadow() && self.table.sizes.of(spec.index()) >= self.table.max_keys / 16
     }
 
     /// Returns what the eviction of a bucket would lose, or `None` if the bucket must stay.
@@ -198,12 +218,12 @@ impl Search<'_> {
         }
         let (size, own_size) = (table.sizes.of(scope), table.sizes.of(self.scope));
         let is_much_larger = scope != self.scope && size > 2 * own_size;
-        self.saw_much_larger |= is_much_larger;
+        self.largest = self.largest.max(size);
         if !is_published {
             return None;
         }
         let gcra = table.tiers.get(seat.quota_id()).map_or_else(|| spec.gcra(), |tier| table.meter_of(&tier).gcra);
-        let gives_way = !self.is_shadow && spec.controls().is_shadow() && size >= table.max_keys / 16;
+        let gives_way = self.gives_way(spec);
         if gcra.admit(tat, self.now, 1).is_none() {
             return (is_much_larger || gives_way).then_some(Loss::Precision);
         }

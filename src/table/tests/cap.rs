@@ -292,3 +292,15 @@ fn enforced_keys_evict_a_shadow_scope_first() {
     spend(2_400..2_700);
     assert_eq!(table.keys_in(paid.index()), 2_700);
 }
+
+#[test]
+fn key_of_a_third_scope_evicts_the_flood_and_no_small_scope() {
+    let now = Timestamp::from_millis(1_000);
+    let (table, paid) = table_of(1 << 12, false, Quota::per_day(100));
+    let [flood, third] = ["flood", "third"].map(|name| table.scopes().get_or_add(name, Quota::per_day(20)));
+    // The paid keys are the least used ones.
+    for (spec, keys) in [(&paid, 500), (&flood, 10_000), (&third, 200)] {
+        (0..keys).for_each(|key| _ = table.decide(&spec.meter(), digest(spec, key), 1, now));
+    }
+    assert_eq!([table.keys_in(paid.index()), table.keys_in(third.index())], [500, 200]);
+}
