@@ -287,6 +287,13 @@ impl Gcra {
         self.within_debt_limit(tat, now, self.at(now).saturating_add(ticks))
     }
 
+    /// Returns the TAT of a bucket that has the level `missing` at the time `now`, even beyond the debt limit.
+    pub(crate) const fn tat_of(&self, missing: Missing, now: Timestamp) -> Tat {
+        Tat(self
+            .at(now)
+            .saturating_add(saturate((missing.0 as u128 * self.interval as u128) >> Missing::FRACTION_BITS)))
+    }
+
     /// Returns how many permits are missing from the bucket. The result is rounded down: peers drain their buckets to
     /// match it, and must not take too many permits from the client.
     pub const fn missing(&self, tat: Tat, now: Timestamp) -> Missing {

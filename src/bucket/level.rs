@@ -80,6 +80,11 @@ impl Missing {
         self.0
     }
 
+    /// Returns the level in whole permits, rounded up.
+    pub const fn permits(self) -> u64 {
+        self.0.div_ceil(1 << Self::FRACTION_BITS)
+    }
+
     /// Returns this level after `admitted` more permits and `refunded` fewer. If the refunds exceed the level, the
     /// second value is the number of permits that are left over.
     pub(crate) fn adjusted(self, admitted: u64, refunded: u64) -> (Self, u64) {

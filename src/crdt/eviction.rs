@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::bucket::Timestamp;
 
-use super::{Dropped, Epoch, ReplicaLog, RunCell, RunId, ScopedDigest, Version, runs::Run};
+use super::{Dropped, Epoch, ReplicaLog, RunCell, RunId, Version, runs::Run};
 
 /// The result of one step of a sweep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -19,8 +19,10 @@ impl ReplicaLog {
     /// Drops cells that have not been updated within `key_ttl`. Each call checks up to `budget` cells, resuming where
     /// the previous call stopped.
     ///
-    /// An expired cell stays if it had not expired at the [horizon](Self::set_horizon), and `keep` accepts its key.
-    pub fn sweep(&mut self, now: Timestamp, budget: usize, mut keep: impl FnMut(ScopedDigest) -> bool) -> Swept {
+    /// An expired cell stays if it had not expired at the [horizon](Self::set_horizon). That holds even if its bucket is
+    /// full: a member that lacks any dropped cell cannot catch up by cells, for any key.
+    pub fn sweep(&mut self, now: Timestamp, budget: usize) -> Swept {
+        let now = now.min(self.horizon);
         let mut swept = Swept::default();
         let (mut at_run, mut after) = self.sweep_after.take().unwrap_or((RunId::from_raw(0), Version::NONE));
         for _ in 0..budget {
@@ -31,17 +33,14 @@ impl ReplicaLog {
             }
             let oldest = run.order.first_from(after.next());
             let idle_cell = oldest.and_then(|(version, at)| Some((version, at, *self.cells.get(at)?)));
-            let Some((version, at, node)) = idle_cell.filter(|(.., node)| self.is_expired(node.published_at, now))
-            else {
+            let Some((version, at, _)) = idle_cell.filter(|(.., node)| self.is_expired(node.published_at, now)) else {
                 let Some(next) = id.raw().checked_add(1) else { return swept };
                 (at_run, after) = (RunId::from_raw(next), Version::NONE);
                 continue;
             };
             after = version;
-            if self.is_expired(node.published_at, self.horizon) || !keep(node.key) {
-                self.drop_cell(id, version, at);
-                swept.dropped += 1;
-            }
+            self.drop_cell(id, version, at);
+            swept.dropped += 1;
         }
         self.sweep_after = Some((at_run, after));
         swept.more = true;
@@ -56,6 +55,11 @@ impl ReplicaLog {
     /// expire after this time, so that both sides of a partition can still add up their permits.
     pub fn set_horizon(&mut self, horizon: Timestamp) {
         self.horizon = horizon;
+    }
+
+    /// Returns whether a cell from this time had not expired at the [horizon](Self::set_horizon).
+    pub fn is_kept_for_absent_members(&self, published_at: Timestamp) -> bool {
+        !self.is_expired(published_at, self.horizon)
     }
 
     /// Drops the oldest cells if the log has no room for another one. Their permits stay in the buckets.
@@ -90,6 +94,7 @@ impl ReplicaLog {
 
     fn drop_cell(&mut self, id: RunId, version: Version, at: u32) {
         let (Some(node), Some(run)) = (self.cells.remove(at), self.runs.get_mut(id)) else { return };
+        self.drops += 1;
         run.order.remove(version);
         run.note_dropped(Some(node.epoch));
         run.dropped_version = run.dropped_version.max(version);
@@ -107,7 +112,8 @@ impl ReplicaLog {
             // The buckets may reflect later versions of these cells, so the cells are no valid baselines any more.
             while let Some((first, at)) = run.order.first_from(Version::NONE).filter(|(first, _)| *first <= version) {
                 run.order.remove(first);
-                self.cells.remove(at);
+                // A cell that began late can have a low version, and a higher epoch than all that the peer has dropped.
+                run.note_dropped(self.cells.remove(at).map(|node| node.epoch));
             }
         }
     }
@@ -120,6 +126,11 @@ impl ReplicaLog {
             run.note_dropped(Some(cell.count.epoch));
             run.dropped_version = run.dropped_version.max(cell.version);
         }
+    }
+
+    /// Returns how many cells the log has evicted.
+    pub fn drops(&self) -> u64 {
+        self.drops
     }
 
     /// Returns the runs of which the log lacks cells, sorted by run id.

@@ -42,6 +42,10 @@ pub struct ReplicaLog {
     pub(super) key_ttl: Duration,
     /// See [`ReplicaLog::set_horizon`].
     pub(super) horizon: Timestamp,
+    /// See [`ReplicaLog::acknowledged`].
+    acknowledged: Version,
+    /// See [`ReplicaLog::drops`].
+    pub(super) drops: u64,
     /// The last cell that the current sweep has checked; `None` between two sweeps.
     pub(super) sweep_after: Option<(RunId, Version)>,
 }
@@ -58,6 +62,8 @@ impl ReplicaLog {
             limits,
             key_ttl,
             horizon: Timestamp::MAX,
+            acknowledged: Version::from_raw(u64::MAX),
+            drops: 0,
             sweep_after: None,
         }
     }
@@ -72,6 +78,16 @@ impl ReplicaLog {
         self.cells.len()
     }
 
+    /// Returns the version of this node's own run that all members are known to have.
+    pub fn acknowledged(&self) -> Version {
+        self.acknowledged
+    }
+
+    /// Sets [`ReplicaLog::acknowledged`]. Until the first call, all versions count as acknowledged.
+    pub fn set_acknowledged(&mut self, version: Version) {
+        self.acknowledged = version;
+    }
+
     /// Adds permits to this node's count for a key, and returns the delta to send to peers.
     pub fn publish(&mut self, key: ScopedDigest, permits: u64, now: Timestamp) -> Delta {
         let version = self.own_version().next();
@@ -79,7 +95,8 @@ impl ReplicaLog {
         let cell = at.and_then(|at| self.cells.get(at)).map(|node| node.cell(self.own));
         // Peers may have dropped an expired cell and lost its count, so restart from 0 in a new epoch.
         // Continue a cell that a member may still lack, because a restart would erase permits that it has not charged.
-        let continues = |cell: &Cell| !self.is_expired(cell.published_at, now) || cell.published_at >= self.horizon;
+        let may_be_lacked = |cell: &Cell| cell.published_at >= self.horizon || cell.version > self.acknowledged;
+        let continues = |cell: &Cell| !self.is_expired(cell.published_at, now) || may_be_lacked(cell);
         let begun = cell.filter(continues).map(|cell| cell.count);
         if let Some(cell) = cell
             && begun.is_none()

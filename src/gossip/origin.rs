@@ -9,21 +9,13 @@
 //! All times are in milliseconds since the Unix epoch. A *history* is one uninterrupted life of a cluster, identified
 //! by [`Summary::history_from`](super::wire::Summary::history_from).
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::{
-    bucket::{Missing, Timestamp},
-    crdt::ScopedDigest,
-};
 
 /// Identifies a restored snapshot. One that was restored later compares greater, so even an old file enters a full list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -171,11 +163,7 @@ struct Shared {
     /// Whether an engine has published or merged a count. It guards no data, so `Relaxed` is enough.
     has_changed: AtomicBool,
     has_engine: AtomicBool,
-    real_levels: Mutex<TimedLevels>,
 }
-
-/// Levels without unpublished permits, each with its time.
-type TimedLevels = BTreeMap<ScopedDigest, (Missing, Timestamp)>;
 
 impl SnapshotState {
     /// Returns the origin of the node's levels.
@@ -204,10 +192,5 @@ impl SnapshotState {
     /// Returns whether an engine has published or merged a count since the start. Without an engine, that is unknown.
     pub(crate) fn has_changed(&self) -> bool {
         self.0.has_changed.load(Relaxed) || !self.0.has_engine.load(Relaxed)
-    }
-
-    /// Returns the levels of the keys whose buckets contain the surcharge of a reduced share.
-    pub(crate) fn real_levels(&self) -> &Mutex<TimedLevels> {
-        &self.0.real_levels
     }
 }

@@ -19,6 +19,8 @@ rare_paths! {
     ReceiptMerged,
     /// A delta follows a gap, and the log has no baseline for its cell.
     DeltaWithoutBaseline,
+    /// A frame arrives after levels that include its permits.
+    FrameOvertakenByLevels,
     /// A refund of a peer cancels an admission that arrives after it.
     CreditUsed,
     /// A refund of this node is published after its admission has arrived.
@@ -55,8 +57,6 @@ rare_paths! {
     FetchFromOldStranger,
     /// A node fetches all levels, because it has completed no exchange for long.
     FetchAfterLongAbsence,
-    /// A node fetches all levels, because it has guessed some real levels.
-    FetchForGuessedLevels,
     /// A node fetches all levels, because its snapshot is outdated.
     FetchForOutdatedSnapshot,
 }

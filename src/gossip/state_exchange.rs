@@ -15,7 +15,7 @@ use super::{
     replica::{PeerLog, Replica},
     seal::Channel,
     transfer::Transfer,
-    wire::{Covered, HeldRun, MAX_RUNS, MemberUpdate, Notes, RecordBatch, ScopeInfo, Summary, SyncMessage},
+    wire::{Covered, HeldRun, MAX_RUNS, MemberUpdate, RecordBatch, ScopeInfo, Summary, SyncMessage},
 };
 
 /// How long an exchange may go without progress.
@@ -56,8 +56,6 @@ pub(super) enum FetchReason {
     OldStranger,
     /// The node has completed no exchange for so long that peers may have forgotten whole runs whose updates it lacks.
     LongAbsence,
-    /// A refund under a reduced share has filled a bucket, so its real level is a guess.
-    GuessedLevels,
     /// The peer has refunds from after this node's snapshot.
     OutdatedSnapshot,
 }
@@ -68,6 +66,8 @@ pub(super) struct Exchange {
     /// The span of all log events about this exchange.
     pub(super) span: Span,
     pub(super) channel: Channel,
+    /// Whether the counts of some key could not be added up.
+    pub(super) is_partial: bool,
     /// The member at the other end. `None` until its first message has arrived.
     peer: Option<RunId>,
     began: Timestamp,
@@ -117,6 +117,7 @@ impl Exchange {
             purpose,
             span: tracing::debug_span!("sync", opened_here = purpose != Purpose::Answer, peer = field::Empty),
             channel: Channel::default(),
+            is_partial: false,
             peer: None,
             began: now,
             active: now,
@@ -198,8 +199,7 @@ impl Exchange {
             }
             (SyncMessage::Members(members), _) if opened_here && !self.received_all => Step::LearnMembers(members),
             (SyncMessage::Versions(held, summary), sent) if self.theirs.is_none() && opened_here == sent.is_none() => {
-                let held = held.into_iter().map(|held| (held.run, held)).collect();
-                self.theirs = Some(PeerLog { held, received: now, summary, notes: Notes::default(), replaces: false });
+                self.theirs = Some(PeerLog::new(held, summary, now));
                 Step::Plan
             }
             (SyncMessage::Scopes(scopes), Some(_)) if is_receiving => Step::LearnScopes(scopes),
@@ -222,6 +222,13 @@ impl Exchange {
             _ => return None,
         };
         Some(step)
+    }
+
+    /// Records which runs are members, once the peer's versions have arrived.
+    pub(super) fn note_members(&mut self, members: impl Iterator<Item = RunId>) {
+        if let Some(peer) = &mut self.theirs {
+            peer.unlisted_members = members.filter(|run| !peer.held.contains_key(run)).collect();
+        }
     }
 
     /// Returns the message with this node's version vector. `is_peer` tells whether a run is a member.

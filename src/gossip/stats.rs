@@ -51,9 +51,11 @@ pub struct Stats {
     /// TCP. It takes twice the sum of [`probe_interval`](crate::Builder::probe_interval) and
     /// [`suspicion_timeout`](crate::Builder::suspicion_timeout) to tell this from a crashed peer: 8 s by default.
     pub sync_failing: bool,
-    /// Exchanges in which this node and a peer had each missed more of the other's updates than their logs hold, for
-    /// example after a long partition. Keys that both had used got the higher of the two counts instead of the sum. A
-    /// higher [`Builder::max_memory`](crate::Builder::max_memory) covers longer partitions.
+    /// Exchanges in which this node and a peer could not add up their counts, because their logs no longer held all
+    /// updates that the other one had missed. Keys that both had used may have got the higher of the two counts instead
+    /// of the sum. It also counts the seconds in which a refund found no room to wait for its admission.
+    ///
+    /// A higher [`Builder::max_memory`](crate::Builder::max_memory) covers longer partitions.
     pub partial_merges: u64,
     /// Sealed datagrams that had already been received. They were repeated by the sender, duplicated by the network, or
     /// replayed by an attacker, and have no effect. Also counts this node's announcements to its own further addresses.

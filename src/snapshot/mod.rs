@@ -18,7 +18,7 @@ use std::{
 
 use crate::{
     bucket::{Missing, Timestamp},
-    crdt::{DigestKey, ScopedDigest},
+    crdt::DigestKey,
     gossip::{SnapshotId, SnapshotState},
     table::{Ban, Bans, Table},
 };
@@ -91,7 +91,6 @@ pub fn write(
 ) -> io::Result<()> {
     /// The number of bans to read under one lock.
     const BANS_AT_ONCE: usize = 256;
-    let real_levels = state.real_levels().lock().clone();
     let as_of = clock();
     let mut blocks = BlockWriter::new(out)?;
     // The origin is read before the levels, so that it never lists a snapshot that they lack.
@@ -118,12 +117,7 @@ pub fn write(
     let (mut kinds, mut levels, mut home) = (Kinds::default(), Vec::new(), 0);
     while table.levels_of(home, as_of, clock, &mut levels) {
         home += 1;
-        for mut level in levels.drain(..) {
-            if let Some((real, at)) = real_levels.get(&ScopedDigest { scope: level.kind.scope, digest: level.digest }) {
-                let (admitted, refunded) = (level.unpublished.max(0), level.unpublished.min(0));
-                let real = level.kind.refilled(*real, as_of.saturating_since(*at));
-                (level.missing, _) = real.adjusted(admitted.unsigned_abs(), refunded.unsigned_abs());
-            }
+        for level in levels.drain(..) {
             kinds.encode_level(&level, blocks.room()?);
         }
     }

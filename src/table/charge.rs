@@ -93,12 +93,13 @@ impl Table {
     /// Returns the refunded permits that did not fit into the bucket.
     pub fn charge(&self, meter: &Meter, digest: Digest, charge: Charge, now: Timestamp) -> u64 {
         self.with_entry(meter, digest, now, |entry| {
-            let (meter, before) = (entry.meter, entry.tat());
-            let (after, left_over) = charge.applied_to(&meter.gcra, before, entry.unpublished(), now);
+            let (meter, before, (gcra, real)) = (entry.meter, entry.tat(), entry.reported());
+            let (after, left_over) =
+                entry.change(|gcra, tat| charge.applied_to(gcra, tat, entry.unpublished(), now), |_left_over| 0);
             let permits = charge.net_permits();
             self.count_excess(&meter, before, &Charge { permits, ..charge }, now);
-            let is_cut = meter.gcra.beyond_debt_limit(before, charge.as_of, permits) != 0
-                || charge.missing.is_some_and(|missing| meter.gcra.cuts(missing));
+            let is_cut = gcra.beyond_debt_limit(real, charge.as_of, permits) != 0
+                || charge.missing.is_some_and(|missing| gcra.cuts(missing));
             if is_cut && let Some(spec) = self.scopes.get(meter.scope) {
                 spec.note_cut();
             }
@@ -113,7 +114,8 @@ impl Table {
     /// Returns how many of a report's permits the debt limit would cut off.
     pub fn beyond_debt_limit(&self, meter: &Meter, digest: Digest, charge: Charge, now: Timestamp) -> u64 {
         let thousandths = self.with_entry(meter, digest, now, |entry| {
-            entry.meter.gcra.beyond_debt_limit(entry.tat(), charge.as_of, charge.permits)
+            let (gcra, tat) = entry.reported();
+            gcra.beyond_debt_limit(tat, charge.as_of, charge.permits)
         });
         thousandths.saturating_add(500) / 1_000
     }
@@ -140,10 +142,12 @@ impl Table {
     pub fn spend(&self, meter: &Meter, digest: Digest, permits: u64, clock: impl Now) -> Decision {
         self.with_entry(meter, digest, clock, |entry| {
             let (meter, before, now) = (entry.meter, entry.tat(), entry.now());
-            let after = meter.gcra.charge(before, now, permits);
-            if after != before {
-                // A refund could not reverse permits that peers have charged, but this bucket has not.
-                entry.store(after, meter.gcra.counted(before, now, permits));
+            // Only the permits within the debt limit are published. A refund could not reverse permits that peers have
+            // charged, but this bucket has not.
+            let spend = |gcra: &Gcra, tat| (gcra.charge(tat, now, permits), gcra.counted(tat, now, permits));
+            let (after, counted) = entry.change(spend, |counted| counted);
+            if after != before || counted != 0 {
+                entry.store(after, counted);
             }
             meter.state(after, now)
         })
@@ -159,11 +163,13 @@ impl Table {
     pub fn refund(&self, meter: &Meter, digest: Digest, permits: u64, clock: impl Now) -> Decision {
         self.with_entry(meter, digest, clock, |entry| {
             let (meter, before, now) = (entry.meter, entry.tat(), entry.now());
-            let (after, given) = if entry.has_bucket() { meter.gcra.refund(before, now, permits) } else { (before, 0) };
+            let refund = |gcra: &Gcra, tat| gcra.refund(tat, now, permits);
+            let (after, given) = if entry.has_bucket() { entry.change(refund, |given| -given) } else { (before, 0) };
             entry.store_refund(after, given);
             // A refund above the debt limit is a reset, which reverses no particular admission.
             let is_reset = permits > meter.gcra.most_missing();
-            if given < permits && !is_reset && meter.gcra.is_slow() && meter.has_peers() {
+            // A node without peers may be cut off from the admitting node.
+            if given < permits && !is_reset && meter.gcra.is_slow() && self.publishes() {
                 self.unmatched_refunds.add(meter.scope, digest, permits - given, now);
             }
             meter.state(after, now)

@@ -103,6 +103,14 @@ impl Entry<'_> {
         self.access.now
     }
 
+    pub(super) fn table(&self) -> &Table {
+        self.access.table
+    }
+
+    pub(super) fn digest(&self) -> Digest {
+        self.digest
+    }
+
     pub(super) fn has_bucket(&self) -> bool {
         self.seat.is_some()
     }

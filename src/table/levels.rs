@@ -38,10 +38,8 @@ pub struct Level {
     pub kind_number: u16,
     /// The key.
     pub digest: Digest,
-    /// The level, including the unpublished permits.
+    /// The level, including the unpublished permits, and without the surcharge of a reduced share.
     pub missing: Missing,
-    /// The unpublished admissions minus the unpublished refunds.
-    pub unpublished: i64,
 }
 
 impl Table {
@@ -62,7 +60,7 @@ impl Table {
             let Some(spec) = self.scopes.get(self.tiers.scope_of(seat.quota_id())) else { continue };
             let (meter, tier) = self.held_meter(&seat, &spec, now);
             let (quota, is_shadow) = (spec.quota().without_zone(), spec.controls().is_shadow());
-            let missing = meter.gcra.missing(seat.tat(), as_of);
+            let missing = meter.gcra.missing(self.without_surcharge(&seat, meter, now).unwrap_or(seat.tat()), as_of);
             if missing == Missing::default() && seat.unpublished() == 0 {
                 continue;
             }
@@ -71,7 +69,6 @@ impl Table {
                 kind_number: meter.quota_id.raw(),
                 digest: seat.digest(),
                 missing,
-                unpublished: seat.unpublished(),
             });
         }
         true

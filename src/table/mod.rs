@@ -21,6 +21,7 @@
 //! | `decide` | decisions, on one bucket or several |
 //! | `charge` | other changes of buckets: updates from peers, later costs, refunds |
 //! | `publish`, `outbox` | unpublished permits, and their collection |
+//! | `real_levels` | the levels without the surcharge of a reduced share |
 //! | `levels` | all buckets with their quotas, for snapshots |
 //! | `eviction` | the sweep of idle buckets |
 //! | `insert` | room for new keys, and eviction at the cap |
@@ -57,6 +58,7 @@ mod levels;
 mod meter;
 mod outbox;
 mod publish;
+mod real_levels;
 mod rules;
 mod scopes;
 mod shared_buckets;
@@ -101,6 +103,7 @@ use index::Index;
 use insert::ScopeSizes;
 use outbox::Outbox;
 use publish::Marks;
+use real_levels::RealLevels;
 use shortage::Shortage;
 use sync::{
     Mutex, OnceLock,
@@ -166,6 +169,7 @@ pub struct Table {
     counters: CachePadded<Counters>,
     sizes: ScopeSizes,
     shortage: Shortage,
+    real_levels: RealLevels,
     /// How many scopes have [shared buckets](shared_buckets). Relaxed ordering is enough: decisions on the same key
     /// take the same lock, so each decision sees whether an earlier one has raised this number.
     sketches: AtomicU64,
@@ -227,6 +231,7 @@ impl Table {
             counters: CachePadded::default(),
             sizes: ScopeSizes::default(),
             shortage: Shortage::default(),
+            real_levels: RealLevels::default(),
             sketches: AtomicU64::new(0),
             shared_outbox: Outbox::new(max_keys),
             unmatched_refunds: Outbox::new(0),
@@ -263,9 +268,10 @@ impl Table {
 
     /// Stops publishing admissions. From here on, this node limits on its own, and buckets with unpublished permits can
     /// be evicted.
-    pub fn detach(&self) {
-        self.publish.store(false, Ordering::Relaxed);
+    pub fn detach(&self, now: Timestamp) {
         self.scopes.set_peers(0, 0);
+        self.end_reduction(now);
+        self.publish.store(false, Ordering::Relaxed);
     }
 
     fn publishes(&self) -> bool {
@@ -289,8 +295,8 @@ impl Table {
     /// of unpublished permits that the bucket does not lack any more, because a peer's refund has replaced them.
     pub fn level(&self, meter: &Meter, digest: Digest, now: Timestamp) -> Option<(Missing, u64)> {
         self.with_entry(meter, digest, now, |entry| {
-            let (gcra, unpublished) = (entry.meter.gcra, entry.unpublished());
-            let tat = entry.has_bucket().then(|| entry.tat())?;
+            let (gcra, tat) = entry.has_bucket().then(|| entry.reported())?;
+            let unpublished = entry.unpublished();
             let overdrawn =
                 if unpublished > 0 { gcra.missing(tat, now).adjusted(0, unpublished.unsigned_abs()).1 } else { 0 };
             Some((gcra.missing_without(tat, now, unpublished), overdrawn))

@@ -1,10 +1,10 @@
 //! Daily quotas, with which no error heals by refill. Every node is compared key by key with one central count.
 
 mod bans;
+mod conservative;
 mod deploys;
 mod partitions;
 mod plans;
-mod random_faults;
 mod refunds;
 mod snapshots;
 

@@ -143,7 +143,7 @@ fn peers_accept_a_permit_count_that_restarts_at_0() {
     let (mut ours, mut theirs) = (log(1), log(2));
     let update = ours.publish(key(1), 1_000, at(1));
     let _new_permits = theirs.apply_delta(run(1), &update, at(1));
-    let swept = ours.sweep(at(700), 100, |_| false);
+    let swept = ours.sweep(at(700), 100);
     assert_eq!((swept.dropped, ours.cells()), (1, 0));
     let again = ours.publish(key(1), 3, at(701));
     assert!(again.epoch > update.epoch);
@@ -176,7 +176,7 @@ fn cell_created_after_the_last_sync_is_charged_in_full() {
     assert_eq!(log.apply_delta(run(2), &delta(1, 5, 7, 9), at(14)), Some(missed(5, 4)));
     // The log drops its copy of the peer's cell. The peer keeps counting, and its next delta raises the count from 9 to
     // 11. This node may have charged the first 9 permits already, so only the other 2 count as new.
-    assert_eq!(log.sweep(at(1_000), 100, |_| false).dropped, 1);
+    assert_eq!(log.sweep(at(1_000), 100).dropped, 1);
     let again = delta(1, 9, 11, 12);
     assert_eq!(log.apply_delta(run(2), &again, at(1_001)), Some(NewPermits { recent: 2, ..NewPermits::default() }));
     // The log has dropped only cells of epoch 0, so a cell of epoch 1 must be new. All of its 7 permits are new.
@@ -212,24 +212,35 @@ fn aged() -> ReplicaLog {
 }
 
 #[test]
-fn sweep_drops_idle_cells_that_are_not_needed() {
+fn sweep_drops_the_cells_that_had_expired_at_the_horizon() {
     let mut log = aged();
+    // A member that was last in sync at second 20 may still need all cells.
     log.set_horizon(at(20));
-    let swept = log.sweep(at(105), usize::MAX >> 1, |digest| digest == key(2) || digest == key(103));
-    // The first five cells of each run have expired. The sweep drops them, except the cells of keys 2 and 103, whose
-    // buckets are not full: a member that was last in sync at second 20 may still need them.
-    assert_eq!((swept.dropped, swept.more), (12, false));
-    assert_eq!(log.cells(), 18);
-    assert_eq!((log.cells_of(key(2)).count(), log.cells_of(key(103)).count()), (2, 1));
+    assert_eq!(log.sweep(at(200), usize::MAX >> 1).dropped, 0);
+    log.set_horizon(at(105));
+    let swept = log.sweep(at(200), usize::MAX >> 1);
+    // The first five cells of each run had expired by then.
+    assert_eq!((swept.dropped, swept.more), (15, false));
+    assert_eq!(log.cells(), 15);
     assert!(log.cells_of(key(1)).next().is_none() && log.cells_of(key(105)).next().is_none());
     assert_eq!(log.cells_of(key(6)).count(), 2);
     check(&log, (0..200).map(key));
     // The log still remembers that it received the dropped cells. Otherwise, this node would request them again.
     assert_eq!(log.version_of(run(2)), version(10));
-    // Four seconds later, four more cells per run have expired. Key 103 has refilled, so its cell is dropped too.
-    let swept = log.sweep(at(109), usize::MAX >> 1, |digest| digest == key(2));
-    assert_eq!(swept.dropped, 3 * 4 + 1);
+    // Four seconds later, four more cells per run have expired.
+    log.set_horizon(at(200));
+    assert_eq!(log.sweep(at(109), usize::MAX >> 1).dropped, 3 * 4);
     check(&log, (0..200).map(key));
+}
+
+#[test]
+fn cell_that_is_removed_for_a_peers_gap_is_not_new_again() {
+    let mut log = log(1);
+    let late = Delta { epoch: Epoch::from_raw(1), ..delta(1, 0, 5, 1) };
+    log.apply_delta(run(2), &late, at(1));
+    log.cover(run(2), version(0), version(1), at(1));
+    log.note_dropped(Dropped { run: run(2), epoch: Epoch::default(), version: version(2) });
+    assert!(!log.has_baseline(key(1), run(2), late.epoch));
 }
 
 #[test]
@@ -240,9 +251,9 @@ fn expired_cells_are_dropped_once_all_members_are_in_sync() {
     }
     let later = at(100).saturating_add(TTL);
     log.set_horizon(at(101));
-    assert_eq!(log.sweep(later, 1_000, |_| true).dropped, 0);
+    assert_eq!(log.sweep(later, 1_000).dropped, 0);
     log.set_horizon(later);
-    assert_eq!(log.sweep(later, 1_000, |_| true).dropped, 48, "the bucket is not full, but it holds the count");
+    assert_eq!(log.sweep(later, 1_000).dropped, 48, "the bucket is not full, but it holds the count");
     log.forget_runs(later, |_| false);
     assert_eq!((log.cells(), log.runs()), (0, 1));
 }
@@ -300,10 +311,9 @@ fn cell_is_no_baseline_once_a_level_has_overtaken_it() {
 fn sweep_continues_where_its_last_step_ended() {
     for budget in 1..20 {
         let mut log = aged();
-        log.set_horizon(at(20));
         let (mut calls, mut dropped) = (0, 0);
         loop {
-            let swept = log.sweep(at(109), budget, |digest| digest == key(3));
+            let swept = log.sweep(at(109), budget);
             assert!(swept.dropped <= budget);
             check(&log, (0..200).map(key));
             dropped += swept.dropped;
@@ -313,28 +323,25 @@ fn sweep_continues_where_its_last_step_ended() {
                 break;
             }
         }
-        assert_eq!(dropped, 3 * 9 - 2, "with a budget of {budget}");
+        assert_eq!(dropped, 3 * 9, "with a budget of {budget}");
     }
 }
 
 #[test]
 fn sweep_works_while_the_log_changes() {
     let mut log = aged();
-    log.set_horizon(at(20));
-    assert!(log.sweep(at(200), 3, |_| true).more);
+    assert!(log.sweep(at(200), 3).more);
     // Update key 3 in the middle of the sweep, just after the sweep has visited it.
     log.publish(key(3), 1, at(200));
-    let keep = |digest| digest == key(3) || digest == key(4);
     let mut rounds = 0;
-    while log.sweep(at(200), 3, keep).more {
+    while log.sweep(at(200), 3).more {
         // This may remove the run that the sweep's cursor points to. The sweep must still finish.
         log.forget_runs(at(500), |_| false);
         rounds += 1;
         assert!(rounds < 100, "the sweep never ends");
     }
-    while log.sweep(at(200), 3, keep).more {}
-    assert_eq!((log.cells_of(key(3)).count(), log.cells_of(key(4)).count()), (2, 2));
-    assert_eq!(log.cells(), 4);
+    while log.sweep(at(200), 3).more {}
+    assert_eq!((log.cells_of(key(3)).count(), log.cells()), (1, 1));
     check(&log, (0..200).map(key));
 }
 
@@ -343,7 +350,7 @@ fn published_cell_survives_the_next_sweep() {
     let mut log = aged();
     log.publish(key(1), 1, at(100));
     let _new_permits = log.apply_delta(run(2), &delta(1, 1, 2, 11), at(100));
-    log.sweep(at(150), 1_000, |_| false);
+    log.sweep(at(150), 1_000);
     assert_eq!((log.cells(), log.cells_of(key(1)).count()), (2, 2));
     check(&log, (0..200).map(key));
 }
@@ -353,7 +360,7 @@ fn run_without_cells_is_forgotten() {
     let mut log = aged();
     log.forget_runs(at(500), |_| false);
     assert_eq!(log.versions().count(), 3, "runs with cells stay");
-    log.sweep(at(500), 1_000, |_| false);
+    log.sweep(at(500), 1_000);
     assert_eq!(log.cells(), 0);
     log.forget_runs(at(500), |id| id == run(3));
     assert_eq!(log.versions().map(|(id, _)| id).collect::<Vec<_>>(), [run(1), run(3)]);

@@ -58,7 +58,7 @@ fn play(acts: &[Act]) -> World {
                 world.frames.push(Frame { run: log.own(), from, deltas });
             }
             Act::Sweep(origin) => {
-                world.origins[*origin].sweep(world.now, 1_000, |_| false);
+                world.origins[*origin].sweep(world.now, 1_000);
             }
         }
         world.origins.iter().for_each(|log| check(log, (0..KEYS).map(key)));

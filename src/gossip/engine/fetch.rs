@@ -28,7 +28,6 @@ impl Fetch {
             FetchReason::BlindStart => RarePath::FetchAfterBlindStart,
             FetchReason::OldStranger => RarePath::FetchFromOldStranger,
             FetchReason::LongAbsence => RarePath::FetchAfterLongAbsence,
-            FetchReason::GuessedLevels => RarePath::FetchForGuessedLevels,
             FetchReason::OutdatedSnapshot => RarePath::FetchForOutdatedSnapshot,
         };
         path.mark();

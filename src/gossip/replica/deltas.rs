@@ -34,7 +34,7 @@ pub(super) struct Update {
 
 impl Replica {
     /// Merges a frame that has arrived at the time `at`, which is before `now` after a pause. Returns how old its
-    /// oldest new permits were by then, or `None` if this node already had the frame.
+    /// oldest new permits were by then, or `None` if the frame was skipped.
     pub(in crate::gossip) fn merge_frame(
         &mut self,
         sender: RunId,
@@ -44,6 +44,12 @@ impl Replica {
     ) -> Option<Duration> {
         // Either the sender has repeated the datagram, or the network has duplicated it.
         if self.log.holds(sender, frame.from, frame.to) {
+            return None;
+        }
+        // The frame is so late that a peer has merged and dropped its cells, and has sent levels that include them. The
+        // gap stays open until anti-entropy has delivered all levels.
+        if self.covered_by_levels.get(&sender).is_some_and(|(version, _)| frame.from < *version) {
+            RarePath::FrameOvertakenByLevels.mark();
             return None;
         }
         self.collect_own_refunds(now);
@@ -140,21 +146,15 @@ impl Replica {
     }
 
     fn apply_admissions(&mut self, meter: &Meter, update: Update, now: Timestamp, stats: &mut Stats) {
-        let (Update { key, new, missing, as_of, is_backdated }, refill_time) = (update, meter.gcra.refill_time());
-        // A credit cancels only admissions from before its refund, or a key could exceed its burst. After a pause, the
-        // recent permits may be much later than they seem.
-        let cancellable = if is_backdated {
-            new.charge(refill_time) - new.recent
-        } else {
-            self.permits_before(Kind::PeerRefunds, &update, refill_time)
-        };
+        let (Update { key, new, missing, as_of, .. }, refill_time) = (update, meter.gcra.refill_time());
+        // A credit cancels only admissions from before its refund, or a key could exceed its burst.
+        let cancellable = self.permits_before(Kind::PeerRefunds, &update, refill_time);
         let cancelled = self.unmatched.take(key, Kind::PeerRefunds, cancellable, refill_time, now);
         let charge = Charge::of(new.charge(refill_time) - cancelled, as_of);
 
-        // Missed admissions may exceed the debt limit only because their refunds were missed too. A reduced share has
-        // a lower debt limit, but the real level keeps these permits.
+        // Missed admissions may exceed the debt limit only because their refunds were missed too.
         let has_missed_some = new.missed != 0 || self.unmatched.of(key, Kind::CutAdmissions) != 0;
-        if has_missed_some && meter.gcra.is_slow() && !self.is_reduced() {
+        if has_missed_some && meter.gcra.is_slow() {
             let cut = self.table.beyond_debt_limit(meter, key.digest, charge, now);
             self.unmatched.add(key, Kind::CutAdmissions, cut, now);
         }
@@ -164,8 +164,15 @@ impl Replica {
 
     /// Returns the permits of an update that may date from before the key's unmatched permits of one kind.
     fn permits_before(&self, kind: Kind, update: &Update, refill_time: Duration) -> u64 {
-        let permits = update.new.charge(refill_time);
-        // The missed permits are of unknown age, so they always may.
-        if self.unmatched.may_precede(update.key, kind, update.as_of) { permits } else { permits - update.new.recent }
+        let Update { key, new, as_of, is_backdated, .. } = *update;
+        let may_precede = |time| self.unmatched.may_precede(key, kind, time);
+        // After a pause, the recent permits may be much later than they seem. That matters for a peer's refund, which
+        // may have been buffered too.
+        let is_time_known = !is_backdated || kind != Kind::PeerRefunds;
+        let recent = if is_time_known && may_precede(as_of) { new.recent } else { 0 };
+        // The missed permits may date from any time since this node last had the cell.
+        let missed_since = as_of.saturating_sub(new.gap.saturating_add(Self::PUBLISHING_DELAY));
+        let missed = if may_precede(missed_since) { new.charge(refill_time) - new.recent } else { 0 };
+        recent + missed
     }
 }

@@ -11,21 +11,19 @@
 //! | `peer_log` | the comparison of a peer's log with that of this node |
 //! | `unmatched` | refunds that arrive before their admissions, and the reverse |
 //! | `scopes` | scopes that peers have created before this node |
-//! | `real_levels` | the levels of buckets while this node may use only a share of the quota |
 //! | `restored` | levels that come from snapshots |
 //! | `sweep` | eviction of idle buckets and cells |
 
 mod deltas;
 mod outcome;
 mod peer_log;
-mod real_levels;
 mod records;
 mod restored;
 mod scopes;
 mod sweep;
 mod unmatched;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use crate::{
     bucket::{Gcra, Missing, Timestamp},
@@ -33,12 +31,11 @@ use crate::{
     table::{Charge, Meter, ScopeSpec, Table, Unpublished},
 };
 
-use super::{EngineConfig, Stats, wire::Fidelity};
+use super::{EngineConfig, RarePath, Stats, state_exchange::STALL_TIMEOUT, wire::Fidelity};
 
 pub(super) use peer_log::PeerLog;
 
 use deltas::Update;
-use real_levels::RealLevels;
 use restored::Restored;
 use scopes::LateScopes;
 use sweep::Sweep;
@@ -49,16 +46,19 @@ pub(super) struct Replica {
     pub(super) table: Arc<Table>,
     /// See [`Summary::history_from`](super::wire::Summary::history_from).
     pub(super) history_from: Option<u64>,
-    /// The version of this node's own run that all members are known to have.
-    acknowledged: Version,
     key_ttl: Duration,
     /// The run id that this process had before its engine panicked; `None` if there was no panic.
     former_run: Option<RunId>,
     /// Whether this node has published or received a refund. Without refunds, a level never has to fall.
     knows_refunds: bool,
     unmatched: Unmatched,
+    /// For each run, the version up to which the levels of a recent batch include updates that the log lacks, and the
+    /// time of that batch.
+    covered_by_levels: BTreeMap<RunId, (Version, Timestamp)>,
     late_scopes: LateScopes,
-    real_levels: RealLevels,
+    max_real_levels: usize,
+    /// Whether the table had no room for more real levels at the last tick.
+    lacks_real_levels: bool,
     restored: Restored,
     sweep: Sweep,
 }
@@ -71,29 +71,34 @@ pub(super) struct Subject {
 }
 
 impl Replica {
+    /// For how long admissions wait at most until they are published, unless the node is overloaded or paused.
+    const PUBLISHING_DELAY: Duration = Duration::from_secs(1);
+
     /// Creates a replica with an empty log. `first_sweep` is the time of its first sweep.
     pub(super) fn new(config: &EngineConfig, table: Arc<Table>, first_sweep: Timestamp, now: Timestamp) -> Self {
         let limits = config.limits;
+        let mut log = ReplicaLog::new(config.run, limits.of_log(), config.key_ttl, table.salt());
+        log.set_acknowledged(Version::NONE);
         Self {
-            log: ReplicaLog::new(config.run, limits.of_log(), config.key_ttl, table.salt()),
+            log,
             table,
             history_from: None,
-            acknowledged: Version::NONE,
             key_ttl: config.key_ttl,
             former_run: None,
             knows_refunds: false,
-            unmatched: Unmatched::new(limits.max_cells, config.pace.sync_interval),
+            unmatched: Unmatched::new(limits.max_cells / 8, config.pace.sync_interval),
+            covered_by_levels: BTreeMap::new(),
             late_scopes: LateScopes::new(limits),
-            real_levels: RealLevels::new(limits.max_cells / 4, config.snapshot_state.clone()),
+            max_real_levels: limits.max_cells / 4,
+            lacks_real_levels: false,
             restored: Restored::new(config, now),
-            sweep: Sweep::new(first_sweep, config.sweep_interval()),
+            sweep: Sweep::new(first_sweep, config),
         }
     }
 
     /// Continues with the buckets of a replica whose engine has panicked.
-    pub(super) fn take_over(&mut self, former: Self) {
+    pub(super) fn take_over(&mut self, former: &Self) {
         self.former_run = Some(former.log.own());
-        self.real_levels = former.real_levels;
     }
 
     pub(super) fn log(&self) -> &ReplicaLog {
@@ -117,15 +122,15 @@ impl Replica {
             self.knows_refunds = true;
             self.restored.note_refund(now);
         }
-        self.real_levels.note_published(&self.table, &spec, unpublished, now);
         if unpublished.quota.map_or_else(|| spec.gcra(), |own| Gcra::new(&own.quota)).is_slow() {
+            let acknowledged = self.log.acknowledged();
             // Repeat the admissions that a peer may lack, so that their refund does not arrive without them.
-            if is_refund && self.log.own_version_of(admissions) > Some(self.acknowledged) {
+            if is_refund && self.log.own_version_of(admissions) > Some(acknowledged) {
                 send(self.log.publish(admissions, 0, now));
             }
             // A count that starts at 0 needs no baseline, which a peer may have dropped.
             let may_restart = !(is_refund && self.restored.keeps_refunds(now));
-            if may_restart && self.log.own_version_of(key).is_some_and(|version| version <= self.acknowledged) {
+            if may_restart && self.log.own_version_of(key).is_some_and(|version| version <= acknowledged) {
                 self.log.restart(key);
             }
         }
@@ -149,6 +154,10 @@ impl Replica {
 
     /// Completes a refund of this node, now that up to `earlier` permits have arrived that were admitted before it.
     fn repeat_refund(&mut self, meter: &Meter, key: ScopedDigest, earlier: u64, now: Timestamp) {
+        // Refunds without any admission add up too. Together, they must not cancel more than one burst, or one
+        // charge that exceeds it.
+        let waiting = self.unmatched.of(key, Kind::OwnRefunds);
+        self.unmatched.correct(key, Kind::OwnRefunds, waiting.min(meter.gcra.burst().max(earlier)));
         let permits = self.unmatched.take(key, Kind::OwnRefunds, earlier, meter.gcra.refill_time(), now);
         if permits != 0 {
             let _state = self.table.refund(meter, key.digest, permits, now);
@@ -162,7 +171,6 @@ impl Replica {
         }
         stats.merges += 1;
         self.restored.state.note_change();
-        self.real_levels.note_charge(&self.table, meter, key, charge, now);
         self.table.charge(meter, key.digest, charge, now)
     }
 
@@ -175,17 +183,17 @@ impl Replica {
         is_for_newcomer: bool,
         now: Timestamp,
     ) -> (Missing, Fidelity) {
-        let (missing, overdrawn) = match self.real_levels.get(meter, key, now) {
-            Some(missing) => (missing, 0),
-            None => self.table.level(meter, key.digest, now).unwrap_or_else(|| {
-                let shared = is_for_newcomer.then(|| self.table.shared_level(meter, key.digest, now));
-                (shared.unwrap_or_default(), 0)
-            }),
-        };
+        let (missing, overdrawn) = self.table.level(meter, key.digest, now).unwrap_or_else(|| {
+            let shared = is_for_newcomer.then(|| self.table.shared_level(meter, key.digest, now));
+            (shared.unwrap_or_default(), 0)
+        });
         // The level leaves out this node's unpublished refund, so that much of a credit fits into it.
         let peer_refunds = self.unmatched.of(key, Kind::PeerRefunds);
-        let fitting = peer_refunds.min(self.refund_beside_credit(meter, key, now));
-        let (missing, _) = missing.adjusted(0, fitting);
+        let fitting =
+            if peer_refunds == 0 { 0 } else { peer_refunds.min(self.table.unpublished_refund(meter, key.digest, now)) };
+        // The cells may state refunds that the bucket has missed. A peer that has these cells would not subtract them.
+        let doubtful = self.unmatched.of(key, Kind::DoubtfulRefunds);
+        let (missing, _) = missing.adjusted(0, fitting.saturating_add(doubtful));
         let credit = (peer_refunds - fitting).saturating_add(overdrawn);
         // A level that may be too low must not replace a peer's.
         let is_complete = || {
@@ -193,6 +201,9 @@ impl Replica {
         };
         let fidelity = if !meter.gcra.is_slow() {
             // The errors of a fast quota refill, so its records save the bytes of the other cells.
+            Fidelity::Partial
+        } else if doubtful != 0 {
+            // The level is only a lower bound.
             Fidelity::Partial
         } else if credit != 0 {
             Fidelity::WithCredit(credit)
@@ -205,22 +216,25 @@ impl Replica {
         (missing, fidelity)
     }
 
-    /// Returns this node's unpublished refund for a key that has a credit, and 0 for other keys.
-    fn refund_beside_credit(&self, meter: &Meter, key: ScopedDigest, now: Timestamp) -> u64 {
-        let has_credit = self.unmatched.of(key, Kind::PeerRefunds) != 0;
-        if has_credit { self.table.unpublished_refund(meter, key.digest, now) } else { 0 }
-    }
-
     /// Does the work that is due about once a second. `horizon` is the time at which this node was last in sync with
     /// all members, including unreachable ones. All of them have this node's updates up to the version `acknowledged`.
     pub(super) fn tick(&mut self, acknowledged: Version, horizon: Timestamp, now: Timestamp) {
-        self.acknowledged = acknowledged;
+        self.log.set_acknowledged(acknowledged);
         self.table.tidy(now);
         self.note_forgotten_refunds(now);
         self.log.renew_epoch();
-        self.log.set_horizon(horizon);
+        self.set_horizon(horizon, now);
         self.collect_own_refunds(now);
-        self.unmatched.expire(horizon.max(now.saturating_sub(self.key_ttl)));
+        self.unmatched.expire(horizon, now.saturating_sub(self.key_ttl));
+        // The exchange has closed the gap by now, or has failed.
+        self.covered_by_levels.retain(|_, (_, at)| now.saturating_since(*at) < STALL_TIMEOUT);
+        let lacks_real_levels = self.table.lacks_real_levels();
+        if !mem::replace(&mut self.lacks_real_levels, lacks_real_levels) && lacks_real_levels {
+            tracing::warn!(
+                keys = self.max_real_levels,
+                "too many keys used while members are missing; further keys keep their surcharge; raise max_memory"
+            );
+        }
     }
 
     /// Records that the process was paused.
@@ -236,19 +250,20 @@ impl Replica {
     }
 
     /// Updates the cluster size; see [`Scopes::set_peers`](crate::table::Scopes::set_peers).
-    /// Returns whether this node has to fetch all levels again.
-    #[must_use]
-    pub(super) fn set_peers(&mut self, peers: usize, missed: usize, now: Timestamp) -> bool {
-        self.table.scopes().set_peers(peers, missed);
+    pub(super) fn set_peers(&mut self, peers: usize, missed: usize, now: Timestamp) {
         if missed != 0 {
-            self.real_levels.begin(now);
+            self.table.begin_reduction(self.max_real_levels, now);
         }
-        missed == 0 && self.real_levels.restore(&self.table, now)
+        self.table.scopes().set_peers(peers, missed);
+        if missed == 0 && self.table.is_reduced() {
+            RarePath::SurchargeRemoved.mark();
+            self.table.end_reduction(now);
+        }
     }
 
-    /// Returns whether this node may use only a share of the quotas.
-    pub(super) fn is_reduced(&self) -> bool {
-        self.real_levels.is_active()
+    /// Returns whether this node has dropped unmatched permits for lack of room since the last call.
+    pub(super) fn take_overflow(&mut self) -> bool {
+        self.unmatched.take_overflow()
     }
 }
 

@@ -21,6 +21,10 @@ pub(super) struct Facts {
     pub(super) standing: Standing,
     /// Whether the peer's level may reflect cells that the peer does not have, through a snapshot.
     pub(super) may_overlap: bool,
+    /// Whether the peer lacks updates, of any key, of which this node has no cells any more.
+    pub(super) is_ahead: bool,
+    /// Whether this node lacks updates, of any key, of which the peer has no cells any more.
+    pub(super) is_behind: bool,
     /// Whether the record has permits in a cell for which this node has no baseline.
     pub(super) has_unsure_cells: bool,
     /// The admissions in this node's cells that the peer's level does not reflect.
@@ -65,8 +69,8 @@ pub(super) enum Outcome {
     Ignore,
     /// The peer's sum is a lower bound. The node keeps the higher of both sums.
     Raise(Sum),
-    /// The peer's sum is exact, except for cells that this node has dropped. So this node's sum may assume the most
-    /// refunds: if that is too low, the peer's sum corrects it.
+    /// The peer's sum is exact. So this node's sum may assume the most refunds: if that is too low, the peer's sum
+    /// corrects it.
     Add(Sum),
     /// The peer's sum is exact, and this node's sum may be too high. The node takes the peer's.
     Replace(Sum),
@@ -77,6 +81,41 @@ pub(super) enum Outcome {
 impl Lacked {
     fn is_exact(self) -> bool {
         self.least == self.most
+    }
+}
+
+impl Facts {
+    /// Returns whether the record shows which of this node's cells the peer lacks. A cell that another record leaves
+    /// out may be one that the peer has.
+    fn has_all_cells(&self) -> bool {
+        self.is_slow && self.fidelity != Fidelity::Partial && !self.may_overlap
+    }
+
+    /// Returns whether the peer's sum reflects each update of this node exactly once.
+    fn is_sum_exact(&self) -> bool {
+        self.has_all_cells() && !self.is_ahead && self.lacked_admissions.is_exact() && self.lacked_refunds.is_exact()
+    }
+
+    /// Returns whether both sums may lack permits for long, so that the higher one may be too low as well.
+    pub(super) fn may_lose_permits(&self) -> bool {
+        let lacks_no_cell = self.lacked_admissions.most == 0 && self.lacked_refunds.most == 0;
+        let is_theirs_whole = self.is_sum_exact() || (lacks_no_cell && !self.is_ahead);
+        let is_own_whole = !self.is_behind && !self.has_unsure_cells;
+        // A snapshot that is replaced has a warning of its own.
+        let is_merged = self.level.is_some() && self.standing != Standing::OutdatesSnapshot;
+        self.is_slow && is_merged && !is_theirs_whole && !is_own_whole
+    }
+
+    /// Returns whether the outcome keeps the higher sum, although the lower one may include refunds of which no cells
+    /// are left. `own_sum` returns this node's sum.
+    pub(super) fn may_undo_refunds(&self, outcome: Outcome, own_sum: impl FnOnce() -> Missing) -> bool {
+        let (Outcome::Raise(sum) | Outcome::Add(sum)) = outcome else { return false };
+        if !self.is_slow || !(self.is_ahead || self.is_behind) {
+            return false;
+        }
+        // The levels were read at different times, so their fractions differ.
+        let (own, theirs) = (own_sum().permits(), sum.missing.permits());
+        (self.is_behind && theirs < own) || (self.is_ahead && own < theirs)
     }
 }
 
@@ -93,10 +132,9 @@ pub(super) fn classify(facts: &Facts) -> Outcome {
         return Outcome::Ignore;
     }
 
-    // A cell that the record leaves out may be one that the peer has. So only a record with all cells shows which
-    // admissions the peer lacks. Refunds are always subtracted, because the max law would undo them.
-    let has_all_cells = is_slow && fidelity != Fidelity::Partial && !facts.may_overlap;
-    let admitted = if has_all_cells { lacked_admissions.least } else { 0 };
+    // Admissions are added only if the peer certainly lacks them. Refunds are subtracted even in doubt, because the max
+    // law would undo them.
+    let admitted = if facts.has_all_cells() { lacked_admissions.least } else { 0 };
 
     // The peer's credit cancels the admissions that the peer lacks, and nothing else.
     let their_credit = if let Fidelity::WithCredit(permits) = fidelity { permits } else { 0 };
@@ -104,10 +142,9 @@ pub(super) fn classify(facts: &Facts) -> Outcome {
     let (missing, surplus) = level.adjusted(admitted - cancelled, lacked_refunds.most);
     let sum = Sum { missing, credit: surplus.saturating_add(their_credit - cancelled) };
 
-    let is_exact = has_all_cells && lacked_admissions.is_exact() && lacked_refunds.is_exact();
     let outcome = match standing {
         Standing::OutdatesSnapshot => Outcome::ReplaceSnapshot(sum),
-        _ if !is_exact => Outcome::Raise(sum),
+        _ if !facts.is_sum_exact() => Outcome::Raise(sum),
         // A peer that has evicted or cut a bucket may be too low, so its level must be authoritative.
         Standing::Ahead if fidelity == Fidelity::Authoritative => Outcome::Replace(sum),
         Standing::Ahead | Standing::Behind | Standing::Equal => Outcome::Add(sum),

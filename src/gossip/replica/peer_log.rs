@@ -18,6 +18,8 @@ use super::{
 pub(in crate::gossip) struct PeerLog {
     /// The peer's version vector at the start of the exchange.
     pub(in crate::gossip) held: BTreeMap<RunId, HeldRun>,
+    /// The members that this vector lacks, because the peer has not met them yet.
+    pub(in crate::gossip) unlisted_members: Vec<RunId>,
     /// When that vector arrived.
     pub(in crate::gossip) received: Timestamp,
     /// `None` if the peer runs the release 6bbf910.
@@ -29,6 +31,11 @@ pub(in crate::gossip) struct PeerLog {
 }
 
 impl PeerLog {
+    pub(in crate::gossip) fn new(held: Vec<HeldRun>, summary: Option<Summary>, received: Timestamp) -> Self {
+        let held = held.into_iter().map(|held| (held.run, held)).collect();
+        Self { held, unlisted_members: Vec::new(), received, summary, notes: Notes::default(), replaces: false }
+    }
+
     pub(in crate::gossip) fn version_of(&self, run: RunId) -> Version {
         self.held.get(&run).map_or(Version::NONE, |held| held.version)
     }
@@ -43,16 +50,21 @@ impl PeerLog {
         is_listed && !may_have_dropped
     }
 
+    /// Returns when the peer last had all updates of a run; `None` if it never had.
+    pub(in crate::gossip) fn in_sync_with(&self, run: RunId) -> Option<Timestamp> {
+        let held = self.held.get(&run).filter(|held| held.age_secs != u32::MAX)?;
+        Some(self.received.saturating_sub(secs(held.age_secs)))
+    }
+
     /// Returns the runs with which the peer has ever been in sync, each with its version, and the last such time.
     fn in_sync(&self) -> impl Iterator<Item = (RunId, Version, Timestamp)> + '_ {
-        let in_sync = self.held.values().filter(|held| held.age_secs != u32::MAX);
-        in_sync.map(|held| (held.run, held.version, self.received.saturating_sub(secs(held.age_secs))))
+        self.held.values().filter_map(|held| Some((held.run, held.version, self.in_sync_with(held.run)?)))
     }
 }
 
 impl Replica {
     /// Returns whether this node lacks updates whose cells the peer has dropped.
-    pub(in crate::gossip) fn is_behind(&self, peer: &PeerLog) -> bool {
+    pub(super) fn is_behind(&self, peer: &PeerLog) -> bool {
         // This node has either forgotten a run with which it was never in sync, or has its permits in its levels.
         let is_followed = |run| self.log.in_sync(run).is_some();
         let lacks = |dropped: &Dropped| is_followed(dropped.run) && self.log.version_of(dropped.run) < dropped.version;
@@ -60,9 +72,10 @@ impl Replica {
     }
 
     /// Returns whether the peer lacks updates whose cells this node has dropped.
-    pub(in crate::gossip) fn is_ahead(&self, peer: &PeerLog) -> bool {
-        // A peer that does not list another node's run has usually forgotten it, long after it had all of its updates.
-        let is_listed = |run| run == self.log.own() || peer.held.contains_key(&run);
+    pub(super) fn is_ahead(&self, peer: &PeerLog) -> bool {
+        // A peer that does not list an ended run has usually forgotten it, long after it had all of its updates.
+        let is_listed =
+            |run| run == self.log.own() || peer.held.contains_key(&run) || peer.unlisted_members.contains(&run);
         self.log.all_dropped().any(|dropped| is_listed(dropped.run) && peer.version_of(dropped.run) < dropped.version)
     }
 
@@ -115,6 +128,21 @@ impl Replica {
             }
         }
         lacked
+    }
+
+    /// Prepares the log for a batch of the peer's levels. They reflect the cells that the peer has dropped, so these
+    /// cells must not be charged if they arrive later.
+    pub(super) fn note_dropped_by(&mut self, peer: &PeerLog, now: Timestamp) {
+        for &dropped in &peer.notes.dropped {
+            let is_lacked = self.log.knows(dropped.run) && self.log.version_of(dropped.run) < dropped.version;
+            // This node's older copies of cells that it lacks are no baselines any more. The version is capped, because
+            // the peer must not seem to lack cells that it has received and dropped during the exchange.
+            let version = if is_lacked { dropped.version.min(peer.version_of(dropped.run)) } else { Version::NONE };
+            self.log.note_dropped(Dropped { version, ..dropped });
+            if is_lacked {
+                self.covered_by_levels.insert(dropped.run, (dropped.version, now));
+            }
+        }
     }
 
     /// Takes over the peer's times of sync for the chosen runs, where this node has the same updates.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::{
     bucket::Timestamp,
-    crdt::{Dropped, KeyRecord, NewPermits, RunCell, RunId, ScopedDigest, Version},
+    crdt::{KeyRecord, NewPermits, RunCell, RunId, ScopedDigest, Version},
     gossip::{
         RarePath, Stats,
         wire::{Fidelity, RecordBatch},
@@ -26,6 +26,10 @@ struct Context<'a> {
     standing: Standing,
     /// See [`Facts::may_overlap`].
     may_overlap: bool,
+    is_ahead: bool,
+    is_behind: bool,
+    /// The [drops](crate::crdt::ReplicaLog::drops) of the log that these facts reflect.
+    drops: u64,
     /// When the peer read its levels.
     as_of: Timestamp,
     now: Timestamp,
@@ -42,7 +46,7 @@ struct Sent<'a> {
 }
 
 /// The permits of one key that the cells of a record bring to this node.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Gained {
     permits: u64,
     /// New permits that may have refilled already.
@@ -50,7 +54,9 @@ struct Gained {
     /// The counts of cells without a baseline. This node may or may not have applied them before.
     unsure: u64,
     /// The permits that may have been admitted before a refund of this node that did not fit into the bucket.
-    earlier: u64,
+    before_own_refunds: u64,
+    /// The same for a refund of a peer.
+    before_credit: u64,
 }
 
 /// What one received cell adds to the log.
@@ -62,6 +68,8 @@ struct MergedCell {
 
 impl Replica {
     /// Merges a batch whose levels date from `as_of`. Calls `note_lag` with the publisher and the age of new updates.
+    ///
+    /// Returns whether the counts of some key could not be added up.
     pub(in crate::gossip) fn merge_batch(
         &mut self,
         batch: &RecordBatch,
@@ -69,14 +77,11 @@ impl Replica {
         [as_of, now]: [Timestamp; 2],
         stats: &mut Stats,
         mut note_lag: impl FnMut(RunId, Duration),
-    ) {
-        // The levels reflect cells that are not attached. These cells must not count as new if they arrive later.
-        for dropped in &peer.notes.dropped {
-            self.log.note_dropped(Dropped { version: Version::NONE, ..*dropped });
-        }
+    ) -> bool {
+        self.note_dropped_by(peer, now);
         self.collect_own_refunds(now);
-        let context =
-            Context { peer, standing: self.standing_of(peer), may_overlap: self.may_overlap(peer), as_of, now };
+        let mut context = self.context(peer, as_of, now);
+        let mut is_partial = false;
         for (first, second, fidelity) in batch.keys() {
             let Some(Subject { spec, is_refund }) = self.subject(first.scope) else {
                 self.park_records(first, second, batch.quota_of(first.key()), &context, stats);
@@ -94,6 +99,10 @@ impl Replica {
                 record
                     .map_or_else(Gained::default, |record| self.merge_cells(record, &meter, now, stats, &mut note_lag))
             });
+            // The peer's cells may have pushed out cells that the peer lacks.
+            if self.log.drops() != context.drops {
+                context = self.context(peer, as_of, now);
+            }
             let has_no_level = admissions.is_some_and(|record| record.missing.is_none());
             if admitted.unsure != 0 && has_no_level && meter.gcra.is_slow() {
                 // The peer does not know the scope, so it cannot report how many of these permits still count.
@@ -108,9 +117,32 @@ impl Replica {
                 meter = self.table.meter_for_update(&spec, key.digest, sent.quota, Adopt::Always, now);
             }
 
-            let outcome = classify(&self.facts(key, &meter, sent, [admitted, refunded], &context));
+            let facts = self.facts(key, &meter, sent, [admitted, refunded], &context);
+            let outcome = classify(&facts);
+            tracing::trace!(run = %self.log.own(), ?key, ?admitted, ?refunded, ?facts, ?outcome, "merging a record");
+            is_partial |= facts.may_lose_permits()
+                || (self.knows_refunds
+                    && facts.may_undo_refunds(outcome, || {
+                        self.table.missing(&meter, key.digest, now).adjusted(admitted.permits, refunded.permits).0
+                    }));
             self.apply_outcome(key, &meter, outcome, [admitted, refunded], &context, stats);
-            self.repeat_refund(&meter, key, admitted.earlier, now);
+            self.repeat_refund(&meter, key, admitted.before_own_refunds, now);
+        }
+        is_partial
+    }
+
+    fn context<'a>(&self, peer: &'a PeerLog, as_of: Timestamp, now: Timestamp) -> Context<'a> {
+        // The node with the older history may have forgotten whole runs of which the other one has no permits.
+        let histories = peer.summary.and_then(|summary| summary.history_from).zip(self.history_from);
+        Context {
+            peer,
+            standing: self.standing_of(peer),
+            may_overlap: self.may_overlap(peer),
+            is_ahead: self.is_ahead(peer) || histories.is_some_and(|(theirs, own)| own < theirs),
+            is_behind: self.is_behind(peer) || histories.is_some_and(|(theirs, own)| theirs < own),
+            drops: self.log.drops(),
+            as_of,
+            now,
         }
     }
 
@@ -133,10 +165,16 @@ impl Replica {
             gained.permits = gained.permits.saturating_add(permits);
             gained.uncharged = gained.uncharged.saturating_add(new.uncharged(refill_time));
             gained.unsure = gained.unsure.saturating_add(unsure);
-            // Admissions wait for up to a second until they are published.
-            let admitted_at = now.saturating_sub(secs(cell.age_secs) + Duration::from_secs(1));
-            if self.unmatched.may_precede(record.key(), Kind::OwnRefunds, admitted_at) {
-                gained.earlier = gained.earlier.saturating_add(permits.max(unsure));
+            // The cell's age is that of its last permit. The first new one may be as old as this node's last sync.
+            let published_at = now.saturating_sub(secs(cell.age_secs));
+            let since = published_at.min(self.log.in_sync(cell.run).unwrap_or_default());
+            let may_precede =
+                |kind| self.unmatched.may_precede(record.key(), kind, since.saturating_sub(Self::PUBLISHING_DELAY));
+            if may_precede(Kind::OwnRefunds) {
+                gained.before_own_refunds = gained.before_own_refunds.saturating_add(permits.max(unsure));
+            }
+            if may_precede(Kind::PeerRefunds) {
+                gained.before_credit = gained.before_credit.saturating_add(permits);
             }
             if new != NewPermits::default() {
                 note_lag(cell.run, new.gap);
@@ -160,9 +198,11 @@ impl Replica {
         if (was_received && !has_baseline) || cell.run == self.log.own() {
             return None;
         }
-        // An expired cell of a known run is one that this node missed in a partition. Other expired cells must not be
-        // stored, or members would keep returning them to each other.
-        if secs(cell.age_secs) >= self.key_ttl && self.log.in_sync(cell.run).is_none() {
+        // An expired cell is one that this node has missed in a partition, if it knows the run, or if the cell is from the
+        // time of an outage. Other expired cells must not be stored, or members would keep returning them to each other.
+        let is_expired = secs(cell.age_secs) >= self.key_ttl;
+        let is_from_outage = || self.log.is_kept_for_absent_members(now.saturating_sub(secs(cell.age_secs)));
+        if is_expired && self.log.in_sync(cell.run).is_none() && !is_from_outage() {
             RarePath::ExpiredCellSkipped.mark();
             self.log.note_skipped(cell, now);
             return Some(MergedCell { new: NewPermits::default(), has_baseline: false });
@@ -192,6 +232,8 @@ impl Replica {
             fidelity: sent.fidelity,
             standing: context.standing,
             may_overlap: context.may_overlap,
+            is_ahead: context.is_ahead,
+            is_behind: context.is_behind,
             has_unsure_cells: gained.iter().any(|gained| gained.unsure != 0),
             // The admissions play no part with a fast quota, so the search for their cells is left out.
             lacked_admissions: if is_slow { lacked(key, sent.admissions) } else { Lacked::default() },
@@ -213,7 +255,7 @@ impl Replica {
         // New permits first cancel the unmatched ones that have been waiting for them.
         let mut take = |kind, most| self.unmatched.take(key, kind, most, refill_time, now);
         let own_sum = Charge {
-            permits: admitted.permits - take(Kind::PeerRefunds, admitted.permits),
+            permits: admitted.permits - take(Kind::PeerRefunds, admitted.before_credit),
             refunded: refunded.permits - take(Kind::CutAdmissions, refunded.permits),
             uncharged: admitted.uncharged,
             as_of: context.as_of,
@@ -221,11 +263,22 @@ impl Replica {
         };
         let with = |sum: Sum, merge| Charge { missing: Some(sum.missing), credit: sum.credit, merge, ..own_sum };
         match outcome {
-            Outcome::Ignore | Outcome::Raise(_) => {
-                let charge = if let Outcome::Raise(sum) = outcome { with(sum, Merge::KeepHigher) } else { own_sum };
+            Outcome::Ignore => {
                 self.unmatched.add(key, Kind::DoubtfulRefunds, refunded.unsure, now);
-                let left_over = self.charge(meter, key, charge, now, stats);
+                let left_over = self.charge(meter, key, own_sum, now, stats);
                 self.unmatched.add(key, Kind::PeerRefunds, left_over, now);
+            }
+            Outcome::Raise(sum) => {
+                let doubtful = refunded.unsure.saturating_add(self.unmatched.of(key, Kind::DoubtfulRefunds));
+                let left_over = self.charge(meter, key, with(sum, Merge::KeepHigher), now, stats);
+                self.unmatched.add(key, Kind::PeerRefunds, left_over, now);
+                if doubtful != 0 {
+                    // The peer's sum includes the doubtful refunds, so only the part of the level above it may lack them.
+                    let above =
+                        self.table.missing(meter, key.digest, now).permits().saturating_sub(sum.missing.permits());
+                    self.unmatched.add(key, Kind::DoubtfulRefunds, refunded.unsure.min(above), now);
+                    self.unmatched.correct(key, Kind::DoubtfulRefunds, doubtful.min(above));
+                }
             }
             Outcome::Add(sum) => {
                 let unsure = refunded.unsure.saturating_add(take(Kind::DoubtfulRefunds, u64::MAX));
@@ -234,15 +287,17 @@ impl Replica {
                 let left_over = self.charge(meter, key, charge, now, stats);
                 self.unmatched.add(key, Kind::PeerRefunds, left_over, now);
                 // This node's sum may have assumed too many refunds. The exact sum shows how many are really left.
-                self.unmatched.correct(key, Kind::PeerRefunds, self.credit_after(sum, meter, key, now));
+                if self.unmatched.of(key, Kind::PeerRefunds) != 0 {
+                    self.unmatched.correct(key, Kind::PeerRefunds, self.credit_after(sum, meter, key, now));
+                }
             }
             Outcome::Replace(sum) => {
                 RarePath::LevelReplaced.mark();
                 take(Kind::DoubtfulRefunds, u64::MAX);
                 self.charge(meter, key, with(sum, Merge::Replace), now, stats);
                 // The sum replaces this node's credit too.
-                self.unmatched.add(key, Kind::PeerRefunds, u64::MAX, now);
-                self.unmatched.correct(key, Kind::PeerRefunds, self.credit_after(sum, meter, key, now));
+                self.unmatched.correct(key, Kind::PeerRefunds, 0);
+                self.unmatched.add(key, Kind::PeerRefunds, self.credit_after(sum, meter, key, now), now);
             }
             Outcome::ReplaceSnapshot(sum) => {
                 RarePath::SnapshotReplaced.mark();
@@ -255,7 +310,7 @@ impl Replica {
     /// Returns the refunds that remain unmatched after an exact sum.
     fn credit_after(&self, sum: Sum, meter: &Meter, key: ScopedDigest, now: Timestamp) -> u64 {
         // The sum leaves out this node's unpublished refund, which may not fit either.
-        let (_, own_unmatched) = sum.missing.adjusted(0, self.refund_beside_credit(meter, key, now));
+        let (_, own_unmatched) = sum.missing.adjusted(0, self.table.unpublished_refund(meter, key.digest, now));
         sum.credit.saturating_add(own_unmatched)
     }
 

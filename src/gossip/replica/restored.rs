@@ -70,6 +70,12 @@ impl Replica {
         self.restored.state.set_history_from(millis);
     }
 
+    /// Returns whether this node's history began within `key_ttl`. An older history then takes all its cells for new.
+    pub(in super::super) fn has_young_history(&self, now: Timestamp) -> bool {
+        let age = |history| Duration::from_millis(self.restored.wall_millis(now).saturating_sub(history));
+        self.history_from.is_some_and(|history| age(history) < self.key_ttl)
+    }
+
     /// Records that the log may lack refunds, if it has dropped or restarted cells.
     pub(super) fn note_forgotten_refunds(&self, now: Timestamp) {
         if !self.restored.keeps_refunds(now) || self.log.all_dropped().next().is_some() {
@@ -102,13 +108,14 @@ impl Replica {
     /// Prepares an exchange in which both nodes merge their levels. Call this before records arrive.
     pub(in super::super) fn prepare_merge(&mut self, peer: &PeerLog, now: Timestamp) {
         let (Some(summary), own) = (&peer.summary, self.origin()) else { return };
-        if let Some(history) = summary.history_from
-            && self.history_from.is_none_or(|own| history < own)
-            && !summary.origin.includes(&own)
-            && own.precedes(&summary.origin, history)
-        {
+        let follows_snapshot = summary.history_from.filter(|history| {
+            self.history_from.is_none_or(|own| *history < own)
+                && !summary.origin.includes(&own)
+                && own.precedes(&summary.origin, *history)
+        });
+        let age_of = |history| Duration::from_millis(self.restored.wall_millis(now).saturating_sub(history));
+        if let Some(age) = follows_snapshot.map(age_of).or_else(|| self.time_apart(peer, now)) {
             // All cells of the peer's history are new, so the additive law applies to them.
-            let age = Duration::from_millis(self.restored.wall_millis(now).saturating_sub(history));
             for run in peer.held.keys() {
                 if self.log.in_sync(*run).is_none() {
                     self.log.note_in_sync(*run, Version::NONE, now.saturating_sub(age));
@@ -116,6 +123,15 @@ impl Replica {
             }
         }
         self.restored.state.change_origin(|origin| origin.merge_refunds(&summary.origin));
+    }
+
+    /// Returns for how long the peer has been counting without this node, if it started while it could reach no member
+    /// of this node's history. Returns `None` if this node's levels may include some of the peer's permits.
+    fn time_apart(&self, peer: &PeerLog, now: Timestamp) -> Option<Duration> {
+        let (theirs, own) = peer.summary?.history_from.zip(self.history_from)?;
+        let age = Duration::from_millis(self.restored.wall_millis(now).saturating_sub(theirs));
+        // After `key_ttl`, this node may have merged runs of that history, and forgotten them.
+        (own < theirs && age < self.key_ttl && self.origin().snapshots().is_empty()).then_some(age)
     }
 
     /// Returns whether the peer's levels may reflect cells that the peer does not have, through a snapshot.

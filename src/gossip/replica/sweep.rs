@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{bucket::Timestamp, crdt::RunId, table::SweepPosition};
 
-use super::{Replica, Stats, Subject};
+use super::{EngineConfig, Replica, Stats};
 
 /// Progress of one eviction pass over all buckets and cells.
 #[derive(Debug)]
@@ -15,14 +15,30 @@ pub(super) struct Sweep {
     at: SweepPosition,
     buckets_done: bool,
     cells_done: bool,
+    exchange_interval: Duration,
+    /// The last horizon of a long outage, and until when it applies.
+    outage: Option<(Timestamp, Timestamp)>,
 }
 
 impl Sweep {
     /// Each step checks about this many slots of the table, and up to this many cells.
     const STEP: usize = 1024;
 
-    pub(super) fn new(due: Timestamp, interval: Duration) -> Self {
-        Self { due, interval, at: SweepPosition::default(), buckets_done: false, cells_done: false }
+    /// A node that has been out of sync for fewer exchanges is not in an outage, however short `key_ttl` is.
+    const SHORTEST_OUTAGE: u32 = 3;
+    /// Updates spread to all members within this many exchanges, because each one at least doubles their holders.
+    const SPREADING: u32 = 15;
+
+    pub(super) fn new(due: Timestamp, config: &EngineConfig) -> Self {
+        Self {
+            due,
+            interval: config.sweep_interval(),
+            at: SweepPosition::default(),
+            buckets_done: false,
+            cells_done: false,
+            exchange_interval: config.pace.anti_entropy_interval,
+            outage: None,
+        }
     }
 }
 
@@ -32,6 +48,23 @@ impl Replica {
         self.sweep.due
     }
 
+    /// Sets the time up to which cells may expire. `horizon` is as in [`Replica::tick`].
+    ///
+    /// After a long outage, this node is in sync again before all members have the old cells. So they stay a little
+    /// longer.
+    pub(in super::super) fn set_horizon(&mut self, horizon: Timestamp, now: Timestamp) {
+        let Sweep { exchange_interval, outage, .. } = &mut self.sweep;
+        let long = (self.key_ttl / 2).max(exchange_interval.saturating_mul(Sweep::SHORTEST_OUTAGE));
+        outage.take_if(|(_, until)| *until <= now);
+        if now.saturating_since(horizon) > long {
+            // The members of one outage return one after the other, so its earliest horizon applies.
+            let held = outage.filter(|(held, _)| horizon.saturating_since(*held) > long);
+            let until = now.saturating_add(exchange_interval.saturating_mul(Sweep::SPREADING));
+            *outage = held.or(Some((horizon, until)));
+        }
+        self.log.set_horizon(outage.map_or(horizon, |(held, _)| held.min(horizon)));
+    }
+
     /// Removes the runs that have ended, once the log does not need them any more.
     pub(in super::super) fn forget_runs(&mut self, now: Timestamp, may_be_alive: impl Fn(RunId) -> bool) {
         self.log.forget_runs(now, may_be_alive);
@@ -39,24 +72,20 @@ impl Replica {
 
     /// Runs one step of the sweep. Returns whether the pass is complete. `horizon` is as in [`Replica::tick`].
     pub(in super::super) fn sweep(&mut self, horizon: Timestamp, now: Timestamp, stats: &mut Stats) -> bool {
-        self.log.set_horizon(horizon);
+        self.set_horizon(horizon, now);
         let (sweep, table) = (&mut self.sweep, &self.table);
         if !sweep.buckets_done {
             sweep.at = table.sweep(sweep.at, Sweep::STEP, self.key_ttl, now);
             sweep.buckets_done = sweep.at.is_start();
         }
         if !sweep.cells_done {
-            // A member that lacks a cell does not need it once the bucket has refilled.
-            let swept = self.log.sweep(now, Sweep::STEP, |key| {
-                let subject = Subject::find(table, key.scope);
-                subject.is_some_and(|of| of.is_refund || !table.is_full(of.spec.index(), key.digest, now))
-            });
+            let swept = self.log.sweep(now, Sweep::STEP);
             stats.evictions.cells += swept.dropped as u64;
             sweep.cells_done = !swept.more;
         }
         let is_complete = sweep.buckets_done && sweep.cells_done;
         if is_complete {
-            *sweep = Sweep::new(now.saturating_add(sweep.interval), sweep.interval);
+            (sweep.due, sweep.buckets_done, sweep.cells_done) = (now.saturating_add(sweep.interval), false, false);
         } else {
             // The sweep runs in small steps, so that it delays neither decisions nor messages to peers.
             sweep.due = now.saturating_add(Duration::from_millis(1));

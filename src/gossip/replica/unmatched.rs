@@ -3,7 +3,7 @@
 //! A bucket holds neither more than its burst, nor more debt than the debt limit. So if the two halves arrive in the
 //! wrong order, the first one would be cut off, and the second one would count in full.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, mem, time::Duration};
 
 use crate::{bucket::Timestamp, crdt::ScopedDigest, gossip::RarePath};
 
@@ -12,7 +12,9 @@ use crate::{bucket::Timestamp, crdt::ScopedDigest, gossip::RarePath};
 pub(super) struct Unmatched {
     /// No record is empty.
     by_key: BTreeMap<ScopedDigest, Record>,
-    max_cells: usize,
+    /// At this number of keys, the permits of further keys are dropped.
+    max_keys: usize,
+    has_overflowed: bool,
     /// How much later than it happened an update may seem to be.
     tolerance: Duration,
 }
@@ -82,9 +84,14 @@ impl Unmatched {
     /// How much later than its refund an admission may arrive, for example because only its repetition does.
     const REORDERING: Duration = Duration::from_millis(50);
 
-    pub(super) fn new(max_cells: usize, sync_interval: Duration) -> Self {
+    pub(super) fn new(max_keys: usize, sync_interval: Duration) -> Self {
         // A frame has the age of its youngest delta, so an admission may seem later by the time between two flushes.
-        Self { by_key: BTreeMap::new(), max_cells, tolerance: Self::REORDERING.saturating_add(sync_interval) }
+        Self {
+            by_key: BTreeMap::new(),
+            max_keys,
+            has_overflowed: false,
+            tolerance: Self::REORDERING.saturating_add(sync_interval),
+        }
     }
 
     fn get(&self, key: ScopedDigest, kind: Kind) -> Option<Pending> {
@@ -101,11 +108,17 @@ impl Unmatched {
         if permits == 0 {
             return;
         }
-        let keys = self.by_key.values().filter(|record| record.get(kind).is_some()).count();
-        if keys < self.max_cells / [8, 16, 32, 32][kind as usize] || self.get(key, kind).is_some() {
-            let pending = self.by_key.entry(key).or_default().field(kind);
-            *pending = Pending { permits: pending.permits.saturating_add(permits), at };
+        if self.by_key.len() >= self.max_keys && !self.by_key.contains_key(&key) {
+            self.has_overflowed = true;
+            return;
         }
+        let pending = self.by_key.entry(key).or_default().field(kind);
+        *pending = Pending { permits: pending.permits.saturating_add(permits), at };
+    }
+
+    /// Returns whether permits were dropped for lack of room since the last call.
+    pub(super) fn take_overflow(&mut self) -> bool {
+        mem::take(&mut self.has_overflowed)
     }
 
     /// Returns whether an update that seems to date from `as_of` may have happened before the key's unmatched permits.
@@ -136,11 +149,15 @@ impl Unmatched {
     }
 
     /// Drops the permits from before `horizon`: their other halves have arrived, or never will.
-    pub(super) fn expire(&mut self, horizon: Timestamp) {
+    ///
+    /// That holds only for the members that this node knows. It may be cut off from others since its start, so it keeps
+    /// its own refunds from after `oldest` too, as long as there is room.
+    pub(super) fn expire(&mut self, horizon: Timestamp, oldest: Timestamp) {
+        let has_room = self.by_key.len() < self.max_keys / 2;
         self.by_key.retain(|_, record| {
             for kind in Kind::ALL {
-                let tolerance = if kind == Kind::DoubtfulRefunds { Self::REORDERING } else { self.tolerance };
-                if horizon.saturating_since(record.field(kind).at) > tolerance {
+                let horizon = if kind == Kind::OwnRefunds && has_room { horizon.min(oldest) } else { horizon };
+                if horizon.saturating_since(record.field(kind).at) > self.tolerance {
                     *record.field(kind) = Pending::default();
                 }
             }

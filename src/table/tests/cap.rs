@@ -199,7 +199,7 @@ fn detached_table_evicts_buckets_with_unpublished_permits() {
         assert!(table.decide(&spec.meter(), digest(&spec, key), 1, now).allowed);
     }
     assert!(table.stats().untracked > 0, "buckets with unpublished permits are not recycled");
-    table.detach();
+    table.detach(now);
     let (later, before) = (Timestamp::from_millis(2_000), table.stats().untracked);
     for key in 0..4 * cap as u64 {
         assert!(table.decide(&spec.meter(), digest(&spec, u64::MAX - key), 1, later).allowed);

@@ -1,6 +1,6 @@
 //! Counts add up after partitions, pauses and crashes.
 
-use peerlimit::PartitionPolicy;
+use rand::RngExt;
 
 use super::*;
 use crate::sim::network::Cut;
@@ -95,55 +95,65 @@ fn ten_nodes_that_share_every_key_need_no_cell_for_each() {
     service.check();
 }
 
-fn conservative(config: &mut EngineConfig) {
-    config.on_partition = PartitionPolicy::Conservative;
-}
-
 #[test]
-fn reduced_share_leaves_no_surcharge_after_a_crash() {
-    play("reduced_share_leaves_no_surcharge_after_a_crash", |seed| {
-        let mut service = Service::new(seed, 3, DAILY, conservative);
-        service.cluster.crash(2);
-        service.run(secs(12));
-        service.spend(0, 0..500, 60);
-        service.run(secs(1));
-        assert_eq!(service.cluster.remaining_in(1, PAID, "0"), 6, "two of three nodes may admit 66");
-        service.cluster.start(2);
-        service.await_ready(2);
-        service.cluster.create_scope(2, PAID, DAILY);
-        service.run(secs(10));
-        service.check();
-    });
-}
-
-#[test]
-fn refunds_under_a_reduced_share_reverse_earlier_admissions() {
-    play("refunds_under_a_reduced_share_reverse_earlier_admissions", |seed| {
-        let mut service = Service::new(seed, 3, DAILY, conservative);
-        service.spend(0, 0..300, 60);
-        service.run(secs(1));
-        partition(&mut service, secs(1), |service| {
-            service.run(secs(15));
-            (0..300).for_each(|key| service.refund(key as usize % 2, key, [30, 60, u64::MAX][key as usize % 3]));
+fn counts_after_a_cut_with_a_full_log_are_right_or_reported() {
+    for during in [100, 400, 800, 1_600] {
+        play("counts_after_a_cut_with_a_full_log_are_right_or_reported", |seed| {
+            let mut service = Service::new(seed, 3, DAILY, |config| config.limits = EngineConfig::limits_in(1 << 20));
+            let serve = |service: &mut Service, requests| {
+                for request in 0..requests {
+                    let key = service.cluster.rng.random_range(0..3_000);
+                    service.request(request % 3, key, 1);
+                    service.run(Duration::from_micros(250));
+                }
+            };
+            serve(&mut service, 9_000);
+            service.cluster.cuts.push(Cut::between(0, u64::MAX, [2], [0, 1]));
+            serve(&mut service, during);
+            service.cluster.cuts.clear();
+            serve(&mut service, 6_000);
+            service.run(secs(12));
+            if service.partial_merges() == 0 {
+                service.check();
+            }
         });
+    }
+}
+
+#[test]
+fn idle_cells_stay_for_a_paused_node_even_if_their_bucket_is_full() {
+    play("idle_cells_stay_for_a_paused_node_even_if_their_bucket_is_full", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, |config| config.key_ttl = secs(5));
+        service.cluster.freeze(0);
+        for key in 0..40 {
+            service.spend(1, key..key + 1, 20);
+            service.run(millis(300));
+            service.refund(1, key, 20 - key % 2);
+        }
+        service.run(secs(10));
+        assert_eq!(service.cluster.engine(1).stats().cells, 80);
+        service.cluster.thaw(0);
         service.run(secs(15));
         service.check();
     });
 }
 
 #[test]
-fn reduced_shares_add_up_to_the_real_count() {
-    play("reduced_shares_add_up_to_the_real_count", |seed| {
-        let mut service = Service::new(seed, 3, DAILY, conservative);
-        service.spend(2, 0..500, 10);
-        service.run(secs(1));
-        partition(&mut service, secs(1), |service| {
-            service.run(secs(15));
-            service.spend(0, 0..500, 25);
-            service.spend(1, 0..500, 40);
-            service.run(secs(1));
-            (0..500).for_each(|key| service.refund(2, key, 15));
-        });
+fn node_that_starts_while_cut_off_adds_its_counts_later() {
+    play("node_that_starts_while_cut_off_adds_its_counts_later", |seed| {
+        let mut service = Service::new(seed, 2, DAILY, |_| {});
+        service.spend(0, 0..100, 30);
+        service.cluster.cuts.push(Cut::between(0, u64::MAX, [0, 1], 2..ADDRESSES));
+        let lone = service.add_node();
+        service.spend(lone, 0..100, 20);
+        // The cluster never meets the run that has admitted these permits.
+        service.add_node();
+        service.run(secs(2));
+        service.cluster.leave(lone);
+        service.nodes.retain(|node| *node != lone);
+        service.run(secs(3));
+        service.cluster.cuts.clear();
+        service.run(secs(30));
         service.check();
     });
 }

@@ -179,3 +179,33 @@ fn missed_reservations_beyond_the_debt_limit_cost_what_was_used() {
         service.check();
     });
 }
+
+#[test]
+fn refund_waits_for_its_admission_throughout_a_partition() {
+    play("refund_waits_for_its_admission_throughout_a_partition", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, |config| config.key_ttl = secs(5));
+        partition(&mut service, secs(15), |service| {
+            // Node 0 has declared all peers down by then.
+            service.run(secs(15));
+            service.spend(1, 0..100, 30);
+            (0..100).for_each(|key| service.refund(0, key, 20));
+            service.run(secs(3));
+            // These later permits share a cell with the earlier ones.
+            service.spend(1, 0..100, 5);
+        });
+        service.check();
+    });
+}
+
+#[test]
+fn refunds_without_admissions_cancel_at_most_one_burst() {
+    play("refunds_without_admissions_cancel_at_most_one_burst", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, |_| {});
+        (0..50).for_each(|_| service.refund(0, 0, 100));
+        for _ in 0..1_000 {
+            service.request(1, 0, 10);
+            service.run(millis(1));
+        }
+        assert!(service.used[&0] <= 200, "seed {seed}: {} permits have passed", service.used[&0]);
+    });
+}
