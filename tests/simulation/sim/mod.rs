@@ -7,7 +7,7 @@
 //!
 //! | environment variable | effect |
 //! |---|---|
-//! | `PEERLIMIT_ALL_SEEDS=1` | runs all seeds that a test asks for, as `.ci/run --all` does; without it, a fifth of them |
+//! | `PEERLIMIT_ALL_SEEDS=1` | runs all seeds that a test asks for, as `.ci/run --all` does; without it, at most a fifth |
 //! | `PEERLIMIT_SEEDS=1000` | runs each scenario with that many seeds |
 //! | `PEERLIMIT_SEED=81` | runs only that seed and traces it; select one test, and pass `--nocapture` |
 //! | `RUST_LOG=peerlimit=trace` | together with `PEERLIMIT_SEED`: prints the logs of the engines |
@@ -110,6 +110,11 @@ fn play_with(scenario: &Scenario, seeds: u64, check: impl Fn(&mut Outcome) + Syn
 
 /// Calls `run(seed, trace)` for many seeds in parallel. Use it for tests that do not fit a [`Scenario`].
 pub fn play_seeds(name: &str, seeds: u64, run: impl Fn(u64, bool) + Sync) {
+    play_some_or_all(name, [seeds.div_ceil(5), seeds], run);
+}
+
+/// Like [`play_seeds`], with the numbers of seeds without and with `PEERLIMIT_ALL_SEEDS`.
+pub fn play_some_or_all(name: &str, [some, all]: [u64; 2], run: impl Fn(u64, bool) + Sync) {
     if let Some(seed) = env_number("PEERLIMIT_SEED") {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         let log = tracing_subscriber::fmt().without_time().with_env_filter(filter).with_writer(std::io::stderr);
@@ -117,7 +122,7 @@ pub fn play_seeds(name: &str, seeds: u64, run: impl Fn(u64, bool) + Sync) {
         let _already_set = log.try_init();
         return run(seed, true);
     }
-    let by_default = if std::env::var_os("PEERLIMIT_ALL_SEEDS").is_some() { seeds } else { seeds.div_ceil(5) };
+    let by_default = if std::env::var_os("PEERLIMIT_ALL_SEEDS").is_some() { all } else { some };
     let seeds = env_number("PEERLIMIT_SEEDS").unwrap_or(by_default);
     let next = AtomicU64::new(0);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);

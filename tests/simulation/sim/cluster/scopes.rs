@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use peerlimit::{
     Decision, Quota, Rules,
-    bucket::Timestamp,
-    crdt::ScopeId,
+    bucket::{Missing, Timestamp},
+    crdt::{Digest, ScopeId},
     table::{ScopeSpec, Terms},
 };
 
@@ -87,6 +87,20 @@ impl Cluster {
 
     pub fn peek_on(&mut self, index: usize, target: (&str, Option<&str>, &str)) -> Decision {
         self.on_terms(index, target, |terms, now| terms.peek(1, || now))
+    }
+
+    /// Like [`peek_on`](Self::peek_on), but does not wake the engine, so it also works on a stopped process.
+    pub fn peek_quietly(&self, index: usize, (scope, _, key): (&str, Option<&str>, &str)) -> Decision {
+        let (spec, key, now) = (self.scope_of(index, scope), key.as_bytes(), self.local(index));
+        self.table(index).terms(&spec, None, key, spec.digest(key), 0, || now).peek(0, || now)
+    }
+
+    /// Returns the digest under which a node counts a key now, and the level of that bucket, whichever quota it has.
+    pub fn level_of(&self, index: usize, scope: &str, key: &str) -> (Digest, Missing) {
+        let (table, spec, key, now) =
+            (self.table(index), self.scope_of(index, scope), key.as_bytes(), self.local(index));
+        let digest = table.terms(&spec, None, key, spec.digest(key), 0, || now).digest;
+        (digest, table.missing(&table.meter_of_bucket(&spec, digest).0, digest, now))
     }
 
     fn scope_of(&self, index: usize, name: &str) -> Arc<ScopeSpec> {

@@ -1,0 +1,94 @@
+//! The swarm: all features and all faults together, in the manner of `TigerBeetle`'s simulator.
+//!
+//! A seed chooses the settings, and turns some features and faults off, so that the remaining ones meet more often. It
+//! then writes a script of requests and faults. After the script, the network heals, and every node must have the
+//! central count of every key. A count may differ only under an exception of `docs/guarantees.md` that the run has met
+//! for that key, and only by the permits concerned.
+//!
+//! | module | holds |
+//! |---|---|
+//! | `setup` | the settings, features and kinds of faults of a seed |
+//! | `script` | the steps of a seed |
+//! | `world` | the cluster that performs the steps, and the final checks |
+//! | `clients` | requests, reservations, resets, rules and bans |
+//! | `faults` | faults, deploys and the recovery |
+//! | `vouchers`, `slots` | the clients of an exact scope, and those of an in-flight limit |
+//! | `ledger` | the central counts, and the exceptions |
+//! | `spread` | which process has received which update |
+//! | `shrink` | the search for a short script that still fails |
+
+mod clients;
+mod faults;
+mod ledger;
+mod script;
+mod setup;
+mod shrink;
+mod slots;
+mod spread;
+mod vouchers;
+mod world;
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use peerlimit::gossip::RarePath;
+
+use crate::sim::play_some_or_all;
+use setup::Setup;
+use world::{Report, World};
+
+/// The number of seeds that take about 30 s of CPU time.
+const SEEDS: u64 = 160;
+/// The number of seeds with `PEERLIMIT_ALL_SEEDS`.
+const ALL_SEEDS: u64 = 2_000;
+
+const fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}
+
+const fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// Runs one seed. The first seed that fails panics with its settings and with the shortest failing script that was found.
+fn play(seed: u64, trace: bool) -> Report {
+    let setup = Setup::of(seed);
+    let steps = script::write(&setup);
+    World::play(&setup, &steps, None).unwrap_or_else(|failure| {
+        // A broken build fails with many seeds, and shrinking takes hundreds of runs.
+        static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+        assert!(!HAS_FAILED.swap(true, Relaxed), "seed {seed}: {failure}");
+        let (steps, failure) = shrink::shrink(&setup, steps, failure);
+        if trace {
+            let _same_failure = World::play(&setup, &steps, Some(&failure));
+        }
+        let steps: String = steps.iter().map(|step| format!("{step}\n")).collect();
+        panic!("seed {seed}: {failure}\n{setup:?}\n{steps}");
+    })
+}
+
+#[test]
+fn every_node_ends_with_the_central_counts() {
+    let reports = Mutex::new(BTreeMap::new());
+    play_some_or_all("swarm", [SEEDS, ALL_SEEDS], |seed, trace| {
+        let report = play(seed, trace);
+        reports.lock().expect("no thread panics while it holds the lock").insert(seed, report);
+    });
+    let reports = reports.into_inner().expect("no thread panics while it holds the lock");
+    println!("{}", reports.into_values().fold(Report::default(), Report::merge));
+    println!("rare paths that this process has not reached: {:?}", RarePath::unreached().collect::<Vec<_>>());
+}
+
+/// Without this, a printed seed would not repeat its failure, and equal fingerprints would prove nothing.
+#[test]
+fn a_seed_always_plays_the_same_way() {
+    for seed in 0..3 {
+        assert_eq!(play(seed, false).fingerprint, play(seed, false).fingerprint, "seed {seed}");
+    }
+}

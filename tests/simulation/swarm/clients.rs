@@ -1,0 +1,220 @@
+//! The clients of ordinary scopes: requests, reservations, resets, rules and bans.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use peerlimit::{Decision, PartitionPolicy, Reason};
+
+use super::{
+    ledger::{CountId, Exception},
+    script::{Key, Settle},
+    secs,
+    setup::{BURST, Fault, LONG_BAN, PLAN, Scope},
+    world::{ProcessId, Stage, World, name_of},
+};
+
+#[derive(Debug, Default)]
+pub struct Clients {
+    /// The newest version of the rules.
+    rules: usize,
+    /// The times and costs of the admissions in the fast scope.
+    fast: BTreeMap<Key, Vec<(Duration, u64)>>,
+    bans: BTreeMap<Key, Ban>,
+}
+
+/// The last ban or unban of a key.
+#[derive(Clone, Copy, Debug)]
+struct Ban {
+    /// Whether the key must be banned at the end. `None` if the order of two changes is open, or if one may be lost.
+    is_banned: Option<bool>,
+    /// Whether all nodes have shown this state.
+    has_spread: bool,
+}
+
+fn target(key: Key, names_plan: bool) -> (&'static str, Option<&'static str>, &'static str) {
+    (key.0.name(), names_plan.then_some(PLAN), name_of(key.1))
+}
+
+impl World<'_> {
+    pub fn create_scopes(&mut self, address: usize) {
+        for scope in self.setup.scopes() {
+            self.cluster.create_scope(address, scope.name(), self.setup.quota(scope));
+        }
+        if self.setup.faults.contains(&Fault::Flood) {
+            self.cluster.create_scope(address, Scope::Flood.name(), self.setup.quota(Scope::Flood));
+        }
+        self.load_rules(address);
+    }
+
+    fn load_rules(&mut self, address: usize) {
+        for scope in self.setup.scopes() {
+            self.cluster.set_rules(address, scope.name(), &self.setup.rules(scope, self.clients.rules));
+        }
+    }
+
+    pub fn roll_out_rules(&mut self, gap: Duration) {
+        self.clients.rules += 1;
+        for (turn, process) in self.running().into_iter().enumerate() {
+            let load = move |world: &mut Self| {
+                // A node that is still joining loads the newest rules when it is ready.
+                if world.processes[process].stage == Stage::Ready {
+                    world.load_rules(world.processes[process].address);
+                }
+            };
+            self.after(gap * turn as u32, move |world| world.when_awake(process, load));
+        }
+    }
+
+    pub fn request(&mut self, seat: usize, key: Key, cost: u64, names_plan: bool, settle: Option<Settle>) {
+        let Some((process, address)) = self.serving(seat) else { return };
+        let (digest, decision) = self
+            .cluster
+            .on_terms(address, target(key, names_plan), |terms, now| (terms.digest, terms.decide(cost, || now)));
+        self.cluster.log(|| format!("node {address}: allowed {}, remaining {}", decision.allowed, decision.remaining));
+        if key.0 == Scope::Fast {
+            self.check_fast_decision(key, cost, &decision);
+        } else if decision.allowed {
+            self.note_admission((key.0, digest), cost, process);
+        }
+        let Some(Settle { after, seat: settling_seat, refund }) = settle.filter(|_| decision.allowed) else { return };
+        self.after(after, move |world| {
+            // A node that closes leaves its reservations to its successor. Those of a crashed node stay consumed.
+            let settling = world.seats[settling_seat];
+            world.when_awake(settling, move |world| {
+                let (stage, address) = (world.processes[settling].stage, world.processes[settling].address);
+                if stage != Stage::Ready {
+                    return;
+                }
+                let refunded = world.cluster.on_terms(address, target(key, names_plan), |terms, now| {
+                    terms.takes_refund(&decision, after, || now).then(|| (terms.digest, terms.refund(refund, || now)))
+                });
+                let Some((refunded_in, state)) = refunded.filter(|_| key.0 != Scope::Fast) else { return };
+                world
+                    .cluster
+                    .log(|| format!("node {address}: refunds {refund} of {key:?}, remaining {}", state.remaining));
+                if refunded_in != digest {
+                    world.fail(Some(key), "a refund reached another window than its admission".to_owned());
+                }
+                world.note_refund((key.0, digest), refund, settling);
+            });
+        });
+    }
+
+    /// Fails if the fast scope refuses a key that is far below its quota.
+    fn check_fast_decision(&mut self, key: Key, cost: u64, decision: &Decision) {
+        let (now, admissions) = (self.cluster.now, self.clients.fast.entry(key).or_default());
+        // A bucket is full again within two refill times, and updates may take one more.
+        admissions.retain(|(at, _)| *at + secs(3) > now);
+        let recent: u64 = admissions.iter().map(|(_, cost)| cost).sum();
+        let may_be_reduced = self.setup.policy == PartitionPolicy::Conservative && !self.last_disorder.is_zero();
+        if decision.allowed {
+            admissions.push((now, cost));
+        } else if decision.reason() == Some(Reason::OverQuota) && recent + cost <= BURST && !may_be_reduced {
+            self.fail(Some(key), format!("refused at {now:?}, after only {recent} permits"));
+        }
+    }
+
+    fn note_admission(&mut self, count: CountId, cost: u64, process: ProcessId) {
+        let (id, [_, late_refunds]) = (self.ledger.new_id(), self.lacked(None, count));
+        let account = self.ledger.account(count);
+        account.used += cost;
+        // A node may apply all admissions before the refunds that it still lacks. A count in a window has no limit.
+        let beyond = (account.range().end() + late_refunds).saturating_sub(2 * BURST);
+        if count.0 == Scope::Slow {
+            account.allow(id, Exception::DebtLimit, -beyond.min(cost).cast_signed());
+        }
+        self.note_update(id, count, cost.cast_signed(), &[process], false);
+    }
+
+    fn note_refund(&mut self, count: CountId, permits: u64, process: ProcessId) {
+        let id = self.ledger.new_id();
+        let account = self.ledger.account(count);
+        // A reset has returned some of these permits already.
+        let surplus = permits.saturating_sub(account.used);
+        account.used -= permits - surplus;
+        self.ledger.allow(count, Exception::RefundedTwice, -surplus.cast_signed());
+        self.note_update(id, count, -permits.cast_signed(), &[process], false);
+    }
+
+    pub fn reset(&mut self, seat: usize, key: Key) {
+        let Some((process, address)) = self.serving(seat) else { return };
+        let digest = self.cluster.on_terms(address, target(key, false), |terms, now| {
+            let _state = terms.refund(u64::MAX, || now);
+            terms.digest
+        });
+        if key.0 == Scope::Fast {
+            return;
+        }
+        let (count, id) = ((key.0, digest), self.ledger.new_id());
+        let [admitted, refunded] = self.lacked(Some(process), count);
+        let account = self.ledger.account(count);
+        // The reset returns this node's count, which may differ from that of another node in either direction.
+        let [lower, higher] = account.slack();
+        let most = account.used + higher + refunded;
+        let unknown = if self.processes[process].has_counts { 0 } else { account.used };
+        account.used = 0;
+        self.ledger.allow(count, Exception::ResetOfAnOldCount, (admitted + lower + unknown).cast_signed());
+        self.ledger.allow(count, Exception::ResetOfAnOldCount, -higher.cast_signed());
+        self.ledger.allow(count, Exception::RefundedTwice, -refunded.cast_signed());
+        self.note_update(id, count, -most.cast_signed(), &[process], false);
+    }
+
+    /// Bans a key, or lifts its ban if `length` is `None`.
+    pub fn set_ban(&mut self, seat: usize, key: Key, length: Option<Duration>) {
+        let Some((process, address)) = self.serving(seat) else { return };
+        match length {
+            Some(length) => self.cluster.ban(address, key.0.name(), name_of(key.1), length),
+            None => self.cluster.on_terms(address, target(key, false), |terms, now| terms.unban(|| now)).expect("bans"),
+        }
+        // The ban that ends later wins, so a short one only renews a long ban whose unban has not arrived yet.
+        if length.is_some_and(|length| length != LONG_BAN) {
+            if let Some(ban) = self.clients.bans.get_mut(&key).filter(|ban| !ban.has_spread) {
+                ban.is_banned = ban.is_banned.filter(|is_banned| *is_banned);
+            }
+            return;
+        }
+        let (is_banned, before) = (length.is_some(), self.clients.bans.get(&key));
+        let is_ordered = before.is_none_or(|before| {
+            before.is_banned == Some(is_banned) || (before.has_spread && self.processes[process].has_counts)
+        });
+        self.clients.bans.insert(key, Ban { is_banned: is_ordered.then_some(is_banned), has_spread: false });
+    }
+
+    /// Returns for each node that is ready whether it has a long ban of the key.
+    fn bans_of(&mut self, key: Key) -> Vec<bool> {
+        let ready = self.processes.iter().filter(|process| process.stage == Stage::Ready);
+        let peeks = ready.map(|process| self.cluster.peek_quietly(process.address, target(key, false)));
+        peeks.map(|peek| peek.reason() == Some(Reason::Banned) && peek.reset_after > LONG_BAN / 2).collect()
+    }
+
+    fn spreading_bans(&self) -> Vec<(Key, bool)> {
+        let spreading = self.clients.bans.iter().filter(|(_, ban)| !ban.has_spread);
+        spreading.filter_map(|(key, ban)| Some((*key, ban.is_banned?))).collect()
+    }
+
+    pub fn follow_bans(&mut self) {
+        for (key, is_banned) in self.spreading_bans() {
+            // A node that had no ban looks the same before and after it has received an unban.
+            let is_calm = self.last_disorder.max(self.last_bad_link) + secs(5) < self.cluster.now;
+            let has_spread = (is_banned || is_calm) && self.bans_of(key).iter().all(|shown| *shown == is_banned);
+            self.clients.bans.insert(key, Ban { is_banned: Some(is_banned), has_spread });
+        }
+    }
+
+    /// Excuses the changes that have ended with a process.
+    pub fn note_lost_bans(&mut self) {
+        for (key, is_banned) in self.spreading_bans() {
+            if !self.bans_of(key).contains(&is_banned) {
+                self.clients.bans.insert(key, Ban { is_banned: None, has_spread: false });
+            }
+        }
+    }
+
+    pub fn check_bans(&mut self) {
+        for (key, Ban { is_banned, .. }) in self.clients.bans.clone() {
+            let shown = self.bans_of(key);
+            if shown.contains(&!is_banned.unwrap_or(shown[0])) {
+                self.fail(Some(key), format!("banned on the nodes: {shown:?}, instead of {is_banned:?}"));
+            }
+        }
+    }
+}

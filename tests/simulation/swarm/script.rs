@@ -1,0 +1,231 @@
+//! The steps of one seed. Each step stands alone, and a fault includes its end, so any part of a script is a script.
+
+use std::{fmt, time::Duration};
+
+use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus, seq::IndexedRandom};
+
+use super::{
+    millis, secs,
+    setup::{Fault, Feature, LONG_BAN, Scope, Setup},
+};
+use crate::sim::network::Link;
+
+/// The nodes start at 0, and count as established by this time.
+pub const BEGIN: Duration = secs(7);
+/// The most faults in a script. Each may start one more node in a seat.
+pub const MAX_FAULTS: usize = 10;
+
+#[derive(Clone, Debug)]
+pub struct Step {
+    pub at: Duration,
+    pub seat: usize,
+    pub action: Action,
+}
+
+/// A key in a scope.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key(pub Scope, pub usize);
+
+#[derive(Clone, Debug)]
+pub enum Action {
+    Request {
+        key: Key,
+        cost: u64,
+        names_plan: bool,
+        settle: Option<Settle>,
+    },
+    Reset(Key),
+    Ban(Key, Duration),
+    Unban(Key),
+    /// Requests one permit of a voucher, and may refund it after the given time.
+    Redeem(Key, Option<Duration>),
+    Acquire {
+        key: usize,
+        hold: Duration,
+    },
+    /// Gives the nodes the next version of the rules, one after the other, with this gap.
+    NewRules(Duration),
+    BadLink(Link, Duration),
+    Pause(Duration),
+    /// Separates the step's seat and the `others` from the rest.
+    Partition {
+        others: Vec<usize>,
+        one_way: bool,
+        length: Duration,
+    },
+    Crash {
+        keeps_address: bool,
+        restart_after: Duration,
+    },
+    /// Starts a new node. The old one closes when both have served for this time.
+    Deploy(Duration),
+    Clock(ClockStep, Duration),
+    NewSecret,
+    Flood {
+        first_key: usize,
+    },
+}
+
+/// The end of a reservation.
+#[derive(Clone, Copy, Debug)]
+pub struct Settle {
+    pub after: Duration,
+    pub seat: usize,
+    pub refund: u64,
+}
+
+/// A fault of a clock. It is corrected after the time in [`Action::Clock`].
+#[derive(Clone, Copy, Debug)]
+pub enum ClockStep {
+    /// Both the monotonic clock and the wall clock jump ahead.
+    Jump(Duration),
+    WallAhead(Duration),
+    WallBack(Duration),
+}
+
+impl Action {
+    /// Returns the key of a client's step.
+    pub fn key(&self) -> Option<Key> {
+        match self {
+            Self::Request { key, .. }
+            | Self::Reset(key)
+            | Self::Ban(key, _)
+            | Self::Unban(key)
+            | Self::Redeem(key, _) => Some(*key),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:>8.3} seat {}: {:?}", self.at.as_secs_f64(), self.seat, self.action)
+    }
+}
+
+/// Returns the steps of a seed, in the order of their times.
+pub fn write(setup: &Setup) -> Vec<Step> {
+    let mut author = Author { setup, rng: Xoshiro256PlusPlus::seed_from_u64(!setup.seed), steps: Vec::new() };
+    let requests = setup.requests_per_second * setup.length.as_secs();
+    author.add(requests, Author::request);
+    let extras: [(Feature, u64, Writer); 5] = [
+        (Feature::Resets, requests / 40, |author, _| Action::Reset(author.key())),
+        (Feature::Bans, requests / 40, |author, _| author.ban()),
+        (Feature::Vouchers, requests / 4, |author, _| author.redeem()),
+        (Feature::InFlight, requests / 4, |author, _| author.acquire()),
+        (Feature::RuleChanges, 3, |author, _| Action::NewRules(author.up_to(secs(2)))),
+    ];
+    for (_, count, action) in extras.into_iter().filter(|(feature, ..)| setup.has(*feature)) {
+        author.add(count, action);
+    }
+    if !setup.faults.is_empty() {
+        let faults = author.rng.random_range(2..=MAX_FAULTS as u64);
+        author.add(faults, Author::fault);
+    }
+    author.steps.sort_by_key(|step| step.at);
+    author.steps
+}
+
+/// Writes an action for a seat.
+type Writer = fn(&mut Author<'_>, usize) -> Action;
+
+struct Author<'a> {
+    setup: &'a Setup,
+    rng: Xoshiro256PlusPlus,
+    steps: Vec<Step>,
+}
+
+impl Author<'_> {
+    /// Adds steps at random times and seats. `action` gets the seat.
+    fn add(&mut self, count: u64, action: impl Fn(&mut Self, usize) -> Action) {
+        for _ in 0..count {
+            let (at, seat) = (BEGIN + self.up_to(self.setup.length), self.seat());
+            let action = action(self, seat);
+            self.steps.push(Step { at, seat, action });
+        }
+    }
+
+    fn up_to(&mut self, most: Duration) -> Duration {
+        millis(self.rng.random_range(1..=most.as_millis() as u64))
+    }
+
+    /// Returns a time up to `short` or up to `long`, with equal chances.
+    fn short_or_long(&mut self, short: Duration, long: Duration) -> Duration {
+        let most = if self.rng.random() { short } else { long };
+        self.up_to(most)
+    }
+
+    fn seat(&mut self) -> usize {
+        self.rng.random_range(0..self.setup.seats)
+    }
+
+    fn with_chance(&mut self, feature: Feature, chance: f64) -> bool {
+        self.setup.has(feature) && self.rng.random_bool(chance)
+    }
+
+    /// Returns a key. Low numbers are more frequent, so some keys are spent, and others are idle for long.
+    fn key(&mut self) -> Key {
+        let scope = *self.setup.scopes().choose(&mut self.rng).expect("a scope");
+        Key(scope, (self.rng.random::<f64>().powi(2) * self.setup.keys as f64) as usize)
+    }
+
+    fn request(&mut self, seat: usize) -> Action {
+        let (key, used) = (self.key(), self.rng.random_range(0..=4));
+        let names_plan = key.0 != Scope::Fast && key.1.is_multiple_of(3) && self.with_chance(Feature::Plans, 0.8);
+        let settle = self.with_chance(Feature::Reservations, 0.5).then(|| Settle {
+            after: self.short_or_long(millis(400), secs(6)),
+            seat: if self.with_chance(Feature::SettlingElsewhere, 0.3) { self.seat() } else { seat },
+            refund: self.rng.random_range(1..=25),
+        });
+        Action::Request { key, cost: settle.map_or(used.max(1), |settle| used + settle.refund), names_plan, settle }
+    }
+
+    fn ban(&mut self) -> Action {
+        let key = Key(self.key().0, self.rng.random_range(5..12));
+        match self.rng.random_range(0..5) {
+            0 => Action::Ban(key, self.up_to(secs(3))),
+            1 | 2 => Action::Ban(key, LONG_BAN),
+            _ => Action::Unban(key),
+        }
+    }
+
+    fn redeem(&mut self) -> Action {
+        let key = Key(Scope::Vouchers, self.rng.random_range(0..self.setup.keys));
+        Action::Redeem(key, self.with_chance(Feature::Reservations, 0.4).then(|| self.up_to(secs(2))))
+    }
+
+    fn acquire(&mut self) -> Action {
+        Action::Acquire { key: self.rng.random_range(0..super::slots::KEYS), hold: self.up_to(secs(3)) }
+    }
+
+    fn fault(&mut self, seat: usize) -> Action {
+        let length = self.short_or_long(secs(3), secs(20));
+        let link = self.setup.link;
+        match self.setup.faults.choose(&mut self.rng).expect("a kind of fault") {
+            Fault::Loss => {
+                Action::BadLink(link.with_loss(self.rng.random_range(0.02..0.3)).with_duplicates(0.05), length)
+            }
+            // With this much jitter, datagrams overtake each other.
+            Fault::Delay => Action::BadLink(Link { delay: self.up_to(millis(80)), jitter: 1.0, ..link }, length),
+            Fault::Pause => Action::Pause(length),
+            Fault::Partition => {
+                let others = (0..self.setup.seats).filter(|other| *other != seat && self.rng.random_bool(0.3));
+                Action::Partition { others: others.collect(), one_way: self.rng.random_bool(0.15), length }
+            }
+            Fault::Crash => Action::Crash { keeps_address: self.rng.random_bool(0.7), restart_after: length },
+            Fault::Deploy => Action::Deploy(self.up_to(secs(2))),
+            Fault::ClockStep => {
+                let step = match self.rng.random_range(0..4) {
+                    0 => ClockStep::Jump(self.up_to(secs(30))),
+                    1 => ClockStep::WallAhead(self.up_to(secs(5))),
+                    // A full table evicts the counts of windows that have ended by its own clock.
+                    2 if !self.setup.faults.contains(&Fault::Flood) => ClockStep::WallAhead(secs(40 * 24 * 60 * 60)),
+                    _ => ClockStep::WallBack(self.up_to(secs(30))),
+                };
+                Action::Clock(step, length)
+            }
+            Fault::NewSecret => Action::NewSecret,
+            Fault::Flood => Action::Flood { first_key: self.rng.random_range(0..1 << 30) },
+        }
+    }
+}

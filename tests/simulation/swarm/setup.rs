@@ -1,0 +1,222 @@
+//! The settings, features and kinds of faults of one seed.
+
+use std::time::Duration;
+
+use peerlimit::{
+    PartitionPolicy, Quota, Rules, Secrets, Window,
+    crdt::DigestKey,
+    gossip::{EngineConfig, Limits},
+};
+use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus, seq::IndexedRandom};
+
+use super::{millis, secs};
+use crate::sim::{cluster::EXACT, network::Link};
+
+/// The burst of the slow scopes. Their plans have more.
+pub const BURST: u64 = 200;
+/// The permits of a voucher.
+pub const VOUCHER: u64 = 3;
+/// The plan that callers and rules name.
+pub const PLAN: &str = "pro";
+/// Longer than any run.
+pub const LONG_BAN: Duration = secs(24 * 60 * 60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// A bucket that refills in a second.
+    Fast,
+    /// A bucket that regains less than one permit in a run, so that its level is a count.
+    Slow,
+    Month,
+    /// The exact scope.
+    Vouchers,
+    /// Gets more keys than fit into the table.
+    Flood,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    FastBucket,
+    SlowBucket,
+    Month,
+    /// The month ends during the run.
+    MonthEnd,
+    Plans,
+    RuleChanges,
+    Reservations,
+    /// Another node than the admitting one settles some reservations.
+    SettlingElsewhere,
+    Resets,
+    Bans,
+    Vouchers,
+    InFlight,
+    /// A new node creates its scopes only after it has become ready.
+    LateScopes,
+    /// The owners of exact scopes and in-flight limits are never bypassed.
+    Strict,
+    /// Vouchers count in a calendar window.
+    MonthlyVouchers,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    Loss,
+    Delay,
+    Pause,
+    Partition,
+    Crash,
+    Deploy,
+    ClockStep,
+    NewSecret,
+    /// A flood of keys fills a small table.
+    Flood,
+}
+
+#[derive(Clone, Debug)]
+pub struct Setup {
+    pub seed: u64,
+    /// The number of nodes. A node that replaces another one takes its seat.
+    pub seats: usize,
+    /// The number of keys in each scope.
+    pub keys: usize,
+    pub requests_per_second: u64,
+    pub length: Duration,
+    pub features: Vec<Feature>,
+    pub faults: Vec<Fault>,
+    pub policy: PartitionPolicy,
+    pub key_ttl: Duration,
+    pub sync_interval: Duration,
+    pub anti_entropy_interval: Duration,
+    pub limits: Limits,
+    pub link: Link,
+}
+
+impl Scope {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Fast => "fast",
+            Self::Slow => "slow",
+            Self::Month => "month",
+            Self::Vouchers => EXACT,
+            Self::Flood => "flood",
+        }
+    }
+}
+
+impl Setup {
+    pub fn of(seed: u64) -> Self {
+        use {Fault::*, Feature::*};
+        fn pick<T: Copy>(rng: &mut Xoshiro256PlusPlus, choices: &[T]) -> T {
+            *choices.choose(rng).expect("a choice")
+        }
+        let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
+        let mut features = vec![
+            FastBucket,
+            SlowBucket,
+            Month,
+            MonthEnd,
+            Plans,
+            RuleChanges,
+            Reservations,
+            SettlingElsewhere,
+            Resets,
+            Bans,
+            Vouchers,
+            InFlight,
+            LateScopes,
+            Strict,
+            MonthlyVouchers,
+        ];
+        features.retain(|feature| rng.random_bool(if *feature == Reservations { 0.8 } else { 0.5 }));
+        if !features.contains(&SlowBucket) && !features.contains(&Month) {
+            features.push(pick(rng, &[SlowBucket, Month]));
+        }
+        let mut faults = vec![Loss, Delay, Pause, Partition, Crash, Deploy, ClockStep, NewSecret, Flood];
+        faults.retain(|fault| rng.random_bool(if *fault == Flood { 0.15 } else { 0.6 }));
+        let policies = [PartitionPolicy::Available, PartitionPolicy::Conservative, PartitionPolicy::Majority];
+        let policy = pick(rng, &policies);
+        let keys = pick(rng, &[20, 60, 200]);
+        let mut limits = EngineConfig::limits_in(4 << 20);
+        if rng.random_bool(0.4) {
+            limits.max_cells = keys * pick(rng, &[2, 4, 8]);
+        }
+        if faults.contains(&Flood) {
+            limits.max_keys = keys * 24;
+        }
+        if policy == PartitionPolicy::Conservative {
+            // Only a quarter of this many keys lose their surcharge again.
+            limits.max_cells = limits.max_cells.max(keys * 4 * 6);
+            faults.retain(|fault| *fault != Flood);
+        }
+        Self {
+            seed,
+            seats: pick(rng, &[2, 3, 3, 3, 4, 4, 5, 6, 9]),
+            keys,
+            requests_per_second: pick(rng, &[10, 30, 80]).min(keys as u64),
+            length: secs(rng.random_range(20..60)),
+            features,
+            faults,
+            policy,
+            key_ttl: secs(pick(rng, &[5, 20, 600])),
+            sync_interval: millis(pick(rng, &[100, 200, 200, 500])),
+            anti_entropy_interval: millis(pick(rng, &[500, 1_000, 1_000, 2_000])),
+            limits,
+            link: Link::LAN.with_delay(Duration::from_micros(pick(rng, &[200, 1_000, 5_000]))),
+        }
+    }
+
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    /// Returns the ordinary scopes whose keys get requests.
+    pub fn scopes(&self) -> Vec<Scope> {
+        let all =
+            [(Feature::FastBucket, Scope::Fast), (Feature::SlowBucket, Scope::Slow), (Feature::Month, Scope::Month)];
+        all.into_iter().filter(|(feature, _)| self.has(*feature)).map(|(_, scope)| scope).collect()
+    }
+
+    pub fn quota(&self, scope: Scope) -> Quota {
+        match scope {
+            Scope::Fast => Quota::per_second(BURST),
+            Scope::Slow | Scope::Flood => Quota::per_day(10).burst(BURST),
+            Scope::Month => Quota::per_calendar(BURST, Window::Month),
+            Scope::Vouchers if self.has(Feature::MonthlyVouchers) => Quota::per_calendar(VOUCHER, Window::Month),
+            Scope::Vouchers => Quota::per_day(VOUCHER),
+        }
+    }
+
+    /// Returns one version of a scope's rules. Each version has another quota for the plan, and assigns other keys.
+    pub fn rules(&self, scope: Scope, version: usize) -> Rules {
+        let mut rules = Rules::new();
+        if self.has(Feature::Bans) {
+            rules = rules.longest_ban(LONG_BAN);
+        }
+        if self.has(Feature::Plans) && scope != Scope::Fast {
+            let burst = BURST * [3, 2, 4][version % 3];
+            let quota = match scope {
+                Scope::Month => Quota::per_calendar(burst, Window::Month),
+                _ => Quota::per_day(20).burst(burst),
+            };
+            rules = rules.plan(PLAN, quota);
+            for key in (0..self.keys).filter(|key| (key + version).is_multiple_of(5)) {
+                rules = rules.assign(super::world::name_of(key), PLAN);
+            }
+        }
+        rules
+    }
+
+    /// Returns the settings of a node that starts with these secrets.
+    pub fn tuning(&self, secrets: Option<Secrets>) -> Box<dyn Fn(&mut EngineConfig)> {
+        let Self { policy, key_ttl, sync_interval, anti_entropy_interval, limits, .. } = *self;
+        Box::new(move |config| {
+            config.on_partition = policy;
+            config.key_ttl = key_ttl;
+            config.pace.sync_interval = sync_interval;
+            config.pace.anti_entropy_interval = anti_entropy_interval;
+            config.limits = limits;
+            config.digest_key = secrets.as_ref().map(|_| DigestKey::new([1, 2]));
+            config.secrets.clone_from(&secrets);
+        })
+    }
+}

@@ -1,0 +1,172 @@
+//! Which process has received which update. Most exceptions apply only to updates that some process still lacks.
+
+use std::time::Duration;
+
+use peerlimit::crdt::Version;
+
+use super::{
+    ledger::{CountId, Exception},
+    millis, secs,
+    world::{ProcessId, World},
+};
+
+/// An admission or a refund that some process may still lack.
+#[derive(Debug)]
+pub struct Update {
+    /// The id of the request.
+    id: u64,
+    pub count: CountId,
+    /// Negative for a refund.
+    pub permits: i64,
+    origin: ProcessId,
+    /// The origin's last version before the update.
+    after: Version,
+    state: State,
+    /// Whether another process has changed the count while this update was spreading.
+    is_contested: bool,
+    /// Whether two nodes have the update already, as in a strict exact scope.
+    has_receipt: bool,
+    /// Whether this is a refund that may not fit into the bucket of its node, which lacks admissions.
+    may_wait: bool,
+    at: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum State {
+    /// The origin has to publish the update by the time that it has been running for this long.
+    Due(Duration),
+    /// The update has at most this version.
+    Published(Version),
+}
+
+impl World<'_> {
+    /// Time for the steps of a flush, in addition to `sync_interval`.
+    const FLUSH_TIME: Duration = millis(100);
+
+    /// Records an update of the request `id` that one of the `origins` has to publish.
+    pub fn note_update(&mut self, id: u64, count: CountId, permits: i64, origins: &[ProcessId], has_receipt: bool) {
+        let mut is_contested = origins.len() > 1 || !self.processes[origins[0]].has_counts;
+        for other in self.updates.iter_mut().filter(|other| other.count == count && origins != [other.origin]) {
+            (other.is_contested, is_contested) = (true, true);
+        }
+        self.ledger.account(count).refunded += permits.min(0).unsigned_abs();
+        for &origin in origins {
+            let (state, at) = (self.due(origin), self.cluster.now);
+            let [lacked, _] = self.lacked(Some(origin), count);
+            let may_wait = permits < 0 && !has_receipt && lacked > *self.ledger.account(count).range().start();
+            let after = self.cluster.engine(self.processes[origin].address).log().own_version();
+            self.updates.push(Update {
+                after,
+                may_wait,
+                id,
+                count,
+                permits,
+                origin,
+                state,
+                is_contested,
+                has_receipt,
+                at,
+            });
+        }
+    }
+
+    fn has_received(&self, process: ProcessId, update: &Update) -> bool {
+        let received = self.processes[process].received.get(update.origin).copied().unwrap_or_default();
+        process == update.origin || matches!(update.state, State::Published(version) if version <= received)
+    }
+
+    /// Returns the admitted and the refunded permits of a count that a process may lack. With `None`, returns those
+    /// that any process may lack.
+    pub fn lacked(&self, process: Option<ProcessId>, count: CountId) -> [u64; 2] {
+        let is_lacked = |update: &&Update| {
+            update.count == count && process.is_none_or(|process| !self.has_received(process, update))
+        };
+        let sum = |sign: i64| self.updates.iter().filter(is_lacked).map(|of| (of.permits * sign).max(0) as u64).sum();
+        [sum(1), sum(-1)]
+    }
+
+    /// Reads the versions and the warnings of all nodes, and forgets the updates that all of them have.
+    pub fn follow_updates(&mut self) {
+        let running = self.running();
+        let mut has_partial_merge = false;
+        for &id in &running {
+            let engine = self.cluster.engine(self.processes[id].address);
+            let versions: Vec<Version> = self.processes.iter().map(|of| engine.log().version_of(of.run)).collect();
+            let process = &mut self.processes[id];
+            process.received.resize(versions.len(), Version::NONE);
+            // A log forgets the versions of runs that have ended.
+            process.received.iter_mut().zip(versions).for_each(|(known, now)| *known = now.max(*known));
+            let partial_merges = engine.stats().partial_merges;
+            has_partial_merge |= std::mem::replace(&mut process.partial_merges, partial_merges) != partial_merges;
+        }
+        self.postpone_waiting_refunds();
+        let mut updates = std::mem::take(&mut self.updates);
+        updates.retain_mut(|update| {
+            let origin = &self.processes[update.origin];
+            if matches!(update.state, State::Due(uptime) if uptime <= origin.uptime) {
+                update.state = State::Published(origin.received[update.origin]);
+            }
+            let is_dropped = |id: &ProcessId| {
+                self.cluster.engine(self.processes[*id].address).log().dropped_version(origin.run) > update.after
+            };
+            let is_link_slow = self.last_bad_link >= update.at;
+            if matches!(update.state, State::Due(_)) && is_link_slow && running.iter().any(is_dropped) {
+                self.ledger.account(update.count).allow(update.id, Exception::DroppedInTransit, update.permits);
+            }
+            if has_partial_merge && (update.is_contested || update.permits < 0) {
+                let account = self.ledger.account(update.count);
+                account.allow(update.id, Exception::PartialMerge, -update.permits);
+                // Without a baseline, a node subtracts the whole cell of a refund, with the refunds before it.
+                if update.permits < 0 {
+                    account.allow_refunds_to_repeat();
+                }
+            }
+            !running.iter().all(|process| self.has_received(*process, update))
+        });
+        self.updates = updates;
+    }
+
+    /// A refund that finds its bucket full is published only after the admissions that its node lacks have arrived.
+    fn postpone_waiting_refunds(&mut self) {
+        for at in 0..self.updates.len() {
+            let Update { id, count, permits, origin, state, may_wait, at: since, .. } = self.updates[at];
+            if !may_wait || matches!(state, State::Published(_)) || self.lacked(Some(origin), count)[0] == 0 {
+                continue;
+            }
+            self.updates[at].state = self.due(origin);
+            if self.last_disorder.max(self.last_bad_link) + secs(5) > since {
+                self.ledger.account(count).allow(id, Exception::RefundBeforeItsAdmission, -permits);
+            }
+        }
+    }
+
+    fn due(&self, origin: ProcessId) -> State {
+        State::Due(self.processes[origin].uptime + self.setup.sync_interval + Self::FLUSH_TIME)
+    }
+
+    /// Excuses the updates that no running process has, now that the process `ended` has ended.
+    pub fn note_lost_updates(&mut self, ended: ProcessId) {
+        let running = self.running();
+        let mut updates = std::mem::take(&mut self.updates);
+        updates.retain(|update| {
+            let is_lost = !running.iter().any(|process| self.has_received(*process, update));
+            // The second copy is lost only with a second process, or if the owner had no peer that answered.
+            let is_kept = update.has_receipt && update.origin == ended && self.last_disorder + millis(500) < update.at;
+            if is_lost && !is_kept {
+                self.ledger.account(update.count).allow(update.id, Exception::LostUpdate, -update.permits);
+            }
+            !is_lost || is_kept
+        });
+        self.updates = updates;
+    }
+
+    /// Forgets the updates of a process that has closed on a healthy network. A peer must have all of them.
+    pub fn note_handed_over(&mut self, closed: ProcessId) {
+        let last = self.processes[closed].received[closed];
+        for update in self.updates.iter_mut().filter(|update| update.origin == closed) {
+            if matches!(update.state, State::Due(_)) {
+                update.state = State::Published(last);
+            }
+        }
+    }
+}

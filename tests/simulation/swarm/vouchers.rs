@@ -1,0 +1,118 @@
+//! The clients of the exact scope.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use peerlimit::Op;
+
+use super::{
+    ledger::{CountId, Exception},
+    millis,
+    script::Key,
+    secs,
+    setup::{Scope, VOUCHER},
+    world::{ProcessId, Stage, World, name_of},
+};
+use crate::sim::cluster::ExactRequest;
+
+#[derive(Debug, Default)]
+pub struct Vouchers {
+    /// The requests that have no answer yet, by their ticket.
+    pending: BTreeMap<u64, Pending>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Pending {
+    process: ProcessId,
+    key: Key,
+    count: CountId,
+    sent: Duration,
+    /// 1 for a request, and -1 for a refund.
+    permits: i64,
+    refund_after: Option<Duration>,
+}
+
+impl World<'_> {
+    pub fn redeem(&mut self, seat: usize, key: Key, refund_after: Option<Duration>) {
+        if let Some((process, _)) = self.serving(seat) {
+            self.ask_owner(process, key, Op::Decide { keep: 0 }, refund_after);
+        }
+    }
+
+    fn count_of(&self, process: ProcessId, key: Key) -> CountId {
+        (Scope::Vouchers, self.cluster.level_of(self.processes[process].address, key.0.name(), name_of(key.1)).0)
+    }
+
+    fn ask_owner(&mut self, process: ProcessId, key: Key, op: Op, refund_after: Option<Duration>) {
+        let (count, sent, permits) =
+            (self.count_of(process, key), self.cluster.now, if op == Op::Refund { -1 } else { 1 });
+        let ticket = self.cluster.call(self.processes[process].address, None, name_of(key.1), op);
+        self.vouchers.pending.insert(ticket, Pending { process, key, count, sent, permits, refund_after });
+    }
+
+    pub fn has_pending_vouchers(&self, process: ProcessId) -> bool {
+        self.vouchers.pending.values().any(|pending| pending.process == process)
+    }
+
+    /// Excuses the requests of a process that has ended. Their owners may have performed them.
+    pub fn abandon_vouchers(&mut self, process: ProcessId) {
+        for pending in self.vouchers.pending.values().filter(|pending| pending.process == process) {
+            self.ledger.allow(pending.count, Exception::UnansweredRequest, pending.permits);
+        }
+        self.vouchers.pending.retain(|_, pending| pending.process != process);
+    }
+
+    pub fn follow_vouchers(&mut self) {
+        for answer in std::mem::take(&mut self.cluster.requests) {
+            self.cluster.log(|| format!("{answer:?}"));
+            if let Some(pending) = self.vouchers.pending.remove(&answer.ticket) {
+                self.note_answer(pending, &answer);
+            }
+        }
+    }
+
+    fn note_answer(&mut self, pending: Pending, answer: &ExactRequest) {
+        let Pending { process, key, count, sent, permits, refund_after } = pending;
+        let is_strict = self.cluster.waiting_for_owners.refuses;
+        // After a timeout, or with a second owner, a request stays charged only if its withdrawal is lost.
+        let may_lose_withdrawal = self.last_bad_link.max(self.last_disorder) + millis(500) >= sent;
+        let was_slow = answer.decided > sent + self.setup.link.delay * 3;
+        if (permits < 0 && answer.timed_out) || (may_lose_withdrawal && (answer.timed_out || was_slow)) {
+            self.ledger.allow(count, Exception::UnansweredRequest, permits);
+        }
+        if !answer.allowed {
+            return;
+        }
+        let (id, [late_admissions, late_refunds]) = (self.ledger.new_id(), self.lacked(None, count));
+        let account = self.ledger.account(count);
+        let range = account.range();
+        account.used = account.used.saturating_add_signed(permits);
+        if permits > 0 && range.end() + late_refunds >= 2 * VOUCHER {
+            account.allow(id, Exception::DebtLimit, -1);
+        }
+        // Only a split cluster has two owners for a key. The default policy also bypasses a silent or a new owner.
+        let may_have_two_owners = late_admissions != 0 && (!is_strict || self.last_split + secs(5) >= sent);
+        let has_counts = self
+            .running()
+            .iter()
+            .all(|id| self.processes[*id].has_counts || matches!(self.processes[*id].stage, Stage::Joining(_)));
+        let pending_refunds = self.vouchers.pending.values().filter(|of| of.count == count && of.permits < 0).count();
+        let is_spent = *range.start() >= VOUCHER + pending_refunds as u64;
+        // A node whose clock is in another window may have evicted the counts of this one.
+        let is_ready = |id: &ProcessId| self.processes[*id].stage == Stage::Ready;
+        let clocks_agree = self.running().into_iter().filter(is_ready).all(|id| self.count_of(id, key) == count);
+        if permits > 0 && is_spent && has_counts && clocks_agree && !may_have_two_owners {
+            self.fail(Some(key), format!("the spent voucher passes again at {:?}", answer.decided));
+        }
+        let owners = self.running();
+        self.note_update(id, count, permits, &owners, is_strict);
+        let Some(delay) = refund_after else { return };
+        self.after(delay, move |world| {
+            world.when_awake(process, move |world| {
+                // A reservation gives nothing back after its window has ended.
+                if world.processes[process].stage == Stage::Ready && world.count_of(process, key) == count {
+                    world.ask_owner(process, key, Op::Refund, None);
+                }
+            });
+        });
+    }
+}
