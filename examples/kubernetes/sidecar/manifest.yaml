@@ -90,7 +90,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           # No CPU limit: a throttled process delays its decisions and its updates to peers.
-          # The memory is enough for 5,000 rules and 200 connections; see server/docs/operation.md.
+          # The memory is enough for 5,000 rules and 200 connections with requests up to 8 KiB; see server/docs/operation.md.
           resources:
             requests: { cpu: 100m, memory: 192Mi }
             limits: { memory: 192Mi }

@@ -64,8 +64,8 @@ impl World<'_> {
         }
     }
 
-    pub fn request(&mut self, seat: usize, key: Key, cost: u64, names_plan: bool, settle: Option<Settle>) {
-        let Some((process, address)) = self.serving(seat) else { return };
+    pub fn request(&mut self, process: ProcessId, key: Key, cost: u64, names_plan: bool, settle: Option<Settle>) {
+        let address = self.processes[process].address;
         let (digest, decision) = self
             .cluster
             .on_terms(address, target(key, names_plan), |terms, now| (terms.digest, terms.decide(cost, || now)));

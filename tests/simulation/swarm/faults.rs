@@ -6,7 +6,7 @@ use peerlimit::Secrets;
 
 use super::{
     millis,
-    script::{Action, ClockStep, Step},
+    script::{Action, ClockStep, Key, Step},
     secs,
     setup::{Fault, Feature, Scope},
     world::{Process, ProcessId, Stage, World},
@@ -31,7 +31,11 @@ impl World<'_> {
     pub fn perform(&mut self, step: &Step) {
         let (seat, process) = (step.seat, self.seats[step.seat]);
         match step.action {
-            Action::Request { key, cost, names_plan, settle } => self.request(seat, key, cost, names_plan, settle),
+            Action::Request { key, cost, names_plan, settle } => {
+                if self.serving(seat).is_some() {
+                    self.request(process, key, cost, names_plan, settle);
+                }
+            }
             Action::Reset(key) => self.reset(seat, key),
             Action::Ban(key, length) => self.set_ban(seat, key, Some(length)),
             Action::Unban(key) => self.set_ban(seat, key, None),
@@ -174,6 +178,10 @@ impl World<'_> {
         self.when_awake(process, move |world| {
             if !world.may_end(process) || world.has_operations(process) || world.has_pending_vouchers(process) {
                 return world.after(millis(200), move |world| world.close(process));
+            }
+            // The last requests are still unpublished when the process closes.
+            for scope in world.setup.scopes() {
+                world.request(process, Key(scope, world.setup.keys - 1), 1, false, None);
             }
             world.processes[process].stage = Stage::Closing(world.cluster.now);
             world.cluster.leave(world.processes[process].address);

@@ -122,6 +122,9 @@ pub fn write(setup: &Setup) -> Vec<Step> {
         let faults = author.rng.random_range(2..=MAX_FAULTS as u64);
         author.add(faults, Author::fault);
     }
+    if setup.has(Feature::Vouchers) {
+        author.redeem_before_crashes();
+    }
     author.steps.sort_by_key(|step| step.at);
     author.steps
 }
@@ -142,6 +145,18 @@ impl Author<'_> {
             let (at, seat) = (BEGIN + self.up_to(self.setup.length), self.seat());
             let action = action(self, seat);
             self.steps.push(Step { at, seat, action });
+        }
+    }
+
+    /// Adds requests that owners answer just before they crash, so that only the receipts have these admissions.
+    fn redeem_before_crashes(&mut self) {
+        let crashes = self.steps.iter().filter(|step| matches!(step.action, Action::Crash { .. }));
+        for crash in crashes.map(|step| step.at).collect::<Vec<_>>() {
+            for _ in 0..20 {
+                let at = crash - self.setup.link.delay * 2 - self.up_to(millis(5));
+                let (seat, action) = (self.seat(), self.redeem());
+                self.steps.push(Step { at, seat, action });
+            }
         }
     }
 

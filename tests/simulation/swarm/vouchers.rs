@@ -29,6 +29,8 @@ struct Pending {
     /// 1 for a request, and -1 for a refund.
     permits: i64,
     refund_after: Option<Duration>,
+    /// Whether a process has ended since the request was sent. It may have been the owner.
+    may_lack_owner: bool,
 }
 
 impl World<'_> {
@@ -46,7 +48,9 @@ impl World<'_> {
         let (count, sent, permits) =
             (self.count_of(process, key), self.cluster.now, if op == Op::Refund { -1 } else { 1 });
         let ticket = self.cluster.call(self.processes[process].address, None, name_of(key.1), op);
-        self.vouchers.pending.insert(ticket, Pending { process, key, count, sent, permits, refund_after });
+        self.vouchers
+            .pending
+            .insert(ticket, Pending { process, key, count, sent, permits, refund_after, may_lack_owner: false });
     }
 
     pub fn has_pending_vouchers(&self, process: ProcessId) -> bool {
@@ -59,6 +63,7 @@ impl World<'_> {
             self.ledger.allow(pending.count, Exception::UnansweredRequest, pending.permits);
         }
         self.vouchers.pending.retain(|_, pending| pending.process != process);
+        self.vouchers.pending.values_mut().for_each(|pending| pending.may_lack_owner = true);
     }
 
     pub fn follow_vouchers(&mut self) {
@@ -71,7 +76,7 @@ impl World<'_> {
     }
 
     fn note_answer(&mut self, pending: Pending, answer: &ExactRequest) {
-        let Pending { process, key, count, sent, permits, refund_after } = pending;
+        let Pending { process, key, count, sent, permits, refund_after, may_lack_owner } = pending;
         let is_strict = self.cluster.waiting_for_owners.refuses;
         // After a timeout, or with a second owner, a request stays charged only if its withdrawal is lost.
         let may_lose_withdrawal = self.last_bad_link.max(self.last_disorder) + millis(500) >= sent;
@@ -86,6 +91,10 @@ impl World<'_> {
         let account = self.ledger.account(count);
         let range = account.range();
         account.used = account.used.saturating_add_signed(permits);
+        // Only the answer to a strict request carries its update.
+        if may_lack_owner && !is_strict {
+            account.allow(id, Exception::LostUpdate, -permits);
+        }
         if permits > 0 && range.end() + late_refunds >= 2 * VOUCHER {
             account.allow(id, Exception::DebtLimit, -1);
         }
