@@ -103,7 +103,11 @@ fn settling_after_a_crash_keeps_what_was_used() {
 #[test]
 fn refunds_hold_while_the_nodes_detect_a_crash() {
     play("refunds_hold_while_the_nodes_detect_a_crash", |seed| {
-        let mut service = Service::new(seed, 3, Quota::per_day(10).burst(20_000), conservative);
+        let mut service = Service::new(seed, 3, Quota::per_day(10).burst(20_000), |config| {
+            conservative(config);
+            // So a peer's level often arrives between a refund and its publication.
+            config.pace.anti_entropy_interval = millis(150);
+        });
         (0..800).for_each(|key| reserve(&mut service, 0, key, 1_000));
         service.run(secs(1));
         service.cluster.crash(2);

@@ -158,28 +158,23 @@ fn node_that_starts_while_cut_off_adds_its_counts_later() {
     });
 }
 
-/// Lets a node reserve and settle twice, far enough apart for its cells to restart or to expire.
-fn settle_twice(service: &mut Service, node: usize) {
-    for _ in 0..2 {
-        service.spend(node, 0..50, 30);
-        service.run(secs(1));
-        (0..50).for_each(|key| service.refund(node, key, 25));
-        service.run(secs(6));
-    }
-}
-
 #[test]
 fn node_that_joins_during_a_partition_keeps_cells_for_the_other_side() {
     // The newcomer joins before or after the others have declared node 0 down.
     for delay in [secs(1), secs(12)] {
         play("node_that_joins_during_a_partition_keeps_cells_for_the_other_side", |seed| {
             let mut service = Service::new(seed, 3, DAILY, |_| {});
+            service.spend(0, 0..50, 70);
+            service.run(secs(1));
             partition(&mut service, secs(1), |service| {
-                service.spend(0, 0..50, 7);
                 service.run(delay);
                 let newcomer = service.add_node();
                 service.run(secs(10));
-                settle_twice(service, newcomer);
+                // The gap lets the newcomer restart its cell of refunds, if it believes that all members have it.
+                for _ in 0..2 {
+                    (0..50).for_each(|key| service.refund(newcomer, key, 25));
+                    service.run(secs(6));
+                }
             });
             service.check();
         });
@@ -190,8 +185,14 @@ fn node_that_joins_during_a_partition_keeps_cells_for_the_other_side() {
 fn refunds_hold_after_a_cut_in_one_direction() {
     play("refunds_hold_after_a_cut_in_one_direction", |seed| {
         let mut service = Service::new(seed, 2, DAILY, |config| config.key_ttl = secs(5));
+        service.spend(0, 0..50, 70);
+        service.run(secs(1));
         service.cluster.cuts.push(Cut { one_way: true, ..Cut::between(0, u64::MAX, [1], [0]) });
-        settle_twice(&mut service, 1);
+        // The first refund has just expired when the second one is published.
+        (0..50).for_each(|key| service.refund(1, key, 25));
+        service.run(millis(5_200));
+        (0..50).for_each(|key| service.refund(1, key, 25));
+        service.run(millis(500));
         service.cluster.cuts.clear();
         service.run(secs(20));
         service.check();
