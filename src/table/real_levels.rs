@@ -4,7 +4,8 @@
 //! the partition by far. So each change of such a bucket is also made to a second level, without a surcharge. Peers and
 //! snapshots get that level, refunds are measured against it, and the bucket returns to it when no member is missing.
 //!
-//! Decisions leave the real level alone, to stay fast. Their permits are unpublished, so the next access adds them.
+//! To stay fast, only a key's first decision after each flush stores the real level. The permits of further decisions
+//! are unpublished, so the next access adds them.
 
 use std::{
     collections::BTreeMap,
@@ -81,6 +82,7 @@ impl Table {
     }
 
     /// Returns whether this node may use only a share of the quotas.
+    #[inline]
     pub fn is_reduced(&self) -> bool {
         self.real_levels.is_active.load(Relaxed)
     }
@@ -112,13 +114,14 @@ impl Table {
         self.real_levels.get(&meter, seat.digest(), seat.tat(), seat.unpublished(), now)
     }
 
-    /// Adds a bucket's unpublished permits to its real level, because they are about to be taken.
+    /// Adds a bucket's unpublished permits to its real level. `unpublished` is how many the bucket has afterwards.
     #[cold]
-    pub(super) fn settle_real_level(&self, seat: &Seat<'_>, now: Timestamp) {
+    pub(super) fn update_real_level(&self, seat: Seat<'_>, unpublished: i64, now: Timestamp) {
+        let seat = &seat;
         let Some(spec) = self.scopes.get(self.tiers.scope_of(seat.quota_id())) else { return };
         let (meter, _) = self.held_meter(seat, &spec, now);
         if let Some(real) = self.without_surcharge(seat, meter, now) {
-            self.real_levels.set(&meter, seat.digest(), real, 0, now);
+            self.real_levels.set(&meter, seat.digest(), real, unpublished, now);
         }
     }
 }

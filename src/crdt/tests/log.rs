@@ -267,6 +267,14 @@ fn cell_that_a_member_may_lack_continues_after_it_expires() {
 }
 
 #[test]
+fn unacknowledged_cell_continues_although_this_node_is_in_sync() {
+    let mut log = log(1);
+    log.set_acknowledged(Version::NONE);
+    log.publish(key(1), 5, at(2));
+    assert_eq!(log.publish(key(1), 1, at(5_000)), delta(1, 5, 6, 2));
+}
+
+#[test]
 fn full_log_drops_the_oldest_cells_of_any_run() {
     let mut log = ReplicaLog::new(run(1), LogLimits { max_cells: 20, ..NO_LIMITS }, TTL, salt());
     for number in 0..100 {

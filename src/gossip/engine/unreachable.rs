@@ -19,6 +19,9 @@ pub(super) struct Unreachable(BTreeMap<RunId, Absent>);
 pub(super) struct Absent {
     pub(super) id: Identity,
     pub(super) since: Timestamp,
+    /// Whether a node that was in contact with the member has lost it. Only then does it reduce a share. Otherwise it
+    /// may have left before it met this node.
+    pub(super) is_missing: bool,
     /// The version of this node's own run that the member is known to have.
     pub(super) acknowledged: Version,
     /// The highest such version that it may have.
@@ -61,7 +64,8 @@ impl Unreachable {
     }
 
     /// Returns the list for a newcomer. Earlier releases pass it to SWIM, which agrees that these members are down.
+    /// SWIM ignores the incarnation of such a member, so that field carries [`Absent::is_missing`].
     pub(super) fn updates(&self) -> impl Iterator<Item = MemberUpdate> + '_ {
-        self.0.values().map(|absent| MemberUpdate::new(absent.id.clone(), 0, foca::State::Down))
+        self.0.values().map(|absent| MemberUpdate::new(absent.id.clone(), absent.is_missing.into(), foca::State::Down))
     }
 }

@@ -149,3 +149,14 @@ fn every_bucket_can_have_an_unpublished_refund() {
     }
     assert_eq!(drain_all(&table, at(1)), (0, 70_000));
 }
+
+#[test]
+fn surcharge_ends_even_if_its_request_is_still_unpublished() {
+    let (table, spec) = table_of(1 << 10, true, Quota::per_day(1_000));
+    table.begin_reduction(100, at(1));
+    table.scopes().set_peers(1, 1);
+    assert_eq!(table.decide(&spec.meter(), digest(&spec, 1), 600, at(1)).remaining, 66);
+    table.scopes().set_peers(2, 0);
+    table.end_reduction(at(1));
+    assert_eq!(table.peek(&spec.meter(), digest(&spec, 1), 0, at(1)).remaining, 400);
+}

@@ -137,3 +137,19 @@ fn reset_under_a_reduced_share_cancels_no_later_request() {
         check_after_restart(&mut service, 0..100, 10);
     });
 }
+
+#[test]
+fn node_that_joins_during_a_partition_takes_only_a_share() {
+    play("node_that_joins_during_a_partition_takes_only_a_share", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, conservative);
+        partition(&mut service, secs(1), |service| {
+            service.run(secs(15));
+            let newcomer = service.add_node();
+            service.run(secs(1));
+            let left = [1, newcomer].map(|node| service.cluster.remaining_in(node, PAID, "0"));
+            assert_eq!(left, [75, 75], "three of four nodes may admit 75");
+            service.spend(newcomer, 0..100, 30);
+        });
+        service.check();
+    });
+}
