@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::bucket::Timestamp;
 
-use super::{Dropped, Epoch, ReplicaLog, RunCell, RunId, Version, runs::Run};
+use super::{Dropped, Epoch, ReplicaLog, RunCell, RunId, ScopedDigest, Version, runs::Run};
 
 /// The result of one step of a sweep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -19,10 +19,19 @@ impl ReplicaLog {
     /// Drops cells that have not been updated within `key_ttl`. Each call checks up to `budget` cells, resuming where
     /// the previous call stopped.
     ///
-    /// An expired cell stays if it had not expired at the [horizon](Self::set_horizon). That holds even if its bucket is
-    /// full: a member that lacks any dropped cell cannot catch up by cells, for any key.
+    /// An expired cell stays if it had not expired at the [horizon](Self::set_horizon).
     pub fn sweep(&mut self, now: Timestamp, budget: usize) -> Swept {
-        let now = now.min(self.horizon);
+        self.sweep_refilled(now, budget, |_| false)
+    }
+
+    /// Like [`sweep`](Self::sweep), but also removes the expired cells after the horizon whose permits have refilled.
+    /// A member that lacks these can still catch up by cells, so they do not count as dropped.
+    pub fn sweep_refilled(
+        &mut self,
+        now: Timestamp,
+        budget: usize,
+        is_refilled: impl Fn(ScopedDigest) -> bool,
+    ) -> Swept {
         let mut swept = Swept::default();
         let (mut at_run, mut after) = self.sweep_after.take().unwrap_or((RunId::from_raw(0), Version::NONE));
         for _ in 0..budget {
@@ -33,13 +42,22 @@ impl ReplicaLog {
             }
             let oldest = run.order.first_from(after.next());
             let idle_cell = oldest.and_then(|(version, at)| Some((version, at, *self.cells.get(at)?)));
-            let Some((version, at, _)) = idle_cell.filter(|(.., node)| self.is_expired(node.published_at, now)) else {
+            let Some((version, at, node)) = idle_cell.filter(|(.., node)| self.is_expired(node.published_at, now))
+            else {
                 let Some(next) = id.raw().checked_add(1) else { return swept };
                 (at_run, after) = (RunId::from_raw(next), Version::NONE);
                 continue;
             };
             after = version;
-            self.drop_cell(id, version, at);
+            // A refund can fill any bucket, so it does not show that the permits have refilled.
+            let has_refunds = || self.unsorted_cells_of(node.key.of_refunds()).next().is_some();
+            if self.is_expired(node.published_at, self.horizon) {
+                self.drop_cell(id, version, at);
+            } else if is_refilled(node.key) && !has_refunds() {
+                self.retire_cell(id, version, at);
+            } else {
+                continue;
+            }
             swept.dropped += 1;
         }
         self.sweep_after = Some((at_run, after));
@@ -90,6 +108,15 @@ impl ReplicaLog {
     fn drop_first(&mut self, id: RunId) -> bool {
         let first = self.runs.get(id).and_then(|run| run.order.first_from(Version::NONE));
         first.map(|(version, at)| self.drop_cell(id, version, at)).is_some()
+    }
+
+    fn retire_cell(&mut self, id: RunId, version: Version, at: u32) {
+        let (Some(node), Some(run)) = (self.cells.remove(at), self.runs.get_mut(id)) else { return };
+        run.order.remove(version);
+        run.retired = run.retired.max(Some(node.epoch));
+        if id == self.own {
+            self.end_epoch(node.epoch);
+        }
     }
 
     fn drop_cell(&mut self, id: RunId, version: Version, at: u32) {

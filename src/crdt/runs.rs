@@ -38,6 +38,8 @@ pub(super) struct Run {
     pub(super) in_sync: Option<Timestamp>,
     /// The highest epoch of any dropped or rejected cell. The log may lack cells up to and including this epoch.
     pub(super) dropped: Option<Epoch>,
+    /// The highest epoch of any cell that was removed because its permits had refilled. Peers do not need to know it.
+    pub(super) retired: Option<Epoch>,
     /// The highest version of any dropped cell.
     pub(super) dropped_version: Version,
     /// When the run published the newest cell that the log has received; `None` if it has received none.
@@ -55,6 +57,7 @@ impl Run {
             held,
             in_sync: None,
             dropped: None,
+            retired: None,
             dropped_version: Version::NONE,
             updated: None,
             in_doubt: Version::NONE,
@@ -64,7 +67,7 @@ impl Run {
     /// Returns `true` if any unknown cell of this epoch is certain to be newer than the last sync with the run. If the
     /// result is `false`, such a cell may be old, or this node may have dropped it before.
     pub(super) fn is_new(&self, epoch: Epoch) -> bool {
-        self.in_sync.is_some() && self.dropped.is_none_or(|dropped| epoch > dropped)
+        self.in_sync.is_some() && self.dropped.max(self.retired).is_none_or(|dropped| epoch > dropped)
     }
 
     pub(super) fn note_dropped(&mut self, epoch: Option<Epoch>) {

@@ -234,6 +234,16 @@ fn sweep_drops_the_cells_that_had_expired_at_the_horizon() {
 }
 
 #[test]
+fn refilled_cells_go_although_a_member_is_absent() {
+    let mut log = aged();
+    log.set_horizon(at(20));
+    assert_eq!(log.sweep_refilled(at(200), usize::MAX >> 1, |digest| digest != key(2)).dropped, 28);
+    assert_eq!((log.cells(), log.all_dropped().count()), (2, 0));
+    assert!(!log.has_baseline(key(1), run(2), Epoch::default()));
+    check(&log, (0..200).map(key));
+}
+
+#[test]
 fn cell_that_is_removed_for_a_peers_gap_is_not_new_again() {
     let mut log = log(1);
     let late = Delta { epoch: Epoch::from_raw(1), ..delta(1, 0, 5, 1) };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{bucket::Timestamp, crdt::RunId, table::SweepPosition};
 
-use super::{EngineConfig, Replica, Stats};
+use super::{EngineConfig, Replica, Stats, Subject};
 
 /// Progress of one eviction pass over all buckets and cells.
 #[derive(Debug)]
@@ -79,7 +79,13 @@ impl Replica {
             sweep.buckets_done = sweep.at.is_start();
         }
         if !sweep.cells_done {
-            let swept = self.log.sweep(now, Sweep::STEP);
+            // A member that lacks a cell of a fast quota does not need it once the bucket has refilled.
+            let swept = self.log.sweep_refilled(now, Sweep::STEP, |key| {
+                Subject::find(table, key.scope).is_some_and(|Subject { spec, is_refund }| {
+                    let is_fast = || !table.meter_of_bucket(&spec, key.digest).0.gcra.is_slow();
+                    !is_refund && table.is_full(spec.index(), key.digest, now) && is_fast()
+                })
+            });
             stats.evictions.cells += swept.dropped as u64;
             sweep.cells_done = !swept.more;
         }
