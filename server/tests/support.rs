@@ -196,6 +196,14 @@ impl Server {
     pub(crate) fn signal(&self, name: &str) {
         let kill = format!("kill -{name} {}", self.process.id());
         assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());
+        // Each thread stops only once it gets a core. Until then, the others go on reading their sockets.
+        if name == "STOP" && cfg!(target_os = "linux") {
+            eventually("all threads to stop", || {
+                let threads = std::fs::read_dir(format!("/proc/{}/task", self.process.id())).unwrap();
+                let mut states = threads.filter_map(|of| std::fs::read_to_string(of.ok()?.path().join("stat")).ok());
+                states.all(|state| state.contains(") T "))
+            });
+        }
     }
 
     pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
