@@ -2,23 +2,12 @@
 
 #![allow(clippy::doc_markdown, reason = "the comments are the text of --help")]
 
-use std::{
-    fmt::Display,
-    io::{self, Write},
-    path::PathBuf,
-    process::ExitCode,
-};
+use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::{Arg, ArgAction, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{Arg, ArgAction, CommandFactory as _, FromArgMatches as _, Parser};
 
-use crate::{
-    log,
-    rules::Files,
-    serve,
-    settings::{Serve, Source},
-    uploads, variables,
-};
+use crate::{commands::Command, log, serve, settings::Serve, uploads, variables};
 
 /// A rate limit server for Envoy, nginx, Caddy and Traefik. Instances share their counts by gossip.
 #[derive(Debug, Parser)]
@@ -28,15 +17,6 @@ pub struct Cli {
     command: Option<Command>,
     #[command(flatten)]
     serve: Serve,
-}
-
-#[derive(Debug, Subcommand)]
-enum Command {
-    /// Check rule files as the server would load them, and list their rules
-    Check {
-        /// Rule files, or folders with .yaml files [default: as for the server]
-        rules: Vec<PathBuf>,
-    },
 }
 
 impl Cli {
@@ -59,8 +39,8 @@ impl Cli {
     }
 
     fn try_run(self) -> anyhow::Result<()> {
-        if let Some(Command::Check { rules }) = self.command {
-            return Source { rules, ..self.serve.source }.check();
+        if let Some(command) = self.command {
+            return command.run(self.serve);
         }
         variables::reject_unsupported()?;
         uploads::release_large_blocks();
@@ -71,31 +51,6 @@ impl Cli {
         // A read from a hanging volume must not keep the process alive.
         runtime.shutdown_background();
         result
-    }
-}
-
-impl Source {
-    fn check(&self) -> anyhow::Result<()> {
-        let files = Files::read(&self.paths()?)?;
-        for file in &files.skipped {
-            warn(format_args!("skipped {file:?}, whose name does not end in .yaml or .yml"))?;
-        }
-        let rules = files.parse(self.dialect())?;
-        rules.warnings().iter().try_for_each(warn)?;
-        let (domains, count) = (rules.domain_count(), rules.rules().len());
-        print(io::stdout(), format_args!("{rules}valid; domains: {domains}, rules: {count}"))
-    }
-}
-
-fn warn(warning: impl Display) -> anyhow::Result<()> {
-    print(io::stderr(), format_args!("warning: {warning}"))
-}
-
-/// Writes a line of `check`. A reader that has seen enough, such as `head`, causes no error.
-fn print(mut out: impl Write, line: impl Display) -> anyhow::Result<()> {
-    match writeln!(out, "{line}") {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context("cannot write the result"),
-        _ => Ok(()),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, fmt::Display, sync::Arc};
 
 use crate::{
-    decide::{Counting, Decider, Outcome, RequestError, Status},
+    decide::{Counting, Decider, Outcome, RequestError, Status, Verdict},
     grpc::Limits,
     proto::{Code, CurrentLimit, DescriptorStatus, Header, Request, Response, Seconds},
     settings::Envoy,
@@ -17,19 +17,7 @@ pub(crate) struct Service {
 
 impl Limits for Service {
     async fn answer(&self, request: &Request) -> Result<Response, RequestError> {
-        let counting = match (self.options.all_or_nothing, self.options.stop_increment) {
-            (true, _) => Counting::Admitted,
-            (false, true) => Counting::AdmittedOrOver,
-            (false, false) => Counting::Every,
-        };
-        let verdict = self.decider.decide(&request.domain, &request.descriptors, request.hits_addend, counting).await?;
-        let statuses: Vec<_> = verdict.statuses.iter().map(descriptor_status).collect();
-        let headers = self.options.response_headers.then(|| self.headers(&statuses)).flatten();
-        Ok(Response {
-            overall_code: code(verdict.allowed),
-            statuses,
-            response_headers_to_add: headers.unwrap_or_default(),
-        })
+        self.decide(request).await.map(|verdict| self.response(&verdict))
     }
 
     fn note_invalid(&self, error: &dyn Display) {
@@ -38,11 +26,26 @@ impl Limits for Service {
 }
 
 impl Service {
-    fn headers(&self, statuses: &[DescriptorStatus]) -> Option<Vec<Header>> {
-        let limited = statuses.iter().filter(|status| status.current_limit.is_some());
-        let closest = limited.min_by_key(|status| {
+    pub(crate) fn decide<'a>(&'a self, request: &'a Request) -> impl Future<Output = Result<Verdict, RequestError>> {
+        let counting = match (self.options.all_or_nothing, self.options.stop_increment) {
+            (true, _) => Counting::Admitted,
+            (false, true) => Counting::AdmittedOrOver,
+            (false, false) => Counting::Every,
+        };
+        self.decider.decide(&request.domain, &request.descriptors, request.hits_addend, counting)
+    }
+
+    pub(crate) fn response(&self, verdict: &Verdict) -> Response {
+        let statuses: Vec<_> = verdict.statuses.iter().map(descriptor_status).collect();
+        let headers = self.options.response_headers.then(|| self.headers(verdict, &statuses)).flatten();
+        Response { overall_code: code(verdict.allowed), statuses, response_headers_to_add: headers.unwrap_or_default() }
+    }
+
+    fn headers(&self, verdict: &Verdict, statuses: &[DescriptorStatus]) -> Option<Vec<Header>> {
+        let limited = statuses.iter().zip(&verdict.statuses).filter(|(status, _)| status.current_limit.is_some());
+        let (closest, _) = limited.min_by_key(|(status, decided)| {
             let wait = status.duration_until_reset.map(|time| time.seconds);
-            (status.code() == Code::Ok, status.limit_remaining, Reverse(wait))
+            (!decided.outcome.refuses(), status.limit_remaining, Reverse(wait))
         })?;
         let fields = [
             (&self.options.limit_header, closest.current_limit.as_ref()?.requests_per_unit.into()),
@@ -65,7 +68,7 @@ fn descriptor_status(status: &Status) -> DescriptorStatus {
     };
     let reset = status.decision.map(|decision| decision.retry_after.unwrap_or(decision.reset_after));
     DescriptorStatus {
-        code: code(!status.outcome.refuses()),
+        code: code(!status.outcome.refuses() && status.outcome != Outcome::QuotaSpent),
         current_limit: status.limit.map(|limit| CurrentLimit {
             requests_per_unit: limit.count,
             unit: limit.unit as i32,

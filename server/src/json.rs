@@ -18,9 +18,8 @@ use serde_json::Value;
 
 use crate::{
     abbreviated,
-    decide::RequestError,
+    decide::{Outcome, RequestError, Verdict},
     envoy::Service,
-    grpc::Limits as _,
     limit::Unit,
     proto::{self, Code, MAX_DESCRIPTORS, MAX_ENTRIES},
     uploads::{self, Room},
@@ -46,13 +45,14 @@ async fn call(State(service): State<Arc<Service>>, body: Body) -> Response {
             return (status, message + "\n").into_response();
         }
     };
-    let response = match service.answer(&request).await {
-        Ok(response) => response,
+    let verdict = match service.decide(&request).await {
+        Ok(verdict) => verdict,
         Err(error @ RequestError::Internal(_)) => return failure(&error),
         Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
     };
-    let status = if response.overall_code() == Code::Ok { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
-    match serde_json::to_vec(&Answer::of(&response)) {
+    let response = service.response(&verdict);
+    let status = if verdict.allowed { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+    match serde_json::to_vec(&Answer::of(&response, &verdict)) {
         Ok(body) => (status, [(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response(),
         Err(error) => failure(&error),
     }
@@ -271,6 +271,9 @@ struct Answer<'a> {
     statuses: Vec<Status<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     response_headers_to_add: Vec<Value>,
+    /// Names the banned descriptors. A field outside of Envoy's message would make strict parsers fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dynamic_metadata: Option<Value>,
 }
 
 #[derive(Serialize)]
@@ -302,7 +305,7 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl<'a> Answer<'a> {
-    fn of(response: &'a proto::Response) -> Self {
+    fn of(response: &'a proto::Response, verdict: &Verdict) -> Self {
         let code = |code| if code == Code::Ok { "OK" } else { "OVER_LIMIT" };
         let statuses = response.statuses.iter().map(|status| Status {
             code: code(status.code()),
@@ -316,7 +319,10 @@ impl<'a> Answer<'a> {
             duration_until_reset: status.duration_until_reset.map(|time| format!("{}s", time.seconds)),
         });
         let header = |header: &proto::Header| serde_json::json!({ "key": header.key, "value": header.value });
+        let banned = || verdict.statuses.iter().enumerate().filter(|(_, status)| status.outcome == Outcome::Banned);
+        let metadata = |_| serde_json::json!({ "banned": banned().map(|(position, _)| position).collect::<Vec<_>>() });
         Self {
+            dynamic_metadata: banned().next().map(metadata),
             overall_code: code(response.overall_code()),
             statuses: statuses.collect(),
             response_headers_to_add: response.response_headers_to_add.iter().map(header).collect(),

@@ -8,6 +8,7 @@
 mod admin;
 pub mod cli;
 mod cluster;
+mod commands;
 mod credentials;
 pub mod decide;
 mod envoy;
@@ -19,6 +20,7 @@ pub mod limit;
 pub mod listener;
 mod log;
 mod monitoring;
+mod notation;
 pub mod proto;
 mod reload;
 pub mod rules;

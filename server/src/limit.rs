@@ -56,7 +56,7 @@ impl Unit {
 }
 
 /// A number of requests for each unit of time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Limit {
     /// The number of requests; 0 refuses all.
     pub count: u32,
@@ -64,14 +64,23 @@ pub struct Limit {
     pub unit: Unit,
     /// The number of units in the period. Above 1, the limit is a token bucket.
     pub units: u32,
-    /// The size of the token bucket, or `None` for calendar windows in UTC.
+    /// The size of the token bucket, or `None` for calendar windows.
     pub burst: Option<u32>,
+    /// The quota, if the windows have a time zone or a start day.
+    pub calendar: Option<Quota>,
 }
 
 impl Limit {
-    /// Returns a limit in calendar windows, or a token bucket that holds `count` permits.
-    pub fn new(count: u32, unit: Unit, is_token_bucket: bool) -> Self {
-        Self { count, unit, units: 1, burst: (is_token_bucket && count != 0).then_some(count) }
+    /// Returns a limit in calendar windows in UTC, or a token bucket that holds `count` permits. 0 `units` mean 1.
+    pub fn new(count: u32, unit: Unit, units: u32, is_token_bucket: bool) -> Self {
+        // The calendar has no windows of several units.
+        let burst = ((is_token_bucket || units > 1) && count != 0).then_some(count);
+        Self { count, unit, units: units.max(1), burst, calendar: None }
+    }
+
+    /// Returns the name of the windows' time zone, unless that is UTC.
+    pub fn time_zone(self) -> Option<&'static str> {
+        self.calendar?.time_zone()
     }
 
     /// Returns the library's quota.
@@ -80,6 +89,9 @@ impl Limit {
     ///
     /// Returns an error if the rate or the burst of a token bucket is out of range.
     pub fn quota(self) -> Result<Quota, QuotaError> {
+        if let Some(quota) = self.calendar {
+            return Ok(quota);
+        }
         let (_, seconds, window) = self.unit.facts();
         match (self.count, self.burst) {
             (0, _) => Quota::calendar(1, window).map(Quota::refuse_all),
@@ -94,7 +106,11 @@ impl Limit {
 
 impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} per {}", self.count, self.unit.name())?;
+        match self.units {
+            1 => write!(f, "{} per {}", self.count, self.unit.name())?,
+            units => write!(f, "{} per {units} {}s", self.count, self.unit.name())?,
+        }
+        self.time_zone().map_or(Ok(()), |zone| write!(f, " in {zone}"))?;
         self.burst.map_or(Ok(()), |burst| write!(f, ", token bucket of {burst}"))
     }
 }

@@ -11,6 +11,7 @@ use std::{
 use metrics::{counter, describe_counter};
 use parking_lot::{Condvar, Mutex};
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::{filter::Targets, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 use crate::settings::LogFormat;
 
@@ -38,9 +39,12 @@ pub(crate) fn start(level: LevelFilter, format: LogFormat) -> io::Result<()> {
     thread::Builder::new().name("log".to_owned()).spawn(write_lines)?;
     QUEUE.lock().has_writer = true;
     let log = tracing_subscriber::fmt().with_max_level(level).with_writer(|| Lines);
+    // At `debug`, other crates would log each frame of HTTP/2. The target is a prefix, and also matches the server.
+    let others = if level == LevelFilter::DEBUG { LevelFilter::INFO } else { level };
+    let targets = Targets::new().with_default(others).with_target("peerlimit", level);
     match format {
-        LogFormat::Text => log.with_ansi(false).init(),
-        LogFormat::Json => log.json().flatten_event(true).init(),
+        LogFormat::Text => log.with_ansi(false).finish().with(targets).init(),
+        LogFormat::Json => log.json().flatten_event(true).finish().with(targets).init(),
     }
     panic::set_hook(Box::new(|panic| {
         let backtrace = std::backtrace::Backtrace::capture();

@@ -91,7 +91,7 @@ impl Monitor {
     pub(crate) fn debug_router(self: &Arc<Self>) -> Router {
         Router::new()
             .route("/rlconfig", get(async |State(decider): State<Arc<Decider>>| decider.rules().to_string()))
-            .route("/cluster", get(async |State(it): State<Arc<Decider>>| format!("{}\n", it.limiter().health())))
+            .route("/cluster", get(cluster))
             .with_state(Arc::clone(&self.decider))
             .merge(self.router())
     }
@@ -109,6 +109,13 @@ impl Monitor {
             (failure, "joining the cluster")
         }
     }
+}
+
+async fn cluster(State(decider): State<Arc<Decider>>) -> String {
+    let mut health = decider.limiter().health();
+    // The library's fingerprint describes plans, which also come from requests.
+    health.rules_fingerprint = decider.rules().fingerprint;
+    format!("{health}\n")
 }
 
 async fn metrics(State(monitor): State<Arc<Monitor>>) -> impl IntoResponse {

@@ -76,6 +76,11 @@ impl Descriptor {
         Self { entries, ..Self::default() }
     }
 
+    /// Returns the cost in a request whose `hits_addend` is `hits`.
+    pub(crate) fn cost(&self, hits: u32) -> u64 {
+        self.hits_addend.unwrap_or(hits.max(1).into())
+    }
+
     fn decode_bounded(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let mut descriptor = Self::default();
         while !bytes.is_empty() {

@@ -58,12 +58,16 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
     let serving = async {
         let on_timeout = if options.refuse_on_timeout { OnTimeout::Refuse } else { OnTimeout::Decide };
         let (shadow_mode, exact_timeout) = (options.shadow_mode, options.exact_timeout);
-        let settings = Settings { dialect, shadow_mode, exact_timeout, on_timeout };
+        let (quota_mode, near_limit_millionths) = (options.quota_mode, options.near_limit_ratio);
+        let settings = Settings { dialect, shadow_mode, quota_mode, near_limit_millionths, exact_timeout, on_timeout };
         let decider = Arc::new(Decider::new(limiter.clone(), settings)?);
         decider.load(rules)?;
         reloader.spawn(Arc::clone(&decider))?;
         if shadow_mode {
             tracing::warn!("shadow mode is on; allowing all requests");
+        }
+        if quota_mode {
+            tracing::warn!("quota mode is on; allowing a request while one of its limits has room");
         }
         let monitor =
             Arc::new(Monitor { decider: Arc::clone(&decider), recorder, is_stopping: AtomicBool::new(false) });

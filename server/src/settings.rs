@@ -11,6 +11,7 @@ use tracing::level_filters::LevelFilter;
 
 use crate::{
     cluster,
+    decide::MILLION,
     rules::Dialect,
     tls,
     variables::{switch, variable},
@@ -40,6 +41,12 @@ pub(crate) struct Serve {
     /// Count and report as usual, but admit all requests
     #[arg(long, env = "SHADOW_MODE", value_parser = switch)]
     pub(crate) shadow_mode: bool,
+    /// Put all limits in quota mode, so that a request needs only one of them
+    #[arg(long, env = "QUOTA_MODE", value_parser = switch)]
+    pub(crate) quota_mode: bool,
+    /// The part of a limit above which the metrics count a descriptor as near it
+    #[arg(long, env = "NEAR_LIMIT_RATIO", value_name = "RATIO", default_value = "0.8", value_parser = millionths)]
+    pub(crate) near_limit_ratio: u32,
     /// How long an exact limit waits for the deciding instance
     #[arg(long, env = "PEERLIMIT_SERVER_EXACT_TIMEOUT", value_name = "TIME", default_value = "50ms", value_parser = humantime::parse_duration)]
     pub(crate) exact_timeout: Duration,
@@ -52,7 +59,7 @@ pub(crate) struct Serve {
     /// How long to keep answering after SIGTERM, while readiness fails
     #[arg(long, env = "PEERLIMIT_SERVER_DRAIN", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
     pub(crate) drain: Duration,
-    /// error, warn, info, debug or trace
+    /// error, warn, info, debug (with each decision and its values) or trace
     #[arg(long, env = "LOG_LEVEL", value_name = "LEVEL", default_value = "info", value_parser = log_level)]
     pub(crate) log_level: LevelFilter,
     /// The format of the log, which goes to standard error
@@ -165,6 +172,13 @@ fn log_level(text: &str) -> Result<LevelFilter, &'static str> {
         "fatal" | "panic" => Ok(LevelFilter::ERROR),
         name => name.parse().map_err(|_| "must be error, warn, info, debug or trace"),
     }
+}
+
+/// Parses a ratio. No descriptor is above a ratio of 1, so a higher one means the same.
+fn millionths(text: &str) -> Result<u32, &'static str> {
+    let ratio =
+        text.trim().parse::<f64>().ok().filter(|ratio| *ratio >= 0.0).ok_or("must be 0 or more, such as 0.8")?;
+    Ok((ratio.min(1.0) * f64::from(MILLION)).round() as u32)
 }
 
 /// Parses an address as Go does: the host may be empty.

@@ -7,8 +7,8 @@ use anyhow::bail;
 use crate::quoted;
 
 /// Switches of envoyproxy/ratelimit that change answers. Ignoring them would hide a fault.
-const UNSUPPORTED_SWITCHES: [&str; 4] =
-    ["QUOTA_MODE", "RESPONSE_DYNAMIC_METADATA", "LIMIT_PER_UNIT_HEADERS_ENABLED", "LIMIT_REQUEST_HEADERS_ENABLED"];
+const UNSUPPORTED_SWITCHES: [&str; 3] =
+    ["RESPONSE_DYNAMIC_METADATA", "LIMIT_PER_UNIT_HEADERS_ENABLED", "LIMIT_REQUEST_HEADERS_ENABLED"];
 /// Other such variables, each with the only value that describes this server.
 const FIXED_VALUES: [(&str, &str); 4] = [
     ("CONFIG_TYPE", "FILE"),
@@ -31,7 +31,6 @@ const IGNORED: &[&str] = &[
     "HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED",
     "LIMIT_REQUEST_",
     "LOCAL_CACHE_",
-    "NEAR_LIMIT_RATIO",
     "PROMETHEUS_MAPPER_YAML",
     "PROMETHEUS_RESPONSE_TIME_",
     "RUNTIME_IGNOREDOTFILES",

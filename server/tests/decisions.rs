@@ -30,6 +30,8 @@ const DAY: u64 = 24 * 60 * 60;
 const SETTINGS: Settings = Settings {
     dialect: Dialect { merge_domains: false, token_buckets: false, exact: false },
     shadow_mode: false,
+    quota_mode: false,
+    near_limit_millionths: 800_000,
     exact_timeout: Duration::from_secs(1),
     on_timeout: OnTimeout::Decide,
 };
@@ -65,7 +67,7 @@ impl Rig {
     }
 
     /// Decides on descriptors that are separated by spaces.
-    async fn decide(&self, descriptors: &str, hits: u32) -> Verdict {
+    pub(crate) async fn decide(&self, descriptors: &str, hits: u32) -> Verdict {
         self.try_decide(&descriptors.split(' ').map(descriptor).collect::<Vec<_>>(), hits).await.unwrap()
     }
 
@@ -317,6 +319,33 @@ async fn a_period_of_several_units_is_a_token_bucket() {
     }
     let error = rig.try_decide(&[of(u32::MAX)], 1).await.unwrap_err().to_string();
     assert!(error.starts_with("descriptors[0].limit: quota rate is"), "{error}");
+}
+
+#[tokio::test]
+async fn a_rule_with_several_units_counts_like_such_a_descriptor() {
+    let rig = Rig::new(&["{key: k, rate_limit: {unit: minute, unit_multiplier: 15, requests_per_unit: 5}}".into()]);
+    let limit = Override { requests_per_unit: 5, unit: Unit::Minute as i32, unit_multiplier: Some(15) };
+    assert_eq!(rig.states("k=v", 4).await, [(Allowed, 1)]);
+    assert_eq!(rig.state_of(Descriptor { limit: Some(limit), ..descriptor("k=v") }).await, (Allowed, 0));
+    for (wait, outcome) in [(179, Refused), (1, Allowed)] {
+        rig.advance(wait);
+        assert_eq!(rig.states("k=v", 1).await, [(outcome, 0)]);
+    }
+}
+
+#[tokio::test]
+async fn a_day_ends_at_midnight_in_the_zone_of_its_rule() {
+    for (zone, hours) in
+        [("UTC", 24), ("europe/berlin", 23), ("America/New_York", 5), ("Etc/GMT+1", 1), ("Etc/GMT-1", 23)]
+    {
+        for more in ["", "exact: true"] {
+            let rig = Rig::new(&[daily("key: k", 1, &format!("time_zone: {zone}, {more}")), daily("key: utc", 1, "")]);
+            for (wait, outcome) in [(0, Allowed), (hours * 3_600 - 1, Refused), (1, Allowed)] {
+                rig.advance(wait);
+                assert_eq!(rig.states("k=v", 1).await, [(outcome, 0)], "{zone} {more}");
+            }
+        }
+    }
 }
 
 #[tokio::test]

@@ -1,9 +1,9 @@
 //! Counting a request under the limits of its descriptors.
 
-use peerlimit::{Ask, Decision, Op, RateLimiter as _, Reason, Scope};
+use peerlimit::{Ask, Decision, Op, RateLimiter as _, Reason, Reservation, Scope};
 use smallvec::SmallVec;
 
-use super::{FEW, Key, plans::Plan};
+use super::{FEW, Key, plans::Plan, quota_mode};
 
 /// Which requests count under a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +31,8 @@ pub(super) struct Check<'a> {
     pub(super) is_shadow: bool,
     pub(super) is_exact: bool,
     pub(super) allows_debt: bool,
+    /// The descriptor's group, if it is in quota mode.
+    pub(super) group: Option<u8>,
     /// Set by [`count`].
     pub(super) decision: Option<Decision>,
 }
@@ -63,20 +65,23 @@ pub(super) async fn count(checks: &mut [Check<'_>], counting: Counting, is_banne
 async fn count_if_admitted(checks: &mut [Check<'_>], is_banned: bool) {
     let mut is_refused = is_banned || checks.iter().any(Check::refuses);
     let (mut reservations, mut reserved_at) = (Vec::new(), Vec::new());
-    if checks.iter().any(|check| check.is_exact) {
-        // A request that this node can refuse needs no round trip.
-        let mut local = checks.iter().filter(|check| check.is_open() && !check.is_exact);
-        is_refused |= local.any(|check| !check.peek().allowed);
-        for check in checks.iter_mut().filter(|check| check.is_open() && check.is_exact) {
+    if checks.iter().any(Check::reserves) {
+        // A request that this node can refuse needs no round trip, and no refund.
+        let is_over =
+            |check: &Check<'_>| check.is_over() || (check.is_open() && !check.is_exact && !check.peek().allowed);
+        is_refused |= checks.iter().filter(|check| check.group.is_none()).any(is_over);
+        is_refused |= quota_mode::are_all_spent(checks, is_over);
+        for check in checks.iter_mut().filter(|check| check.is_open() && check.reserves()) {
             if is_refused {
                 break;
             }
-            let reserved = check.plan.exact.reserve(&check.key, check.cost).await;
-            let decision = reserved.as_ref().map_or_else(|_| check.timed_out(), |(decision, _)| *decision);
-            reservations.extend(reserved.ok().map(|(_, reservation)| reservation));
+            let reserved = check.reserve().await;
+            check.decision = Some(reserved.as_ref().map_or_else(|| check.timed_out(), |(decision, _)| *decision));
+            reservations.extend(reserved.map(|(_, reservation)| reservation));
             reserved_at.push(check.position);
-            (check.decision, is_refused) = (Some(decision), !decision.allowed);
+            is_refused = check.refuses();
         }
+        is_refused |= quota_mode::are_all_spent(checks, Check::is_over);
     }
     if !is_refused {
         decide_together(checks);
@@ -119,8 +124,27 @@ impl Check<'_> {
         self.decision.is_none() && !self.is_shadow
     }
 
-    fn refuses(&self) -> bool {
+    pub(super) fn is_over(&self) -> bool {
         !self.is_shadow && self.decision.is_some_and(|decision| !decision.allowed)
+    }
+
+    /// Returns whether the check refuses the request, whatever the others decide.
+    fn refuses(&self) -> bool {
+        self.is_over() && self.group.is_none()
+    }
+
+    /// Returns whether the check cannot be decided together with the others, so that it may need a refund.
+    fn reserves(&self) -> bool {
+        self.is_exact || self.group.is_some()
+    }
+
+    /// Returns `None` after a timeout.
+    async fn reserve(&self) -> Option<(Decision, Reservation)> {
+        if self.is_exact {
+            return self.plan.exact.reserve(&self.key, self.cost).await.ok();
+        }
+        let Ok(reserved) = self.plan.local.reserve(&self.key, self.cost).await;
+        Some(reserved)
     }
 
     fn peek(&self) -> Decision {

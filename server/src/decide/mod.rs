@@ -1,15 +1,18 @@
 //! The decision on a list of descriptors, for all protocols.
 
 mod count;
+mod debug_log;
 mod plans;
+mod quota_mode;
 mod tally;
 mod verdict;
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{collections::HashSet, fmt::Display, sync::Arc, time::Duration};
 
 use parking_lot::RwLock;
 use peerlimit::{BanError, Decision, Limiter, OnTimeout, Quota, Reason, Rules, Scope};
 use smallvec::SmallVec;
+use tracing::level_filters::LevelFilter;
 
 use crate::{
     limit::{Limit, Unit},
@@ -28,6 +31,9 @@ use tally::{RuleTally, Tally};
 /// The number of descriptors that are handled without a heap allocation.
 const FEW: usize = 2;
 
+/// The denominator of [`Settings::near_limit_millionths`].
+pub const MILLION: u32 = 1_000_000;
+
 type Key = SmallVec<[u8; 96]>;
 
 /// The settings of a [`Decider`].
@@ -37,6 +43,10 @@ pub struct Settings {
     pub dialect: Dialect,
     /// Whether all requests pass.
     pub shadow_mode: bool,
+    /// Whether all limits are in quota mode.
+    pub quota_mode: bool,
+    /// A descriptor is near its limit if it has used more than this part of it.
+    pub near_limit_millionths: u32,
     /// How long an exact limit waits for the owner of a key.
     pub exact_timeout: Duration,
     /// What an exact limit does after that time.
@@ -133,6 +143,7 @@ impl Decider {
         let mut statuses = vec![Status::default(); descriptors.len()];
         let Some(level) = loaded.rules.domain(domain) else {
             self.tally.unknown_domain(domain);
+            debug_log::unknown_domain(domain, descriptors);
             return fault.map_or(Ok(Verdict { allowed: true, statuses }), Err);
         };
         let (overrides, unusable) = self.overrides(descriptors).await;
@@ -151,21 +162,24 @@ impl Decider {
                 is_named: rule.is_some_and(|rule| rule.name.is_some()),
                 is_shadow: is_shadow || self.settings.shadow_mode,
                 decision: None,
+                quota_group: None,
             };
             let own_key = key(domain, &descriptor.entries, &[]);
             if let Some(ban) = self.ban_of(&own_key).filter(|_| !descriptor.is_negative_hits) {
                 (status.outcome, status.decision) = (Outcome::Banned, Some(ban));
             } else if let Some(plan) = plan {
                 let shared = rule.filter(|rule| !rule.shared.is_empty());
+                let is_quota = self.settings.quota_mode || rule.is_some_and(|rule| rule.is_quota);
                 checks.push(Check {
                     position,
                     plan,
                     key: shared.map_or(own_key, |rule| key(domain, &descriptor.entries, &rule.shared)),
-                    cost: descriptor.hits_addend.unwrap_or(hits.max(1).into()),
+                    cost: descriptor.cost(hits),
                     is_refund: descriptor.is_negative_hits,
                     is_shadow,
                     is_exact: rule.map_or(self.settings.dialect.exact, |rule| rule.is_exact),
                     allows_debt: rule.is_some_and(|rule| rule.allows_debt),
+                    group: is_quota.then(|| quota_mode::group(descriptors, position)),
                     decision: None,
                 });
             }
@@ -180,8 +194,44 @@ impl Decider {
             if check.cost != 1 && check.loses_late_costs(counting) {
                 self.tally_of(&loaded, rule).watch_costs(rule, check.cost, status.outcome);
             }
+            if self.is_near_limit(check) {
+                self.tally_of(&loaded, rule).count_near_limit(rule);
+            }
+        }
+        if checks.iter().any(|check| check.group.is_some()) {
+            quota_mode::conclude(&checks, &mut statuses);
+        }
+        if LevelFilter::current() >= LevelFilter::DEBUG {
+            self.observe(domain, descriptors, hits, &rules, &statuses);
         }
         self.conclude(&loaded, &rules, statuses, fault)
+    }
+
+    fn is_near_limit(&self, check: &Check<'_>) -> bool {
+        let Some(Decision { allowed: true, limit, remaining, .. }) = check.decision else { return false };
+        // A limit has 32 bits, so the products fit.
+        let threshold = limit * u64::from(self.settings.near_limit_millionths);
+        limit.saturating_sub(remaining) * u64::from(MILLION) > threshold && check.cost != 0 && !check.is_refund
+    }
+
+    /// Logs the descriptors of a request.
+    #[inline(never)]
+    fn observe(
+        &self,
+        domain: &str,
+        descriptors: &[Descriptor],
+        hits: u32,
+        rules: &[Option<&Rule>],
+        statuses: &[Status],
+    ) {
+        for ((descriptor, rule), status) in descriptors.iter().zip(rules).zip(statuses) {
+            debug_log::decided(domain, descriptor, descriptor.cost(hits), *rule, status, self.outcome_of(status));
+        }
+    }
+
+    /// Returns the outcome of a descriptor under global shadow mode.
+    fn outcome_of(&self, status: &Status) -> Outcome {
+        if self.settings.shadow_mode && status.outcome.refuses() { Outcome::Shadowed } else { status.outcome }
     }
 
     fn tally_of<'a>(&'a self, loaded: &'a Loaded, rule: Option<&Rule>) -> &'a RuleTally {
@@ -196,16 +246,14 @@ impl Decider {
         statuses: Vec<Status>,
         fault: Option<RequestError>,
     ) -> Result<Verdict, RequestError> {
-        let shadow_mode = self.settings.shadow_mode;
         for (rule, status) in rules.iter().zip(&statuses) {
-            let outcome = if shadow_mode && status.outcome.refuses() { Outcome::Shadowed } else { status.outcome };
-            self.tally_of(loaded, *rule).count(*rule, outcome);
+            self.tally_of(loaded, *rule).count(*rule, self.outcome_of(status));
         }
-        let allowed = shadow_mode || !statuses.iter().any(|status| status.outcome.refuses());
+        let allowed = self.settings.shadow_mode || !statuses.iter().any(|status| status.outcome.refuses());
         if let Some(error) = fault.filter(|_| allowed) {
             return Err(error);
         }
-        let is_over = statuses.iter().any(|status| status.decision.is_some_and(|decision| !decision.allowed));
+        let is_over = statuses.iter().any(|status| status.outcome.refuses() || status.outcome == Outcome::Shadowed);
         let counter = match (allowed, is_over) {
             (false, _) => &self.tally.refused,
             (true, true) => &self.tally.shadow_refused,
@@ -239,10 +287,8 @@ impl Decider {
     fn limit_of(&self, own: Override) -> Result<Limit, String> {
         let unit = Unit::from_number(own.unit);
         let unit = unit.ok_or_else(|| format!("limit.unit is {}, must be from 1 to 7", own.unit))?;
-        // The calendar has no windows of several units.
-        let units = own.unit_multiplier.unwrap_or(1).max(1);
-        let is_token_bucket = self.settings.dialect.token_buckets || units > 1;
-        let limit = Limit { units, ..Limit::new(own.requests_per_unit, unit, is_token_bucket) };
+        let units = own.unit_multiplier.unwrap_or(1);
+        let limit = Limit::new(own.requests_per_unit, unit, units, self.settings.dialect.token_buckets);
         limit.quota().map(|_| limit).map_err(|error| format!("limit: {error}"))
     }
 
@@ -254,7 +300,7 @@ impl Decider {
         loop {
             let plans: Vec<_> = limits.iter().map(|limit| self.plans.of_override((*limit)?)).collect();
             let missing = limits.iter().zip(&plans).filter_map(|(limit, plan)| limit.filter(|_| plan.is_none()));
-            let missing: Vec<_> = missing.collect();
+            let missing: HashSet<_> = missing.collect();
             if missing.is_empty() || fault.is_some() {
                 return (plans, fault);
             }
@@ -262,12 +308,10 @@ impl Decider {
         }
     }
 
-    async fn add_overrides(&self, mut limits: Vec<Limit>) -> Result<(), RequestError> {
+    async fn add_overrides(&self, limits: HashSet<Limit>) -> Result<(), RequestError> {
         self.plans.check_room(1)?;
-        limits.sort_unstable();
-        limits.dedup();
         let plans = Arc::clone(&self.plans);
-        let adding = tokio::task::spawn_blocking(move || plans.add_overrides(limits));
+        let adding = tokio::task::spawn_blocking(move || plans.add_overrides(limits.into_iter().collect()));
         adding.await.map_err(|error| RequestError::Internal(error.to_string()))?
     }
 

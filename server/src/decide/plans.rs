@@ -5,7 +5,7 @@
 //! keeps its count under any rule with the same unit, and reloads never use up scopes.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, btree_map},
+    collections::{BTreeMap, HashMap, HashSet, btree_map},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -115,7 +115,7 @@ impl Plans {
 
     /// Sets the plans of all scopes: the limits in use, and the `new` ones.
     fn publish(&self, state: &mut State, new: &[Limit]) -> anyhow::Result<()> {
-        let mut limits: BTreeSet<Limit> = self.overrides.read().keys().copied().collect();
+        let mut limits: HashSet<Limit> = self.overrides.read().keys().copied().collect();
         limits.extend(state.current.iter().chain(&state.previous).chain(new));
         let mut rules = BTreeMap::<_, Rules>::new();
         for limit in limits {
@@ -153,11 +153,13 @@ impl Plans {
 }
 
 fn widest_window(limit: Limit) -> Limit {
-    Limit::new(u32::MAX, limit.unit, false)
+    Limit::new(u32::MAX, limit.unit, 1, false)
 }
 
 fn plan_name(limit: Limit) -> String {
     let period = if limit.units == 1 { String::new() } else { format!("-in-{}", limit.units) };
     let burst = limit.burst.map(|burst| format!("-burst-{burst}")).unwrap_or_default();
-    format!("{}{period}{burst}", limit.count)
+    let zone =
+        limit.time_zone().map(|zone| format!("-{}", zone.replace('/', ".").replace('+', "_"))).unwrap_or_default();
+    format!("{}{period}{burst}{zone}", limit.count)
 }

@@ -16,11 +16,13 @@ use super::Outcome;
 
 const REQUESTS: &str = "peerlimit_server_requests_total";
 const DESCRIPTORS: &str = "peerlimit_server_descriptors_total";
+const NEAR_LIMIT: &str = "peerlimit_server_near_limit_total";
 
 /// The counters of one rule, by outcome. Each is registered at its first use, because files may have many idle rules.
 #[derive(Debug, Default)]
 pub(super) struct RuleTally {
-    counters: [OnceLock<Counter>; 6],
+    counters: [OnceLock<Counter>; 7],
+    near_limit: OnceLock<Counter>,
     /// Whether a descriptor had a cost of 0. Both flags only control the log, so `Relaxed` is enough.
     has_checks: AtomicBool,
     has_warned: AtomicBool,
@@ -30,10 +32,19 @@ impl RuleTally {
     /// Counts a descriptor. Those without a rule have empty labels.
     pub(super) fn count(&self, rule: Option<&Rule>, outcome: Outcome) {
         let register = || {
-            let (domain, path) = rule.map(|rule| (rule.domain.to_string(), rule.path.to_string())).unwrap_or_default();
-            counter!(DESCRIPTORS, "domain" => domain, "rule" => path, "outcome" => label(outcome))
+            let (domain, path) = labels(rule);
+            counter!(DESCRIPTORS, "domain" => domain, "rule" => path, "outcome" => outcome.label())
         };
         self.counters[outcome as usize].get_or_init(register).increment(1);
+    }
+
+    /// Counts an admission that has left little of its limit.
+    pub(super) fn count_near_limit(&self, rule: Option<&Rule>) {
+        let register = || {
+            let (domain, path) = labels(rule);
+            counter!(NEAR_LIMIT, "domain" => domain, "rule" => path)
+        };
+        self.near_limit.get_or_init(register).increment(1);
     }
 
     /// Warns once if a limit gets both checks without a cost and costs that do not fit. A proxy that reports costs
@@ -53,15 +64,9 @@ impl RuleTally {
     }
 }
 
-fn label(outcome: Outcome) -> &'static str {
-    match outcome {
-        Outcome::NoRule => "no_rule",
-        Outcome::Unlimited => "unlimited",
-        Outcome::Allowed => "allowed",
-        Outcome::Shadowed => "shadow_refused",
-        Outcome::Refused => "refused",
-        Outcome::Banned => "banned",
-    }
+/// Returns the domain and the path of a rule.
+fn labels(rule: Option<&Rule>) -> (String, String) {
+    rule.map(|rule| (rule.domain.to_string(), rule.path.to_string())).unwrap_or_default()
 }
 
 /// The counters of whole requests.
@@ -95,6 +100,7 @@ impl Tally {
     pub(super) fn new() -> Self {
         describe_counter!(REQUESTS, "Requests for a decision, by outcome");
         describe_counter!(DESCRIPTORS, "Descriptors in requests, by rule and outcome");
+        describe_counter!(NEAR_LIMIT, "Descriptors that were within their limit but near it, by rule");
         let requests = |outcome: &'static str| counter!(REQUESTS, "outcome" => outcome);
         let trouble = |outcome| Trouble { counter: requests(outcome), is_logged: AtomicBool::new(false) };
         Self {

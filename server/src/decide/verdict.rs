@@ -1,6 +1,6 @@
 //! The result of a decision on a list of descriptors.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use peerlimit::Decision;
 
@@ -15,6 +15,21 @@ pub struct Verdict {
     pub allowed: bool,
     /// One status for each descriptor, up to the most that a request may have.
     pub statuses: Vec<Status>,
+}
+
+impl Verdict {
+    /// Returns the time until a refused request can pass, or `None` if it never can.
+    pub fn retry_after(&self) -> Option<Duration> {
+        let refusals = || self.statuses.iter().filter(|status| status.outcome.refuses());
+        let longest = |group| {
+            let mut members = refusals().filter(|status| status.quota_group == group);
+            members.try_fold(Duration::ZERO, |wait, status| Some(status.decision?.retry_after?.max(wait)))
+        };
+        // One quota group is enough.
+        let waits = refusals().filter_map(|status| status.quota_group).map(|group| longest(Some(group)));
+        let first_group = waits.min_by_key(|wait| wait.unwrap_or(Duration::MAX)).unwrap_or(Some(Duration::ZERO));
+        Some(longest(None)?.max(first_group?))
+    }
 }
 
 /// The decision on one descriptor.
@@ -32,6 +47,8 @@ pub struct Status {
     pub is_shadow: bool,
     /// The library's decision, if the descriptor has a limit or is banned. Shadow mode does not change it.
     pub decision: Option<Decision>,
+    /// The descriptor's group, if it is in quota mode and over its limit.
+    pub quota_group: Option<u8>,
 }
 
 /// What a descriptor means for its request.
@@ -46,6 +63,8 @@ pub enum Outcome {
     Allowed,
     /// The descriptor is over its limit, but its rule is in shadow mode.
     Shadowed,
+    /// The descriptor is over its limit, but in quota mode, and another quota of the request is not spent.
+    QuotaSpent,
     /// The descriptor is over its limit.
     Refused,
     /// The descriptor is banned.
@@ -56,6 +75,19 @@ impl Outcome {
     /// Returns whether the descriptor refuses its request.
     pub fn refuses(self) -> bool {
         matches!(self, Self::Refused | Self::Banned)
+    }
+
+    /// Returns the name in the metrics and in the log.
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::NoRule => "no_rule",
+            Self::Unlimited => "unlimited",
+            Self::Allowed => "allowed",
+            Self::Shadowed => "shadow_refused",
+            Self::QuotaSpent => "quota_spent",
+            Self::Refused => "refused",
+            Self::Banned => "banned",
+        }
     }
 }
 

@@ -29,12 +29,10 @@ impl Fields {
             join_lines(headers, "ratelimit");
             join_lines(headers, "ratelimit-policy");
         }
-        if !verdict.allowed {
-            let mut refusals = verdict.statuses.iter().filter(|status| status.outcome.refuses());
-            let wait = refusals.try_fold(0, |wait, status| Some(status.decision?.retry_after?.as_nanos().max(wait)));
-            if let Some(seconds) = wait.and_then(|nanos| u64::try_from(nanos.div_ceil(1_000_000_000)).ok()) {
-                headers.insert(RETRY_AFTER, seconds.into());
-            }
+        if !verdict.allowed
+            && let Some(wait) = verdict.retry_after()
+        {
+            headers.insert(RETRY_AFTER, (wait.as_secs() + u64::from(wait.subsec_nanos() != 0)).into());
         }
     }
 

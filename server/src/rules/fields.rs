@@ -13,8 +13,18 @@ const MAX_TEXT: usize = 4_096;
 pub(super) const FILE_FIELDS: &[&str] = &["domain", "descriptors", "name"];
 pub(super) const ITEM_FIELDS: &[&str] =
     &["key", "value", "rate_limit", "descriptors", "shadow_mode", "share_threshold", "quota_mode", "metadata"];
-pub(super) const LIMIT_FIELDS: &[&str] =
-    &["unit", "requests_per_unit", "unlimited", "name", "replaces", "burst", "exact", "debt"];
+pub(super) const LIMIT_FIELDS: &[&str] = &[
+    "unit",
+    "requests_per_unit",
+    "unlimited",
+    "name",
+    "replaces",
+    "burst",
+    "exact",
+    "debt",
+    "unit_multiplier",
+    "time_zone",
+];
 /// Fields that only affect the statistics of envoyproxy/ratelimit. They are ignored wherever they are.
 const STATISTICS_FIELDS: &[&str] = &["detailed_metric", "value_to_metric"];
 

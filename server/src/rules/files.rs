@@ -61,7 +61,7 @@ impl Files {
         for (path, bytes) in &self.contents {
             parser.add(&shown(path), decode(bytes));
         }
-        parser.finish()
+        Ok(RuleSet { fingerprint: self.fingerprint(), ..parser.finish()? })
     }
 
     fn visit(&mut self, path: &Path, depth: usize) -> Result<(), LoadError> {

@@ -1,8 +1,9 @@
 //! Rule files in the format of envoyproxy/ratelimit, and the search for a descriptor's rule.
 //!
 //! `files` reads the files, `yaml` turns each into a tree of text, and `parse` turns the trees into a [`RuleSet`].
-//! `lint` adds warnings.
+//! `lint` adds warnings, and `explain` says why a descriptor has its rule.
 
+mod explain;
 mod fields;
 mod files;
 mod lint;
@@ -14,6 +15,7 @@ use std::{collections::HashMap, fmt, sync::Arc};
 
 use crate::{limit::Limit, proto::Entry};
 
+pub(crate) use explain::Explanation;
 pub use files::Files;
 pub(crate) use ranges::parse_range;
 
@@ -45,7 +47,7 @@ pub struct Dialect {
 pub struct LoadError(Vec<String>);
 
 /// A line of a file.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
     file: Arc<str>,
     line: usize,
@@ -66,6 +68,8 @@ pub struct RuleSet {
     /// The different limits of the rules.
     limits: Vec<Limit>,
     warnings: Vec<String>,
+    /// The [`Files::fingerprint`] of the files.
+    pub(crate) fingerprint: u64,
 }
 
 /// A list of `descriptors` in a file.
@@ -107,10 +111,14 @@ pub struct Rule {
     pub(crate) limit: Option<usize>,
     pub(crate) is_shadow: bool,
     pub(crate) is_exact: bool,
+    /// Whether the rule has `quota_mode`.
+    pub(crate) is_quota: bool,
     /// Whether a cost that does not fit is charged in full.
     pub(crate) allows_debt: bool,
     /// The levels with `share_threshold` on the way to the rule, and their wildcards or ranges.
     pub(crate) shared: Vec<(usize, Arc<str>)>,
+    /// The start of the rule's item.
+    place: Place,
 }
 
 impl RuleSet {
@@ -139,27 +147,29 @@ impl RuleSet {
     pub(crate) fn limits(&self) -> &[Limit] {
         &self.limits
     }
+
+    /// Returns the limit and the modes of a rule, as in `5 per day, exact`.
+    fn describe(&self, rule: &Rule) -> String {
+        let modes = [
+            (!rule.shared.is_empty(), "shared"),
+            (rule.is_shadow, "shadow mode"),
+            (rule.is_quota, "quota mode"),
+            (rule.is_exact, "exact"),
+            (rule.allows_debt, "debt"),
+        ];
+        let mut parts = vec![rule.limit.map_or_else(|| "unlimited".to_owned(), |at| self.limits[at].to_string())];
+        parts.extend(modes.iter().filter(|(is_on, _)| *is_on).map(|(_, mode)| (*mode).to_owned()));
+        parts.extend(rule.name.iter().map(|name| format!("named {name:?}")));
+        parts.extend(rule.replaces.iter().map(|name| format!("replaces {name:?}")));
+        parts.join(", ")
+    }
 }
 
 /// Lists the rules, one on each line.
 impl fmt::Display for RuleSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for rule in &self.rules {
-            write!(f, "{} {}: ", rule.domain.escape_debug(), rule.path.escape_debug())?;
-            match rule.limit {
-                Some(limit) => write!(f, "{}", self.limits[limit])?,
-                None => f.write_str("unlimited")?,
-            }
-            let modes = [
-                (!rule.shared.is_empty(), "shared"),
-                (rule.is_shadow, "shadow mode"),
-                (rule.is_exact, "exact"),
-                (rule.allows_debt, "debt"),
-            ];
-            modes.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, mode)| write!(f, ", {mode}"))?;
-            rule.name.iter().try_for_each(|name| write!(f, ", named {name:?}"))?;
-            rule.replaces.iter().try_for_each(|name| write!(f, ", replaces {name:?}"))?;
-            writeln!(f)?;
+            writeln!(f, "{} {}: {}", rule.domain.escape_debug(), rule.path.escape_debug(), self.describe(rule))?;
         }
         Ok(())
     }

@@ -1,8 +1,9 @@
 //! The meaning of rule files, and their checks.
 
-use std::{collections::HashMap, mem, net::IpAddr, sync::Arc};
+use std::{collections::HashMap, fmt::Display, mem, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
+use peerlimit::Quota;
 
 use crate::{
     abbreviated,
@@ -45,6 +46,13 @@ struct Step {
     label: String,
     /// The item's wildcard or range, if it has `share_threshold`.
     shared: Option<Arc<str>>,
+}
+
+/// The fields of an item that apply to its `rate_limit`.
+#[derive(Clone, Copy)]
+struct Modes {
+    is_shadow: bool,
+    is_quota: bool,
 }
 
 impl Parser {
@@ -150,18 +158,21 @@ impl Parser {
             let cause = "`share_threshold` needs a `value` with a `*`, or a range of addresses";
             self.report::<()>(Err(fields.fault("share_threshold", cause)));
         }
-        if self.report(fields.flag("quota_mode")) == Some(Some(true)) {
-            self.report::<()>(Err(fields.fault("quota_mode", "`quota_mode` is not supported")));
-        }
-        let is_shadow = self.report(fields.flag("shadow_mode")) == Some(Some(true));
-        if is_shadow && fields.get("rate_limit").is_none() {
-            self.warn(fields.fault("shadow_mode", "`shadow_mode` applies only to a `rate_limit` in the same item"));
-        }
-        let rule = fields.get("rate_limit").map(|limit| self.rule(limit, is_shadow)).transpose();
         let place = Place { file: Arc::clone(&self.file), line: item.line };
+        let modes = Modes { is_shadow: self.mode(&fields, "shadow_mode"), is_quota: self.mode(&fields, "quota_mode") };
+        let rule = fields.get("rate_limit").map(|limit| self.rule(limit, modes, place.clone())).transpose();
         let mut node = Node { rule: self.report(rule).flatten(), next: Level::default(), place };
         self.descriptors(&fields, &mut node.next);
         self.insert(&fields, (key, value), Arc::new(node), level.0.entry(key.as_bytes().into()).or_default())
+    }
+
+    /// Returns whether an item turns on a mode of its `rate_limit`.
+    fn mode(&mut self, item: &Fields<'_>, name: &str) -> bool {
+        let is_on = self.report(item.flag(name)) == Some(Some(true));
+        if is_on && item.get("rate_limit").is_none() {
+            self.warn(item.fault(name, format!("`{name}` applies only to a `rate_limit` in the same item")));
+        }
+        is_on
     }
 
     /// Adds an item to those with the same key.
@@ -211,7 +222,7 @@ impl Parser {
         Ok(())
     }
 
-    fn rule(&mut self, node: &yaml::Node, is_shadow: bool) -> Result<Arc<Rule>, Fault> {
+    fn rule(&mut self, node: &yaml::Node, modes: Modes, place: Place) -> Result<Arc<Rule>, Fault> {
         let fields = Fields::of(node, "`rate_limit`")?;
         fields.allow(LIMIT_FIELDS)?;
         let name = fields.text("name")?;
@@ -226,7 +237,8 @@ impl Parser {
             replaces.push(replaced.to_owned());
         }
         let limit = if fields.flag("unlimited")? == Some(true) {
-            if let Some(field) = ["unit", "burst"].into_iter().find(|field| !matches!(fields.text(field), Ok(None))) {
+            let mut of_limits = ["unit", "burst", "unit_multiplier", "time_zone"].into_iter();
+            if let Some(field) = of_limits.find(|field| !matches!(fields.text(field), Ok(None))) {
                 return Err(fields.fault(field, format!("`unlimited` cannot be combined with `{field}`")));
             }
             if fields.get("requests_per_unit").is_some() {
@@ -244,10 +256,12 @@ impl Parser {
             name: name.map(Arc::from),
             replaces,
             limit,
-            is_shadow,
+            is_shadow: modes.is_shadow,
+            is_quota: modes.is_quota && limit.is_some(),
             is_exact: fields.flag("exact")?.unwrap_or(self.dialect.exact) && limit.is_some(),
             allows_debt: fields.flag("debt")? == Some(true) && limit.is_some(),
             shared: shared.collect(),
+            place,
         });
         self.set.rules.push(Arc::clone(&rule));
         Ok(rule)
@@ -262,9 +276,11 @@ impl Parser {
         })?;
         let count = fields.number("requests_per_unit")?;
         let count = count.ok_or_else(|| fields.fault("unit", "`requests_per_unit` is missing; 0 refuses all"))?;
-        let mut limit = Limit::new(count, unit, self.dialect.token_buckets);
+        let units = fields.number("unit_multiplier")?.unwrap_or(1);
+        let mut limit = Limit::new(count, unit, units, self.dialect.token_buckets);
         limit.burst = fields.number("burst")?.filter(|_| count != 0).or(limit.burst);
-        limit.quota().map_err(|error| fields.fault("requests_per_unit", format!("{limit}: {error}")))?;
+        let plain = limit.quota().map_err(|error| fields.fault("requests_per_unit", format!("{limit}: {error}")))?;
+        limit.calendar = Some(with_calendar(plain, fields)?).filter(|quota| *quota != plain);
         let limits = &mut self.set.limits;
         if let Some(index) = limits.iter().position(|other| *other == limit) {
             return Ok(index);
@@ -275,6 +291,19 @@ impl Parser {
         limits.push(limit);
         Ok(limits.len() - 1)
     }
+}
+
+/// Applies the fields that move the windows of a quota.
+fn with_calendar(mut quota: Quota, fields: &Fields<'_>) -> Result<Quota, Fault> {
+    let is_bucket = quota.window().is_none();
+    let fault = |field, error: &dyn Display| {
+        let bucket = "`burst`, `unit_multiplier` and --token-buckets make a token bucket, which has no calendar";
+        fields.fault(field, format!("`{field}`: {}", if is_bucket { &bucket } else { error }))
+    };
+    if let Some(zone) = fields.text("time_zone")? {
+        quota = quota.in_time_zone(zone).map_err(|error| fault("time_zone", &error))?;
+    }
+    Ok(quota)
 }
 
 /// Returns whether a value is probably meant as addresses: it has the key of a client's address, or begins with an

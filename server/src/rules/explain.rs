@@ -1,0 +1,106 @@
+//! The search for a descriptor's rule, step by step.
+
+use std::{ptr, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{proto::Entry, quoted};
+
+use super::{Level, Node, Rule, RuleSet};
+
+/// The most names that a message lists.
+const MAX_LISTED: usize = 10;
+
+/// The rule of a descriptor, or the reason why it has none.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub(crate) struct Explanation {
+    /// The item that each entry selects, up to the first entry that selects none.
+    pub(crate) items: Vec<Item>,
+    pub(crate) rule: Option<RuleInfo>,
+    /// Why no rule applies.
+    pub(crate) no_rule: Option<String>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Item {
+    pub(crate) key: String,
+    pub(crate) value: Option<String>,
+    pub(crate) file: String,
+    pub(crate) line: usize,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct RuleInfo {
+    pub(crate) path: String,
+    pub(crate) file: String,
+    pub(crate) line: usize,
+    /// The limit and the modes, as `check` lists them.
+    pub(crate) description: String,
+}
+
+impl RuleSet {
+    /// Explains the result of [`Level::find`].
+    pub(crate) fn explain(&self, domain: &str, entries: &[Entry]) -> Explanation {
+        let Some(top) = self.domain(domain) else {
+            let known = listed(self.domain_names().map(str::as_bytes));
+            let no_rule = format!("no rule file has the domain {}; the domains are {known}", quoted(domain));
+            return Explanation { no_rule: Some(no_rule), ..Explanation::default() };
+        };
+        let (mut items, mut level, mut last, mut passed_over) = (Vec::new(), top, None, None);
+        for (depth, entry) in entries.iter().enumerate() {
+            let Some(node) = level.step(entry) else { break };
+            let value = level.items(&entry.key).find(|(_, other)| ptr::eq(*other, node)).and_then(|(value, _)| value);
+            let (file, line) = (node.place.file.to_string(), node.place.line);
+            items.push(Item { key: text(&entry.key), value: value.map(text), file, line });
+            passed_over = general_rule(level, &entries[depth..], value, node).or(passed_over);
+            (level, last) = (&node.next, Some(node));
+        }
+        if let Some(rule) = top.find(entries) {
+            let (path, file, line) = (rule.path.to_string(), rule.place.file.to_string(), rule.place.line);
+            let rule = RuleInfo { path, file, line, description: self.describe(rule) };
+            return Explanation { items, rule: Some(rule), no_rule: None };
+        }
+        let mut cause = dead_end(level, last, entries.get(items.len()));
+        if let Some(Rule { path, place, .. }) = passed_over {
+            cause += &format!("; the rule {path:?} at {place} does not apply, because a more specific item matches");
+        }
+        Explanation { items, rule: None, no_rule: Some(cause) }
+    }
+}
+
+/// Returns the rule that the entries would have if the first one did not select `item`, whose value is `value`.
+fn general_rule<'a>(level: &'a Level, entries: &[Entry], value: Option<&[u8]>, item: &Node) -> Option<&'a Rule> {
+    let (first, rest) = entries.split_first()?;
+    let general = level.0.get(&first.key[..])?.without(value?, item)?;
+    if rest.is_empty() { general.rule.as_ref().map(Arc::as_ref) } else { general.next.find(rest) }
+}
+
+/// Says why the search ends without a rule in `level`, which is nested in `last`. `next` selects no item there.
+fn dead_end(level: &Level, last: Option<&Node>, next: Option<&Entry>) -> String {
+    let keys = listed(level.0.keys().map(|key| &**key));
+    let item = last.map_or_else(|| "the domain".to_owned(), |node| format!("the item at {}", node.place));
+    let Some(entry) = next else {
+        let further = if level.0.is_empty() { String::new() } else { format!("; a further entry may have {keys}") };
+        return format!("{item} has no `rate_limit`{further}");
+    };
+    let key = quoted(&text(&entry.key));
+    if level.0.is_empty() {
+        format!("{item} has no `descriptors`, so the entry with the key {key} is one too many")
+    } else if level.0.contains_key(&entry.key[..]) {
+        let values = listed(level.items(&entry.key).filter_map(|(value, _)| value));
+        format!("{item} has the key {key} only with other values: {values}")
+    } else {
+        format!("{item} has no key {key} in its `descriptors`, only {keys}")
+    }
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn listed<'a>(names: impl Iterator<Item = &'a [u8]>) -> String {
+    let mut names: Vec<_> = names.collect();
+    names.sort_unstable();
+    let first = names.iter().take(MAX_LISTED).map(|name| quoted(&text(name))).collect::<Vec<_>>().join(", ");
+    if names.len() > MAX_LISTED { format!("{first} and {} more", names.len() - MAX_LISTED) } else { first }
+}
