@@ -10,14 +10,13 @@ use crate::{
 
 use super::{
     Hybrid, HybridSettingsError, Side, State, WhenBothFail,
-    events::{Events, OnError, guarded},
+    events::{Events, guarded},
 };
 
 #[must_use = "a builder does nothing until `build` is called"]
 pub struct HybridBuilder<P, F> {
     failover: failover::Builder<P, F>,
     when_both_fail: WhenBothFail,
-    on_error: Option<Box<OnError>>,
 }
 
 impl<P, F> HybridBuilder<P, F>
@@ -26,7 +25,7 @@ where
     F: RateLimiter + Send + Sync + 'static,
 {
     pub(super) fn new(primary: P, fallback: F) -> Self {
-        Self { failover: Failover::builder(primary, fallback), when_both_fail: WhenBothFail::Error, on_error: None }
+        Self { failover: Failover::builder(primary, fallback), when_both_fail: WhenBothFail::Error }
     }
 
     pub fn timeout(self, timeout: Duration) -> Self {
@@ -47,7 +46,8 @@ where
     }
 
     pub fn on_error(self, callback: impl Fn(Side, &(dyn Error + 'static)) + Send + Sync + 'static) -> Self {
-        Self { on_error: Some(Box::new(callback)), ..self }
+        let failover = self.failover.on_error(move |side, error| guarded("on_error", || callback(side, error)));
+        Self { failover, ..self }
     }
 
     pub fn when_both_fail(self, when_both_fail: WhenBothFail) -> Self {
@@ -101,7 +101,7 @@ where
     }
 
     fn observe(&mut self) -> Arc<Events> {
-        let events = Arc::new(Events::new(self.on_error.take()));
+        let events = Arc::new(Events::default());
         self.failover.observer = Some(Arc::<Events>::clone(&events));
         events
     }

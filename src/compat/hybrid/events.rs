@@ -1,21 +1,11 @@
-//! Counters and callbacks that a `Hybrid` has in addition to those of a `Failover`.
+//! Counters that a `Hybrid` has in addition to those of a `Failover`.
 
 use std::{
-    error::Error,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use crate::stores::failover::{FailoverStats, Observer, State};
-
-pub(super) type OnError = dyn Fn(Side, &(dyn Error + 'static)) + Send + Sync;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum Side {
-    Primary,
-    Fallback,
-}
+use crate::stores::failover::{FailoverStats, Observer, Side, State};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -48,14 +38,9 @@ pub(super) struct Events {
     primary_timeouts: AtomicU64,
     fallback_errors: AtomicU64,
     fallback_timeouts: AtomicU64,
-    on_error: Option<Box<OnError>>,
 }
 
 impl Events {
-    pub(super) fn new(on_error: Option<Box<OnError>>) -> Self {
-        Self { on_error, ..Self::default() }
-    }
-
     pub(super) fn stats(&self, state: State, stats: FailoverStats) -> HybridStats {
         HybridStats {
             state,
@@ -81,8 +66,7 @@ impl Observer for Events {
         self.probes.fetch_add(1, Relaxed);
     }
 
-    fn failed(&self, side: &'static str, is_timeout: bool, failure: &(dyn Error + 'static)) {
-        let side = if side == "primary" { Side::Primary } else { Side::Fallback };
+    fn failed(&self, side: Side, is_timeout: bool) {
         let counter = match (side, is_timeout) {
             (Side::Primary, false) => &self.primary_errors,
             (Side::Primary, true) => &self.primary_timeouts,
@@ -90,9 +74,6 @@ impl Observer for Events {
             (Side::Fallback, true) => &self.fallback_timeouts,
         };
         counter.fetch_add(1, Relaxed);
-        if let Some(callback) = &self.on_error {
-            guarded("on_error", || callback(side, failure));
-        }
     }
 }
 

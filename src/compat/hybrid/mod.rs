@@ -20,9 +20,9 @@ use crate::{
     stores::failover::Failover,
 };
 
-pub use crate::stores::failover::{FailoverError as HybridError, Failure, State};
+pub use crate::stores::failover::{FailoverError as HybridError, Failure, Side, State};
 pub use builder::HybridBuilder;
-pub use events::{HybridStats, Side};
+pub use events::HybridStats;
 
 use events::Events;
 

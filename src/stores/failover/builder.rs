@@ -1,15 +1,15 @@
 //! Settings of a [`Failover`].
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{error::Error, fmt, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
 use crate::{node::Clock, rate_limiter::RateLimiter, setting::InvalidSetting};
 
 use super::{
-    Failover, FailoverStats,
+    Failover, FailoverStats, Side,
     breaker::{Breaker, State},
-    decide::{Observer, OnStateChange, Shared},
+    decide::{Observer, OnError, OnStateChange, Shared},
 };
 
 /// Builder for a [`Failover`]. [`build`](Self::build) checks the settings and creates the limiter.
@@ -20,6 +20,7 @@ pub struct Builder<P, F> {
     timeout: Duration,
     cool_off: Duration,
     on_state_change: Option<Box<OnStateChange>>,
+    on_error: Option<Box<OnError>>,
     pub(crate) observer: Option<Arc<dyn Observer>>,
     clock: Clock,
 }
@@ -39,6 +40,7 @@ where
             timeout: Duration::from_millis(50),
             cool_off: Duration::from_secs(5),
             on_state_change: None,
+            on_error: None,
             observer: None,
             clock: Clock::system(),
         }
@@ -80,6 +82,16 @@ where
         self
     }
 
+    /// Sets a function that is called after each error or timeout of either limiter, even if the caller gets a
+    /// decision. The error is a [`Failure`](super::Failure) of that limiter's error type.
+    ///
+    /// The callback must not block, because it runs inline in the request that failed. It is not called for requests
+    /// that skip the primary because the breaker is open.
+    pub fn on_error(mut self, callback: impl Fn(Side, &(dyn Error + 'static)) + Send + Sync + 'static) -> Self {
+        self.on_error = Some(Box::new(callback));
+        self
+    }
+
     /// Sets the clock; the default is the system clock. Tests can use a [`ManualClock`](crate::ManualClock). Timeouts
     /// do not depend on this clock: tokio's timer measures them, and tests can pause that timer.
     pub fn clock(mut self, clock: impl Into<Clock>) -> Self {
@@ -107,6 +119,7 @@ where
             stats: Mutex::new(FailoverStats::default()),
             timeout: self.timeout,
             on_state_change: self.on_state_change,
+            on_error: self.on_error,
             observer: self.observer,
             clock: self.clock,
         };

@@ -12,7 +12,7 @@ use crate::{
 };
 
 use super::{
-    FailoverError, Failure,
+    FailoverError, Failure, Side,
     breaker::{Breaker, Change, State, Ticket},
 };
 
@@ -26,13 +26,14 @@ use super::{
 const MAX_DEBT: u32 = 3;
 
 pub(super) type OnStateChange = dyn Fn(State, State) + Send + Sync;
+pub(super) type OnError = dyn Fn(Side, &(dyn std::error::Error + 'static)) + Send + Sync;
 
 /// Receives the events that [`FailoverStats`] does not count.
 pub(crate) trait Observer: Send + Sync {
     /// Records a call to the primary while the breaker is half open.
     fn probing(&self);
-    /// Records a failure. `side` is `primary` or `fallback`.
-    fn failed(&self, side: &'static str, is_timeout: bool, failure: &(dyn std::error::Error + 'static));
+    /// Records a failure.
+    fn failed(&self, side: Side, is_timeout: bool);
 }
 
 /// Counters of a [`Failover`](super::Failover) since it was created.
@@ -57,6 +58,7 @@ pub(super) struct Shared<P, F> {
     pub(super) stats: Mutex<FailoverStats>,
     pub(super) timeout: Duration,
     pub(super) on_state_change: Option<Box<OnStateChange>>,
+    pub(super) on_error: Option<Box<OnError>>,
     pub(super) observer: Option<Arc<dyn Observer>>,
     pub(super) clock: Clock,
 }
@@ -159,7 +161,7 @@ where
         drop(guard);
         let failure = answer.as_ref().err();
         if let Some(failure) = failure {
-            self.count_failure("primary", failure);
+            self.count_failure(Side::Primary, failure);
         }
         self.report(change, failure);
         answer
@@ -190,7 +192,7 @@ where
                 return answer;
             }
         };
-        let Some(known) = self.counted("fallback", mirrored) else { return answer };
+        let Some(known) = self.counted(Side::Fallback, mirrored) else { return answer };
         if is_request && (!known.allowed || known.remaining < answer.remaining) && self.is_recovering() {
             let has_consumed = !answer.exempt && request.op != Op::Peek && request.permits > 0;
             if !known.allowed && has_consumed && !self.must_catch_up(&answer, &known) {
@@ -206,7 +208,7 @@ where
         if self.may_overdraw(request.op, &known) {
             let charge = Request { op: Op::Charge, method: Method::Call, ..request };
             match charge.send_now(&self.fallback) {
-                Some(charged) => _ = self.counted("fallback", charged),
+                Some(charged) => _ = self.counted(Side::Fallback, charged),
                 None => _ = tokio::spawn(self.mirror(charge)),
             }
         }
@@ -244,10 +246,10 @@ where
 
     /// Mirrors an operation to a fallback that has to be awaited.
     async fn mirror(self: Arc<Self>, request: Request) {
-        let known = self.counted("fallback", request.send(&self.fallback, self.timeout).await);
+        let known = self.counted(Side::Fallback, request.send(&self.fallback, self.timeout).await);
         if known.is_some_and(|known| self.may_overdraw(request.op, &known)) {
             self.counted(
-                "fallback",
+                Side::Fallback,
                 Request { op: Op::Charge, method: Method::Call, ..request }.send(&self.fallback, self.timeout).await,
             );
         }
@@ -256,13 +258,13 @@ where
     /// Refunds the primary's permits of a request that the fallback has refused.
     async fn take_back(self: Arc<Self>, request: Request, admission: Decision) {
         let refund = Request { op: Op::Refund, method: Method::RefundAfter(admission, Duration::ZERO), ..request };
-        self.counted("primary", refund.send(&self.primary, self.timeout).await);
+        self.counted(Side::Primary, refund.send(&self.primary, self.timeout).await);
     }
 
     /// Returns the decision, or records the failure of a call whose error no caller receives.
     fn counted<E: std::error::Error + 'static>(
         &self,
-        side: &'static str,
+        side: Side,
         answer: Result<Decision, Failure<E>>,
     ) -> Option<Decision> {
         answer.inspect_err(|failure| self.count_failure(side, failure)).ok()
@@ -284,7 +286,7 @@ where
             Err(fallback) => {
                 stats.unanswered += 1;
                 drop(stats);
-                self.count_failure("fallback", &fallback);
+                self.count_failure(Side::Fallback, &fallback);
                 Err(match primary_failure {
                     Some(primary) => FailoverError::Both { primary, fallback },
                     None => FailoverError::Fallback { fallback },
@@ -295,17 +297,20 @@ where
 
     /// Records a failure of one of the limiters. The log level is only debug, because every call can fail during an
     /// outage.
-    fn count_failure<E: std::error::Error + 'static>(&self, side: &'static str, failure: &Failure<E>) {
+    fn count_failure<E: std::error::Error + 'static>(&self, side: Side, failure: &Failure<E>) {
         let policy = self.primary.policy().name;
         #[cfg(feature = "metrics")]
         {
             let kind = if matches!(failure, Failure::TimedOut(_)) { "timeout" } else { "error" };
-            metrics::counter!("peerlimit_store_errors_total", "policy" => policy, "side" => side, "kind" => kind)
+            metrics::counter!("peerlimit_store_errors_total", "policy" => policy, "side" => side.name(), "kind" => kind)
                 .increment(1);
         }
-        tracing::debug!(policy, side, error = %failure, "limiter call failed");
+        tracing::debug!(policy, side = side.name(), error = %failure, "limiter call failed");
         if let Some(observer) = &self.observer {
-            observer.failed(side, matches!(failure, Failure::TimedOut(_)), failure);
+            observer.failed(side, matches!(failure, Failure::TimedOut(_)));
+        }
+        if let Some(callback) = &self.on_error {
+            callback(side, failure);
         }
     }
 

@@ -2,6 +2,26 @@
 
 use std::{error::Error, time::Duration};
 
+/// One of the two limiters of a [`Failover`](super::Failover).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Side {
+    /// The limiter that normally decides.
+    Primary,
+    /// The limiter that decides while the primary fails.
+    Fallback,
+}
+
+impl Side {
+    /// Returns the name in logs and metrics.
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Primary => "primary",
+            Self::Fallback => "fallback",
+        }
+    }
+}
+
 /// How a limiter failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

@@ -51,8 +51,8 @@
 //! # Monitoring
 //!
 //! [`Failover::state`] and [`Failover::stats`] return the state and the counters. A warning with the last error is
-//! logged when the fallback takes over. The feature `metrics` adds the metrics below. Their label `policy` is the name
-//! of the primary's policy.
+//! logged when the fallback takes over, and [`Builder::on_error`] receives every error. The feature `metrics` adds the
+//! metrics below. Their label `policy` is the name of the primary's policy.
 //!
 //! | metric | value |
 //! |---|---|
@@ -75,7 +75,7 @@ use crate::{
 pub use breaker::State;
 pub use builder::Builder;
 pub use decide::FailoverStats;
-pub use error::{FailoverError, Failure};
+pub use error::{FailoverError, Failure, Side};
 
 pub(crate) use decide::Observer;
 use decide::{Method, Request, Shared};

@@ -8,7 +8,7 @@ use std::{
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use peerlimit::{
     Limiter, Quota, RateLimiter,
-    stores::failover::{Failover, State},
+    stores::failover::{Failover, Side, State},
 };
 use tokio::time::sleep;
 
@@ -48,6 +48,29 @@ async fn state_changes_are_reported_in_order() {
         (State::HalfOpen, State::Closed),
     ];
     assert_eq!(*changes.lock().unwrap(), expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_failure_reaches_the_callback_for_errors() {
+    let clock = clock();
+    let [(store, _), (other_store, _)] = [pair(QUOTA, &clock), pair(QUOTA, &clock)];
+    let errors = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&errors);
+    let failover = Failover::builder(store.clone(), other_store.clone())
+        .clock(clock)
+        .on_error(move |side, error| seen.lock().unwrap().push((side, error.to_string() == "no answer within 50ms")))
+        .build()
+        .unwrap();
+    for (primary, fallback, expected) in [
+        (FAILS, WORKS, vec![(Side::Primary, false)]),
+        (Mode::Hangs, FAILS, vec![(Side::Primary, true), (Side::Fallback, false)]),
+        (WORKS, WORKS, vec![]),
+    ] {
+        store.set(primary);
+        other_store.set(fallback);
+        assert_eq!(failover.decide(b"user", 1).await.is_ok(), expected.len() < 2);
+        assert_eq!(std::mem::take(&mut *errors.lock().unwrap()), expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]
