@@ -45,6 +45,8 @@
 //!   one key.
 //! - **Plans and bans.** [`Scope::set_rules`] loads plans, quotas for single keys, exemptions and blocks. [`Scope::ban`]
 //!   refuses a key on all nodes for a time, and a [lockout](Rules::lockout) does so at its first refusal.
+//! - **Paid plans.** [`Scope::usage`] shows what a key has used. [`Scope::starting_on`] and [`Scope::with_limit`] give
+//!   each customer a billing day and a number of their own.
 //! - **Generic code** takes a [`RateLimiter`], or a [`DynRateLimiter`] if limiters have different types.
 //! - **Life cycle.** [`Limiter::ready`] resolves when the node has received the cluster's state, or has found no peers.
 //!   It also resolves if peers do not answer in time. [`Limiter::close`] publishes the remaining updates and leaves the
@@ -119,7 +121,7 @@ pub use gossip::{
 };
 pub use limiter::{
     Acquiring, Builder, Exact, Health, InFlight, InFlightStats, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError,
-    Slot, SlotError, SnapshotHealth, StartError, Wait, WaitError,
+    Slot, SlotError, SnapshotHealth, StartError, Usage, Wait, WaitError,
 };
 pub use node::{Clock, ManualClock};
 pub use rate_limiter::{Answer, Ask, DynError, DynRateLimiter, Op, Policy, RateLimiter, Refill};

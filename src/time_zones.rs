@@ -36,7 +36,10 @@ impl ZoneId {
 mod database {
     use std::{collections::BTreeMap, num::NonZeroU32};
 
-    use jiff::{Timestamp, tz::TimeZone};
+    use jiff::{
+        Timestamp,
+        tz::{TimeZone, TimeZoneDatabase},
+    };
     use parking_lot::RwLock;
 
     use crate::time_zones::{TimeZoneError, ZoneId};
@@ -44,12 +47,17 @@ mod database {
     /// The zones in use. The database bounds their number, at about 600.
     static ZONES: RwLock<BTreeMap<ZoneId, &'static TimeZone>> = RwLock::new(BTreeMap::new());
 
+    /// Looks up a zone in the system's database, and then in the bundled one. Some systems lack the older names.
+    fn find(system: &TimeZoneDatabase, name: &str) -> Option<TimeZone> {
+        let zone = system.get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok();
+        // Some systems list their own zone as `localtime`, which may differ between nodes.
+        zone.filter(|_| !name.eq_ignore_ascii_case("localtime"))
+    }
+
     impl ZoneId {
         pub(super) fn load(name: &str) -> Result<Self, TimeZoneError> {
             let unknown = || TimeZoneError::Unknown { name: name.chars().take(100).collect() };
-            // Some systems list their own zone as `localtime`, which may differ between nodes.
-            let zone =
-                TimeZone::get(name).ok().filter(|_| !name.eq_ignore_ascii_case("localtime")).ok_or_else(unknown)?;
+            let zone = find(jiff::tz::db(), name).ok_or_else(unknown)?;
             let hash = xxhash_rust::xxh3::xxh3_64(zone.iana_name().ok_or_else(unknown)?.as_bytes());
             let id = Self(NonZeroU32::new(hash as u32).unwrap_or(NonZeroU32::MIN));
             ZONES.write().entry(id).or_insert_with(|| Box::leak(Box::new(zone)));
@@ -75,6 +83,13 @@ mod database {
             let shown = TimeZone::UTC.to_datetime(Timestamp::from_second(local).ok()?);
             Some(self.zone()?.to_timestamp(shown).ok()?.as_second())
         }
+    }
+
+    #[test]
+    fn name_that_the_system_lacks_is_found_in_the_bundle() {
+        let name_of = |name| Some(find(&TimeZoneDatabase::none(), name)?.iana_name()?.to_owned());
+        assert_eq!(name_of("us/pacific").as_deref(), Some("US/Pacific"));
+        assert_eq!(name_of("Mars/Olympus"), None);
     }
 
     #[test]

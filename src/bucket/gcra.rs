@@ -105,8 +105,18 @@ impl Gcra {
         Self { tolerance: self.tolerance.saturating_sub(kept), burst: self.burst.saturating_sub(keep), ..self }
     }
 
+    /// Returns the current form of `earlier`, which is this quota with its reserve. A count also keeps its limit, which
+    /// may differ from that of its tier.
+    pub(crate) const fn sized_as(self, earlier: &Self) -> Self {
+        if self.is_window && earlier.is_window {
+            Self { price: self.price, ..*earlier }
+        } else {
+            self.keeping(earlier.kept())
+        }
+    }
+
     /// Returns the number of permits that each request must leave in the bucket; see [`Gcra::keeping`].
-    pub(crate) const fn kept(&self) -> u64 {
+    pub(super) const fn kept(&self) -> u64 {
         (self.debt_limit / 2 - self.tolerance) / self.interval
     }
 
@@ -298,6 +308,11 @@ impl Gcra {
     /// match it, and must not take too many permits from the client.
     pub const fn missing(&self, tat: Tat, now: Timestamp) -> Missing {
         self.missing_without(tat, now, 0)
+    }
+
+    /// Returns the permits that a bucket lacks, rounded up. Assumes that each has cost the current price.
+    pub(crate) const fn consumed(&self, tat: Tat, now: Timestamp) -> u64 {
+        tat.0.saturating_sub(self.at(now)).div_ceil(self.price)
     }
 
     /// Returns a level after it has refilled for the time `elapsed`. The count of a calendar window stays as it is.

@@ -8,6 +8,7 @@ mod gcra;
 mod level;
 mod parse;
 mod quota;
+mod quota_error;
 mod timestamp;
 mod window;
 
@@ -18,7 +19,8 @@ pub use decision::{Decision, Reason};
 pub use gcra::Gcra;
 pub use level::{Missing, Tat};
 pub use parse::ParseQuotaError;
-pub use quota::{Quota, QuotaError};
+pub use quota::Quota;
+pub use quota_error::QuotaError;
 pub use timestamp::{Now, Timestamp};
 pub use window::Window;
-pub(crate) use window::WindowId;
+pub(crate) use window::{Anchor, WindowId};

@@ -33,7 +33,7 @@ pub enum ParseQuotaError {
     /// The text does not have the form of a quota.
     #[error(
         "{text:?} is not a quota; expected COUNT/PERIOD, as in \"100/s\", \"5/10m\" or \"100/s burst 50\", or a \
-         calendar window, as in \"1000 per calendar day in Europe/Berlin\""
+         calendar window, as in \"1000 per calendar day in Europe/Berlin\" or \"1000 per calendar month from day 15\""
     )]
     Form {
         /// The text.
@@ -98,6 +98,7 @@ fn hint(error: &QuotaError) -> &'static str {
 /// | units | `w`, `d`, `h`, `m`, `s`, `ms`, `us`, `ns`, and names such as `sec`, `min` or `hours` |
 /// | burst | `100/s burst 50`, `100/s, burst=50`, `100/s (burst: 50)` |
 /// | [calendar window](Quota::per_calendar) | `10000 per calendar month`, `1k/calendar day in Europe/Berlin` |
+/// | [start day](Quota::starting_on) of a month, before or after the zone | `from day 15`, `starting on the 15th` |
 ///
 /// Ambiguous text is rejected: the unit `M` (minutes or months), months and years without `calendar` (their lengths
 /// vary), `1.000` (one or a thousand), and a count that is not a whole number.
@@ -135,6 +136,7 @@ impl fmt::Display for Quota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(window) = self.window() {
             write!(f, "{} per calendar {window}", self.count())?;
+            self.start_day().filter(|day| *day != 1).map_or(Ok(()), |day| write!(f, " from day {day}"))?;
             self.time_zone().map_or(Ok(()), |zone| write!(f, " in {zone}"))?;
         } else {
             write!(f, "{}/", self.count())?;
@@ -169,8 +171,8 @@ enum Problem {
 /// The part of a quota after its count.
 enum Per<'a> {
     Period(Duration),
-    /// A calendar window, and the name of its time zone.
-    Window(Window, &'a str),
+    /// A calendar window, its start day, and the name of its time zone.
+    Window(Window, Option<u64>, &'a str),
 }
 
 /// The text that remains to be parsed. Each method skips leading white space.
@@ -194,8 +196,10 @@ impl<'a> Reader<'a> {
         }
         let quota = match per {
             Per::Period(period) => Quota::new(count, period).map_err(Problem::Range)?,
-            Per::Window(window, zone) => {
-                Quota::calendar(count, window).map_err(Problem::Range)?.with_zone(zone).map_err(Problem::TimeZone)?
+            Per::Window(window, day, zone) => {
+                let quota = Quota::calendar(count, window).map_err(Problem::Range)?;
+                let on = |day| quota.with_start_day(u8::try_from(day).map_err(|_| QuotaError::StartDay { day })?);
+                day.map_or(Ok(quota), on).map_err(Problem::Range)?.with_zone(zone).map_err(Problem::TimeZone)?
             }
         };
         let quota = burst.map_or(Ok(quota), |burst| quota.with_burst(burst)).map_err(Problem::Range)?;
@@ -256,13 +260,38 @@ impl<'a> Reader<'a> {
         let cause = "a calendar window is one second, minute, hour, day, week, month or year";
         let window = Window::ALL.into_iter().find(|window| is_name(word, window.name()));
         let window = window.ok_or(Problem::Ambiguous(cause))?;
-        if !self.keyword(&["in"]) {
-            self.keyword(&["utc"]);
-            return Ok(Per::Window(window, "UTC"));
+        let (day, zone) = (self.start_day()?, self.zone());
+        Ok(Per::Window(window, if day.is_some() { day } else { self.start_day()? }, zone))
+    }
+
+    fn zone(&mut self) -> &'a str {
+        if !self.clause(&["in"]) {
+            self.clause(&["utc"]);
+            return "UTC";
         }
         let (zone, rest) = self.split(|char| !char.is_whitespace() && !",;".contains(char));
         self.0 = rest;
-        Ok(Per::Window(window, zone))
+        zone
+    }
+
+    /// Reads a start day, such as `from day 15` or `starting on the 15th`, if one follows.
+    fn start_day(&mut self) -> Result<Option<u64>, Problem> {
+        if !self.clause(&["from", "starting", "starts", "start", "beginning", "on"]) {
+            return Ok(None);
+        }
+        for words in [&["on", "from"][..], &["the"], &["day"]] {
+            self.keyword(words);
+        }
+        let day = self.digits().parse().map_err(|_| Problem::Form)?;
+        self.keyword(&["st", "nd", "rd", "th"]);
+        Ok(Some(day))
+    }
+
+    /// Like [`Reader::keyword`], for a word that may follow a comma.
+    fn clause(&mut self, words: &[&str]) -> bool {
+        let mut ahead = Self(self.0);
+        ahead.symbol(&[',']);
+        ahead.keyword(words).then(|| *self = ahead).is_some()
     }
 
     /// Reads a period, such as `10m` or `day`.

@@ -1,10 +1,10 @@
 //! Quotas: a refill rate and a burst size, or a count for each calendar window.
 
-use std::{num::NonZeroU32, time::Duration};
+use std::{num::NonZeroU32, ops::Range, time::Duration};
 
 use crate::time_zones::{TimeZoneError, ZoneId};
 
-use super::{Window, timestamp::TICKS_PER_NANO};
+use super::{Anchor, QuotaError, Window, timestamp::TICKS_PER_NANO};
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 const DAY: u64 = 24 * 60 * 60;
@@ -48,6 +48,8 @@ pub struct Quota {
     window: Option<Window>,
     /// `None` for UTC, and without a window.
     zone: Option<ZoneId>,
+    /// See [`Anchor::late_days`]. 0 unless the window is a month.
+    late_days: u8,
 }
 
 impl Quota {
@@ -76,7 +78,7 @@ impl Quota {
         if count == 0 || nanos > count as u128 * Self::MAX_INTERVAL.as_nanos() {
             return Err(QuotaError::TooSlow { count, period });
         }
-        Self { count, period, burst: 0, refuses_all: false, window: None, zone: None }.with_burst(count)
+        Self { count, period, burst: 0, refuses_all: false, window: None, zone: None, late_days: 0 }.with_burst(count)
     }
 
     /// Returns a quota with the same rate and a burst of `burst` permits.
@@ -163,13 +165,43 @@ impl Quota {
             return Err(QuotaError::WindowCount { count });
         }
         let period = Duration::from_secs(window.seconds().unsigned_abs());
-        Ok(Self { count, period, burst: count, refuses_all: false, window: Some(window), zone: None })
+        Ok(Self { count, period, burst: count, refuses_all: false, window: Some(window), zone: None, late_days: 0 })
+    }
+
+    /// Returns this monthly quota with windows that start on `day`, from 1 to 31. In a month without that day, the
+    /// window starts on the last day. See [the guide](crate::guide::windows#start-days).
+    ///
+    /// ```
+    /// use peerlimit::{Quota, Window};
+    ///
+    /// const PLAN: Quota = Quota::per_calendar(10_000, Window::Month).starting_on(15);
+    /// assert_eq!("10000 per calendar month from day 15".parse(), Ok(PLAN));
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`Quota::with_start_day`] would return an error. In a constant, this is a compile error.
+    pub const fn starting_on(self, day: u8) -> Self {
+        Self::expect_valid(self.with_start_day(day))
+    }
+
+    /// Returns the same quota as [`starting_on`](Self::starting_on), for a day that is known only at run time.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error unless the window is a month, and `day` is from 1 to 31.
+    pub const fn with_start_day(self, day: u8) -> Result<Self, QuotaError> {
+        match (self.window, day) {
+            (Some(Window::Month), 1..=31) => Ok(Self { late_days: day - 1, ..self }),
+            (Some(Window::Month), _) => Err(QuotaError::StartDay { day: day as u64 }),
+            _ => Err(QuotaError::StartDayWithoutMonth),
+        }
     }
 
     /// Returns this quota with its windows in a time zone of the IANA database.
     ///
-    /// The zone's rules are read once, from the system's database, or else from the copy in the crate `jiff`. All nodes
-    /// need the same rules.
+    /// The zone's rules are read once, from the system's database, or from the copy in the crate `jiff` if the system
+    /// lacks the name. All nodes need [the same rules](crate::guide::windows#time-zones).
     ///
     /// ```
     /// use peerlimit::{Quota, Window};
@@ -206,8 +238,29 @@ impl Quota {
         self.zone
     }
 
+    /// Returns the day on which the windows start, from 1 to 31; `None` unless they are months.
+    pub const fn start_day(&self) -> Option<u8> {
+        if matches!(self.window, Some(Window::Month)) { Some(self.late_days + 1) } else { None }
+    }
+
+    pub(crate) const fn anchor(&self) -> Anchor {
+        Anchor { zone: self.zone, late_days: self.late_days }
+    }
+
+    /// Returns the window that contains the Unix time `second`, or `None` if the quota is a token bucket.
+    pub(crate) fn window_around(&self, second: i64) -> Option<Range<i64>> {
+        Some(self.window?.around(second, self.anchor()))
+    }
+
+    /// Returns the quota as peers and snapshots know it: in UTC, with months that begin on the 1st.
     pub(crate) const fn without_zone(self) -> Self {
-        Self { zone: None, ..self }
+        Self { zone: None, late_days: 0, ..self }
+    }
+
+    /// Returns a calendar quota with another valid count.
+    pub(crate) const fn with_count(self, count: u64) -> Self {
+        debug_assert!(self.window.is_some() && count != 0 && count <= Self::MAX_BURST);
+        Self { count, burst: count, ..self }
     }
 
     /// Returns the token bucket that comes closest to this quota.
@@ -219,7 +272,7 @@ impl Quota {
             (self.period.as_secs(), self.count.div_ceil(Self::MAX_RATE_PER_SECOND), self.count * 29 * DAY);
         let seconds = if seconds < least { least } else { seconds };
         let period = Duration::from_secs(if seconds > most { most } else { seconds });
-        Self { period, window: None, zone: None, ..self }
+        Self { period, window: None, ..self.without_zone() }
     }
 
     /// Returns a quota of one permit every `interval`, with a burst of one.
@@ -304,14 +357,12 @@ impl Quota {
         [self.count, self.period.as_nanos() as u64, self.burst, self.calendar_word() | self.refuses_all as u64]
     }
 
-    /// Returns the [code](Window::code) of the window in bits 1 to 3, and the zone in the highest 32. Returns
-    /// 0 for a token bucket.
+    /// Returns the [code](Window::code) of the window in bits 1 to 3, the start day in bits 4 to 8, and the zone in
+    /// the highest 32. Returns 0 for a token bucket.
     pub(crate) const fn calendar_word(&self) -> u64 {
-        match (self.window, self.zone) {
-            (Some(window), Some(zone)) => (zone.0.get() as u64) << 32 | window.code() << 1,
-            (Some(window), None) => window.code() << 1,
-            (None, _) => 0,
-        }
+        let Some(window) = self.window else { return 0 };
+        let zone = if let Some(zone) = self.zone { zone.0.get() as u64 } else { 0 };
+        zone << 32 | (self.late_days as u64) << 4 | window.code() << 1
     }
 
     /// Restores a quota from its [`words`](Self::words).
@@ -321,13 +372,21 @@ impl Quota {
             None => None,
         };
         let (refuses_all, window) = (flags & 1 != 0, Window::from_code(flags >> 1 & 7));
-        Self { count, period: Duration::from_nanos(nanos), burst, refuses_all, window, zone }
+        Self {
+            count,
+            period: Duration::from_nanos(nanos),
+            burst,
+            refuses_all,
+            window,
+            zone,
+            late_days: (flags >> 4 & 31) as u8,
+        }
     }
 
     /// Like [`Quota::from_words`], for words from outside the process. Returns `None` if they are no valid quota. The
     /// result has no time zone.
     pub(crate) fn from_foreign_words(words: [u64; 4]) -> Option<Self> {
-        let Self { count, period, burst, refuses_all, window, zone } = Self::from_words(words);
+        let Self { count, period, burst, refuses_all, window, zone, .. } = Self::from_words(words);
         let quota = window.map_or_else(|| Self::new(count, period), |window| Self::calendar(count, window)).ok()?;
         let quota = Self { refuses_all, ..quota.with_burst(burst).ok()? };
         (Self { zone, ..quota }.words() == words).then_some(quota)
@@ -338,77 +397,6 @@ impl Quota {
         match result {
             Ok(quota) => quota,
             Err(error) => panic!("{}", error.summary()),
-        }
-    }
-}
-
-/// The reason why a quota is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum QuotaError {
-    /// The rate is above [`Quota::MAX_RATE_PER_SECOND`].
-    #[error("quota rate is {count} per {period:?}, must be at most {} per second", Quota::MAX_RATE_PER_SECOND)]
-    TooFast {
-        /// The requested count.
-        count: u64,
-        /// The requested period.
-        period: Duration,
-    },
-    /// The rate is below one permit per [`Quota::MAX_INTERVAL`].
-    #[error("quota rate is {count} per {period:?}, must be at least 1 per {:?}", Quota::MAX_INTERVAL)]
-    TooSlow {
-        /// The requested count.
-        count: u64,
-        /// The requested period.
-        period: Duration,
-    },
-    /// The burst is zero, or above [`Quota::MAX_BURST`].
-    #[error("quota burst is {burst}, must be from 1 to {}", Quota::MAX_BURST)]
-    Burst {
-        /// The requested burst.
-        burst: u64,
-    },
-    /// The burst takes longer than [`Quota::MAX_REFILL_TIME`] to refill.
-    #[error(
-        "quota burst is {burst}, too large for a rate of {count} per {period:?}; the bucket must refill within {:?}",
-        Quota::MAX_REFILL_TIME
-    )]
-    RefillTooLong {
-        /// The requested burst.
-        burst: u64,
-        /// The rate's number of permits per period.
-        count: u64,
-        /// The period of the rate.
-        period: Duration,
-    },
-    /// The count of a calendar window is zero, or above [`Quota::MAX_BURST`].
-    #[error("quota count is {count}, must be from 1 to {} in a calendar window", Quota::MAX_BURST)]
-    #[non_exhaustive]
-    WindowCount {
-        /// The requested count.
-        count: u64,
-    },
-    /// A calendar window has no burst of its own.
-    #[error("quota burst is {burst}, must equal the count ({count}): a calendar window has no separate burst")]
-    #[non_exhaustive]
-    BurstInWindow {
-        /// The requested burst.
-        burst: u64,
-        /// The count of the window.
-        count: u64,
-    },
-}
-
-impl QuotaError {
-    /// Returns a static message for panics in a `const fn`, where values cannot be formatted.
-    const fn summary(&self) -> &'static str {
-        match self {
-            Self::TooFast { .. } => "quota rate is above 1,000,000 per second",
-            Self::TooSlow { .. } => "quota rate is below 1 per 30 days",
-            Self::Burst { .. } => "quota burst is 0 or above 2^32 - 1",
-            Self::RefillTooLong { .. } => "quota burst takes more than ten years to refill",
-            Self::WindowCount { .. } => "quota count is 0 or above 2^32 - 1",
-            Self::BurstInWindow { .. } => "a calendar window has no separate burst",
         }
     }
 }

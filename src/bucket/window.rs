@@ -21,10 +21,24 @@ pub enum Window {
     Day,
     /// A week, which begins on Monday.
     Week,
-    /// A month, which begins on the 1st.
+    /// A month, which begins on the 1st, or on the quota's [start day](super::Quota::starting_on).
     Month,
     /// A year, which begins on 1 January.
     Year,
+}
+
+/// Where windows lie in time. The default is UTC, with months that begin on the 1st.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Anchor {
+    pub(crate) zone: Option<ZoneId>,
+    /// The number of days after the 1st on which a month begins, from 0 to 30.
+    pub(crate) late_days: u8,
+}
+
+impl Anchor {
+    pub(crate) const fn in_zone(zone: Option<ZoneId>) -> Self {
+        Self { zone, late_days: 0 }
+    }
 }
 
 impl Window {
@@ -49,33 +63,33 @@ impl Window {
         [1, 60, HOUR, DAY, 7 * DAY, 30 * DAY, 365 * DAY][self as usize - 1]
     }
 
-    /// Returns the window that contains the Unix time `second`. Without a zone, the window is in UTC.
-    pub(crate) fn around(self, second: i64, zone: Option<ZoneId>) -> Range<i64> {
-        zone.and_then(|zone| self.in_zone(second, zone)).unwrap_or_else(|| self.in_utc(second))
+    /// Returns the window that contains the Unix time `second`.
+    pub(crate) fn around(self, second: i64, Anchor { zone, late_days }: Anchor) -> Range<i64> {
+        zone.and_then(|zone| self.in_zone(second, zone, late_days)).unwrap_or_else(|| self.in_utc(second, late_days))
     }
 
     /// Returns the length in seconds of the window with this [tag](WindowId::tag), or the usual one if it is no such tag.
     #[cfg(feature = "tower")]
-    pub(crate) fn seconds_of(self, tag: u32, zone: Option<ZoneId>) -> i64 {
+    pub(crate) fn seconds_of(self, tag: u32, anchor: Anchor) -> i64 {
         // A tag has the low 29 bits of the end. Only one choice of the other bits makes it a multiple of 15 minutes.
         let mut ends = (0..1 << (WindowId::END_BITS - 29)).map(|high| high << 29 | i64::from(tag >> 3));
         let is_end = |end: &i64| end % (15 * 60) == 0 && WindowId::new(self, *end).tag() == tag;
-        let window = (self >= Self::Day).then(|| ends.find(is_end)).flatten().map(|end| self.around(end - 1, zone));
+        let window = (self >= Self::Day).then(|| ends.find(is_end)).flatten().map(|end| self.around(end - 1, anchor));
         window.map_or(self.seconds(), |window| window.end - window.start)
     }
 
-    fn in_zone(self, second: i64, zone: ZoneId) -> Option<Range<i64>> {
+    fn in_zone(self, second: i64, zone: ZoneId, late_days: u8) -> Option<Range<i64>> {
         let offset = zone.offset_at(second)?;
-        let local = self.in_utc(second + offset);
+        let local = self.in_utc(second + offset, late_days);
         if self < Self::Day {
             return Some(local.start - offset..local.end - offset);
         }
         let (start, end) = (zone.instant_of(local.start)?, zone.instant_of(local.end)?);
         // Clocks that go back across midnight do not begin the past day again.
-        Some(if second < end { start..end } else { end..zone.instant_of(self.in_utc(local.end).end)? })
+        Some(if second < end { start..end } else { end..zone.instant_of(self.in_utc(local.end, late_days).end)? })
     }
 
-    fn in_utc(self, second: i64) -> Range<i64> {
+    fn in_utc(self, second: i64, late_days: u8) -> Range<i64> {
         let months = match self {
             Self::Month => 1,
             Self::Year => 12,
@@ -85,13 +99,15 @@ impl Window {
                 return start..start + self.seconds();
             }
         };
-        // 400 years have 146,097 days and 4,800 months. The estimate is too low by at most two months.
-        let mut month = (second.div_euclid(DAY) * 4_800).div_euclid(146_097) - 1;
-        while start_of_month(month + 1) <= second {
+        // A month that lacks the start day begins on its last day.
+        let start = |month| (start_of_month(month) + i64::from(late_days) * DAY).min(start_of_month(month + 1) - DAY);
+        // 400 years have 146,097 days and 4,800 months. The estimate is too low by at most three months.
+        let mut month = (second.div_euclid(DAY) * 4_800).div_euclid(146_097) - 2;
+        while start(month + 1) <= second {
             month += 1;
         }
         let first = month - month.rem_euclid(months);
-        start_of_month(first)..start_of_month(first + months)
+        start(first)..start(first + months)
     }
 }
 

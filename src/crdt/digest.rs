@@ -122,6 +122,12 @@ impl ScopeId {
         Self(self.0 ^ OWN_QUOTA)
     }
 
+    /// Returns the id of this scope's requests that state their own limit. Calling this twice gives the original id.
+    #[must_use]
+    pub(crate) const fn of_own_limits(self) -> Self {
+        Self(self.0 ^ u64::from_le_bytes(*b"ownlimit"))
+    }
+
     /// Returns the id of requests under this plan. It differs for each kind of window, so that an owner never counts a
     /// request in another way than the requester does.
     #[must_use]

@@ -214,7 +214,8 @@ pub(super) fn decide_together<L>(asks: &mut [Ask<'_, L>], scope: impl Fn(&L) -> 
     if asks.iter().any(|ask| !Arc::ptr_eq(&scope(ask.limiter).shared, shared)) {
         return false;
     }
-    if asks.iter().map(|ask| scope(ask.limiter)).all(|scope| scope.plan.is_none() && !scope.spec.controls().in_use()) {
+    if asks.iter().map(|ask| scope(ask.limiter)).all(|scope| scope.choice.is_none() && !scope.spec.controls().in_use())
+    {
         decide_by_quotas(shared, asks, scope);
         return true;
     }

@@ -20,7 +20,7 @@ use crate::{
     table::{Rules, RulesError, ScopeSettings},
 };
 
-use super::{Exact, InFlightSettings, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError};
+use super::{Exact, InFlightSettings, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError, Usage};
 
 /// The settings of an exact scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -222,12 +222,52 @@ impl Configured {
     ///
     /// Returns [`ScopeError::UnknownPlan`] if the scope has no such plan.
     pub fn plan(&self, name: &str) -> Result<Self, ScopeError> {
-        let scope = self.scope.plan(name)?;
-        Ok(Self {
-            exact: self.exact.with(scope.clone(), ExactSettings::default()),
-            scope,
-            mode: Arc::clone(&self.mode),
-        })
+        Ok(self.for_scope(self.scope.plan(name)?))
+    }
+
+    /// Returns a handle whose calendar months start on `day`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::starting_on`].
+    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.starting_on(day)?))
+    }
+
+    /// Returns a handle that admits `limit` permits in each calendar window.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::with_limit`].
+    pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.with_limit(limit)?))
+    }
+
+    /// Returns what `key` has used; see [`Scope::usage`]. An exact scope asks the owner.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Exact::usage`].
+    pub async fn usage(&self, key: impl AsRef<[u8]>) -> Result<Usage, OwnerTimeout> {
+        let Some(exact) = self.current_exact() else { return Ok(self.scope.usage(key)) };
+        exact.usage(key).await
+    }
+
+    /// Resets the bucket of `key` to full; see [`Scope::reset`]. An exact scope asks the owner.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Exact::reset`].
+    pub async fn reset(&self, key: impl AsRef<[u8]>) -> Result<(), OwnerTimeout> {
+        match self.current_exact() {
+            Some(exact) => exact.reset(key).await?,
+            None => self.scope.reset(key),
+        }
+        Ok(())
+    }
+
+    fn for_scope(&self, scope: Scope) -> Self {
+        Self { exact: self.exact.for_scope(scope.clone()), scope, mode: Arc::clone(&self.mode) }
     }
 }
 

@@ -12,11 +12,13 @@ mod health;
 mod in_flight;
 #[cfg(feature = "metrics")]
 mod metrics;
+mod named;
 mod rate_limiter;
 mod rules;
 mod scope;
 mod secrets;
 mod snapshots;
+mod usage;
 mod wait;
 
 #[cfg(test)]
@@ -47,6 +49,7 @@ pub(crate) use in_flight::InFlightSettings;
 pub use in_flight::{Acquiring, InFlight, InFlightStats, Slot, SlotError};
 pub use scope::{Scope, ScopeError};
 pub use snapshots::SnapshotHealth;
+pub use usage::Usage;
 pub use wait::{Wait, WaitError};
 
 use builder::DEFAULT_MEMORY;

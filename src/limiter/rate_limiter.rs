@@ -49,9 +49,10 @@ impl RateLimiter for Scope {
     }
 
     fn policy(&self) -> Policy {
-        let plan = self.plan.as_ref().and_then(|plan| Some((plan.policy(), plan.quota()?)));
+        let named = self.named();
+        let plan = named.plan.and_then(|plan| Some((plan.policy(), plan.quota()?)));
         let (name, quota) = plan.unwrap_or_else(|| (self.name(), self.spec.quota()));
-        policy(name, quota)
+        policy(name, named.applied_to(quota))
     }
 
     fn policy_for(&self, key: &[u8]) -> Policy {

@@ -1,10 +1,10 @@
-//! Rules, plans and bans.
+//! Rules and bans.
 
 use std::time::Duration;
 
 use crate::table::{BanError, Rules, RulesError};
 
-use super::{Scope, ScopeError};
+use super::Scope;
 
 impl Scope {
     /// Replaces the scope's rules on this node. Call it with the same rules on all members; see [`Rules`] for an
@@ -21,36 +21,6 @@ impl Scope {
     /// previous rules then stay in force.
     pub fn set_rules(&self, rules: Rules) -> Result<(), RulesError> {
         self.shared.table.set_rules(&self.spec, rules, self.clock())
-    }
-
-    /// Returns a handle that decides with the quota of a [plan](Rules::plan). Use it if the caller knows the plan, from
-    /// a token for example.
-    ///
-    /// The handle uses the buckets of this scope, so what a key has consumed under one plan also counts under all others.
-    /// A rule for the key takes precedence. The handle follows changes of the rules, and uses the scope's quota while
-    /// they lack the plan. Its settings, such as shadow mode, are those of the scope.
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota, Rules};
-    ///
-    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_day(200));
-    /// api.set_rules(Rules::new().plan("plus", Quota::per_day(210)))?;
-    /// assert!(api.check_n("ann", 200).allowed);
-    /// let decision = api.plan("plus")?.check("ann");
-    /// assert_eq!((decision.remaining, decision.policy), (9, "api/plus"));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ScopeError::UnknownPlan`] if the rules have no such plan.
-    pub fn plan(&self, name: &str) -> Result<Self, ScopeError> {
-        let controls = self.spec.controls();
-        let plan = controls.plan(self.spec.id().of_plan(name)).ok_or_else(|| {
-            let known = controls.plans().iter().filter(|plan| plan.id().is_some()).map(|plan| plan.name()).collect();
-            ScopeError::UnknownPlan { scope: self.name(), name: name.chars().take(100).collect(), known }
-        })?;
-        Ok(Self { plan: Some(plan), ..Self::from_spec(self.spec.clone(), &self.shared) })
     }
 
     /// Refuses all requests for a key for the time `length`, on all members and on those that join later. Call it on

@@ -5,13 +5,13 @@ use std::{cell::Cell, ops::ControlFlow, sync::Arc};
 use smallvec::SmallVec;
 
 use crate::{
-    bucket::{Decision, Quota, Timestamp},
+    bucket::{Decision, Quota, QuotaError, Timestamp},
     crdt::{Digest, ScopeId},
     rate_limiter::Op,
-    table::{Outcome, Plan, ScopeSpec, Scopes, Terms},
+    table::{Outcome, ScopeSpec, Scopes, Terms},
 };
 
-use super::{Shared, decision_times::Stopwatch};
+use super::{Shared, decision_times::Stopwatch, named::Choice};
 
 thread_local! {
     /// Whether this thread's last decision on the fast path was a refusal. Refusals come in runs, so the next decision
@@ -26,8 +26,8 @@ thread_local! {
 pub struct Scope {
     pub(super) spec: Arc<ScopeSpec>,
     pub(super) shared: Arc<Shared>,
-    /// The plan that this handle names; see [`Scope::plan`].
-    pub(super) plan: Option<Arc<Plan>>,
+    /// `None` if this handle names nothing with its requests.
+    pub(super) choice: Option<Choice>,
 }
 
 /// The reason why a scope, a plan or an in-flight limit is not available.
@@ -63,6 +63,22 @@ pub enum ScopeError {
         name: String,
         /// The names of the scope's plans.
         known: Vec<&'static str>,
+    },
+    /// A start day or a limit is invalid.
+    #[error("scope {scope:?}: {source}")]
+    #[non_exhaustive]
+    Quota {
+        /// The name of the scope.
+        scope: &'static str,
+        /// What is invalid.
+        source: QuotaError,
+    },
+    /// The limiter has no room for a [limit](Scope::with_limit) of this size.
+    #[error("scope {scope:?}: a limiter has at most 4096 calendar scopes, sizes of limits, and quotas of peers")]
+    #[non_exhaustive]
+    TooManyQuotas {
+        /// The name of the scope.
+        scope: &'static str,
     },
     /// The limiter already has 8,192 in-flight limits.
     #[error(
@@ -117,7 +133,7 @@ impl Scope {
     }
 
     pub(super) fn from_spec(spec: Arc<ScopeSpec>, shared: &Arc<Shared>) -> Self {
-        Self { spec, shared: Arc::clone(shared), plan: None }
+        Self { spec, shared: Arc::clone(shared), choice: None }
     }
 
     /// Number of keys that are looked up together. A core can fetch about this many cache lines in parallel.
@@ -129,11 +145,12 @@ impl Scope {
         self.spec.name()
     }
 
-    /// Returns the scope's quota, or that of the [plan](Self::plan) that this handle names. [Rules](Self::set_rules)
-    /// may give single keys another one.
+    /// Returns the scope's quota, or that of the [plan](Self::plan) that this handle names, with the handle's start
+    /// day and limit. [Rules](Self::set_rules) may give single keys another one.
     #[must_use]
     pub fn quota(&self) -> Quota {
-        self.plan.as_ref().and_then(|plan| plan.quota()).unwrap_or_else(|| self.spec.quota())
+        let named = self.named();
+        named.applied_to(named.plan.and_then(|plan| plan.quota()).unwrap_or_else(|| self.spec.quota()))
     }
 
     /// Changes the quota. Permits that were already consumed stay consumed. For example, if 70 permits of a burst of
@@ -148,7 +165,7 @@ impl Scope {
     /// fetches the counts again, which takes about as long as a join.
     ///
     /// A token bucket and each kind of [calendar window](Quota::per_calendar) count separately. After a change between
-    /// them, or to a time zone with other windows, only what a key has used under the new kind counts.
+    /// them, or to another time zone or start day, only what a key has used in the new window counts.
     pub fn set_quota(&self, quota: Quota) {
         self.shared.table.set_quota(&self.spec, quota, || self.shared.clock.now());
     }
@@ -232,7 +249,7 @@ impl Scope {
     /// Returns `false` if only the scope's quota applies to the key. Not inlined, to keep the fast path small.
     #[inline(never)]
     fn may_have_terms(&self, digest: Digest) -> bool {
-        self.plan.is_some() || self.shared.table.may_have_terms(&self.spec, digest)
+        self.choice.is_some() || self.shared.table.may_have_terms(&self.spec, digest)
     }
 
     /// Performs any operation. Kept out of line so that `call_now` stays small and gets inlined, which saves a copy of
@@ -250,7 +267,7 @@ impl Scope {
     #[inline(never)]
     fn perform_on_terms(&self, op: Op, key: &[u8], digest: Digest, permits: u64) -> Decision {
         let clock = self.clock();
-        let terms = self.shared.table.terms(&self.spec, self.plan.as_deref(), key, digest, op.keep(), clock);
+        let terms = self.shared.table.terms(&self.spec, self.named(), key, digest, op.keep(), clock);
         match op {
             Op::Decide { .. } => terms.decide(permits, clock),
             Op::Peek => terms.peek(permits, clock),
@@ -261,7 +278,7 @@ impl Scope {
 
     /// Looks up all that applies to a request for `key` that must leave `keep` permits in the bucket.
     pub(super) fn terms<'a>(&'a self, key: &'a [u8], keep: u64) -> Terms<'a> {
-        self.shared.table.terms(&self.spec, self.plan.as_deref(), key, self.spec.digest(key), keep, self.clock())
+        self.shared.table.terms(&self.spec, self.named(), key, self.spec.digest(key), keep, self.clock())
     }
 
     #[inline(always)]

@@ -95,7 +95,7 @@ pub use eviction::SweepPosition;
 pub use index::Place;
 pub use levels::{BucketKind, Level};
 pub use meter::{Meter, QuotaId, ScopeIndex};
-pub use rules::{Plan, Rules, RulesError, ScopeSettings, Terms};
+pub use rules::{Named, OwnLimit, Plan, Rules, RulesError, ScopeSettings, Terms};
 pub use scopes::{ScopeSpec, Scopes};
 pub use tiers::{Adopt, KeyQuota};
 

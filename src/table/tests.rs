@@ -9,6 +9,7 @@ mod decide;
 mod growth;
 mod model;
 mod outbox;
+mod own_limits;
 mod quotas;
 mod stats;
 mod sweep;

@@ -8,3 +8,4 @@ mod in_flight;
 mod loopback;
 mod runtimes;
 mod sealed;
+mod usage;

@@ -108,6 +108,12 @@ const LAYERS: &[Layer] = &[
         ],
         never: &["OUTSIDE"],
     },
+    // A usage names the dates of its window, and reads no clock for them.
+    Layer {
+        name: "limiter/usage",
+        uses: &["bucket", "rate_limiter", "table", "gossip", "limiter"],
+        never: &["LOCKS", "IO", "RANDOM", "Instant", "SystemTime::now", "elapsed", "tokio"],
+    },
     Layer {
         name: "compat",
         uses: &[

@@ -10,6 +10,7 @@
 
 mod allocations;
 mod bans;
+mod billing;
 mod cluster;
 mod compat;
 mod controls;
@@ -31,6 +32,7 @@ mod rules;
 mod scratch;
 mod snapshots;
 mod time;
+mod usage;
 #[path = "../support/wait_async.rs"]
 mod wait_async;
 mod waiting;

@@ -8,13 +8,13 @@ use peerlimit::{
 
 use crate::{ports::free_port, wait_async::eventually};
 
-const HOUR: Duration = Duration::from_secs(60 * 60);
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
+pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// 1 March 2027, at midnight in UTC.
-const MARCH: Duration = Duration::from_secs(1_803_859_200);
+pub(crate) const MARCH: Duration = Duration::from_secs(1_803_859_200);
 const DAILY: Quota = Quota::per_calendar(10, Window::Day);
 
-fn limiter_at(quota: Quota, date: Duration) -> (Limiter, ManualClock) {
+pub(crate) fn limiter_at(quota: Quota, date: Duration) -> (Limiter, ManualClock) {
     let clock = ManualClock::new();
     clock.set_date(UNIX_EPOCH + date);
     (Limiter::local_with_clock(quota, clock.clone()), clock)

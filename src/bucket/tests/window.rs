@@ -1,6 +1,6 @@
 //! Calendar windows: their bounds, and their quotas as text and as words.
 
-use crate::bucket::{ParseQuotaError, Quota, Window, WindowId};
+use crate::bucket::{Anchor, ParseQuotaError, Quota, Window, WindowId};
 
 const DAY: i64 = 24 * 60 * 60;
 
@@ -8,13 +8,13 @@ const DAY: i64 = 24 * 60 * 60;
 fn windows_in_utc_have_known_bounds() {
     // Monday, 1 February 2027.
     let february = 1_801_440_000;
-    assert_eq!(Window::Month.around(february, None), february..february + 28 * DAY);
-    assert_eq!(Window::Month.around(february - 1, None), february - 31 * DAY..february);
-    assert_eq!(Window::Week.around(february + 7 * DAY - 1, None), february..february + 7 * DAY);
-    assert_eq!(Window::Year.around(february, None), february - 31 * DAY..february + 334 * DAY);
-    assert_eq!(Window::Minute.around(february + 61, None), february + 60..february + 120);
+    assert_eq!(Window::Month.around(february, Anchor::default()), february..february + 28 * DAY);
+    assert_eq!(Window::Month.around(february - 1, Anchor::default()), february - 31 * DAY..february);
+    assert_eq!(Window::Week.around(february + 7 * DAY - 1, Anchor::default()), february..february + 7 * DAY);
+    assert_eq!(Window::Year.around(february, Anchor::default()), february - 31 * DAY..february + 334 * DAY);
+    assert_eq!(Window::Minute.around(february + 61, Anchor::default()), february + 60..february + 120);
     for kind in Window::ALL {
-        assert_eq!(WindowId::new(kind, kind.around(february, None).end).kind(), Some(kind));
+        assert_eq!(WindowId::new(kind, kind.around(february, Anchor::default()).end).kind(), Some(kind));
     }
 }
 
@@ -26,7 +26,10 @@ fn months_agree_with_jiff_for_three_centuries() {
     let second = |day: jiff::civil::Date| TimeZone::UTC.to_timestamp(day.into()).unwrap().as_second();
     for first in date(1970, 1, 1).series(1.month()).take(3_600) {
         let month = second(first)..second(first + 1.month());
-        assert_eq!([month.start, month.end - 1].map(|at| Window::Month.around(at, None)), [month.clone(), month]);
+        assert_eq!(
+            [month.start, month.end - 1].map(|at| Window::Month.around(at, Anchor::default())),
+            [month.clone(), month]
+        );
     }
 }
 
@@ -37,7 +40,7 @@ fn windows_in_a_zone_cover_the_year_without_gaps() {
     let zones = ["Europe/Berlin", "America/Havana", "America/Santiago", "Australia/Lord_Howe", "Asia/Kathmandu"];
     let lengths = [[46, 50], [46, 50], [46, 50], [47, 49], [48, 48]];
     for (name, half_hours) in zones.into_iter().zip(lengths) {
-        let zone = Quota::per_calendar(1, Window::Day).in_time_zone(name).unwrap().zone();
+        let zone = Quota::per_calendar(1, Window::Day).in_time_zone(name).unwrap().anchor();
         for (kind, count) in [(Window::Hour, 9_000), (Window::Day, 366), (Window::Week, 53), (Window::Month, 12)] {
             let (mut at, mut lengths) = (kind.around(1_801_440_000, zone).end, Vec::new());
             for _ in 0..count {
@@ -51,6 +54,49 @@ fn windows_in_a_zone_cover_the_year_without_gaps() {
             assert!(kind != Window::Day || [lengths[0], lengths[count - 1]] == half_hours, "{name}");
         }
     }
+}
+
+#[cfg(feature = "time-zones")]
+#[test]
+fn start_days_agree_with_jiff_for_eight_years() {
+    use jiff::{ToSpan as _, civil::date};
+
+    // Havana and Santiago change their clocks at midnight.
+    for name in ["UTC", "Europe/Berlin", "America/Havana", "America/Santiago", "Pacific/Kiritimati"] {
+        for day in 1..=31 {
+            let quota = Quota::per_calendar(1, Window::Month).starting_on(day).in_time_zone(name).unwrap();
+            let start = |months: i32| date(2024, 1, day as i8) + months.months();
+            for months in 0..96 {
+                let [start, end] = [months, months + 1].map(|n| start(n).in_tz(name).unwrap().timestamp().as_second());
+                assert_eq!([start, end - 1].map(|at| quota.window_around(at).unwrap()), [start..end, start..end]);
+            }
+        }
+    }
+}
+
+#[test]
+fn start_day_is_parsed_and_written() {
+    let monthly = Quota::per_calendar(5, Window::Month);
+    for day in 1..=31 {
+        let quota = monthly.starting_on(day).refuse_all();
+        assert_eq!((quota.to_string().parse(), Quota::from_words(quota.words())), (Ok(quota), quota));
+        assert_eq!((quota.without_zone(), quota.as_bucket()), (monthly.refuse_all(), monthly.refuse_all().as_bucket()));
+    }
+    let parse = |rest: &str| format!("5/calendar month{rest}").parse::<Quota>();
+    for rest in [" from day 3", ", starting on the 3rd", " Starts On Day 03 UTC", " in UTC, from the 3rd", " on 3"] {
+        assert_eq!(parse(rest), Ok(monthly.starting_on(3)), "{rest}");
+    }
+    for rest in [" from day", " from day -1", " from day 1.5", " from day 3 from day 4", " from 3 March", " from 3/4"] {
+        assert!(matches!(parse(rest), Err(ParseQuotaError::Form { .. })), "{rest}");
+    }
+    let cause = |text: &str| std::error::Error::source(&text.parse::<Quota>().unwrap_err()).unwrap().to_string();
+    for day in [0, 32, 257] {
+        assert_eq!(
+            cause(&format!("5/calendar month from day {day}")),
+            format!("start day is {day}, must be from 1 to 31")
+        );
+    }
+    assert_eq!(cause("5/calendar year from day 2"), "only a quota for a calendar month can have a start day");
 }
 
 #[test]

@@ -74,7 +74,7 @@ impl Written {
         let mut name = format!("\"{}\"", name(policy).replace('\\', r"\\").replace('"', r#"\""#));
         let (mut window, burst) = (Window::of(&quota), quota.burst_size());
         if let Some(kind) = quota.window() {
-            window.seconds = kind.seconds_of(tag, quota.zone()).unsigned_abs();
+            window.seconds = kind.seconds_of(tag, quota.anchor()).unsigned_abs();
         }
         // The draft has no parameter for the burst size. Custom parameters need a vendor prefix, hence
         // `peerlimit-burst` (section 3.1 of draft 10).

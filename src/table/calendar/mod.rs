@@ -5,6 +5,7 @@
 //! A count stays while any of them is in its window.
 
 mod windows;
+mod zone_check;
 
 use std::{
     mem,
@@ -17,14 +18,13 @@ use std::{
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::{
-    bucket::{Decision, Quota, Timestamp, Window, WindowId},
-    time_zones::ZoneId,
-};
+use crate::bucket::{Anchor, Decision, Quota, Timestamp, Window, WindowId};
 
 use super::shared_words::SharedWords;
 
 pub(super) use windows::ScopeWindow;
+
+use zone_check::ZoneCheck;
 
 const SECOND: i64 = 1_000_000_000;
 /// For how many seconds a count outlasts its window, for requests that are still in transit.
@@ -149,10 +149,13 @@ pub struct Calendar {
     /// The write lock also guards the writers of `cache`.
     clocks: RwLock<Clocks>,
     cache: OnceLock<Box<[SharedWords<5>]>>,
+    zone_check: ZoneCheck,
 }
 
 impl Calendar {
-    const CACHED: u64 = 64;
+    /// The number of places in the cache, which takes about 100 kB. The 31 start days of two zones share their places
+    /// with a probability of 1 in 64.
+    const CACHED: u64 = 2_048;
     /// The maximum number of former clocks, and of different clocks of peers.
     const MAX_CLOCKS: usize = 8;
     /// For how long a peer's clock counts after its last report.
@@ -219,10 +222,11 @@ impl Calendar {
         RwLockWriteGuard::downgrade(clocks)
     }
 
-    /// Records a jump of this node's clock. Call this about once a second.
+    /// Records a jump of this node's clock, and ends an old report of other time zones. Call this about once a second.
     pub(super) fn observe(&self, now: Timestamp) {
         if self.is_used() {
             drop(self.clocks(now));
+            self.zone_check.expire(now);
         }
     }
 
@@ -248,7 +252,7 @@ impl Calendar {
         is_valid.then_some(Current { id: WindowId::from_raw(id), end: Timestamp::from_raw(end) })
     }
 
-    /// Windows in UTC never share a place.
+    /// The windows of one time zone never share a place.
     #[inline]
     const fn place_of(key: u64) -> usize {
         ((key ^ key >> 32) % Self::CACHED) as usize
@@ -263,7 +267,7 @@ impl Calendar {
         let cache = self.cache.get_or_init(|| (0..Self::CACHED).map(|_| SharedWords::new([0; 5])).collect());
         let (mut clocks, offset) = (self.clocks.write(), self.offset());
         clocks.observe(offset, now);
-        let ((window, changes), jumps) = (clocks.current(offset, kind, quota.zone(), now), clocks.jumps);
+        let ((window, changes), jumps) = (clocks.current(offset, kind, quota.anchor(), now), clocks.jumps);
         // A peer's report may change the result, so calculate it again each second.
         let valid_until = changes.min(now.saturating_add(Duration::from_secs(1)));
         let words = [key, offset.0.cast_unsigned(), valid_until.raw(), window.id.raw(), window.end.raw()];
@@ -314,11 +318,11 @@ impl Clocks {
     ///
     /// If the clock was set back into a window whose counts may be gone, that window would grant its quota again. So
     /// the later window continues instead, until it ends on the former clock.
-    fn current(&self, offset: Offset, kind: Window, zone: Option<ZoneId>, now: Timestamp) -> (Current, Timestamp) {
-        let shown = kind.around(offset.second_at(now), zone);
+    fn current(&self, offset: Offset, kind: Window, anchor: Anchor, now: Timestamp) -> (Current, Timestamp) {
+        let shown = kind.around(offset.second_at(now), anchor);
         let continued = self.former.iter().filter(|former| former.offset > offset).find_map(|former| {
             let (trusted, at) = (self.trusted_before(former, offset), former.until);
-            let [window, landed] = [trusted.offset, offset].map(|clock| kind.around(clock.second_at(at), zone));
+            let [window, landed] = [trusted.offset, offset].map(|clock| kind.around(clock.second_at(at), anchor));
             let is_in = |clock: &Known| (landed.start..landed.end + GRACE).contains(&clock.offset.second_at(at));
             // Later clocks of peers prove nothing: they may have been set back too, after they had dropped the counts.
             let has_counts = is_in(trusted) || self.recent_peers(now).any(|peer| peer.order == 0 && is_in(peer));

@@ -75,7 +75,7 @@ struct Keys {
     book: Arc<RuleBook>,
     /// The [stems](Digest::stem) of the keys to which the rules give a quota, for updates from peers. The values are
     /// indexes into the book's quotas.
-    assigned: Arc<HashMap<Digest, u16>>,
+    assigned: Arc<HashMap<Digest, u32>>,
     /// The names in decisions of all plans that the scope has ever had. A reservation may outlast its plan. The limit
     /// on the names of a process bounds this set.
     policies: HashSet<&'static str>,
@@ -147,7 +147,7 @@ impl Controls {
         }
         let keys = self.keys.read();
         let rule = keys.book.keys.get(key).copied().unwrap_or_default();
-        let assignment = rule.quota.map(|at| keys.book.quotas[usize::from(at)].clone());
+        let assignment = rule.quota.map(|at| keys.book.quotas[at as usize].clone());
         (keys.overrides.get(key).copied().or(rule.fixed), assignment)
     }
 
@@ -164,7 +164,7 @@ impl Controls {
         }
         let keys = self.keys.read();
         let at = keys.assigned.get(&digest.stem()).or_else(|| keys.book.plans.get(&plan?))?;
-        Some(&keys.book.quotas[usize::from(*at)]).filter(|own| own.quota.window() == window).cloned()
+        Some(&keys.book.quotas[*at as usize]).filter(|own| own.quota.window() == window).cloned()
     }
 
     /// Returns the tier of [`Controls::assignment_for`].
@@ -175,7 +175,7 @@ impl Controls {
     /// Returns the plan with the given id.
     pub fn plan(&self, id: ScopeId) -> Option<Arc<Plan>> {
         let book = &self.keys.read().book;
-        Some(Arc::clone(&book.quotas[usize::from(*book.plans.get(&id)?)].plan))
+        Some(Arc::clone(&book.quotas[*book.plans.get(&id)? as usize].plan))
     }
 
     /// Returns the plans of the rules, including the one that stands for all quotas of single keys.
@@ -198,7 +198,7 @@ impl Controls {
     }
 
     /// Replaces the rules. Returns the stems of the keys that had a quota before.
-    pub(super) fn set_book(&self, book: Arc<RuleBook>, hash: impl Fn(&[u8]) -> Digest) -> Arc<HashMap<Digest, u16>> {
+    pub(super) fn set_book(&self, book: Arc<RuleBook>, hash: impl Fn(&[u8]) -> Digest) -> Arc<HashMap<Digest, u32>> {
         loop {
             // Hash the keys before taking the lock, so that decisions do not wait for it.
             let probe = hash(b"");

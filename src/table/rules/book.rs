@@ -1,7 +1,7 @@
 //! The rules in force, in the form in which decisions read them.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     sync::{Arc, Weak},
 };
 
@@ -11,6 +11,7 @@ use crate::{
     bucket::Quota,
     crdt::{Digest, ScopeId},
     table::{Meter, Outcome, Override, Tally, shared_words::SharedWords, tiers::Tier},
+    time_zones::ZoneId,
 };
 
 /// The rules of one scope. A new set of rules is a new book.
@@ -20,7 +21,9 @@ pub(in crate::table) struct RuleBook {
     /// The plans, followed by the different quotas of single keys.
     pub(in crate::table) quotas: Vec<Assignment>,
     /// The index of each plan in `quotas`.
-    pub(in crate::table) plans: HashMap<ScopeId, u16>,
+    pub(in crate::table) plans: HashMap<ScopeId, u32>,
+    /// The time zones of the calendar quotas; `None` stands for UTC.
+    pub(in crate::table) zones: BTreeSet<Option<ZoneId>>,
     /// Plans of earlier rules that callers still hold. They apply again if later rules have their names.
     pub(super) retired: Vec<Weak<Plan>>,
     pub(in crate::table) longest_ban_millis: u32,
@@ -33,7 +36,7 @@ pub(in crate::table) struct RuleBook {
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::table) struct KeyRule {
     /// An index into [`RuleBook::quotas`].
-    pub(in crate::table) quota: Option<u16>,
+    pub(in crate::table) quota: Option<u32>,
     pub(in crate::table) fixed: Option<Override>,
 }
 
@@ -42,13 +45,20 @@ pub(in crate::table) struct KeyRule {
 pub(in crate::table) struct Assignment {
     pub(in crate::table) tier: Arc<Tier>,
     pub(in crate::table) plan: Arc<Plan>,
-    /// The quota of the tier, with its time zone.
+    /// The quota, with its time zone and start day. The tier may be only its [step](super::named).
     pub(in crate::table) quota: Quota,
+}
+
+impl Assignment {
+    /// Returns the meter for a node without peers.
+    pub(super) fn meter(&self) -> Meter {
+        Meter { name: self.plan.policy(), ..self.tier.meter_for(&self.quota) }
+    }
 }
 
 impl RuleBook {
     /// Maps the keys with a quota to its index. `digests` has one digest for each entry of `keys`, in their order.
-    pub(in crate::table) fn assigned(&self, digests: impl Iterator<Item = Digest>) -> HashMap<Digest, u16> {
+    pub(in crate::table) fn assigned(&self, digests: impl Iterator<Item = Digest>) -> HashMap<Digest, u32> {
         digests.zip(self.keys.values()).filter_map(|(digest, rule)| Some((digest.stem(), rule.quota?))).collect()
     }
 

@@ -13,6 +13,8 @@ const MIN_BAN: Duration = Duration::from_secs(1);
 pub(super) struct Checked {
     /// The plans with their names, followed by the different quotas of single keys.
     pub(super) quotas: Vec<(Option<Box<str>>, Quota)>,
+    /// The number of plans and token buckets in `quotas`. Each needs a tier of its own.
+    unshared: usize,
     pub(super) keys: HashMap<Box<[u8]>, KeyRule>,
     pub(super) longest_ban_millis: u32,
     pub(super) lockout_millis: u32,
@@ -29,6 +31,7 @@ impl Checked {
         }
         let mut checked = Self {
             quotas: Vec::new(),
+            unshared: 0,
             keys: HashMap::with_capacity(keys.len()),
             longest_ban_millis: longest_ban_millis.max(lockout_millis),
             lockout_millis,
@@ -39,7 +42,7 @@ impl Checked {
     }
 
     /// Returns the index of each plan's quota.
-    fn add_plans(&mut self, plans: Vec<(Box<str>, Quota)>) -> Result<HashMap<Box<str>, u16>, RulesError> {
+    fn add_plans(&mut self, plans: Vec<(Box<str>, Quota)>) -> Result<HashMap<Box<str>, u32>, RulesError> {
         let mut indexes = HashMap::new();
         for (name, quota) in plans {
             let error = |problem: String| RulesError::new(format!("plan {}", shown(&name)), problem);
@@ -51,7 +54,7 @@ impl Checked {
                 return Err(error("this name is reserved for the quotas of single keys".into()));
             }
             match indexes.get(&name) {
-                Some(at) if self.quotas[usize::from(*at)].1 == quota => {}
+                Some(at) if self.quotas[*at as usize].1 == quota => {}
                 Some(_) => return Err(error("the plan is defined twice, with different quotas".into())),
                 None => _ = indexes.insert(name.clone(), self.add_quota(Some(name.clone()), quota).map_err(error)?),
             }
@@ -59,7 +62,7 @@ impl Checked {
         Ok(indexes)
     }
 
-    fn add_keys(&mut self, keys: Vec<(Box<[u8]>, Kind)>, plans: &HashMap<Box<str>, u16>) -> Result<(), RulesError> {
+    fn add_keys(&mut self, keys: Vec<(Box<[u8]>, Kind)>, plans: &HashMap<Box<str>, u32>) -> Result<(), RulesError> {
         let (mut customs, mut numbers) = (HashMap::new(), HashMap::<_, usize>::new());
         for (position, (key, kind)) in keys.into_iter().enumerate() {
             let number = *numbers.entry(mem::discriminant(&kind)).and_modify(|number| *number += 1).or_insert(1);
@@ -101,12 +104,13 @@ impl Checked {
         Ok(())
     }
 
-    fn add_quota(&mut self, plan: Option<Box<str>>, quota: Quota) -> Result<u16, String> {
-        if self.quotas.len() == Rules::MAX_QUOTAS {
+    fn add_quota(&mut self, plan: Option<Box<str>>, quota: Quota) -> Result<u32, String> {
+        self.unshared += usize::from(plan.is_some() || quota.window().is_none());
+        if self.unshared > Rules::MAX_QUOTAS {
             return Err(format!("a scope has at most {} plans and different quotas", Rules::MAX_QUOTAS));
         }
         self.quotas.push((plan, quota));
-        Ok(self.quotas.len() as u16 - 1)
+        Ok(self.quotas.len() as u32 - 1)
     }
 
     /// Returns the number of plans, keys and settings.
@@ -124,7 +128,7 @@ impl Checked {
         };
         let quotas: Vec<u128> = self.quotas.iter().map(of_quota).collect();
         let keys = self.keys.iter().map(|(key, rule)| {
-            let quota = rule.quota.map_or(0, |at| quotas[usize::from(at)] as u64);
+            let quota = rule.quota.map_or(0, |at| quotas[at as usize] as u64);
             hash([quota, rule.fixed.map_or(2, |fixed| 3 + fixed as u64)], key)
         });
         let bans = [self.longest_ban_millis, self.lockout_millis].map(u32::to_le_bytes);

@@ -1,7 +1,7 @@
 //! Puts rules in force: first all checks, then changes that cannot fail.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{Arc, Weak},
 };
 
@@ -112,12 +112,18 @@ impl Table {
     fn prepare(&self, scope: &str, rules: Rules, room: &mut usize) -> Result<Prepared, RulesError> {
         let (checked, id) = (Checked::new(rules)?, ScopeId::of(scope));
         let index = self.scopes.find(id).map(|spec| spec.index());
-        let (mut quotas, mut existing) = (Vec::new(), Vec::new());
+        let (mut quotas, mut existing, mut counted) = (Vec::new(), Vec::new(), HashSet::new());
+        // Earlier releases know no steps, and have no such rules. With fewer quotas, all nodes have the same tiers.
+        let needs_steps = checked.quotas.len() > Rules::MAX_QUOTAS;
         for (plan, quota) in &checked.quotas {
             let name = plan.as_deref().unwrap_or(CUSTOM);
             let error = |problem| RulesError::new(format!("plan {name:?}"), problem);
-            let quota = KeyQuota::new(plan.as_ref().map(|name| id.of_plan(name)), *quota);
+            let quota = match plan {
+                None if needs_steps && quota.window().is_some() => KeyQuota::step_of(*quota),
+                plan => KeyQuota::new(plan.as_ref().map(|name| id.of_plan(name)), *quota),
+            };
             match index.and_then(|index| self.tiers.find(index, quota)).filter(|tier| !tier.is_foreign()) {
+                _ if !counted.insert(quota) => {}
                 Some(tier) => existing.push(tier),
                 None if *room == 0 => {
                     return Err(error(format!(
@@ -185,12 +191,13 @@ impl Table {
             let tier = self.tiers.own(spec, quota);
             if quota.quota.window().is_some() {
                 self.calendar.note_use();
+                book.zones.insert(with_zone.zone());
             }
             let reuse = || known.remove(&quota.plan).unwrap_or_else(|| Arc::new(Plan::new(quota.plan, policy)));
             let plan = Arc::clone(plans.entry(quota.plan).or_insert_with(reuse));
             if let Some(id) = quota.plan {
                 plan.set_tier(Some((&tier, *with_zone)));
-                book.plans.insert(id, book.quotas.len() as u16);
+                book.plans.insert(id, book.quotas.len() as u32);
             }
             book.quotas.push(Assignment { tier, plan, quota: *with_zone });
         }

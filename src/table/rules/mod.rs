@@ -5,11 +5,13 @@
 //! | `check` | validation, and the fingerprint |
 //! | `load` | putting rules in force |
 //! | `book` | the rules in force |
+//! | `named` | what a caller names with a request |
 //! | `terms` | what applies to one request |
 
 mod book;
 mod check;
 mod load;
+mod named;
 mod terms;
 
 use std::{fmt, time::Duration};
@@ -19,6 +21,7 @@ use crate::bucket::Quota;
 pub use book::Plan;
 pub(super) use book::{Assignment, RuleBook};
 pub use load::ScopeSettings;
+pub use named::{Named, OwnLimit};
 pub use terms::Terms;
 
 /// The name of the plan of keys that have a quota of their own.
@@ -68,8 +71,11 @@ impl Rules {
     pub const MAX_KEYS: usize = 1_000_000;
     /// The maximum length of a key, in bytes.
     pub const MAX_KEY_LEN: usize = 1_024;
-    /// The maximum number of plans plus different quotas for single keys in one scope. All scopes together may have
-    /// twice as many, counting those that are being replaced.
+    /// The maximum number of plans plus different token buckets for single keys in one scope. All scopes together may
+    /// have twice as many quotas, counting those that are being replaced.
+    ///
+    /// Every key may have another calendar quota. If a scope has more quotas than this number, those of its keys count
+    /// as at most 123 for each kind of window.
     pub const MAX_QUOTAS: usize = 2_048;
     /// The maximum of [`longest_ban`](Self::longest_ban) and [`lockout`](Self::lockout): 30 days.
     pub const MAX_BAN: Duration = Duration::from_secs(30 * 24 * 60 * 60);

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     bucket::{Decision, Quota, Reason, Timestamp},
     crdt::{Digest, ScopeId, ScopedDigest},
-    table::{BanError, Current, KeyQuota, Meter, Override, Plan, Request, ScopeSpec, Table, rules::Assignment},
+    table::{BanError, Current, KeyQuota, Meter, Named, Override, Plan, Request, ScopeSpec, Table, rules::Assignment},
 };
 
 /// All that applies to one request for a key. Every operation beside the fast path of a decision begins with this.
@@ -29,6 +29,8 @@ pub struct Terms<'a> {
     pub is_refundable: bool,
     is_shadow: bool,
     source: Source<'a>,
+    /// What the caller has named. It has a limit only if that applies.
+    named: Named<'a>,
 }
 
 /// Where the quota of a request comes from.
@@ -49,35 +51,43 @@ impl Source<'_> {
 }
 
 impl Table {
-    /// Returns `false` if the scope's quota alone decides on the key, unless the caller names a plan.
+    /// Returns `false` if the scope's quota alone decides on the key, unless the caller names something.
     #[inline]
     pub fn may_have_terms(&self, spec: &ScopeSpec, digest: Digest) -> bool {
         spec.controls().may_concern(digest) || self.bans.may_contain(digest)
     }
 
-    /// Looks up the terms for a key. `plan` is the plan that the caller names, and `keep` the number of permits that the
-    /// request must leave in the bucket.
+    /// Looks up the terms for a key. `keep` is the number of permits that the request must leave in the bucket.
     #[inline]
     pub fn terms<'a>(
         &'a self,
         spec: &'a ScopeSpec,
-        plan: Option<&'a Plan>,
+        named: impl Into<Named<'a>>,
         key: &'a [u8],
         digest: Digest,
         keep: u64,
         clock: impl Fn() -> Timestamp,
     ) -> Terms<'a> {
-        let controls = spec.controls();
+        let (controls, mut named) = (spec.controls(), named.into());
         let (fixed, assignment) = controls.of_key(key, digest);
-        let (meter, source) = match (assignment, plan.and_then(|plan| Some((plan.meter()?, plan)))) {
-            (Some(own), _) => (Meter { name: own.plan.policy(), ..self.meter_of(&own.tier) }, Source::Rules(own)),
+        let (mut meter, source) = match (assignment, named.plan.and_then(|plan| Some((plan.meter()?, plan)))) {
+            (Some(own), _) => (self.scopes.in_cluster(own.meter()), Source::Rules(own)),
             (None, Some((meter, plan))) => (self.scopes.in_cluster(meter), Source::Caller(plan)),
             (None, None) => (
                 self.window_meter(spec).map_or_else(|| spec.meter(), |meter| self.scopes.in_cluster(meter)),
                 Source::Scope,
             ),
         };
-        let window = meter.gcra.is_window().then(|| self.calendar.current(&source.quota(spec), clock())).flatten();
+        let mut window = None;
+        if meter.gcra.is_window() || named.limit.is_some() {
+            let quota = source.quota(spec);
+            named.limit = named.limit.filter(|limit| limit.fits(&quota) && !matches!(source, Source::Rules(_)));
+            let quota = named.applied_to(quota);
+            if let Some(limit) = named.limit {
+                meter = Meter { name: meter.name, ..self.scopes.in_cluster(limit.step.meter_for(&quota)) };
+            }
+            window = self.calendar.current(&quota, clock()).filter(|_| meter.gcra.is_window());
+        }
         // The quota has just changed to a token bucket, after its meter was read.
         let meter = if meter.gcra.is_window() && window.is_none() { spec.meter() } else { meter };
         let meter = meter.keeping(keep);
@@ -104,6 +114,7 @@ impl Table {
             is_refundable: false,
             is_shadow: controls.is_shadow(),
             source,
+            named,
         }
     }
 
@@ -121,7 +132,7 @@ impl Table {
         let (plan, window) = named.as_ref().map_or((None, None), |tier| (tier.quota.plan, tier.quota.quota.window()));
         let is_own_window = plan == Some(spec.id().of_own_quota()) && window == spec.quota().window();
         let meter = if let Some(own) = spec.controls().assignment_for(digest, plan, window) {
-            Meter { name: own.plan.policy(), ..self.meter_of(&own.tier) }
+            self.scopes.in_cluster(own.meter())
         } else if let Some(meter) = is_own_window.then(|| self.window_meter(&spec)).flatten() {
             self.scopes.in_cluster(meter)
         } else {
@@ -161,19 +172,67 @@ impl Table {
 impl Terms<'_> {
     /// Returns the quota of the request.
     pub fn quota(&self) -> Quota {
-        self.source.quota(self.spec)
+        self.named.applied_to(self.source.quota(self.spec))
+    }
+
+    /// Returns the name of the key's plan, or `None` if it has the scope's quota.
+    pub fn plan(&self) -> Option<&'static str> {
+        match &self.source {
+            Source::Scope => None,
+            Source::Caller(plan) => Some(plan.name()),
+            Source::Rules(own) => Some(own.plan.name()),
+        }
     }
 
     /// Returns the id under which this node forwards the request to the key's owner. It stands for the scope and the
-    /// quota.
+    /// quota, except for a limit that the caller has named; see [`Terms::request_keep`].
     pub fn request_id(&self) -> ScopeId {
         let kind = self.window.and_then(|window| window.id.kind());
         match &self.source {
+            _ if self.named.limit.is_some() => self.spec.id().of_own_limits(),
             Source::Scope if kind.is_some() => self.spec.id().of_own_quota().of_kind(kind),
             Source::Scope => self.spec.id(),
             Source::Caller(plan) => plan.id().map_or(self.spec.id(), |id| id.of_kind(kind)),
             Source::Rules(own) => own.tier.request_id,
         }
+    }
+
+    /// Returns how many permits the owner's decision must leave, for a request that must leave `keep`. The owner does
+    /// not know a limit that the caller has named, so the request keeps all that is above it.
+    pub fn request_keep(&self, keep: u64) -> u64 {
+        if self.named.limit.is_some() { Quota::MAX_BURST - self.meter.gcra.burst() } else { keep }
+    }
+
+    /// Applies a limit that the caller has named to the owner's answer. `peeked` is the cost of a peek, 0 for a
+    /// correction, and `None` for a decision, to which the owner has applied the limit.
+    pub fn under_own_limit(&self, by_owner: Decision, peeked: Option<u64>, now: Timestamp) -> Decision {
+        if self.named.limit.is_none() {
+            return by_owner;
+        }
+        let Some(cost) = peeked else { return by_owner.by(self.meter.name) };
+        let (meter, tat) = (&self.meter, self.meter.gcra.full_after(by_owner.reset_after, now));
+        if meter.gcra.admit(tat, now, cost).is_some() { meter.allowed(tat, now) } else { meter.refused(tat, now, cost) }
+    }
+
+    /// Returns the permits that the key has used, and the state of its bucket. Ignores what is imposed, and changes
+    /// nothing.
+    pub fn used(&self, clock: impl Fn() -> Timestamp) -> (u64, Decision) {
+        self.table.with_entry(&self.meter, self.digest, &clock, |entry| {
+            let ((gcra, real), now) = (entry.reported(), entry.now());
+            (gcra.consumed(real, now), self.describe(entry.meter.state(entry.tat(), now), || now))
+        })
+    }
+
+    /// Like [`Terms::used`], from the owner's answer to a peek at one permit.
+    pub fn used_at_owner(&self, by_owner: Decision, clock: impl Fn() -> Timestamp) -> (u64, Decision) {
+        let now = clock();
+        // A key that has used more than its new quota can hold still refills at its former rate.
+        let meter =
+            if by_owner.allowed { self.meter } else { self.table.effective_meter(&self.meter, self.digest, now) };
+        let tat = meter.gcra.full_after(by_owner.reset_after, now);
+        // The owner's answer includes the surcharge of a reduced share.
+        let used = if self.table.is_reduced() { self.used(|| now).0 } else { meter.gcra.consumed(tat, now) };
+        (used, self.describe(meter.state(tat, now), || now))
     }
 
     /// Completes a decision of the table or of the key's owner with the end of the calendar window, if there is one.
@@ -197,7 +256,7 @@ impl Terms<'_> {
         }
         // Another limiter has admitted the request, such as the primary of a failover, and passed it on to this scope.
         let admitted = self.table.calendar.wall_at(clock()).saturating_sub(age);
-        admitted.as_secs().cast_signed() >= kind.around(id.end() - 1, self.quota().zone()).start
+        admitted.as_secs().cast_signed() >= kind.around(id.end() - 1, self.quota().anchor()).start
     }
 
     /// Returns whether the scope was in shadow mode when the terms were looked up.

@@ -41,3 +41,42 @@ fn update_without_a_quota_counts_in_its_window() {
     table.charge(&meter, terms.digest, Charge::of(7, now), now);
     assert_eq!(terms.decide(1, || later).remaining, 2);
 }
+
+/// Returns whether a node with `own` rules reports the count that a peer with the quota `of_peer` sends in December 2026.
+#[cfg(feature = "time-zones")]
+fn reports(own: &str, of_peer: &str, plan: Option<&str>, limit: Option<u64>) -> bool {
+    let now = Timestamp::from_millis(HOUR);
+    let [(table, spec), (peer, peer_spec)] = [own, of_peer].map(|quota| {
+        let (quota, wall) = (quota.parse().unwrap(), crate::table::WallOffset::default());
+        let (table, spec) = table_of(256, true, if plan.is_some() { Quota::per_second(1) } else { quota });
+        table.set_rules(&spec, plan.iter().fold(Rules::new(), |rules, name| rules.plan(name, quota)), || now).unwrap();
+        wall.set(Duration::from_secs(1_797_000_000), now);
+        table.calendar().follow(wall);
+        (table, spec)
+    });
+    let plan = plan.and_then(|name| peer_spec.controls().plan(peer_spec.id().of_plan(name)));
+    let limit = limit.and_then(|limit| peer.own_limit(&peer_spec, Quota::per_calendar(limit, Window::Month)));
+    let named = crate::table::Named { plan: plan.as_deref(), limit: limit.as_ref(), start_day: Some(17) };
+    assert!(peer.terms(&peer_spec, named, b"ann", spec.digest(b"ann"), 0, || now).decide(1, || now).allowed);
+    let mut sent = Vec::new();
+    peer.drain_dirty(now, &mut sent);
+    table.meter_for_update(&spec, sent[0].digest, sent[0].quota, Adopt::Always, now);
+    table.tidy(now.saturating_add(Duration::from_secs(599)));
+    let differs = table.time_zones_differ();
+    table.tidy(now.saturating_add(Duration::from_secs(600)));
+    assert!(!table.time_zones_differ());
+    differs
+}
+
+#[cfg(feature = "time-zones")]
+#[test]
+fn count_with_other_time_zone_rules_is_reported() {
+    // In December 2026, Vancouver has the first offset in tzdata 2025b, and the second one in later versions.
+    let [old, new, utc] = ["Etc/GMT+8", "Etc/GMT+7", "UTC"].map(|zone| format!("100 per calendar month in {zone}"));
+    for (plan, limit) in [(None, None), (Some("pro"), None), (None, Some(77)), (Some("pro"), Some(77))] {
+        for (own, of_peer) in [&old, &new, &utc].into_iter().flat_map(|own| [(own, &old), (own, &new), (own, &utc)]) {
+            assert_eq!(reports(own, of_peer, plan, limit), own != of_peer, "{own}, {of_peer}, {plan:?}, {limit:?}");
+        }
+        assert!(!reports("100/s", &old, plan, limit), "a node without windows has no zone to compare");
+    }
+}

@@ -26,7 +26,7 @@ use std::{
 use parking_lot::RwLock;
 
 use crate::{
-    bucket::{Quota, Timestamp, Window},
+    bucket::{Gcra, Quota, Timestamp, Window},
     crdt::ScopeId,
 };
 
@@ -40,7 +40,7 @@ pub(super) use moves::Move;
 pub struct KeyQuota {
     /// The id of the key's plan; `None` for a quota that a rule gives to the key directly.
     pub plan: Option<ScopeId>,
-    /// The quota. It has no time zone, because the digest of a count says when its window ends.
+    /// The quota. It has no time zone and no start day, because the digest of a count says when its window ends.
     pub quota: Quota,
 }
 
@@ -75,6 +75,12 @@ pub(super) struct Tier {
 }
 
 impl Tier {
+    /// Returns the local meter for one of the quotas that this tier stands for. Only counts differ in their limits.
+    #[inline]
+    pub(super) fn meter_for(&self, quota: &Quota) -> Meter {
+        if self.meter.gcra.is_window() { Meter { gcra: Gcra::new(quota), ..self.meter } } else { self.meter }
+    }
+
     pub(super) fn is_foreign(&self) -> bool {
         self.is_foreign.load(Relaxed)
     }
@@ -190,9 +196,14 @@ impl Tiers {
         tier
     }
 
-    /// Returns a tier for a quota that a peer has reported, or for the calendar window of a scope. Returns `None` if there is no room for it.
+    /// Returns a tier for a quota that a peer has reported, for the calendar window of a scope, or for a limit that a caller
+    /// names. Returns `None` if there is no room for it.
     pub(super) fn foreign(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
         if let Some(tier) = self.find(spec.index(), quota) {
+            // The caller may keep only the meter. The test saves a write to memory that all threads read.
+            if tier.idle_secs.load(Relaxed) != 0 {
+                tier.idle_secs.store(0, Relaxed);
+            }
             return Some(tier);
         }
         let mut registry = self.registry.write();

@@ -37,7 +37,7 @@ impl Table {
     pub(in crate::table) fn current_meter(&self, spec: &ScopeSpec, meter: &Meter) -> (Meter, Option<Arc<Tier>>) {
         let tier = self.tiers.get(meter.quota_id).filter(|tier| tier.meter.scope == meter.scope);
         let current = tier.as_ref().map_or_else(|| spec.meter(), |tier| self.meter_of(tier));
-        (Meter { name: meter.name, ..current.keeping(meter.gcra.kept()) }, tier)
+        (Meter { name: meter.name, gcra: current.gcra.sized_as(&meter.gcra), ..current }, tier)
     }
 
     /// Returns the meter with which a bucket refills, and its tier.
@@ -62,7 +62,7 @@ impl Table {
     ) -> (Meter, Option<Move>) {
         let (held, tier) = self.held_meter(seat, spec, now);
         if held.quota_id == wanted.quota_id || (tier.is_none() && !wanted.quota_id.is_tier()) {
-            return (Meter { name: wanted.name, ..held.keeping(wanted.gcra.kept()) }, None);
+            return (Meter { name: wanted.name, gcra: held.gcra.sized_as(&wanted.gcra), ..held }, None);
         }
         if tier.is_some_and(|tier| tier.is_foreign()) && !(held.gcra.is_window() && wanted.gcra.is_window()) {
             let tat = wanted.gcra.convert_from(seat.tat(), now, &held.gcra);
@@ -143,10 +143,15 @@ impl Table {
             return spec.meter();
         }
         let window = reported.and_then(|reported| reported.quota.window());
+        let plan = reported.and_then(|reported| reported.plan);
+        let own = spec.controls().assignment_for(digest, plan, window);
         if window.is_some() {
             self.calendar.note_use();
+            if adopt == Adopt::Always {
+                self.check_zone(spec, digest, (plan, own.as_ref()), now);
+            }
         }
-        let own = spec.controls().tier_for(digest, reported.and_then(|reported| reported.plan), window);
+        let own = own.map(|own| own.tier);
         // This node's rules apply, unless they could not hold all that the peer admits.
         let holds = |own: &Arc<Tier>, reported: KeyQuota| own.quota.quota.burst_size() >= reported.quota.burst_size();
         let tier = match reported {

@@ -203,7 +203,8 @@ impl Engine {
 
     /// Returns the scope and the meter of a request. The scope may be one that only peers have created.
     fn terms_of(&self, request: &OwnerRequest) -> Option<(Arc<ScopeSpec>, Meter)> {
-        self.replica.table.meter_for_request(request.scope, request.digest)
+        let (table, OwnerRequest { scope, digest, op, .. }) = (&self.replica.table, *request);
+        table.meter_for_request(scope, digest).or_else(|| table.meter_for_own_limit(scope, digest, op.keep()))
     }
 }
 

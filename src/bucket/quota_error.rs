@@ -1,0 +1,92 @@
+//! The reasons why a quota is invalid.
+
+use std::time::Duration;
+
+use super::Quota;
+
+/// The reason why a quota is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum QuotaError {
+    /// The rate is above [`Quota::MAX_RATE_PER_SECOND`].
+    #[error("quota rate is {count} per {period:?}, must be at most {} per second", Quota::MAX_RATE_PER_SECOND)]
+    TooFast {
+        /// The requested count.
+        count: u64,
+        /// The requested period.
+        period: Duration,
+    },
+    /// The rate is below one permit per [`Quota::MAX_INTERVAL`].
+    #[error("quota rate is {count} per {period:?}, must be at least 1 per {:?}", Quota::MAX_INTERVAL)]
+    TooSlow {
+        /// The requested count.
+        count: u64,
+        /// The requested period.
+        period: Duration,
+    },
+    /// The burst is zero, or above [`Quota::MAX_BURST`].
+    #[error("quota burst is {burst}, must be from 1 to {}", Quota::MAX_BURST)]
+    Burst {
+        /// The requested burst.
+        burst: u64,
+    },
+    /// The burst takes longer than [`Quota::MAX_REFILL_TIME`] to refill.
+    #[error(
+        "quota burst is {burst}, too large for a rate of {count} per {period:?}; the bucket must refill within {:?}",
+        Quota::MAX_REFILL_TIME
+    )]
+    RefillTooLong {
+        /// The requested burst.
+        burst: u64,
+        /// The rate's number of permits per period.
+        count: u64,
+        /// The period of the rate.
+        period: Duration,
+    },
+    /// The count of a calendar window is zero, or above [`Quota::MAX_BURST`].
+    #[error("quota count is {count}, must be from 1 to {} in a calendar window", Quota::MAX_BURST)]
+    #[non_exhaustive]
+    WindowCount {
+        /// The requested count.
+        count: u64,
+    },
+    /// A calendar window has no burst of its own.
+    #[error("quota burst is {burst}, must equal the count ({count}): a calendar window has no separate burst")]
+    #[non_exhaustive]
+    BurstInWindow {
+        /// The requested burst.
+        burst: u64,
+        /// The count of the window.
+        count: u64,
+    },
+    /// The start day is not from 1 to 31.
+    #[error("start day is {day}, must be from 1 to 31")]
+    #[non_exhaustive]
+    StartDay {
+        /// The requested day.
+        day: u64,
+    },
+    /// The quota has a start day, but is not for a calendar month.
+    #[error("only a quota for a calendar month can have a start day")]
+    StartDayWithoutMonth,
+    /// [`Scope::with_limit`](crate::Scope::with_limit) was called for a token bucket.
+    #[error("a caller can name a limit only for a calendar window; for a token bucket, use a plan")]
+    LimitWithoutWindow,
+}
+
+impl QuotaError {
+    /// Returns a static message for panics in a `const fn`, where values cannot be formatted.
+    pub(super) const fn summary(&self) -> &'static str {
+        match self {
+            Self::TooFast { .. } => "quota rate is above 1,000,000 per second",
+            Self::TooSlow { .. } => "quota rate is below 1 per 30 days",
+            Self::Burst { .. } => "quota burst is 0 or above 2^32 - 1",
+            Self::RefillTooLong { .. } => "quota burst takes more than ten years to refill",
+            Self::WindowCount { .. } => "quota count is 0 or above 2^32 - 1",
+            Self::BurstInWindow { .. } => "a calendar window has no separate burst",
+            Self::StartDay { .. } => "start day is 0 or above 31",
+            Self::StartDayWithoutMonth => "only a calendar month has a start day",
+            Self::LimitWithoutWindow => "a token bucket has no limit for a window",
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Handles that name a plan, a start day or a limit with their requests.
+
+use std::sync::Arc;
+
+use crate::{
+    bucket::{Quota, QuotaError, Window},
+    table::{Named, OwnLimit, Plan},
+};
+
+use super::{Exact, Scope, ScopeError};
+
+/// What a handle names; the owned form of [`Named`].
+#[derive(Clone, Debug, Default)]
+pub(super) struct Choice {
+    plan: Option<Arc<Plan>>,
+    limit: Option<OwnLimit>,
+    start_day: Option<u8>,
+}
+
+impl Scope {
+    /// Returns a handle that decides with the quota of a [plan](crate::Rules::plan). Use it if the caller knows the plan, from
+    /// a token for example.
+    ///
+    /// The handle uses the buckets of this scope, so what a key has consumed under one plan also counts under all others.
+    /// A rule for the key takes precedence. The handle follows changes of the rules, and uses the scope's quota while
+    /// they lack the plan. Its settings, such as shadow mode, are those of the scope. It keeps this handle's
+    /// [start day](Self::starting_on), but not its [limit](Self::with_limit).
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota, Rules};
+    ///
+    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_day(200));
+    /// api.set_rules(Rules::new().plan("plus", Quota::per_day(210)))?;
+    /// assert!(api.check_n("ann", 200).allowed);
+    /// let decision = api.plan("plus")?.check("ann");
+    /// assert_eq!((decision.remaining, decision.policy), (9, "api/plus"));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ScopeError::UnknownPlan`] if the rules have no such plan.
+    pub fn plan(&self, name: &str) -> Result<Self, ScopeError> {
+        let controls = self.spec.controls();
+        let plan = controls.plan(self.spec.id().of_plan(name)).ok_or_else(|| {
+            let known = controls.plans().iter().filter(|plan| plan.id().is_some()).map(|plan| plan.name()).collect();
+            ScopeError::UnknownPlan { scope: self.name(), name: name.chars().take(100).collect(), known }
+        })?;
+        Ok(self.choosing(|choice| (choice.plan, choice.limit) = (Some(plan), None)))
+    }
+
+    /// Returns a handle whose calendar months start on `day`, from 1 to 31. Use it if the caller knows the customer's
+    /// billing day. The call is cheap enough for each request.
+    ///
+    /// The day replaces that of the key's monthly quota, whether the quota is from the scope, a plan or a rule. Other
+    /// quotas ignore it. Another day has another window, and so [another count](crate::guide::windows#start-days).
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota, Window};
+    ///
+    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_calendar(1_000, Window::Month));
+    /// let acme = api.starting_on(17)?;
+    /// assert!(acme.allow("acme"));
+    /// assert_eq!(acme.quota().to_string(), "1000 per calendar month from day 17");
+    /// # Ok::<(), peerlimit::ScopeError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ScopeError::Quota`] if the day is out of range.
+    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
+        Quota::per_calendar(1, Window::Month).with_start_day(day).map_err(|source| self.invalid(source))?;
+        Ok(self.choosing(|choice| choice.start_day = Some(day)))
+    }
+
+    /// Returns a handle that admits `limit` permits in each calendar window, from 1 to 2^32 - 1. Use it if the caller
+    /// knows each customer's own number. The call is cheap enough for each request, and every key may have another
+    /// limit.
+    ///
+    /// The limit replaces the count of this handle's quota, and may be higher or lower. The window, the time zone and
+    /// the name of the plan stay. What a key has used counts under every limit. A rule for the key takes precedence. If
+    /// the scope or plan changes to another kind of quota, the handle uses that quota without the limit.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota, Window};
+    ///
+    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_calendar(1_000, Window::Year));
+    /// assert!(api.check_n("acme", 1_000).allowed);
+    /// assert_eq!(api.with_limit(1_250)?.check("acme").remaining, 249);
+    /// # Ok::<(), peerlimit::ScopeError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ScopeError::Quota`] if the limit is out of range, or if this handle's quota is a token bucket. Returns
+    /// [`ScopeError::TooManyQuotas`] if the limiter is [out of room](crate::guide::windows#a-limit-for-each-key).
+    pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
+        let window = self.quota().window().ok_or(QuotaError::LimitWithoutWindow);
+        let quota = window.and_then(|window| Quota::calendar(limit, window)).map_err(|source| self.invalid(source))?;
+        let limit = self.shared.table.own_limit(&self.spec, quota);
+        let limit = limit.ok_or(ScopeError::TooManyQuotas { scope: self.name() })?;
+        Ok(self.choosing(|choice| choice.limit = Some(limit)))
+    }
+
+    /// Returns what this handle names with each request.
+    #[inline]
+    pub(super) fn named(&self) -> Named<'_> {
+        self.choice.as_ref().map_or_else(Named::default, |Choice { plan, limit, start_day }| Named {
+            plan: plan.as_deref(),
+            limit: limit.as_ref(),
+            start_day: *start_day,
+        })
+    }
+
+    fn choosing(&self, change: impl FnOnce(&mut Choice)) -> Self {
+        let mut scope = self.clone();
+        change(scope.choice.get_or_insert_default());
+        scope
+    }
+
+    fn invalid(&self, source: QuotaError) -> ScopeError {
+        ScopeError::Quota { scope: self.name(), source }
+    }
+}
+
+impl Exact {
+    /// Returns a handle with the same settings that decides with the quota of a plan; see [`Scope::plan`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ScopeError::UnknownPlan`] if the rules have no such plan.
+    pub fn plan(&self, name: &str) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.plan(name)?))
+    }
+
+    /// Returns a handle with the same settings whose calendar months start on `day`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::starting_on`].
+    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.starting_on(day)?))
+    }
+
+    /// Returns a handle with the same settings that admits `limit` permits in each calendar window. The owner of a key
+    /// applies the limit of each request.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::with_limit`].
+    pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.with_limit(limit)?))
+    }
+}

@@ -1,0 +1,137 @@
+//! The usage of one key.
+
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use crate::{
+    bucket::{Decision, Quota, Reason},
+    gossip::Reply,
+    rate_limiter::Op,
+    table::Terms,
+};
+
+use super::{Exact, Limiter, OwnerTimeout, Scope};
+
+/// What a key has used of its quota, and whether it is exempt, blocked or banned. Returned by [`Scope::usage`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// The permits consumed in the calendar window, or missing from the token bucket, rounded up. It exceeds `limit` if
+    /// the key is in debt.
+    pub used: u64,
+    /// Permits in a full bucket or a new window; 0 if the quota [refuses all](Quota::refuse_all).
+    pub limit: u64,
+    /// Permits available right now. It is 0 for a blocked or banned key, and `limit` for an exempt one. In a partition
+    /// under [`Conservative`](crate::PartitionPolicy::Conservative), it is the share of this side.
+    pub remaining: u64,
+    /// The quota that applies to the key.
+    pub quota: Quota,
+    /// The name of the key's plan. It is `custom` for a quota from [`Rules::quota_for`](crate::Rules::quota_for), and
+    /// `None` for the scope's quota.
+    pub plan: Option<&'static str>,
+    /// The start and the end of the current calendar window; `None` for a token bucket.
+    pub window: Option<Range<SystemTime>>,
+    /// Time until the window ends, or until the bucket is full if no more permits are consumed.
+    pub reset_after: Duration,
+    /// Whether the key is [exempt](Scope::exempt). A ban then has no effect, and is not shown.
+    pub exempt: bool,
+    /// Whether the key is [blocked](Scope::block). A block has no end, and hides a ban.
+    pub blocked: bool,
+    /// Time until the key's [ban](Scope::ban) ends, or `None` if it is not banned.
+    pub banned_for: Option<Duration>,
+}
+
+impl Usage {
+    /// `state` is that of the key's bucket, whatever an exemption, a block or a ban imposes.
+    fn new(terms: &Terms<'_>, (used, state): (u64, Decision)) -> Self {
+        let (quota, shown) = (terms.quota(), terms.imposed.unwrap_or(state));
+        let time = |second: i64| UNIX_EPOCH + Duration::from_secs(second.max(0).unsigned_abs());
+        let window = terms.window.and_then(|window| quota.window_around(window.id.end() - 1));
+        Self {
+            used,
+            limit: shown.limit,
+            remaining: shown.remaining,
+            quota,
+            plan: terms.plan(),
+            window: window.map(|window| time(window.start)..time(window.end)),
+            reset_after: state.reset_after,
+            exempt: shown.exempt,
+            blocked: shown.reason() == Some(Reason::Blocked),
+            banned_for: shown.retry_after.filter(|_| shown.reason() == Some(Reason::Banned)),
+        }
+    }
+}
+
+impl Limiter {
+    /// Returns what `key` has used in the default scope; see [`Scope::usage`].
+    #[must_use]
+    pub fn usage(&self, key: impl AsRef<[u8]>) -> Usage {
+        self.default.usage(key)
+    }
+}
+
+impl Scope {
+    /// Returns what `key` has used, as far as this node knows. Consumes and changes nothing.
+    ///
+    /// Call it on the handle that decides on the key's requests, with the same [plan](Self::plan),
+    /// [start day](Self::starting_on) and [limit](Self::with_limit). The admissions of peers arrive within a
+    /// [`sync_interval`](crate::Builder::sync_interval).
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota, Window};
+    ///
+    /// let tokens = Limiter::local(Quota::per_second(100)).scope("tokens", Quota::per_calendar(1_000, Window::Year));
+    /// tokens.charge("acme", 300);
+    /// tokens.block("acme");
+    /// let usage = tokens.usage("acme");
+    /// assert_eq!((usage.used, usage.limit, usage.remaining, usage.blocked), (300, 1_000, 0, true));
+    /// ```
+    #[must_use]
+    pub fn usage(&self, key: impl AsRef<[u8]>) -> Usage {
+        let terms = self.terms(key.as_ref(), 0);
+        Usage::new(&terms, terms.used(self.clock()))
+    }
+}
+
+impl Exact {
+    /// Asks the owner of `key` what the key has used; see [`Scope::usage`].
+    ///
+    /// In a partition under [`Conservative`](crate::PartitionPolicy::Conservative), [`Usage::used`] is from this node's
+    /// copy of the bucket.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if no owner answers in time. With [`OnTimeout::Decide`](crate::OnTimeout::Decide), it returns
+    /// the usage that this node knows instead.
+    pub async fn usage(&self, key: impl AsRef<[u8]>) -> Result<Usage, OwnerTimeout> {
+        let (terms, clock) = (self.scope.terms(key.as_ref(), 0), self.scope.clock());
+        let used = match self.ask_owner(&terms, Op::Peek, 1).await {
+            Some(Reply::Decided(by_owner)) => terms.used_at_owner(by_owner, clock),
+            Some(_) if self.is_strict() => return Err(self.timed_out()),
+            _ => terms.used(clock),
+        };
+        Ok(Usage::new(&terms, used))
+    }
+
+    /// Resets the bucket of `key` to full on its owner, which passes the reset on to all members; see
+    /// [`Scope::reset`].
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if no owner answers in time, whatever [`on_timeout`](Self::on_timeout) is. The key may have been
+    /// reset all the same.
+    pub async fn reset(&self, key: impl AsRef<[u8]>) -> Result<(), OwnerTimeout> {
+        let terms = self.scope.terms(key.as_ref(), 0);
+        if terms.imposed.is_some_and(|decision| decision.exempt) {
+            return Ok(());
+        }
+        match self.ask_owner(&terms, Op::Refund, u64::MAX).await {
+            Some(Reply::Decided(_)) => terms.reset_confirmed(u64::MAX, self.scope.clock()),
+            Some(_) => return Err(self.timed_out()),
+            None => self.scope.reset(&key),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,82 @@
+//! What a caller names with its requests: a plan, a start day, and a limit of the key's own.
+//!
+//! There may be as many limits as keys, but there is room for only a few thousand tiers. A count does not depend on its
+//! limit, so similar limits share a tier, a *step*. Decisions use the exact limit. The step serves where no request
+//! names the limit: when a peer's update arrives, and in an eviction. It is rounded down, so both err towards an
+//! early push, and towards keeping the count.
+
+use std::sync::Arc;
+
+use crate::{
+    bucket::Quota,
+    crdt::{Digest, ScopeId},
+    table::{KeyQuota, Meter, Plan, ScopeSpec, Table, tiers::Tier},
+};
+
+/// All that a caller names with a request. A rule for the key takes precedence over the plan and the limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Named<'a> {
+    /// The plan.
+    pub plan: Option<&'a Plan>,
+    /// Replaces the count of the plan's or the scope's quota, if that is for the same kind of window.
+    pub limit: Option<&'a OwnLimit>,
+    /// Replaces the start day of a monthly quota.
+    pub start_day: Option<u8>,
+}
+
+impl<'a> From<Option<&'a Plan>> for Named<'a> {
+    fn from(plan: Option<&'a Plan>) -> Self {
+        Self { plan, ..Self::default() }
+    }
+}
+
+impl Named<'_> {
+    /// Returns a quota of the scope or a plan with the named limit and start day.
+    pub fn applied_to(&self, quota: Quota) -> Quota {
+        let quota = self.limit.filter(|limit| limit.fits(&quota)).map_or(quota, |limit| quota.with_count(limit.count));
+        self.start_day.and_then(|day| quota.with_start_day(day).ok()).unwrap_or(quota)
+    }
+}
+
+/// The count that one key may reach in a calendar window.
+#[derive(Clone, Debug)]
+pub struct OwnLimit {
+    count: u64,
+    pub(super) step: Arc<Tier>,
+}
+
+impl OwnLimit {
+    pub(super) fn fits(&self, quota: &Quota) -> bool {
+        self.step.quota.quota.window() == quota.window()
+    }
+}
+
+impl KeyQuota {
+    /// Returns the step of a calendar quota: its count is cut to three binary digits, and so by less than a fifth. There
+    /// are 123 steps for each kind of window.
+    pub(super) fn step_of(quota: Quota) -> Self {
+        let dropped = quota.count().ilog2().saturating_sub(2);
+        Self::new(None, quota.with_count(quota.count() >> dropped << dropped))
+    }
+}
+
+impl Table {
+    /// Returns the limit that stands for the count of a calendar quota, or `None` if there is no room for its step.
+    pub fn own_limit(&self, spec: &ScopeSpec, quota: Quota) -> Option<OwnLimit> {
+        Some(OwnLimit { count: quota.count(), step: self.tiers.foreign(spec, KeyQuota::step_of(quota))? })
+    }
+
+    /// Like [`Table::meter_for_request`], for a request with an [`OwnLimit`]. The meter has the largest burst, of which
+    /// a decision keeps all that is above the limit; see [`Terms::request_keep`](super::Terms::request_keep).
+    pub fn meter_for_own_limit(&self, id: ScopeId, digest: Digest, keep: u64) -> Option<(Arc<ScopeSpec>, Meter)> {
+        let widest = Quota::calendar(Quota::MAX_BURST, digest.window().kind()?).ok()?;
+        let spec = self.scopes.find(id.of_own_limits())?;
+        // Only decisions state the limit. Other operations leave the count in its tier.
+        let held = (keep == 0).then(|| self.meter_of_bucket(&spec, digest).1).flatten();
+        let step = || KeyQuota::step_of(widest.with_count(Quota::MAX_BURST.saturating_sub(keep).max(1)));
+        let tier = self.tiers.foreign(&spec, held.filter(|held| held.quota.window().is_some()).unwrap_or_else(step))?;
+        self.calendar.note_use();
+        let meter = Meter { name: spec.name(), ..self.scopes.in_cluster(tier.meter_for(&widest)) };
+        Some((spec, meter))
+    }
+}
