@@ -28,14 +28,18 @@ mod requester;
 mod slots;
 mod status;
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use crate::{
     bucket::{Decision, Timestamp},
     crdt::{Digest, RunId},
-    table::{Meter, ScopeSpec},
+    table::{Meter, ScopeIndex, ScopeSpec},
 };
 
 use super::{
@@ -87,6 +91,8 @@ struct Call {
 pub(super) struct ExactState {
     /// Generates datagram ids, which attackers must not be able to predict.
     numbers: StdRng,
+    /// See [`Engine::is_owner_in`].
+    scopes: BTreeSet<ScopeIndex>,
     requester: Requester,
     performed: Performed,
     kept: Kept,
@@ -102,6 +108,7 @@ impl ExactState {
     pub(super) fn new(config: &EngineConfig, now: Timestamp) -> Self {
         Self {
             numbers: StdRng::seed_from_u64(config.seed),
+            scopes: BTreeSet::new(),
             requester: Requester::default(),
             performed: Performed::default(),
             kept: Kept::default(),
@@ -145,6 +152,11 @@ impl Engine {
     /// Returns the next reply, and the id of the request that it answers.
     pub fn poll_reply(&mut self) -> Option<(RequestId, Reply)> {
         self.exact.replies.pop_front()
+    }
+
+    /// Returns whether this node has been asked to decide on a key of this scope as its owner.
+    pub fn is_owner_in(&self, scope: ScopeIndex) -> bool {
+        self.exact.scopes.contains(&scope)
     }
 
     pub(super) fn handle_exact_timeout(&mut self, now: Timestamp) {

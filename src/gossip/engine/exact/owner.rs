@@ -198,6 +198,7 @@ impl Engine {
     /// Performs an ordinary request. Returns `None` if this node has not created the scope, or is joining or leaving.
     pub(super) fn perform(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Decision> {
         let (spec, meter) = self.terms_of(request)?;
+        self.exact.scopes.insert(spec.index());
         (self.phase == Phase::Ready && !spec.is_learned()).then(|| self.apply(&spec, &meter, request, now))
     }
 
@@ -206,6 +207,7 @@ impl Engine {
     /// No other member may decide instead, so this node also decides in a scope that only its peers have created.
     pub(super) fn perform_strict(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Decision> {
         let (spec, meter) = self.terms_of(request)?;
+        self.exact.scopes.insert(spec.index());
         let decides = self.holds_key(request.digest, now)
             && self.replica.has_counts_of(spec.id())
             && !self.exact.unconfirmed.is_full();
