@@ -116,8 +116,8 @@ pub use crdt::RunId;
 pub use discovery::DnsDiscoverer;
 pub use discovery::{DiscoverError, Discoverer, StaticDiscoverer};
 pub use gossip::{
-    Drops, Evictions, ExactStatus, InFlightStatus, Member, MemberState, PartitionPolicy, PeerHealth, Preset, Sealing,
-    SecretError, Secrets, Stats,
+    Drops, Evictions, ExactStatus, InFlightStatus, Member, MemberState, Overload, PartitionPolicy, PeerHealth, Preset,
+    Sealing, SecretError, Secrets, Stats, Summing,
 };
 pub use limiter::{
     Acquiring, Builder, Exact, Health, InFlight, InFlightStats, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError,

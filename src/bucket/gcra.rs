@@ -181,6 +181,11 @@ impl Gcra {
         self.tolerance.saturating_sub(tat.0.saturating_sub(self.at(now)))
     }
 
+    /// Returns the part of the burst that is used, and the part that one permit takes.
+    pub(crate) fn parts_of_burst(&self, tat: Tat, now: Timestamp) -> [f64; 2] {
+        [tat.0.saturating_sub(self.at(now)), self.price].map(|ticks| ticks as f64 / self.tolerance.max(1) as f64)
+    }
+
     /// Returns the number of whole permits that remain in the bucket.
     #[inline]
     const fn remaining(&self, tat: Tat, now: Timestamp) -> u64 {

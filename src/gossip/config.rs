@@ -96,6 +96,27 @@ pub enum Preset {
     Wan,
 }
 
+/// When a node sends the permits of quiet keys to one member instead of all, for
+/// [`Builder::summing`](crate::Builder::summing).
+///
+/// That member adds them up, and informs all members once half of the key's burst is used. This applies to token
+/// buckets that refill in less than 30 seconds, and to calendar windows of up to a minute, outside of exact scopes.
+///
+/// The serialized form is `under_pressure`, `always` or `off`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Summing {
+    /// From when the node's updates need 30 % of its [`datagram_budget`](crate::Builder::datagram_budget), until they have
+    /// needed less than 15 % for half a minute. The default.
+    #[default]
+    UnderPressure,
+    /// At any load, for example to save traffic between regions.
+    Always,
+    /// Never. One member with this setting turns summing off in the whole cluster.
+    Off,
+}
+
 impl Preset {
     /// Returns the settings for this kind of network.
     pub const fn pace(self) -> Pace {

@@ -9,6 +9,7 @@ mod engine;
 mod membership;
 mod non_members;
 mod origin;
+mod overload;
 mod partition;
 mod pauses;
 mod peer;
@@ -24,13 +25,14 @@ pub mod wire;
 #[cfg(test)]
 mod tests;
 
-pub use config::{EngineConfig, Limits, Pace, Preset};
+pub use config::{EngineConfig, Limits, Pace, Preset, Summing};
 pub use engine::{
     Engine, Event, ExactStatus, InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StreamCommand,
     StreamId, StrictCallers, Ticket, Transmit, WhenSilent,
 };
 pub use membership::{Member, MemberState};
 pub use origin::{Origin, SnapshotId, SnapshotState};
+pub use overload::Overload;
 pub use partition::PartitionPolicy;
 pub use peer::PeerHealth;
 pub use rare_paths::RarePath;

@@ -242,6 +242,10 @@ impl Seat<'_> {
         self.group.quota_ids[self.at].load(Relaxed) & URGENT != 0
     }
 
+    pub(super) fn end_urgency(&self) {
+        self.group.quota_ids[self.at].store(self.quota_id().raw(), Relaxed);
+    }
+
     /// Overwrites this seat with a full bucket for `digest`.
     pub(super) fn fill(&self, quota_id: QuotaId, digest: Digest) {
         let (group, at) = (self.group, self.at);
@@ -315,7 +319,7 @@ impl Seat<'_> {
         } else if after == 0 {
             // Nothing is left to publish, so no flush will clear the `URGENT` flag. Clear it here, because a stale flag
             // would stop the bucket from waking the gossip task.
-            group.quota_ids[at].store(self.quota_id().raw(), Relaxed);
+            self.end_urgency();
         } else if before <= 0 {
             group.since[at].store(CoarseTime::of(now).raw(), Relaxed);
         }

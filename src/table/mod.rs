@@ -95,6 +95,7 @@ pub use eviction::SweepPosition;
 pub use index::Place;
 pub use levels::{BucketKind, Level};
 pub use meter::{Meter, QuotaId, ScopeIndex};
+pub use publish::BucketUse;
 pub use rules::{Named, OwnLimit, Plan, Rules, RulesError, ScopeSettings, Terms};
 pub use scopes::{ScopeSpec, Scopes};
 pub use tiers::{Adopt, KeyQuota};
@@ -176,6 +177,9 @@ pub struct Table {
     /// Unpublished permits of the keys that use [shared buckets](shared_buckets).
     shared_outbox: Outbox,
     unmatched_refunds: Outbox,
+    /// See [`Table::set_summing`]. `Relaxed` is enough, because the flag guards no other data.
+    is_summing: AtomicBool,
+    surplus_refunds: Outbox,
     /// The group where the next eviction search starts.
     hand: CachePadded<AtomicUsize>,
 }
@@ -235,6 +239,8 @@ impl Table {
             sketches: AtomicU64::new(0),
             shared_outbox: Outbox::new(max_keys),
             unmatched_refunds: Outbox::new(0),
+            is_summing: AtomicBool::new(false),
+            surplus_refunds: Outbox::new(max_keys),
             hand: CachePadded::default(),
         }
     }

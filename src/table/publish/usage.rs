@@ -1,0 +1,70 @@
+//! How much of a bucket is used. Under pressure, the gossip task decides by this where a key's permits go, and when.
+
+use crate::{
+    bucket::{Gcra, Timestamp, Window},
+    crdt::Digest,
+    table::{ScopeIndex, Table, Unpublished, sync::atomic::Ordering::Relaxed},
+};
+
+/// The state of one bucket, relative to its burst.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct BucketUse {
+    /// The part of the burst that is used, including the unpublished permits. It is above 1 for a bucket in debt.
+    pub used: f64,
+    /// The part of the burst that one permit takes.
+    pub per_permit: f64,
+    /// The unpublished admissions minus the unpublished refunds.
+    pub unpublished: i64,
+    /// Whether the bucket is the count of a calendar window.
+    pub is_window: bool,
+    /// Whether an error in the bucket ends soon: its quota is not slow, or its window is at most a minute.
+    pub is_short_lived: bool,
+}
+
+pub(in crate::table) fn is_short_lived(gcra: &Gcra, digest: Digest) -> bool {
+    !gcra.is_slow() || (gcra.is_window() && matches!(digest.window().kind(), Some(Window::Second | Window::Minute)))
+}
+
+impl Table {
+    /// Returns the state of a key's bucket, or `None` if the key has no bucket of its own.
+    pub fn use_of(&self, scope: ScopeIndex, digest: Digest, now: Timestamp) -> Option<BucketUse> {
+        let spec = self.scopes.get(scope)?;
+        let chain = self.index.lock(self.place(digest));
+        let seat = self.find(&chain, scope, digest)?;
+        let gcra = self.held_meter(&seat, &spec, now).0.gcra;
+        let [used, per_permit] = gcra.parts_of_burst(seat.tat(), now);
+        let (is_window, is_short_lived) = (gcra.is_window(), is_short_lived(&gcra, digest));
+        Some(BucketUse { used, per_permit, unpublished: seat.unpublished(), is_window, is_short_lived })
+    }
+
+    /// Like [`Table::drain_urgent_from`], but only lists the keys. They stay urgent, and the caller passes each one to
+    /// [`Table::take_key`] or [`Table::defer`]. A key may be listed again until then.
+    pub fn list_urgent_from(&self, from: usize, batch_len: usize, into: &mut Vec<(ScopeIndex, Digest)>) -> usize {
+        self.collect_urgent(from, batch_len, into, |seat| Some((self.tiers.scope_of(seat.quota_id()), seat.digest())))
+    }
+
+    /// Takes the unpublished permits of one key, if it has a bucket of its own.
+    pub fn take_key(&self, scope: ScopeIndex, digest: Digest, now: Timestamp) -> Option<Unpublished> {
+        let chain = self.index.lock(self.place(digest));
+        self.take_from(&self.find(&chain, scope, digest)?, now)
+    }
+
+    /// Leaves an urgent key to the next flush. The next change of its bucket can make it urgent again.
+    pub fn defer(&self, scope: ScopeIndex, digest: Digest) {
+        let chain = self.index.lock(self.place(digest));
+        if let Some(seat) = self.find(&chain, scope, digest) {
+            seat.end_urgency();
+        }
+    }
+
+    /// Sets whether other members add up the permits of quiet keys. A short-lived bucket then lacks most admissions, so
+    /// the table keeps the refunds that do not fit into it for [`Table::take_surplus_refunds`].
+    pub fn set_summing(&self, is_summing: bool) {
+        self.is_summing.store(is_summing, Relaxed);
+    }
+
+    /// Takes the refunds that [`Table::set_summing`] describes.
+    pub fn take_surplus_refunds(&self, now: Timestamp) -> Vec<Unpublished> {
+        self.surplus_refunds.take(usize::MAX, now)
+    }
+}
