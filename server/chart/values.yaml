@@ -54,7 +54,7 @@ http:
   enabled: false
   tls: { secret: "", clientCaSecret: "", clientName: "" }
 
-# Port 8082, for bans. It always requires the token.
+# Port 8082, for counts, status and bans. It always requires the token.
 admin:
   enabled: false
   tls: { secret: "", clientCaSecret: "", clientName: "" }

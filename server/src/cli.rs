@@ -23,7 +23,8 @@ impl Cli {
     /// Parses the arguments and the environment, or exits with a message.
     pub fn from_process() -> Self {
         let is_unset = |arg: &Arg| arg.get_env().is_some_and(variables::is_unset);
-        let command = Self::command().mut_args(|arg| if is_unset(&arg) { arg.env(None::<&str>) } else { arg });
+        let without_unset = |arg: Arg| if is_unset(&arg) { arg.env(None::<&str>) } else { arg };
+        let command = Self::command().mut_args(without_unset).mut_subcommands(|it| it.mut_args(without_unset));
         let matches = command.mut_args(with_optional_value).get_matches();
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }

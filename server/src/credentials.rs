@@ -40,7 +40,7 @@ pub(crate) struct Text {
 }
 
 impl Text {
-    fn read(path: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         // Opening a pipe would block.
         ensure!(fs::metadata(path)?.is_file(), "not a regular file");
         let mut bytes = Vec::new();

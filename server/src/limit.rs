@@ -83,6 +83,27 @@ impl Limit {
         self.calendar?.time_zone()
     }
 
+    /// Returns the day on which a month begins, unless that is the first.
+    pub fn start_day(self) -> Option<u8> {
+        self.calendar?.start_day().filter(|day| *day != 1)
+    }
+
+    /// Returns whether the limit has a [required plan](Self::required_plan).
+    pub(crate) fn needs_plan(self) -> bool {
+        self.burst.is_some() || self.count == 0 || self.time_zone().is_some()
+    }
+
+    /// Returns the limit of the library's plan that this one needs. Windows in one zone share a plan, unless they refuse
+    /// all requests.
+    pub(crate) fn required_plan(self) -> anyhow::Result<Option<Self>> {
+        if self.burst.is_some() || !self.needs_plan() {
+            return Ok(self.burst.map(|_| self));
+        }
+        let plain = Self::new(if self.count == 0 { 0 } else { u32::MAX }, self.unit, 1, false);
+        let calendar = self.time_zone().map(|zone| anyhow::Ok(plain.quota()?.in_time_zone(zone)?)).transpose()?;
+        Ok(Some(Self { calendar, ..plain }))
+    }
+
     /// Returns the library's quota.
     ///
     /// # Errors
@@ -110,6 +131,7 @@ impl fmt::Display for Limit {
             1 => write!(f, "{} per {}", self.count, self.unit.name())?,
             units => write!(f, "{} per {units} {}s", self.count, self.unit.name())?,
         }
+        self.start_day().map_or(Ok(()), |day| write!(f, " from day {day}"))?;
         self.time_zone().map_or(Ok(()), |zone| write!(f, " in {zone}"))?;
         self.burst.map_or(Ok(()), |burst| write!(f, ", token bucket of {burst}"))
     }

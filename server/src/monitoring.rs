@@ -18,8 +18,14 @@ use axum::{
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use metrics_util::MetricKindMask;
+use peerlimit::{Health, ScopeError};
 
-use crate::{decide::Decider, log};
+use crate::{
+    decide::Decider,
+    log,
+    reload::Rejection,
+    reports::{Report, Reporter},
+};
 
 /// A gauge that is not set for this long is dropped, such as that of a former peer.
 const GAUGE_LIFE: Duration = Duration::from_secs(60);
@@ -73,6 +79,8 @@ pub(crate) struct Monitor {
     pub(crate) recorder: PrometheusHandle,
     /// Guards no other data, so `Relaxed` is enough.
     pub(crate) is_stopping: AtomicBool,
+    pub(crate) rejection: Rejection,
+    pub(crate) reporter: Reporter,
 }
 
 impl Monitor {
@@ -90,14 +98,44 @@ impl Monitor {
 
     pub(crate) fn debug_router(self: &Arc<Self>) -> Router {
         Router::new()
-            .route("/rlconfig", get(async |State(decider): State<Arc<Decider>>| decider.rules().to_string()))
-            .route("/cluster", get(cluster))
-            .with_state(Arc::clone(&self.decider))
+            .route("/rlconfig", get(async |State(this): State<Arc<Self>>| this.decider.rules().to_string()))
+            .route("/cluster", get(async |State(this): State<Arc<Self>>| format!("{}\n", this.health())))
+            .with_state(Arc::clone(self))
             .merge(self.router())
     }
 
     pub(crate) fn metrics_router(self: &Arc<Self>, path: &str) -> Router {
         Router::new().route(path, get(metrics)).with_state(Arc::clone(self))
+    }
+
+    /// Returns the node's health, with the fingerprint of the rule files.
+    pub(crate) fn health(&self) -> Health {
+        let mut health = self.decider.limiter().health();
+        // The library's fingerprint describes plans, which also come from requests.
+        health.rules_fingerprint = self.decider.rules().fingerprint;
+        health
+    }
+
+    /// Returns a text that is equal on instances with the same rules. Peers compare it, so its form must stay.
+    pub(crate) fn rules_id(&self) -> String {
+        let settings = self.decider.settings();
+        let modes = [settings.dialect.token_buckets, settings.dialect.exact, settings.shadow_mode, settings.quota_mode];
+        format!(
+            "rules {} {}",
+            self.decider.rules().fingerprint,
+            String::from_iter(modes.map(|on| if on { '1' } else { '0' }))
+        )
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        let snapshot_failing = self.health().snapshots.is_some_and(|snapshots| snapshots.is_failing);
+        Report { same_rules: true, stale_rules: self.rejection.lock().is_some(), snapshot_failing }
+    }
+
+    /// Publishes this instance's report, and its share of the top descriptors.
+    pub(crate) fn publish(&self) -> Result<(), ScopeError> {
+        self.reporter.update(self.decider.limiter(), &self.rules_id(), self.report())?;
+        self.decider.publish_top()
     }
 
     fn probe(&self, failure: StatusCode) -> (StatusCode, &'static str) {
@@ -109,13 +147,6 @@ impl Monitor {
             (failure, "joining the cluster")
         }
     }
-}
-
-async fn cluster(State(decider): State<Arc<Decider>>) -> String {
-    let mut health = decider.limiter().health();
-    // The library's fingerprint describes plans, which also come from requests.
-    health.rules_fingerprint = decider.rules().fingerprint;
-    format!("{health}\n")
 }
 
 async fn metrics(State(monitor): State<Arc<Monitor>>) -> impl IntoResponse {

@@ -6,6 +6,7 @@
 use std::{path::PathBuf, sync::Arc, thread, time::Duration};
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
+use parking_lot::Mutex;
 
 use crate::{
     decide::Decider,
@@ -27,7 +28,11 @@ const FINGERPRINT: &str = "peerlimit_server_rules_fingerprint";
 /// The result of a read: the fingerprint of the files, or the reason why they cannot be read.
 type Reading = Result<u64, LoadError>;
 
+/// Why the files were rejected, while older rules are in force.
+pub(crate) type Rejection = Arc<Mutex<Option<String>>>;
+
 pub(crate) struct Reloader {
+    pub(crate) rejection: Rejection,
     paths: Vec<PathBuf>,
     dialect: Dialect,
     /// The fingerprint of the rules in force.
@@ -43,7 +48,14 @@ impl Reloader {
     pub(crate) fn new(paths: Vec<PathBuf>, dialect: Dialect) -> Result<(Self, RuleSet), LoadError> {
         let files = Files::read(&paths)?;
         let in_force = files.fingerprint();
-        let mut this = Self { paths, dialect, in_force, handled: Ok(in_force), skipped: Vec::new() };
+        let mut this = Self {
+            rejection: Rejection::default(),
+            paths,
+            dialect,
+            in_force,
+            handled: Ok(in_force),
+            skipped: Vec::new(),
+        };
         this.log_skipped(&files);
         Ok((this, files.parse(dialect)?))
     }
@@ -82,7 +94,9 @@ impl Reloader {
             decider.load(files.parse(self.dialect)?)?;
             anyhow::Ok(files.fingerprint())
         };
-        match load() {
+        let result = load();
+        *self.rejection.lock() = result.as_ref().err().map(ToString::to_string);
+        match result {
             Ok(fingerprint) => {
                 self.in_force = fingerprint;
                 counter!(RELOADS, "outcome" => "loaded").increment(1);

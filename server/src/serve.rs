@@ -26,6 +26,7 @@ use crate::{
     listener::{self, Listener},
     monitoring::{self, Monitor},
     reload::Reloader,
+    reports::{self, Reporter},
     settings::Serve,
     tasks,
     tls::{self, Acceptor},
@@ -59,9 +60,18 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
         let on_timeout = if options.refuse_on_timeout { OnTimeout::Refuse } else { OnTimeout::Decide };
         let (shadow_mode, exact_timeout) = (options.shadow_mode, options.exact_timeout);
         let (quota_mode, near_limit_millionths) = (options.quota_mode, options.near_limit_ratio);
-        let settings = Settings { dialect, shadow_mode, quota_mode, near_limit_millionths, exact_timeout, on_timeout };
+        let settings = Settings {
+            dialect,
+            shadow_mode,
+            quota_mode,
+            track_top: options.track_top,
+            near_limit_millionths,
+            exact_timeout,
+            on_timeout,
+        };
         let decider = Arc::new(Decider::new(limiter.clone(), settings)?);
         decider.load(rules)?;
+        let rejection = Arc::clone(&reloader.rejection);
         reloader.spawn(Arc::clone(&decider))?;
         if shadow_mode {
             tracing::warn!("shadow mode is on; allowing all requests");
@@ -69,8 +79,13 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
         if quota_mode {
             tracing::warn!("quota mode is on; allowing a request while one of its limits has room");
         }
-        let monitor =
-            Arc::new(Monitor { decider: Arc::clone(&decider), recorder, is_stopping: AtomicBool::new(false) });
+        let monitor = Arc::new(Monitor {
+            decider: Arc::clone(&decider),
+            recorder,
+            is_stopping: AtomicBool::new(false),
+            rejection,
+            reporter: Reporter::default(),
+        });
         keep_house(&monitor).context("cannot start threads")?;
 
         let service = Arc::new(envoy::Service { decider: Arc::clone(&decider), options: options.envoy });
@@ -97,7 +112,7 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
                     "admin port has no authentication and is not on loopback; set --admin-token-file or --admin-client-ca"
                 );
             }
-            let routes = admin::router(Arc::clone(&decider));
+            let routes = admin::router(&monitor);
             ports.http(listener, if let Some(token) = token { token.before(routes) } else { routes });
         }
         let routes = monitor.router().merge(json::router(service));
@@ -120,7 +135,8 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
         // A second signal ends the wait.
         let _elapsed = timeout(options.drain, signals.recv()).await;
         ports.stop().await;
-        Ok(())
+        decider.publish_top()?;
+        Ok(reports::leave(&limiter)?)
     };
     let result = serving.await;
     // Also after an error, so that peers and the snapshot get the last counts.
@@ -135,6 +151,11 @@ fn keep_house(monitor: &Arc<Monitor>) -> io::Result<()> {
         tasks::every(name, Duration::from_secs(seconds), move || task(&monitor))
     };
     every("metrics", 5, |monitor| monitor.recorder.run_upkeep())?;
+    every("reports", 1, |monitor| {
+        if let Err(error) = monitor.publish() {
+            tracing::error!(%error, "cannot publish the state and the top descriptors; retrying");
+        }
+    })?;
     every("warnings", 60, |monitor| monitor.decider.repeat_warnings())?;
     every("overrides", 60 * 60, |monitor| monitor.decider.expire_overrides())
 }

@@ -44,6 +44,9 @@ pub(crate) struct Serve {
     /// Put all limits in quota mode, so that a request needs only one of them
     #[arg(long, env = "QUOTA_MODE", value_parser = switch)]
     pub(crate) quota_mode: bool,
+    /// Keep the names of the top descriptors under all rules, not only under those with detailed_metric
+    #[arg(long, env = "PEERLIMIT_SERVER_TRACK_TOP", value_parser = switch)]
+    pub(crate) track_top: bool,
     /// The part of a limit above which the metrics count a descriptor as near it
     #[arg(long, env = "NEAR_LIMIT_RATIO", value_name = "RATIO", default_value = "0.8", value_parser = millionths)]
     pub(crate) near_limit_ratio: u32,
@@ -102,11 +105,11 @@ pub(crate) struct Ports {
     /// A port for probes, metrics and the list of rules, without decisions [default: off]
     #[arg(long, env = "DEBUG_PORT", value_name = "PORT")]
     pub(crate) debug_port: Option<u16>,
-    /// A port that sets and lifts bans [default: off]
-    #[arg(long, env = "PEERLIMIT_SERVER_ADMIN", value_name = "HOST:PORT", value_parser = admin_address)]
+    /// The port for counts, bans and the status, which the subcommands call [default: off]
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_ADMIN", value_name = "HOST:PORT", value_parser = admin_address)]
     pub(crate) admin: Option<(String, u16)>,
     /// The file with the token that each request to the admin port must have
-    #[arg(long, env = "PEERLIMIT_SERVER_ADMIN_TOKEN_FILE", value_name = "FILE")]
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_ADMIN_TOKEN_FILE", value_name = "FILE")]
     pub(crate) admin_token_file: Option<PathBuf>,
     #[arg(long, env = "USE_PROMETHEUS", value_parser = switch, hide = true)]
     pub(crate) use_prometheus: bool,

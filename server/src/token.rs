@@ -24,14 +24,14 @@ const MAX_LEN: usize = 1_024;
 
 const UNAUTHORIZED: &str = "peerlimit_server_admin_unauthorized_total";
 
-struct Token(String);
+pub(crate) struct Token(String);
 
 impl Credentials for Token {
     const KIND: &'static str = "token";
 }
 
 impl Token {
-    fn parse(Text { path, content }: &Text) -> anyhow::Result<Self> {
+    pub(crate) fn parse(Text { path, content }: &Text) -> anyhow::Result<Self> {
         let (lines, length) = (content.lines().count(), content.len());
         ensure!(lines == 1, "{path:?} must have one line with a token, got {lines}");
         // These are the characters of RFC 6750.
@@ -42,6 +42,11 @@ impl Token {
             "the token in {path:?} must have {MIN_LEN} to {MAX_LEN} characters, got {length}"
         );
         Ok(Self(content.clone()))
+    }
+
+    /// Returns the value of `Authorization`.
+    pub(crate) fn field(&self) -> String {
+        format!("Bearer {}", self.0)
     }
 
     fn is_in(&self, fields: &HeaderMap) -> bool {

@@ -1,6 +1,6 @@
 //! The environment: variables that are unset in effect, that have no effect, or that stop the start.
 
-use std::{env, ffi::OsStr};
+use std::{collections::BTreeSet, env, ffi::OsStr};
 
 use anyhow::bail;
 
@@ -92,8 +92,9 @@ pub(crate) fn names_a_store() -> bool {
 
 /// Logs the variables that look like settings, but have no effect. Their values may be passwords.
 pub(crate) fn warn_of_ignored(command: &clap::Command) {
-    let known: Vec<_> = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str()).collect();
-    for name in starting_with(&["PEERLIMIT_SERVER_"]).iter().filter(|name| !known.contains(&name.as_str())) {
+    let arguments = command.get_subcommands().chain([command]).flat_map(clap::Command::get_arguments);
+    let known: BTreeSet<_> = arguments.filter_map(|arg| arg.get_env()?.to_str()).collect();
+    for name in starting_with(&["PEERLIMIT_SERVER_"]).iter().filter(|name| !known.contains(name.as_str())) {
         tracing::warn!(?name, "unknown environment variable; ignoring it");
     }
     for name in known.iter().filter(|name| variable(name).is_some_and(|value| is_of_service(name, &value))) {

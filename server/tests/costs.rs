@@ -28,10 +28,11 @@ fn refund(server: &Server, hits: u64) {
     assert_eq!(server.post("/json", &json!({ "domain": "d", "descriptors": [descriptor] }).to_string()).0, 200);
 }
 
-fn cluster<const N: usize>(rules: &Path) -> [Server; N] {
+pub(crate) fn cluster<const N: usize>(rules: &Path, args: &[&str]) -> [Server; N] {
     let mut seed = None;
     let servers = [(); N].map(|()| {
-        let server = Server::start(rules, &seed.iter().map(String::as_str).collect::<Vec<_>>());
+        let server =
+            Server::start(rules, &seed.iter().map(String::as_str).chain(args.iter().copied()).collect::<Vec<_>>());
         seed.get_or_insert(format!("--peers={}", server.address("gossip")));
         server
     });
@@ -125,7 +126,7 @@ async fn a_refund_above_the_limit_pays_off_a_debt() {
 #[test]
 fn a_refund_above_the_limit_cancels_no_later_admission() {
     let folder = Folder::new();
-    let servers: [_; 3] = cluster(&folder.write("a.yaml", yearly(20)));
+    let servers: [_; 3] = cluster(&folder.write("a.yaml", yearly(20)), &[]);
     // The first refund finds no count, and the second a spent one.
     for _ in 0..2 {
         refund(&servers[0], 1_000);
@@ -140,7 +141,7 @@ fn a_refund_above_the_limit_cancels_no_later_admission() {
 #[test]
 fn a_refund_above_a_large_debt_cancels_no_later_admission() {
     let folder = Folder::new();
-    let servers: [_; 2] = cluster(&folder.write("a.yaml", yearly(20).replace('}', ", debt: true}")));
+    let servers: [_; 2] = cluster(&folder.write("a.yaml", yearly(20).replace('}', ", debt: true}")), &[]);
     let [first, second] = &servers;
     assert_eq!(first.ask("user", "ann", 400).0, 429);
     eventually("the debt", || second.ask("user", "ann", 0).0 == 429);
@@ -154,7 +155,7 @@ fn a_refund_above_a_large_debt_cancels_no_later_admission() {
 fn a_refund_that_overtakes_its_admission_counts() {
     let folder = Folder::new();
     // So small a part of the limit is published late.
-    let [first, second] = cluster(&folder.write("a.yaml", yearly(1_000_000)));
+    let [first, second] = cluster(&folder.write("a.yaml", yearly(1_000_000)), &[]);
     assert_eq!(first.ask("user", "ann", 1).0, 200);
     refund(&second, 1);
     assert_eq!(first.ask("user", "ann", 3).0, 200);

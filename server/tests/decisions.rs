@@ -27,10 +27,11 @@ use crate::support::{Folder, descriptor};
 /// Wednesday, 10 February 2027, 00:00 UTC.
 const START: Duration = Duration::from_secs(1_802_217_600);
 const DAY: u64 = 24 * 60 * 60;
-const SETTINGS: Settings = Settings {
+pub(crate) const SETTINGS: Settings = Settings {
     dialect: Dialect { merge_domains: false, token_buckets: false, exact: false },
     shadow_mode: false,
     quota_mode: false,
+    track_top: false,
     near_limit_millionths: 800_000,
     exact_timeout: Duration::from_secs(1),
     on_timeout: OnTimeout::Decide,
@@ -47,7 +48,7 @@ impl Rig {
         Self::with(SETTINGS, items)
     }
 
-    fn with(settings: Settings, items: &[String]) -> Self {
+    pub(crate) fn with(settings: Settings, items: &[String]) -> Self {
         let clock = ManualClock::new();
         clock.set_date(UNIX_EPOCH + START);
         let decider = Decider::new(Limiter::local_with_clock(Quota::per_second(1), clock.clone()), settings).unwrap();
@@ -56,7 +57,7 @@ impl Rig {
         rig
     }
 
-    fn load(&self, items: &[String]) {
+    pub(crate) fn load(&self, items: &[String]) {
         let folder = Folder::new();
         let file = folder.write("a.yaml", format!("{{domain: d, descriptors: [{}]}}", items.join(",")));
         self.decider.load(Files::read(&[file]).unwrap().parse(Dialect::default()).unwrap()).unwrap();
@@ -79,7 +80,7 @@ impl Rig {
         states(&self.try_decide(&[descriptor], 1).await.unwrap())[0]
     }
 
-    fn advance(&self, seconds: u64) {
+    pub(crate) fn advance(&self, seconds: u64) {
         self.clock.advance(Duration::from_secs(seconds));
     }
 }
@@ -94,7 +95,7 @@ pub(crate) fn daily(fields: &str, count: u32, more: &str) -> String {
     format!("{{{fields}, rate_limit: {{unit: day, requests_per_unit: {count}, {more}}}}}")
 }
 
-fn with_limit(text: &str, requests_per_unit: u32, unit: Unit) -> Descriptor {
+pub(crate) fn with_limit(text: &str, requests_per_unit: u32, unit: Unit) -> Descriptor {
     Descriptor {
         limit: Some(Override { requests_per_unit, unit: unit as i32, unit_multiplier: None }),
         ..descriptor(text)
@@ -322,35 +323,9 @@ async fn a_period_of_several_units_is_a_token_bucket() {
 }
 
 #[tokio::test]
-async fn a_rule_with_several_units_counts_like_such_a_descriptor() {
-    let rig = Rig::new(&["{key: k, rate_limit: {unit: minute, unit_multiplier: 15, requests_per_unit: 5}}".into()]);
-    let limit = Override { requests_per_unit: 5, unit: Unit::Minute as i32, unit_multiplier: Some(15) };
-    assert_eq!(rig.states("k=v", 4).await, [(Allowed, 1)]);
-    assert_eq!(rig.state_of(Descriptor { limit: Some(limit), ..descriptor("k=v") }).await, (Allowed, 0));
-    for (wait, outcome) in [(179, Refused), (1, Allowed)] {
-        rig.advance(wait);
-        assert_eq!(rig.states("k=v", 1).await, [(outcome, 0)]);
-    }
-}
-
-#[tokio::test]
-async fn a_day_ends_at_midnight_in_the_zone_of_its_rule() {
-    for (zone, hours) in
-        [("UTC", 24), ("europe/berlin", 23), ("America/New_York", 5), ("Etc/GMT+1", 1), ("Etc/GMT-1", 23)]
-    {
-        for more in ["", "exact: true"] {
-            let rig = Rig::new(&[daily("key: k", 1, &format!("time_zone: {zone}, {more}")), daily("key: utc", 1, "")]);
-            for (wait, outcome) in [(0, Allowed), (hours * 3_600 - 1, Refused), (1, Allowed)] {
-                rig.advance(wait);
-                assert_eq!(rig.states("k=v", 1).await, [(outcome, 0)], "{zone} {more}");
-            }
-        }
-    }
-}
-
-#[tokio::test]
-async fn limits_inside_descriptors_are_bounded_and_expire() {
-    let rig = Rig::new(&[daily("key: k", 9, "")]);
+async fn token_buckets_inside_descriptors_are_bounded_and_expire() {
+    let dialect = Dialect { token_buckets: true, ..SETTINGS.dialect };
+    let rig = Rig::with(Settings { dialect, ..SETTINGS }, &[daily("key: k", 9, "")]);
     let limits: Vec<_> = (1..=MAX_OVERRIDES as u32).map(|n| with_limit(&format!("n={n}"), n, Unit::Day)).collect();
     for some in limits.chunks(100) {
         assert!(rig.try_decide(some, 1).await.unwrap().allowed);

@@ -5,6 +5,7 @@
 
 mod bans;
 mod costs;
+mod counts;
 mod curl;
 mod decisions;
 mod diagnosis;
@@ -14,13 +15,16 @@ mod grpc;
 #[cfg(target_os = "linux")]
 mod memory;
 mod operation;
+mod own_limits;
 mod proxies;
 mod quota_mode;
 mod rules;
 mod settings;
 mod sidecar;
+mod status;
 mod support;
 #[cfg(target_os = "linux")]
 mod surroundings;
 #[cfg(target_os = "linux")]
 mod tls;
+mod top;

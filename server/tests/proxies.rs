@@ -5,30 +5,13 @@ mod envoys;
 mod nginx;
 mod programs;
 
-use std::{
-    thread,
-    time::{Duration, SystemTime},
-};
-
 use crate::{
     curl::curl,
-    support::{Folder, Server},
+    support::{Folder, Server, avoid_the_end_of, unix_time},
 };
 use programs::{Kind, Port, Proxy, Service, printed, replaced};
 
 const DAY: u64 = 86_400;
-
-fn unix_time() -> Duration {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap()
-}
-
-/// Waits for the next day if this one ends within two minutes, because daily windows would reset during the test.
-fn avoid_midnight() {
-    let left = DAY - unix_time().as_secs() % DAY;
-    if left < 120 {
-        thread::sleep(Duration::from_secs(left));
-    }
-}
 
 /// A proxy with its server and its service.
 struct Site {
@@ -40,7 +23,7 @@ struct Site {
 impl Site {
     /// Starts a proxy whose configuration is that of the guide after `edit`.
     fn start(kind: Kind, rules: &str, edit: impl Fn(&str) -> String) -> Self {
-        avoid_midnight();
+        avoid_the_end_of(DAY);
         let (folder, port, service) = (Folder::new(), Port::reserve(), Service::start());
         let option = if kind == Kind::Envoy { "--grpc-port" } else { "--port" };
         let server = Server::start(&folder.write("rules.yaml", rules), &[option, &port.number(), "--admin=:0"]);

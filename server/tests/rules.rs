@@ -1,6 +1,6 @@
 //! Loading rule files, and the subcommand `check`.
 
-use peerlimit_server::rules::{Dialect, Files, MAX_LIMITS};
+use peerlimit_server::rules::{Dialect, Files, MAX_PLANS};
 
 use crate::support::{Folder, Server, program};
 
@@ -143,6 +143,10 @@ fn errors_name_the_file_the_line_the_rule_and_the_cause() {
         (with_limit("unit: day, requests_per_unit: 1, unit_multiplier: 2, time_zone: Asia/Tokyo"), "has no calendar"),
         (with_limit("unit: day, requests_per_unit: 1, unit_multiplier: 31"), "1 per 31 days, token bucket of 1: quota"),
         (with_limit("unit: day, requests_per_unit: 1, unit_multiplier: 1.5"), "`unit_multiplier` is \"1.5\""),
+        (with_limit("unit: month, requests_per_unit: 1, start_day: 0"), "`start_day` is \"0\", must be from 1 to 31"),
+        (with_limit("unit: month, requests_per_unit: 1, start_day: 257"), "`start_day` is \"257\""),
+        (with_limit("unit: week, requests_per_unit: 1, start_day: 2"), "`start_day`: it needs `unit: month`"),
+        (with_limit("unit: month, requests_per_unit: 9, start_day: 2, burst: 1"), "has no calendar"),
         (with_limit("unit: day, requests_per_unit: 1, burst: 0"), "burst is 0"),
         (with_limit("unit: year, requests_per_unit: 1, burst: 1"), "1 per year, token bucket of 1: quota rate"),
     ] {
@@ -153,9 +157,9 @@ fn errors_name_the_file_the_line_the_rule_and_the_cause() {
 #[test]
 fn sizes_are_bounded() {
     let items = |count: usize, item: fn(usize) -> String| with_items(&(1..=count).map(item).collect::<String>());
-    let limit = |n| format!("- {{key: k{n}, rate_limit: {{unit: day, requests_per_unit: {n}}}}}\n");
-    assert_eq!(load(items(MAX_LIMITS, limit)).unwrap().lines().count(), MAX_LIMITS);
-    assert_rejected(items(MAX_LIMITS + 1, limit), "more than 750 different limits");
+    let limit = |n| format!("- {{key: k{n}, rate_limit: {{unit: day, requests_per_unit: {n}, burst: 1}}}}\n");
+    assert_eq!(load(items(MAX_PLANS, limit)).unwrap().lines().count(), MAX_PLANS);
+    assert_rejected(items(MAX_PLANS + 1, limit), "more than 750 different token buckets");
     assert_rejected(items(2_001, |n| format!("- {{key: k, value: {n}*}}\n")), "more than 2000 wildcards");
     assert_rejected(with_items(&format!("- key: {}", "k".repeat(4_097))), "`key` has 4097 bytes");
     assert_rejected(vec![b'\n'; (8 << 20) + 1], "more than 8 MiB together");

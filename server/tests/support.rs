@@ -8,7 +8,7 @@ use std::{
     process::{self, Child, Command, ExitStatus},
     sync::atomic::{AtomicU32, Ordering::Relaxed},
     thread,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use peerlimit_server::proto::{Descriptor, Entry};
@@ -21,6 +21,18 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Returns rules for the domain `d`, with a limit for the key `user`. Its window is a year, so that no test sees it end.
 pub(crate) fn yearly(count: u32) -> String {
     format!("domain: d\ndescriptors:\n- key: user\n  rate_limit: {{unit: year, requests_per_unit: {count}}}\n")
+}
+
+pub(crate) fn unix_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap()
+}
+
+/// Waits for the next window of so many seconds if this one is about to end, because counts would reset in the test.
+pub(crate) fn avoid_the_end_of(window: u64) {
+    let left = window - unix_time().as_secs() % window;
+    if left < (window / 120).min(120) {
+        thread::sleep(Duration::from_secs(left + 2));
+    }
 }
 
 /// Polls until `probe` returns a value.
@@ -165,6 +177,20 @@ impl Server {
 
     pub(crate) fn post(&self, path: &str, body: &str) -> (u16, String) {
         http(self.address("http"), "POST", path, body)
+    }
+
+    /// Returns the JSON at a path of the admin port.
+    pub(crate) fn admin(&self, path: &str) -> Value {
+        let (_, body) = http(self.address("admin"), "GET", path, "");
+        serde_json::from_str(&body).expect(&body)
+    }
+
+    /// Runs a subcommand against the admin port, and returns its output.
+    #[track_caller]
+    pub(crate) fn command(&self, args: &[&str]) -> String {
+        let output = program().args(args).arg(format!("--admin={}", self.address("admin"))).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
     }
 
     /// Decides on one descriptor of the domain `d`, and returns the status and the remaining count.

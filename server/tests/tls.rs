@@ -288,3 +288,45 @@ fn open_admin_port_causes_a_warning() {
         assert_eq!(files.start(line).log().contains("admin port has no authentication"), warns, "{line}");
     }
 }
+
+#[test]
+fn subcommands_use_the_token_and_tls() {
+    let files = Files::new();
+    files.authority("other");
+    files.issue("operator", "ca", "DNS:operator.test", FOR_EVER);
+    files.0.write("token", TOKEN);
+    let server = files.start(
+        "--admin=0 --admin-token-file=token --admin-tls-cert=server --admin-tls-key=server.key --admin-client-ca=ca",
+    );
+    let run = |line: &str, env: &[(&str, &str)]| {
+        let mut command = program();
+        command.env("PEERLIMIT_SERVER_ADMIN", format!("[::]:{}", server.address("admin").port()));
+        let output = command.args(line.split(' ')).envs(env.iter().copied()).current_dir(files.0.path()).output();
+        let output = output.unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(!text.contains(TOKEN), "{text}");
+        (output.status.success(), text)
+    };
+    let (token, identity) = ("--admin-token-file token", "--cert operator --key operator.key");
+    for line in ["usage d user=ann", "reset d user=ann", "ban d user=ann --duration 1h", "unban d user=ann", "status"] {
+        let answer =
+            run(&format!("{line} {token} --ca ca {identity}"), &[("PEERLIMIT_SERVER_COMMAND_SERVER_NAME", "")]);
+        assert!(answer.0, "{line}: {answer:?}");
+    }
+    for (options, env, cause) in [
+        (format!("--ca ca {identity}"), &[][..], "name it with --admin-token-file"),
+        (format!("{token} --ca ca"), &[], "does it need --cert?"),
+        (format!("{token} --ca other {identity}"), &[], "UnknownIssuer"),
+        (format!("{token} --ca ca {identity} --server-name other.test"), &[], "not valid for name"),
+        (format!("{token} --ca ca --cert operator"), &[], "must have a complete private key"),
+        (token.to_owned(), &[], "does it need TLS, with --ca?"),
+        (token.to_owned(), &[("PEERLIMIT_SERVER_ADMIN_TLS_CERT", "server")], "the admin port has TLS; set --ca"),
+    ] {
+        let answer = run(&format!("status {options}"), env);
+        assert!(!answer.0 && answer.1.contains(cause), "{options}: {answer:?}");
+    }
+    for path in ["/counts/d/user=ann", "/top/d", "/status"] {
+        let options = ["--cacert", "ca", "--cert", "operator", "--key", "operator.key"];
+        assert_eq!(files.status(&format!("https://{}{path}", server.address("admin")), &options), 401);
+    }
+}

@@ -2,6 +2,7 @@
 
 #![allow(clippy::doc_markdown, reason = "the comments are the text of --help")]
 
+mod client;
 mod text;
 
 use std::{
@@ -9,16 +10,21 @@ use std::{
     fmt::Display,
     io::{self, Write},
     path::PathBuf,
+    time::Duration,
 };
 
 use anyhow::{Context as _, bail, ensure};
+use axum::http::Method;
 use clap::{Args, Subcommand};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
 
 use crate::{
+    notation,
     proto::{Entry, MAX_ENTRIES},
     quoted,
     rules::{Files, RuleSet},
-    settings::{Serve, Source},
+    settings::{Ports, Serve, Source},
 };
 
 #[derive(Debug, Subcommand)]
@@ -38,6 +44,51 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Show the rule, the count and the ban of a descriptor
+    Usage(OfCount),
+    /// Set the count of a descriptor to 0, on all instances
+    Reset(OfCount),
+    /// Refuse all requests with a descriptor, on all instances
+    Ban {
+        #[command(flatten)]
+        descriptor: Named,
+        /// The length of the ban, such as 1h
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        duration: Duration,
+        #[command(flatten)]
+        client: client::Options,
+    },
+    /// Lift a ban, on all instances
+    Unban {
+        #[command(flatten)]
+        descriptor: Named,
+        #[command(flatten)]
+        client: client::Options,
+    },
+    /// List the descriptors with the most permits and the most refusals in this hour
+    Top {
+        /// The domain of the rules
+        domain: String,
+        /// The length of each list
+        #[arg(long, value_name = "NUMBER", default_value_t = 10)]
+        count: usize,
+        #[command(flatten)]
+        client: client::Options,
+    },
+    /// Show the members of the cluster, their rules and their snapshots
+    Status(client::Options),
+}
+
+/// The arguments of the commands on a count.
+#[derive(Debug, Args)]
+pub(crate) struct OfCount {
+    #[command(flatten)]
+    descriptor: Named,
+    /// The limit that the proxy sends inside the descriptor, such as 1000/month or 5/15minute
+    #[arg(long)]
+    limit: Option<String>,
+    #[command(flatten)]
+    client: client::Options,
 }
 
 /// A descriptor on the command line.
@@ -53,6 +104,7 @@ pub(crate) struct Named {
 impl Command {
     /// Runs the command. It uses those of the server's `options` that are global.
     pub(crate) fn run(self, options: Serve) -> anyhow::Result<()> {
+        let ports = &options.ports;
         match self {
             Self::Check { rules } => {
                 let rules = load(&Source { rules, ..options.source })?;
@@ -65,11 +117,54 @@ impl Command {
                 let explanation = rules.explain(&descriptor.domain, &descriptor.entries()?);
                 print(if json { serde_json::to_string(&explanation)? } else { text::explanation(&explanation) })
             }
+            Self::Usage(count) => count.client.show(ports, Method::GET, &count.path()?, text::counted),
+            Self::Reset(count) => count.client.show(ports, Method::DELETE, &count.path()?, text::counted),
+            Self::Ban { descriptor, duration, client } => {
+                let path = format!("/bans/{}?format=json&duration={}ms", descriptor.path()?, duration.as_millis());
+                client.show(ports, Method::PUT, &path, text::ban)
+            }
+            Self::Unban { descriptor, client } => {
+                client.show(ports, Method::DELETE, &format!("/bans/{}?format=json", descriptor.path()?), text::ban)
+            }
+            Self::Top { domain, count, client } => {
+                client.show(ports, Method::GET, &format!("/top/{}?count={count}", encoded(&domain)), text::top)
+            }
+            Self::Status(client) => client.show(ports, Method::GET, "/status", text::status),
         }
     }
 }
 
+impl client::Options {
+    /// Calls the admin port, and prints its answer.
+    fn show<T: DeserializeOwned>(
+        &self,
+        ports: &Ports,
+        method: Method,
+        path: &str,
+        as_text: fn(&T) -> String,
+    ) -> anyhow::Result<()> {
+        let body = self.call(ports, method, path)?;
+        let answer = serde_json::from_str(&body).context("the answer is not that of an admin port of this release")?;
+        print(if self.json { body } else { as_text(&answer) })
+    }
+}
+
+impl OfCount {
+    fn path(&self) -> anyhow::Result<String> {
+        let query = self.limit.as_deref().map(|limit| format!("?limit={}", encoded(limit))).unwrap_or_default();
+        Ok(format!("/counts/{}{query}", self.descriptor.path()?))
+    }
+}
+
+fn encoded(text: &str) -> impl Display {
+    utf8_percent_encode(text, NON_ALPHANUMERIC)
+}
+
 impl Named {
+    fn path(&self) -> anyhow::Result<String> {
+        Ok(format!("{}/{}", encoded(&self.domain), notation::encode(&self.entries()?)))
+    }
+
     fn entries(&self) -> anyhow::Result<Vec<Entry>> {
         let count = self.entries.len();
         ensure!(count <= MAX_ENTRIES, "a descriptor must have at most {MAX_ENTRIES} entries, got {count}");

@@ -1,6 +1,19 @@
 //! The results of subcommands as tables.
 
-use crate::rules::Explanation;
+use std::time::Duration;
+
+use crate::{
+    admin::{
+        bans::Ban,
+        counts::{Counted, Ranked, Top},
+        status::{Member, Status},
+    },
+    notation,
+    rules::Explanation,
+};
+
+/// The difference between two clocks, in seconds, above which the library warns.
+const TOLERATED_SKEW: u64 = 10;
 
 type Row = Vec<String>;
 
@@ -10,6 +23,108 @@ pub(super) fn explanation(explanation: &Explanation) -> String {
         row("item", format!("{}{value}, at {}:{}", item.key, item.file, item.line))
     });
     table(&items.chain(rule(explanation)).collect::<Vec<_>>())
+}
+
+pub(super) fn counted(counted: &Counted) -> String {
+    let mut rows = vec![row("descriptor", arguments(&counted.descriptor))];
+    rows.extend(rule(&counted.explanation));
+    if let Some(usage) = &counted.usage {
+        rows.extend(counted.explanation.rule.is_none().then(|| row("limit", &usage.description)));
+        rows.extend(counted.used_before_reset.map(|used| row("reset from", used)));
+        rows.extend([row("used", format!("{} of {}", usage.used, usage.limit)), row("remaining", usage.remaining)]);
+        let left = time(usage.full_in_seconds);
+        rows.push(match &usage.window {
+            Some(window) => row("window", format!("{} to {}, ends in {left}", window.start, window.end)),
+            None => row("full in", left),
+        });
+    }
+    rows.push(row("banned", banned(counted.banned_for_seconds)));
+    table(&rows)
+}
+
+pub(super) fn ban(ban: &Ban) -> String {
+    let state = ban.banned_for_seconds.map_or_else(|| "ban lifted".into(), |left| format!("banned for {}", time(left)));
+    ban.warnings.iter().fold(state, |text, warning| format!("{text}\nwarning: {}", printable(warning)))
+}
+
+pub(super) fn top(top: &Top) -> String {
+    let list = |title: &str, ranking: &[Ranked]| {
+        let rows = ranking.iter().map(|ranked| {
+            let (used, limit) = match &ranked.usage {
+                Some(usage) => (usage.used.to_string(), usage.description.clone()),
+                None => ("-".into(), "none".into()),
+            };
+            vec![
+                ranked.count.to_string(),
+                used,
+                limit,
+                banned(ranked.banned_for_seconds),
+                arguments(&ranked.descriptor),
+            ]
+        });
+        with_head(&[title, "USED", "LIMIT", "BANNED", "DESCRIPTOR"], rows)
+    };
+    let (permits, refusals) = (list("PERMITS", &top.permits), list("REFUSALS", &top.refusals));
+    format!("since {}\n\n{permits}\n\n{refusals}", printable(&top.since))
+}
+
+pub(super) fn status(status: &Status) -> String {
+    let rules = &status.rules;
+    let mut rows = vec![
+        row("instance", &status.health),
+        row("rules", format!("domains: {}, rules: {}", rules.domains, rules.rules)),
+    ];
+    rows.extend(rules.stale.iter().flat_map(|causes| causes.lines()).map(|cause| row("stale", cause)));
+    let snapshot = status.snapshot.as_ref().map(|it| {
+        let state = if it.failing { "failing" } else { "working" };
+        format!("{state}; age: {}, saves: {}, failures: {}", time(it.age_seconds), it.saves, it.failures)
+    });
+    rows.push(row("snapshot", snapshot.as_deref().unwrap_or("off")));
+    let unanswered = status.unanswered_addresses;
+    rows.extend((unanswered != 0).then(|| row("no answer", format!("{unanswered} of the addresses of peers"))));
+    let missing = status.missing.iter().map(|member| {
+        let (address, time) = (member.address.to_string(), time(member.missing_for_seconds));
+        vec![address, member.name.clone(), "missing".into(), "-".into(), "-".into(), format!("missing for {time}")]
+    });
+    let members = status.members.iter().map(member).chain(missing);
+    format!("{}\n\n{}", table(&rows), with_head(&["ADDRESS", "NAME", "STATE", "IN SYNC", "RULES", "PROBLEMS"], members))
+}
+
+fn member(member: &Member) -> Row {
+    let (report, skew) = (member.report, member.clock_skew_seconds);
+    let problems = [
+        (report.is_some_and(|it| it.stale_rules), "stale rules".to_owned()),
+        (report.is_some_and(|it| it.snapshot_failing), "snapshot failing".to_owned()),
+        (!member.shares_limits, "another secret".to_owned()),
+        (skew > TOLERATED_SKEW, format!("clock differs by {}", time(skew))),
+    ];
+    let problems: Vec<_> = problems.into_iter().filter_map(|(has, problem)| has.then_some(problem)).collect();
+    vec![
+        member.address.to_string(),
+        member.name.clone(),
+        member.state.clone(),
+        member.sync_age_seconds.map_or_else(|| "never".into(), |age| format!("{} ago", time(age))),
+        report.map_or("unknown", |it| if it.same_rules { "same" } else { "other" }).into(),
+        problems.join(", "),
+    ]
+}
+
+/// Turns a descriptor in a path into arguments for the next command.
+fn arguments(descriptor: &str) -> String {
+    notation::arguments(&notation::decode(descriptor).unwrap_or_default())
+}
+
+fn banned(seconds: Option<u64>) -> String {
+    seconds.map_or_else(|| "no".into(), |left| format!("for {}", time(left)))
+}
+
+fn time(seconds: u64) -> String {
+    humantime::format_duration(Duration::from_secs(seconds)).to_string()
+}
+
+fn with_head(head: &[&str], rows: impl Iterator<Item = Row>) -> String {
+    let head = head.iter().map(|name| (*name).to_owned()).collect();
+    table(&[head].into_iter().chain(rows).collect::<Vec<_>>())
 }
 
 fn rule(Explanation { rule, no_rule, .. }: &Explanation) -> impl Iterator<Item = Row> {

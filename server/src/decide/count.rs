@@ -17,9 +17,6 @@ pub enum Counting {
     AdmittedOrOver,
 }
 
-/// The most steps in which a refund above the limit is returned.
-const MAX_REFUND_STEPS: usize = 8;
-
 /// A descriptor that has a limit.
 pub(super) struct Check<'a> {
     /// The descriptor's position in the request.
@@ -186,22 +183,16 @@ impl Check<'_> {
     /// admitted request costs more than the limit, so a larger refund returns only what is known to be consumed.
     /// Otherwise its rest would cancel the next admissions of the peers, again and again.
     async fn refund(&self) -> Decision {
-        let mut rest = self.cost;
-        if rest > self.plan.size() {
-            let may_owe = self.allows_debt && self.call(Op::Peek, 1).await.remaining == 0;
-            let plan = self.plan.widest.as_deref().filter(|_| may_owe).unwrap_or(self.plan);
-            let (gauge, size) = (Check { plan, key: self.key.clone(), ..*self }, plan.size());
-            // While nothing remains, the state does not show the size of a debt.
-            for _ in 0..MAX_REFUND_STEPS {
-                let remaining = gauge.call(Op::Peek, 1).await.remaining;
-                if remaining != 0 || rest <= size {
-                    rest = rest.min(size.saturating_sub(remaining));
-                    break;
-                }
-                let _state = self.call(Op::Refund, size).await;
-                rest -= size;
-            }
+        let permits = if self.cost > self.plan.size() { self.cost.min(self.used().await) } else { self.cost };
+        self.call(Op::Refund, permits).await
+    }
+
+    async fn used(&self) -> u64 {
+        if self.is_exact
+            && let Ok(usage) = self.plan.exact.usage(&self.key).await
+        {
+            return usage.used;
         }
-        self.call(Op::Refund, rest).await
+        self.plan.local.usage(&self.key).used
     }
 }

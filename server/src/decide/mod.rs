@@ -2,39 +2,44 @@
 
 mod count;
 mod debug_log;
+mod inspect;
+mod key;
 mod plans;
 mod quota_mode;
 mod tally;
+mod top;
 mod verdict;
 
 use std::{collections::HashSet, fmt::Display, sync::Arc, time::Duration};
 
 use parking_lot::RwLock;
-use peerlimit::{BanError, Decision, Limiter, OnTimeout, Quota, Reason, Rules, Scope};
+use peerlimit::{Decision, Limiter, OnTimeout, Quota, Reason, Rules, Scope};
 use smallvec::SmallVec;
 use tracing::level_filters::LevelFilter;
 
 use crate::{
     limit::{Limit, Unit},
-    proto::{Descriptor, Entry, MAX_DESCRIPTORS, MAX_ENTRIES, Override},
+    proto::{Descriptor, MAX_DESCRIPTORS, MAX_ENTRIES, Override},
     rules::{Dialect, Level, Rule, RuleSet},
 };
 
 pub use count::Counting;
+pub use inspect::Count;
 pub use plans::MAX_OVERRIDES;
+pub use top::{MAX_LISTED, Ranking, Rankings};
 pub use verdict::{Outcome, RequestError, Status, Verdict};
 
 use count::Check;
+use key::{Key, key};
 use plans::{Plan, Plans};
 use tally::{RuleTally, Tally};
+use top::Top;
 
 /// The number of descriptors that are handled without a heap allocation.
 const FEW: usize = 2;
 
 /// The denominator of [`Settings::near_limit_millionths`].
 pub const MILLION: u32 = 1_000_000;
-
-type Key = SmallVec<[u8; 96]>;
 
 /// The settings of a [`Decider`].
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +50,8 @@ pub struct Settings {
     pub shadow_mode: bool,
     /// Whether all limits are in quota mode.
     pub quota_mode: bool,
+    /// Whether the top descriptors include those of rules without `detailed_metric`, and those without a rule.
+    pub track_top: bool,
     /// A descriptor is near its limit if it has used more than this part of it.
     pub near_limit_millionths: u32,
     /// How long an exact limit waits for the owner of a key.
@@ -63,6 +70,7 @@ pub struct Decider {
     plans: Arc<Plans>,
     loaded: RwLock<Arc<Loaded>>,
     tally: Tally,
+    top: Top,
 }
 
 /// The rules in force.
@@ -73,6 +81,8 @@ struct Loaded {
     plans: Vec<Arc<Plan>>,
     /// One for each rule.
     tallies: Vec<RuleTally>,
+    /// Whether any descriptors are tracked for the top lists.
+    is_tracking: bool,
 }
 
 impl Decider {
@@ -85,8 +95,8 @@ impl Decider {
         let bans = limiter.try_scope("bans", Quota::per_second(1))?;
         bans.set_rules(Rules::new().longest_ban(Rules::MAX_BAN))?;
         let _valid = bans.exact().timeout(settings.exact_timeout).map_err(|error| anyhow::anyhow!("exact {error}"))?;
-        let plans = Arc::new(Plans::new(limiter.clone(), settings.exact_timeout, settings.on_timeout));
-        Ok(Self { limiter, settings, bans, plans, loaded: RwLock::default(), tally: Tally::new() })
+        let plans = Arc::new(Plans::new(limiter.clone(), settings));
+        Ok(Self { limiter, settings, bans, plans, loaded: RwLock::default(), tally: Tally::new(), top: Top::default() })
     }
 
     /// Puts rules in force, and keeps the counts. This may visit all keys, so call it on a thread that can block.
@@ -97,7 +107,8 @@ impl Decider {
     pub fn load(&self, rules: RuleSet) -> anyhow::Result<()> {
         let plans = self.plans.load(rules.limits())?;
         let tallies = rules.rules().iter().map(|_| RuleTally::default()).collect();
-        let loaded = Arc::new(Loaded { rules: Arc::new(rules), plans, tallies });
+        let is_tracking = self.settings.track_top || rules.rules().iter().any(|rule| rule.is_detailed);
+        let loaded = Arc::new(Loaded { rules: Arc::new(rules), plans, tallies, is_tracking });
         // The old rules are freed after the lock is released.
         let _old = std::mem::replace(&mut *self.loaded.write(), loaded);
         Ok(())
@@ -111,6 +122,11 @@ impl Decider {
     /// Returns whether a rule file has this domain.
     pub fn has_domain(&self, domain: &str) -> bool {
         self.loaded.read().rules.domain(domain).is_some()
+    }
+
+    /// Returns the settings.
+    pub fn settings(&self) -> &Settings {
+        &self.settings
     }
 
     /// Returns the node.
@@ -201,7 +217,7 @@ impl Decider {
         if checks.iter().any(|check| check.group.is_some()) {
             quota_mode::conclude(&checks, &mut statuses);
         }
-        if LevelFilter::current() >= LevelFilter::DEBUG {
+        if loaded.is_tracking || LevelFilter::current() >= LevelFilter::DEBUG {
             self.observe(domain, descriptors, hits, &rules, &statuses);
         }
         self.conclude(&loaded, &rules, statuses, fault)
@@ -214,7 +230,7 @@ impl Decider {
         limit.saturating_sub(remaining) * u64::from(MILLION) > threshold && check.cost != 0 && !check.is_refund
     }
 
-    /// Logs the descriptors of a request.
+    /// Logs and tracks the descriptors of a request.
     #[inline(never)]
     fn observe(
         &self,
@@ -225,7 +241,11 @@ impl Decider {
         statuses: &[Status],
     ) {
         for ((descriptor, rule), status) in descriptors.iter().zip(rules).zip(statuses) {
-            debug_log::decided(domain, descriptor, descriptor.cost(hits), *rule, status, self.outcome_of(status));
+            let (cost, outcome) = (descriptor.cost(hits), self.outcome_of(status));
+            debug_log::decided(domain, descriptor, cost, *rule, status, outcome);
+            if self.tracks(*rule) && !descriptor.is_negative_hits && !descriptor.entries.is_empty() {
+                self.top.note(domain, descriptor, cost, status.decision.is_some_and(|decision| !decision.allowed));
+            }
         }
     }
 
@@ -309,9 +329,11 @@ impl Decider {
     }
 
     async fn add_overrides(&self, limits: HashSet<Limit>) -> Result<(), RequestError> {
-        self.plans.check_room(1)?;
+        if limits.iter().all(|limit| limit.needs_plan()) {
+            self.plans.check_room(1)?;
+        }
         let plans = Arc::clone(&self.plans);
-        let adding = tokio::task::spawn_blocking(move || plans.add_overrides(limits.into_iter().collect()));
+        let adding = tokio::task::spawn_blocking(move || plans.add_overrides(limits));
         adding.await.map_err(|error| RequestError::Internal(error.to_string()))?
     }
 
@@ -330,29 +352,6 @@ impl Decider {
         self.tally.repeat_warnings();
     }
 
-    /// Refuses all requests with exactly this descriptor, on all instances.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Scope::ban`].
-    pub fn ban(&self, domain: &str, entries: &[Entry], length: Duration) -> Result<(), BanError> {
-        self.bans.ban(key(domain, entries, &[]), length)
-    }
-
-    /// Lifts a ban, on all instances.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Scope::unban`].
-    pub fn unban(&self, domain: &str, entries: &[Entry]) -> Result<(), BanError> {
-        self.bans.unban(key(domain, entries, &[]))
-    }
-
-    /// Returns the time until a descriptor's ban ends, if it is banned.
-    pub fn ban_left(&self, domain: &str, entries: &[Entry]) -> Option<Duration> {
-        self.ban_of(&key(domain, entries, &[]))?.retry_after
-    }
-
     fn ban_of(&self, key: &[u8]) -> Option<Decision> {
         Some(self.bans.peek(key)).filter(|decision| decision.reason() == Some(Reason::Banned))
     }
@@ -360,31 +359,12 @@ impl Decider {
 
 /// Returns the rule of each descriptor, unless it has a limit inside, or the rule of another one replaces it.
 fn find_rules<'a>(level: &'a Level, descriptors: &[Descriptor]) -> SmallVec<[Option<&'a Rule>; FEW]> {
-    let find = |descriptor: &Descriptor| level.find(&descriptor.entries).filter(|_| descriptor.limit.is_none());
-    let found: SmallVec<[_; FEW]> = descriptors.iter().map(find).collect();
+    let found: SmallVec<[_; FEW]> = descriptors.iter().map(|descriptor| rule_of(level, descriptor)).collect();
     let is_replaced = |name: &str| found.iter().flatten().flat_map(|rule| &rule.replaces).any(|other| other == name);
     let applies = |rule: &&Rule| rule.limit.is_none() || !rule.name.as_deref().is_some_and(is_replaced);
     found.iter().map(|rule| rule.filter(applies)).collect()
 }
 
-/// Returns the key of a descriptor. At the `shared` levels, the wildcard stands in for the value.
-///
-/// This is a stored format: peers and snapshots hold counts under these bytes. Each part has a tag and a length, so
-/// different descriptors never have the same key.
-fn key(domain: &str, entries: &[Entry], shared: &[(usize, Arc<str>)]) -> Key {
-    let mut key = Key::new();
-    let mut push = |tag: u8, part: &[u8]| {
-        key.push(tag);
-        key.extend_from_slice(&(part.len() as u32).to_le_bytes());
-        key.extend_from_slice(part);
-    };
-    push(b'd', domain.as_bytes());
-    for (depth, entry) in entries.iter().enumerate() {
-        push(b'k', &entry.key);
-        match shared.iter().find(|(level, _)| *level == depth) {
-            Some((_, wildcard)) => push(b'*', wildcard.as_bytes()),
-            None => push(b'v', &entry.value),
-        }
-    }
-    key
+fn rule_of<'a>(level: &'a Level, descriptor: &Descriptor) -> Option<&'a Rule> {
+    level.find(&descriptor.entries).filter(|_| descriptor.limit.is_none())
 }

@@ -98,7 +98,7 @@ pub enum RequestError {
     #[error("{0}")]
     Invalid(String),
     /// There is no room for the limit inside a descriptor.
-    #[error("descriptors have more than {MAX_OVERRIDES} different limits; unused ones expire within two hours")]
+    #[error("descriptors have more than {MAX_OVERRIDES} different token buckets; unused ones expire within two hours")]
     TooManyLimits,
     /// The limiter has rejected a plan.
     #[error("cannot add the limit of a descriptor: {0}")]

@@ -24,8 +24,9 @@ pub(super) const LIMIT_FIELDS: &[&str] = &[
     "debt",
     "unit_multiplier",
     "time_zone",
+    "start_day",
 ];
-/// Fields that only affect the statistics of envoyproxy/ratelimit. They are ignored wherever they are.
+/// Fields for the statistics of envoyproxy/ratelimit, which may stand anywhere.
 const STATISTICS_FIELDS: &[&str] = &["detailed_metric", "value_to_metric"];
 
 /// A mapping. A field without a value counts as missing.

@@ -21,8 +21,9 @@ pub(crate) use ranges::parse_range;
 
 use ranges::Ranges;
 
-/// The most different limits in all files.
-pub const MAX_LIMITS: usize = 750;
+/// The most plans that the limits of all files need: one for each different token bucket, and one for each unit in a
+/// time zone or with the limit 0.
+pub const MAX_PLANS: usize = 750;
 /// The most errors, and the most warnings, that are reported.
 const MAX_MESSAGES: usize = 100;
 /// The longest path of a rule in messages and metrics, in characters.
@@ -113,6 +114,8 @@ pub struct Rule {
     pub(crate) is_exact: bool,
     /// Whether the rule has `quota_mode`.
     pub(crate) is_quota: bool,
+    /// Whether the rule has `detailed_metric`, so that the names of its top descriptors are kept.
+    pub(crate) is_detailed: bool,
     /// Whether a cost that does not fit is charged in full.
     pub(crate) allows_debt: bool,
     /// The levels with `share_threshold` on the way to the rule, and their wildcards or ranges.

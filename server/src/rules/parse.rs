@@ -1,6 +1,12 @@
 //! The meaning of rule files, and their checks.
 
-use std::{collections::HashMap, fmt::Display, mem, net::IpAddr, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    fmt::Display,
+    mem,
+    net::IpAddr,
+    sync::Arc,
+};
 
 use ipnet::IpNet;
 use peerlimit::Quota;
@@ -12,7 +18,7 @@ use crate::{
 };
 
 use super::{
-    Dialect, Level, LoadError, MAX_LIMITS, MAX_MESSAGES, MAX_PATH, Node, Place, Rule, RuleSet, Values,
+    Dialect, Level, LoadError, MAX_MESSAGES, MAX_PATH, MAX_PLANS, Node, Place, Rule, RuleSet, Values,
     fields::{FILE_FIELDS, Fields, ITEM_FIELDS, LIMIT_FIELDS},
     lint, matches, parse_range,
     yaml::{self, Fault},
@@ -32,6 +38,10 @@ pub(super) struct Parser {
     set: RuleSet,
     /// The first file of each domain.
     origins: HashMap<String, String>,
+    /// The position of each limit in `set`.
+    positions: HashMap<Limit, usize>,
+    /// The plans that these limits need.
+    plans: HashSet<Limit>,
     expanded: usize,
     items: usize,
     errors: Vec<String>,
@@ -53,6 +63,7 @@ struct Step {
 struct Modes {
     is_shadow: bool,
     is_quota: bool,
+    is_detailed: bool,
 }
 
 impl Parser {
@@ -159,7 +170,13 @@ impl Parser {
             self.report::<()>(Err(fields.fault("share_threshold", cause)));
         }
         let place = Place { file: Arc::clone(&self.file), line: item.line };
-        let modes = Modes { is_shadow: self.mode(&fields, "shadow_mode"), is_quota: self.mode(&fields, "quota_mode") };
+        // This field changes no decision, so a bad value is no reason to reject the files.
+        let is_detailed = fields.flag("detailed_metric").map_err(|fault| self.warn(fault)) == Ok(Some(true));
+        let modes = Modes {
+            is_detailed,
+            is_shadow: self.mode(&fields, "shadow_mode"),
+            is_quota: self.mode(&fields, "quota_mode"),
+        };
         let rule = fields.get("rate_limit").map(|limit| self.rule(limit, modes, place.clone())).transpose();
         let mut node = Node { rule: self.report(rule).flatten(), next: Level::default(), place };
         self.descriptors(&fields, &mut node.next);
@@ -237,7 +254,7 @@ impl Parser {
             replaces.push(replaced.to_owned());
         }
         let limit = if fields.flag("unlimited")? == Some(true) {
-            let mut of_limits = ["unit", "burst", "unit_multiplier", "time_zone"].into_iter();
+            let mut of_limits = ["unit", "burst", "unit_multiplier", "time_zone", "start_day"].into_iter();
             if let Some(field) = of_limits.find(|field| !matches!(fields.text(field), Ok(None))) {
                 return Err(fields.fault(field, format!("`unlimited` cannot be combined with `{field}`")));
             }
@@ -257,6 +274,7 @@ impl Parser {
             replaces,
             limit,
             is_shadow: modes.is_shadow,
+            is_detailed: modes.is_detailed,
             is_quota: modes.is_quota && limit.is_some(),
             is_exact: fields.flag("exact")?.unwrap_or(self.dialect.exact) && limit.is_some(),
             allows_debt: fields.flag("debt")? == Some(true) && limit.is_some(),
@@ -281,15 +299,18 @@ impl Parser {
         limit.burst = fields.number("burst")?.filter(|_| count != 0).or(limit.burst);
         let plain = limit.quota().map_err(|error| fields.fault("requests_per_unit", format!("{limit}: {error}")))?;
         limit.calendar = Some(with_calendar(plain, fields)?).filter(|quota| *quota != plain);
-        let limits = &mut self.set.limits;
-        if let Some(index) = limits.iter().position(|other| *other == limit) {
-            return Ok(index);
-        } else if limits.len() == MAX_LIMITS {
-            let cause = format!("the files have more than {MAX_LIMITS} different limits");
+        if let Some(index) = self.positions.get(&limit) {
+            return Ok(*index);
+        }
+        let plan = limit.required_plan().map_err(|error| fields.fault("time_zone", error.to_string()))?;
+        if self.plans.len() == MAX_PLANS && plan.is_some_and(|plan| !self.plans.contains(&plan)) {
+            let cause = format!("the files have more than {MAX_PLANS} different token buckets and time zones");
             return Err(fields.fault("requests_per_unit", cause));
         }
-        limits.push(limit);
-        Ok(limits.len() - 1)
+        self.plans.extend(plan);
+        self.positions.insert(limit, self.set.limits.len());
+        self.set.limits.push(limit);
+        Ok(self.set.limits.len() - 1)
     }
 }
 
@@ -300,6 +321,13 @@ fn with_calendar(mut quota: Quota, fields: &Fields<'_>) -> Result<Quota, Fault> 
         let bucket = "`burst`, `unit_multiplier` and --token-buckets make a token bucket, which has no calendar";
         fields.fault(field, format!("`{field}`: {}", if is_bucket { &bucket } else { error }))
     };
+    if let Some(text) = fields.text("start_day")? {
+        let day = text.parse().ok().filter(|day| (1..=31).contains(day));
+        let day = day.ok_or_else(|| {
+            fields.fault("start_day", format!("`start_day` is {}, must be from 1 to 31", quoted(text)))
+        })?;
+        quota = quota.with_start_day(day).map_err(|_| fault("start_day", &"it needs `unit: month`"))?;
+    }
     if let Some(zone) = fields.text("time_zone")? {
         quota = quota.in_time_zone(zone).map_err(|error| fault("time_zone", &error))?;
     }

@@ -8,9 +8,9 @@ use std::{
 use anyhow::{Context as _, anyhow, bail, ensure};
 use metrics::{describe_gauge, gauge};
 use rustls::{
-    CertificateError, Error, RootCertStore, ServerConfig,
+    CertificateError, ClientConfig, Error, RootCertStore, ServerConfig,
     client::verify_server_cert_signed_by_trust_anchor,
-    crypto::ring,
+    crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject as _},
     server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier},
 };
@@ -39,22 +39,10 @@ impl Identity {
         let chain = certificates(cert)?;
         let expiry =
             expiry(&chain[0]).map_err(|error| anyhow!("the first certificate in {:?} {error:#}", cert.path))?;
-        // The errors of the PEM parser quote lines, which may hold the key.
-        let private = PrivateKeyDer::from_pem_slice(key.content.as_bytes())
-            .map_err(|_| anyhow!("{:?} must have a complete private key in PEM, without a password", key.path))?;
-
-        #[allow(
-            deprecated,
-            reason = "it lacks post-quantum algorithms, but the other provider needs a second C library"
-        )]
-        let provider = Arc::new(ring::default_provider());
+        let (private, provider) = (private_key(key)?, provider());
         let verifier = match client_ca {
             Some(text) => {
-                let mut roots = RootCertStore::empty();
-                for root in certificates(text)? {
-                    roots.add(root)?;
-                }
-                WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build()?
+                WebPkiClientVerifier::builder_with_provider(roots(text)?.into(), Arc::clone(&provider)).build()?
             }
             None => WebPkiClientVerifier::no_client_auth(),
         };
@@ -74,6 +62,32 @@ impl Identity {
         config.send_tls13_tickets = 0;
         Ok(Self { config: Arc::new(config), expiry })
     }
+}
+
+/// Returns the settings of a client that trusts the authorities in `ca`. `identity` is its certificate and its key.
+pub(crate) fn client_config(ca: &Text, identity: Option<(Text, Text)>) -> anyhow::Result<ClientConfig> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let builder = builder.with_root_certificates(roots(ca)?);
+    let Some((cert, key)) = identity else { return Ok(builder.with_no_client_auth()) };
+    let config = builder.with_client_auth_cert(certificates(&cert)?, private_key(&key)?);
+    config.with_context(|| format!("cannot use the key in {:?} with the certificate in {:?}", key.path, cert.path))
+}
+
+#[allow(deprecated, reason = "it lacks post-quantum algorithms, but the other provider needs a second C library")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+fn private_key(Text { path, content }: &Text) -> anyhow::Result<PrivateKeyDer<'static>> {
+    // The errors of the PEM parser quote lines, which may hold the key.
+    PrivateKeyDer::from_pem_slice(content.as_bytes())
+        .map_err(|_| anyhow!("{path:?} must have a complete private key in PEM, without a password"))
+}
+
+fn roots(text: &Text) -> anyhow::Result<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    certificates(text)?.into_iter().try_for_each(|root| roots.add(root))?;
+    Ok(roots)
 }
 
 /// Returns the certificates of a file, at least one.

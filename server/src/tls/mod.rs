@@ -22,6 +22,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use crate::{abbreviated, credentials::Current};
 use identity::Identity;
+pub(crate) use identity::client_config;
 pub(crate) use options::{Options, Settings};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

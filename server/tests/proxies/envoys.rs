@@ -11,11 +11,10 @@ use std::{
 use socket2::{Domain, Socket, Type};
 
 use super::{
-    avoid_midnight,
+    DAY,
     programs::{Kind, Port, Proxy, Service},
-    unix_time,
 };
-use crate::support::{Folder, Server};
+use crate::support::{Folder, Server, avoid_the_end_of, unix_time};
 
 const NODES: u32 = 3;
 const SECONDS: u32 = 20;
@@ -118,7 +117,7 @@ fn get(stream: &mut BufReader<TcpStream>) -> u16 {
 #[test]
 #[cfg_attr(no_envoy, ignore = "needs envoy")]
 fn three_envoys_share_a_quota_through_a_restart() {
-    avoid_midnight();
+    avoid_the_end_of(DAY);
     let rule = |Client { address, unit, quota, .. }| {
         format!(
             "- {{ key: masked_remote_address, value: {address}, rate_limit: {{ unit: {unit}, requests_per_unit: {quota} }} }}\n"

@@ -1,0 +1,110 @@
+//! The state of the cluster, as one instance sees it.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use axum::extract::State;
+use peerlimit::{MemberState, PeerHealth};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    hourly::Hourly,
+    monitoring::Monitor,
+    reports::{Facts, Report},
+};
+
+use super::{Answer, json};
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Status {
+    /// The readiness and the faults of this instance, in words.
+    pub(crate) health: String,
+    pub(crate) rules: Rules,
+    /// `None` without a snapshot file.
+    pub(crate) snapshot: Option<Snapshot>,
+    /// This instance comes first.
+    pub(crate) members: Vec<Member>,
+    pub(crate) missing: Vec<Missing>,
+    /// How many more addresses the settings or DNS list than there are peers.
+    pub(crate) unanswered_addresses: usize,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Rules {
+    pub(crate) fingerprint: u64,
+    pub(crate) domains: usize,
+    pub(crate) rules: usize,
+    /// Why the files were rejected, while older rules are in force.
+    pub(crate) stale: Option<String>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Snapshot {
+    pub(crate) saves: u64,
+    pub(crate) failures: u64,
+    pub(crate) failing: bool,
+    pub(crate) age_seconds: u64,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Member {
+    pub(crate) name: String,
+    pub(crate) address: SocketAddr,
+    /// `self`, `alive` or `suspect`.
+    pub(crate) state: String,
+    pub(crate) sync_age_seconds: Option<u64>,
+    pub(crate) shares_limits: bool,
+    pub(crate) clock_skew_seconds: u64,
+    /// `None` if the member has not reported.
+    pub(crate) report: Option<Report>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Missing {
+    pub(crate) name: String,
+    pub(crate) address: SocketAddr,
+    pub(crate) missing_for_seconds: u64,
+}
+
+pub(super) async fn show(State(monitor): State<Arc<Monitor>>) -> Answer {
+    let (limiter, set) = (monitor.decider.limiter(), monitor.decider.rules());
+    let (hourly, health, rules) = (Hourly::of(limiter)?, monitor.health(), monitor.rules_id());
+    let own = limiter.members().into_iter().filter(|member| member.is_self).map(|member| Member {
+        name: member.name,
+        address: member.addr,
+        state: "self".into(),
+        sync_age_seconds: Some(0),
+        shares_limits: true,
+        clock_skew_seconds: 0,
+        report: Some(monitor.report()),
+    });
+    let peer = |PeerHealth { member, sync_age, shares_limits, clock_skew, .. }: &PeerHealth| Member {
+        name: member.name.clone(),
+        address: member.addr,
+        state: if member.state == MemberState::Alive { "alive" } else { "suspect" }.into(),
+        sync_age_seconds: sync_age.map(|age| age.as_secs()),
+        shares_limits: *shares_limits,
+        clock_skew_seconds: clock_skew.as_secs(),
+        report: Facts { hourly: &hourly, run: member.run, rules: &rules }.read(),
+    };
+    let mut peers: Vec<_> = health.peers.iter().map(peer).collect();
+    peers.sort_unstable_by_key(|peer| peer.address);
+    let missing = monitor.reporter.missing().into_iter().map(|(member, time)| Missing {
+        name: member.name,
+        address: member.addr,
+        missing_for_seconds: time.as_secs(),
+    });
+    let stale = monitor.rejection.lock().clone();
+    json(&Status {
+        health: health.to_string().lines().next().unwrap_or_default().into(),
+        rules: Rules { fingerprint: set.fingerprint, domains: set.domain_count(), rules: set.rules().len(), stale },
+        snapshot: health.snapshots.map(|it| Snapshot {
+            saves: it.saves,
+            failures: it.failures,
+            failing: it.is_failing,
+            age_seconds: it.age.as_secs(),
+        }),
+        members: own.chain(peers).collect(),
+        missing: missing.collect(),
+        unanswered_addresses: health.found.saturating_sub(health.peers.len()),
+    })
+}

@@ -1,0 +1,124 @@
+//! The client of the admin port.
+
+#![allow(clippy::doc_markdown, reason = "the comments are the text of --help")]
+
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use axum::{
+    body::{Body, to_bytes},
+    http::{
+        Method, Request, StatusCode,
+        header::{AUTHORIZATION, HOST},
+    },
+};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use tokio::{net::TcpStream, time::timeout};
+use tokio_rustls::TlsConnector;
+
+use crate::{
+    abbreviated, credentials::Text, listener::Stream, quoted, settings::Ports, tls, token::Token, variables::variable,
+};
+
+use super::text::printable;
+
+/// How long a command waits for its answer. A starting server answers after up to ten seconds.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The largest answer, in bytes.
+const MAX_ANSWER: usize = 16 << 20;
+/// The server's variable, which a command inherits in the server's container.
+const SERVER_CERT: &str = "PEERLIMIT_SERVER_ADMIN_TLS_CERT";
+
+/// The flags of all commands that call the admin port, beside `--admin` and `--admin-token-file`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Print JSON
+    #[arg(long)]
+    pub(super) json: bool,
+    /// Use TLS, and trust the authorities in this file, in PEM
+    #[arg(long, env = "PEERLIMIT_SERVER_COMMAND_CA", value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// The name in the server's certificate [default: the host of --admin]
+    #[arg(long, env = "PEERLIMIT_SERVER_COMMAND_SERVER_NAME", value_name = "NAME", requires = "ca")]
+    server_name: Option<String>,
+    /// The client certificate, in PEM
+    #[arg(long, env = "PEERLIMIT_SERVER_COMMAND_CERT", value_name = "FILE", requires = "ca")]
+    cert: Option<PathBuf>,
+    /// The private key of that certificate, in PEM [default: in the same file]
+    #[arg(long, env = "PEERLIMIT_SERVER_COMMAND_KEY", value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
+}
+
+impl Options {
+    /// Sends a request, and returns the body of a successful response.
+    pub(super) fn call(&self, ports: &Ports, method: Method, path: &str) -> anyhow::Result<String> {
+        let (host, port) = ports
+            .admin
+            .as_ref()
+            .context("no admin port; name it with --admin or PEERLIMIT_SERVER_ADMIN, as in `--admin 127.0.0.1:8082`")?;
+        let (host, tls) = (reachable(host), self.tls(reachable(host))?);
+        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        let mut request = Request::builder().method(method).uri(path).header(HOST, &address);
+        if let Some(file) = &ports.admin_token_file {
+            request = request.header(AUTHORIZATION, Token::parse(&read(file)?)?.field());
+        }
+        let request = request.body(Body::empty()).context("cannot form the request")?;
+        let exchange = async {
+            let stream = TcpStream::connect((host, *port)).await?;
+            let stream: Stream = match tls {
+                Some((connector, name)) => Box::new(connector.connect(name, stream).await?),
+                None => Box::new(stream),
+            };
+            let hint = if self.ca.is_some() { "does it need --cert?" } else { "does it need TLS, with --ca?" };
+            send(stream, request).await.with_context(|| format!("no valid response; {hint}"))
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let result = runtime.block_on(async { timeout(TIMEOUT, exchange).await });
+        // A hanging look-up of the host must not keep the process alive.
+        runtime.shutdown_background();
+        let result = result.unwrap_or_else(|_| Err(anyhow!("no response within {TIMEOUT:?}")));
+        let (status, body) = result.with_context(|| format!("cannot call the admin port {}", quoted(&address)))?;
+        match (status, body.trim()) {
+            (StatusCode::OK, body) => Ok(body.to_owned()),
+            (StatusCode::UNAUTHORIZED, _) => bail!("the admin port needs its token; name it with --admin-token-file"),
+            (StatusCode::NOT_FOUND, "") => bail!("{} is no admin port, or that of an older release", quoted(&address)),
+            (_, cause) => bail!("{} ({status})", printable(&abbreviated(cause, 2_000))),
+        }
+    }
+
+    fn tls(&self, host: &str) -> anyhow::Result<Option<(TlsConnector, ServerName<'static>)>> {
+        let Some(ca) = &self.ca else {
+            ensure!(variable(SERVER_CERT).is_none(), "{SERVER_CERT} shows that the admin port has TLS; set --ca");
+            return Ok(None);
+        };
+        let identity = |cert| anyhow::Ok((read(cert)?, read(self.key.as_deref().unwrap_or(cert))?));
+        let config = tls::client_config(&read(ca)?, self.cert.as_deref().map(identity).transpose()?)?;
+        let name = self.server_name.as_deref().unwrap_or(host);
+        let invalid = |_| anyhow!("the server's name must be a DNS name or an IP address, got {}", quoted(name));
+        Ok(Some((Arc::new(config).into(), ServerName::try_from(name.to_owned()).map_err(invalid)?)))
+    }
+}
+
+/// Replaces the host for all interfaces with loopback, so that the server's own setting also works for a command.
+fn reachable(host: &str) -> &str {
+    let host = host.trim_matches(['[', ']']);
+    if host.is_empty() || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) { "127.0.0.1" } else { host }
+}
+
+fn read(path: &Path) -> anyhow::Result<Text> {
+    Text::read(path).with_context(|| format!("cannot read {path:?}"))
+}
+
+async fn send(stream: Stream, request: Request<Body>) -> anyhow::Result<(StatusCode, String)> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    // An error of the connection also fails the request.
+    tokio::spawn(connection);
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    Ok((head.status, String::from_utf8(to_bytes(Body::new(body), MAX_ANSWER).await?.into())?))
+}

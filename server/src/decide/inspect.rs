@@ -1,0 +1,131 @@
+//! What operators do beside decisions: reading and resetting counts, bans, and the top descriptors.
+
+use std::{slice, sync::Arc, time::Duration};
+
+use peerlimit::{BanError, Exact, OwnerTimeout, ScopeError, Usage};
+
+use crate::{
+    limit::Limit,
+    proto::{Descriptor, Entry},
+    rules::Rule,
+};
+
+use super::{Decider, Key, Rankings, RequestError, key, plans::Plan};
+
+/// How long reading or resetting an exact count waits for its owner. No proxy waits for these calls.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The count of a descriptor.
+#[derive(Debug)]
+pub struct Count {
+    plan: Arc<Plan>,
+    key: Key,
+    /// Present if the limit is exact.
+    owner: Option<Exact>,
+}
+
+impl Count {
+    /// Returns the limit that applies.
+    pub fn limit(&self) -> Limit {
+        self.plan.limit
+    }
+
+    /// Returns this instance's copy of the count.
+    pub fn local_usage(&self) -> Usage {
+        self.plan.local.usage(&self.key)
+    }
+
+    /// Returns the count. That of an exact limit comes from its owner, if that answers in time.
+    pub async fn usage(&self) -> Usage {
+        let Some(owner) = &self.owner else { return self.local_usage() };
+        owner.usage(&self.key).await.unwrap_or_else(|_timeout| self.local_usage())
+    }
+
+    /// Sets the count to 0, on all instances.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the owner of an exact count does not answer in time.
+    pub async fn reset(&self) -> Result<(), OwnerTimeout> {
+        match &self.owner {
+            Some(owner) => owner.reset(&self.key).await?,
+            None => self.plan.local.reset(&self.key),
+        }
+        Ok(())
+    }
+}
+
+impl Decider {
+    /// Returns the count that a request with only this descriptor would use, or `None` if it has no limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the descriptor is invalid, or if there is no room for the limit inside it.
+    pub async fn count_of(&self, domain: &str, descriptor: &Descriptor) -> Result<Option<Count>, RequestError> {
+        self.validate(domain, slice::from_ref(descriptor))?;
+        let (own, fault) = self.overrides(slice::from_ref(descriptor)).await;
+        fault.map_or(Ok(()), Err)?;
+        let loaded = Arc::clone(&self.loaded.read());
+        let rule = loaded.rules.domain(domain).and_then(|level| super::rule_of(level, descriptor));
+        let of_rule = || Some(Arc::clone(&loaded.plans[rule?.limit?]));
+        let Some(plan) = own.into_iter().flatten().next().or_else(of_rule) else { return Ok(None) };
+        let is_exact = rule.map_or(self.settings.dialect.exact, |rule| rule.is_exact);
+        let owner = is_exact.then(|| plan.exact.clone().timeout(OWNER_TIMEOUT.max(self.settings.exact_timeout)));
+        let owner = owner.transpose().map_err(|error| RequestError::Internal(error.to_string()))?;
+        let key = key(domain, &descriptor.entries, rule.map_or(&[], |rule| &rule.shared));
+        Ok(Some(Count { plan, key, owner }))
+    }
+
+    /// Returns the first `most` descriptors of each ranking, or `None` if the domain tracks no descriptors.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the limiter has no room for another scope.
+    pub fn top(&self, domain: &str, most: usize) -> Result<Option<Rankings>, ScopeError> {
+        let rules = self.rules();
+        let has_tracked = || rules.rules().iter().any(|rule| rule.is_detailed && *rule.domain == *domain);
+        let Some(level) = rules.domain(domain).filter(|_| self.settings.track_top || has_tracked()) else {
+            return Ok(None);
+        };
+        // A reload may have removed `detailed_metric` since the descriptor was noted.
+        let is_shown = |descriptor: &Descriptor| self.tracks(super::rule_of(level, descriptor));
+        self.top.rankings(&self.limiter, domain, most, is_shown).map(Some)
+    }
+
+    /// Adds this instance's share of the top descriptors to the cluster's numbers. Call it about once a second.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the limiter has no room for another scope.
+    pub fn publish_top(&self) -> Result<(), ScopeError> {
+        self.top.publish(&self.limiter)
+    }
+
+    /// Returns whether the names of a rule's descriptors may be kept.
+    pub(super) fn tracks(&self, rule: Option<&Rule>) -> bool {
+        self.settings.track_top || rule.is_some_and(|rule| rule.is_detailed)
+    }
+
+    /// Refuses all requests with exactly this descriptor, on all instances.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::ban`].
+    pub fn ban(&self, domain: &str, entries: &[Entry], length: Duration) -> Result<(), BanError> {
+        self.bans.ban(key(domain, entries, &[]), length)
+    }
+
+    /// Lifts a ban, on all instances.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::unban`].
+    pub fn unban(&self, domain: &str, entries: &[Entry]) -> Result<(), BanError> {
+        self.bans.unban(key(domain, entries, &[]))
+    }
+
+    /// Returns the time until a descriptor's ban ends, if it is banned.
+    pub fn ban_left(&self, domain: &str, entries: &[Entry]) -> Option<Duration> {
+        self.ban_of(&key(domain, entries, &[]))?.retry_after
+    }
+}

@@ -1,0 +1,107 @@
+//! Customers with a number, a period, a zone or a start day of their own.
+
+use peerlimit_server::{
+    decide::{
+        Outcome::{Allowed, Refused},
+        Settings,
+    },
+    limit::Unit,
+    proto::{Descriptor, Override},
+    rules::Dialect,
+};
+
+use crate::{
+    decisions::{Rig, SETTINGS, daily, with_limit},
+    support::descriptor,
+};
+
+const CUSTOMERS: u32 = 10_000;
+const DAY: u64 = 24 * 60 * 60;
+
+fn monthly(customer: u32, count: u32, more: &str) -> String {
+    format!("{{key: id, value: {customer}, rate_limit: {{unit: month, requests_per_unit: {count}, {more}}}}}")
+}
+
+/// Asserts that a descriptor gets `limit` permits, and no more.
+async fn assert_limit(rig: &Rig, descriptor: Descriptor, limit: u32) {
+    let most = Descriptor { hits_addend: Some(u64::from(limit) - 1), ..descriptor.clone() };
+    for (request, expected) in [(most, (Allowed, 1)), (descriptor.clone(), (Allowed, 0)), (descriptor, (Refused, 0))] {
+        assert_eq!(rig.state_of(request).await, expected, "{limit}");
+    }
+}
+
+#[tokio::test]
+async fn each_customer_in_a_file_gets_their_own_number() {
+    let variants = ["", "exact: true", "start_day: 17", "time_zone: Asia/Tokyo"];
+    let items = (0..CUSTOMERS).map(|id| monthly(id, id + 2, variants[id as usize % variants.len()]));
+    let rig = Rig::new(&items.collect::<Vec<_>>());
+    for id in 0..CUSTOMERS {
+        assert_limit(&rig, descriptor(&format!("id={id}")), id + 2).await;
+    }
+    // This limit now has a plan, and had none before.
+    rig.load(&[monthly(9_996, 20_000, "")]);
+    assert_eq!(rig.states("id=9996", 1).await, [(Allowed, 20_000 - 9_998 - 1)]);
+}
+
+#[tokio::test]
+async fn each_customer_may_send_their_own_number() {
+    for exact in [false, true] {
+        let rig = Rig::with(Settings { dialect: Dialect { exact, ..SETTINGS.dialect }, ..SETTINGS }, &[]);
+        let own = |id: u32| with_limit(&format!("id={id}"), id + 2, Unit::Month);
+        // Many at once, because each addition of plans sets all of them again.
+        let checks: Vec<_> = (0..CUSTOMERS).map(|id| Descriptor { hits_addend: Some(0), ..own(id) }).collect();
+        for some in checks[..640].chunks(128) {
+            assert!(rig.try_decide(some, 1).await.unwrap().allowed);
+        }
+        for id in 0..CUSTOMERS {
+            assert_limit(&rig, own(id), id + 2).await;
+        }
+        let bucket = Override { requests_per_unit: 5, unit: Unit::Minute as i32, unit_multiplier: Some(15) };
+        assert_limit(&rig, Descriptor { limit: Some(bucket), ..descriptor("id=0") }, 5).await;
+    }
+}
+
+#[tokio::test]
+async fn a_month_ends_on_the_start_day_of_its_rule() {
+    // The first request is on 10 February.
+    for (fields, seconds) in [
+        ("start_day: 1", 19 * DAY),
+        ("start_day: 10", 28 * DAY),
+        ("start_day: 11", DAY),
+        ("start_day: 31, exact: true", 18 * DAY),
+        ("start_day: 11, time_zone: Asia/Tokyo", DAY - 9 * 3_600),
+    ] {
+        let rig = Rig::new(&[monthly(1, 1, fields), monthly(2, 0, fields), daily("key: id", 1, "")]);
+        for (wait, outcome) in [(0, Allowed), (seconds - 1, Refused), (1, Allowed)] {
+            rig.advance(wait);
+            assert_eq!(rig.states("id=1 id=2", 1).await, [(outcome, 0), (Refused, 0)], "{fields}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_rule_with_several_units_counts_like_such_a_descriptor() {
+    let rig = Rig::new(&["{key: k, rate_limit: {unit: minute, unit_multiplier: 15, requests_per_unit: 5}}".into()]);
+    let limit = Override { requests_per_unit: 5, unit: Unit::Minute as i32, unit_multiplier: Some(15) };
+    assert_eq!(rig.states("k=v", 4).await, [(Allowed, 1)]);
+    assert_eq!(rig.state_of(Descriptor { limit: Some(limit), ..descriptor("k=v") }).await, (Allowed, 0));
+    for (wait, outcome) in [(179, Refused), (1, Allowed)] {
+        rig.advance(wait);
+        assert_eq!(rig.states("k=v", 1).await, [(outcome, 0)]);
+    }
+}
+
+#[tokio::test]
+async fn a_day_ends_at_midnight_in_the_zone_of_its_rule() {
+    for (zone, hours) in
+        [("UTC", 24), ("europe/berlin", 23), ("America/New_York", 5), ("Etc/GMT+1", 1), ("Etc/GMT-1", 23)]
+    {
+        for more in ["", "exact: true"] {
+            let rig = Rig::new(&[daily("key: k", 1, &format!("time_zone: {zone}, {more}")), daily("key: utc", 1, "")]);
+            for (wait, outcome) in [(0, Allowed), (hours * 3_600 - 1, Refused), (1, Allowed)] {
+                rig.advance(wait);
+                assert_eq!(rig.states("k=v", 1).await, [(outcome, 0)], "{zone} {more}");
+            }
+        }
+    }
+}
