@@ -72,13 +72,14 @@ impl Options {
         }
         config.start().await.map_err(|error| {
             let error = anyhow::Error::from(error);
-            if error.chain().any(|cause| cause.is::<SnapshotError>()) {
-                anyhow!(
-                    "{error:#}. To start without a damaged file, set {PREFIX}_ON_BAD_SNAPSHOT=warn. Counts survive a \
-                     new secret only with {PREFIX}_DIGEST_SECRET_FILE"
-                )
-            } else {
-                error
+            let discard = format!("To start without its counts, set {PREFIX}_ON_BAD_SNAPSHOT=warn");
+            match error.chain().find_map(|cause| cause.downcast_ref()) {
+                // The library's message has the advice.
+                None | Some(SnapshotError::Io(_)) => error,
+                Some(SnapshotError::OtherDigestKey) => {
+                    anyhow!("{error:#}. Counts survive a new secret only with {PREFIX}_DIGEST_SECRET_FILE. {discard}")
+                }
+                Some(_) => anyhow!("{error:#}. {discard}"),
             }
         })
     }

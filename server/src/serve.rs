@@ -141,7 +141,11 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
     let result = serving.await;
     // Also after an error, so that peers and the snapshot get the last counts.
     limiter.close().await;
-    result.inspect(|()| tracing::info!("stopped"))
+    result?;
+    let is_lost = limiter.health().snapshots.is_some_and(|snapshots| snapshots.is_failing);
+    ensure!(!is_lost, "the last snapshot was not saved, so the file lacks the latest counts; the log has the cause");
+    tracing::info!("stopped");
+    Ok(())
 }
 
 /// Starts the periodic tasks.

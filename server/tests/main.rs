@@ -21,6 +21,8 @@ mod quota_mode;
 mod rules;
 mod settings;
 mod sidecar;
+#[cfg(unix)]
+mod snapshots;
 mod status;
 mod support;
 #[cfg(target_os = "linux")]

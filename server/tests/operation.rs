@@ -304,14 +304,6 @@ fn sighup_keeps_the_server_and_a_lost_domain_is_logged() {
 }
 
 #[test]
-fn unusable_snapshot_names_the_way_out() {
-    let folder = Folder::new();
-    let (rules, snapshot) = (folder.write("a.yaml", yearly(5)), folder.write("counts", "not a snapshot"));
-    let mut server = Server::spawn(program().arg(rules).arg("--snapshot").arg(snapshot));
-    assert!(!server.wait_for_exit().success() && server.log().contains("PEERLIMIT_ON_BAD_SNAPSHOT"));
-}
-
-#[test]
 fn a_periodic_task_continues_after_a_panic() {
     let (calls, called) = std::sync::mpsc::sync_channel(0);
     let work = move || {

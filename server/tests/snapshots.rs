@@ -1,0 +1,57 @@
+//! Snapshots that cannot be read or saved.
+
+use std::{fs, process::Command};
+
+use crate::support::{Folder, Server, program, yearly};
+
+const ON_BAD_SNAPSHOT: &str = "PEERLIMIT_ON_BAD_SNAPSHOT";
+const DIGEST_SECRET: &str = "PEERLIMIT_DIGEST_SECRET_FILE";
+
+fn command(folder: &Folder, snapshot: &str) -> Command {
+    let mut command = program();
+    command.arg(folder.write("a.yaml", yearly(5))).args(["--snapshot", snapshot]).current_dir(folder.path());
+    command
+}
+
+/// Asserts that the server does not start, and returns its last line.
+fn error(command: &mut Command) -> String {
+    let mut server = Server::spawn(command);
+    assert!(!server.wait_for_exit().success());
+    server.log().lines().last().unwrap().to_owned()
+}
+
+#[test]
+fn each_error_has_the_advice_that_helps() {
+    let folder = Folder::new();
+    folder.write("damaged", "not a snapshot");
+    folder.write("folder/file", "");
+    let secrets = ["a", "b"].map(|letter| folder.write(letter, letter.repeat(64)));
+    let mut saving = Server::spawn(command(&folder, "counts").arg("--secret-file").arg(&secrets[0])).ready();
+    saving.signal("TERM");
+    assert!(saving.wait_for_exit().success());
+
+    // No user, not even root, can create a file below a file, or read a folder as a file.
+    for (snapshot, advice) in [
+        ("damaged", [true, false]),
+        ("counts", [true, true]),
+        ("folder/file/counts", [false; 2]),
+        ("folder", [false; 2]),
+    ] {
+        let error = error(command(&folder, snapshot).arg("--secret-file").arg(&secrets[1]));
+        assert_eq!([ON_BAD_SNAPSHOT, DIGEST_SECRET].map(|name| error.contains(name)), advice, "{error}");
+        assert!(error.contains(snapshot), "{error}");
+    }
+}
+
+#[test]
+fn the_exit_status_shows_that_the_last_save_failed() {
+    let folder = Folder::new();
+    folder.write("volume/other", "");
+    let mut server = Server::spawn(&mut command(&folder, "volume/counts")).ready();
+    assert_eq!(server.ask("user", "ann", 3), (200, 2));
+    fs::rename(folder.path().join("volume"), folder.path().join("gone")).unwrap();
+    folder.write("volume", "not a folder");
+    server.signal("TERM");
+    assert_eq!(server.wait_for_exit().code(), Some(1));
+    assert!(server.log().contains("error: the last snapshot was not saved"));
+}
