@@ -40,6 +40,7 @@ load KEY RATE SECONDS [MS]  send RATE requests per second, and report the result
                             line then also contains late_us, the longest delay of a timer on a busy machine
 each PREFIX COUNT RATE      request one permit of each key from PREFIX0 on, RATE per second, and print the admitted keys
 fill FIRST END STEP         request 1 + N % 97 permits of the key userN, for each STEP-th N from FIRST to below END
+reserve FIRST END STEP      like fill, but with 500 more permits, which are refunded when the node stops
 audit END                   count the keys below userEND that have used fewer or more permits than one fill requests
 slots hold KEY LIMIT        acquire a slot of an in-flight limit, and keep it
 slots release               release the slots that `slots hold` has acquired
@@ -209,6 +210,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
             Err(usage) => emit(&format!("error: {usage}"))?,
         }
     }
+    users::settle_all(&limiter);
     limiter.close().await;
     Ok(())
 }
@@ -334,7 +336,9 @@ impl Command {
                 });
                 parsed.ok_or_else(|| "usage: each PREFIX COUNT RATE, with whole numbers and a positive RATE".into())
             }
-            [word @ ("fill" | "audit"), ref numbers @ ..] => users::Command::parse(word, numbers).map(Self::Users),
+            [word @ ("fill" | "reserve" | "audit"), ref numbers @ ..] => {
+                users::Command::parse(word, numbers).map(Self::Users)
+            }
             ["close"] => Ok(Self::Close),
             ["members"] => Ok(Self::Members),
             ["stats"] => Ok(Self::Stats),

@@ -55,6 +55,7 @@ key_ttl = "1h 30m"
 snapshot_file = "/data/counts"
 snapshot_interval = "1m"
 on_bad_snapshot = "warn"
+snapshot_version = 1
 
 [scopes]
 login = "5/m"
@@ -89,6 +90,7 @@ key_ttl: 1h 30m
 snapshot_file: /data/counts
 snapshot_interval: 1m
 on_bad_snapshot: warn
+snapshot_version: 1
 "#;
 
 const VARS: &[(&str, &str)] = &[
@@ -117,6 +119,7 @@ const VARS: &[(&str, &str)] = &[
     ("PL_SNAPSHOT_FILE", "/data/counts"),
     ("PL_SNAPSHOT_INTERVAL", "1m"),
     ("PL_ON_BAD_SNAPSHOT", "warn"),
+    ("PL_SNAPSHOT_VERSION", "1"),
     ("PLANET", "belongs to another program"),
 ];
 

@@ -88,6 +88,12 @@ impl Cells {
         places.filter_map(|at| self.arena.get(*at)).filter(move |node| node.key == key)
     }
 
+    /// Returns the key of each cell in one part of the index, or `None` if there is no such part. All cells of a digest
+    /// are in the same part.
+    pub(super) fn keys_in(&self, part: usize) -> Option<impl Iterator<Item = ScopedDigest>> {
+        Some(self.parts.get(part)?.iter().filter_map(|at| self.arena.get(*at)).map(|node| node.key))
+    }
+
     /// Adds a cell and returns its index, or `None` if there is no room. The `(key, run)` pair must be new.
     pub(super) fn insert(&mut self, node: StoredCell) -> Option<u32> {
         let (arena, salt) = (&mut self.arena, self.salt);

@@ -60,6 +60,11 @@ impl Diff {
         self.spans.iter().map(|span| (span.run, span.low, span.high))
     }
 
+    /// Returns the peer's version vector.
+    pub fn held(&self) -> impl Iterator<Item = (RunId, Version)> + '_ {
+        self.theirs.iter().map(|(run, version)| (*run, *version))
+    }
+
     /// Returns whether the peer lacks cells that the log has dropped. The peer then needs the levels of all buckets.
     ///
     /// The log drops cells while they are being sent, so the result is final only after the last [`step`](Self::step).

@@ -177,26 +177,73 @@ impl ReplicaLog {
         self.runs.get(run)?.dropped
     }
 
-    /// Removes runs that have ended: all except this node's own run and those for which `may_be_alive` holds.
+    /// Removes runs that have ended: all except this node's own run and those for which `may_be_alive` holds. Returns
+    /// those of which the log has received updates.
     ///
     /// An ended run stays while it has cells, and until its last update has expired. Otherwise peers would send its
     /// cells again. But at most [`MAX_ENDED_RUNS`](Self::MAX_ENDED_RUNS) stay, and they never take the room of members.
-    pub fn forget_runs(&mut self, now: Timestamp, may_be_alive: impl Fn(RunId) -> bool) {
-        /// Entries that are kept free for members that join before the next call.
-        const SPARE: usize = 64;
+    pub fn forget_runs(&mut self, now: Timestamp, may_be_alive: impl Fn(RunId) -> bool) -> Vec<RunId> {
         let ended = self.runs.iter().filter(|(id, _)| *id != self.own && !may_be_alive(*id));
         let mut ended: Vec<_> = ended.map(|(id, run)| (run.updated, id)).collect();
-        let room = self.limits.max_runs.saturating_sub(self.runs.len() - ended.len() + SPARE);
         ended.sort_unstable();
-        let surplus = ended.len().saturating_sub(room.min(Self::MAX_ENDED_RUNS));
-        for (rank, (updated, id)) in ended.into_iter().enumerate() {
-            if rank < surplus {
-                while self.drop_first(id) {}
-            } else if self.has_cells_of(id) || updated.is_some_and(|at| !self.is_expired(at, now)) {
-                continue;
+        let (surplus, mut forgotten) = (self.surplus_among(ended.len()), Vec::new());
+        for (rank, (_, id)) in ended.into_iter().enumerate() {
+            if rank < surplus || !(self.has_cells_of(id) || self.is_recent(id, now)) {
+                forgotten.extend(self.forget_run(id).then_some(id));
             }
-            self.runs.remove(id);
         }
+        forgotten
+    }
+
+    /// Like [`forget_runs`](Self::forget_runs), but keeps as many of the runs with updates as there is room for. Those
+    /// with the lowest `rank` are removed first, and recent ones last.
+    pub fn forget_surplus_runs<R: Ord>(
+        &mut self,
+        now: Timestamp,
+        may_be_alive: impl Fn(RunId) -> bool,
+        rank: impl Fn(RunId) -> R,
+    ) -> Vec<RunId> {
+        let ended = self.runs.iter().map(|(id, _)| id).filter(|id| *id != self.own && !may_be_alive(*id));
+        let (mut ended, idle): (Vec<_>, Vec<_>) = ended.partition(|id| self.has_updates_of(*id));
+        idle.into_iter().for_each(|id| self.runs.remove(id));
+        let surplus = self.surplus_among(ended.len());
+        if surplus == 0 {
+            return Vec::new();
+        }
+        ended.sort_by_cached_key(|id| (self.is_recent(*id, now), rank(*id)));
+        // A log that lacks the forgotten runs also lacks the next one. Its floor shows that log that it is behind.
+        if let Some(next) = ended.get(surplus) {
+            while self.drop_first(*next) {}
+        }
+        ended.truncate(surplus);
+        ended.retain(|id| self.forget_run(*id));
+        ended
+    }
+
+    /// Returns how many of the ended runs do not fit.
+    fn surplus_among(&self, ended: usize) -> usize {
+        /// Entries that are kept free for members that join before the next call.
+        const SPARE: usize = 64;
+        let room = self.limits.max_runs.saturating_sub(self.runs.len() - ended + SPARE);
+        ended.saturating_sub(room.min(Self::MAX_ENDED_RUNS))
+    }
+
+    /// Returns whether the last update of a run has not expired yet.
+    pub fn is_recent(&self, run: RunId, now: Timestamp) -> bool {
+        self.runs.get(run).and_then(|run| run.updated).is_some_and(|at| !self.is_expired(at, now))
+    }
+
+    fn has_updates_of(&self, run: RunId) -> bool {
+        self.had_cells_of(run) || self.version_of(run) != Version::NONE
+    }
+
+    /// Removes a peer's run with all its cells. Returns whether the log had received updates of it.
+    pub fn forget_run(&mut self, run: RunId) -> bool {
+        debug_assert!(run != self.own, "a log never forgets its own run");
+        let had_updates = self.has_updates_of(run);
+        while self.drop_first(run) {}
+        self.runs.remove(run);
+        had_updates
     }
 
     /// Maximum number of ended runs that the log keeps.

@@ -26,7 +26,7 @@ impl LogLimits {
     pub const BYTES_PER_CELL: usize = 80;
 }
 
-/// All cells that one node holds. Only the gossip task uses the log, so the log needs no locks.
+/// All cells that one node holds. The log has no locks of its own.
 #[derive(Debug)]
 pub struct ReplicaLog {
     pub(super) own: RunId,
@@ -102,6 +102,7 @@ impl ReplicaLog {
             && begun.is_none()
         {
             self.end_epoch(cell.count.epoch);
+            self.note_replaced(self.own, cell.version);
         }
         if cell.is_none() {
             self.make_room();
@@ -145,6 +146,7 @@ impl ReplicaLog {
         if let Some((node, own)) = at.and_then(|at| self.cells.remove(at)).zip(self.runs.get_mut(self.own)) {
             own.order.remove(node.version);
             self.end_epoch(node.epoch);
+            self.note_replaced(self.own, node.version);
         }
     }
 

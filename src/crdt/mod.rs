@@ -21,6 +21,7 @@ mod eviction;
 mod log;
 mod received;
 mod runs;
+mod saved;
 mod version_index;
 
 #[cfg(test)]
@@ -31,3 +32,4 @@ pub use diff::Diff;
 pub use digest::{Digest, DigestKey, KeyHasher, Salt, ScopeId, ScopedDigest};
 pub use eviction::Swept;
 pub use log::{LogLimits, ReplicaLog};
+pub use saved::SavedRun;

@@ -59,6 +59,11 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// Returns the number of records that an honest exchange has at most, if all members have the same limits.
+    pub(super) fn max_records(self) -> usize {
+        self.max_keys.saturating_add(self.max_cells).saturating_mul(2)
+    }
+
     pub(super) fn of_log(self) -> LogLimits {
         LogLimits { max_cells: self.max_cells, max_runs: MAX_RUNS }
     }

@@ -1,10 +1,4 @@
-//! The snapshots that a node's levels include, and how they compare with those of a peer.
-//!
-//! A node restores its snapshot before it knows any peer. When two nodes meet, their origins decide between two cases:
-//!
-//! - **Merge.** A node sends all its levels to a peer that lacks one of its snapshots, and the max law applies.
-//! - **Replace.** If the peer's cluster has [outdated](Origin::is_outdated_by) a node's snapshots, the node sends no
-//!   levels, and replaces its own with the peer's. The max law would undo the refunds since the snapshot.
+//! The snapshots without a log that a node's levels include. `replica::unlogged` has the rules for them.
 //!
 //! All times are in milliseconds since the Unix epoch. A *history* is one uninterrupted life of a cluster, identified
 //! by [`Summary::history_from`](super::wire::Summary::history_from).
@@ -45,8 +39,6 @@ pub struct Origin {
 impl Origin {
     /// The number of snapshots that an origin lists. Those that were restored earlier count as included.
     pub const MAX_SNAPSHOTS: usize = 16;
-    /// How far apart the last saves of nodes that stop together, or the wall clocks of two nodes, usually are at most.
-    const SKEW_MILLIS: u64 = 3_000;
 
     /// Returns the snapshots, last restored first.
     pub fn snapshots(&self) -> &[SnapshotId] {
@@ -96,7 +88,7 @@ impl Origin {
     }
 
     /// Returns the snapshots that `other` lacks.
-    fn beyond<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a SnapshotId> {
+    pub(super) fn beyond<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a SnapshotId> {
         self.snapshots().iter().filter(|id| other.place_for(id).is_some())
     }
 
@@ -107,47 +99,6 @@ impl Origin {
     /// Returns the time of the newest snapshot; 0 if there is none.
     pub(super) fn newest(&self) -> u64 {
         self.snapshots().iter().map(|id| id.saved_at).max().unwrap_or_default()
-    }
-
-    /// Returns whether a cluster with the origin `theirs` and the given history makes these snapshots obsolete.
-    ///
-    /// That needs a later refund, and the cluster must have followed the history of each snapshot up to its save. If
-    /// the cluster `has_run_long`, it may lack the last moments of that history.
-    ///
-    /// A wrong `true` loses counts, and a wrong `false` at worst undoes refunds. So histories are compared for equality,
-    /// which no clock error can cause.
-    pub(super) fn is_outdated_by(&self, theirs: &Self, history: u64, has_run_long: bool) -> bool {
-        let slack = if has_run_long { Self::SKEW_MILLIS } else { 0 };
-        let is_covered = |id: &SnapshotId| {
-            let covers = |of: &SnapshotId| {
-                of.history_from == id.history_from && of.saved_at.saturating_add(slack) >= id.saved_at
-            };
-            id.history_from == history || theirs.snapshots().iter().any(covers)
-        };
-        let misses_refund = |id: &SnapshotId| {
-            if id.history_from == history {
-                theirs.refunded_at != 0 && theirs.refunded_at.saturating_add(Self::SKEW_MILLIS) > id.saved_at
-            } else {
-                // The cluster subtracts the refunds that its log still has.
-                theirs.forgotten_refund_at > id.saved_at
-            }
-        };
-        self.beyond(theirs).all(is_covered)
-            && self.beyond(theirs).max_by_key(|id| id.saved_at).is_some_and(misses_refund)
-    }
-
-    /// Like [`Origin::is_outdated_by`], for a peer that has no history yet: its snapshots contain a later refund.
-    pub(super) fn lacks_refunds_of(&self, theirs: &Self) -> bool {
-        self.newest() < theirs.forgotten_refund_at
-            && theirs.forgotten_refund_at <= theirs.newest()
-            && self.is_outdated_by(theirs, u64::MAX, false)
-    }
-
-    /// Returns whether the cells of a history can be added to these snapshots: the snapshots reflect none of the cells,
-    /// and no refund is missing from the cells.
-    pub(super) fn precedes(&self, theirs: &Self, history: u64) -> bool {
-        theirs.forgotten_refund_at < history
-            && self.beyond(theirs).all(|id| id.saved_at < history && id.history_from != history)
     }
 }
 
@@ -163,12 +114,30 @@ struct Shared {
     /// Whether an engine has published or merged a count. It guards no data, so `Relaxed` is enough.
     has_changed: AtomicBool,
     has_engine: AtomicBool,
+    /// The restored snapshots that have a log. They count as a part of the origin only where the log is of no use.
+    logged: Mutex<Origin>,
 }
 
 impl SnapshotState {
     /// Returns the origin of the node's levels.
     pub fn origin(&self) -> Origin {
         self.0.origin.lock().0
+    }
+
+    /// Returns the origin for a snapshot that has no log.
+    pub(crate) fn origin_without_log(&self) -> Origin {
+        let mut origin = self.origin();
+        origin.merge(&self.0.logged.lock());
+        origin
+    }
+
+    /// Records that a snapshot was restored with its log. `origin` is what it would have led to without the log.
+    pub(crate) fn note_logged(&self, origin: &Origin) {
+        self.0.logged.lock().merge(origin);
+    }
+
+    pub(super) fn forget_logged(&self) {
+        *self.0.logged.lock() = Origin::default();
     }
 
     pub(crate) fn change_origin(&self, change: impl FnOnce(&mut Origin)) {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use crate::{
     bucket::Timestamp,
-    crdt::{ScopeId, Version},
+    crdt::{RunId, ScopeId, Version},
     table::Calendar,
 };
 
@@ -30,8 +30,10 @@ pub(super) struct Peer {
     pub(super) is_confirmed: bool,
     /// Whether the peer has sent a leave message. The peer stays a member until SWIM removes it.
     pub(super) is_leaving: bool,
-    /// The origin that the peer has last reported while this node was joining.
-    pub(super) origin: Option<Box<Origin>>,
+    /// What the peer had last reported from snapshots while this node was joining.
+    pub(super) restored: Option<Box<Restored>>,
+    /// Whether the two nodes have completed an exchange in which neither has left out anything.
+    pub(super) has_synced: bool,
     /// How old the updates of the peer are when this node merges them.
     pub(super) lag: Lag,
     /// Number of request datagrams in a row that the peer has not answered.
@@ -39,6 +41,14 @@ pub(super) struct Peer {
     /// Scopes in which the peer is temporarily skipped as an owner, and until when. A scope is added when the peer
     /// declines a request or fails to answer.
     pub(super) avoided: BTreeMap<ScopeId, Timestamp>,
+}
+
+/// What a peer may have from snapshots.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Restored {
+    pub(super) origin: Origin,
+    /// The versions of the ended runs of which this node lacked updates.
+    pub(super) versions: Vec<(RunId, Version)>,
 }
 
 impl Peer {
@@ -52,7 +62,8 @@ impl Peer {
             is_established,
             is_confirmed: false,
             is_leaving: false,
-            origin: None,
+            restored: None,
+            has_synced: false,
             lag: Lag::default(),
             unanswered: 0,
             avoided: BTreeMap::new(),

@@ -35,6 +35,14 @@ rare_paths! {
     LevelReplaced,
     /// A peer's sum replaces a level from a snapshot.
     SnapshotReplaced,
+    /// A peer that is ahead has no level for a key, so this node lowers its own.
+    UnsentLevelCleared,
+    /// A snapshot without a log, or an earlier release, keeps two nodes from comparing their logs.
+    LogsNotComparable,
+    /// A node forgets a run because a peer has forgotten it.
+    RunForgottenByPeer,
+    /// A peer that is ahead sends all levels while another one does.
+    SecondLoadRefused,
     /// Two nodes cannot add up their counts.
     PartialMerge,
     /// A peer lacks dropped cells, and gets all levels instead.

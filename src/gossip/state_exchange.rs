@@ -15,7 +15,7 @@ use super::{
     replica::{PeerLog, Replica},
     seal::Channel,
     transfer::Transfer,
-    wire::{Covered, HeldRun, MAX_RUNS, MemberUpdate, RecordBatch, ScopeInfo, Summary, SyncMessage},
+    wire::{Covered, HeldRun, MAX_RUNS, MemberUpdate, RecordBatch, ScopeInfo, SyncMessage},
 };
 
 /// How long an exchange may go without progress.
@@ -66,8 +66,10 @@ pub(super) struct Exchange {
     /// The span of all log events about this exchange.
     pub(super) span: Span,
     pub(super) channel: Channel,
-    /// Whether the counts of some key could not be added up.
-    pub(super) is_partial: bool,
+    /// The number of keys whose counts could not be added up.
+    pub(super) partial_keys: u64,
+    /// Whether one of the two nodes has left out records that the other one lacks.
+    is_shortened: bool,
     /// The member at the other end. `None` until its first message has arrived.
     peer: Option<RunId>,
     began: Timestamp,
@@ -117,7 +119,8 @@ impl Exchange {
             purpose,
             span: tracing::debug_span!("sync", opened_here = purpose != Purpose::Answer, peer = field::Empty),
             channel: Channel::default(),
-            is_partial: false,
+            partial_keys: 0,
+            is_shortened: false,
             peer: None,
             began: now,
             active: now,
@@ -179,6 +182,20 @@ impl Exchange {
 
     pub(super) fn peer_log(&self) -> Option<&PeerLog> {
         self.theirs.as_ref()
+    }
+
+    pub(super) fn peer_log_mut(&mut self) -> Option<&mut PeerLog> {
+        self.theirs.as_mut()
+    }
+
+    /// Returns the member at the other end, if both nodes have sent each other all that they had.
+    pub(super) fn synced_peer(&self) -> Option<RunId> {
+        self.peer.filter(|_| self.is_over() && !self.is_shortened)
+    }
+
+    /// Returns whether a peer that is ahead is sending all its levels.
+    pub(super) fn is_load(&self) -> bool {
+        !self.received_all && self.peer_log().is_some_and(PeerLog::is_load)
     }
 
     /// Handles a message from the peer. Returns `None` on a protocol violation. `members` returns the member list, if
@@ -246,29 +263,16 @@ impl Exchange {
             matches!(self.purpose, Purpose::Fetch(_)) && self.peer_log().is_some_and(|peer| peer.summary.is_none());
         // Leave out an ended run that is only just arriving. The peer would conclude that this node has missed its start.
         let is_listed = |run, version| version != Version::NONE || is_peer(run) || log.in_sync(run).is_some();
-        let held =
-            log.versions().filter(|(run, version)| *run == log.own() || (!hides_versions && is_listed(*run, *version)));
-        let held = held.map(|(run, version)| {
-            let age_secs = log.in_sync_since(run, now).as_nanos().div_ceil(1_000_000_000);
-            HeldRun { run, version, age_secs: u32::try_from(age_secs).unwrap_or(u32::MAX) }
-        });
-        let calendar = replica.table.calendar();
-        let summary = Summary {
-            history_from: replica.history_from,
-            origin: replica.origin(),
-            digest_check: replica.table.scopes().digest_check(),
-            scopes_check: replica.scopes_check(),
-            is_loading,
-            ban_checks: replica.table.bans().checks(),
-            wall_millis: calendar.is_used().then(|| calendar.wall_at(now).as_millis() as u64),
-        };
-        SyncMessage::Versions(held.take(MAX_RUNS).collect(), Some(summary))
+        let is_sent = |held: &HeldRun| held.run == log.own() || (!hides_versions && is_listed(held.run, held.version));
+        let held = replica.held_runs(now).filter(is_sent).take(MAX_RUNS);
+        self.is_shortened |= is_loading;
+        SyncMessage::Versions(held.collect(), Some(replica.summary(is_loading, now)))
     }
 
     /// Sends no levels and no cells in this exchange, instead of a [plan](Self::plan). If `replaces` is set, the
     /// peer's levels replace those of this node.
     pub(super) fn withhold(&mut self, replaces: bool) {
-        self.sending = Sending::Nothing;
+        (self.sending, self.is_shortened) = (Sending::Nothing, true);
         self.theirs.iter_mut().for_each(|peer| peer.replaces = replaces);
     }
 
@@ -278,6 +282,7 @@ impl Exchange {
         let (Some(peer), Sending::Waiting(members)) = (&self.theirs, &mut self.sending) else { return };
         let is_busy = peer.summary.is_some_and(|summary| summary.is_loading);
         self.sending = if is_busy && members.is_none() && !is_leaving {
+            self.is_shortened = true;
             Sending::Nothing
         } else {
             Sending::Transfer(Box::new(Transfer::new(replica, peer, members.take(), hot_since, ended)))

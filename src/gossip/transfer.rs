@@ -1,6 +1,9 @@
 //! The data that one node sends in an exchange: members, scopes, bans, the cells that the peer lacks, and levels.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use crate::{
     bucket::{Missing, Timestamp},
@@ -23,6 +26,8 @@ const GROUPS_PER_PIECE: usize = 1024;
 const HOT_KEYS: usize = 64;
 /// The record of a key with a slow quota has all of the key's cells, if there are at most this many.
 const WHOLE_UP_TO: usize = 64;
+/// The same for a peer that may have to replace its levels. The records of one key then still fit into a batch.
+const WHOLE_FOR_REPLACING_UP_TO: usize = 700;
 
 /// The part of an exchange that this node has not sent yet.
 pub(super) struct Transfer {
@@ -53,6 +58,8 @@ struct Recipient {
     is_newcomer: bool,
     /// Whether the peer understands notes, and records with cells that it already has.
     reads_notes: bool,
+    /// Whether the two logs were compared, so that the peer replaces its levels if it is behind.
+    is_compared: bool,
 }
 
 impl Transfer {
@@ -65,15 +72,17 @@ impl Transfer {
         hot_since: Timestamp,
         ended: &[RunId],
     ) -> Self {
-        let recipient = Recipient { is_newcomer: members.is_some(), reads_notes: peer.summary.is_some() };
+        let (reads_notes, is_compared) = (peer.summary.is_some(), peer.comparison.is_some());
+        let recipient = Recipient { is_newcomer: members.is_some(), reads_notes, is_compared };
+        let theirs: BTreeMap<_, _> = peer.held.values().map(|held| (held.run, held.version)).collect();
         // The version vector does not show that a peer lacks the permits of runs that this node has forgotten.
         let histories = replica.history_from.zip(peer.summary.and_then(|summary| summary.history_from));
         let needs_levels = recipient.is_newcomer
+            || (is_compared && replica.has_replaced_beyond(theirs.iter().map(|(run, version)| (*run, *version))))
             || histories.is_some_and(|(own, theirs)| own < theirs)
             || peer.summary.is_some_and(|summary| !summary.origin.includes(&replica.origin()));
         let describes =
             peer.summary.is_some_and(|summary| needs_levels || summary.scopes_check != replica.scopes_check());
-        let theirs = peer.held.values().map(|held| (held.run, held.version)).collect();
         let mut hot = replica.log().hot_keys(hot_since, HOT_KEYS);
         hot.extend(ended.iter().flat_map(|run| replica.log().keys_after_gap(*run, peer.version_of(*run))));
         let checks = replica.table.bans().checks();
@@ -110,7 +119,7 @@ impl Transfer {
         let mut writer = self.writer(replica, elapsed, now);
         self.diff.step(replica.log(), |diff, key| writer.add(diff, key, true));
         if writer.batch.records().is_empty() && writer.oversized.is_empty() {
-            if self.levels == Levels::NotNeeded && self.diff.is_incomplete() {
+            if self.levels == Levels::NotNeeded && (self.diff.is_incomplete() || self.lacks_replaced(replica)) {
                 RarePath::LevelsForDroppedCells.mark();
                 self.levels = Levels::From(0);
                 writer = self.writer(replica, elapsed, now);
@@ -120,6 +129,11 @@ impl Transfer {
         }
         self.oversized = writer.oversized;
         SyncMessage::Records(writer.batch)
+    }
+
+    /// Returns whether the peer lacks cells that later epochs have replaced.
+    fn lacks_replaced(&self, replica: &Replica) -> bool {
+        self.recipient.is_compared && replica.has_replaced_beyond(self.diff.held())
     }
 
     fn next_bans(&mut self, replica: &Replica, now: Timestamp) -> Vec<Ban> {
@@ -140,17 +154,23 @@ impl Transfer {
             // A peer can catch up only to this node's version. It must not wait for dropped cells beyond a gap.
             let dropped = replica.log().all_dropped();
             let dropped = dropped.map(|of| Dropped { version: of.version.min(replica.log().version_of(of.run)), ..of });
-            let notes = Notes { sends_all_levels: self.levels != Levels::NotNeeded, dropped: dropped.collect() };
+            let (sends_all_levels, lacks_replaced) = (self.levels != Levels::NotNeeded, self.lacks_replaced(replica));
+            let notes = Notes { sends_all_levels, dropped: dropped.collect(), lacks_replaced };
             RecordBatch::with_notes(elapsed, notes)
         } else {
             RecordBatch::new(elapsed)
         };
-        Writer { replica, recipient: self.recipient, now, batch, oversized: VecDeque::new() }
+        let may_replace = self.recipient.is_compared && self.levels != Levels::NotNeeded;
+        Writer { replica, recipient: self.recipient, may_replace, now, batch, oversized: VecDeque::new() }
     }
 
     fn done(&self, replica: &Replica) -> SyncMessage {
-        let covered =
-            self.diff.covers().map(|(run, from, to)| Covered { run, from, to, dropped: replica.log().dropped(run) });
+        let log = replica.log();
+        let covered = self.diff.covers().map(|(run, from, to)| {
+            let replaced =
+                Some(log.replaced_version(run).min(to)).filter(|of| *of > from && self.recipient.reads_notes);
+            Covered { run, from, to, dropped: log.dropped(run), replaced }
+        });
         SyncMessage::Done(covered.collect())
     }
 }
@@ -159,6 +179,8 @@ impl Transfer {
 struct Writer<'r> {
     replica: &'r Replica,
     recipient: Recipient,
+    /// Whether the recipient may replace its levels with those in the batch.
+    may_replace: bool,
     now: Timestamp,
     batch: RecordBatch,
     oversized: VecDeque<KeyRecord>,
@@ -194,11 +216,18 @@ impl Writer<'_> {
             bucket.as_ref().map(|((meter, _), spec)| replica.level(spec, meter, key, recipient.is_newcomer, now));
         let fidelity = level.filter(|_| recipient.reads_notes).map_or(Fidelity::Partial, |(_, fidelity)| fidelity);
         let missing = level.map(|(missing, _)| missing);
-        let may_lower = fidelity == Fidelity::Authoritative && !recipient.is_newcomer;
+        // Without a record, the recipient would not know the baselines of the cells that it has beyond this node's.
+        let has_cells = || [key, key.of_refunds()].into_iter().any(|key| replica.log().cells_of(key).len() != 0);
+        let may_lower = (fidelity == Fidelity::Authoritative && !recipient.is_newcomer)
+            || (self.may_replace && fidelity != Fidelity::Partial && has_cells());
         if !is_lacked && !may_lower && missing.unwrap_or_default() == Missing::default() {
             return true;
         }
-        let whole_up_to = if fidelity == Fidelity::Partial { 0 } else { WHOLE_UP_TO };
+        let whole_up_to = match fidelity {
+            Fidelity::Partial => 0,
+            _ if self.may_replace => WHOLE_FOR_REPLACING_UP_TO,
+            _ => WHOLE_UP_TO,
+        };
         let [(admissions, has_all_admissions), (refunds, has_all_refunds)] =
             [key, key.of_refunds()].map(|key| diff.record(replica.log(), key, whole_up_to, now));
         let records = (KeyRecord { missing, ..admissions }, Some(refunds).filter(|refunds| !refunds.cells.is_empty()));

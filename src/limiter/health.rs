@@ -37,6 +37,9 @@ pub struct Health {
     /// How often the counts of two nodes could not be added up, as in
     /// [`Stats::partial_merges`](super::Stats::partial_merges).
     pub partial_merges: u64,
+    /// How many keys have got the higher of two counts that way, as in
+    /// [`Stats::partially_merged_keys`](super::Stats::partially_merged_keys).
+    pub partially_merged_keys: u64,
     /// The number of [rules](crate::Rules) in all scopes: plans, keys with a rule, and scopes with bans.
     pub rules: usize,
     /// A 48-bit hash of the names, quotas, modes and rules of this node's scopes. A node whose fingerprint differs
@@ -107,7 +110,11 @@ impl fmt::Display for Health {
             f.write_str(", short of memory: raise max_memory")?;
         }
         if self.partial_merges != 0 {
-            write!(f, ", {} partial merges: raise max_memory", self.partial_merges)?;
+            write!(
+                f,
+                ", {} partial merges: raise max_memory ({} keys)",
+                self.partial_merges, self.partially_merged_keys
+            )?;
         }
         if self.bans_full {
             f.write_str(", no room for bans: raise max_memory")?;
@@ -175,6 +182,7 @@ impl Limiter {
             panics: stats.panics,
             short_of_memory: self.shared.table.is_short_of_memory(self.shared.clock.now()),
             partial_merges: stats.partial_merges,
+            partially_merged_keys: stats.partially_merged_keys,
             rules: self.shared.table.scopes().all().iter().map(|spec| spec.controls().rule_count()).sum(),
             rules_fingerprint: self.rules_fingerprint(),
             bans_full: self.shared.table.bans().stats(self.shared.clock.now()).is_full,

@@ -88,7 +88,7 @@ impl Limiter {
     /// | `peerlimit_excess_permits_total` | | estimate of what the cluster admitted beyond its quotas; see [`Stats::excess`] |
     /// | `peerlimit_frames_total`, `peerlimit_bytes_total` | `direction` | datagrams and stream frames, `in` and `out` |
     /// | `peerlimit_drops_total` | `cause` | see [`Drops`](crate::Drops) |
-    /// | `peerlimit_send_errors_total`, `peerlimit_gaps_total`, `peerlimit_merges_total`, `peerlimit_pushes_total`, `peerlimit_duplicates_total`, `peerlimit_owner_timeouts_total`, `peerlimit_partial_merges_total` | | see [`Stats`] |
+    /// | `peerlimit_send_errors_total`, `peerlimit_gaps_total`, `peerlimit_merges_total`, `peerlimit_pushes_total`, `peerlimit_duplicates_total`, `peerlimit_owner_timeouts_total`, `peerlimit_partial_merges_total`, `peerlimit_partially_merged_keys_total` | | see [`Stats`] |
     /// | `peerlimit_panics_total` | | panics of background tasks; see [`Stats::panics`] |
     /// | `peerlimit_syncs_total` | `outcome` | anti-entropy exchanges that were `done` or `failed` |
     ///
@@ -274,6 +274,7 @@ fn counters(stats: &Stats) -> Vec<CounterValue> {
         ("peerlimit_duplicates_total", stats.duplicates),
         ("peerlimit_owner_timeouts_total", stats.owner_timeouts),
         ("peerlimit_partial_merges_total", stats.partial_merges),
+        ("peerlimit_partially_merged_keys_total", stats.partially_merged_keys),
         ("peerlimit_published_permits_total", stats.published),
         ("peerlimit_excess_permits_total", stats.excess),
         ("peerlimit_panics_total", stats.panics),
@@ -303,6 +304,7 @@ fn describe() {
     describe_gauge!("peerlimit_quotas_full", "1 while a calendar scope or a plan of peers has no room, else 0");
     describe_gauge!("peerlimit_mismatched_peers", "Peers that hash keys with another secret");
     describe_counter!("peerlimit_partial_merges_total", "Exchanges in which two nodes could not add up their counts");
+    describe_counter!("peerlimit_partially_merged_keys_total", "Keys that got the higher of two counts, not the sum");
     describe_counter!("peerlimit_snapshots_total", "Saves of the snapshot file, by outcome");
     describe_gauge!("peerlimit_snapshot_age_seconds", Unit::Seconds, "Time since the snapshot file was last saved");
     describe_gauge!("peerlimit_snapshot_rejected", "1 if the node has started without a bad snapshot, else 0");

@@ -365,5 +365,5 @@ fn new_counts(max_keys: usize, publish: bool, private_key: Option<DigestKey>, qu
     }
     table.calendar().follow(clock.wall_offset().clone());
     table.prepare_window(&table.scopes().get_or_add("", quota));
-    Counts { table: Arc::new(table), state: Default::default(), clock }
+    Counts { table: Arc::new(table), state: Default::default(), clock, engine: None }
 }

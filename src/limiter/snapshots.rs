@@ -1,16 +1,19 @@
 //! Snapshots in the builder and in the limiter: settings, restoring at the start, and saving.
 
 use std::{
-    io::{Cursor, Read, Seek},
+    io::{self, Cursor, Read, Seek},
+    mem,
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
 use crate::{
     crdt::DigestKey,
-    node::{Counts, Saver, SnapshotFile},
+    gossip::{EngineConfig, Restoration},
+    node::{Counts, Saver, SharedEngine, SnapshotFile},
     setting::InvalidSetting,
-    snapshot::{Checked, OnBadSnapshot, SnapshotError},
+    snapshot::{Checked, OnBadSnapshot, Restorer, SnapshotError},
 };
 
 use super::{Builder, Limiter, StartError};
@@ -37,13 +40,28 @@ pub(super) struct SnapshotSettings {
     file: Option<PathBuf>,
     interval: Duration,
     on_bad: OnBadSnapshot,
+    version: u32,
     passed: Vec<Vec<u8>>,
 }
 
 impl Default for SnapshotSettings {
     fn default() -> Self {
-        Self { file: None, interval: Duration::from_secs(30), on_bad: OnBadSnapshot::default(), passed: Vec::new() }
+        Self {
+            file: None,
+            interval: Duration::from_secs(30),
+            on_bad: OnBadSnapshot::default(),
+            version: 2,
+            passed: Vec::new(),
+        }
     }
+}
+
+/// The snapshots of a limiter that has restored them, and does not save any yet.
+pub(super) struct Unsaved {
+    settings: SnapshotSettings,
+    file: Option<SnapshotFile>,
+    pub(super) counts: Counts,
+    was_rejected: bool,
 }
 
 /// The snapshots of a running limiter.
@@ -67,8 +85,8 @@ impl Builder {
     }
 
     /// Sets how often the [snapshot file](Self::snapshot_file) is saved. A crash of all nodes loses the counts of up to
-    /// one interval, provided that a save takes less than a third of it. Each save writes 27 bytes for each key. From
-    /// 100 ms to one day. Default: 30 s.
+    /// one interval, provided that a save takes less than a third of it. Each save writes 27 bytes for each key, and up
+    /// to 54 for each recent update. From 100 ms to one day. Default: 30 s.
     pub fn snapshot_interval(mut self, interval: Duration) -> Self {
         self.snapshots.interval = interval;
         self
@@ -81,8 +99,17 @@ impl Builder {
         self
     }
 
-    /// Restores the bytes of [`Limiter::snapshot`] at the start, for example from an object store. If you pass several
-    /// snapshots, each key gets its highest count.
+    /// Sets the version of the format in which the limiter saves snapshots: 1 or 2. It reads both. Default: 2.
+    ///
+    /// Version 1 is for a [rollback](crate::guide::snapshots#upgrade-and-rollback) to a release that reads only that.
+    /// It lacks the log of updates, so a restart can lose admissions or refunds. A local limiter always saves version 1.
+    pub fn snapshot_version(mut self, version: u32) -> Self {
+        self.snapshots.version = version;
+        self
+    }
+
+    /// Restores the bytes of [`Limiter::snapshot`] at the start, for example from an object store. The snapshots of
+    /// several nodes are added up like the counts of peers. Meanwhile, they need up to twice `max_memory`.
     pub fn restore(mut self, snapshot: impl Into<Vec<u8>>) -> Self {
         self.snapshots.passed.push(snapshot.into());
         self
@@ -107,11 +134,11 @@ impl<'s> Source<'s> {
     }
 
     /// Returns whether the snapshot was restored.
-    fn restore(self, counts: &Counts, on_bad: OnBadSnapshot) -> Result<bool, SnapshotError> {
+    fn restore(self, restorer: &mut Restorer, counts: &Counts, on_bad: OnBadSnapshot) -> Result<bool, SnapshotError> {
         let Self { mut input, file, checked } = self;
         let restored = checked.and_then(|checked| {
             input.rewind()?;
-            checked.restore(&mut input, (&counts.table, &counts.state), counts.unix_time(), counts.clock.now())
+            restorer.add(&checked, &mut input, counts.unix_time(), counts.clock.now())
         });
         drop(input);
         let Err(error) = restored else { return Ok(true) };
@@ -128,6 +155,7 @@ impl<'s> Source<'s> {
 impl SnapshotSettings {
     pub(super) fn validate(&self) -> Result<(), InvalidSetting> {
         let range = Duration::from_millis(100)..=Duration::from_secs(24 * 60 * 60);
+        InvalidSetting::check_range("snapshot_version", self.version as usize, 1..=2)?;
         InvalidSetting::check_range("snapshot_interval", self.interval, range)
     }
 
@@ -135,28 +163,45 @@ impl SnapshotSettings {
         self.file.is_some() || !self.passed.is_empty()
     }
 
-    /// Restores all snapshots, and then starts saving. Blocks while it reads the file.
+    /// Restores all snapshots for an engine with the settings `config`. Blocks while it reads the file.
     ///
     /// `create` returns empty counts. Its argument is the hash key of the local limiter that has saved the snapshots.
-    pub(super) fn start(
-        self,
-        saves_on_drop: bool,
+    pub(super) fn restore(
+        mut self,
+        config: &EngineConfig,
         create: impl FnOnce(Option<DigestKey>) -> Counts,
-    ) -> Result<Snapshots, StartError> {
-        let of_file = |error: std::io::Error| StartError::Snapshot { file: self.file.clone(), source: error.into() };
-        let file = self.file.as_deref().map(SnapshotFile::prepare).transpose().map_err(of_file)?;
-        let opened = file.as_ref().map(SnapshotFile::open).transpose().map_err(of_file)?.flatten();
-        let passed = self.passed.iter().map(|bytes| Source::new(Cursor::new(bytes), None));
+    ) -> Result<(Unsaved, Restoration), StartError> {
+        let passed = mem::take(&mut self.passed);
+        let file = self.file.as_deref().map(SnapshotFile::prepare).transpose().map_err(|error| self.failed(error))?;
+        let opened = file.as_ref().map(SnapshotFile::open).transpose().map_err(|error| self.failed(error))?.flatten();
+        let passed = passed.iter().map(|bytes| Source::new(Cursor::new(bytes), None));
         let sources: Vec<_> = opened.map(|input| Source::new(input, file.as_ref())).into_iter().chain(passed).collect();
-        let counts = create(sources.iter().find_map(|source| source.checked.as_ref().ok()?.private_key()));
-        let mut was_rejected = false;
+        let checked = || sources.iter().filter_map(|source| source.checked.as_ref().ok());
+        let counts =
+            Counts { state: config.snapshot_state.clone(), ..create(checked().find_map(Checked::private_key)) };
+        let restoration = Restoration::new(config, Arc::clone(&counts.table), counts.clock.now());
+        let (mut restorer, mut was_rejected) = (Restorer::new(restoration, checked()), false);
         for source in sources {
             let file = source.file.and(self.file.clone());
-            let restored = source.restore(&counts, self.on_bad);
+            let restored = source.restore(&mut restorer, &counts, self.on_bad);
             was_rejected |= !restored.map_err(|source| StartError::Snapshot { file, source })?;
         }
-        let saver = file.map(|file| Saver::start(counts.clone(), file, self.interval, saves_on_drop));
-        Ok(Snapshots { saver: saver.transpose().map_err(of_file)?, counts, was_rejected })
+        Ok((Unsaved { settings: self, file, counts, was_rejected }, restorer.finish()))
+    }
+
+    fn failed(&self, error: io::Error) -> StartError {
+        StartError::Snapshot { file: self.file.clone(), source: error.into() }
+    }
+}
+
+impl Unsaved {
+    /// Starts to save the file, if there is one. `engine` is `None` for a local limiter, which also saves on drop.
+    pub(super) fn start_saving(self, engine: Option<SharedEngine>) -> Result<Snapshots, StartError> {
+        let Self { settings, file, counts, was_rejected } = self;
+        let is_local = engine.is_none();
+        let counts = Counts { engine: engine.filter(|_| settings.version != 1), ..counts };
+        let saver = file.map(|file| Saver::start(counts.clone(), file, settings.interval, is_local));
+        Ok(Snapshots { saver: saver.transpose().map_err(|error| settings.failed(error))?, counts, was_rejected })
     }
 }
 
@@ -205,10 +250,15 @@ impl Limiter {
     /// ```
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        let written = self.shared.snapshots.counts.write(&mut bytes);
-        debug_assert!(written.is_ok(), "writing to memory cannot fail");
-        bytes
+        let counts = &self.shared.snapshots.counts;
+        loop {
+            let mut bytes = Vec::new();
+            counts.publish_pending();
+            // Writing to memory fails only if gossip restarts meanwhile, which it does at most once a second.
+            if counts.write(&mut bytes).is_ok() {
+                return bytes;
+            }
+        }
     }
 
     /// Saves the [snapshot file](Builder::snapshot_file) now, and blocks until it is on the disk.

@@ -23,10 +23,9 @@ use std::{
 };
 
 pub(crate) use addresses::Network;
-#[cfg(feature = "memcached")]
 pub(crate) use clock::wall_millis;
 pub use clock::{Clock, ManualClock};
-pub(crate) use handle::Node;
+pub(crate) use handle::{Node, SharedEngine};
 pub(crate) use saver::{Counts, Saver};
 pub(crate) use snapshot_file::SnapshotFile;
 pub(crate) use sockets::Sockets;

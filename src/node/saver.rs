@@ -1,6 +1,7 @@
 //! The thread that saves snapshots. It needs no runtime, and a slow disk delays no task.
 
 use std::{
+    fs::File,
     io::{self, Write},
     mem,
     sync::{
@@ -17,7 +18,10 @@ use tokio::sync::watch;
 
 use crate::{bucket::Timestamp, gossip::SnapshotState, snapshot, table::Table};
 
-use super::{Clock, SnapshotFile, tasks::log};
+use super::{
+    Clock, SharedEngine, SnapshotFile,
+    tasks::{log, with_callers_log},
+};
 
 /// All that a snapshot is taken from, or restored to.
 #[derive(Clone, Debug)]
@@ -25,6 +29,8 @@ pub(crate) struct Counts {
     pub(crate) table: Arc<Table>,
     pub(crate) state: SnapshotState,
     pub(crate) clock: Clock,
+    /// `None` if the snapshots have no log: for a local limiter, and in version 1.
+    pub(crate) engine: Option<SharedEngine>,
 }
 
 impl Counts {
@@ -32,8 +38,20 @@ impl Counts {
         self.clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 
+    /// Lets the next snapshot have all permits that are still unpublished. This ignores the budget for datagrams.
+    pub(crate) fn publish_pending(&self) {
+        if let Some(mut engine) = self.engine.clone() {
+            snapshot::publish_pending(&mut engine, || self.clock.now());
+            engine.wake();
+        }
+    }
+
     pub(crate) fn write(&self, out: impl Write) -> io::Result<()> {
-        snapshot::write(&self.table, &self.state, self.unix_time(), || self.clock.now(), out)
+        let (wall, clock) = (self.unix_time(), || self.clock.now());
+        match self.engine.clone() {
+            Some(mut engine) => snapshot::write(&mut engine, wall, clock, out),
+            None => snapshot::write_without_log(&self.table, &self.state, wall, clock, out),
+        }
     }
 }
 
@@ -83,19 +101,17 @@ impl Saver {
         let shared =
             Arc::new(Shared { counts, file: Mutex::new(file), saves, seen, is_abandoned: AtomicBool::new(false) });
         let ((close, closing), (alive, ended)) = (mpsc::channel(), watch::channel(()));
-        let (own, log) = (Arc::clone(&shared), tracing::dispatcher::get_default(Clone::clone));
-        let thread = thread::Builder::new().name("peerlimit-saver".into()).spawn(move || {
-            // A subscriber that is installed later applies only if this thread has none of its own.
-            let _log = (!log.is::<tracing::subscriber::NoSubscriber>()).then(|| tracing::dispatcher::set_default(&log));
+        let own = Arc::clone(&shared);
+        let thread = thread::Builder::new().name("peerlimit-saver".into()).spawn(with_callers_log(move || {
             own.run(&closing, interval);
             drop(alive);
-        })?;
+        }))?;
         Ok(Self { shared, close, ended, awaited: saves_on_drop.then_some(thread) })
     }
 
     /// Saves a snapshot on the caller's thread.
     pub(crate) fn save(&self) -> io::Result<()> {
-        self.shared.save()
+        self.shared.save(true)
     }
 
     pub(crate) fn saves(&self) -> Saves {
@@ -132,7 +148,7 @@ impl Shared {
             };
             let began = self.counts.clock.now();
             // `save` logs and counts a failure.
-            let _reported = self.save();
+            let _reported = self.save(is_last);
             if is_last {
                 return;
             }
@@ -142,7 +158,8 @@ impl Shared {
         }
     }
 
-    fn save(&self) -> io::Result<()> {
+    /// A regular save leaves out the unpublished permits, so that it does not disturb the pace of gossip.
+    fn save(&self, has_all_permits: bool) -> io::Result<()> {
         let (file, clock) = (self.file.lock(), &self.counts.clock);
         let began = clock.now();
         let (modified, mut seen) = (file.modified(), self.seen.lock());
@@ -150,7 +167,13 @@ impl Shared {
         if is_shared && !seen.1 {
             log!(warn, path = ?file.path(), "another process has written the snapshot file; overwriting its counts");
         }
-        let result = file.replace(|out| self.counts.write(out), || !self.is_abandoned.load(Relaxed));
+        let write = |out: &mut File| {
+            if has_all_permits {
+                self.counts.publish_pending();
+            }
+            self.counts.write(out)
+        };
+        let result = file.replace(write, || !self.is_abandoned.load(Relaxed));
         *seen = (file.modified().or(seen.0), is_shared);
         let was_failing = {
             let mut saves = self.saves.lock();

@@ -29,7 +29,7 @@ pub(crate) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Checks that the folder is writable, and removes the temporary files of processes that were killed.
+    /// Tries every step of a save, and removes the temporary files of processes that were killed.
     pub(crate) fn prepare(path: &Path) -> io::Result<Self> {
         // Follow symbolic links, which a rename would replace. Their target may not exist yet.
         let mut path = std::path::absolute(path)?;
@@ -41,13 +41,11 @@ impl SnapshotFile {
         if path.file_name().is_none() || fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
             return Err(io::Error::new(ErrorKind::InvalidInput, "the path must name a regular file"));
         }
-        let file = Self { temporary: with_suffix(&path, &format!("{TEMPORARY}{:016x}", unguessable_u64())), path };
-        match file.create_temporary() {
+        let file = Self { temporary: with_suffix(&path, &temporary_suffix()), path };
+        match file.try_saving() {
             // A full disk must not keep a node from starting. Its saves report the error.
-            Err(error) if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-                return Err(io::Error::new(error.kind(), format!("cannot write to its folder: {error}")));
-            }
-            created => drop(created),
+            Err(error) if !is_disk_full(&error) => return Err(error),
+            _works_or_is_full => {}
         }
         let prefix = with_suffix(&file.path, TEMPORARY);
         for entry in fs::read_dir(file.folder())? {
@@ -60,6 +58,26 @@ impl SnapshotFile {
         Ok(file)
     }
 
+    /// Replaces the file by a copy of itself. If there is no file, creates and removes one of another name.
+    fn try_saving(&self) -> io::Result<()> {
+        let Some(mut original) = self.open()? else {
+            let probe = Self { path: with_suffix(&self.path, &temporary_suffix()), temporary: self.temporary.clone() };
+            let replaced = probe.replace(|_| Ok(()), || true);
+            remove(&probe.path);
+            return replaced;
+        };
+        let modified = self.modified();
+        let copy = |out: &mut File| {
+            io::copy(&mut original, out)?;
+            // Only people read this time, and some file systems cannot set it.
+            let _unchanged = modified.map(|time| out.set_modified(time));
+            // Some systems cannot replace a file that is open.
+            drop(original);
+            Ok(())
+        };
+        self.replace(copy, || true)
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -68,7 +86,8 @@ impl SnapshotFile {
     pub(crate) fn open(&self) -> io::Result<Option<File>> {
         match File::open(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            opened => opened.map(Some),
+            Err(error) => Err(explain(&error, "cannot read the file", "let the process's user read it")),
+            Ok(file) => Ok(Some(file)),
         }
     }
 
@@ -81,7 +100,7 @@ impl SnapshotFile {
     pub(crate) fn set_aside(&self, unix_millis: u128) -> io::Result<PathBuf> {
         let mut names = (unix_millis..).map(|millis| with_suffix(&self.path, &format!(".rejected-{millis}")));
         let unused = names.find(|name| !name.exists()).ok_or(ErrorKind::AlreadyExists)?;
-        fs::rename(&self.path, &unused).map(|()| unused)
+        fs::rename(&self.path, &unused).map(|()| unused).map_err(|error| cannot_rename(&error))
     }
 
     /// Replaces the file by what `write` writes, atomically and durably. Does nothing if `is_wanted` returns `false`
@@ -93,17 +112,24 @@ impl SnapshotFile {
         write: impl FnOnce(&mut File) -> io::Result<()>,
         is_wanted: impl FnOnce() -> bool,
     ) -> io::Result<()> {
-        let replaced = self.create_temporary().and_then(|mut file| {
+        let advice = "create the folder, and mount it writable for the process's user";
+        let created = self.create_temporary().map_err(|error| explain(&error, "cannot write to its folder", advice));
+        let replaced = created.and_then(|mut file| {
             let written = catch_unwind(AssertUnwindSafe(|| write(&mut file)));
-            written.map_err(|panic| io::Error::other(format!("panicked: {}", message(panic.as_ref()))))??;
-            file.sync_all()?;
+            let written =
+                written.map_err(|panic| io::Error::other(format!("panicked: {}", message(panic.as_ref()))))?;
+            let synced = written.and_then(|()| file.sync_all());
+            synced.map_err(|error| explain(&error, "cannot write a new file", "check the disk"))?;
             drop(file);
-            if is_wanted() { fs::rename(&self.temporary, &self.path) } else { Ok(()) }
+            if is_wanted() {
+                fs::rename(&self.temporary, &self.path).map_err(|error| cannot_rename(&error))
+            } else {
+                Ok(())
+            }
         });
         remove(&self.temporary);
         replaced?;
-        // Other systems cannot open a folder.
-        if cfg!(unix) { File::open(self.folder())?.sync_all() } else { Ok(()) }
+        sync_folder(self.folder()).map_err(|error| explain(&error, "cannot sync its folder", "check the disk"))
     }
 
     fn folder(&self) -> &Path {
@@ -117,6 +143,48 @@ impl SnapshotFile {
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         options.write(true).create_new(true).open(&self.temporary)
     }
+}
+
+/// Makes a rename durable, if the file system can do that.
+fn sync_folder(folder: &Path) -> io::Result<()> {
+    // Other systems cannot open a folder.
+    if !cfg!(unix) {
+        return Ok(());
+    }
+    match File::open(folder)?.sync_all() {
+        // Some network and shared file systems answer like this. The file is in place, and nothing more can be done.
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::InvalidInput | ErrorKind::Unsupported | ErrorKind::PermissionDenied
+            ) =>
+        {
+            Ok(())
+        }
+        synced => synced,
+    }
+}
+
+fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+/// Returns an error of the same kind that names the failed step, and what helps.
+fn explain(error: &io::Error, step: &str, advice: &str) -> io::Error {
+    let advice = if is_disk_full(error) { "free the space for a second copy of the file" } else { advice };
+    io::Error::new(error.kind(), format!("{step}: {error}; {advice}"))
+}
+
+fn cannot_rename(error: &io::Error) -> io::Error {
+    let advice = match error.kind() {
+        ErrorKind::ResourceBusy | ErrorKind::CrossesDevices => "mount its folder, not the file itself",
+        _ => "use a folder in which the process's user may rename files",
+    };
+    explain(error, "cannot replace the file", advice)
+}
+
+fn temporary_suffix() -> String {
+    format!("{TEMPORARY}{:016x}", unguessable_u64())
 }
 
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

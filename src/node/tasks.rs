@@ -66,9 +66,19 @@ pub(crate) fn every(period: Duration, mut work: impl FnMut() -> bool + Send + 's
 
 /// Runs `work` on a thread that may block, with the caller's log subscriber. Returns `None` if the runtime shuts down.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let log = tracing::dispatcher::get_default(Clone::clone);
-    let result = tokio::task::spawn_blocking(move || tracing::dispatcher::with_default(&log, work)).await;
+    let result = tokio::task::spawn_blocking(with_callers_log(work)).await;
     result.map_err(|error| error.try_into_panic().map(std::panic::resume_unwind)).ok()
+}
+
+/// Returns a function for another thread, which runs `work` with the caller's log subscriber if there is one.
+pub(super) fn with_callers_log<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let log = tracing::dispatcher::get_default(Clone::clone);
+    move || {
+        // Without a subscriber, one that is installed later must apply, and so must the output to the crate `log`.
+        #[allow(clippy::disallowed_methods, reason = "the process has a subscriber already")]
+        let _log = (!log.is::<tracing::subscriber::NoSubscriber>()).then(|| tracing::dispatcher::set_default(&log));
+        work()
+    }
 }
 
 pub(super) fn message(panic: &(dyn Any + Send)) -> String {

@@ -10,7 +10,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{SnapshotError, records::Invalid};
 
 const MAGIC: [u8; 12] = *b"peerlimit\0sn";
-pub(super) const VERSION: u32 = 1;
+/// The version without a log.
+pub(super) const UNLOGGED: u32 = 1;
+/// The latest version.
+pub(super) const VERSION: u32 = 2;
 /// Maximum length of a block's contents.
 const MAX_BLOCK: usize = 1 << 16;
 /// The room that [`BlockWriter::room`] guarantees. It is enough for the header, or for a bucket with its kind.
@@ -23,9 +26,9 @@ pub(super) struct BlockWriter<W> {
 }
 
 impl<W: Write> BlockWriter<W> {
-    pub(super) fn new(mut out: W) -> io::Result<Self> {
+    pub(super) fn new(mut out: W, version: u32) -> io::Result<Self> {
         out.write_all(&MAGIC)?;
-        out.write_all(&VERSION.to_le_bytes())?;
+        out.write_all(&version.to_le_bytes())?;
         Ok(Self { out, contents: Vec::with_capacity(MAX_BLOCK), checksum: 0 })
     }
 
@@ -61,11 +64,12 @@ pub(super) struct BlockReader<R> {
     checksum: u64,
     /// The position of the block that is being read.
     offset: u64,
+    pub(super) version: u32,
 }
 
 impl<R: Read> BlockReader<R> {
     pub(super) fn new(input: R) -> Result<Self, SnapshotError> {
-        let mut reader = Self { input, contents: Vec::new(), checksum: 0, offset: 0 };
+        let mut reader = Self { input, contents: Vec::new(), checksum: 0, offset: 0, version: 0 };
         match reader.array() {
             Ok(MAGIC) => {}
             Err(SnapshotError::Io(error)) => return Err(error.into()),
@@ -73,7 +77,7 @@ impl<R: Read> BlockReader<R> {
         }
         match u32::from_le_bytes(reader.array()?) {
             0 => Err(reader.damaged("version 0")),
-            VERSION => Ok(Self { offset: MAGIC.len() as u64 + 4, ..reader }),
+            version @ ..=VERSION => Ok(Self { offset: MAGIC.len() as u64 + 4, version, ..reader }),
             version => Err(SnapshotError::NewerVersion { version }),
         }
     }

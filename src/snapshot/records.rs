@@ -1,4 +1,5 @@
 //! The contents of a snapshot's blocks: the header, and records for bans, kinds of buckets, and buckets.
+//! `entries` has the records of the log.
 
 use std::time::Duration;
 
@@ -7,13 +8,16 @@ use bytes::{Buf, BufMut, TryGetError};
 use crate::{
     bucket::{Missing, Quota},
     crdt::{Digest, DigestKey, ScopeId, ScopedDigest},
-    gossip::{Origin, SnapshotId},
+    gossip::{LogEntry, Origin, SnapshotId},
     table::{Ban, BucketKind, KeyQuota, Level, Rules},
 };
+
+use super::entries::EntryReader;
 
 const BAN: u8 = 1;
 const KIND: u8 = 2;
 const BUCKET: u8 = 3;
+const KEY: u8 = 4;
 /// The number of a kind is below this.
 const MAX_KINDS: usize = 1 << 15;
 
@@ -76,6 +80,10 @@ impl Header {
 pub(super) enum Record<'k> {
     Ban(Ban),
     Level(&'k BucketKind, Digest, Missing),
+    /// A key whose bucket is full.
+    Key(ScopedDigest),
+    /// An entry of the log, and the key of the last bucket or key before it.
+    Entry(ScopedDigest, LogEntry),
 }
 
 /// The kinds of buckets that the snapshot has defined so far, by their numbers.
@@ -94,8 +102,8 @@ impl Kinds {
     }
 
     /// Appends a bucket, after its kind if that is new.
-    pub(super) fn encode_level(&mut self, level: &Level, out: &mut Vec<u8>) {
-        let Level { kind, kind_number, digest, missing, .. } = level;
+    pub(super) fn encode_level(&mut self, level: &Level, missing: Missing, out: &mut Vec<u8>) {
+        let Level { kind, kind_number, digest, .. } = level;
         if self.get(*kind_number) != Some(kind) {
             self.define(*kind_number, *kind);
             out.put_u8(KIND);
@@ -113,19 +121,35 @@ impl Kinds {
         put_words(&[digest.word(), digest.other_word(), missing.raw()], out);
     }
 
-    /// Passes all bans and buckets of a block to `visit`.
-    pub(super) fn decode_all(&mut self, mut block: &[u8], mut visit: impl FnMut(Record<'_>)) -> Result<(), Invalid> {
+    /// Passes all records of a block to `visit`. `log` is `None` in a snapshot of version 1.
+    pub(super) fn decode_all(
+        &mut self,
+        mut block: &[u8],
+        log: &mut Option<EntryReader>,
+        mut visit: impl FnMut(Record<'_>),
+    ) -> Result<(), Invalid> {
         let block = &mut block;
         while !block.is_empty() {
-            match block.try_get_u8()? {
-                BAN => visit(Record::Ban(decode_ban(block)?)),
-                KIND => self.decode_kind(block)?,
-                BUCKET => {
+            match (block.try_get_u8()?, &mut *log) {
+                (BAN, _) => visit(Record::Ban(decode_ban(block)?)),
+                (KIND, _) => self.decode_kind(block)?,
+                (BUCKET, log) => {
                     let kind = self.get(block.try_get_u16_le()?).ok_or(Invalid("bucket of an undefined kind"))?;
                     let [word, other, missing] = words(block)?;
-                    visit(Record::Level(kind, Digest::from_words(word, other), Missing::from_raw(missing)));
+                    let digest = Digest::from_words(word, other);
+                    log.iter_mut().for_each(|log| log.key = Some(ScopedDigest { scope: kind.scope, digest }));
+                    visit(Record::Level(kind, digest, Missing::from_raw(missing)));
                 }
-                _ => return Err(Invalid("unknown record")),
+                (KEY, Some(log)) => {
+                    let [scope, word, other] = words(block)?;
+                    let key = ScopedDigest { scope: ScopeId::from_raw(scope), digest: Digest::from_words(word, other) };
+                    log.key = Some(key);
+                    visit(Record::Key(key));
+                }
+                (record, Some(log)) => {
+                    log.decode(record, block)?.into_iter().for_each(|(key, entry)| visit(Record::Entry(key, entry)));
+                }
+                (_, None) => return Err(Invalid("unknown record")),
             }
         }
         Ok(())
@@ -149,6 +173,11 @@ impl Kinds {
     }
 }
 
+pub(super) fn encode_key(key: ScopedDigest, out: &mut Vec<u8>) {
+    out.put_u8(KEY);
+    put_words(&[key.scope.raw(), key.digest.word(), key.digest.other_word()], out);
+}
+
 pub(super) fn encode_ban(ban: &Ban, out: &mut Vec<u8>) {
     let Ban { key: ScopedDigest { scope, digest }, stamp, lifted, length, left, kept } = *ban;
     out.put_u8(BAN);
@@ -167,11 +196,11 @@ fn decode_ban(block: &mut &[u8]) -> Result<Ban, Invalid> {
     Ok(Ban { key, stamp, lifted, length, left, kept })
 }
 
-fn put_words(words: &[u64], out: &mut Vec<u8>) {
+pub(super) fn put_words(words: &[u64], out: &mut Vec<u8>) {
     words.iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
 }
 
-fn words<const N: usize>(block: &mut &[u8]) -> Result<[u64; N], Invalid> {
+pub(super) fn words<const N: usize>(block: &mut &[u8]) -> Result<[u64; N], Invalid> {
     let mut words = [0; N];
     for word in &mut words {
         *word = block.try_get_u64_le()?;
@@ -187,13 +216,16 @@ fn flag(block: &mut &[u8]) -> Result<bool, Invalid> {
     }
 }
 
-fn put_optional<T>(value: Option<T>, out: &mut Vec<u8>, put: impl FnOnce(T, &mut Vec<u8>)) {
+pub(super) fn put_optional<T>(value: Option<T>, out: &mut Vec<u8>, put: impl FnOnce(T, &mut Vec<u8>)) {
     out.put_u8(value.is_some().into());
     if let Some(value) = value {
         put(value, out);
     }
 }
 
-fn optional<T>(block: &mut &[u8], get: impl FnOnce(&mut &[u8]) -> Result<T, Invalid>) -> Result<Option<T>, Invalid> {
+pub(super) fn optional<T>(
+    block: &mut &[u8],
+    get: impl FnOnce(&mut &[u8]) -> Result<T, Invalid>,
+) -> Result<Option<T>, Invalid> {
     flag(block)?.then(|| get(block)).transpose()
 }

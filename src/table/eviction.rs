@@ -49,7 +49,7 @@ impl Table {
         if self.calendar.is_used()
             && let Some(chain) = self.index.try_lock_home(self.hand.fetch_add(1, Relaxed) % self.index.len())
         {
-            self.evict_from(&chain, |seat| seat.is_published(self.publishes()) && self.has_expired(seat, now));
+            self.evict_from(&chain, |seat| seat.is_published(self.is_attached()) && self.has_expired(seat, now));
         }
     }
 
@@ -70,7 +70,7 @@ impl Table {
 
     /// Returns whether a bucket has no unpublished permits, and was already full at `full_since` or has expired.
     pub(super) fn is_evictable(&self, seat: &Seat<'_>, full_since: Timestamp, now: Timestamp) -> bool {
-        seat.is_published(self.publishes()) && (seat.tat().is_full_since(full_since) || self.has_expired(seat, now))
+        seat.is_published(self.is_attached()) && (seat.tat().is_full_since(full_since) || self.has_expired(seat, now))
     }
 }
 

@@ -203,7 +203,7 @@ impl Search<'_> {
     /// Returns what the eviction of a bucket would lose, or `None` if the bucket must stay.
     fn loss_of(&mut self, seat: &Seat<'_>) -> Option<Loss> {
         let (table, scope, tat) = (self.table, self.table.tiers.scope_of(seat.quota_id()), seat.tat());
-        let is_published = seat.is_published(table.publishes());
+        let is_published = seat.is_published(table.is_attached());
         let is_full = table.full_again(tat, seat.digest()).is_full_since(self.now);
         if is_published && (is_full || table.has_expired(seat, self.now)) {
             return Some(Loss::Nothing);

@@ -1,13 +1,13 @@
 //! The levels of all buckets with their quotas: what a snapshot saves and restores.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use crate::{
     bucket::{Gcra, Missing, Quota, Timestamp},
-    crdt::{Digest, ScopeId},
+    crdt::{Digest, ScopeId, ScopedDigest},
 };
 
-use super::{Adopt, Charge, KeyQuota, Scopes, Table};
+use super::{Adopt, Charge, KeyQuota, Merge, ScopeSpec, Scopes, Table, group::Seat};
 
 /// The scope and the quota of a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl BucketKind {
     }
 }
 
-/// A bucket that is not full.
+/// A bucket that is not full, or has unpublished permits.
 #[derive(Clone, Copy, Debug)]
 pub struct Level {
     /// The bucket's scope and quota.
@@ -40,6 +40,8 @@ pub struct Level {
     pub digest: Digest,
     /// The level, including the unpublished permits, and without the surcharge of a reduced share.
     pub missing: Missing,
+    /// The same without the unpublished permits.
+    pub published: Missing,
 }
 
 impl Table {
@@ -56,38 +58,72 @@ impl Table {
     ) -> bool {
         let Some(chain) = (home < self.index.len()).then(|| self.index.lock_home(home)) else { return false };
         let now = clock();
-        for seat in chain.seats().filter(|seat| !seat.tat().is_full_since(now) && !self.has_expired(seat, now)) {
-            let Some(spec) = self.scopes.get(self.tiers.scope_of(seat.quota_id())) else { continue };
-            let (meter, tier) = self.held_meter(&seat, &spec, now);
-            let (quota, is_shadow) = (spec.quota().without_zone(), spec.controls().is_shadow());
-            let missing = meter.gcra.missing(self.without_surcharge(&seat, meter, now).unwrap_or(seat.tat()), as_of);
-            if missing == Missing::default() && seat.unpublished() == 0 {
-                continue;
-            }
-            levels.push(Level {
-                kind: BucketKind { scope: spec.id(), quota, is_shadow, own: tier.map(|tier| tier.quota) },
-                kind_number: meter.quota_id.raw(),
-                digest: seat.digest(),
-                missing,
-            });
-        }
+        let level = |seat: Seat<'_>| {
+            let spec = self.scopes.get(self.tiers.scope_of(seat.quota_id()))?;
+            self.level_in(&seat, &spec, as_of, now)
+        };
+        levels.extend(chain.seats().filter_map(level));
         true
     }
 
-    /// Raises a bucket to a level by the max law, and publishes nothing. An unknown scope is learned, and an unknown
-    /// quota becomes a foreign tier. Returns `false` if there is no room for the scope.
-    pub fn restore_level(&self, kind: &BucketKind, digest: Digest, missing: Missing, now: Timestamp) -> bool {
-        let learn = || {
-            self.scopes.learn(kind.scope, kind.quota, Scopes::MAX);
-            self.scopes.find(kind.scope).inspect(|spec| spec.controls().set_shadow(kind.is_shadow))
-        };
-        let Some(spec) = self.scopes.find(kind.scope).or_else(learn) else { return false };
+    /// Like [`Table::levels_of`], for one key.
+    pub fn level_of(&self, key: ScopedDigest, as_of: Timestamp, now: Timestamp) -> Option<Level> {
+        let spec = self.scopes.find(key.scope)?;
+        let chain = self.index.lock(self.place(key.digest));
+        self.level_in(&self.find(&chain, spec.index(), key.digest)?, &spec, as_of, now)
+    }
+
+    fn level_in(&self, seat: &Seat<'_>, spec: &ScopeSpec, as_of: Timestamp, now: Timestamp) -> Option<Level> {
+        let unpublished = seat.unpublished();
+        if (seat.tat().is_full_since(now) && unpublished >= 0) || self.has_expired(seat, now) {
+            return None;
+        }
+        let (meter, tier) = self.held_meter(seat, spec, now);
+        let (quota, is_shadow) = (spec.quota().without_zone(), spec.controls().is_shadow());
+        let missing = meter.gcra.missing(self.without_surcharge(seat, meter, now).unwrap_or(seat.tat()), as_of);
+        let (published, _) = missing.adjusted(unpublished.min(0).unsigned_abs(), unpublished.max(0).unsigned_abs());
+        (missing != Missing::default() || unpublished != 0).then(|| Level {
+            kind: BucketKind { scope: spec.id(), quota, is_shadow, own: tier.map(|tier| tier.quota) },
+            kind_number: meter.quota_id.raw(),
+            digest: seat.digest(),
+            missing,
+            published,
+        })
+    }
+
+    /// Merges a level into a bucket, and publishes nothing. An unknown scope is learned, and an unknown quota becomes a
+    /// foreign tier. Returns `false` if there is no room for the scope.
+    pub fn restore_level(
+        &self,
+        kind: &BucketKind,
+        digest: Digest,
+        missing: Missing,
+        merge: Merge,
+        now: Timestamp,
+    ) -> bool {
+        let Some(spec) = self.restore_scope(kind.scope, kind.quota, kind.is_shadow) else { return false };
         // The program may set the real quota of its default scope after the start. Until then, the level must not shrink.
         let gcra = spec.gcra();
         let would_shrink = || gcra.cuts(missing) || (!gcra.is_slow() && Gcra::new(&kind.quota).is_slow());
         let own = kind.own.or_else(|| would_shrink().then(|| KeyQuota::new(None, kind.quota.as_bucket())));
         let meter = self.meter_for_update(&spec, digest, own, Adopt::Always, now);
-        self.charge(&meter, digest, Charge { missing: Some(missing), as_of: now, ..Charge::default() }, now);
+        self.charge(&meter, digest, Charge { missing: Some(missing), merge, as_of: now, ..Charge::default() }, now);
         true
+    }
+
+    /// Returns a scope, which is learned if it is unknown. Returns `None` if there is no room for it.
+    pub(crate) fn restore_scope(&self, id: ScopeId, quota: Quota, is_shadow: bool) -> Option<Arc<ScopeSpec>> {
+        self.scopes.find(id).or_else(|| {
+            self.scopes.learn(id, quota, Scopes::MAX);
+            self.scopes.find(id).inspect(|spec| spec.controls().set_shadow(is_shadow))
+        })
+    }
+
+    /// Fills a key's bucket, if it has one, and publishes nothing.
+    pub fn clear_level(&self, key: ScopedDigest, now: Timestamp) {
+        if let Some(spec) = self.scopes.find(key.scope) {
+            let (meter, _) = self.meter_of_bucket(&spec, key.digest);
+            self.charge(&meter, key.digest, Charge::replacing(Missing::default(), now), now);
+        }
     }
 }

@@ -159,7 +159,9 @@ pub struct Table {
     loading_rules: Mutex<()>,
     /// Whether a gossip task collects admitted permits. `Relaxed` is enough: the flag only changes once, to `false`,
     /// and any permits recorded after that are ignored.
-    publish: AtomicBool,
+    publishes: bool,
+    /// Whether a gossip task collects the unpublished permits. Only then must their buckets stay.
+    is_attached: AtomicBool,
     /// The groups that have a bucket with unpublished permits.
     dirty: Marks,
     /// The groups with permits that must be published immediately, ahead of the next regular flush.
@@ -227,7 +229,8 @@ impl Table {
             bans: Bans::new(max_keys),
             calendar: Calendar::default(),
             loading_rules: Mutex::new(()),
-            publish: AtomicBool::new(options.publish),
+            publishes: options.publish,
+            is_attached: AtomicBool::new(options.publish),
             dirty: Marks::new(group_limit),
             urgent: Marks::new(group_limit),
             any_urgent: CachePadded::default(),
@@ -272,16 +275,20 @@ impl Table {
         self.index.salt()
     }
 
-    /// Stops publishing admissions. From here on, this node limits on its own, and buckets with unpublished permits can
-    /// be evicted.
+    /// Records that the gossip task has ended. From here on, this node limits on its own. It still counts unpublished
+    /// permits for its snapshots, but their buckets can be evicted.
     pub fn detach(&self, now: Timestamp) {
         self.scopes.set_peers(0, 0);
         self.end_reduction(now);
-        self.publish.store(false, Ordering::Relaxed);
+        self.is_attached.store(false, Ordering::Relaxed);
     }
 
     fn publishes(&self) -> bool {
-        self.publish.load(Ordering::Relaxed)
+        self.publishes
+    }
+
+    fn is_attached(&self) -> bool {
+        self.is_attached.load(Ordering::Relaxed)
     }
 
     /// Locates a key's group and prefetches it. To hide the memory latency, call this early, for example before reading

@@ -110,6 +110,18 @@ fn start_outside_a_runtime_fails_without_a_panic() {
     });
 }
 
+/// `tracing` writes to the crate `log` only as long as no subscriber has ever been set, not even an empty one.
+#[cfg(target_os = "linux")]
+#[test]
+fn snapshot_file_keeps_the_output_to_the_crate_log() {
+    crate::in_own_process_on(tokio::runtime::Builder::new_current_thread(), async {
+        let folder = crate::scratch::Scratch::new();
+        let builder = Limiter::builder(Quota::per_second(1)).bind(own_address()).snapshot_file(folder.0.join("counts"));
+        builder.start().await.unwrap().close().await;
+        assert!(!tracing::dispatcher::has_been_set());
+    });
+}
+
 /// An error that repeats on every request must not flood the log.
 #[cfg(all(feature = "memcached", feature = "redis", feature = "tower"))]
 #[test]

@@ -89,6 +89,38 @@ fn million_counts_survive_sigterm_of_all_nodes() {
     survive_sigterm(1_000_000);
 }
 
+/// The last `open` users have a reservation, which their nodes settle after the signal.
+fn settle_at_sigterm(users: usize, open: usize) {
+    let folder = Scratch::new();
+    let mut nodes = start(&folder, &["a", "b", "c"], "30s");
+    fill(&mut nodes, users - open);
+    for node in &mut nodes {
+        // The logs cannot hold a million updates.
+        eventually("the node has all keys", || node.ask(&format!("audit {}", users - open)) == "audit fewer=0 more=0");
+    }
+    for (turn, node) in nodes.iter_mut().enumerate() {
+        assert_eq!(node.ask(&format!("reserve {} {users} 3", users - open + turn)), "reserve refused=0");
+    }
+    // Some reservations have reached the peers, and others have not.
+    eventually("a reservation has arrived", || nodes[2].number("stats", "keys") > (users - open / 2) as u64);
+    terminate(nodes);
+    let mut nodes = start(&folder, &["c", "a", "b"], "30s");
+    for node in &mut nodes {
+        eventually("every count is exact", || node.ask(&format!("audit {users}")) == "audit fewer=0 more=0");
+    }
+}
+
+#[test]
+fn reservations_that_are_settled_at_sigterm_stay_settled() {
+    settle_at_sigterm(10_000, 6_000);
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn million_counts_with_reservations_survive_sigterm() {
+    settle_at_sigterm(1_000_000, 30_000);
+}
+
 #[test]
 fn full_disk_keeps_the_last_good_file() {
     let folder = Scratch::new();

@@ -87,14 +87,14 @@ fn errors_about_secrets_never_contain_a_secret() {
 #[test]
 fn snapshot_reader_survives_damaged_records() {
     let damaged = |rng: &mut Xoshiro256PlusPlus, _| {
-        let mut bytes = SNAPSHOT.to_vec();
+        let mut bytes = [SNAPSHOT, snapshot::FORMAT_2][rng.random_range(0..2)].to_vec();
         for _ in 0..rng.random_range(0..5) {
             let (place, byte) = (rng.random_range(0..bytes.len()), [0, 0xff, rng.random()][rng.random_range(0..3)]);
             bytes[place..].iter_mut().take([1, 8][rng.random_range(0..2)]).for_each(|old| *old = byte);
         }
         bytes
     };
-    with_seeds(500, 1, damaged, snapshot::restore);
+    with_seeds(1_000, 1, damaged, snapshot::restore);
 }
 
 #[test]

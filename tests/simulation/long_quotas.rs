@@ -6,6 +6,7 @@ mod deploys;
 mod partitions;
 mod plans;
 mod refunds;
+mod restarts;
 mod snapshots;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
@@ -38,13 +39,23 @@ struct Service {
     nodes: Vec<usize>,
     next_address: usize,
     used: BTreeMap<u64, u64>,
+    /// The version of the snapshots that the nodes save.
+    snapshot_version: u32,
 }
 
 impl Service {
     /// Starts `size` nodes, and waits until they count as established.
     fn new(seed: u64, size: usize, quota: Quota, tune: fn(&mut EngineConfig)) -> Self {
         let cluster = Cluster::new(seed, ADDRESSES, quota, Link::LAN, tune);
-        let mut service = Self { cluster, seed, quota, nodes: Vec::new(), next_address: 0, used: BTreeMap::new() };
+        let mut service = Self {
+            cluster,
+            seed,
+            quota,
+            nodes: Vec::new(),
+            next_address: 0,
+            used: BTreeMap::new(),
+            snapshot_version: 2,
+        };
         for _ in 0..size {
             service.add_node();
         }

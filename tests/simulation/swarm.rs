@@ -12,6 +12,7 @@
 //! | `world` | the cluster that performs the steps, and the final checks |
 //! | `clients` | requests, reservations, resets, rules and bans |
 //! | `faults` | faults, deploys and the recovery |
+//! | `restarts` | snapshots, and stops of all nodes |
 //! | `vouchers`, `slots` | the clients of an exact scope, and those of an in-flight limit |
 //! | `ledger` | the central counts, and the exceptions |
 //! | `spread` | which process has received which update |
@@ -20,6 +21,7 @@
 mod clients;
 mod faults;
 mod ledger;
+mod restarts;
 mod script;
 mod setup;
 mod shrink;

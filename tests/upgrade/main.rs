@@ -25,10 +25,20 @@ fn upgrade_and_rollback_with_a_secret() {
 
 #[test]
 fn snapshot_repeats_no_admission_and_undoes_no_refund_of_released_nodes() {
-    let file = env::temp_dir().join(format!("peerlimit-upgrade-{}", std::process::id()));
-    let mut cluster = Cluster::start("snapshot", Version::Released, false);
+    restart_beside_released_nodes(Version::Current);
+}
+
+#[test]
+fn upgraded_node_undoes_no_refund_of_released_nodes() {
+    restart_beside_released_nodes(Version::Released);
+}
+
+fn restart_beside_released_nodes(saver: Version) {
+    let file = env::temp_dir().join(format!("peerlimit-upgrade-{}-{saver:?}", std::process::id()));
+    let mut cluster = Cluster::start(&format!("snapshot-{saver:?}"), Version::Released, false);
     cluster.stop(0);
-    cluster.join(Version::Current, Some(&file));
+    // A release without snapshots cannot save the file.
+    cluster.join(if cluster.nodes[0].is_complete { saver } else { Version::Current }, Some(&file));
     let groups = ["default", "named"].map(|scope| Group { scope, name: "saved".to_owned(), keys: 200 });
     for group in &groups {
         assert_eq!(decide_on_all(&cluster, group, 10), SIZE as u64 * group.keys);
@@ -37,12 +47,45 @@ fn snapshot_repeats_no_admission_and_undoes_no_refund_of_released_nodes() {
     cluster.await_counts();
     cluster.stop(SIZE - 1);
     refund_on_all(&mut cluster, &groups[1], 5);
+    // The second refund replaces the cells of the first one.
+    cluster.await_exchanges();
+    refund_on_all(&mut cluster, &groups[1], 2);
     cluster.join(Version::Current, Some(&file));
     cluster.await_exchanges();
     cluster.await_counts();
     cluster.assert_no_failures();
     drop(cluster);
     fs::remove_file(file).unwrap();
+}
+
+#[test]
+fn stop_of_a_mixed_cluster_charges_nothing_twice() {
+    let files: [_; SIZE] =
+        array::from_fn(|index| env::temp_dir().join(format!("peerlimit-mixed-{}-{index}", std::process::id())));
+    let mut cluster = Cluster::start("mixed", Version::Released, false);
+    if !cluster.nodes[0].is_complete {
+        return println!("this release has no snapshots");
+    }
+    let mut nodes: Vec<_> = files.iter().zip([Version::Current, Version::Released, Version::Current]).collect();
+    for &(file, version) in &nodes {
+        cluster.stop(0);
+        cluster.join(version, Some(file));
+    }
+    for round in 0..2 {
+        let group = Group { scope: "default", name: format!("mixed-{round}"), keys: 200 };
+        assert_eq!(decide_on_all(&cluster, &group, 10), SIZE as u64 * group.keys);
+        cluster.record(&group, SIZE as i64 * 10);
+        cluster.await_counts();
+        refund_on_all(&mut cluster, &group, 3);
+        cluster.await_counts();
+        (0..SIZE).for_each(|_| cluster.stop(0));
+        nodes.rotate_left(round);
+        nodes.iter().for_each(|&(file, version)| cluster.join(version, Some(file)));
+        cluster.await_exchanges();
+        cluster.await_counts();
+    }
+    drop(cluster);
+    files.iter().for_each(|file| fs::remove_file(file).unwrap());
 }
 
 /// All nodes stop, so only the files carry the counts to the other version.
@@ -53,7 +96,7 @@ fn snapshots_survive_an_upgrade_and_a_rollback() {
     let mut cluster = Cluster::start("files", Version::Released, false);
     // A release without snapshots only passes its counts to the first nodes with files.
     let versions: &[_] = match cluster.nodes[0].is_complete {
-        true => &[Version::Released, Version::Current, Version::Released],
+        true => &[Version::Released, Version::Current, Version::BeforeRollback, Version::Released],
         false => &[Version::Current, Version::Current],
     };
     admissions_and_refunds_add_up(&mut cluster);

@@ -3,7 +3,7 @@
 //!
 //! Usage: `upgrade-node CLUSTER sealed|plain PEER...`. The node prints its address when it is ready. It then reads one
 //! command per line, and answers each with one line. It exits at the end of its input. The node keeps a snapshot
-//! in the file that the variable `SNAPSHOT` names.
+//! in the file that the variable `SNAPSHOT` names, in the version `SNAPSHOT_VERSION`.
 //!
 //! | command | effect | answer |
 //! |---|---|---|
@@ -76,6 +76,10 @@ impl Node {
         #[cfg(not(feature = "release-6bbf910"))]
         if let Some(path) = env::var_os("SNAPSHOT") {
             builder = builder.snapshot_file(path);
+        }
+        #[cfg(not(feature = "released"))]
+        if let Ok(version) = env::var("SNAPSHOT_VERSION") {
+            builder = builder.snapshot_version(version.parse().unwrap());
         }
         let limiter = builder.start().await.unwrap();
         // The runtime has one thread, so the scopes exist before the node receives its first frame.

@@ -19,6 +19,8 @@ pub const DEADLINE: Duration = Duration::from_secs(60);
 pub enum Version {
     Released,
     Current,
+    /// The working tree, with the setting that lets a release read its snapshots.
+    BeforeRollback,
 }
 
 pub struct Node {
@@ -35,11 +37,12 @@ impl Node {
     pub fn start(version: Version, cluster: &str, sealed: bool, peers: &[Self], snapshot: Option<&Path>) -> Self {
         let program = match version {
             Version::Released => env::var_os("PEERLIMIT_RELEASED_NODE").expect("run this test with .ci/upgrade"),
-            Version::Current => env!("CARGO_BIN_EXE_upgrade-node").into(),
+            Version::Current | Version::BeforeRollback => env!("CARGO_BIN_EXE_upgrade-node").into(),
         };
         let mut command = Command::new(program);
         command.args([cluster, if sealed { "sealed" } else { "plain" }]).args(peers.iter().map(|peer| &peer.addr));
         command.env_remove("SNAPSHOT").envs(snapshot.map(|path| ("SNAPSHOT", path)));
+        command.env("SNAPSHOT_VERSION", if matches!(version, Version::BeforeRollback) { "1" } else { "2" });
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         let (sender, answers) = mpsc::channel();

@@ -97,6 +97,7 @@ impl Replica {
         let Arrival { sender, at, as_of, follows_gap } = *arrival;
         // If an earlier delta of this cell was lost, and the log has no baseline, only a level can show its permits.
         let is_in_doubt = follows_gap && delta.from != 0 && !self.log.has_baseline(delta.key(), sender, delta.epoch);
+        self.note_restart(delta.key(), sender, delta.epoch);
         let Some(new) = self.log.apply_delta(sender, delta, at) else {
             stats.drops.cells_refused += 1;
             return NewPermits::default();
@@ -136,7 +137,7 @@ impl Replica {
     fn apply_refunds(&mut self, meter: &Meter, update: Update, now: Timestamp, stats: &mut Stats) {
         let (Update { key, new, as_of, .. }, refill_time) = (update, meter.gcra.refill_time());
         self.knows_refunds = true;
-        self.restored.note_refund(now);
+        self.note_refund(now);
         // The bucket has never charged the admissions that its debt limit cut off, so it must not get them back.
         let earlier = self.permits_before(Kind::CutAdmissions, &update, refill_time);
         let cancelled = self.unmatched.take(key, Kind::CutAdmissions, earlier, refill_time, now);

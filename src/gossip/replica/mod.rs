@@ -11,32 +11,40 @@
 //! | `peer_log` | the comparison of a peer's log with that of this node |
 //! | `unmatched` | refunds that arrive before their admissions, and the reverse |
 //! | `scopes` | scopes that peers have created before this node |
-//! | `restored` | levels that come from snapshots |
+//! | `history` | the runs that the levels reflect, and those that are forgotten |
+//! | `comparison` | the comparison with a log that may come from a snapshot |
+//! | `saved` | what a snapshot holds besides the levels |
+//! | `unlogged` | the rules for snapshots without a log |
 //! | `sweep` | eviction of idle buckets and cells |
 
+mod comparison;
 mod deltas;
+mod history;
 mod outcome;
 mod peer_log;
 mod records;
-mod restored;
+mod saved;
 mod scopes;
 mod sweep;
+mod unlogged;
 mod unmatched;
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use crate::{
     bucket::{Gcra, Missing, Timestamp},
-    crdt::{Delta, ReplicaLog, RunId, ScopeId, ScopedDigest, Version},
+    crdt::{Delta, Epoch, ReplicaLog, RunId, ScopeId, ScopedDigest, Version},
     table::{Charge, Meter, ScopeSpec, Table, Unpublished},
 };
 
-use super::{EngineConfig, RarePath, Stats, state_exchange::STALL_TIMEOUT, wire::Fidelity};
+use super::{EngineConfig, RarePath, SnapshotState, Stats, state_exchange::STALL_TIMEOUT, wire::Fidelity};
 
 pub(super) use peer_log::PeerLog;
+pub use saved::LogEntry;
+pub use unmatched::Kind as UnmatchedKind;
 
 use deltas::Update;
-use restored::Restored;
+use history::History;
 use scopes::LateScopes;
 use sweep::Sweep;
 use unmatched::{Kind, Unmatched};
@@ -59,7 +67,18 @@ pub(super) struct Replica {
     max_real_levels: usize,
     /// Whether the table had no room for more real levels at the last tick.
     lacks_real_levels: bool,
-    restored: Restored,
+    /// A timestamp, and the wall clock's time then, in milliseconds since the Unix epoch.
+    wall_clock: (Timestamp, u64),
+    history: History,
+    /// Whether this node has restored a log, or has received all levels of a peer.
+    has_levels: bool,
+    /// Whether a restored snapshot lacked keys that had not fit into memory.
+    pub(super) has_lost_keys: bool,
+    /// Rises when a peer that is ahead begins to send all levels, and when it has sent them.
+    loads: u64,
+    /// The number of keys that an honest transfer has at most, if all members have the same limits.
+    max_records: usize,
+    snapshot_state: SnapshotState,
     sweep: Sweep,
 }
 
@@ -91,7 +110,13 @@ impl Replica {
             late_scopes: LateScopes::new(limits),
             max_real_levels: limits.max_cells / 4,
             lacks_real_levels: false,
-            restored: Restored::new(config, now),
+            wall_clock: (now, config.started),
+            history: History::new(config, now),
+            has_levels: false,
+            has_lost_keys: false,
+            loads: 0,
+            max_records: limits.max_records(),
+            snapshot_state: config.snapshot_state.clone(),
             sweep: Sweep::new(first_sweep, config),
         }
     }
@@ -99,6 +124,9 @@ impl Replica {
     /// Continues with the buckets of a replica whose engine has panicked.
     pub(super) fn take_over(&mut self, former: &Self) {
         self.former_run = Some(former.log.own());
+        self.history.keeps_runs |= former.history.keeps_runs;
+        self.history.inherit_forgotten(former.history.forgotten);
+        self.history.note_forgotten(former.history.starts.values().copied());
     }
 
     pub(super) fn log(&self) -> &ReplicaLog {
@@ -117,10 +145,10 @@ impl Replica {
         let Some(spec) = self.table.scopes().get(scope) else { return };
         let admissions = ScopedDigest { scope: spec.id(), digest };
         let key = if is_refund { admissions.of_refunds() } else { admissions };
-        self.restored.state.note_change();
+        self.snapshot_state.note_change();
         if is_refund {
             self.knows_refunds = true;
-            self.restored.note_refund(now);
+            self.note_refund(now);
         }
         if unpublished.quota.map_or_else(|| spec.gcra(), |own| Gcra::new(&own.quota)).is_slow() {
             let acknowledged = self.log.acknowledged();
@@ -129,7 +157,7 @@ impl Replica {
                 send(self.log.publish(admissions, 0, now));
             }
             // A count that starts at 0 needs no baseline, which a peer may have dropped.
-            let may_restart = !(is_refund && self.restored.keeps_refunds(now));
+            let may_restart = !self.awaits_snapshots(now);
             if may_restart && self.log.own_version_of(key).is_some_and(|version| version <= acknowledged) {
                 self.log.restart(key);
             }
@@ -137,8 +165,23 @@ impl Replica {
         send(self.log.publish(key, permits, now));
     }
 
+    /// Raises the floor of a run if its cell from `epoch` is about to replace an earlier one.
+    fn note_restart(&mut self, key: ScopedDigest, run: RunId, epoch: Epoch) {
+        let Some(version) = self.log.version_before(key, run, epoch).filter(|_| run != self.log.own()) else { return };
+        // A refilled cell of a fast quota restarts even if a member lacks it, because that member does not need it.
+        let is_fast = |of: Subject| !self.table.meter_of_bucket(&of.spec, key.digest).0.gcra.is_slow();
+        if version > self.log.replaced_version(run) && !self.subject(key.scope).is_some_and(is_fast) {
+            self.log.note_replaced(run, version);
+        }
+    }
+
+    /// Returns whether some keys may have lost their buckets for lack of memory.
+    fn may_lack_keys(&self, now: Timestamp) -> bool {
+        self.has_lost_keys || self.table.is_short_of_memory(now)
+    }
+
     /// Collects the refunds of this node that found their bucket too full. Call this before merging updates.
-    fn collect_own_refunds(&mut self, now: Timestamp) {
+    pub(super) fn collect_own_refunds(&mut self, now: Timestamp) {
         for Unpublished { scope, digest, permits, age, .. } in self.table.take_unmatched_refunds(now) {
             let Some(spec) = self.table.scopes().get(scope) else { continue };
             let key = ScopedDigest { scope: spec.id(), digest };
@@ -170,7 +213,7 @@ impl Replica {
             return 0;
         }
         stats.merges += 1;
-        self.restored.state.note_change();
+        self.snapshot_state.note_change();
         self.table.charge(meter, key.digest, charge, now)
     }
 
@@ -196,9 +239,8 @@ impl Replica {
         let (missing, _) = missing.adjusted(0, fitting.saturating_add(doubtful));
         let credit = (peer_refunds - fitting).saturating_add(overdrawn);
         // A level that may be too low must not replace a peer's.
-        let is_complete = || {
-            !spec.has_cut_levels() && !self.late_scopes.is_incomplete(spec.id()) && !self.table.is_short_of_memory(now)
-        };
+        let is_complete =
+            || !spec.has_cut_levels() && !self.late_scopes.is_incomplete(spec.id()) && !self.may_lack_keys(now);
         let fidelity = if !meter.gcra.is_slow() {
             // The errors of a fast quota refill, so its records save the bytes of the other cells.
             Fidelity::Partial
@@ -225,7 +267,7 @@ impl Replica {
         self.log.renew_epoch();
         self.set_horizon(horizon, now);
         self.collect_own_refunds(now);
-        self.unmatched.expire(horizon, now.saturating_sub(self.key_ttl));
+        self.unmatched.expire(horizon, now.saturating_sub(self.key_ttl), self.awaits_snapshots(now));
         // The exchange has closed the gap by now, or has failed.
         self.covered_by_levels.retain(|_, (_, at)| now.saturating_since(*at) < STALL_TIMEOUT);
         let lacks_real_levels = self.table.lacks_real_levels();

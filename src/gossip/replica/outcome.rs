@@ -43,7 +43,9 @@ pub(super) enum Standing {
     /// This node's levels may lack refunds whose cells the peer has dropped. The peer lacks only cells that this node
     /// still has.
     Ahead,
-    /// This node's levels come from a snapshot, and the peer has later refunds.
+    /// Like `Ahead`, and the peer has stated that its levels reflect all updates that it has received.
+    AheadWithAllCounts,
+    /// This node's levels come from a snapshot without a log, and the peer has later refunds.
     OutdatesSnapshot,
 }
 
@@ -147,6 +149,7 @@ pub(super) fn classify(facts: &Facts) -> Outcome {
         _ if !facts.is_sum_exact() => Outcome::Raise(sum),
         // A peer that has evicted or cut a bucket may be too low, so its level must be authoritative.
         Standing::Ahead if fidelity == Fidelity::Authoritative => Outcome::Replace(sum),
+        Standing::AheadWithAllCounts => Outcome::Replace(sum),
         Standing::Ahead | Standing::Behind | Standing::Equal => Outcome::Add(sum),
     };
     debug_assert!(missing <= level.adjusted(lacked_admissions.least, 0).0, "the sum invents permits: {facts:?}");

@@ -1,15 +1,22 @@
 //! A peer's log, as the peer has described it in one exchange, and what this node concludes from it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use crate::{
     bucket::Timestamp,
     crdt::{Cell, Dropped, KeyRecord, RunId, ScopedDigest, Version},
-    gossip::wire::{Covered, HeldRun, Notes, Summary},
+    gossip::{
+        Origin, Stats,
+        wire::{Coverage, Covered, HeldRun, Notes, Summary},
+    },
 };
 
 use super::{
     Replica,
+    comparison::Comparison,
     outcome::{Lacked, Standing},
 };
 
@@ -26,14 +33,35 @@ pub(in crate::gossip) struct PeerLog {
     pub(in crate::gossip) summary: Option<Summary>,
     /// The notes of the last batch that had any.
     pub(in crate::gossip) notes: Notes,
-    /// Whether the peer's levels replace those that this node has restored from a snapshot.
+    /// Whether the peer's levels replace those that this node has restored from a snapshot without a log.
     pub(in crate::gossip) replaces: bool,
+    /// `None` unless snapshots are in use, and the two logs can be compared.
+    pub(in crate::gossip) comparison: Option<Comparison>,
+    /// The hashes of the keys that the peer has sent, while this node may have to lower the levels of all others.
+    pub(super) sent_keys: Vec<u64>,
 }
 
 impl PeerLog {
     pub(in crate::gossip) fn new(held: Vec<HeldRun>, summary: Option<Summary>, received: Timestamp) -> Self {
         let held = held.into_iter().map(|held| (held.run, held)).collect();
-        Self { held, unlisted_members: Vec::new(), received, summary, notes: Notes::default(), replaces: false }
+        Self {
+            held,
+            unlisted_members: Vec::new(),
+            received,
+            summary,
+            notes: Notes::default(),
+            replaces: false,
+            comparison: None,
+            sent_keys: Vec::new(),
+        }
+    }
+
+    pub(super) fn coverage(&self) -> Option<Coverage> {
+        self.summary.as_ref()?.coverage
+    }
+
+    pub(in crate::gossip) fn origin(&self) -> Origin {
+        self.summary.as_ref().map(|summary| summary.origin).unwrap_or_default()
     }
 
     pub(in crate::gossip) fn version_of(&self, run: RunId) -> Version {
@@ -63,6 +91,29 @@ impl PeerLog {
 }
 
 impl Replica {
+    /// Returns this node's version vector.
+    pub(in crate::gossip) fn held_runs(&self, now: Timestamp) -> impl Iterator<Item = HeldRun> + '_ {
+        self.log.versions().map(move |(run, version)| {
+            let started = self.history.starts.get(&run).copied();
+            HeldRun { run, version, age_secs: whole_secs(self.log.in_sync_since(run, now)), started }
+        })
+    }
+
+    /// Returns what follows this node's version vector.
+    pub(in crate::gossip) fn summary(&self, is_loading: bool, now: Timestamp) -> Summary {
+        let calendar = self.table.calendar();
+        Summary {
+            history_from: self.history_from,
+            origin: self.origin(),
+            digest_check: self.table.scopes().digest_check(),
+            scopes_check: self.scopes_check(),
+            is_loading,
+            ban_checks: self.table.bans().checks(),
+            wall_millis: calendar.is_used().then(|| calendar.wall_at(now).as_millis() as u64),
+            coverage: Some(self.coverage(now)),
+        }
+    }
+
     /// Returns whether this node lacks updates whose cells the peer has dropped.
     pub(super) fn is_behind(&self, peer: &PeerLog) -> bool {
         // This node has either forgotten a run with which it was never in sync, or has its permits in its levels.
@@ -156,13 +207,19 @@ impl Replica {
     /// the runs of members and of unreachable members, and `is_member` only for the former.
     pub(in crate::gossip) fn finish_receiving(
         &mut self,
-        peer: &PeerLog,
+        peer: &mut PeerLog,
         covered: &[Covered],
         may_be_alive: impl Fn(RunId) -> bool,
         is_member: impl Fn(RunId) -> bool,
+        now: Timestamp,
+        stats: &mut Stats,
     ) {
+        self.finish_load(peer, now, stats);
+        let kept = peer.held.values().filter(|held| peer.comparison.is_some() && self.is_kept(held));
+        let kept: BTreeSet<RunId> = kept.map(|held| held.run).collect();
+        let may_be_alive = |run| may_be_alive(run) || kept.contains(&run);
         let (log, has_all_levels) = (&mut self.log, peer.notes.sends_all_levels);
-        for &Covered { run, from, to, dropped } in covered {
+        for &Covered { run, from, to, dropped, replaced } in covered {
             let is_first = from == Version::NONE;
             // The peer took an unlisted member for a forgotten run, and sent no levels for its dropped cells. It will
             // in the next exchange, where the run is listed.
@@ -173,6 +230,7 @@ impl Replica {
             if may_be_alive(run) || log.had_cells_of(run) {
                 log.fill(run, from, if lacks_levels { from } else { to }, dropped);
             }
+            replaced.into_iter().for_each(|version| log.note_replaced(run, version));
             // A node of the release 6bbf910 does not report up to which version it has dropped cells.
             if let Some(epoch) = dropped.filter(|_| is_first && peer.summary.is_none()) {
                 log.note_dropped(Dropped { run, epoch, version: Version::from_raw(1) });
@@ -186,10 +244,17 @@ impl Replica {
         // The buckets now reflect the cells that the peer has dropped, so a node that lacks them needs all levels too.
         if has_all_levels {
             peer.notes.dropped.iter().for_each(|dropped| log.note_dropped(*dropped));
+            self.inherit_runs(peer, now);
+            self.has_levels = true;
         }
     }
 }
 
 pub(super) fn secs(secs: u32) -> Duration {
     Duration::from_secs(secs.into())
+}
+
+/// Returns a time in seconds, rounded up.
+pub(super) fn whole_secs(time: Duration) -> u32 {
+    u32::try_from(time.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u32::MAX)
 }

@@ -69,7 +69,7 @@ struct MergedCell {
 impl Replica {
     /// Merges a batch whose levels date from `as_of`. Calls `note_lag` with the publisher and the age of new updates.
     ///
-    /// Returns whether the counts of some key could not be added up.
+    /// Returns the number of keys whose counts could not be added up.
     pub(in crate::gossip) fn merge_batch(
         &mut self,
         batch: &RecordBatch,
@@ -77,11 +77,11 @@ impl Replica {
         [as_of, now]: [Timestamp; 2],
         stats: &mut Stats,
         mut note_lag: impl FnMut(RunId, Duration),
-    ) -> bool {
+    ) -> u64 {
         self.note_dropped_by(peer, now);
         self.collect_own_refunds(now);
         let mut context = self.context(peer, as_of, now);
-        let mut is_partial = false;
+        let mut partial_keys = 0;
         for (first, second, fidelity) in batch.keys() {
             let Some(Subject { spec, is_refund }) = self.subject(first.scope) else {
                 self.park_records(first, second, batch.quota_of(first.key()), &context, stats);
@@ -112,7 +112,8 @@ impl Replica {
             // A bucket that was moved while this node's rules lagged cannot hold the peer's level.
             let is_too_small = sent.quota.is_some() && first.missing.is_some_and(|missing| meter.gcra.cuts(missing));
             // New admissions show that the peer's quota is the newer one.
-            let is_newer = first.missing.is_some() && (admitted.permits != 0 || peer.replaces);
+            let is_newer = first.missing.is_some()
+                && (admitted.permits != 0 || peer.replaces || context.standing == Standing::AheadWithAllCounts);
             if is_too_small || is_newer {
                 meter = self.table.meter_for_update(&spec, key.digest, sent.quota, Adopt::Always, now);
             }
@@ -120,18 +121,25 @@ impl Replica {
             let facts = self.facts(key, &meter, sent, [admitted, refunded], &context);
             let outcome = classify(&facts);
             tracing::trace!(run = %self.log.own(), ?key, ?admitted, ?refunded, ?facts, ?outcome, "merging a record");
-            is_partial |= facts.may_lose_permits()
+            let is_partial = facts.may_lose_permits()
                 || (self.knows_refunds
                     && facts.may_undo_refunds(outcome, || {
                         self.table.missing(&meter, key.digest, now).adjusted(admitted.permits, refunded.permits).0
                     }));
+            partial_keys += u64::from(is_partial);
             self.apply_outcome(key, &meter, outcome, [admitted, refunded], &context, stats);
             self.repeat_refund(&meter, key, admitted.before_own_refunds, now);
         }
-        is_partial
+        partial_keys
     }
 
     fn context<'a>(&self, peer: &'a PeerLog, as_of: Timestamp, now: Timestamp) -> Context<'a> {
+        let drops = self.log.drops();
+        if let Some(comparison) = peer.comparison.filter(|_| !peer.replaces) {
+            let ([is_ahead, is_behind], standing) =
+                (self.ranks(peer, comparison), self.compared_standing(peer, comparison, now));
+            return Context { peer, standing, may_overlap: false, is_ahead, is_behind, drops, as_of, now };
+        }
         // The node with the older history may have forgotten whole runs of which the other one has no permits.
         let histories = peer.summary.and_then(|summary| summary.history_from).zip(self.history_from);
         Context {
@@ -140,7 +148,7 @@ impl Replica {
             may_overlap: self.may_overlap(peer),
             is_ahead: self.is_ahead(peer) || histories.is_some_and(|(theirs, own)| own < theirs),
             is_behind: self.is_behind(peer) || histories.is_some_and(|(theirs, own)| theirs < own),
-            drops: self.log.drops(),
+            drops,
             as_of,
             now,
         }
@@ -207,6 +215,7 @@ impl Replica {
             self.log.note_skipped(cell, now);
             return Some(MergedCell { new: NewPermits::default(), has_baseline: false });
         }
+        self.note_restart(key, cell.run, cell.count.epoch);
         let Some(new) = self.log.apply_record(key, cell, now) else {
             stats.drops.cells_refused += 1;
             return None;
@@ -301,7 +310,6 @@ impl Replica {
             }
             Outcome::ReplaceSnapshot(sum) => {
                 RarePath::SnapshotReplaced.mark();
-                self.restored.note_replaced(self.table.salt().hash(key.digest));
                 self.charge(meter, key, with(sum, Merge::Replace), now, stats);
             }
         }

@@ -88,6 +88,16 @@ impl LateScopes {
         }
     }
 
+    /// Returns whether the buckets reflect all updates in the log.
+    pub(super) fn are_complete(&self) -> bool {
+        self.incomplete.is_empty() && self.parked.is_empty() && !self.lacks_room
+    }
+
+    /// Returns the scopes whose buckets lack updates that are in the log.
+    pub(super) fn lagging(&self) -> BTreeSet<ScopeId> {
+        self.parked.iter().map(|(update, _)| update.key.scope).chain(self.incomplete.iter().copied()).collect()
+    }
+
     pub(super) fn is_incomplete(&self, id: ScopeId) -> bool {
         self.incomplete.contains(&id) || self.incomplete.contains(&id.of_refunds())
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{bucket::Timestamp, crdt::RunId, table::SweepPosition};
+use crate::{bucket::Timestamp, table::SweepPosition};
 
 use super::{EngineConfig, Replica, Stats, Subject};
 
@@ -27,7 +27,7 @@ impl Sweep {
     /// A node that has been out of sync for fewer exchanges is not in an outage, however short `key_ttl` is.
     const SHORTEST_OUTAGE: u32 = 3;
     /// Updates spread to all members within this many exchanges, because each one at least doubles their holders.
-    const SPREADING: u32 = 15;
+    pub(super) const SPREADING: u32 = 15;
 
     pub(super) fn new(due: Timestamp, config: &EngineConfig) -> Self {
         Self {
@@ -62,12 +62,8 @@ impl Replica {
             let until = now.saturating_add(exchange_interval.saturating_mul(Sweep::SPREADING));
             *outage = held.or(Some((horizon, until)));
         }
-        self.log.set_horizon(outage.map_or(horizon, |(held, _)| held.min(horizon)));
-    }
-
-    /// Removes the runs that have ended, once the log does not need them any more.
-    pub(in super::super) fn forget_runs(&mut self, now: Timestamp, may_be_alive: impl Fn(RunId) -> bool) {
-        self.log.forget_runs(now, may_be_alive);
+        let horizon = outage.map_or(horizon, |(held, _)| held.min(horizon));
+        self.log.set_horizon(if self.awaits_snapshots(now) { Timestamp::ZERO } else { horizon });
     }
 
     /// Runs one step of the sweep. Returns whether the pass is complete. `horizon` is as in [`Replica::tick`].

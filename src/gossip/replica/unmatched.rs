@@ -28,9 +28,9 @@ struct Record {
     cut_admissions: Pending,
 }
 
-/// A field of a key's record.
+/// A kind of permits that wait for their other half.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub enum Kind {
     /// Refunds of peers that found the bucket full. They are this node's *credit*, and cancel earlier admissions.
     PeerRefunds,
     /// Refunds of this node that found the bucket full. It publishes them once earlier admissions have arrived.
@@ -49,7 +49,8 @@ struct Pending {
 }
 
 impl Kind {
-    const ALL: [Self; 4] = [Self::PeerRefunds, Self::OwnRefunds, Self::DoubtfulRefunds, Self::CutAdmissions];
+    /// All kinds. Snapshots store the position in this list.
+    pub const ALL: [Self; 4] = [Self::PeerRefunds, Self::OwnRefunds, Self::DoubtfulRefunds, Self::CutAdmissions];
 
     fn rare_path(self) -> RarePath {
         match self {
@@ -103,6 +104,16 @@ impl Unmatched {
         self.get(key, kind).map_or(0, |pending| pending.permits)
     }
 
+    pub(super) fn keys(&self) -> Vec<ScopedDigest> {
+        self.by_key.keys().copied().collect()
+    }
+
+    /// Returns the permits of each kind that a key has, and when they arrived.
+    pub(super) fn all_of(&self, key: ScopedDigest) -> impl Iterator<Item = (Kind, u64, Timestamp)> + use<> {
+        let record = self.by_key.get(&key).copied().unwrap_or_default();
+        Kind::ALL.into_iter().filter_map(move |kind| record.get(kind).map(|of| (kind, of.permits, of.at)))
+    }
+
     /// Adds permits that have arrived at the time `at`. Drops them if there is no room for another key.
     pub(super) fn add(&mut self, key: ScopedDigest, kind: Kind, permits: u64, at: Timestamp) {
         if permits == 0 {
@@ -151,9 +162,12 @@ impl Unmatched {
     /// Drops the permits from before `horizon`: their other halves have arrived, or never will.
     ///
     /// That holds only for the members that this node knows. It may be cut off from others since its start, so it keeps
-    /// its own refunds from after `oldest` too, as long as there is room.
-    pub(super) fn expire(&mut self, horizon: Timestamp, oldest: Timestamp) {
+    /// its own refunds from after `oldest` too, as long as there is room. While it `awaits_snapshots`, it keeps all.
+    pub(super) fn expire(&mut self, horizon: Timestamp, oldest: Timestamp, awaits_snapshots: bool) {
         let has_room = self.by_key.len() < self.max_keys / 2;
+        if awaits_snapshots && has_room {
+            return;
+        }
         self.by_key.retain(|_, record| {
             for kind in Kind::ALL {
                 let horizon = if kind == Kind::OwnRefunds && has_room { horizon.min(oldest) } else { horizon };

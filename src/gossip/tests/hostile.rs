@@ -255,11 +255,11 @@ fn relayed_updates_keep_their_sync_age() {
     let id = node.engine.accept_stream(now).expect("stream accepted");
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Start));
     // The peer forwards updates of a third node, with which it was last in sync 100 s ago.
-    let held = HeldRun { run: third, version: Version::from_raw(5), age_secs: 100 };
+    let held = HeldRun { run: third, version: Version::from_raw(5), age_secs: 100, started: None };
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Versions(vec![held], None)));
     let record = records(node, 1, None, &[(third, 3, 5)]);
     node.engine.handle_stream_frame(now, id, &step(peer, &record));
-    let covered = Covered { run: third, from: Version::NONE, to: Version::from_raw(5), dropped: None };
+    let covered = Covered { run: third, from: Version::NONE, to: Version::from_raw(5), dropped: None, replaced: None };
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Done(vec![covered])));
     assert_eq!(node.engine.log().version_of(third), Version::from_raw(5));
     let since = node.engine.log().in_sync_since(third, now);
@@ -274,7 +274,7 @@ fn relayed_updates_without_a_sync_age_do_not_count_as_a_sync() {
     let id = node.engine.accept_stream(now).expect("stream accepted");
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Start));
     // The peer has one cell of a third node, but was never in sync with that node.
-    let held = HeldRun { run: third, version: Version::NONE, age_secs: u32::MAX };
+    let held = HeldRun { run: third, version: Version::NONE, age_secs: u32::MAX, started: None };
     node.engine.handle_stream_frame(now, id, &step(peer, &SyncMessage::Versions(vec![held], None)));
     let record = records(node, 1, None, &[(third, 3, 5)]);
     node.engine.handle_stream_frame(now, id, &step(peer, &record));

@@ -150,7 +150,8 @@ fn stalled_exchanges_are_closed() {
 #[test]
 fn messages_in_the_wrong_order_close_an_exchange() {
     let (mut node, peer, now) = node();
-    let held = || SyncMessage::Versions(vec![HeldRun { run: peer, version: Version::NONE, age_secs: 0 }], None);
+    let held =
+        || SyncMessage::Versions(vec![HeldRun { run: peer, version: Version::NONE, age_secs: 0, started: None }], None);
     let (start, join) = (|| SyncMessage::Start, || SyncMessage::Join);
     let records = || SyncMessage::Records(RecordBatch::default());
     let done = || SyncMessage::Done(Vec::new());

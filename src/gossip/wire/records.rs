@@ -50,6 +50,9 @@ pub struct Notes {
     pub sends_all_levels: bool,
     /// The cells that the levels reflect, but that the sender cannot attach. Sorted by run id.
     pub dropped: Vec<Dropped>,
+    /// Whether the recipient lacks cells that later epochs have replaced. If so, the batch ends with the label `repl`.
+    #[serde(skip)]
+    pub lacks_replaced: bool,
 }
 
 /// How much a record reveals about its level.
@@ -69,6 +72,8 @@ pub enum Fidelity {
 impl RecordBatch {
     /// The label of the list of quotas.
     const QUOTAS: [u8; 4] = *b"quot";
+    /// The label for [`Notes::lacks_replaced`].
+    const REPLACED: [u8; 4] = *b"repl";
     /// Target size of a batch in bytes. Record sizes are estimates, so half of the frame is left as a safety margin.
     const TARGET: usize = 32 * 1024;
     /// Maximum length of a record without its cells: scope, digest, missing permits, number of cells, fidelity, and the
@@ -197,11 +202,11 @@ impl RecordBatch {
         let Some(notes) = &self.notes else { return Ok(()) };
         encode(notes, into)?;
         encode(&self.fidelities, into)?;
-        if self.quotas.is_empty() {
-            return Ok(());
-        }
         let quota = |(at, record): (u16, &KeyRecord)| Some((at, KeyQuotaWire::new(self.quotas.get(&record.key())?)));
-        encode((Self::QUOTAS, (0..).zip(&self.records).filter_map(quota).collect::<Vec<_>>()), into)
+        if !self.quotas.is_empty() {
+            encode((Self::QUOTAS, (0..).zip(&self.records).filter_map(quota).collect::<Vec<_>>()), into)?;
+        }
+        if notes.lacks_replaced { encode(Self::REPLACED, into) } else { Ok(()) }
     }
 
     pub(super) fn decode(body: &mut &[u8]) -> Result<Self, FrameError> {
@@ -217,6 +222,9 @@ impl RecordBatch {
                 let key = batch.records.get(usize::from(at)).ok_or(FrameError::Malformed)?.key();
                 batch.set_quota(key, quota.check()?);
             }
+        }
+        if let Some(notes) = &mut batch.notes {
+            notes.lacks_replaced = labelled::<()>(Self::REPLACED, body)?.is_some();
         }
         Ok(batch)
     }

@@ -74,14 +74,40 @@ pub struct Summary {
     /// The snapshots that the sender's levels include. It follows, after the label `snap`, unless it is empty.
     #[serde(skip)]
     pub origin: Origin,
+    /// What the version vector leaves out. It follows, after the label `runs`, and ends with the
+    /// [starts](HeldRun::started) of the runs. Nodes of the release 200577bd do not send it.
+    #[serde(skip)]
+    pub coverage: Option<Coverage>,
+}
+
+/// How far a node's version vector describes its levels.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Coverage {
+    /// Whether the node keeps runs after their end, because snapshots are in use.
+    pub keeps_runs: bool,
+    /// Whether the levels reflect all updates up to the listed versions. A full table or a late scope prevents that.
+    pub has_all_counts: bool,
+    /// The starts of the runs that the levels may reflect, although they are not listed.
+    pub forgotten: Option<Starts>,
+}
+
+/// An inclusive range of start times, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Starts {
+    /// The earliest start.
+    pub first: u64,
+    /// The latest start.
+    pub last: u64,
 }
 
 const BAN_CHECKS: [u8; 4] = *b"bans";
 const WALL_CLOCK: [u8; 4] = *b"wall";
 const ORIGIN: [u8; 4] = *b"snap";
+const COVERAGE: [u8; 4] = *b"runs";
+const REPLACED: [u8; 4] = *b"repl";
 
 impl Summary {
-    fn encode(&self, body: &mut Vec<u8>) -> Result<(), EncodeError> {
+    fn encode(&self, held: &[HeldRun], body: &mut Vec<u8>) -> Result<(), EncodeError> {
         encode(self, body)?;
         if self.ban_checks != BanChecks::default() {
             encode((BAN_CHECKS, self.ban_checks), body)?;
@@ -89,16 +115,22 @@ impl Summary {
         self.wall_millis.map_or(Ok(()), |millis| encode((WALL_CLOCK, millis), body))?;
         let origin @ Origin { refunded_at, forgotten_refund_at, .. } = self.origin;
         let fields = (refunded_at, forgotten_refund_at, origin.snapshots());
-        if origin == Origin::default() { Ok(()) } else { encode((ORIGIN, fields), body) }
+        if origin != Origin::default() {
+            encode((ORIGIN, fields), body)?;
+        }
+        let starts: Vec<_> = held.iter().map(|held| held.started).collect();
+        self.coverage.map_or(Ok(()), |coverage| encode((COVERAGE, coverage, starts), body))
     }
 
-    fn decode(body: &mut &[u8]) -> Result<Option<Self>, FrameError> {
+    fn decode(held: &mut [HeldRun], body: &mut &[u8]) -> Result<Option<Self>, FrameError> {
         let Some(summary) = appended(body)? else { return Ok(None) };
         let ban_checks = labelled(BAN_CHECKS, body)?.unwrap_or_default();
         let (wall_millis, mut origin, snapshots) = (labelled(WALL_CLOCK, body)?, Origin::default(), &mut Vec::new());
         (origin.refunded_at, origin.forgotten_refund_at, *snapshots) = labelled(ORIGIN, body)?.unwrap_or_default();
         snapshots.iter().for_each(|id: &SnapshotId| origin.add(*id));
-        Ok(Some(Self { ban_checks, wall_millis, origin, ..summary }))
+        let (coverage, starts) = labelled::<(Coverage, Vec<Option<u64>>)>(COVERAGE, body)?.unzip();
+        held.iter_mut().zip(starts.unwrap_or_default()).for_each(|(held, started)| held.started = started);
+        Ok(Some(Self { ban_checks, wall_millis, origin, coverage, ..summary }))
     }
 }
 
@@ -166,6 +198,9 @@ pub struct HeldRun {
     /// Seconds (rounded up) since the sender was last in sync with `run`. 0 for the sender's own run, and `u32::MAX` if
     /// the sender was never in sync.
     pub age_secs: u32,
+    /// The run's [`Identity::started`], if the sender knows it, and sends a [`Summary::coverage`].
+    #[serde(skip)]
+    pub started: Option<u64>,
 }
 
 /// Confirms that all of one node's updates in the version range `(from, to]` were sent.
@@ -179,6 +214,10 @@ pub struct Covered {
     pub to: Version,
     /// Cells from this epoch or earlier may be missing, because the sender or another member dropped them.
     pub dropped: Option<Epoch>,
+    /// The highest version in the range whose cell a later epoch has replaced, so that only the sender's levels reflect
+    /// it. If any range has one, the label `repl` follows the list, and then `to - replaced` for each range.
+    #[serde(skip)]
+    pub replaced: Option<Version>,
 }
 
 impl SyncMessage {
@@ -188,10 +227,12 @@ impl SyncMessage {
         let written = match self {
             Self::Start => encode(1_u8, &mut body),
             Self::Members(members) => encode((2_u8, &members[..members.len().min(MAX_MEMBERS_SENT)]), &mut body),
-            Self::Versions(versions, summary) => encode((3_u8, &versions[..versions.len().min(MAX_RUNS)]), &mut body)
-                .and_then(|()| summary.map_or(Ok(()), |summary| summary.encode(&mut body))),
+            Self::Versions(versions, summary) => {
+                let held = &versions[..versions.len().min(MAX_RUNS)];
+                encode((3_u8, held), &mut body).and_then(|()| summary.map_or(Ok(()), |of| of.encode(held, &mut body)))
+            }
             Self::Records(batch) => encode(4_u8, &mut body).and_then(|()| batch.encode(&mut body)),
-            Self::Done(covered) => encode((5_u8, &covered[..covered.len().min(MAX_RUNS)]), &mut body),
+            Self::Done(covered) => encode_done(&covered[..covered.len().min(MAX_RUNS)], &mut body),
             Self::Join => encode(6_u8, &mut body),
             Self::Scopes(scopes) => encode((7_u8, &scopes[..scopes.len().min(MAX_SCOPES_SENT)]), &mut body),
             Self::Bans(elapsed, bans) => {
@@ -216,15 +257,36 @@ impl SyncMessage {
         match decode::<u8>(body)? {
             1 => Ok(Self::Start),
             2 => Ok(Self::Members(bounded(decode(body)?, MAX_MEMBERS_SENT)?)),
-            3 => Ok(Self::Versions(bounded(decode(body)?, MAX_RUNS)?, Summary::decode(body)?)),
+            3 => {
+                let mut held = bounded(decode(body)?, MAX_RUNS)?;
+                let summary = Summary::decode(&mut held, body)?;
+                Ok(Self::Versions(held, summary))
+            }
             4 => Ok(Self::Records(RecordBatch::decode(body)?)),
-            5 => Ok(Self::Done(bounded(decode(body)?, MAX_RUNS)?)),
+            5 => decode_done(body).map(Self::Done),
             6 => Ok(Self::Join),
             7 => Ok(Self::Scopes(bounded(decode(body)?, MAX_SCOPES_SENT)?)),
             8 => Ok(Self::Bans(Duration::from_micros(decode(body)?), decode_bans(body)?)),
             unknown => Err(FrameError::UnknownTag(unknown)),
         }
     }
+}
+
+fn encode_done(covered: &[Covered], body: &mut Vec<u8>) -> Result<(), EncodeError> {
+    encode((5_u8, covered), body)?;
+    // A distance is cut so that the message fits into a frame. The version then errs on the high side, which is safe.
+    let distance = |of: &Covered| Some(of.to.raw().saturating_sub(of.replaced?.raw()).min(u32::MAX.into()));
+    let distances: Vec<_> = covered.iter().map(distance).collect();
+    if distances.iter().all(Option::is_none) { Ok(()) } else { encode((REPLACED, distances), body) }
+}
+
+fn decode_done(body: &mut &[u8]) -> Result<Vec<Covered>, FrameError> {
+    let mut covered: Vec<Covered> = bounded(decode(body)?, MAX_RUNS)?;
+    let distances: Vec<Option<u64>> = labelled(REPLACED, body)?.unwrap_or_default();
+    for (of, distance) in covered.iter_mut().zip(distances) {
+        of.replaced = distance.map(|distance| Version::from_raw(of.to.raw().saturating_sub(distance)));
+    }
+    Ok(covered)
 }
 
 /// Decodes a field that older nodes do not send.

@@ -88,11 +88,22 @@ fn a_member() -> impl Strategy<Value = MemberUpdate> {
 }
 
 fn a_message() -> impl Strategy<Value = SyncMessage> {
-    let held = (a_run(), a_version(), short()).prop_map(|(run, version, age_secs)| HeldRun { run, version, age_secs });
-    let covered =
-        (a_run(), a_version(), a_version()).prop_map(|(run, from, to)| Covered { run, from, to, dropped: None });
+    let held = (a_run(), a_version(), short()).prop_map(|(run, version, age_secs)| HeldRun {
+        run,
+        version,
+        age_secs,
+        started: None,
+    });
+    let covered = (a_run(), a_version(), a_version()).prop_map(|(run, from, to)| Covered {
+        run,
+        from,
+        to,
+        dropped: None,
+        replaced: None,
+    });
     let summary = (prop::option::of(number()), number(), number(), any::<bool>()).prop_map(
         |(history_from, digest_check, scopes_check, is_loading)| Summary {
+            coverage: None,
             ban_checks: Default::default(),
             wall_millis: None,
             origin: Default::default(),
@@ -114,7 +125,7 @@ fn a_message() -> impl Strategy<Value = SyncMessage> {
                 epoch: Epoch::from_raw(epoch),
                 version,
             });
-            Notes { sends_all_levels, dropped: dropped.collect() }
+            Notes { sends_all_levels, dropped: dropped.collect(), lacks_replaced: false }
         },
     );
     prop_oneof![

@@ -1,14 +1,17 @@
 //! The start of a limiter: checks the settings, binds the port, and restores the snapshots.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use crate::{
     crdt::{DigestKey, RunId},
     gossip::{
-        EngineConfig, Sealing, Secrets,
+        EngineConfig, Limits, Sealing, Secrets,
         wire::{ClusterId, MAX_NAME_LEN, NameError, NodeName},
     },
-    node::{Clock, Network, Node, Sockets, blocking, has_complete_runtime, random_u64},
+    node::{Clock, Network, Node, Sockets, blocking, has_complete_runtime, random_u64, unguessable_u64, wall_millis},
     setting::InvalidSetting,
     table::TableOptions,
 };
@@ -43,19 +46,9 @@ impl Builder {
         let advertise = advertised(self.advertise, self.advertise_network.transpose()?, &sockets)?;
         let run = RunId::from_raw(random_u64().map_err(StartError::Randomness)?);
         let limits = EngineConfig::limits_in(self.max_memory);
-        let (settings, quota, clock) = (self.snapshots, self.quota, Clock::system());
-        let restore = move || {
-            settings.start(false, |_| {
-                let counts = new_counts(limits.max_keys, true, None, quota, clock);
-                counts.table.scopes().set_secret(hash_key);
-                counts
-            })
-        };
         let seed = random_u64().map_err(StartError::Randomness)?;
-        let snapshots =
-            if expects_snapshots { blocking(restore).await.ok_or(StartError::NoRuntime)? } else { restore() }?;
         let config = EngineConfig {
-            snapshot_state: snapshots.counts.state.clone(),
+            started: wall_millis(),
             expects_snapshots,
             cluster: ClusterId::new(&self.cluster),
             secrets: self.secrets,
@@ -67,6 +60,16 @@ impl Builder {
             limits,
             ..EngineConfig::new(name.clone(), advertise, run)
         };
+        let (settings, quota, of_engine) = (self.snapshots, self.quota, config.clone());
+        let restore = move || {
+            settings.restore(&of_engine, |_| {
+                let counts = new_counts(limits.max_keys, true, None, quota, Clock::system());
+                counts.table.scopes().set_secret(hash_key);
+                counts
+            })
+        };
+        let (snapshots, restoration) =
+            if expects_snapshots { blocking(restore).await.ok_or(StartError::NoRuntime)? } else { restore() }?;
         match config.secrets.as_ref().map(Secrets::sealing) {
             Some(Sealing::Required) => {}
             Some(stage) => tracing::warn!(?stage, "accepting unencrypted frames until Sealing::Required is set"),
@@ -81,9 +84,9 @@ impl Builder {
             ),
         }
         tracing::info!(node = name.as_str(), bind = %sockets.local_addr(), %advertise, %run, "starting peerlimit");
-        let (table, clock) = (Arc::clone(&snapshots.counts.table), snapshots.counts.clock.clone());
-        let node = Node::start(sockets, config, table, clock, self.discoverers, self.discover_interval);
-        let limiter = Limiter::assemble(snapshots, quota, Some(node));
+        let clock = snapshots.counts.clock.clone();
+        let node = Node::start(sockets, config, restoration, clock, self.discoverers, self.discover_interval);
+        let limiter = Limiter::assemble(snapshots.start_saving(Some(node.engine.clone()))?, quota, Some(node));
         #[cfg(feature = "metrics")]
         limiter.record_metrics_regularly();
         Ok(limiter)
@@ -111,12 +114,19 @@ impl Builder {
     pub fn start_local_with_clock(self, clock: impl Into<Clock>) -> Result<Limiter, StartError> {
         self.validate()?;
         let (hash_key, max_keys) = (self.hash_key()?, self.max_memory / TableOptions::BYTES_PER_BUCKET);
-        let snapshots = self.snapshots.start(true, |private_key| {
-            let counts = new_counts(max_keys, false, private_key, self.quota, clock.into());
+        // No engine runs, but the logs of several snapshots are merged with its settings.
+        let (clock, nowhere): (Clock, _) = (clock.into(), SocketAddr::from(([0, 0, 0, 0], 0)));
+        let config = EngineConfig {
+            started: clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
+            limits: Limits { max_keys, ..EngineConfig::limits_in(self.max_memory) },
+            ..EngineConfig::new(self.name()?, nowhere, RunId::from_raw(unguessable_u64()))
+        };
+        let (snapshots, _log) = self.snapshots.restore(&config, |private_key| {
+            let counts = new_counts(max_keys, false, private_key, self.quota, clock);
             counts.table.scopes().set_secret(hash_key);
             counts
         })?;
-        Ok(Limiter::assemble(snapshots, self.quota, None))
+        Ok(Limiter::assemble(snapshots.start_saving(None)?, self.quota, None))
     }
 
     /// Returns the key for digests that the secrets determine, if there are any.

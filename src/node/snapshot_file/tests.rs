@@ -17,3 +17,11 @@ fn panic_fails_only_its_own_save() -> io::Result<()> {
     assert_eq!(fs::read_to_string(file.path())?, "second");
     fs::remove_dir_all(folder)
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn folder_that_cannot_be_synced_is_no_failure() {
+    assert!(File::open("/proc").and_then(|folder| folder.sync_all()).is_err());
+    assert!(sync_folder(Path::new("/proc")).is_ok());
+    assert!(sync_folder(Path::new("/proc/absent")).is_err());
+}

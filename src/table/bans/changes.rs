@@ -88,7 +88,7 @@ impl Table {
         }
         bans.store(&mut list, key, entry, room, now)?;
         list.stats.started += u64::from(change != Change::Unban);
-        if self.publishes() {
+        if self.is_attached() {
             list.unpublished.insert(key);
             bans.has_unpublished.store(true, Relaxed);
             drop(list);

@@ -166,6 +166,11 @@ impl Calendar {
         self.source.get_or_init(|| source);
     }
 
+    /// Sets the source of the wall time to that of another calendar.
+    pub(crate) fn follow_like(&self, other: &Self) {
+        other.source.get().into_iter().for_each(|source| self.follow(source.clone()));
+    }
+
     /// Returns whether this node or a peer counts in windows.
     #[inline]
     pub fn is_used(&self) -> bool {

@@ -372,7 +372,7 @@ impl Scopes {
     }
 
     /// Returns a hash of the key with which this node calculates digests. Nodes share limits only if it is equal.
-    pub(crate) fn digest_check(&self) -> u64 {
+    pub fn digest_check(&self) -> u64 {
         self.digest_key().digest(b"digest check").word()
     }
 

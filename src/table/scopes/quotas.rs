@@ -49,7 +49,7 @@ impl Table {
 
     /// Wakes the gossip task, which may hold updates for a new scope, or may have to fetch levels for a new quota.
     pub(in crate::table) fn wake_for_scopes(&self) {
-        if self.publishes() {
+        if self.is_attached() {
             self.raise_urgent();
         }
     }

@@ -282,13 +282,13 @@ impl Tiers {
 impl Table {
     /// Makes room for further tiers.
     pub(super) fn collect_tiers(&self) {
-        self.tiers.collect(self.publishes(), 0);
+        self.tiers.collect(self.is_attached(), 0);
     }
 
     /// Frees the tiers that are no longer in use, and forgets the bans that have ended. Call it once a second.
     pub fn tidy(&self, now: Timestamp) {
         self.calendar.observe(now);
-        self.tiers.collect(self.publishes(), 1);
+        self.tiers.collect(self.is_attached(), 1);
         self.bans.expire(now);
     }
 }

@@ -79,7 +79,7 @@ fn bad_file_is_reported_and_never_overwritten() {
     let other_key = Limiter::builder(DAILY).digest_secret("another secret for digests").start_local().unwrap();
     for (bytes, problem) in [
         (b"quota = '1/s'\nbind = ':7946'".to_vec(), "not a peerlimit snapshot"),
-        (changed(12, 2), "format version 2"),
+        (changed(12, 3), "format version 3"),
         (changed(30, !good[30]), "wrong checksum in the block at byte 16"),
         (good[..good.len() - 12].to_vec(), "unexpected end"),
         (other_key.snapshot(), "another digest key"),
@@ -123,7 +123,7 @@ fn second_writer_of_a_file_is_logged() {
 #[test]
 fn unusable_path_fails_the_start() {
     let folder = Scratch::new();
-    for (path, problem) in [(folder.0.join("absent/counts"), "its folder"), (folder.0.clone(), "regular file")] {
+    for (path, problem) in [(folder.0.join("absent/counts"), "create the folder"), (folder.0.clone(), "regular file")] {
         let builder = Limiter::builder(DAILY).snapshot_file(path).on_bad_snapshot(OnBadSnapshot::Warn);
         let error = builder.start_local().unwrap_err();
         assert!(matches!(error, StartError::Snapshot { .. }) && format!("{error:?}").contains(problem), "{error:?}");
@@ -155,6 +155,30 @@ async fn configured_scopes_get_their_counts() {
         let limiter = peerlimit::config::Config::from_toml(&text).unwrap().start().await.unwrap();
         assert_eq!(limiter.existing_scope("api").unwrap().check_n("alice", 200).remaining, expected);
         limiter.close().await;
+    }
+}
+
+/// Prints the size of a node's snapshot with a full table and a full log, and the time to save it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "fills the default memory"]
+async fn time_and_size_of_a_full_node() {
+    for version in [1, 2] {
+        let folder = Scratch::new();
+        let builder = Limiter::builder(MONTHLY).bind("127.0.0.1:0".parse().unwrap()).snapshot_version(version);
+        let limiter = builder.snapshot_file(folder.0.join("counts")).start().await.unwrap();
+        (0..863_000_u32).for_each(|key| assert!(limiter.check_n(key.to_le_bytes(), u64::from(1 + key % 97)).allowed));
+        // The first save also publishes the permits.
+        limiter.save_snapshot().unwrap();
+        let save = |_| {
+            let begin = Instant::now();
+            limiter.save_snapshot().unwrap();
+            begin.elapsed()
+        };
+        let mut times: [Duration; 9] = std::array::from_fn(save);
+        let (size, stats) = (fs::metadata(folder.0.join("counts")).unwrap().len(), limiter.stats());
+        let time = times.select_nth_unstable(4).1;
+        println!("version {version}: {} keys, {} cells, {size} bytes, saved in {time:.0?}", stats.keys, stats.cells);
+        assert!(size <= 30_000_000);
     }
 }
 

@@ -1,10 +1,20 @@
 //! The stored format of snapshots.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use peerlimit::{Limiter, Quota, Reason, Rules};
+use peerlimit::{
+    Limiter, Quota, Reason, Rules, Secrets,
+    bucket::Timestamp,
+    crdt::{Cell, Count, Digest, Epoch, RunId, SavedRun, ScopedDigest, Version},
+    gossip::{
+        Engine, EngineConfig, LogEntry, Restoration, UnmatchedKind,
+        wire::{NodeName, Starts},
+    },
+    snapshot::{self, LockEngine},
+    table::{Table, TableOptions},
+};
 
-use super::{DAILY, DATE, HOUR, assert_sample, clock_at, restored};
+use super::{DAILY, DATE, HOUR, assert_sample, clock_at, left, restored};
 
 /// The [`sample`](super::sample) in format 1, after one restart. These bytes never change.
 const FORMAT_1: &[u8] = include_bytes!("../../../fuzz/corpus/snapshot/format-1");
@@ -40,14 +50,99 @@ fn snapshot_of_200577bd_stays_readable() {
     }
 }
 
+/// What the [`engine`] saves in each version. These bytes never change.
+const FORMAT_2: &[u8] = include_bytes!("../../../fuzz/corpus/snapshot/format-2");
+const WITHOUT_LOG: &[u8] = include_bytes!("without-log.snapshot");
+
+const NOW: Timestamp = Timestamp::from_millis(1_000_000);
+
+fn secrets() -> Secrets {
+    Secrets::new([[1; 32]]).unwrap()
+}
+
+struct Idle(Engine);
+
+impl LockEngine for Idle {
+    fn with<T>(&mut self, work: impl FnOnce(&mut Engine) -> T) -> T {
+        work(&mut self.0)
+    }
+}
+
+/// Returns an engine with every kind of entry in its log. The key `alice` has used 60 permits.
+fn engine() -> Idle {
+    let name = NodeName::try_from("node".to_owned()).unwrap();
+    let config = EngineConfig::new(name, "192.0.2.1:7946".parse().unwrap(), RunId::from_raw(1));
+    let config = EngineConfig { started: DATE * 1_000, secrets: Some(secrets()), ..config };
+    let table = Arc::new(Table::new(TableOptions { max_keys: 1_000, publish: true, seed: [1, 2] }));
+    let spec = table.scopes().get_or_add("", DAILY);
+    let (run, version, earlier) = (RunId::from_raw(2), Version::from_raw, Timestamp::from_millis(995_000));
+    let cell = Cell {
+        run,
+        count: Count { epoch: Epoch::from_raw(3), permits: 4 },
+        version: version(8),
+        published_at: earlier,
+    };
+    let (in_sync, updated, dropped) = (Some(earlier), Some(earlier), Some(Epoch::from_raw(1)));
+    let saved = SavedRun {
+        run,
+        version: version(9),
+        in_sync,
+        updated,
+        dropped,
+        dropped_version: version(5),
+        replaced: version(6),
+    };
+    let mut restoration = Restoration::new(&config, Arc::clone(&table), NOW);
+    for entry in [
+        LogEntry::Refunds(cell),
+        LogEntry::Unmatched(UnmatchedKind::PeerRefunds, 4, earlier),
+        LogEntry::Run(saved, Some(7)),
+        LogEntry::Forgotten(Starts { first: 1, last: 2 }),
+        LogEntry::Incomplete(spec.id()),
+    ] {
+        restoration.add(ScopedDigest { scope: spec.id(), digest: Digest::from_bytes([7; 16]) }, entry, NOW);
+    }
+    let mut engine = Idle(Engine::restored(config, restoration, NOW));
+    assert!(table.decide(&spec.meter(), spec.digest(b"alice"), 70, NOW).allowed);
+    snapshot::publish_pending(&mut engine, || NOW);
+    assert_eq!(table.refund(&spec.meter(), spec.digest(b"alice"), 10, NOW).remaining, 40);
+    snapshot::publish_pending(&mut engine, || NOW);
+    engine
+}
+
+#[test]
+fn both_versions_are_written_as_always() {
+    let (mut engine, wall) = (engine(), Duration::from_secs(DATE));
+    let (mut with_log, mut without_log) = (Vec::new(), Vec::new());
+    snapshot::write(&mut engine, wall, || NOW, &mut with_log).unwrap();
+    snapshot::write_without_log(engine.0.table(), engine.0.snapshot_state(), wall, || NOW, &mut without_log).unwrap();
+    assert_eq!((&*with_log, &*without_log), (FORMAT_2, WITHOUT_LOG));
+}
+
+#[test]
+fn format_2_stays_readable() {
+    for copies in 1..=2 {
+        let builder =
+            (0..copies).fold(Limiter::builder(DAILY).secret(secrets()), |builder, _| builder.restore(FORMAT_2));
+        let limiter = builder.start_local_with_clock(clock_at(DATE + 6 * HOUR)).unwrap();
+        assert_eq!(left(limiter.default_scope(), "alice"), 40 + 25);
+    }
+}
+
 #[test]
 fn every_damage_is_detected() {
-    let is_rejected =
-        |bytes: Vec<u8>| Limiter::builder(DAILY).restore(bytes).start_local_with_clock(clock_at(0)).is_err();
-    for at in 0..FORMAT_1.len() {
-        let mut changed = FORMAT_1.to_vec();
-        changed[at] ^= 1 << (at % 8);
-        assert!(is_rejected(changed) && is_rejected(FORMAT_1[..at].to_vec()), "byte {at}");
+    for (good, secrets) in [(FORMAT_1, None), (FORMAT_2, Some(secrets()))] {
+        let is_rejected = |bytes: Vec<u8>| {
+            let builder =
+                secrets.iter().fold(Limiter::builder(DAILY), |builder, secrets| builder.secret(secrets.clone()));
+            builder.restore(bytes).start_local_with_clock(clock_at(0)).is_err()
+        };
+        assert!(!is_rejected(good.to_vec()));
+        for at in 0..good.len() {
+            let mut changed = good.to_vec();
+            changed[at] ^= 1 << (at % 8);
+            assert!(is_rejected(changed) && is_rejected(good[..at].to_vec()), "byte {at}");
+        }
+        assert!(is_rejected([good, &[0]].concat()));
     }
-    assert!(is_rejected([FORMAT_1, &[0]].concat()));
 }

@@ -6,7 +6,7 @@ use super::*;
 use peerlimit::{
     bucket::Missing,
     crdt::{Dropped, ScopeId},
-    gossip::wire::{Covered, Fidelity, HeldRun, Notes, ScopeInfo, Summary},
+    gossip::wire::{Coverage, Covered, Fidelity, HeldRun, Notes, ScopeInfo, Starts, Summary},
 };
 
 const KEYS: u64 = 60;
@@ -41,12 +41,13 @@ fn small(config: &mut EngineConfig) {
 /// Runs an exchange in which the peer sends arbitrary numbers.
 fn exchange(node: &mut Node, rng: &mut Xoshiro256PlusPlus, runs: &[RunId], record: KeyRecord, now: Timestamp) {
     let Some(id) = node.engine.accept_stream(now) else { return };
+    let own_check = node.engine.table().scopes().digest_check();
     let mut send = |message| node.engine.handle_stream_frame(now, id, &step(runs[0], &message));
     let some = |rng: &mut Xoshiro256PlusPlus| runs[..rng.random_range(0..runs.len())].to_vec();
     send(SyncMessage::Start);
     let held = some(rng).into_iter().map(|run| {
         let version = Version::from_raw(number(rng));
-        HeldRun { run, version, age_secs: number(rng) as u32 }
+        HeldRun { run, version, age_secs: number(rng) as u32, started: rng.random::<bool>().then(|| number(rng)) }
     });
     let held = held.collect();
     let summary = Summary {
@@ -54,7 +55,12 @@ fn exchange(node: &mut Node, rng: &mut Xoshiro256PlusPlus, runs: &[RunId], recor
         wall_millis: Some(u64::MAX),
         origin: Default::default(),
         history_from: rng.random::<bool>().then(|| number(rng)),
-        digest_check: number(rng),
+        digest_check: if rng.random() { own_check } else { number(rng) },
+        coverage: rng.random::<bool>().then(|| Coverage {
+            keeps_runs: rng.random(),
+            has_all_counts: rng.random(),
+            forgotten: rng.random::<bool>().then(|| Starts { first: number(rng), last: number(rng) }),
+        }),
         scopes_check: number(rng),
         is_loading: rng.random(),
     };
@@ -67,7 +73,7 @@ fn exchange(node: &mut Node, rng: &mut Xoshiro256PlusPlus, runs: &[RunId], recor
         epoch: Epoch::from_raw(number(rng) as u32),
         version: Version::from_raw(number(rng)),
     });
-    let notes = Notes { dropped: dropped.collect(), sends_all_levels: rng.random() };
+    let notes = Notes { dropped: dropped.collect(), sends_all_levels: rng.random(), lacks_replaced: rng.random() };
     let mut batch = RecordBatch::with_notes(Duration::from_micros(number(rng)), notes);
     let refunds = KeyRecord { scope: record.scope.of_refunds(), ..record.clone() };
     let fidelity = [Fidelity::Partial, Fidelity::Whole, Fidelity::Authoritative, Fidelity::WithCredit(number(rng))]
@@ -79,7 +85,13 @@ fn exchange(node: &mut Node, rng: &mut Xoshiro256PlusPlus, runs: &[RunId], recor
     }
     let covered = some(rng).into_iter().map(|run| {
         let [from, to] = [number(rng), number(rng)].map(Version::from_raw);
-        Covered { run, from, to, dropped: Some(Epoch::from_raw(number(rng) as u32)) }
+        Covered {
+            run,
+            from,
+            to,
+            dropped: Some(Epoch::from_raw(number(rng) as u32)),
+            replaced: rng.random::<bool>().then(|| Version::from_raw(number(rng))),
+        }
     });
     node.engine.handle_stream_frame(now, id, &step(runs[0], &SyncMessage::Done(covered.collect())));
 }

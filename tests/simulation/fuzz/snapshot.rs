@@ -2,14 +2,22 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use peerlimit::{Limiter, ManualClock, Quota, Rules, StartError};
+use peerlimit::{Limiter, ManualClock, Quota, Rules, Secrets, StartError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// A snapshot with every record of the log.
+pub const FORMAT_2: &[u8] = include_bytes!("../../../fuzz/corpus/snapshot/format-2");
 
 /// Restores `bytes` as they are, and with correct checksums, which no search would find. A limiter that starts must
 /// decide, and must save a snapshot that can be restored.
 pub fn restore(bytes: &[u8]) {
     for bytes in [bytes.to_vec(), with_checksums(bytes.to_vec())] {
-        let Ok(limiter) = start(bytes) else { continue };
+        // A second snapshot makes the limiter compare the two logs.
+        let _valid_or_not = start(&[&bytes, FORMAT_2], true);
+        let _valid_or_not = start(&[FORMAT_2, &bytes], true);
+        let started =
+            [false, true].into_iter().find_map(|has_secret| Some((start(&[&bytes], has_secret).ok()?, has_secret)));
+        let Some((limiter, has_secret)) = started else { continue };
         let rules = Rules::new().plan("pro", Quota::per_day(1_000)).longest_ban(Duration::from_secs(3_600));
         let scope = limiter.scope("api", Quota::per_day(10));
         scope.set_rules(rules).expect("valid rules");
@@ -21,15 +29,19 @@ pub fn restore(bytes: &[u8]) {
             }
         }
         scope.unban("mallory").expect("room for an entry");
-        start(limiter.snapshot()).expect("a valid snapshot");
+        start(&[&limiter.snapshot()], has_secret).expect("a valid snapshot");
     }
 }
 
-fn start(bytes: Vec<u8>) -> Result<Limiter, StartError> {
+fn start(snapshots: &[&[u8]], has_secret: bool) -> Result<Limiter, StartError> {
     let clock = ManualClock::new();
     // An hour after the snapshot in the corpus was saved.
     clock.set_date(UNIX_EPOCH + Duration::from_secs(1_768_438_800));
-    Limiter::builder(Quota::per_day(100)).node("fuzz").max_memory(1 << 20).restore(bytes).start_local_with_clock(clock)
+    let mut builder = Limiter::builder(Quota::per_day(100)).node("fuzz").max_memory(1 << 20);
+    if has_secret {
+        builder = builder.secret(Secrets::new([[1; 32]]).expect("the secret of the corpus"));
+    }
+    snapshots.iter().fold(builder, |builder, bytes| builder.restore(*bytes)).start_local_with_clock(clock)
 }
 
 fn with_checksums(mut bytes: Vec<u8>) -> Vec<u8> {

@@ -1,38 +1,47 @@
-//! Nodes that start from snapshots: after a stop of all nodes, and in a cluster that is still running.
+//! Nodes that start from snapshots of either version: after a stop of all nodes, and in a cluster that is still running.
 
 use peerlimit::{PartitionPolicy, Reason, Rules, gossip::EngineConfig};
 use rand::{RngExt, seq::SliceRandom};
 
-use super::{DAILY, PAID, Service, millis, play, secs};
+use super::{DAILY, PAID, Service, millis, secs};
 use crate::sim::play_seeds;
 
-const KEYS: u64 = 200;
+pub(super) const KEYS: u64 = 200;
 
 /// Cells expire after 20 s, so that only the levels are left.
-fn with_snapshots(config: &mut EngineConfig) {
+pub(super) fn with_snapshots(config: &mut EngineConfig) {
     config.expects_snapshots = true;
     config.key_ttl = secs(20);
 }
 
 /// Returns a cluster in which each key has used 40 permits.
-fn busy(seed: u64, size: usize) -> Service {
-    let mut service = Service::new(seed, size, DAILY, with_snapshots);
+pub(super) fn busy(seed: u64, size: usize, version: u32) -> Service {
+    let mut service = Service { snapshot_version: version, ..Service::new(seed, size, DAILY, with_snapshots) };
     service.spend(0, 0..KEYS, 30);
     service.spend(size - 1, 0..KEYS, 10);
     service.run(secs(2));
     service
 }
 
+/// Runs a test with both versions of the format.
+fn play_versions(name: &str, seeds: u64, test: impl Fn(u64, u32) + Sync) {
+    play_seeds(name, seeds, |seed, _| (1..=2).for_each(|version| test(seed, version)));
+}
+
 impl Service {
+    pub(super) fn save(&mut self, node: usize) -> Vec<u8> {
+        if self.snapshot_version == 1 { self.cluster.save_without_log(node) } else { self.cluster.save(node) }
+    }
+
     /// Kills a node, and returns its snapshot.
-    fn stop(&mut self, node: usize) -> Vec<u8> {
-        let snapshot = self.cluster.save(node);
+    pub(super) fn stop(&mut self, node: usize) -> Vec<u8> {
+        let snapshot = self.save(node);
         self.cluster.crash(node);
         self.nodes.retain(|running| *running != node);
         snapshot
     }
 
-    fn stop_all(&mut self) -> Vec<Vec<u8>> {
+    pub(super) fn stop_all(&mut self) -> Vec<Vec<u8>> {
         let snapshots = self.nodes.clone().into_iter().map(|node| self.stop(node)).collect();
         self.run(secs(1));
         self.next_address = 0;
@@ -40,7 +49,7 @@ impl Service {
     }
 
     /// Starts one node for each entry. Discovery finds them and the running nodes, unless they start `alone`.
-    fn launch(&mut self, snapshots: &[Option<&[u8]>], alone: bool) -> Vec<usize> {
+    pub(super) fn launch(&mut self, snapshots: &[Option<&[u8]>], alone: bool) -> Vec<usize> {
         let new: Vec<_> = (self.next_address..).take(snapshots.len()).collect();
         self.next_address += new.len();
         let all = [self.cluster.running_nodes(), new.clone()].concat();
@@ -55,7 +64,7 @@ impl Service {
     }
 
     /// Starts nodes together, and creates the scope on each as soon as it is ready. Calls `when_ready` then.
-    fn restart(&mut self, snapshots: &[Option<&[u8]>], when_ready: impl Fn(&Self)) -> usize {
+    pub(super) fn restart(&mut self, snapshots: &[Option<&[u8]>], when_ready: impl Fn(&Self)) -> usize {
         let new = self.launch(snapshots, false);
         for _ in 0..2_000 {
             for node in self.cluster.serving() {
@@ -73,7 +82,7 @@ impl Service {
     }
 
     /// Refunds some keys twice, with time for an acknowledgement in between, and resets others.
-    fn correct(&mut self, node: usize) {
+    pub(super) fn correct(&mut self, node: usize) {
         for _ in 0..2 {
             (0..50).for_each(|key| self.refund(node, key, 7));
             self.run(secs(4));
@@ -85,10 +94,10 @@ impl Service {
 
 #[test]
 fn every_count_returns_after_a_stop_of_all_nodes() {
-    play_seeds("every_count_returns_after_a_stop_of_all_nodes", 20, |seed, _| {
-        let mut service = busy(seed, 3);
+    play_versions("every_count_returns_after_a_stop_of_all_nodes", 20, |seed, version| {
+        let mut service = busy(seed, 3, version);
         for round in 0..2 {
-            let older = service.cluster.save(service.nodes[0]);
+            let older = service.save(service.nodes[0]);
             service.spend(service.nodes[0], 100..KEYS + 50, 5 + round);
             service.run(secs(2));
             let newer = service.stop_all();
@@ -114,8 +123,8 @@ fn every_count_returns_after_a_stop_of_all_nodes() {
 
 #[test]
 fn snapshots_complete_each_other() {
-    play("snapshots_complete_each_other", |seed| {
-        let mut service = busy(seed, 3);
+    play_versions("snapshots_complete_each_other", 5, |seed, version| {
+        let mut service = busy(seed, 3, version);
         // No time passes, so each admission is unpublished, and in only one snapshot.
         (0..KEYS).for_each(|key| assert!(service.request(key as usize % 3, key, 1 + key % 9)));
         let files = service.stop_all();
@@ -125,12 +134,12 @@ fn snapshots_complete_each_other() {
 
 #[test]
 fn more_snapshots_than_an_origin_lists_settle() {
-    let mut service = Service::new(0, 1, DAILY, with_snapshots);
+    let mut service = Service { snapshot_version: 1, ..Service::new(0, 1, DAILY, with_snapshots) };
     let files: Vec<_> = (0..20)
         .map(|key| {
             service.spend(0, key..key + 1, 9);
             service.run(millis(10));
-            service.cluster.save(0)
+            service.save(0)
         })
         .collect();
     service.stop_all();
@@ -146,9 +155,9 @@ fn more_snapshots_than_an_origin_lists_settle() {
 
 #[test]
 fn old_snapshot_undoes_nothing_in_a_running_cluster() {
-    play_seeds("old_snapshot_undoes_nothing_in_a_running_cluster", 12, |seed, _| {
+    play_versions("old_snapshot_undoes_nothing_in_a_running_cluster", 12, |seed, version| {
         let (alone, is_late) = (seed & 1 != 0, seed & 2 != 0);
-        let mut service = busy(seed, 4);
+        let mut service = busy(seed, 4, version);
         let rules = Rules::new().longest_ban(secs(3_600));
         (0..4).for_each(|node| service.cluster.set_rules(node, PAID, &rules));
         ["lifted", "banned"].into_iter().for_each(|key| service.cluster.ban(0, PAID, key, secs(3_000)));
@@ -181,8 +190,8 @@ fn old_snapshot_undoes_nothing_in_a_running_cluster() {
 
 #[test]
 fn lone_restarts_do_not_make_an_old_snapshot_new() {
-    play("lone_restarts_do_not_make_an_old_snapshot_new", |seed| {
-        let mut service = busy(seed, 3);
+    play_versions("lone_restarts_do_not_make_an_old_snapshot_new", 5, |seed, version| {
+        let mut service = busy(seed, 3, version);
         let mut file = service.stop(2);
         service.correct(0);
         service.run(secs(40));
@@ -198,8 +207,8 @@ fn lone_restarts_do_not_make_an_old_snapshot_new() {
 
 #[test]
 fn late_node_undoes_no_refund_of_a_restored_cluster() {
-    play_seeds("late_node_undoes_no_refund_of_a_restored_cluster", 8, |seed, _| {
-        let mut service = busy(seed, 2);
+    play_versions("late_node_undoes_no_refund_of_a_restored_cluster", 8, |seed, version| {
+        let mut service = busy(seed, 2, version);
         let first = service.stop(0);
         service.run(secs(1));
         let mut files = [first, service.stop_all().remove(0)];
@@ -216,8 +225,8 @@ fn late_node_undoes_no_refund_of_a_restored_cluster() {
 
 #[test]
 fn older_snapshot_undoes_no_refund_in_a_newer_one() {
-    play("older_snapshot_undoes_no_refund_in_a_newer_one", |seed| {
-        let mut service = busy(seed, 2);
+    play_versions("older_snapshot_undoes_no_refund_in_a_newer_one", 5, |seed, version| {
+        let mut service = busy(seed, 2, version);
         let older = service.stop(1);
         service.correct(0);
         let newer = service.stop_all().remove(0);
@@ -249,8 +258,8 @@ impl Service {
 
 #[test]
 fn newest_snapshot_counts_after_restarts_without_it() {
-    for restarts in [1, 18] {
-        let mut service = busy(restarts as u64, 2);
+    for (restarts, version) in [(1, 1), (18, 1), (1, 2), (18, 2)] {
+        let mut service = busy(restarts as u64, 2, version);
         let older = service.stop(0);
         service.spend(1, 0..KEYS, 20);
         let newest = service.stop_all().remove(0);
@@ -264,7 +273,10 @@ fn newest_snapshot_counts_after_restarts_without_it() {
 
 #[test]
 fn old_snapshot_undoes_nothing_after_many_restarts() {
-    let mut service = busy(0, 4);
+    (1..=2).for_each(|version| restart_many_times(busy(0, 4, version)));
+}
+
+fn restart_many_times(mut service: Service) {
     let old = service.stop(3);
     service.correct(0);
     service.cycle(6);
@@ -282,8 +294,8 @@ fn old_snapshot_undoes_nothing_after_many_restarts() {
 
 #[test]
 fn running_cluster_gains_what_only_a_snapshot_has() {
-    play("running_cluster_gains_what_only_a_snapshot_has", |seed| {
-        let mut service = busy(seed, 3);
+    play_versions("running_cluster_gains_what_only_a_snapshot_has", 5, |seed, version| {
+        let mut service = busy(seed, 3, version);
         (0..KEYS + 50).for_each(|key| assert!(service.request(2, key, 9)));
         let file = service.stop(2);
         service.run(secs(6));
@@ -295,8 +307,8 @@ fn running_cluster_gains_what_only_a_snapshot_has() {
 
 #[test]
 fn snapshot_adds_to_the_counts_of_an_empty_start() {
-    play("snapshot_adds_to_the_counts_of_an_empty_start", |seed| {
-        let mut service = busy(seed, 2);
+    play_versions("snapshot_adds_to_the_counts_of_an_empty_start", 5, |seed, version| {
+        let mut service = busy(seed, 2, version);
         let file = service.stop_all().remove(0);
         let empty = service.restart(&[None], |_| {});
         service.spend(empty, 0..100, 50);
@@ -310,8 +322,8 @@ fn snapshot_adds_to_the_counts_of_an_empty_start() {
 
 #[test]
 fn newer_empty_snapshot_erases_no_count() {
-    play("newer_empty_snapshot_erases_no_count", |seed| {
-        let mut service = busy(seed, 2);
+    play_versions("newer_empty_snapshot_erases_no_count", 5, |seed, version| {
+        let mut service = busy(seed, 2, version);
         let good = service.stop_all().remove(0);
         let node = service.restart(&[None], |_| {});
         assert!(service.request(node, KEYS, 9));
@@ -329,13 +341,13 @@ fn newer_empty_snapshot_erases_no_count() {
 
 #[test]
 fn restart_under_load_charges_nothing_twice() {
-    play("restart_under_load_charges_nothing_twice", |seed| {
-        let mut service = busy(seed, 3);
+    play_versions("restart_under_load_charges_nothing_twice", 5, |seed, version| {
+        let mut service = busy(seed, 3, version);
         for _ in 0..6 {
             let node = service.nodes[0];
             service.spend(node, 0..KEYS, 2);
             // The snapshot has permits that the peers receive only afterwards.
-            let file = service.cluster.save(node);
+            let file = service.save(node);
             service.remove_oldest();
             service.run(secs(1));
             let node = service.launch(&[Some(&file)], false)[0];
@@ -350,8 +362,9 @@ fn restart_under_load_charges_nothing_twice() {
 
 #[test]
 fn snapshot_has_no_surcharge_of_a_reduced_share() {
-    play("snapshot_has_no_surcharge_of_a_reduced_share", |seed| {
+    play_versions("snapshot_has_no_surcharge_of_a_reduced_share", 5, |seed, version| {
         let mut service = Service::new(seed, 2, DAILY, |config| config.on_partition = PartitionPolicy::Conservative);
+        service.snapshot_version = version;
         service.stop(1);
         service.run(secs(10));
         service.spend(0, 0..KEYS, 10);

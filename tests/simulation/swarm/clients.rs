@@ -191,7 +191,15 @@ impl World<'_> {
         spreading.filter_map(|(key, ban)| Some((*key, ban.is_banned?))).collect()
     }
 
+    /// Excuses all changes, because the nodes may return with snapshots from before them.
+    pub fn forget_bans(&mut self) {
+        self.clients.bans.values_mut().for_each(|ban| *ban = Ban { is_banned: None, has_spread: false });
+    }
+
     pub fn follow_bans(&mut self) {
+        if self.is_stopping() {
+            return;
+        }
         for (key, is_banned) in self.spreading_bans() {
             // A node that had no ban looks the same before and after it has received an unban.
             let is_calm = self.last_disorder.max(self.last_bad_link) + secs(5) < self.cluster.now;

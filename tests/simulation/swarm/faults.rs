@@ -6,6 +6,7 @@ use peerlimit::Secrets;
 
 use super::{
     millis,
+    restarts::Saved,
     script::{Action, ClockStep, Key, Step},
     secs,
     setup::{Fault, Feature, Scope},
@@ -23,13 +24,14 @@ impl World<'_> {
         self.cluster.tune = self.setup.tuning(self.setup.faults.contains(&Fault::NewSecret).then(|| secrets(&[0])));
         self.cluster.seeds = (0..self.setup.seats).collect();
         for seat in 0..self.setup.seats {
-            let process = self.start(seat, seat, Duration::ZERO);
+            let process = self.start(seat, seat, Duration::ZERO, &[]);
             self.processes[process].has_counts = true;
         }
     }
 
     pub fn perform(&mut self, step: &Step) {
         let (seat, process) = (step.seat, self.seats[step.seat]);
+        self.note_fault(step);
         match step.action {
             Action::Request { key, cost, names_plan, settle } => {
                 if self.serving(seat).is_some() {
@@ -68,17 +70,21 @@ impl World<'_> {
             }
             Action::Crash { keeps_address, restart_after } if self.may_replace(seat) => {
                 let address = self.processes[process].address;
-                self.follow_vouchers();
-                self.follow_updates();
-                self.cluster.crash(address);
-                self.end(process, false);
+                self.kill(process);
                 self.last_disorder = self.last_disorder.max(step.at);
                 self.after(restart_after, move |world| {
-                    world.start(seat, if keeps_address { address } else { world.new_address(seat) }, Duration::ZERO);
+                    world.start_successor(
+                        seat,
+                        if keeps_address { address } else { world.new_address(seat) },
+                        Duration::ZERO,
+                    );
                 });
             }
-            Action::Deploy(overlap) if self.may_replace(seat) => _ = self.start(seat, self.new_address(seat), overlap),
+            Action::Deploy(overlap) if self.may_replace(seat) => {
+                self.start_successor(seat, self.new_address(seat), overlap);
+            }
             Action::Crash { .. } | Action::Deploy(_) => {}
+            Action::StopAll(ref stop) => self.stop_all(stop),
             Action::Clock(fault, length) => self.step_clock(seat, fault, length),
             Action::NewSecret => {
                 let Some(old) = self.rotations.take() else { return };
@@ -117,7 +123,7 @@ impl World<'_> {
         self.after(millis(300), move |world| world.flood(seat, end, rounds - 1));
     }
 
-    fn new_address(&self, seat: usize) -> usize {
+    pub fn new_address(&self, seat: usize) -> usize {
         let last = self.processes.iter().filter(|process| process.seat == seat).map(|process| process.address).max();
         last.map_or(seat, |last| last + self.setup.seats)
     }
@@ -125,7 +131,7 @@ impl World<'_> {
     /// Returns whether the seat has exactly one process, which is ready and does not hold the last copy of the counts.
     fn may_replace(&self, seat: usize) -> bool {
         let in_seat = self.processes.iter().filter(|process| process.seat == seat && process.stage != Stage::Ended);
-        in_seat.map(|process| process.stage).eq([Stage::Ready]) && self.may_end(self.seats[seat])
+        in_seat.map(|process| process.stage).eq([Stage::Ready]) && self.may_end(self.seats[seat]) && !self.is_stopping()
     }
 
     fn may_end(&self, process: ProcessId) -> bool {
@@ -133,13 +139,15 @@ impl World<'_> {
         others.any(|(_, other)| other.has_counts && other.stage == Stage::Ready)
     }
 
-    fn start(&mut self, seat: usize, address: usize, overlap: Duration) -> ProcessId {
+    pub fn start(&mut self, seat: usize, address: usize, overlap: Duration, files: &[Saved]) -> ProcessId {
         if self.processes.len() >= self.setup.seats {
             self.cluster.seeds = self.cluster.running_nodes();
-            self.cluster.seeds.push(address);
+            self.cluster.seeds.extend(self.restarts.listed.iter().chain([&address]));
+            self.cluster.seeds.sort_unstable();
+            self.cluster.seeds.dedup();
         }
         self.cluster.set_date(address, self.date());
-        self.cluster.start(address);
+        self.cluster.start_with(address, files.iter().map(|file| &*file.bytes));
         if self.setup.has(Feature::InFlight) {
             self.cluster.with_slots(address, |slots, _| slots.announce());
         }
@@ -156,6 +164,7 @@ impl World<'_> {
             received: Vec::new(),
             partial_merges: 0,
         });
+        self.note_restored(self.processes.len() - 1, files);
         self.processes.len() - 1
     }
 
@@ -168,7 +177,7 @@ impl World<'_> {
         self.processes[process].stage = Stage::Ready;
         self.create_scopes(address);
         let former = std::mem::replace(&mut self.seats[seat], process);
-        if former != process {
+        if former != process && self.processes[former].stage != Stage::Ended {
             self.after(overlap, move |world| world.close(former));
         }
     }
@@ -183,19 +192,35 @@ impl World<'_> {
             for scope in world.setup.scopes() {
                 world.request(process, Key(scope, world.setup.keys - 1), 1, false, None);
             }
-            world.processes[process].stage = Stage::Closing(world.cluster.now);
-            world.cluster.leave(world.processes[process].address);
-            world.follow_closing_processes();
-            if world.processes[process].stage != Stage::Ended {
-                world.follow_updates();
-            }
+            world.leave(process);
         });
+    }
+
+    pub fn leave(&mut self, process: ProcessId) {
+        self.processes[process].stage = Stage::Closing(self.cluster.now);
+        self.cluster.leave(self.processes[process].address);
+        self.follow_closing_processes();
+        if self.processes[process].stage != Stage::Ended {
+            self.follow_updates();
+        }
+    }
+
+    pub fn kill(&mut self, process: ProcessId) {
+        self.follow_vouchers();
+        self.follow_updates();
+        self.cluster.crash(self.processes[process].address);
+        self.end(process, false);
     }
 
     fn end(&mut self, process: ProcessId, has_handed_over: bool) {
         self.processes[process].stage = Stage::Ended;
         self.abandon_operations(process);
         self.abandon_vouchers(process);
+        self.take_last_file(process);
+        if self.is_stopping() {
+            // What is lost depends on the files with which the nodes return.
+            return;
+        }
         if has_handed_over {
             self.note_handed_over(process);
         } else {
@@ -244,7 +269,11 @@ impl World<'_> {
             cluster.all_see_all() && cluster.running_nodes().iter().all(|node| !cluster.table(*node).is_reduced())
         };
         let deadline = self.cluster.now + secs(600);
-        while !self.is_idle() || self.running().len() != self.setup.seats || !is_whole(&self.cluster) {
+        while !self.is_idle()
+            || self.is_stopping()
+            || self.running().len() != self.occupied_seats()
+            || !is_whole(&self.cluster)
+        {
             if self.cluster.now > deadline {
                 return self.fail(None, "the cluster does not recover".to_owned());
             }

@@ -14,6 +14,8 @@ use super::setup::Scope;
 pub enum Exception {
     /// All processes that had an update ended before another one received it.
     LostUpdate,
+    /// After a stop of all nodes, none returned with a snapshot that had the update.
+    NotInSnapshots,
     /// The key's permits exceeded the debt limit.
     DebtLimit,
     /// A node reported a partial merge while nodes lacked each other's updates of the key.

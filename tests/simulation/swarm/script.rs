@@ -2,11 +2,15 @@
 
 use std::{fmt, time::Duration};
 
-use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus, seq::IndexedRandom};
+use rand::{
+    RngExt, SeedableRng,
+    rngs::Xoshiro256PlusPlus,
+    seq::{IndexedRandom, SliceRandom},
+};
 
 use super::{
     millis, secs,
-    setup::{Fault, Feature, LONG_BAN, Scope, Setup},
+    setup::{Fault, Feature, LONG_BAN, Restores, Scope, Setup},
 };
 use crate::sim::network::Link;
 
@@ -14,6 +18,8 @@ use crate::sim::network::Link;
 pub const BEGIN: Duration = secs(7);
 /// The most faults in a script. Each may start one more node in a seat.
 pub const MAX_FAULTS: usize = 10;
+/// The most stops of all nodes in a script.
+pub const MAX_STOPS: usize = 2;
 
 #[derive(Clone, Debug)]
 pub struct Step {
@@ -59,11 +65,33 @@ pub enum Action {
     },
     /// Starts a new node. The old one closes when both have served for this time.
     Deploy(Duration),
+    StopAll(Stop),
     Clock(ClockStep, Duration),
     NewSecret,
     Flood {
         first_key: usize,
     },
+}
+
+/// A stop of all nodes, and their return.
+#[derive(Clone, Debug)]
+pub struct Stop {
+    /// For each seat, when its node stops, and whether it closes instead of being killed.
+    pub ends: Vec<(Duration, bool)>,
+    /// The nodes that return. A seat that is not listed stays empty.
+    pub returns: Vec<Return>,
+    pub keeps_addresses: bool,
+    /// Whether discovery lists the nodes that have not started yet.
+    pub lists_all: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct Return {
+    pub seat: usize,
+    /// The time since the last node has stopped.
+    pub after: Duration,
+    /// The seats whose files the node restores.
+    pub files: Vec<(usize, Restores)>,
 }
 
 /// The end of a reservation.
@@ -125,6 +153,7 @@ pub fn write(setup: &Setup) -> Vec<Step> {
     if setup.has(Feature::Vouchers) {
         author.redeem_before_crashes();
     }
+    author.add(setup.snapshots.map_or(0, |snapshots| snapshots.stops), |author, _| author.stop());
     author.steps.sort_by_key(|step| step.at);
     author.steps
 }
@@ -211,6 +240,34 @@ impl Author<'_> {
 
     fn acquire(&mut self) -> Action {
         Action::Acquire { key: self.rng.random_range(0..super::slots::KEYS), hold: self.up_to(secs(3)) }
+    }
+
+    fn stop(&mut self) -> Action {
+        let (seats, is_orderly) = (self.setup.seats, self.rng.random_bool(0.6));
+        let spread = *[millis(1), millis(50), secs(2), secs(6)].choose(&mut self.rng).expect("a time");
+        let ends = (0..seats).map(|_| (self.up_to(spread), is_orderly || self.rng.random())).collect();
+        // After an orderly stop, each file returns within `key_ttl`.
+        let longest = if is_orderly { self.setup.key_ttl.min(secs(12)) } else { secs(30) };
+        let (down, spread) = (self.up_to(longest / 4), if self.rng.random() { millis(300) } else { longest * 3 / 4 });
+        let mut order: Vec<usize> = (0..seats).collect();
+        order.shuffle(&mut self.rng);
+        let mut returns: Vec<Return> = Vec::new();
+        for seat in order {
+            let choices = [Restores::Last, Restores::Last, Restores::Old, Restores::Nothing];
+            let file =
+                (seat, if is_orderly { Restores::Last } else { *choices.choose(&mut self.rng).expect("a file") });
+            match returns.last_mut().filter(|_| self.rng.random_bool(0.15)) {
+                Some(other) => other.files.push(file),
+                None => returns.push(Return { seat, after: down + self.up_to(spread), files: vec![file] }),
+            }
+        }
+        // The seats whose files went to other nodes may get new nodes.
+        for seat in 0..seats {
+            if returns.iter().all(|of| of.seat != seat) && self.rng.random() {
+                returns.push(Return { seat, after: down + self.up_to(spread), files: Vec::new() });
+            }
+        }
+        Action::StopAll(Stop { ends, returns, keeps_addresses: self.rng.random(), lists_all: self.rng.random() })
     }
 
     fn fault(&mut self, seat: usize) -> Action {

@@ -89,6 +89,26 @@ pub struct Setup {
     pub anti_entropy_interval: Duration,
     pub limits: Limits,
     pub link: Link,
+    /// `None` if the nodes save no snapshots.
+    pub snapshots: Option<Snapshots>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Snapshots {
+    pub interval: Duration,
+    /// The file of a node that replaces another one.
+    pub of_successors: Restores,
+    /// How often all nodes stop.
+    pub stops: u64,
+}
+
+/// Which file of its seat a node restores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Restores {
+    Last,
+    /// The oldest one that has not been restored yet.
+    Old,
+    Nothing,
 }
 
 impl Scope {
@@ -162,6 +182,11 @@ impl Setup {
             anti_entropy_interval: millis(pick(rng, &[500, 1_000, 1_000, 2_000])),
             limits,
             link: Link::LAN.with_delay(Duration::from_micros(pick(rng, &[200, 1_000, 5_000]))),
+            snapshots: rng.random_bool(0.5).then(|| Snapshots {
+                interval: secs(pick(rng, &[1, 4, 30])),
+                of_successors: pick(rng, &[Restores::Last, Restores::Last, Restores::Old, Restores::Nothing]),
+                stops: pick(rng, &[0, 1, 1, 2]),
+            }),
         }
     }
 
@@ -208,13 +233,14 @@ impl Setup {
 
     /// Returns the settings of a node that starts with these secrets.
     pub fn tuning(&self, secrets: Option<Secrets>) -> Box<dyn Fn(&mut EngineConfig)> {
-        let Self { policy, key_ttl, sync_interval, anti_entropy_interval, limits, .. } = *self;
+        let Self { policy, key_ttl, sync_interval, anti_entropy_interval, limits, snapshots, .. } = *self;
         Box::new(move |config| {
             config.on_partition = policy;
             config.key_ttl = key_ttl;
             config.pace.sync_interval = sync_interval;
             config.pace.anti_entropy_interval = anti_entropy_interval;
             config.limits = limits;
+            config.expects_snapshots = snapshots.is_some();
             config.digest_key = secrets.as_ref().map(|_| DigestKey::new([1, 2]));
             config.secrets.clone_from(&secrets);
         })

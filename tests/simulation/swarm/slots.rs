@@ -113,8 +113,9 @@ impl World<'_> {
         if !self.setup.has(Feature::InFlight) || !self.cluster.running_nodes().iter().all(has_majority) {
             return;
         }
+        let seats: Vec<usize> = (0..self.setup.seats).filter(|seat| self.serving(*seat).is_some()).collect();
         for turn in 0..=LIMIT as usize {
-            (0..KEYS).for_each(|key| self.acquire(turn % self.setup.seats, key, secs(60)));
+            (0..KEYS).for_each(|key| self.acquire(seats[turn % seats.len()], key, secs(60)));
             self.run_for(secs(1));
         }
         let running = self.operations.running.values().filter(|operation| !operation.is_unknown_to_owner).count();

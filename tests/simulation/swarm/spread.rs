@@ -1,17 +1,22 @@
 //! Which process has received which update. Most exceptions apply only to updates that some process still lacks.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use peerlimit::crdt::Version;
 
 use super::{
     ledger::{CountId, Exception},
-    millis, secs,
+    millis,
+    restarts::Saved,
+    secs,
     world::{ProcessId, World},
 };
 
 /// An admission or a refund that some process may still lack.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Update {
     /// The id of the request.
     id: u64,
@@ -37,6 +42,14 @@ enum State {
     Due(Duration),
     /// The update has at most this version.
     Published(Version),
+}
+
+impl Update {
+    /// Returns whether a process with these versions has the update.
+    fn is_among(&self, received: &[Version]) -> bool {
+        let received = received.get(self.origin).copied().unwrap_or_default();
+        matches!(self.state, State::Published(version) if version <= received)
+    }
 }
 
 impl World<'_> {
@@ -71,8 +84,30 @@ impl World<'_> {
     }
 
     fn has_received(&self, process: ProcessId, update: &Update) -> bool {
-        let received = self.processes[process].received.get(update.origin).copied().unwrap_or_default();
-        process == update.origin || matches!(update.state, State::Published(version) if version <= received)
+        process == update.origin || update.is_among(&self.processes[process].received)
+    }
+
+    /// Follows the updates again that a restored process lacks.
+    pub fn recall_updates(&mut self, process: ProcessId) {
+        let (had, lacked) =
+            std::mem::take(&mut self.restarts.spread).into_iter().partition(|of| self.has_received(process, of));
+        self.restarts.spread = had;
+        self.updates.extend::<Vec<Update>>(lacked);
+        let mut origins: BTreeMap<CountId, BTreeSet<ProcessId>> = BTreeMap::new();
+        self.updates.iter().for_each(|update| _ = origins.entry(update.count).or_default().insert(update.origin));
+        self.updates.iter_mut().for_each(|update| update.is_contested |= origins[&update.count].len() > 1);
+    }
+
+    /// Excuses the updates that none of the `files` has, now that all processes have ended.
+    pub fn note_unsaved_updates(&mut self, files: &[&Saved]) {
+        self.restarts.spread.append(&mut self.updates);
+        self.restarts.spread.retain(|update| {
+            let is_saved = files.iter().any(|file| update.is_among(&file.received));
+            if !is_saved {
+                self.ledger.account(update.count).allow(update.id, Exception::NotInSnapshots, -update.permits);
+            }
+            is_saved
+        });
     }
 
     /// Returns the admitted and the refunded permits of a count that a process may lack. With `None`, returns those
@@ -100,7 +135,7 @@ impl World<'_> {
             has_partial_merge |= std::mem::replace(&mut process.partial_merges, partial_merges) != partial_merges;
         }
         self.postpone_waiting_refunds();
-        let mut updates = std::mem::take(&mut self.updates);
+        let (mut updates, may_merge_partially) = (std::mem::take(&mut self.updates), self.may_merge_partially());
         updates.retain_mut(|update| {
             let origin = &self.processes[update.origin];
             if matches!(update.state, State::Due(uptime) if uptime <= origin.uptime) {
@@ -113,7 +148,7 @@ impl World<'_> {
             if matches!(update.state, State::Due(_)) && is_link_slow && running.iter().any(is_dropped) {
                 self.ledger.account(update.count).allow(update.id, Exception::DroppedInTransit, update.permits);
             }
-            if has_partial_merge && (update.is_contested || update.permits < 0) {
+            if has_partial_merge && may_merge_partially && (update.is_contested || update.permits < 0) {
                 let account = self.ledger.account(update.count);
                 account.allow(update.id, Exception::PartialMerge, -update.permits);
                 // Without a baseline, a node subtracts the whole cell of a refund, with the refunds before it.
@@ -121,7 +156,13 @@ impl World<'_> {
                     account.allow_refunds_to_repeat();
                 }
             }
-            !running.iter().all(|process| self.has_received(*process, update))
+            // A snapshot can have an update only once its version is known.
+            let is_known = self.setup.snapshots.is_none() || matches!(update.state, State::Published(_));
+            let has_spread = is_known && running.iter().all(|process| self.has_received(*process, update));
+            if has_spread && self.setup.snapshots.is_some() {
+                self.restarts.spread.push(update.clone());
+            }
+            !has_spread
         });
         self.updates = updates;
     }
@@ -162,8 +203,13 @@ impl World<'_> {
 
     /// Forgets the updates of a process that has closed on a healthy network. A peer must have all of them.
     pub fn note_handed_over(&mut self, closed: ProcessId) {
-        let last = self.processes[closed].received[closed];
-        for update in self.updates.iter_mut().filter(|update| update.origin == closed) {
+        self.note_published(closed, self.processes[closed].received[closed]);
+    }
+
+    /// Records that a process has published all its updates, up to the version `last`.
+    pub fn note_published(&mut self, closed: ProcessId, last: Version) {
+        for update in self.updates.iter_mut().chain(&mut self.restarts.spread).filter(|update| update.origin == closed)
+        {
             if matches!(update.state, State::Due(_)) {
                 update.state = State::Published(last);
             }

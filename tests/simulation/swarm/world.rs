@@ -18,7 +18,8 @@ use super::{
     clients::Clients,
     ledger::{Exception, Ledger},
     millis,
-    script::{Key, MAX_FAULTS, Step},
+    restarts::Restarts,
+    script::{Key, MAX_FAULTS, MAX_STOPS, Step},
     secs,
     setup::{Feature, Scope, Setup},
     slots::Operations,
@@ -54,6 +55,7 @@ pub struct World<'a> {
     pub clients: Clients,
     pub vouchers: Vouchers,
     pub operations: Operations,
+    pub restarts: Restarts,
     /// The number of secrets that have replaced the first one; `None` while another one is being rolled out.
     pub rotations: Option<u8>,
     /// The last time at which a link was cut, a process was paused or crashed, a clock jumped, or the cluster was split.
@@ -136,9 +138,10 @@ impl<'a> World<'a> {
     }
 
     fn new(setup: &'a Setup, trace: bool) -> Self {
-        let addresses = setup.seats * (MAX_FAULTS + 1);
+        let addresses = setup.seats * (MAX_FAULTS + MAX_STOPS + 1);
         let mut cluster = Cluster::new(setup.seed, addresses, setup.quota(Scope::Vouchers), setup.link, |_| {});
         cluster.trace = trace;
+        cluster.last_files = setup.snapshots.map(|_| BTreeMap::new());
         let is_strict = setup.has(Feature::Strict) && setup.has(Feature::Vouchers);
         cluster.waiting_for_owners = Waiting { timeout: millis(200), refuses: is_strict };
         let mut world = Self {
@@ -151,6 +154,7 @@ impl<'a> World<'a> {
             clients: Clients::default(),
             vouchers: Vouchers::default(),
             operations: Operations::default(),
+            restarts: Restarts::default(),
             rotations: Some(0),
             last_disorder: Duration::ZERO,
             last_split: Duration::ZERO,
@@ -222,6 +226,7 @@ impl<'a> World<'a> {
                 self.follow_operations();
                 self.follow_updates();
                 self.follow_bans();
+                self.follow_restarts();
                 self.trace_counts();
             } else if next_task <= self.cluster.now {
                 let (_, task) = self.agenda.pop_first().expect("a task is due");

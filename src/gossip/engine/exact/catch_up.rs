@@ -108,11 +108,12 @@ impl Engine {
     }
 
     /// Returns whether a peer has reported updates that this node may lack.
-    pub(super) fn lags_behind(&self, member: &Member) -> bool {
+    pub(super) fn lags_behind(&self, member: &Member, now: Timestamp) -> bool {
         let Some(holdings) = member.holdings.as_ref().filter(|of| of.fetch != Fetch::Completed) else { return false };
         let log = self.replica.log();
         let histories = holdings.history_from.zip(self.replica.history_from);
         (self.exact.handover.catch_up.returned.is_some() && member.stays())
+            || (member.stays() && self.may_have_restored_more(member.addr, now))
             || histories.is_some_and(|(theirs, own)| theirs < own)
             || holdings.versions.iter().any(|(run, version)| log.version_of(*run) < *version)
     }
@@ -126,7 +127,8 @@ impl Engine {
         }
         let lacks_levels =
             handover.role == Role::Candidate && !handover.members.is_empty() && self.exchanges.awaits_levels();
-        !handover.gains_keys() || (!lacks_levels && !handover.members.values().any(|member| self.lags_behind(member)))
+        !handover.gains_keys()
+            || (!lacks_levels && !handover.members.values().any(|member| self.lags_behind(member, now)))
     }
 
     /// Opens exchanges with the peers that have updates which this node lacks.
@@ -140,7 +142,7 @@ impl Engine {
         let (catch_up, members) = (&handover.catch_up, handover.members.iter());
         let most = if catch_up.returned.is_some() { 1 } else { CatchUp::MAX_FETCHES };
         let is_free = |run: &RunId| !catch_up.fetches.values().any(|peer| peer == run);
-        let ahead = members.filter(|(run, member)| is_free(run) && self.lags_behind(member));
+        let ahead = members.filter(|(run, member)| is_free(run) && self.lags_behind(member, now));
         let room = most.saturating_sub(catch_up.fetches.len());
         for (run, addr) in ahead.map(|(run, member)| (*run, member.addr)).take(room).collect::<Vec<_>>() {
             let id = self.open_for_handover(addr, now);

@@ -146,7 +146,8 @@ impl Engine {
     /// Returns the first few peers that hold up the round.
     fn awaited_peers(&self, now: Timestamp) -> Vec<SocketAddr> {
         let handover = &self.exact.handover;
-        let awaited = handover.members.values().filter(|of| !handover.has_reported(of, now) || self.lags_behind(of));
+        let awaited =
+            handover.members.values().filter(|of| !handover.has_reported(of, now) || self.lags_behind(of, now));
         awaited.map(|member| member.addr).take(8).collect()
     }
 }

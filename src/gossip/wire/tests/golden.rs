@@ -59,7 +59,7 @@ fn frame_of_deltas_matches_its_golden_bytes() {
 
 #[test]
 fn sync_messages_match_their_golden_bytes() {
-    let held = |run, version, age_secs| HeldRun { run, version: Version::from_raw(version), age_secs };
+    let held = |run, version, age_secs| HeldRun { run, version: Version::from_raw(version), age_secs, started: None };
     let cell = |run, epoch, permits, version, age_secs| RunCell {
         run,
         count: Count { epoch: Epoch::from_raw(epoch), permits },
@@ -80,8 +80,13 @@ fn sync_messages_match_their_golden_bytes() {
             cells: [cell(OTHER, 2, 1, 7, u32::MAX)].into_iter().collect(),
         },
     ];
-    let covered =
-        Covered { run: RUN, from: Version::NONE, to: Version::from_raw(300), dropped: Some(Epoch::from_raw(2)) };
+    let covered = Covered {
+        run: RUN,
+        from: Version::NONE,
+        to: Version::from_raw(300),
+        dropped: Some(Epoch::from_raw(2)),
+        replaced: None,
+    };
     let pinned = [
         (SyncMessage::Start, "0301"),
         (
@@ -118,6 +123,7 @@ fn sync_messages_match_their_golden_bytes() {
 #[test]
 fn summaries_notes_and_scopes_match_their_golden_bytes() {
     let summary = Summary {
+        coverage: None,
         history_from: Some(300),
         digest_check: 1,
         scopes_check: 2,
@@ -127,7 +133,10 @@ fn summaries_notes_and_scopes_match_their_golden_bytes() {
         origin: Default::default(),
     };
     let dropped = crate::crdt::Dropped { run: RUN, epoch: Epoch::from_raw(2), version: Version::from_raw(9) };
-    let mut batch = RecordBatch::with_notes(Duration::ZERO, Notes { sends_all_levels: true, dropped: vec![dropped] });
+    let mut batch = RecordBatch::with_notes(
+        Duration::ZERO,
+        Notes { sends_all_levels: true, dropped: vec![dropped], lacks_replaced: false },
+    );
     let (scope, digest) = (ScopeId::from_raw(5), Digest::from_bytes([7; 16]));
     let record = KeyRecord { scope, digest, missing: Some(Missing::from_raw(3)), cells: Default::default() };
     assert!(batch.push_key((record, None), Fidelity::Authoritative).is_ok());

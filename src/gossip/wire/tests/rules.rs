@@ -38,6 +38,7 @@ fn bans_and_quotas_keep_their_bytes() {
     batch.set_quota(key(), quota());
     let ban_checks = std::array::from_fn(|shard| u64::from(shard == 0));
     let summary = Summary {
+        coverage: None,
         history_from: None,
         digest_check: 1,
         scopes_check: 2,
@@ -49,7 +50,19 @@ fn bans_and_quotas_keep_their_bytes() {
     let mut restored = Summary { ban_checks: Default::default(), ..summary };
     restored.origin.add(SnapshotId { restored_at: 9, saved_at: 7, history_from: 6, checksum: 8 });
     (restored.origin.refunded_at, restored.origin.forgotten_refund_at) = (5, 4);
+    let coverage = Coverage { keeps_runs: true, has_all_counts: false, forgotten: Some(Starts { first: 3, last: 4 }) };
+    let covering = Summary { ban_checks: Default::default(), coverage: Some(coverage), ..summary };
+    let (run, version) = (RunId::from_raw(5), Version::from_raw);
+    let held = HeldRun { run, version: version(9), age_secs: 1, started: Some(7) };
+    let covered = Covered { run, from: version(1), to: version(9), dropped: None, replaced: Some(version(6)) };
+    let notes = Notes { lacks_replaced: true, ..Notes::default() };
     for (message, bytes) in [
+        (
+            SyncMessage::Versions(vec![held], Some(covering)),
+            "0301 0500000000000000 09 01 00010200 72756e73 01 00 010304 01 0107".into(),
+        ),
+        (SyncMessage::Done(vec![covered]), "0501 0500000000000000 01 09 00 7265706c 01 0103".into()),
+        (SyncMessage::Records(RecordBatch::with_notes(Duration::ZERO, notes)), "0400 000000 0000 00 7265706c".into()),
         (SyncMessage::Versions(Vec::new(), Some(restored)), "0300 00010200 736e6170 05 04 01 09070608".into()),
         (SyncMessage::Bans(Duration::ZERO, vec![ban]), format!("0800 01 0500000000000000 {KEY} 09 08 fb2c01 07 0a")),
         (

@@ -3,6 +3,7 @@
 use foca::Codec;
 
 use super::*;
+use crate::gossip::SnapshotId;
 
 proptest! {
     #![proptest_config(config(200))]
@@ -117,19 +118,39 @@ fn full_batch_rejects_further_records() {
 
 #[test]
 fn lists_of_runs_are_cut_to_fit_into_a_frame() {
-    let held =
-        |run: u64| HeldRun { run: RunId::from_raw(run), version: Version::from_raw(u64::MAX), age_secs: u32::MAX };
+    let held = |run: u64| HeldRun {
+        run: RunId::from_raw(run),
+        version: Version::from_raw(u64::MAX),
+        age_secs: u32::MAX,
+        started: None,
+    };
     let covered = |run: u64| Covered {
         run: RunId::from_raw(run),
         from: Version::from_raw(u64::MAX),
         to: Version::from_raw(u64::MAX),
         dropped: Some(Epoch::from_raw(u32::MAX)),
+        replaced: Some(Version::NONE),
     };
     let many = MAX_RUNS as u64 + 100;
     let body = SyncMessage::Versions((0..many).map(held).collect(), None).encode();
     assert!(!body.is_empty() && HEADER_LEN + body.len() <= MAX_STREAM_FRAME);
     let back = SyncMessage::decode(&body);
     assert!(matches!(&back, Ok(SyncMessage::Versions(runs, None)) if runs.len() == MAX_RUNS));
+    let started = |run| HeldRun { started: Some(u64::MAX), ..held(run) };
+    let mut summary = Summary {
+        history_from: Some(u64::MAX),
+        digest_check: u64::MAX,
+        scopes_check: u64::MAX,
+        is_loading: false,
+        ban_checks: [u64::MAX; 32],
+        wall_millis: Some(u64::MAX),
+        origin: Default::default(),
+        coverage: Some(Coverage::default()),
+    };
+    let id = |checksum| SnapshotId { restored_at: u64::MAX, saved_at: u64::MAX, history_from: u64::MAX, checksum };
+    (0..16).for_each(|checksum| summary.origin.add(id(checksum)));
+    let body = SyncMessage::Versions((0..many).map(started).collect(), Some(summary)).encode();
+    assert!(!body.is_empty() && HEADER_LEN + body.len() <= MAX_STREAM_FRAME);
     let body = SyncMessage::Done((0..many).map(covered).collect()).encode();
     assert!(!body.is_empty() && HEADER_LEN + body.len() <= MAX_STREAM_FRAME);
     let back = SyncMessage::decode(&body);

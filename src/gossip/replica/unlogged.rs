@@ -1,0 +1,180 @@
+//! The rules for snapshots without a log. Only files of version 1 and peers of the release 200577bd lead here.
+//!
+//! Such a file does not show which updates it has, so timestamps decide. When two nodes meet, their
+//! [origins](Origin) choose between two cases:
+//!
+//! - **Merge.** A node sends all its levels to a peer that lacks one of its snapshots, and the max law applies.
+//! - **Replace.** If the peer's cluster has outdated a node's snapshots, the node sends no levels, and replaces its own
+//!   with the peer's. The max law would undo the refunds since the snapshot.
+//!
+//! A file with a log counts as one without, if its node meets a peer with which it cannot compare logs.
+
+use std::{mem, time::Duration};
+
+use crate::{
+    bucket::Timestamp,
+    crdt::{RunId, Version},
+};
+
+use super::{
+    super::{Origin, SnapshotId},
+    PeerLog, Replica, Stats,
+};
+
+/// How far apart the last saves of nodes that stop together, or the wall clocks of two nodes, usually are at most.
+const SKEW_MILLIS: u64 = 3_000;
+
+impl Origin {
+    /// Returns whether a cluster with the origin `theirs` and the given history makes these snapshots obsolete.
+    ///
+    /// That needs a later refund, and the cluster must have followed the history of each snapshot up to its save. If
+    /// the cluster `has_run_long`, it may lack the last moments of that history.
+    ///
+    /// A wrong `true` loses counts, and a wrong `false` at worst undoes refunds. So histories are compared for equality,
+    /// which no clock error can cause.
+    fn is_outdated_by(&self, theirs: &Self, history: u64, has_run_long: bool) -> bool {
+        let slack = if has_run_long { SKEW_MILLIS } else { 0 };
+        let is_covered = |id: &SnapshotId| {
+            let covers = |of: &SnapshotId| {
+                of.history_from == id.history_from && of.saved_at.saturating_add(slack) >= id.saved_at
+            };
+            id.history_from == history || theirs.snapshots().iter().any(covers)
+        };
+        let misses_refund = |id: &SnapshotId| {
+            if id.history_from == history {
+                theirs.refunded_at != 0 && theirs.refunded_at.saturating_add(SKEW_MILLIS) > id.saved_at
+            } else {
+                // The cluster subtracts the refunds that its log still has.
+                theirs.forgotten_refund_at > id.saved_at
+            }
+        };
+        self.beyond(theirs).all(is_covered)
+            && self.beyond(theirs).max_by_key(|id| id.saved_at).is_some_and(misses_refund)
+    }
+
+    /// Like [`Origin::is_outdated_by`], for a peer that has no history yet: its snapshots contain a later refund.
+    fn lacks_refunds_of(&self, theirs: &Self) -> bool {
+        self.newest() < theirs.forgotten_refund_at
+            && theirs.forgotten_refund_at <= theirs.newest()
+            && self.is_outdated_by(theirs, u64::MAX, false)
+    }
+
+    /// Returns whether the cells of a history can be added to these snapshots: the snapshots reflect none of the cells,
+    /// and no refund is missing from the cells.
+    fn precedes(&self, theirs: &Self, history: u64) -> bool {
+        theirs.forgotten_refund_at < history
+            && self.beyond(theirs).all(|id| id.saved_at < history && id.history_from != history)
+    }
+}
+
+impl Replica {
+    /// Returns the snapshots that this node's levels include.
+    pub(in super::super) fn origin(&self) -> Origin {
+        self.snapshot_state.origin()
+    }
+
+    pub(super) fn note_refund(&self, now: Timestamp) {
+        self.snapshot_state.change_origin(|origin| origin.refunded_at = origin.refunded_at.max(self.wall_millis(now)));
+    }
+
+    /// Treats the restored logs as unknown, because a peer cannot compare its log with them.
+    pub(super) fn give_up_restored_logs(
+        &mut self,
+        peer: &PeerLog,
+        may_be_alive: impl Fn(RunId) -> bool,
+        now: Timestamp,
+    ) {
+        // Later, the peer's cluster has had the time to get all that the snapshots had.
+        if self.is_young(now) {
+            let whole = self.snapshot_state.origin_without_log();
+            self.snapshot_state.change_origin(|origin| origin.merge(&whole));
+        }
+        // The peer takes all cells for younger than this history, and would add them to a snapshot that has them.
+        let history = self.history_from.unwrap_or(self.wall_clock.1);
+        self.forget_runs_if(|run, started| {
+            started < history && peer.version_of(run) == Version::NONE && !may_be_alive(run)
+        });
+    }
+
+    /// Records that the log may lack refunds, if it has dropped or restarted cells.
+    pub(super) fn note_forgotten_refunds(&self, now: Timestamp) {
+        if !self.awaits_snapshots(now) || self.log.all_dropped().next().is_some() {
+            self.snapshot_state.change_origin(|origin| origin.forgotten_refund_at = origin.refunded_at);
+        }
+    }
+
+    /// Returns whether the peer's levels must replace those of this node. `peer_started` is the start of the peer's run.
+    pub(in super::super) fn is_outdated_by(&self, peer: &PeerLog, peer_started: u64) -> bool {
+        let (own, is_joining) = (self.origin(), self.history_from.is_none());
+        // The permits of dropped cells exist only in this node's levels.
+        if !is_joining && self.log.dropped_version(self.log.own()) != Version::NONE {
+            return false;
+        }
+        // A node of the release 6bbf910 reports no history.
+        let Some(summary) = &peer.summary else { return !own.snapshots().is_empty() && peer_started <= own.newest() };
+        if summary.digest_check != self.table.scopes().digest_check() {
+            return false;
+        }
+        match summary.history_from {
+            Some(theirs) => {
+                let age = Duration::from_millis(self.wall_clock.1.saturating_sub(theirs));
+                self.history_from.is_none_or(|history| theirs < history)
+                    && own.is_outdated_by(&summary.origin, theirs, age >= self.key_ttl)
+            }
+            None => is_joining && own.lacks_refunds_of(&summary.origin),
+        }
+    }
+
+    /// Prepares an exchange in which both nodes merge their levels. Call this before records arrive.
+    pub(in super::super) fn prepare_merge(&mut self, peer: &PeerLog, now: Timestamp) {
+        let (Some(summary), own) = (&peer.summary, self.origin()) else { return };
+        let follows_snapshot = summary.history_from.filter(|history| {
+            self.history_from.is_none_or(|own| *history < own)
+                && !summary.origin.includes(&own)
+                && own.precedes(&summary.origin, *history)
+        });
+        let age_of = |history| Duration::from_millis(self.wall_millis(now).saturating_sub(history));
+        if let Some(age) = follows_snapshot.map(age_of) {
+            self.note_new_history(peer, now.saturating_sub(age));
+        }
+        self.snapshot_state.change_origin(|origin| origin.merge_refunds(&summary.origin));
+    }
+
+    /// Returns whether the peer's levels may reflect cells that the peer does not have, through a snapshot.
+    pub(super) fn may_overlap(&self, peer: &PeerLog) -> bool {
+        let (Some(summary), Some(history), own) = (&peer.summary, self.history_from, self.origin()) else {
+            return false;
+        };
+        summary.history_from.is_none_or(|theirs| history < theirs)
+            && !own.includes(&summary.origin)
+            && !summary.origin.precedes(&own, history)
+    }
+
+    /// Records that all levels of the peer were merged. Returns whether they include further snapshots.
+    pub(in super::super) fn inherit_origin(&mut self, peer: &PeerLog) -> bool {
+        let Some(summary) = &peer.summary else { return false };
+        if let Some((own, theirs)) = self.history_from.zip(summary.history_from) {
+            self.set_history_from(own.min(theirs));
+        }
+        let gains = !self.origin().includes(&summary.origin);
+        self.snapshot_state.change_origin(|origin| origin.merge(&summary.origin));
+        gains
+    }
+
+    /// Completes a transfer whose levels have replaced those of this node.
+    pub(in super::super) fn finish_replacing(&mut self, peer: &mut PeerLog, now: Timestamp, stats: &mut Stats) {
+        // A node of the release 6bbf910 does not send all levels.
+        if peer.notes.sends_all_levels {
+            self.clear_unsent_keys(peer, |_| true, now, stats);
+        }
+        self.snapshot_state.change_origin(|origin| {
+            let former = mem::take(origin);
+            origin.merge_refunds(&former);
+        });
+        self.snapshot_state.forget_logged();
+        tracing::warn!(
+            "the cluster has refunds from after the snapshot; using its counts, and dropping any admissions that only the \
+             snapshot had"
+        );
+    }
+}

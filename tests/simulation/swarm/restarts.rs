@@ -1,0 +1,205 @@
+//! Snapshots, and stops of all nodes.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use peerlimit::{crdt::Version, gossip::EngineConfig};
+
+use super::{
+    script::{Action, Key, Return, Step, Stop},
+    secs,
+    setup::Restores,
+    spread::Update,
+    world::{Process, ProcessId, Stage, World},
+};
+use crate::sim::cluster::File;
+
+#[derive(Debug, Default)]
+pub struct Restarts {
+    /// The oldest file of each seat that has not been restored yet, and the last one.
+    disks: BTreeMap<usize, [Saved; 2]>,
+    /// When each process saves its next snapshot.
+    next_saves: BTreeMap<ProcessId, Duration>,
+    /// The updates that all running processes have had. A snapshot may lack them.
+    pub spread: Vec<Update>,
+    progress: Option<Progress>,
+    /// The addresses that discovery lists, although their nodes may not have started yet.
+    pub listed: Vec<usize>,
+    /// The number of seats that have stayed empty after the last stop.
+    empty_seats: usize,
+    /// The end of the last fault that can make a node miss more updates than its peers keep.
+    last_absence: Option<Duration>,
+}
+
+/// How far a stop of all nodes has come.
+#[derive(Debug)]
+enum Progress {
+    Stopping(Stop),
+    /// This many nodes have not started yet.
+    Returning(usize),
+}
+
+/// A snapshot.
+#[derive(Clone, Debug)]
+pub struct Saved {
+    pub bytes: Vec<u8>,
+    /// As in [`Process::received`].
+    pub received: Vec<Version>,
+}
+
+impl World<'_> {
+    /// Returns whether all nodes are stopping, or not all of them have become ready again.
+    pub fn is_stopping(&self) -> bool {
+        self.restarts.progress.is_some()
+    }
+
+    pub fn occupied_seats(&self) -> usize {
+        self.setup.seats - self.restarts.empty_seats
+    }
+
+    /// Returns whether a reported partial merge excuses a count. It does not if the logs have room, and nothing has
+    /// happened lately but deploys and orderly stops.
+    pub fn may_merge_partially(&self) -> bool {
+        let has_room = self.setup.limits.max_cells >= EngineConfig::limits_in(4 << 20).max_cells;
+        let was_absent = self.restarts.last_absence.is_some_and(|until| self.cluster.now < until + secs(60));
+        self.setup.snapshots.is_none() || !has_room || was_absent
+    }
+
+    pub fn note_fault(&mut self, step: &Step) {
+        let length = match &step.action {
+            Action::Pause(length) | Action::Partition { length, .. } | Action::Clock(_, length) => *length,
+            Action::Crash { restart_after, .. } => *restart_after,
+            Action::Flood { .. } => secs(3),
+            Action::StopAll(stop) if !is_orderly(stop, self.setup.key_ttl) => secs(40),
+            _ => return,
+        };
+        self.restarts.last_absence = self.restarts.last_absence.max(Some(step.at + length));
+    }
+
+    /// Saves the snapshots that are due, and advances a stop of all nodes.
+    pub fn follow_restarts(&mut self) {
+        let Some(snapshots) = self.setup.snapshots else { return };
+        let now = self.cluster.now;
+        for process in self.running() {
+            let (address, due) = (self.processes[process].address, self.restarts.next_saves[&process]);
+            if due <= now && !self.cluster.is_frozen(address) {
+                self.restarts.next_saves.insert(process, now + snapshots.interval);
+                let file = self.cluster.save_published(address);
+                self.store(process, file);
+            }
+        }
+        let is_ready = |id: &ProcessId| self.processes[*id].stage == Stage::Ready;
+        match self.restarts.progress.take() {
+            None => return,
+            Some(Progress::Stopping(stop)) if self.running().is_empty() => self.plan_returns(&stop),
+            Some(Progress::Returning(0)) if self.running().iter().all(is_ready) => self.restarts.listed.clear(),
+            progress => self.restarts.progress = progress,
+        }
+        self.last_disorder = self.last_disorder.max(now);
+    }
+
+    fn store(&mut self, process: ProcessId, File { bytes, versions }: File) {
+        let Process { seat, ref received, .. } = self.processes[process];
+        // A log forgets the versions of runs that have ended.
+        let known =
+            |(id, of): (ProcessId, &Process)| versions.get(&of.run).max(received.get(id)).copied().unwrap_or_default();
+        let saved = Saved { bytes, received: self.processes.iter().enumerate().map(known).collect() };
+        // During a deploy, the disk belongs to the process that has the seat.
+        if self.seats[seat] == process || self.processes[self.seats[seat]].stage == Stage::Ended {
+            let [_, last] = self.restarts.disks.entry(seat).or_insert_with(|| [saved.clone(), saved.clone()]);
+            *last = saved;
+        }
+    }
+
+    /// Stores the snapshot that a process has saved when it closed.
+    pub fn take_last_file(&mut self, process: ProcessId) {
+        let Process { address, run, .. } = self.processes[process];
+        let Some(file) = self.cluster.last_files.as_mut().and_then(|files| files.remove(&address)) else { return };
+        if self.is_stopping() {
+            self.note_published(process, file.versions[&run]);
+        }
+        self.store(process, file);
+    }
+
+    fn file_of(&mut self, seat: usize, restores: Restores) -> Option<Saved> {
+        let [old, last] = self.restarts.disks.get_mut(&seat)?;
+        match restores {
+            Restores::Last => Some(last.clone()),
+            Restores::Old => Some(std::mem::replace(old, last.clone())),
+            Restores::Nothing => None,
+        }
+    }
+
+    /// Starts a process that replaces another one while the cluster keeps running.
+    pub fn start_successor(&mut self, seat: usize, address: usize, overlap: Duration) {
+        let file = self.setup.snapshots.and_then(|snapshots| self.file_of(seat, snapshots.of_successors));
+        self.start(seat, address, overlap, file.as_slice());
+    }
+
+    pub fn note_restored(&mut self, process: ProcessId, files: &[Saved]) {
+        let Some(snapshots) = self.setup.snapshots else { return };
+        self.restarts.next_saves.insert(process, self.cluster.now + snapshots.interval / 2);
+        let newest = |id| files.iter().filter_map(|file| file.received.get(id)).max().copied().unwrap_or_default();
+        self.processes[process].received = (0..self.processes.len()).map(newest).collect();
+        if !files.is_empty() || self.is_stopping() {
+            self.recall_updates(process);
+        }
+    }
+
+    /// Begins a stop of all nodes, unless a node is being replaced.
+    pub fn stop_all(&mut self, stop: &Stop) {
+        let running = self.running();
+        let is_settled = |id: &ProcessId| self.processes[*id].stage == Stage::Ready && self.seats.contains(id);
+        if self.is_stopping() || running.len() != self.occupied_seats() || !running.iter().all(is_settled) {
+            return;
+        }
+        self.restarts.progress = Some(Progress::Stopping(stop.clone()));
+        for process in running {
+            let (after, closes) = stop.ends[self.processes[process].seat];
+            let end = move |world: &mut Self| if closes { world.close_at_once(process) } else { world.kill(process) };
+            self.after(after, move |world| world.when_awake(process, end));
+        }
+    }
+
+    fn close_at_once(&mut self, process: ProcessId) {
+        // The last requests are still unpublished when the process closes.
+        for scope in self.setup.scopes() {
+            self.request(process, Key(scope, self.setup.keys - 1), 1, false, None);
+        }
+        self.abandon_operations(process);
+        self.leave(process);
+    }
+
+    /// Chooses the files, now that all nodes have stopped, and schedules the starts.
+    fn plan_returns(&mut self, stop: &Stop) {
+        let mut starts = Vec::new();
+        for Return { seat, after, files } in &stop.returns {
+            let files: Vec<Saved> =
+                files.iter().filter_map(|(seat, restores)| self.file_of(*seat, *restores)).collect();
+            let address =
+                if stop.keeps_addresses { self.processes[self.seats[*seat]].address } else { self.new_address(*seat) };
+            starts.push((*seat, address, *after, files));
+        }
+        self.note_unsaved_updates(&starts.iter().flat_map(|(.., files)| files).collect::<Vec<_>>());
+        if !is_orderly(stop, Duration::MAX) {
+            self.forget_bans();
+        }
+        self.restarts.listed = starts.iter().map(|(_, address, ..)| *address).filter(|_| stop.lists_all).collect();
+        self.restarts.empty_seats = self.setup.seats - starts.len();
+        self.restarts.progress = Some(Progress::Returning(starts.len()));
+        for (seat, address, after, files) in starts {
+            self.after(after, move |world| {
+                world.start(seat, address, Duration::ZERO, &files);
+                if let Some(Progress::Returning(left)) = &mut world.restarts.progress {
+                    *left -= 1;
+                }
+            });
+        }
+    }
+}
+
+/// Returns whether all nodes close, and their last files return within `key_ttl`.
+fn is_orderly(stop: &Stop, key_ttl: Duration) -> bool {
+    let is_timely =
+        |of: &Return| of.after <= key_ttl && of.files.iter().all(|(_, restores)| *restores == Restores::Last);
+    stop.ends.iter().all(|(_, closes)| *closes) && stop.returns.iter().all(is_timely)
+}
