@@ -105,6 +105,7 @@ use insert::ScopeSizes;
 use outbox::Outbox;
 use publish::Marks;
 use real_levels::RealLevels;
+use rules::RecentLimits;
 use shortage::Shortage;
 use sync::{
     Mutex, OnceLock,
@@ -155,6 +156,7 @@ pub struct Table {
     tiers: Tiers,
     bans: Bans,
     calendar: Calendar,
+    recent_limits: RecentLimits,
     /// Held from the check of new rules until they are in force.
     loading_rules: Mutex<()>,
     /// Whether a gossip task collects admitted permits. `Relaxed` is enough: the flag only changes once, to `false`,
@@ -228,6 +230,7 @@ impl Table {
             tiers: Tiers::default(),
             bans: Bans::new(max_keys),
             calendar: Calendar::default(),
+            recent_limits: RecentLimits::default(),
             loading_rules: Mutex::new(()),
             publishes: options.publish,
             is_attached: AtomicBool::new(options.publish),

@@ -21,6 +21,7 @@ use crate::bucket::Quota;
 pub use book::Plan;
 pub(super) use book::{Assignment, RuleBook};
 pub use load::ScopeSettings;
+pub(super) use named::RecentLimits;
 pub use named::{Named, OwnLimit};
 pub use terms::Terms;
 

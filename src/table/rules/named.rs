@@ -1,14 +1,19 @@
 //! What a caller names with its requests: a plan, a start day, and a limit of the key's own.
 //!
 //! There may be as many limits as keys, but there is room for only a few thousand tiers. A count does not depend on its
-//! limit, so similar limits share a tier, a *step*. Decisions use the exact limit. The step serves where no request
-//! names the limit: when a peer's update arrives, and in an eviction. It is rounded down, so both err towards an
-//! early push, and towards keeping the count.
+//! limit, so similar limits share a tier, a *step*. Decisions use the exact limit. An eviction sees only the step,
+//! which is rounded down, so that a spent key is protected.
+//!
+//! A peer's update can make this node's unpublished permits urgent, which depends on the exact limit too. A key with such
+//! permits has just had a request, so a small cache has its limit. Without it, the step makes the permits urgent early.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
 use crate::{
-    bucket::Quota,
+    bucket::{Gcra, Quota},
     crdt::{Digest, ScopeId},
     table::{KeyQuota, Meter, Plan, ScopeSpec, Table, tiers::Tier},
 };
@@ -41,13 +46,35 @@ impl Named<'_> {
 /// The count that one key may reach in a calendar window.
 #[derive(Clone, Debug)]
 pub struct OwnLimit {
-    count: u64,
+    pub(super) count: u64,
     pub(super) step: Arc<Tier>,
 }
 
 impl OwnLimit {
     pub(super) fn fits(&self, quota: &Quota) -> bool {
         self.step.quota.quota.window() == quota.window()
+    }
+}
+
+/// The limits that callers have last named. Each word has 32 bits of a digest, and the limit. It is only a hint, so
+/// `Relaxed` is enough.
+#[derive(Debug, Default)]
+pub(in crate::table) struct RecentLimits(OnceLock<Box<[AtomicU64]>>);
+
+impl RecentLimits {
+    const PLACES: u64 = 1 << 14;
+
+    pub(super) fn note(&self, digest: Digest, limit: u64) {
+        let places = self.0.get_or_init(|| (0..Self::PLACES).map(|_| AtomicU64::new(0)).collect());
+        let (place, word) = (&places[(digest.word() % Self::PLACES) as usize], digest.word() >> 32 << 32 | limit);
+        if place.load(Relaxed) != word {
+            place.store(word, Relaxed);
+        }
+    }
+
+    fn of(&self, digest: Digest) -> Option<u64> {
+        let word = self.0.get()?[(digest.word() % Self::PLACES) as usize].load(Relaxed);
+        (word >> 32 == digest.word() >> 32).then_some(word & Quota::MAX_BURST)
     }
 }
 
@@ -64,6 +91,15 @@ impl Table {
     /// Returns the limit that stands for the count of a calendar quota, or `None` if there is no room for its step.
     pub fn own_limit(&self, spec: &ScopeSpec, quota: Quota) -> Option<OwnLimit> {
         Some(OwnLimit { count: quota.count(), step: self.tiers.foreign(spec, KeyQuota::step_of(quota))? })
+    }
+
+    /// Returns the meter of a count with the key's exact limit, if `meter` is that of its step. `ruled` is the limit that
+    /// the rules give to the key.
+    pub(in crate::table) fn with_exact_limit(&self, meter: Meter, digest: Digest, ruled: Option<u64>) -> Meter {
+        let limit = ruled.or_else(|| self.recent_limits.of(digest)).zip(digest.window().kind());
+        let quota = limit.and_then(|(limit, kind)| Quota::calendar(limit, kind).ok());
+        let exact = quota.filter(|quota| KeyQuota::step_of(*quota).quota.count() == meter.gcra.burst());
+        exact.map_or(meter, |quota| self.scopes.in_cluster(Meter { gcra: Gcra::new(&quota), ..meter }))
     }
 
     /// Like [`Table::meter_for_request`], for a request with an [`OwnLimit`]. The meter has the largest burst, of which

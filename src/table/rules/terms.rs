@@ -85,6 +85,9 @@ impl Table {
             let quota = named.applied_to(quota);
             if let Some(limit) = named.limit {
                 meter = Meter { name: meter.name, ..self.scopes.in_cluster(limit.step.meter_for(&quota)) };
+                if meter.has_peers() {
+                    self.recent_limits.note(digest, limit.count);
+                }
             }
             window = self.calendar.current(&quota, clock()).filter(|_| meter.gcra.is_window());
         }

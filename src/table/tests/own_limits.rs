@@ -30,9 +30,9 @@ fn assert_urgency(table: &Table, spec: &ScopeSpec, named: Named<'_>, limit: u64)
         table.charge(&meter, terms.digest, Charge::of(permits, NOW), NOW);
     };
     assert!(terms.decide(1, || NOW).allowed);
-    receive(limit / 2);
+    receive(terms.peek(0, || NOW).remaining - 4);
     assert!(!table.is_urgent(), "limit {limit}");
-    receive(terms.peek(0, || NOW).remaining - 3);
+    receive(1);
     assert!(table.is_urgent(), "limit {limit}");
 }
 

@@ -151,7 +151,7 @@ impl Table {
                 self.check_zone(spec, digest, (plan, own.as_ref()), now);
             }
         }
-        let own = own.map(|own| own.tier);
+        let (ruled, own) = own.map(|own| (own.quota.count(), own.tier)).unzip();
         // This node's rules apply, unless they could not hold all that the peer admits.
         let holds = |own: &Arc<Tier>, reported: KeyQuota| own.quota.quota.burst_size() >= reported.quota.burst_size();
         let tier = match reported {
@@ -162,12 +162,13 @@ impl Table {
         };
         let wanted = tier.as_ref().map_or_else(|| spec.meter(), |tier| self.meter_of(tier));
         let chain = self.index.lock(self.place(digest));
-        match self.find(&chain, spec.index(), digest) {
+        let meter = match self.find(&chain, spec.index(), digest) {
             Some(seat) if adopt == Adopt::Always || seat.tat().is_full_since(now) => {
                 self.try_move(&seat, spec, wanted, now)
             }
             Some(seat) => self.held_meter(&seat, spec, now).0,
             None => wanted,
-        }
+        };
+        if plan.is_none() && meter.gcra.is_window() { self.with_exact_limit(meter, digest, ruled) } else { meter }
     }
 }
