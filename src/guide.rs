@@ -9,8 +9,9 @@
 //! | `reservations` | Costs that are not known until the response ends. With the feature `tower`. |
 //! | `priorities` | Keeping permits for interactive requests. With the feature `tower`. |
 //! | `soft_limits` | Warnings instead of refusals. With the feature `tower`. |
-//! | [`windows`] | Quotas for a calendar day or month, time zones, wrong clocks. |
+//! | [`windows`] | Quotas for a calendar day or month, start days, time zones, wrong clocks. |
 //! | [`rules`] | Plans, quotas for single customers, bans and lockouts. |
+//! | [`paid_plan`] | Plans, billing days, teams, usage and prepaid credits in one service. |
 //! | [`operations`] | Changing quotas, blocking keys, waiting for permits, costs that are known only after a request. |
 //! | [`snapshots`] | Counts that survive a stop of all nodes. |
 //! | `configuration` | Which settings matter; files and environment variables. With the feature `config`. |
@@ -34,6 +35,9 @@ pub mod windows {}
 
 #[doc = include_str!("guide/rules.md")]
 pub mod rules {}
+
+#[doc = include_str!("guide/paid_plan.md")]
+pub mod paid_plan {}
 
 #[doc = include_str!("guide/exact.md")]
 pub mod exact {}

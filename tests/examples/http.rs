@@ -22,14 +22,14 @@ fn start(name: &str, args: &[&str]) -> Child {
 }
 
 /// A running server example. Dropping it kills the process.
-struct Replica {
+pub(crate) struct Replica {
     process: Child,
     output: BufReader<ChildStdout>,
     listen: String,
 }
 
 impl Replica {
-    fn start(name: &str, args: &[&str]) -> Self {
+    pub(crate) fn start(name: &str, args: &[&str]) -> Self {
         let mut process = start(name, &[&["--listen", "127.0.0.1:0"], args].concat());
         let mut output = BufReader::new(process.stdout.take().unwrap());
         let mut line = String::new();
@@ -44,9 +44,18 @@ impl Replica {
         (status, headers)
     }
 
-    async fn read(&self, path: &str, fields: &[(&str, &str)]) -> (u16, HeaderMap, String) {
+    pub(crate) async fn read(&self, path: &str, fields: &[(&str, &str)]) -> (u16, HeaderMap, String) {
+        self.send("GET", path, fields).await
+    }
+
+    /// Returns the next line of the output.
+    pub(crate) fn line(&mut self) -> String {
+        (&mut self.output).lines().next().expect("a line").unwrap()
+    }
+
+    pub(crate) async fn send(&self, method: &str, path: &str, fields: &[(&str, &str)]) -> (u16, HeaderMap, String) {
         let client = Client::builder(TokioExecutor::new()).build_http();
-        let mut request = Request::get(format!("http://{}{path}", self.listen));
+        let mut request = Request::builder().method(method).uri(format!("http://{}{path}", self.listen));
         for (name, value) in fields {
             request = request.header(*name, *value);
         }

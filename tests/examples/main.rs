@@ -10,10 +10,17 @@
     reason = "a panic fails the test, and real nodes run in real time"
 )]
 
+mod failover;
 mod http;
 mod node;
 #[path = "../support/node_process.rs"]
 mod node_process;
+mod paid_plan;
 mod playground;
+#[path = "../support/ports.rs"]
+mod ports;
+#[path = "../stores/servers.rs"]
+#[allow(unreachable_pub, reason = "shared with the tests of stores")]
+mod servers;
 #[path = "../support/wait.rs"]
 mod wait;

@@ -53,6 +53,7 @@ fn assert_rejected(quota: &str, cause: &str) {
 fn scopes_plans_and_keys_take_calendar_quotas() {
     assert_window_ends_after("10000 per calendar month", HOUR);
     assert_window_ends_after("10k / Calendar Day in UTC", HOUR);
+    assert_window_ends_after("10000 per calendar month from day 3", 49 * HOUR);
     let monthly = Quota::per_calendar(10_000, Window::Month);
     assert_eq!(Config::from_yaml("quota: 10000 per calendar month").unwrap().quota, monthly);
     assert_eq!(layered("quota = '1/s'", &[("PL_QUOTA", "10000 per calendar month")]).unwrap().quota, monthly);
@@ -63,6 +64,7 @@ fn time_zone_needs_its_feature() {
     let quota = "10000 per calendar month in America/New_York";
     if cfg!(feature = "time-zones") {
         assert_window_ends_after(quota, 6 * HOUR);
+        assert_window_ends_after(&format!("{quota}, starting on the 2nd"), 30 * HOUR);
         assert_rejected("1 per calendar day in America/Argentina/Buenos_Airs", "America/Argentina/Buenos_Airs");
     } else {
         assert_rejected(quota, "need the feature `time-zones`");
@@ -72,6 +74,8 @@ fn time_zone_needs_its_feature() {
 #[test]
 fn invalid_calendar_quota_names_its_place_and_cause() {
     assert_rejected("100 per calendar day burst 5", "a calendar window has no separate burst");
+    assert_rejected("100 per calendar month from day 32", "start day is 32, must be from 1 to 31");
+    assert_rejected("100 per calendar week from day 2", "only a quota for a calendar month");
     assert_rejected("100 per month", "per calendar month");
     assert_rejected("100 per calendar quarter", "day, week, month or year");
     assert_rejected("100/d in Europe/Berlin", "per calendar day in Europe/Berlin");

@@ -1,0 +1,72 @@
+//! A limit in Redis, which the replicas enforce by gossip while Redis is down.
+//!
+//! ```sh
+//! redis-server --port 6380 --save '' --daemonize yes
+//! cargo build -p peerlimit-examples --example failover --features redis
+//! target/debug/examples/failover --redis redis://127.0.0.1:6380/ &
+//! target/debug/examples/failover --redis redis://127.0.0.1:6380/ \
+//!     --listen 127.0.0.1:8081 --gossip 127.0.0.1:7947 --peer 127.0.0.1:7946 &
+//! curl localhost:8080/ann                # 9 left, decided by redis
+//! redis-cli -p 6380 shutdown nosave
+//! curl localhost:8081/ann                # 8 left, decided by cluster
+//! ```
+//!
+//! The cluster counts every request that Redis admits, so the switch grants no second quota.
+
+use std::{error::Error, net::SocketAddr, time::Duration};
+
+use axum::{Router, extract::Path, http::StatusCode, routing::get};
+use clap::Parser;
+use peerlimit::{
+    Limiter, Quota, RateLimiter as _, StaticDiscoverer,
+    stores::{failover::Failover, redis::Redis},
+};
+use tokio::net::TcpListener;
+
+const QUOTA: Quota = Quota::per_hour(10);
+/// How long a request waits for Redis before the cluster decides.
+const TIMEOUT: Duration = Duration::from_millis(200);
+
+#[derive(Parser)]
+struct Settings {
+    /// URL of the Redis server.
+    #[arg(long)]
+    redis: String,
+    /// Address at which clients connect.
+    #[arg(long, default_value = "127.0.0.1:8080")]
+    listen: SocketAddr,
+    /// Address at which peers reach this replica.
+    #[arg(long, default_value = "127.0.0.1:7946")]
+    gossip: SocketAddr,
+    /// Gossip address of another replica. Repeat the option for each replica.
+    #[arg(long = "peer")]
+    peers: Vec<String>,
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let Settings { redis, listen, gossip, peers } = Settings::parse();
+    let redis = Redis::builder(redis).timeout(TIMEOUT).build()?.token_bucket("redis", QUOTA);
+    let node = Limiter::builder(QUOTA).bind(gossip).discover(StaticDiscoverer::new(peers)).start().await?;
+    node.ready().await;
+    let limiter = Failover::builder(redis, node.scope("cluster", QUOTA))
+        .timeout(TIMEOUT)
+        .on_error(|side, error| println!("{side:?} failed: {error}"))
+        .on_state_change(|from, to| println!("breaker: {from:?} -> {to:?}"))
+        .build()?;
+
+    let greet = async move |Path(user): Path<String>| match limiter.decide(user.as_bytes(), 1).await {
+        Ok(decision) => {
+            let status = if decision.allowed { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+            (status, format!("{} left, decided by {}\n", decision.remaining, decision.policy))
+        }
+        // A scope never fails, so only another kind of fallback leads here.
+        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
+    };
+    let listener = TcpListener::bind(listen).await?;
+    println!("listening on {}", listener.local_addr()?);
+    let router = Router::new().route("/{user}", get(greet));
+    axum::serve(listener, router).with_graceful_shutdown(async { drop(tokio::signal::ctrl_c().await) }).await?;
+    node.close().await;
+    Ok(())
+}

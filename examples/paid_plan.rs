@@ -1,0 +1,200 @@
+//! A service with three paid plans. The page `paid_plan` of the guide explains it.
+//!
+//! ```sh
+//! cargo run -p peerlimit-examples --example paid_plan
+//! curl -H 'Authorization: Bearer ann' 'localhost:8080/answer?tokens=400'  # pays for 400 tokens
+//! curl -H 'Authorization: Bearer ann' localhost:8080/usage
+//! curl -H 'Authorization: Bearer ann' -X POST localhost:8080/upgrade      # from free to pro
+//! ```
+//!
+//! Ann is on the free plan. Bob and Eve are on the plan pro, and share the tokens of their team.
+
+use std::{collections::HashMap, error::Error, net::SocketAddr, sync::Arc, time::Duration};
+
+use axum::{
+    Router,
+    extract::{RawQuery, State},
+    http::{HeaderMap, StatusCode, header},
+    response::{IntoResponse, Response},
+    routing::{get, post},
+};
+use clap::Parser;
+use parking_lot::RwLock;
+use peerlimit::{Decision, InFlight, Limiter, Quota, RateLimiter as _, Rules, Scope, Usage, Window};
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+
+/// The name of each plan, its requests a minute, and its tokens a month.
+const PLANS: [(&str, u64, u64); 3] = [("free", 10, 2_000), ("pro", 600, 1_000_000), ("max", 6_000, 20_000_000)];
+/// The tokens that a request reserves.
+const ESTIMATE: u64 = 500;
+
+/// What the service's database knows about a user.
+#[derive(Clone, Copy)]
+struct Account {
+    plan: &'static str,
+    billing_day: u8,
+    team: Option<Team>,
+}
+
+/// Each team has a contract of its own.
+#[derive(Clone, Copy)]
+struct Team {
+    name: &'static str,
+    tokens: u64,
+    billing_day: u8,
+}
+
+struct Service {
+    requests: Scope,
+    tokens: Scope,
+    team_tokens: Scope,
+    answers: InFlight,
+    accounts: RwLock<HashMap<&'static str, Account>>,
+}
+
+#[derive(Parser)]
+struct Settings {
+    /// Address at which clients connect.
+    #[arg(long, default_value = "127.0.0.1:8080")]
+    listen: SocketAddr,
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    // This limiter applies to one process. For replicas, create it with `Limiter::builder`, and add a snapshot.
+    let service = Service::new(&Limiter::local(Quota::per_second(100)))?;
+    let router = Router::new()
+        .route("/answer", get(answer))
+        .route("/usage", get(usage))
+        .route("/upgrade", post(upgrade))
+        .with_state(Arc::new(service));
+    let listener = TcpListener::bind(Settings::parse().listen).await?;
+    println!("listening on {}", listener.local_addr()?);
+    Ok(axum::serve(listener, router).await?)
+}
+
+impl Service {
+    fn new(limiter: &Limiter) -> Result<Self, Box<dyn Error>> {
+        let monthly = |tokens| Quota::per_calendar(tokens, Window::Month);
+        let (mut request_rules, mut token_rules) = (Rules::new(), Rules::new());
+        for (name, requests, tokens) in PLANS {
+            request_rules = request_rules.plan(name, Quota::per_minute(requests));
+            token_rules = token_rules.plan(name, monthly(tokens));
+        }
+        let (requests, tokens) = (limiter.scope("requests", Quota::per_minute(1)), limiter.scope("tokens", monthly(1)));
+        requests.set_rules(request_rules)?;
+        tokens.set_rules(token_rules)?;
+        let acme = Some(Team { name: "acme", tokens: 1_500_000, billing_day: 31 });
+        let accounts = HashMap::from([
+            ("ann", Account { plan: "free", billing_day: 17, team: None }),
+            ("bob", Account { plan: "pro", billing_day: 31, team: acme }),
+            ("eve", Account { plan: "pro", billing_day: 31, team: acme }),
+        ]);
+        Ok(Self {
+            requests,
+            tokens,
+            team_tokens: limiter.scope("team_tokens", monthly(1)),
+            answers: limiter.in_flight("answers", 2),
+            accounts: RwLock::new(accounts),
+        })
+    }
+
+    /// Stands for authentication: the bearer token is the user's name.
+    fn account(&self, headers: &HeaderMap) -> Result<(&'static str, Account), Rejection> {
+        let user = headers.get(header::AUTHORIZATION).and_then(|field| field.to_str().ok()?.strip_prefix("Bearer "));
+        let accounts = self.accounts.read();
+        let (user, account) = user.and_then(|user| accounts.get_key_value(user)).ok_or(Rejection::UnknownUser)?;
+        Ok((*user, *account))
+    }
+
+    /// Returns the monthly quotas of a user, each with its key: the user's own, and that of the team.
+    fn token_quotas(&self, user: &'static str, account: Account) -> Result<Vec<(Scope, &'static str)>, Rejection> {
+        let mut quotas = vec![(self.tokens.plan(account.plan)?.starting_on(account.billing_day)?, user)];
+        if let Some(team) = account.team {
+            quotas.push((self.team_tokens.with_limit(team.tokens)?.starting_on(team.billing_day)?, team.name));
+        }
+        Ok(quotas)
+    }
+}
+
+/// Generates an answer of `n` tokens for the query `tokens=n`.
+async fn answer(service: State<Arc<Service>>, headers: HeaderMap, query: RawQuery) -> Result<String, Rejection> {
+    let (user, account) = service.account(&headers)?;
+    admit(service.requests.plan(account.plan)?.check(user))?;
+    let _slot = service.answers.acquire(user).await.map_err(|_| Rejection::TooManyAtATime)?;
+    let mut reservations = Vec::new();
+    for (quota, key) in service.token_quotas(user, account)? {
+        let Ok((decision, reservation)) = quota.reserve(key.as_bytes(), ESTIMATE).await;
+        // If the team's quota refuses the request, the user's reservation is dropped, and costs nothing.
+        reservation.set_cost_if_dropped(0);
+        admit(decision)?;
+        reservations.push(reservation);
+    }
+    // From here on, a client that disconnects pays the estimate.
+    reservations.iter().for_each(|reservation| reservation.set_cost_if_dropped(ESTIMATE));
+
+    let length = query.0.and_then(|query| query.strip_prefix("tokens=")?.parse().ok()).unwrap_or(100_u64);
+    // Stands for the work of a language model.
+    tokio::time::sleep(Duration::from_micros(length)).await;
+    for reservation in reservations {
+        reservation.settle(length).await;
+    }
+    Ok(format!("an answer of {length} tokens\n"))
+}
+
+async fn usage(service: State<Arc<Service>>, headers: HeaderMap) -> Result<String, Rejection> {
+    let (user, account) = service.account(&headers)?;
+    let mut shown = json!({ "requests": describe(&service.requests.plan(account.plan)?.usage(user)) });
+    for (quota, key) in service.token_quotas(user, account)? {
+        shown[quota.name()] = describe(&quota.usage(key));
+    }
+    Ok(format!("{shown:#}\n"))
+}
+
+fn describe(usage: &Usage) -> Value {
+    json!({
+        "plan": usage.plan,
+        "quota": usage.quota.to_string(),
+        "used": usage.used,
+        "remaining": usage.remaining,
+        "resets_in_seconds": usage.reset_after.as_secs_f64().ceil() as u64,
+    })
+}
+
+/// Moves a user to the next plan. Only the account changes: what the user has consumed stays consumed.
+async fn upgrade(service: State<Arc<Service>>, headers: HeaderMap) -> Result<String, Rejection> {
+    let (user, account) = service.account(&headers)?;
+    let plan = if account.plan == "free" { "pro" } else { "max" };
+    service.accounts.write().insert(user, Account { plan, ..account });
+    Ok(format!("{user} is on the plan {plan}\n"))
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Rejection {
+    #[error("unknown user")]
+    UnknownUser,
+    #[error("over the limit {policy}")]
+    OverQuota { policy: &'static str, retry_after: Option<Duration> },
+    #[error("too many requests at a time")]
+    TooManyAtATime,
+    #[error("invalid account: {0}")]
+    InvalidAccount(#[from] peerlimit::ScopeError),
+}
+
+fn admit(Decision { allowed, policy, retry_after, .. }: Decision) -> Result<(), Rejection> {
+    if allowed { Ok(()) } else { Err(Rejection::OverQuota { policy, retry_after }) }
+}
+
+impl IntoResponse for Rejection {
+    fn into_response(self) -> Response {
+        let (status, wait) = match self {
+            Self::UnknownUser => (StatusCode::UNAUTHORIZED, None),
+            Self::OverQuota { retry_after, .. } => (StatusCode::TOO_MANY_REQUESTS, retry_after),
+            Self::TooManyAtATime => (StatusCode::TOO_MANY_REQUESTS, None),
+            Self::InvalidAccount(_) => (StatusCode::INTERNAL_SERVER_ERROR, None),
+        };
+        let wait = wait.map(|wait| [(header::RETRY_AFTER, wait.as_secs_f64().ceil().to_string())]);
+        (status, wait, format!("{self}\n")).into_response()
+    }
+}
