@@ -67,11 +67,11 @@ impl<L: RateLimiter + Clone> Check<'_, L> {
     #[inline]
     fn policy(&self) -> Policy {
         let policy = self.limiter.policy();
-        // Looking up the key takes longer. Such a rule changes the name too, so other keys can skip it.
-        let is_own = self
-            .answer
-            .as_ref()
-            .is_none_or(|answer| ptr::eq(answer.policy, policy.name) || answer.policy == policy.name);
+        // Looking up the key takes longer. Such a rule changes the name or the limit, so other keys can skip it.
+        let is_own = self.answer.as_ref().is_none_or(|answer| {
+            (ptr::eq(answer.policy, policy.name) || answer.policy == policy.name)
+                && answer.limit == policy.quota.burst_size().saturating_sub(self.keep)
+        });
         if is_own { policy } else { self.limiter.policy_for(self.key.as_bytes()) }
     }
 

@@ -81,6 +81,19 @@ async fn policy_has_the_real_length_of_each_window() {
     }
 }
 
+#[tokio::test]
+async fn policy_has_the_start_day_and_the_limit_of_the_key() {
+    assert_window(FEBRUARY, "5 per calendar month from day 30", 29 * DAY, 27 * DAY).await;
+    let limiter = limiter_at(FEBRUARY, "5 per calendar month").0;
+    let rules = Rules::new().plan("pro", "50 per calendar month".parse().unwrap());
+    for (rules, limit) in [(rules.clone(), 77), (rules.assign(key::of::same(), "pro"), 50)] {
+        limiter.default_scope().set_rules(rules).unwrap();
+        let handle = limiter.default_scope().plan("pro").unwrap().with_limit(77).unwrap().starting_on(15).unwrap();
+        let answer = send(&behind(&RateLimitLayer::new(handle, key::same())).0, request(&[])).await;
+        assert_eq!(answer.field("ratelimit-policy"), format!("\"pro\";q={limit};w={}", 31 * DAY));
+    }
+}
+
 #[cfg(feature = "time-zones")]
 #[tokio::test]
 async fn policy_has_days_of_23_and_25_hours() {
