@@ -55,10 +55,11 @@ impl Table {
         let differs = match plan {
             _ if own.is_some() => true,
             Some(plan) => has_window && plan == spec.id().of_own_quota(),
-            // A caller has named the limit, under any of the plans.
+            // A caller has named the limit, under any of the plans. A node without zones may not have loaded its rules
+            // yet, so it leaves the report to the peer.
             None => {
                 let zones = &spec.controls().book().zones;
-                (has_window || !zones.is_empty()) && !zones.iter().copied().any(is_midnight)
+                (quota.zone().is_some() || zones.iter().any(Option::is_some)) && !zones.iter().copied().any(is_midnight)
             }
         };
         let until = now.saturating_add(ZoneCheck::REPORTED_FOR).raw();

@@ -75,7 +75,8 @@ fn count_with_other_time_zone_rules_is_reported() {
     let [old, new, utc] = ["Etc/GMT+8", "Etc/GMT+7", "UTC"].map(|zone| format!("100 per calendar month in {zone}"));
     for (plan, limit) in [(None, None), (Some("pro"), None), (None, Some(77)), (Some("pro"), Some(77))] {
         for (own, of_peer) in [&old, &new, &utc].into_iter().flat_map(|own| [(own, &old), (own, &new), (own, &utc)]) {
-            assert_eq!(reports(own, of_peer, plan, limit), own != of_peer, "{own}, {of_peer}, {plan:?}, {limit:?}");
+            let expected = own != of_peer && (limit.is_none() || own != &utc);
+            assert_eq!(reports(own, of_peer, plan, limit), expected, "{own}, {of_peer}, {plan:?}, {limit:?}");
         }
         assert!(!reports("100/s", &old, plan, limit), "a node without windows has no zone to compare");
     }
