@@ -20,7 +20,7 @@ async fn usage(replica: &Replica, user: &str, scope: &str) -> [u64; 2] {
 #[tokio::test]
 async fn upgrade_keeps_the_tokens_that_were_used() {
     let replica = Replica::start("paid_plan", &[]);
-    assert_eq!(send(&replica, "nobody", "GET", "/answer").await.0, 401);
+    assert_eq!(send(&replica, "mallory", "GET", "/answer").await.0, 401);
     assert_eq!(send(&replica, "ann", "GET", "/answer?tokens=1600").await.0, 200);
     assert_eq!(send(&replica, "ann", "GET", "/answer").await, (429, "over the limit tokens/free\n".into()));
     assert_eq!(usage(&replica, "ann", "tokens").await, [1_600, 400]);
