@@ -10,7 +10,10 @@ use peerlimit::{
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus, seq::IndexedRandom};
 
 use super::{millis, secs};
-use crate::sim::{cluster::EXACT, network::Link};
+use crate::sim::{
+    cluster::{Contract, Contracts, EXACT},
+    network::Link,
+};
 
 /// The burst of the slow scopes. Their plans have more.
 pub const BURST: u64 = 200;
@@ -56,6 +59,10 @@ pub enum Feature {
     Strict,
     /// Vouchers count in a calendar window.
     MonthlyVouchers,
+    /// Callers name a start day for each key. At the month's end, the windows of the days 28 to 31 end.
+    StartDays,
+    /// Callers name a limit for each key that counts in a window.
+    OwnLimits,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -168,7 +175,7 @@ impl Setup {
             limits.max_cells = limits.max_cells.max(keys * 4 * 6);
             faults.retain(|fault| *fault != Flood);
         }
-        Self {
+        let mut setup = Self {
             seed,
             seats: pick(rng, &[2, 3, 3, 3, 4, 4, 5, 6, 9]),
             keys,
@@ -187,7 +194,9 @@ impl Setup {
                 of_successors: pick(rng, &[Restores::Last, Restores::Last, Restores::Old, Restores::Nothing]),
                 stops: pick(rng, &[0, 1, 1, 2]),
             }),
-        }
+        };
+        setup.features.extend([StartDays, OwnLimits].into_iter().filter(|_| rng.random_bool(0.5)));
+        setup
     }
 
     pub fn has(&self, feature: Feature) -> bool {
@@ -209,6 +218,17 @@ impl Setup {
             Scope::Vouchers if self.has(Feature::MonthlyVouchers) => Quota::per_calendar(VOUCHER, Window::Month),
             Scope::Vouchers => Quota::per_day(VOUCHER),
         }
+    }
+
+    /// Returns the function that gives each key its start day and its limit.
+    pub fn contracts(&self) -> Contracts {
+        let (has_days, has_limits) = (self.has(Feature::StartDays), self.has(Feature::OwnLimits));
+        Box::new(move |scope, key| {
+            let hash = DigestKey::PUBLIC.digest(key.as_bytes()).word();
+            let day = if hash.is_multiple_of(2) { 28 + hash / 2 % 4 } else { 1 + hash / 2 % 31 };
+            let limit = if scope == EXACT { VOUCHER } else { BURST / 2 + (hash >> 32) % BURST };
+            Contract { start_day: has_days.then_some(day as u8), limit: has_limits.then_some(limit) }
+        })
     }
 
     /// Returns one version of a scope's rules. Each version has another quota for the plan, and assigns other keys.

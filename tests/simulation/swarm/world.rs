@@ -144,6 +144,7 @@ impl<'a> World<'a> {
         cluster.last_files = setup.snapshots.map(|_| BTreeMap::new());
         let is_strict = setup.has(Feature::Strict) && setup.has(Feature::Vouchers);
         cluster.waiting_for_owners = Waiting { timeout: millis(200), refuses: is_strict };
+        cluster.contract_of = setup.contracts();
         let mut world = Self {
             setup,
             cluster,
@@ -171,7 +172,8 @@ impl<'a> World<'a> {
     /// Returns the true date.
     pub fn date(&self) -> Duration {
         let until_march = if self.setup.has(Feature::MonthEnd) { self.setup.length } else { secs(10 * 24 * 60 * 60) };
-        MARCH - until_march + self.cluster.now
+        let last_of_february = if self.setup.has(Feature::StartDays) { secs(24 * 60 * 60) } else { Duration::ZERO };
+        MARCH - last_of_february - until_march + self.cluster.now
     }
 
     /// Records a broken promise. The first one is reported.

@@ -6,10 +6,35 @@ use peerlimit::{
     Decision, Quota, Rules,
     bucket::{Missing, Timestamp},
     crdt::{Digest, ScopeId},
-    table::{ScopeSpec, Terms},
+    table::{Named, Plan, ScopeSpec, Table, Terms},
 };
 
 use super::Cluster;
+
+/// The start day and the limit that callers name for a key, where its quota has such a setting.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Contract {
+    pub start_day: Option<u8>,
+    pub limit: Option<u64>,
+}
+
+pub type Contracts = Box<dyn Fn(&str, &str) -> Contract>;
+
+impl Contract {
+    /// Calls `work` with the terms of a key, as the handles of a `Scope` do.
+    pub(super) fn on_terms<R>(
+        self,
+        (table, spec, plan): (&Table, &ScopeSpec, Option<&Plan>),
+        key: &str,
+        now: Timestamp,
+        work: impl FnOnce(&Terms<'_>) -> R,
+    ) -> R {
+        let quota = self.limit.zip(spec.quota().window()).map(|(limit, window)| Quota::per_calendar(limit, window));
+        let limit = quota.map(|quota| table.own_limit(spec, quota).expect("room for the limit"));
+        let (named, key) = (Named { plan, limit: limit.as_ref(), start_day: self.start_day }, key.as_bytes());
+        work(&table.terms(spec, named, key, spec.digest(key), 0, || now))
+    }
+}
 
 impl Cluster {
     /// Adds a scope to every running node.
@@ -72,10 +97,10 @@ impl Cluster {
         (scope, plan, key): (&str, Option<&str>, &str),
         work: impl FnOnce(&Terms<'_>, Timestamp) -> R,
     ) -> R {
-        let (spec, key, mut result) = (self.scope_of(index, scope), key.as_bytes(), None);
+        let (spec, contract, mut result) = (self.scope_of(index, scope), (self.contract_of)(scope, key), None);
         let plan = plan.map(|name| spec.controls().plan(spec.id().of_plan(name)).expect("a plan of the rules"));
         self.with_table(index, |table, now| {
-            result = Some(work(&table.terms(&spec, plan.as_deref(), key, spec.digest(key), 0, || now), now));
+            result = Some(contract.on_terms((table, &spec, plan.as_deref()), key, now, |terms| work(terms, now)));
         });
         result.expect("the work is done")
     }
@@ -91,15 +116,15 @@ impl Cluster {
 
     /// Like [`peek_on`](Self::peek_on), but does not wake the engine, so it also works on a stopped process.
     pub fn peek_quietly(&self, index: usize, (scope, _, key): (&str, Option<&str>, &str)) -> Decision {
-        let (spec, key, now) = (self.scope_of(index, scope), key.as_bytes(), self.local(index));
-        self.table(index).terms(&spec, None, key, spec.digest(key), 0, || now).peek(0, || now)
+        let (spec, now) = (self.scope_of(index, scope), self.local(index));
+        (self.contract_of)(scope, key)
+            .on_terms((self.table(index), &spec, None), key, now, |terms| terms.peek(0, || now))
     }
 
     /// Returns the digest under which a node counts a key now, and the level of that bucket, whichever quota it has.
     pub fn level_of(&self, index: usize, scope: &str, key: &str) -> (Digest, Missing) {
-        let (table, spec, key, now) =
-            (self.table(index), self.scope_of(index, scope), key.as_bytes(), self.local(index));
-        let digest = table.terms(&spec, None, key, spec.digest(key), 0, || now).digest;
+        let (table, spec, now) = (self.table(index), self.scope_of(index, scope), self.local(index));
+        let digest = (self.contract_of)(scope, key).on_terms((table, &spec, None), key, now, |terms| terms.digest);
         (digest, table.missing(&table.meter_of_bucket(&spec, digest).0, digest, now))
     }
 
