@@ -51,6 +51,9 @@ pub struct Health {
     /// Whether a calendar scope, or a plan that only peers have, has found no room among the 4,096 such quotas of a
     /// limiter. Its keys then count in token buckets.
     pub quotas_full: bool,
+    /// Whether this node has received counts with other [time zone rules](crate::guide::windows#time-zones) in the last
+    /// ten minutes. Such nodes count apart.
+    pub time_zones_differ: bool,
     /// The state of the [snapshot file](super::Builder::snapshot_file). `None` if there is none, and no snapshot was
     /// rejected.
     pub snapshots: Option<SnapshotHealth>,
@@ -122,6 +125,9 @@ impl fmt::Display for Health {
         if self.quotas_full {
             f.write_str(", no room for more quotas")?;
         }
+        if self.time_zones_differ {
+            f.write_str(", peers have other time zone rules")?;
+        }
         if let Some(snapshots) = self.snapshots.filter(|snapshots| snapshots.is_failing) {
             write!(f, ", no snapshot saved for {:.0?}", snapshots.age)?;
         }
@@ -187,6 +193,7 @@ impl Limiter {
             rules_fingerprint: self.rules_fingerprint(),
             bans_full: self.shared.table.bans().stats(self.shared.clock.now()).is_full,
             quotas_full: self.shared.table.lacks_tiers(),
+            time_zones_differ: self.shared.table.time_zones_differ(),
             snapshots: self.shared.snapshots.health(),
         }
         .with_deprecated_fields()

@@ -70,6 +70,7 @@ impl Limiter {
     /// | `peerlimit_evictions_total` | `cause` | see [`Evictions`](crate::Evictions) |
     /// | `peerlimit_short_of_memory` | | 1 while counts are wrong because not all keys fit into `max_memory`, else 0 |
     /// | `peerlimit_quotas_full` | | 1 while [`Health::quotas_full`](crate::Health::quotas_full), else 0 |
+    /// | `peerlimit_time_zones_differ` | | 1 while [`Health::time_zones_differ`](crate::Health::time_zones_differ), else 0 |
     /// | `peerlimit_mismatched_peers` | | peers that hash keys with another secret, and so share no limits with this node |
     /// | `peerlimit_snapshots_total` | `outcome` | saves of the [snapshot file](super::Builder::snapshot_file): `saved` or `failed` |
     /// | `peerlimit_snapshot_age_seconds` | | time since the last successful save, or since the start; 0 without a file |
@@ -114,6 +115,7 @@ impl Limiter {
             ("peerlimit_sync_failing", u64::from(stats.sync_failing)),
             ("peerlimit_short_of_memory", u64::from(health.short_of_memory)),
             ("peerlimit_quotas_full", u64::from(health.quotas_full)),
+            ("peerlimit_time_zones_differ", u64::from(health.time_zones_differ)),
             ("peerlimit_mismatched_peers", health.peers.iter().filter(|peer| !peer.shares_limits).count() as u64),
         ] {
             gauge!(name, "node" => node.to_owned()).set(value as f64);
@@ -302,6 +304,7 @@ fn describe() {
     describe_counter!("peerlimit_evictions_total", "Evicted buckets and cells, by cause");
     describe_gauge!("peerlimit_short_of_memory", "1 while counts are wrong because not all keys fit, else 0");
     describe_gauge!("peerlimit_quotas_full", "1 while a calendar scope or a plan of peers has no room, else 0");
+    describe_gauge!("peerlimit_time_zones_differ", "1 while peers count with other time zone rules, else 0");
     describe_gauge!("peerlimit_mismatched_peers", "Peers that hash keys with another secret");
     describe_counter!("peerlimit_partial_merges_total", "Exchanges in which two nodes could not add up their counts");
     describe_counter!("peerlimit_partially_merged_keys_total", "Keys that got the higher of two counts, not the sum");

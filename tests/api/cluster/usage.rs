@@ -92,3 +92,13 @@ async fn owner_applies_the_exact_limit_of_one_of_many_rules() {
         assert!(!here.decide(&key, 2).await.unwrap().allowed);
     }
 }
+
+#[cfg(feature = "time-zones")]
+#[tokio::test]
+async fn health_shows_a_peer_with_another_time_zone() {
+    let (nodes, _) = pair(YEARLY, OnTimeout::Decide).await;
+    nodes[0].default_scope().set_quota(YEARLY.in_time_zone("America/Vancouver").unwrap());
+    assert!(!nodes[1].health().time_zones_differ && nodes[0].allow("ann"));
+    eventually("the peer notices", || nodes[1].health().time_zones_differ).await;
+    assert!(nodes[1].health().to_string().contains("peers have other time zone rules"));
+}
