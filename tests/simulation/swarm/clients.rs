@@ -128,6 +128,12 @@ impl World<'_> {
     fn note_refund(&mut self, count: CountId, permits: u64, process: ProcessId) {
         let id = self.ledger.new_id();
         let account = self.ledger.account(count);
+        // This node may have cancelled the admission with permits that were returned twice, and its peers may not.
+        let twice = account.allowed(false).filter(|(exception, _)| *exception == Exception::RefundedTwice);
+        let twice: u64 = twice.map(|(_, permits)| permits.unsigned_abs()).sum();
+        if self.last_disorder + secs(5) > self.cluster.now {
+            account.allow(id, Exception::RefundedTwice, twice.min(permits).cast_signed());
+        }
         // A reset has returned some of these permits already.
         let surplus = permits.saturating_sub(account.used);
         account.used -= permits - surplus;

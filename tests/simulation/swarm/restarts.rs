@@ -138,8 +138,10 @@ impl World<'_> {
     pub fn note_restored(&mut self, process: ProcessId, files: &[Saved]) {
         let Some(snapshots) = self.setup.snapshots else { return };
         self.restarts.next_saves.insert(process, self.cluster.now + snapshots.interval / 2);
-        let newest = |id| files.iter().filter_map(|file| file.received.get(id)).max().copied().unwrap_or_default();
-        self.processes[process].received = (0..self.processes.len()).map(newest).collect();
+        // The files are merged like peers, so an update that one of them lacks can meet a partial merge.
+        let in_all = |id| files.iter().map(|file| file.received.get(id).copied().unwrap_or_default()).min();
+        let in_all = |id| in_all(id).unwrap_or_default();
+        self.processes[process].received = (0..self.processes.len()).map(in_all).collect();
         if !files.is_empty() || self.is_stopping() {
             self.recall_updates(process);
         }
