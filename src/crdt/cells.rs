@@ -48,9 +48,24 @@ pub(super) struct Cells {
     arena: Arena<StoredCell>,
     /// Maps a digest to the arena indices of its cells. Sharded, because resizing one large hash table would cause a
     /// long pause.
-    parts: Box<[HashTable<u32>]>,
+    parts: Box<[HashTable<Link>]>,
     /// Prevents clients from choosing keys that collide in the index.
     salt: Salt,
+}
+
+/// An entry of the index. The cells of a key have the same hash, so the entry has a part of the cell's run. A search
+/// then reads only the cell that it looks for, instead of missing the cache for each run.
+#[derive(Clone, Copy, Debug)]
+struct Link {
+    /// The index in the arena. As bytes, so that an entry takes five of them.
+    at: [u8; 4],
+    run: u8,
+}
+
+impl Link {
+    fn at(self) -> u32 {
+        u32::from_ne_bytes(self.at)
+    }
 }
 
 /// Number of hash tables in the index.
@@ -76,8 +91,11 @@ impl Cells {
     /// Finds the cell of `run` for `key`, and returns its index in the arena.
     pub(super) fn find(&self, run: RunSlot, key: ScopedDigest) -> Option<u32> {
         let hash = self.salt.hash(key.digest);
-        let is_match = |at: &u32| self.arena.get(*at).is_some_and(|node| node.key == key && node.run == run);
-        self.parts.get(part_of(hash))?.find(hash, is_match).copied()
+        let is_match = |link: &Link| {
+            link.run == run.low_byte()
+                && self.arena.get(link.at()).is_some_and(|node| node.key == key && node.run == run)
+        };
+        self.parts.get(part_of(hash))?.find(hash, is_match).map(|link| link.at())
     }
 
     /// Returns the cells of all runs for `key`, in no particular order. The cost does not depend on the number of runs
@@ -85,13 +103,13 @@ impl Cells {
     pub(super) fn of(&self, key: ScopedDigest) -> impl Iterator<Item = &StoredCell> {
         let hash = self.salt.hash(key.digest);
         let places = self.parts[part_of(hash)].iter_hash(hash);
-        places.filter_map(|at| self.arena.get(*at)).filter(move |node| node.key == key)
+        places.filter_map(|link| self.arena.get(link.at())).filter(move |node| node.key == key)
     }
 
     /// Returns the key of each cell in one part of the index, or `None` if there is no such part. All cells of a digest
     /// are in the same part.
     pub(super) fn keys_in(&self, part: usize) -> Option<impl Iterator<Item = ScopedDigest>> {
-        Some(self.parts.get(part)?.iter().filter_map(|at| self.arena.get(*at)).map(|node| node.key))
+        Some(self.parts.get(part)?.iter().filter_map(|link| self.arena.get(link.at())).map(|node| node.key))
     }
 
     /// Adds a cell and returns its index, or `None` if there is no room. The `(key, run)` pair must be new.
@@ -100,8 +118,8 @@ impl Cells {
         let hash = salt.hash(node.key.digest);
         let part = self.parts.get_mut(part_of(hash))?;
         let at = arena.insert(node)?;
-        let hash_at = |at: &u32| arena.get(*at).map_or(0, |node| salt.hash(node.key.digest));
-        part.insert_unique(hash, at, hash_at);
+        let hash_at = |link: &Link| arena.get(link.at()).map_or(0, |node| salt.hash(node.key.digest));
+        part.insert_unique(hash, Link { at: at.to_ne_bytes(), run: node.run.low_byte() }, hash_at);
         Some(at)
     }
 
@@ -109,7 +127,7 @@ impl Cells {
         let node = self.arena.remove(at)?;
         let hash = self.salt.hash(node.key.digest);
         let part = self.parts.get_mut(part_of(hash))?;
-        if let Ok(entry) = part.find_entry(hash, |of| *of == at) {
+        if let Ok(entry) = part.find_entry(hash, |link| link.at() == at) {
             entry.remove();
         }
         Some(node)

@@ -165,6 +165,14 @@ impl ReplicaLog {
         }
     }
 
+    /// Loads the cells of some deltas into the CPU's cache. In this short loop the loads overlap, while each merge would
+    /// wait for its own.
+    pub fn prefetch(&self, run: RunId, deltas: &[Delta]) {
+        if let Some(run) = self.runs.get(run) {
+            deltas.iter().for_each(|delta| _ = std::hint::black_box(self.cells.find(run.slot, delta.key())));
+        }
+    }
+
     /// Merges a delta from a peer. Returns the permits that this node did not know about yet.
     ///
     /// Returns `None` and changes nothing if the delta claims to come from this node, or if its version is 0 or belongs

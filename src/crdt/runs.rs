@@ -22,6 +22,10 @@ impl RunSlot {
         u32::try_from(runs).ok().and_then(|runs| Self::OWN.0.checked_add(runs)).map(Self)
     }
 
+    pub(super) fn low_byte(self) -> u8 {
+        self.0.get() as u8
+    }
+
     fn index(self) -> usize {
         self.0.get() as usize - 1
     }

@@ -49,7 +49,9 @@ impl VersionIndex {
 
     /// Returns the cell at `version`.
     pub(super) fn get(&self, version: Version) -> Option<u32> {
-        let (base, block) = self.blocks.range(..=version).next_back()?;
+        // Nearly all look-ups are for a new version, which needs no search.
+        let last = self.blocks.last_key_value().filter(|(base, _)| **base <= version);
+        let (base, block) = last.or_else(|| self.blocks.range(..=version).next_back())?;
         let at = find(*base, block, version).ok()?;
         block.get(at).map(|entry| entry.cell)
     }
@@ -81,11 +83,18 @@ impl VersionIndex {
     /// Inserts a cell at `version`, which must not have a cell yet.
     pub(super) fn insert(&mut self, version: Version, cell: u32) {
         self.len += 1;
+        let entry = VersionEntry { low: version.raw() as u32, cell };
+        if let Some(mut last) = self.blocks.last_entry()
+            && high(*last.key()) == high(version)
+            && last.get().len() < last.get().capacity().min(FULL)
+            && last.get().last().is_some_and(|highest| highest.low < entry.low)
+        {
+            return last.get_mut().push(entry);
+        }
         let Some((&base, block)) = self.blocks.range_mut(..=version).next_back() else {
             return self.add(version, cell, Version::NONE, 1);
         };
         let at = find(base, block, version).unwrap_or_else(|at| at);
-        let entry = VersionEntry { low: version.raw() as u32, cell };
         if high(base) != high(version) || (block.len() == FULL && at == FULL) {
             // Preallocate only if the versions are close together. Otherwise, a hostile member could waste a whole
             // block per version by sending widely spaced versions.
