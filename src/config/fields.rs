@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 use crate::{
     bucket::Quota,
     compat::config::EvictIdleField,
-    gossip::{PartitionPolicy, Preset, Sealing, Secrets},
+    gossip::{PartitionPolicy, Preset, Sealing, Secrets, Summing},
     limiter::{ExactSettings, InFlightEntries},
     snapshot::OnBadSnapshot,
 };
@@ -80,6 +80,8 @@ pub(super) struct Fields {
     push_gap: Option<Duration>,
     #[serde(default, deserialize_with = "text::number")]
     datagram_budget: Option<u32>,
+    #[serde(default, deserialize_with = "text::choice")]
+    summing: Option<Summing>,
     #[serde(default, deserialize_with = "text::optional")]
     anti_entropy_interval: Option<Duration>,
     #[serde(default, deserialize_with = "text::optional")]
@@ -145,6 +147,7 @@ impl TryFrom<Fields> for Config {
             sync_interval: fields.sync_interval,
             push_gap: fields.push_gap,
             datagram_budget: fields.datagram_budget,
+            summing: fields.summing,
             anti_entropy_interval: fields.anti_entropy_interval,
             probe_interval: fields.probe_interval,
             suspicion_timeout: fields.suspicion_timeout,

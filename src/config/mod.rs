@@ -31,7 +31,7 @@ use zeroize::Zeroizing;
 use crate::{
     bucket::Quota,
     discovery::{DnsDiscoverer, StaticDiscoverer},
-    gossip::{PartitionPolicy, Preset, Sealing, Secrets},
+    gossip::{PartitionPolicy, Preset, Sealing, Secrets, Summing},
     limiter::{Builder, InFlightEntries, Limiter},
     snapshot::OnBadSnapshot,
 };
@@ -113,6 +113,8 @@ pub struct Config {
     pub push_gap: Option<Duration>,
     /// See [`Builder::datagram_budget`].
     pub datagram_budget: Option<u32>,
+    /// See [`Builder::summing`]: `under_pressure`, `always` or `off`.
+    pub summing: Option<Summing>,
     /// See [`Builder::anti_entropy_interval`].
     pub anti_entropy_interval: Option<Duration>,
     /// See [`Builder::probe_interval`].
@@ -223,6 +225,7 @@ impl Config {
         builder = set(builder, self.sync_interval, Builder::sync_interval);
         builder = set(builder, self.push_gap, Builder::push_gap);
         builder = set(builder, self.datagram_budget, Builder::datagram_budget);
+        builder = set(builder, self.summing, Builder::summing);
         builder = set(builder, self.anti_entropy_interval, Builder::anti_entropy_interval);
         builder = set(builder, self.probe_interval, Builder::probe_interval);
         builder = set(builder, self.suspicion_timeout, Builder::suspicion_timeout);

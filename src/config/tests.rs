@@ -46,6 +46,7 @@ discover_interval = "5s"
 sync_interval = "100ms"
 push_gap = "10ms"
 datagram_budget = 500
+summing = "always"
 anti_entropy_interval = "2s"
 probe_interval = "2s"
 suspicion_timeout = "1m"
@@ -79,6 +80,7 @@ discover_interval: 5s
 sync_interval: 100ms
 push_gap: 10ms
 datagram_budget: 500
+summing: always
 anti_entropy_interval: 2s
 probe_interval: 2s
 suspicion_timeout: 1m
@@ -109,6 +111,7 @@ const VARS: &[(&str, &str)] = &[
     ("PL_SYNC_INTERVAL", "100ms"),
     ("PL_PUSH_GAP", "10ms"),
     ("PL_DATAGRAM_BUDGET", "500"),
+    ("PL_SUMMING", "always"),
     ("PL_ANTI_ENTROPY_INTERVAL", "2s"),
     ("PL_PROBE_INTERVAL", "2s"),
     ("PL_SUSPICION_TIMEOUT", "1m"),

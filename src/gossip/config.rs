@@ -41,6 +41,8 @@ pub struct EngineConfig {
     pub forget_after: Duration,
     /// What each part of the cluster may admit during a network partition.
     pub on_partition: PartitionPolicy,
+    /// When the permits of quiet keys go to one member instead of all.
+    pub summing: Summing,
     /// The sizes that bound the node's memory.
     pub limits: Limits,
     /// Which snapshots the table includes. The engine keeps this up to date for the next snapshot.
@@ -113,7 +115,7 @@ pub enum Preset {
 #[non_exhaustive]
 pub enum Summing {
     /// From when the node's updates need 30 % of its [`datagram_budget`](crate::Builder::datagram_budget), until they have
-    /// needed less than 15 % for half a minute. The default.
+    /// needed less than 15 % for half a minute. A node that is short of CPU begins at 15 %. The default.
     #[default]
     UnderPressure,
     /// At any load, for example to save traffic between regions.
@@ -179,6 +181,7 @@ impl EngineConfig {
             key_ttl: Self::DEFAULT_KEY_TTL,
             forget_after: Duration::from_secs(60 * 60),
             on_partition: PartitionPolicy::default(),
+            summing: Summing::default(),
             limits: Limits { max_keys: 1 << 20, max_cells: 1 << 24 },
             snapshot_state: SnapshotState::default(),
             expects_snapshots: false,

@@ -8,7 +8,7 @@ use crate::{
     table::Calendar,
 };
 
-use super::{Member, Origin};
+use super::{Member, Origin, wire::Identity};
 
 /// Another member, to which this node publishes its admissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +16,8 @@ pub(super) struct Peer {
     pub(super) addr: SocketAddr,
     /// When the peer started, in milliseconds since the Unix epoch.
     pub(super) started: u64,
+    /// See [`Identity::can_sum`].
+    pub(super) can_sum: bool,
     /// The version of this node's own run that the peer is known to have.
     pub(super) acknowledged: Version,
     /// See [`PeerHealth::shares_limits`].
@@ -52,10 +54,11 @@ pub(super) struct Restored {
 }
 
 impl Peer {
-    pub(super) fn new(addr: SocketAddr, started: u64, is_established: bool, acknowledged: Version) -> Self {
+    pub(super) fn new(id: &Identity, is_established: bool, acknowledged: Version) -> Self {
         Self {
-            addr,
-            started,
+            addr: id.addr,
+            started: id.started,
+            can_sum: id.can_sum(),
             acknowledged,
             shares_limits: true,
             clock_skew: Duration::ZERO,

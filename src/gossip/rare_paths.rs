@@ -19,6 +19,14 @@ rare_paths! {
     ReceiptMerged,
     /// A delta follows a gap, and the log has no baseline for its cell.
     DeltaWithoutBaseline,
+    /// A frame waits for an earlier one that it has overtaken.
+    FrameHeld,
+    /// A node publishes reports that their summer has not acknowledged.
+    ReportsPublished,
+    /// A summer does not acknowledge reports, because it cannot add them up.
+    ReportsDeclined,
+    /// A summer hands a sum to the key's next summer.
+    SumMoved,
     /// A frame arrives after levels that include its permits.
     FrameOvertakenByLevels,
     /// A refund of a peer cancels an admission that arrives after it.

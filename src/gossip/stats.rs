@@ -2,7 +2,7 @@
 
 use crate::table::TableStats;
 
-use super::ExactStatus;
+use super::{ExactStatus, Overload};
 
 /// Counters of one node since its start, and current sizes. The values are read one after the other, so they may be
 /// slightly inconsistent.
@@ -39,6 +39,10 @@ pub struct Stats {
     pub published: u64,
     /// Times that the node published updates early, because keys were draining fast or close to their limit.
     pub pushes: u64,
+    /// Why updates wait on this node, if they have done so within the last ten seconds.
+    pub overload: Option<Overload>,
+    /// Whether this node sends the permits of quiet keys to one member instead of all; see [`Summing`](crate::Summing).
+    pub is_summing: bool,
     /// Requests in [exact scopes](crate::Exact) whose owner did not answer in time.
     pub owner_timeouts: u64,
     /// Whether exact scopes keep their promise at the moment.

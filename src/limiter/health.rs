@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use crate::gossip::{ExactStatus, InFlightStatus, MemberState, PeerHealth};
+use crate::gossip::{ExactStatus, InFlightStatus, MemberState, Overload, PeerHealth};
 
 use super::{Limiter, SnapshotHealth};
 
@@ -23,6 +23,9 @@ pub struct Health {
     /// Whether this node cannot sync with its peers over TCP, as in [`Stats::sync_failing`](super::Stats::sync_failing).
     /// It then lacks the counts from before its start, and does not recover lost updates.
     pub sync_failing: bool,
+    /// Why updates wait on this node, if they have done so within the last ten seconds. Keys can then get more than their
+    /// quota; see [`Overload::remedy`].
+    pub overload: Option<Overload>,
     /// Whether exact scopes that refuse or fail after a timeout keep their promise.
     pub exact: ExactStatus,
     /// Whether [in-flight limits](crate::InFlight) work as configured.
@@ -99,6 +102,9 @@ impl fmt::Display for Health {
         }
         if self.sync_failing {
             f.write_str(", sync fails: open the port for TCP")?;
+        }
+        if let Some(cause) = self.overload {
+            write!(f, ", overloaded ({}): {}", cause.as_str(), cause.remedy())?;
         }
         if self.exact != ExactStatus::Normal {
             write!(f, ", exact scopes: {}", self.exact.as_str())?;
@@ -183,6 +189,7 @@ impl Limiter {
             found: usize::try_from(stats.found).unwrap_or(usize::MAX),
             discovery_failing: stats.failing_discoverers != 0,
             sync_failing: stats.sync_failing,
+            overload: stats.overload,
             exact: stats.exact,
             in_flight: self.shared.in_flight.slots.status(self.shared.clock.now()),
             panics: stats.panics,

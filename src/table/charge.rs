@@ -7,7 +7,7 @@ use crate::{
     crdt::Digest,
 };
 
-use super::{Meter, ScopeSpec, Table, Unpublished, publish::is_short_lived, sync::atomic::Ordering::Relaxed};
+use super::{Meter, ScopeSpec, Table, Unpublished, sync::atomic::Ordering::Relaxed};
 
 /// A report from peers about one bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -170,7 +170,7 @@ impl Table {
             let is_reset = permits > meter.gcra.most_missing();
             // A node without peers may be cut off from the admitting node.
             if given < permits && !is_reset && self.publishes() {
-                if self.is_summing.load(Relaxed) && is_short_lived(&meter.gcra, digest) {
+                if self.is_summing.load(Relaxed) && self.is_short_lived(&meter.gcra, digest, now) {
                     self.surplus_refunds.add(meter.scope, digest, permits - given, now);
                 } else if meter.gcra.is_slow() {
                     self.unmatched_refunds.add(meter.scope, digest, permits - given, now);

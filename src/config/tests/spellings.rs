@@ -143,6 +143,7 @@ fn choices_have_any_case_and_errors_list_them() {
     let config = toml("preset = 'WAN'\non_partition = ' Conservative'\nsecret = { file = 'a', sealing = 'PREPARED' }");
     assert_eq!((config.preset, config.on_partition), (Some(Preset::Wan), Some(PartitionPolicy::Conservative)));
     assert_eq!(config.secret.unwrap().sealing, Sealing::Prepared);
+    assert_eq!(toml("summing = 'under_pressure'").summing, Some(crate::Summing::UnderPressure));
     assert_eq!(var("PL_ON_PARTITION", "Majority").on_partition, Some(PartitionPolicy::Majority));
     for (line, choices) in [
         ("preset = 'x'", "`lan` or `wan`"),

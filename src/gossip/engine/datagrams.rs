@@ -9,7 +9,7 @@ use crate::{bucket::Timestamp, crdt::RunId};
 use super::{
     super::{
         Drops,
-        wire::{DeltaFrame, Frame, FrameError, MAX_DATAGRAM, Tag},
+        wire::{DeltaFrame, Frame, FrameError, MAX_DATAGRAM, Tag, is_from},
     },
     Engine, Transmit,
 };
@@ -37,7 +37,7 @@ impl Engine {
             self.stats.drops.bad_length += 1;
             return;
         }
-        if self.roster.take_echo(bytes) {
+        if is_from(bytes, self.config.run) && self.roster.take_echo(bytes) {
             self.stats.duplicates += 1;
             return;
         }
@@ -55,13 +55,19 @@ impl Engine {
             Tag::Swim => self.handle_swim(now, frame.body),
             Tag::Bans => self.handle_bans(now, frame),
             Tag::Deltas | Tag::DeltasWithQuotas => match DeltaFrame::decode_as(frame.tag, frame.body) {
-                Ok(deltas) => self.handle_deltas(now, frame.sender, &deltas),
+                Ok(deltas) => self.handle_deltas(now, frame.sender, deltas),
                 Err(error) => count_drop(&mut self.stats.drops, error),
             },
+            Tag::Sums => {
+                if let Err(error) = self.handle_sums(now, frame) {
+                    count_drop(&mut self.stats.drops, error);
+                }
+            }
             Tag::Leave => match self.roster.peers.get_mut(&frame.sender) {
                 Some(peer) => {
                     peer.is_leaving = true;
                     self.follow_peers(now);
+                    self.choose_summers(now);
                 }
                 None => self.stats.drops.not_a_member += 1,
             },
@@ -77,15 +83,34 @@ impl Engine {
         }
     }
 
-    fn handle_deltas(&mut self, now: Timestamp, sender: RunId, frame: &DeltaFrame) {
-        let is_departing = self.roster.departed.get(&sender).is_some_and(|until| now < *until);
-        if !self.confirm(sender) && !is_departing {
+    /// Returns whether a run is a member, or has just left.
+    pub(super) fn accepts_updates_of(&mut self, sender: RunId, now: Timestamp) -> bool {
+        self.confirm(sender) || self.roster.departed.get(&sender).is_some_and(|until| now < *until)
+    }
+
+    fn handle_deltas(&mut self, now: Timestamp, sender: RunId, frame: DeltaFrame) {
+        if !self.accepts_updates_of(sender, now) {
             self.stats.drops.not_a_member += 1;
             return;
         }
         let at = self.pauses.arrival(now);
+        if let Some(frame) = self.replica.hold_if_early(sender, frame, [at, now]) {
+            self.merge_frame(sender, &frame, at, now);
+            self.release_frames(now);
+        }
+    }
+
+    /// Merges the frames that need not wait for an earlier one any longer.
+    pub(super) fn release_frames(&mut self, now: Timestamp) {
+        while let Some(early) = self.replica.release_frame(now) {
+            self.merge_frame(early.sender, &early.frame, early.at, early.arrived);
+        }
+    }
+
+    fn merge_frame(&mut self, sender: RunId, frame: &DeltaFrame, at: Timestamp, now: Timestamp) {
         if let Some(age) = self.replica.merge_frame(sender, frame, [at, now], &mut self.stats) {
             self.roster.note_lag(sender, age.saturating_add(now.saturating_since(at)), now);
+            self.note_deltas(frame, now);
         }
     }
 

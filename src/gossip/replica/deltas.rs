@@ -55,6 +55,9 @@ impl Replica {
         self.collect_own_refunds(now);
         let follows_gap = frame.from > self.log.version_of(sender);
         let arrival = Arrival { sender, at, as_of: at.saturating_sub(frame.age), follows_gap };
+        // A merge mostly waits for memory.
+        frame.deltas.iter().for_each(|delta| _ = self.table.place(delta.digest));
+        self.log.prefetch(sender, &frame.deltas);
         let mut oldest = Duration::ZERO;
         for (index, delta) in frame.deltas.iter().enumerate() {
             let new = self.merge_delta(delta, frame.quotas.get(index).copied(), &arrival, now, stats);
@@ -105,7 +108,7 @@ impl Replica {
         if let Some(subject) = is_in_doubt.then(|| self.subject(delta.scope)).flatten() {
             RarePath::DeltaWithoutBaseline.mark();
             // With a fast quota, the error refills, and is not worth an exchange.
-            if quota.map_or_else(|| subject.spec.gcra(), |own| Gcra::new(&own.quota)).is_slow() {
+            if self.is_slow(delta, quota) {
                 self.log.require_exchange(sender, delta.version);
             }
             if subject.is_refund {
@@ -114,6 +117,12 @@ impl Replica {
         }
         self.apply(Update { key: delta.key(), new, missing: None, as_of, is_backdated: at < now }, quota, now, stats);
         new
+    }
+
+    /// Returns whether a delta's key is known to have a slow quota.
+    pub(super) fn is_slow(&self, delta: &Delta, quota: Option<KeyQuota>) -> bool {
+        let gcra = |subject: Subject| quota.map_or_else(|| subject.spec.gcra(), |own| Gcra::new(&own.quota));
+        self.subject(delta.scope).is_some_and(|subject| gcra(subject).is_slow())
     }
 
     /// Applies an update to its bucket, or parks it if this node does not know the scope. `quota` is that of the

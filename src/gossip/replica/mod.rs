@@ -6,6 +6,8 @@
 //! | module | holds |
 //! |---|---|
 //! | `deltas` | updates that peers push |
+//! | `reordered` | frames that wait for an earlier one |
+//! | `sums` | reports and levels of summing |
 //! | `records` | records from anti-entropy |
 //! | `outcome` | the decision how a peer's level combines with what this node knows |
 //! | `peer_log` | the comparison of a peer's log with that of this node |
@@ -23,8 +25,10 @@ mod history;
 mod outcome;
 mod peer_log;
 mod records;
+mod reordered;
 mod saved;
 mod scopes;
+mod sums;
 mod sweep;
 mod unlogged;
 mod unmatched;
@@ -45,6 +49,7 @@ pub use unmatched::Kind as UnmatchedKind;
 
 use deltas::Update;
 use history::History;
+use reordered::Reordered;
 use scopes::LateScopes;
 use sweep::Sweep;
 use unmatched::{Kind, Unmatched};
@@ -63,6 +68,7 @@ pub(super) struct Replica {
     /// For each run, the version up to which the levels of a recent batch include updates that the log lacks, and the
     /// time of that batch.
     covered_by_levels: BTreeMap<RunId, (Version, Timestamp)>,
+    reordered: Reordered,
     late_scopes: LateScopes,
     max_real_levels: usize,
     /// Whether the table had no room for more real levels at the last tick.
@@ -107,6 +113,7 @@ impl Replica {
             knows_refunds: false,
             unmatched: Unmatched::new(limits.max_cells / 8, config.pace.sync_interval),
             covered_by_levels: BTreeMap::new(),
+            reordered: Reordered::new(config.pace.push_gap),
             late_scopes: LateScopes::new(limits),
             max_real_levels: limits.max_cells / 4,
             lacks_real_levels: false,

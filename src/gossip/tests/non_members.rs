@@ -104,7 +104,7 @@ fn indirect_probes_to_non_members_are_limited() {
         addr: node.addr,
         run: node.run(),
         started: 0,
-        renewals: 0,
+        renewals: Identity::CAN_SUM,
         name: NodeName::try_from(node.engine.identity().name).expect("valid node name"),
     };
     let (src, dst) = (identity(&net.nodes[1]), identity(&net.nodes[0]));

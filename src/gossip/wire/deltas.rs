@@ -103,6 +103,8 @@ pub struct DeltaWriter {
     group: Option<(ScopeId, usize)>,
     /// The quota of the current group. In one body, either all groups have a quota, or none has.
     quota: Option<KeyQuota>,
+    /// The number of all deltas, and their bytes without any headers.
+    totals: (usize, usize),
 }
 
 impl DeltaWriter {
@@ -144,8 +146,17 @@ impl DeltaWriter {
             }
         }
         self.body.extend_from_slice(&encoded);
+        self.totals = (self.totals.0 + 1, self.totals.1 + encoded.len());
         self.age = self.age.min(age);
         self.last = delta.version;
+    }
+
+    /// Returns how many deltas like those added so far fit into one body, on average.
+    pub fn per_frame(&self) -> usize {
+        let (deltas, bytes) = self.totals;
+        // The headers of the body and of a group, and the room that the last group's header would need.
+        let overhead = 8 + 2 * (Self::GROUP_HEADER + self.quota.map_or(0, |_| KeyQuotaWire::LEN));
+        (Self::LIMIT - overhead) * deltas / bytes.max(1)
     }
 
     /// Returns the bodies of deltas that were added without quotas, in the order of their versions.

@@ -66,6 +66,9 @@ pub enum Tag {
     Bans = 20,
     /// Like `Deltas`, for keys that do not have their scope's quota. Sent only in datagrams.
     DeltasWithQuotas = 21,
+    /// The messages of summing: [`super::SumMessage`]. Sent only in datagrams, to members that
+    /// [can sum](super::Identity::can_sum).
+    Sums = 22,
 }
 
 impl Tag {
@@ -83,6 +86,7 @@ impl Tag {
             10 => Some(Self::Slots),
             20 => Some(Self::Bans),
             21 => Some(Self::DeltasWithQuotas),
+            22 => Some(Self::Sums),
             _ => None,
         }
     }
@@ -147,6 +151,11 @@ impl<'a> Frame<'a> {
         let tag = Tag::from_raw(tag).ok_or(FrameError::UnknownTag(tag))?;
         Ok(Self { sender, tag, body })
     }
+}
+
+/// Returns whether the header of a frame, sealed or not, names this sender.
+pub fn is_from(bytes: &[u8], sender: RunId) -> bool {
+    bytes.get(..HEADER_LEN - 1).is_some_and(|header| header.ends_with(&sender.raw().to_le_bytes()))
 }
 
 /// Encodes a frame in the clear.

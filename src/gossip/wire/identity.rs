@@ -53,13 +53,25 @@ pub struct Identity {
     /// The process's start time, in milliseconds since the Unix epoch; renewing the identity increases it. If two
     /// processes claim one address, the later one wins. Joining nodes also use it to find long-running members.
     pub started: u64,
-    /// Number of times that the member was declared down by mistake and came back.
+    /// Number of times that the member was declared down by mistake and came back, plus [`Identity::CAN_SUM`] if it
+    /// applies.
     pub renewals: u32,
     /// The name of the node.
     pub name: NodeName,
 }
 
 impl Identity {
+    /// The flag in `renewals` of a member that takes part in summing.
+    ///
+    /// Earlier releases would drop a new field when they pass an identity on. They keep this flag, and compare it only
+    /// between two processes that start at one address in the same millisecond.
+    pub const CAN_SUM: u32 = 1 << 15;
+
+    /// Returns whether the member takes part in summing.
+    pub fn can_sum(&self) -> bool {
+        self.renewals & Self::CAN_SUM != 0
+    }
+
     /// Returns a placeholder identity for announcing to a bare address, because foca can only send to identities.
     pub fn unknown(addr: SocketAddr) -> Self {
         Self { addr, run: RunId::from_raw(0), started: 0, renewals: 0, name: NodeName::default() }
@@ -73,10 +85,11 @@ impl foca::Identity for Identity {
     /// time is later than the old process's. If the clock was set back, the node renews until its start time is later.
     /// The step doubles each time, starting at 1 ms, so 35 renewals make up for a whole year.
     fn renew(&self) -> Option<Self> {
-        let step = 1_u64 << self.renewals.min(40);
+        let count = self.renewals % Self::CAN_SUM;
+        let step = 1_u64 << count.min(40);
         Some(Self {
             started: self.started.saturating_add(step),
-            renewals: self.renewals.saturating_add(1),
+            renewals: self.renewals + u32::from(count + 1 < Self::CAN_SUM),
             ..self.clone()
         })
     }

@@ -4,6 +4,7 @@ mod deltas;
 mod golden;
 mod hostile;
 mod rules;
+mod sums;
 mod sync;
 
 use std::{net::SocketAddr, time::Duration};

@@ -12,7 +12,7 @@ use crate::{
     crdt::DigestKey,
     discovery::{Discoverer, DynDiscoverer},
     gossip::{
-        EngineConfig, Pace, PartitionPolicy, Preset, Secrets,
+        EngineConfig, Pace, PartitionPolicy, Preset, Secrets, Summing,
         seal::{DIGEST_SECRET_LEN, DigestSecretError, digest_key},
     },
     node::Network,
@@ -44,6 +44,7 @@ pub struct Builder {
     discover_interval: Duration,
     pace: Pace,
     on_partition: PartitionPolicy,
+    summing: Summing,
     key_ttl: Duration,
     max_memory: usize,
     pub(super) snapshots: SnapshotSettings,
@@ -65,6 +66,7 @@ impl Builder {
             pace: Preset::default().pace(),
             key_ttl: EngineConfig::DEFAULT_KEY_TTL,
             on_partition: PartitionPolicy::default(),
+            summing: Summing::default(),
             max_memory: DEFAULT_MEMORY,
             snapshots: SnapshotSettings::default(),
         }
@@ -211,10 +213,18 @@ impl Builder {
 
     /// Sets how many update datagrams this node may send per second, to all peers combined. A lower budget saves
     /// bandwidth if there are many members or keys; a higher one keeps large clusters closer to the quota. If the
-    /// budget is too low, [`Stats::published`](super::Stats::published) lags behind the admissions. From 10 to
-    /// 1,000,000. Default: 2,000.
+    /// budget is too low, the node reports an [`Overload`](crate::Overload). The messages of [summing](Self::summing) are
+    /// sent in addition. From 10 to 1,000,000. Default: 2,000.
     pub fn datagram_budget(mut self, per_second: u32) -> Self {
         self.pace.datagram_budget = per_second;
+        self
+    }
+
+    /// Sets when the permits of quiet keys go to one member instead of all. The traffic of a node then follows its own
+    /// requests, not those of the cluster. In return, [`Decision::remaining`](crate::Decision::remaining) can be too high
+    /// by up to half the burst. Use the same value on all members. Default: [`Summing::UnderPressure`].
+    pub fn summing(mut self, summing: Summing) -> Self {
+        self.summing = summing;
         self
     }
 

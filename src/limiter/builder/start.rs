@@ -56,6 +56,7 @@ impl Builder {
             seed,
             pace: self.pace,
             on_partition: self.on_partition,
+            summing: self.summing,
             key_ttl: self.key_ttl,
             limits,
             ..EngineConfig::new(name.clone(), advertise, run)

@@ -21,11 +21,13 @@ pub struct BucketUse {
     pub is_short_lived: bool,
 }
 
-pub(in crate::table) fn is_short_lived(gcra: &Gcra, digest: Digest) -> bool {
-    !gcra.is_slow() || (gcra.is_window() && matches!(digest.window().kind(), Some(Window::Second | Window::Minute)))
-}
-
 impl Table {
+    /// See [`BucketUse::is_short_lived`]. For a count without a bucket, `gcra` may be that of the scope's token bucket.
+    pub(in crate::table) fn is_short_lived(&self, gcra: &Gcra, digest: Digest, now: Timestamp) -> bool {
+        let is_count = || gcra.is_window() || self.assumed_quota(digest, now).is_some();
+        !gcra.is_slow() || (matches!(digest.window().kind(), Some(Window::Second | Window::Minute)) && is_count())
+    }
+
     /// Returns the state of a key's bucket, or `None` if the key has no bucket of its own.
     pub fn use_of(&self, scope: ScopeIndex, digest: Digest, now: Timestamp) -> Option<BucketUse> {
         let spec = self.scopes.get(scope)?;
@@ -33,7 +35,7 @@ impl Table {
         let seat = self.find(&chain, scope, digest)?;
         let gcra = self.held_meter(&seat, &spec, now).0.gcra;
         let [used, per_permit] = gcra.parts_of_burst(seat.tat(), now);
-        let (is_window, is_short_lived) = (gcra.is_window(), is_short_lived(&gcra, digest));
+        let (is_window, is_short_lived) = (gcra.is_window(), self.is_short_lived(&gcra, digest, now));
         Some(BucketUse { used, per_permit, unpublished: seat.unpublished(), is_window, is_short_lived })
     }
 

@@ -13,7 +13,13 @@ const PER_DATAGRAM: u32 = 25;
 
 fn identity(node: &Node) -> Identity {
     let Member { name, addr, run, .. } = node.engine.identity();
-    Identity { addr, run, started: 0, renewals: 0, name: NodeName::try_from(name).expect("valid node name") }
+    Identity {
+        addr,
+        run,
+        started: 0,
+        renewals: Identity::CAN_SUM,
+        name: NodeName::try_from(name).expect("valid node name"),
+    }
 }
 
 fn made_up(number: u32) -> Identity {

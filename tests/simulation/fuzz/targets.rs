@@ -9,14 +9,14 @@ use foca::Codec;
 use peerlimit::{
     Op, Quota, Secrets,
     bucket::Timestamp,
-    crdt::{Delta, Digest, Epoch, RunId, Version},
+    crdt::{Delta, Digest, Epoch, RunId, ScopedDigest, Version},
     gossip::{
         RequestId, SlotOutcome, SlotRequest, StreamCommand, StreamId, Ticket, WhenSilent,
         wire::{
             self, AnswerFrame, Claim, Claims, ClusterId, DeltaFrame, DeltaWriter, ExactMessage, Former, Frame,
             Identity, Inventory, MAX_DATAGRAM, NodeName, OwnerAnswer, OwnerRequest, Report, RequestFrame, Role,
-            SealedHeader, SlotMessage, Strict, SwimCodec, SyncMessage, Tag, encode_frame, read_swim_header,
-            retain_updates,
+            SealedHeader, SlotMessage, Strict, SumEntry, SumKind, SumMessage, SwimCodec, SyncMessage, Tag,
+            encode_frame, read_swim_header, retain_updates,
         },
     },
     table::KeyQuota,
@@ -57,6 +57,9 @@ fn bodies(body: &[u8]) {
     }
     if let Ok(message) = SlotMessage::decode(body) {
         assert_eq!(SlotMessage::decode(&message.encode()), Ok(message));
+    }
+    if let Ok(message) = SumMessage::decode(body) {
+        assert_eq!(SumMessage::decode(&message.encode()), Ok(message));
     }
     if let Ok(bans) = wire::decode_bans(body) {
         assert_eq!(wire::decode_bans(&wire::encode_bans(&bans)), Ok(bans));
@@ -131,6 +134,7 @@ impl Engine {
                 self.now += u64::from(number(program));
                 engine.handle_timeout(at(self.now));
             }
+            1 if operation >= 180 => self.receive_sums(operation / 12, program),
             1 => engine.handle_datagram(now, bytes(program)),
             2 | 3 => {
                 // A real datagram, possibly with some bytes changed.
@@ -279,6 +283,19 @@ impl Engine {
     }
 
     /// Delivers a datagram from the peer to the engine.
+    /// The peer sends a report or a level.
+    fn receive_sums(&mut self, choice: u8, program: &mut &[u8]) {
+        let OwnerRequest { scope, digest, permits: amount, .. } = self.request(program);
+        let kind = [SumKind::Level, SumKind::Admitted, SumKind::Refunded][usize::from(choice % 3)];
+        let age = Duration::from_millis(number(program).into());
+        let entries = vec![SumEntry { key: ScopedDigest { scope, digest }, quota: None, kind, amount, age }];
+        let message = match choice % 6 {
+            0 => SumMessage::Levels(entries),
+            _ => SumMessage::Reports(u64::from(number(program)).rotate_right(8), entries),
+        };
+        self.receive(Tag::Sums, &message.encode());
+    }
+
     fn receive(&mut self, tag: Tag, body: &[u8]) {
         let frame = encode_frame(ClusterId::new(""), RunId::from_raw(2), tag, body);
         self.node.engine.handle_datagram(at(self.now), &frame);
@@ -327,7 +344,7 @@ fn reports(to: &Node, members: impl IntoIterator<Item = (u16, bool)>) -> bytes::
         addr,
         run: RunId::from_raw(u64::from(number)),
         started: 0,
-        renewals: 0,
+        renewals: Identity::CAN_SUM,
         name: NodeName::try_from(format!("node-{number}")).expect("a short name"),
     };
     let src = identity(2, SocketAddr::from(([127, 0, 0, 1], 7_002)));

@@ -118,7 +118,7 @@ fn header_errors_name_the_cause() {
     for (at, byte) in good.iter().enumerate().skip(1).take(8) {
         assert_eq!(changed(at, !byte), Err(FrameError::ForeignCluster), "byte {at}");
     }
-    for tag in (11..20).chain(22..=255).chain([0]) {
+    for tag in (11..20).chain(23..=255).chain([0]) {
         assert_eq!(changed(17, tag), Err(FrameError::UnknownTag(tag)));
     }
     for length in 0..HEADER_LEN {

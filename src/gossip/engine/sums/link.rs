@@ -1,0 +1,187 @@
+//! The reports on their way to one summer. A link repeats each frame until the summer has acknowledged it, or gives the
+//! reports back, so that the node can publish them to all members.
+
+use std::{collections::VecDeque, net::SocketAddr, time::Duration};
+
+use crate::{
+    bucket::Timestamp,
+    gossip::wire::{ReceivedReports, SumEntry, SumMessage},
+    table::ScopeIndex,
+};
+
+/// An entry that waits for its acknowledgement.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Report {
+    /// The entry, with its age at the time `at`.
+    pub(super) entry: SumEntry,
+    pub(super) at: Timestamp,
+    /// The scope in which to publish the permits if the summer is silent. `None` if they mean nothing to other members.
+    pub(super) fallback: Option<ScopeIndex>,
+}
+
+#[derive(Debug)]
+pub(super) struct Link {
+    pub(super) addr: SocketAddr,
+    state: State,
+    queued: Vec<Report>,
+    /// The frames without an acknowledgement, in the order of their numbers.
+    sent: VecDeque<Sent>,
+    next_number: u64,
+    last_acknowledged: Timestamp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Open,
+    /// The summer has stopped answering. The link opens again once the summer acknowledges an empty frame in time.
+    Silent {
+        next_probe: Timestamp,
+    },
+    /// The summer is no member any more. The link waits until this time for its last acknowledgement.
+    Ending(Timestamp),
+}
+
+#[derive(Debug)]
+struct Sent {
+    number: u64,
+    reports: Vec<Report>,
+    first: Timestamp,
+    last: Timestamp,
+}
+
+/// The intervals of a link.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timing {
+    /// The time after which a frame is sent again.
+    pub(super) repeat: Duration,
+    /// The time between two probes of a silent summer.
+    pub(super) probe: Duration,
+}
+
+impl Report {
+    pub(super) fn entry_at(&self, now: Timestamp) -> SumEntry {
+        SumEntry { age: self.entry.age.saturating_add(now.saturating_since(self.at)), ..self.entry }
+    }
+}
+
+impl Sent {
+    fn message(&self, now: Timestamp) -> SumMessage {
+        SumMessage::Reports(self.number, self.reports.iter().map(|report| report.entry_at(now)).collect())
+    }
+}
+
+impl Link {
+    /// The most reports that wait for a frame.
+    const MAX_QUEUED: usize = 4_096;
+    /// A summer is silent if it acknowledges nothing while a frame is sent this many times.
+    const SILENT_AFTER: u32 = 3;
+    /// It also counts as silent if it leaves out one frame this many times, for example because it lacks a scope.
+    const MAX_SENDS: u32 = 6;
+
+    pub(super) fn new(addr: SocketAddr, now: Timestamp) -> Self {
+        // The summer may remember the numbers of an earlier link, so the new ones must be higher.
+        let next_number = now.as_nanos();
+        Self {
+            addr,
+            state: State::Open,
+            queued: Vec::new(),
+            sent: VecDeque::new(),
+            next_number,
+            last_acknowledged: now,
+        }
+    }
+
+    pub(super) fn accepts_reports(&self) -> bool {
+        self.state == State::Open && self.queued.len() < Self::MAX_QUEUED
+    }
+
+    pub(super) fn push(&mut self, report: Report) {
+        self.queued.push(report);
+    }
+
+    pub(super) fn end_at(&mut self, deadline: Timestamp) {
+        if !matches!(self.state, State::Ending(_)) {
+            self.state = State::Ending(deadline);
+        }
+    }
+
+    /// Returns whether the link needs further calls of [`Link::poll`].
+    pub(super) fn is_busy(&self) -> bool {
+        !self.queued.is_empty() || !self.sent.is_empty() || matches!(self.state, State::Ending(_))
+    }
+
+    pub(super) fn has_ended(&self, now: Timestamp) -> bool {
+        matches!(self.state, State::Ending(deadline) if deadline <= now)
+    }
+
+    pub(super) fn acknowledge(&mut self, received: ReceivedReports, now: Timestamp) {
+        let before = self.sent.len();
+        self.sent.retain(|sent| !received.contains(sent.number));
+        self.last_acknowledged = now;
+        if self.sent.len() != before && matches!(self.state, State::Silent { .. }) {
+            self.state = State::Open;
+        }
+    }
+
+    /// Appends the frames that are due to `frames`, and the reports that the link gives up to `returned`.
+    pub(super) fn poll(
+        &mut self,
+        timing: Timing,
+        now: Timestamp,
+        frames: &mut Vec<SumMessage>,
+        returned: &mut Vec<Report>,
+    ) {
+        let has_waited =
+            |since: Timestamp, sends: u32| now.saturating_since(since) >= timing.repeat.saturating_mul(sends);
+        let is_silent = self.sent.front().is_some_and(|oldest| {
+            has_waited(oldest.first.max(self.last_acknowledged), Self::SILENT_AFTER)
+                || has_waited(oldest.first, Self::MAX_SENDS)
+        });
+        if self.has_ended(now) || (is_silent && self.state == State::Open) {
+            returned.extend(self.sent.drain(..).flat_map(|sent| sent.reports).chain(self.queued.drain(..)));
+            if self.state == State::Open {
+                self.state = State::Silent { next_probe: now };
+            }
+        }
+        match self.state {
+            State::Ending(_) => {}
+            State::Silent { next_probe } => {
+                // A summer that answers late would soon count as silent again.
+                self.sent.retain(|probe| !has_waited(probe.first, Self::SILENT_AFTER - 1));
+                if next_probe <= now {
+                    self.state = State::Silent { next_probe: now.saturating_add(timing.probe) };
+                    frames.push(self.send(Vec::new(), now));
+                }
+            }
+            State::Open => {
+                for sent in self.sent.iter_mut().filter(|sent| has_waited(sent.last, 1)) {
+                    sent.last = now;
+                    frames.push(sent.message(now));
+                }
+                self.send_queued(now, frames);
+            }
+        }
+    }
+
+    fn send_queued(&mut self, now: Timestamp, frames: &mut Vec<SumMessage>) {
+        // Neighbours share the header of their group. A key's admissions stay ahead of its refunds.
+        self.queued.sort_by_key(|Report { entry, .. }| (entry.key.scope, entry.kind, entry.quota.map(|own| own.plan)));
+        let mut done = 0;
+        while done < self.queued.len()
+            && self.sent.front().is_none_or(|oldest| self.next_number - oldest.number < ReceivedReports::SPAN)
+        {
+            let count = SumEntry::fitting(self.queued[done..].iter().map(|report| report.entry));
+            frames.push(self.send(self.queued[done..done + count].to_vec(), now));
+            done += count;
+        }
+        self.queued.drain(..done);
+    }
+
+    fn send(&mut self, reports: Vec<Report>, now: Timestamp) -> SumMessage {
+        let sent = Sent { number: self.next_number, reports, first: now, last: now };
+        let message = sent.message(now);
+        self.next_number = self.next_number.saturating_add(1);
+        self.sent.push_back(sent);
+        message
+    }
+}
