@@ -14,6 +14,7 @@
 //! | `faults` | faults, deploys and the recovery |
 //! | `restarts` | snapshots, and stops of all nodes |
 //! | `vouchers`, `slots` | the clients of an exact scope, and those of an in-flight limit |
+//! | `sums` | the clients of a calendar minute, whose keys are summed |
 //! | `ledger` | the central counts, and the exceptions |
 //! | `spread` | which process has received which update |
 //! | `shrink` | the search for a short script that still fails |
@@ -27,6 +28,7 @@ mod setup;
 mod shrink;
 mod slots;
 mod spread;
+mod sums;
 mod vouchers;
 mod world;
 

@@ -16,12 +16,14 @@
 //! |---|---|
 //! | `scenario` | scenarios as data (nodes, load, faults, checks), and their runs |
 //! | `catalog` | the scenarios that measure accuracy, with their targets |
+//! | `fleet` | the scenario with many nodes and many keys |
 //! | `cluster` | the nodes, the event queue and the virtual clocks |
 //! | `network` | links and partitions |
 //! | `oracle` | the central bucket, and the counts to compare with it |
 
 pub mod catalog;
 pub mod cluster;
+pub mod fleet;
 pub mod network;
 pub mod oracle;
 pub mod scenario;
@@ -66,6 +68,7 @@ pub fn play_target(target: &Target) {
             worst.lock().expect("no thread panics while it holds the lock").add(&total);
             target.check(outcome.seed, &total);
             outcome.check_bound();
+            assert_eq!(outcome.cluster.overload, None, "seed {}", outcome.seed);
         });
     }));
     // Print the results even if the test failed: that is when they are most useful.

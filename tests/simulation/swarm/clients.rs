@@ -42,6 +42,7 @@ impl World<'_> {
         if self.setup.faults.contains(&Fault::Flood) {
             self.cluster.create_scope(address, Scope::Flood.name(), self.setup.quota(Scope::Flood));
         }
+        self.create_summed_scope(address);
         self.load_rules(address);
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use peerlimit::{
-    PartitionPolicy, Quota, Rules, Secrets, Window,
+    PartitionPolicy, Quota, Rules, Secrets, Summing, Window,
     crdt::DigestKey,
     gossip::{EngineConfig, Limits},
 };
@@ -96,6 +96,8 @@ pub struct Setup {
     pub anti_entropy_interval: Duration,
     pub limits: Limits,
     pub link: Link,
+    /// Whether the nodes always sum. Otherwise, they never have the pressure for it.
+    pub sums: bool,
     /// `None` if the nodes save no snapshots.
     pub snapshots: Option<Snapshots>,
 }
@@ -194,8 +196,10 @@ impl Setup {
                 of_successors: pick(rng, &[Restores::Last, Restores::Last, Restores::Old, Restores::Nothing]),
                 stops: pick(rng, &[0, 1, 1, 2]),
             }),
+            sums: false,
         };
         setup.features.extend([StartDays, OwnLimits].into_iter().filter(|_| rng.random_bool(0.5)));
+        setup.sums = rng.random_bool(0.4);
         setup
     }
 
@@ -253,7 +257,7 @@ impl Setup {
 
     /// Returns the settings of a node that starts with these secrets.
     pub fn tuning(&self, secrets: Option<Secrets>) -> Box<dyn Fn(&mut EngineConfig)> {
-        let Self { policy, key_ttl, sync_interval, anti_entropy_interval, limits, snapshots, .. } = *self;
+        let Self { policy, key_ttl, sync_interval, anti_entropy_interval, limits, snapshots, sums, .. } = *self;
         Box::new(move |config| {
             config.on_partition = policy;
             config.key_ttl = key_ttl;
@@ -261,6 +265,7 @@ impl Setup {
             config.pace.anti_entropy_interval = anti_entropy_interval;
             config.limits = limits;
             config.expects_snapshots = snapshots.is_some();
+            config.summing = if sums { Summing::Always } else { Summing::UnderPressure };
             config.digest_key = secrets.as_ref().map(|_| DigestKey::new([1, 2]));
             config.secrets.clone_from(&secrets);
         })

@@ -24,6 +24,7 @@ use super::{
     setup::{Feature, Scope, Setup},
     slots::Operations,
     spread::Update,
+    sums::Sums,
     vouchers::Vouchers,
 };
 use crate::sim::cluster::{Cluster, Waiting};
@@ -56,6 +57,7 @@ pub struct World<'a> {
     pub vouchers: Vouchers,
     pub operations: Operations,
     pub restarts: Restarts,
+    pub sums: Sums,
     /// The number of secrets that have replaced the first one; `None` while another one is being rolled out.
     pub rotations: Option<u8>,
     /// The last time at which a link was cut, a process was paused or crashed, a clock jumped, or the cluster was split.
@@ -156,6 +158,7 @@ impl<'a> World<'a> {
             vouchers: Vouchers::default(),
             operations: Operations::default(),
             restarts: Restarts::default(),
+            sums: Sums::default(),
             rotations: Some(0),
             last_disorder: Duration::ZERO,
             last_split: Duration::ZERO,
@@ -229,6 +232,7 @@ impl<'a> World<'a> {
                 self.follow_updates();
                 self.follow_bans();
                 self.follow_restarts();
+                self.use_sums();
                 self.trace_counts();
             } else if next_task <= self.cluster.now {
                 let (_, task) = self.agenda.pop_first().expect("a task is due");

@@ -79,6 +79,12 @@ impl Cluster {
         self.cuts.iter().any(|cut| cut.blocks(self.now, from, to))
     }
 
+    /// Returns the delay that the regions of two nodes add to that of the link.
+    fn distance(&self, from: usize, to: usize) -> Duration {
+        let (regions, delay) = self.regions;
+        if from % regions == to % regions { Duration::ZERO } else { delay }
+    }
+
     pub(super) fn transmit(&mut self, from: usize, transmit: Transmit) {
         self.traffic.datagrams += 1;
         self.traffic.bytes += transmit.payload.len() as u64;
@@ -92,7 +98,7 @@ impl Cluster {
         let payload = self.between_releases(from, to, transmit.payload);
         let copies = 1 + usize::from(self.rng.random_bool(self.link.duplicate));
         for _ in 0..copies {
-            let at = self.now + self.link.draw_delay(&mut self.rng);
+            let at = self.now + self.distance(from, to) + self.link.draw_delay(&mut self.rng);
             self.schedule(at, SimEvent::Datagram { from, to, payload: payload.clone() });
         }
     }
@@ -104,7 +110,9 @@ impl Cluster {
                 let delay = self.link.draw_delay(&mut self.rng);
                 self.waiting.insert(from, Vec::new());
                 match index_of(addr).filter(|to| *to < self.nodes.len()) {
-                    Some(to) => self.schedule(self.now + delay, SimEvent::Connect { from, to }),
+                    Some(to) => {
+                        self.schedule(self.now + delay + self.distance(node, to), SimEvent::Connect { from, to });
+                    }
                     None => self.schedule(self.now + CONNECT_TIMEOUT, SimEvent::Closed(from)),
                 }
             }
@@ -125,7 +133,9 @@ impl Cluster {
         }
         self.traffic.bytes += payload.len() as u64;
         let transfer = Duration::from_secs_f64(payload.len() as f64 / self.stream_bandwidth);
-        let arrival = self.now + self.link.draw_delay(&mut self.rng) + transfer;
+        self.traffic.stream_bytes += payload.len() as u64;
+        let distance = self.streams.get(&from).map_or(Duration::ZERO, |peer| self.distance(from.node, peer.end.node));
+        let arrival = self.now + distance + self.link.draw_delay(&mut self.rng) + transfer;
         let Some(peer) = self.streams.get_mut(&from) else { return };
         peer.last_arrival = arrival.max(peer.last_arrival + Duration::from_nanos(1));
         let (to, at) = (peer.end, peer.last_arrival);
@@ -191,7 +201,7 @@ impl Cluster {
                 let other = End { node: to, generation, id };
                 self.streams.insert(from, Peer { end: other, last_arrival: self.now });
                 self.streams.insert(other, Peer { end: from, last_arrival: self.now });
-                self.schedule(self.now + self.link.delay, SimEvent::Connected(from));
+                self.schedule(self.now + self.link.delay + self.distance(from.node, to), SimEvent::Connected(from));
             }
             SimEvent::Connected(end) => {
                 for payload in self.waiting.remove(&end).unwrap_or_default() {

@@ -128,6 +128,13 @@ impl Cluster {
         (digest, table.missing(&table.meter_of_bucket(&spec, digest).0, digest, now))
     }
 
+    /// Returns the node that adds up the reports about a key, as the first serving node sees it.
+    pub fn summer_of(&self, scope: &str, key: &str) -> Option<usize> {
+        let viewer = self.serving()[0];
+        let summer = self.engine(viewer).summer_of(self.level_of(viewer, scope, key).0)?;
+        self.running_nodes().into_iter().find(|node| self.engine(*node).identity().run == summer)
+    }
+
     fn scope_of(&self, index: usize, name: &str) -> Arc<ScopeSpec> {
         let scopes = self.running(index).table.scopes();
         scopes.find(ScopeId::of(name)).filter(|spec| !spec.is_learned()).expect("a scope that was added")

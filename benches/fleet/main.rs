@@ -1,0 +1,62 @@
+//! Measures large clusters with many keys, and checks their targets. `sim::fleet` describes the load.
+//!
+//! `cargo bench -p peerlimit-benches --bench fleet` prints one row for each scenario, with the worst of three seeds. It
+//! fails if a row misses a target. Further arguments select the rows whose names contain all of them.
+//! `PEERLIMIT_SEEDS=1` sets the number of seeds. The rows `real` run limiters on loopback. With `-- --quick`, the
+//! benchmark runs one small row.
+#![allow(clippy::expect_used, clippy::panic, reason = "a panic fails the benchmark")]
+#![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
+#![allow(clippy::disallowed_methods, reason = "real nodes run in real time")]
+
+#[path = "../support/options.rs"]
+#[allow(dead_code, reason = "other parts of it are used by other benchmarks")]
+mod options;
+mod real;
+mod rows;
+#[path = "../../tests/simulation/sim/mod.rs"]
+#[allow(dead_code, reason = "other parts of it are used by tests only")]
+mod sim;
+
+use std::process::ExitCode;
+
+use options::Options;
+use sim::fleet::Figures;
+
+fn main() -> ExitCode {
+    let options = Options::read();
+    let seeds = std::env::var("PEERLIMIT_SEEDS").map_or(options.size(3, 1), |seeds| seeds.parse().expect("a number"));
+    println!(
+        "| scenario | admitted / central | wrong refusals | kB/s | datagrams/s | merges/s (busiest) | overload | result |"
+    );
+    println!("|---|--:|--:|--:|--:|--:|---|---|");
+    let mut has_missed = false;
+    for row in options.size(rows::all(), rows::quick()).iter().filter(|row| options.selects(&row.name)) {
+        let runs: Vec<Figures> = (0..seeds).map(|seed| row.fleet.run(seed)).collect();
+        let misses: Vec<&str> = runs.iter().filter_map(|figures| row.miss(figures)).collect();
+        has_missed |= !misses.is_empty();
+        print(&row.name, &runs, misses.first().unwrap_or(&"ok"));
+    }
+    for (name, fleet) in rows::real().iter().filter(|(name, _)| options.selects_slow(name)) {
+        let (simulated, (figures, cpu)) = (fleet.run(0), real::run(fleet));
+        let (traffic, per_merge) = (figures.kilobytes / simulated.kilobytes, 1e6 * cpu / figures.merges);
+        has_missed |= !(0.75..=1.25).contains(&traffic);
+        let result =
+            format!("{traffic:.2} of the simulated traffic; {:.1} % of a core, {per_merge:.2} µs a merge", 100.0 * cpu);
+        print(name, &[figures], &result);
+    }
+    if has_missed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+fn print(name: &str, runs: &[Figures], result: &str) {
+    let worst = |of: fn(&Figures) -> f64| runs.iter().map(of).fold(0.0, f64::max);
+    println!(
+        "| {name} | {:.3} | {} | {:.0} | {:.0} | {:.0} ({:.0}) | {} | {result} |",
+        worst(|of| of.ratio),
+        runs.iter().map(|of| of.wrongly_refused).sum::<u64>(),
+        worst(|of| of.kilobytes),
+        worst(|of| of.datagrams),
+        worst(|of| of.merges),
+        worst(|of| of.most_merges),
+        runs.iter().find_map(|of| of.overload).map_or("", |cause| cause.as_str()),
+    );
+}

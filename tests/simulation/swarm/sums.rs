@@ -1,0 +1,73 @@
+//! The clients of a calendar minute. Each key passes from quiet to spent, with refunds on the way, so its permits reach
+//! the members first by its summer, and then by deltas.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use peerlimit::{PartitionPolicy, Quota, Window, crdt::Digest};
+
+use super::{
+    millis, secs,
+    setup::Fault,
+    world::{ProcessId, Stage, World, name_of},
+};
+
+const SCOPE: &str = "minute";
+const QUOTA: u64 = 200;
+/// The number of requests for each key. The last fifth is beyond the quota.
+const REQUESTS: usize = 300;
+
+#[derive(Debug, Default)]
+pub struct Sums {
+    requests: usize,
+    /// For each key in each window: the time of its first request, and its admitted permits minus the refunded ones.
+    counts: BTreeMap<Digest, (Duration, u64)>,
+}
+
+impl World<'_> {
+    pub fn create_summed_scope(&mut self, address: usize) {
+        if self.setup.sums {
+            self.cluster.create_scope(address, SCOPE, Quota::per_calendar(QUOTA, Window::Minute));
+        }
+    }
+
+    /// Makes the next request, and checks its decision.
+    pub fn use_sums(&mut self) {
+        let (now, number) = (self.cluster.now, self.sums.requests);
+        if !self.setup.sums || self.is_stopping() || !(secs(3)..self.setup.length).contains(&now) {
+            return;
+        }
+        self.sums.requests += 1;
+        let Some((process, address)) = self.serving(number % self.setup.seats) else { return };
+        let key = name_of(number / REQUESTS);
+        let (digest, is_allowed) = self
+            .cluster
+            .on_terms(address, (SCOPE, None, key), |terms, now| (terms.digest, terms.decide(1, || now).allowed));
+        let (since, used) = self.sums.counts.entry(digest).or_insert((now, 0));
+        *used += u64::from(is_allowed);
+        let (since, used) = (*since, *used);
+
+        let may_be_reduced = self.setup.policy == PartitionPolicy::Conservative && !self.last_disorder.is_zero();
+        // Faults delay updates, and a flood evicts counts.
+        let is_calm = self.last_disorder.max(self.last_bad_link).max(self.last_split) + secs(2) < since;
+        let is_calm = is_calm && !self.setup.faults.contains(&Fault::Flood);
+        if !is_allowed && used <= QUOTA * 8 / 10 && !may_be_reduced {
+            self.fail(None, format!("key {key} of the minute was refused at {now:?}, after only {used} permits"));
+        } else if is_calm && used > QUOTA + QUOTA / 8 {
+            self.fail(None, format!("key {key} of the minute has got {used} permits at {now:?}"));
+        }
+        if is_allowed && number.is_multiple_of(7) {
+            self.after(millis(400), move |world| world.refund_sum(process, key, digest));
+        }
+    }
+
+    fn refund_sum(&mut self, process: ProcessId, key: &str, digest: Digest) {
+        let address = self.processes[process].address;
+        if self.processes[process].stage != Stage::Ready || self.cluster.is_frozen(address) {
+            return;
+        }
+        let refund = self.cluster.on_terms(address, (SCOPE, None, key), |terms, now| {
+            (terms.digest == digest).then(|| terms.refund(1, || now))
+        });
+        self.sums.counts.entry(digest).and_modify(|(_, used)| *used -= u64::from(refund.is_some()));
+    }
+}
