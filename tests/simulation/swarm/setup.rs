@@ -228,6 +228,9 @@ impl Setup {
     pub fn contracts(&self) -> Contracts {
         let (has_days, has_limits) = (self.has(Feature::StartDays), self.has(Feature::OwnLimits));
         Box::new(move |scope, key| {
+            if scope == super::sums::SCOPE {
+                return Contract::default();
+            }
             let hash = DigestKey::PUBLIC.digest(key.as_bytes()).word();
             let day = if hash.is_multiple_of(2) { 28 + hash / 2 % 4 } else { 1 + hash / 2 % 31 };
             let limit = if scope == EXACT { VOUCHER } else { BURST / 2 + (hash >> 32) % BURST };

@@ -11,7 +11,7 @@ use super::{
     world::{ProcessId, Stage, World, name_of},
 };
 
-const SCOPE: &str = "minute";
+pub const SCOPE: &str = "minute";
 const QUOTA: u64 = 200;
 /// The number of requests for each key. The last fifth is beyond the quota.
 const REQUESTS: usize = 300;
