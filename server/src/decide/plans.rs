@@ -64,8 +64,8 @@ pub(super) struct Plans {
     state: Mutex<State>,
     /// The limits that need a plan.
     overrides: Overrides,
-    /// Windows that have a plan for owners of an earlier release. They have their own room, so they crowd nothing out.
-    exact_windows: Overrides,
+    /// A cache of other limits. If they are exact, they have a plan, for owners of an earlier release.
+    windows: Overrides,
 }
 
 /// The limits that have a plan because of rule files.
@@ -78,8 +78,8 @@ struct State {
 
 impl Plans {
     pub(super) fn new(limiter: Limiter, settings: Settings) -> Self {
-        let (scopes, state, overrides, exact_windows) = Default::default();
-        Self { limiter, settings, scopes, state, overrides, exact_windows }
+        let (scopes, state, overrides, windows) = Default::default();
+        Self { limiter, settings, scopes, state, overrides, windows }
     }
 
     /// Returns the plans for new rules. Those of the rules in force stay valid, also after an error.
@@ -101,21 +101,26 @@ impl Plans {
 
     /// Returns the plan for a limit inside a descriptor, unless it has to be added first.
     pub(super) fn of_override(&self, limit: Limit) -> Option<Arc<Plan>> {
-        if limit.needs_plan() || self.settings.dialect.exact {
-            let overrides = self.overrides_of(limit).read();
-            if let Some((plan, is_used)) = overrides.get(&limit) {
-                is_used.store(true, Relaxed);
-                return Some(Arc::clone(plan));
-            } else if limit.needs_plan() || overrides.len() < MAX_OVERRIDES {
-                return None;
-            }
+        let overrides = self.overrides_of(limit).read();
+        if let Some((plan, is_used)) = overrides.get(&limit) {
+            is_used.store(true, Relaxed);
+            return Some(Arc::clone(plan));
+        }
+        let has_room = overrides.len() < MAX_OVERRIDES;
+        drop(overrides);
+        if limit.needs_plan() || (has_room && self.settings.dialect.exact) {
+            return None;
         }
         // Adding the limit reports the error.
-        self.plan(limit, false).ok()
+        let plan = self.plan(limit, false).ok()?;
+        if let Some(mut windows) = has_room.then(|| self.windows.write()).filter(|it| it.len() < MAX_OVERRIDES) {
+            windows.insert(limit, (Arc::clone(&plan), AtomicBool::new(true)));
+        }
+        Some(plan)
     }
 
     fn overrides_of(&self, limit: Limit) -> &Overrides {
-        if limit.needs_plan() { &self.overrides } else { &self.exact_windows }
+        if limit.needs_plan() { &self.overrides } else { &self.windows }
     }
 
     /// Adds the plans for the limits inside a request's descriptors. Of those that need a plan, it adds all or none.
@@ -124,12 +129,12 @@ impl Plans {
         let state = self.state.lock();
         let missing = limits.into_iter().filter(|limit| self.of_override(*limit).is_none());
         let (needy, mut limits): (Vec<_>, Vec<_>) = missing.partition(|limit| limit.needs_plan());
-        limits.truncate(MAX_OVERRIDES - self.exact_windows.read().len());
+        limits.truncate(MAX_OVERRIDES.saturating_sub(self.windows.read().len()));
         let room = self.check_room(needy.len()).map(|()| limits.extend(needy));
         let add = || {
             self.publish(&state, limits.iter().copied())?;
             for limit in &limits {
-                let plan = self.plan(*limit, !limit.needs_plan())?;
+                let plan = self.plan(*limit, self.settings.dialect.exact && !limit.needs_plan())?;
                 self.overrides_of(*limit).write().insert(*limit, (plan, AtomicBool::new(true)));
             }
             anyhow::Ok(())
@@ -149,7 +154,7 @@ impl Plans {
     /// are removed with the next change.
     pub(super) fn expire_overrides(&self) {
         let _state = self.state.lock();
-        for overrides in [&self.overrides, &self.exact_windows] {
+        for overrides in [&self.overrides, &self.windows] {
             overrides.write().retain(|_, (_, is_used)| is_used.swap(false, Relaxed));
         }
     }
@@ -157,8 +162,9 @@ impl Plans {
     /// Sets the plans of all scopes: those in use, and those of the `new` limits.
     fn publish(&self, state: &State, new: impl Iterator<Item = Limit>) -> anyhow::Result<()> {
         let mut limits: Vec<_> = new.chain(state.current.union(&state.previous).copied()).collect();
-        for overrides in [&self.overrides, &self.exact_windows] {
-            limits.extend(overrides.read().keys());
+        limits.extend(self.overrides.read().keys());
+        if self.settings.dialect.exact {
+            limits.extend(self.windows.read().keys());
         }
         let (mut rules, mut known) = (HashMap::<_, Rules>::new(), HashSet::new());
         for limit in limits {
