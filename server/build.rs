@@ -1,13 +1,17 @@
 //! Sets `cfg(no_nginx)` and the like for each proxy that is not installed, so that its tests are reported as ignored.
+//! Sets `cfg(no_mounts)` if this user cannot create a mount namespace.
 
-use std::env;
+use std::{env, process::Command};
 
 /// If this environment variable is set, no test is ignored, so a missing proxy fails its tests.
 const REQUIRE: &str = "PEERLIMIT_REQUIRE_SERVICES";
 
 fn main() {
-    println!("cargo::rustc-check-cfg=cfg(no_nginx, no_caddy, no_traefik, no_envoy)");
+    println!("cargo::rustc-check-cfg=cfg(no_nginx, no_caddy, no_traefik, no_envoy, no_mounts)");
     println!("cargo::rerun-if-env-changed={REQUIRE}");
+    if !Command::new("unshare").args(["--mount", "true"]).output().is_ok_and(|output| output.status.success()) {
+        println!("cargo::rustc-cfg=no_mounts");
+    }
     if env::var_os(REQUIRE).is_some() {
         return;
     }

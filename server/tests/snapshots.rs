@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use crate::support::{Folder, Server, program, yearly};
+use crate::support::{Folder, Server, program, program_with_mounts, yearly};
 
 const ON_BAD_SNAPSHOT: &str = "PEERLIMIT_ON_BAD_SNAPSHOT";
 const DIGEST_SECRET: &str = "PEERLIMIT_DIGEST_SECRET_FILE";
@@ -54,4 +54,23 @@ fn the_exit_status_shows_that_the_last_save_failed() {
     server.signal("TERM");
     assert_eq!(server.wait_for_exit().code(), Some(1));
     assert!(server.log().contains("error: the last snapshot was not saved"));
+}
+
+#[test]
+#[cfg_attr(no_mounts, ignore = "needs root and unshare")]
+fn a_mount_that_allows_no_save_stops_the_start() {
+    let folder = Folder::new();
+    folder.write("volume/counts", "");
+    let mut saving = Server::spawn(&mut command(&folder, "saved")).ready();
+    saving.signal("TERM");
+    assert!(saving.wait_for_exit().success());
+    for (mount, advice) in [
+        ("mount --bind saved volume/counts", "mount its folder"),
+        ("mount -t tmpfs -o ro none volume", "cannot write to its folder"),
+    ] {
+        let mut command = program_with_mounts(mount);
+        command.args(["a.yaml", "--snapshot", "volume/counts"]).env(ON_BAD_SNAPSHOT, "warn");
+        let error = error(command.current_dir(folder.path()));
+        assert!(error.contains(advice) && !error.contains(ON_BAD_SNAPSHOT), "{error}");
+    }
 }

@@ -105,6 +105,15 @@ pub(crate) fn program_after(script: &str) -> Command {
     command
 }
 
+/// Like [`program_after`], but what the shell command mounts is visible only to the program.
+#[cfg(unix)]
+pub(crate) fn program_with_mounts(script: &str) -> Command {
+    let mut command = isolated(Command::new("unshare"));
+    command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    command.args(["--mount", "/bin/sh", "-c", &format!("{script} && exec \"$@\""), "-", PROGRAM]);
+    command
+}
+
 fn isolated(mut command: Command) -> Command {
     // Windows needs this variable for sockets.
     command.env_clear().envs(std::env::var_os("SystemRoot").map(|root| ("SystemRoot", root)));
