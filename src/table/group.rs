@@ -31,13 +31,13 @@ pub(super) const SEATS: usize = 4;
 pub(super) struct Group {
     digests: [[AtomicU64; SEATS]; 2],
     tats: [AtomicU64; SEATS],
-    /// The number of unpublished permits of each bucket: the difference between admissions and refunds. It would
-    /// saturate only if this node admitted or refunded 2^32 permits of one key between two flushes.
+    /// The number of unpublished permits of each bucket: the difference between admissions and refunds. `since` has
+    /// the sign, and extends the range to twice the largest burst, which is the most that a bucket can lack.
     unpublished: [AtomicU32; SEATS],
     /// Each bucket's [`QuotaId`], packed together with its [`URGENT`] flag.
     quota_ids: [AtomicU16; SEATS],
-    /// When each bucket's oldest unpublished permit was admitted, as a [`CoarseTime`]. The value [`REFUND`] means
-    /// that the permits were refunded instead.
+    /// When each bucket's oldest unpublished permit was admitted, as a [`CoarseTime`]. Or else one of the marks
+    /// [`LARGE`], [`LARGE_REFUND`] and [`REFUND`].
     since: [AtomicU8; SEATS],
     /// From the lowest bit up: whether the group is locked (1 bit), which seats are occupied (4 bits), and the
     /// [`OverflowLink`] to the next overflow group (27 bits).
@@ -50,8 +50,14 @@ const OCCUPIED: u32 = ((1 << SEATS) - 1) << OCCUPIED_SHIFT;
 const LINK_SHIFT: u32 = OCCUPIED_SHIFT + SEATS as u32;
 /// A flag in `quota_ids`: the unpublished permits of the bucket must not wait for the next regular flush.
 const URGENT: u16 = 1 << QuotaId::BITS;
-/// A value in `since` that no [`CoarseTime`] has.
-const REFUND: u8 = u8::MAX;
+/// A mark in `since`: `u32::MAX` more permits were admitted than `unpublished` holds. Their age counts as 0.
+const LARGE: u8 = CoarseTime::MODULUS;
+/// A mark in `since`: the permits were refunded, and there are `u32::MAX` more of them.
+const LARGE_REFUND: u8 = LARGE + 1;
+/// A mark in `since`: the permits were refunded.
+const REFUND: u8 = LARGE + 2;
+/// The most permits that `unpublished` holds without a mark.
+const SMALL: i64 = u32::MAX as i64;
 
 /// A link from a group to its next overflow group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,12 +225,18 @@ impl Seat<'_> {
     #[inline]
     pub(super) fn unpublished(&self) -> i64 {
         let permits = i64::from(self.group.unpublished[self.at].load(Relaxed));
-        if permits != 0 && self.has_refund_mark() { -permits } else { permits }
+        match self.group.since[self.at].load(Relaxed) {
+            _ if permits == 0 => 0,
+            ..LARGE => permits,
+            LARGE => SMALL + permits,
+            LARGE_REFUND => -SMALL - permits,
+            REFUND => -permits,
+        }
     }
 
     #[inline]
-    fn has_refund_mark(&self) -> bool {
-        self.group.since[self.at].load(Relaxed) == REFUND
+    fn has_mark(&self) -> bool {
+        self.group.since[self.at].load(Relaxed) >= LARGE
     }
 
     /// Returns the bucket's scope, and the quota with which its TAT was calculated.
@@ -278,13 +290,15 @@ impl Seat<'_> {
     pub(super) fn add_unpublished(&self, cost: u64, tat: Tat, meter: &Meter, now: Timestamp) -> NewMarks {
         let unpublished = &self.group.unpublished[self.at];
         let before = unpublished.load(Relaxed);
+        let after = u32::try_from(cost).ok().and_then(|cost| before.checked_add(cost));
+        let Some(after) = after.filter(|_| before == 0 || !self.has_mark()) else {
+            let net = self.change_unpublished(cost.try_into().unwrap_or(i64::MAX), now);
+            let urgent = self.becomes_urgent(net.max(0).unsigned_abs(), tat, meter, now);
+            return NewMarks { dirty: before == 0, urgent };
+        };
         if before == 0 {
             self.group.since[self.at].store(CoarseTime::of(now).raw(), Relaxed);
-        } else if self.has_refund_mark() {
-            let net = self.change_unpublished(cost.try_into().unwrap_or(i64::MAX), now);
-            return NewMarks { dirty: false, urgent: self.becomes_urgent(net.max(0).unsigned_abs(), tat, meter, now) };
         }
-        let after = before.saturating_add(u32::try_from(cost).unwrap_or(u32::MAX));
         unpublished.store(after, Relaxed);
         NewMarks { dirty: before == 0, urgent: self.becomes_urgent(after.into(), tat, meter, now) }
     }
@@ -312,15 +326,18 @@ impl Seat<'_> {
     #[cold]
     fn change_unpublished(self, change: i64, now: Timestamp) -> i64 {
         let (group, at, before) = (self.group, self.at, self.unpublished());
-        let after = before.saturating_add(change);
-        group.unpublished[at].store(after.unsigned_abs().try_into().unwrap_or(u32::MAX), Relaxed);
-        if after < 0 {
+        let after = before.saturating_add(change).clamp(-2 * SMALL, 2 * SMALL);
+        let is_large = after.abs() > SMALL;
+        group.unpublished[at].store((after.abs() - if is_large { SMALL } else { 0 }) as u32, Relaxed);
+        if is_large {
+            group.since[at].store(if after < 0 { LARGE_REFUND } else { LARGE }, Relaxed);
+        } else if after < 0 {
             group.since[at].store(REFUND, Relaxed);
         } else if after == 0 {
             // Nothing is left to publish, so no flush will clear the `URGENT` flag. Clear it here, because a stale flag
             // would stop the bucket from waking the gossip task.
             self.end_urgency();
-        } else if before <= 0 {
+        } else if before == 0 || self.has_mark() {
             group.since[at].store(CoarseTime::of(now).raw(), Relaxed);
         }
         after
@@ -335,25 +352,26 @@ impl Seat<'_> {
         self.group.unpublished[self.at].store(0, Relaxed);
         self.group.quota_ids[self.at].store(quota_id.raw(), Relaxed);
         let since = CoarseTime::from_raw(self.group.since[self.at].load(Relaxed));
-        let age = if is_refund { Duration::ZERO } else { since.age(now) };
+        let age = if self.has_mark() { Duration::ZERO } else { since.age(now) };
         let (scope, quota) = (tiers.scope_of(quota_id), tiers.get(quota_id).map(|tier| tier.quota));
         Some(Unpublished { scope, digest: self.digest(), quota, permits, is_refund, age })
     }
 }
 
-/// A point in time that fits into one byte. It is stored in units of 16 ms, modulo 4,096 ms.
+/// A point in time that fits into one byte. It is stored in units of 16 ms, modulo 4,048 ms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct CoarseTime(u8);
 
 impl CoarseTime {
     const UNIT: Duration = Duration::from_millis(16);
+    /// The values from here on are the marks of `since`.
+    const MODULUS: u8 = 253;
     /// Ages of this many units or more are treated as negative values that have wrapped around.
     const FUTURE: u8 = 192;
 
-    /// Rounds up to a multiple of 16 ms, so that ages are never overestimated. Skips the value [`REFUND`].
+    /// Rounds up to a multiple of 16 ms, so that ages are never overestimated.
     fn of(time: Timestamp) -> Self {
-        let units = time.as_nanos().div_ceil(Self::UNIT.as_nanos() as u64) as u8;
-        Self(if units == REFUND { 0 } else { units })
+        Self((time.as_nanos().div_ceil(Self::UNIT.as_nanos() as u64) % u64::from(Self::MODULUS)) as u8)
     }
 
     const fn from_raw(raw: u8) -> Self {
@@ -365,9 +383,9 @@ impl CoarseTime {
     }
 
     fn age(self, now: Timestamp) -> Duration {
-        let now = (now.as_nanos() / Self::UNIT.as_nanos() as u64) as u8;
+        let (now, modulus) = (now.as_nanos() / Self::UNIT.as_nanos() as u64, u64::from(Self::MODULUS));
         // Another thread may have stored a time later than `now`. Treat that as an age of 0.
-        let units = now.wrapping_sub(self.0);
+        let units = ((now + modulus - u64::from(self.0)) % modulus) as u8;
         if units >= Self::FUTURE { Duration::ZERO } else { Self::UNIT * u32::from(units) }
     }
 }

@@ -31,8 +31,8 @@ struct OutboxState {
 impl Outbox {
     /// The outbox holds an eighth of the table's keys, within this inclusive range.
     const MAX_KEYS: [usize; 2] = [1 << 12, 1 << 16];
-    /// The maximum number of unpublished permits of one key.
-    const MAX_PERMITS: u64 = u32::MAX as u64;
+    /// The maximum number of unpublished permits of one key: the most that a bucket can lack.
+    const MAX_PERMITS: u64 = 2 * u32::MAX as u64;
 
     pub(super) fn new(max_keys: usize) -> Self {
         let [least, most] = Self::MAX_KEYS;

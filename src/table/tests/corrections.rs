@@ -160,3 +160,24 @@ fn surcharge_ends_even_if_its_request_is_still_unpublished() {
     table.end_reduction(at(1));
     assert_eq!(table.peek(&spec.meter(), digest(&spec, 1), 0, at(1)).remaining, 400);
 }
+
+#[test]
+fn largest_count_and_its_reset_are_published_in_full() {
+    let most = Quota::MAX_BURST;
+    let (table, spec) = table_of(1000, true, Quota::per_calendar(100, crate::bucket::Window::Year));
+    let ann = table.terms(&spec, crate::table::Named::default(), b"ann", spec.digest(b"ann"), 0, || at(1));
+    for parts in [[most, 0, 0], [most + 1, 0, 0], [most, 1, 1], [7, 5_000_000_000, 1], [most, most, 0]] {
+        let sum = parts.iter().sum();
+        for permits in parts {
+            let _state = ann.charge(permits, || at(1));
+        }
+        assert_eq!(drain_all(&table, at(1)), (sum, 0));
+        let _state = ann.refund(u64::MAX, || at(1));
+        assert_eq!(drain_all(&table, at(1)), (0, sum));
+
+        let _states = (ann.charge(sum, || at(1)), ann.refund(sum - 3, || at(1)));
+        assert_eq!(drain_all(&table, at(1)), (3, 0));
+        let _state = ann.refund(3, || at(1));
+        assert_eq!(drain_all(&table, at(1)), (0, 3));
+    }
+}

@@ -23,5 +23,5 @@ fn new_keys_do_not_delay_older_keys_in_the_outbox() {
     assert_eq!(outbox.take(usize::MAX, at(10_000)).len() as u64, most);
     outbox.add(scope, digest(&spec, 0), u64::MAX, at(1_000));
     outbox.add(scope, digest(&spec, 0), 1, at(1_000));
-    assert_eq!(outbox.permits(), u64::from(u32::MAX));
+    assert_eq!(outbox.permits(), 2 * Quota::MAX_BURST);
 }
