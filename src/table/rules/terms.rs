@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    bucket::{Decision, Quota, Reason, Timestamp},
+    bucket::{Decision, Quota, Reason, Tat, Timestamp},
     crdt::{Digest, ScopeId, ScopedDigest},
     table::{BanError, Current, KeyQuota, Meter, Named, Override, Plan, Request, ScopeSpec, Table, rules::Assignment},
 };
@@ -169,6 +169,11 @@ impl Table {
     /// bucket cannot move to that meter yet.
     pub fn effective_meter(&self, meter: &Meter, digest: Digest, now: Timestamp) -> Meter {
         if self.tiers.are_used() { self.with_entry(meter, digest, now, |entry| entry.meter) } else { *meter }
+    }
+
+    /// Returns the TAT of a key's bucket under its [effective meter](Self::effective_meter).
+    pub fn effective_tat(&self, meter: &Meter, digest: Digest, now: Timestamp) -> Tat {
+        self.with_entry(meter, digest, now, |entry| entry.tat())
     }
 }
 

@@ -351,7 +351,8 @@ impl Engine {
         }
     }
 
-    /// Converts an owner's answer to a decision, clamping the reported debt to one burst.
+    /// Converts an owner's answer to a decision, clamping the reported debt to one burst. A higher debt, as after a
+    /// change to a smaller quota, counts as far as this node's copy of the bucket has it too.
     fn decision_of(&self, request: &OwnerRequest, answer: OwnerAnswer, now: Timestamp) -> Option<Decision> {
         let (_, meter) = self.terms_of(request)?;
         // A key that has consumed more than its new quota can hold still refills at its former rate.
@@ -360,7 +361,10 @@ impl Engine {
             if answer.allowed { kept } else { self.replica.table.effective_meter(&kept, request.digest, now) }.gcra;
         // The owner has rounded the time up, which could hide a whole permit.
         let reset_after = answer.reset_after.saturating_sub(Duration::from_nanos(1));
-        let tat = gcra.full_after(reset_after, now).min(gcra.latest(now));
+        let (mut tat, latest) = (gcra.full_after(reset_after, now), gcra.latest(now));
+        if tat > latest {
+            tat = tat.min(latest.max(self.replica.table.effective_tat(&kept, request.digest, now)));
+        }
         let decision = if answer.allowed { gcra.allowed(tat, now) } else { gcra.refused(tat, now, request.cost()) };
         Some(decision.by(meter.name))
     }
