@@ -90,7 +90,13 @@ impl KeyQuota {
 impl Table {
     /// Returns the limit that stands for the count of a calendar quota, or `None` if there is no room for its step.
     pub fn own_limit(&self, spec: &ScopeSpec, quota: Quota) -> Option<OwnLimit> {
-        Some(OwnLimit { count: quota.count(), step: self.tiers.foreign(spec, KeyQuota::step_of(quota))? })
+        let step = KeyQuota::step_of(quota);
+        // The quotas of peers must not keep this node from enforcing its own limits.
+        let step = self.tiers.foreign(spec, step).or_else(|| {
+            let _loading = self.loading_rules.lock();
+            self.tiers.borrow(spec, step)
+        })?;
+        Some(OwnLimit { count: quota.count(), step })
     }
 
     /// Returns the meter of a count with the key's exact limit, if `meter` is that of its step. `ruled` is the limit that

@@ -161,7 +161,8 @@ impl Tiers {
     /// Returns how many more tiers this node's rules may have.
     pub(super) fn room(&self) -> usize {
         let registry = self.registry.read();
-        Self::MAX.saturating_sub(registry.by_quota.len() - registry.foreign)
+        let own = registry.by_quota.len() - registry.foreign;
+        (2 * Self::MAX).saturating_sub(own + registry.foreign.max(Self::MAX))
     }
 
     pub(super) fn lacks_room(&self) -> bool {
@@ -215,6 +216,12 @@ impl Tiers {
             );
         }
         (!lacks_room).then(|| self.find_or_add(&mut registry, spec, quota))
+    }
+
+    /// Returns a foreign tier from the room of this node's rules, unless they have less than a quarter of it left. The
+    /// caller keeps rules from loading meanwhile.
+    pub(super) fn borrow(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
+        (self.room() > Self::MAX / 4).then(|| self.find_or_add(&mut self.registry.write(), spec, quota))
     }
 
     /// Returns a tier. A new one is foreign.
