@@ -49,6 +49,10 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $labels.node }} and {{ $labels.peer }} have different wall clocks, and may count in different windows"
+      - alert: PeerlimitTimeZonesDiffer
+        expr: peerlimit_time_zones_differ == 1
+        annotations:
+          summary: "{{ $labels.node }} and some peers have different time zone rules, and each group admits the whole quota"
       - alert: PeerlimitExactTrouble
         expr: peerlimit_exact_trouble == 1
         for: 1m

@@ -44,6 +44,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} and {{ $labels.peer }} have different clocks, and may count in different windows"
+      - alert: PeerlimitServerTimeZonesDiffer
+        expr: peerlimit_time_zones_differ{job="peerlimit"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} and some peers have different time zone rules, and each group admits the whole quota"
       - alert: PeerlimitServerShortOfMemory
         expr: peerlimit_short_of_memory{job="peerlimit"} == 1
         labels: { severity: warning }

@@ -14,6 +14,7 @@ pub(crate) enum Topic {
     Reports = 2,
 }
 
+#[derive(Debug)]
 pub(crate) struct Hourly(Scope);
 
 impl Hourly {

@@ -96,12 +96,18 @@ impl Limit {
     /// Returns the limit of the library's plan that this one needs. Windows in one zone share a plan, unless they refuse
     /// all requests.
     pub(crate) fn required_plan(self) -> anyhow::Result<Option<Self>> {
-        if self.burst.is_some() || !self.needs_plan() {
-            return Ok(self.burst.map(|_| self));
+        let count = if self.burst.is_some() || self.count == 0 { self.count } else { u32::MAX };
+        self.needs_plan().then(|| Self { count, ..self }.own_plan()).transpose()
+    }
+
+    /// Returns the limit of a plan with this one's count and zone. A request names the start day.
+    pub(crate) fn own_plan(self) -> anyhow::Result<Self> {
+        if self.burst.is_some() {
+            return Ok(self);
         }
-        let plain = Self::new(if self.count == 0 { 0 } else { u32::MAX }, self.unit, 1, false);
+        let plain = Self::new(self.count, self.unit, 1, false);
         let calendar = self.time_zone().map(|zone| anyhow::Ok(plain.quota()?.in_time_zone(zone)?)).transpose()?;
-        Ok(Some(Self { calendar, ..plain }))
+        Ok(Self { calendar, ..plain })
     }
 
     /// Returns the library's quota.

@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
+use peerlimit_server::{
+    decide::{MAX_OVERRIDES, Outcome, Settings},
+    limit::Unit,
+    rules::Dialect,
+};
 use serde_json::{Value, json};
 
 use crate::{
     costs::cluster,
-    decisions::{Rig, daily},
+    decisions::{Rig, SETTINGS, daily, with_limit},
     support::{Folder, Server, descriptor, eventually, http, program, yearly},
 };
 
@@ -80,10 +85,12 @@ fn the_count_is_the_one_that_requests_use() {
         ("user", odd, odd, 4),
     ] {
         server.ask(key, sent, hits);
-        let call =
-            |name| serde_json::from_str::<Value>(&server.command(&[name, "d", &format!("{key}={asked}"), "--json"]));
-        assert_eq!(call("usage").unwrap()["usage"]["used"], hits, "{key}");
-        assert_eq!(call("reset").unwrap()["used_before_reset"], hits, "{key}");
+        let call = |name, value: &str| {
+            serde_json::from_str::<Value>(&server.command(&[name, "d", &format!("{key}={value}"), "--json"])).unwrap()
+        };
+        assert_eq!(call("usage", asked)["usage"]["used"], hits, "{key}");
+        let named = if key == "remote_address" { sent } else { asked };
+        assert_eq!(call("reset", named)["used_before_reset"], hits, "{key}");
         assert_eq!(server.ask(key, sent, 1), (200, 4), "{key}");
     }
     let shown = r"descriptor  $'user=a\x20b\x2cc=%41\x3f\x23/../\x1b\xc3\xa4\x27'";
@@ -147,4 +154,60 @@ fn invalid_requests_get_their_cause() {
         let output = program().args(arguments).output().unwrap();
         assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(cause), "{output:?}");
     }
+}
+
+#[test]
+fn an_address_and_its_network_keep_their_own_counts_and_bans() {
+    let (_folder, [server]) = start();
+    server.ask("remote_address", "2001:db8::7", 1);
+    server.ask("remote_address", "2001:db8::/64", 3);
+    for _ in 0..2 {
+        let table = server.command(&["reset", "d", "remote_address=2001:db8::7"]);
+        assert!(table.contains("64 has a count of its own, which stays"), "{table}");
+    }
+    assert_eq!(used(&server, "remote_address=2001:db8::/64"), 3);
+
+    server.command(&["ban", "d", "remote_address=2001:db8:1::/64", "--duration=1h"]);
+    let shown = || server.admin("/counts/d/remote_address=2001:db8:1::2");
+    assert!(shown()["descriptor"].as_str().unwrap().ends_with("64") && shown()["banned_for_seconds"].is_u64());
+    assert_eq!(server.ask("remote_address", "2001:db8:1::2", 1), (200, 4));
+    assert_eq!((&shown()["usage"]["remaining"], &shown()["banned_for_seconds"]), (&json!(4), &Value::Null));
+}
+
+#[test]
+fn a_count_above_32_bits_is_shared_and_reset() {
+    let (_folder, servers) = start::<2>();
+    servers[0].ask("tokens", "ann", 5_000_000_000);
+    eventually("both have the count", || servers.iter().all(|it| used(it, "tokens=ann") == 5_000_000_000_u64));
+    servers[0].command(&["reset", "d", "tokens=ann"]);
+    eventually("both have the reset", || servers.iter().all(|it| used(it, "tokens=ann") == 0));
+}
+
+#[test]
+fn all_instances_show_an_exact_bucket_far_above_its_new_limit() {
+    let folder = Folder::new();
+    let servers: [_; 2] =
+        cluster(&folder.write("a.yaml", yearly(5)), &["--admin=:0", "--exact", "--exact-timeout=30s"]);
+    let limit = json!({ "requestsPerUnit": 100, "unit": "DAY", "unitMultiplier": 100 });
+    let own = json!({ "entries": [{ "key": "own", "value": "1" }], "limit": limit, "hitsAddend": 45 });
+    let request = json!({ "domain": "d", "descriptors": [own] }).to_string();
+    assert!(servers.iter().all(|server| server.post("/json", &request).0 == 200));
+    eventually("both show all permits", || servers.iter().all(|it| used(it, "own=1?limit=10/100day") == 90));
+}
+
+#[test]
+fn usage_mentions_global_shadow_mode() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("a.yaml", yearly(5)), &["--admin=:0", "--shadow-mode"]);
+    assert!(server.command(&["usage", "d", "user=ann"]).contains("the server is in shadow mode"));
+}
+
+#[tokio::test]
+async fn reading_counts_takes_no_room_from_requests() {
+    let rig = Rig::with(Settings { dialect: Dialect { token_buckets: true, ..SETTINGS.dialect }, ..SETTINGS }, &[]);
+    for count in 1..=MAX_OVERRIDES as u32 + 1 {
+        let read = rig.decider.count_of("d", &with_limit("k=v", count, Unit::Day)).await.unwrap().unwrap();
+        assert_eq!(read.usage().await.limit, u64::from(count));
+    }
+    assert_eq!(rig.state_of(with_limit("k=v", 3, Unit::Hour)).await, (Outcome::Allowed, 2));
 }

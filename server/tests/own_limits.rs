@@ -1,9 +1,10 @@
 //! Customers with a number, a period, a zone or a start day of their own.
 
+use peerlimit::{Quota, Window};
 use peerlimit_server::{
     decide::{
         Outcome::{Allowed, Refused},
-        Settings,
+        RequestError, Settings,
     },
     limit::Unit,
     proto::{Descriptor, Override},
@@ -12,7 +13,7 @@ use peerlimit_server::{
 
 use crate::{
     decisions::{Rig, SETTINGS, daily, with_limit},
-    support::descriptor,
+    support::{Folder, Server, descriptor},
 };
 
 const CUSTOMERS: u32 = 10_000;
@@ -104,4 +105,48 @@ async fn a_day_ends_at_midnight_in_the_zone_of_its_rule() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn limits_apply_while_other_quotas_fill_the_limiter() {
+    let rig = Rig::new(&[]);
+    let limiter = rig.decider.limiter();
+    // Each of these limits takes the room of one quota.
+    let mut others = (0..100).flat_map(|n| {
+        let scope = limiter.scope(&format!("other-{n}"), Quota::per_calendar(1, Window::Day));
+        (0..120).map(move |step| scope.with_limit((4 + step % 4) << (step / 4)))
+    });
+    let mut held = Vec::new();
+    while !limiter.health().quotas_full {
+        held.push(others.next().unwrap().unwrap());
+    }
+    assert_limit(&rig, with_limit("id=1", 1_234, Unit::Day), 1_234).await;
+    rig.load(&[monthly(2, 77, "start_day: 17")]);
+    assert_limit(&rig, descriptor("id=2"), 77).await;
+
+    held.extend(others.map_while(Result::ok));
+    let result = rig.try_decide(&[with_limit("id=3", 5, Unit::Week)], 1).await;
+    assert!(matches!(result, Err(RequestError::Internal(_))), "{result:?} beside {} limits", held.len());
+    rig.load(&[daily("key: id", 9, "")]);
+    assert_limit(&rig, descriptor("id=4"), 9).await;
+}
+
+#[test]
+fn other_rules_for_a_zone_are_reported_beside_its_neighbour() {
+    let folder = Folder::new();
+    let item =
+        |key, zone| format!("- {{key: {key}, rate_limit: {{unit: year, requests_per_unit: 9, time_zone: {zone}}}}}\n");
+    let rules = format!("domain: d\ndescriptors:\n{}{}", item("west", "Etc/GMT+8"), item("east", "Etc/GMT+7"));
+    let rules = folder.write("a.yaml", rules);
+    // A TZif file without transitions, in which the western zone has the offset of the eastern one.
+    let counts = [0, 0, 0, 0, 1, 4, -7 * 3_600].map(i32::to_be_bytes);
+    let zones = folder.path().join("zones");
+    folder.write("zones/Etc/GMT+8", [&b"TZif"[..], &[0; 16], counts.as_flattened(), b"\0\0MST\0"].concat());
+
+    let first = Server::start(&rules, &[]);
+    let peers = format!("--peers={}", first.address("gossip"));
+    let second = Server::start_with(&rules, &[&peers], &[("TZDIR", zones.to_str().unwrap())]);
+    second.wait_for_log("member up", 1);
+    assert_eq!(second.ask("west", "ann", 9), (200, 0));
+    first.wait_for_log("other time zone rules", 1);
 }

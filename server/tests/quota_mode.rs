@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
-use peerlimit_server::decide::{
-    Counting,
-    Outcome::{Allowed, NoRule, QuotaSpent, Refused},
+use peerlimit_server::{
+    decide::{
+        Counting,
+        Outcome::{Allowed, NoRule, QuotaSpent, Refused},
+    },
+    proto::Descriptor,
 };
 use serde_json::{Value, json};
 
@@ -93,4 +96,16 @@ fn a_spent_quota_is_reported_in_an_admitted_request() {
     let spent = "peerlimit_server_descriptors_total{domain=\"d\",rule=\"a\",outcome=\"quota_spent\"}";
     assert_eq!(server.metric(spent), Some(2.0));
     assert_eq!(server.metric("peerlimit_server_requests_total{outcome=\"allowed\"}"), Some(3.0));
+}
+
+#[tokio::test]
+async fn a_shadow_rule_and_a_refund_open_no_quota() {
+    let items = [quota("a", 1, ""), quota("b", 9, ""), quota("trial, shadow_mode: true", 9, "")];
+    let others = [descriptor("trial=1"), Descriptor { is_negative_hits: true, ..descriptor("b=1") }];
+    for (counting, other) in COUNTINGS.into_iter().flat_map(|it| others.clone().map(|other| (it, other))) {
+        let (rig, request) = (Rig { counting, ..Rig::new(&items) }, [descriptor("a=1"), other]);
+        for expected in [true, false] {
+            assert_eq!(rig.try_decide(&request, 1).await.unwrap().allowed, expected, "{counting:?} {request:?}");
+        }
+    }
 }

@@ -295,6 +295,7 @@ fn subcommands_use_the_token_and_tls() {
     files.authority("other");
     files.issue("operator", "ca", "DNS:operator.test", FOR_EVER);
     files.0.write("token", TOKEN);
+    files.0.write("wrong", "not-the-token-of-the-server");
     let server = files.start(
         "--admin=0 --admin-token-file=token --admin-tls-cert=server --admin-tls-key=server.key --admin-client-ca=ca",
     );
@@ -315,6 +316,7 @@ fn subcommands_use_the_token_and_tls() {
     }
     for (options, env, cause) in [
         (format!("--ca ca {identity}"), &[][..], "name it with --admin-token-file"),
+        (format!("--admin-token-file wrong --ca ca {identity}"), &[], "has rejected the token"),
         (format!("{token} --ca ca"), &[], "does it need --cert?"),
         (format!("{token} --ca other {identity}"), &[], "UnknownIssuer"),
         (format!("{token} --ca ca {identity} --server-name other.test"), &[], "not valid for name"),

@@ -105,3 +105,23 @@ fn instances_share_the_numbers_but_not_the_names() {
             && !first.log().contains("secret-")
     );
 }
+
+#[tokio::test]
+async fn the_first_requests_of_an_hour_are_ranked() {
+    let rig = Rig::with(Settings { track_top: true, ..SETTINGS }, &[]);
+    rig.states("k=old", 1).await;
+    rig.decider.publish_top().unwrap();
+    rig.advance(3_600);
+    rig.states("k=new", 2).await;
+    assert_eq!(top(&rig, 10)[0], "new:2");
+}
+
+#[tokio::test]
+async fn a_spent_quota_is_a_refusal_only_if_all_are_spent() {
+    let items = [daily("key: a", 1, ""), daily("key: b", 3, "")];
+    let rig = Rig::with(Settings { track_top: true, quota_mode: true, ..SETTINGS }, &items);
+    for _ in 0..4 {
+        rig.states("a=small b=large", 1).await;
+    }
+    assert_eq!(top(&rig, 10)[1], "small:1 large:1");
+}

@@ -35,6 +35,8 @@ pub(crate) struct Counted {
     pub(crate) banned_for_seconds: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) used_before_reset: Option<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -86,15 +88,25 @@ impl Usage {
     }
 }
 
+/// A spelling of the target, with its count if it has a limit.
+type Spelling = (Descriptor, Option<(Count, peerlimit::Usage)>);
+
+/// Describes the first spelling that has used permits, else the first with a ban, else the first with a limit.
 pub(super) async fn show(State(decider): State<Arc<Decider>>, uri: Uri) -> Answer {
     let target = Target::of(&uri, ROUTE, &decider).await?;
-    let (descriptor, counted) = in_use(&spellings(&target, &uri)?, &target.domain, &decider).await?;
+    let mut all = spellings(&target, &uri, &decider).await?;
+    let is_banned = |(descriptor, _): &Spelling| decider.ban_left(&target.domain, &descriptor.entries).is_some();
+    let first = all.iter().position(|it| used(it) != 0).or_else(|| all.iter().position(is_banned));
+    let first = first.unwrap_or_else(|| first_with_limit(&all));
+    let (descriptor, counted) = all.remove(first);
     json(&describe(&target, &descriptor, counted, &decider))
 }
 
+/// Resets the first spelling with a limit. The counts play no part in that choice, so a repetition resets no other one.
 pub(super) async fn reset(State(decider): State<Arc<Decider>>, uri: Uri) -> Answer {
     let target = Target::of(&uri, ROUTE, &decider).await?;
-    let (descriptor, counted) = in_use(&spellings(&target, &uri)?, &target.domain, &decider).await?;
+    let mut all = spellings(&target, &uri, &decider).await?;
+    let (descriptor, counted) = all.remove(first_with_limit(&all));
     let Some((count, before)) = counted else {
         let cause = decider.rules().explain(&target.domain, &descriptor.entries).no_rule;
         return Err(AdminError::NoCount(cause.unwrap_or_else(|| "its rule is `unlimited`".into())));
@@ -102,7 +114,13 @@ pub(super) async fn reset(State(decider): State<Arc<Decider>>, uri: Uri) -> Answ
     count.reset().await?;
     tracing::info!(domain = ?target.domain, keys = ?target.keys(), used = before.used, "count reset");
     let after = count.usage().await;
-    let counted = describe(&target, &descriptor, Some((count, after)), &decider);
+    let mut counted = describe(&target, &descriptor, Some((count, after)), &decider);
+    // Read them again: with `share_threshold`, the spellings may have one count.
+    for (other, _) in spellings(&target, &uri, &decider).await?.iter().filter(|it| used(it) != 0) {
+        if other.entries != descriptor.entries {
+            counted.warnings.push(format!("{} has a count of its own, which stays", notation::encode(&other.entries)));
+        }
+    }
     json(&Counted { used_before_reset: Some(before.used), ..counted })
 }
 
@@ -131,28 +149,31 @@ async fn ranked(ranking: Ranking, domain: &str, decider: &Decider) -> Vec<Ranked
     rows
 }
 
-/// Returns the spellings of the target, with the limit of the query inside.
-fn spellings(target: &Target, uri: &Uri) -> Result<Vec<Descriptor>, AdminError> {
+/// Returns the spellings of the target, with the limit of the query inside. There is at least one.
+async fn spellings(target: &Target, uri: &Uri, decider: &Decider) -> Result<Vec<Spelling>, AdminError> {
     let limit = parameter(uri, "limit")?.map(|text| parse_limit(&text).ok_or(AdminError::Limit(text))).transpose()?;
-    Ok(target.spellings.iter().map(|entries| Descriptor { limit, ..Descriptor::new(entries.clone()) }).collect())
+    let mut all = Vec::new();
+    for entries in &target.spellings {
+        let descriptor = Descriptor { limit, ..Descriptor::new(entries.clone()) };
+        let counted = match decider.count_of(&target.domain, &descriptor).await? {
+            Some(count) => {
+                let usage = count.usage().await;
+                Some((count, usage))
+            }
+            None => None,
+        };
+        all.push((descriptor, counted));
+    }
+    Ok(all)
 }
 
-/// Returns the first spelling that has used permits, else the first with a limit, else the first.
-async fn in_use(
-    spellings: &[Descriptor],
-    domain: &str,
-    decider: &Decider,
-) -> Result<(Descriptor, Option<(Count, peerlimit::Usage)>), AdminError> {
-    let mut unused = None;
-    for descriptor in spellings {
-        let Some(count) = decider.count_of(domain, descriptor).await? else { continue };
-        let usage = count.usage().await;
-        if usage.used != 0 {
-            return Ok((descriptor.clone(), Some((count, usage))));
-        }
-        unused.get_or_insert((descriptor.clone(), Some((count, usage))));
-    }
-    Ok(unused.unwrap_or_else(|| (spellings[0].clone(), None)))
+fn used((_, counted): &Spelling) -> u64 {
+    counted.as_ref().map_or(0, |(_, usage)| usage.used)
+}
+
+/// Returns the position of the first spelling with a limit, or else 0.
+fn first_with_limit(all: &[Spelling]) -> usize {
+    all.iter().position(|(_, counted)| counted.is_some()).unwrap_or(0)
 }
 
 fn describe(
@@ -161,7 +182,8 @@ fn describe(
     counted: Option<(Count, peerlimit::Usage)>,
     decider: &Decider,
 ) -> Counted {
-    let ban = target.ban_left(decider);
+    let ban = decider.ban_left(&target.domain, &descriptor.entries);
+    let shadow = decider.settings().shadow_mode.then(|| "the server is in shadow mode, and refuses nothing".to_owned());
     let explanation = match descriptor.limit {
         Some(_) => {
             Explanation { no_rule: Some("the limit inside the descriptor applies".into()), ..Explanation::default() }
@@ -175,6 +197,7 @@ fn describe(
         usage: counted.map(|(count, usage)| Usage::new(&count, usage, ban.is_some())),
         banned_for_seconds: ban.map(seconds),
         used_before_reset: None,
+        warnings: shadow.into_iter().collect(),
     }
 }
 

@@ -86,6 +86,9 @@ impl Options {
         let (status, body) = result.with_context(|| format!("cannot call the admin port {}", quoted(&address)))?;
         match (status, body.trim()) {
             (StatusCode::OK, body) => Ok(body.to_owned()),
+            (StatusCode::UNAUTHORIZED, _) if ports.admin_token_file.is_some() => {
+                bail!("the admin port has rejected the token in --admin-token-file")
+            }
             (StatusCode::UNAUTHORIZED, _) => bail!("the admin port needs its token; name it with --admin-token-file"),
             (StatusCode::NOT_FOUND, "") => bail!("{} is no admin port, or that of an older release", quoted(&address)),
             (_, cause) => bail!("{} ({status})", printable(&abbreviated(cause, 2_000))),

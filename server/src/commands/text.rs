@@ -39,6 +39,7 @@ pub(super) fn counted(counted: &Counted) -> String {
         });
     }
     rows.push(row("banned", banned(counted.banned_for_seconds)));
+    rows.extend(counted.warnings.iter().map(|warning| row("warning", warning)));
     table(&rows)
 }
 

@@ -60,20 +60,32 @@ impl Decider {
     ///
     /// # Errors
     ///
-    /// Returns an error if the descriptor is invalid, or if there is no room for the limit inside it.
+    /// Returns an error if the descriptor is invalid, or if the limiter has no room for the limit inside it.
     pub async fn count_of(&self, domain: &str, descriptor: &Descriptor) -> Result<Option<Count>, RequestError> {
         self.validate(domain, slice::from_ref(descriptor))?;
-        let (own, fault) = self.overrides(slice::from_ref(descriptor)).await;
-        fault.map_or(Ok(()), Err)?;
+        let own = match descriptor.limit {
+            Some(own) => Some(self.inspected(self.limit_of(own).map_err(RequestError::Invalid)?).await?),
+            None => None,
+        };
         let loaded = Arc::clone(&self.loaded.read());
         let rule = loaded.rules.domain(domain).and_then(|level| super::rule_of(level, descriptor));
         let of_rule = || Some(Arc::clone(&loaded.plans[rule?.limit?]));
-        let Some(plan) = own.into_iter().flatten().next().or_else(of_rule) else { return Ok(None) };
+        let Some(plan) = own.or_else(of_rule) else { return Ok(None) };
         let is_exact = rule.map_or(self.settings.dialect.exact, |rule| rule.is_exact);
         let owner = is_exact.then(|| plan.exact.clone().timeout(OWNER_TIMEOUT.max(self.settings.exact_timeout)));
-        let owner = owner.transpose().map_err(|error| RequestError::Internal(error.to_string()))?;
+        let owner = owner.transpose().map_err(RequestError::internal)?;
         let key = key(domain, &descriptor.entries, rule.map_or(&[], |rule| &rule.shared));
         Ok(Some(Count { plan, key, owner }))
+    }
+
+    /// Returns the plan for a limit inside a descriptor that is no request.
+    async fn inspected(&self, limit: Limit) -> Result<Arc<Plan>, RequestError> {
+        if !self.plans.is_missing(limit) {
+            return self.plans.of_override(limit);
+        }
+        let plans = Arc::clone(&self.plans);
+        let adding = tokio::task::spawn_blocking(move || plans.add_inspected(limit));
+        adding.await.map_err(RequestError::internal)?.map_err(RequestError::internal)
     }
 
     /// Returns the first `most` descriptors of each ranking, or `None` if the domain tracks no descriptors.

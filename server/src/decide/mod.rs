@@ -195,7 +195,9 @@ impl Decider {
                     is_shadow,
                     is_exact: rule.map_or(self.settings.dialect.exact, |rule| rule.is_exact),
                     allows_debt: rule.is_some_and(|rule| rule.allows_debt),
-                    group: is_quota.then(|| quota_mode::group(descriptors, position)),
+                    // A shadow rule and a refund are never over their limit, so they would be a quota with room.
+                    group: (is_quota && !is_shadow && !descriptor.is_negative_hits)
+                        .then(|| quota_mode::group(descriptors, position)),
                     decision: None,
                 });
             }
@@ -244,7 +246,7 @@ impl Decider {
             let (cost, outcome) = (descriptor.cost(hits), self.outcome_of(status));
             debug_log::decided(domain, descriptor, cost, *rule, status, outcome);
             if self.tracks(*rule) && !descriptor.is_negative_hits && !descriptor.entries.is_empty() {
-                self.top.note(domain, descriptor, cost, status.decision.is_some_and(|decision| !decision.allowed));
+                self.top.note(domain, descriptor, cost, outcome.refuses() || outcome == Outcome::Shadowed);
             }
         }
     }
@@ -316,16 +318,18 @@ impl Decider {
     /// plan cannot be added. In the latter case, it also returns the reason.
     async fn overrides(&self, descriptors: &[Descriptor]) -> (Vec<Option<Arc<Plan>>>, Option<RequestError>) {
         let usable = |it: &Descriptor| Some(self.limit_of(it.limit?).ok().filter(|_| it.entries.len() <= MAX_ENTRIES));
-        let (limits, mut fault) = (descriptors.iter().filter_map(usable).collect::<Vec<_>>(), None);
-        loop {
-            let plans: Vec<_> = limits.iter().map(|limit| self.plans.of_override((*limit)?)).collect();
-            let missing = limits.iter().zip(&plans).filter_map(|(limit, plan)| limit.filter(|_| plan.is_none()));
-            let missing: HashSet<_> = missing.collect();
-            if missing.is_empty() || fault.is_some() {
-                return (plans, fault);
+        let limits: Vec<_> = descriptors.iter().filter_map(usable).collect();
+        let mut plans: Vec<_> = limits.iter().map(|limit| self.plans.cached((*limit)?)).collect();
+        let uncached = limits.iter().zip(&plans).filter_map(|(limit, plan)| limit.filter(|_| plan.is_none()));
+        let missing: HashSet<_> = uncached.filter(|limit| self.plans.is_missing(*limit)).collect();
+        let mut fault = if missing.is_empty() { None } else { self.add_overrides(missing).await.err() };
+        for (limit, plan) in limits.iter().zip(&mut plans).filter(|(_, plan)| plan.is_none()) {
+            match limit.map(|limit| self.plans.of_override(limit)).transpose() {
+                Ok(found) => *plan = found,
+                Err(error) => fault = fault.or(Some(error)),
             }
-            fault = self.add_overrides(missing).await.err();
         }
+        (plans, fault)
     }
 
     async fn add_overrides(&self, limits: HashSet<Limit>) -> Result<(), RequestError> {
@@ -334,7 +338,7 @@ impl Decider {
         }
         let plans = Arc::clone(&self.plans);
         let adding = tokio::task::spawn_blocking(move || plans.add_overrides(limits));
-        adding.await.map_err(|error| RequestError::Internal(error.to_string()))?
+        adding.await.map_err(RequestError::internal)?
     }
 
     /// Frees the room of the limits that no descriptor has had since the last call. It may wait for a reload.

@@ -7,10 +7,11 @@
 //! keeps its count under any rule with the same unit, and reloads never use up scopes.
 //!
 //! While there is room, a plain window has a plan too. An owner of an earlier release answers only exact requests that
-//! name a plan.
+//! name a plan. A window with a time zone gets one next, so that peers check its counts against the right zone.
 
 use std::{
     collections::{HashMap, HashSet},
+    iter,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -31,9 +32,12 @@ use super::{RequestError, Settings};
 /// The most different limits inside descriptors that need a plan, and are in use at one time.
 pub const MAX_OVERRIDES: usize = 500;
 
-// A scope has the plans of the current rules, of the previous ones, and of descriptors. A scope of windows also has the
-// plan for the limit 0.
-const _: () = assert!(2 * MAX_PLANS + MAX_OVERRIDES < Rules::MAX_QUOTAS);
+/// The limits of this many of the last admin calls keep their plans.
+const MAX_INSPECTED: usize = 32;
+
+// A scope has the plans of the current rules, of the previous ones, of descriptors, and of admin calls. A scope of
+// windows also has the plan for the limit 0.
+const _: () = assert!(2 * MAX_PLANS + MAX_OVERRIDES + MAX_INSPECTED < Rules::MAX_QUOTAS);
 
 /// The handles that count under one limit.
 #[derive(Debug)]
@@ -68,12 +72,14 @@ pub(super) struct Plans {
     windows: Overrides,
 }
 
-/// The limits that have a plan because of rule files.
+/// The limits that have a plan because of rule files or admin calls.
 #[derive(Debug, Default)]
 struct State {
     current: HashSet<Limit>,
     /// Those of the replaced rules, which requests in progress may still use.
     previous: HashSet<Limit>,
+    /// Those of admin calls, the latest first.
+    inspected: Vec<Limit>,
 }
 
 impl Plans {
@@ -89,34 +95,59 @@ impl Plans {
             named.extend(limit.required_plan()?);
         }
         let plain = limits.iter().filter(|limit| !limit.needs_plan() && limit.calendar.is_none());
-        named.extend(plain.take(MAX_PLANS.saturating_sub(named.len())));
+        for limit in plain.chain(limits.iter().filter(|limit| limit.time_zone().is_some())) {
+            if named.len() < MAX_PLANS {
+                named.insert(limit.own_plan()?);
+            }
+        }
 
         let mut state = self.state.lock();
         state.previous.clear();
         self.publish(&state, named.iter().copied())?;
-        let plans = limits.iter().map(|limit| self.plan(*limit, named.contains(limit))).collect::<Result<_, _>>()?;
+        let plan = |limit: &Limit| self.plan(*limit, named.contains(&limit.own_plan()?));
+        let plans = limits.iter().map(plan).collect::<Result<_, _>>()?;
         state.previous = std::mem::replace(&mut state.current, named);
         Ok(plans)
     }
 
-    /// Returns the plan for a limit inside a descriptor, unless it has to be added first.
-    pub(super) fn of_override(&self, limit: Limit) -> Option<Arc<Plan>> {
+    /// Returns the plan for a limit inside a descriptor, if a recent request has had it.
+    pub(super) fn cached(&self, limit: Limit) -> Option<Arc<Plan>> {
         let overrides = self.overrides_of(limit).read();
-        if let Some((plan, is_used)) = overrides.get(&limit) {
-            is_used.store(true, Relaxed);
-            return Some(Arc::clone(plan));
+        let (plan, is_used) = overrides.get(&limit)?;
+        is_used.store(true, Relaxed);
+        Some(Arc::clone(plan))
+    }
+
+    /// Returns whether a limit inside a descriptor has to be [added](Self::add_overrides) first.
+    pub(super) fn is_missing(&self, limit: Limit) -> bool {
+        let overrides = self.overrides_of(limit).read();
+        let gets_plan = limit.needs_plan() || (self.settings.dialect.exact && overrides.len() < MAX_OVERRIDES);
+        gets_plan && !overrides.contains_key(&limit)
+    }
+
+    /// Returns the plan for a limit inside a descriptor, without changing the rules of a scope.
+    pub(super) fn of_override(&self, limit: Limit) -> Result<Arc<Plan>, RequestError> {
+        if let Some(plan) = self.cached(limit) {
+            return Ok(plan);
+        } else if limit.needs_plan() {
+            return Err(RequestError::TooManyLimits);
         }
-        let has_room = overrides.len() < MAX_OVERRIDES;
-        drop(overrides);
-        if limit.needs_plan() || (has_room && self.settings.dialect.exact) {
-            return None;
-        }
-        // Adding the limit reports the error.
-        let plan = self.plan(limit, false).ok()?;
+        let plan = self.plan(limit, false).map_err(RequestError::internal)?;
+        let has_room = !self.settings.dialect.exact && self.windows.read().len() < MAX_OVERRIDES;
         if let Some(mut windows) = has_room.then(|| self.windows.write()).filter(|it| it.len() < MAX_OVERRIDES) {
             windows.insert(limit, (Arc::clone(&plan), AtomicBool::new(true)));
         }
-        Some(plan)
+        Ok(plan)
+    }
+
+    /// Adds a plan for reading or resetting a count. It takes no room from requests. This may visit all keys.
+    pub(super) fn add_inspected(&self, limit: Limit) -> anyhow::Result<Arc<Plan>> {
+        let mut state = self.state.lock();
+        state.inspected.retain(|other| *other != limit);
+        state.inspected.insert(0, limit);
+        state.inspected.truncate(MAX_INSPECTED);
+        self.publish(&state, iter::empty())?;
+        self.plan(limit, true)
     }
 
     fn overrides_of(&self, limit: Limit) -> &Overrides {
@@ -127,23 +158,19 @@ impl Plans {
     /// This may visit all keys.
     pub(super) fn add_overrides(&self, limits: HashSet<Limit>) -> Result<(), RequestError> {
         let state = self.state.lock();
-        let missing = limits.into_iter().filter(|limit| self.of_override(*limit).is_none());
+        let missing = limits.into_iter().filter(|limit| self.is_missing(*limit));
         let (needy, mut limits): (Vec<_>, Vec<_>) = missing.partition(|limit| limit.needs_plan());
         limits.truncate(MAX_OVERRIDES.saturating_sub(self.windows.read().len()));
         let room = self.check_room(needy.len()).map(|()| limits.extend(needy));
         let add = || {
             self.publish(&state, limits.iter().copied())?;
             for limit in &limits {
-                let plan = self.plan(*limit, self.settings.dialect.exact && !limit.needs_plan())?;
+                let plan = self.plan(*limit, true)?;
                 self.overrides_of(*limit).write().insert(*limit, (plan, AtomicBool::new(true)));
             }
             anyhow::Ok(())
         };
-        if limits.is_empty() {
-            room
-        } else {
-            add().map_err(|error| RequestError::Internal(error.to_string())).and(room)
-        }
+        if limits.is_empty() { room } else { add().map_err(RequestError::internal).and(room) }
     }
 
     pub(super) fn check_room(&self, new: usize) -> Result<(), RequestError> {
@@ -162,13 +189,13 @@ impl Plans {
     /// Sets the plans of all scopes: those in use, and those of the `new` limits.
     fn publish(&self, state: &State, new: impl Iterator<Item = Limit>) -> anyhow::Result<()> {
         let mut limits: Vec<_> = new.chain(state.current.union(&state.previous).copied()).collect();
-        limits.extend(self.overrides.read().keys());
+        limits.extend(state.inspected.iter().chain(self.overrides.read().keys()));
         if self.settings.dialect.exact {
             limits.extend(self.windows.read().keys());
         }
         let (mut rules, mut known) = (HashMap::<_, Rules>::new(), HashSet::new());
         for limit in limits {
-            let named = limit.required_plan()?.unwrap_or(limit);
+            let named = limit.own_plan()?;
             if known.insert(named) {
                 let rules = rules.entry(self.scope(named)?.0.name()).or_default();
                 *rules = std::mem::take(rules).plan(plan_name(named), named.quota()?);
@@ -180,10 +207,10 @@ impl Plans {
         Ok(())
     }
 
-    /// Returns the handles for a limit. `is_named` tells whether the scope has a plan for exactly this limit.
+    /// Returns the handles for a limit. `is_named` tells whether the scope has the limit's [own plan](Limit::own_plan).
     fn plan(&self, limit: Limit, is_named: bool) -> anyhow::Result<Arc<Plan>> {
         let (scope, exact) = self.scope(limit)?;
-        let named = if is_named { Some(limit) } else { limit.required_plan()? };
+        let named = if is_named { Some(limit.own_plan()?) } else { limit.required_plan()? };
         let (mut local, mut exact) = match named.map(plan_name) {
             Some(name) => (scope.plan(&name)?, exact.plan(&name)?),
             None => (scope.clone(), exact.clone()),

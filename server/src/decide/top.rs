@@ -3,7 +3,7 @@
 //! Each instance finds them in its own traffic, and keeps their names to itself. It adds the amounts of the largest to
 //! the cluster's [hourly](crate::hourly) numbers. So a flood of different descriptors takes no room from the counts.
 
-use std::{cmp::Reverse, collections::HashMap, mem, time::SystemTime};
+use std::{cmp::Reverse, collections::HashMap, mem, sync::OnceLock, time::SystemTime};
 
 use parking_lot::Mutex;
 use peerlimit::{Limiter, ScopeError};
@@ -38,7 +38,11 @@ pub struct Rankings {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Top(Mutex<State>);
+pub(super) struct Top {
+    state: Mutex<State>,
+    /// Set by the first publication.
+    hourly: OnceLock<Hourly>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -79,25 +83,30 @@ impl Top {
             sketches[0].add(&key, descriptor.limit, permits);
             sketches[1].add(&key, descriptor.limit, is_refused.into());
         };
-        let domains = &mut self.0.lock().domains;
-        match domains.get_mut(domain) {
+        let hour = self.hourly.get().map(Hourly::since);
+        let mut state = self.state.lock();
+        // Another thread may have entered the next hour since this one has read the clock.
+        let _ended = hour.filter(|_| hour > state.hour).and_then(|hour| state.enter(hour));
+        match state.domains.get_mut(domain) {
             Some(sketches) => add(sketches),
-            None => add(domains.entry(domain.into()).or_default()),
+            None => add(state.domains.entry(domain.into()).or_default()),
         }
+        // The names of an ended hour are freed without the lock.
+        drop(state);
     }
 
     /// Adds the new amounts of the largest descriptors to the cluster's numbers, and starts again in a new hour.
     pub(super) fn publish(&self, limiter: &Limiter) -> Result<(), ScopeError> {
-        let domains: Vec<_> = self.0.lock().domains.keys().cloned().collect();
+        let domains: Vec<_> = self.state.lock().domains.keys().cloned().collect();
         if domains.is_empty() {
             return Ok(());
         }
         let hourly = Hourly::of(limiter)?;
+        let hourly = self.hourly.get_or_init(|| hourly);
         // Decisions wait for only one domain at a time.
         for domain in domains {
-            let (mut state, hour) = (self.0.lock(), hourly.since());
-            if *state.hour.get_or_insert(hour) != hour {
-                let _ended = mem::take(&mut *state);
+            let (mut state, hour) = (self.state.lock(), hourly.since());
+            if let Some(_ended) = state.enter(hour) {
                 // The names are freed without the lock.
                 drop(state);
                 break;
@@ -120,7 +129,7 @@ impl Top {
         self.publish(limiter)?;
         let hourly = Hourly::of(limiter)?;
         let [permits, refusals] = [0, 1].map(|list| {
-            let tracked = self.0.lock().domains.get(domain).map(|sketches| sketches[list].tracked.clone());
+            let tracked = self.state.lock().domains.get(domain).map(|sketches| sketches[list].tracked.clone());
             let with_amount = |(key, own): (Box<[u8]>, Tracked)| {
                 (Reverse(hourly.get(TOPICS[list], &key).saturating_add(own.unpublished)), key, own.limit)
             };
@@ -132,6 +141,14 @@ impl Top {
             named.filter(|(descriptor, _)| is_shown(descriptor)).take(most).collect()
         });
         Ok(Rankings { since: hourly.since(), permits, refusals })
+    }
+}
+
+impl State {
+    /// Starts again if the sketches are from another hour, and returns them.
+    fn enter(&mut self, hour: SystemTime) -> Option<Self> {
+        let has_ended = *self.hour.get_or_insert(hour) != hour;
+        has_ended.then(|| mem::replace(self, Self { hour: Some(hour), ..Self::default() }))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The result of a decision on a list of descriptors.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use peerlimit::Decision;
 
@@ -103,4 +103,10 @@ pub enum RequestError {
     /// The limiter has rejected a plan.
     #[error("cannot add the limit of a descriptor: {0}")]
     Internal(String),
+}
+
+impl RequestError {
+    pub(super) fn internal(error: impl Display) -> Self {
+        Self::Internal(error.to_string())
+    }
 }
