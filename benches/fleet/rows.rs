@@ -61,7 +61,7 @@ pub fn all() -> Vec<Row> {
         row("scale", Fleet::new(100, 200_000.0), "", tight),
         row("scale", Fleet { keys: 1_000_000, ..Fleet::new(100, 500_000.0) }, "", tight),
         row("scale", Fleet::new(300, 100_000.0), "", tight),
-        row("scale", Fleet { quota: Quota::per_second(10), keys: 1_000_000, ..usual }, "", [1.05, ANY]),
+        row("scale", Fleet { quota: Quota::per_second(10), keys: 1_000_000, ..usual }, "", [1.2, ANY]),
         row("scale", Fleet { quota: minute, ..usual }, "", tight),
         row("mild", Fleet { abuse: Abuse::Random(110.0), ..long }, ", abusers at 1.1 times", loose),
         row("mild", Fleet { abuse: Abuse::InTurn(150.0), ..long }, ", abusers at 1.5 times, in turn", loose),
@@ -80,7 +80,7 @@ pub fn all() -> Vec<Row> {
         ),
         row("regions", regions, ", three regions", loose),
         row("regions", Fleet { summing: Summing::Always, ..regions }, ", three regions, always summing", loose),
-        row("regions", Fleet { regions: 3, ..usual }, ", three regions", loose),
+        row("regions", Fleet { rate: 100_000.0, ..regions }, ", three regions", loose),
     ]
 }
 

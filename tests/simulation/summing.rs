@@ -186,6 +186,23 @@ fn sums_survive_the_replacement_of_all_nodes() {
     });
 }
 
+/// A newcomer may get a key's level from its summer, and then the same permits as cells from its host.
+#[test]
+fn level_and_its_cells_count_once_in_a_join() {
+    play_seeds("level_and_its_cells_count_once", 25, |seed, _| {
+        let mut cluster = start(seed, MINUTE, always);
+        let (nodes, keys) = (cluster.serving(), ["ann", "bob", "cy", "dee", "eve", "fay"]);
+        keys.into_iter().for_each(|key| _ = spend(&mut cluster, &nodes, key, 70));
+        for newcomer in NODES..NODES + 4 {
+            cluster.start(newcomer);
+            cluster.run_for(millis(1_000));
+        }
+        for key in keys {
+            assert!(counts(&cluster, key).iter().all(|count| *count <= 565), "{:?}", counts(&cluster, key));
+        }
+    });
+}
+
 #[test]
 fn crash_of_a_summer_loses_less_than_an_eighth_of_a_window() {
     play_seeds("crash_of_a_summer", 10, |seed, _| {

@@ -160,7 +160,8 @@ impl Replica {
         // A credit cancels only admissions from before its refund, or a key could exceed its burst.
         let cancellable = self.permits_before(Kind::PeerRefunds, &update, refill_time);
         let cancelled = self.unmatched.take(key, Kind::PeerRefunds, cancellable, refill_time, now);
-        let charge = Charge::of(new.charge(refill_time) - cancelled, as_of);
+        let permits = new.charge(refill_time) - cancelled;
+        let charge = Charge::of(permits - self.raised.take(key, permits.saturating_sub(new.recent)), as_of);
 
         // Missed admissions may exceed the debt limit only because their refunds were missed too.
         let has_missed_some = new.missed != 0 || self.unmatched.of(key, Kind::CutAdmissions) != 0;

@@ -51,6 +51,7 @@ use deltas::Update;
 use history::History;
 use reordered::Reordered;
 use scopes::LateScopes;
+use sums::Raised;
 use sweep::Sweep;
 use unmatched::{Kind, Unmatched};
 
@@ -69,6 +70,7 @@ pub(super) struct Replica {
     /// time of that batch.
     covered_by_levels: BTreeMap<RunId, (Version, Timestamp)>,
     reordered: Reordered,
+    raised: Raised,
     late_scopes: LateScopes,
     max_real_levels: usize,
     /// Whether the table had no room for more real levels at the last tick.
@@ -113,6 +115,7 @@ impl Replica {
             knows_refunds: false,
             unmatched: Unmatched::new(limits.max_cells / 8, config.pace.sync_interval),
             covered_by_levels: BTreeMap::new(),
+            raised: Raised::new(limits.max_cells),
             reordered: Reordered::new(config.pace.push_gap),
             late_scopes: LateScopes::new(limits),
             max_real_levels: limits.max_cells / 4,
@@ -251,8 +254,8 @@ impl Replica {
         let fidelity = if !meter.gcra.is_slow() {
             // The errors of a fast quota refill, so its records save the bytes of the other cells.
             Fidelity::Partial
-        } else if doubtful != 0 {
-            // The level is only a lower bound.
+        } else if doubtful != 0 || self.raised.contains(key) {
+            // The level is only a lower bound, or may include cells that this node lacks.
             Fidelity::Partial
         } else if credit != 0 {
             Fidelity::WithCredit(credit)
@@ -275,6 +278,7 @@ impl Replica {
         self.set_horizon(horizon, now);
         self.collect_own_refunds(now);
         self.unmatched.expire(horizon, now.saturating_sub(self.key_ttl), self.awaits_snapshots(now));
+        self.raised.expire(now);
         // The exchange has closed the gap by now, or has failed.
         self.covered_by_levels.retain(|_, (_, at)| now.saturating_since(*at) < STALL_TIMEOUT);
         let lacks_real_levels = self.table.lacks_real_levels();

@@ -263,8 +263,9 @@ impl Replica {
         let (now, refill_time) = (context.now, meter.gcra.refill_time());
         // New permits first cancel the unmatched ones that have been waiting for them.
         let mut take = |kind, most| self.unmatched.take(key, kind, most, refill_time, now);
+        let permits = admitted.permits - take(Kind::PeerRefunds, admitted.before_credit);
         let own_sum = Charge {
-            permits: admitted.permits - take(Kind::PeerRefunds, admitted.before_credit),
+            permits: permits - self.raised.take(key, permits),
             refunded: refunded.permits - take(Kind::CutAdmissions, refunded.permits),
             uncharged: admitted.uncharged,
             as_of: context.as_of,

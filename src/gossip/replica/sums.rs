@@ -1,5 +1,7 @@
 //! Reports and levels of summing. They change only buckets, and never enter the log.
 
+use std::{collections::BTreeMap, time::Duration};
+
 use crate::{
     bucket::{Missing, Timestamp},
     crdt::{NewPermits, ScopedDigest},
@@ -12,14 +14,63 @@ use crate::{
 
 use super::{Replica, Update};
 
+/// The permits by which the levels of summers have recently raised buckets.
+///
+/// A level has no cells, but includes those of its sender. If this node lacks some of them, as in a join or after a
+/// partition, they arrive later, and must not be charged again. Nor may a peer add them to this node's level.
+#[derive(Debug)]
+pub(super) struct Raised {
+    by_key: BTreeMap<ScopedDigest, (u64, Timestamp)>,
+    max_keys: usize,
+}
+
+impl Raised {
+    /// Anti-entropy delivers the cells within this time.
+    const LIFETIME: Duration = Duration::from_secs(10);
+
+    pub(super) fn new(max_cells: usize) -> Self {
+        Self { by_key: BTreeMap::new(), max_keys: (max_cells / 8).max(256) }
+    }
+
+    fn add(&mut self, key: ScopedDigest, permits: u64, now: Timestamp) {
+        if permits != 0 && (self.by_key.len() < self.max_keys || self.by_key.contains_key(&key)) {
+            let raised = self.by_key.entry(key).or_default();
+            *raised = (raised.0.saturating_add(permits), now);
+        }
+    }
+
+    pub(super) fn contains(&self, key: ScopedDigest) -> bool {
+        self.by_key.contains_key(&key)
+    }
+
+    /// Returns how many of some permits that arrive late a level may have included.
+    pub(super) fn take(&mut self, key: ScopedDigest, late: u64) -> u64 {
+        let Some((raised, _)) = self.by_key.get_mut(&key) else { return 0 };
+        let taken = late.min(*raised);
+        *raised -= taken;
+        taken
+    }
+
+    pub(super) fn expire(&mut self, now: Timestamp) {
+        self.by_key.retain(|_, (_, at)| now.saturating_since(*at) < Self::LIFETIME);
+    }
+}
+
 impl Replica {
+    fn permits_in(&self, key: ScopedDigest, now: Timestamp) -> u64 {
+        let Some(spec) = self.table.scopes().find(key.scope) else { return 0 };
+        self.table.missing(&self.table.meter_of_bucket(&spec, key.digest).0, key.digest, now).permits()
+    }
+
     /// Applies an entry that has arrived at the time `at`, which is before `now` after a pause.
     pub(in crate::gossip) fn merge_sum(&mut self, entry: &SumEntry, [at, now]: [Timestamp; 2], stats: &mut Stats) {
         let (SumEntry { key, quota, kind, amount, .. }, as_of) = (*entry, at.saturating_sub(entry.age));
         let update = Update { key, new: NewPermits::default(), missing: None, as_of, is_backdated: at < now };
         match kind {
             SumKind::Level => {
-                self.apply(Update { missing: Some(Missing::from_raw(amount)), ..update }, quota, now, stats);
+                let (level, before) = (Missing::from_raw(amount), self.permits_in(key, now));
+                self.apply(Update { missing: Some(level), ..update }, quota, now, stats);
+                self.raised.add(key, level.permits().saturating_sub(before), now);
             }
             SumKind::Admitted => {
                 self.apply(Update { new: NewPermits { recent: amount, ..update.new }, ..update }, quota, now, stats);
