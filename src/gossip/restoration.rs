@@ -19,7 +19,7 @@ use super::{
 pub struct Restoration {
     config: EngineConfig,
     pub(super) replica: Replica,
-    pub(super) stats: Stats,
+    stats: Stats,
 }
 
 impl Restoration {
@@ -55,6 +55,8 @@ impl Restoration {
         let seed = [run.raw(), self.config.seed];
         let table = Table::new(TableOptions { max_keys: self.config.limits.max_keys, publish: false, seed });
         table.calendar().follow_like(self.table().calendar());
+        // A level that does not fit into the quota which its scope has here then gets a quota of its own.
+        copy_scopes(self.table(), &table);
         let config = EngineConfig { run, snapshot_state: SnapshotState::default(), ..self.config.clone() };
         Self::new(&config, Arc::new(table), now)
     }
@@ -62,9 +64,7 @@ impl Restoration {
     /// Adds the counts of another snapshot, as if its node were a peer. Returns the number of keys whose counts could not
     /// be added up. The two snapshots must have the same digest key, and the same origin.
     pub fn merge(&mut self, mut other: Self, now: Timestamp) -> u64 {
-        for spec in other.table().scopes().all().iter() {
-            self.table().restore_scope(spec.id(), spec.quota(), spec.controls().is_shadow());
-        }
+        copy_scopes(other.table(), self.table());
         let (own, other) = (&mut self.replica, &mut other.replica);
         let describe = |of: &Replica, to: &Replica| {
             let summary = Summary { digest_check: to.table.scopes().digest_check(), ..of.summary(false, now) };
@@ -93,9 +93,36 @@ impl Restoration {
             }
         }
         own.forget_runs(now, |_| false);
-        self.stats.partial_merges += u64::from(partial_keys != 0);
-        self.stats.partially_merged_keys += partial_keys;
         partial_keys
+    }
+
+    /// Records that the counts of this many keys could not be added up.
+    pub fn note_partial_merge(&mut self, keys: u64) {
+        self.stats.partial_merges += u64::from(keys != 0);
+        self.stats.partially_merged_keys += keys;
+    }
+
+    /// Returns the number of partial merges, and of their keys.
+    pub fn partial_merges(&self) -> [u64; 2] {
+        [self.stats.partial_merges, self.stats.partially_merged_keys]
+    }
+
+    /// Returns whether the restored logs descend from the cluster that has begun at this time.
+    pub fn descends_from(&self, history_from: u64) -> bool {
+        self.replica.has_forgotten(history_from)
+    }
+
+    /// Forgets the restored logs, because the levels are about to get updates that no log shows.
+    pub fn give_up_logs(&mut self) {
+        let whole = self.snapshot_state().origin_without_log();
+        self.snapshot_state().change_origin(|origin| origin.merge(&whole));
+        self.replica.forget_runs_if(|_, _| true);
+    }
+}
+
+fn copy_scopes(from: &Table, to: &Table) {
+    for spec in from.scopes().all().iter() {
+        to.restore_scope(spec.id(), spec.quota().without_zone(), spec.controls().is_shadow());
     }
 }
 

@@ -325,7 +325,9 @@ impl Limiter {
     /// Returns the counters of this node since its start, and its current numbers of keys and members.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let of_node = self.shared.node.as_ref().map(Node::stats).unwrap_or_default();
+        let [partial_merges, partially_merged_keys] = self.shared.snapshots.partial_merges;
+        let without_node = || Stats { partial_merges, partially_merged_keys, ..Stats::default() };
+        let of_node = self.shared.node.as_ref().map_or_else(without_node, Node::stats);
         of_node.with_table(self.shared.table.stats())
     }
 

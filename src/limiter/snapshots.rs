@@ -62,6 +62,7 @@ pub(super) struct Unsaved {
     file: Option<SnapshotFile>,
     pub(super) counts: Counts,
     was_rejected: bool,
+    partial_merges: [u64; 2],
 }
 
 /// The snapshots of a running limiter.
@@ -69,6 +70,8 @@ pub(super) struct Unsaved {
 pub(super) struct Snapshots {
     pub(super) counts: Counts,
     saver: Option<Saver>,
+    /// The partial merges among the restored snapshots, and their keys.
+    pub(super) partial_merges: [u64; 2],
     was_rejected: bool,
 }
 
@@ -109,7 +112,7 @@ impl Builder {
     }
 
     /// Restores the bytes of [`Limiter::snapshot`] at the start, for example from an object store. The snapshots of
-    /// several nodes are added up like the counts of peers. Meanwhile, they need up to twice `max_memory`.
+    /// several nodes are added up like the counts of peers; those of local limiters only keep the highest count. Meanwhile, they need up to twice `max_memory`.
     pub fn restore(mut self, snapshot: impl Into<Vec<u8>>) -> Self {
         self.snapshots.passed.push(snapshot.into());
         self
@@ -175,18 +178,21 @@ impl SnapshotSettings {
         let file = self.file.as_deref().map(SnapshotFile::prepare).transpose().map_err(|error| self.failed(error))?;
         let opened = file.as_ref().map(SnapshotFile::open).transpose().map_err(|error| self.failed(error))?.flatten();
         let passed = passed.iter().map(|bytes| Source::new(Cursor::new(bytes), None));
-        let sources: Vec<_> = opened.map(|input| Source::new(input, file.as_ref())).into_iter().chain(passed).collect();
-        let checked = || sources.iter().filter_map(|source| source.checked.as_ref().ok());
-        let counts =
-            Counts { state: config.snapshot_state.clone(), ..create(checked().find_map(Checked::private_key)) };
+        let mut sources: Vec<_> =
+            opened.map(|input| Source::new(input, file.as_ref())).into_iter().chain(passed).collect();
+        let private_key = sources.iter().find_map(|source| source.checked.as_ref().ok()?.private_key());
+        sources.sort_by_key(|source| !source.checked.as_ref().is_ok_and(Checked::has_log));
+        let counts = Counts { state: config.snapshot_state.clone(), ..create(private_key) };
         let restoration = Restoration::new(config, Arc::clone(&counts.table), counts.clock.now());
-        let (mut restorer, mut was_rejected) = (Restorer::new(restoration, checked()), false);
+        let (mut restorer, mut was_rejected) = (Restorer::new(restoration), false);
         for source in sources {
             let file = source.file.and(self.file.clone());
             let restored = source.restore(&mut restorer, &counts, self.on_bad);
             was_rejected |= !restored.map_err(|source| StartError::Snapshot { file, source })?;
         }
-        Ok((Unsaved { settings: self, file, counts, was_rejected }, restorer.finish()))
+        let restoration = restorer.finish();
+        let partial_merges = restoration.partial_merges();
+        Ok((Unsaved { settings: self, file, counts, was_rejected, partial_merges }, restoration))
     }
 
     fn failed(&self, error: io::Error) -> StartError {
@@ -197,17 +203,22 @@ impl SnapshotSettings {
 impl Unsaved {
     /// Starts to save the file, if there is one. `engine` is `None` for a local limiter, which also saves on drop.
     pub(super) fn start_saving(self, engine: Option<SharedEngine>) -> Result<Snapshots, StartError> {
-        let Self { settings, file, counts, was_rejected } = self;
+        let Self { settings, file, counts, was_rejected, partial_merges } = self;
         let is_local = engine.is_none();
         let counts = Counts { engine: engine.filter(|_| settings.version != 1), ..counts };
         let saver = file.map(|file| Saver::start(counts.clone(), file, settings.interval, is_local));
-        Ok(Snapshots { saver: saver.transpose().map_err(|error| settings.failed(error))?, counts, was_rejected })
+        Ok(Snapshots {
+            saver: saver.transpose().map_err(|error| settings.failed(error))?,
+            counts,
+            was_rejected,
+            partial_merges,
+        })
     }
 }
 
 impl Snapshots {
     pub(super) fn unused(counts: Counts) -> Self {
-        Self { counts, saver: None, was_rejected: false }
+        Self { counts, saver: None, was_rejected: false, partial_merges: [0; 2] }
     }
 
     pub(super) fn health(&self) -> Option<SnapshotHealth> {

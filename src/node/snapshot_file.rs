@@ -47,8 +47,9 @@ impl SnapshotFile {
             Err(error) if !is_disk_full(&error) => return Err(error),
             _works_or_is_full => {}
         }
+        let cannot_list = |error| explain(&error, "cannot list its folder", "let the process's user read the folder");
         let prefix = with_suffix(&file.path, TEMPORARY);
-        for entry in fs::read_dir(file.folder())? {
+        for entry in fs::read_dir(file.folder()).map_err(cannot_list)? {
             let found = entry?.path();
             let digits = found.as_os_str().as_encoded_bytes().strip_prefix(prefix.as_os_str().as_encoded_bytes());
             if digits.is_some_and(|digits| digits.len() == 16 && digits.iter().all(u8::is_ascii_hexdigit)) {
@@ -86,7 +87,9 @@ impl SnapshotFile {
     pub(crate) fn open(&self) -> io::Result<Option<File>> {
         match File::open(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(explain(&error, "cannot read the file", "let the process's user read it")),
+            Err(error) => {
+                Err(explain(&error, "cannot read the file", "check the path, and that the process's user may read it"))
+            }
             Ok(file) => Ok(Some(file)),
         }
     }
@@ -151,7 +154,7 @@ fn sync_folder(folder: &Path) -> io::Result<()> {
     if !cfg!(unix) {
         return Ok(());
     }
-    match File::open(folder)?.sync_all() {
+    match File::open(folder).and_then(|folder| folder.sync_all()) {
         // Some network and shared file systems answer like this. The file is in place, and nothing more can be done.
         Err(error)
             if matches!(
@@ -171,7 +174,12 @@ fn is_disk_full(error: &io::Error) -> bool {
 
 /// Returns an error of the same kind that names the failed step, and what helps.
 fn explain(error: &io::Error, step: &str, advice: &str) -> io::Error {
-    let advice = if is_disk_full(error) { "free the space for a second copy of the file" } else { advice };
+    let advice = match error.kind() {
+        _ if is_disk_full(error) => "free the space for a second copy of the file",
+        ErrorKind::InvalidFilename => "use a name that leaves room for 21 more bytes",
+        ErrorKind::NotADirectory => "correct the path",
+        _ => advice,
+    };
     io::Error::new(error.kind(), format!("{step}: {error}; {advice}"))
 }
 

@@ -5,8 +5,8 @@ use std::{io::Read, time::Duration};
 use crate::{
     bucket::{Missing, Timestamp},
     crdt::{DigestKey, ScopedDigest},
-    gossip::{Restoration, SnapshotId},
-    table::{Ban, Merge},
+    gossip::{Origin, Restoration, SnapshotId},
+    table::{Ban, Merge, Table},
 };
 
 use super::{
@@ -39,25 +39,51 @@ impl Checked {
     pub fn private_key(&self) -> Option<DigestKey> {
         self.header.private_key
     }
+
+    /// Returns whether the snapshot has the log of its node.
+    pub fn has_log(&self) -> bool {
+        self.has_log
+    }
+
+    /// Returns the origin of a node that restores only the levels, at the time `wall`.
+    fn origin_without_log(&self, wall: Duration) -> Origin {
+        let Header { saved_at, history_from, has_changed, origin, .. } = self.header;
+        let saved_at = saved_at.as_millis() as u64;
+        let id = SnapshotId { restored_at: 0, saved_at, history_from, checksum: self.checksum as u32 };
+        origin.restored(has_changed.then_some(id), wall.as_millis() as u64)
+    }
 }
 
-/// Restores the snapshots of one node.
+/// Restores the snapshots of one node. The caller adds those [with a log](Checked::has_log) first.
 #[derive(Debug)]
 pub struct Restorer {
     restoration: Restoration,
-    /// Whether the logs show how the snapshots overlap. Otherwise, each key gets its highest count.
-    uses_logs: bool,
-    is_empty: bool,
+    so_far: Restored,
+}
+
+/// What a restorer has so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Restored {
+    Nothing,
+    /// The log accounts for all levels.
+    WithLog,
+    WithoutLog,
+}
+
+/// What was read from one snapshot.
+#[derive(Debug, Default)]
+struct Tally {
+    buckets: u64,
+    /// The buckets for whose scope there was no room.
+    homeless: u64,
+    /// The keys whose counts could not be added to those of earlier snapshots.
+    partial: u64,
 }
 
 impl Restorer {
-    /// Prepares to restore the snapshots in `all`.
-    pub fn new<'c>(restoration: Restoration, all: impl IntoIterator<Item = &'c Checked>) -> Self {
-        let digest_check = restoration.table().scopes().digest_check();
-        let all: Vec<_> = all.into_iter().filter(|of| of.header.digest_check == digest_check).collect();
-        let uses_logs =
-            all.iter().all(|of| of.has_log && of.header.origin.snapshots() == all[0].header.origin.snapshots());
-        Self { restoration, uses_logs, is_empty: true }
+    /// Prepares to restore snapshots.
+    pub fn new(restoration: Restoration) -> Self {
+        Self { restoration, so_far: Restored::Nothing }
     }
 
     /// Returns all that was restored.
@@ -77,81 +103,147 @@ impl Restorer {
         wall: Duration,
         now: Timestamp,
     ) -> Result<(), SnapshotError> {
-        let header = &checked.header;
+        let (header, state) = (&checked.header, self.restoration.snapshot_state().clone());
         if header.digest_check != self.restoration.table().scopes().digest_check() {
             return Err(SnapshotError::OtherDigestKey);
         }
-        let (age, uses_logs) = (wall.saturating_sub(header.saved_at), self.uses_logs);
-        // Each further log needs levels of its own, which take as much memory as the table until they are merged.
-        let mut sibling = (uses_logs && !self.is_empty).then(|| self.restoration.sibling(now));
-        for restoration in sibling.iter().chain([&self.restoration]) {
-            // If this node's clock is far ahead, it keeps the counts of the snapshot's windows until that can be corrected.
-            restoration.table().calendar().hold_windows_at(header.saved_at, now);
+        let (age, without_log) = (wall.saturating_sub(header.saved_at), checked.origin_without_log(wall));
+        if self.so_far == Restored::WithLog && !checked.has_log && self.outdates(header, &without_log) {
+            tracing::warn!(?age, "skipping a snapshot of version 1, because later ones continue it");
+            return Ok(());
         }
-        let (mut buckets, mut homeless) = (0_u64, 0_u64);
-        read(input, now.saturating_sub(age), |record| {
-            if let Record::Ban(ban) = record {
-                let passed = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
-                let [left, kept] = [ban.left, ban.kept].map(|time| time.saturating_sub(passed));
-                self.restoration.table().bans().merge(&Ban { left, kept, ..ban }, now, now);
+        // If this node's clock is far ahead, it keeps the counts of the snapshot's windows until that can be corrected.
+        self.restoration.table().calendar().hold_windows_at(header.saved_at, now);
+        let has_same_origin = header.origin.snapshots() == state.origin().snapshots();
+        let tally = match self.so_far {
+            Restored::Nothing if checked.has_log => {
+                read_with_log(&mut self.restoration, None, header, input, age, now)?
             }
-            let target = sibling.as_mut().unwrap_or(&mut self.restoration);
-            match record {
-                Record::Level(kind, digest, missing) => {
-                    // With a log, a later record of a key takes the place of an earlier one.
-                    let merge = if uses_logs { Merge::Replace } else { Merge::KeepHigher };
-                    let missing = kind.refilled(missing, age);
-                    if missing != Missing::default() {
-                        buckets += 1;
-                        homeless += u64::from(!target.table().restore_level(kind, digest, missing, merge, now));
-                    } else if uses_logs {
-                        target.table().clear_level(ScopedDigest { scope: kind.scope, digest }, now);
-                    }
-                }
-                Record::Key(key) if uses_logs => target.table().clear_level(key, now),
-                Record::Entry(key, entry) if uses_logs => target.add(key, entry, now),
-                Record::Ban(_) | Record::Key(_) | Record::Entry(..) => {}
+            Restored::WithLog if checked.has_log && has_same_origin => {
+                // The log needs levels of its own, which take as much memory as the table until they are merged.
+                let mut sibling = self.restoration.sibling(now);
+                sibling.table().calendar().hold_windows_at(header.saved_at, now);
+                let tally = read_with_log(&mut sibling, Some(self.restoration.table()), header, input, age, now)?;
+                state.change_origin(|own| own.merge(&header.origin));
+                Tally { partial: self.restoration.merge(sibling, now), ..tally }
             }
-        })?;
-        let target = sibling.as_mut().unwrap_or(&mut self.restoration);
-        if uses_logs && (header.was_short_of_memory || homeless != 0) {
-            target.note_lost_keys();
+            so_far => {
+                self.restoration.give_up_logs();
+                let tally = read_levels(self.restoration.table(), so_far != Restored::Nothing, input, age, now)?;
+                state.change_origin(|own| own.merge(&without_log));
+                self.so_far = Restored::WithoutLog;
+                tally
+            }
+        };
+        if self.so_far != Restored::WithoutLog {
+            self.so_far = Restored::WithLog;
+            state.note_logged(&without_log);
         }
-        self.note_origin(checked, sibling.as_ref(), wall);
-        let partial_keys = sibling.map_or(0, |sibling| self.restoration.merge(sibling, now));
-        self.is_empty = false;
+        self.restoration.note_partial_merge(tally.partial);
+        tally.log(header, wall);
+        Ok(())
+    }
 
-        tracing::info!(buckets, ?age, "snapshot restored");
+    /// Returns whether the restored logs come from nodes that have restored a snapshot without a log, or have continued
+    /// its cluster and refunded permits since.
+    fn outdates(&self, header: &Header, without_log: &Origin) -> bool {
+        let own = self.restoration.snapshot_state().origin();
+        let is_listed =
+            |id: &SnapshotId| own.snapshots().iter().any(|of| SnapshotId { restored_at: id.restored_at, ..*of } == *id);
+        let has_later_refund = own.refunded_at > header.saved_at.as_millis() as u64;
+        without_log.snapshots().first().is_some_and(is_listed)
+            || (has_later_refund && self.restoration.descends_from(header.history_from))
+    }
+}
+
+/// Fills an empty restoration. The bans go to its table, or to `bans_to`.
+fn read_with_log(
+    into: &mut Restoration,
+    bans_to: Option<&Table>,
+    header: &Header,
+    input: impl Read,
+    age: Duration,
+    now: Timestamp,
+) -> Result<Tally, SnapshotError> {
+    let mut tally = Tally::default();
+    // A later record of a key takes the place of an earlier one.
+    read(input, now.saturating_sub(age), |record| match record {
+        Record::Ban(ban) => restore_ban(bans_to.unwrap_or(into.table()), ban, age, now),
+        Record::Level(kind, digest, missing) => match kind.refilled(missing, age) {
+            full if full == Missing::default() => {
+                into.table().clear_level(ScopedDigest { scope: kind.scope, digest }, now);
+            }
+            missing => tally.count(into.table().restore_level(kind, digest, missing, Merge::Replace, now)),
+        },
+        Record::Key(key) => into.table().clear_level(key, now),
+        Record::Entry(key, entry) => into.add(key, entry, now),
+    })?;
+    if header.was_short_of_memory || tally.homeless != 0 {
+        into.note_lost_keys();
+    }
+    into.snapshot_state().change_origin(|own| own.merge(&header.origin));
+    Ok(tally)
+}
+
+/// Raises each bucket to its level in the snapshot, and ignores the log.
+fn read_levels(
+    table: &Table,
+    has_levels: bool,
+    input: impl Read,
+    age: Duration,
+    now: Timestamp,
+) -> Result<Tally, SnapshotError> {
+    let mut tally = Tally::default();
+    read(input, now.saturating_sub(age), |record| match record {
+        Record::Ban(ban) => restore_ban(table, ban, age, now),
+        Record::Level(kind, digest, missing) => {
+            let (key, missing) = (ScopedDigest { scope: kind.scope, digest }, kind.refilled(missing, age));
+            let own =
+                has_levels.then(|| table.level_of(key, now, now)).flatten().map(|own| own.missing).unwrap_or_default();
+            let differs = own.permits() != missing.permits() && own.min(missing) != Missing::default();
+            tally.partial += u64::from(differs && kind.is_slow());
+            // A lower level must not move the bucket to its quota, which may be too small.
+            if missing > own {
+                tally.count(table.restore_level(kind, digest, missing, Merge::KeepHigher, now));
+            }
+        }
+        Record::Key(_) | Record::Entry(..) => {}
+    })?;
+    Ok(tally)
+}
+
+fn restore_ban(table: &Table, ban: Ban, age: Duration, now: Timestamp) {
+    let passed = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
+    let [left, kept] = [ban.left, ban.kept].map(|time| time.saturating_sub(passed));
+    table.bans().merge(&Ban { left, kept, ..ban }, now, now);
+}
+
+impl Tally {
+    fn count(&mut self, has_scope: bool) {
+        self.buckets += 1;
+        self.homeless += u64::from(!has_scope);
+    }
+
+    fn log(&self, header: &Header, wall: Duration) {
+        tracing::info!(buckets = self.buckets, age = ?wall.saturating_sub(header.saved_at), "snapshot restored");
         let ahead = header.saved_at.saturating_sub(wall);
         if ahead > Duration::from_secs(1) {
             tracing::warn!(?ahead, "the snapshot is dated later than the wall clock; assuming that no time has passed");
         }
-        if homeless != 0 {
-            tracing::warn!(buckets = homeless, "the snapshots have too many scopes; some buckets were not restored");
+        if self.homeless != 0 {
+            tracing::warn!(
+                buckets = self.homeless,
+                "the snapshots have too many scopes; some buckets were not restored"
+            );
         }
         if header.was_short_of_memory {
             tracing::warn!("the snapshot lacks keys that did not fit into memory when it was saved; raise max_memory");
         }
-        if partial_keys != 0 {
+        if self.partial != 0 {
             tracing::warn!(
-                keys = partial_keys,
+                keys = self.partial,
                 "two snapshots cannot be added up; keeping the higher count of each key"
             );
-        }
-        Ok(())
-    }
-
-    fn note_origin(&self, checked: &Checked, sibling: Option<&Restoration>, wall: Duration) {
-        let (header, state) = (&checked.header, self.restoration.snapshot_state());
-        let (saved_at, history_from) = (header.saved_at.as_millis() as u64, header.history_from);
-        let id = SnapshotId { restored_at: 0, saved_at, history_from, checksum: checked.checksum as u32 };
-        let without_log = header.origin.restored(header.has_changed.then_some(id), wall.as_millis() as u64);
-        if !self.uses_logs {
-            return state.change_origin(|own| own.merge(&without_log));
-        }
-        state.note_logged(&without_log);
-        for restoration in sibling.into_iter().chain([&self.restoration]) {
-            restoration.snapshot_state().change_origin(|own| own.merge(&header.origin));
         }
     }
 }

@@ -23,6 +23,11 @@ pub struct BucketKind {
 }
 
 impl BucketKind {
+    /// Returns whether the errors of such a bucket last.
+    pub fn is_slow(&self) -> bool {
+        Gcra::new(&self.own.map_or(self.quota, |own| own.quota)).is_slow()
+    }
+
     /// Returns a level after it has refilled for the time `elapsed`.
     pub fn refilled(&self, missing: Missing, elapsed: Duration) -> Missing {
         Gcra::new(&self.own.map_or(self.quota, |own| own.quota)).refilled(missing, elapsed)

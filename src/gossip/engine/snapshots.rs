@@ -20,12 +20,11 @@ use super::{
 impl Engine {
     /// Like [`Engine::new`], for a node that has restored snapshots. The restoration must have the same run.
     pub fn restored(config: EngineConfig, restoration: Restoration, now: Timestamp) -> Self {
-        let Restoration { replica, stats, .. } = restoration;
+        let ([merges, keys], Restoration { replica, .. }) = (restoration.partial_merges(), restoration);
         let mut engine = Self::new(config, Arc::clone(&replica.table), now);
         engine.replica.continue_from(replica);
         engine.replica.set_horizon(now, now);
-        (engine.stats.partial_merges, engine.stats.partially_merged_keys) =
-            (stats.partial_merges, stats.partially_merged_keys);
+        (engine.stats.partial_merges, engine.stats.partially_merged_keys) = (merges, keys);
         engine
     }
 

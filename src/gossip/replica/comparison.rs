@@ -10,7 +10,7 @@
 //! | only ahead | the peer's cells, but not its levels |
 //! | both | the higher of the two sums, which is a partial merge |
 
-use std::mem;
+use std::{collections::BTreeSet, mem};
 
 use crate::{
     bucket::{Gcra, Missing, Timestamp},
@@ -22,7 +22,12 @@ use crate::{
     table::Charge,
 };
 
-use super::{PeerLog, Replica, history::may_be_forgotten, outcome::Standing, peer_log::whole_secs};
+use super::{
+    PeerLog, Replica,
+    history::may_be_forgotten,
+    outcome::Standing,
+    peer_log::{UnknownOverlap, whole_secs},
+};
 
 /// The state of an exchange in which both version vectors list all runs that matter.
 #[derive(Clone, Copy, Debug)]
@@ -62,25 +67,11 @@ impl Replica {
         let Some(coverage) = peer.coverage().filter(|coverage| self.is_comparable(peer, *coverage, now)) else {
             RarePath::LogsNotComparable.mark();
             self.give_up_restored_logs(peer, may_be_alive, now);
+            let is_mutual = !self.origin().includes(&peer.origin()) && !peer.origin().includes(&self.origin());
+            peer.unknown_overlap = is_mutual.then_some(UnknownOverlap::Snapshots);
             return self.meet_younger_history(peer, now);
         };
-        // The peer's levels reflect all of these runs. Their cells here may be old versions.
-        let is_stale = |run, started| {
-            may_be_forgotten(started, coverage.forgotten) && !peer.held.contains_key(&run) && !may_be_alive(run)
-        };
-        let stale: Vec<RunId> =
-            self.history.starts.iter().filter(|(run, at)| is_stale(**run, **at)).map(|(run, _)| *run).collect();
-        let stale: Vec<RunId> = stale.into_iter().filter(|run| !self.log.is_recent(*run, now)).collect();
-        if self.forget_runs_if(|run, _| stale.contains(&run)) != 0 {
-            RarePath::RunForgottenByPeer.mark();
-            if self.history_from.is_none()
-                && self.log.versions().all(|(run, _)| may_be_alive(run) || run == self.log.own())
-            {
-                tracing::warn!(
-                    "the cluster has forgotten the nodes of the snapshot; dropping any updates that only it has"
-                );
-            }
-        }
+        self.forget_runs_like(peer, coverage, may_be_alive, now);
         self.list_lacked_runs(peer, coverage, now);
         // An empty node takes the peer's levels as they are.
         if self.history_from.is_some() || self.has_levels {
@@ -93,6 +84,34 @@ impl Replica {
         self.knows_refunds |= self.origin().refunded_at.max(theirs.refunded_at) != 0;
         let was_ahead = !theirs.includes(&self.origin()) || self.has_floor_above(peer);
         peer.comparison = Some(Comparison { was_ahead, loads: self.loads, is_load: false });
+    }
+
+    /// Forgets the runs that the peer has forgotten. Its levels reflect all of them, and their cells here may be old.
+    fn forget_runs_like(
+        &mut self,
+        peer: &mut PeerLog,
+        theirs: Coverage,
+        may_be_alive: impl Fn(RunId) -> bool,
+        now: Timestamp,
+    ) {
+        let has_ended = |held: &HeldRun| held.run != self.log.own() && !may_be_alive(held.run);
+        let (stale, known): (Vec<_>, Vec<_>) = self.held_runs(now).filter(has_ended).partition(|held| {
+            !peer.held.contains_key(&held.run) && held.started.is_some_and(|at| may_be_forgotten(at, theirs.forgotten))
+        });
+        if stale.is_empty() {
+            return;
+        }
+        RarePath::RunForgottenByPeer.mark();
+        if known.is_empty() && self.history_from.is_none() {
+            peer.unknown_overlap = Some(UnknownOverlap::ForgottenRuns);
+            tracing::warn!(
+                "the cluster has forgotten the nodes of the snapshot; updates that only it has cannot be added"
+            );
+        }
+        // The peer may still lack the last cells of a recent run.
+        let expired: BTreeSet<RunId> =
+            stale.iter().map(|held| held.run).filter(|run| !self.log.is_recent(*run, now)).collect();
+        self.forget_runs_if(|run, _| expired.contains(&run));
     }
 
     /// Returns whether the versions show all that one of the two nodes has, and the other lacks. A snapshot without a

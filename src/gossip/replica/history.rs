@@ -95,6 +95,11 @@ impl Replica {
         self.history.keeps_runs = true;
     }
 
+    /// Returns whether the levels reflect the run that has started at this time, although the log has forgotten it.
+    pub(in crate::gossip) fn has_forgotten(&self, started: u64) -> bool {
+        may_be_forgotten(started, self.history.forgotten)
+    }
+
     /// Records when a run has started.
     pub(in crate::gossip) fn note_start(&mut self, run: RunId, started: u64) {
         // A member that has to retry with a later start keeps its run.
@@ -124,13 +129,12 @@ impl Replica {
         history.starts.retain(|run, _| log.knows(*run) || may_be_alive(*run));
     }
 
-    /// Removes the runs of peers that `is_chosen` selects by their id and start. Returns how many had updates.
-    pub(super) fn forget_runs_if(&mut self, is_chosen: impl Fn(RunId, u64) -> bool) -> usize {
+    /// Removes the runs of peers that `is_chosen` selects by their id and start.
+    pub(in crate::gossip) fn forget_runs_if(&mut self, is_chosen: impl Fn(RunId, u64) -> bool) {
         let starts = self.history.starts.iter().map(|(run, started)| (*run, *started));
         let mut chosen: Vec<_> = starts.filter(|(run, at)| *run != self.log.own() && is_chosen(*run, *at)).collect();
         chosen.retain(|(run, _)| self.log.forget_run(*run));
         self.history.note_forgotten(chosen.iter().map(|(_, started)| *started));
-        chosen.len()
     }
 
     /// Lets all cells of the peer count as new, if it has started while it could reach no member of this node's history.

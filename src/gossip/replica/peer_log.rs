@@ -37,8 +37,18 @@ pub(in crate::gossip) struct PeerLog {
     pub(in crate::gossip) replaces: bool,
     /// `None` unless snapshots are in use, and the two logs can be compared.
     pub(in crate::gossip) comparison: Option<Comparison>,
+    pub(super) unknown_overlap: Option<UnknownOverlap>,
     /// The hashes of the keys that the peer has sent, while this node may have to lower the levels of all others.
     pub(super) sent_keys: Vec<u64>,
+}
+
+/// Why no log tells which updates are in the levels of both nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UnknownOverlap {
+    /// Each node has a snapshot without a log that the other one lacks.
+    Snapshots,
+    /// The peer may have forgotten all ended runs of this node's log, or may never have known them.
+    ForgottenRuns,
 }
 
 impl PeerLog {
@@ -52,6 +62,7 @@ impl PeerLog {
             notes: Notes::default(),
             replaces: false,
             comparison: None,
+            unknown_overlap: None,
             sent_keys: Vec::new(),
         }
     }

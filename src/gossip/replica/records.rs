@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::{
-    bucket::Timestamp,
+    bucket::{Gcra, Timestamp},
     crdt::{KeyRecord, NewPermits, RunCell, RunId, ScopedDigest, Version},
     gossip::{
         RarePath, Stats,
@@ -16,7 +16,7 @@ use crate::{
 use super::{
     PeerLog, Replica, Subject, Update,
     outcome::{Facts, Lacked, Outcome, Standing, Sum, classify},
-    peer_log::secs,
+    peer_log::{UnknownOverlap, secs},
     unmatched::Kind,
 };
 
@@ -112,8 +112,13 @@ impl Replica {
             // A bucket that was moved while this node's rules lagged cannot hold the peer's level.
             let is_too_small = sent.quota.is_some() && first.missing.is_some_and(|missing| meter.gcra.cuts(missing));
             // New admissions show that the peer's quota is the newer one.
-            let is_newer = first.missing.is_some()
-                && (admitted.permits != 0 || peer.replaces || context.standing == Standing::AheadWithAllCounts);
+            let is_replaced = peer.replaces || context.standing == Standing::AheadWithAllCounts;
+            // A restored bucket is in a foreign tier, and a move to a smaller quota would cut it.
+            let would_be_cut = || {
+                let theirs = sent.quota.map_or_else(|| spec.gcra(), |of| Gcra::new(&of.quota));
+                peer.comparison.is_some() && theirs.cuts(self.table.missing(&meter, key.digest, now))
+            };
+            let is_newer = first.missing.is_some() && (is_replaced || (admitted.permits != 0 && !would_be_cut()));
             if is_too_small || is_newer {
                 meter = self.table.meter_for_update(&spec, key.digest, sent.quota, Adopt::Always, now);
             }
@@ -122,6 +127,7 @@ impl Replica {
             let outcome = classify(&facts);
             tracing::trace!(run = %self.log.own(), ?key, ?admitted, ?refunded, ?facts, ?outcome, "merging a record");
             let is_partial = facts.may_lose_permits()
+                || self.differs_without_a_log(key, &meter, &facts, &context)
                 || (self.knows_refunds
                     && facts.may_undo_refunds(outcome, || {
                         self.table.missing(&meter, key.digest, now).adjusted(admitted.permits, refunded.permits).0
@@ -151,6 +157,19 @@ impl Replica {
             drops,
             as_of,
             now,
+        }
+    }
+
+    /// Returns whether the two levels of a key differ, and no log tells which updates are in both.
+    fn differs_without_a_log(&self, key: ScopedDigest, meter: &Meter, facts: &Facts, context: &Context<'_>) -> bool {
+        let Some((overlap, theirs)) = context.peer.unknown_overlap.zip(facts.level).filter(|_| facts.is_slow) else {
+            return false;
+        };
+        let (own, theirs) = (self.table.missing(meter, key.digest, context.now).permits(), theirs.permits());
+        match overlap {
+            UnknownOverlap::Snapshots => !context.peer.replaces && own != 0 && theirs != 0 && own != theirs,
+            // Without refunds, a higher level proves that the peer has never had some of these updates.
+            UnknownOverlap::ForgottenRuns => !self.knows_refunds && theirs != 0 && own > theirs,
         }
     }
 

@@ -119,6 +119,7 @@ impl Builder {
         let (clock, nowhere): (Clock, _) = (clock.into(), SocketAddr::from(([0, 0, 0, 0], 0)));
         let config = EngineConfig {
             started: clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
+            key_ttl: self.key_ttl,
             limits: Limits { max_keys, ..EngineConfig::limits_in(self.max_memory) },
             ..EngineConfig::new(self.name()?, nowhere, RunId::from_raw(unguessable_u64()))
         };

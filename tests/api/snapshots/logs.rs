@@ -1,6 +1,6 @@
 //! Snapshots of nodes, which have the log of updates too.
 
-use peerlimit::{Builder, Limiter};
+use peerlimit::{Builder, Limiter, Quota, Rules};
 
 use super::{MONTHLY, left};
 
@@ -46,4 +46,56 @@ async fn version_1_is_saved_on_request() {
     assert_eq!(used_after(&[&older]), 70);
     let error = builder().snapshot_version(3).validate().unwrap_err().to_string();
     assert!(error.contains("snapshot_version is 3, must be from 1 to 2"), "{error}");
+}
+
+/// Returns the snapshot of a node that has restored `earlier`, and then been used.
+async fn saved_after(builder: Builder, earlier: &[&[u8]], used: impl FnOnce(&Limiter)) -> Vec<u8> {
+    let limiter = earlier.iter().fold(builder, |builder, bytes| builder.restore(*bytes)).start().await.unwrap();
+    used(&limiter);
+    limiter.snapshot()
+}
+
+#[tokio::test]
+async fn smaller_quota_in_one_snapshot_cuts_no_level() {
+    let (small, large) = (Quota::per_day(100).burst(1_000), Quota::per_day(100).burst(100_000));
+    let with_plans = |limiter: &Limiter| {
+        let scope = limiter.scope("plans", small);
+        scope.set_rules(Rules::new().plan("free", small).plan("pro", large)).unwrap();
+        scope
+    };
+    let mut snapshots = Vec::new();
+    for (quota, plan, cost) in [(small, "free", 700), (large, "pro", 50_000)] {
+        let spend = |limiter: &Limiter| {
+            assert!(limiter.scope("raised", quota).check_n("acme", cost).allowed);
+            assert!(with_plans(limiter).plan(plan).unwrap().check_n("acme", cost).allowed);
+        };
+        snapshots.push(saved_after(builder(), &[], spend).await);
+    }
+    for _ in 0..2 {
+        snapshots.reverse();
+        let limiter = builder().restore(&*snapshots[0]).restore(&*snapshots[1]).start_local().unwrap();
+        for scope in [limiter.scope("raised", large), with_plans(&limiter).plan("pro").unwrap()] {
+            assert_eq!(left(&scope, "acme"), 100_000 - 50_700);
+        }
+    }
+}
+
+#[tokio::test]
+async fn leftover_of_version_1_undoes_no_refund() {
+    let old =
+        saved_after(builder().snapshot_version(1), &[], |limiter| assert!(limiter.check_n("acme", 8_000).allowed))
+            .await;
+    let new = saved_after(builder(), &[&old], |limiter| limiter.refund("acme", 7_500)).await;
+    assert_eq!([used_after(&[&old, &new]), used_after(&[&new, &old])], [500; 2]);
+}
+
+#[tokio::test]
+async fn snapshot_without_a_log_is_reported_and_spoils_no_sum() {
+    let mut restoring = builder();
+    for (version, cost) in [(1, 9), (2, 100), (2, 30)] {
+        let spend = |limiter: &Limiter| assert!(limiter.check_n("acme", cost).allowed);
+        restoring = restoring.restore(saved_after(builder().snapshot_version(version), &[], spend).await);
+    }
+    let limiter = restoring.start_local().unwrap();
+    assert_eq!((left(limiter.default_scope(), "acme"), limiter.health().partially_merged_keys), (10_000 - 130, 1));
 }

@@ -177,6 +177,35 @@ fn histories_that_cannot_be_added_up_are_reported() {
 }
 
 #[test]
+fn differing_snapshots_of_version_1_are_reported() {
+    let mut service = busy(0, 2, 1);
+    (0..50).for_each(|key| assert!(service.request(1, key, 9)));
+    for file in service.stop_all() {
+        service.restart(&[Some(&file)], |_| {});
+    }
+    service.run(secs(3));
+    service.check();
+    let reported = service.nodes.iter().map(|node| service.cluster.engine(*node).stats().partially_merged_keys);
+    assert_eq!(reported.max(), Some(50));
+}
+
+#[test]
+fn snapshot_of_a_forgotten_node_is_reported_if_it_has_more() {
+    // The nodes use no snapshots until the second one has closed, so the first one forgets it.
+    let mut service = Service::new(0, 2, DAILY, |config| (config.key_ttl, config.forget_after) = (secs(20), secs(20)));
+    service.spend(1, 0..KEYS, 10);
+    service.run(secs(1));
+    cut_off(&mut service.cluster, 1);
+    service.spend(1, 0..50, 5);
+    let file = service.close(&[1]).remove(0);
+    service.cluster.cuts.clear();
+    service.run(secs(100));
+    service.cluster.tune = Box::new(with_snapshots);
+    let node = service.restart(&[Some(&file)], |_| {});
+    assert_eq!(service.cluster.engine(node).stats().partially_merged_keys, 50);
+}
+
+#[test]
 fn snapshots_that_are_saved_amid_updates_complete_each_other() {
     play("snapshots_that_are_saved_amid_updates_complete_each_other", |seed| {
         let mut service = busy(seed, 3, 2);

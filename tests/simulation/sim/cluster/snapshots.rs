@@ -102,7 +102,7 @@ impl Cluster {
         // As in `Builder::start`, the table has its digest key before it is restored.
         table.scopes().set_secret(config.digest_key);
         let checked: Vec<_> = files.iter().map(|bytes| Checked::read(&**bytes).expect("a valid snapshot")).collect();
-        let mut restorer = Restorer::new(Restoration::new(&config, Arc::clone(table), now), &checked);
+        let mut restorer = Restorer::new(Restoration::new(&config, Arc::clone(table), now));
         for (checked, bytes) in checked.iter().zip(&files) {
             restorer.add(checked, &**bytes, self.now, now).expect("a snapshot with the same digest key");
         }
