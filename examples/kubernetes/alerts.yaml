@@ -18,6 +18,14 @@ groups:
         for: 1m
         annotations:
           summary: "{{ $labels.node }} cannot sync with its peers, and may lack counts; open the gossip port for TCP too"
+      - alert: PeerlimitOverloaded
+        expr: peerlimit_overloaded == 1
+        for: 1m
+        annotations:
+          summary: "updates wait on {{ $labels.node }} ({{ $labels.cause }}), so keys may exceed their quota"
+          description: >-
+            budget: raise datagram_budget, or split the cluster. no_summing: upgrade all members and turn summing on.
+            cpu: give the process more CPU.
       - alert: PeerlimitDiscoveryFailing
         expr: peerlimit_failing_discoverers > 0
         for: 10m

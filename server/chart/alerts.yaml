@@ -26,6 +26,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot sync with its peers; open the gossip port for TCP too"
+      - alert: PeerlimitServerOverloaded
+        expr: peerlimit_overloaded{job="peerlimit"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "updates wait on {{ $labels.instance }} ({{ $labels.cause }}), so clients may exceed their limits"
+          description: >-
+            budget: raise PEERLIMIT_DATAGRAM_BUDGET. no_summing: upgrade all instances and turn summing on.
+            cpu: give the pods more CPU.
       - alert: PeerlimitServerDiscoveryFailing
         expr: peerlimit_failing_discoverers{job="peerlimit"} > 0
         for: 10m

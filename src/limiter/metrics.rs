@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
-    gossip::{ExactStatus, InFlightStatus, PeerHealth, Stats},
+    gossip::{ExactStatus, InFlightStatus, Overload, PeerHealth, Stats},
     node::{Node, every},
     table::{BanStats, Outcome, ScopeSpec},
 };
@@ -80,6 +80,8 @@ impl Limiter {
     /// | `peerlimit_isolated` | | 1 if the node limits on its own although discovery finds others, or while discovery fails, else 0 |
     /// | `peerlimit_failing_discoverers` | | discoverers that fail or hang |
     /// | `peerlimit_sync_failing` | | 1 while peers are alive but every sync over TCP fails, else 0 |
+    /// | `peerlimit_overloaded` | `cause` | 1 while updates wait for this [cause](crate::Overload), else 0: `budget`, `no_summing`, `cpu` |
+    /// | `peerlimit_summing` | | 1 while this node sends the permits of quiet keys to [one member](crate::Summing), else 0 |
     /// | `peerlimit_exact_trouble` | `cause` | 1 while exact scopes have this [status](crate::ExactStatus), else 0: `stalled`, `no_majority`, `older_peer` |
     /// | `peerlimit_sync_age_seconds` | `peer` | time since this node last had every update from a peer; if it never had, since the peer was first reported |
     /// | `peerlimit_merge_lag_seconds` | `peer` | maximum age of recently merged updates; see [`PeerHealth::merge_lag`](crate::PeerHealth) |
@@ -113,6 +115,7 @@ impl Limiter {
             ("peerlimit_isolated", u64::from(health.is_isolated())),
             ("peerlimit_failing_discoverers", stats.failing_discoverers),
             ("peerlimit_sync_failing", u64::from(stats.sync_failing)),
+            ("peerlimit_summing", u64::from(stats.is_summing)),
             ("peerlimit_short_of_memory", u64::from(health.short_of_memory)),
             ("peerlimit_quotas_full", u64::from(health.quotas_full)),
             ("peerlimit_time_zones_differ", u64::from(health.time_zones_differ)),
@@ -123,6 +126,10 @@ impl Limiter {
         for status in [ExactStatus::Stalled, ExactStatus::NoMajority, ExactStatus::OlderPeer] {
             let gauge = gauge!("peerlimit_exact_trouble", "node" => node.to_owned(), "cause" => status.as_str());
             gauge.set(f64::from(stats.exact == status));
+        }
+        for cause in [Overload::Budget, Overload::NoSumming, Overload::Cpu] {
+            let gauge = gauge!("peerlimit_overloaded", "node" => node.to_owned(), "cause" => cause.as_str());
+            gauge.set(f64::from(stats.overload == Some(cause)));
         }
         self.record_in_flight(node, health.in_flight);
         self.record_peers(node, &health.peers);
@@ -317,6 +324,8 @@ fn describe() {
     describe_gauge!("peerlimit_failing_discoverers", "Discoverers that fail or hang");
     describe_gauge!("peerlimit_exact_trouble", "1 while exact scopes cannot keep their promise for this cause, else 0");
     describe_gauge!("peerlimit_sync_failing", "1 while peers are alive but every sync over TCP fails, else 0");
+    describe_gauge!("peerlimit_overloaded", "1 while updates wait for this cause, else 0");
+    describe_gauge!("peerlimit_summing", "1 while the permits of quiet keys go to one member, else 0");
     describe_gauge!("peerlimit_sync_age_seconds", Unit::Seconds, "Time since the last sync with a peer");
     describe_gauge!("peerlimit_merge_lag_seconds", Unit::Seconds, "Maximum age of recently merged updates");
     describe_gauge!("peerlimit_clock_skew_seconds", Unit::Seconds, "Difference between the wall clocks of two nodes");

@@ -361,3 +361,26 @@ fn dashboard_shows_all_metrics_and_no_unknown_ones() {
         assert!(shown.contains(name), "the dashboard does not show {name}");
     }
 }
+
+#[test]
+fn starved_gossip_task_shows_in_log_health_and_metrics() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let (log, mut recorded) = (crate::logs::capture_log(), Recorded::new());
+        let builder = || Limiter::builder(Quota::per_second(10)).bind(own_address());
+        let first = builder().node("first").start().await.unwrap();
+        let second = builder().discover(vec![first.local_addr().unwrap()]).start().await.unwrap();
+        eventually("the nodes are peers", || first.members().len() == 2 && second.members().len() == 2).await;
+        assert_eq!(first.health().overload, None);
+        let mut keys = 0_u64..;
+        // The requests block the runtime's only thread.
+        eventually("health reports it", || {
+            keys.by_ref().take(200).for_each(|key| assert!(first.check_n(key.to_string(), 8).allowed));
+            std::thread::sleep(Duration::from_millis(100));
+            first.health().overload == Some(peerlimit::Overload::Cpu)
+        })
+        .await;
+        assert_eq!(recorded.of(&first).value("peerlimit_overloaded{cause=cpu,node=first}"), 1.0);
+        assert!(first.health().to_string().contains("overloaded (cpu): give the process more CPU"));
+        assert!(log.text().lines().any(|line| line.contains("WARN") && line.contains("give the process more CPU")));
+    });
+}
