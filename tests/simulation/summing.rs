@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use peerlimit::{
-    Quota, Rules, Summing, Window,
+    PartitionPolicy, Quota, Rules, Summing, Window,
     gossip::{EngineConfig, wire::Tag},
 };
 
@@ -152,6 +152,48 @@ fn refunds_reach_the_sum_from_any_node() {
 }
 
 #[test]
+fn refund_on_another_node_reaches_the_admitting_one() {
+    let mut cluster = start(0, MINUTE, always);
+    let (summer, others) = roles(&cluster, "ann");
+    assert!(cluster.decide_on(others[0], ("", None, "ann"), 11).allowed);
+    cluster.run_for(millis(300));
+    cluster.on_terms(others[1], ("", None, "ann"), |terms, now| _ = terms.refund(11, || now));
+    cluster.run_for(millis(300));
+    assert_eq!([summer, others[0]].map(|node| count(&cluster, node, "ann")), [0, 0]);
+}
+
+#[test]
+fn refund_reaches_all_members_that_have_got_a_level() {
+    let mut cluster = start(0, Quota::per_second(5).burst(100), always);
+    let (_, others) = roles(&cluster, "ann");
+    // The members exchange all levels when they first learn of a scope.
+    spend(&mut cluster, &others, "bob", 1);
+    cluster.run_for(millis(4_000));
+    others[..3].iter().for_each(|node| assert!(cluster.decide_on(*node, ("", None, "ann"), 20).allowed));
+    cluster.run_for(millis(2_600));
+    assert!(counts(&cluster, "ann").iter().all(|count| (40..50).contains(count)), "{:?}", counts(&cluster, "ann"));
+    for &node in &others[..3] {
+        cluster.on_terms(node, ("", None, "ann"), |terms, now| _ = terms.refund(20, || now));
+    }
+    cluster.run_for(millis(500));
+    assert_eq!(counts(&cluster, "ann"), [0; NODES]);
+}
+
+#[test]
+fn halves_of_a_conservative_cluster_keep_to_their_shares() {
+    let mut cluster = start(0, MINUTE, |config| {
+        always(config);
+        config.on_partition = PartitionPolicy::Conservative;
+    });
+    cluster.cuts.push(Cut::between(0, 59, [0, 1, 2, 3], [4, 5, 6, 7]));
+    cluster.run_for(millis(20_000));
+    for half in [[0, 1, 2, 3], [4, 5, 6, 7]] {
+        let admitted = spend(&mut cluster, &half, "ann", 200);
+        assert!((400..=404).contains(&admitted), "{admitted}");
+    }
+}
+
+#[test]
 fn summer_measures_a_key_by_its_plan() {
     play_seeds("summer_measures_a_key_by_its_plan", 10, |seed, _| {
         let mut cluster = start(seed, BUCKET, always);
@@ -245,9 +287,14 @@ fn permits_count_although_the_summer_lacks_their_scope() {
         let summer = cluster.summer_of("late", &key).expect("a summer");
         assert!(cluster.decide_on(0, ("late", None, &key), 70).allowed);
         cluster.run_for(millis(1_500));
+        // The next permits do not wait for that summer again.
+        let published = cluster.engine(0).log().own_version();
+        assert!(cluster.decide_on(0, ("late", None, &key), 70).allowed);
+        cluster.run_for(millis(220));
+        assert!(cluster.engine(0).log().own_version() > published);
         cluster.create_scope(summer, "late", MINUTE);
         cluster.run_for(millis(300));
-        assert_eq!(cluster.level_of(summer, "late", &key).1.permits(), 70);
+        assert_eq!(cluster.level_of(summer, "late", &key).1.permits(), 140);
     });
 }
 

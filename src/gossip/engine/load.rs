@@ -85,6 +85,15 @@ impl Load {
         self.demand.iter_mut().for_each(|gauge| gauge.add(time, now));
     }
 
+    /// Records a delay of the engine, which has `handled` this many updates since the previous one.
+    fn note_delay(&mut self, delay: Duration, handled: u64, now: Timestamp) {
+        let busy = Self::MAX_UPDATE_GAP * u32::try_from(handled).unwrap_or(u32::MAX);
+        // The rest of a long delay is no time of recovery. Otherwise, the longest stalls would never be reported.
+        let rest = delay.saturating_sub(Self::DELAYS[1]);
+        self.delays.updated = self.delays.updated.saturating_add(rest).min(now);
+        self.delays.add(delay.min(Self::DELAYS[1]).min(busy), now);
+    }
+
     /// Records that updates have to wait for this long, because the budget has no room for them.
     pub(super) fn note_waiting(&mut self, time: Duration, now: Timestamp) {
         self.waiting.add(time.min(Self::DELAYS[1]), now);
@@ -94,14 +103,12 @@ impl Load {
 impl Engine {
     /// Reports that the engine's inputs have waited for this long, because its task was not running or was busy.
     pub fn handle_delay(&mut self, now: Timestamp, delay: Duration) {
-        let [shortest, longest] = Load::DELAYS;
-        if delay < shortest || self.roster.peers.is_empty() {
+        if delay < Load::DELAYS[0] || self.roster.peers.is_empty() {
             return;
         }
         let updates = self.stats.merges.saturating_add(self.stats.published);
         let handled = updates - std::mem::replace(&mut self.load.updates, updates);
-        let busy = Load::MAX_UPDATE_GAP * u32::try_from(handled).unwrap_or(u32::MAX);
-        self.load.delays.add(delay.min(longest).min(busy), now);
+        self.load.note_delay(delay, handled, now);
     }
 
     /// Looks for harm that the budget does even though all updates fit into it: with many members or small bursts, the
@@ -135,3 +142,6 @@ impl Engine {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -97,6 +97,11 @@ impl Replica {
         })
     }
 
+    /// Returns whether a summer has recently sent all members a level of the key.
+    pub(in crate::gossip) fn has_recent_level(&self, key: ScopedDigest) -> bool {
+        self.raised.contains(key)
+    }
+
     /// Returns whether a key without a bucket of its own has used shared buckets.
     pub(in crate::gossip) fn has_shared_level(&self, key: ScopedDigest, now: Timestamp) -> bool {
         self.table.scopes().find(key.scope).is_some_and(|spec| {

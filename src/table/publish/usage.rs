@@ -28,6 +28,11 @@ impl Table {
         !gcra.is_slow() || (matches!(digest.window().kind(), Some(Window::Second | Window::Minute)) && is_count())
     }
 
+    /// Returns whether a digest is that of a count in a current calendar window.
+    pub fn is_count(&self, digest: Digest, now: Timestamp) -> bool {
+        self.assumed_quota(digest, now).is_some()
+    }
+
     /// Returns the state of a key's bucket, or `None` if the key has no bucket of its own.
     pub fn use_of(&self, scope: ScopeIndex, digest: Digest, now: Timestamp) -> Option<BucketUse> {
         let spec = self.scopes.get(scope)?;

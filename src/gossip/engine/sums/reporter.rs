@@ -62,26 +62,41 @@ impl Engine {
         }
         let table = &self.replica.table;
         let usage = table.use_of(scope, digest, now).filter(|usage| usage.is_short_lived)?;
+        // A level has no surcharge, and a window does not make up for that by refilling more slowly.
+        if usage.is_window && table.is_reduced() {
+            return None;
+        }
         let key = ScopedDigest { scope: table.scopes().get(scope)?.id(), digest };
         let refunded = refunded.saturating_add(usage.unpublished.min(0).unsigned_abs());
         let is_quiet = if refunded == 0 {
             Stage::of(usage, 0.0) != Stage::Loud
         } else {
             // A refund must reach all members if they may have its admission, by a level or by a delta.
-            Stage::of(usage, -(refunded as f64)) == Stage::FIRST && !self.replica.has_recent_cells(key, now)
+            Stage::of(usage, -(refunded as f64)) == Stage::FIRST
+                && !self.replica.has_recent_cells(key, now)
+                && !self.replica.has_recent_level(key)
         };
         let summer = self.summer_of(digest).filter(|_| is_quiet)?;
         self.sums.links.get(&summer).is_none_or(Link::accepts_reports).then_some((summer, key, usage))
     }
 
-    /// Reports the refunds that found their bucket too full. The summer has the admissions of all members.
-    pub(in super::super) fn report_surplus_refunds(&mut self, now: Timestamp) {
-        for Unpublished { scope, digest, permits, .. } in self.replica.table.take_surplus_refunds(now) {
+    /// Sends the refunds that found their bucket too full. The summer has the admissions of all members.
+    pub(in super::super) fn publish_surplus_refunds(&mut self, now: Timestamp) {
+        let mut of_windows = Vec::new();
+        for refund @ Unpublished { scope, digest, permits, .. } in self.replica.table.take_surplus_refunds(now) {
             let spec = self.replica.table.scopes().get(scope).filter(|_| !self.is_owner_in(scope));
             let Some((spec, summer)) = spec.zip(self.summer_of(digest)) else { continue };
+            // The admitting node keeps its charge, which never refills in a window.
+            if self.replica.table.is_count(digest, now) {
+                of_windows.push(Unpublished { is_refund: true, ..refund });
+                continue;
+            }
             let (key, kind) = (ScopedDigest { scope: spec.id(), digest }, SumKind::Refunded);
             let entry = SumEntry { key, quota: None, kind, amount: permits, age: Duration::ZERO };
             self.queue_report(summer, Report { entry, at: now, fallback: None });
+        }
+        if !of_windows.is_empty() {
+            self.broadcast(of_windows, now);
         }
     }
 

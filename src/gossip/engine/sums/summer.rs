@@ -28,6 +28,8 @@ pub(super) struct Summer {
     has_sums_until: Timestamp,
     /// Until this time, the node acknowledges nothing, because its table had no room for a sum.
     declines_until: Timestamp,
+    /// The same for single reporters, which have used a scope that this node lacks.
+    declined: BTreeMap<RunId, Timestamp>,
     /// The keys whose levels all members need.
     due: BTreeSet<ScopedDigest>,
     /// The keys that become due at a later time, in that order.
@@ -49,6 +51,8 @@ struct Moving {
 impl Summer {
     /// No sum lasts longer: it is the longest window, and twice the longest refill time.
     const SUM_LIFETIME: Duration = Duration::from_secs(60);
+    /// For how long the probes of a declined reporter get no answer. Each answer hides its next reports for a moment.
+    const DECLINED_FOR: Duration = Duration::from_secs(10);
     /// The most keys that wait for their level to be sent. The next report about a further loud key adds it.
     const MAX_DUE: usize = 4_096;
     /// The most frames of levels that are sent at once.
@@ -68,6 +72,7 @@ impl Summer {
 
     pub(super) fn retain_reporters(&mut self, is_member: impl Fn(RunId) -> bool) {
         self.received.retain(|run, _| is_member(*run));
+        self.declined.retain(|run, _| is_member(*run));
     }
 
     /// Makes all timers due.
@@ -88,10 +93,13 @@ impl Engine {
     pub(super) fn handle_reports(&mut self, sender: RunId, number: u64, entries: &[SumEntry], now: Timestamp) {
         let scopes = self.replica.table.scopes();
         let mut groups = entries.chunk_by(|one, next| one.key.scope == next.key.scope);
+        if groups.any(|group| scopes.find(group[0].key.scope).is_none()) {
+            self.sums.summer.declined.insert(sender, now.saturating_add(Summer::DECLINED_FOR));
+        }
         // Without an acknowledgement, the sender publishes these permits to all members.
         if matches!(self.phase, Phase::Leaving { .. })
             || now < self.sums.summer.declines_until
-            || groups.any(|group| scopes.find(group[0].key.scope).is_none())
+            || self.sums.summer.declined.get(&sender).is_some_and(|until| now < *until)
         {
             return RarePath::ReportsDeclined.mark();
         }
