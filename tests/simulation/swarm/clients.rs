@@ -132,13 +132,13 @@ impl World<'_> {
         // This node may have cancelled the admission with permits that were returned twice, and its peers may not.
         let twice = account.allowed(false).filter(|(exception, _)| *exception == Exception::RefundedTwice);
         let twice: u64 = twice.map(|(_, permits)| permits.unsigned_abs()).sum();
-        if self.last_disorder + secs(5) > self.cluster.now {
-            account.allow(id, Exception::RefundedTwice, twice.min(permits).cast_signed());
-        }
         // A reset has returned some of these permits already.
         let surplus = permits.saturating_sub(account.used);
         account.used -= permits - surplus;
         self.ledger.allow(count, Exception::RefundedTwice, -surplus.cast_signed());
+        if self.last_disorder + secs(5) > self.cluster.now {
+            self.ledger.allow(count, Exception::RefundedTwice, twice.min(permits).cast_signed());
+        }
         self.note_update(id, count, -permits.cast_signed(), &[process], false);
     }
 

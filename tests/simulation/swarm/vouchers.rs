@@ -100,6 +100,9 @@ impl World<'_> {
         }
         // Only a split cluster has two owners for a key. The default policy also bypasses a silent or a new owner.
         let may_have_two_owners = late_admissions != 0 && (!is_strict || self.last_split + secs(5) >= sent);
+        if permits < 0 && is_strict && may_have_two_owners {
+            account.allow(id, Exception::RefundBeforeItsAdmission, 1);
+        }
         let has_counts = self
             .running()
             .iter()
