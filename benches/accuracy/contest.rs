@@ -74,7 +74,11 @@ impl Contest {
             arrivals.push(arrival);
         });
         let after = outcome.cluster.traffic;
-        let traffic = Traffic { datagrams: after.datagrams - before.datagrams, bytes: after.bytes - before.bytes };
+        let traffic = Traffic {
+            datagrams: after.datagrams - before.datagrams,
+            bytes: after.bytes - before.bytes,
+            stream_bytes: after.stream_bytes - before.stream_bytes,
+        };
 
         let mut keys: BTreeMap<&str, usize> = BTreeMap::new();
         for load in &scenario.load {
