@@ -16,7 +16,12 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::{bucket::Timestamp, gossip::SnapshotState, snapshot, table::Table};
+use crate::{
+    bucket::Timestamp,
+    gossip::SnapshotState,
+    snapshot::{self, LockEngine},
+    table::Table,
+};
 
 use super::{
     Clock, SharedEngine, SnapshotFile,
@@ -44,6 +49,10 @@ impl Counts {
             snapshot::publish_pending(&mut engine, || self.clock.now());
             engine.wake();
         }
+    }
+
+    fn is_under_pressure(&self) -> bool {
+        self.engine.clone().is_some_and(|mut engine| engine.with(|engine| engine.is_under_pressure()))
     }
 
     pub(crate) fn write(&self, out: impl Write) -> io::Result<()> {
@@ -158,7 +167,7 @@ impl Shared {
         }
     }
 
-    /// A regular save leaves out the unpublished permits, so that it does not disturb the pace of gossip.
+    /// Under pressure, a regular save leaves out the unpublished permits, so that it does not disturb the pace of gossip.
     fn save(&self, has_all_permits: bool) -> io::Result<()> {
         let (file, clock) = (self.file.lock(), &self.counts.clock);
         let began = clock.now();
@@ -168,7 +177,7 @@ impl Shared {
             log!(warn, path = ?file.path(), "another process has written the snapshot file; overwriting its counts");
         }
         let write = |out: &mut File| {
-            if has_all_permits {
+            if has_all_permits || !self.counts.is_under_pressure() {
                 self.counts.publish_pending();
             }
             self.counts.write(out)

@@ -33,6 +33,11 @@ impl Engine {
         &self.replica.table
     }
 
+    /// Returns whether the node's updates need so much of its budget that they must keep to their pace.
+    pub fn is_under_pressure(&self) -> bool {
+        self.load.is_under_pressure
+    }
+
     /// Publishes one step of the pending permits, so that a snapshot has them. Returns the position of the next step;
     /// the first one is 0. Unlike the other inputs, this also works after the engine has left.
     pub fn publish_for_snapshot(&mut self, from: usize, now: Timestamp) -> Option<usize> {
