@@ -56,9 +56,9 @@ impl Command {
                 let (mut refused, mut reserved) = (0, Vec::new());
                 for_users((first..end).step_by(step.get()), |key, cost| {
                     if limiter.check_n(key, cost + ESTIMATE).allowed {
-                        reserved.push(key.to_owned())
+                        reserved.push(key.to_owned());
                     } else {
-                        refused += 1
+                        refused += 1;
                     }
                 })
                 .await;
