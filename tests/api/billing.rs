@@ -161,3 +161,24 @@ fn handle_with_a_limit_follows_its_scope() {
         assert_eq!((own.check("ann").limit, own.quota()), (quota.count(), quota));
     }
 }
+
+#[cfg(feature = "config")]
+#[tokio::test]
+async fn configured_scope_takes_a_day_and_a_limit_and_shows_its_usage() {
+    for exact in [false, true] {
+        let text = format!(
+            "quota = '1/s'\nbind = '127.0.0.1:0'\n[scopes.api]\nquota = '10 per calendar month'\nexact = {exact}"
+        );
+        let limiter = peerlimit::config::Config::from_toml(&text).unwrap().start().await.unwrap();
+        limiter.ready().await;
+        let plain = limiter.configured("api").unwrap();
+        let own = plain.starting_on(17).unwrap().with_limit(500).unwrap();
+        assert!(own.decide(b"ann", 300).await.unwrap().allowed);
+        let usage = own.usage("ann").await.unwrap();
+        assert_eq!((usage.used, usage.remaining), (300, 200));
+        // A month from the 1st is another window.
+        assert_eq!(plain.usage("ann").await.unwrap().used, 0);
+        own.reset("ann").await.unwrap();
+        assert_eq!(own.usage("ann").await.unwrap().used, 0);
+    }
+}
