@@ -51,6 +51,14 @@ impl Scope {
         self.shared.table.ban(&self.spec, self.spec.digest(key.as_ref()), length, self.shared.clock.now())
     }
 
+    /// Returns the time until a key's ban ends, or `None` if it is not banned.
+    ///
+    /// Unlike [`peek`](Self::peek), this reads no bucket, and also reports the ban of an exempt or blocked key.
+    #[must_use]
+    pub fn ban_left(&self, key: impl AsRef<[u8]>) -> Option<Duration> {
+        self.shared.table.ban_left(&self.spec, self.spec.digest(key.as_ref()), self.clock())
+    }
+
     /// Ends a key's ban on all members. Call it on one member.
     ///
     /// If the scope's [lockout](Rules::lockout) has started the ban, this also [resets](Self::reset) the key, or its

@@ -32,6 +32,21 @@ fn ban_refuses_with_the_time_left_and_consumes_nothing() {
 }
 
 #[test]
+fn ban_left_follows_the_ban_of_one_key_in_one_scope() {
+    let (limiter, login, clock) = login(Rules::new().longest_ban(LOCKOUT).exempt("probe"));
+    for key in ["ann", "bob", "probe"] {
+        login.ban(key, 10 * MINUTE).unwrap();
+    }
+    login.unban("bob").unwrap();
+    clock.advance(4 * MINUTE);
+    let left = ["ann", "probe", "bob", "eve"].map(|key| login.ban_left(key));
+    assert_eq!(left, [Some(6 * MINUTE), Some(6 * MINUTE), None, None]);
+    assert_eq!(limiter.default_scope().ban_left("ann"), None);
+    clock.advance(6 * MINUTE);
+    assert_eq!(login.ban_left("ann"), None);
+}
+
+#[test]
 fn ban_needs_a_scope_that_allows_it() {
     let (limiter, login, _clock) = login(Rules::new().longest_ban(MINUTE).exempt("probe"));
     assert_eq!(limiter.default_scope().ban("ann", MINUTE), Err(BanError::NotEnabled));

@@ -57,6 +57,12 @@ impl Table {
         spec.controls().may_concern(digest) || self.bans.may_contain(digest)
     }
 
+    /// Returns the time until a key's ban ends, or `None` if it is not banned.
+    #[inline]
+    pub fn ban_left(&self, spec: &ScopeSpec, digest: Digest, clock: impl Fn() -> Timestamp) -> Option<Duration> {
+        self.bans.time_left(ScopedDigest { scope: spec.id(), digest }, spec.controls().longest_ban()?, clock)
+    }
+
     /// Looks up the terms for a key. `keep` is the number of permits that the request must leave in the bucket.
     #[inline]
     pub fn terms<'a>(
@@ -98,10 +104,7 @@ impl Table {
         let imposed = match fixed {
             Some(Override::Exempt) => Some(Decision { exempt: true, ..Decision::allow(limit, limit, Duration::ZERO) }),
             Some(Override::Blocked) => Some(Decision::refuse(limit, 0, Duration::ZERO, None).because(Reason::Blocked)),
-            None => controls.longest_ban().and_then(|longest| {
-                let left = self.bans.time_left(ScopedDigest { scope: spec.id(), digest }, longest, clock)?;
-                Some(banned(limit, left))
-            }),
+            None => self.ban_left(spec, digest, clock).map(|left| banned(limit, left)),
         };
         Terms {
             table: self,
