@@ -1,5 +1,6 @@
-"""The processes and the HTTP client of `counts` and `instructions`. All traffic is on loopback."""
+"""The build, the processes and the HTTP client of the benchmarks. All traffic is on loopback."""
 
+import os
 import re
 import socket
 import subprocess
@@ -9,6 +10,18 @@ import time
 from pathlib import Path
 
 PATIENCE = 60
+ROOT = Path(__file__).resolve().parents[2]
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
+
+
+def cargo(*arguments):
+    subprocess.run(["cargo", "--quiet", *arguments, "--locked", "--target-dir", TARGET], cwd=ROOT, check=True)
+
+
+def build(profile, *options):
+    """Builds the server, and returns the folder with the program."""
+    cargo("build", "--profile", profile, "--package", "peerlimit-server", *options)
+    return TARGET / profile
 
 
 def wait_for(what, probe):
