@@ -228,6 +228,32 @@ fn sums_survive_the_replacement_of_all_nodes() {
     });
 }
 
+/// Each of the next summers gets far more sums than a link holds at once.
+#[test]
+fn closing_summer_hands_over_every_sum() {
+    play_seeds("closing_summer_hands_over_every_sum", 1, |seed, _| {
+        let mut cluster = start(seed, MINUTE, |config| {
+            always(config);
+            config.limits = EngineConfig::limits_in(64 << 20);
+        });
+        let (summer, _) = roles(&cluster, "ann");
+        // The members exchange all levels when they first learn of a scope.
+        spend(&mut cluster, &(0..NODES).collect::<Vec<_>>(), "ann", 1);
+        cluster.run_for(millis(4_000));
+        let keys = (0..).map(|key| format!("user-{key}")).filter(|key| cluster.summer_of("", key) == Some(summer));
+        let keys: Vec<String> = keys.take(60_000).collect();
+        keys.iter().for_each(|key| assert!(cluster.decide_on(summer, ("", None, key), 3).allowed));
+        cluster.run_for(millis(1_000));
+        assert!(keys.iter().all(|key| count(&cluster, (summer + 1) % NODES, key) == 0));
+
+        cluster.link = Link::LAN.with_loss(0.02);
+        cluster.leave(summer);
+        cluster.run_for(millis(4_000));
+        let lost = keys.iter().filter(|key| count(&cluster, cluster.summer_of("", key).expect("a summer"), key) != 3);
+        assert_eq!(lost.count(), 0);
+    });
+}
+
 /// A newcomer may get a key's level from its summer, and then the same permits as cells from its host.
 #[test]
 fn level_and_its_cells_count_once_in_a_join() {

@@ -95,6 +95,16 @@ impl Link {
         self.state == State::Open && self.queued.len() < Self::MAX_QUEUED
     }
 
+    /// Returns whether a hand-over has to wait for this link. It leaves half of the queue to this node's own reports.
+    pub(super) fn is_congested(&self) -> bool {
+        self.state == State::Open && self.queued.len() >= Self::MAX_QUEUED / 2
+    }
+
+    /// Returns whether a summer that answers has yet to acknowledge some reports.
+    pub(super) fn is_delivering(&self) -> bool {
+        self.state == State::Open && self.is_busy()
+    }
+
     pub(super) fn push(&mut self, report: Report) {
         self.queued.push(report);
     }

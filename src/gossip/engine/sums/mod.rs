@@ -76,6 +76,11 @@ impl Stage {
 }
 
 impl Sums {
+    /// Returns whether other summers still lack some of this node's sums or reports.
+    pub(super) fn are_in_transit(&self) -> bool {
+        self.summer.is_moving() || self.links.values().any(Link::is_delivering)
+    }
+
     pub(super) fn next_timeout(&self) -> Timestamp {
         self.summer.next_timeout().min(if self.has_busy_links { self.next_reports } else { Timestamp::MAX })
     }
@@ -159,13 +164,10 @@ impl Engine {
         self.send_levels(now);
     }
 
-    /// Hands this node's sums to the next summers, and sends its last reports and acknowledgements.
+    /// Begins to hand this node's sums to the next summers, and sends its last reports and acknowledgements.
     pub(super) fn end_summing(&mut self, now: Timestamp) {
         self.choose_summers(now);
         self.sums.summer.hurry();
-        while self.move_sums(now) {
-            self.sums.summer.hurry();
-        }
         self.sums.next_reports = now;
         self.handle_sums_timeout(now);
     }

@@ -15,7 +15,11 @@ use crate::{
     table::BucketUse,
 };
 
-use super::{Engine, Phase, Stage, link::Report, summer_among};
+use super::{
+    Engine, Phase, Stage,
+    link::{Link, Report},
+    summer_among,
+};
 
 /// The state of a summer.
 #[derive(Debug, Default)]
@@ -73,6 +77,10 @@ impl Summer {
     pub(super) fn retain_reporters(&mut self, is_member: impl Fn(RunId) -> bool) {
         self.received.retain(|run, _| is_member(*run));
         self.declined.retain(|run, _| is_member(*run));
+    }
+
+    pub(super) fn is_moving(&self) -> bool {
+        self.moving.is_some()
     }
 
     /// Makes all timers due.
@@ -219,18 +227,21 @@ impl Engine {
     pub(super) fn begin_moving_sums(&mut self, former: Vec<RunId>, now: Timestamp) {
         let summer = &mut self.sums.summer;
         let former = summer.moving.take().map_or(former, |moving| moving.former);
-        if now < summer.has_sums_until && former.contains(&self.config.run) {
+        if now < summer.has_sums_until && former.contains(&self.config.run) && !self.sums.summers.is_empty() {
             summer.moving = Some(Moving { former, position: 0, due: now });
         }
     }
 
-    /// Runs a step of the hand-over if one is due. Returns whether another step follows.
-    pub(super) fn move_sums(&mut self, now: Timestamp) -> bool {
-        let Some(Moving { former, position, .. }) = self.sums.summer.moving.take_if(|moving| moving.due <= now) else {
-            return false;
+    /// Runs a step of the hand-over if one is due. It goes only as fast as the next summers acknowledge.
+    pub(super) fn move_sums(&mut self, now: Timestamp) {
+        let Some(Moving { former, mut position, .. }) = self.sums.summer.moving.take_if(|moving| moving.due <= now)
+        else {
+            return;
         };
-        for group in position..position + Summer::GROUPS_PER_STEP {
-            let Some(keys) = self.replica.table.keys_of(group) else { return false };
+        let end = position + Summer::GROUPS_PER_STEP;
+        while position < end && !self.sums.links.values().any(Link::is_congested) {
+            let Some(keys) = self.replica.table.keys_of(position) else { return };
+            position += 1;
             for key in keys {
                 let was_own = summer_among(&former, key.digest) == Some(self.config.run);
                 let next = was_own.then(|| self.summer_of(key.digest)).flatten().filter(|run| *run != self.config.run);
@@ -241,8 +252,7 @@ impl Engine {
                 }
             }
         }
-        let (position, due) = (position + Summer::GROUPS_PER_STEP, now.saturating_add(Duration::from_millis(1)));
+        let due = now.saturating_add(Duration::from_millis(1));
         self.sums.summer.moving = Some(Moving { former, position, due });
-        true
     }
 }
