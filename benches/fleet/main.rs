@@ -2,8 +2,8 @@
 //!
 //! `cargo bench -p peerlimit-benches --bench fleet` prints one row for each scenario, with the worst of three seeds. It
 //! fails if a row misses a target. Further arguments select the rows whose names contain all of them.
-//! `PEERLIMIT_SEEDS=1` sets the number of seeds. The rows `real` run limiters on loopback. With `-- --quick`, the
-//! benchmark runs one small row.
+//! `PEERLIMIT_SEEDS=1` sets the number of seeds. The rows `real` and `saving` run limiters on loopback. With
+//! `-- --quick`, the benchmark runs one small row.
 #![allow(clippy::expect_used, clippy::panic, reason = "a panic fails the benchmark")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 #![allow(clippy::disallowed_methods, reason = "real nodes run in real time")]
@@ -13,14 +13,15 @@
 mod options;
 mod real;
 mod rows;
+mod saving;
 #[path = "../../tests/simulation/sim/mod.rs"]
 #[allow(dead_code, reason = "other parts of it are used by tests only")]
 mod sim;
 
-use std::process::ExitCode;
+use std::{process::ExitCode, thread};
 
 use options::Options;
-use sim::fleet::Figures;
+use sim::fleet::{Figures, Fleet};
 
 fn main() -> ExitCode {
     let options = Options::read();
@@ -31,7 +32,7 @@ fn main() -> ExitCode {
     println!("|---|--:|--:|--:|--:|--:|---|---|");
     let mut has_missed = false;
     for row in options.size(rows::all(), rows::quick()).iter().filter(|row| options.selects(&row.name)) {
-        let runs: Vec<Figures> = (0..seeds).map(|seed| row.fleet.run(seed)).collect();
+        let runs = simulate(&row.fleet, seeds);
         let misses: Vec<&str> = runs.iter().filter_map(|figures| row.miss(figures)).collect();
         has_missed |= !misses.is_empty();
         print(&row.name, &runs, misses.first().unwrap_or(&"ok"));
@@ -44,7 +45,23 @@ fn main() -> ExitCode {
             format!("{traffic:.2} of the simulated traffic; {:.1} % of a core, {per_merge:.2} µs a merge", 100.0 * cpu);
         print(name, &[figures], &result);
     }
+    for (name, savers) in saving::rows().iter().filter(|(name, _)| options.selects_slow(name)) {
+        let outcome = saving::run(*savers);
+        has_missed |= outcome.has_missed();
+        print(name, &[outcome.figures], &outcome.to_string());
+    }
     if has_missed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+/// Runs the seeds in parallel. They use virtual time, so that does not change their results.
+fn simulate(fleet: &Fleet, seeds: u64) -> Vec<Figures> {
+    let run_together = |seeds: &[u64]| -> Vec<Figures> {
+        thread::scope(|scope| {
+            let runs: Vec<_> = seeds.iter().map(|seed| scope.spawn(|| fleet.run(*seed))).collect();
+            runs.into_iter().map(|run| run.join().expect("the simulation does not panic")).collect()
+        })
+    };
+    (0..seeds).collect::<Vec<_>>().chunks(3).flat_map(run_together).collect()
 }
 
 fn print(name: &str, runs: &[Figures], result: &str) {

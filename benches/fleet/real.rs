@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use peerlimit::{Limiter, StaticDiscoverer, Stats, bucket::Gcra};
+use peerlimit::{Builder, Limiter, StaticDiscoverer, Stats, bucket::Gcra};
 use tokio::time::sleep;
 
 use crate::sim::fleet::{
@@ -14,9 +14,10 @@ use crate::sim::fleet::{
 pub fn run(fleet: &Fleet) -> (Figures, f64) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let limiters = start(fleet).await;
+        let mut limiters = Vec::new();
+        grow(&mut limiters, fleet, |builder, _| builder).await;
         let (load, callers, fleet) = (Load::new(fleet, 0), limiters.clone(), *fleet);
-        let caller = std::thread::spawn(move || play(&fleet, load, &callers));
+        let caller = std::thread::spawn(move || play(&fleet, load, |node, key| callers[node].allow(key)));
         let stats = || limiters.iter().map(Limiter::stats).collect::<Vec<_>>();
         sleep(Fleet::WARM_UP).await;
         let (before, cpu, began) = (stats(), cpu_seconds(), Instant::now());
@@ -41,22 +42,22 @@ pub fn run(fleet: &Fleet) -> (Figures, f64) {
     })
 }
 
-async fn start(fleet: &Fleet) -> Vec<Limiter> {
-    let mut limiters: Vec<Limiter> = Vec::new();
-    for _ in 0..fleet.nodes {
+/// Starts nodes until the fleet is complete, and waits until all are ready. `tune` also gets the number of the node.
+pub async fn grow(limiters: &mut Vec<Limiter>, fleet: &Fleet, tune: impl Fn(Builder, usize) -> Builder) {
+    for node in limiters.len()..fleet.nodes {
         let seeds = limiters.iter().take(3).filter_map(Limiter::local_addr).map(|addr| addr.to_string());
         let builder = Limiter::builder(fleet.quota).bind(([127, 0, 0, 1], 0).into()).summing(fleet.summing);
-        limiters.push(builder.discover(StaticDiscoverer::new(seeds)).start().await.expect("a node"));
+        limiters.push(tune(builder, node).discover(StaticDiscoverer::new(seeds)).start().await.expect("a node"));
     }
     let began = Instant::now();
     while !limiters.iter().all(|limiter| limiter.is_ready() && limiter.stats().members == fleet.nodes as u64) {
         assert!(began.elapsed() < Duration::from_secs(60), "the nodes have not found each other");
         sleep(Duration::from_millis(100)).await;
     }
-    limiters
 }
 
-fn play(fleet: &Fleet, mut load: Load, limiters: &[Limiter]) -> Ledger {
+/// Performs the requests in real time. `allow` gets the number of a node, and a key.
+pub fn play(fleet: &Fleet, mut load: Load, mut allow: impl FnMut(usize, &str) -> bool) -> Ledger {
     let (mut ledger, began) = (Ledger::new(Gcra::new(&fleet.quota), load.names.len()), Instant::now());
     loop {
         let Request { at, node, key } = load.next_request();
@@ -66,7 +67,7 @@ fn play(fleet: &Fleet, mut load: Load, limiters: &[Limiter]) -> Ledger {
         if at > began.elapsed() {
             std::thread::sleep(Duration::from_micros(500));
         }
-        ledger.record(began.elapsed(), key, limiters[node].allow(load.names[key].as_str()));
+        ledger.record(began.elapsed(), key, allow(node, &load.names[key]));
     }
 }
 
