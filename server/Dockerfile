@@ -14,8 +14,8 @@ WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/src/target,sharing=locked,id=peerlimit-$TARGETARCH \
-    cargo build --release --locked -p peerlimit-server \
-    && install -D target/release/peerlimit-server /$TARGETARCH/peerlimit-server
+    cargo build --profile dist --locked -p peerlimit-server \
+    && install -D target/dist/peerlimit-server /$TARGETARCH/peerlimit-server
 
 FROM $BASE
 ARG TARGETARCH

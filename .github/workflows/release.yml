@@ -59,6 +59,7 @@ jobs:
           manifest-path: server/Cargo.toml
           target: ${{ matrix.target }}
           build-tool: cargo
+          profile: dist
           locked: true
           include: LICENSE
           checksum: sha256
@@ -67,7 +68,7 @@ jobs:
         uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.architecture }}
-          path: target/${{ matrix.target }}/release/peerlimit-server
+          path: target/${{ matrix.target }}/dist/peerlimit-server
           if-no-files-found: error
 
   image-and-chart:
