@@ -357,7 +357,7 @@ impl Decider {
     }
 
     fn ban_of(&self, key: &[u8]) -> Option<Decision> {
-        Some(self.bans.peek(key)).filter(|decision| decision.reason() == Some(Reason::Banned))
+        self.bans.ban_left(key).map(|left| Decision::refuse(1, 0, left, Some(left)).because(Reason::Banned))
     }
 }
 
