@@ -51,6 +51,10 @@ impl Limits for Scripted {
             .send_modify(|seen| *seen = (seen.0 + 1, request.descriptors.iter().map(|it| it.entries.len()).collect()));
         match &*request.domain {
             "panic" => panic!("injected by a test"),
+            "panic later" => {
+                tokio::task::yield_now().await;
+                panic!("injected by a test")
+            }
             "hang" => pending().await,
             _ => Ok(Response::default()),
         }
@@ -124,12 +128,51 @@ fn of_domain(domain: &str) -> Bytes {
     framed(&Request { domain: domain.into(), ..Request::default() }.encode_to_vec())
 }
 
+/// Returns the HTTP/2 frames of a whole call.
+fn call_frames(stream: u32, domain: &str) -> Vec<u8> {
+    // In HPACK: POST, http, and the path.
+    let head = [&[0x83, 0x86, 0x04, proto::METHOD.len() as u8], proto::METHOD.as_bytes()].concat();
+    [frame(1, 4, stream, &head), frame(0, 1, stream, &of_domain(domain))].concat()
+}
+
 #[tokio::test]
 async fn a_panic_fails_only_its_call() {
     let rig = Rig::start().await;
     let mut client = Client::connect(rig.address).await;
-    assert_eq!(client.call(&[], of_domain("panic")).await, Code::Internal);
-    assert_eq!(client.call(&[], of_domain("d")).await, Code::Ok);
+    let (response, mut open) = client.send(&[], Bytes::new(), false).await;
+    // The first runs in the task of the connection, and the second in its own.
+    for domain in ["panic", "panic later"] {
+        assert_eq!(client.call(&[], of_domain(domain)).await, Code::Internal);
+        assert_eq!(client.call(&[], of_domain("d")).await, Code::Ok);
+    }
+    open.send_data(of_domain("d"), true).unwrap();
+    assert_eq!(code(response).await, Code::Ok);
+}
+
+#[tokio::test]
+async fn calls_beyond_the_bound_of_a_connection_are_refused() {
+    const RESET: u8 = 3;
+    const REFUSED_STREAM: u32 = 7;
+    // Raw frames, because h2's client would hold back the last call.
+    let mut bytes = PREFACE.to_vec();
+    for stream in (1..).step_by(2).take(1_025) {
+        bytes.extend(call_frames(stream, "hang"));
+    }
+    let rig = Rig::start().await;
+    let mut stream = TcpStream::connect(rig.address).await.unwrap();
+    stream.write_all(&bytes).await.unwrap();
+    let reset = loop {
+        let mut frame = vec![0; 9];
+        timeout(PATIENCE, stream.read_exact(&mut frame)).await.unwrap().unwrap();
+        frame.resize(9 + usize::from(u16::from_be_bytes([frame[1], frame[2]])), 0);
+        stream.read_exact(&mut frame[9..]).await.unwrap();
+        if frame[3] == RESET {
+            break frame;
+        }
+    };
+    assert_eq!(reset, frame(RESET, 0, 2_049, &REFUSED_STREAM.to_be_bytes()));
+    let mut seen = rig.limits.0.subscribe();
+    assert_eq!(timeout(PATIENCE, seen.wait_for(|seen| seen.0 >= 1_024)).await.unwrap().unwrap().0, 1_024);
 }
 
 #[tokio::test]
@@ -179,19 +222,17 @@ async fn decoding_keeps_one_descriptor_and_entry_beyond_the_limits() {
 
 #[tokio::test]
 async fn cancelled_calls_count_and_keep_the_connection() {
-    // In HPACK: POST, http, and the path.
-    let head = [&[0x83, 0x86, 0x04, proto::METHOD.len() as u8], proto::METHOD.as_bytes()].concat();
     let mut bytes = PREFACE.to_vec();
     for stream in (1..).step_by(2).take(300) {
         let cancel = frame(3, 0, stream, &8_u32.to_be_bytes());
-        bytes.extend([frame(1, 4, stream, &head), frame(0, 1, stream, &of_domain("d")), cancel].concat());
+        bytes.extend([call_frames(stream, "d"), cancel].concat());
     }
     let rig = Rig::start().await;
     let mut stream = TcpStream::connect(rig.address).await.unwrap();
     stream.write_all(&bytes).await.unwrap();
     let mut seen = rig.limits.0.subscribe();
     timeout(PATIENCE, seen.wait_for(|seen| seen.0 == 300)).await.unwrap().unwrap();
-    stream.write_all(&[frame(1, 4, 601, &head), frame(0, 1, 601, &of_domain("d"))].concat()).await.unwrap();
+    stream.write_all(&call_frames(601, "d")).await.unwrap();
     timeout(PATIENCE, seen.wait_for(|seen| seen.0 == 301)).await.unwrap().unwrap();
 }
 

@@ -130,9 +130,13 @@ impl<L: Limits> Server<L> {
     async fn answer_calls(self: &Arc<Self>, connection: &mut Connection<Stream, Bytes>) -> Result<(), h2::Error> {
         let mut arrived = Vec::new();
         poll_fn(|context| {
+            // Each answer wakes the waker of the last poll. Only the poll before `Pending` needs that of this task.
+            let unwoken = &mut Context::from_waker(Waker::noop());
             loop {
                 // This also sends the answers, so it must not run between two calls.
-                while let Poll::Ready(call) = connection.poll_accept(context) {
+                while let Poll::Ready(call) =
+                    if arrived.is_empty() { connection.poll_accept(context) } else { connection.poll_accept(unwoken) }
+                {
                     let Some(call) = call else { return Poll::Ready(Ok(())) };
                     arrived.push(call?);
                 }
@@ -142,7 +146,7 @@ impl<L: Limits> Server<L> {
                 for (request, reply) in arrived.drain(..) {
                     // Only a call that has to wait gets a task. The task polls it again, with its own waker.
                     let mut call = Box::pin(Arc::clone(self).call(request, reply));
-                    if call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                    if call.as_mut().poll(unwoken).is_pending() {
                         tokio::spawn(call);
                     }
                 }
