@@ -1,19 +1,20 @@
-//! HTTP/1 connections. `axum::serve` has no timeout, and rejects a request with more than 100 header fields.
+//! HTTP/1 connections, and the routes of the HTTP port.
+//!
+//! `axum::serve` has no timeout, and rejects a request with more than 100 header fields.
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
 use axum::{
-    body::Body,
-    extract::Request,
-    http::{HeaderValue, header::CACHE_CONTROL},
+    Router,
+    http::{HeaderValue, Request, header::CACHE_CONTROL},
     response::Response,
 };
 use hyper::{body::Incoming, server::conn::http1};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::watch;
-use tower::{Service as _, ServiceExt as _};
+use tower::ServiceExt as _;
 
-use crate::{decide::Decider, listener::Listener};
+use crate::{decide::Decider, envoy, forward_auth, json, listener::Listener};
 
 /// The most header fields in a request. A proxy passes on all fields of its client.
 const MAX_FIELDS: usize = 1_024;
@@ -21,17 +22,48 @@ const MAX_FIELDS: usize = 1_024;
 /// they never send a request just as the server closes.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(180);
 
+/// The requests that a port answers.
+pub trait Routes: Send + Sync + 'static {
+    /// Returns the response to a request.
+    fn answer(&self, request: Request<Incoming>) -> impl Future<Output = Response> + Send;
+}
+
+impl Routes for Router {
+    async fn answer(&self, request: Request<Incoming>) -> Response {
+        let Ok(response) = self.clone().oneshot(request).await;
+        response
+    }
+}
+
+/// The routes of the HTTP port. Decisions are not in the router, which would take a sixth of their instructions.
+pub(crate) struct Decisions {
+    pub(crate) envoy: Arc<envoy::Service>,
+    pub(crate) forward_auth: forward_auth::Service,
+    pub(crate) others: Router,
+}
+
+impl Routes for Decisions {
+    async fn answer(&self, request: Request<Incoming>) -> Response {
+        let path = request.uri().path();
+        if path == "/json" {
+            json::call(&self.envoy, request).await
+        } else if let Some(route) = self.forward_auth.route(path) {
+            self.forward_auth.call(route, request).await
+        } else {
+            self.others.answer(request).await
+        }
+    }
+}
+
 /// Serves connections until `stop` changes, and then waits for the requests in progress.
-pub async fn serve<S>(listener: Listener, routes: S, decider: Arc<Decider>, stop: watch::Receiver<()>)
-where
-    S: tower::Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone + Send + 'static,
-{
+pub async fn serve(listener: Listener, routes: impl Routes, decider: Arc<Decider>, stop: watch::Receiver<()>) {
+    let routes = Arc::new(routes);
     let mut settings = http1::Builder::new();
     settings.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_headers(MAX_FIELDS);
     let connect = move |stream, mut stop: watch::Receiver<()>| {
-        // All routes are always ready.
-        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-            routes.clone().map_response(uncacheable).call(request.map(Body::new))
+        let service = hyper::service::service_fn(move |request| {
+            let routes = Arc::clone(&routes);
+            async move { Ok::<_, Infallible>(uncacheable(routes.answer(request).await)) }
         });
         let connection = settings.serve_connection(TokioIo::new(stream), service);
         async move {

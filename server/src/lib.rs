@@ -16,7 +16,7 @@ mod forward_auth;
 pub mod grpc;
 mod hourly;
 pub mod http;
-mod json;
+pub mod json;
 pub mod limit;
 pub mod listener;
 mod log;
@@ -33,6 +33,9 @@ mod tls;
 mod token;
 mod uploads;
 mod variables;
+
+/// A map with a fast hash, for keys that the clients of a proxy cannot choose.
+type FastMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
 
 /// Returns the first `most` characters of a text, and marks a cut with an ellipsis.
 fn abbreviated(text: &str, most: usize) -> String {

@@ -36,6 +36,19 @@ impl Unit {
         self.facts().0
     }
 
+    /// Returns the name in Envoy's protocol.
+    pub(crate) fn protocol_name(self) -> &'static str {
+        match self {
+            Self::Second => "SECOND",
+            Self::Minute => "MINUTE",
+            Self::Hour => "HOUR",
+            Self::Day => "DAY",
+            Self::Week => "WEEK",
+            Self::Month => "MONTH",
+            Self::Year => "YEAR",
+        }
+    }
+
     /// Returns the nominal length: a month has 30 days, and a year 365.
     pub fn seconds(self) -> u64 {
         self.facts().1

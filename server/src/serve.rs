@@ -1,7 +1,6 @@
 //! The life of the server: start, ports, background tasks and stop.
 
 use std::{
-    convert::Infallible,
     io,
     sync::{
         Arc,
@@ -11,7 +10,6 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, ensure};
-use axum::{extract::Request, response::Response};
 use peerlimit::OnTimeout;
 use tokio::{
     sync::{mpsc, watch},
@@ -22,7 +20,7 @@ use tokio::{
 use crate::{
     admin,
     decide::{Decider, Settings},
-    envoy, forward_auth, grpc, http, json,
+    envoy, forward_auth, grpc, http,
     listener::{self, Listener},
     monitoring::{self, Monitor},
     reload::Reloader,
@@ -115,8 +113,11 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
             let routes = admin::router(&monitor);
             ports.http(listener, if let Some(token) = token { token.before(routes) } else { routes });
         }
-        let routes = monitor.router().merge(json::router(service));
-        let routes = forward_auth::before(routes, Arc::clone(&decider), options.exempt_preflights);
+        let routes = http::Decisions {
+            envoy: service,
+            forward_auth: forward_auth::Service::new(Arc::clone(&decider), options.exempt_preflights),
+            others: monitor.router(),
+        };
         ports.http(bind("http", &at.host, at.port).await?.with_tls(http_tls), routes);
 
         let until_failure = async {
@@ -196,10 +197,7 @@ struct Ports {
 }
 
 impl Ports {
-    fn http<S>(&mut self, listener: Listener, routes: S)
-    where
-        S: tower::Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone + Send + 'static,
-    {
+    fn http(&mut self, listener: Listener, routes: impl http::Routes) {
         self.servers.spawn(http::serve(listener, routes, Arc::clone(&self.decider), self.stop.subscribe()));
     }
 

@@ -12,6 +12,7 @@ mod diagnosis;
 mod envoy_api;
 mod forward_auth;
 mod grpc;
+mod json_answer;
 #[cfg(target_os = "linux")]
 mod memory;
 mod operation;

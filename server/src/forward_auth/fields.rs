@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use axum::http::{HeaderMap, HeaderValue, header::RETRY_AFTER};
+use foldhash::fast::RandomState;
 use parking_lot::RwLock;
 use peerlimit::{Decision, Policy, Refill, http::HeaderStyle};
 use smallvec::SmallVec;
@@ -17,7 +18,7 @@ const MAX_NAME_LEN: usize = 64;
 #[derive(Default)]
 pub(super) struct Fields {
     /// The library takes names that are never freed, so each name is allocated only once.
-    names: RwLock<HashSet<&'static str>>,
+    names: RwLock<HashSet<&'static str, RandomState>>,
 }
 
 impl Fields {

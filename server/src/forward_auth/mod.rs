@@ -5,8 +5,6 @@ mod mapping;
 mod request;
 
 use std::{
-    collections::HashMap,
-    convert::Infallible,
     mem,
     sync::{
         Arc, Weak,
@@ -15,18 +13,17 @@ use std::{
 };
 
 use axum::{
-    Router,
     body::Body,
-    extract::Request,
-    http::{HeaderName, StatusCode},
+    http::{HeaderName, Request, StatusCode},
     response::{IntoResponse as _, Response},
 };
+use hyper::body::Incoming;
 use parking_lot::RwLock;
 use peerlimit::http::RequestHead;
 use smallvec::SmallVec;
-use tower::ServiceExt as _;
 
 use crate::{
+    FastMap,
     decide::{Counting, Decider, RequestError},
     proto::{Descriptor, Entry},
     quoted,
@@ -44,25 +41,6 @@ const MAX_MAPPINGS: usize = 1_024;
 /// Contains the status for the client when nginx gets a 403.
 const REAL_STATUS: HeaderName = HeaderName::from_static("peerlimit-status");
 
-/// Returns a service for forward authentication, which passes all other requests to `others`.
-///
-/// These routes are not in the router, which would take a sixth of their instructions.
-pub(crate) fn before(
-    others: Router,
-    decider: Arc<Decider>,
-    exempts_preflights: bool,
-) -> impl tower::Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone + Send {
-    let service = Arc::new(Service {
-        others: others.with_state(()),
-        decider,
-        exempts_preflights,
-        mappings: RwLock::default(),
-        fields: Fields::default(),
-        faults: AtomicU64::new(0),
-    });
-    tower::service_fn(move |request| Arc::clone(&service).call(request))
-}
-
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(transparent)]
@@ -75,8 +53,13 @@ enum Error {
     Request(#[from] RequestError),
 }
 
-struct Service {
-    others: Router,
+/// What the path of a request asks for.
+pub(crate) struct Route {
+    mapping: Result<Arc<Mapping>, Error>,
+    is_nginx: bool,
+}
+
+pub(crate) struct Service {
     decider: Arc<Decider>,
     exempts_preflights: bool,
     mappings: RwLock<Mappings>,
@@ -89,18 +72,24 @@ struct Service {
 #[derive(Default)]
 struct Mappings {
     rules: Weak<RuleSet>,
-    by_text: HashMap<String, Arc<Mapping>>,
+    by_text: FastMap<String, Arc<Mapping>>,
 }
 
 impl Service {
-    async fn call(self: Arc<Self>, request: Request) -> Result<Response, Infallible> {
+    pub(crate) fn new(decider: Arc<Decider>, exempts_preflights: bool) -> Self {
+        let (mappings, fields, faults) = Default::default();
+        Self { decider, exempts_preflights, mappings, fields, faults }
+    }
+
+    /// Returns `None` if the path does not belong to forward authentication.
+    pub(crate) fn route(&self, path: &str) -> Option<Route> {
         // The mapping is in the path, because Caddy appends the client's query to the URL.
-        let path = request.uri().path();
         let for_nginx = path.strip_prefix("/auth_request/");
-        let Some(mapping) = for_nginx.or_else(|| path.strip_prefix("/forward_auth/")) else {
-            return self.others.clone().oneshot(request).await;
-        };
-        let (mapping, is_nginx) = (self.mapping(mapping), for_nginx.is_some());
+        let mapping = for_nginx.or_else(|| path.strip_prefix("/forward_auth/"))?;
+        Some(Route { mapping: self.mapping(mapping), is_nginx: for_nginx.is_some() })
+    }
+
+    pub(crate) async fn call(&self, Route { mapping, is_nginx }: Route, request: Request<Incoming>) -> Response {
         let mut response = self.answer(mapping, request).await.unwrap_or_else(|error| self.report(&error));
         // nginx turns all refusals other than 401 and 403 into a 500.
         if is_nginx && response.status().is_client_error() {
@@ -111,10 +100,14 @@ impl Service {
                 *response.body_mut() = Body::empty();
             }
         }
-        Ok(response)
+        response
     }
 
-    async fn answer(&self, mapping: Result<Arc<Mapping>, Error>, request: Request) -> Result<Response, Error> {
+    async fn answer(
+        &self,
+        mapping: Result<Arc<Mapping>, Error>,
+        request: Request<Incoming>,
+    ) -> Result<Response, Error> {
         let mapping = mapping?;
         let mut descriptors = SmallVec::<[_; 2]>::new();
         let is_preflight = self.exempts_preflights && request::is_preflight(request.headers());
@@ -161,7 +154,7 @@ impl Service {
         let is_new = {
             let mut mappings = self.mappings.write();
             if !is_current(&mappings) {
-                *mappings = Mappings { rules: Arc::downgrade(&rules), by_text: HashMap::new() };
+                *mappings = Mappings { rules: Arc::downgrade(&rules), by_text: FastMap::default() };
             }
             mappings.by_text.len() < MAX_MAPPINGS
                 && mappings.by_text.insert(text.into(), Arc::clone(&mapping)).is_none()

@@ -11,9 +11,9 @@ mod parse;
 mod ranges;
 mod yaml;
 
-use std::{collections::HashMap, fmt, sync::Arc};
+use std::{fmt, sync::Arc};
 
-use crate::{limit::Limit, proto::Entry};
+use crate::{FastMap, limit::Limit, proto::Entry};
 
 pub(crate) use explain::Explanation;
 pub use files::Files;
@@ -63,7 +63,7 @@ impl fmt::Display for Place {
 /// The rules of all domains.
 #[derive(Debug, Default)]
 pub struct RuleSet {
-    domains: HashMap<String, Level>,
+    domains: FastMap<String, Level>,
     /// All rules, in the order of the files.
     rules: Vec<Arc<Rule>>,
     /// The different limits of the rules.
@@ -75,12 +75,12 @@ pub struct RuleSet {
 
 /// A list of `descriptors` in a file.
 #[derive(Debug, Default)]
-pub struct Level(HashMap<Box<[u8]>, Values>);
+pub struct Level(FastMap<Box<[u8]>, Values>);
 
 /// The items of a list that have the same key.
 #[derive(Debug, Default)]
 struct Values {
-    literal: HashMap<Box<[u8]>, Arc<Node>>,
+    literal: FastMap<Box<[u8]>, Arc<Node>>,
     /// These items are in `literal` too.
     ranges: Option<Box<Ranges>>,
     /// In the order of the files.

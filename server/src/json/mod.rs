@@ -1,27 +1,30 @@
 //! `POST /json`: Envoy's rate limit service in the JSON mapping of protobuf.
 
-use std::{fmt, future::poll_fn, pin::Pin, sync::Arc};
+pub mod answer;
+
+use std::{fmt, future::poll_fn, pin::Pin};
 
 use axum::{
-    Router,
-    body::{Body, Bytes, HttpBody as _},
-    extract::State,
-    http::{HeaderValue, StatusCode, header::CONTENT_TYPE},
+    body::{Bytes, HttpBody as _},
+    http::{
+        self, HeaderValue, Method, StatusCode,
+        header::{ALLOW, CONTENT_TYPE},
+    },
     response::{IntoResponse as _, Response},
-    routing::post,
 };
+use hyper::body::Incoming;
 use serde::{
-    Deserialize, Deserializer, Serialize,
+    Deserialize, Deserializer,
     de::{self, Error as _, IgnoredAny, SeqAccess, Visitor},
 };
 use serde_json::Value;
 
 use crate::{
     abbreviated,
-    decide::{Outcome, RequestError, Verdict},
+    decide::{Outcome, RequestError},
     envoy::Service,
     limit::Unit,
-    proto::{self, Code, MAX_DESCRIPTORS, MAX_ENTRIES},
+    proto::{self, MAX_DESCRIPTORS, MAX_ENTRIES},
     uploads::{self, Room},
 };
 
@@ -31,11 +34,13 @@ const MAX_BODY: usize = 1 << 20;
 /// The status and the cause for a request that cannot be read.
 type Rejection = (StatusCode, String);
 
-pub(crate) fn router(service: Arc<Service>) -> Router {
-    Router::new().route("/json", post(call)).with_state(service)
-}
-
-async fn call(State(service): State<Arc<Service>>, body: Body) -> Response {
+pub(crate) async fn call(service: &Service, request: http::Request<Incoming>) -> Response {
+    let (http::request::Parts { method, mut headers, .. }, body) = request.into_parts();
+    if method != Method::POST {
+        return (StatusCode::METHOD_NOT_ALLOWED, [(ALLOW, "POST")]).into_response();
+    }
+    // The response reuses the memory of the request's fields.
+    headers.clear();
     let body = uploads::in_time(read(body)).await;
     let body = body.unwrap_or_else(|error| Err((StatusCode::REQUEST_TIMEOUT, error.to_string())));
     let (request, _room) = match body.and_then(|(body, room)| Ok((decode(&body)?, room))) {
@@ -50,31 +55,33 @@ async fn call(State(service): State<Arc<Service>>, body: Body) -> Response {
         Err(error @ RequestError::Internal(_)) => return failure(&error),
         Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
     };
-    let response = service.response(&verdict);
-    let status = if verdict.allowed { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
-    match serde_json::to_vec(&Answer::of(&response, &verdict)) {
-        Ok(body) => (status, [(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response(),
-        Err(error) => failure(&error),
-    }
+    let banned = verdict.statuses.iter().enumerate().filter(|(_, status)| status.outcome == Outcome::Banned);
+    let banned: Vec<_> = banned.map(|(position, _)| position).collect();
+    let mut response = match answer::encode(&service.response(&verdict), &banned) {
+        Ok(body) => Response::new(Bytes::from(body).into()),
+        Err(error) => return failure(&error),
+    };
+    headers.insert(CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
+    *response.headers_mut() = headers;
+    *response.status_mut() = if verdict.allowed { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+    response
 }
 
 fn failure(error: &dyn std::error::Error) -> Response {
     (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response()
 }
 
-async fn read(mut body: Body) -> Result<(Vec<u8>, Room), Rejection> {
+async fn read(mut body: Incoming) -> Result<(Vec<u8>, Room), Rejection> {
     let most = body.size_hint().upper().map_or(MAX_BODY, |length| length.min(MAX_BODY as u64) as usize);
     let (mut all, mut room) = (Vec::new(), None);
-    loop {
+    while !body.is_end_stream() {
         // A body in chunks states no length, so it reserves room only when it turns out to be large.
         if room.is_none() && body.size_hint().lower().saturating_add(all.len() as u64) > uploads::SMALL as u64 {
             room =
                 uploads::reserve(most).await.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
             all.reserve_exact(most.saturating_sub(all.len()));
         }
-        let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await else {
-            return Ok((all, room));
-        };
+        let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await else { break };
         let frame = frame.map_err(|error| (StatusCode::BAD_REQUEST, format!("cannot read the body: {error}")))?;
         let chunk = frame.into_data().unwrap_or_default();
         if all.len() + chunk.len() > MAX_BODY {
@@ -82,6 +89,7 @@ async fn read(mut body: Body) -> Result<(Vec<u8>, Room), Rejection> {
         }
         all.extend_from_slice(&chunk);
     }
+    Ok((all, room))
 }
 
 fn decode(body: &[u8]) -> Result<proto::Request, Rejection> {
@@ -254,78 +262,7 @@ fn unit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::Error> {
         Some("UNKNOWN") => Some(0),
         Some(name) => Unit::from_name(name).map(|unit| unit as i32),
     };
-    let invalid = || D::Error::custom(format!("unit is {value}, must be one of {:?}", Unit::ALL.map(unit_name)));
+    let invalid =
+        || D::Error::custom(format!("unit is {value}, must be one of {:?}", Unit::ALL.map(Unit::protocol_name)));
     unit.ok_or_else(invalid)
-}
-
-fn unit_name(unit: Unit) -> String {
-    unit.name().to_ascii_uppercase()
-}
-
-// The mapping leaves out the fields that have their default value.
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Answer<'a> {
-    overall_code: &'static str,
-    statuses: Vec<Status<'a>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    response_headers_to_add: Vec<Value>,
-    /// Names the banned descriptors. A field outside of Envoy's message would make strict parsers fail.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dynamic_metadata: Option<Value>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Status<'a> {
-    code: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    current_limit: Option<CurrentLimit<'a>>,
-    #[serde(skip_serializing_if = "is_zero")]
-    limit_remaining: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    duration_until_reset: Option<String>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct CurrentLimit<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
-    name: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
-    requests_per_unit: u32,
-    unit: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    unit_multiplier: Option<u32>,
-}
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
-}
-
-impl<'a> Answer<'a> {
-    fn of(response: &'a proto::Response, verdict: &Verdict) -> Self {
-        let code = |code| if code == Code::Ok { "OK" } else { "OVER_LIMIT" };
-        let statuses = response.statuses.iter().map(|status| Status {
-            code: code(status.code()),
-            current_limit: status.current_limit.as_ref().map(|limit| CurrentLimit {
-                name: &limit.name,
-                requests_per_unit: limit.requests_per_unit,
-                unit: Unit::from_number(limit.unit).map(unit_name),
-                unit_multiplier: limit.unit_multiplier,
-            }),
-            limit_remaining: status.limit_remaining,
-            duration_until_reset: status.duration_until_reset.map(|time| format!("{}s", time.seconds)),
-        });
-        let header = |header: &proto::Header| serde_json::json!({ "key": header.key, "value": header.value });
-        let banned = || verdict.statuses.iter().enumerate().filter(|(_, status)| status.outcome == Outcome::Banned);
-        let metadata = |_| serde_json::json!({ "banned": banned().map(|(position, _)| position).collect::<Vec<_>>() });
-        Self {
-            dynamic_metadata: banned().next().map(metadata),
-            overall_code: code(response.overall_code()),
-            statuses: statuses.collect(),
-            response_headers_to_add: response.response_headers_to_add.iter().map(header).collect(),
-        }
-    }
 }
