@@ -124,7 +124,7 @@ groups:
         expr: increase(peerlimit_server_accept_errors_total{job="peerlimit"}[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot accept connections; raise its limit of open files"
+          summary: "{{ $labels.instance }} cannot accept connections; raise its limit of open files, or --max-connections"
       - alert: PeerlimitServerPanicked
         expr: increase(peerlimit_panics_total{job="peerlimit"}[1h]) > 0 or increase(peerlimit_server_task_panics_total{job="peerlimit"}[1h]) > 0
         labels: { severity: warning }

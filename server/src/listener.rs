@@ -20,6 +20,8 @@ use tokio::{
 
 use crate::tls::Acceptor;
 
+/// The default for the most open connections on a port. In a service mesh, each thread of each Envoy has one.
+pub(crate) const MAX_CONNECTIONS: u32 = 65_536;
 /// The most connections that wait to be accepted. The kernel may allow fewer.
 const BACKLOG: u32 = 4_096;
 /// The pause after a failed accept. The connection stays in the queue, so an immediate retry would fail again.
@@ -49,8 +51,10 @@ pub struct Listener {
     name: &'static str,
     socket: TcpListener,
     tls: Option<Arc<Acceptor>>,
+    max_connections: usize,
     errors: Counter,
     is_failing: bool,
+    is_full: bool,
 }
 
 impl Listener {
@@ -69,7 +73,12 @@ impl Listener {
         let socket = result?;
         tracing::info!(port = name, address = %socket.local_addr()?, "listening");
         describe_counter!(ACCEPT_ERRORS, "Failed attempts to accept a connection, by port");
-        Ok(Self { name, socket, tls: None, errors: counter!(ACCEPT_ERRORS, "port" => name), is_failing: false })
+        let (max_connections, errors) = (MAX_CONNECTIONS as usize, counter!(ACCEPT_ERRORS, "port" => name));
+        Ok(Self { name, socket, tls: None, max_connections, errors, is_failing: false, is_full: false })
+    }
+
+    pub(crate) fn with_max_connections(self, most: u32) -> Self {
+        Self { max_connections: most as usize, ..self }
     }
 
     pub(crate) fn with_tls(self, tls: Option<Acceptor>) -> Self {
@@ -108,7 +117,13 @@ impl Listener {
         };
         loop {
             tokio::select! {
-                stream = self.accept() => drop(connections.spawn(connection(stream))),
+                stream = self.accept() => {
+                    while connections.try_join_next().is_some() {}
+                    // Closing it lets a proxy try another instance at once. In the queue, it would wait for its timeout.
+                    if self.has_room(connections.len()) {
+                        connections.spawn(connection(stream));
+                    }
+                }
                 // The panic hook has already reported a panic.
                 Some(_ended) = connections.join_next() => {}
                 _ = stop.changed() => break,
@@ -116,6 +131,21 @@ impl Listener {
         }
         drop(self);
         while connections.join_next().await.is_some() {}
+    }
+
+    /// Returns whether a new connection may join the `open` ones. If not, counts it as an error.
+    fn has_room(&mut self, open: usize) -> bool {
+        let (port, most) = (self.name, self.max_connections);
+        if open >= most {
+            self.errors.increment(1);
+            if !mem::replace(&mut self.is_full, true) {
+                tracing::error!(port, most, "too many connections; closing new ones, see --max-connections");
+            }
+        // Near the bound, each connection that ends would otherwise cause two lines.
+        } else if open <= most / 2 && mem::take(&mut self.is_full) {
+            tracing::info!(port, open, "connections are well below their bound again");
+        }
+        open < most
     }
 
     async fn accept(&mut self) -> TcpStream {

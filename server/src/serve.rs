@@ -88,6 +88,7 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
 
         let service = Arc::new(envoy::Service { decider: Arc::clone(&decider), options: options.envoy });
         let at = &options.ports;
+        let bind = |name, host, port| bind(name, host, port, at.max_connections);
         let lifetime = grpc::Lifetime { age: at.grpc_max_connection_age, grace: at.grpc_max_connection_age_grace };
         let grpc = grpc::Server::new(Arc::clone(&service), lifetime);
         grpc.report_health(false).await;
@@ -226,6 +227,8 @@ impl Ports {
     }
 }
 
-async fn bind(name: &'static str, host: &str, port: u16) -> anyhow::Result<Listener> {
-    Listener::bind(name, host, port).await.with_context(|| format!("cannot bind the {name} port {port} on {host:?}"))
+async fn bind(name: &'static str, host: &str, port: u16, max_connections: u32) -> anyhow::Result<Listener> {
+    let listener = Listener::bind(name, host, port).await;
+    let listener = listener.with_context(|| format!("cannot bind the {name} port {port} on {host:?}"))?;
+    Ok(listener.with_max_connections(max_connections))
 }

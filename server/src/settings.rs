@@ -12,6 +12,7 @@ use tracing::level_filters::LevelFilter;
 use crate::{
     cluster,
     decide::MILLION,
+    listener::MAX_CONNECTIONS,
     rules::Dialect,
     tls,
     variables::{switch, variable},
@@ -99,6 +100,9 @@ pub(crate) struct Ports {
     /// How long its open calls may take after that; 0s: any time
     #[arg(long, env = "GRPC_MAX_CONNECTION_AGE_GRACE", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
     pub(crate) grpc_max_connection_age_grace: Duration,
+    /// The most open connections on each port other than that of gossip; further ones are closed at once
+    #[arg(long, env = "PEERLIMIT_SERVER_MAX_CONNECTIONS", value_name = "NUMBER", default_value_t = MAX_CONNECTIONS, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) max_connections: u32,
     /// The address of the debug port
     #[arg(long, env = "DEBUG_HOST", value_name = "HOST", default_value = "127.0.0.1")]
     pub(crate) debug_host: String,

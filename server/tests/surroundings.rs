@@ -1,8 +1,12 @@
 //! The process under the limits and faults of its host.
 
-use std::{fs, io::BufRead as _, net::TcpStream};
+use std::{
+    fs,
+    io::{BufRead as _, Read as _},
+    net::TcpStream,
+};
 
-use crate::support::{Folder, Server, eventually, http, program, program_after, yearly};
+use crate::support::{Folder, PATIENCE, Server, eventually, http, program, program_after, yearly};
 
 const DROPPED: &str = "peerlimit_server_log_lines_dropped_total";
 
@@ -29,6 +33,24 @@ fn a_failed_accept_is_logged_counted_and_repeated() {
     drop(idle);
     server.wait_for_log("accepting connections again", 1);
     assert!(server.metric(r#"peerlimit_server_accept_errors_total{port="grpc"}"#).unwrap() >= 1.0);
+}
+
+#[test]
+fn connections_beyond_the_bound_are_closed_and_counted() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("a.yaml", yearly(5)), &["--max-connections=8"]);
+    // The server starts each connection that it keeps with its HTTP/2 settings.
+    let is_kept = |mut stream: &TcpStream| {
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.read(&mut [0; 64]).unwrap() != 0
+    };
+    let connect = || Some(TcpStream::connect(server.address("grpc")).unwrap()).filter(is_kept);
+    let open: Vec<_> = (0..11).map(|_| connect()).collect();
+    assert_eq!(open.iter().map(Option::is_some).collect::<Vec<_>>(), [&[true; 8][..], &[false; 3]].concat());
+    assert_eq!(server.metric(r#"peerlimit_server_accept_errors_total{port="grpc"}"#), Some(3.0));
+    drop(open);
+    eventually("the log reports the end", || connect().is_some() && server.log().contains("below their bound again"));
+    assert_eq!(server.log().matches("too many connections").count(), 1);
 }
 
 #[test]
