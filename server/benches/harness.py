@@ -84,6 +84,14 @@ class Connection:
         return status, self.reader.read(length)
 
 
+def reserve_port(stack):
+    """Returns a port that stays free until `stack` is closed, for a program that also sets `SO_REUSEADDR`."""
+    reserved = stack.enter_context(socket.socket())
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    return reserved.getsockname()[1]
+
+
 def request(path, fields="", method="GET", body=""):
     length = f"content-length: {len(body)}\r\n" if body else ""
     return f"{method} {path} HTTP/1.1\r\nhost: localhost\r\n{fields}{length}\r\n{body}".encode()
