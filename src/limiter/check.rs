@@ -162,6 +162,7 @@ fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'
     let clock = || shared.clock.now();
     let look_up = |ScopeLimit { scope, key, cost, keep, is_refundable }| {
         assert!(Arc::ptr_eq(&scope.shared, shared), "scope {:?} belongs to another limiter", scope.name());
+        scope.warn_if_configured_exact();
         let mut terms = scope.terms(key, keep);
         terms.is_refundable = is_refundable;
         (terms, cost)

@@ -63,7 +63,6 @@ struct Mode {
     /// need not reach all threads immediately.
     is_exact: AtomicBool,
     exact: RwLock<Option<ExactSettings>>,
-    has_warned: AtomicBool,
 }
 
 impl Modes {
@@ -76,14 +75,10 @@ impl Modes {
         self.fingerprint.load(Relaxed)
     }
 
-    /// Warns once if a scope is meant to be exact, but the program has no handle that makes exact decisions.
-    pub(super) fn warn_if_bypassed(&self, scope: &str) {
-        if let Some(mode) = self.by_name.read().get(scope)
-            && mode.is_exact.load(Relaxed)
-            && Arc::strong_count(mode) == 1
-            && !mode.has_warned.swap(true, Relaxed)
-        {
-            tracing::warn!(scope, "scope is configured as exact, but only Limiter::configured makes exact decisions");
+    /// Warns before the first decision if a scope is meant to be exact, but the program has no [`Configured`] handle.
+    pub(super) fn warn_if_bypassed(&self, scope: &Scope) {
+        if self.by_name.read().get(scope.name()).is_some_and(|mode| Arc::strong_count(mode) == 1) {
+            scope.warn_if_configured_exact();
         }
     }
 }
@@ -92,6 +87,9 @@ impl Modes {
 /// Created by [`Limiter::configured`].
 ///
 /// It follows [`Limiter::apply`], and implements [`RateLimiter`], so it works in the middleware. Cloning is cheap.
+///
+/// A [`Scope`] or a [`Limiter`] never asks the owner of a key. If it decides in a scope that is configured as exact, the
+/// node logs a warning, once for each scope.
 ///
 /// ```
 /// use peerlimit::{Limiter, RateLimiter as _, config::Config};
@@ -109,7 +107,8 @@ impl Modes {
 #[derive(Clone, Debug)]
 pub struct Configured {
     scope: Scope,
-    /// The same scope, with default settings. It holds the cache of refusals.
+    /// The same scope, with default settings. It holds the cache of refusals. Ordinary decisions use its scope too, so
+    /// that a decision during a change of the settings causes no warning.
     exact: Exact,
     mode: Arc<Mode>,
 }
@@ -151,7 +150,9 @@ impl Limiter {
         for (scope, exact) in scopes.iter().zip(exact) {
             let mode = modes.of(scope);
             *mode.exact.write() = exact;
-            mode.is_exact.store(exact.is_some(), Relaxed);
+            if mode.is_exact.swap(exact.is_some(), Relaxed) != exact.is_some() {
+                scope.spec.controls().replace_expects_exact(exact.is_some());
+            }
             if let Some(ExactSettings { timeout, on_timeout }) = exact {
                 // This call starts the hand-over of keys, which would otherwise delay the first request.
                 let _handle = scope.exact().on_timeout(on_timeout);
@@ -213,7 +214,7 @@ impl Configured {
     #[inline]
     fn current_exact(&self) -> Option<Exact> {
         let settings = self.is_exact().then(|| *self.mode.exact.read())??;
-        Some(self.exact.with(self.scope.clone(), settings))
+        Some(self.exact.with(settings))
     }
 
     /// Returns a handle that decides with the quota of a plan; see [`Scope::plan`].
@@ -278,7 +279,7 @@ impl RateLimiter for Configured {
     fn call(&self, op: Op, key: &[u8], permits: u64) -> Self::Deciding {
         match self.current_exact() {
             Some(exact) => exact.call(op, key, permits),
-            None => Box::pin(ready(Ok(self.scope.perform(op, key, permits)))),
+            None => Box::pin(ready(Ok(self.exact.scope.perform(op, key, permits)))),
         }
     }
 
@@ -286,7 +287,7 @@ impl RateLimiter for Configured {
     fn call_now(&self, op: Op, key: &[u8], permits: u64) -> Option<Result<Decision, OwnerTimeout>> {
         match self.current_exact() {
             Some(exact) => exact.call_now(op, key, permits),
-            None => Some(Ok(self.scope.perform(op, key, permits))),
+            None => Some(Ok(self.exact.scope.perform(op, key, permits))),
         }
     }
 
@@ -296,7 +297,7 @@ impl RateLimiter for Configured {
         }
         let asks = asks.iter_mut().map(|ask| Ask {
             is_refundable: ask.is_refundable,
-            ..Ask::new(&ask.limiter.scope, ask.key, ask.cost, ask.keep, ask.answer)
+            ..Ask::new(&ask.limiter.exact.scope, ask.key, ask.cost, ask.keep, ask.answer)
         });
         Scope::decide_all_now(&mut asks.collect::<SmallVec<[_; 4]>>())
     }
@@ -316,14 +317,14 @@ impl RateLimiter for Configured {
     fn decide_refundable(&self, key: &[u8], cost: u64) -> Self::Deciding {
         match self.current_exact() {
             Some(exact) => exact.decide_refundable(key, cost),
-            None => Box::pin(ready(Ok(self.scope.check_refundable(key, cost)))),
+            None => Box::pin(ready(Ok(self.exact.scope.check_refundable(key, cost)))),
         }
     }
 
     fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, OwnerTimeout>> {
         match self.current_exact() {
             Some(exact) => exact.decide_refundable_now(key, cost),
-            None => Some(Ok(self.scope.check_refundable(key, cost))),
+            None => Some(Ok(self.exact.scope.check_refundable(key, cost))),
         }
     }
 

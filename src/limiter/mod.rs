@@ -209,7 +209,11 @@ impl Limiter {
     }
 
     /// Gives unused permits back to a key's bucket, which never fills beyond its burst. Peers receive a refund as
-    /// promptly as an admission of the same size. A refund gives no credit for later requests.
+    /// promptly as an admission of the same size.
+    ///
+    /// Refund only permits that were consumed, and only once. With a [slow quota](crate::guide::concepts), a refund that
+    /// does not fit into the bucket waits briefly, in case its admission is still on the way from another node. It can
+    /// then cancel other requests that peers admit at that time, or during a partition.
     ///
     /// In a [calendar window](Quota::per_calendar), this lowers the count of the current window. If the request may
     /// belong to an earlier one, use [`reserve`](crate::RateLimiter::reserve) instead.
@@ -270,9 +274,10 @@ impl Limiter {
     ///
     /// Returns [`ScopeError::Unknown`], which lists the existing names, if there is no such scope.
     pub fn existing_scope(&self, name: &str) -> Result<Scope, ScopeError> {
+        let scope = Scope::existing(&self.shared, name)?;
         #[cfg(feature = "config")]
-        self.shared.modes.warn_if_bypassed(name);
-        Scope::existing(&self.shared, name)
+        self.shared.modes.warn_if_bypassed(&scope);
+        Ok(scope)
     }
 
     /// Returns the default scope. Methods such as [`allow`](Self::allow) and [`check`](Self::check) use this scope.

@@ -19,6 +19,7 @@ impl Scope {
         if !self.has_lockout() {
             return self.perform(Op::Decide { keep: 0 }, key, cost);
         }
+        self.warn_if_configured_exact();
         let mut terms = self.terms(key, 0);
         terms.is_refundable = true;
         terms.decide(cost, self.clock())

@@ -28,6 +28,8 @@ pub struct Scope {
     pub(super) shared: Arc<Shared>,
     /// `None` if this handle names nothing with its requests.
     pub(super) choice: Option<Choice>,
+    /// Whether this handle belongs to an [`Exact`](super::Exact), which may decide locally in an exact scope.
+    pub(super) is_in_exact: bool,
 }
 
 /// The reason why a scope, a plan or an in-flight limit is not available.
@@ -133,7 +135,7 @@ impl Scope {
     }
 
     pub(super) fn from_spec(spec: Arc<ScopeSpec>, shared: &Arc<Shared>) -> Self {
-        Self { spec, shared: Arc::clone(shared), choice: None }
+        Self { spec, shared: Arc::clone(shared), choice: None, is_in_exact: false }
     }
 
     /// Number of keys that are looked up together. A core can fetch about this many cache lines in parallel.
@@ -269,10 +271,25 @@ impl Scope {
         let clock = self.clock();
         let terms = self.shared.table.terms(&self.spec, self.named(), key, digest, op.keep(), clock);
         match op {
-            Op::Decide { .. } => terms.decide(permits, clock),
+            Op::Decide { .. } => {
+                self.warn_if_configured_exact();
+                terms.decide(permits, clock)
+            }
             Op::Peek => terms.peek(permits, clock),
             Op::Charge => terms.charge(permits, clock),
             Op::Refund => terms.refund(permits, clock),
+        }
+    }
+
+    /// Warns once if the settings make this scope exact, although this handle never asks the owner of a key.
+    #[inline]
+    pub(super) fn warn_if_configured_exact(&self) {
+        let controls = self.spec.controls();
+        if controls.expects_exact() && !self.is_in_exact && controls.replace_expects_exact(false) {
+            tracing::warn!(
+                scope = self.name(),
+                "scope is configured as exact, but only Limiter::configured makes exact decisions"
+            );
         }
     }
 

@@ -11,6 +11,8 @@
 #![allow(unreachable_pub, reason = "modules of a test are private by nature")]
 #![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only the tests for Linux use all helpers"))]
 
+#[cfg(feature = "config")]
+mod configured;
 #[cfg(target_os = "linux")]
 mod floods;
 #[cfg(feature = "tower")]

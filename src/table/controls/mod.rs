@@ -49,12 +49,14 @@ pub struct Controls {
     /// Whether any of the controls below is in use. Relaxed ordering is enough for all atomics here: a change need not
     /// reach all threads immediately.
     in_use: AtomicBool,
-    /// Whether a control concerns every key: shadow mode, tracking, or a lockout.
+    /// Whether a control concerns every key: shadow mode, tracking, a lockout, or `expects_exact`.
     concerns_all: AtomicBool,
     /// Whether the scope's own quota is for a calendar window.
     window: AtomicBool,
     shadow: AtomicBool,
     tracks: AtomicBool,
+    /// Whether the settings make the scope exact, and no decision without the owner has been reported yet.
+    expects_exact: AtomicBool,
     /// In milliseconds; 0 if the scope has no bans.
     longest_ban: AtomicU32,
     /// In milliseconds; 0 if the scope has no lockout.
@@ -114,6 +116,20 @@ impl Controls {
         let keys = self.keys.write();
         self.shadow.store(shadow, Relaxed);
         self.update_flags(&keys);
+    }
+
+    /// Returns whether the next decision that does not ask the key's owner has to be reported.
+    #[inline]
+    pub fn expects_exact(&self) -> bool {
+        self.expects_exact.load(Relaxed)
+    }
+
+    /// Sets [`expects_exact`](Self::expects_exact), and returns its previous value.
+    pub fn replace_expects_exact(&self, expects: bool) -> bool {
+        let keys = self.keys.write();
+        let before = self.expects_exact.swap(expects, Relaxed);
+        self.update_flags(&keys);
+        before
     }
 
     /// Returns whether the scope's own quota is for a calendar window.
@@ -271,7 +287,8 @@ impl Controls {
     }
 
     fn update_flags(&self, keys: &Keys) {
-        let concerns_all = self.is_shadow() || self.tracks.load(Relaxed) || self.lockout().is_some();
+        let concerns_all =
+            self.is_shadow() || self.tracks.load(Relaxed) || self.lockout().is_some() || self.expects_exact();
         self.concerns_all.store(concerns_all, Relaxed);
         self.in_use
             .store(concerns_all || self.has_window() || !keys.overrides.is_empty() || keys.book.count != 0, Relaxed);
