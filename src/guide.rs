@@ -2,92 +2,74 @@
 //!
 //! | page | |
 //! |---|---|
+//! | [`choosing`] | Which limit do I need? Start here. |
+//! | [`guarantees`] | What holds in a deploy, a crash and a partition, with all exceptions. |
 //! | [`concepts`] | The terms that the guide and the API use. |
-//! | `middleware` | Keys, several limits, costs, headers, refusals. With the feature `tower`. |
+//! | [`middleware`] | Keys, several limits, costs, headers, refusals. With the feature `tower`. |
 //! | [`exact`] | Limits that are exact even in a burst of traffic. |
 //! | [`in_flight`] | Limits on the operations that run at a time. |
-//! | `reservations` | Costs that are not known until the response ends. With the feature `tower`. |
-//! | `priorities` | Keeping permits for interactive requests. With the feature `tower`. |
-//! | `soft_limits` | Warnings instead of refusals. With the feature `tower`. |
+//! | [`reservations`] | Costs that are not known until the response ends. With the feature `tower`. |
+//! | [`priorities`] | Keeping permits for interactive requests. With the feature `tower`. |
+//! | [`soft_limits`] | Warnings instead of refusals. With the feature `tower`. |
 //! | [`windows`] | Quotas for a calendar day or month, start days, time zones, wrong clocks. |
 //! | [`rules`] | Plans, quotas for single customers, bans and lockouts. |
 //! | [`paid_plan`] | Plans, billing days, teams, usage and prepaid credits in one service. |
-//! | [`operations`] | Changing quotas, blocking keys, waiting for permits, costs that are known only after a request. |
+//! | [`operations`] | Changing quotas, blocking keys, waiting for permits, capacity, memory. |
 //! | [`snapshots`] | Counts that survive a stop of all nodes. |
-//! | `configuration` | Which settings matter; files and environment variables. With the feature `config`. |
+//! | [`configuration`] | Which settings matter; files and environment variables. With the feature `config`. |
 //! | [`platforms`] | Where nodes can gossip, and where they cannot. |
-//! | `kubernetes` | A headless service, probes, rolling deploys. With the feature `dns`. |
-//! | `metrics` | What to watch, and why `/metrics` may be empty. With the feature `metrics`. |
+//! | [`kubernetes`] | A headless service, probes, rolling deploys. With the feature `dns`. |
+//! | [`metrics`] | What to watch, and why `/metrics` may be empty. With the feature `metrics`. |
 //! | [`encryption`] | Secrets, and how to change them. |
-//! | `stores` | Redis, memcached and failover. With all three features of the same names. |
+//! | [`stores`] | Redis, memcached and failover. With all three features of the same names. |
 //! | [`testing`] | A clock that moves only when a test advances it. |
-//! | `migration` | Moving from governor and tower_governor. With the feature `tower`. |
+//! | [`migration`] | Moving from governor and tower_governor. With the feature `tower`. |
+//!
+//! # In the repository
+//!
+//! Some pages are only in the repository, in the folder `docs`: `performance.md`, `security.md` and `compatibility.md`.
 
-#[doc = include_str!("guide/concepts.md")]
-pub mod concepts {}
+/// Defines a module for each page. Without the features after `if`, the module only names them, so that no link breaks.
+///
+/// A page defines its links as paths of files. Markdown uses the first definition of a link, so those in `links.txt`
+/// replace them in rustdoc.
+macro_rules! pages {
+    ($($name:ident: $file:literal $(if $($feature:literal)and+)?,)+) => {$(
+        $(
+            #[cfg(not(all($(feature = $feature),+)))]
+            #[doc = concat!("Enable these features to read this page:" $(, " `", $feature, "`")+)]
+            pub mod $name {}
 
-#[cfg(feature = "tower")]
-#[doc = include_str!("guide/middleware.md")]
-pub mod middleware {}
+            $(#[cfg(feature = $feature)])+
+        )?
+        #[doc = include_str!("guide/links.txt")]
+        #[doc = ""]
+        #[doc = include_str!($file)]
+        pub mod $name {}
+    )+};
+}
 
-#[doc = include_str!("guide/windows.md")]
-pub mod windows {}
-
-#[doc = include_str!("guide/rules.md")]
-pub mod rules {}
-
-#[doc = include_str!("guide/paid_plan.md")]
-pub mod paid_plan {}
-
-#[doc = include_str!("guide/exact.md")]
-pub mod exact {}
-
-#[doc = include_str!("guide/in_flight.md")]
-pub mod in_flight {}
-
-#[cfg(feature = "tower")]
-#[doc = include_str!("guide/reservations.md")]
-pub mod reservations {}
-
-#[cfg(feature = "tower")]
-#[doc = include_str!("guide/priorities.md")]
-pub mod priorities {}
-
-#[cfg(feature = "tower")]
-#[doc = include_str!("guide/soft_limits.md")]
-pub mod soft_limits {}
-
-#[doc = include_str!("guide/operations.md")]
-pub mod operations {}
-
-#[doc = include_str!("guide/snapshots.md")]
-pub mod snapshots {}
-
-#[cfg(feature = "config")]
-#[doc = include_str!("guide/configuration.md")]
-pub mod configuration {}
-
-#[doc = include_str!("guide/platforms.md")]
-pub mod platforms {}
-
-#[cfg(feature = "dns")]
-#[doc = include_str!("guide/kubernetes.md")]
-pub mod kubernetes {}
-
-#[cfg(feature = "metrics")]
-#[doc = include_str!("guide/metrics.md")]
-pub mod metrics {}
-
-#[doc = include_str!("guide/encryption.md")]
-pub mod encryption {}
-
-#[cfg(all(feature = "failover", feature = "memcached", feature = "redis"))]
-#[doc = include_str!("guide/stores.md")]
-pub mod stores {}
-
-#[doc = include_str!("guide/testing.md")]
-pub mod testing {}
-
-#[cfg(feature = "tower")]
-#[doc = include_str!("guide/migration.md")]
-pub mod migration {}
+pages! {
+    choosing: "guide/choosing.md",
+    guarantees: "../docs/guarantees.md",
+    concepts: "guide/concepts.md",
+    middleware: "guide/middleware.md" if "tower",
+    windows: "guide/windows.md",
+    rules: "guide/rules.md",
+    paid_plan: "guide/paid_plan.md",
+    exact: "guide/exact.md",
+    in_flight: "guide/in_flight.md",
+    reservations: "guide/reservations.md" if "tower",
+    priorities: "guide/priorities.md" if "tower",
+    soft_limits: "guide/soft_limits.md" if "tower",
+    operations: "guide/operations.md",
+    snapshots: "guide/snapshots.md",
+    configuration: "guide/configuration.md" if "config",
+    platforms: "guide/platforms.md",
+    kubernetes: "guide/kubernetes.md" if "dns",
+    metrics: "guide/metrics.md" if "metrics",
+    encryption: "guide/encryption.md",
+    stores: "guide/stores.md" if "failover" and "memcached" and "redis",
+    testing: "guide/testing.md",
+    migration: "guide/migration.md" if "tower",
+}

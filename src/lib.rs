@@ -25,7 +25,8 @@
 //!
 //! # Overview
 //!
-//! The [`guide`] has one page for each task, and defines the [terms](guide::concepts).
+//! The [`guide`] has one page for each task, and defines the [terms](guide::concepts). Start with
+//! [Which limit do I need?](guide::choosing).
 //!
 //! - **Quotas.** A [`Quota`] is a rate and a burst. Each key has a *bucket* of up to `burst` *permits*. Requests
 //!   consume permits, and the bucket refills at the quota's rate. An invalid `const` quota is a compile error.
@@ -73,8 +74,8 @@
 //! | `metrics` | `Limiter::record_metrics`: metrics through the crate `metrics` |
 //! | `config` | the module `config`: settings from TOML, YAML and environment variables |
 //!
-//! In the repository, `docs/guarantees.md` lists the promises and their exceptions, and `DESIGN.md` explains how the
-//! library works.
+//! [Guarantees](guide::guarantees) lists the promises and their exceptions. In the repository, `DESIGN.md` explains how
+//! the library works.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

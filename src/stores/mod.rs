@@ -1,7 +1,7 @@
 //! Limiters that keep their counts on a central server, and failover between two limiters.
 //!
-//! Use a store if other programs share the counts, or if the counts must survive a restart of all instances. All these
-//! limiters implement [`RateLimiter`](crate::RateLimiter), so the middleware works with each of them.
+//! Use a store if other programs share the counts, if a crash of all instances must lose none of them, or if instances
+//! cannot reach each other. All these limiters implement [`RateLimiter`](crate::RateLimiter), so the middleware works with each of them.
 //!
 //! | module and feature | limiter |
 //! |---|---|

@@ -266,12 +266,13 @@ impl Builder {
         self
     }
 
-    /// Sets how much memory the limiter may use in total, in bytes. From 1 MiB to 64 GiB. Default: 64 MiB.
+    /// Sets how much memory the limiter may use for buckets and recent updates, in bytes. From 1 MiB to 64 GiB. Default: 64 MiB.
     ///
     /// **Allow 80 bytes for each key whose bucket is not full, or that was used in the last second,** across all
     /// scopes. With a daily quota, these are all users of the last day. Every node holds every key, and the number of
     /// nodes does not matter. So the default holds 850,000 keys, and 80 MiB hold a million. Memory is allocated only
-    /// when it is needed.
+    /// when it is needed. Bans, exact scopes and in-flight limits take more; the
+    /// [guide](crate::guide::operations#memory) has the rule for the whole process.
     ///
     /// The node also keeps about 1,750 recent updates for each MiB. After a partition, the counts of both sides add up
     /// as long as each side's updates fit.
