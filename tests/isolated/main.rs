@@ -36,6 +36,8 @@ mod rules;
 mod scratch;
 mod shutdown;
 #[cfg(target_os = "linux")]
+mod sizing;
+#[cfg(target_os = "linux")]
 mod soak;
 #[path = "../support/wait.rs"]
 mod wait;

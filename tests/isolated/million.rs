@@ -14,10 +14,10 @@ use peerlimit::{Limiter, Quota, Scope, StaticDiscoverer, Window};
 use crate::{own_address, resident, scratch::Scratch, wait::eventually};
 
 /// The environment variable of a node's process: its `max_memory`, and the addresses of its seeds.
-const NODE: &str = "PEERLIMIT_MILLION_NODE";
+pub(crate) const NODE: &str = "PEERLIMIT_MILLION_NODE";
 /// The environment variable with the path of a node's snapshot, if it has one.
-const SNAPSHOT: &str = "PEERLIMIT_MILLION_SNAPSHOT";
-const MIB: u64 = 1 << 20;
+pub(crate) const SNAPSHOT: &str = "PEERLIMIT_MILLION_SNAPSHOT";
+pub(crate) const MIB: u64 = 1 << 20;
 const NODES: u64 = 3;
 const USERS: u64 = 1_000_000;
 /// While a node is replaced, one in this many users makes a second request.
@@ -91,7 +91,7 @@ fn cost_of(user: u64) -> u64 {
     1 + user % 97
 }
 
-fn peak_resident() -> u64 {
+pub(crate) fn peak_resident() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
     1024 * kilobytes.unwrap().parse::<u64>().unwrap()
@@ -105,7 +105,7 @@ fn cpu_millis() -> u64 {
 }
 
 /// A node's process. It ends when this value is dropped.
-struct Node {
+pub(crate) struct Node {
     process: Child,
     output: Lines<BufReader<ChildStdout>>,
     /// The node's address, and the CPU time in milliseconds and the bytes that it needed to become ready.
@@ -114,7 +114,7 @@ struct Node {
 
 impl Node {
     /// Starts a node, and waits until it is ready.
-    fn start(memory: u64, seeds: &[Self], snapshot: Option<&Path>) -> Self {
+    pub(crate) fn start(memory: u64, seeds: &[Self], snapshot: Option<&Path>) -> Self {
         let settings = seeds.iter().fold(memory.to_string(), |settings, seed| settings + " " + &seed.joined[0]);
         let mut process = Command::new(env::current_exe().unwrap())
             .args([thread::current().name().unwrap(), "--exact", "--include-ignored", "--nocapture"])
@@ -130,15 +130,15 @@ impl Node {
         node
     }
 
-    fn send(&mut self, command: &str) {
+    pub(crate) fn send(&mut self, command: &str) {
         writeln!(self.process.stdin.as_mut().unwrap(), "{command}").unwrap();
     }
 
-    fn answer(&mut self) -> String {
+    pub(crate) fn answer(&mut self) -> String {
         self.output.find_map(|line| line.unwrap().strip_prefix("answer ").map(String::from)).expect("the node runs")
     }
 
-    fn ask(&mut self, command: &str) -> u64 {
+    pub(crate) fn ask(&mut self, command: &str) -> u64 {
         self.send(command);
         self.answer().parse().unwrap()
     }
