@@ -23,7 +23,7 @@
 //! | [`encryption`] | Secrets, and how to change them. |
 //! | [`stores`] | Redis, memcached and failover. With all three features of the same names. |
 //! | [`testing`] | A clock that moves only when a test advances it. |
-//! | [`migration`] | Moving from governor and tower_governor. With the feature `tower`. |
+//! | [`migration`] | Moving from governor and `tower_governor`. With the feature `tower`. |
 //!
 //! # In the repository
 //!
