@@ -109,7 +109,8 @@ impl Filling {
     }
 }
 
-/// Runs a node that fills the parts that it is told to, if this process was started as one. Returns whether it was.
+/// Runs a node that answers the commands of `fill_all_parts`, if this process was started as one. Returns whether
+/// it was.
 fn ran_as_node() -> bool {
     let Ok(settings) = env::var(NODE) else { return false };
     let mut settings = settings.split(' ');
