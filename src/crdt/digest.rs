@@ -1,7 +1,8 @@
 //! Digests, the form in which keys and scope names are stored and sent.
 
-use siphasher::sip128::{Hasher128, SipHasher13};
-use std::{fmt, hash::Hasher};
+use siphasher::sip128::SipHasher13;
+use smallvec::SmallVec;
+use std::fmt;
 use xxhash_rust::xxh3::xxh3_128_with_secret;
 
 use crate::bucket::{Window, WindowId};
@@ -77,7 +78,7 @@ pub struct Salt([u64; 3]);
 impl Salt {
     /// Derives a salt from a random `seed`.
     pub fn new(seed: [u64; 2]) -> Self {
-        let word = |number: u64| SipHasher13::new_with_keys(seed[0], seed[1]).hash(&number.to_le_bytes()).h1;
+        let word = |number: u64| DigestKey(seed).digest(&number.to_le_bytes()).word();
         Self([word(0), word(1), word(2) | 1])
     }
 
@@ -231,18 +232,22 @@ impl DigestKey {
     /// construct collisions.
     #[inline]
     pub fn digest(self, key: &[u8]) -> Digest {
-        let (low, high) = SipHasher13::new_with_keys(self.0[0], self.0[1]).hash(key).as_u64();
+        let (low, high) = sip_hash(self.0[0], self.0[1], key);
         Digest([low, high])
     }
 
     fn derive(self, purpose: &[u8], name: &str) -> Digest {
-        let mut hasher = SipHasher13::new_with_keys(self.0[0], self.0[1]);
-        hasher.write(purpose);
-        hasher.write(&[0]);
-        hasher.write(name.as_bytes());
-        let (low, high) = hasher.finish128().as_u64();
-        Digest([low, high])
+        let mut text = SmallVec::<[u8; 96]>::from_slice(purpose);
+        text.push(0);
+        text.extend_from_slice(name.as_bytes());
+        self.digest(&text)
     }
+}
+
+/// Keep this the only call of `siphasher`: the compiler then inlines its steps, and their state stays in registers.
+#[inline(never)]
+fn sip_hash(key0: u64, key1: u64, bytes: &[u8]) -> (u64, u64) {
+    SipHasher13::new_with_keys(key0, key1).hash(bytes).as_u64()
 }
 
 /// A hasher for the keys of one scope. It uses XXH3-128 (Collet), which takes a third of the time of `SipHash`.

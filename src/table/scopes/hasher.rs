@@ -37,14 +37,12 @@ impl ScopeHasher {
         self.is_sealed.store(secret.is_some(), Release);
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn digest(&self, key: &[u8]) -> Digest {
-        if self.is_sealed.load(Acquire) { self.digest_by_secret(key) } else { self.unsealed.digest(key) }
-    }
-
-    /// Not inlined into `digest`, because the extra code would slow down clusters that have no secret.
-    #[inline(never)]
-    fn digest_by_secret(&self, key: &[u8]) -> Digest {
-        DigestKey::new(self.secret.read()).digest(key)
+        if self.is_sealed.load(Acquire) {
+            DigestKey::new(self.secret.read()).digest(key)
+        } else {
+            self.unsealed.digest(key)
+        }
     }
 }

@@ -122,7 +122,7 @@ impl ScopeSpec {
     }
 
     /// Returns the digest of a key in this scope.
-    #[inline]
+    #[inline(always)]
     pub fn digest(&self, key: &[u8]) -> Digest {
         self.hasher.digest(key)
     }
