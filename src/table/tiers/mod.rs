@@ -13,7 +13,7 @@
 mod moves;
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{BTreeMap, HashMap, VecDeque},
     sync::{
         Arc,
         atomic::{
@@ -50,6 +50,10 @@ impl KeyQuota {
         Self { plan, quota: quota.without_zone() }
     }
 
+    fn key_in(&self, scope: ScopeIndex) -> TierKey {
+        (scope, self.plan, self.quota.words())
+    }
+
     /// Returns the id under which a node forwards a request with this quota to the key's owner.
     fn request_id(&self, scope: ScopeId) -> ScopeId {
         let [count, period, burst, _flags] = self.quota.words();
@@ -57,6 +61,9 @@ impl KeyQuota {
         self.plan.unwrap_or_else(|| scope.of_plan(&format!("{count}/{period}/{burst}"))).of_kind(self.quota.window())
     }
 }
+
+/// The scope, the plan and the [words](Quota::words) of a tier.
+type TierKey = (ScopeIndex, Option<ScopeId>, [u64; 4]);
 
 /// A quota within one scope. It never changes: a new quota for a plan is a new tier.
 #[derive(Debug)]
@@ -108,7 +115,8 @@ struct Use {
 #[derive(Debug, Default)]
 struct Registry {
     by_index: Vec<Option<Arc<Tier>>>,
-    by_quota: HashMap<(ScopeIndex, KeyQuota), usize>,
+    /// A request with a limit searches this map, which is several times as fast as hashing a quota.
+    by_quota: BTreeMap<TierKey, usize>,
     /// For each request id, the index of the tier that was last added or learned, or of any other once that is freed.
     by_request_id: HashMap<ScopeId, usize>,
     /// Reused oldest first, so that a thread with an outdated meter hardly ever finds another tier at its index.
@@ -184,7 +192,7 @@ impl Tiers {
     /// Returns an existing tier.
     pub(super) fn find(&self, scope: ScopeIndex, quota: KeyQuota) -> Option<Arc<Tier>> {
         let registry = self.registry.read();
-        registry.by_index[*registry.by_quota.get(&(scope, quota))?].clone()
+        registry.by_index[*registry.by_quota.get(&quota.key_in(scope))?].clone()
     }
 
     /// Returns a tier for this node's rules. The caller has checked that there is [room](Self::room).
@@ -227,7 +235,9 @@ impl Tiers {
     /// Returns a tier. A new one is foreign.
     fn find_or_add(&self, registry: &mut Registry, spec: &ScopeSpec, quota: KeyQuota) -> Arc<Tier> {
         let scope = spec.index();
-        if let Some(tier) = registry.by_quota.get(&(scope, quota)).and_then(|index| registry.by_index[*index].clone()) {
+        if let Some(tier) =
+            registry.by_quota.get(&quota.key_in(scope)).and_then(|index| registry.by_index[*index].clone())
+        {
             return tier;
         }
         let index = registry.free.pop_front().unwrap_or_else(|| {
@@ -247,7 +257,7 @@ impl Tiers {
             shared_buckets: OnceLock::new(),
         });
         registry.by_index[index] = Some(Arc::clone(&tier));
-        registry.by_quota.insert((scope, quota), index);
+        registry.by_quota.insert(quota.key_in(scope), index);
         registry.foreign += 1;
         registry.by_request_id.insert(request_id, index);
         tier
@@ -270,7 +280,7 @@ impl Tiers {
             if may_linger && is_recent && registry.foreign < Self::MAX / 2 {
                 registry.foreign += 1;
             } else {
-                registry.by_quota.remove(&(tier.meter.scope, tier.quota));
+                registry.by_quota.remove(&tier.quota.key_in(tier.meter.scope));
                 registry.by_request_id.remove(&tier.request_id);
                 registry.free.push_back(index);
                 *place = None;
