@@ -69,6 +69,7 @@ impl RateLimiter for Scope {
         ready(Ok(self.check_refundable(key, cost)))
     }
 
+    #[inline(always)]
     fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, Infallible>> {
         Some(Ok(self.check_refundable(key, cost)))
     }
@@ -135,6 +136,7 @@ impl RateLimiter for Limiter {
         self.default.decide_refundable(key, cost)
     }
 
+    #[inline(always)]
     fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, Infallible>> {
         self.default.decide_refundable_now(key, cost)
     }
