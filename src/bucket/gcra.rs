@@ -194,13 +194,13 @@ impl Gcra {
     }
 
     /// Returns the decision that admits a request. `tat` is the bucket's TAT after the request.
-    #[inline]
+    #[inline(always)]
     pub const fn allowed(&self, tat: Tat, now: Timestamp) -> Decision {
         Decision::allow(self.burst, self.remaining(tat, now), self.until_full(tat, now))
     }
 
     /// Returns the decision on a refused request for `cost` permits. `tat` is the bucket's TAT.
-    #[inline]
+    #[inline(always)]
     pub const fn refused(&self, tat: Tat, now: Timestamp, cost: u64) -> Decision {
         let retry_after = match self.wait(tat, now, cost) {
             Some(ticks) => Some(ticks_to_duration(ticks)),

@@ -8,7 +8,7 @@ use crate::{
     bucket::{Decision, Quota, QuotaError, Timestamp},
     crdt::{Digest, ScopeId},
     rate_limiter::Op,
-    table::{Outcome, ScopeSpec, Scopes, Terms},
+    table::{Meter, Outcome, Plan, ScopeSpec, Scopes, Terms},
 };
 
 use super::{Shared, decision_times::Stopwatch, named::Choice};
@@ -201,27 +201,31 @@ impl Scope {
         self.perform(Op::Decide { keep }, key.as_ref(), cost)
     }
 
-    /// The fast path: a decision on a key to which only the scope's quota applies. Passes other keys on.
+    /// The fast path: a decision on a key that has no terms of its own. Passes other keys on.
     #[inline(always)]
     fn decide_fast(&self, key: &[u8], cost: u64) -> Decision {
         let digest = self.spec.digest(key);
         if self.spec.controls().in_use() {
-            if self.may_have_terms(digest) {
+            if self.shared.table.may_have_terms(&self.spec, digest) {
                 return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
             }
-            if self.spec.controls().has_window() {
-                return self.decide_in_window(key, digest, cost);
+            if self.choice.is_some() || self.spec.controls().has_window() {
+                return self.decide_by_plan_or_window(key, digest, cost);
             }
         }
+        let decision = self.decide_in_bucket(digest, || self.spec.meter(), cost);
+        self.count(None, decision.allowed);
+        decision
+    }
+
+    #[inline(always)]
+    fn decide_in_bucket(&self, digest: Digest, meter: impl Fn() -> Meter, cost: u64) -> Decision {
         // Locate the bucket first, so that the CPU prefetches it while the clock is read.
         let place = self.shared.table.place(digest);
         let (table, clock) = (&self.shared.table, self.clock());
         let now = if WAS_REFUSED.get() {
-            match table.refusal_at(place, &self.spec.meter(), cost, clock) {
-                ControlFlow::Break(refusal) => {
-                    self.spec.tally().count(Outcome::Refused);
-                    return refusal;
-                }
+            match table.refusal_at(place, &meter(), cost, clock) {
+                ControlFlow::Break(refusal) => return refusal,
                 ControlFlow::Continue(now) => {
                     WAS_REFUSED.set(false);
                     now
@@ -230,28 +234,36 @@ impl Scope {
         } else {
             clock()
         };
-        let decision = table.decide_at(place, &self.spec.meter(), cost, now, clock);
+        let decision = table.decide_at(place, &meter(), cost, now, clock);
         if !decision.allowed {
             WAS_REFUSED.set(true);
         }
-        self.spec.tally().count(if decision.allowed { Outcome::Allowed } else { Outcome::Refused });
         decision
     }
 
-    /// The fast path of a scope that counts in calendar windows.
+    /// The fast path of plans and of calendar windows. Not inlined, to keep that of other scopes small.
     #[inline(never)]
-    fn decide_in_window(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
-        let Some(decision) = self.shared.table.decide_in_window(&self.spec, digest, cost, self.clock()) else {
+    fn decide_by_plan_or_window(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
+        let (table, named) = (&self.shared.table, self.named());
+        let decision = if let Some(meter) = named.plan.and_then(|plan| table.bucket_meter_of(plan)) {
+            self.decide_in_bucket(digest, || meter, cost)
+        } else if let Some(decision) = table.decide_in_window(&self.spec, named, digest, cost, self.clock()) {
+            decision
+        } else {
             return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
         };
-        self.spec.tally().count(if decision.allowed { Outcome::Allowed } else { Outcome::Refused });
+        self.count(named.plan, decision.allowed);
         decision
     }
 
-    /// Returns `false` if only the scope's quota applies to the key. Not inlined, to keep the fast path small.
-    #[inline(never)]
-    fn may_have_terms(&self, digest: Digest) -> bool {
-        self.choice.is_some() || self.shared.table.may_have_terms(&self.spec, digest)
+    /// Counts a decision of the fast path in the metrics.
+    #[inline(always)]
+    fn count(&self, plan: Option<&Plan>, is_allowed: bool) {
+        let outcome = if is_allowed { Outcome::Allowed } else { Outcome::Refused };
+        self.spec.tally().count(outcome);
+        if let Some(plan) = plan {
+            plan.tally().count(outcome);
+        }
     }
 
     /// Performs any operation. Kept out of line so that `call_now` stays small and gets inlined, which saves a copy of
@@ -317,7 +329,7 @@ impl Scope {
             let (meter, has_controls, clock) = (self.spec.meter(), self.spec.controls().in_use(), self.clock());
             let now = clock();
             decisions.extend(keys.iter().zip(&places).map(|(key, place)| {
-                if has_controls && self.may_have_terms(place.digest()) {
+                if has_controls && (self.choice.is_some() || table.may_have_terms(&self.spec, place.digest())) {
                     return self.perform_on_terms(Op::Decide { keep: 0 }, key.as_ref(), place.digest(), 1);
                 }
                 let decision = table.decide_at(*place, &meter, 1, now, clock);
@@ -365,3 +377,6 @@ impl Scope {
         let _state = self.perform(Op::Refund, key.as_ref(), permits);
     }
 }
+
+#[cfg(test)]
+mod tests;

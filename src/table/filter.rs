@@ -39,6 +39,9 @@ impl Filter {
     pub(super) fn may_contain(&self, digest: Digest) -> bool {
         // Acquire pairs with the Release in `rebuild`, so the words of that size are seen filled.
         let state = self.state.load(Acquire);
+        if state == Self::EMPTY {
+            return false;
+        }
         let Some(words) = self.words_in(state) else { return state == Self::OPEN };
         let (at, bits) = locate(digest, words.len());
         words.get(at).is_none_or(|word| word.load(Relaxed) & bits == bits)

@@ -178,6 +178,7 @@ impl Group {
         Seat { group: self, at: at % SEATS }
     }
 
+    #[inline]
     fn occupied(&self) -> u32 {
         (self.header.load(Relaxed) & OCCUPIED) >> OCCUPIED_SHIFT
     }
@@ -286,25 +287,26 @@ impl Seat<'_> {
 
     /// Adds the `cost` of an admitted request to the bucket's unpublished permits. `tat` is the bucket's TAT after the
     /// admission.
-    #[inline]
+    #[inline(always)]
     pub(super) fn add_unpublished(&self, cost: u64, tat: Tat, meter: &Meter, now: Timestamp) -> NewMarks {
         let unpublished = &self.group.unpublished[self.at];
         let before = unpublished.load(Relaxed);
         let after = u32::try_from(cost).ok().and_then(|cost| before.checked_add(cost));
-        let Some(after) = after.filter(|_| before == 0 || !self.has_mark()) else {
-            let net = self.change_unpublished(cost.try_into().unwrap_or(i64::MAX), now);
-            let urgent = self.becomes_urgent(net.max(0).unsigned_abs(), tat, meter, now);
-            return NewMarks { dirty: before == 0, urgent };
+        let after = match after.filter(|_| before == 0 || !self.has_mark()) {
+            Some(after) => {
+                if before == 0 {
+                    self.group.since[self.at].store(CoarseTime::of(now).raw(), Relaxed);
+                }
+                unpublished.store(after, Relaxed);
+                after.into()
+            }
+            None => self.change_unpublished(cost.try_into().unwrap_or(i64::MAX), now).max(0).unsigned_abs(),
         };
-        if before == 0 {
-            self.group.since[self.at].store(CoarseTime::of(now).raw(), Relaxed);
-        }
-        unpublished.store(after, Relaxed);
-        NewMarks { dirty: before == 0, urgent: self.becomes_urgent(after.into(), tat, meter, now) }
+        NewMarks { dirty: before == 0, urgent: self.becomes_urgent(after, tat, meter, now) }
     }
 
     /// Sets the `URGENT` flag if `unpublished > remaining / (2 * peers)`. Returns `true` if the flag is newly set.
-    #[inline]
+    #[inline(always)]
     pub(super) fn becomes_urgent(&self, unpublished: u64, tat: Tat, meter: &Meter, now: Timestamp) -> bool {
         let weight = unpublished.saturating_mul(meter.push_weight);
         if weight <= meter.gcra.slack(tat, now) || self.is_urgent() {

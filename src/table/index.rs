@@ -71,6 +71,7 @@ impl Index {
         keys.div_ceil(LOAD).max(1)
     }
 
+    #[inline]
     pub(super) fn len(&self) -> usize {
         self.len.load(Acquire)
     }

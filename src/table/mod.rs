@@ -286,6 +286,7 @@ impl Table {
         self.is_attached.store(false, Ordering::Relaxed);
     }
 
+    #[inline]
     fn publishes(&self) -> bool {
         self.publishes
     }

@@ -124,19 +124,24 @@ impl Current {
         if decision.window != 0 || decision.exempt || decision.imposed.is_some() {
             return Decision { window: self.id.tag(), ..decision };
         }
-        self.describe_count(decision, now)
+        Decision { shadowed: decision.shadowed, ..self.describe_count(decision, now) }
     }
 
+    // Builds a new decision, because Rust 1.95 copies the flags of `..decision` bit by bit, with 150 instructions.
     #[inline(always)]
-    pub(super) fn describe_count(self, decision: Decision, now: Timestamp) -> Decision {
-        let left = self.end.saturating_since(now);
-        Decision {
-            reset_after: left,
-            retry_after: decision.retry_after.map(|_| left),
-            window: self.id.tag(),
-            ..decision
-        }
+    fn describe_count(self, decision: Decision, now: Timestamp) -> Decision {
+        let (Decision { allowed, policy, limit, remaining, .. }, left) = (decision, self.end.saturating_since(now));
+        let retry_after = decision.retry_after.map(|_| left);
+        Decision { allowed, policy, retry_after, window: self.id.tag(), ..Decision::allow(limit, remaining, left) }
     }
+}
+
+/// A window that was current when it was calculated.
+#[derive(Clone, Copy)]
+struct Cached {
+    window: Current,
+    offset: Offset,
+    valid_until: Timestamp,
 }
 
 /// The wall clocks that a node knows, and a cache of the current windows.
@@ -249,12 +254,19 @@ impl Calendar {
         self.offset().reaches(id.end())
     }
 
-    /// Returns the current window for a [`Quota::calendar_word`], unless it has to be calculated.
+    /// Returns the window that was last calculated for a [`Quota::calendar_word`].
     #[inline(always)]
-    pub(super) fn cached(&self, key: u64, now: Timestamp) -> Option<Current> {
+    fn cached(&self, key: u64) -> Option<Cached> {
         let [of, offset, valid_until, id, end] = self.cache.get()?.get(Self::place_of(key))?.read();
-        let is_valid = of == key && now.raw() < valid_until && offset == self.offset().0.cast_unsigned();
-        is_valid.then_some(Current { id: WindowId::from_raw(id), end: Timestamp::from_raw(end) })
+        let window = Current { id: WindowId::from_raw(id), end: Timestamp::from_raw(end) };
+        let (offset, valid_until) = (Offset(offset.cast_signed()), Timestamp::from_raw(valid_until));
+        (of == key).then_some(Cached { window, offset, valid_until })
+    }
+
+    /// Returns a cached window, unless it has to be calculated again.
+    #[inline(always)]
+    fn if_current(&self, cached: Cached, now: Timestamp) -> Option<Current> {
+        (now < cached.valid_until && cached.offset == self.offset()).then_some(cached.window)
     }
 
     /// The windows of one time zone never share a place.
@@ -266,7 +278,7 @@ impl Calendar {
     /// Returns the window in which a request with this quota counts, or `None` if the quota is a token bucket.
     pub(super) fn current(&self, quota: &Quota, now: Timestamp) -> Option<Current> {
         let (kind, key) = (quota.window()?, quota.calendar_word());
-        if let Some(window) = self.cached(key, now) {
+        if let Some(window) = self.cached(key).and_then(|cached| self.if_current(cached, now)) {
             return Some(window);
         }
         let cache = self.cache.get_or_init(|| (0..Self::CACHED).map(|_| SharedWords::new([0; 5])).collect());

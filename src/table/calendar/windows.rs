@@ -6,17 +6,17 @@
 //! A count is always in a tier, even if its quota is that of the scope. Its updates thus state that it is a count, and
 //! a node whose scope is still a token bucket keeps the two apart.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
-};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use crate::{
-    bucket::{Decision, Quota, Tat, Timestamp, Window, WindowId},
+    bucket::{Decision, Quota, Tat, Timestamp, Window},
     crdt::Digest,
-    table::{KeyQuota, Meter, ScopeSpec, Table, group::Seat, shared_words::SharedWords, sync::OnceLock, tiers::Tier},
+    table::{
+        KeyQuota, Meter, Named, Plan, ScopeSpec, Table, group::Seat, shared_words::SharedWords, sync::OnceLock,
+        tiers::Tier,
+    },
 };
 
 /// The tier of a scope whose own quota is for a calendar window.
@@ -26,8 +26,6 @@ pub(in crate::table) struct ScopeWindow {
     /// hold the lock of `tier`.
     words: OnceLock<Box<SharedWords<{ Meter::WORDS + 1 }>>>,
     tier: Mutex<Option<Arc<Tier>>>,
-    /// The id of the window of the last decision. It is only a hint, so `Relaxed` is enough.
-    last: AtomicU64,
 }
 
 impl ScopeWindow {
@@ -74,33 +72,40 @@ impl Table {
         let quota = Some(spec.quota()).filter(|quota| quota.window().is_some())?;
         self.calendar.note_use();
         let tier = self.tiers.foreign(spec, KeyQuota::new(Some(spec.id().of_own_quota()), quota))?;
-        let mut words = [quota.calendar_word(); Meter::WORDS + 1];
-        words[..Meter::WORDS].copy_from_slice(&tier.meter.words());
+        let words = tier.meter.words_with_calendar(&quota);
         spec.window.words.get_or_init(|| Box::new(SharedWords::new([0; Meter::WORDS + 1]))).write(words);
         Some(Meter { name: spec.name(), ..held.insert(tier).meter })
     }
 
-    /// The fast path: decides on a key to which only the scope's quota applies. Returns `None`, and changes nothing, if
-    /// that quota is a token bucket, or if the current window has to be calculated first.
+    /// The fast path: decides on a key that has no [terms](Table::may_have_terms) of its own. Returns `None`, and
+    /// consumes nothing, if the quota is a token bucket, the rules lack the plan, or the window has to be calculated.
     #[inline(always)]
     pub fn decide_in_window(
         &self,
         spec: &ScopeSpec,
+        named: Named<'_>,
         digest: Digest,
         cost: u64,
         clock: impl Fn() -> Timestamp,
     ) -> Option<Decision> {
-        // Locate the bucket first, so that the CPU prefetches it while the clock and the settings are read.
-        let guess = WindowId::from_raw(spec.window.last.load(Relaxed));
-        let place = self.place(digest.in_window(guess));
-        let now = clock();
-        let (meter, calendar) = spec.window.read(spec.name())?;
-        let window = self.calendar.cached(calendar, now)?;
-        if window.id != guess {
-            spec.window.last.store(window.id.raw(), Relaxed);
-            return None;
+        let (meter, mut calendar) = match named.plan {
+            Some(plan) => plan.window()?,
+            None => spec.window.read(spec.name())?,
+        };
+        let mut meter = self.scopes.in_cluster(meter);
+        if named.limit.is_some() || named.start_day.is_some() {
+            let quota = named.applied_to(named.plan.map_or_else(|| Some(spec.quota()), Plan::quota)?);
+            if let Some(limit) = named.limit.filter(|limit| limit.fits(&quota)) {
+                meter = Meter::of_window(self.meter_with_limit(limit, &quota, digest).words(), meter.name);
+            }
+            calendar = quota.calendar_word();
         }
-        Some(window.describe_count(self.decide_at(place, &self.scopes.in_cluster(meter), cost, now, move || now), now))
+        let cached = self.calendar.cached(calendar)?;
+        // Locate the bucket first, so that the CPU prefetches it while the clock is read.
+        let place = self.place(digest.in_window(cached.window.id));
+        let now = clock();
+        let window = self.calendar.if_current(cached, now)?;
+        Some(window.describe_count(self.decide_at(place, &meter, cost, now, move || now), now))
     }
 
     /// Returns the kind of window that a digest names, if that window has to keep its counts.

@@ -75,8 +75,9 @@ pub struct Plan {
     id: Option<ScopeId>,
     /// The name in decisions: `scope/plan`, or `plan` in the default scope.
     policy: &'static str,
-    /// The local meter of the plan's tier; all zeros while the rules lack the plan. Writers hold `Table::loading_rules`.
-    meter: SharedWords<{ Meter::WORDS }>,
+    /// The local meter of the plan's tier, followed by the [`Quota::calendar_word`]. All zeros while the rules lack the
+    /// plan. Writers hold `Table::loading_rules`.
+    meter: SharedWords<{ Meter::WORDS + 1 }>,
     quota: SharedWords<4>,
     tally: Tally,
     /// The totals that [`Plan::take_outcomes`] has last seen.
@@ -85,7 +86,7 @@ pub struct Plan {
 
 impl Plan {
     pub(super) fn new(id: Option<ScopeId>, policy: &'static str) -> Self {
-        let (meter, quota) = (SharedWords::new([0; Meter::WORDS]), SharedWords::new([0; 4]));
+        let (meter, quota) = (SharedWords::new([0; Meter::WORDS + 1]), SharedWords::new([0; 4]));
         Self { id, policy, meter, quota, tally: Tally::default(), reported: Mutex::default() }
     }
 
@@ -93,7 +94,7 @@ impl Plan {
         if let Some((_, quota)) = tier {
             self.quota.write(quota.words());
         }
-        self.meter.write(tier.map_or([0; Meter::WORDS], |(tier, _)| tier.meter.words()));
+        self.meter.write(tier.map_or([0; Meter::WORDS + 1], |(tier, quota)| tier.meter.words_with_calendar(&quota)));
     }
 
     /// Returns the id by which peers know the plan; `None` for the quotas of single keys.
@@ -119,10 +120,26 @@ impl Plan {
     /// Returns the meter for a node without peers, or `None` if the rules no longer have the plan.
     #[inline]
     pub(in crate::table) fn meter(&self) -> Option<Meter> {
-        Some(Meter::from_words(self.meter.read(), self.policy)).filter(|meter| meter.quota_id.is_tier())
+        let [meter @ .., _calendar] = self.meter.read();
+        Some(Meter::from_words(meter, self.policy)).filter(|meter| meter.quota_id.is_tier())
     }
 
-    pub(in crate::table) fn tally(&self) -> &Tally {
+    /// Like [`Plan::meter`], but returns `None` for a calendar window.
+    #[inline(always)]
+    pub(super) fn bucket(&self) -> Option<Meter> {
+        let [meter @ .., calendar] = self.meter.read();
+        Some(Meter::of_bucket(meter, self.policy)).filter(|meter| meter.quota_id.is_tier() && calendar == 0)
+    }
+
+    /// Like [`Plan::meter`], but returns `None` for a token bucket. Also returns the [`Quota::calendar_word`].
+    #[inline(always)]
+    pub(in crate::table) fn window(&self) -> Option<(Meter, u64)> {
+        let [meter @ .., calendar] = self.meter.read();
+        (calendar != 0).then(|| (Meter::of_window(meter, self.policy), calendar))
+    }
+
+    /// Returns the counts of the plan's requests.
+    pub fn tally(&self) -> &Tally {
         &self.tally
     }
 

@@ -37,6 +37,7 @@ impl<'a> From<Option<&'a Plan>> for Named<'a> {
 
 impl Named<'_> {
     /// Returns a quota of the scope or a plan with the named limit and start day.
+    #[inline]
     pub fn applied_to(&self, quota: Quota) -> Quota {
         let quota = self.limit.filter(|limit| limit.fits(&quota)).map_or(quota, |limit| quota.with_count(limit.count));
         self.start_day.and_then(|day| quota.with_start_day(day).ok()).unwrap_or(quota)
@@ -51,7 +52,8 @@ pub struct OwnLimit {
 }
 
 impl OwnLimit {
-    pub(super) fn fits(&self, quota: &Quota) -> bool {
+    #[inline]
+    pub(in crate::table) fn fits(&self, quota: &Quota) -> bool {
         self.step.quota.quota.window() == quota.window()
     }
 }
@@ -64,7 +66,7 @@ pub(in crate::table) struct RecentLimits(OnceLock<Box<[AtomicU64]>>);
 impl RecentLimits {
     const PLACES: u64 = 1 << 14;
 
-    pub(super) fn note(&self, digest: Digest, limit: u64) {
+    fn note(&self, digest: Digest, limit: u64) {
         let places = self.0.get_or_init(|| (0..Self::PLACES).map(|_| AtomicU64::new(0)).collect());
         let (place, word) = (&places[(digest.word() % Self::PLACES) as usize], digest.word() >> 32 << 32 | limit);
         if place.load(Relaxed) != word {
@@ -97,6 +99,16 @@ impl Table {
             self.tiers.borrow(spec, step)
         })?;
         Some(OwnLimit { count: quota.count(), step })
+    }
+
+    /// Returns the meter for a request with a limit, which `quota` already has. The meter has no name.
+    #[inline]
+    pub(in crate::table) fn meter_with_limit(&self, limit: &OwnLimit, quota: &Quota, digest: Digest) -> Meter {
+        let meter = self.scopes.in_cluster(limit.step.meter_for(quota));
+        if meter.has_peers() {
+            self.recent_limits.note(digest, limit.count);
+        }
+        meter
     }
 
     /// Returns the meter of a count with the key's exact limit, if `meter` is that of its step. `ruled` is the limit that

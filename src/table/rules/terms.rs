@@ -52,9 +52,15 @@ impl Source<'_> {
 
 impl Table {
     /// Returns `false` if the scope's quota alone decides on the key, unless the caller names something.
-    #[inline]
+    #[inline(always)]
     pub fn may_have_terms(&self, spec: &ScopeSpec, digest: Digest) -> bool {
         spec.controls().may_concern(digest) || self.bans.may_contain(digest)
+    }
+
+    /// Returns the meter of a plan, or `None` if the plan counts in windows or the rules lack it.
+    #[inline(always)]
+    pub fn bucket_meter_of(&self, plan: &Plan) -> Option<Meter> {
+        Some(self.scopes.in_cluster(plan.bucket()?))
     }
 
     /// Returns the time until a key's ban ends, or `None` if it is not banned.
@@ -90,10 +96,7 @@ impl Table {
             named.limit = named.limit.filter(|limit| limit.fits(&quota) && !matches!(source, Source::Rules(_)));
             let quota = named.applied_to(quota);
             if let Some(limit) = named.limit {
-                meter = Meter { name: meter.name, ..self.scopes.in_cluster(limit.step.meter_for(&quota)) };
-                if meter.has_peers() {
-                    self.recent_limits.note(digest, limit.count);
-                }
+                meter = Meter { name: meter.name, ..self.meter_with_limit(limit, &quota, digest) };
             }
             window = self.calendar.current(&quota, clock()).filter(|_| meter.gcra.is_window());
         }
