@@ -161,7 +161,7 @@ fn on_a_route(options: &Options, calls: usize, outcome: &str, expected: StatusCo
     println!("headers       | peerlimit | tower_governor | tower_governor / peerlimit");
     for (name, ours, theirs) in [("none", 1, 4), ("x-ratelimit", 2, 5), ("draft", 3, 5)] {
         let times = ratio(theirs, ours);
-        let missed = if name != "draft" && times < 1.0 { ", MISSED" } else { "" };
+        let missed = if times < 1.0 { ", MISSED" } else { "" };
         println!("{name:13} | {:9.0} | {:14.0} | {times:.2}{missed}", median(ours), median(theirs));
     }
 }

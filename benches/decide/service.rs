@@ -1,4 +1,4 @@
-//! Measures decisions as a service makes them: in a cluster with a secret, with and without rules.
+//! Measures decisions as a service makes them: in a cluster with a secret, with rules, plans and calendar windows.
 //!
 //! The node has one idle peer in this process. Add `--features metrics` to include the counting of decisions.
 
@@ -7,20 +7,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-use peerlimit::{Limiter, Rules, Scope, Secrets, StaticDiscoverer};
+use peerlimit::{Limiter, Quota, Rules, Scope, Secrets, StaticDiscoverer, Window};
 
 use crate::{
     cluster::contestant,
-    single::{AMPLE, SPENT, nanos},
+    single::{Outcome, nanos},
     support::{
         keys::{Accesses, Spread, names, short},
         options::Options,
-        rivals::{Rival, governor},
+        rivals::{Rateguard, Rival, governor},
         rounds::interleave,
     },
 };
 
 const RULES: usize = 10_000;
+/// Each round consists of this many short ones, because the speed of a shared machine changes within a second.
+const SLICES: usize = 8;
 
 impl Rival for Scope {
     #[inline]
@@ -30,8 +32,8 @@ impl Rival for Scope {
 }
 
 pub fn run(options: &Options) {
-    let cells = [("allow", AMPLE), ("refuse", SPENT)].into_iter().flat_map(|(outcome, quota)| {
-        [1, 1_000, 100_000].map(|keys| (format!("service {outcome} {}", short(keys)), quota, keys))
+    let cells = [Outcome::Allow, Outcome::Refuse].into_iter().flat_map(|outcome| {
+        [1_000, 100_000].map(|keys| (format!("service {} {}", outcome.name(), short(keys)), outcome, keys))
     });
     let cells: Vec<_> = cells.filter(|(name, ..)| options.selects(name)).collect();
     if cells.is_empty() {
@@ -39,48 +41,51 @@ pub fn run(options: &Options) {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a runtime");
-    let limiter = runtime.block_on(start(None));
-    let _peer = runtime.block_on(start(limiter.local_addr()));
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while limiter.members().len() < 2 {
-        assert!(Instant::now() < deadline, "the peer did not join in time");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    println!(
-        "\nns per decision in a cluster with a secret. rules: {RULES} rules for other keys; plan: named by the caller"
-    );
-    println!("cell                |  plain  rules   plan governor | governor / plain, / rules, / plan");
-    for (name, quota, keys) in cells {
-        let [plain, ruled, planned] =
-            ["plain", "rules", "plan"].map(|kind| limiter.scope(&format!("{name} {kind}"), quota));
-        let plan = Rules::new().plan("pro", quota);
-        let rules = (0..RULES).fold(plan.clone(), |rules, key| rules.assign(format!("customer:{key}"), "pro"));
-        ruled.set_rules(rules).and_then(|()| planned.set_rules(plan)).expect("valid rules");
-        let (planned, governor, names) = (planned.plan("pro").expect("the plan exists"), governor(quota), names(keys));
+    println!("\nns per decision in a cluster with a secret, and in brackets governor's time divided by it");
+    println!("rules: {RULES} rules for other keys; plan: named by the caller; window: a plan for a calendar month");
+    println!("cell                | governor rateguard |        plain         rules          plan        window");
+    for (name, outcome, keys) in cells {
+        let quota = outcome.quota();
+        let assign = |rules: Rules, key| rules.assign(format!("customer:{key}"), "pro");
+        let (plan, month) = (Rules::new().plan("pro", quota), Quota::per_calendar(quota.burst_size(), Window::Month));
+        let rules = [Rules::new(), (0..RULES).fold(plan.clone(), assign), plan, Rules::new().plan("pro", month)];
+        // Each scope has its own cluster, so that a table has no more keys than governor's.
+        let clusters = rules.map(|rules| runtime.block_on(cluster(quota, rules)));
+        let [plain, ruled, planned, monthly] = clusters.each_ref().map(|[node, _peer]| node.default_scope().clone());
+        let pro = |scope: Scope| scope.plan("pro").expect("the plan exists");
+        let scopes = [plain, ruled, pro(planned), pro(monthly)];
+        let (governor, rateguard) = (governor(quota), Rateguard::new(outcome.rateguard_limit(), keys));
+        let (rivals, names): ([&dyn Rival; 2], _) = ([&governor, &rateguard], names(keys));
         let passes =
-            |key: &String| plain.allow(key) && ruled.allow(key) && planned.allow(key) && governor.allow(0, key);
+            |key| scopes.iter().all(|scope| scope.allow(key)) && rivals.iter().all(|rival| rival.allow(0, key));
         assert!(names.iter().all(passes), "each key's first request passes");
-        let (accesses, decisions) = (Accesses::new(&names, Spread::Uniform), options.size(1 << 21, 1 << 18));
-        let measured = interleave(
-            options.rounds(),
-            &mut [
-                contestant(&plain, &accesses, decisions),
-                contestant(&ruled, &accesses, decisions),
-                contestant(&planned, &accesses, decisions),
-                contestant(&governor, &accesses, decisions),
-            ],
-        );
-        let [plain, ruled, planned, governor] = [0, 1, 2, 3].map(|rival| measured.median(rival, nanos));
-        let [by_plain, by_ruled, by_planned] = [0, 1, 2].map(|rival| measured.ratio(3, rival, nanos));
-        println!(
-            "{name:19} | {plain:6.1} {ruled:6.1} {planned:6.1} {governor:8.1} | {by_plain:6.2} x {by_ruled:6.2} x {by_planned:6.2} x"
-        );
+        let (accesses, decisions) = (Accesses::new(&names, Spread::Uniform), options.size(1 << 17, 1 << 15));
+        let mut contestants =
+            vec![contestant(&governor, &accesses, decisions), contestant(&rateguard, &accesses, decisions)];
+        contestants.extend(scopes.iter().map(|scope| contestant(scope, &accesses, decisions)));
+        let measured = interleave(options.rounds() * SLICES, &mut contestants);
+        let ours = |of| format!(" {:6.1} ({:4.2})", measured.median(of, nanos), measured.ratio(0, of, nanos));
+        let ours: String = (2..contestants.len()).map(ours).collect();
+        println!("{name:19} | {:8.1} {:9.1} |{ours}", measured.median(0, nanos), measured.median(1, nanos));
+        clusters.iter().flatten().for_each(|node| runtime.block_on(node.close()));
     }
 }
 
-async fn start(peer: Option<SocketAddr>) -> Limiter {
+/// Returns a node and its peer. Both have the rules.
+async fn cluster(quota: Quota, rules: Rules) -> [Limiter; 2] {
+    let node = start(quota, None).await;
+    let peer = start(quota, node.local_addr()).await;
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while node.members().len() < 2 {
+        assert!(Instant::now() < deadline, "the peer did not join in time");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    [node, peer].map(|member| member.default_scope().set_rules(rules.clone()).map(|()| member).expect("valid rules"))
+}
+
+async fn start(quota: Quota, peer: Option<SocketAddr>) -> Limiter {
     let secrets = Secrets::new([[7; 32]]).expect("a valid secret");
-    let builder = Limiter::builder(AMPLE).bind(SocketAddr::from(([127, 0, 0, 1], 0))).secret(secrets);
+    let builder = Limiter::builder(quota).bind(SocketAddr::from(([127, 0, 0, 1], 0))).secret(secrets);
     let builder =
         peer.iter().fold(builder, |builder, peer| builder.discover(StaticDiscoverer::new([peer.to_string()])));
     builder.start().await.expect("a node on loopback")

@@ -64,20 +64,20 @@ fn cells(options: &Options) -> Vec<Cell> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+pub enum Outcome {
     Allow,
     Refuse,
 }
 
 impl Outcome {
-    fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Allow => "allow",
             Self::Refuse => "refuse",
         }
     }
 
-    fn quota(self) -> Quota {
+    pub fn quota(self) -> Quota {
         match self {
             Self::Allow => AMPLE,
             Self::Refuse => SPENT,
@@ -85,7 +85,7 @@ impl Outcome {
     }
 
     /// rateguard's largest burst is too small for [`AMPLE`], so it gets a rate that no thread can reach instead.
-    fn rateguard_limit(self) -> rateguard::Limit {
+    pub fn rateguard_limit(self) -> rateguard::Limit {
         match self {
             Self::Allow => rateguard::Limit::per_second(u32::MAX),
             Self::Refuse => rateguard::Limit::per_hour(1),
