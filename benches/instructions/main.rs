@@ -1,70 +1,108 @@
 //! Makes a given number of decisions. `.ci/instructions` runs this program to count the CPU instructions of a decision.
 //!
-//! Usage: `instructions <case> <decisions>`. Without arguments, the program runs each case once. The limiter uses a
-//! manual clock, so the instructions for reading the system's clock are not counted. The counts are nearly the same in
-//! every run, because only the seeds of a few hash maps are random.
+//! Usage: `instructions <case> <decisions>`. Without arguments, the program runs each case once. The counts are nearly
+//! the same in every run, because only the seeds of a few hash maps are random.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 
-use std::hint::black_box;
+use std::{hint::black_box, net::SocketAddr};
 
 use peerlimit::{
-    Limiter, ManualClock, Quota, Window,
+    Limiter, ManualClock, Quota, Rules, Scope, Secrets, Window,
     bucket::Timestamp,
     table::{Table, TableOptions},
 };
 
 /// The number of keys: enough to spread requests across the table, while keeping the table small.
 const KEYS: usize = 1_000;
+/// The number of rules for other keys.
+const RULES: usize = 10_000;
+
+/// Quotas that admit every request. The bucket refills too slowly to get full again.
+const BUCKET: Quota = Quota::per_second(1).burst(300_000_000);
+const MONTH: Quota = Quota::per_calendar(Quota::MAX_BURST, Window::Month);
 
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 4] = [("allow", allow), ("refuse", refuse), ("publish", publish), ("window", window)];
+const CASES: [(&str, Case); 9] = [
+    ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
+    ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
+    ("window", |keys, decisions| local(MONTH, keys, decisions)),
+    ("publish", publish),
+    ("secret", |keys, decisions| on_node(Rules::new(), |api| check(api, keys, decisions))),
+    ("rules", rules),
+    ("plan", |keys, decisions| under_plan(BUCKET, |pro| check(pro, keys, decisions))),
+    ("plan-window", |keys, decisions| under_plan(MONTH, |pro| check(pro, keys, decisions))),
+    ("own-limit", own_limit),
+];
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     let keys: Vec<String> = (0..KEYS).map(|key| format!("user:{key}")).collect();
     match args.as_slice() {
         [name, decisions] => {
-            let (_, case) = CASES.iter().find(|(case, _)| case == name).expect("allow, refuse, publish or window");
+            let (_, case) = CASES.iter().find(|(case, _)| case == name).expect("a case of benches/instructions.txt");
             black_box(case(&keys, decisions.parse().expect("a number of decisions")));
         }
         _ => CASES.iter().for_each(|(name, case)| println!("{name}: {} of {KEYS} admitted", case(&keys, KEYS))),
     }
 }
 
-fn allow(keys: &[String], decisions: usize) -> usize {
-    let ample = Quota::per_second(Quota::MAX_RATE_PER_SECOND).burst(Quota::MAX_BURST);
-    check(&Limiter::local_with_clock(ample, ManualClock::new()), keys, decisions)
+/// Decides without a secret, and with a manual clock.
+fn local(quota: Quota, keys: &[String], decisions: usize) -> usize {
+    check(Limiter::local_with_clock(quota, ManualClock::new()).default_scope(), keys, decisions)
 }
 
-fn refuse(keys: &[String], decisions: usize) -> usize {
-    check(&Limiter::local_with_clock(Quota::per_hour(1), ManualClock::new()), keys, decisions)
+/// Passes on a scope of a node with a secret and the system's clock. The node's tasks do not run meanwhile.
+fn on_node(rules: Rules, decide: impl FnOnce(&Scope) -> usize) -> usize {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let secrets = Secrets::new([[7; 32]]).expect("a valid secret");
+    let builder = Limiter::builder(BUCKET).bind(SocketAddr::from(([127, 0, 0, 1], 0))).secret(secrets);
+    let api = runtime.block_on(builder.start()).expect("a node on loopback").scope("api", BUCKET);
+    api.set_rules(rules).expect("valid rules");
+    decide(&api)
 }
 
-fn window(keys: &[String], decisions: usize) -> usize {
-    let ample = Quota::per_calendar(Quota::MAX_BURST, Window::Month);
-    check(&Limiter::local_with_clock(ample, ManualClock::new()), keys, decisions)
+fn under_plan(quota: Quota, decide: impl FnOnce(&Scope) -> usize) -> usize {
+    on_node(Rules::new().plan("pro", quota), |api| decide(&api.plan("pro").expect("the plan exists")))
 }
 
-/// Calls [`Limiter::check`] for keys that already have a bucket.
-fn check(limiter: &Limiter, keys: &[String], decisions: usize) -> usize {
-    let used = keys.iter().filter(|key| limiter.allow(key)).count();
-    assert_eq!(used, keys.len(), "each key's first request passes");
-    keys.iter().cycle().take(decisions).filter(|key| black_box(limiter.check(key)).allowed).count()
+fn rules(keys: &[String], decisions: usize) -> usize {
+    let assign = |rules: Rules, key| rules.assign(format!("customer:{key}"), "pro");
+    on_node((0..RULES).fold(Rules::new().plan("pro", BUCKET), assign), |api| check(api, keys, decisions))
 }
 
-/// Makes decisions as a cluster node does, including the bookkeeping for gossip.
+/// Creates a handle with a limit for each request.
+fn own_limit(keys: &[String], decisions: usize) -> usize {
+    under_plan(MONTH, |pro| {
+        let handle = || pro.with_limit(black_box(1_000_000)).expect("a valid limit");
+        repeat(keys, decisions, |key| black_box(handle().check(key)).allowed)
+    })
+}
+
+fn check(scope: &Scope, keys: &[String], decisions: usize) -> usize {
+    repeat(keys, decisions, |key| black_box(scope.check(key)).allowed)
+}
+
+/// Makes decisions in the table of a node with nine peers, including the bookkeeping for gossip.
 fn publish(keys: &[String], decisions: usize) -> usize {
-    let ample = Quota::per_second(Quota::MAX_RATE_PER_SECOND).burst(Quota::MAX_BURST);
     let table = Table::new(TableOptions { max_keys: 1 << 20, publish: true, seed: [1, 2] });
-    let spec = table.scopes().get_or_add("", ample);
+    let spec = table.scopes().get_or_add("", BUCKET);
     table.scopes().set_peers(9, 0);
-    let decide = |key: &String| {
+    repeat(keys, decisions, |key| {
         let digest = spec.digest(key.as_bytes());
         black_box(table.decide(&spec.meter(), digest, 1, Timestamp::from_millis(1))).allowed
-    };
-    let used = keys.iter().filter(|key| decide(key)).count();
-    assert_eq!(used, keys.len(), "each key's first request passes");
-    keys.iter().cycle().take(decisions).filter(|key| decide(key)).count()
+    })
+}
+
+/// Gives each key a bucket, and then makes the decisions.
+fn repeat(keys: &[String], decisions: usize, decide: impl Fn(&String) -> bool) -> usize {
+    assert!(keys.iter().all(&decide), "each key's first request passes");
+    counted(&|| keys.iter().cycle().take(decisions).filter(|key| decide(key)).count())
+}
+
+/// `.ci/instructions` counts only what runs inside the function of this name.
+#[inline(never)]
+fn counted(work: &dyn Fn() -> usize) -> usize {
+    black_box(work())
 }
