@@ -272,6 +272,28 @@ fn level_and_its_cells_count_once_in_a_join() {
 }
 
 #[test]
+fn permits_that_are_lost_after_a_level_still_count() {
+    play_seeds("permits_that_are_lost_after_a_level", 10, |seed, _| {
+        let mut cluster = start(seed, MINUTE, always);
+        let (_, others) = roles(&cluster, "ann");
+        let spend_and_wait = |cluster: &mut Cluster, node: usize, permits, time| {
+            assert!(cluster.decide_on(others[node], ("", None, "ann"), permits).allowed);
+            cluster.run_for(millis(time));
+        };
+        spend(&mut cluster, &others, "bob", 1);
+        cluster.run_for(millis(4_000));
+        spend_and_wait(&mut cluster, 0, 390, 300);
+        spend_and_wait(&mut cluster, 1, 100, 3_000);
+        cluster.lost_tag = Some(Tag::DeltasWithQuotas);
+        spend_and_wait(&mut cluster, 1, 100, 30);
+        assert!(counts(&cluster, "ann").contains(&490));
+        cluster.lost_tag = None;
+        spend_and_wait(&mut cluster, 1, 100, 30);
+        assert_eq!(counts(&cluster, "ann"), [690; NODES]);
+    });
+}
+
+#[test]
 fn crash_of_a_summer_loses_less_than_an_eighth_of_a_window() {
     play_seeds("crash_of_a_summer", 10, |seed, _| {
         let mut cluster = start(seed, MINUTE, always);

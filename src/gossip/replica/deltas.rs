@@ -161,7 +161,9 @@ impl Replica {
         let cancellable = self.permits_before(Kind::PeerRefunds, &update, refill_time);
         let cancelled = self.unmatched.take(key, Kind::PeerRefunds, cancellable, refill_time, now);
         let permits = new.charge(refill_time) - cancelled;
-        let charge = Charge::of(permits - self.raised.take(key, permits.saturating_sub(new.recent)), as_of);
+        let late = permits.saturating_sub(new.recent);
+        let may_be_in_level = late != 0 && self.raised.may_include(key, as_of.saturating_sub(new.gap));
+        let charge = Charge::of(permits - if may_be_in_level { self.raised.take(key, late) } else { 0 }, as_of);
 
         // Missed admissions may exceed the debt limit only because their refunds were missed too.
         let has_missed_some = new.missed != 0 || self.unmatched.of(key, Kind::CutAdmissions) != 0;

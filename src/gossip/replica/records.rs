@@ -57,6 +57,8 @@ struct Gained {
     before_own_refunds: u64,
     /// The same for a refund of a peer.
     before_credit: u64,
+    /// The permits that a summer's level may have included.
+    before_level: u64,
 }
 
 /// What one received cell adds to the log.
@@ -203,6 +205,9 @@ impl Replica {
             if may_precede(Kind::PeerRefunds) {
                 gained.before_credit = gained.before_credit.saturating_add(permits);
             }
+            if self.raised.may_include(record.key(), since) {
+                gained.before_level = gained.before_level.saturating_add(permits);
+            }
             if new != NewPermits::default() {
                 note_lag(cell.run, new.gap);
             }
@@ -284,7 +289,7 @@ impl Replica {
         let mut take = |kind, most| self.unmatched.take(key, kind, most, refill_time, now);
         let permits = admitted.permits - take(Kind::PeerRefunds, admitted.before_credit);
         let own_sum = Charge {
-            permits: permits - self.raised.take(key, permits),
+            permits: permits - self.raised.take(key, permits.min(admitted.before_level)),
             refunded: refunded.permits - take(Kind::CutAdmissions, refunded.permits),
             uncharged: admitted.uncharged,
             as_of: context.as_of,

@@ -43,7 +43,12 @@ impl Raised {
         self.by_key.contains_key(&key)
     }
 
-    /// Returns how many of some permits that arrive late a level may have included.
+    /// Returns whether a level may have included permits that were published at the time `since`, or later.
+    pub(super) fn may_include(&self, key: ScopedDigest, since: Timestamp) -> bool {
+        self.by_key.get(&key).is_some_and(|(_, at)| since <= *at)
+    }
+
+    /// Returns how many of some permits that arrive late count as included. They must pass [`Raised::may_include`].
     pub(super) fn take(&mut self, key: ScopedDigest, late: u64) -> u64 {
         let Some((raised, _)) = self.by_key.get_mut(&key) else { return 0 };
         let taken = late.min(*raised);
