@@ -69,7 +69,7 @@ where
         self
     }
 
-    #[deprecated(note = "has no effect; the fallback is kept in sync if it answers immediately")]
+    #[deprecated(note = "has no effect; the fallback is always charged")]
     pub fn warm_fallback(self, _warm: bool) -> Self {
         self
     }

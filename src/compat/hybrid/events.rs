@@ -26,7 +26,7 @@ pub struct HybridStats {
     pub repaid: u64,
     #[deprecated(note = "always 0; the primary is not repaid")]
     pub not_repaid: u64,
-    #[deprecated(note = "always 0; a fallback that has to be awaited is not kept in sync")]
+    #[deprecated(note = "always 0; the fallback is always charged")]
     pub not_warmed: u64,
 }
 
