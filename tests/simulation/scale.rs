@@ -317,7 +317,7 @@ fn sizes() -> Vec<usize> {
     one.map_or_else(|| vec![100, 300, 1000], |nodes| vec![nodes])
 }
 
-/// Prints the figures for docs/performance.md, "Large clusters".
+/// Prints the figures of a join, and the traffic, for clusters that are too large for the usual tests.
 #[test]
 #[ignore = "takes minutes and five gigabytes: cargo test --release --test simulation scale -- --ignored --nocapture"]
 fn print_figures_for_100_to_1000_nodes() {
