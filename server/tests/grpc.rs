@@ -25,7 +25,7 @@ use tokio::{
     task::JoinHandle,
     time::timeout,
 };
-use tonic::Code;
+use tonic::{Code, Status};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 use crate::{
@@ -43,7 +43,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, data: &[u8]) -> Vec<u8> {
 
 /// Does what the request's domain says. Publishes the number of calls, and the sizes of the last request.
 #[derive(Default)]
-struct Scripted(watch::Sender<(usize, Vec<usize>)>);
+pub(crate) struct Scripted(watch::Sender<(usize, Vec<usize>)>);
 
 impl Limits for Scripted {
     async fn answer(&self, request: &Request) -> Result<Response, RequestError> {
@@ -99,7 +99,17 @@ impl Client {
         body: Bytes,
         ends: bool,
     ) -> (ResponseFuture, h2::SendStream<Bytes>) {
-        let head = http::Request::post(format!("http://test{}", proto::METHOD));
+        self.send_to(proto::METHOD, fields, body, ends).await
+    }
+
+    async fn send_to(
+        &mut self,
+        path: &str,
+        fields: &[(&str, &str)],
+        body: Bytes,
+        ends: bool,
+    ) -> (ResponseFuture, h2::SendStream<Bytes>) {
+        let head = http::Request::post(format!("http://test{path}"));
         let head = fields.iter().fold(head, |head, (name, value)| head.header(*name, *value));
         poll_fn(|context| self.calls.poll_ready(context)).await.unwrap();
         let (response, mut stream) = self.calls.send_request(head.body(()).unwrap(), false).unwrap();
@@ -186,6 +196,24 @@ async fn a_waiting_call_ends_at_its_grpc_timeout() {
         assert_eq!(client.call(&[("grpc-timeout", time)], of_domain("d")).await, Code::Ok, "{time}");
     }
     assert_eq!(client.calls.current_max_send_streams(), 1_024);
+}
+
+#[tokio::test]
+async fn a_stalled_health_check_ends_at_its_grpc_timeout() {
+    let rig = Rig::start().await;
+    let (mut client, path) = (Client::connect(rig.address).await, "/grpc.health.v1.Health/Check");
+    let (response, _stalled) = client.send_to(path, &[("grpc-timeout", "5m")], Bytes::new(), false).await;
+    let status = Status::from_header_map(timeout(PATIENCE, response).await.unwrap().unwrap().headers()).unwrap();
+    // The time limit of a body has the same code.
+    assert_eq!((status.code(), status.message()), (Code::DeadlineExceeded, "the time in grpc-timeout has passed"));
+}
+
+#[tokio::test]
+async fn a_watch_of_the_health_ends_at_its_grpc_timeout() {
+    let rig = Rig::start().await;
+    let (mut client, path) = (Client::connect(rig.address).await, "/grpc.health.v1.Health/Watch");
+    let (response, _stream) = client.send_to(path, &[("grpc-timeout", "5m")], framed(&[]), true).await;
+    assert_eq!(timeout(PATIENCE, code(response)).await.unwrap(), Code::DeadlineExceeded);
 }
 
 #[tokio::test]

@@ -102,12 +102,19 @@ impl<L: Limits> Server<L> {
         status
     }
 
-    /// Lets tonic answer a call of the health service. Its method `Watch` answers until the client cancels it.
+    /// Lets tonic answer a call of the health service. Its method `Watch` answers until the call is cancelled or expires.
     async fn call_other(&self, head: Parts, body: RecvStream, mut reply: SendResponse<Bytes>) -> Result<(), h2::Error> {
         if !head.uri.path().starts_with(HEALTH) {
             return fail(reply, Status::unimplemented("unknown method"));
         }
-        let request = match read(body, uploads::SMALL).await {
+        let fields = head.headers.clone();
+        let mut expired = pin!(deadline(&fields));
+        let message = tokio::select! {
+            biased;
+            message = read(body, uploads::SMALL) => message,
+            status = &mut expired => Err(status),
+        };
+        let request = match message {
             Ok((bytes, _room)) => Request::from_parts(head, Body::from(bytes)),
             Err(status) => return fail(reply, status),
         };
@@ -116,8 +123,10 @@ impl<L: Limits> Server<L> {
         let mut stream = reply.send_response(Response::from_parts(head, ()), body.is_end_stream())?;
         while !body.is_end_stream() {
             let frame = tokio::select! {
+                biased;
                 frame = poll_fn(|context| std::pin::Pin::new(&mut body).poll_frame(context)) => frame,
                 reason = poll_fn(|context| stream.poll_reset(context)) => return Err(reason?.into()),
+                status = &mut expired => return stream.send_trailers(into_trailers(status)),
             };
             // Tonic sends its errors as trailers.
             let Some(Ok(frame)) = frame else { break };
@@ -132,6 +141,13 @@ impl<L: Limits> Server<L> {
 
 fn fail(mut reply: SendResponse<Bytes>, status: Status) -> Result<(), h2::Error> {
     reply.send_response(status.into_http(), true).map(drop)
+}
+
+/// Returns the fields that end a response with `status`.
+fn into_trailers(status: Status) -> HeaderMap {
+    let mut fields = status.into_http::<()>().into_parts().0.headers;
+    fields.remove(CONTENT_TYPE);
+    fields
 }
 
 /// Returns the only message of a call, with its prefix. The message may have `most` bytes.
