@@ -12,6 +12,7 @@ use axum::{
 use hyper::{body::Incoming, server::conn::http1};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::watch;
+use tokio_io_timeout::TimeoutWriter;
 use tower::ServiceExt as _;
 
 use crate::{decide::Decider, envoy, forward_auth, json, listener::Listener};
@@ -21,6 +22,8 @@ const MAX_FIELDS: usize = 1_024;
 /// How long a connection may wait for the whole head of its next request. Proxies close idle connections sooner, so
 /// they never send a request just as the server closes.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long a response may wait for a client that does not read. Hyper has no such limit.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The requests that a port answers.
 pub trait Routes: Send + Sync + 'static {
@@ -65,7 +68,9 @@ pub async fn serve(listener: Listener, routes: impl Routes, decider: Arc<Decider
             let routes = Arc::clone(&routes);
             async move { Ok::<_, Infallible>(uncacheable(routes.answer(request).await)) }
         });
-        let connection = settings.serve_connection(TokioIo::new(stream), service);
+        let mut stream = TimeoutWriter::new(stream);
+        stream.set_timeout(Some(WRITE_TIMEOUT));
+        let connection = settings.serve_connection(TokioIo::new(Box::pin(stream)), service);
         async move {
             let mut connection = pin!(connection);
             let result = tokio::select! {

@@ -1,9 +1,13 @@
 //! The TCP ports: binding, accepting, and a task for each connection.
 
 use std::{
-    io::{self, ErrorKind},
+    io::{
+        self,
+        ErrorKind::{ConnectionAborted, ConnectionReset},
+    },
     mem,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -26,6 +30,9 @@ pub(crate) const MAX_CONNECTIONS: u32 = 65_536;
 const BACKLOG: u32 = 4_096;
 /// The pause after a failed accept. The connection stays in the queue, so an immediate retry would fail again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// How long a port must accept every connection before the log reports the end of a failure. Near a limit, accepts
+/// succeed and fail in turn, and each turn would otherwise cause two lines.
+const RECOVERY: Duration = Duration::from_secs(60);
 /// Lets the kernel close a connection whose peer has vanished.
 const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(60));
 
@@ -77,7 +84,9 @@ impl Listener {
         Ok(Self { name, socket, tls: None, max_connections, errors, is_failing: false, is_full: false })
     }
 
-    pub(crate) fn with_max_connections(self, most: u32) -> Self {
+    /// Sets the most open connections. Further ones are closed at once.
+    #[must_use]
+    pub fn with_max_connections(self, most: u32) -> Self {
         Self { max_connections: most as usize, ..self }
     }
 
@@ -115,14 +124,38 @@ impl Listener {
                 }
             }
         };
+        let mut recovery = pin!(sleep(RECOVERY));
         loop {
+            let may_recover = (self.is_full || self.is_failing) && connections.len() < self.max_connections;
             tokio::select! {
-                stream = self.accept() => {
+                accepted = self.socket.accept() => {
                     while connections.try_join_next().is_some() {}
-                    // Closing it lets a proxy try another instance at once. In the queue, it would wait for its timeout.
-                    if self.has_room(connections.len()) {
-                        connections.spawn(connection(stream));
+                    match accepted {
+                        Ok((stream, _)) if connections.len() < self.max_connections => {
+                            set_options(&stream);
+                            connections.spawn(connection(stream));
+                        }
+                        // Closing it lets a proxy try another instance at once. In the queue, it would time out.
+                        Ok(_surplus) => {
+                            self.note_full();
+                            recovery.set(sleep(RECOVERY));
+                        }
+                        // Only one connection is lost, because its client has left.
+                        Err(error) if matches!(error.kind(), ConnectionAborted | ConnectionReset) => {}
+                        Err(error) => {
+                            self.note_failure(&error);
+                            recovery.set(sleep(RECOVERY));
+                            tokio::select! {
+                                () = sleep(ACCEPT_PAUSE) => {}
+                                // Its file is free for the next connection.
+                                Some(_ended) = connections.join_next() => {}
+                            }
+                        }
                     }
+                }
+                () = &mut recovery, if may_recover => {
+                    (self.is_full, self.is_failing) = (false, false);
+                    tracing::info!(port = self.name, open = connections.len(), "accepting connections again");
                 }
                 // The panic hook has already reported a panic.
                 Some(_ended) = connections.join_next() => {}
@@ -133,43 +166,25 @@ impl Listener {
         while connections.join_next().await.is_some() {}
     }
 
-    /// Returns whether a new connection may join the `open` ones. If not, counts it as an error.
-    fn has_room(&mut self, open: usize) -> bool {
-        let (port, most) = (self.name, self.max_connections);
-        if open >= most {
-            self.errors.increment(1);
-            if !mem::replace(&mut self.is_full, true) {
-                tracing::error!(port, most, "too many connections; closing new ones, see --max-connections");
-            }
-        // Near the bound, each connection that ends would otherwise cause two lines.
-        } else if open <= most / 2 && mem::take(&mut self.is_full) {
-            tracing::info!(port, open, "connections are well below their bound again");
+    fn note_full(&mut self) {
+        self.errors.increment(1);
+        if !mem::replace(&mut self.is_full, true) {
+            let (port, most) = (self.name, self.max_connections);
+            tracing::error!(port, most, "too many connections; closing new ones, see --max-connections");
         }
-        open < most
     }
 
-    async fn accept(&mut self) -> TcpStream {
-        let (stream, _) = loop {
-            match self.socket.accept().await {
-                Ok(accepted) => break accepted,
-                // Only one connection is lost, because its client has left.
-                Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) => {}
-                Err(error) => {
-                    self.errors.increment(1);
-                    if !mem::replace(&mut self.is_failing, true) {
-                        tracing::error!(port = self.name, %error, "cannot accept connections; retrying");
-                    }
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            }
-        };
-        if mem::take(&mut self.is_failing) {
-            tracing::info!(port = self.name, "accepting connections again");
+    fn note_failure(&mut self, error: &io::Error) {
+        self.errors.increment(1);
+        if !mem::replace(&mut self.is_failing, true) {
+            tracing::error!(port = self.name, %error, "cannot accept connections; retrying");
         }
-        if let Err(error) = stream.set_nodelay(true).and(SockRef::from(&stream).set_tcp_keepalive(&KEEP_ALIVE)) {
-            tracing::debug!(%error, "cannot set the options of a connection");
-        }
-        stream
+    }
+}
+
+fn set_options(stream: &TcpStream) {
+    if let Err(error) = stream.set_nodelay(true).and(SockRef::from(stream).set_tcp_keepalive(&KEEP_ALIVE)) {
+        tracing::debug!(%error, "cannot set the options of a connection");
     }
 }
 

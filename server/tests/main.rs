@@ -4,6 +4,8 @@
 #![allow(clippy::disallowed_methods, reason = "tests of processes run in real time")]
 
 mod bans;
+#[cfg(target_os = "linux")]
+mod connections;
 mod costs;
 mod counts;
 mod curl;

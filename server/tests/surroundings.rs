@@ -31,7 +31,9 @@ fn a_failed_accept_is_logged_counted_and_repeated() {
     let idle = idle_connections(&server, 100);
     server.wait_for_log("cannot accept connections; retrying port=\"grpc\"", 1);
     drop(idle);
-    server.wait_for_log("accepting connections again", 1);
+    let mut next = TcpStream::connect(server.address("grpc")).unwrap();
+    next.set_read_timeout(Some(PATIENCE)).unwrap();
+    assert_ne!(next.read(&mut [0; 64]).unwrap(), 0, "the server sends its HTTP/2 settings");
     assert!(server.metric(r#"peerlimit_server_accept_errors_total{port="grpc"}"#).unwrap() >= 1.0);
 }
 
@@ -49,7 +51,7 @@ fn connections_beyond_the_bound_are_closed_and_counted() {
     assert_eq!(open.iter().map(Option::is_some).collect::<Vec<_>>(), [&[true; 8][..], &[false; 3]].concat());
     assert_eq!(server.metric(r#"peerlimit_server_accept_errors_total{port="grpc"}"#), Some(3.0));
     drop(open);
-    eventually("the log reports the end", || connect().is_some() && server.log().contains("below their bound again"));
+    eventually("the port has room", || connect().is_some());
     assert_eq!(server.log().matches("too many connections").count(), 1);
 }
 

@@ -8,13 +8,15 @@ mod call;
 use std::{
     fmt::Display,
     future::{pending, poll_fn},
+    pin::pin,
     sync::Arc,
     task::{Context, Poll, Waker},
     time::Duration,
 };
 
+use anyhow::Context as _;
 use bytes::Bytes;
-use h2::server::Connection;
+use h2::{Ping, PingPong, server::Connection};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -45,6 +47,10 @@ const WINDOW: u32 = (uploads::MAX_WAITING * uploads::SMALL + proto::MAX_MESSAGE)
 const MAX_FIELDS_LEN: u32 = 16 << 10;
 /// How long a new connection may stay silent.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The pause between the answer to a ping and the next ping.
+const PING_GAP: Duration = Duration::from_secs(60);
+/// How long a client may take to answer a ping.
+const PING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The rate limit service behind the port.
 pub trait Limits: Send + Sync + 'static {
@@ -111,18 +117,22 @@ impl<L: Limits> Server<L> {
             connection = timeout(HANDSHAKE_TIMEOUT, handshake) => connection??,
             _ = stop.changed() => return Ok(()),
         };
+        let mut pings = pin!(keep_alive(connection.ping_pong().context("the connection cannot send pings")?));
         tokio::select! {
             biased;
             // First, because a busy connection uses up the budget of its task, after which tokio polls no timer.
             _ = stop.changed() => {}
             () = after(self.lifetime.age) => {}
             result = self.answer_calls(&mut connection) => return Ok(result?),
+            // Last, so that an answer that has arrived is read before its timeout is checked.
+            result = &mut pings => return result,
         }
         connection.graceful_shutdown();
         tokio::select! {
             biased;
             () = after(self.lifetime.grace) => anyhow::bail!("calls are still open after the grace period"),
             result = self.answer_calls(&mut connection) => Ok(result?),
+            result = pings => result,
         }
     }
 
@@ -153,6 +163,14 @@ impl<L: Limits> Server<L> {
             }
         })
         .await
+    }
+}
+
+/// Sends pings until one fails. TCP keep-alive would miss a client that hangs, because its kernel still answers.
+async fn keep_alive(mut pings: PingPong) -> anyhow::Result<()> {
+    loop {
+        sleep(PING_GAP).await;
+        timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await.context("the client has not answered a ping")??;
     }
 }
 
