@@ -205,7 +205,8 @@ impl Search<'_> {
         let (table, scope, tat) = (self.table, self.table.tiers.scope_of(seat.quota_id()), seat.tat());
         let is_published = seat.is_published(table.is_attached());
         let is_full = table.full_again(tat, seat.digest()).is_full_since(self.now);
-        if is_published && (is_full || table.has_expired(seat, self.now)) {
+        // The calendar is asked first, because it has to record that counts of a past window may be gone.
+        if is_published && (table.has_expired(seat, self.now) || is_full) {
             return Some(Loss::Nothing);
         }
         if self.last_spec.as_ref().is_none_or(|spec| spec.index() != scope) {

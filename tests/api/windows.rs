@@ -149,6 +149,36 @@ fn clock_that_is_set_back_resets_no_count() {
     }
 }
 
+/// An idle limiter cannot tell whether the clock was set before or after its former time had passed midnight.
+#[test]
+fn step_back_that_is_noticed_late_keeps_each_day_apart() {
+    for set_after in [HOUR / 6, HOUR * 9 / 2] {
+        let (limiter, clock) = limiter_at(DAILY, MARCH + HOUR * 20);
+        assert!(limiter.check_n("ann", 10).allowed);
+        clock.advance(set_after);
+        clock.set_date(UNIX_EPOCH + MARCH + HOUR * 18 + set_after);
+        clock.advance(HOUR * 5 - set_after);
+        let refusal = limiter.check("ann");
+        assert_eq!((refusal.allowed, refusal.retry_after), (false, Some(HOUR)), "{set_after:?}");
+        clock.advance(HOUR * 2);
+        assert!(limiter.check_n("ann", 10).allowed && !limiter.allow("ann"), "{set_after:?}");
+    }
+}
+
+#[test]
+fn step_back_never_returns_to_a_day_whose_counts_are_gone() {
+    let (limiter, clock) = limiter_at(DAILY, MARCH + HOUR * 20);
+    assert!(limiter.check_n("ann", 10).allowed);
+    clock.advance(HOUR * 9 / 2);
+    // Only token buckets have requests on the second day. They displace the count of the first.
+    flood(&limiter);
+    clock.set_date(UNIX_EPOCH + MARCH + HOUR * 22);
+    clock.advance(HOUR);
+    assert_eq!(limiter.check_n("ann", 10).reset_after, DAY + HOUR);
+    clock.advance(HOUR * 2);
+    assert!(!limiter.allow("ann"));
+}
+
 #[test]
 fn short_windows_keep_resetting_after_the_clock_is_set_back() {
     let (limiter, clock) = limiter_at(Quota::per_calendar(1, Window::Second), MARCH);

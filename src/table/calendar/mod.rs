@@ -92,6 +92,7 @@ impl Offset {
 struct Known {
     offset: Offset,
     from: Timestamp,
+    /// For the clock that this node follows: when it last chose a window by it, or found a count expired.
     until: Timestamp,
     /// The number of jumps of this node's clock before it first followed this one. For a peer's clock, 0 if it is the
     /// first that any peer has reported.
@@ -163,6 +164,8 @@ impl Calendar {
     const CACHED: u64 = 2_048;
     /// The maximum number of former clocks, and of different clocks of peers.
     const MAX_CLOCKS: usize = 8;
+    /// A use of this node's clock is recorded if the last record is this old.
+    const OBSERVATION_GAP: Duration = Duration::from_secs(1);
     /// For how long a peer's clock counts after its last report.
     const PEER_CLOCK_TTL: Duration = Duration::from_secs(60 * 60);
 
@@ -220,10 +223,11 @@ impl Calendar {
         }
     }
 
-    /// Returns the known clocks, after recording a jump of this node's clock.
+    /// Returns the known clocks, after recording the use or a jump of this node's clock.
     fn clocks(&self, now: Timestamp) -> RwLockReadGuard<'_, Clocks> {
         let clocks = self.clocks.read();
-        if clocks.own.is_some_and(|own| own.offset.is_near(self.offset())) {
+        let is_recent = |own: &Known| now.saturating_since(own.until) < Self::OBSERVATION_GAP;
+        if clocks.own.filter(is_recent).is_some_and(|own| own.offset.is_near(self.offset())) {
             return clocks;
         }
         drop(clocks);
@@ -286,7 +290,7 @@ impl Calendar {
         clocks.observe(offset, now);
         let ((window, changes), jumps) = (clocks.current(offset, kind, quota.anchor(), now), clocks.jumps);
         // A peer's report may change the result, so calculate it again each second.
-        let valid_until = changes.min(now.saturating_add(Duration::from_secs(1)));
+        let valid_until = changes.min(now.saturating_add(Self::OBSERVATION_GAP));
         let words = [key, offset.0.cast_unsigned(), valid_until.raw(), window.id.raw(), window.end.raw()];
         cache[Self::place_of(key)].write(words);
         let has_jumped = mem::replace(&mut clocks.logged_jumps, jumps) != jumps;
@@ -303,7 +307,10 @@ impl Clocks {
     fn observe(&mut self, offset: Offset, now: Timestamp) {
         let own = self.own.get_or_insert(Known { offset, from: now, until: now, order: 0 });
         if !own.offset.is_near(offset) {
-            let replaced = Known { until: now, ..*own };
+            // An idle node cannot know when its clock jumped, so the jump is dated to the last use of the former clock.
+            // No count was added or dropped after that. The last use is less than two gaps after the recorded one.
+            let until = now.min(own.until.saturating_add(2 * Calendar::OBSERVATION_GAP));
+            let replaced = Known { until, ..*own };
             // A jump that undoes an earlier one continues the clock from before it.
             let resumed = self.former.iter().position(|former| former.offset.is_near(offset));
             self.jumps += 1;
@@ -315,6 +322,7 @@ impl Clocks {
             }
             self.former.push(replaced);
         }
+        own.until = own.until.max(now);
     }
 
     fn note(&mut self, mut peer: Known) {
