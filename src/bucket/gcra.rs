@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    Decision, Missing, Quota, Tat, Timestamp,
+    Decision, Missing, Quota, Tat, Timestamp, Window,
     level::{saturate, ticks_to_duration},
     timestamp::TICKS_PER_NANO,
 };
@@ -50,6 +50,15 @@ impl Gcra {
     /// Returns the values that a scope stores: interval, price, tolerance and burst.
     pub(crate) const fn parts(&self) -> [u64; 4] {
         [self.interval, self.price, self.tolerance, self.burst]
+    }
+
+    /// Returns a quota with this rate and capacity, without a share or a reserve. For a count, the caller names the
+    /// `window`; the result is `None` without one.
+    pub(crate) fn quota(&self, window: Option<Window>) -> Option<Quota> {
+        let capacity = self.debt_limit / 2;
+        let (burst, refill) = (capacity / self.interval, ticks_to_duration(capacity).min(Quota::MAX_REFILL_TIME));
+        let quota = if self.is_window { Quota::calendar(burst, window?) } else { Quota::new(burst, refill) }.ok()?;
+        Some(if self.burst + self.kept() < burst { quota.refuse_all() } else { quota })
     }
 
     pub(crate) const fn is_window(&self) -> bool {

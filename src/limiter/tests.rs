@@ -1,5 +1,7 @@
 //! Tests that decisions stay correct when threads are interrupted and when background tasks panic.
 
+mod reloads;
+
 use std::{
     net::SocketAddr,
     sync::{

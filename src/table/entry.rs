@@ -75,7 +75,7 @@ impl Access<'_> {
         if seat.map_or(meter.quota_id.is_tier(), |seat| seat.quota_id() != meter.quota_id)
             && let Some(spec) = table.scopes.get(meter.scope)
         {
-            (entry.meter, entry.tier) = table.current_meter(&spec, meter);
+            (entry.meter, entry.tier) = table.current_meter(&spec, meter, digest);
             if let Some(seat) = &seat {
                 (entry.meter, entry.pending) = table.view(seat, &spec, entry.meter, now);
             }

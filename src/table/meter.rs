@@ -106,13 +106,6 @@ impl Meter {
         [interval, price, tolerance, burst, self.push_weight, ids]
     }
 
-    /// Returns [`Meter::words`], followed by the [`Quota::calendar_word`].
-    pub(super) fn words_with_calendar(&self, quota: &Quota) -> [u64; Self::WORDS + 1] {
-        let mut words = [quota.calendar_word(); Self::WORDS + 1];
-        words[..Self::WORDS].copy_from_slice(&self.words());
-        words
-    }
-
     /// Returns the meter of a node without peers.
     pub(super) fn local(scope: ScopeIndex, quota_id: QuotaId, quota: &Quota, name: &'static str) -> Self {
         Self { scope, quota_id, gcra: Gcra::new(quota), push_weight: 0, name }

@@ -28,7 +28,7 @@
 //! | `shared_buckets`, `shortage` | keys that the table has no room for, and the warning about them |
 //! | `meter` | a quota in the form in which decisions use it |
 //! | `filter` | the quick test for keys that have no rule and no ban |
-//! | `shared_words` | values that are read without a lock |
+//! | `shared_words`, `shared_quota` | values that are read without a lock |
 //! | `sync` | locks and atomics |
 //!
 //! The subfolders determine which meter applies to a request, and whether its bucket decides at all.
@@ -62,6 +62,7 @@ mod real_levels;
 mod rules;
 mod scopes;
 mod shared_buckets;
+mod shared_quota;
 mod shared_words;
 mod shortage;
 // Locks and atomics. The loom models in the folder `models` use loom's versions instead.
@@ -98,6 +99,8 @@ pub use meter::{Meter, QuotaId, ScopeIndex};
 pub use publish::BucketUse;
 pub use rules::{Named, OwnLimit, Plan, Rules, RulesError, ScopeSettings, Terms};
 pub use scopes::{ScopeSpec, Scopes};
+#[cfg(test)]
+pub(crate) use shared_words::interrupts;
 pub use tiers::{Adopt, KeyQuota};
 
 use index::Index;

@@ -25,15 +25,23 @@ impl<const N: usize> SharedWords<N> {
 
     #[inline(always)]
     pub(super) fn read(&self) -> [u64; N] {
+        self.read_from(0)
+    }
+
+    /// Returns `M` of the words, beginning with the one at `first`.
+    #[inline(always)]
+    pub(super) fn read_from<const M: usize>(&self, first: usize) -> [u64; M] {
         loop {
             // Acquire pairs with the Release in `write`, so the active copy is seen fully written.
             let version = self.version.load(Acquire);
             let place = &self.places[(version & 1) as usize];
-            let words = std::array::from_fn(|at| place[at].load(Relaxed));
+            let words = std::array::from_fn(|at| place[first + at].load(Relaxed));
             // Pairs with the fence in `write`: if the loads above saw data from a newer write, the version check below
             // fails.
             fence(Acquire);
             if self.version.load(Relaxed) == version {
+                #[cfg(test)]
+                interrupts::after(interrupts::Step::Read);
                 return words;
             }
         }
@@ -47,8 +55,12 @@ impl<const N: usize> SharedWords<N> {
             place.store(word, Relaxed);
         }
         self.version.store(next, Release);
+        #[cfg(test)]
+        interrupts::after(interrupts::Step::Write);
     }
 }
 
+#[cfg(test)]
+pub(crate) mod interrupts;
 #[cfg(test)]
 mod tests;

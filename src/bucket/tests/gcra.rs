@@ -24,6 +24,16 @@ proptest! {
     }
 
     #[test]
+    fn quota_is_recovered_without_share_and_reserve(quota in quotas(), keep in 0..9_u64, refuses in any::<bool>()) {
+        let (burst, whole) = (quota.burst_size(), Gcra::new(&if refuses { quota.refuse_all() } else { quota }));
+        let used = whole.with_share(1, 2).keeping(keep);
+        let recovered = Gcra::new(&used.quota(None).expect("a bucket needs no window"));
+        prop_assert_eq!((recovered.most_missing(), recovered.sized_as(&used).burst()), (2 * burst, used.burst()));
+        // The refill time is a whole number of nanoseconds.
+        prop_assert!(recovered.interval().abs_diff(whole.interval()) <= 16_u64.div_ceil(burst));
+    }
+
+    #[test]
     fn exactly_the_remaining_permits_are_admitted(state in states()) {
         let State { quota, gcra, tat, now } = state;
         let remaining = gcra.refused(tat, now, 1).remaining;

@@ -14,7 +14,7 @@ use crate::{
     bucket::{Decision, Quota, Tat, Timestamp, Window},
     crdt::Digest,
     table::{
-        KeyQuota, Meter, Named, Plan, ScopeSpec, Table, group::Seat, shared_words::SharedWords, sync::OnceLock,
+        KeyQuota, Meter, Named, Plan, ScopeSpec, Table, group::Seat, shared_quota::SharedQuota, sync::OnceLock,
         tiers::Tier,
     },
 };
@@ -22,24 +22,17 @@ use crate::{
 /// The tier of a scope whose own quota is for a calendar window.
 #[derive(Debug, Default)]
 pub(in crate::table) struct ScopeWindow {
-    /// The local meter of the tier, followed by the [`Quota::calendar_word`]. All zeros while there is no tier. Writers
-    /// hold the lock of `tier`.
-    words: OnceLock<Box<SharedWords<{ Meter::WORDS + 1 }>>>,
+    /// Empty while there is no tier. Writers hold the lock of `tier`.
+    quota: OnceLock<Box<SharedQuota>>,
     tier: Mutex<Option<Arc<Tier>>>,
 }
 
 impl ScopeWindow {
-    #[inline(always)]
-    fn read(&self, name: &'static str) -> Option<(Meter, u64)> {
-        let [meter @ .., calendar] = self.words.get()?.read();
-        (calendar != 0).then(|| (Meter::of_window(meter, name), calendar))
-    }
-
     /// Releases the tier, after the scope's quota has changed.
     pub(in crate::table) fn clear(&self) {
         let mut tier = self.tier.lock();
-        if let Some(words) = tier.take().and(self.words.get()) {
-            words.write([0; Meter::WORDS + 1]);
+        if let Some(quota) = tier.take().and(self.quota.get()) {
+            quota.set(None);
         }
     }
 }
@@ -58,23 +51,22 @@ impl Table {
         self.tiers.lacks_room()
     }
 
-    /// Returns the local meter of a scope's own quota, if that is for a calendar window. Creates its tier if necessary.
+    /// Returns a scope's own quota and its local meter, if it is for a calendar window. Creates its tier if necessary.
     ///
     /// If there is no room for the tier, returns `None`, and the scope decides with its token bucket.
-    pub(in crate::table) fn window_meter(&self, spec: &ScopeSpec) -> Option<Meter> {
+    pub(in crate::table) fn window_meter(&self, spec: &ScopeSpec) -> Option<(Meter, Quota)> {
         if !spec.controls().has_window() {
             return None;
         }
-        if let Some((meter, _)) = spec.window.read(spec.name()) {
-            return Some(meter);
+        if let Some(current) = spec.window.quota.get().and_then(|quota| quota.get(spec.name())) {
+            return Some(current);
         }
         let mut held = spec.window.tier.lock();
         let quota = Some(spec.quota()).filter(|quota| quota.window().is_some())?;
         self.calendar.note_use();
         let tier = self.tiers.foreign(spec, KeyQuota::new(Some(spec.id().of_own_quota()), quota))?;
-        let words = tier.meter.words_with_calendar(&quota);
-        spec.window.words.get_or_init(|| Box::new(SharedWords::new([0; Meter::WORDS + 1]))).write(words);
-        Some(Meter { name: spec.name(), ..held.insert(tier).meter })
+        spec.window.quota.get_or_init(Box::default).set(Some((tier.meter, quota)));
+        Some((Meter { name: spec.name(), ..held.insert(tier).meter }, quota))
     }
 
     /// The fast path: decides on a key that has no [terms](Table::may_have_terms) of its own. Returns `None`, and
@@ -90,11 +82,16 @@ impl Table {
     ) -> Option<Decision> {
         let (meter, mut calendar) = match named.plan {
             Some(plan) => plan.window()?,
-            None => spec.window.read(spec.name())?,
+            None => spec.window.quota.get()?.window(spec.name())?,
         };
         let mut meter = self.scopes.in_cluster(meter);
         if named.limit.is_some() || named.start_day.is_some() {
-            let quota = named.applied_to(named.plan.map_or_else(|| Some(spec.quota()), Plan::quota)?);
+            let quota = named.plan.map_or_else(|| Some(spec.quota()), Plan::quota)?;
+            // The quota may have changed to another window since its meter was read.
+            if quota.calendar_word() != calendar {
+                return None;
+            }
+            let quota = named.applied_to(quota);
             if let Some(limit) = named.limit.filter(|limit| limit.fits(&quota)) {
                 meter = Meter::of_window(self.meter_with_limit(limit, &quota, digest).words(), meter.name);
             }

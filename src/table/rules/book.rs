@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::{
     bucket::Quota,
     crdt::{Digest, ScopeId},
-    table::{Meter, Outcome, Override, Tally, shared_words::SharedWords, tiers::Tier},
+    table::{Meter, Outcome, Override, Tally, shared_quota::SharedQuota, tiers::Tier},
     time_zones::ZoneId,
 };
 
@@ -75,10 +75,8 @@ pub struct Plan {
     id: Option<ScopeId>,
     /// The name in decisions: `scope/plan`, or `plan` in the default scope.
     policy: &'static str,
-    /// The local meter of the plan's tier, followed by the [`Quota::calendar_word`]. All zeros while the rules lack the
-    /// plan. Writers hold `Table::loading_rules`.
-    meter: SharedWords<{ Meter::WORDS + 1 }>,
-    quota: SharedWords<4>,
+    /// Empty while the rules lack the plan. Writers hold `Table::loading_rules`.
+    quota: SharedQuota,
     tally: Tally,
     /// The totals that [`Plan::take_outcomes`] has last seen.
     reported: Mutex<[u64; Outcome::ALL.len()]>,
@@ -86,15 +84,11 @@ pub struct Plan {
 
 impl Plan {
     pub(super) fn new(id: Option<ScopeId>, policy: &'static str) -> Self {
-        let (meter, quota) = (SharedWords::new([0; Meter::WORDS + 1]), SharedWords::new([0; 4]));
-        Self { id, policy, meter, quota, tally: Tally::default(), reported: Mutex::default() }
+        Self { id, policy, quota: SharedQuota::default(), tally: Tally::default(), reported: Mutex::default() }
     }
 
     pub(super) fn set_tier(&self, tier: Option<(&Tier, Quota)>) {
-        if let Some((_, quota)) = tier {
-            self.quota.write(quota.words());
-        }
-        self.meter.write(tier.map_or([0; Meter::WORDS + 1], |(tier, quota)| tier.meter.words_with_calendar(&quota)));
+        self.quota.set(tier.map(|(tier, quota)| (tier.meter, quota)));
     }
 
     /// Returns the id by which peers know the plan; `None` for the quotas of single keys.
@@ -113,29 +107,27 @@ impl Plan {
     }
 
     /// Returns the plan's quota, or `None` if the rules no longer have the plan.
-    pub fn quota(&self) -> Option<Quota> {
-        self.meter().map(|_| Quota::from_words(self.quota.read()))
-    }
-
-    /// Returns the meter for a node without peers, or `None` if the rules no longer have the plan.
     #[inline]
-    pub(in crate::table) fn meter(&self) -> Option<Meter> {
-        let [meter @ .., _calendar] = self.meter.read();
-        Some(Meter::from_words(meter, self.policy)).filter(|meter| meter.quota_id.is_tier())
+    pub fn quota(&self) -> Option<Quota> {
+        self.quota.quota()
     }
 
-    /// Like [`Plan::meter`], but returns `None` for a calendar window.
+    /// Returns the meter for a node without peers and its quota, or `None` if the rules no longer have the plan.
+    #[inline]
+    pub(super) fn meter(&self) -> Option<(Meter, Quota)> {
+        self.quota.get(self.policy)
+    }
+
+    /// Returns the [meter](Plan::meter) of a token bucket.
     #[inline(always)]
     pub(super) fn bucket(&self) -> Option<Meter> {
-        let [meter @ .., calendar] = self.meter.read();
-        Some(Meter::of_bucket(meter, self.policy)).filter(|meter| meter.quota_id.is_tier() && calendar == 0)
+        self.quota.bucket(self.policy)
     }
 
-    /// Like [`Plan::meter`], but returns `None` for a token bucket. Also returns the [`Quota::calendar_word`].
+    /// Returns the [meter](Plan::meter) of a calendar window, and the [`Quota::calendar_word`].
     #[inline(always)]
     pub(in crate::table) fn window(&self) -> Option<(Meter, u64)> {
-        let [meter @ .., calendar] = self.meter.read();
-        (calendar != 0).then(|| (Meter::of_window(meter, self.policy), calendar))
+        self.quota.window(self.policy)
     }
 
     /// Returns the counts of the plan's requests.

@@ -148,6 +148,8 @@ impl Table {
         }
         let book = Arc::new(self.bind(spec, &former, prepared));
         let was_assigned = spec.controls().set_book(Arc::clone(&book), |key| spec.digest(key));
+        // Only now, because a rule for a key may replace its plan; see `Table::terms`.
+        book.retired.iter().filter_map(Weak::upgrade).for_each(|plan| plan.set_tier(None));
         if !book.quotas.is_empty() || !former.quotas.is_empty() {
             // Keeps the scope's quota from changing while buckets move to it.
             let _changing = self.scopes.changing.lock();
@@ -180,7 +182,7 @@ impl Table {
         tracing::info!(scope = spec.name(), rules = book.count, "rules changed");
     }
 
-    /// Creates the tiers of new rules, and updates the plans that callers may hold.
+    /// Creates the tiers of new rules, and updates their plans, which callers may hold.
     fn bind(&self, spec: &ScopeSpec, former: &RuleBook, prepared: Prepared) -> RuleBook {
         let Prepared { checked, fingerprint, quotas, _existing } = prepared;
         let known = former.all_plans().cloned().chain(former.retired.iter().filter_map(Weak::upgrade));
@@ -201,10 +203,7 @@ impl Table {
             }
             book.quotas.push(Assignment { tier, plan, quota: *with_zone });
         }
-        for plan in known.values() {
-            plan.set_tier(None);
-            book.retired.push(Arc::downgrade(plan));
-        }
+        book.retired.extend(known.values().map(Arc::downgrade));
         let Checked { keys, longest_ban_millis, lockout_millis, .. } = checked;
         RuleBook { keys, longest_ban_millis, lockout_millis, ..book }
     }

@@ -29,6 +29,8 @@ pub struct Terms<'a> {
     pub is_refundable: bool,
     is_shadow: bool,
     source: Source<'a>,
+    /// The quota of the source when the terms were looked up.
+    quota: Quota,
     /// What the caller has named. It has a limit only if that applies.
     named: Named<'a>,
 }
@@ -38,16 +40,6 @@ enum Source<'a> {
     Scope,
     Caller(&'a Plan),
     Rules(Assignment),
-}
-
-impl Source<'_> {
-    fn quota(&self, spec: &ScopeSpec) -> Quota {
-        match self {
-            Self::Scope => spec.quota(),
-            Self::Caller(plan) => plan.quota().unwrap_or_else(|| spec.quota()),
-            Self::Rules(own) => own.quota,
-        }
-    }
 }
 
 impl Table {
@@ -81,18 +73,21 @@ impl Table {
         clock: impl Fn() -> Timestamp,
     ) -> Terms<'a> {
         let (controls, mut named) = (spec.controls(), named.into());
-        let (fixed, assignment) = controls.of_key(key, digest);
-        let (mut meter, source) = match (assignment, named.plan.and_then(|plan| Some((plan.meter()?, plan)))) {
-            (Some(own), _) => (self.scopes.in_cluster(own.meter()), Source::Rules(own)),
-            (None, Some((meter, plan))) => (self.scopes.in_cluster(meter), Source::Caller(plan)),
-            (None, None) => (
-                self.window_meter(spec).map_or_else(|| spec.meter(), |meter| self.scopes.in_cluster(meter)),
-                Source::Scope,
-            ),
+        let of_plan = || named.plan.and_then(|plan| Some((plan.meter()?, plan)));
+        // A reload sets its plans, then its rules for keys, and then removes the other plans. So a key that changes
+        // between a plan and a rule finds one of them, if a missing plan is looked up both before and after the rule.
+        let (planned, (fixed, assignment)) = (of_plan(), controls.of_key(key, digest));
+        let (mut meter, quota, source) = if let Some(own) = assignment {
+            (self.scopes.in_cluster(own.meter()), own.quota, Source::Rules(own))
+        } else if let Some(((meter, quota), plan)) = planned.or_else(of_plan) {
+            (self.scopes.in_cluster(meter), quota, Source::Caller(plan))
+        } else if let Some((meter, quota)) = self.window_meter(spec) {
+            (self.scopes.in_cluster(meter), quota, Source::Scope)
+        } else {
+            (spec.meter(), spec.quota(), Source::Scope)
         };
         let mut window = None;
         if meter.gcra.is_window() || named.limit.is_some() {
-            let quota = source.quota(spec);
             named.limit = named.limit.filter(|limit| limit.fits(&quota) && !matches!(source, Source::Rules(_)));
             let quota = named.applied_to(quota);
             if let Some(limit) = named.limit {
@@ -100,8 +95,6 @@ impl Table {
             }
             window = self.calendar.current(&quota, clock()).filter(|_| meter.gcra.is_window());
         }
-        // The quota has just changed to a token bucket, after its meter was read.
-        let meter = if meter.gcra.is_window() && window.is_none() { spec.meter() } else { meter };
         let meter = meter.keeping(keep);
         let limit = meter.gcra.burst();
         let imposed = match fixed {
@@ -123,6 +116,7 @@ impl Table {
             is_refundable: false,
             is_shadow: controls.is_shadow(),
             source,
+            quota,
             named,
         }
     }
@@ -142,7 +136,7 @@ impl Table {
         let is_own_window = plan == Some(spec.id().of_own_quota()) && window == spec.quota().window();
         let meter = if let Some(own) = spec.controls().assignment_for(digest, plan, window) {
             self.scopes.in_cluster(own.meter())
-        } else if let Some(meter) = is_own_window.then(|| self.window_meter(&spec)).flatten() {
+        } else if let Some((meter, _)) = is_own_window.then(|| self.window_meter(&spec)).flatten() {
             self.scopes.in_cluster(meter)
         } else {
             named.map_or_else(|| spec.meter(), |tier| Meter { name: spec.name(), ..self.meter_of(&tier) })
@@ -186,7 +180,7 @@ impl Table {
 impl Terms<'_> {
     /// Returns the quota of the request.
     pub fn quota(&self) -> Quota {
-        self.named.applied_to(self.source.quota(self.spec))
+        self.named.applied_to(self.quota)
     }
 
     /// Returns the name of the key's plan, or `None` if it has the scope's quota.

@@ -119,8 +119,9 @@ struct Registry {
     by_quota: BTreeMap<TierKey, usize>,
     /// For each request id, the index of the tier that was last added or learned, or of any other once that is freed.
     by_request_id: HashMap<ScopeId, usize>,
-    /// Reused oldest first, so that a thread with an outdated meter hardly ever finds another tier at its index.
-    free: VecDeque<usize>,
+    /// Reused oldest first, and only once every index has been used. So a thread with an outdated meter finds another
+    /// tier at its index only if thousands of tiers were added while it was stalled.
+    free: VecDeque<u16>,
     foreign: usize,
     /// Whether the last foreign tier did not fit.
     lacks_room: bool,
@@ -240,7 +241,14 @@ impl Tiers {
         {
             return tier;
         }
-        let index = registry.free.pop_front().unwrap_or_else(|| {
+        if registry.by_index.is_empty() {
+            // Reloads use every index in turn, and must not make the memory grow.
+            registry.by_index.reserve_exact(2 * Self::MAX);
+            registry.free.reserve_exact(2 * Self::MAX);
+        }
+        let reused =
+            if registry.by_index.len() < 2 * Self::MAX { None } else { registry.free.pop_front().map(usize::from) };
+        let index = reused.unwrap_or_else(|| {
             registry.by_index.push(None);
             registry.by_index.len() - 1
         });
@@ -282,7 +290,7 @@ impl Tiers {
             } else {
                 registry.by_quota.remove(&tier.quota.key_in(tier.meter.scope));
                 registry.by_request_id.remove(&tier.request_id);
-                registry.free.push_back(index);
+                registry.free.push_back(index as u16);
                 *place = None;
             }
         }

@@ -34,8 +34,19 @@ impl Table {
     }
 
     /// Returns the current form of a meter that may be outdated, and its tier.
-    pub(in crate::table) fn current_meter(&self, spec: &ScopeSpec, meter: &Meter) -> (Meter, Option<Arc<Tier>>) {
-        let tier = self.tiers.get(meter.quota_id).filter(|tier| tier.meter.scope == meter.scope);
+    ///
+    /// A meter does not hold its tier, which may thus be freed while a thread is stalled. The request then keeps its
+    /// quota in a foreign tier. The scope's quota may be far lower or higher, so it applies only if there is no room.
+    pub(in crate::table) fn current_meter(
+        &self,
+        spec: &ScopeSpec,
+        meter: &Meter,
+        digest: Digest,
+    ) -> (Meter, Option<Arc<Tier>>) {
+        let tier = self.tiers.get(meter.quota_id).filter(|tier| tier.meter.scope == meter.scope).or_else(|| {
+            let quota = meter.quota_id.is_tier().then(|| meter.gcra.quota(digest.window().kind()))??;
+            self.tiers.foreign(spec, KeyQuota::new(None, quota))
+        });
         let current = tier.as_ref().map_or_else(|| spec.meter(), |tier| self.meter_of(tier));
         (Meter { name: meter.name, gcra: current.gcra.sized_as(&meter.gcra), ..current }, tier)
     }
