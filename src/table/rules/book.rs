@@ -107,7 +107,6 @@ impl Plan {
     }
 
     /// Returns the plan's quota, or `None` if the rules no longer have the plan.
-    #[inline]
     pub fn quota(&self) -> Option<Quota> {
         self.quota.quota()
     }
