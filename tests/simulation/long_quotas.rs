@@ -3,6 +3,7 @@
 mod bans;
 mod conservative;
 mod deploys;
+mod large;
 mod partitions;
 mod plans;
 mod refunds;
@@ -19,7 +20,7 @@ use crate::sim::{cluster::Cluster, network::Link, play_seeds};
 const DAILY: Quota = Quota::per_day(100);
 /// The scope of these tests. Nodes create it after they have become ready.
 const PAID: &str = "paid";
-/// The number of addresses. A deploy uses a new one for each node.
+/// The least number of addresses. A deploy uses a new one for each node.
 const ADDRESSES: usize = 24;
 
 const fn secs(secs: u64) -> Duration {
@@ -46,7 +47,7 @@ struct Service {
 impl Service {
     /// Starts `size` nodes, and waits until they count as established.
     fn new(seed: u64, size: usize, quota: Quota, tune: fn(&mut EngineConfig)) -> Self {
-        let cluster = Cluster::new(seed, ADDRESSES, quota, Link::LAN, tune);
+        let cluster = Cluster::new(seed, ADDRESSES.max(3 * size), quota, Link::LAN, tune);
         let mut service = Self {
             cluster,
             seed,

@@ -24,7 +24,7 @@ fn slices(files: &[Vec<u8>]) -> Vec<Option<&[u8]>> {
 
 impl Service {
     /// Closes nodes at the same time, and returns their last snapshots.
-    fn close(&mut self, nodes: &[usize]) -> Vec<Vec<u8>> {
+    pub(super) fn close(&mut self, nodes: &[usize]) -> Vec<Vec<u8>> {
         self.cluster.last_files = Some(Default::default());
         nodes.iter().for_each(|node| self.cluster.leave(*node));
         self.nodes.retain(|node| !nodes.contains(node));
@@ -43,7 +43,7 @@ impl Service {
     }
 
     #[track_caller]
-    fn check_sums(&mut self) {
+    pub(super) fn check_sums(&mut self) {
         self.run(secs(6));
         self.check();
         assert_eq!(self.partial_merges(), 0, "seed {}", self.seed);

@@ -1,0 +1,90 @@
+//! Many nodes with a monthly quota and snapshots.
+
+use peerlimit::{Quota, Window};
+use rand::seq::SliceRandom;
+
+use super::{Service, millis, play, secs};
+
+const NODES: usize = 100;
+const KEYS: u64 = 5_000;
+const MONTHLY: Quota = Quota::per_calendar(1_000, Window::Month);
+
+impl Service {
+    /// Uses every key on one of these nodes, and refunds a part of every tenth request.
+    fn serve(&mut self, nodes: &[usize]) {
+        let mut nodes = nodes.to_vec();
+        nodes.shuffle(&mut self.cluster.rng);
+        for (key, node) in (0..KEYS).zip(nodes.into_iter().cycle()) {
+            self.spend(node, key..key + 1, 10);
+            if key % 10 == 0 {
+                self.run(millis(2));
+                self.refund(node, key, 7);
+            }
+        }
+    }
+
+    /// Starts one node for each file, all at the same instant, and waits until they are ready.
+    fn start_together(&mut self, files: &[Vec<u8>]) {
+        let nodes: Vec<usize> = (self.next_address..).take(files.len()).collect();
+        self.next_address += nodes.len();
+        self.cluster.seeds.clone_from(&nodes);
+        nodes.iter().zip(files).for_each(|(node, file)| self.cluster.start_with(*node, [&**file]));
+        for node in nodes {
+            self.await_ready(node);
+            self.create_scope(node);
+        }
+    }
+}
+
+#[test]
+fn restarted_nodes_fetch_all_levels_from_only_one_peer() {
+    play("restarted_nodes_fetch_all_levels_from_only_one_peer", |seed| {
+        let mut service = Service::new(seed, 20, MONTHLY, |config| config.expects_snapshots = true);
+        let nodes = service.nodes.clone();
+        service.serve(&nodes);
+        let files = service.close(&nodes);
+        // A transfer takes seconds, like that of a million keys.
+        service.cluster.stream_bandwidth = files[0].len() as f64 / 4.0;
+        let before = service.cluster.traffic.stream_bytes;
+        service.start_together(&files);
+        let (sent, saved) = (service.cluster.traffic.stream_bytes - before, files.concat().len() as u64);
+        assert!(sent < saved, "seed {seed}: the nodes have sent {sent} bytes, and their files have only {saved}");
+        service.check_sums();
+    });
+}
+
+#[test]
+#[ignore = "takes a minute for each seed"]
+fn hundred_nodes_keep_monthly_counts() {
+    play("hundred_nodes_keep_monthly_counts", |seed| {
+        let mut service = Service::new(seed, NODES, MONTHLY, |config| config.expects_snapshots = true);
+
+        // The pause is long enough for the others to declare the node down.
+        let nodes = service.nodes.clone();
+        service.serve(&nodes);
+        service.cluster.freeze(nodes[0]);
+        service.serve(&nodes[1..]);
+        service.run(secs(20));
+        service.cluster.thaw(nodes[0]);
+        service.run(secs(20));
+        service.check_sums();
+
+        for _ in 0..10 {
+            for _ in 0..NODES / 10 {
+                service.add_node();
+            }
+            service.serve(&service.nodes.clone());
+            (0..NODES / 10).for_each(|_| service.remove_oldest());
+            service.run(secs(2));
+        }
+        service.check_sums();
+
+        // All nodes close while their last updates are pending.
+        let nodes = service.nodes.clone();
+        service.serve(&nodes);
+        let files = service.close(&nodes);
+        service.run(secs(60));
+        service.start_together(&files);
+        service.check_sums();
+    });
+}
