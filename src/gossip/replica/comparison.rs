@@ -187,28 +187,30 @@ impl Replica {
         }
     }
 
-    /// Prepares for a batch of the peer. Returns `false` if the exchange has to be repeated, because another one has
-    /// changed levels that the versions do not show yet, and this one would change them too.
-    pub(in crate::gossip) fn admit_batch(&mut self, peer: &mut PeerLog, batch: &RecordBatch, is_loading: bool) -> bool {
+    /// Returns whether this node is behind the peer, but another exchange has changed levels that the versions do not
+    /// show yet. The peer's levels would change them too, so this exchange has to be repeated.
+    pub(in crate::gossip) fn is_overtaken(&self, peer: &PeerLog, is_loading: bool) -> bool {
+        peer.comparison.is_some_and(|comparison| {
+            !comparison.is_load && (is_loading || comparison.loads != self.loads) && self.ranks(peer, comparison)[1]
+        })
+    }
+
+    /// Prepares for a batch of the peer. `is_loading` is set while all levels arrive in another exchange.
+    pub(in crate::gossip) fn admit_batch(&mut self, peer: &mut PeerLog, batch: &RecordBatch, is_loading: bool) {
         let may_clear =
             peer.replaces || (peer.comparison.is_some() && (self.has_levels || self.history_from.is_some()));
         if may_clear && (peer.notes.sends_all_levels || peer.replaces) {
             let (salt, room) = (self.table.salt(), self.max_records.saturating_sub(peer.sent_keys.len()));
             peer.sent_keys.extend(batch.keys().map(|(first, ..)| salt.hash(first.digest)).take(room));
         }
-        let Some(comparison) = peer.comparison.filter(|comparison| !comparison.is_load) else { return true };
-        if !peer.notes.sends_all_levels || !self.ranks(peer, comparison)[1] {
+        let Some(comparison) = peer.comparison.filter(|comparison| !comparison.is_load) else { return };
+        if peer.notes.sends_all_levels && self.ranks(peer, comparison)[1] {
+            self.loads += 1;
+            peer.comparison = Some(Comparison { loads: self.loads, is_load: true, ..comparison });
+        } else {
             // Count as ahead of this peer while better levels arrive.
             peer.comparison = Some(Comparison { was_ahead: comparison.was_ahead || is_loading, ..comparison });
-            return true;
         }
-        if is_loading || comparison.loads != self.loads {
-            RarePath::SecondLoadRefused.mark();
-            return false;
-        }
-        self.loads += 1;
-        peer.comparison = Some(Comparison { loads: self.loads, is_load: true, ..comparison });
-        true
     }
 
     /// Completes an exchange in which the peer has sent all levels. Call this before the versions change.

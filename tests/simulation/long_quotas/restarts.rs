@@ -10,6 +10,7 @@ use super::{
 use crate::sim::{
     cluster::{Cluster, Waiting},
     network::{Cut, Link},
+    play_seeds,
 };
 
 /// Separates a node from all other addresses, until the cuts are cleared.
@@ -292,21 +293,35 @@ fn snapshot_from_before_all_kept_runs_charges_nothing_twice() {
     }
 }
 
+/// Restarts a node from its file, after more refunds than the logs hold. `slow_down` runs just before.
+fn restart_behind_full_logs(seed: u64, slow_down: impl Fn(&mut Cluster)) {
+    let tune = |config: &mut EngineConfig| [small_log, with_snapshots].iter().for_each(|tune| tune(config));
+    let mut service = Service::new(seed, 3, DAILY, tune);
+    service.spend(0, 0..5_000, 40);
+    service.run(secs(3));
+    let file = service.close(&[2]).remove(0);
+    for key in 0..5_000 {
+        service.refund(1, key, 25);
+        service.run(millis(1));
+    }
+    service.run(secs(3));
+    slow_down(&mut service.cluster);
+    service.restart(&[Some(&file)], Service::check);
+    service.check_sums();
+}
+
 #[test]
 fn restart_of_one_node_with_a_full_log_undoes_no_refund() {
-    play("restart_of_one_node_with_a_full_log_undoes_no_refund", |seed| {
-        let tune = |config: &mut EngineConfig| [small_log, with_snapshots].iter().for_each(|tune| tune(config));
-        let mut service = Service::new(seed, 3, DAILY, tune);
-        service.spend(0, 0..5_000, 40);
-        service.run(secs(3));
-        let file = service.close(&[2]).remove(0);
-        for key in 0..5_000 {
-            service.refund(1, key, 25);
-            service.run(millis(1));
-        }
-        service.run(secs(3));
-        service.restart(&[Some(&file)], Service::check);
-        service.check_sums();
+    play("restart_of_one_node_with_a_full_log_undoes_no_refund", |seed| restart_behind_full_logs(seed, |_| {}));
+}
+
+#[test]
+fn two_peers_that_send_at_once_cause_no_partial_merge() {
+    // On slow links, peers open exchanges before they can know that the node is already loading.
+    play_seeds("two_peers_that_send_at_once_cause_no_partial_merge", 20, |seed, _| {
+        restart_behind_full_logs(seed, |cluster| {
+            (cluster.link, cluster.stream_bandwidth) = (Link::LAN.with_delay(millis(50)), 200e3);
+        });
     });
 }
 
