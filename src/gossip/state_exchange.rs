@@ -141,14 +141,9 @@ impl Exchange {
         matches!(self.purpose, Purpose::Join { .. } | Purpose::Fetch(_))
     }
 
-    /// Returns whether the peer has begun to send the levels of all buckets.
-    pub(super) fn gets_all_levels(&self) -> bool {
-        self.peer_log().is_some_and(|peer| peer.notes.sends_all_levels || self.asks_for_levels())
-    }
-
     /// Returns whether this node is receiving the levels of all buckets.
     pub(super) fn is_loading(&self) -> bool {
-        !self.received_all && self.gets_all_levels()
+        !self.received_all && self.peer_log().is_some_and(|peer| peer.notes.sends_all_levels || self.asks_for_levels())
     }
 
     /// Records which member is at the other end.

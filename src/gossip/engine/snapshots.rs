@@ -122,7 +122,7 @@ impl Engine {
         }
     }
 
-    /// Returns whether a joining node has to sync with a peer, because the peer may have further snapshots.
+    /// Returns whether a joining node has to fetch the levels of a peer, because they may include further snapshots.
     pub(super) fn may_have_snapshots(&self, peer: &Peer) -> bool {
         let compared = || self.roster.peers.values().filter(|peer| peer.restored.is_some()).count();
         let Some(theirs) = &peer.restored else {

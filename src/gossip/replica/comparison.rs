@@ -258,11 +258,6 @@ impl Replica {
 }
 
 impl PeerLog {
-    /// Returns whether the peer has sent all levels, and these reflect exactly the updates that its versions list.
-    pub(in crate::gossip) fn shows_all_counts(&self) -> bool {
-        self.notes.sends_all_levels && self.comparison.is_some() && self.coverage().is_some_and(|of| of.has_all_counts)
-    }
-
     /// Returns whether the peer's levels are taking the place of this node's, or raise them by more than cells show.
     pub(in crate::gossip) fn is_load(&self) -> bool {
         self.comparison.is_some_and(|comparison| comparison.is_load)

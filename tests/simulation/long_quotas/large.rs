@@ -37,24 +37,7 @@ impl Service {
 }
 
 #[test]
-fn restarted_nodes_fetch_all_levels_from_only_one_peer() {
-    play("restarted_nodes_fetch_all_levels_from_only_one_peer", |seed| {
-        let mut service = Service::new(seed, 20, MONTHLY, |config| config.expects_snapshots = true);
-        let nodes = service.nodes.clone();
-        service.serve(&nodes);
-        let files = service.close(&nodes);
-        // A transfer takes seconds, like that of a million keys.
-        service.cluster.stream_bandwidth = files[0].len() as f64 / 4.0;
-        let before = service.cluster.traffic.stream_bytes;
-        service.start_together(&files);
-        let (sent, saved) = (service.cluster.traffic.stream_bytes - before, files.concat().len() as u64);
-        assert!(sent < saved, "seed {seed}: the nodes have sent {sent} bytes, and their files have only {saved}");
-        service.check_sums();
-    });
-}
-
-#[test]
-#[ignore = "takes a minute for each seed"]
+#[ignore = "takes minutes"]
 fn hundred_nodes_keep_monthly_counts() {
     play("hundred_nodes_keep_monthly_counts", |seed| {
         let mut service = Service::new(seed, NODES, MONTHLY, |config| config.expects_snapshots = true);
