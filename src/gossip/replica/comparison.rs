@@ -17,7 +17,7 @@ use crate::{
     crdt::{RunId, ScopedDigest, Version},
     gossip::{
         Origin, RarePath, Stats,
-        wire::{Coverage, HeldRun, RecordBatch},
+        wire::{Coverage, HeldRun, RecordBatch, Starts},
     },
     table::Charge,
 };
@@ -62,17 +62,17 @@ impl Replica {
         self.history.keeps_runs |= peer.coverage().is_some_and(|coverage| coverage.keeps_runs);
         let shares_keys = peer.summary.is_none_or(|of| of.digest_check == self.table.scopes().digest_check());
         if !self.history.keeps_runs || !shares_keys {
-            return self.meet_younger_history(peer, now);
+            return self.meet_other_history(peer, now);
         }
         let Some(coverage) = peer.coverage().filter(|coverage| self.is_comparable(peer, *coverage, now)) else {
             RarePath::LogsNotComparable.mark();
             self.give_up_restored_logs(peer, may_be_alive, now);
             let is_mutual = !self.origin().includes(&peer.origin()) && !peer.origin().includes(&self.origin());
             peer.unknown_overlap = is_mutual.then_some(UnknownOverlap::Snapshots);
-            return self.meet_younger_history(peer, now);
+            return self.meet_other_history(peer, now);
         };
         self.forget_runs_like(peer, coverage, may_be_alive, now);
-        self.list_lacked_runs(peer, coverage, now);
+        self.list_lacked_runs(peer, coverage.forgotten, now);
         // An empty node takes the peer's levels as they are.
         if self.history_from.is_some() || self.has_levels {
             for held in peer.held.values().filter(|held| self.is_unknown(held)).copied().collect::<Vec<_>>() {
@@ -139,9 +139,10 @@ impl Replica {
     }
 
     /// Adds the runs of which the peer has certainly never had an update to its versions, so that they count as lacked.
-    fn list_lacked_runs(&self, peer: &mut PeerLog, theirs: Coverage, now: Timestamp) {
+    /// `forgotten` has the starts of the runs that the peer may have forgotten.
+    pub(super) fn list_lacked_runs(&self, peer: &mut PeerLog, forgotten: Option<Starts>, now: Timestamp) {
         for held in self.held_runs(now).filter(|held| held.age_secs != u32::MAX) {
-            let Some(started) = held.started.filter(|at| !may_be_forgotten(*at, theirs.forgotten)) else { continue };
+            let Some(started) = held.started.filter(|at| !may_be_forgotten(*at, forgotten)) else { continue };
             let lacked = HeldRun { version: Version::NONE, age_secs: whole_secs(self.age_of(started, now)), ..held };
             let listed = peer.held.entry(held.run).or_insert(lacked);
             if (listed.version, listed.age_secs) == (Version::NONE, u32::MAX) {

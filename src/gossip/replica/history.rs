@@ -137,13 +137,19 @@ impl Replica {
         self.history.note_forgotten(chosen.iter().map(|(_, started)| *started));
     }
 
-    /// Lets all cells of the peer count as new, if it has started while it could reach no member of this node's history.
-    pub(super) fn meet_younger_history(&mut self, peer: &PeerLog, now: Timestamp) {
+    /// Lets all cells of the younger history count as new to the older one. Its nodes have started while they could
+    /// reach no member of the older one.
+    pub(super) fn meet_other_history(&mut self, peer: &mut PeerLog, now: Timestamp) {
         let Some((theirs, own)) = peer.summary.and_then(|of| of.history_from).zip(self.history_from) else { return };
-        let age = self.age_of(theirs, now);
-        // After `key_ttl`, this node may have merged runs of that history, and forgotten them.
-        if own < theirs && age < self.key_ttl && self.origin().snapshots().is_empty() {
+        let age = self.age_of(theirs.max(own), now);
+        // After `key_ttl`, the older history may have merged runs of the younger one, and forgotten them.
+        if age >= self.key_ttl || !self.origin().snapshots().is_empty() {
+            return;
+        }
+        if own < theirs {
             self.note_new_history(peer, now.saturating_sub(age));
+        } else if theirs < own && peer.origin().snapshots().is_empty() {
+            self.list_lacked_runs(peer, Some(Starts { first: 0, last: own - 1 }), now);
         }
     }
 

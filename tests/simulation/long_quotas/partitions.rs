@@ -155,6 +155,7 @@ fn node_that_starts_while_cut_off_adds_its_counts_later() {
         service.cluster.cuts.clear();
         service.run(secs(30));
         service.check();
+        assert_eq!(service.partial_merges(), 0, "seed {seed}");
     });
 }
 
