@@ -198,9 +198,8 @@ impl Replica {
 
     /// Prepares for a batch of the peer. `is_loading` is set while all levels arrive in another exchange.
     pub(in crate::gossip) fn admit_batch(&mut self, peer: &mut PeerLog, batch: &RecordBatch, is_loading: bool) {
-        let may_clear =
-            peer.replaces || (peer.comparison.is_some() && (self.has_levels || self.history_from.is_some()));
-        if may_clear && (peer.notes.sends_all_levels || peer.replaces) {
+        // An empty node lists the keys too, because another exchange may give it levels before this one ends.
+        if peer.replaces || (peer.comparison.is_some() && peer.notes.sends_all_levels) {
             let (salt, room) = (self.table.salt(), self.max_records.saturating_sub(peer.sent_keys.len()));
             peer.sent_keys.extend(batch.keys().map(|(first, ..)| salt.hash(first.digest)).take(room));
         }

@@ -3,7 +3,7 @@
 use peerlimit::{Quota, Window};
 use rand::seq::SliceRandom;
 
-use super::{Service, millis, play, secs};
+use super::{Service, millis, play, restarts::slices, secs};
 
 const NODES: usize = 100;
 const KEYS: u64 = 5_000;
@@ -20,18 +20,6 @@ impl Service {
                 self.run(millis(2));
                 self.refund(node, key, 7);
             }
-        }
-    }
-
-    /// Starts one node for each file, all at the same instant, and waits until they are ready.
-    fn start_together(&mut self, files: &[Vec<u8>]) {
-        let nodes: Vec<usize> = (self.next_address..).take(files.len()).collect();
-        self.next_address += nodes.len();
-        self.cluster.seeds.clone_from(&nodes);
-        nodes.iter().zip(files).for_each(|(node, file)| self.cluster.start_with(*node, [&**file]));
-        for node in nodes {
-            self.await_ready(node);
-            self.create_scope(node);
         }
     }
 }
@@ -67,7 +55,7 @@ fn hundred_nodes_keep_monthly_counts() {
         service.serve(&nodes);
         let files = service.close(&nodes);
         service.run(secs(60));
-        service.start_together(&files);
+        service.start_together(&slices(&files));
         service.check_sums();
     });
 }

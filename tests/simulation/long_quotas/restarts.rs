@@ -19,7 +19,7 @@ fn cut_off(cluster: &mut Cluster, node: usize) {
     cluster.cuts.push(Cut { from: cluster.now, until: cluster.now + secs(100_000), a, b, one_way: false });
 }
 
-fn slices(files: &[Vec<u8>]) -> Vec<Option<&[u8]>> {
+pub(super) fn slices(files: &[Vec<u8>]) -> Vec<Option<&[u8]>> {
     files.iter().map(|file| Some(&**file)).collect()
 }
 
@@ -32,6 +32,18 @@ impl Service {
         let has_saved = |cluster: &Cluster| cluster.last_files.as_ref().is_some_and(|files| files.len() == nodes.len());
         self.cluster.run_until_true("the nodes have closed", secs(10), has_saved);
         self.cluster.last_files.take().into_iter().flatten().map(|(_, file)| file.bytes).collect()
+    }
+
+    /// Starts one node for each entry, all at the same instant, and waits until they are ready.
+    pub(super) fn start_together(&mut self, files: &[Option<&[u8]>]) {
+        let nodes: Vec<usize> = (self.next_address..).take(files.len()).collect();
+        self.next_address += nodes.len();
+        self.cluster.seeds.clone_from(&nodes);
+        nodes.iter().zip(files).for_each(|(node, file)| self.cluster.start_with(*node, *file));
+        for node in nodes {
+            self.await_ready(node);
+            self.create_scope(node);
+        }
     }
 
     /// Starts the nodes of these files together, or one after the other, and checks the counts once they have met.
@@ -322,6 +334,26 @@ fn two_peers_that_send_at_once_cause_no_partial_merge() {
         restart_behind_full_logs(seed, |cluster| {
             (cluster.link, cluster.stream_bandwidth) = (Link::LAN.with_delay(millis(50)), 200e3);
         });
+    });
+}
+
+#[test]
+fn node_without_a_file_keeps_what_it_loads_from_two_peers() {
+    play_seeds("node_without_a_file_keeps_what_it_loads_from_two_peers", 20, |seed, _| {
+        let tune = |config: &mut EngineConfig| (config.expects_snapshots, config.limits.max_cells) = (true, 300);
+        let mut service = Service::new(seed, 3, DAILY, tune);
+        service.spend(0, 0..1_500, 10);
+        service.run(secs(3));
+        let old = service.save(0);
+        service.spend(1, 750..2_250, 10);
+        service.run(secs(3));
+        service.correct(2);
+        let last = service.close(&[0, 1, 2]).remove(0);
+        // A transfer of the old file ends during that of the last one.
+        (service.cluster.link, service.cluster.stream_bandwidth) = (Link::LAN.with_delay(millis(10)), 60e3);
+        service.start_together(&[Some(&old), None, Some(&old), Some(&last), None, Some(&old)]);
+        service.run(secs(10));
+        service.check();
     });
 }
 
