@@ -8,7 +8,10 @@ use crate::{
     table::Calendar,
 };
 
-use super::{Member, Origin, wire::Identity};
+use super::{
+    Member, Origin,
+    wire::{Identity, Starts},
+};
 
 /// Another member, to which this node publishes its admissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +54,8 @@ pub(super) struct Restored {
     pub(super) origin: Origin,
     /// The versions of the ended runs of which this node lacked updates.
     pub(super) versions: Vec<(RunId, Version)>,
+    /// The runs that only the peer's levels reflect, so that no versions show whether this node lacks them.
+    pub(super) forgotten: Option<Starts>,
 }
 
 impl Peer {

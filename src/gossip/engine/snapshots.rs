@@ -76,7 +76,9 @@ impl Engine {
         let restored = is_joining.then(|| {
             let ended = log.held.values().filter(|held| log.comparison.is_some() && !may_be_alive(held.run));
             let lacked = ended.filter(|held| self.replica.lacks_updates_of(held));
-            Box::new(Restored { origin: log.origin(), versions: lacked.map(|held| (held.run, held.version)).collect() })
+            let versions = lacked.map(|held| (held.run, held.version)).collect();
+            let forgotten = log.comparison.and(log.summary).and_then(|summary| summary.coverage?.forgotten);
+            Box::new(Restored { origin: log.origin(), versions, forgotten })
         });
         let Some(peer) = self.roster.peers.get_mut(&sender) else { return };
         peer.restored = restored;
@@ -129,7 +131,12 @@ impl Engine {
             return self.config.expects_snapshots && compared() < Origin::MAX_SNAPSHOTS;
         };
         let is_lacked = |(run, version): &(RunId, _)| self.replica.log().version_of(*run) < *version;
-        !self.replica.origin().includes(&theirs.origin) || (!peer.has_synced && theirs.versions.iter().any(is_lacked))
+        let lacks_forgotten = theirs
+            .forgotten
+            .is_some_and(|of| ![of.first, of.last].into_iter().all(|at| self.replica.has_forgotten(at)));
+        !self.replica.origin().includes(&theirs.origin)
+            || lacks_forgotten
+            || (!peer.has_synced && theirs.versions.iter().any(is_lacked))
     }
 
     /// Returns whether a member may have restored updates that this node lacks, and that its reports do not mention.

@@ -34,6 +34,9 @@ use super::{
 pub(in crate::gossip) struct Comparison {
     /// Whether this node was ahead when the exchange began. The cells that restart later are those that all members have.
     was_ahead: bool,
+    /// Whether this node had no levels then. It cannot tell which of two peers is ahead until it has the versions of
+    /// one, so it loads from one at a time.
+    was_empty: bool,
     /// [`Replica::loads`] when the exchange began, plus one if the exchange is such a transfer itself.
     loads: u64,
     is_load: bool,
@@ -71,10 +74,15 @@ impl Replica {
             peer.unknown_overlap = is_mutual.then_some(UnknownOverlap::Snapshots);
             return self.meet_other_history(peer, now);
         };
-        self.forget_runs_like(peer, coverage, may_be_alive, now);
+        self.forget_runs_like(peer, coverage, &may_be_alive, now);
         self.list_lacked_runs(peer, coverage.forgotten, now);
+        if peer.is_empty(&may_be_alive) {
+            // It may load from a node that has forgotten ended runs. Its levels then have their permits without cells.
+            peer.held.values_mut().filter(|held| !may_be_alive(held.run)).for_each(|held| held.age_secs = u32::MAX);
+        }
         // An empty node takes the peer's levels as they are.
-        if self.history_from.is_some() || self.has_levels {
+        let was_empty = self.history_from.is_none() && !self.has_levels;
+        if !was_empty {
             for held in peer.held.values().filter(|held| self.is_unknown(held)).copied().collect::<Vec<_>>() {
                 let age = self.age_of(held.started.unwrap_or_default(), now);
                 self.note_new_run(held.run, now.saturating_sub(age));
@@ -83,7 +91,7 @@ impl Replica {
         let theirs = peer.origin();
         self.knows_refunds |= self.origin().refunded_at.max(theirs.refunded_at) != 0;
         let was_ahead = !theirs.includes(&self.origin()) || self.has_floor_above(peer);
-        peer.comparison = Some(Comparison { was_ahead, loads: self.loads, is_load: false });
+        peer.comparison = Some(Comparison { was_ahead, was_empty, loads: self.loads, is_load: false });
     }
 
     /// Forgets the runs that the peer has forgotten. Its levels reflect all of them, and their cells here may be old.
@@ -188,11 +196,12 @@ impl Replica {
         }
     }
 
-    /// Returns whether this node is behind the peer, but another exchange has changed levels that the versions do not
+    /// Returns whether this node needs the peer's levels, but another exchange has changed levels that the versions do not
     /// show yet. The peer's levels would change them too, so this exchange has to be repeated.
     pub(in crate::gossip) fn is_overtaken(&self, peer: &PeerLog, is_loading: bool) -> bool {
         peer.comparison.is_some_and(|comparison| {
-            !comparison.is_load && (is_loading || comparison.loads != self.loads) && self.ranks(peer, comparison)[1]
+            let has_other_load = !comparison.is_load && (is_loading || comparison.loads != self.loads);
+            has_other_load && (comparison.was_empty || self.ranks(peer, comparison)[1])
         })
     }
 
@@ -204,7 +213,7 @@ impl Replica {
             peer.sent_keys.extend(batch.keys().map(|(first, ..)| salt.hash(first.digest)).take(room));
         }
         let Some(comparison) = peer.comparison.filter(|comparison| !comparison.is_load) else { return };
-        if peer.notes.sends_all_levels && self.ranks(peer, comparison)[1] {
+        if comparison.was_empty || (peer.notes.sends_all_levels && self.ranks(peer, comparison)[1]) {
             self.loads += 1;
             peer.comparison = Some(Comparison { loads: self.loads, is_load: true, ..comparison });
         } else {
@@ -219,7 +228,7 @@ impl Replica {
         // Exchanges that have begun during the transfer have compared the former versions.
         let standing = self.compared_standing(peer, comparison, now);
         self.loads += 1;
-        if standing == Standing::AheadWithAllCounts && (self.has_levels || self.history_from.is_some()) {
+        if standing == Standing::AheadWithAllCounts && peer.notes.sends_all_levels {
             // The errors of a fast quota refill.
             self.clear_unsent_keys(peer, Gcra::is_slow, now, stats);
         }

@@ -75,6 +75,13 @@ impl PeerLog {
         self.summary.as_ref().map(|summary| summary.origin).unwrap_or_default()
     }
 
+    /// Returns whether the peer is joining, and has reported nothing from a snapshot or from a run that has ended.
+    pub(super) fn is_empty(&self, may_be_alive: impl Fn(RunId) -> bool) -> bool {
+        self.summary.is_some_and(|of| of.history_from.is_none() && of.origin.snapshots().is_empty())
+            && self.coverage().is_some_and(|of| of.forgotten.is_none())
+            && self.held.values().all(|held| held.version == Version::NONE || may_be_alive(held.run))
+    }
+
     pub(in crate::gossip) fn version_of(&self, run: RunId) -> Version {
         self.held.get(&run).map_or(Version::NONE, |held| held.version)
     }
@@ -226,6 +233,7 @@ impl Replica {
         stats: &mut Stats,
     ) {
         self.finish_load(peer, now, stats);
+        let is_peer_empty = peer.is_empty(&may_be_alive);
         let kept = peer.held.values().filter(|held| peer.comparison.is_some() && self.is_kept(held));
         let kept: BTreeSet<RunId> = kept.map(|held| held.run).collect();
         let may_be_alive = |run| may_be_alive(run) || kept.contains(&run);
@@ -256,7 +264,7 @@ impl Replica {
         if has_all_levels {
             peer.notes.dropped.iter().for_each(|dropped| log.note_dropped(*dropped));
             self.inherit_runs(peer, now);
-            self.has_levels = true;
+            self.has_levels |= !is_peer_empty;
         }
     }
 }

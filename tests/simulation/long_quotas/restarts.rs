@@ -348,10 +348,31 @@ fn node_without_a_file_keeps_what_it_loads_from_two_peers() {
         service.spend(1, 750..2_250, 10);
         service.run(secs(3));
         service.correct(2);
+        (100..1_500).for_each(|key| service.refund(key as usize % 3, key, 2));
+        service.run(secs(3));
         let last = service.close(&[0, 1, 2]).remove(0);
         // A transfer of the old file ends during that of the last one.
         (service.cluster.link, service.cluster.stream_bandwidth) = (Link::LAN.with_delay(millis(10)), 60e3);
         service.start_together(&[Some(&old), None, Some(&old), Some(&last), None, Some(&old)]);
+        service.run(secs(10));
+        service.check();
+    });
+}
+
+#[test]
+fn runs_that_only_some_files_list_are_not_charged_twice() {
+    play_seeds("runs_that_only_some_files_list_are_not_charged_twice", 40, |seed, _| {
+        // The second node uses snapshots only after it has forgotten the first one, which the old file still lists.
+        let mut service =
+            Service::new(seed, 2, DAILY, |config| (config.key_ttl, config.forget_after) = (secs(20), secs(20)));
+        service.spend(0, 0..2_000, 10);
+        service.run(secs(2));
+        let old = service.close(&[0]).remove(0);
+        service.run(secs(100));
+        let last = service.close(&[1]).remove(0);
+        service.cluster.tune = Box::new(with_snapshots);
+        (service.cluster.link, service.cluster.stream_bandwidth) = (Link::LAN.with_delay(millis(10)), 200e3);
+        service.start_together(&[Some(&old), None, None, Some(&last), None, Some(&last), None]);
         service.run(secs(10));
         service.check();
     });
