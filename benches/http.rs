@@ -1,16 +1,12 @@
 //! Measures how much time the middleware adds to an empty service. Also compares the middleware with `tower_governor`
 //! on an axum route.
 //!
-//! Run `cargo bench -p peerlimit-benches --features tower --bench http`. The module `support` describes the options.
+//! Run `cargo bench -p peerlimit-benches --features tower --bench http`. `benches/src/lib.rs` describes the options.
 //! Everything runs on one thread and without sockets, because sockets would take much longer than the middleware. The
 //! time to create requests is not included.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
-
-#[path = "support/mod.rs"]
-#[allow(dead_code, reason = "other parts of it are used by other benchmarks")]
-mod support;
 
 use std::{
     convert::Infallible,
@@ -28,13 +24,12 @@ use peerlimit::{
     Limiter, Quota,
     http::{HeaderStyle, RateLimitLayer, key},
 };
-use tower::{Layer as _, Service};
-use tower_governor::{GovernorLayer, governor::GovernorConfigBuilder};
-
-use support::{
+use peerlimit_benches::{
     options::Options,
     rounds::{Contestant, interleave},
 };
+use tower::{Layer as _, Service};
+use tower_governor::{GovernorLayer, governor::GovernorConfigBuilder};
 
 /// The number of clients. Each client has its own address.
 const CLIENTS: usize = 1_000;

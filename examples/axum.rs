@@ -2,7 +2,7 @@
 //! two plans, and locks an address out after five failed logins.
 //!
 //! ```sh
-//! cargo run -p peerlimit-examples --example axum --features tower,metrics
+//! cargo run --example axum
 //! curl -i localhost:8080/                                              # per address: 10 a second, bursts of 20
 //! curl -i -H 'Authorization: Bearer free-ann' localhost:8080/search    # also per user: 5 a minute, 50 for paid-*
 //! curl -i -d wrong localhost:8080/login                                # the password is `secret`
@@ -12,7 +12,7 @@
 //! To start a second replica on this machine:
 //!
 //! ```sh
-//! cargo run -p peerlimit-examples --example axum --features tower,metrics -- \
+//! cargo run --example axum -- \
 //!     --listen 127.0.0.1:8081 --gossip 127.0.0.1:7947 --peer 127.0.0.1:7946
 //! ```
 //!

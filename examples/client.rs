@@ -1,5 +1,5 @@
 //! A client that respects the rate limit of an API:
-//! `cargo run -p peerlimit-examples --example client --features tower`.
+//! `cargo run --example client`.
 //!
 //! The API returns 429 above five requests per second. Twenty tasks call it concurrently, and avoid the 429 by waiting
 //! for a permit from a client-side limiter first. That limiter covers only this process. To share the limit between

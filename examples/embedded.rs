@@ -1,4 +1,4 @@
-//! The minimal setup in a service: `cargo run -p peerlimit-examples --example embedded`.
+//! The minimal setup in a service: `cargo run --example embedded`.
 
 use std::error::Error;
 

@@ -2,7 +2,7 @@
 //!
 //! ```sh
 //! redis-server --port 6380 --save '' --daemonize yes
-//! cargo build -p peerlimit-examples --example failover --features redis
+//! cargo build --example failover
 //! target/debug/examples/failover --redis redis://127.0.0.1:6380/ &
 //! target/debug/examples/failover --redis redis://127.0.0.1:6380/ \
 //!     --listen 127.0.0.1:8081 --gossip 127.0.0.1:7947 --peer 127.0.0.1:7946 &

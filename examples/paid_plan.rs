@@ -1,7 +1,7 @@
 //! A service with three paid plans. The page `paid_plan` of the guide explains it.
 //!
 //! ```sh
-//! cargo run -p peerlimit-examples --example paid_plan
+//! cargo run --example paid_plan
 //! curl -H 'Authorization: Bearer ann' 'localhost:8080/answer?tokens=400'  # pays for 400 tokens
 //! curl -H 'Authorization: Bearer ann' localhost:8080/usage
 //! curl -H 'Authorization: Bearer ann' -X POST localhost:8080/upgrade      # from free to pro

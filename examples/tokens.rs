@@ -1,7 +1,7 @@
 //! A streaming service that charges users for each generated token, as language model services do.
 //!
 //! ```sh
-//! cargo run -p peerlimit-examples --example tokens --features tower
+//! cargo run --example tokens
 //! curl -N -H 'Authorization: Bearer ann' 'localhost:8080/answer?tokens=40'  # one event for each token
 //! curl -H 'Authorization: Bearer ann' localhost:8080/left                   # tokens left of 10,000
 //! ```

@@ -1,7 +1,7 @@
 //! A gRPC service with a cluster-wide rate limit per IP address. The cost of a call depends on its method.
 //!
 //! ```sh
-//! cargo run -p peerlimit-examples --example tonic --features tower
+//! cargo run --example tonic
 //! grpcurl -plaintext -import-path . -proto health.proto localhost:50051 grpc.health.v1.Health/Check
 //! ```
 //!
@@ -13,7 +13,7 @@
 //! To start a second replica on this machine:
 //!
 //! ```sh
-//! cargo run -p peerlimit-examples --example tonic --features tower -- \
+//! cargo run --example tonic -- \
 //!     --listen 127.0.0.1:50052 --gossip 127.0.0.1:7947 --peer 127.0.0.1:7946
 //! ```
 //!

@@ -21,7 +21,7 @@ jobs:
     container:
       image: rust:1.95.0-bookworm
       options: --privileged
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v7
         with:
@@ -30,21 +30,9 @@ jobs:
       # The checkout belongs to the user of the runner, but the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add rustfmt clippy
-      # Traefik, Helm and the API server of Kubernetes come from conda-forge.
+      # Traefik, Helm, the API server of Kubernetes and the oldest Rust come from conda-forge.
       - uses: mamba-org/setup-micromamba@v3
       - run: .ci/run --all
-
-  # The `rust-version` of Cargo.toml applies to the library and the server, not to the dependencies of their tests.
-  oldest-rust:
-    runs-on: ubuntu-latest
-    timeout-minutes: 15
-    env:
-      RUSTUP_TOOLCHAIN: 1.88.0
-    steps:
-      - uses: actions/checkout@v7
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo build --locked --package peerlimit --lib --all-features
-      - run: cargo build --locked --package peerlimit-server
 
   macos:
     runs-on: macos-latest
@@ -55,12 +43,10 @@ jobs:
       - run: brew install redis memcached
       - name: Add the loopback addresses that the tests use
         run: for host in 2 3 4 99; do sudo ifconfig lo0 alias "127.0.0.$host"; done
-      - run: cargo test --locked --all-features --no-fail-fast -p peerlimit -p peerlimit-tests
-        env:
-          PEERLIMIT_REQUIRE_SERVICES: 1
-      - run: cargo run --locked --package peerlimit-server -- --version
+      - run: cargo test --locked --no-fail-fast
+      - run: cargo test --locked --test stores
+      - run: cargo sim --locked
 
-  # Redis and memcached are missing here, so their tests are reported as ignored.
   windows:
     runs-on: windows-latest
     timeout-minutes: 45
@@ -71,5 +57,5 @@ jobs:
       - run: git config --global core.autocrlf false
       - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo test --locked --all-features --no-fail-fast -p peerlimit -p peerlimit-tests
-      - run: cargo run --locked --package peerlimit-server -- --version
+      - run: cargo test --locked --no-fail-fast
+      - run: cargo sim --locked

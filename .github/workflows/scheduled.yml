@@ -19,7 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo test --locked --all-features --test simulation
+      - run: cargo sim --locked
         env:
           PEERLIMIT_SEEDS: 1000
 
@@ -32,8 +32,9 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends redis-server memcached
       # One at a time, because some of these tests need gigabytes of memory. `write_corpus` only writes files.
       - run: >-
-          cargo test --locked --release --all-features --tests --no-fail-fast -p peerlimit -p peerlimit-tests
-          -- --ignored --skip write_corpus --test-threads 1
+          cargo test --locked --release --no-fail-fast -p peerlimit -p peerlimit-testkit
+          --test load --test simulation --test stores -- --ignored --skip write_corpus --test-threads 1
+      - run: cargo test --locked --release --tests weekly_ -- --ignored --test-threads 1
 
   fuzz:
     runs-on: ubuntu-latest

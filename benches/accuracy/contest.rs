@@ -2,14 +2,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{
-    rules::{Alone, OneRandomPeer, Rule},
-    sim::{
-        cluster::Traffic,
-        oracle::{Oracle, Tally},
-        scenario::{Arrival, Scenario},
-    },
+use peerlimit_testkit::sim::{
+    cluster::Traffic,
+    oracle::{Oracle, Tally},
+    scenario::{Arrival, Scenario},
 };
+
+use crate::rules::{Alone, OneRandomPeer, Rule};
 
 /// The results of each limiting rule, and the admissions of a single central bucket for comparison.
 pub struct Contest {

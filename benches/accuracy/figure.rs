@@ -1,9 +1,10 @@
 //! Draws the figure. One chart shows the permits admitted over time in a single scenario. The other chart shows how
 //! many permits were admitted beyond the quota in every scenario.
 
+use peerlimit_testkit::sim::scenario::Scenario;
+
 use crate::{
     contest::{Contest, Curve},
-    sim::scenario::Scenario,
     svg::{Anchor, Svg},
     table::{RULES, Rows},
 };

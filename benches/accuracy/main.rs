@@ -9,9 +9,6 @@
 mod contest;
 mod figure;
 mod rules;
-#[path = "../../tests/simulation/sim/mod.rs"]
-#[allow(dead_code, reason = "other parts of it are used by tests only")]
-mod sim;
 mod svg;
 mod table;
 
@@ -21,7 +18,7 @@ use std::sync::{
 };
 
 use contest::Contest;
-use sim::{catalog, scenario::Scenario};
+use peerlimit_testkit::sim::{catalog, scenario::Scenario};
 use table::Rows;
 
 /// The default number of seeds for each scenario.

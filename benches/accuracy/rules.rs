@@ -7,9 +7,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use peerlimit::Quota;
+use peerlimit_testkit::sim::{cluster::Traffic, network::Link};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
-
-use crate::sim::{cluster::Traffic, network::Link};
 
 /// A strategy for distributed rate limiting. Keys and nodes are identified by index.
 pub trait Rule {

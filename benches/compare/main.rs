@@ -11,9 +11,6 @@
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 
 mod clusters;
-#[path = "../support/mod.rs"]
-#[allow(dead_code, reason = "other parts of it are used by other benchmarks")]
-mod support;
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +18,7 @@ use peerlimit::Quota;
 use rand::{RngExt as _, SeedableRng as _, rngs::Xoshiro256PlusPlus};
 
 use clusters::{Clusters, NODES, Traffic};
-use support::{
+use peerlimit_benches::{
     keys::names,
     options::Options,
     rivals::{Governor, governor},

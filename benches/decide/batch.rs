@@ -1,15 +1,15 @@
 //! Measures calls that decide on sixteen keys at once, and compares them with calls for a single key.
 
 use peerlimit::Limiter;
+use peerlimit_benches::{
+    keys::{Accesses, Spread, names, short},
+    options::Options,
+    rivals::{Rival, governor},
+    rounds::interleave,
+};
 
 use crate::{
     single::{AMPLE, MANY, nanos},
-    support::{
-        keys::{Accesses, Spread, names, short},
-        options::Options,
-        rivals::{Rival, governor},
-        rounds::interleave,
-    },
     threads::sample,
 };
 

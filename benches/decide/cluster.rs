@@ -16,15 +16,15 @@ use std::{
 };
 
 use peerlimit::{Limiter, StartError, StaticDiscoverer};
+use peerlimit_benches::{
+    keys::{Accesses, Spread, names, short},
+    options::Options,
+    rivals::{BareTable, Rival},
+    rounds::{Contestant, interleave},
+};
 
 use crate::{
     single::{AMPLE, nanos},
-    support::{
-        keys::{Accesses, Spread, names, short},
-        options::Options,
-        rivals::{BareTable, Rival},
-        rounds::{Contestant, interleave},
-    },
     threads::{Sample, sample},
 };
 

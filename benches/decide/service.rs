@@ -8,28 +8,21 @@ use std::{
 };
 
 use peerlimit::{Limiter, Quota, Rules, Scope, Secrets, StaticDiscoverer, Window};
+use peerlimit_benches::{
+    keys::{Accesses, Spread, names, short},
+    options::Options,
+    rivals::{Rateguard, Rival, governor},
+    rounds::interleave,
+};
 
 use crate::{
     cluster::contestant,
     single::{Outcome, nanos},
-    support::{
-        keys::{Accesses, Spread, names, short},
-        options::Options,
-        rivals::{Rateguard, Rival, governor},
-        rounds::interleave,
-    },
 };
 
 const RULES: usize = 10_000;
 /// Each round consists of this many short ones, because the speed of a shared machine changes within a second.
 const SLICES: usize = 8;
-
-impl Rival for Scope {
-    #[inline]
-    fn allow(&self, _thread: usize, key: &String) -> bool {
-        self.check(key).allowed
-    }
-}
 
 pub fn run(options: &Options) {
     let cells = [Outcome::Allow, Outcome::Refuse].into_iter().flat_map(|outcome| {

@@ -1,16 +1,14 @@
 //! Measures calls that decide on a single key.
 
 use peerlimit::{Limiter, Quota};
-
-use crate::{
-    support::{
-        keys::{Accesses, Spread, names, short},
-        options::Options,
-        rivals::{BareTable, Floor, Governor, MutexMap, Rateguard, Rival, governor},
-        rounds::{Contestant, interleave},
-    },
-    threads::{Sample, sample},
+use peerlimit_benches::{
+    keys::{Accesses, Spread, names, short},
+    options::Options,
+    rivals::{BareTable, Floor, Governor, MutexMap, Rateguard, Rival, governor},
+    rounds::{Contestant, interleave},
 };
+
+use crate::threads::{Sample, sample};
 
 /// A quota that admits every request, thanks to its huge burst. The low rate keeps buckets from refilling completely.
 /// Full buckets could be evicted, and an empty table would be unrealistically fast.

@@ -10,8 +10,7 @@ use std::{
 };
 
 use crossbeam_utils::CachePadded;
-
-use crate::support::{keys::Accesses, rounds::median};
+use peerlimit_benches::{keys::Accesses, rounds::median};
 
 /// How many decisions are timed together: enough to amortize reading the clock, but few enough that the thread is
 /// rarely preempted. Taking the median of these timings removes outliers.

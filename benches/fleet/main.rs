@@ -8,20 +8,14 @@
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 #![allow(clippy::disallowed_methods, reason = "real nodes run in real time")]
 
-#[path = "../support/options.rs"]
-#[allow(dead_code, reason = "other parts of it are used by other benchmarks")]
-mod options;
 mod real;
 mod rows;
 mod saving;
-#[path = "../../tests/simulation/sim/mod.rs"]
-#[allow(dead_code, reason = "other parts of it are used by tests only")]
-mod sim;
 
 use std::{process::ExitCode, thread};
 
-use options::Options;
-use sim::fleet::{Figures, Fleet};
+use peerlimit_benches::options::Options;
+use peerlimit_testkit::sim::fleet::{Figures, Fleet};
 
 fn main() -> ExitCode {
     let options = Options::read();

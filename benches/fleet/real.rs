@@ -3,12 +3,11 @@
 use std::time::{Duration, Instant};
 
 use peerlimit::{Builder, Limiter, StaticDiscoverer, Stats, bucket::Gcra};
-use tokio::time::sleep;
-
-use crate::sim::fleet::{
+use peerlimit_testkit::sim::fleet::{
     Figures, Fleet,
     load::{Ledger, Load, Request},
 };
+use tokio::time::sleep;
 
 /// Returns the figures, and the part of a core that the gossip task of one node takes.
 pub fn run(fleet: &Fleet) -> (Figures, f64) {

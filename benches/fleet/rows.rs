@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use peerlimit::{Quota, Summing, Window};
-
-use crate::sim::{
+use peerlimit_testkit::sim::{
     fleet::{Abuse, Fault, Figures, Fleet},
     network::Link,
 };

@@ -8,12 +8,10 @@ use std::{
 };
 
 use peerlimit::{Builder, Limiter, MemberState, Quota, Window};
+use peerlimit_testkit::sim::fleet::{Figures, Fleet, load::Load};
 use tokio::time::sleep;
 
-use crate::{
-    real::{grow, play},
-    sim::fleet::{Figures, Fleet, load::Load},
-};
+use crate::real::{grow, play};
 
 const FLEET: Fleet = Fleet { keys: 1_000, length: Duration::from_secs(20), ..Fleet::new(3, 5_000.0) };
 /// With the keys of the load, these nearly fill a default table.

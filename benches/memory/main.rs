@@ -6,14 +6,9 @@
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 
-#[path = "../support/mod.rs"]
-#[allow(dead_code, reason = "other parts of it are used by other benchmarks")]
-mod support;
-
 use allocation_counter::measure;
 use peerlimit::Quota;
-
-use support::{
+use peerlimit_benches::{
     keys::{names, short},
     log,
     options::Options,

@@ -11,16 +11,16 @@ use std::{
 
 use parking_lot::Mutex;
 use peerlimit::{Exact, Limiter, OnTimeout, RateLimiter as _, StaticDiscoverer};
+use peerlimit_benches::{
+    histogram::Histogram,
+    options::Options,
+    rounds::{Contestant, interleave},
+};
 use tokio::{net::UdpSocket, runtime::Runtime, task::spawn_blocking};
 
 use crate::{
     load,
     redis::{QUOTA, Subject, WIDTHS, pass},
-    support::{
-        histogram::Histogram,
-        options::Options,
-        rounds::{Contestant, interleave},
-    },
 };
 
 /// The command-line flag that makes this program run as the child process, which owns the measured keys.

@@ -11,14 +11,16 @@ use peerlimit::{
         redis::Redis,
     },
 };
+use peerlimit_benches::{histogram::Histogram, options::Options};
+use peerlimit_testkit::{
+    ports::free_port,
+    servers::{Server, is_installed},
+};
 use tokio::runtime::Runtime;
 
 use crate::{
     load,
-    ports::free_port,
     redis::{Subject, pass},
-    servers::{Server, is_installed},
-    support::{histogram::Histogram, options::Options},
 };
 
 const QUOTA: Quota = Quota::per_second(100_000).burst(1_000_000);

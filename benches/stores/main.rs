@@ -1,7 +1,7 @@
-//! Measures the latency of limiters that use a Redis or memcached server. For Redis, also measures throughput and
-//! memory allocations. An exact scope, in which a peer decides instead of a server, is measured for comparison.
+//! Measures the latency of limiters that use a Redis or memcached server. For Redis, also measures throughput.
+//! An exact scope, in which a peer decides instead of a server, is measured for comparison.
 //!
-//! Run `cargo bench -p peerlimit-benches --features stores --bench stores`. The module `support` describes the options.
+//! Run `cargo bench -p peerlimit-benches --features stores --bench stores`. `benches/src/lib.rs` describes the options.
 //! The benchmark starts the servers on loopback, which adds less latency than any real network. The results therefore
 //! mainly show the overhead of the limiters.
 //!
@@ -11,20 +11,12 @@
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 
-mod allocations;
 mod exact;
 mod latency;
 mod load;
-#[path = "../../tests/support/ports.rs"]
-mod ports;
 mod redis;
-#[path = "../../tests/stores/servers.rs"]
-mod servers;
-#[path = "../support/mod.rs"]
-#[allow(dead_code, reason = "other parts of it are used by other benchmarks")]
-mod support;
 
-use support::options::Options;
+use peerlimit_benches::options::Options;
 
 fn main() {
     let options = Options::read();
@@ -35,7 +27,6 @@ fn main() {
     let redis = redis::Subject::start(&runtime);
     if let Some(redis) = &redis {
         redis.throughput("one thread", &options, &runtime);
-        allocations::run(&options, &runtime, redis);
     }
     latency::run(&options, &runtime, redis.as_ref());
     exact::run(&options, &runtime, redis.as_ref());

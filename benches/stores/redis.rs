@@ -9,17 +9,17 @@ use peerlimit::{
     Quota, RateLimiter,
     stores::redis::{Redis, RedisLimiter},
 };
-use tokio::runtime::Runtime;
-
-use crate::{
-    load,
+use peerlimit_benches::{
+    options::Options,
+    rounds::{Contestant, interleave},
+};
+use peerlimit_testkit::{
     ports::free_port,
     servers::{Server, is_installed},
-    support::{
-        options::Options,
-        rounds::{Contestant, interleave},
-    },
 };
+use tokio::runtime::Runtime;
+
+use crate::load;
 
 /// The concurrency levels at which throughput is measured.
 pub const WIDTHS: [usize; 3] = [1, 16, 256];

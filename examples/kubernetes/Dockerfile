@@ -8,7 +8,7 @@ FROM docker.io/library/rust:1-trixie AS build
 WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --release --locked -p peerlimit-examples --example kubernetes --features tower,metrics \
+    cargo build --release --locked --example kubernetes \
     && cp target/release/examples/kubernetes /hello
 
 FROM gcr.io/distroless/cc-debian13:nonroot

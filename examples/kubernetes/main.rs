@@ -4,7 +4,7 @@
 //! To run it without Kubernetes:
 //!
 //! ```sh
-//! POD_IP=127.0.0.1 cargo run -p peerlimit-examples --example kubernetes --features tower,metrics
+//! POD_IP=127.0.0.1 cargo run --example kubernetes
 //! curl -i -H 'X-Api-Key: ann' localhost:8080/    # 100 a second, bursts of 50
 //! curl localhost:9090/health localhost:9090/metrics
 //! ```

@@ -1,9 +1,5 @@
 #![no_main]
 
-#[path = "../../tests/support/pair.rs"]
-mod pair;
-#[allow(dead_code)]
-#[path = "../../tests/simulation/fuzz/targets.rs"]
-mod targets;
+use peerlimit_testkit::fuzz;
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| targets::decoders(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| fuzz::decoders(bytes));

@@ -1,6 +1,5 @@
 #![no_main]
 
-#[path = "../../tests/simulation/fuzz/snapshot.rs"]
-mod snapshot;
+use peerlimit_testkit::fuzz;
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| snapshot::restore(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| fuzz::snapshot::restore(bytes));

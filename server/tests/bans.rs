@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::{
-    curl::{Reply, curl},
+    client::{Reply, get, send},
     support::{Folder, Server, eventually, http},
 };
 
@@ -15,12 +15,12 @@ descriptors:
 const ADMIN: [&str; 2] = ["--admin", ":0"];
 
 fn admin(server: &Server, method: &str, descriptor: &str) -> (u16, String) {
-    let reply = curl(server.address("admin"), &format!("/bans/{descriptor}"), &["-X", method]);
+    let reply = send(server.address("admin"), method, &format!("/bans/{descriptor}"), &[], "");
     (reply.status, reply.body)
 }
 
 fn ask(server: &Server, user: &str) -> Reply {
-    curl(server.address("http"), "/forward_auth/web/user=header:x-user", &["-H", &format!("x-user: {user}")])
+    get(server.address("http"), "/forward_auth/web/user=header:x-user", &[&format!("x-user: {user}")])
 }
 
 #[test]
@@ -28,7 +28,7 @@ fn admin_port_is_off_by_default() {
     let folder = Folder::new();
     let server = Server::start(&folder.write("rules.yaml", RULES), &[]);
     assert!(!server.log().contains("admin"), "{}", server.log());
-    assert_eq!(curl(server.address("http"), "/bans/web/user=ann?duration=1h", &["-X", "PUT"]).status, 404);
+    assert_eq!(send(server.address("http"), "PUT", "/bans/web/user=ann?duration=1h", &[], "").status, 404);
     assert_eq!(ask(&server, "ann").status, 200);
 }
 
@@ -63,8 +63,8 @@ fn ban_names_any_descriptor_and_ends() {
     assert!(server.address("admin").ip().is_loopback());
     // No rule has these keys.
     let ask = || {
-        let fields = ["-H", "x-forwarded-for: 2001:db8::7", "-H", "x-forwarded-uri: /a,b"];
-        curl(server.address("http"), "/forward_auth/web/remote_address,path", &fields).status
+        let fields = ["x-forwarded-for: 2001:db8::7", "x-forwarded-uri: /a,b"];
+        get(server.address("http"), "/forward_auth/web/remote_address,path", &fields).status
     };
     let descriptor = "web/remote_address=2001:db8::/64,path=/a%2Cb";
     assert_eq!(admin(&server, "PUT", &format!("{descriptor}?duration=30d")).0, 200);

@@ -172,17 +172,21 @@ fn json_follows_the_mapping_of_protobuf() {
 fn json_takes_only_post_and_states_its_type() {
     let folder = Folder::new();
     let server = Server::start(&folder.write("a.yaml", yearly(5)), &[]);
-    let send = |path, options: &[&str]| crate::curl::curl(server.address("http"), path, options);
-    let refused = send("/json", &[]);
+    let send = |method, path, fields: &[&str], body: &str| {
+        crate::client::send(server.address("http"), method, path, fields, body)
+    };
+    let refused = send("GET", "/json", &[], "");
     assert_eq!((refused.status, refused.field("allow")), (405, Some("POST")));
 
     let body = r#"{"domain": "d", "descriptors": [{"entries": [{"key": "user", "value": "ann"}]}]}"#;
-    for framing in ["X-Own: 1", "Transfer-Encoding: chunked"] {
-        let reply = send("/json?a=b", &["-d", body, "-H", framing, "-H", "X-Client: 1"]);
+    let (length, chunks) =
+        (format!("content-length: {}", body.len()), format!("{:x}\r\n{body}\r\n0\r\n\r\n", body.len()));
+    for (framing, body) in [(length.as_str(), body), ("Transfer-Encoding: chunked", &chunks)] {
+        let reply = send("POST", "/json?a=b", &[framing, "X-Client: 1"], body);
         assert_eq!((reply.status, reply.field("content-type")), (200, Some("application/json")));
         assert_eq!((reply.field("cache-control"), reply.field("x-client")), (Some("no-store"), None));
     }
-    assert_eq!(send("/json/", &["-d", body]).status, 404);
+    assert_eq!(send("POST", "/json/", &[&length], body).status, 404);
     assert_eq!(server.ask("user", "ann", 0), (200, 3));
 }
 

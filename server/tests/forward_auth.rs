@@ -1,7 +1,7 @@
-//! Forward authentication, with curl in the role of the proxy.
+//! Forward authentication, with the test in the role of the proxy.
 
 use crate::{
-    curl::{Reply, curl},
+    client::{Reply, get, send},
     support::{Folder, Server, eventually},
 };
 
@@ -22,7 +22,7 @@ fn start(args: &[&str]) -> (Server, Folder) {
 }
 
 fn ask(server: &Server, target: &str, fields: &[&str]) -> Reply {
-    curl(server.address("http"), target, &fields.iter().flat_map(|field| ["-H", field]).collect::<Vec<_>>())
+    get(server.address("http"), target, fields)
 }
 
 #[test]
@@ -203,6 +203,6 @@ fn preflights_can_be_exempt_from_limits_by_header_or_query() {
         let fields = [&preflight[..missing], &preflight[missing + 1..]].concat();
         assert_eq!(statuses(&server, "never=header:key", &fields), [429; 4]);
     }
-    assert_eq!(curl(server.address("admin"), "/bans/web/once=ann?duration=1h", &["-X", "PUT"]).status, 200);
+    assert_eq!(send(server.address("admin"), "PUT", "/bans/web/once=ann?duration=1h", &[], "").status, 200);
     assert_eq!(statuses(&server, "once=header:key", &[&preflight[..], &["key: ann"]].concat()), [429; 4]);
 }

@@ -1,9 +1,12 @@
 //! The tests of the server. They are one program, because each takes seconds to link.
+//!
+//! A test that needs another program, or measures memory, is ignored. `.ci/slow-tests` runs it.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers fail by panicking")]
 #![allow(clippy::disallowed_methods, reason = "tests of processes run in real time")]
 
 mod bans;
+mod client;
 #[cfg(target_os = "linux")]
 mod connections;
 mod costs;

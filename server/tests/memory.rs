@@ -85,7 +85,7 @@ fn peak_of(server: &Server) -> usize {
 
 #[tokio::test]
 #[ignore = "takes a minute"]
-async fn the_sizing_rule_holds() {
+async fn weekly_the_sizing_rule_holds() {
     for items in [1, RULES] {
         let bound = sizing_rule(8 * MIB, THREADS, items, UPLOADS);
         let resident = peak(program(), items).await;
@@ -113,6 +113,7 @@ fn warm_server(folder: &Folder) -> (Server, usize) {
 }
 
 #[test]
+#[ignore = "measures memory"]
 fn connections_follow_the_sizing_rule() {
     const CONNECTIONS: usize = 100;
     for (row, field, body) in
@@ -138,6 +139,7 @@ fn connections_follow_the_sizing_rule() {
 }
 
 #[tokio::test]
+#[ignore = "measures memory"]
 async fn open_calls_follow_the_sizing_rule() {
     const CALLS: usize = 1_000;
     for size in [1_000, 20_000] {

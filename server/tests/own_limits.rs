@@ -32,6 +32,7 @@ async fn assert_limit(rig: &Rig, descriptor: Descriptor, limit: u32) {
 }
 
 #[tokio::test]
+#[ignore = "takes seconds"]
 async fn each_customer_in_a_file_gets_their_own_number() {
     let variants = ["", "exact: true", "start_day: 17", "time_zone: Asia/Tokyo"];
     let items = (0..CUSTOMERS).map(|id| monthly(id, id + 2, variants[id as usize % variants.len()]));
@@ -45,6 +46,7 @@ async fn each_customer_in_a_file_gets_their_own_number() {
 }
 
 #[tokio::test]
+#[ignore = "takes seconds"]
 async fn each_customer_may_send_their_own_number() {
     for exact in [false, true] {
         let rig = Rig::with(Settings { dialect: Dialect { exact, ..SETTINGS.dialect }, ..SETTINGS }, &[]);

@@ -106,31 +106,31 @@ fn limits_logins(kind: Kind) {
 }
 
 #[test]
-#[cfg_attr(no_nginx, ignore = "needs nginx")]
+#[ignore = "needs nginx"]
 fn nginx_limits_logins() {
     limits_logins(Kind::Nginx);
 }
 
 #[test]
-#[cfg_attr(no_caddy, ignore = "needs caddy")]
+#[ignore = "needs caddy"]
 fn caddy_limits_logins() {
     limits_logins(Kind::Caddy);
 }
 
 #[test]
-#[cfg_attr(no_traefik, ignore = "needs traefik")]
+#[ignore = "needs traefik"]
 fn traefik_limits_logins() {
     limits_logins(Kind::Traefik);
 }
 
 #[test]
-#[cfg_attr(no_envoy, ignore = "needs envoy")]
+#[ignore = "needs envoy"]
 fn envoy_limits_logins() {
     limits_logins(Kind::Envoy);
 }
 
 #[test]
-#[cfg_attr(no_caddy, ignore = "needs caddy")]
+#[ignore = "needs caddy"]
 fn caddy_limits_only_the_handlers_inside_the_route() {
     let handler = |path| format!("handle {path} {{\nrespond 204\n}}\n");
     let site = Site::start(Kind::Caddy, &daily("remote_address", 1), |text| {

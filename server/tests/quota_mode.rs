@@ -12,7 +12,7 @@ use peerlimit_server::{
 use serde_json::{Value, json};
 
 use crate::{
-    curl::curl,
+    client::get,
     decisions::{Rig, daily},
     support::{Folder, Server, descriptor},
 };
@@ -90,7 +90,7 @@ fn a_spent_quota_is_reported_in_an_admitted_request() {
     let answer: Value = serde_json::from_str(&body).unwrap();
     let codes = [&answer["overallCode"], &answer["statuses"][0]["code"], &answer["statuses"][1]["code"]];
     assert_eq!((status, codes), (200, [&json!("OK"), &json!("OVER_LIMIT"), &json!("OK")]));
-    let reply = curl(server.address("http"), "/forward_auth/d/a=value:1/b=value:1", &[]);
+    let reply = get(server.address("http"), "/forward_auth/d/a=value:1/b=value:1", &[]);
     assert_eq!((reply.status, reply.field("retry-after")), (200, None));
 
     let spent = "peerlimit_server_descriptors_total{domain=\"d\",rule=\"a\",outcome=\"quota_spent\"}";

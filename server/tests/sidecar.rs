@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use yaml_rust2::YamlLoader;
 
 use crate::{
-    curl::curl,
+    client::get,
     support::{Folder, Server, http, program},
 };
 
@@ -40,8 +40,7 @@ fn sidecar_starts_with_the_arguments_of_its_manifest() {
             200
         );
     }
-    let ask =
-        |port| curl(server.address(port), "/forward_auth/web/remote_address", &["-H", "x-forwarded-for: 192.0.2.1"]);
+    let ask = |port| get(server.address(port), "/forward_auth/web/remote_address", &["x-forwarded-for: 192.0.2.1"]);
     assert_eq!(ask("http").field("ratelimit-policy"), Some(r#""remote_address";q=100;w=60"#));
     assert_eq!(ask("debug").status, 404);
 }

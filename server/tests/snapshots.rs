@@ -57,7 +57,7 @@ fn the_exit_status_shows_that_the_last_save_failed() {
 }
 
 #[test]
-#[cfg_attr(no_mounts, ignore = "needs root and unshare")]
+#[ignore = "needs root and unshare"]
 fn a_mount_that_allows_no_save_stops_the_start() {
     let folder = Folder::new();
     folder.write("volume/counts", "");

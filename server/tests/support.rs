@@ -1,9 +1,8 @@
-//! Temporary folders, server processes, and a minimal HTTP client.
+//! Temporary folders and server processes.
 
 use std::{
     fs::{self, File},
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
+    net::SocketAddr,
     path::{Path, PathBuf},
     process::{self, Child, Command, ExitStatus},
     sync::atomic::{AtomicU32, Ordering::Relaxed},
@@ -258,11 +257,6 @@ impl Drop for Server {
 
 /// Sends one request, and returns the status and the body.
 pub(crate) fn http(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    let head = format!("{method} {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\ncontent-length: {}", body.len());
-    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    (response[9..12].parse().unwrap(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
+    let reply = crate::client::send(address, method, path, &[&format!("content-length: {}", body.len())], body);
+    (reply.status, reply.body)
 }

@@ -97,6 +97,7 @@ impl Files {
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn each_port_answers_only_the_named_client() {
     let files = Files::new();
     files.authority("other");
@@ -126,6 +127,7 @@ fn each_port_answers_only_the_named_client() {
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn http_1_0_works_with_tls() {
     let files = Files::new();
     let server = files.start("--http-tls-cert=server --http-tls-key=server.key");
@@ -136,6 +138,7 @@ fn http_1_0_works_with_tls() {
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn bad_renewal_keeps_the_old_certificate() {
     let files = Files::new();
     files.authority("other");
@@ -157,6 +160,7 @@ fn bad_renewal_keeps_the_old_certificate() {
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn client_authorities_are_reloaded() {
     let files = Files::new();
     files.authority("other");
@@ -173,6 +177,7 @@ fn client_authorities_are_reloaded() {
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn bad_files_stop_the_start() {
     let files = Files::new();
     files.issue("old", "ca", "IP:127.0.0.1", [FOR_EVER[0], "20210101000000Z"]);
@@ -208,6 +213,7 @@ fn bad_files_stop_the_start() {
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn incomplete_settings_never_leave_a_port_open() {
     let files = Files::new();
     let reference = "GRPC_SERVER_TLS_CERT=server GRPC_SERVER_TLS_KEY=server.key";
@@ -231,6 +237,7 @@ fn incomplete_settings_never_leave_a_port_open() {
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn admin_port_needs_the_current_token() {
     let files = Files::new();
     files.replace("token", &format!("\u{feff}{TOKEN} \r\n"));
@@ -257,6 +264,7 @@ fn admin_port_needs_the_current_token() {
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn bad_token_stops_the_start() {
     let files = Files::new();
     for (content, cause) in [
@@ -274,6 +282,7 @@ fn bad_token_stops_the_start() {
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn open_admin_port_causes_a_warning() {
     let files = Files::new();
     files.replace("token", TOKEN);
@@ -290,6 +299,7 @@ fn open_admin_port_causes_a_warning() {
 }
 
 #[test]
+#[ignore = "needs openssl and curl"]
 fn subcommands_use_the_token_and_tls() {
     let files = Files::new();
     files.authority("other");

@@ -299,3 +299,6 @@ fn foca_config(config: &EngineConfig) -> foca::Config {
         ..foca::Config::simple()
     }
 }
+
+#[cfg(test)]
+mod tests;

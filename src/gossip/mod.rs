@@ -23,15 +23,13 @@ mod stats;
 mod transfer;
 pub mod wire;
 
-#[cfg(test)]
-mod tests;
-
 pub use config::{EngineConfig, Limits, Pace, Preset, Summing};
 pub use engine::{
     Engine, Event, ExactStatus, InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StreamCommand,
     StreamId, StrictCallers, Ticket, Transmit, WhenSilent,
 };
 pub use membership::{Member, MemberState};
+pub use non_members::NonMembers;
 pub use origin::{Origin, SnapshotId, SnapshotState};
 pub use overload::Overload;
 pub use partition::PartitionPolicy;
@@ -41,4 +39,5 @@ pub use refusals::Refusals;
 pub use replica::{LogEntry, UnmatchedKind};
 pub use restoration::Restoration;
 pub use seal::{Sealing, SecretError, Secrets};
+pub use state_exchange::{FIRST_FRAME_TIMEOUT, MAX_DURATION, STALL_TIMEOUT};
 pub use stats::{Drops, Evictions, Stats};

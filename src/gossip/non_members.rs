@@ -30,7 +30,7 @@ impl Allowance {
 /// with a victim's address, and the victim gets the long answers. A node therefore answers each address only a few
 /// times per second. The overall limit is high enough for a thousand nodes that start at once.
 #[derive(Debug)]
-pub(super) struct NonMembers {
+pub struct NonMembers {
     by_addr: BTreeMap<SocketAddr, Allowance>,
     received: Allowance,
     sent: Allowance,
@@ -39,17 +39,17 @@ pub(super) struct NonMembers {
 impl NonMembers {
     /// Maximum number of messages per second from one address. For members, only announcements count. A joining node
     /// sends two announcements per second, well below the limit.
-    pub(super) const ADDRESS_RATE: u64 = 10;
+    pub const ADDRESS_RATE: u64 = 10;
     /// Maximum burst of messages from one address. It allows for a node that restarts with its wall clock set back.
     /// Such a node may renew its identity a few dozen times in a row, and sends a message each time.
-    pub(super) const ADDRESS_BURST: u64 = 40;
+    pub const ADDRESS_BURST: u64 = 40;
     /// Maximum number of messages per second from all addresses together. This is also the maximum burst.
-    pub(super) const RECEIVE_RATE: u64 = 2_048;
+    pub const RECEIVE_RATE: u64 = 2_048;
     /// Maximum number of datagrams per second to all non-members together. This is also the maximum burst.
-    pub(super) const SEND_RATE: u64 = 2_048;
+    pub const SEND_RATE: u64 = 2_048;
     /// Maximum number of tracked addresses. At this limit, idle addresses are dropped to make room. An address is idle
     /// once its bucket has refilled, which takes at most four seconds.
-    pub(super) const MAX_ADDRESSES: usize = 4_096;
+    pub const MAX_ADDRESSES: usize = 4_096;
 
     pub(super) const fn new() -> Self {
         let received = Allowance::new(&Quota::per_second(Self::RECEIVE_RATE));

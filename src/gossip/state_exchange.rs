@@ -19,13 +19,13 @@ use super::{
 };
 
 /// How long an exchange may go without progress.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a peer may take to identify itself after it opened a stream. A member identifies itself as soon as it is
 /// connected.
-pub(super) const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
+pub const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum duration of an exchange, in addition to the time that its records earn. When an exchange is aborted, the
 /// node keeps everything that has arrived.
-pub(super) const MAX_DURATION: Duration = Duration::from_secs(120);
+pub const MAX_DURATION: Duration = Duration::from_secs(120);
 /// The time that each record adds to `MAX_DURATION`. So a transfer continues while it reaches about 200 kbit/s.
 const TIME_PER_RECORD: Duration = Duration::from_millis(1);
 

@@ -162,7 +162,6 @@ fn handle_with_a_limit_follows_its_scope() {
     }
 }
 
-#[cfg(feature = "config")]
 #[tokio::test]
 async fn configured_scope_takes_a_day_and_a_limit_and_shows_its_usage() {
     for exact in [false, true] {

@@ -3,11 +3,8 @@
 
 #![allow(deprecated, reason = "these tests are about the deprecated names")]
 
-#[cfg(feature = "tower")]
 mod http;
-#[cfg(feature = "failover")]
 mod hybrid;
-#[cfg(all(feature = "redis", feature = "memcached"))]
 mod stores;
 
 use std::time::Duration;
@@ -16,8 +13,7 @@ use peerlimit::{
     Builder, DynDeciding, DynRateLimiter, Limiter, Quota, RateLimiter as _, Refill, SecretError, Secrets,
     StaticDiscoverer,
 };
-
-use crate::wait_async::eventually;
+use peerlimit_testkit::wait_async::eventually;
 
 fn builder() -> Builder {
     Limiter::builder(Quota::per_day(2)).bind(([127, 0, 0, 1], 0).into())
@@ -87,7 +83,6 @@ async fn renamed_fields_equal_their_replacements() {
     assert!(drops.by_cause().all(|(cause, _)| cause != "version"), "`total` would count the frame twice");
 }
 
-#[cfg(feature = "metrics")]
 #[tokio::test]
 async fn renamed_gauges_are_reported_under_both_names() {
     use metrics_util::debugging::{DebugValue, DebuggingRecorder};

@@ -20,5 +20,4 @@ mod rules;
 mod servers;
 mod several;
 mod stores;
-mod support;
 mod windows;

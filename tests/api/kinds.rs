@@ -6,8 +6,7 @@ use peerlimit::{
     Decision, DynRateLimiter, Limiter, ManualClock, OnTimeout, Op, Policy, Quota, RateLimiter, Rules, Scope,
     StaticDiscoverer, Window,
 };
-
-use crate::{ports::free_port, wait_async::eventually};
+use peerlimit_testkit::{ports::free_port, wait_async::eventually};
 
 const KINDS: [Quota; 3] =
     [Quota::per_day(100), Quota::per_calendar(100, Window::Month), Quota::per_calendar(100, Window::Year)];
@@ -107,7 +106,6 @@ async fn provided_refund_notices_a_change_of_kind() {
     assert_reservations(Immediate).await;
 }
 
-#[cfg(feature = "failover")]
 #[tokio::test]
 async fn awaited_refund_notices_a_change_of_kind() {
     assert_reservations(|scope| {
@@ -116,7 +114,6 @@ async fn awaited_refund_notices_a_change_of_kind() {
     .await;
 }
 
-#[cfg(feature = "tower")]
 #[tokio::test]
 async fn middleware_refunds_only_the_kind_that_it_counted_in() {
     use http::{HeaderName, Request, Response};

@@ -13,10 +13,9 @@ use std::{
 
 use allocation_counter::measure;
 use peerlimit::{Decision, Limiter, ManualClock, Quota, RateLimiter, Scope, StaticDiscoverer, Wait, WaitError};
+use peerlimit_testkit::wait_async::eventually;
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use tokio::task::{JoinSet, yield_now};
-
-use crate::wait_async::eventually;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -39,6 +38,7 @@ fn number(rng: &mut Xoshiro256PlusPlus) -> u64 {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn every_valid_quota_works_with_any_cost() {
     let seed = std::env::var("PEERLIMIT_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     println!("PEERLIMIT_SEED={seed}");
@@ -284,8 +284,8 @@ async fn repeated_charges_block_a_key_for_at_most_two_refill_times() {
 /// Looks for races: six threads compete for a key that gains one permit every 20 ms. With fewer cores than threads, a
 /// thread can be preempted in the middle of a decision.
 #[test]
-#[ignore = "takes a minute: cargo test --release --test api wait_for_the_next_permit -- --ignored --nocapture"]
-fn retry_after_never_exceeds_the_wait_for_the_next_permit() {
+#[ignore = "takes a minute"]
+fn weekly_retry_after_never_exceeds_the_wait_for_the_next_permit() {
     let limiter = Limiter::local(Quota::per_second(50).burst(1));
     let began = Instant::now();
     let ask = || {

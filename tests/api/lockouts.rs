@@ -6,8 +6,7 @@ use peerlimit::{
     DynRateLimiter, Limiter, ManualClock, OnTimeout, Quota, RateLimiter, Reason, Reservation, Rules, Scope,
     StaticDiscoverer, Window,
 };
-
-use crate::{ports::free_port, wait_async::eventually};
+use peerlimit_testkit::{ports::free_port, wait_async::eventually};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 /// A quota too slow to refill a permit during a test.
@@ -161,7 +160,6 @@ async fn open_reservations_start_no_ban_and_settled_ones_do() {
         assert_only_settled_permits_ban(&scopes[0], scopes[0].clone()).await;
         assert_only_settled_permits_ban(&scopes[1], scopes[1].exact()).await;
         assert_only_settled_permits_ban(&scopes[2], DynRateLimiter::new(scopes[2].clone())).await;
-        #[cfg(feature = "failover")]
         {
             let both =
                 peerlimit::stores::failover::Failover::new(scopes[3].clone(), Limiter::local(Quota::per_day(99)));

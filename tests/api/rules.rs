@@ -7,9 +7,8 @@ use std::{
 };
 
 use peerlimit::{Limiter, ManualClock, OnTimeout, Quota, RateLimiter, Reason, Rules, Scope, StaticDiscoverer};
+use peerlimit_testkit::wait_async::eventually;
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
-
-use crate::wait_async::eventually;
 
 const FREE: Quota = Quota::per_day(200);
 const PRO: Quota = Quota::per_day(6_000);
@@ -105,6 +104,7 @@ fn peeks_and_refunds_do_not_change_the_rate() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn random_switches_stay_within_the_best_burst_and_rate() {
     let quotas = [Quota::per_hour(50), Quota::per_hour(300).burst(20), Quota::per_hour(10).burst(400)];
     let rules = || Rules::new().plan("0", quotas[0]).plan("1", quotas[1]).plan("2", quotas[2]);
@@ -252,6 +252,7 @@ fn fingerprint_depends_on_the_content_only() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn many_rules_load_while_decisions_continue() {
     let (_limiter, api, _clock) = api(Rules::new());
     let rules = |more: u64| {
@@ -284,6 +285,7 @@ fn many_rules_load_while_decisions_continue() {
 }
 
 #[test]
+#[ignore = "measures memory"]
 fn reloading_leaks_no_memory() {
     let (_limiter, api, clock) = api(plans());
     let pro = api.plan("pro").unwrap();

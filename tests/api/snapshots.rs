@@ -7,8 +7,7 @@ mod logs;
 use std::time::{Duration, UNIX_EPOCH};
 
 use peerlimit::{Builder, Limiter, ManualClock, Quota, Reason, Rules, Scope, StaticDiscoverer, Window};
-
-use crate::{scratch::Scratch, wait_async::eventually};
+use peerlimit_testkit::{scratch::Scratch, wait_async::eventually};
 
 const DAILY: Quota = Quota::per_day(100);
 const MONTHLY: Quota = Quota::per_calendar(10_000, Window::Month);

@@ -195,6 +195,7 @@ async fn wait_including_jitter_does_not_exceed_the_maximum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "takes seconds"]
 async fn concurrent_waits_and_checks_never_exceed_the_quota() {
     let (limiter, clock) = limiter(Quota::per_second(100).burst(50));
     let (passed, tries) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));

@@ -5,8 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use peerlimit::{
     Limiter, ManualClock, OnTimeout, Quota, RateLimiter as _, Reason, Refill, Rules, StaticDiscoverer, Window,
 };
-
-use crate::{ports::free_port, wait_async::eventually};
+use peerlimit_testkit::{ports::free_port, wait_async::eventually};
 
 pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -264,7 +263,6 @@ async fn reservation_from_a_token_bucket_refunds_no_count() {
     assert!(!limiter.allow("ann"));
 }
 
-#[cfg(feature = "failover")]
 #[tokio::test]
 async fn failover_refunds_into_no_later_window() {
     let (fallback, clock) = limiter_at(DAILY, MARCH);
@@ -288,6 +286,7 @@ fn token_buckets_refill_while_their_scope_has_a_window() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn only_quotas_in_use_need_room() {
     let (limiter, _clock) = limiter_at(DAILY, MARCH);
     for count in 2..5_000 {

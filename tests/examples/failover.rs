@@ -1,6 +1,8 @@
 //! Tests the example `failover` with a real Redis server.
 
-use crate::{http::Replica, ports::free_port, servers::Server};
+use peerlimit_testkit::{ports::free_port, servers::Server};
+
+use crate::http::Replica;
 
 #[tokio::test]
 async fn failover_example_continues_the_count_without_redis() {

@@ -10,12 +10,11 @@ use bytes::Bytes;
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt as _, Empty};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+use peerlimit_testkit::examples::example;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::{Code, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tonic_types::StatusExt as _;
-
-use crate::node_process::example;
 
 fn start(name: &str, args: &[&str]) -> Child {
     Command::new(example(name)).args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap()

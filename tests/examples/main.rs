@@ -1,6 +1,6 @@
 //! Tests of the examples, which run as processes.
 //!
-//! `cargo test --all-features -p peerlimit-examples` builds the examples and runs the tests.
+//! `.ci/slow-tests` builds the examples and runs the tests. They need `redis-server`, `chromium` and `chromedriver`.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,15 +12,6 @@
 
 mod failover;
 mod http;
-mod node;
-#[path = "../support/node_process.rs"]
-mod node_process;
+mod kubernetes;
 mod paid_plan;
 mod playground;
-#[path = "../support/ports.rs"]
-mod ports;
-#[path = "../stores/servers.rs"]
-#[allow(unreachable_pub, reason = "shared with the tests of stores")]
-mod servers;
-#[path = "../support/wait.rs"]
-mod wait;

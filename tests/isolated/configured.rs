@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use peerlimit::{Limiter, RateLimiter as _, Scope, config::Config};
-
-use crate::{in_own_process_on, log::Log};
+use peerlimit_testkit::{log::Log, process::in_own_process_on};
 
 const WARNING: &str = "scope is configured as exact";
 

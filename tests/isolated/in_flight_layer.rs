@@ -17,11 +17,10 @@ use peerlimit::{
     DynRateLimiter, InFlight, Limiter, ManualClock, Quota, Reason, Slot, Window,
     http::{ByResponse, InFlightLayer, Limit, MissingKey, RateLimitLayer, key},
 };
+use peerlimit_testkit::http::{Body, Handler, Store, request, send};
 use tokio::time::sleep;
 use tonic::codegen::tokio_stream;
 use tower::{Layer as _, ServiceExt as _, service_fn};
-
-use crate::http_support::{Body, Handler, Store, request, send};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -104,7 +103,7 @@ fn panic_releases_the_slot_before_the_future_is_dropped() {
     let limit = exports(1);
     let panics = service_fn(async |_: Request<Body>| -> Result<Response<Body>, Infallible> { panic!("on purpose") });
     let mut future = Box::pin(by_user(&limit).layer(panics).oneshot(ann()));
-    let poll = std::panic::AssertUnwindSafe(|| drop(crate::http_support::now(future.as_mut())));
+    let poll = std::panic::AssertUnwindSafe(|| drop(peerlimit_testkit::http::now(future.as_mut())));
     assert!(std::panic::catch_unwind(poll).is_err());
     assert_eq!((limit.stats().granted, limit.stats().held), (1, 0));
 }
@@ -220,7 +219,7 @@ async fn refusal_for_lack_of_a_slot_refunds_outer_rate_limits() {
 
 #[test]
 fn refunds_cost_rate_limiting_layers_one_allocation() {
-    crate::in_own_process(|| {
+    peerlimit_testkit::process::in_own_process(|| {
         let limiter = Limiter::local(Quota::per_day(10));
         let mut service = RateLimitLayer::new(limiter, key::same()).headers([]).layer(Handler::default());
         let mut allocations = || {

@@ -6,9 +6,12 @@ use std::{
 };
 
 use peerlimit::{Limiter, Quota, StaticDiscoverer};
+use peerlimit_testkit::{
+    log::Log,
+    process::{in_own_process_on, own_address},
+    wait_async::eventually,
+};
 use tokio::runtime;
-
-use crate::{in_own_process_on, log::Log, own_address, wait_async::eventually};
 
 /// Starts to capture the log of this process. This needs a global subscriber: `tracing` caches whether a log statement
 /// is enabled, so a subscriber for a single thread could miss lines.
@@ -101,7 +104,7 @@ fn member_of_another_ip_family_causes_a_warning() {
 
 #[test]
 fn start_outside_a_runtime_fails_without_a_panic() {
-    crate::in_own_process(|| {
+    peerlimit_testkit::process::in_own_process(|| {
         // The hook ends the process, as `panic = "abort"` would.
         std::panic::set_hook(Box::new(|_| std::process::exit(1)));
         let start = std::pin::pin!(Limiter::builder(Quota::per_second(1)).bind(own_address()).start());
@@ -114,8 +117,8 @@ fn start_outside_a_runtime_fails_without_a_panic() {
 #[cfg(target_os = "linux")]
 #[test]
 fn snapshot_file_keeps_the_output_to_the_crate_log() {
-    crate::in_own_process_on(tokio::runtime::Builder::new_current_thread(), async {
-        let folder = crate::scratch::Scratch::new();
+    peerlimit_testkit::process::in_own_process_on(tokio::runtime::Builder::new_current_thread(), async {
+        let folder = peerlimit_testkit::scratch::Scratch::new();
         let builder = Limiter::builder(Quota::per_second(1)).bind(own_address()).snapshot_file(folder.0.join("counts"));
         builder.start().await.unwrap().close().await;
         assert!(!tracing::dispatcher::has_been_set());
@@ -123,7 +126,6 @@ fn snapshot_file_keeps_the_output_to_the_crate_log() {
 }
 
 /// An error that repeats on every request must not flood the log.
-#[cfg(all(feature = "memcached", feature = "redis", feature = "tower"))]
 #[test]
 fn repeated_failures_of_requests_are_logged_once() {
     in_own_process_on(runtime::Builder::new_current_thread(), async {

@@ -1,4 +1,4 @@
-//! Tests that observe process-wide state, such as logs, memory and sockets. They use [`in_own_process`], so that other
+//! Tests that observe process-wide state, such as logs, metrics and sockets. They use `in_own_process`, so that other
 //! tests cannot interfere.
 
 #![allow(
@@ -9,98 +9,16 @@
     reason = "a panic fails the test, and real nodes run in real time"
 )]
 #![allow(unreachable_pub, reason = "modules of a test are private by nature")]
-#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only the tests for Linux use all helpers"))]
 
-#[cfg(feature = "config")]
 mod configured;
-#[cfg(target_os = "linux")]
-mod floods;
-#[cfg(feature = "tower")]
-#[path = "../api/http/support/mod.rs"]
-#[allow(dead_code, reason = "the tests in `api` use the other helpers")]
-mod http_support;
-#[cfg(feature = "tower")]
 mod in_flight_layer;
-#[path = "../support/log.rs"]
-mod log;
 mod logs;
-#[cfg(feature = "metrics")]
 mod metrics;
-#[cfg(target_os = "linux")]
-mod million;
-#[path = "../support/pair.rs"]
-mod pair;
 mod rules;
-#[cfg(target_os = "linux")]
-#[path = "../support/scratch.rs"]
-mod scratch;
 mod shutdown;
-#[cfg(target_os = "linux")]
-mod sizing;
-#[cfg(target_os = "linux")]
-mod soak;
-#[path = "../support/wait.rs"]
-mod wait;
-#[path = "../support/wait_async.rs"]
-mod wait_async;
-
-use std::{
-    env, fs,
-    io::{BufRead as _, BufReader},
-    net::{Ipv4Addr, SocketAddr},
-    process::{self, Command, Stdio},
-    thread,
-};
-
-/// The environment variable that is set in a child process of [`in_own_process`].
-const IS_CHILD: &str = "PEERLIMIT_ISOLATED";
-
-/// Runs the current test alone in a child process, by re-executing the test binary.
-fn in_own_process(test: impl FnOnce()) {
-    if env::var_os(IS_CHILD).is_some() {
-        return test();
-    }
-    let thread = thread::current();
-    let name = thread.name().expect("the thread of a test has the name of the test");
-    let mut child = Command::new(env::current_exe().unwrap())
-        .args([name, "--exact", "--include-ignored", "--nocapture"])
-        .env(IS_CHILD, "1")
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("the child process starts");
-    let mut ran_one_test = false;
-    for line in BufReader::new(child.stdout.take().unwrap()).lines() {
-        let line = line.unwrap();
-        ran_one_test |= line == "running 1 test";
-        println!("{line}");
-    }
-    let status = child.wait().unwrap();
-    assert!(status.success(), "the child process failed ({status})");
-    assert!(ran_one_test, "the child process found no test named {name}");
-}
-
-/// Like [`in_own_process`], but for an async test.
-fn in_own_process_on(mut runtime: tokio::runtime::Builder, test: impl Future<Output = ()>) {
-    in_own_process(|| runtime.enable_all().build().unwrap().block_on(test));
-}
-
-/// Returns a loopback address with port 0. On Linux, each process gets a different address, so that a test cannot take
-/// a port that another test has just closed.
-fn own_address() -> SocketAddr {
-    let [_, b, c, d] = process::id().to_be_bytes();
-    let ip = if cfg!(target_os = "linux") { Ipv4Addr::new(127, b, c, d) } else { Ipv4Addr::LOCALHOST };
-    (ip, 0).into()
-}
-
-/// Returns the resident memory of this process in bytes.
-fn resident() -> u64 {
-    let status = fs::read_to_string("/proc/self/status").expect("/proc exists on Linux");
-    let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB"));
-    1024 * kilobytes.and_then(|number| number.parse::<u64>().ok()).expect("a number of kB")
-}
 
 #[test]
 #[should_panic(expected = "the child process failed")]
 fn failure_in_the_child_process_fails_the_test() {
-    in_own_process(|| process::exit(1));
+    peerlimit_testkit::process::in_own_process(|| std::process::exit(1));
 }

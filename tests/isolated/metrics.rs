@@ -7,9 +7,11 @@ use std::{
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use peerlimit::{Limiter, ManualClock, Quota, Rules, StaticDiscoverer};
+use peerlimit_testkit::{
+    process::{in_own_process_on, own_address},
+    wait_async::eventually,
+};
 use tokio::runtime;
-
-use crate::{in_own_process_on, own_address, wait_async::eventually};
 
 /// Recorded metrics. Their keys have the form `name{label=value,...}`, with sorted labels.
 struct Recorded {
@@ -309,7 +311,7 @@ async fn node_is_isolated_while_discovery_fails_or_hangs() {
 
 #[test]
 fn saves_and_rejected_snapshots_are_reported() {
-    let (folder, clock) = (crate::scratch::Scratch::new(), ManualClock::new());
+    let (folder, clock) = (peerlimit_testkit::scratch::Scratch::new(), ManualClock::new());
     std::fs::write(folder.0.join("counts"), "no snapshot").unwrap();
     let builder = Limiter::builder(Quota::per_day(1)).snapshot_file(folder.0.join("counts"));
     let limiter =

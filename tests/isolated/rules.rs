@@ -9,8 +9,7 @@ use std::{
 };
 
 use peerlimit::{Limiter, Quota, Rules, Secrets, StaticDiscoverer};
-
-use crate::{own_address, wait::eventually};
+use peerlimit_testkit::{process::own_address, wait::eventually};
 
 /// The environment variable of a node's process: the addresses of its seeds.
 const SEEDS: &str = "PEERLIMIT_RULES_SEEDS";

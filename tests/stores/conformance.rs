@@ -94,14 +94,11 @@ pub trait Answers: RateLimiter {
 impl<R: RateLimiter> Answers for R {}
 
 /// Creates a module that runs all conformance tests for one limiter. `$case` is a future that returns the limiter's
-/// [`Case`]. `$missing` is the `cfg` that is set if the limiter's server is not installed.
+/// [`Case`].
 macro_rules! conforms {
     ($module:ident, $case:expr) => {
-        conforms!($module, $case, any());
-    };
-    ($module:ident, $case:expr, $missing:meta) => {
         conforms!(
-            $module, $case, $missing;
+            $module, $case;
             laws::cost_0_is_allowed_and_consumes_nothing,
             laws::cost_n_consumes_n_permits_or_none,
             laws::exactly_the_burst_is_allowed,
@@ -127,13 +124,12 @@ macro_rules! conforms {
             times::permits_refill_at_the_configured_rate
         );
     };
-    ($module:ident, $case:expr, $missing:meta; $($group:ident::$law:ident),*) => {
+    ($module:ident, $case:expr; $($group:ident::$law:ident),*) => {
         mod $module {
             use super::{cases, corrections, laws, times};
 
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-                #[cfg_attr($missing, ignore = "needs a server that is not installed")]
                 async fn $law() {
                     $group::$law(&$case.await).await;
                 }
@@ -146,8 +142,8 @@ conforms!(gossip, cases::gossip());
 conforms!(local, cases::local());
 conforms!(scope, cases::scope());
 conforms!(exact, cases::exact());
-conforms!(redis_log, cases::redis_log(), no_redis);
-conforms!(redis_bucket, cases::redis_bucket(), no_redis);
-conforms!(memcached, cases::memcached(), no_memcached);
-conforms!(failover_on_primary, cases::failover_on_primary(), no_redis);
+conforms!(redis_log, cases::redis_log());
+conforms!(redis_bucket, cases::redis_bucket());
+conforms!(memcached, cases::memcached());
+conforms!(failover_on_primary, cases::failover_on_primary());
 conforms!(failover_on_fallback, cases::failover_on_fallback());

@@ -150,17 +150,4 @@ macro_rules! fields {
     };
 }
 
-fields!(
-    gossip,
-    local,
-    scope,
-    #[cfg_attr(no_redis, ignore = "needs redis-server")]
-    redis_log,
-    #[cfg_attr(no_redis, ignore = "needs redis-server")]
-    redis_bucket,
-    #[cfg_attr(no_memcached, ignore = "needs memcached")]
-    memcached,
-    #[cfg_attr(no_redis, ignore = "needs redis-server")]
-    failover_on_primary,
-    failover_on_fallback
-);
+fields!(gossip, local, scope, redis_log, redis_bucket, memcached, failover_on_primary, failover_on_fallback);

@@ -1,7 +1,5 @@
 //! Tests of the stores with real servers, which the tests start and stop themselves.
-//!
-//! A test that starts a server needs `#[cfg_attr(no_redis, ignore = "needs redis-server")]`, or the same with
-//! `no_memcached`. See `tests/build.rs`.
+//! They need `redis-server`, `memcached` and `openssl`, so only `.ci/slow-tests` and `cargo test --test stores` run them.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -13,11 +11,7 @@
 
 mod conformance;
 mod failover;
-#[cfg(feature = "tower")]
 mod headers;
 mod memcached;
-#[path = "../support/ports.rs"]
-mod ports;
 mod punctual;
 mod redis;
-mod servers;

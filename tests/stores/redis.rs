@@ -10,9 +10,7 @@ mod load;
 mod log;
 mod refunds;
 mod replicas;
-#[cfg(feature = "redis-sentinel")]
 mod sentinel;
 mod settings;
 pub mod support;
-#[cfg(feature = "redis-tls")]
 mod tls;

@@ -27,7 +27,7 @@ fn of_field(name: &str) -> String {
 }
 
 #[test]
-#[cfg_attr(no_envoy, ignore = "needs envoy")]
+#[ignore = "needs envoy"]
 fn no_header_field_lets_a_client_escape() {
     let deep =
         format!("{{actions: [{}]}}", ["request_headers: {header_name: x-deep, descriptor_key: k}"; 33].join(","));
@@ -47,7 +47,7 @@ fn no_header_field_lets_a_client_escape() {
 
 #[cfg(unix)]
 #[test]
-#[cfg_attr(no_envoy, ignore = "needs envoy")]
+#[ignore = "needs envoy"]
 fn clients_that_leave_keep_the_shared_connection_open() {
     let site = Site::start(Kind::Envoy, &daily(KEY, 1_000), |text| replaced(text, "timeout: 1s", "timeout: 60s"));
     let server = format!("0100007F:{:04X}", site.server.address("grpc").port());
@@ -79,7 +79,7 @@ fn clients_that_leave_keep_the_shared_connection_open() {
 }
 
 #[test]
-#[cfg_attr(no_envoy, ignore = "needs envoy")]
+#[ignore = "needs envoy"]
 fn costs_after_the_response_leave_a_debt() {
     let site =
         Site::start(Kind::Envoy, printed("cost-rules.yaml"), |text| with_settings(text, printed("envoy-costs.yaml")));
@@ -93,7 +93,7 @@ fn costs_after_the_response_leave_a_debt() {
 }
 
 #[test]
-#[cfg_attr(no_envoy, ignore = "needs envoy")]
+#[ignore = "needs envoy"]
 fn retry_after_has_the_longest_wait() {
     let bucket =
         |key, unit| format!("- {{key: {key}, rate_limit: {{unit: {unit}, requests_per_unit: 1, burst: 1}}}}\n");
@@ -105,7 +105,7 @@ fn retry_after_has_the_longest_wait() {
 }
 
 #[test]
-#[cfg_attr(no_envoy, ignore = "needs envoy")]
+#[ignore = "needs envoy"]
 fn all_addresses_of_an_ipv6_client_share_a_count() {
     // Envoy takes the client's address from the field, as it does behind a load balancer.
     let site = Site::start(Kind::Envoy, &daily(KEY, 1), |text| {

@@ -115,7 +115,7 @@ fn get(stream: &mut BufReader<TcpStream>) -> u16 {
 }
 
 #[test]
-#[cfg_attr(no_envoy, ignore = "needs envoy")]
+#[ignore = "needs envoy"]
 fn three_envoys_share_a_quota_through_a_restart() {
     avoid_the_end_of(DAY);
     let rule = |Client { address, unit, quota, .. }| {

@@ -17,7 +17,7 @@ fn start(settings: &str, edit: impl Fn(&str) -> String) -> Site {
 }
 
 #[test]
-#[cfg_attr(no_nginx, ignore = "needs nginx")]
+#[ignore = "needs nginx"]
 fn the_limit_holds_under_the_settings_of_a_site() {
     for settings in [
         "proxy_cache site; proxy_cache_valid any 10m; proxy_ignore_headers Cache-Control;",
@@ -29,7 +29,7 @@ fn the_limit_holds_under_the_settings_of_a_site() {
 }
 
 #[test]
-#[cfg_attr(no_nginx, ignore = "needs nginx")]
+#[ignore = "needs nginx"]
 fn an_error_page_admits_nothing_while_the_server_is_down() {
     let Site { proxy, server, _rest } =
         start("error_page 502 = /sorry; location = /sorry { return 200; }", str::to_owned);
@@ -38,7 +38,7 @@ fn an_error_page_admits_nothing_while_the_server_is_down() {
 }
 
 #[test]
-#[cfg_attr(no_nginx, ignore = "needs nginx")]
+#[ignore = "needs nginx"]
 fn a_location_may_allow_large_bodies() {
     let site = start("", |text| replaced(text, "location / {", "location / { client_max_body_size 10m;"));
     let folder = Folder::new();
@@ -47,7 +47,7 @@ fn a_location_may_allow_large_bodies() {
 }
 
 #[test]
-#[cfg_attr(no_nginx, ignore = "needs nginx")]
+#[ignore = "needs nginx"]
 fn a_login_and_the_limit_apply_together() {
     let folder = Folder::new();
     let users = folder.write("users", "ann:{PLAIN}secret\n");
@@ -67,7 +67,7 @@ fn a_login_and_the_limit_apply_together() {
 }
 
 #[test]
-#[cfg_attr(no_nginx, ignore = "needs nginx")]
+#[ignore = "needs nginx"]
 fn refusals_need_no_new_connections() {
     let site = start("", str::to_owned);
     let server = format!("0100007F:{:04X}", site.server.address("http").port());

@@ -155,6 +155,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "takes seconds"]
     fn any_text_gives_an_error_or_a_quota_that_parses_back(text in prop_oneof![1 => "\\PC*", 4 => near_quotas()]) {
         if let Ok(quota) = text.parse::<Quota>() {
             prop_assert_eq!(quota.to_string().parse(), Ok(quota));

@@ -198,6 +198,7 @@ fn failure_in_one_scope_changes_no_scope() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn large_file_loads_while_decisions_continue() {
     let mut toml = "quota = '5/d'\n[plans]\n".to_owned();
     toml.extend((0..1_000).map(|plan| format!("p{plan} = '{}/d'\n", plan + 10)));

@@ -21,6 +21,7 @@ proptest! {
     #![proptest_config(config(64))]
 
     #[test]
+    #[ignore = "takes seconds"]
     fn arena_values_keep_their_index(steps in steps()) {
         let (mut arena, mut model) = (Arena::default(), BTreeMap::new());
         let (mut next, mut most) = (0_u64, 0);

@@ -136,6 +136,7 @@ proptest! {
     #![proptest_config(config(300))]
 
     #[test]
+    #[ignore = "takes seconds"]
     fn one_sync_repairs_lost_repeated_and_reordered_frames(
         acts in acts(),
         picks in prop::collection::vec(any::<prop::sample::Index>(), 0..60),

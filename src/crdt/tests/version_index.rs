@@ -39,6 +39,7 @@ proptest! {
     #![proptest_config(config(256))]
 
     #[test]
+    #[ignore = "takes seconds"]
     fn version_index_behaves_like_a_sorted_map(steps in steps()) {
         let (mut order, mut model) = (VersionIndex::default(), BTreeMap::new());
         let mut cell = 0;

@@ -2,11 +2,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use hickory_resolver::system_conf::parse_resolv_conf;
 use hickory_server::proto::op::ResponseCode;
+use peerlimit_testkit::dns_server::{DnsServer, Reply, service};
 
-use super::{
-    test_server::{DnsServer, Reply, service},
-    *,
-};
+use super::*;
 
 /// Runs one round of discovery with the given lines of `resolv.conf`. Returns the addresses in ascending order.
 async fn round(peers: &DnsDiscoverer, server: &DnsServer, conf: &str) -> Result<Vec<String>, NetError> {

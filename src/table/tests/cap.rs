@@ -8,6 +8,7 @@ fn slow() -> Quota {
 }
 
 #[test]
+#[ignore = "a flood"]
 fn flood_of_keys_stays_under_the_cap() {
     let cap = 1 << 12;
     let (table, spec) = table_of(cap, false, slow());
@@ -43,6 +44,7 @@ fn updates_from_peers_respect_max_keys() {
 }
 
 #[test]
+#[ignore = "a flood"]
 fn spent_keys_stay_refused_during_a_flood_of_keys() {
     let cap = 1 << 12;
     let (table, spec) = table_of(cap, false, slow());
@@ -191,6 +193,7 @@ fn table_is_reusable_after_a_flood() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn detached_table_evicts_buckets_with_unpublished_permits() {
     let cap = 1 << 12;
     let (table, spec) = table_of(cap, true, Quota::per_second(10));
@@ -238,6 +241,7 @@ fn shortage_lasts_until_the_forgotten_bucket_would_be_full() {
 }
 
 #[test]
+#[ignore = "a flood"]
 fn flood_in_one_scope_makes_no_small_scope_forget() {
     let cap = 1 << 12;
     let now = Timestamp::from_millis(1_000);

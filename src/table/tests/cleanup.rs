@@ -129,6 +129,7 @@ fn turns(publish: bool, seed: u64) {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn key_gets_no_second_burst_if_a_decision_races_with_a_sweep() {
     for seed in 0..2 {
         turns(false, seed);
@@ -136,6 +137,7 @@ fn key_gets_no_second_burst_if_a_decision_races_with_a_sweep() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn permits_are_published_if_a_decision_races_with_a_sweep() {
     for seed in 0..2 {
         turns(true, seed);

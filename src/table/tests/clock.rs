@@ -7,6 +7,7 @@ use super::*;
 const BACK: Duration = Duration::from_millis(1_600);
 
 #[test]
+#[ignore = "takes seconds"]
 fn decisions_stay_within_quota_while_time_goes_back() {
     let quota = Quota::per_second(10).burst(20);
     for (seed, publish) in [(1, true), (2, true), (3, false), (4, false)] {

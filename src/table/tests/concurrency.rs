@@ -161,6 +161,7 @@ fn concurrent_decisions_lose_no_charge_from_peers() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn key_stays_urgent_while_it_has_unpublished_permits() {
     let (table, spec) = table_of(1 << 12, true, Quota::per_day(1_000_000));
     // With 2^30 peers, every permit must be published immediately: the threshold is `remaining / (2 * peers)`.

@@ -58,6 +58,7 @@ fn urgent_bucket_stays_urgent_when_the_table_grows() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn overflow_groups_are_reused() {
     let (table, spec) = table_of(1 << 14, false, Quota::per_second(10));
     // Without reuse, the pool of overflow groups would run out long before the last round.

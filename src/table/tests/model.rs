@@ -206,6 +206,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "takes seconds"]
     fn table_without_a_gossip_task_behaves_like_a_map(steps in steps()) {
         run(&steps, false)?;
     }

@@ -52,6 +52,7 @@ fn update_is_urgent_near_the_limit_of_its_key() {
 }
 
 #[test]
+#[ignore = "a flood"]
 fn key_that_has_spent_its_own_limit_survives_a_flood() {
     let (table, spec) = table_of(256, false, monthly(1_000_000));
     let own = table.own_limit(&spec, monthly(19));

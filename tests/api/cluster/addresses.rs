@@ -10,8 +10,7 @@ use std::{
 };
 
 use peerlimit::{Builder, DiscoverError, Discoverer, Limiter, Quota, StartError, StaticDiscoverer};
-
-use crate::{ports::free_port, wait_async::eventually};
+use peerlimit_testkit::{ports::free_port, wait_async::eventually};
 
 const SLOW: Quota = Quota::per_day(100);
 

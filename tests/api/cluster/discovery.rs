@@ -9,9 +9,8 @@ use std::{error::Error as _, net::SocketAddr, time::Duration};
 
 use hickory_server::proto::{op::ResponseCode, rr::RecordType};
 use peerlimit::{DiscoverError, Discoverer, DnsDiscoverer, StaticDiscoverer};
+use peerlimit_testkit::dns_server::{DnsServer, Reply, alias, records, service};
 use tokio::{task::JoinSet, time::timeout};
-
-use crate::dns_server::{DnsServer, Reply, alias, records, service};
 
 const NAME: &str = "peers.test";
 const SERVICE: &str = "_gossip._udp.peers.test";

@@ -11,9 +11,8 @@ use std::{
 };
 
 use peerlimit::{Exact, Limiter, OnTimeout, Op, Quota, RateLimiter as _, Reason, Secrets, StaticDiscoverer, WaitError};
+use peerlimit_testkit::{ports::free_port, wait_async::eventually};
 use tokio::{sync::oneshot, task::JoinSet};
-
-use crate::{ports::free_port, wait_async::eventually};
 
 /// A quota too slow to refill a permit during a test.
 const SLOW: Quota = Quota::per_day(100);
@@ -71,7 +70,6 @@ async fn cluster_with_a_secret_admits_exactly_the_burst() {
     admits_exactly_the_burst(Some(Secrets::new([[7; 32]]).unwrap())).await;
 }
 
-#[cfg(all(feature = "failover", feature = "tower"))]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exact_scope_works_with_reservations_failover_and_middleware() {
     use http::{Request, Response};

@@ -6,9 +6,8 @@
 use std::{hash::Hasher, net::SocketAddr};
 
 use peerlimit::{Builder, Limiter, Quota, Secrets, StaticDiscoverer, crdt::DigestKey};
+use peerlimit_testkit::wait_async::eventually;
 use siphasher::sip128::{Hasher128, SipHasher13};
-
-use crate::wait_async::eventually;
 
 /// A client that can compute the digests of one scope, because the cluster has no secret.
 struct Attacker {

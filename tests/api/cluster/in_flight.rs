@@ -9,9 +9,8 @@ use std::{
 };
 
 use peerlimit::{InFlight, Limiter, OnTimeout, Quota, Secrets, SlotError, StaticDiscoverer};
+use peerlimit_testkit::wait_async::eventually;
 use tokio::{task::JoinSet, time::timeout};
-
-use crate::wait_async::eventually;
 
 /// So long that no request times out, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -83,7 +82,7 @@ async fn lone_node_grants_slots() {
 /// Prints the time of one acquisition, and of moving the keys of a full node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes some seconds"]
-async fn full_node_keeps_its_slots_when_an_owner_leaves() {
+async fn weekly_full_node_keeps_its_slots_when_an_owner_leaves() {
     const KEYS: u32 = 100_000;
     let [(_holder, holding), (_other, asking), (leaving, _)] = cluster(1).await;
     let acquire_all = async |limit: &InFlight| {

@@ -6,8 +6,7 @@ use std::{
 };
 
 use peerlimit::{Builder, Limiter, Quota, StartError, StaticDiscoverer};
-
-use crate::{ports::free_port, wait_async::eventually};
+use peerlimit_testkit::{ports::free_port, wait_async::eventually};
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
 

@@ -14,9 +14,8 @@ use std::{
 };
 
 use peerlimit::{Limiter, Quota, StaticDiscoverer};
+use peerlimit_testkit::{ports::free_port, wait_async::eventually};
 use tokio::task::yield_now;
-
-use crate::{ports::free_port, wait_async::eventually};
 
 /// A quota too slow to refill a permit during a test.
 const SLOW: Quota = Quota::per_day(100);
@@ -85,6 +84,7 @@ fn flood(to: SocketAddr, stop: Arc<AtomicBool>) -> thread::JoinHandle<u64> {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "a flood"]
 async fn flood_of_datagrams_does_not_starve_requests() {
     let nodes = three_nodes().await;
     let stop = Arc::new(AtomicBool::new(false));

@@ -8,12 +8,11 @@ use std::{
 };
 
 use peerlimit::{Builder, Limiter, Quota, Scope, Sealing, Secrets, StaticDiscoverer};
+use peerlimit_testkit::{log::Log, ports::free_port, wait_async::eventually};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     time::timeout,
 };
-
-use crate::{log::Log, ports::free_port, wait_async::eventually};
 
 fn builder(name: &str) -> Builder {
     Limiter::builder(Quota::per_second(100).burst(50))
@@ -287,6 +286,7 @@ async fn invalid_streams_are_closed_without_an_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a flood"]
 async fn connection_flood_does_not_block_anti_entropy() {
     let nodes = cluster(2, |builder| builder.secret(ring(&[7]))).await;
     let to = addr(&nodes[0]);

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use peerlimit::{Exact, Limiter, OnTimeout, Op, Quota, RateLimiter as _, Rules, StaticDiscoverer, Window};
-
-use crate::{ports::free_port, wait_async::eventually};
+use peerlimit_testkit::{ports::free_port, wait_async::eventually};
 
 const YEARLY: Quota = Quota::per_calendar(1_000, Window::Year);
 const HOUR: Duration = Duration::from_secs(60 * 60);
@@ -93,7 +92,6 @@ async fn owner_applies_the_exact_limit_of_one_of_many_rules() {
     }
 }
 
-#[cfg(feature = "time-zones")]
 #[tokio::test]
 async fn health_shows_a_peer_with_another_time_zone() {
     let (nodes, _) = pair(YEARLY, OnTimeout::Decide).await;

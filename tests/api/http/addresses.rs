@@ -10,9 +10,8 @@ use peerlimit::{
         key::{self, ForwardedHeader, KeyError, KeyExtractor, KeyWriter, PeerAddr, TrustedProxies},
     },
 };
-
-use super::support::{behind, request, send};
-use crate::log::Log;
+use peerlimit_testkit::http::{behind, request, send};
+use peerlimit_testkit::log::Log;
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()

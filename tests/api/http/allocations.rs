@@ -8,14 +8,13 @@ use peerlimit::{
     DynRateLimiter, Limiter, Quota,
     http::{HeaderStyle, Limit, Limits, RateLimit, RateLimitLayer, key},
 };
+use peerlimit_testkit::http::{Handler, request};
 use tower::{Layer as _, Service as _};
-
-use super::support::{Handler, request};
 
 /// A quota that is never exhausted in these tests.
 const AMPLE: Quota = Quota::per_second(1_000_000);
 
-fn call<R: Limits>(service: &mut RateLimit<Handler, R>, request: http::Request<super::support::Body>) {
+fn call<R: Limits>(service: &mut RateLimit<Handler, R>, request: http::Request<peerlimit_testkit::http::Body>) {
     let mut cx = Context::from_waker(Waker::noop());
     assert!(service.poll_ready(&mut cx).is_ready());
     let future = std::pin::pin!(service.call(request));

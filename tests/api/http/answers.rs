@@ -8,8 +8,7 @@ use peerlimit::{
     Limiter, ManualClock, Quota,
     http::{Limit, MissingKey, RateLimitLayer, Refusal, key},
 };
-
-use super::support::{behind, request, send};
+use peerlimit_testkit::http::{behind, request, send};
 
 fn two_an_hour() -> Limiter {
     Limiter::local(Quota::per_hour(2))

@@ -12,10 +12,9 @@ use peerlimit::{
     DynRateLimiter, Limiter, Op, Quota,
     http::{ByResponse, Limit, RateLimitLayer, key},
 };
+use peerlimit_testkit::http::{Body, Store, behind, request, send};
 use tokio::time::{sleep, timeout};
 use tower::{Layer as _, ServiceExt as _};
-
-use super::support::{Body, Store, behind, request, send};
 
 fn limiter(count: u64) -> Limiter {
     Limiter::local(Quota::per_hour(count))

@@ -5,10 +5,9 @@ use peerlimit::{
     Limiter, Quota,
     http::{RateLimitLayer, key},
 };
+use peerlimit_testkit::http::{Body, Handler, behind, request, send};
 use tower::Layer as _;
 use tower_http::cors::{Any, CorsLayer};
-
-use super::support::{Body, Handler, behind, request, send};
 
 fn one_an_hour() -> RateLimitLayer<impl peerlimit::http::Limits> {
     RateLimitLayer::new(Limiter::local(Quota::per_hour(1)), key::same())

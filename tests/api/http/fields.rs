@@ -6,10 +6,9 @@ use peerlimit::{
     Limiter, ManualClock, Quota,
     http::{HeaderStyle, RateLimitLayer, key},
 };
+use peerlimit_testkit::http::{Answer, Handler, request, send};
 use sfv::{BareItem, List, ListEntry, Parser};
 use tower::Layer as _;
-
-use super::support::{Answer, Handler, request, send};
 
 const ALL: [HeaderStyle; 3] = [HeaderStyle::Draft10, HeaderStyle::RateLimit, HeaderStyle::XRateLimit];
 

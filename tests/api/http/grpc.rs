@@ -10,6 +10,7 @@ use peerlimit::{
     DynRateLimiter, Limiter, Quota,
     http::{ByResponse, RateLimitLayer, key},
 };
+use peerlimit_testkit::http::{Store, request};
 use tonic::{
     Code,
     codegen::tokio_stream,
@@ -17,8 +18,6 @@ use tonic::{
 };
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tower::{Layer as _, ServiceExt as _, service_fn};
-
-use super::support::{Store, request};
 
 /// How a call ends.
 #[derive(Clone, Copy, Debug)]

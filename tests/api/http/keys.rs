@@ -15,8 +15,7 @@ use peerlimit::{
         key::{self, KeyExtractor, PeerAddr},
     },
 };
-
-use super::support::{Body, behind, send};
+use peerlimit_testkit::http::{Body, behind, send};
 
 fn to(method: Method, uri: &str) -> Request<Body> {
     Request::builder().method(method).uri(uri).body(Body::default()).unwrap()

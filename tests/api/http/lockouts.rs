@@ -6,9 +6,8 @@ use peerlimit::{
     DynRateLimiter, Limiter, ManualClock, Quota, Reason, Rules, Scope,
     http::{ByResponse, Limit, Limits, RateLimitLayer, key},
 };
+use peerlimit_testkit::http::{behind, request, send};
 use tower::Service as _;
-
-use super::support::{behind, request, send};
 
 /// Returns the scope of the guide's recipe, and a generous one of the same limiter.
 fn scopes() -> (Scope, Scope) {

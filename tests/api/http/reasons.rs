@@ -5,8 +5,7 @@ use peerlimit::{
     Limiter, Quota, Reason,
     http::{Limit, RateLimitLayer, key},
 };
-
-use super::support::{behind, request, send};
+use peerlimit_testkit::http::{behind, request, send};
 
 #[tokio::test]
 async fn service_can_answer_each_reason_differently() {

@@ -9,9 +9,8 @@ use peerlimit::{
     DynRateLimiter, Limiter, Quota, Reservation,
     http::{ByResponse, Limit, Limits, RateLimitLayer, key},
 };
+use peerlimit_testkit::http::{Body, Store, behind, request, send};
 use tower::{Layer as _, service_fn};
-
-use super::support::{Body, Store, behind, request, send};
 
 /// A handler that responds with status 503. If the request has the field `x-cost`, the handler settles the reservation
 /// with this cost.

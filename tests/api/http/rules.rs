@@ -10,9 +10,8 @@ use peerlimit::{
         key::{self, PeerAddr},
     },
 };
+use peerlimit_testkit::http::{Body, Store, behind, request, send};
 use tower::{Layer as _, service_fn};
-
-use super::support::{Body, Store, behind, request, send};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -12,12 +12,10 @@ use peerlimit::{
     Ask, Decision, Limiter, ManualClock, Op, Policy, Quota, RateLimiter, Refill, Scope,
     http::{ByResponse, Limit, Limits, RateLimitLayer, key},
 };
+use peerlimit_testkit::http::{Store, behind, now, request, send};
 use tower::{Layer as _, Service as _, ServiceExt as _, service_fn};
 
-use super::{
-    fields::members,
-    support::{Store, behind, now, request, send},
-};
+use super::fields::members;
 
 #[tokio::test]
 async fn request_is_charged_to_all_limits_or_to_none() {
@@ -105,6 +103,7 @@ fn times_missing(limits: impl Limits + Send + Sync + 'static, wide: &Scope) -> u
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn refusal_by_one_scope_never_takes_permits_from_the_other() {
     let limiter = Limiter::local(Quota::per_second(1000));
     let wide = limiter.scope("wide", Quota::per_hour(10));

@@ -13,9 +13,8 @@ use peerlimit::{
     DynRateLimiter, Limiter, Op, Quota,
     http::{ByResponse, Limit, OnError, RateLimitLayer, RequestHead, key},
 };
+use peerlimit_testkit::http::{Body, Handler, Store, behind, request, send};
 use tower::{Layer as _, Service, ServiceExt as _};
-
-use super::support::{Body, Handler, Store, behind, request, send};
 
 fn store(count: u64) -> Store {
     Store::new(Limiter::local(Quota::per_hour(count)))

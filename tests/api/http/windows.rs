@@ -10,9 +10,8 @@ use peerlimit::{
     DynRateLimiter, Limiter, ManualClock, Quota, Reservation, Rules, Window,
     http::{ByResponse, HeaderStyle, Limit, RateLimitLayer, key},
 };
+use peerlimit_testkit::http::{Body, behind, request, send};
 use tower::{Layer as _, service_fn};
-
-use super::support::{Body, behind, request, send};
 
 const HOUR: u64 = 60 * 60;
 const DAY: u64 = 24 * HOUR;
@@ -94,7 +93,6 @@ async fn policy_has_the_start_day_and_the_limit_of_the_key() {
     }
 }
 
-#[cfg(feature = "time-zones")]
 #[tokio::test]
 async fn policy_has_days_of_23_and_25_hours() {
     // 28 March and 31 October 2027, 00:00 UTC.

@@ -6,9 +6,9 @@ use std::{
 };
 
 use peerlimit::{Builder, Limiter, OnBadSnapshot, SnapshotError, StartError};
+use peerlimit_testkit::{log::Log, scratch::Scratch, wait_async::eventually};
 
 use super::{DAILY, MONTHLY, left};
-use crate::{log::Log, scratch::Scratch, wait_async::eventually};
 
 fn builder(folder: &Scratch) -> Builder {
     Limiter::builder(DAILY).snapshot_file(folder.0.join("counts"))
@@ -142,7 +142,6 @@ fn start_removes_only_leftover_temporary_files() {
     assert_eq!(folder.names(), ["counts", "counts.tmp-notes", "other.tmp-0123456789abcdef"]);
 }
 
-#[cfg(feature = "config")]
 #[tokio::test]
 async fn configured_scopes_get_their_counts() {
     let folder = Scratch::new();
@@ -161,7 +160,7 @@ async fn configured_scopes_get_their_counts() {
 /// Prints the size of a node's snapshot with a full table and a full log, and the time to save it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "fills the default memory"]
-async fn time_and_size_of_a_full_node() {
+async fn weekly_time_and_size_of_a_full_node() {
     for version in [1, 2] {
         let folder = Scratch::new();
         let builder = Limiter::builder(MONTHLY).bind("127.0.0.1:0".parse().unwrap()).snapshot_version(version);
@@ -184,7 +183,7 @@ async fn time_and_size_of_a_full_node() {
 
 #[test]
 #[ignore = "measures the time for a million keys"]
-fn time_and_size_of_large_snapshots() {
+fn weekly_time_and_size_of_large_snapshots() {
     for keys in [100_000_u32, 300_000, 1_000_000] {
         let folder = Scratch::new();
         let start = || Limiter::builder(MONTHLY).snapshot_file(folder.0.join("counts")).start_local().unwrap();

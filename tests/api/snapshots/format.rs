@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use peerlimit::{
-    Limiter, Quota, Reason, Rules, Secrets,
+    Builder, Limiter, Quota, Reason, Rules, Secrets, Window,
     bucket::Timestamp,
     crdt::{Cell, Count, Digest, Epoch, RunId, SavedRun, ScopedDigest, Version},
     gossip::{
@@ -14,7 +14,7 @@ use peerlimit::{
     table::{Table, TableOptions},
 };
 
-use super::{DAILY, DATE, HOUR, assert_sample, clock_at, left, restored};
+use super::{DAILY, DATE, HOUR, MONTHLY, assert_sample, clock_at, left, restored};
 
 /// The [`sample`](super::sample) in format 1, after one restart. These bytes never change.
 const FORMAT_1: &[u8] = include_bytes!("../../../fuzz/corpus/snapshot/format-1");
@@ -43,11 +43,32 @@ fn snapshot_of_200577bd_stays_readable() {
     let locked = login.check("eve");
     assert_eq!((locked.reason(), locked.retry_after), (Some(Reason::Banned), hours(2)));
 
-    #[cfg(feature = "time-zones")]
     {
         let day = limiter.scope("day", "10 per calendar day in Europe/Berlin".parse().unwrap()).peek("alice");
         assert_eq!((day.remaining, Some(day.reset_after)), (3, hours(17)));
     }
+}
+
+/// The files of two real nodes of release 1d521af6, with a `digest_secret`. Each has an admission that the other one
+/// lacks. These bytes never change.
+const OF_1D521AF6: [&[u8]; 2] = [include_bytes!("1d521af6-a.snapshot"), include_bytes!("1d521af6-b.snapshot")];
+
+#[test]
+fn snapshots_of_1d521af6_stay_readable_and_add_up() {
+    const SAVED_AT: u64 = 1_798_371_667;
+    let builder = Limiter::builder(DAILY).digest_secret("a secret for the digests");
+    let builder = OF_1D521AF6.into_iter().fold(builder, Builder::restore);
+    let limiter = builder.start_local_with_clock(clock_at(SAVED_AT + 6 * HOUR)).unwrap();
+    let month = limiter.scope("month", MONTHLY);
+    let rules = Rules::new().plan("pro", Quota::per_calendar(50_000, Window::Month));
+    month.set_rules(rules.longest_ban(Duration::from_secs(24 * HOUR))).unwrap();
+
+    assert_eq!(left(limiter.default_scope(), "alice"), 30 + 25);
+    assert_eq!(left(&month, "alice"), 10_000 - (4_000 - 1_000) - 200 - 30);
+    assert_eq!(left(&month.plan("pro").unwrap(), "bob"), 20_000);
+    assert_eq!(left(&month.starting_on(15).unwrap().with_limit(700).unwrap(), "carol"), 200);
+    assert_eq!(month.check("mallory").reason(), Some(Reason::Banned));
+    assert_eq!(limiter.health().partial_merges, 0);
 }
 
 /// What the [`engine`] saves in each version. These bytes never change.
@@ -130,6 +151,7 @@ fn format_2_stays_readable() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn every_damage_is_detected() {
     for (good, secrets) in [(FORMAT_1, None), (FORMAT_2, Some(secrets()))] {
         let is_rejected = |bytes: Vec<u8>| {

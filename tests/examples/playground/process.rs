@@ -6,9 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use peerlimit_testkit::examples::example;
 use tokio::sync::{Semaphore, SemaphorePermit};
-
-use crate::node_process::example;
 
 /// Limits the tests to four playgrounds at a time. On a machine with few cores, more playgrounds would run too slowly
 /// for the tests.

@@ -19,6 +19,11 @@ use peerlimit::{
     InFlight, Limiter, OnTimeout, Quota, Reason,
     http::{InFlightLayer, RateLimitLayer, key},
 };
+use peerlimit_testkit::{
+    http::{Handler, request, send},
+    process::own_address,
+    wait_async::eventually,
+};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, task::JoinSet};
 use tonic::{
@@ -28,12 +33,6 @@ use tonic::{
 };
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tower::Layer as _;
-
-use crate::{
-    http_support::{Handler, request, send},
-    own_address,
-    wait_async::eventually,
-};
 
 /// Counts the handlers and streams that are running, and the most that ever were.
 #[derive(Default)]

@@ -13,9 +13,11 @@ use peerlimit::{
         redis::{Redis, RedisLimiter},
     },
 };
+use peerlimit_testkit::{ports::free_port, servers::Server};
 
 use super::{Case, Return};
-use crate::{memcached, ports::free_port, redis::support, servers::Server};
+
+use crate::{memcached, redis::support};
 
 /// The time at which a test began, for tests that run in real time.
 struct Real(Instant);

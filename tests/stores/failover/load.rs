@@ -15,6 +15,7 @@ use peerlimit::{
         redis::RedisLimiter,
     },
 };
+use peerlimit_testkit::servers::Server;
 use tokio::{
     task::{JoinSet, block_in_place},
     time::{MissedTickBehavior, interval, sleep},
@@ -23,7 +24,6 @@ use tokio::{
 use crate::{
     punctual::{self, Answers, timed},
     redis::support,
-    servers::Server,
 };
 
 const QUOTA: Quota = Quota::per_second(100).burst(50);
@@ -38,7 +38,6 @@ fn bucket(server: &Server) -> RedisLimiter {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn suspended_server_delays_callers_only_briefly() {
     punctual::in_time(async || stopped_under_load(Duration::from_secs(1), Duration::from_secs(3)).await).await;
 }
@@ -149,7 +148,6 @@ async fn cluster(count: usize) -> Vec<Limiter> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn replicas_keep_to_the_quota_while_redis_restarts() {
     kill_and_restart(Duration::from_secs(3), Duration::from_secs(1)).await;
 }

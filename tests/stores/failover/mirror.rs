@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use peerlimit::{Limiter, OnTimeout, Op, Quota, RateLimiter, StaticDiscoverer, stores::failover::Failover};
+use peerlimit_testkit::ports::free_port;
 use tokio::time::{Instant, sleep};
 
 use super::scripted::{FAILS, Mode, Scripted, WORKS, clock, pair};
-use crate::{conformance::Answers as _, ports::free_port, redis::support::eventually};
+
+use crate::{conformance::Answers as _, redis::support::eventually};
 
 const DAILY: Quota = Quota::per_day(100);
 

@@ -24,7 +24,6 @@ async fn until_it_works(limiter: &FixedWindow) -> u64 {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn client_connects_to_a_server_that_starts_later() {
     let port = free_port();
     let limiter = FixedWindow::builder("api", QUOTA).server(format!("localhost:{port}")).build().unwrap();
@@ -35,7 +34,6 @@ async fn client_connects_to_a_server_that_starts_later() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn unreachable_server_is_an_error_not_a_refusal() {
     let mut server = start();
     let limiter = limiter("api", QUOTA, &server);
@@ -58,7 +56,6 @@ async fn unreachable_server_is_an_error_not_a_refusal() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn restarted_server_is_used_again() {
     let mut server = start();
     let limiter = limiter("api", QUOTA, &server);
@@ -79,7 +76,6 @@ async fn restarted_server_is_used_again() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn restart_between_requests_causes_no_error() {
     let mut server = start();
     let limiter = limiter("api", QUOTA, &server);
@@ -94,7 +90,6 @@ async fn restart_between_requests_causes_no_error() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn check_returns_in_time_if_the_server_is_suspended() {
     punctual::in_time(async || vec![while_stopped().await]).await;
 }
@@ -151,7 +146,6 @@ async fn while_stopped() -> Answers {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn connection_survives_a_short_pause_of_the_server() {
     // Pause the server for about one timeout; the client would only disconnect after three. A long timeout gives a busy
     // machine enough time to resume the server.
@@ -177,7 +171,6 @@ async fn connection_survives_a_short_pause_of_the_server() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn connection_closes_when_the_last_limiter_is_dropped() {
     let server = start();
     let now = || {

@@ -15,7 +15,6 @@ const STORED: [(&str, &str, &str); 4] = [
 ];
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn released_counters_keep_their_count_and_window() {
     let server = start();
     let limiter = limiter("daily", Quota::per_day(100), &server);

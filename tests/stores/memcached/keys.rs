@@ -41,7 +41,6 @@ fn hostile_keys() -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn keys_with_unusual_bytes_have_separate_counters() {
     let server = start();
     let limiter = builder("api", QUOTA, &server).prefix("p".repeat(64)).build().unwrap();
@@ -61,7 +60,6 @@ async fn keys_with_unusual_bytes_have_separate_counters() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn keys_cannot_inject_commands() {
     let server = start();
     raw(&server, "set canary 0 0 3\r\nyes");
@@ -83,7 +81,6 @@ async fn keys_cannot_inject_commands() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn all_counters_have_an_expiry() {
     let server = start();
     let limiter = limiter("api", Quota::per_hour(10), &server);

@@ -10,8 +10,9 @@ use peerlimit::{
     Quota, RateLimiter as _,
     stores::memcached::{Builder, FixedWindow},
 };
+use peerlimit_testkit::{ports::free_port, servers::Server};
 
-use crate::{ports::free_port, redis::support::eventually, servers::Server};
+use crate::redis::support::eventually;
 
 mod faults;
 mod formats;

@@ -43,7 +43,6 @@ fn impossible_counter_values_are_detected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn concurrent_hits_on_an_expiring_key_are_all_counted() {
     const HITS: u64 = 100_000;
     let server = start();
@@ -98,7 +97,6 @@ async fn concurrent_hits_on_an_expiring_key_are_all_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn concurrent_requests_get_exactly_the_limit() {
     let server = start();
     let quota = Quota::per_hour(1_000);
@@ -125,7 +123,6 @@ async fn concurrent_requests_get_exactly_the_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn answers_reach_the_right_callers_if_other_calls_are_dropped() {
     const BAND: u64 = 1_000_000;
     let server = start();

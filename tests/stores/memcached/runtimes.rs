@@ -21,7 +21,6 @@ fn runtime() -> Runtime {
 }
 
 #[test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 fn limiter_in_a_static_works_on_each_new_runtime() {
     static LIMITER: OnceLock<FixedWindow> = OnceLock::new();
     let server = start();
@@ -40,7 +39,6 @@ fn limiter_in_a_static_works_on_each_new_runtime() {
 }
 
 #[test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 fn stopped_runtime_does_not_block_callers_on_other_runtimes() {
     let server = start();
     let (first, second) = (runtime(), runtime());
@@ -60,7 +58,6 @@ fn stopped_runtime_does_not_block_callers_on_other_runtimes() {
 }
 
 #[test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 fn unfinished_connection_does_not_block_other_runtimes() {
     let server = start();
     let (first, second) = (runtime(), runtime());

@@ -17,7 +17,6 @@ fn seconds_left(server: &Server, key: &str) -> i64 {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn window_begins_with_the_first_request() {
     let server = start();
     let limiter = limiter("api", Quota::new(3, Duration::from_secs(5)).unwrap(), &server);
@@ -36,7 +35,6 @@ async fn window_begins_with_the_first_request() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn retries_after_the_reported_wait_are_admitted() {
     let server = Arc::new(start());
     let limiter = limiter("api", Quota::per_second(1), &server);
@@ -67,7 +65,6 @@ async fn retries_after_the_reported_wait_are_admitted() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn at_most_twice_the_limit_is_admitted_per_period() {
     const LIMIT: usize = 20;
     let server = start();
@@ -96,7 +93,6 @@ async fn at_most_twice_the_limit_is_admitted_per_period() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn windows_can_be_longer_than_thirty_days() {
     let server = start();
     // memcached cannot store an expiry after January 2038.
@@ -116,7 +112,6 @@ async fn windows_can_be_longer_than_thirty_days() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn missing_counter_expiry_is_restored() {
     let server = start();
     let limiter = limiter("api", Quota::per_minute(10), &server);
@@ -140,7 +135,6 @@ async fn missing_counter_expiry_is_restored() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn window_is_shortened_with_its_period() {
     let server = start();
     for (old, new) in [(days(1, 10), Quota::per_minute(10)), (days(365, 100), days(40, 10))] {
@@ -154,7 +148,6 @@ async fn window_is_shortened_with_its_period() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn refund_applies_only_to_the_window_of_its_permits() {
     let server = start();
     let check = async |seconds: u64| {

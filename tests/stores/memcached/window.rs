@@ -8,7 +8,6 @@ const TEN: Quota = Quota::per_minute(10);
 const KEY: &str = "peerlimit:login:=ann";
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn refused_requests_are_counted() {
     let server = start();
     let login = limiter("login", TEN, &server);
@@ -30,7 +29,6 @@ async fn refused_requests_are_counted() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn request_gets_all_its_permits_or_none() {
     let server = start();
     let login = limiter("login", TEN, &server);
@@ -44,7 +42,6 @@ async fn request_gets_all_its_permits_or_none() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn request_for_more_than_the_limit_is_not_counted() {
     let server = start();
     let login = limiter("login", TEN, &server);
@@ -61,7 +58,6 @@ async fn request_for_more_than_the_limit_is_not_counted() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn peek_changes_nothing() {
     let server = start();
     let login = limiter("login", TEN, &server);
@@ -78,7 +74,6 @@ async fn peek_changes_nothing() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn reset_starts_a_new_window() {
     let server = start();
     let login = limiter("login", TEN, &server);
@@ -90,7 +85,6 @@ async fn reset_starts_a_new_window() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn charge_above_the_limit_does_not_overflow_the_counter() {
     let server = start();
     let login = limiter("login", TEN, &server);
@@ -108,7 +102,6 @@ async fn charge_above_the_limit_does_not_overflow_the_counter() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn refund_never_leaves_more_permits_than_the_limit() {
     let server = start();
     let login = limiter("login", TEN, &server);
@@ -130,7 +123,6 @@ async fn refund_never_leaves_more_permits_than_the_limit() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn limiters_with_different_names_or_prefixes_are_separate() {
     let server = start();
     let login = limiter("login", TEN, &server);
@@ -153,7 +145,6 @@ async fn limiters_with_different_names_or_prefixes_are_separate() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn quota_that_refuses_all_requests_creates_no_counter() {
     let server = start();
     let closed = limiter("login", TEN.refuse_all(), &server);
@@ -164,7 +155,6 @@ async fn quota_that_refuses_all_requests_creates_no_counter() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn request_is_not_counted_if_its_future_is_never_polled() {
     let server = start();
     let login = limiter("login", TEN, &server);
@@ -173,7 +163,6 @@ async fn request_is_not_counted_if_its_future_is_never_polled() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn invalid_value_on_the_server_only_affects_its_own_key() {
     let server = start();
     let login = limiter("login", TEN, &server);
@@ -195,7 +184,6 @@ async fn invalid_value_on_the_server_only_affects_its_own_key() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn failed_server_only_affects_its_own_keys() {
     let first = start();
     let mut second = start_at(free_port());
@@ -219,7 +207,6 @@ async fn failed_server_only_affects_its_own_keys() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_memcached, ignore = "needs memcached")]
 async fn key_gets_a_new_window_if_its_counter_is_evicted() {
     let port = free_port();
     let text = port.to_string();

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use peerlimit::{Limiter, ManualClock, Op, Quota, RateLimiter as _};
-
-use super::support::{self, Raw};
 use crate::conformance::Answers as _;
+use peerlimit::{Limiter, ManualClock, Op, Quota, RateLimiter as _};
+use peerlimit_testkit::http::{self, Raw};
 
 const KEY: &str = "peerlimit:{=k}:bucket:=a";
 
@@ -23,7 +22,6 @@ async fn move_back(raw: &mut Raw, micros: f64) {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn memory_of_a_key_does_not_grow_with_its_requests() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -37,7 +35,6 @@ async fn memory_of_a_key_does_not_grow_with_its_requests() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn rates_are_not_rounded() {
     let server = support::start();
     let redis = support::redis_at(&server);
@@ -73,7 +70,6 @@ async fn rates_are_not_rounded() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn decisions_match_those_of_a_local_limiter() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -122,7 +118,6 @@ async fn decisions_match_those_of_a_local_limiter() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn debt_is_at_most_one_burst_after_the_clock_went_back() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -144,7 +139,6 @@ async fn debt_is_at_most_one_burst_after_the_clock_went_back() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn empty_bucket_refills_after_the_quota_is_raised() {
     let server = support::start();
     let redis = support::redis_at(&server);
@@ -163,7 +157,6 @@ async fn empty_bucket_refills_after_the_quota_is_raised() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn consumed_permits_carry_over_to_another_quota() {
     let server = support::start();
     let redis = support::redis_at(&server);
@@ -186,7 +179,6 @@ async fn consumed_permits_carry_over_to_another_quota() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn instances_with_different_quotas_count_each_permit_once() {
     let server = support::start();
     let redis = support::redis_at(&server);
@@ -199,7 +191,6 @@ async fn instances_with_different_quotas_count_each_permit_once() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn bucket_of_another_quota_refills_at_the_faster_rate() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -213,7 +204,6 @@ async fn bucket_of_another_quota_refills_at_the_faster_rate() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn refusals_under_another_quota_give_no_permits_back() {
     let server = support::start();
     let redis = support::redis_at(&server);
@@ -231,7 +221,6 @@ async fn refusals_under_another_quota_give_no_permits_back() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn value_written_by_another_program_is_an_error_until_reset() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);

@@ -6,12 +6,14 @@ use std::{
 };
 
 use peerlimit::{Quota, RateLimiter as _, stores::redis::Redis};
+use peerlimit_testkit::{ports::free_port, servers::Server};
 
 use super::{
     load::Recovery,
     support::{self, Raw},
 };
-use crate::{conformance::Answers as _, ports::free_port, servers::Server};
+
+use crate::conformance::Answers as _;
 
 const SLOTS: u32 = 16_384;
 
@@ -71,7 +73,6 @@ fn connect(servers: &[Server]) -> Redis {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn keys_with_braces_are_spread_over_all_servers() {
     let servers = start().await;
     let redis = connect(&servers);
@@ -104,7 +105,6 @@ async fn keys_with_braces_are_spread_over_all_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn concurrent_requests_get_exactly_the_quota() {
     let servers = start().await;
     let redis = connect(&servers);
@@ -124,7 +124,6 @@ async fn concurrent_requests_get_exactly_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn flushed_scripts_and_moved_slots_cause_no_error() {
     let servers = start().await;
     let redis = connect(&servers);
@@ -160,7 +159,6 @@ async fn flushed_scripts_and_moved_slots_cause_no_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn suspended_server_only_affects_its_own_keys() {
     // By default, the other servers reject all requests once they notice the failure.
     let servers = start_with(&["--cluster-require-full-coverage", "no"]).await;
@@ -197,7 +195,6 @@ async fn suspended_server_only_affects_its_own_keys() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn search_for_a_successor_does_not_stall_the_other_masters() {
     let servers = start_with(&["--cluster-require-full-coverage", "no"]).await;
     let redis = Redis::cluster([support::url(&servers[0])]).timeout(Duration::from_millis(200)).build().unwrap();
@@ -246,7 +243,6 @@ async fn fail_over(full_coverage: &str) {
 
 /// The other masters keep answering, so the connection as a whole is never silent.
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn client_follows_the_failover_of_a_silent_master() {
     fail_over("no").await;
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use peerlimit::{Quota, RateLimiter as _, stores::redis::Redis};
+use peerlimit_testkit::ports::free_port;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{
@@ -10,7 +11,8 @@ use super::{
     load::AMPLE,
     support::{self, Raw},
 };
-use crate::{conformance::Answers as _, ports::free_port};
+
+use crate::conformance::Answers as _;
 
 /// Forwards each connection at `port` to `server`, after a delay such as that of a slow name lookup. The delay is
 /// longer than the first deadline for connecting, which is 200 ms by default.
@@ -29,7 +31,6 @@ async fn slow_proxy(port: u16, server: String) {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn connecting_may_take_longer_than_many_timeouts() {
     let (server, port) = (support::start(), free_port());
     slow_proxy(port, server.addr()).await;
@@ -38,7 +39,6 @@ async fn connecting_may_take_longer_than_many_timeouts() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn connecting_to_a_cluster_may_be_slow_too() {
     let (port, bus) = (free_port(), free_port().to_string());
     let announced = ["--cluster-announce-ip", "127.0.0.1", "--cluster-announce-port", &port.to_string()];
@@ -50,7 +50,6 @@ async fn connecting_to_a_cluster_may_be_slow_too() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn slow_replica_does_not_keep_the_client_from_a_slow_master() {
     let replica = support::start_with(&["--replicaof", "127.0.0.1", &free_port().to_string()]);
     let (master, ports) = (support::start(), [free_port(), free_port()]);
@@ -62,7 +61,6 @@ async fn slow_replica_does_not_keep_the_client_from_a_slow_master() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn ping_fails_on_servers_that_cannot_decide() {
     let nowhere = free_port().to_string();
     for (server, expected) in [
@@ -80,7 +78,6 @@ async fn ping_fails_on_servers_that_cannot_decide() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn documented_acl_allows_every_operation() {
     let server = support::start();
     let _ok: String =
@@ -101,7 +98,6 @@ async fn documented_acl_allows_every_operation() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn documented_acl_allows_a_cluster_client() {
     let server = support::start_with(&["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()]);
     let mut raw = Raw::connect(&server).await;
@@ -113,7 +109,6 @@ async fn documented_acl_allows_a_cluster_client() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn ping_requires_the_commands_of_the_limiters_in_use() {
     let server = support::start();
     let mut raw = Raw::connect(&server).await;

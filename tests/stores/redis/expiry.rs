@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use peerlimit::{Quota, RateLimiter, stores::redis::RedisError};
-
-use super::support::{self, Raw};
 use crate::conformance::Answers as _;
+use peerlimit::{Quota, RateLimiter, stores::redis::RedisError};
+use peerlimit_testkit::http::{self, Raw};
 
 /// An entry of the slow log: id, time, duration in microseconds, command with arguments, client address, client name.
 type Logged = (u64, u64, u64, Vec<Vec<u8>>, String, String);
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn all_keys_expire_and_a_missing_expiry_is_repaired() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -61,7 +59,6 @@ async fn check_expiries(limiter: &impl RateLimiter<Error = RedisError>, quota: Q
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn keys_expire_once_they_no_longer_affect_decisions() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -75,7 +72,6 @@ async fn keys_expire_once_they_no_longer_affect_decisions() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn clock_of_the_client_does_not_matter() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);

@@ -14,20 +14,20 @@ use peerlimit::{
     Quota, RateLimiter as _,
     stores::redis::{Redis, RedisError},
 };
+use peerlimit_testkit::ports::free_port;
 use tokio::{runtime::Runtime, task::JoinSet};
 
 use super::{
     load::{AMPLE, Load},
     support::{self, Raw},
 };
+
 use crate::{
     conformance::Answers as _,
-    ports::free_port,
     punctual::{self, Answers, timed},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn flushing_scripts_under_load_causes_no_error() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -46,7 +46,6 @@ async fn flushing_scripts_under_load_causes_no_error() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn resending_a_script_does_not_charge_twice() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -59,7 +58,6 @@ async fn resending_a_script_does_not_charge_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn server_restart_under_load_causes_no_error() {
     let mut server = support::start();
     let redis = support::redis_at(&server);
@@ -75,7 +73,6 @@ async fn server_restart_under_load_causes_no_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn requests_fail_fast_while_the_server_is_unreachable() {
     let mut server = support::start();
     let redis = support::builder(&server).timeout(Duration::from_millis(200)).build().unwrap();
@@ -127,7 +124,6 @@ async fn client_reconnects_with_growing_pauses_under_load() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn decision_returns_in_time_if_the_server_is_suspended() {
     punctual::in_time(async || vec![while_stopped().await]).await;
 }
@@ -171,7 +167,6 @@ async fn while_stopped() -> Answers {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn dead_connection_is_replaced() {
     let server = support::start();
     // A proxy that simulates dead connections. Incrementing `cut` freezes all open connections; new ones still work.
@@ -208,7 +203,6 @@ async fn dead_connection_is_replaced() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn client_connects_to_a_server_that_starts_later() {
     let port = free_port();
     let redis = Redis::builder(format!("redis://127.0.0.1:{port}/")).build().unwrap();
@@ -216,13 +210,13 @@ async fn client_connects_to_a_server_that_starts_later() {
     let error = log.decide(b"k", 1).await.unwrap_err();
     assert!(matches!(error, RedisError::Unavailable { .. } | RedisError::Timeout { .. }), "{error:?}");
     assert!(redis.ping().await.is_err() && log.reset("k").await.is_err());
-    let server = crate::servers::Server::start("redis-server", ["--port", &port.to_string(), "--save", ""], port);
+    let server =
+        peerlimit_testkit::servers::Server::start("redis-server", ["--port", &port.to_string(), "--save", ""], port);
     support::until_it_works(&log).await;
     drop(server);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn dropped_futures_do_not_affect_other_requests() {
     let server = support::start();
     let redis = support::redis_at(&server);
@@ -246,7 +240,6 @@ fn runtime() -> Runtime {
 }
 
 #[test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 fn connect_is_retried_if_its_runtime_is_dropped() {
     let server = support::start();
     let redis = support::redis_at(&server);
@@ -265,7 +258,6 @@ fn connect_is_retried_if_its_runtime_is_dropped() {
 }
 
 #[test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 fn stalled_attempt_to_connect_does_not_block_other_runtimes() {
     let server = support::start();
     let redis = support::with_long_timeouts(support::builder(&server)).build().unwrap();
@@ -285,7 +277,6 @@ fn stalled_attempt_to_connect_does_not_block_other_runtimes() {
 }
 
 #[test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 fn connection_is_replaced_if_its_runtime_stalls() {
     let server = support::start();
     let redis = support::builder(&server).build().unwrap();

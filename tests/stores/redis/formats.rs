@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use peerlimit::{Decision, Limiter, ManualClock, Op, Quota, RateLimiter as _};
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-
-use super::support::{self, Raw};
 use crate::conformance::Answers as _;
+use peerlimit::{Decision, Limiter, ManualClock, Op, Quota, RateLimiter as _};
+use peerlimit_testkit::http::{self, Raw};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 /// The release that stored a token bucket in 8 or 10 bytes.
 const SHORT_FORMAT: &str = "97e2896";
@@ -127,25 +126,21 @@ async fn check_buckets_of(commit: &str) {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn buckets_of_8_and_10_bytes_keep_level_debt_and_expiry() {
     check_buckets_of(SHORT_FORMAT).await;
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn buckets_of_16_and_18_bytes_keep_level_debt_and_expiry() {
     check_buckets_of(LONG_FORMAT).await;
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn buckets_with_an_interval_keep_level_debt_and_expiry() {
     check_buckets_of(WITH_INTERVAL).await;
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn buckets_are_written_with_their_interval() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -175,7 +170,6 @@ async fn released_script(raw: &mut Raw, key: &str, quota: Quota, op: Op, permits
 
 /// A rolling upgrade and a rollback depend on this.
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn released_script_shares_buckets_with_the_current_one() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -200,7 +194,6 @@ async fn released_script_shares_buckets_with_the_current_one() {
 
 /// Replicas of the earlier release cannot read the long format, so they can limit a spent key only while it is short.
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn refusals_and_peeks_leave_short_buckets_unchanged() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -217,7 +210,6 @@ async fn refusals_and_peeks_leave_short_buckets_unchanged() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn short_bucket_refills_after_the_quota_is_raised() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -234,9 +226,7 @@ async fn short_bucket_refills_after_the_quota_is_raised() {
     }
 }
 
-#[cfg(feature = "tower")]
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn middleware_refuses_a_key_spent_in_the_short_format() {
     use http::{Request, Response, StatusCode};
     use peerlimit::http::{RateLimitLayer, key};
@@ -259,7 +249,6 @@ async fn middleware_refuses_a_key_spent_in_the_short_format() {
 
 /// The key `many` is stored as a list, and the others as strings.
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn sliding_logs_keep_their_entries() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);

@@ -12,9 +12,8 @@ use peerlimit::{
     Quota, RateLimiter,
     stores::redis::{Redis, RedisError},
 };
-
-use super::support::{self, Raw, eventually};
-use crate::servers::Server;
+use peerlimit_testkit::http::{self, Raw, eventually};
+use peerlimit_testkit::servers::Server;
 
 /// A quota that refuses no request.
 pub const AMPLE: Quota = Quota::per_second(1_000_000);

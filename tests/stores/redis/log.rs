@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use peerlimit::{Quota, RateLimiter as _};
-
-use super::support::{self, Raw};
 use crate::conformance::Answers as _;
+use peerlimit::{Quota, RateLimiter as _};
+use peerlimit_testkit::http::{self, Raw};
 
 const KEY: &str = "peerlimit:{=k}:log:=a";
 
@@ -61,7 +60,6 @@ pub async fn put(raw: &mut Raw, form: Form, entries: &[Entry]) {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn simultaneous_requests_are_all_counted() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -84,7 +82,6 @@ async fn simultaneous_requests_are_all_counted() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn refused_requests_store_nothing() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -104,7 +101,6 @@ async fn refused_requests_store_nothing() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn expired_log_entries_are_removed_and_not_counted() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -141,7 +137,6 @@ fn cases() -> impl Iterator<Item = (u32, u32, Form)> {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn long_sliding_log_is_stored_as_a_redis_list() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -162,7 +157,6 @@ async fn long_sliding_log_is_stored_as_a_redis_list() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn value_written_by_another_program_is_an_error_until_reset() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -197,7 +191,6 @@ async fn value_written_by_another_program_is_an_error_until_reset() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn log_entry_takes_about_twenty_bytes() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -208,7 +201,6 @@ async fn log_entry_takes_about_twenty_bytes() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn request_for_many_permits_is_one_log_entry() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -222,7 +214,6 @@ async fn request_for_many_permits_is_one_log_entry() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn no_window_admits_more_than_the_limit() {
     let server = support::start();
     let redis = support::redis_at(&server);
@@ -245,7 +236,6 @@ async fn no_window_admits_more_than_the_limit() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn log_stays_in_order_if_the_server_clock_goes_back() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);

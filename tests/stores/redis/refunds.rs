@@ -12,7 +12,6 @@ use super::{
 use crate::conformance::Answers as _;
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn refund_survives_a_connection_that_was_closed_while_idle() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -27,7 +26,6 @@ async fn refund_survives_a_connection_that_was_closed_while_idle() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn late_refund_frees_no_permits_of_newer_requests() {
     let server = support::start();
     let redis = support::redis_at(&server);
@@ -65,7 +63,6 @@ async fn server_time(raw: &mut Raw) -> f64 {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn refund_removes_the_newest_permits_that_are_old_enough() {
     const LIMIT: u64 = 100;
     let server = support::start();
@@ -101,7 +98,6 @@ async fn refund_removes_the_newest_permits_that_are_old_enough() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn refund_merges_many_newer_entries_and_returns_none_early() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -121,9 +117,7 @@ async fn refund_merges_many_newer_entries_and_returns_none_early() {
 }
 
 /// The handler outlasts the window, and another request spends the next window meanwhile.
-#[cfg(feature = "tower")]
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn late_refund_of_the_middleware_frees_no_newer_permits() {
     use http::{Request, Response};
     use peerlimit::{

@@ -3,15 +3,16 @@
 use std::time::{Duration, Instant};
 
 use peerlimit::{Quota, RateLimiter as _, stores::redis::RedisError};
+use peerlimit_testkit::ports::free_port;
 
 use super::{
     load::{AMPLE, Load},
     support::{self, Raw},
 };
-use crate::{conformance::Answers as _, ports::free_port};
+
+use crate::conformance::Answers as _;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn client_switches_to_the_new_master_under_load() {
     let old = support::start_with(&["--repl-diskless-sync-delay", "0"]);
     let new = support::start_with(&["--repl-diskless-sync-delay", "0"]);
@@ -41,7 +42,6 @@ async fn client_switches_to_the_new_master_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn server_is_used_again_after_it_was_read_only() {
     let server = support::start();
     let mut raw = Raw::connect(&server).await;
@@ -68,7 +68,6 @@ async fn server_is_used_again_after_it_was_read_only() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn client_leaves_a_master_that_has_lost_its_replicas() {
     let (old, new) = (support::start(), support::start());
     let redis = support::with_long_timeouts(support::builder(&old).or(support::url(&new))).build().unwrap();

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use peerlimit::{Quota, RateLimiter as _, stores::redis::Redis};
+use peerlimit_testkit::{ports::free_port, servers::Server};
 
 use super::{
     load::Recovery,
     support::{self, Raw},
 };
-use crate::{conformance::Answers as _, ports::free_port, servers::Server};
+
+use crate::conformance::Answers as _;
 
 fn monitor(master: &Server, quorum: usize) -> String {
     format!(
@@ -52,7 +54,6 @@ async fn fail_over(sentinels: usize, fault: fn(&mut Server)) {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn client_follows_the_failover_of_a_killed_master() {
     fail_over(3, Server::kill).await;
 }
@@ -64,7 +65,6 @@ async fn client_follows_the_failover_of_a_silent_master() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn master_and_sentinels_have_their_own_credentials() {
     let master = support::start();
     let acl = format!("ACL SETUSER app on >hush {} +role", support::documented_acl());
@@ -80,7 +80,6 @@ async fn master_and_sentinels_have_their_own_credentials() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn errors_explain_why_there_is_no_master() {
     let replica = support::start_with(&["--replicaof", "127.0.0.1", &free_port().to_string()]);
     let sentinel = support::start_sentinel(&monitor(&replica, 2));

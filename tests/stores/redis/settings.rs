@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use crate::conformance::Answers as _;
 use peerlimit::{
     Quota, RateLimiter as _,
     stores::redis::{Redis, RedisError},
 };
-
-use super::support::{self, Raw};
-use crate::conformance::Answers as _;
+use peerlimit_testkit::http::{self, Raw};
 
 #[test]
 fn error_names_the_invalid_setting_and_its_bound() {
@@ -30,7 +29,7 @@ fn error_names_the_invalid_setting_and_its_bound() {
 
 #[test]
 fn error_for_an_invalid_url_hides_the_password() {
-    let tls = if cfg!(feature = "redis-tls") { "rediss://user:hush@host/x" } else { "rediss://user:hush@host/" };
+    let tls = "rediss://user:hush@host/x";
     for bad in ["", "127.0.0.1:6379", "http://user:hush@host/", tls, "redis://user:hush@host/x"] {
         let error = Redis::builder("redis://127.0.0.1/").or(bad).build().unwrap_err();
         assert!(error.to_string().starts_with("URL 1 is invalid"), "{bad}: {error}");
@@ -44,7 +43,6 @@ fn error_for_an_invalid_url_hides_the_password() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn limiters_share_a_quota_only_if_name_and_prefix_and_kind_match() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -64,7 +62,6 @@ async fn limiters_share_a_quota_only_if_name_and_prefix_and_kind_match() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn reset_restores_the_quota_of_one_key() {
     let server = support::start();
     let redis = support::redis_at(&server);
@@ -82,7 +79,6 @@ async fn reset_restores_the_quota_of_one_key() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn each_decision_sends_one_command() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
@@ -99,7 +95,6 @@ async fn each_decision_sends_one_command() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn wrong_password_returns_a_typed_error() {
     let server = support::start_with(&["--requirepass", "hush"]);
     let quota = Quota::per_hour(3);

@@ -7,8 +7,7 @@ use peerlimit::{
     RateLimiter,
     stores::redis::{Builder, Redis},
 };
-
-use crate::{ports::free_port, servers::Server};
+use peerlimit_testkit::{ports::free_port, servers::Server};
 
 /// Starts a server that stores nothing on disk.
 pub fn start() -> Server {

@@ -6,12 +6,14 @@ use peerlimit::{
     Quota, RateLimiter as _,
     stores::redis::{Builder, Redis},
 };
+use peerlimit_testkit::{ports::free_port, servers::Server};
 
 use super::{
     cluster,
     support::{self, Raw},
 };
-use crate::{conformance::Answers as _, ports::free_port, servers::Server};
+
+use crate::conformance::Answers as _;
 
 /// A certificate authority, and a certificate for 127.0.0.1 that it has signed. Dropping it removes the files.
 struct Authority(PathBuf);
@@ -89,7 +91,6 @@ async fn assert_fails(builder: Builder, expected: &str) {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn server_must_be_signed_by_the_authority_for_its_name() {
     let authority = Authority::new();
     let (_server, port) = authority.start(&["--tls-auth-clients", "no"]);
@@ -101,7 +102,6 @@ async fn server_must_be_signed_by_the_authority_for_its_name() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn client_presents_its_certificate() {
     let authority = Authority::new();
     let (_server, port) = authority.start(&["--tls-protocols", "TLSv1.2"]);
@@ -110,7 +110,6 @@ async fn client_presents_its_certificate() {
 }
 
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn certificates_apply_to_the_servers_of_a_cluster() {
     let (authority, bus) = (Authority::new(), free_port().to_string());
     let (server, port) = authority.start(&["--cluster-enabled", "yes", "--tls-cluster", "yes", "--cluster-port", &bus]);
@@ -118,9 +117,7 @@ async fn certificates_apply_to_the_servers_of_a_cluster() {
     assert_limits(authority.mutual(Redis::cluster([url(port)]))).await;
 }
 
-#[cfg(feature = "redis-sentinel")]
 #[tokio::test]
-#[cfg_attr(no_redis, ignore = "needs redis-server")]
 async fn certificates_apply_to_sentinels_and_their_master() {
     let (authority, port) = (Authority::new(), free_port());
     let (_master, master_port) = authority.start(&[]);
@@ -131,7 +128,6 @@ async fn certificates_apply_to_sentinels_and_their_master() {
 }
 
 #[test]
-#[cfg_attr(no_redis, ignore = "needs openssl, like the tests with redis-server")]
 fn unusable_certificates_are_rejected_at_startup() {
     let authority = Authority::new();
     let [ca, ca_key, leaf, leaf_key] = ["ca.pem", "ca.key", "leaf.pem", "leaf.key"].map(|file| authority.read(file));

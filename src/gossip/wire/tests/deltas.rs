@@ -15,6 +15,7 @@ proptest! {
     #![proptest_config(config(200))]
 
     #[test]
+    #[ignore = "takes seconds"]
     fn deltas_round_trip_and_no_body_is_too_long(deltas in some_deltas(300)) {
         let mut back = Vec::new();
         for body in written(&deltas) {

@@ -94,6 +94,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "takes seconds"]
     fn decoders_survive_frames_with_a_wrong_byte(frame in frames(), bytes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 200)) {
         for (at, byte) in bytes {
             let mut wrong = frame.clone();

@@ -231,6 +231,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
+    #[ignore = "takes seconds"]
     fn invariants_hold_under_random_events(events in prop::collection::vec(event(), 1..400)) {
         let mut breaker = breaker();
         // `calls` holds `(ticket, is_probe)` for each call in flight.

@@ -25,6 +25,7 @@ fn counts_are_exact_while_the_list_has_room_for_all_keys() {
 }
 
 #[test]
+#[ignore = "a flood"]
 fn busiest_keys_are_listed_after_a_flood_of_other_keys() {
     let mut top = TopKeys::default();
     top.restart(20);

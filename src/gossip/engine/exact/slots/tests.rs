@@ -69,6 +69,7 @@ fn forged_number_does_not_block_a_holder_for_long() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
 fn full_registry_declines_new_keys_and_stops_growing() {
     let mut registry = registry();
     let mut numbers = 1..;

@@ -1,0 +1,227 @@
+//! One node of the upgrade test. It is built against both a release and the working tree, so it uses only the public
+//! API of the last release.
+//!
+//! Usage: `upgrade-node CLUSTER sealed|plain PEER...`. The node prints its address when it is ready. It then reads one
+//! command per line, and answers each with one line. It exits at the end of its input. The node keeps a snapshot
+//! in the file that the variable `SNAPSHOT` names, in the version `SNAPSHOT_VERSION`.
+//!
+//! | command | effect | answer |
+//! |---|---|---|
+//! | `decide SCOPE GROUP KEYS PERMITS` | requests permits for each key | the number of admitted requests |
+//! | `refund SCOPE GROUP KEYS PERMITS` | refunds permits to each key | `done` |
+//! | `remaining SCOPE GROUP KEYS` | reads this node's buckets | the lowest and the highest number of permits left |
+//! | `start-load GROUP` | requests one permit for each key, in the background | `done` |
+//! | `stop-load` | ends these requests | the number of keys used |
+//! | `hold GROUP KEYS` | acquires a slot of each key, with a limit of 1 | the number of slots |
+//! | `is-complete` | | `false` for 6bbf910, which lacks `hold`, the scope `calendar` and snapshots |
+//! | `stats` | | counters, as `name=value` |
+//! | `close` | leaves the cluster | `done` |
+//!
+//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named`, `exact` and
+//! `calendar`.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "the program measures its own stalls"
+)]
+
+use std::{
+    env, io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    thread,
+    time::{Duration, Instant},
+};
+
+use peerlimit::{Exact, Limiter, OnTimeout, Op, Quota, RateLimiter, Scope, Secrets, StaticDiscoverer};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::{JoinHandle, JoinSet},
+    time::sleep,
+};
+
+/// The quota of every scope. One permit takes 14 minutes to refill, so none refills during a test.
+const QUOTA: Quota = Quota::per_day(100);
+/// The timeout for peers, long enough for a busy machine.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// The time between two requests of the background load.
+const LOAD_GAP: Duration = Duration::from_millis(2);
+/// Maximum number of requests in one background load.
+const MAX_LOAD: u64 = 5_000;
+/// A node aborts its exchanges if its process did not run for a second. This is slightly shorter.
+const STALL: Duration = Duration::from_millis(900);
+
+/// How often the runtime did not run for [`STALL`] or longer.
+static STALLS: AtomicU64 = AtomicU64::new(0);
+
+struct Node {
+    limiter: Limiter,
+    named: Scope,
+    /// The buckets of `exact` on this node.
+    exact_buckets: Scope,
+    exact: Exact,
+    /// The background load: the sender that stops it, and its task.
+    load: Option<(oneshot::Sender<()>, JoinHandle<u64>)>,
+    #[cfg(not(release = "0.1.1"))]
+    slots: Vec<peerlimit::Slot>,
+}
+
+impl Node {
+    async fn start(cluster: &str, sealed: bool, peers: &[String]) -> Self {
+        let mut builder = Limiter::builder(QUOTA)
+            .cluster(cluster)
+            .bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))
+            .discover(StaticDiscoverer::new(peers))
+            .anti_entropy_interval(Duration::from_millis(100))
+            .suspicion_timeout(PATIENCE);
+        if sealed {
+            builder = builder.secret(Secrets::new([[7; 32]]).unwrap());
+        }
+        #[cfg(not(release = "0.1.1"))]
+        if let Some(path) = env::var_os("SNAPSHOT") {
+            builder = builder.snapshot_file(path);
+        }
+        #[cfg(not(any(release = "0.1.1", release = "0.1.2")))]
+        if let Ok(version) = env::var("SNAPSHOT_VERSION") {
+            builder = builder.snapshot_version(version.parse().unwrap());
+        }
+        let limiter = builder.start().await.unwrap();
+        // The runtime has one thread, so the scopes exist before the node receives its first frame.
+        let (named, exact_buckets) = (limiter.scope("named", QUOTA), limiter.scope("exact", QUOTA));
+        let exact = exact_buckets.exact().timeout(PATIENCE).unwrap().on_timeout(OnTimeout::Fail);
+        limiter.ready().await;
+        Self {
+            limiter,
+            named,
+            exact_buckets,
+            exact,
+            load: None,
+            #[cfg(not(release = "0.1.1"))]
+            slots: Vec::new(),
+        }
+    }
+
+    async fn answer(&mut self, command: &str) -> String {
+        let number = |word: &str| word.parse::<u64>().unwrap();
+        match command.split(' ').collect::<Vec<_>>()[..] {
+            ["decide", scope, group, keys, permits] => {
+                return self
+                    .call(Op::Decide { keep: 0 }, scope, group, number(keys), number(permits))
+                    .await
+                    .to_string();
+            }
+            ["refund", scope, group, keys, permits] => {
+                self.call(Op::Refund, scope, group, number(keys), number(permits)).await;
+            }
+            ["remaining", scope, group, keys] => {
+                let scope = self.buckets(scope);
+                let left: Vec<_> = (0..number(keys)).map(|index| scope.peek(key(group, index)).remaining).collect();
+                return format!("{} {}", left.iter().min().unwrap(), left.iter().max().unwrap());
+            }
+            ["start-load", group] => {
+                let (stop, stopped) = oneshot::channel();
+                self.load = Some((stop, tokio::spawn(load(self.limiter.clone(), group.to_owned(), stopped))));
+            }
+            ["stop-load"] => {
+                let (stop, task) = self.load.take().unwrap();
+                drop(stop);
+                return task.await.unwrap().to_string();
+            }
+            #[cfg(not(release = "0.1.1"))]
+            ["hold", group, keys] => return self.hold(group, number(keys)).await.to_string(),
+            ["is-complete"] => return cfg!(not(release = "0.1.1")).to_string(),
+            ["stats"] => return self.stats(),
+            ["close"] => self.limiter.close().await,
+            _ => panic!("unknown command: {command}"),
+        }
+        "done".to_owned()
+    }
+
+    fn buckets(&self, scope: &str) -> Scope {
+        match scope {
+            "default" => self.limiter.default_scope().clone(),
+            "named" => self.named.clone(),
+            "exact" => self.exact_buckets.clone(),
+            #[cfg(not(release = "0.1.1"))]
+            "calendar" => self.limiter.scope(scope, Quota::per_calendar(100, peerlimit::Window::Year)),
+            _ => panic!("unknown scope: {scope}"),
+        }
+    }
+
+    /// Performs an operation on all keys of a group at once. Returns the number of allowed results.
+    async fn call(&self, op: Op, scope: &str, group: &str, keys: u64, permits: u64) -> usize {
+        let keys = (0..keys).map(|index| key(group, index));
+        if scope == "exact" {
+            let calls: JoinSet<_> = keys.map(|key| self.exact.call(op, key.as_bytes(), permits)).collect();
+            return calls.join_all().await.into_iter().filter(|answer| answer.unwrap().allowed).count();
+        }
+        let scope = self.buckets(scope);
+        keys.filter(|key| scope.call_now(op, key.as_bytes(), permits).unwrap().unwrap().allowed).count()
+    }
+
+    /// Requests a slot of each key of a group at once, and keeps the slots. Returns their number.
+    #[cfg(not(release = "0.1.1"))]
+    async fn hold(&mut self, group: &str, keys: u64) -> usize {
+        let limit = self.limiter.in_flight("slots", 1).timeout(PATIENCE).unwrap().on_timeout(OnTimeout::Fail);
+        let calls: JoinSet<_> = (0..keys).map(|index| limit.acquire(key(group, index))).collect();
+        let (before, results) = (self.slots.len(), calls.join_all().await);
+        assert!(results.iter().all(|result| result.as_ref().err().is_none_or(|error| error.is_refusal())));
+        self.slots.extend(results.into_iter().flatten());
+        self.slots.len() - before
+    }
+
+    fn stats(&self) -> String {
+        let stats = self.limiter.stats();
+        let counters = [
+            ("members", stats.members),
+            ("syncs", stats.syncs),
+            ("syncs_failed", stats.syncs_failed),
+            ("panics", stats.panics),
+            ("stalls", STALLS.load(Relaxed)),
+        ];
+        let counters = counters.into_iter().map(|(name, value)| format!("{name}={value}"));
+        let drops = stats.drops.by_cause().map(|(cause, value)| format!("drops.{cause}={value}"));
+        counters.chain(drops).collect::<Vec<_>>().join(" ")
+    }
+}
+
+fn key(group: &str, index: u64) -> String {
+    format!("{group}:{index}")
+}
+
+/// Requests one permit for each key of a group, until the sender of `stopped` is dropped. Returns the number of keys,
+/// which is at least one.
+async fn load(limiter: Limiter, group: String, mut stopped: oneshot::Receiver<()>) -> u64 {
+    for index in 0..MAX_LOAD {
+        assert!(limiter.allow(key(&group, index)), "a new key was refused");
+        tokio::select! {
+            _ = &mut stopped => return index + 1,
+            () = sleep(LOAD_GAP) => {}
+        }
+    }
+    MAX_LOAD
+}
+
+async fn count_stalls() {
+    loop {
+        let before = Instant::now();
+        sleep(Duration::from_millis(20)).await;
+        STALLS.fetch_add(u64::from(before.elapsed() >= STALL), Relaxed);
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() {
+    let args: Vec<_> = env::args().skip(1).collect();
+    let [cluster, sealing, peers @ ..] = &args[..] else { panic!("usage: upgrade-node CLUSTER sealed|plain PEER...") };
+    tokio::spawn(count_stalls());
+    let mut node = Node::start(cluster, sealing == "sealed", peers).await;
+    println!("{}", node.limiter.local_addr().unwrap());
+
+    let (sender, mut commands) = mpsc::unbounded_channel();
+    thread::spawn(move || io::stdin().lines().for_each(|line| sender.send(line.unwrap()).unwrap()));
+    while let Some(command) = commands.recv().await {
+        println!("{}", node.answer(&command).await);
+    }
+}

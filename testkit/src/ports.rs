@@ -1,0 +1,39 @@
+//! Loopback ports that belong to a single test.
+//!
+//! Binding to port 0 is not enough: the OS reserves a port only while its socket is open. While a test's server is
+//! down, another test could get its port, and the two tests would interfere.
+
+use std::{
+    net::{Ipv4Addr, TcpListener, TcpStream},
+    ops::Range,
+    sync::{LazyLock, Mutex},
+};
+
+/// Ports for tests, below the default ephemeral port ranges of Linux, macOS and Windows.
+const PORTS: Range<u16> = 12_000..32_000;
+const PORTS_PER_PROCESS: u16 = 1_000;
+
+/// The part of [`PORTS`] that one process uses.
+struct Block {
+    /// Claims the block by listening on its first port, so that other processes choose another block.
+    _lock: TcpListener,
+    unused: Range<u16>,
+}
+
+impl Block {
+    fn reserve() -> Self {
+        let try_lock = |first: u16| {
+            let lock = TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?;
+            Some(Self { _lock: lock, unused: first + 1..first + PORTS_PER_PROCESS })
+        };
+        PORTS.step_by(PORTS_PER_PROCESS.into()).find_map(try_lock).expect("all blocks of ports are in use")
+    }
+}
+
+/// Returns a port without a TCP listener. Never returns the same port twice.
+pub fn free_port() -> u16 {
+    static BLOCK: LazyLock<Mutex<Block>> = LazyLock::new(|| Mutex::new(Block::reserve()));
+    // Probe with `connect`, not `bind`: a child process could inherit the bound socket and briefly occupy the port.
+    let is_free = |port: &u16| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_err();
+    BLOCK.lock().unwrap().unused.find(is_free).expect("no port is left; increase PORTS_PER_PROCESS")
+}

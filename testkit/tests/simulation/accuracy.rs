@@ -1,0 +1,50 @@
+//! Accuracy: how close the cluster stays to one central bucket in each scenario of the catalog.
+
+use peerlimit_testkit::sim::{catalog::named, play_target};
+
+macro_rules! targets {
+    ($($name:ident)*) => {
+        $(
+            #[test]
+            fn $name() {
+                play_target(&named(stringify!($name)));
+            }
+        )*
+
+        #[test]
+        fn every_scenario_has_a_test() {
+            let tests = [$(stringify!($name)),*];
+            for target in peerlimit_testkit::sim::catalog::targets() {
+                assert!(tests.contains(&target.scenario.name), "{} has no test", target.scenario.name);
+            }
+        }
+    };
+}
+
+targets! {
+    three_nodes_9x_over
+    ten_nodes_10x_over
+    ten_nodes_100x_over
+    fifty_nodes_10x_over
+    ten_nodes_3x_over_a_wide_quota
+    three_nodes_9x_over_with_loss
+    ten_nodes_10x_over_with_loss
+    fifty_nodes_10x_over_with_loss
+    ten_nodes_10x_over_at_20_ms
+    ten_nodes_100x_over_at_20_ms
+    one_busy_node_of_ten
+    load_that_moves_from_node_to_node
+    nine_tenths_of_the_quota
+    a_thousand_keys_up_to_10x_over
+}
+
+/// The log of the smallest `max_memory` holds less than a fifth of the cells of these scenarios.
+#[test]
+fn ten_busy_nodes_keep_their_accuracy_with_a_full_log() {
+    for loss in [0.0, 0.05] {
+        let mut target = named("a_thousand_keys_up_to_10x_over");
+        target.scenario.tune = |config| config.limits = peerlimit::gossip::EngineConfig::limits_in(1 << 20);
+        target.scenario.link.loss = loss;
+        play_target(&target);
+    }
+}

@@ -1,0 +1,32 @@
+//! Simulations of whole clusters in virtual time. `peerlimit_testkit::sim` explains how to repeat a failure. [`fuzz`] gives engines and
+//! decoders random input.
+#![allow(clippy::expect_used, clippy::panic, reason = "a test that cannot go on fails")]
+#![allow(unreachable_pub, reason = "modules of a test are private by nature")]
+
+mod accuracy;
+mod allocations;
+mod chaos;
+mod churn;
+mod clocks;
+mod engines;
+mod exact;
+mod fleet;
+mod fuzz;
+mod in_flight;
+mod joins;
+mod long_quotas;
+mod membership;
+mod memory;
+mod own_limits;
+mod partitions;
+mod priorities;
+mod promises;
+mod refunds;
+mod scale;
+mod secrets;
+mod sharing;
+mod summing;
+mod swarm;
+mod vouchers;
+mod wan;
+mod windows;

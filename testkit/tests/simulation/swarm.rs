@@ -1,0 +1,34 @@
+//! Runs the swarm, which `peerlimit_testkit::swarm` describes.
+
+use std::{collections::BTreeMap, sync::Mutex};
+
+use peerlimit::gossip::RarePath;
+use peerlimit_testkit::{
+    sim::play_some_or_all,
+    swarm::{Report, play},
+};
+
+/// The number of seeds that take about 30 s of CPU time.
+const SEEDS: u64 = 160;
+/// The number of seeds with `PEERLIMIT_ALL_SEEDS`.
+const ALL_SEEDS: u64 = 2_000;
+
+#[test]
+fn every_node_ends_with_the_central_counts() {
+    let reports = Mutex::new(BTreeMap::new());
+    play_some_or_all("swarm", [SEEDS, ALL_SEEDS], |seed, trace| {
+        let report = play(seed, trace);
+        reports.lock().expect("no thread panics while it holds the lock").insert(seed, report);
+    });
+    let reports = reports.into_inner().expect("no thread panics while it holds the lock");
+    println!("{}", reports.into_values().fold(Report::default(), Report::merge));
+    println!("rare paths that this process has not reached: {:?}", RarePath::unreached().collect::<Vec<_>>());
+}
+
+/// Without this, a printed seed would not repeat its failure, and equal fingerprints would prove nothing.
+#[test]
+fn a_seed_always_plays_the_same_way() {
+    for seed in 0..3 {
+        assert_eq!(play(seed, false).fingerprint, play(seed, false).fingerprint, "seed {seed}");
+    }
+}

@@ -1,0 +1,173 @@
+//! Strict requests on two nodes: receipts, expired requests, and a peer that knows no hand-over.
+
+use peerlimit::{
+    Op,
+    gossip::wire::{ExactMessage, HEADER_LEN},
+};
+
+use super::{
+    exact::{NodeRequests as _, has_tag},
+    *,
+};
+
+const TIMEOUT: Duration = Duration::from_millis(80);
+
+/// Returns two nodes with one permit per key and day, after their first hand-over.
+fn net() -> Net {
+    let node = |id| Node::with_quota(id, at(1_000), Quota::per_day(1), |_| {});
+    let mut net = Net::joined(vec![node(1), node(2)], |_, frame| vec![frame.clone()]);
+    net.run_until(at(10_000));
+    net.redeem(0, u64::MAX);
+    net
+}
+
+pub(super) trait StrictRequests {
+    fn begin(&mut self, index: usize, key: u64, op: Op);
+    /// Returns whether a strict request is admitted, or `None` if it is not decided.
+    fn redeem(&mut self, index: usize, key: u64) -> Option<bool>;
+    /// Returns an unused key that node `index` holds.
+    fn key_held_by(&mut self, index: usize) -> u64;
+}
+
+impl StrictRequests for Net {
+    fn begin(&mut self, index: usize, key: u64, op: Op) {
+        let node = &mut self.nodes[index];
+        node.engine.handle_strict_request(self.now, RequestId(key), node.request(key, op, 1), TIMEOUT);
+        node.engine.handle_timeout(self.now);
+    }
+
+    fn redeem(&mut self, index: usize, key: u64) -> Option<bool> {
+        self.begin(index, key, Op::Decide { keep: 0 });
+        self.settle();
+        self.run_until(self.now.saturating_add(TIMEOUT * 2));
+        match self.nodes[index].engine.poll_reply().expect("a reply within the timeout") {
+            (_, Reply::Decided(decision)) => Some(decision.allowed),
+            _ => None,
+        }
+    }
+
+    fn key_held_by(&mut self, index: usize) -> u64 {
+        let holds = |key: &u64| {
+            self.begin(index, *key, Op::Peek);
+            let holds = self.nodes[index].engine.poll_reply().is_some();
+            self.settle();
+            let _answer = self.nodes[index].engine.poll_reply();
+            holds
+        };
+        (0..100).find(holds).expect("each node holds about half of the keys")
+    }
+}
+
+#[test]
+fn admission_survives_an_owner_whose_broadcasts_are_all_lost() {
+    for requester in [0, 1] {
+        let mut net = net();
+        let key = net.key_held_by(1);
+        net.refuses_streams = true;
+        net.wire = |_, frame| if has_tag(frame, Tag::Deltas) { vec![] } else { vec![frame.clone()] };
+        assert_eq!(net.redeem(requester, key), Some(true));
+        net.nodes.pop();
+        assert_eq!(net.redeem(0, key), None, "a silent owner must not be bypassed");
+        net.run_until(at(20_000));
+        assert_eq!(net.redeem(0, key), Some(false), "requested on node {requester}");
+    }
+}
+
+#[test]
+fn owner_declines_the_requests_whose_receipts_might_not_fit() {
+    let mut net = net();
+    let key = net.key_held_by(1);
+    net.begin(0, key, Op::Peek);
+    net.settle();
+    let last_with = |net: &Net, tag| net.datagrams.iter().rfind(|(.., of)| has_tag(of, tag)).expect("sent").2.clone();
+    // Earlier releases write this many requests into a datagram.
+    let frame = wire::RequestFrame { number: 7, requests: vec![net.nodes[0].request(key, Op::Peek, 1); 20] };
+    let (_, body) = ExactMessage::Requests(frame, Some(wire::Strict { expires: Timestamp::MAX, quota: None })).encode();
+    let datagram = [&last_with(&net, Tag::Requests)[..HEADER_LEN], &body].concat();
+    net.nodes[1].engine.handle_datagram(net.now, &datagram);
+    net.settle();
+    let answers = ExactMessage::decode(Tag::Answers, &last_with(&net, Tag::Answers)[HEADER_LEN..]);
+    let Ok(ExactMessage::Answers(frame, _)) = answers else { panic!("{answers:?}") };
+    assert_eq!((frame.answers.len(), frame.answers.iter().flatten().count()), (20, wire::MAX_STRICT));
+}
+
+#[test]
+fn refund_without_an_admission_cancels_none_of_another_node() {
+    let mut net = net();
+    let key = net.key_held_by(1);
+    net.begin(1, key, Op::Refund);
+    assert!(matches!(net.nodes[1].engine.poll_reply(), Some((_, Reply::Decided(_)))));
+    // This stands for an admission by the next owner.
+    assert!(net.nodes[0].check(net.now, key, 1).allowed);
+    net.nodes[0].engine.handle_urgent(net.now);
+    net.run_until(net.now.saturating_add(Duration::from_secs(1)));
+    assert_eq!(net.redeem(1, key), Some(false));
+}
+
+#[test]
+fn own_caller_waits_until_a_peer_has_the_receipt() {
+    let mut net = net();
+    let key = net.key_held_by(1);
+    net.begin(1, key, Op::Decide { keep: 0 });
+    assert_eq!(net.nodes[1].engine.poll_reply(), None);
+    net.settle();
+    assert!(matches!(net.nodes[1].engine.poll_reply(), Some((_, Reply::Decided(decision))) if decision.allowed));
+}
+
+#[test]
+fn request_that_expired_in_the_socket_consumes_nothing() {
+    let mut net = net();
+    let key = net.key_held_by(1);
+    net.wire = |_, frame| if has_tag(frame, Tag::Swim) { vec![frame.clone()] } else { vec![] };
+    assert_eq!(net.redeem(0, key), None);
+    let (_, _, late) = net.datagrams.iter().rfind(|(_, _, frame)| has_tag(frame, Tag::Requests)).expect("sent").clone();
+    net.wire = |_, frame| vec![frame.clone()];
+    net.nodes[1].engine.handle_datagram(net.now, &late);
+    assert_eq!(net.redeem(0, key), Some(true));
+}
+
+#[test]
+fn hand_over_is_silent_until_the_first_strict_request() {
+    let mut net = super::exact::net();
+    let is_exact = |frame: &Bytes| [Tag::Requests, Tag::Answers, Tag::Handover].iter().any(|tag| has_tag(frame, *tag));
+    assert!(!net.datagrams.iter().any(|(_, _, frame)| is_exact(frame)));
+    assert_eq!(net.redeem(0, 1), Some(true));
+    net.datagrams.clear();
+    net.run_until(at(20_000));
+    assert!(!net.datagrams.iter().any(|(_, _, frame)| is_exact(frame)), "a settled hand-over needs no polls");
+}
+
+#[test]
+fn cluster_with_an_older_peer_keeps_deciding() {
+    let node = |id| Node::with_quota(id, at(1_000), Quota::per_day(1), |_| {});
+    // An older node skips what follows a frame of requests or answers.
+    let mut net = Net::joined(vec![node(1), node(2)], |_, frame| {
+        assert!(!has_tag(frame, Tag::Handover), "an older node would log this frame as dropped");
+        let requests = has_tag(frame, Tag::Requests).then(|| ExactMessage::decode(Tag::Requests, &frame[HEADER_LEN..]));
+        let Some(Ok(ExactMessage::Poll(report))) = requests else {
+            return vec![frame.clone()];
+        };
+        let empty = wire::RequestFrame { number: report.clock.as_nanos(), requests: Vec::new() };
+        vec![[&frame[..HEADER_LEN], &empty.encode()].concat().into()]
+    });
+    net.run_until(at(10_000));
+    for key in 0..20 {
+        assert_eq!([net.redeem(0, key), net.redeem(0, key)], [Some(true), Some(false)]);
+    }
+    assert_eq!(net.nodes[0].engine.stats().exact, ExactStatus::OlderPeer);
+    net.nodes[1].engine.leave(net.now);
+    net.run_until(net.now.saturating_add(Duration::from_secs(1)));
+    assert_eq!(net.nodes[0].engine.stats().exact, ExactStatus::Normal);
+    assert!((0..20).all(|key| net.redeem(0, key) == Some(false)));
+}
+
+#[test]
+fn majority_needs_an_answer_from_discovery() {
+    let node = Node::new(1, at(0), |config| config.on_partition = PartitionPolicy::Majority);
+    let mut net = Net::new(vec![node], at(0), |_, frame| vec![frame.clone()]);
+    net.run_until(at(30_000));
+    assert_eq!((net.redeem(0, 1), net.nodes[0].engine.stats().exact), (None, ExactStatus::NoMajority));
+    net.nodes[0].engine.handle_found(net.now, &[]);
+    net.run_until(at(34_000));
+    assert_eq!((net.redeem(0, 1), net.nodes[0].engine.stats().exact), (Some(true), ExactStatus::Normal));
+}

@@ -1,0 +1,183 @@
+//! Tests of real networks: seeds with several addresses, closed TCP ports, and addresses that get new owners.
+
+use super::*;
+
+const ALIAS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 96, 0, 1)), 80);
+
+fn daily(id: u8, now: Timestamp, tune: impl FnOnce(&mut EngineConfig)) -> Node {
+    Node::with_quota(id, now, Quota::per_day(50), |config| {
+        config.started = now.as_nanos() / 1_000_000;
+        tune(config);
+    })
+}
+
+pub(super) trait Deployment {
+    fn empty() -> Self;
+    /// Starts `count` nodes that have the first one as their seed.
+    fn seeded(count: u8) -> Self;
+    fn start(&mut self, node: Node, found: &[SocketAddr]);
+    /// Lets the last node leave, and returns its address.
+    fn close_last(&mut self) -> SocketAddr;
+    fn wait(&mut self, seconds: u64);
+    fn member_counts(&self) -> Vec<u64>;
+    fn count_events(&self, name: &str) -> usize;
+    /// Returns how many datagrams are sent to `addr` in the next 30 seconds.
+    fn count_datagrams_to(&mut self, addr: SocketAddr) -> usize;
+}
+
+impl Deployment for Net {
+    fn empty() -> Self {
+        Self::new(Vec::new(), at(1_000), |_, frame| vec![frame.clone()])
+    }
+
+    fn seeded(count: u8) -> Self {
+        let mut net = Self::empty();
+        for id in 1..=count {
+            net.start(daily(id, net.now, |_| {}), &[SocketAddr::from(([10, 0, 0, 1], 7_946))]);
+        }
+        net.wait(20);
+        assert_eq!(net.member_counts(), vec![u64::from(count); count.into()]);
+        net
+    }
+
+    fn start(&mut self, mut node: Node, found: &[SocketAddr]) {
+        node.engine.handle_found(self.now, found);
+        self.nodes.push(node);
+        self.settle();
+    }
+
+    fn close_last(&mut self) -> SocketAddr {
+        self.nodes.last_mut().unwrap().engine.leave(self.now);
+        self.settle();
+        self.wait(1);
+        self.nodes.pop().unwrap().addr
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        self.run_until(self.now.saturating_add(Duration::from_secs(seconds)));
+    }
+
+    fn member_counts(&self) -> Vec<u64> {
+        self.nodes.iter().map(|node| node.engine.stats().members).collect()
+    }
+
+    fn count_events(&self, name: &str) -> usize {
+        self.transcript.iter().filter(|line| line.contains(name)).count()
+    }
+
+    fn count_datagrams_to(&mut self, addr: SocketAddr) -> usize {
+        self.datagrams.clear();
+        self.wait(30);
+        self.datagrams.iter().filter(|(_, to, _)| *to == addr).count()
+    }
+}
+
+#[test]
+fn seed_is_joined_at_an_address_that_it_does_not_advertise() {
+    for secrets in [None, Some(Secrets::parse(&"5a".repeat(32)).unwrap())] {
+        let mut net = Net::empty();
+        // All nodes have the same settings, so the seed also announces itself to its own alias.
+        net.aliases.insert(ALIAS, SocketAddr::from(([10, 0, 0, 1], 7_946)));
+        net.start(daily(1, net.now, |config| config.secrets.clone_from(&secrets)), &[ALIAS]);
+        assert!(net.nodes[0].check(at(1_000), 1, 50).allowed);
+        net.wait(3);
+        assert_eq!(net.nodes[0].engine.drops().total(), 0, "{:?}", net.nodes[0].engine.drops());
+        net.start(daily(2, net.now, |config| config.secrets.clone_from(&secrets)), &[ALIAS]);
+        net.wait(1);
+        assert_eq!(net.member_counts(), [2, 2]);
+        assert_eq!(net.nodes[1].engine.members()[0].addr, net.nodes[0].addr);
+        assert_eq!(net.nodes[1].remaining(net.now, 1), 0);
+        assert_eq!((net.count_events("1 Ready"), net.count_events("OnlyNewcomersReachable")), (1, 0));
+    }
+}
+
+#[test]
+fn node_stays_isolated_if_its_seed_advertises_a_dead_address() {
+    let mut net = Net::empty();
+    net.start(daily(1, net.now, |config| config.advertise = ALIAS), &[]);
+    net.start(daily(2, net.now, |_| {}), &[net.nodes[0].addr]);
+    net.wait(10);
+    // An alert needs a steady state.
+    for _ in 0..120 {
+        let stats = net.nodes[1].engine.stats();
+        assert_eq!((stats.members, stats.found), (1, 1), "at {:?}", net.now);
+        net.wait(1);
+    }
+}
+
+#[test]
+fn closed_tcp_port_is_reported_once_until_it_opens() {
+    let mut net = Net::seeded(1);
+    assert!(net.nodes[0].check(net.now, 1, 50).allowed);
+    net.wait(1);
+    net.refuses_streams = true;
+    net.start(daily(2, net.now, |_| {}), &[net.nodes[0].addr]);
+    let failing = |net: &Net| net.nodes.iter().filter(|node| node.engine.stats().sync_failing).count();
+    net.wait(10);
+    assert_eq!((failing(&net), net.nodes[1].remaining(net.now, 1)), (2, 50));
+    net.wait(30);
+    assert_eq!((failing(&net), net.count_events("SyncFailing")), (2, 2));
+    net.refuses_streams = false;
+    net.wait(2);
+    assert_eq!((failing(&net), net.count_events("SyncRecovered")), (0, 2));
+    assert_eq!(net.nodes[1].remaining(net.now, 1), 0);
+}
+
+#[test]
+fn crashed_peers_are_not_mistaken_for_a_closed_tcp_port() {
+    for (count, survivors) in [(2, 1), (4, 2), (8, 1), (8, 2)] {
+        let mut net = Net::seeded(count);
+        net.nodes.truncate(survivors);
+        net.wait(40);
+        assert!(net.nodes[0].engine.stats().syncs_failed > 0);
+        assert_eq!(net.count_events("SyncFailing"), 0, "{survivors} of {count} survive");
+    }
+}
+
+#[test]
+fn member_that_has_left_is_not_contacted() {
+    let mut net = Net::seeded(3);
+    let left = net.close_last();
+    // This node learns of the departure only from gossip.
+    net.start(daily(4, net.now, |_| {}), &[net.nodes[0].addr]);
+    net.wait(1);
+    assert_eq!(net.count_datagrams_to(left), 0);
+}
+
+#[test]
+fn last_member_stops_contacting_what_discovery_has_dropped() {
+    let mut net = Net::seeded(2);
+    let both = [net.nodes[0].addr, net.nodes[1].addr];
+    net.nodes[0].engine.handle_found(net.now, &both);
+    let left = net.close_last();
+    net.nodes[0].engine.handle_found(net.now, &both[..1]);
+    assert_eq!(net.count_datagrams_to(left), 0);
+}
+
+#[test]
+fn lost_member_is_contacted_every_second_despite_many_deploys() {
+    let mut net = Net::seeded(2);
+    let seed = [net.nodes[0].addr];
+    for id in 10..30 {
+        net.start(daily(id, net.now, |_| {}), &seed);
+        net.wait(2);
+        net.close_last();
+    }
+    net.start(daily(3, net.now, |_| {}), &seed);
+    net.wait(10);
+    let lost = net.nodes.pop().unwrap().addr;
+    net.wait(100);
+    assert_eq!(net.count_datagrams_to(lost), 2 * 30);
+}
+
+#[test]
+fn restarted_seed_rejoins_before_the_next_discovery_round() {
+    let mut net = Net::seeded(3);
+    net.links.clear();
+    net.nodes.swap(0, 2);
+    net.close_last();
+    net.wait(100);
+    net.start(daily(1, net.now, |config| config.run = RunId::from_raw(100)), &[]);
+    net.wait(2);
+    assert_eq!(net.member_counts(), [3, 3, 3]);
+}
