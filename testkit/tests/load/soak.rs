@@ -108,12 +108,6 @@ fn keep_flooding(fleet: &Fleet, load: &Load, length: Duration) {
         }
         eventually("the flood goes on", || load.flood_seconds() >= second);
         eventually("more requests are admitted", || load.steady.admitted() > admitted);
-        println!(
-            "XX {second} live {} rss {} keys {:?}",
-            HEAP.allocated(),
-            peerlimit_testkit::process::resident(),
-            fleet.nodes().iter().map(|n| (n.stats().keys, n.stats().cells)).take(2).collect::<Vec<_>>()
-        );
     }
 }
 
