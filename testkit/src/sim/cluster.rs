@@ -4,6 +4,7 @@ mod clock;
 mod events;
 mod exact;
 mod faults;
+mod fingerprint;
 mod scopes;
 mod slots;
 mod snapshots;
@@ -35,6 +36,7 @@ use clock::Clock;
 use events::{Scheduled, SimEvent};
 
 pub use exact::{EXACT, ExactRequest, PendingRequest, Waiting};
+pub use fingerprint::Fingerprint;
 pub use scopes::{Contract, Contracts};
 pub use slots::Release;
 pub use snapshots::File;
@@ -63,6 +65,7 @@ pub struct Cluster {
     waiting: HashMap<End, Vec<Bytes>>,
     clocks: Vec<Clock>,
     pub traffic: Traffic,
+    pub fingerprint: Fingerprint,
     /// Length of the longest datagram so far, in bytes.
     pub longest_datagram: usize,
     /// Number of `MemberDown` and `Rejoined` events at all nodes.
@@ -182,6 +185,7 @@ impl Cluster {
             streams: HashMap::new(),
             waiting: HashMap::new(),
             traffic: Traffic::default(),
+            fingerprint: Fingerprint::default(),
             longest_datagram: 0,
             members_lost: 0,
             last_rejoin: Duration::ZERO,

@@ -114,7 +114,7 @@ pub struct Report {
     excusable: u64,
     /// For each exception, the number of keys that differ in the direction which it allows.
     differing: BTreeMap<Exception, u64>,
-    /// A hash of the traffic and of the final levels. A change that keeps the behaviour keeps this hash.
+    /// A hash of every frame and of the final levels. A change that keeps the behaviour keeps this hash.
     pub fingerprint: u64,
 }
 
@@ -283,7 +283,7 @@ impl<'a> World<'a> {
                 self.fail(Some(key), text);
             }
         }
-        (self.cluster.traffic.datagrams, self.cluster.traffic.bytes).hash(&mut hasher);
+        self.cluster.fingerprint.value().hash(&mut hasher);
         Report { fingerprint: hasher.finish(), ..report }
     }
 }

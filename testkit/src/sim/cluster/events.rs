@@ -90,6 +90,7 @@ impl Cluster {
         self.traffic.bytes += transmit.payload.len() as u64;
         self.longest_datagram = self.longest_datagram.max(transmit.payload.len());
         let Some(to) = index_of(transmit.to).filter(|to| *to < self.nodes.len()) else { return };
+        self.fingerprint.add(self.now, [from, to], &transmit.payload);
         self.note_answers(from, to, &transmit.payload);
         let has_lost_tag = self.lost_tag.is_some_and(|tag| transmit.payload.get(HEADER_LEN - 1) == Some(&(tag as u8)));
         if has_lost_tag || self.is_cut(from, to) || self.rng.random_bool(self.link.loss) {
@@ -139,6 +140,7 @@ impl Cluster {
         let Some(peer) = self.streams.get_mut(&from) else { return };
         peer.last_arrival = arrival.max(peer.last_arrival + Duration::from_nanos(1));
         let (to, at) = (peer.end, peer.last_arrival);
+        self.fingerprint.add(self.now, [from.node, to.node], &payload);
         self.schedule(at, SimEvent::Frame { from, to, payload });
         self.schedule(self.now + transfer, SimEvent::Writable(from));
     }
