@@ -6,6 +6,7 @@
 
 mod config;
 mod engine;
+mod lineage;
 mod membership;
 mod non_members;
 mod origin;

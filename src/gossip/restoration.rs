@@ -10,6 +10,7 @@ use crate::{
 
 use super::{
     EngineConfig, LogEntry, SnapshotState, Stats,
+    lineage::Report,
     replica::{PeerLog, Replica},
     transfer::Transfer,
     wire::{Summary, SyncMessage},
@@ -46,7 +47,7 @@ impl Restoration {
 
     /// Records that the snapshot lacks keys that did not fit into memory.
     pub fn note_lost_keys(&mut self) {
-        self.replica.has_lost_keys = true;
+        self.replica.lineage.has_lost_keys = true;
     }
 
     /// Returns an empty restoration with a table of its own, for [`merge`](Self::merge).
@@ -68,11 +69,11 @@ impl Restoration {
         let (own, other) = (&mut self.replica, &mut other.replica);
         let describe = |of: &Replica, to: &Replica| {
             let summary = Summary { digest_check: to.table.scopes().digest_check(), ..of.summary(false, now) };
-            PeerLog::new(of.held_runs(now).collect(), Some(summary), now)
+            PeerLog::new(Report::new(of.held_runs(now).collect(), Some(summary)), now)
         };
         let (mut theirs, mut ours) = (describe(other, own), describe(own, other));
-        own.keep_runs();
-        other.keep_runs();
+        own.lineage.keeps_runs = true;
+        other.lineage.keeps_runs = true;
         own.compare(&mut theirs, |_| false, now);
         other.compare(&mut ours, |_| false, now);
         let runs: Vec<RunId> = other.log().versions().map(|(run, _)| run).collect();
@@ -109,7 +110,7 @@ impl Restoration {
 
     /// Returns whether the restored logs descend from the cluster that has begun at this time.
     pub fn descends_from(&self, history_from: u64) -> bool {
-        self.replica.has_forgotten(history_from)
+        self.replica.lineage.has_forgotten(history_from)
     }
 
     /// Forgets the restored logs, because the levels are about to get updates that no log shows.

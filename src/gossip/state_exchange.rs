@@ -12,6 +12,7 @@ use crate::{
 };
 
 use super::{
+    lineage::Report,
     replica::{PeerLog, Replica},
     seal::Channel,
     transfer::Transfer,
@@ -216,7 +217,7 @@ impl Exchange {
             }
             (SyncMessage::Members(members), _) if opened_here && !self.received_all => Step::LearnMembers(members),
             (SyncMessage::Versions(held, summary), sent) if self.theirs.is_none() && opened_here == sent.is_none() => {
-                self.theirs = Some(PeerLog::new(held, summary, now));
+                self.theirs = Some(PeerLog::new(Report::new(held, summary), now));
                 Step::Plan
             }
             (SyncMessage::Scopes(scopes), Some(_)) if is_receiving => Step::LearnScopes(scopes),
@@ -244,7 +245,7 @@ impl Exchange {
     /// Records which runs are members, once the peer's versions have arrived.
     pub(super) fn note_members(&mut self, members: impl Iterator<Item = RunId>) {
         if let Some(peer) = &mut self.theirs {
-            peer.unlisted_members = members.filter(|run| !peer.held.contains_key(run)).collect();
+            peer.unlisted_members = members.filter(|run| !peer.report.lists(*run)).collect();
         }
     }
 
@@ -259,8 +260,8 @@ impl Exchange {
         self.versions_sent = Some(now);
         let log = replica.log();
         // A node of the release 6bbf910 sends only the levels of keys whose cells the peer lacks.
-        let hides_versions =
-            matches!(self.purpose, Purpose::Fetch(_)) && self.peer_log().is_some_and(|peer| peer.summary.is_none());
+        let hides_versions = matches!(self.purpose, Purpose::Fetch(_))
+            && self.peer_log().is_some_and(|peer| peer.report.summary().is_none());
         // Leave out an ended run that is only just arriving. The peer would conclude that this node has missed its start.
         let is_listed = |run, version| version != Version::NONE || is_peer(run) || log.in_sync(run).is_some();
         let is_sent = |held: &HeldRun| held.run == log.own() || (!hides_versions && is_listed(held.run, held.version));
@@ -280,7 +281,7 @@ impl Exchange {
     /// sends its updates even to a peer that is busy.
     pub(super) fn plan(&mut self, replica: &Replica, hot_since: Timestamp, ended: &[RunId], is_leaving: bool) {
         let (Some(peer), Sending::Waiting(members)) = (&self.theirs, &mut self.sending) else { return };
-        let is_busy = peer.summary.is_some_and(|summary| summary.is_loading);
+        let is_busy = peer.report.summary().is_some_and(|summary| summary.is_loading);
         self.sending = if is_busy && members.is_none() && !is_leaving {
             self.is_shortened = true;
             Sending::Nothing

@@ -72,21 +72,23 @@ impl Transfer {
         hot_since: Timestamp,
         ended: &[RunId],
     ) -> Self {
-        let (reads_notes, is_compared) = (peer.summary.is_some(), peer.comparison.is_some());
+        let (reads_notes, is_compared) = (peer.report.summary().is_some(), peer.comparison.is_some());
         let recipient = Recipient { is_newcomer: members.is_some(), reads_notes, is_compared };
-        let theirs: BTreeMap<_, _> = peer.held.values().map(|held| (held.run, held.version)).collect();
+        let theirs: BTreeMap<_, _> = peer.versions().collect();
         // The version vector does not show that a peer lacks the permits of runs that this node has forgotten.
-        let histories = replica.history_from.zip(peer.summary.and_then(|summary| summary.history_from));
+        let histories =
+            replica.lineage.history_from().zip(peer.report.summary().and_then(|summary| summary.history_from));
         let needs_levels = recipient.is_newcomer
             || (is_compared && replica.has_replaced_beyond(theirs.iter().map(|(run, version)| (*run, *version))))
             || histories.is_some_and(|(own, theirs)| own < theirs)
-            || peer.summary.is_some_and(|summary| !summary.origin.includes(&replica.origin()));
+            || peer.report.summary().is_some_and(|summary| !summary.origin.includes(&replica.lineage.origin()));
         let describes =
-            peer.summary.is_some_and(|summary| needs_levels || summary.scopes_check != replica.scopes_check());
+            peer.report.summary().is_some_and(|summary| needs_levels || summary.scopes_check != replica.scopes_check());
         let mut hot = replica.log().hot_keys(hot_since, HOT_KEYS);
         hot.extend(ended.iter().flat_map(|run| replica.log().keys_after_gap(*run, peer.version_of(*run))));
         let checks = replica.table.bans().checks();
-        let differs = |shard: &usize| peer.summary.is_some_and(|summary| summary.ban_checks[*shard] != checks[*shard]);
+        let differs =
+            |shard: &usize| peer.report.summary().is_some_and(|summary| summary.ban_checks[*shard] != checks[*shard]);
         Self {
             ban_shards: ((0..checks.len()).filter(differs).collect(), None),
             members: members.unwrap_or_default(),

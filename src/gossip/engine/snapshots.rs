@@ -50,7 +50,7 @@ impl Engine {
 
     /// Returns the entries of the log that belong to no key. From the first call on, the cluster keeps ended runs.
     pub fn outline_to_save(&mut self, now: Timestamp) -> Vec<LogEntry> {
-        self.replica.keep_runs();
+        self.replica.lineage.keeps_runs = true;
         self.replica.collect_own_refunds(now);
         self.replica.outline(now)
     }
@@ -74,11 +74,11 @@ impl Engine {
         let may_be_alive = |run| self.roster.may_be_alive(run);
         self.replica.compare(log, may_be_alive, now);
         let restored = is_joining.then(|| {
-            let ended = log.held.values().filter(|held| log.comparison.is_some() && !may_be_alive(held.run));
+            let ended = log.report.held().filter(|held| log.comparison.is_some() && !may_be_alive(held.run));
             let lacked = ended.filter(|held| self.replica.lacks_updates_of(held));
             let versions = lacked.map(|held| (held.run, held.version)).collect();
-            let forgotten = log.comparison.and(log.summary).and_then(|summary| summary.coverage?.forgotten);
-            Box::new(Restored { origin: log.origin(), versions, forgotten })
+            let forgotten = log.comparison.and(log.report.summary()).and_then(|summary| summary.coverage?.forgotten);
+            Box::new(Restored { origin: log.report.origin(), versions, forgotten })
         });
         let Some(peer) = self.roster.peers.get_mut(&sender) else { return };
         peer.restored = restored;
@@ -92,8 +92,12 @@ impl Engine {
         }
         self.replica.prepare_merge(log, now);
         // Both nodes may be about to join a running cluster that has outdated this node's snapshots.
-        let is_peer_joining = log.summary.is_some_and(|summary| summary.history_from.is_none());
-        if is_joining && is_peer_joining && !is_cluster_new && !log.origin().includes(&self.replica.origin()) {
+        let is_peer_joining = log.report.summary().is_some_and(|summary| summary.history_from.is_none());
+        if is_joining
+            && is_peer_joining
+            && !is_cluster_new
+            && !log.report.origin().includes(&self.replica.lineage.origin())
+        {
             exchange.withhold(false);
         }
     }
@@ -114,7 +118,7 @@ impl Engine {
     pub(super) fn settle_origin(&mut self, now: Timestamp, id: StreamId, sender: RunId) {
         let Some(log) = self.exchanges.open.get_mut(&id).and_then(|exchange| exchange.peer_log_mut()) else { return };
         let started = self.roster.peers.get(&sender).map_or(u64::MAX, |peer| peer.started);
-        if log.replaces && (log.notes.sends_all_levels || log.summary.is_none()) {
+        if log.replaces && (log.notes.sends_all_levels || log.report.summary().is_none()) {
             self.replica.finish_replacing(log, now, &mut self.stats);
         }
         let is_merged = log.notes.sends_all_levels && !self.replica.is_outdated_by(log, started);
@@ -133,8 +137,8 @@ impl Engine {
         let is_lacked = |(run, version): &(RunId, _)| self.replica.log().version_of(*run) < *version;
         let lacks_forgotten = theirs
             .forgotten
-            .is_some_and(|of| ![of.first, of.last].into_iter().all(|at| self.replica.has_forgotten(at)));
-        !self.replica.origin().includes(&theirs.origin)
+            .is_some_and(|of| ![of.first, of.last].into_iter().all(|at| self.replica.lineage.has_forgotten(at)));
+        !self.replica.lineage.origin().includes(&theirs.origin)
             || lacks_forgotten
             || (!peer.has_synced && theirs.versions.iter().any(is_lacked))
     }
@@ -142,7 +146,7 @@ impl Engine {
     /// Returns whether a member may have restored updates that this node lacks, and that its reports do not mention.
     pub(super) fn may_have_restored_more(&self, addr: std::net::SocketAddr, now: Timestamp) -> bool {
         self.replica.awaits_snapshots(now)
-            && self.replica.has_young_history(now)
+            && self.replica.lineage.has_young_history(now)
             && self.roster.peers.values().any(|peer| peer.addr == addr && !peer.has_synced)
     }
 }

@@ -16,7 +16,8 @@ use crate::{
     bucket::{Gcra, Missing, Timestamp},
     crdt::{RunId, ScopedDigest, Version},
     gossip::{
-        Origin, RarePath, Stats,
+        RarePath, Stats,
+        lineage::{Contents, Relation, RunContents, may_be_forgotten, relate},
         wire::{Coverage, HeldRun, RecordBatch, Starts},
     },
     table::Charge,
@@ -24,9 +25,8 @@ use crate::{
 
 use super::{
     PeerLog, Replica,
-    history::may_be_forgotten,
     outcome::Standing,
-    peer_log::{UnknownOverlap, whole_secs},
+    peer_log::{PeerRun, UnknownOverlap, whole_secs},
 };
 
 /// The state of an exchange in which both version vectors list all runs that matter.
@@ -42,13 +42,6 @@ pub(in crate::gossip) struct Comparison {
     is_load: bool,
 }
 
-/// Returns whether a log has only runs that began after all snapshots of `origin`, so that nothing is in both.
-fn follows(origin: &Origin, own: &Origin, coverage: Coverage, mut held: impl Iterator<Item = HeldRun>) -> bool {
-    own.snapshots().is_empty()
-        && coverage.forgotten.is_none()
-        && held.all(|held| held.version == Version::NONE || held.started > Some(origin.newest()))
-}
-
 impl Replica {
     /// Prepares an exchange, once the peer's versions have arrived. `may_be_alive` holds for the runs of members, and
     /// of unreachable members.
@@ -58,39 +51,42 @@ impl Replica {
         may_be_alive: impl Fn(RunId) -> bool,
         now: Timestamp,
     ) {
-        peer.held
-            .values()
-            .filter_map(|held| Some((held.run, held.started?)))
-            .for_each(|(run, at)| self.note_start(run, at));
-        self.history.keeps_runs |= peer.coverage().is_some_and(|coverage| coverage.keeps_runs);
-        let shares_keys = peer.summary.is_none_or(|of| of.digest_check == self.table.scopes().digest_check());
-        if !self.history.keeps_runs || !shares_keys {
+        for held in peer.report.held() {
+            held.started.into_iter().for_each(|started| self.lineage.note_start(held.run, started));
+        }
+        self.lineage.keeps_runs |= peer.report.coverage().is_some_and(|coverage| coverage.keeps_runs);
+        let shares_keys = peer.report.summary().is_none_or(|of| of.digest_check == self.table.scopes().digest_check());
+        if !self.lineage.keeps_runs || !shares_keys {
             return self.meet_other_history(peer, now);
         }
-        let Some(coverage) = peer.coverage().filter(|coverage| self.is_comparable(peer, *coverage, now)) else {
-            RarePath::LogsNotComparable.mark();
-            self.give_up_restored_logs(peer, may_be_alive, now);
-            let is_mutual = !self.origin().includes(&peer.origin()) && !peer.origin().includes(&self.origin());
-            peer.unknown_overlap = is_mutual.then_some(UnknownOverlap::Snapshots);
-            return self.meet_other_history(peer, now);
+        let is_known = relate(&self.contents(), &peer.contents()) != Relation::Unknown;
+        let Some(coverage) = peer.report.coverage().filter(|_| is_known) else {
+            return self.meet_unknown(peer, may_be_alive, now);
         };
         self.forget_runs_like(peer, coverage, &may_be_alive, now);
         self.list_lacked_runs(peer, coverage.forgotten, now);
-        if peer.is_empty(&may_be_alive) {
+        if peer.report.is_empty(&may_be_alive) {
             // It may load from a node that has forgotten ended runs. Its levels then have their permits without cells.
-            peer.held.values_mut().filter(|held| !may_be_alive(held.run)).for_each(|held| held.age_secs = u32::MAX);
+            peer.runs.iter_mut().filter(|(run, _)| !may_be_alive(**run)).for_each(|(_, of)| of.age_secs = None);
         }
         // An empty node takes the peer's levels as they are.
-        let was_empty = self.history_from.is_none() && !self.has_levels;
+        let was_empty = self.lineage.is_empty();
         if !was_empty {
-            for held in peer.held.values().filter(|held| self.is_unknown(held)).copied().collect::<Vec<_>>() {
-                let age = self.age_of(held.started.unwrap_or_default(), now);
-                self.note_new_run(held.run, now.saturating_sub(age));
+            for (&run, of) in &peer.runs {
+                // This node has certainly never had an update of the run, except for some after a gap.
+                if self.is_kept(of.started)
+                    && self.log.in_sync(run).is_none()
+                    && self.log.version_of(run) == Version::NONE
+                {
+                    let age = self.lineage.age_of(of.started.unwrap_or_default(), now);
+                    self.note_new_run(run, now.saturating_sub(age));
+                }
             }
         }
-        let theirs = peer.origin();
-        self.knows_refunds |= self.origin().refunded_at.max(theirs.refunded_at) != 0;
-        let was_ahead = !theirs.includes(&self.origin()) || self.has_floor_above(peer);
+        let theirs = peer.report.origin();
+        self.lineage.knows_refunds |= self.lineage.origin().refunded_at.max(theirs.refunded_at) != 0;
+        let was_ahead = !theirs.includes(&self.lineage.origin())
+            || self.relate_by(peer, |run| self.log.floor_of(run), false).is_ahead();
         peer.comparison = Some(Comparison { was_ahead, was_empty, loads: self.loads, is_load: false });
     }
 
@@ -104,13 +100,13 @@ impl Replica {
     ) {
         let has_ended = |held: &HeldRun| held.run != self.log.own() && !may_be_alive(held.run);
         let (stale, known): (Vec<_>, Vec<_>) = self.held_runs(now).filter(has_ended).partition(|held| {
-            !peer.held.contains_key(&held.run) && held.started.is_some_and(|at| may_be_forgotten(at, theirs.forgotten))
+            !peer.report.lists(held.run) && held.started.is_some_and(|at| may_be_forgotten(at, theirs.forgotten))
         });
         if stale.is_empty() {
             return;
         }
         RarePath::RunForgottenByPeer.mark();
-        if known.is_empty() && self.history_from.is_none() {
+        if known.is_empty() && self.lineage.history_from().is_none() {
             peer.unknown_overlap = Some(UnknownOverlap::ForgottenRuns);
             tracing::warn!(
                 "the cluster has forgotten the nodes of the snapshot; updates that only it has cannot be added"
@@ -122,45 +118,69 @@ impl Replica {
         self.forget_runs_if(|run, _| expired.contains(&run));
     }
 
-    /// Returns whether the versions show all that one of the two nodes has, and the other lacks. A snapshot without a
-    /// log hides that, unless both nodes have it, or the other node has nothing from its time.
-    fn is_comparable(&self, peer: &PeerLog, theirs: Coverage, now: Timestamp) -> bool {
-        let (own_origin, their_origin) = (self.origin(), peer.origin());
-        (own_origin.includes(&their_origin) && their_origin.includes(&own_origin))
-            || follows(&own_origin, &their_origin, theirs, peer.held.values().copied())
-            || follows(&their_origin, &own_origin, self.coverage(now), self.held_runs(now))
+    /// Returns what the levels of this node contain.
+    fn contents(&self) -> Contents {
+        let run = |(run, version)| {
+            (
+                run,
+                RunContents {
+                    started: self.lineage.start_of(run),
+                    version: Some(version),
+                    floor: self.log.floor_of(run),
+                },
+            )
+        };
+        let (forgotten, origin) = (self.lineage.forgotten(), self.lineage.origin());
+        Contents { runs: self.log.versions().map(run).collect(), forgotten, origin }
     }
 
-    /// Returns whether this node has certainly never had an update of a peer's run, except for some after a gap.
-    fn is_unknown(&self, held: &HeldRun) -> bool {
-        self.is_kept(held) && self.log.in_sync(held.run).is_none() && self.log.version_of(held.run) == Version::NONE
+    /// Relates the two nodes by the given floors of this node, and by the floors in the peer's notes. With
+    /// `assumes_members`, the peer lacks all updates of the members that it does not list.
+    pub(super) fn relate_by(
+        &self,
+        peer: &PeerLog,
+        floor_of: impl Fn(RunId) -> Version,
+        assumes_members: bool,
+    ) -> Relation {
+        let (mut ours, mut theirs) = (Contents::default(), Contents::default());
+        for (run, version) in self.log.versions() {
+            // This node has either forgotten a run with which it was never in sync, or has its permits in its levels.
+            let version = self.log.in_sync(run).map(|_| version);
+            ours.runs.insert(run, RunContents { started: None, version, floor: floor_of(run) });
+        }
+        let members = peer.unlisted_members.iter().copied().chain([self.log.own()]).filter(|_| assumes_members);
+        for run in members.chain(peer.runs.keys().copied()) {
+            theirs.runs.entry(run).or_default().version = Some(peer.version_of(run));
+        }
+        for dropped in &peer.notes.dropped {
+            let floor = &mut theirs.runs.entry(dropped.run).or_default().floor;
+            *floor = dropped.version.max(*floor);
+        }
+        relate(&ours, &theirs)
     }
 
     /// Returns whether a peer's run is one that this node would still list if it had ever known it.
-    pub(super) fn is_kept(&self, held: &HeldRun) -> bool {
-        held.started.is_some_and(|started| !may_be_forgotten(started, self.history.forgotten))
+    pub(super) fn is_kept(&self, started: Option<u64>) -> bool {
+        started.is_some_and(|started| !self.lineage.has_forgotten(started))
     }
 
     /// Returns whether a peer has more updates of a run than this node has ever had.
     pub(in crate::gossip) fn lacks_updates_of(&self, held: &HeldRun) -> bool {
-        self.log.version_of(held.run) < held.version && (self.log.knows(held.run) || self.is_kept(held))
+        self.log.version_of(held.run) < held.version && (self.log.knows(held.run) || self.is_kept(held.started))
     }
 
-    /// Adds the runs of which the peer has certainly never had an update to its versions, so that they count as lacked.
-    /// `forgotten` has the starts of the runs that the peer may have forgotten.
+    /// Records the runs of which the peer has certainly never had an update. `forgotten` has the starts of the runs that
+    /// the peer may have forgotten.
     pub(super) fn list_lacked_runs(&self, peer: &mut PeerLog, forgotten: Option<Starts>, now: Timestamp) {
         for held in self.held_runs(now).filter(|held| held.age_secs != u32::MAX) {
             let Some(started) = held.started.filter(|at| !may_be_forgotten(*at, forgotten)) else { continue };
-            let lacked = HeldRun { version: Version::NONE, age_secs: whole_secs(self.age_of(started, now)), ..held };
-            let listed = peer.held.entry(held.run).or_insert(lacked);
-            if (listed.version, listed.age_secs) == (Version::NONE, u32::MAX) {
+            let age_secs = Some(whole_secs(self.lineage.age_of(started, now))).filter(|age| *age != u32::MAX);
+            let lacked = PeerRun { version: Version::NONE, age_secs, started: Some(started) };
+            let listed = peer.runs.entry(held.run).or_insert(lacked);
+            if (listed.version, listed.age_secs) == (Version::NONE, None) {
                 *listed = lacked;
             }
         }
-    }
-
-    fn has_floor_above(&self, peer: &PeerLog) -> bool {
-        peer.held.values().any(|held| held.version < self.log.floor_of(held.run))
     }
 
     /// Returns whether the peer lacks cells that later epochs have replaced here.
@@ -168,30 +188,34 @@ impl Replica {
         held.any(|(run, version)| version < self.log.replaced_version(run))
     }
 
-    /// Returns whether this node is ahead of the peer, and whether it is behind.
-    pub(super) fn ranks(&self, peer: &PeerLog, comparison: Comparison) -> [bool; 2] {
+    /// Returns the relation of the two nodes at this point of an exchange.
+    pub(super) fn relation(&self, peer: &PeerLog, comparison: Comparison) -> Relation {
         // A joining node drops the updates that members push during the transfer. The peer receives these too.
-        let has_dropped = if self.history_from.is_some() {
-            self.is_ahead(peer)
+        let by_floors = if self.lineage.history_from().is_some() {
+            self.relate_by(peer, |run| self.log.dropped_version(run), true)
         } else {
-            let dropped = |run| self.log.dropped_version(run).min(self.log.version_of(run));
-            peer.held.values().any(|held| held.version < dropped(held.run))
+            self.relate_by(peer, |run| self.log.dropped_version(run).min(self.log.version_of(run)), false)
         };
-        let is_behind = peer.notes.lacks_replaced || self.is_behind(peer) || !self.origin().includes(&peer.origin());
-        [comparison.was_ahead || has_dropped || comparison.loads != self.loads, is_behind]
+        let has_other_origin = !self.lineage.origin().includes(&peer.report.origin());
+        Relation::of(
+            by_floors.is_ahead() || comparison.was_ahead || comparison.loads != self.loads,
+            by_floors.is_behind() || peer.notes.lacks_replaced || has_other_origin,
+        )
     }
 
     /// Returns how the peer's levels compare with those of this node.
     pub(super) fn compared_standing(&self, peer: &PeerLog, comparison: Comparison, now: Timestamp) -> Standing {
         // Without refunds, no level is too high. After a panic, the levels have more than the log shows.
-        if !self.knows_refunds || self.former_run.is_some() {
+        if !self.lineage.knows_refunds || self.lineage.former_run.is_some() {
             return Standing::Equal;
         }
-        match self.ranks(peer, comparison) {
+        match self.relation(peer, comparison) {
             // All levels may be what a node with incomplete counts has asked for.
-            [true, false] if !peer.notes.sends_all_levels || self.coverage(now).has_all_counts => Standing::Behind,
-            [false, true] if peer.coverage().is_some_and(|of| of.has_all_counts) => Standing::AheadWithAllCounts,
-            [false, true] => Standing::Ahead,
+            Relation::Ahead if !peer.notes.sends_all_levels || self.coverage(now).has_all_counts => Standing::Behind,
+            Relation::Behind if peer.report.coverage().is_some_and(|of| of.has_all_counts) => {
+                Standing::AheadWithAllCounts
+            }
+            Relation::Behind => Standing::Ahead,
             _ => Standing::Equal,
         }
     }
@@ -201,7 +225,7 @@ impl Replica {
     pub(in crate::gossip) fn is_overtaken(&self, peer: &PeerLog, is_loading: bool) -> bool {
         peer.comparison.is_some_and(|comparison| {
             let has_other_load = !comparison.is_load && (is_loading || comparison.loads != self.loads);
-            has_other_load && (comparison.was_empty || self.ranks(peer, comparison)[1])
+            has_other_load && (comparison.was_empty || self.relation(peer, comparison).is_behind())
         })
     }
 
@@ -213,7 +237,7 @@ impl Replica {
             peer.sent_keys.extend(batch.keys().map(|(first, ..)| salt.hash(first.digest)).take(room));
         }
         let Some(comparison) = peer.comparison.filter(|comparison| !comparison.is_load) else { return };
-        if comparison.was_empty || (peer.notes.sends_all_levels && self.ranks(peer, comparison)[1]) {
+        if comparison.was_empty || (peer.notes.sends_all_levels && self.relation(peer, comparison).is_behind()) {
             self.loads += 1;
             peer.comparison = Some(Comparison { loads: self.loads, is_load: true, ..comparison });
         } else {
@@ -267,6 +291,15 @@ impl Replica {
 }
 
 impl PeerLog {
+    /// Returns what the peer's levels contain by its report.
+    fn contents(&self) -> Contents {
+        let run = |held: &HeldRun| {
+            (held.run, RunContents { started: held.started, version: Some(held.version), floor: Version::NONE })
+        };
+        let forgotten = self.report.coverage().and_then(|coverage| coverage.forgotten);
+        Contents { runs: self.report.held().map(run).collect(), forgotten, origin: self.report.origin() }
+    }
+
     /// Returns whether the peer's levels are taking the place of this node's, or raise them by more than cells show.
     pub(in crate::gossip) fn is_load(&self) -> bool {
         self.comparison.is_some_and(|comparison| comparison.is_load)

@@ -48,7 +48,7 @@ impl Replica {
         }
         // The frame is so late that a peer has merged and dropped its cells, and has sent levels that include them. The
         // gap stays open until anti-entropy has delivered all levels.
-        if self.covered_by_levels.get(&sender).is_some_and(|(version, _)| frame.from < *version) {
+        if self.lineage.covered_by_levels.get(&sender).is_some_and(|(version, _)| frame.from < *version) {
             RarePath::FrameOvertakenByLevels.mark();
             return None;
         }
@@ -145,8 +145,7 @@ impl Replica {
 
     fn apply_refunds(&mut self, meter: &Meter, update: Update, now: Timestamp, stats: &mut Stats) {
         let (Update { key, new, as_of, .. }, refill_time) = (update, meter.gcra.refill_time());
-        self.knows_refunds = true;
-        self.note_refund(now);
+        self.lineage.note_refund(now);
         // The bucket has never charged the admissions that its debt limit cut off, so it must not get them back.
         let earlier = self.permits_before(Kind::CutAdmissions, &update, refill_time);
         let cancelled = self.unmatched.take(key, Kind::CutAdmissions, earlier, refill_time, now);

@@ -10,30 +10,30 @@
 //! | `sums` | reports and levels of summing |
 //! | `records` | records from anti-entropy |
 //! | `outcome` | the decision how a peer's level combines with what this node knows |
-//! | `peer_log` | the comparison of a peer's log with that of this node |
+//! | `peer_log` | what this node concludes from a peer's report |
 //! | `unmatched` | refunds that arrive before their admissions, and the reverse |
 //! | `scopes` | scopes that peers have created before this node |
-//! | `history` | the runs that the levels reflect, and those that are forgotten |
-//! | `comparison` | the comparison with a log that may come from a snapshot |
+//! | `runs` | what this node reports about its runs, and when it forgets them |
+//! | `comparison` | what follows from the relation of two lineages |
 //! | `saved` | what a snapshot holds besides the levels |
-//! | `unlogged` | the rules for snapshots without a log |
+//! | `legacy` | the rules for earlier releases, and for snapshots without a log |
 //! | `sweep` | eviction of idle buckets and cells |
 
 mod comparison;
 mod deltas;
-mod history;
+mod legacy;
 mod outcome;
 mod peer_log;
 mod records;
 mod reordered;
+mod runs;
 mod saved;
 mod scopes;
 mod sums;
 mod sweep;
-mod unlogged;
 mod unmatched;
 
-use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use crate::{
     bucket::{Gcra, Missing, Timestamp},
@@ -41,14 +41,13 @@ use crate::{
     table::{Charge, Meter, ScopeSpec, Table, Unpublished},
 };
 
-use super::{EngineConfig, RarePath, SnapshotState, Stats, state_exchange::STALL_TIMEOUT, wire::Fidelity};
+use super::{EngineConfig, RarePath, Stats, lineage::Lineage, state_exchange::STALL_TIMEOUT, wire::Fidelity};
 
 pub(super) use peer_log::PeerLog;
 pub use saved::LogEntry;
 pub use unmatched::Kind as UnmatchedKind;
 
 use deltas::Update;
-use history::History;
 use reordered::Reordered;
 use scopes::LateScopes;
 use sums::Raised;
@@ -58,35 +57,19 @@ use unmatched::{Kind, Unmatched};
 pub(super) struct Replica {
     log: ReplicaLog,
     pub(super) table: Arc<Table>,
-    /// See [`Summary::history_from`](super::wire::Summary::history_from).
-    pub(super) history_from: Option<u64>,
+    pub(super) lineage: Lineage,
     key_ttl: Duration,
-    /// The run id that this process had before its engine panicked; `None` if there was no panic.
-    former_run: Option<RunId>,
-    /// Whether this node has published or received a refund. Without refunds, a level never has to fall.
-    knows_refunds: bool,
     unmatched: Unmatched,
-    /// For each run, the version up to which the levels of a recent batch include updates that the log lacks, and the
-    /// time of that batch.
-    covered_by_levels: BTreeMap<RunId, (Version, Timestamp)>,
     reordered: Reordered,
     raised: Raised,
     late_scopes: LateScopes,
     max_real_levels: usize,
     /// Whether the table had no room for more real levels at the last tick.
     lacks_real_levels: bool,
-    /// A timestamp, and the wall clock's time then, in milliseconds since the Unix epoch.
-    wall_clock: (Timestamp, u64),
-    history: History,
-    /// Whether this node has restored a log, or has received all levels of a peer.
-    has_levels: bool,
-    /// Whether a restored snapshot lacked keys that had not fit into memory.
-    pub(super) has_lost_keys: bool,
     /// Rises when a peer that is ahead begins to send all levels, and when it has sent them.
     loads: u64,
     /// The number of keys that an honest transfer has at most, if all members have the same limits.
     max_records: usize,
-    snapshot_state: SnapshotState,
     sweep: Sweep,
 }
 
@@ -109,34 +92,23 @@ impl Replica {
         Self {
             log,
             table,
-            history_from: None,
+            lineage: Lineage::new(config, now),
             key_ttl: config.key_ttl,
-            former_run: None,
-            knows_refunds: false,
             unmatched: Unmatched::new(limits.max_cells / 8, config.pace.sync_interval),
-            covered_by_levels: BTreeMap::new(),
             raised: Raised::new(limits.max_cells),
             reordered: Reordered::new(config.pace.push_gap),
             late_scopes: LateScopes::new(limits),
             max_real_levels: limits.max_cells / 4,
             lacks_real_levels: false,
-            wall_clock: (now, config.started),
-            history: History::new(config, now),
-            has_levels: false,
-            has_lost_keys: false,
             loads: 0,
             max_records: limits.max_records(),
-            snapshot_state: config.snapshot_state.clone(),
             sweep: Sweep::new(first_sweep, config),
         }
     }
 
     /// Continues with the buckets of a replica whose engine has panicked.
     pub(super) fn take_over(&mut self, former: &Self) {
-        self.former_run = Some(former.log.own());
-        self.history.keeps_runs |= former.history.keeps_runs;
-        self.history.inherit_forgotten(former.history.forgotten);
-        self.history.note_forgotten(former.history.starts.values().copied());
+        self.lineage.take_over(&former.lineage, former.log.own());
     }
 
     pub(super) fn log(&self) -> &ReplicaLog {
@@ -155,10 +127,9 @@ impl Replica {
         let Some(spec) = self.table.scopes().get(scope) else { return };
         let admissions = ScopedDigest { scope: spec.id(), digest };
         let key = if is_refund { admissions.of_refunds() } else { admissions };
-        self.snapshot_state.note_change();
+        self.lineage.snapshot_state.note_change();
         if is_refund {
-            self.knows_refunds = true;
-            self.note_refund(now);
+            self.lineage.note_refund(now);
         }
         if unpublished.quota.map_or_else(|| spec.gcra(), |own| Gcra::new(&own.quota)).is_slow() {
             let acknowledged = self.log.acknowledged();
@@ -187,7 +158,7 @@ impl Replica {
 
     /// Returns whether some keys may have lost their buckets for lack of memory.
     fn may_lack_keys(&self, now: Timestamp) -> bool {
-        self.has_lost_keys || self.table.is_short_of_memory(now)
+        self.lineage.has_lost_keys || self.table.is_short_of_memory(now)
     }
 
     /// Collects the refunds of this node that found their bucket too full. Call this before merging updates.
@@ -223,7 +194,7 @@ impl Replica {
             return 0;
         }
         stats.merges += 1;
-        self.snapshot_state.note_change();
+        self.lineage.snapshot_state.note_change();
         self.table.charge(meter, key.digest, charge, now)
     }
 
@@ -259,7 +230,7 @@ impl Replica {
             Fidelity::Partial
         } else if credit != 0 {
             Fidelity::WithCredit(credit)
-        } else if self.knows_refunds && is_complete() {
+        } else if self.lineage.knows_refunds && is_complete() {
             // Without refunds, no peer has to lower a level, so full buckets need not be sent.
             Fidelity::Authoritative
         } else {
@@ -280,7 +251,7 @@ impl Replica {
         self.unmatched.expire(horizon, now.saturating_sub(self.key_ttl), self.awaits_snapshots(now));
         self.raised.expire(now);
         // The exchange has closed the gap by now, or has failed.
-        self.covered_by_levels.retain(|_, (_, at)| now.saturating_since(*at) < STALL_TIMEOUT);
+        self.lineage.covered_by_levels.retain(|_, (_, at)| now.saturating_since(*at) < STALL_TIMEOUT);
         let lacks_real_levels = self.table.lacks_real_levels();
         if !mem::replace(&mut self.lacks_real_levels, lacks_real_levels) && lacks_real_levels {
             tracing::warn!(

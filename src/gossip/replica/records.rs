@@ -8,6 +8,7 @@ use crate::{
     crdt::{KeyRecord, NewPermits, RunCell, RunId, ScopedDigest, Version},
     gossip::{
         RarePath, Stats,
+        lineage::Relation,
         wire::{Fidelity, RecordBatch},
     },
     table::{Adopt, Charge, KeyQuota, Merge, Meter},
@@ -23,11 +24,10 @@ use super::{
 /// The facts that apply to all records of a batch.
 struct Context<'a> {
     peer: &'a PeerLog,
+    relation: Relation,
     standing: Standing,
     /// See [`Facts::may_overlap`].
     may_overlap: bool,
-    is_ahead: bool,
-    is_behind: bool,
     /// The [drops](crate::crdt::ReplicaLog::drops) of the log that these facts reflect.
     drops: u64,
     /// When the peer read its levels.
@@ -93,7 +93,7 @@ impl Replica {
             // A peer that does not know the scope cannot tell which of the two records has the refunds.
             let (admissions, refunds) = if is_refund { (second, Some(first)) } else { (Some(first), second) };
             let sent = Sent { admissions, refunds, fidelity, quota: batch.quota_of(key) };
-            self.knows_refunds |= refunds.is_some();
+            self.lineage.knows_refunds |= refunds.is_some();
 
             // The peer's quota may be older than that of this node's bucket, so the bucket keeps its own for now.
             let mut meter = self.table.meter_for_update(&spec, key.digest, sent.quota, Adopt::IfFull, now);
@@ -130,7 +130,7 @@ impl Replica {
             tracing::trace!(run = %self.log.own(), ?key, ?admitted, ?refunded, ?facts, ?outcome, "merging a record");
             let is_partial = facts.may_lose_permits()
                 || self.differs_without_a_log(key, &meter, &facts, &context)
-                || (self.knows_refunds
+                || (self.lineage.knows_refunds
                     && facts.may_undo_refunds(outcome, || {
                         self.table.missing(&meter, key.digest, now).adjusted(admitted.permits, refunded.permits).0
                     }));
@@ -142,24 +142,14 @@ impl Replica {
     }
 
     fn context<'a>(&self, peer: &'a PeerLog, as_of: Timestamp, now: Timestamp) -> Context<'a> {
-        let drops = self.log.drops();
-        if let Some(comparison) = peer.comparison.filter(|_| !peer.replaces) {
-            let ([is_ahead, is_behind], standing) =
-                (self.ranks(peer, comparison), self.compared_standing(peer, comparison, now));
-            return Context { peer, standing, may_overlap: false, is_ahead, is_behind, drops, as_of, now };
-        }
-        // The node with the older history may have forgotten whole runs of which the other one has no permits.
-        let histories = peer.summary.and_then(|summary| summary.history_from).zip(self.history_from);
-        Context {
-            peer,
-            standing: self.standing_of(peer),
-            may_overlap: self.may_overlap(peer),
-            is_ahead: self.is_ahead(peer) || histories.is_some_and(|(theirs, own)| own < theirs),
-            is_behind: self.is_behind(peer) || histories.is_some_and(|(theirs, own)| theirs < own),
-            drops,
-            as_of,
-            now,
-        }
+        let (relation, standing, may_overlap) = match peer.comparison.filter(|_| !peer.replaces) {
+            Some(comparison) => (self.relation(peer, comparison), self.compared_standing(peer, comparison, now), false),
+            None => {
+                let (relation, standing) = self.estimate_relation(peer);
+                (relation, standing, self.may_overlap(peer))
+            }
+        };
+        Context { peer, relation, standing, may_overlap, drops: self.log.drops(), as_of, now }
     }
 
     /// Returns whether the two levels of a key differ, and no log tells which updates are in both.
@@ -171,7 +161,7 @@ impl Replica {
         match overlap {
             UnknownOverlap::Snapshots => !context.peer.replaces && own != 0 && theirs != 0 && own != theirs,
             // Without refunds, a higher level proves that the peer has never had some of these updates.
-            UnknownOverlap::ForgottenRuns => !self.knows_refunds && theirs != 0 && own > theirs,
+            UnknownOverlap::ForgottenRuns => !self.lineage.knows_refunds && theirs != 0 && own > theirs,
         }
     }
 
@@ -245,7 +235,7 @@ impl Replica {
             return None;
         };
         // The buckets have survived an engine panic, so they already reflect the permits of the former run.
-        (Some(cell.run) != self.former_run).then_some(MergedCell { new, has_baseline })
+        (Some(cell.run) != self.lineage.former_run).then_some(MergedCell { new, has_baseline })
     }
 
     /// Collects the facts about a key, after its cells were merged.
@@ -265,8 +255,8 @@ impl Replica {
             fidelity: sent.fidelity,
             standing: context.standing,
             may_overlap: context.may_overlap,
-            is_ahead: context.is_ahead,
-            is_behind: context.is_behind,
+            is_ahead: context.relation.is_ahead(),
+            is_behind: context.relation.is_behind(),
             has_unsure_cells: gained.iter().any(|gained| gained.unsure != 0),
             // The admissions play no part with a fast quota, so the search for their cells is left out.
             lacked_admissions: if is_slow { lacked(key, sent.admissions) } else { Lacked::default() },

@@ -42,14 +42,14 @@ impl Replica {
 
     /// Returns the entries that belong to no key.
     pub(in crate::gossip) fn outline(&self, now: Timestamp) -> Vec<LogEntry> {
-        let runs = self.log.saved_runs(now).map(|of| LogEntry::Run(of, self.history.starts.get(&of.run).copied()));
+        let runs = self.log.saved_runs(now).map(|of| LogEntry::Run(of, self.lineage.start_of(of.run)));
         let incomplete = self.late_scopes.lagging().into_iter().map(LogEntry::Incomplete);
-        runs.chain(self.history.forgotten.map(LogEntry::Forgotten)).chain(incomplete).collect()
+        runs.chain(self.lineage.forgotten().map(LogEntry::Forgotten)).chain(incomplete).collect()
     }
 
     /// Adds an entry. The buckets already reflect it. `key` is ignored if the entry belongs to no key.
     pub(in crate::gossip) fn restore(&mut self, key: ScopedDigest, entry: LogEntry, now: Timestamp) {
-        self.has_levels = true;
+        self.lineage.has_levels = true;
         let mut restore_cell = |key, Cell { run, count, version, published_at }| {
             let age_secs = whole_secs(now.saturating_since(published_at));
             let _in_the_level = self.log.apply_record(key, &RunCell { run, count, version, age_secs }, now);
@@ -64,19 +64,16 @@ impl Replica {
             }
             LogEntry::Run(saved, started) => {
                 self.log.restore_run(&saved);
-                started.into_iter().for_each(|started| self.note_start(saved.run, started));
+                started.into_iter().for_each(|started| self.lineage.note_start(saved.run, started));
             }
-            LogEntry::Forgotten(starts) => self.history.inherit_forgotten(Some(starts)),
+            LogEntry::Forgotten(starts) => self.lineage.inherit_forgotten(Some(starts)),
             LogEntry::Incomplete(scope) => self.late_scopes.note_incomplete(scope),
         }
     }
 
     /// Continues with all that `restored` has. Both replicas have the same run and the same table.
-    pub(in crate::gossip) fn continue_from(&mut self, mut restored: Self) {
-        restored.history.starts.append(&mut self.history.starts);
-        (self.history.starts, self.history.forgotten) = (restored.history.starts, restored.history.forgotten);
+    pub(in crate::gossip) fn continue_from(&mut self, restored: Self) {
         (self.log, self.unmatched, self.late_scopes) = (restored.log, restored.unmatched, restored.late_scopes);
-        (self.has_levels, self.has_lost_keys) = (restored.has_levels, restored.has_lost_keys);
-        self.knows_refunds = restored.knows_refunds || (self.has_levels && self.origin().refunded_at != 0);
+        self.lineage.continue_from(restored.lineage);
     }
 }

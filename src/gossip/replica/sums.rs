@@ -91,7 +91,7 @@ impl Replica {
 
     /// Records that this node has reported permits instead of publishing them.
     pub(in crate::gossip) fn note_report(&mut self) {
-        self.snapshot_state.note_change();
+        self.lineage.snapshot_state.note_change();
     }
 
     /// Returns whether some member has published admissions of the key that may still count.

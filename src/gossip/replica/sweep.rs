@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{bucket::Timestamp, table::SweepPosition};
+use crate::{bucket::Timestamp, gossip::lineage::SPREADING, table::SweepPosition};
 
 use super::{EngineConfig, Replica, Stats, Subject};
 
@@ -26,8 +26,6 @@ impl Sweep {
 
     /// A node that has been out of sync for fewer exchanges is not in an outage, however short `key_ttl` is.
     const SHORTEST_OUTAGE: u32 = 3;
-    /// Updates spread to all members within this many exchanges, because each one at least doubles their holders.
-    pub(super) const SPREADING: u32 = 15;
 
     pub(super) fn new(due: Timestamp, config: &EngineConfig) -> Self {
         Self {
@@ -59,7 +57,7 @@ impl Replica {
         if now.saturating_since(horizon) > long {
             // The members of one outage return one after the other, so its earliest horizon applies.
             let held = outage.filter(|(held, _)| horizon.saturating_since(*held) > long);
-            let until = now.saturating_add(exchange_interval.saturating_mul(Sweep::SPREADING));
+            let until = now.saturating_add(exchange_interval.saturating_mul(SPREADING));
             *outage = held.or(Some((horizon, until)));
         }
         let horizon = outage.map_or(horizon, |(held, _)| held.min(horizon));

@@ -111,7 +111,7 @@ impl Engine {
     pub(super) fn lags_behind(&self, member: &Member, now: Timestamp) -> bool {
         let Some(holdings) = member.holdings.as_ref().filter(|of| of.fetch != Fetch::Completed) else { return false };
         let log = self.replica.log();
-        let histories = holdings.history_from.zip(self.replica.history_from);
+        let histories = holdings.history_from.zip(self.replica.lineage.history_from());
         (self.exact.handover.catch_up.returned.is_some() && member.stays())
             || (member.stays() && self.may_have_restored_more(member.addr, now))
             || histories.is_some_and(|(theirs, own)| theirs < own)

@@ -82,7 +82,7 @@ impl Engine {
             members,
             is_complete,
             backing: handover.backing(now),
-            history_from: self.replica.history_from,
+            history_from: self.replica.lineage.history_from(),
             version: self.replica.log().own_version(),
             former: self.former_members(now),
             knows_slots: true,

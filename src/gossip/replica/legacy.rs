@@ -13,13 +13,15 @@ use std::{mem, time::Duration};
 
 use crate::{
     bucket::Timestamp,
-    crdt::{RunId, Version},
+    crdt::{Dropped, RunId, Version},
+    gossip::{
+        Origin, RarePath, SnapshotId, Stats,
+        lineage::{Relation, Report},
+        wire::{Covered, Starts},
+    },
 };
 
-use super::{
-    super::{Origin, SnapshotId},
-    PeerLog, Replica, Stats,
-};
+use super::{PeerLog, Replica, outcome::Standing, peer_log::UnknownOverlap};
 
 /// How far apart the last saves of nodes that stop together, or the wall clocks of two nodes, usually are at most.
 const SKEW_MILLIS: u64 = 3_000;
@@ -68,29 +70,86 @@ impl Origin {
 }
 
 impl Replica {
-    /// Returns the snapshots that this node's levels include.
-    pub(in super::super) fn origin(&self) -> Origin {
-        self.snapshot_state.origin()
+    /// Prepares an exchange with a peer whose relation to this node is unknown.
+    pub(super) fn meet_unknown(&mut self, peer: &mut PeerLog, may_be_alive: impl Fn(RunId) -> bool, now: Timestamp) {
+        RarePath::LogsNotComparable.mark();
+        self.give_up_restored_logs(peer, may_be_alive, now);
+        let (own, theirs) = (self.lineage.origin(), peer.report.origin());
+        peer.unknown_overlap = (!own.includes(&theirs) && !theirs.includes(&own)).then_some(UnknownOverlap::Snapshots);
+        self.meet_other_history(peer, now);
     }
 
-    pub(super) fn note_refund(&self, now: Timestamp) {
-        self.snapshot_state.change_origin(|origin| origin.refunded_at = origin.refunded_at.max(self.wall_millis(now)));
+    /// Lets all cells of the younger history count as new to the older one. Its nodes have started while they could
+    /// reach no member of the older one.
+    pub(super) fn meet_other_history(&mut self, peer: &mut PeerLog, now: Timestamp) {
+        let Some((theirs, own)) = peer.report.history_from().zip(self.lineage.history_from()) else { return };
+        let age = self.lineage.age_of(theirs.max(own), now);
+        // After `key_ttl`, the older history may have merged runs of the younger one, and forgotten them.
+        if age >= self.key_ttl || !self.lineage.origin().snapshots().is_empty() {
+            return;
+        }
+        if own < theirs {
+            self.note_new_history(peer, now.saturating_sub(age));
+        } else if theirs < own && peer.report.origin().snapshots().is_empty() {
+            self.list_lacked_runs(peer, Some(Starts { first: 0, last: own - 1 }), now);
+        }
+    }
+
+    /// Records that the peer's history began at the time `began`, and that this node's levels reflect none of it.
+    fn note_new_history(&mut self, peer: &PeerLog, began: Timestamp) {
+        for run in peer.runs.keys() {
+            if self.log.in_sync(*run).is_none() {
+                self.note_new_run(*run, began);
+            }
+        }
+    }
+
+    /// Estimates the relation to a peer from the floors that it reports, and from the ages of the two histories. Also
+    /// returns how its levels compare.
+    pub(super) fn estimate_relation(&self, peer: &PeerLog) -> (Relation, Standing) {
+        let by_floors = self.relate_by(peer, |run| self.log.dropped_version(run), true);
+        // A peer with a younger history may lack whole runs that this node has forgotten. The same goes for snapshots.
+        let histories = peer.report.history_from().zip(self.lineage.history_from());
+        let has_whole_history = histories.is_some_and(|(theirs, own)| theirs <= own)
+            && peer.report.origin().includes(&self.lineage.origin());
+        let standing = match by_floors {
+            _ if peer.replaces => Standing::OutdatesSnapshot,
+            // Without refunds, no level is too high. A peer that sends all levels has counts that this node lacks.
+            Relation::Ahead if self.lineage.knows_refunds && !peer.notes.sends_all_levels => Standing::Behind,
+            Relation::Behind if has_whole_history => Standing::Ahead,
+            _ => Standing::Equal,
+        };
+        let relation = Relation::of(
+            by_floors.is_ahead() || histories.is_some_and(|(theirs, own)| own < theirs),
+            by_floors.is_behind() || histories.is_some_and(|(theirs, own)| theirs < own),
+        );
+        (relation, standing)
+    }
+
+    /// Records the cells that a node of the release 6bbf910 has dropped. It does not report up to which version.
+    pub(super) fn note_unreported_drops(&mut self, report: &Report, covered: &[Covered]) {
+        for of in covered.iter().filter(|of| of.from == Version::NONE && report.summary().is_none()) {
+            let dropped = of.dropped.map(|epoch| Dropped { run: of.run, epoch, version: Version::from_raw(1) });
+            dropped.into_iter().for_each(|dropped| self.log.note_dropped(dropped));
+        }
+    }
+
+    /// Records that the levels have those of a release that does not report what it has forgotten. 6bbf910 does not even
+    /// report its history.
+    pub(super) fn inherit_unreported_runs(&mut self, report: &Report, now: Timestamp) {
+        let first = report.summary().map_or(Some(0), |summary| summary.history_from);
+        self.lineage.note_forgotten(first.into_iter().chain([self.lineage.wall_millis(now)]));
     }
 
     /// Treats the restored logs as unknown, because a peer cannot compare its log with them.
-    pub(super) fn give_up_restored_logs(
-        &mut self,
-        peer: &PeerLog,
-        may_be_alive: impl Fn(RunId) -> bool,
-        now: Timestamp,
-    ) {
+    fn give_up_restored_logs(&mut self, peer: &PeerLog, may_be_alive: impl Fn(RunId) -> bool, now: Timestamp) {
         // Later, the peer's cluster has had the time to get all that the snapshots had.
-        if self.is_young(now) {
-            let whole = self.snapshot_state.origin_without_log();
-            self.snapshot_state.change_origin(|origin| origin.merge(&whole));
+        if self.lineage.is_young(now) {
+            let whole = self.lineage.snapshot_state.origin_without_log();
+            self.lineage.snapshot_state.change_origin(|origin| origin.merge(&whole));
         }
         // The peer takes all cells for younger than this history, and would add them to a snapshot that has them.
-        let history = self.history_from.unwrap_or(self.wall_clock.1);
+        let history = self.lineage.history_from().unwrap_or(self.lineage.started());
         self.forget_runs_if(|run, started| {
             started < history && peer.version_of(run) == Version::NONE && !may_be_alive(run)
         });
@@ -99,26 +158,28 @@ impl Replica {
     /// Records that the log may lack refunds, if it has dropped or restarted cells.
     pub(super) fn note_forgotten_refunds(&self, now: Timestamp) {
         if !self.awaits_snapshots(now) || self.log.all_dropped().next().is_some() {
-            self.snapshot_state.change_origin(|origin| origin.forgotten_refund_at = origin.refunded_at);
+            self.lineage.snapshot_state.change_origin(|origin| origin.forgotten_refund_at = origin.refunded_at);
         }
     }
 
     /// Returns whether the peer's levels must replace those of this node. `peer_started` is the start of the peer's run.
     pub(in super::super) fn is_outdated_by(&self, peer: &PeerLog, peer_started: u64) -> bool {
-        let (own, is_joining) = (self.origin(), self.history_from.is_none());
+        let (own, is_joining) = (self.lineage.origin(), self.lineage.history_from().is_none());
         // The permits of dropped cells exist only in this node's levels.
         if !is_joining && self.log.dropped_version(self.log.own()) != Version::NONE {
             return false;
         }
         // A node of the release 6bbf910 reports no history.
-        let Some(summary) = &peer.summary else { return !own.snapshots().is_empty() && peer_started <= own.newest() };
+        let Some(summary) = peer.report.summary() else {
+            return !own.snapshots().is_empty() && peer_started <= own.newest();
+        };
         if summary.digest_check != self.table.scopes().digest_check() {
             return false;
         }
         match summary.history_from {
             Some(theirs) => {
-                let age = Duration::from_millis(self.wall_clock.1.saturating_sub(theirs));
-                self.history_from.is_none_or(|history| theirs < history)
+                let age = Duration::from_millis(self.lineage.started().saturating_sub(theirs));
+                self.lineage.history_from().is_none_or(|history| theirs < history)
                     && own.is_outdated_by(&summary.origin, theirs, age >= self.key_ttl)
             }
             None => is_joining && own.lacks_refunds_of(&summary.origin),
@@ -127,22 +188,24 @@ impl Replica {
 
     /// Prepares an exchange in which both nodes merge their levels. Call this before records arrive.
     pub(in super::super) fn prepare_merge(&mut self, peer: &PeerLog, now: Timestamp) {
-        let (Some(summary), own) = (&peer.summary, self.origin()) else { return };
+        let (Some(summary), own) = (peer.report.summary(), self.lineage.origin()) else { return };
         let follows_snapshot = summary.history_from.filter(|history| {
-            self.history_from.is_none_or(|own| *history < own)
+            self.lineage.history_from().is_none_or(|own| *history < own)
                 && !summary.origin.includes(&own)
                 && own.precedes(&summary.origin, *history)
         });
-        let age_of = |history| Duration::from_millis(self.wall_millis(now).saturating_sub(history));
+        let age_of = |history| Duration::from_millis(self.lineage.wall_millis(now).saturating_sub(history));
         if let Some(age) = follows_snapshot.map(age_of) {
             self.note_new_history(peer, now.saturating_sub(age));
         }
-        self.snapshot_state.change_origin(|origin| origin.merge_refunds(&summary.origin));
+        self.lineage.snapshot_state.change_origin(|origin| origin.merge_refunds(&summary.origin));
     }
 
     /// Returns whether the peer's levels may reflect cells that the peer does not have, through a snapshot.
     pub(super) fn may_overlap(&self, peer: &PeerLog) -> bool {
-        let (Some(summary), Some(history), own) = (&peer.summary, self.history_from, self.origin()) else {
+        let (Some(summary), Some(history), own) =
+            (peer.report.summary(), self.lineage.history_from(), self.lineage.origin())
+        else {
             return false;
         };
         summary.history_from.is_none_or(|theirs| history < theirs)
@@ -152,12 +215,12 @@ impl Replica {
 
     /// Records that all levels of the peer were merged. Returns whether they include further snapshots.
     pub(in super::super) fn inherit_origin(&mut self, peer: &PeerLog) -> bool {
-        let Some(summary) = &peer.summary else { return false };
-        if let Some((own, theirs)) = self.history_from.zip(summary.history_from) {
-            self.set_history_from(own.min(theirs));
+        let Some(summary) = peer.report.summary() else { return false };
+        if let Some((own, theirs)) = self.lineage.history_from().zip(summary.history_from) {
+            self.lineage.set_history_from(own.min(theirs));
         }
-        let gains = !self.origin().includes(&summary.origin);
-        self.snapshot_state.change_origin(|origin| origin.merge(&summary.origin));
+        let gains = !self.lineage.origin().includes(&summary.origin);
+        self.lineage.snapshot_state.change_origin(|origin| origin.merge(&summary.origin));
         gains
     }
 
@@ -167,11 +230,11 @@ impl Replica {
         if peer.notes.sends_all_levels {
             self.clear_unsent_keys(peer, |_| true, now, stats);
         }
-        self.snapshot_state.change_origin(|origin| {
+        self.lineage.snapshot_state.change_origin(|origin| {
             let former = mem::take(origin);
             origin.merge_refunds(&former);
         });
-        self.snapshot_state.forget_logged();
+        self.lineage.snapshot_state.forget_logged();
         tracing::warn!(
             "the cluster has refunds from after the snapshot; using its counts, and dropping any admissions that only the \
              snapshot had"

@@ -1,0 +1,59 @@
+//! The runs that a node's levels contain: what the node reports about them, and when it forgets them.
+
+use crate::{
+    bucket::Timestamp,
+    crdt::{RunId, Version},
+    gossip::wire::{Coverage, HeldRun, Summary},
+};
+
+use super::{Replica, peer_log::whole_secs};
+
+impl Replica {
+    /// Returns this node's version vector.
+    pub(in crate::gossip) fn held_runs(&self, now: Timestamp) -> impl Iterator<Item = HeldRun> + '_ {
+        self.log.versions().map(move |(run, version)| {
+            let started = self.lineage.start_of(run);
+            HeldRun { run, version, age_secs: whole_secs(self.log.in_sync_since(run, now)), started }
+        })
+    }
+
+    /// Returns what follows this node's version vector.
+    pub(in crate::gossip) fn summary(&self, is_loading: bool, now: Timestamp) -> Summary {
+        let calendar = self.table.calendar();
+        Summary {
+            history_from: self.lineage.history_from(),
+            origin: self.lineage.origin(),
+            digest_check: self.table.scopes().digest_check(),
+            scopes_check: self.scopes_check(),
+            is_loading,
+            ban_checks: self.table.bans().checks(),
+            wall_millis: calendar.is_used().then(|| calendar.wall_at(now).as_millis() as u64),
+            coverage: Some(self.coverage(now)),
+        }
+    }
+
+    pub(super) fn coverage(&self, now: Timestamp) -> Coverage {
+        let (keeps_runs, forgotten) = (self.lineage.keeps_runs, self.lineage.forgotten());
+        let has_all_counts = self.late_scopes.are_complete() && !self.may_lack_keys(now);
+        Coverage { keeps_runs, has_all_counts, forgotten }
+    }
+
+    /// Returns whether cells must neither expire nor restart, because a node may still return with a snapshot that this
+    /// node has not seen. The two can add up their counts only if one of them has all the cells that the other lacks.
+    pub(in crate::gossip) fn awaits_snapshots(&self, now: Timestamp) -> bool {
+        // Once a full log has dropped a cell of this run, no snapshot can catch up by cells.
+        self.lineage.keeps_runs
+            && self.lineage.is_young(now)
+            && self.log.dropped_version(self.log.own()) == Version::NONE
+    }
+
+    /// Removes the runs that have ended, once the log does not need them any more.
+    pub(in crate::gossip) fn forget_runs(&mut self, now: Timestamp, may_be_alive: impl Fn(RunId) -> bool) {
+        self.lineage.forget_runs(&mut self.log, now, may_be_alive);
+    }
+
+    /// Removes the runs of peers that `is_chosen` selects by their id and start.
+    pub(in crate::gossip) fn forget_runs_if(&mut self, is_chosen: impl Fn(RunId, u64) -> bool) {
+        self.lineage.forget_runs_if(&mut self.log, is_chosen);
+    }
+}
