@@ -50,6 +50,8 @@ pub struct Cluster {
     pub cuts: Vec<Cut>,
     /// The number of regions, and the delay that is added between them. Node `n` is in the region `n % regions`.
     pub regions: (usize, Duration),
+    /// A node, and the delay that is added between it and all others.
+    pub distant: Option<(usize, Duration)>,
     /// Bandwidth of a stream, in bytes per second.
     pub stream_bandwidth: f64,
     /// Whether to print each event.
@@ -175,6 +177,7 @@ impl Cluster {
             link,
             cuts: Vec::new(),
             regions: (1, Duration::ZERO),
+            distant: None,
             stream_bandwidth: 100e6,
             trace: false,
             quota,

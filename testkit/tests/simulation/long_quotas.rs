@@ -1,5 +1,6 @@
 //! Daily quotas, with which no error heals by refill. Every node is compared key by key with one central count.
 
+mod autoscaling;
 mod bans;
 mod conservative;
 mod deploys;

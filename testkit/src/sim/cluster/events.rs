@@ -75,14 +75,21 @@ impl Cluster {
         self.queue.push(Reverse(Scheduled { at, sequence: self.sequence, event }));
     }
 
+    /// Reports the addresses of the seeds to a node.
+    pub fn discover(&mut self, node: usize) {
+        let addrs: Vec<SocketAddr> = self.seeds.iter().copied().map(addr_of).collect();
+        self.with_engine(node, |engine, now| engine.handle_found(now, &addrs));
+    }
+
     pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
         self.cuts.iter().any(|cut| cut.blocks(self.now, from, to))
     }
 
-    /// Returns the delay that the regions of two nodes add to that of the link.
+    /// Returns the delay that the places of two nodes add to that of the link.
     fn distance(&self, from: usize, to: usize) -> Duration {
         let (regions, delay) = self.regions;
-        if from % regions == to % regions { Duration::ZERO } else { delay }
+        let detour = self.distant.filter(|(node, _)| [from, to].contains(node)).unwrap_or_default().1;
+        detour + if from % regions == to % regions { Duration::ZERO } else { delay }
     }
 
     pub(super) fn transmit(&mut self, from: usize, transmit: Transmit) {
@@ -174,8 +181,7 @@ impl Cluster {
             }
             SimEvent::Discover { node, generation } => {
                 if self.nodes[node].generation == generation {
-                    let addrs: Vec<SocketAddr> = self.seeds.iter().copied().map(addr_of).collect();
-                    self.with_engine(node, |engine, now| engine.handle_found(now, &addrs));
+                    self.discover(node);
                     self.schedule(self.now + DISCOVER_INTERVAL, SimEvent::Discover { node, generation });
                 }
             }
