@@ -3,7 +3,8 @@
 //!
 //! Each step replaces one of three nodes under load, and then uses the cluster in several ways. No permit refills
 //! meanwhile, so the test knows the exact level of every bucket. It checks all of them, on all nodes.
-#![allow(clippy::disallowed_methods, reason = "tests")]
+#![allow(clippy::disallowed_methods, clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+#![allow(unreachable_pub, reason = "modules of a test are private by nature")]
 
 mod cluster;
 mod process;

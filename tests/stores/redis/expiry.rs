@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use super::support::{self, Raw};
 use crate::conformance::Answers as _;
 use peerlimit::{Quota, RateLimiter, stores::redis::RedisError};
-use peerlimit_testkit::http::{self, Raw};
 
 /// An entry of the slow log: id, time, duration in microseconds, command with arguments, client address, client name.
 type Logged = (u64, u64, u64, Vec<Vec<u8>>, String, String);

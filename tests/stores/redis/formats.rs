@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use super::support::{self, Raw};
 use crate::conformance::Answers as _;
 use peerlimit::{Decision, Limiter, ManualClock, Op, Quota, RateLimiter as _};
-use peerlimit_testkit::http::{self, Raw};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 /// The release that stored a token bucket in 8 or 10 bytes.

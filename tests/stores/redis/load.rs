@@ -12,8 +12,9 @@ use peerlimit::{
     Quota, RateLimiter,
     stores::redis::{Redis, RedisError},
 };
-use peerlimit_testkit::http::{self, Raw, eventually};
 use peerlimit_testkit::servers::Server;
+
+use super::support::{self, Raw, eventually};
 
 /// A quota that refuses no request.
 pub const AMPLE: Quota = Quota::per_second(1_000_000);

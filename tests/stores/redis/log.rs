@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use super::support::{self, Raw};
 use crate::conformance::Answers as _;
 use peerlimit::{Quota, RateLimiter as _};
-use peerlimit_testkit::http::{self, Raw};
 
 const KEY: &str = "peerlimit:{=k}:log:=a";
 

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use super::support::{self, Raw};
 use crate::conformance::Answers as _;
 use peerlimit::{
     Quota, RateLimiter as _,
     stores::redis::{Redis, RedisError},
 };
-use peerlimit_testkit::http::{self, Raw};
 
 #[test]
 fn error_names_the_invalid_setting_and_its_bound() {
