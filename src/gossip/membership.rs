@@ -290,7 +290,7 @@ fn foca_config(config: &EngineConfig) -> foca::Config {
         max_packet_size: NonZeroUsize::new(MAX_SWIM).unwrap_or(one),
         notify_down_members: true,
         periodic_announce: Some(PeriodicParams { frequency: Duration::from_secs(30), num_members: one }),
-        // `engine::reconnect` does this instead.
+        // `roster::reconnect` does this instead.
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(PeriodicParams {
             frequency: pace.probe_interval / 5,

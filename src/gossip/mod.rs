@@ -5,32 +5,42 @@
 //! Anti-entropy delivers updates whose pushes were lost, and brings newcomers up to date.
 
 mod config;
+mod core;
 mod engine;
+mod exact;
+mod exchanges;
 mod membership;
 mod non_members;
 mod origin;
+mod outbox;
 mod overload;
 mod partition;
 mod pauses;
 mod peer;
+mod phase;
+mod publish;
 mod rare_paths;
 mod refusals;
 mod replica;
 mod restoration;
+mod roster;
 pub mod seal;
 mod state_exchange;
 mod stats;
 mod transfer;
 pub mod wire;
 
+#[cfg(test)]
+mod tests;
+
 pub use config::{EngineConfig, Limits, Pace, Preset, Summing};
-pub use engine::{
-    Engine, Event, ExactStatus, InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StreamCommand,
-    StreamId, StrictCallers, Ticket, Transmit, WhenSilent,
-};
+pub use engine::Engine;
+pub use exact::{InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StrictCallers, Ticket, WhenSilent};
+pub use exchanges::{StreamCommand, StreamId};
 pub use membership::{Member, MemberState};
 pub use non_members::NonMembers;
 pub use origin::{Origin, SnapshotId, SnapshotState};
+pub use outbox::{Event, Transmit};
 pub use overload::Overload;
 pub use partition::PartitionPolicy;
 pub use peer::PeerHealth;
@@ -40,4 +50,4 @@ pub use replica::{LogEntry, UnmatchedKind};
 pub use restoration::Restoration;
 pub use seal::{Sealing, SecretError, Secrets};
 pub use state_exchange::{FIRST_FRAME_TIMEOUT, MAX_DURATION, STALL_TIMEOUT};
-pub use stats::{Drops, Evictions, Stats};
+pub use stats::{Drops, Evictions, ExactStatus, Stats};

@@ -2,7 +2,7 @@
 
 use crate::table::TableStats;
 
-use super::{ExactStatus, Overload};
+use super::{Overload, wire::FrameError};
 
 /// Counters of one node since its start, and current sizes. The values are read one after the other, so they may be
 /// slightly inconsistent.
@@ -100,6 +100,37 @@ pub struct Evictions {
     pub cells: u64,
 }
 
+/// Whether exact scopes with [`OnTimeout::Refuse`](crate::OnTimeout::Refuse) or `Fail` keep their promise on this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ExactStatus {
+    /// Nothing is wrong, or no such scope is in use.
+    #[default]
+    Normal,
+    /// A hand-over of keys has been waiting for a member for much longer than it takes to detect a crash. Requests for
+    /// these keys may time out. The usual cause is a blocked UDP or TCP port between two members; the log names them.
+    Stalled,
+    /// This node reaches no majority, so all requests time out; see
+    /// [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority).
+    NoMajority,
+    /// A member runs a release without the hand-over. Requests are decided, but may be admitted twice while members
+    /// join, leave or fail.
+    OlderPeer,
+}
+
+impl ExactStatus {
+    /// Returns the name of the status, such as `no_majority`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Normal => "normal",
+            Self::Stalled => "stalled",
+            Self::NoMajority => "no_majority",
+            Self::OlderPeer => "older_peer",
+        }
+    }
+}
+
 impl Stats {
     /// Returns these counters together with those of the table.
     #[must_use]
@@ -107,6 +138,11 @@ impl Stats {
         let TableStats { keys, idle, recycled, forgotten, untracked, excess } = table;
         let evictions = Evictions { idle, recycled, forgotten, untracked, ..self.evictions };
         Self { keys, excess, evictions, drops: self.drops.with_deprecated_fields(), ..self }
+    }
+
+    pub(super) fn count_sent(&mut self, frame: &[u8]) {
+        self.frames_out += 1;
+        self.bytes_out += frame.len() as u64;
     }
 }
 
@@ -182,5 +218,21 @@ impl Drops {
     /// Returns the total number of drops, whatever their cause.
     pub fn total(&self) -> u64 {
         self.by_cause().map(|(_, count)| count).sum()
+    }
+
+    pub(super) fn count(&mut self, error: FrameError) {
+        let counter = match error {
+            FrameError::TooShort => &mut self.bad_length,
+            FrameError::Version(_) => &mut self.wire_version,
+            FrameError::ForeignCluster => &mut self.foreign_cluster,
+            FrameError::UnknownTag(_) => &mut self.unknown_tag,
+            FrameError::Malformed => &mut self.malformed,
+            FrameError::Unsealed => &mut self.unsealed,
+            FrameError::UnknownSecret => &mut self.unknown_secret,
+            FrameError::NotAuthentic => &mut self.not_authentic,
+            FrameError::Replayed | FrameError::Duplicate => &mut self.replayed,
+            FrameError::UnknownSenders => &mut self.unknown_senders,
+        };
+        *counter += 1;
     }
 }

@@ -1,0 +1,177 @@
+//! Catching up: before a node takes over keys, it must have every update that its peers had when they reported.
+//!
+//! These are each peer's own updates, and those of members that have left or failed. Usually the broadcasts have
+//! delivered them. Otherwise, the node runs anti-entropy with the peers that have more.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use crate::{
+    bucket::Timestamp,
+    crdt::{RunId, Version},
+    gossip::{
+        exchanges::StreamId,
+        wire::{Former, MAX_FORMER, Report, Role},
+    },
+};
+
+use super::{
+    ExactScopes,
+    handover::{Handover, Member},
+};
+
+#[derive(Debug, Default)]
+pub(super) struct CatchUp {
+    /// Former members, whether each had resigned, and when it was removed. Newest first.
+    former: VecDeque<(RunId, bool, Timestamp)>,
+    /// The running exchanges, and their peers.
+    fetches: BTreeMap<StreamId, RunId>,
+    /// When this node noticed that it was away; `None` once it has completed an exchange since. Versions do not show
+    /// what it has missed: runs may have begun, ended and been forgotten.
+    returned: Option<Timestamp>,
+}
+
+/// What a peer had when it reported.
+#[derive(Debug)]
+pub(super) struct Holdings {
+    versions: Vec<(RunId, Version)>,
+    history_from: Option<u64>,
+    fetch: Fetch,
+}
+
+/// The exchange that delivers a peer's [`Holdings`]. An exchange that began before the report does not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fetch {
+    NotRunning,
+    Running(StreamId),
+    Completed,
+}
+
+impl Holdings {
+    pub(super) fn of(sender: RunId, report: &Report) -> Self {
+        let former = report.former.iter().map(|former| (RunId::from_raw(former.run), former.version));
+        let versions = former.chain([(sender, report.version)]).collect();
+        Self { versions, history_from: report.history_from, fetch: Fetch::NotRunning }
+    }
+}
+
+impl CatchUp {
+    /// How long reports mention a former member. By then, anti-entropy has spread its last updates.
+    const FORMER_FOR: Duration = Duration::from_secs(60);
+    /// Maximum number of exchanges at a time.
+    const MAX_FETCHES: usize = 8;
+
+    pub(super) fn note_up(&mut self, run: RunId) {
+        self.former.retain(|(former, ..)| *former != run);
+    }
+
+    pub(super) fn note_down(&mut self, run: RunId, has_resigned: bool, now: Timestamp) {
+        self.former.push_front((run, has_resigned, now));
+        self.former.truncate(MAX_FORMER);
+    }
+
+    pub(super) fn note_return(&mut self, now: Timestamp) {
+        self.returned = Some(now);
+    }
+
+    pub(super) fn fetches_from(&self, peers: &[RunId]) -> Vec<StreamId> {
+        self.fetches.iter().filter(|(_, peer)| peers.contains(peer)).map(|(id, _)| *id).collect()
+    }
+}
+
+impl Handover {
+    /// Returns the members that have resigned or were recently removed, and whether each has resigned.
+    pub(super) fn former(&self, now: Timestamp) -> impl Iterator<Item = (RunId, bool)> {
+        let leaving = self.members.iter().filter(|(_, member)| !member.stays()).map(|(run, _)| (*run, true));
+        let recent =
+            self.catch_up.former.iter().filter(move |(.., at)| now.saturating_since(*at) < CatchUp::FORMER_FOR);
+        leaving.chain(recent.map(|(run, has_resigned, _)| (*run, *has_resigned))).take(MAX_FORMER)
+    }
+
+    /// Returns whether the current round can give keys to this node.
+    pub(super) fn gains_keys(&self) -> bool {
+        self.role != Role::Resigned && (self.rivals.is_empty() || self.rivals != self.owners)
+    }
+}
+
+impl ExactScopes<'_> {
+    /// Returns [`Report::former`].
+    pub(super) fn former_members(&self, now: Timestamp) -> Vec<Former> {
+        let former = |(run, has_resigned): (RunId, bool)| Former {
+            run: run.raw(),
+            version: self.core.replica.log().newest_version(run),
+            has_resigned,
+        };
+        self.state.handover.former(now).map(former).collect()
+    }
+
+    /// Returns whether a peer has reported updates that this node may lack.
+    pub(super) fn lags_behind(&self, member: &Member, now: Timestamp) -> bool {
+        let Some(holdings) = member.holdings.as_ref().filter(|of| of.fetch != Fetch::Completed) else { return false };
+        let log = self.core.replica.log();
+        let histories = holdings.history_from.zip(self.core.replica.history_from);
+        (self.state.handover.catch_up.returned.is_some() && member.stays())
+            || (member.stays() && self.may_have_restored_more(member.addr, now))
+            || histories.is_some_and(|(theirs, own)| theirs < own)
+            || holdings.versions.iter().any(|(run, version)| log.version_of(*run) < *version)
+    }
+
+    /// Returns whether a member may have restored updates that this node lacks, and that its reports do not mention.
+    fn may_have_restored_more(&self, addr: SocketAddr, now: Timestamp) -> bool {
+        self.core.replica.awaits_snapshots(now)
+            && self.core.replica.has_young_history(now)
+            && self.core.roster.peers.values().any(|peer| peer.addr == addr && !peer.has_synced)
+    }
+
+    pub(super) fn has_caught_up(&self, now: Timestamp) -> bool {
+        let (handover, pace) = (&self.state.handover, &self.core.config.pace);
+        // Timers that expired during a pause can make a node declare live peers down. These need time to reconnect.
+        let detection = pace.probe_interval + pace.suspicion_timeout;
+        if handover.catch_up.returned.is_some_and(|at| now.saturating_since(at) < detection) {
+            return false;
+        }
+        let lacks_levels =
+            handover.role == Role::Candidate && !handover.members.is_empty() && self.exchanges.awaits_levels();
+        !handover.gains_keys()
+            || (!lacks_levels && !handover.members.values().any(|member| self.lags_behind(member, now)))
+    }
+
+    /// Opens exchanges with the peers that have updates which this node lacks.
+    pub(super) fn fetch_missing(&mut self, now: Timestamp) {
+        let handover = &self.state.handover;
+        let is_wanted = handover.round.is_some() && handover.gains_keys() && !handover.has_older_peer();
+        if !is_wanted || self.core.phase.is_joining() || self.exchanges.is_loading() {
+            return;
+        }
+        // After an absence, each peer would send the same large backlog.
+        let (catch_up, members) = (&handover.catch_up, handover.members.iter());
+        let most = if catch_up.returned.is_some() { 1 } else { CatchUp::MAX_FETCHES };
+        let is_free = |run: &RunId| !catch_up.fetches.values().any(|peer| peer == run);
+        let ahead = members.filter(|(run, member)| is_free(run) && self.lags_behind(member, now));
+        let room = most.saturating_sub(catch_up.fetches.len());
+        for (run, addr) in ahead.map(|(run, member)| (*run, member.addr)).take(room).collect::<Vec<_>>() {
+            let id = self.exchanges().open_for_handover(addr, now);
+            let handover = &mut self.state.handover;
+            handover.catch_up.fetches.insert(id, run);
+            if let Some(holdings) = handover.members.get_mut(&run).and_then(|member| member.holdings.as_mut()) {
+                holdings.fetch = Fetch::Running(id);
+            }
+        }
+    }
+
+    /// Handles the end of any exchange.
+    pub(in super::super) fn note_exchange_end(&mut self, now: Timestamp, id: StreamId, is_completed: bool) {
+        let handover = &mut self.state.handover;
+        if let Some(run) = handover.catch_up.fetches.remove(&id)
+            && let Some(holdings) = handover.members.get_mut(&run).and_then(|member| member.holdings.as_mut())
+            && holdings.fetch == Fetch::Running(id)
+        {
+            holdings.fetch = if is_completed { Fetch::Completed } else { Fetch::NotRunning };
+            handover.catch_up.returned.take_if(|_| is_completed);
+        }
+        self.try_to_settle(now);
+    }
+}

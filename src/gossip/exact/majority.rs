@@ -1,0 +1,111 @@
+//! The voters of [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority).
+//!
+//! A node's *voters* are itself and its peers at the end of its last round. A voter is dropped only if it has certainly
+//! stopped deciding, or by a round that has a majority without it. So of the parts of a cluster, at most one decides.
+//!
+//! Each admission needs most voters; see `receipts`. Regular polls let a node notice that it has lost them.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use crate::{
+    bucket::Timestamp,
+    crdt::RunId,
+    gossip::{
+        Pace,
+        wire::{Backing, Role},
+    },
+};
+
+use super::{
+    ExactScopes,
+    handover::{Handover, Member, Start},
+};
+
+#[derive(Debug)]
+pub(super) struct Majority {
+    /// How long the answer to a poll counts, from the time at which the poll was sent.
+    lease: Duration,
+    /// The voters except this node; `None` before the first round has settled.
+    voters: Option<BTreeMap<RunId, SocketAddr>>,
+}
+
+impl Majority {
+    pub(super) fn new(pace: &Pace) -> Self {
+        Self { lease: pace.probe_interval, voters: None }
+    }
+
+    /// Returns the time between two polls. The lease survives the loss of three in a row.
+    pub(super) fn renewal_interval(&self) -> Duration {
+        self.lease / 5
+    }
+
+    /// Returns the voters, except this node.
+    pub(super) fn voters(&self) -> impl Iterator<Item = RunId> {
+        self.voters.iter().flat_map(|voters| voters.keys().copied())
+    }
+
+    /// Returns whether this node and the voters that `is_chosen` accepts are more than half of all voters.
+    fn is_formed_by(&self, is_chosen: impl Fn(&RunId) -> bool) -> bool {
+        (self.voters().filter(is_chosen).count() + 1) * 2 > self.voters().count() + 1
+    }
+
+    /// Makes the current members the voters.
+    pub(super) fn elect(&mut self, members: &BTreeMap<RunId, Member>) {
+        let staying = members.iter().filter(|(_, member)| member.stays());
+        self.voters = Some(staying.map(|(run, member)| (*run, member.addr)).collect());
+    }
+
+    /// Handles a new peer. If it has the address of a voter, that voter has ended.
+    pub(super) fn note_up(&mut self, run: RunId, addr: SocketAddr) {
+        self.voters.iter_mut().for_each(|voters| voters.retain(|voter, at| *voter == run || *at != addr));
+    }
+
+    pub(super) fn note_resigned(&mut self, run: RunId) {
+        self.voters.iter_mut().for_each(|voters| _ = voters.remove(&run));
+    }
+
+    fn is_in_touch(&self, member: &Member, now: Timestamp) -> bool {
+        member.vouched.is_some_and(|at| now.saturating_since(at) < self.lease)
+    }
+}
+
+impl Handover {
+    pub(super) fn backing(&self, now: Timestamp) -> Backing {
+        let Some(majority) = self.majority.as_ref().filter(|of| of.voters.is_some()) else { return Backing::Unknown };
+        let is_in_touch = |run: &RunId| self.members.get(run).is_some_and(|member| majority.is_in_touch(member, now));
+        if majority.is_formed_by(is_in_touch) { Backing::Majority } else { Backing::Minority }
+    }
+
+    /// Returns whether an admission may be granted once these peers have its receipt. There is at least one.
+    pub(super) fn is_enough(&self, keepers: &[RunId]) -> bool {
+        self.majority.as_ref().is_none_or(|majority| majority.is_formed_by(|run| keepers.contains(run)))
+    }
+}
+
+impl ExactScopes<'_> {
+    /// Returns whether the partition policy lets a round settle.
+    pub(super) fn has_mandate(&self, now: Timestamp) -> bool {
+        let handover = &self.state.handover;
+        let Some(majority) = &handover.majority else { return true };
+        let backing = handover.backing(now);
+        let peers = || handover.members.values().filter(|member| member.stays());
+        if handover.role == Role::Owner {
+            return backing == Backing::Majority;
+        }
+        // A candidate may join a part that is deciding, whichever voters it had before.
+        let decides = |member: &Member| member.role == Role::Owner && member.backing != Backing::Minority;
+        if peers().any(|member| decides(member) && majority.is_in_touch(member, now)) {
+            return true;
+        }
+        // No member decides. A member in a minority may know of later voters than this node does.
+        !peers().any(|member| member.backing == Backing::Minority)
+            && match backing {
+                Backing::Majority => true,
+                Backing::Minority => false,
+                // A node without voters may begin if no larger part can exist.
+                Backing::Unknown => {
+                    handover.start == Start::Done && (peers().count() as u64 + 1) * 2 > self.core.stats.found + 1
+                }
+            }
+    }
+}

@@ -1,0 +1,273 @@
+//! Exact scopes: each key has an owner, which decides on the requests of all members.
+//!
+//! Owners are chosen by rendezvous hashing (Thaler and Ravishankar, 1998): the member with the highest [`weight`] owns
+//! the key. Gossip replicates every bucket, so a new owner continues where the old one stopped.
+//!
+//! An ordinary request goes to the next member if its owner is silent, so two nodes may decide on one key for a moment.
+//! A *strict* request must rather be refused than be admitted twice. Only the node that holds its key decides on it.
+//!
+//! | module | holds |
+//! |---|---|
+//! | `requester` | this node's requests: batches, retries, withdrawals |
+//! | `owner` | decisions for peers, each performed at most once |
+//! | `receipts` | the second copy of each strict admission, which survives its owner |
+//! | `handover` | which node holds a key, and the rounds in which keys move |
+//! | `polls` | the messages of a round |
+//! | `catch_up` | the updates that a node needs before it takes over keys |
+//! | `majority` | the voters of [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority) |
+//! | `slots` | in-flight limits, which use the same owners |
+//! | `status` | what callers and operators see of the hand-over |
+
+mod catch_up;
+mod handover;
+mod majority;
+mod owner;
+mod polls;
+mod receipts;
+mod requester;
+mod slots;
+mod status;
+
+#[cfg(test)]
+mod tests;
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use rand::{SeedableRng as _, rngs::StdRng};
+
+use crate::{
+    bucket::{Decision, Timestamp},
+    crdt::{Digest, RunId},
+    table::{Meter, ScopeSpec},
+};
+
+use super::{
+    EngineConfig,
+    core::Core,
+    exchanges::{ExchangeState, Exchanges},
+    phase::Phase,
+    publish::{PublishState, Publisher},
+    wire::{ExactMessage, Frame, FrameError, OwnerRequest, SlotMessage, Tag},
+};
+
+pub use slots::{InFlightStatus, SlotOutcome, SlotRequest, Slots, Ticket, WhenSilent};
+pub use status::StrictCallers;
+
+use handover::Handover;
+use owner::Performed;
+use receipts::{Kept, Unconfirmed};
+use requester::Requester;
+use slots::{InFlight, SlotState};
+
+/// An id by which the engine and its driver identify a request. It is never sent to peers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RequestId(pub u64);
+
+/// The result of a request in an exact scope.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reply {
+    /// The owner performed the operation.
+    Decided(Decision),
+    /// No member performed the operation. This can happen while members join or leave, or while some of them do not have
+    /// the scope yet.
+    NoOwner,
+    /// The owner did not answer in time. This node asks it to refund any permits that the request consumed.
+    TimedOut,
+}
+
+/// A local request that has no reply yet.
+#[derive(Clone, Copy, Debug)]
+struct Call {
+    id: RequestId,
+    request: OwnerRequest,
+    /// When the caller stops waiting.
+    deadline: Timestamp,
+    /// How often the request has found no node that holds its key.
+    retries: u32,
+}
+
+/// The state of exact scopes.
+#[derive(Debug)]
+pub(super) struct ExactState {
+    /// Generates datagram ids, which attackers must not be able to predict.
+    numbers: StdRng,
+    requester: Requester,
+    performed: Performed,
+    kept: Kept,
+    unconfirmed: Unconfirmed,
+    handover: Handover,
+    pub(super) slots: SlotState,
+    pub(super) replies: VecDeque<(RequestId, Reply)>,
+}
+
+/// The state of exact scopes, and what it borrows.
+pub(super) struct ExactScopes<'a> {
+    pub(super) state: &'a mut ExactState,
+    pub(super) exchanges: &'a mut ExchangeState,
+    pub(super) publish: &'a mut PublishState,
+    pub(super) core: &'a mut Core,
+}
+
+impl ExactState {
+    pub(super) fn new(config: &EngineConfig, now: Timestamp) -> Self {
+        Self {
+            numbers: StdRng::seed_from_u64(config.seed),
+            requester: Requester::default(),
+            performed: Performed::default(),
+            kept: Kept::default(),
+            unconfirmed: Unconfirmed::default(),
+            handover: Handover::new(config, now),
+            slots: SlotState::new(),
+            replies: VecDeque::new(),
+        }
+    }
+
+    /// Returns when to call [`ExactScopes::handle_timeout`] next.
+    pub(super) fn next_timeout(&self) -> Timestamp {
+        let timers = [self.requester.next_timeout(), self.unconfirmed.next_timeout(), self.kept.next_timeout()];
+        timers.into_iter().fold(self.handover.next_timeout().min(self.slots.next_timeout()), Timestamp::min)
+    }
+
+    pub(super) fn strict_callers(&self) -> Arc<StrictCallers> {
+        Arc::clone(&self.handover.status.strict_callers)
+    }
+
+    /// Returns the earliest time at which a leaving node may stop.
+    pub(super) fn lingers_until(&self) -> Timestamp {
+        self.handover.lingers_until
+    }
+
+    /// Returns the runs whose cells an exchange sends even if they follow a gap, which no node may be able to close.
+    pub(super) fn runs_to_hand_over(&self, now: Timestamp) -> Vec<RunId> {
+        let handover = &self.handover;
+        if handover.is_active { handover.former(now).map(|(run, _)| run).collect() } else { Vec::new() }
+    }
+}
+
+impl ExactScopes<'_> {
+    pub(super) fn handle_request(&mut self, now: Timestamp, id: RequestId, request: OwnerRequest, timeout: Duration) {
+        self.exchanges().notice_scopes(now);
+        self.route(now, Call { id, request, deadline: now.saturating_add(timeout), retries: 0 }, timeout);
+    }
+
+    pub(super) fn handle_strict_request(
+        &mut self,
+        now: Timestamp,
+        id: RequestId,
+        request: OwnerRequest,
+        timeout: Duration,
+    ) {
+        self.exchanges().notice_scopes(now);
+        if self.has_resigned() {
+            return self.state.replies.push_back((id, Reply::NoOwner));
+        }
+        self.activate_handover(now);
+        self.route_strict(now, Call { id, request, deadline: now.saturating_add(timeout), retries: 0 });
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Timestamp) {
+        self.stop_listening_if_due(now);
+        if self.expects_strict_requests() {
+            self.activate_handover(now);
+        }
+        self.poll_members(now);
+        self.retry_parked(now);
+        self.send_requests(now);
+        self.send_unconfirmed(now);
+        self.merge_old_receipts(now);
+        self.handle_slot_changes(now);
+        self.in_flight().handle_timeout(now);
+    }
+
+    /// Handles a datagram of exact scopes or in-flight limits.
+    pub(super) fn handle_frame(&mut self, now: Timestamp, frame: &Frame<'_>) -> Result<(), FrameError> {
+        let sender = frame.sender;
+        if frame.tag == Tag::Slots {
+            let message = SlotMessage::decode(frame.body)?;
+            self.activate_slots(now);
+            self.in_flight().handle_message(now, sender, message);
+            return Ok(());
+        }
+        match ExactMessage::decode(frame.tag, frame.body)? {
+            ExactMessage::Requests(frame, strict) => {
+                if let Some((scope, quota)) = strict.and_then(|strict| strict.quota) {
+                    self.core.replica.table.learn_quota(scope, quota);
+                }
+                self.handle_requests(now, sender, frame, strict.map(|strict| strict.expires));
+            }
+            ExactMessage::Withdrawal(frame) => self.handle_withdrawal(now, sender, &frame),
+            ExactMessage::Answers(frame, receipts) => self.handle_answers(now, sender, frame, receipts),
+            ExactMessage::Poll(report) => self.handle_poll(now, sender, &report),
+            ExactMessage::Report(asked, report) => self.handle_report(now, sender, asked, report.as_ref()),
+            ExactMessage::Keep(number, deltas, quotas) => self.handle_keep(now, sender, number, &deltas, &quotas),
+            ExactMessage::Kept(number) => self.handle_kept(sender, number),
+            ExactMessage::Quota(scope, quota) => self.core.replica.table.learn_quota(scope, quota),
+            ExactMessage::Scope(info) => {
+                self.core.replica.learn_scopes(&[info], false, now);
+                self.exchanges().notice_scopes(now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the changes of this node's [`Slots`] to the owners of their keys.
+    pub(super) fn handle_slot_changes(&mut self, now: Timestamp) {
+        if self.state.slots.is_used() {
+            self.activate_slots(now);
+            self.in_flight().send_changes(now);
+        }
+    }
+
+    fn activate_slots(&mut self, now: Timestamp) {
+        if !self.has_resigned() && !std::mem::replace(&mut self.state.slots.is_active, true) {
+            self.activate_handover(now);
+            self.in_flight().follow_view(now);
+        }
+    }
+
+    fn in_flight(&mut self) -> InFlight<'_> {
+        InFlight { state: &mut self.state.slots, handover: &self.state.handover, core: self.core }
+    }
+
+    fn exchanges(&mut self) -> Exchanges<'_> {
+        Exchanges { state: self.exchanges, publish: self.publish, core: self.core }
+    }
+
+    fn publisher(&mut self) -> Publisher<'_> {
+        Publisher { state: self.publish, core: self.core }
+    }
+
+    fn handle_urgent(&mut self, now: Timestamp) {
+        self.exchanges().notice_scopes(now);
+        self.publisher().push_urgent(now);
+    }
+
+    fn send_exact(&mut self, to: RunId, message: &ExactMessage) {
+        let (tag, body) = message.encode();
+        self.core.send_to_member(to, tag, &body);
+    }
+
+    /// Returns the scope and the meter of a request. The scope may be one that only peers have created.
+    fn terms_of(&self, request: &OwnerRequest) -> Option<(Arc<ScopeSpec>, Meter)> {
+        let (table, OwnerRequest { scope, digest, op, .. }) = (&self.core.replica.table, *request);
+        table.meter_for_request(scope, digest).or_else(|| table.meter_for_own_limit(scope, digest, op.keep()))
+    }
+}
+
+/// Returns the member with the highest weight for a key.
+fn owner_among(members: impl IntoIterator<Item = RunId>, digest: Digest) -> Option<RunId> {
+    members.into_iter().max_by_key(|run| weight(*run, digest))
+}
+
+/// Returns a member's rendezvous hash for a key. It is the same on every node, and uniformly distributed because
+/// digests and run ids are.
+fn weight(run: RunId, digest: Digest) -> u64 {
+    mix(run.raw() ^ digest.word())
+}
+
+/// The finalizer of `MurmurHash3`. It is a bijection, so members with different run ids get different weights.
+fn mix(word: u64) -> u64 {
+    let mixed = (word ^ word >> 33).wrapping_mul(0xff51_afd7_ed55_8ccd);
+    let mixed = (mixed ^ mixed >> 33).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
+    mixed ^ mixed >> 33
+}

@@ -1,0 +1,241 @@
+//! The owner: decides on the requests of peers.
+//!
+//! Requests may be lost, repeated or late, but each is performed at most once while the owner remembers it:
+//!
+//! 1. The owner remembers which requests of a datagram consumed permits. If the datagram arrives again, the owner only
+//!    repeats its answers.
+//! 2. If the sender withdraws the datagram, the owner refunds these permits. If the withdrawal arrives before the
+//!    requests, the owner ignores them.
+//! 3. The owner declines strict requests that have expired. After a pause, its socket is full of such requests, and
+//!    their withdrawals did not fit in.
+
+use std::collections::{HashMap, VecDeque};
+
+use crate::{
+    bucket::{Decision, Timestamp},
+    crdt::{RunId, ScopedDigest},
+    gossip::wire::{
+        AnswerFrame, ExactMessage, MAX_REQUESTS, MAX_STRICT, OwnerAnswer, OwnerRequest, Receipt, Receipts, RequestFrame,
+    },
+    rate_limiter::Op,
+    table::{Meter, ScopeSpec},
+};
+
+use super::{ExactScopes, Phase, receipts::Admitted};
+
+/// The datagrams that this node has handled for its peers.
+#[derive(Debug, Default)]
+pub(super) struct Performed {
+    /// The keys are the sender and the id of a datagram.
+    outcomes: HashMap<(RunId, u64), Outcome>,
+    /// The keys of `outcomes`, oldest first.
+    order: VecDeque<(RunId, u64)>,
+}
+
+/// What became of the requests of one datagram. Bit `i` stands for request `i`.
+#[derive(Clone, Copy, Debug, Default)]
+struct Outcome {
+    consumed: u32,
+    declined: u32,
+    /// Whether the answers wait until enough peers have the receipts.
+    is_held: bool,
+}
+
+const _: () = assert!(MAX_REQUESTS <= u32::BITS as usize);
+
+impl Performed {
+    /// Maximum number of remembered datagrams (6 MB in total). Even under full load, each is kept for over a second.
+    const MAX: usize = 1 << 16;
+
+    /// Records the outcome of a datagram. Returns the previous record of this datagram, if any.
+    fn replace(&mut self, datagram: (RunId, u64), outcome: Outcome) -> Option<Outcome> {
+        let before = self.outcomes.insert(datagram, outcome);
+        if before.is_none() {
+            self.order.push_back(datagram);
+        }
+        if self.order.len() > Self::MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.outcomes.remove(&oldest);
+        }
+        before
+    }
+
+    fn held(&mut self, datagram: (RunId, u64)) -> Option<&mut Outcome> {
+        self.outcomes.get_mut(&datagram).filter(|outcome| outcome.is_held)
+    }
+}
+
+impl ExactScopes<'_> {
+    /// Answers a datagram of requests. They are strict if they state when they expire.
+    pub(super) fn handle_requests(
+        &mut self,
+        now: Timestamp,
+        sender: RunId,
+        frame: RequestFrame,
+        expires: Option<Timestamp>,
+    ) {
+        let datagram = (sender, frame.number);
+        let before = self.state.performed.outcomes.get(&datagram).copied();
+        if before.is_some_and(|before| before.is_held) {
+            return;
+        }
+        let (mut outcome, mut answers) = (Outcome::default(), Vec::with_capacity(frame.requests.len()));
+        for (place, request) in frame.requests.iter().enumerate() {
+            let decision = match (before, expires) {
+                (Some(before), _) if before.declined & 1 << place != 0 => None,
+                (Some(before), _) => match self.repeat(request, before.consumed & 1 << place != 0, now) {
+                    // After a decline, the sender would have the request performed again.
+                    None => return,
+                    decision => decision,
+                },
+                (None, Some(expires)) if expires < now => None,
+                // The receipt might not fit into the datagram. The sender tries again.
+                (None, Some(_)) if place >= MAX_STRICT => None,
+                (None, Some(_)) => self.perform_strict(request, now),
+                (None, None) => self.perform(request, now),
+            };
+            let consumes = decision.is_some_and(|decision| self.consumes(request, &decision, now));
+            outcome.consumed |= u32::from(consumes) << place;
+            outcome.declined |= u32::from(decision.is_none()) << place;
+            answers.push(decision.map(|Decision { allowed, reset_after, .. }| OwnerAnswer { allowed, reset_after }));
+        }
+        let answers = AnswerFrame { number: frame.number, answers };
+        let Some(expires) = expires else {
+            // If every request was declined, do not remember the datagram, so that a retry gets a fresh decision.
+            if before.is_none() && answers.answers.iter().any(Option::is_some) {
+                self.state.performed.replace(datagram, outcome);
+            }
+            // Publish keys that are close to their limit before answering. If this node then crashes, the next owner
+            // usually knows about the consumed permits already.
+            self.handle_urgent(now);
+            return self.send_exact(sender, &ExactMessage::Answers(answers, None));
+        };
+        let admitted = self.publish_outcome(&frame, outcome, now);
+        let split =
+            |of: &Option<Admitted>| of.map_or((None, None), |(delta, quota)| (Some(Receipt::of(&delta)), quota));
+        let (receipts, quotas) = admitted.iter().map(split).unzip();
+        let answers = ExactMessage::Answers(answers, Some(Receipts { clock: now, receipts, quotas }));
+        // A decline is remembered too, because the sender retries strict requests in a new datagram.
+        if before.is_none() {
+            outcome.is_held = outcome.consumed != 0 && !self.state.handover.is_enough(&[sender]);
+            self.state.performed.replace(datagram, outcome);
+        }
+        if outcome.is_held {
+            self.answer_once_kept([now, expires], (sender, frame), answers, admitted.into_iter().flatten().collect());
+        } else {
+            self.send_exact(sender, &answers);
+        }
+    }
+
+    /// Publishes what the strict requests of a datagram have changed. Returns a receipt for each that consumed permits.
+    fn publish_outcome(&mut self, frame: &RequestFrame, outcome: Outcome, now: Timestamp) -> Vec<Option<Admitted>> {
+        let publish = |(place, request): (usize, &OwnerRequest)| {
+            if outcome.consumed & 1 << place != 0 {
+                return self.publish_admission(request, now);
+            }
+            if outcome.declined & 1 << place == 0 && matches!(request.op, Op::Charge | Op::Refund) {
+                self.publish_key(request, now);
+            }
+            None
+        };
+        frame.requests.iter().enumerate().map(publish).collect()
+    }
+
+    /// Sends answers that were held back, unless their requests were withdrawn meanwhile.
+    pub(super) fn release_answers(&mut self, sender: RunId, frame: &RequestFrame, answers: &ExactMessage) {
+        if let Some(outcome) = self.state.performed.held((sender, frame.number)) {
+            outcome.is_held = false;
+            self.send_exact(sender, answers);
+        }
+    }
+
+    /// Refunds the admissions of answers that were held back. The next copy of their requests is declined.
+    pub(super) fn revoke_answers(&mut self, now: Timestamp, sender: RunId, frame: &RequestFrame) {
+        if let Some(outcome) = self.state.performed.held((sender, frame.number)) {
+            let consumed = outcome.consumed;
+            *outcome = Outcome { declined: outcome.declined | consumed, ..Outcome::default() };
+            self.undo_all(frame, consumed, now);
+        }
+    }
+
+    /// Cancels requests whose sender received no answer in time, and refunds the permits that they consumed.
+    pub(super) fn handle_withdrawal(&mut self, now: Timestamp, sender: RunId, frame: &RequestFrame) {
+        // The cancelled requests may still be in transit. Mark them as handled, so that they are ignored on arrival.
+        let before = self.state.performed.replace((sender, frame.number), Outcome::default()).unwrap_or_default();
+        self.undo_all(frame, before.consumed, now);
+    }
+
+    fn undo_all(&mut self, frame: &RequestFrame, consumed: u32, now: Timestamp) {
+        for (place, request) in frame.requests.iter().enumerate() {
+            if consumed & 1 << place != 0 {
+                self.undo(request, now);
+            }
+        }
+    }
+
+    /// Refunds the permits that a request has consumed.
+    pub(super) fn undo(&mut self, request: &OwnerRequest, now: Timestamp) {
+        let Some((spec, meter)) = self.terms_of(request) else { return };
+        let _state = self.core.replica.table.refund_in(&spec, &meter, request.digest, request.permits, now);
+        // Otherwise the refund would cancel out the key's next admission, which would then have no delta.
+        self.publish_key(request, now);
+    }
+
+    /// Returns whether a request has consumed permits that can be refunded.
+    pub(super) fn consumes(&self, request: &OwnerRequest, decision: &Decision, now: Timestamp) -> bool {
+        match request.op {
+            Op::Decide { .. } => decision.allowed,
+            // A charge that hits the debt limit may be applied only in part. Never refund such a charge on withdrawal,
+            // because the applied amount is not recorded.
+            Op::Charge => self
+                .terms_of(request)
+                .is_some_and(|(_, meter)| decision.reset_after < meter.gcra.until_full(meter.gcra.latest(now), now)),
+            Op::Peek | Op::Refund => false,
+        }
+    }
+
+    /// Performs an ordinary request. Returns `None` if this node has not created the scope, or is joining or leaving.
+    pub(super) fn perform(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Decision> {
+        let (spec, meter) = self.terms_of(request)?;
+        self.publish.exact_scopes.insert(spec.index());
+        (self.core.phase == Phase::Ready && !spec.is_learned()).then(|| self.apply(&spec, &meter, request, now))
+    }
+
+    /// Performs a strict request. Returns `None` if this node does not hold the key, or lacks the scope's counts.
+    ///
+    /// No other member may decide instead, so this node also decides in a scope that only its peers have created.
+    pub(super) fn perform_strict(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Decision> {
+        let (spec, meter) = self.terms_of(request)?;
+        self.publish.exact_scopes.insert(spec.index());
+        let decides = self.holds_key(request.digest, now)
+            && self.core.replica.has_counts_of(spec.id())
+            && !self.state.unconfirmed.is_full();
+        let decision = decides.then(|| self.apply(&spec, &meter, request, now))?;
+        if request.op == Op::Refund {
+            // The holder has all admissions of its key. If the rest of the refund waited, it would cancel those of the
+            // next owner.
+            self.core.replica.drop_own_refunds(ScopedDigest { scope: spec.id(), digest: request.digest }, now);
+        }
+        Some(decision)
+    }
+
+    fn apply(&self, spec: &ScopeSpec, meter: &Meter, request: &OwnerRequest, now: Timestamp) -> Decision {
+        let (table, OwnerRequest { digest, op, permits, .. }) = (&self.core.replica.table, *request);
+        match op {
+            Op::Decide { keep } => table.decide(&meter.keeping(keep), digest, permits, now),
+            Op::Peek => table.peek(meter, digest, permits, now),
+            Op::Charge => table.spend(meter, digest, permits, now),
+            Op::Refund => table.refund_in(spec, meter, digest, permits, now),
+        }
+    }
+
+    /// Returns the answer to a repeated request, without performing the request again. `consumed` tells whether the
+    /// request consumed permits the first time. Returns `None` if this node no longer has the request's quota.
+    fn repeat(&self, request: &OwnerRequest, consumed: bool, now: Timestamp) -> Option<Decision> {
+        let (_, meter) = self.terms_of(request)?;
+        let state = self.core.replica.table.peek(&meter, request.digest, request.cost(), now);
+        let allowed = if matches!(request.op, Op::Decide { .. }) { consumed } else { state.allowed };
+        Some(Decision { allowed, ..state })
+    }
+}

@@ -1,0 +1,373 @@
+//! The requester: passes this node's requests to their owners.
+//!
+//! Simultaneous requests to the same owner share a datagram. Each datagram has a random id, so that attackers cannot
+//! withdraw or answer a datagram that they have not seen. If no answer arrives in time, the requester withdraws it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
+
+use rand::RngExt as _;
+
+use crate::{
+    bucket::{Decision, Timestamp},
+    crdt::{RunId, ScopeId},
+    gossip::{
+        peer::Peer,
+        wire::{
+            AnswerFrame, ExactMessage, MAX_REQUESTS, MAX_STRICT, OwnerAnswer, OwnerRequest, Receipts, RequestFrame,
+            ScopeInfo, Strict,
+        },
+    },
+    rate_limiter::Op,
+};
+
+use super::{Call, ExactScopes, Phase, Reply, owner_among};
+
+/// This node's outstanding requests.
+#[derive(Debug, Default)]
+pub(super) struct Requester {
+    batches: BTreeMap<BatchId, Batch>,
+    /// The next deadline of each entry of `batches`, earliest first.
+    due: BTreeSet<(Timestamp, BatchId)>,
+    /// The unsent batches with room for more requests.
+    open: BTreeMap<(RunId, BatchKind), BatchId>,
+    /// Strict requests whose key is between two owners, by the time of their next attempt and their id.
+    parked: BTreeMap<(Timestamp, u64), Call>,
+}
+
+/// The owner, and the id of the datagram.
+type BatchId = (RunId, u64);
+
+/// What the requests of a batch have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct BatchKind {
+    scope: ScopeId,
+    timeout: Duration,
+    is_strict: bool,
+}
+
+/// The requests of one datagram.
+#[derive(Debug)]
+struct Batch {
+    kind: BatchKind,
+    /// At least one.
+    calls: Vec<Call>,
+    progress: Progress,
+    due: Timestamp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    /// The datagram has not been sent yet.
+    Collecting,
+    /// The callers wait for the answers. The datagram was sent this many times.
+    Asking(u32),
+    /// The callers no longer wait for this owner. The withdrawal was sent this many times.
+    Withdrawing(u32),
+}
+
+impl Requester {
+    pub(super) fn next_timeout(&self) -> Timestamp {
+        let parked = self.parked.first_key_value().map(|((due, _), _)| *due);
+        self.due.first().map(|(due, _)| *due).into_iter().chain(parked).min().unwrap_or(Timestamp::MAX)
+    }
+
+    /// Returns the batches whose callers wait for a strict answer of `owner`.
+    pub(super) fn awaited_from(&self, owner: RunId) -> impl Iterator<Item = BatchId> {
+        let batches = self.batches.range((owner, 0)..=(owner, u64::MAX));
+        batches.filter(|(_, batch)| batch.kind.is_strict && batch.is_awaited()).map(|(id, _)| *id)
+    }
+
+    /// Keeps a strict request for a later attempt. The delay doubles with each attempt.
+    pub(super) fn park(&mut self, now: Timestamp, call: Call) {
+        let delay = Duration::from_millis(1 << call.retries.min(6));
+        let delay = delay.min((call.deadline.saturating_since(now) / 2).max(Duration::from_millis(1)));
+        // No timer may lie in the past, even if the deadline does.
+        let due = now.saturating_add(delay).min(call.deadline).max(now.saturating_add(Duration::from_nanos(1)));
+        self.parked.insert((due, call.id.0), Call { retries: call.retries.saturating_add(1), ..call });
+    }
+
+    /// Makes all parked requests due, because keys have moved.
+    pub(super) fn wake_parked(&mut self, now: Timestamp) {
+        self.parked = mem::take(&mut self.parked).into_iter().map(|((_, id), call)| ((now, id), call)).collect();
+    }
+
+    fn remove(&mut self, id: BatchId) -> Option<Batch> {
+        let batch = self.batches.remove(&id)?;
+        self.due.remove(&(batch.due, id));
+        if batch.progress == Progress::Collecting && self.open.get(&(id.0, batch.kind)) == Some(&id) {
+            self.open.remove(&(id.0, batch.kind));
+        }
+        Some(batch)
+    }
+
+    fn insert(&mut self, id: BatchId, batch: Batch) {
+        self.due.insert((batch.due, id));
+        self.batches.insert(id, batch);
+    }
+}
+
+impl Batch {
+    fn is_awaited(&self) -> bool {
+        !matches!(self.progress, Progress::Withdrawing(_))
+    }
+
+    fn frame(&self, number: u64) -> RequestFrame {
+        RequestFrame { number, requests: self.calls.iter().map(|call| call.request).collect() }
+    }
+
+    /// Returns the part of the timeout that is left after this many transmissions have gone unanswered.
+    fn left_after(&self, sends: u32) -> Duration {
+        self.kind.timeout / ExactScopes::SENDS * ExactScopes::SENDS.saturating_sub(sends)
+    }
+}
+
+impl ExactScopes<'_> {
+    /// Number of times that a datagram with requests is sent before it times out.
+    pub(super) const SENDS: u32 = 8;
+    /// How many times a withdrawal is sent to the owner, in case of packet loss.
+    const WITHDRAWALS: u32 = 4;
+    /// A member counts as unresponsive after this many unanswered datagrams in a row, including retries. A healthy
+    /// member practically never reaches this number, even with 10 % packet loss.
+    const SILENT_AFTER: u32 = 12;
+    /// How long a member is skipped as an owner after it declined an ordinary request or failed to answer.
+    const AVOID_FOR: Duration = Duration::from_secs(1);
+
+    /// Passes an ordinary request to the best member that is available.
+    pub(super) fn route(&mut self, now: Timestamp, call: Call, timeout: Duration) {
+        let scope = call.request.scope;
+        let is_avoided = |peer: &Peer| peer.avoided.get(&scope).is_some_and(|until| now < *until);
+        let peers = self.core.roster.peers.iter().filter(|(_, peer)| !is_avoided(peer) && !peer.is_leaving);
+        let members =
+            peers.map(|(run, _)| *run).chain((self.core.phase == Phase::Ready).then_some(self.core.config.run));
+        match owner_among(members, call.request.digest).filter(|_| self.core.phase != Phase::Left) {
+            Some(owner) if owner != self.core.config.run => self.enqueue(now, owner, call, timeout, false),
+            owner => {
+                let decision = owner.and_then(|_| self.perform(&call.request, now));
+                self.handle_urgent(now);
+                self.state.replies.push_back((call.id, decision.map_or(Reply::NoOwner, Reply::Decided)));
+            }
+        }
+    }
+
+    /// Passes a strict request to the member that holds its key, or is about to.
+    pub(super) fn route_strict(&mut self, now: Timestamp, call: Call) {
+        // Whole milliseconds, so that retried requests can share a datagram.
+        let left = Duration::from_millis(call.deadline.saturating_since(now).as_millis() as u64);
+        if left.is_zero() {
+            self.core.stats.owner_timeouts += 1;
+            return self.state.replies.push_back((call.id, Reply::NoOwner));
+        }
+        if self.state.handover.has_older_peer() {
+            return self.route(now, call, left);
+        }
+        match self.state.handover.owner_of(call.request.digest).filter(|owner| *owner != self.core.config.run) {
+            Some(owner) => self.enqueue(now, owner, call, left, true),
+            None => match self.perform_strict(&call.request, now) {
+                Some(decision) => self.reply_once_kept(now, call, decision),
+                None => self.state.requester.park(now, call),
+            },
+        }
+    }
+
+    pub(super) fn retry_parked(&mut self, now: Timestamp) {
+        while let Some(entry) = self.state.requester.parked.first_entry().filter(|entry| entry.key().0 <= now) {
+            let call = entry.remove();
+            self.route_strict(now, call);
+        }
+    }
+
+    fn enqueue(&mut self, now: Timestamp, owner: RunId, call: Call, timeout: Duration, is_strict: bool) {
+        let kind = BatchKind { scope: call.request.scope, timeout, is_strict };
+        let (requester, numbers) = (&mut self.state.requester, &mut self.state.numbers);
+        let id = *requester.open.entry((owner, kind)).or_insert_with(|| (owner, numbers.random()));
+        let batch = requester.batches.entry(id).or_insert_with(|| {
+            requester.due.insert((now, id));
+            Batch { kind, calls: Vec::new(), progress: Progress::Collecting, due: now }
+        });
+        batch.calls.push(call);
+        if batch.calls.len() == if is_strict { MAX_STRICT } else { MAX_REQUESTS } {
+            requester.open.remove(&(owner, kind));
+        }
+    }
+
+    /// Sends new requests to owners, repeats unanswered ones, and withdraws those that got no answer in time.
+    pub(super) fn send_requests(&mut self, now: Timestamp) {
+        while let Some((_, id)) = self.state.requester.due.first().filter(|(due, _)| *due <= now).copied() {
+            self.state.requester.due.pop_first();
+            let Some(mut batch) = self.state.requester.remove(id) else { continue };
+            let (owner, number) = id;
+            let is_silent = self.is_silent(now, owner, &batch);
+            batch.progress = match batch.progress {
+                Progress::Collecting if !is_silent => Progress::Asking(1),
+                Progress::Asking(sends) if !is_silent && sends < Self::SENDS => Progress::Asking(sends + 1),
+                Progress::Collecting | Progress::Asking(_) => {
+                    self.give_up(now, &batch);
+                    Progress::Withdrawing(1)
+                }
+                Progress::Withdrawing(sends) => Progress::Withdrawing(sends + 1),
+            };
+            match batch.progress {
+                _ if !self.core.roster.peers.contains_key(&owner) => continue,
+                Progress::Withdrawing(sends) if sends > Self::WITHDRAWALS => continue,
+                Progress::Withdrawing(_) => self.send_exact(owner, &ExactMessage::Withdrawal(batch.frame(number))),
+                Progress::Collecting | Progress::Asking(_) => self.ask(now, id, &batch),
+            }
+            batch.due = now.saturating_add(batch.kind.timeout / Self::SENDS);
+            self.state.requester.insert(id, batch);
+        }
+    }
+
+    fn ask(&mut self, now: Timestamp, (owner, number): BatchId, batch: &Batch) {
+        let Progress::Asking(sends) = batch.progress else { return };
+        let ends = now.saturating_add(batch.left_after(sends - 1));
+        let strict = batch.kind.is_strict.then(|| Strict {
+            expires: self.state.handover.on_clock_of(owner, ends),
+            quota: self.core.replica.table.quota_of_request(batch.kind.scope, batch.calls[0].request.digest),
+        });
+        self.send_exact(owner, &ExactMessage::Requests(batch.frame(number), strict));
+    }
+
+    /// Repeats the strict requests to a member ahead of time, because it no longer owns keys and may stop soon.
+    pub(super) fn repeat_requests_to(&mut self, now: Timestamp, owner: RunId) {
+        for id in self.state.requester.awaited_from(owner).collect::<Vec<_>>() {
+            let Some(batch) = self.state.requester.batches.remove(&id) else { continue };
+            self.ask(now, id, &batch);
+            self.state.requester.batches.insert(id, batch);
+        }
+    }
+
+    /// Stops waiting for the strict answers of a former member. If it comes back, they must not count: the next owner
+    /// does not know of them.
+    pub(super) fn abandon_requests_to(&mut self, now: Timestamp, owner: RunId) {
+        for id in self.state.requester.awaited_from(owner).collect::<Vec<_>>() {
+            let Some(batch) = self.state.requester.remove(id) else { continue };
+            self.give_up(now, &batch);
+        }
+    }
+
+    /// Returns whether a batch needs a new owner, because the current one is unresponsive or no longer a member. Also
+    /// updates the owner's count of unanswered datagrams.
+    fn is_silent(&mut self, now: Timestamp, owner: RunId, batch: &Batch) -> bool {
+        let Some(peer) = self.core.roster.peers.get_mut(&owner) else { return true };
+        // A silent member may still decide, so strict requests never bypass it.
+        let (Progress::Asking(sends), false) = (batch.progress, batch.kind.is_strict) else { return false };
+        peer.unanswered += 1;
+        // Wait for at least half of the timeout, in case the network is just slow.
+        let is_silent = peer.unanswered >= Self::SILENT_AFTER && sends >= Self::SENDS / 2;
+        if is_silent {
+            // A member that has never contacted this node may not exist. Skip it until it sends a message.
+            let until = if peer.is_confirmed { now.saturating_add(Self::AVOID_FOR) } else { Timestamp::MAX };
+            peer.avoided.insert(batch.kind.scope, until);
+        }
+        is_silent
+    }
+
+    /// Stops waiting for the owner of a batch, and retries its requests with a new one if there is time left.
+    fn give_up(&mut self, now: Timestamp, batch: &Batch) {
+        let (was_sent, left) = match batch.progress {
+            Progress::Collecting => (false, batch.left_after(0)),
+            Progress::Asking(sends) => (true, batch.left_after(sends)),
+            Progress::Withdrawing(_) => return,
+        };
+        for call in &batch.calls {
+            // Do not send a refund to a new owner: the old one may have applied it, even if no answer arrived.
+            if left.is_zero() || (was_sent && call.request.op == Op::Refund) {
+                self.core.stats.owner_timeouts += 1;
+                self.state.replies.push_back((call.id, Reply::TimedOut));
+            } else if batch.kind.is_strict {
+                self.state.requester.park(now, *call);
+            } else {
+                self.route(now, *call, left);
+            }
+        }
+    }
+
+    pub(super) fn handle_answers(
+        &mut self,
+        now: Timestamp,
+        sender: RunId,
+        frame: AnswerFrame,
+        receipts: Option<Receipts>,
+    ) {
+        let Some(peer) = self.core.roster.peers.get_mut(&sender) else { return };
+        if mem::take(&mut peer.unanswered) >= Self::SILENT_AFTER {
+            // The member is responsive again, so it can be chosen as an owner.
+            peer.avoided.clear();
+        }
+        let id = (sender, frame.number);
+        let batch = self.state.requester.batches.get_mut(&id).filter(|batch| batch.calls.len() == frame.answers.len());
+        let Some(batch) = batch else { return };
+        let (kind, is_declined) = (batch.kind, frame.answers.contains(&None));
+        if is_declined && !kind.is_strict {
+            peer.avoided.insert(kind.scope, now.saturating_add(Self::AVOID_FOR));
+        }
+        // Otherwise the answers are too late: this node has already stopped waiting for them.
+        let Progress::Asking(sends) = batch.progress else { return };
+        if !kind.is_strict && sends > 1 && frame.answers.iter().all(Option::is_none) {
+            // The owner may have declined an early attempt and performed a later one, so withdraw the requests.
+            batch.progress = Progress::Withdrawing(0);
+            return self.state.replies.extend(batch.calls.iter().map(|call| (call.id, Reply::NoOwner)));
+        }
+        let Some(batch) = self.state.requester.remove(id) else { return };
+        if let Some(Receipts { clock, receipts, quotas }) = receipts.filter(|_| kind.is_strict) {
+            self.state.handover.note_clock(sender, clock, now);
+            for (place, (receipt, Call { request, .. })) in receipts.iter().zip(&batch.calls).enumerate() {
+                let Some((receipt, (spec, meter))) = receipt.zip(self.terms_of(request)) else { continue };
+                let delta = receipt.delta(&OwnerRequest { scope: spec.id(), ..*request });
+                let quota = quotas.get(place).copied().unwrap_or_else(|| self.core.replica.table.key_quota_of(&meter));
+                self.keep_receipt(now, sender, (delta, quota));
+            }
+            if is_declined {
+                self.describe_scope(sender, &batch.calls[0].request);
+            }
+        }
+        for (call, answer) in batch.calls.iter().zip(frame.answers) {
+            match answer.and_then(|answer| self.decision_of(&call.request, answer, now)) {
+                Some(decision) => self.state.replies.push_back((call.id, Reply::Decided(decision))),
+                // This node no longer has the request's quota. The owner has performed it, so it must not be repeated.
+                None if answer.is_some() => {
+                    self.core.stats.owner_timeouts += 1;
+                    self.state.replies.push_back((call.id, Reply::TimedOut));
+                }
+                // An owner never performs a strict request that it has declined.
+                None if kind.is_strict => self.state.requester.park(now, *call),
+                // The member declined the first attempt, so at least 7/8 of the timeout is left. Ask another member.
+                None if sends == 1 => self.route(now, *call, batch.left_after(1)),
+                None => self.state.replies.push_back((call.id, Reply::NoOwner)),
+            }
+        }
+    }
+
+    /// Sends the quotas of a request to an owner, which may have declined because it lacks the scope. An owner
+    /// of an earlier release may also lack the plan.
+    fn describe_scope(&mut self, owner: RunId, request: &OwnerRequest) {
+        let Some((spec, meter)) = self.terms_of(request) else { return };
+        self.send_exact(owner, &ExactMessage::Scope(ScopeInfo::new(spec.id(), spec.quota())));
+        if let Some(quota) = self.core.replica.table.key_quota_of(&meter) {
+            self.send_exact(owner, &ExactMessage::Quota(spec.id(), quota));
+        }
+    }
+
+    /// Converts an owner's answer to a decision, clamping the reported debt to one burst. A higher debt, as after a
+    /// change to a smaller quota, counts as far as this node's copy of the bucket has it too.
+    fn decision_of(&self, request: &OwnerRequest, answer: OwnerAnswer, now: Timestamp) -> Option<Decision> {
+        let (_, meter) = self.terms_of(request)?;
+        // A key that has consumed more than its new quota can hold still refills at its former rate.
+        let kept = meter.keeping(request.op.keep());
+        let gcra =
+            if answer.allowed { kept } else { self.core.replica.table.effective_meter(&kept, request.digest, now) }
+                .gcra;
+        // The owner has rounded the time up, which could hide a whole permit.
+        let reset_after = answer.reset_after.saturating_sub(Duration::from_nanos(1));
+        let (mut tat, latest) = (gcra.full_after(reset_after, now), gcra.latest(now));
+        if tat > latest {
+            tat = tat.min(latest.max(self.core.replica.table.effective_tat(&kept, request.digest, now)));
+        }
+        let decision = if answer.allowed { gcra.allowed(tat, now) } else { gcra.refused(tat, now, request.cost()) };
+        Some(decision.by(meter.name))
+    }
+}

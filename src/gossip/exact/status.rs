@@ -1,0 +1,121 @@
+//! What callers and operators see of the hand-over.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use parking_lot::RwLock;
+
+use crate::{
+    bucket::Timestamp,
+    gossip::{ExactStatus, wire::Backing},
+};
+
+use super::{ExactScopes, ExactState, Phase, handover::Start};
+
+/// What the engine shares with the threads that make strict requests.
+#[derive(Debug, Default)]
+pub struct StrictCallers {
+    exist: AtomicBool,
+    /// Whether this node has no peers and holds all keys.
+    is_sole_owner: RwLock<bool>,
+}
+
+impl StrictCallers {
+    /// Has the engine begin the hand-over at its next timer, ahead of the first request.
+    pub fn announce(&self) {
+        // `Relaxed`, because the flag guards no other data.
+        self.exist.store(true, Ordering::Relaxed);
+    }
+
+    /// Calls `decide` if this node has no peers and holds all keys. No key moves before the call has returned.
+    pub fn decide_alone<T>(&self, decide: impl FnOnce() -> T) -> Option<T> {
+        self.is_sole_owner.read().then(decide)
+    }
+
+    /// Ends the callers' own decisions, because the engine has stopped.
+    pub fn revoke(&self) {
+        *self.is_sole_owner.write() = false;
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Status {
+    pub(super) strict_callers: Arc<StrictCallers>,
+    /// When the partition policy last held up no round.
+    unblocked: Option<Timestamp>,
+}
+
+impl ExactScopes<'_> {
+    /// Continues with the callers and the slots of an engine that has panicked.
+    pub(in super::super) fn take_over(&mut self, former: &ExactState) {
+        self.state.handover.status.strict_callers = former.strict_callers();
+        self.state.slots.ledger = Arc::clone(&former.slots.ledger);
+        self.update_sole_owner();
+    }
+
+    pub(super) fn expects_strict_requests(&self) -> bool {
+        self.state.handover.status.strict_callers.exist.load(Ordering::Relaxed)
+    }
+
+    pub(in super::super) fn update_sole_owner(&self) {
+        let handover = &self.state.handover;
+        let holds_all = if handover.is_active {
+            handover.round.is_none() && !handover.rivals.is_empty()
+        } else {
+            !matches!(handover.start, Start::Listening(_))
+        };
+        *handover.status.strict_callers.is_sole_owner.write() =
+            self.core.phase == Phase::Ready && self.core.roster.peers.is_empty() && holds_all;
+    }
+
+    /// Updates [`Stats::exact`](crate::Stats::exact), and logs a change.
+    pub(super) fn log_status(&mut self, now: Timestamp) {
+        let (handover, pace) = (&self.state.handover, self.core.config.pace);
+        let is_waiting = handover.round.is_some() && self.core.phase == Phase::Ready;
+        let unblocked = handover.status.unblocked.filter(|_| is_waiting && !self.has_mandate(now)).unwrap_or(now);
+        let waited = handover.round.map(|began| now.saturating_since(began)).unwrap_or_default();
+        let is_outvoted =
+            handover.backing(now) == Backing::Minority || now.saturating_since(unblocked) > pace.probe_interval;
+        let status = if handover.has_older_peer() {
+            ExactStatus::OlderPeer
+        } else if is_waiting && is_outvoted {
+            ExactStatus::NoMajority
+        } else if is_waiting && waited > (pace.probe_interval + pace.suspicion_timeout) * 3 {
+            ExactStatus::Stalled
+        } else {
+            ExactStatus::Normal
+        };
+        self.state.handover.status.unblocked = Some(unblocked);
+        if std::mem::replace(&mut self.core.stats.exact, status) == status {
+            return;
+        }
+        match status {
+            ExactStatus::Normal => tracing::info!("exact scopes are back to normal"),
+            ExactStatus::Stalled => tracing::warn!(
+                peers = ?self.awaited_peers(now),
+                "hand-over of exact keys is stalled; retrying; check UDP and TCP between all members"
+            ),
+            ExactStatus::NoMajority => tracing::warn!(
+                peers = self.core.roster.peers.len(),
+                "no majority of members reachable; refusing requests in exact scopes; if the other members are gone \
+                 for good, replace the remaining nodes one by one"
+            ),
+            ExactStatus::OlderPeer => {
+                tracing::warn!("a member runs an older release; exact scopes may admit twice while members change");
+            }
+        }
+    }
+
+    /// Returns the first few peers that hold up the round.
+    fn awaited_peers(&self, now: Timestamp) -> Vec<SocketAddr> {
+        let handover = &self.state.handover;
+        let awaited =
+            handover.members.values().filter(|of| !handover.has_reported(of, now) || self.lags_behind(of, now));
+        awaited.map(|member| member.addr).take(8).collect()
+    }
+}

@@ -1,0 +1,78 @@
+use super::*;
+use crate::{
+    gossip::{
+        Transmit,
+        tests::{Parts, at, run},
+    },
+    rate_limiter::Op,
+};
+
+const ID: RequestId = RequestId(7);
+const TIMEOUT: Duration = Duration::from_millis(80);
+
+fn request(node: &Parts) -> OwnerRequest {
+    OwnerRequest { scope: node.scope.id(), digest: node.scope.digest(b"key"), op: Op::Decide { keep: 0 }, permits: 10 }
+}
+
+/// Returns a node that has requested ten permits, and the owner of their key.
+fn requester_and_owner() -> (Parts, Parts) {
+    let (one, other) = (Parts::new(1, &[2]), Parts::new(2, &[1]));
+    let request = request(&one);
+    let is_first_owner = owner_among([run(1), run(2)], request.digest) == Some(run(1));
+    let (mut requester, owner) = if is_first_owner { (other, one) } else { (one, other) };
+    requester.exact().handle_request(at(0), ID, request, TIMEOUT);
+    (requester, owner)
+}
+
+fn sent_at(node: &mut Parts, millis: u64) -> Vec<Transmit> {
+    node.exact().handle_timeout(at(millis));
+    node.transmits()
+}
+
+fn deliver(transmits: &[Transmit], to: &mut Parts) {
+    for transmit in transmits {
+        let frame = to.decode(transmit);
+        to.exact().handle_frame(at(0), &frame).unwrap();
+    }
+}
+
+#[test]
+fn repeated_request_consumes_once_and_gets_one_reply() {
+    let (mut requester, mut owner) = requester_and_owner();
+    for millis in [0, 10] {
+        deliver(&sent_at(&mut requester, millis), &mut owner);
+    }
+    let answers = owner.transmits();
+    assert_eq!(answers.len(), 2);
+    deliver(&answers, &mut requester);
+    let replies = requester.exact.replies.make_contiguous();
+    assert!(matches!(replies, [(ID, Reply::Decided(Decision { allowed: true, remaining: 90, .. }))]), "{replies:?}");
+    assert_eq!(owner.consume(1), 89);
+}
+
+#[test]
+fn request_without_an_answer_is_withdrawn_and_refunded() {
+    let (mut requester, mut owner) = requester_and_owner();
+    for millis in (0..80).step_by(10) {
+        deliver(&sent_at(&mut requester, millis), &mut owner);
+    }
+    assert_eq!((requester.exact.replies.len(), owner.consume(1)), (0, 89));
+    deliver(&sent_at(&mut requester, 80), &mut owner);
+    assert_eq!(requester.exact.replies, [(ID, Reply::TimedOut)]);
+    assert_eq!(owner.consume(1), 98);
+}
+
+#[test]
+fn lone_node_decides_strict_requests_until_it_resigns() {
+    let mut node = Parts::new(1, &[]);
+    let (request, callers) = (request(&node), node.exact.strict_callers());
+    node.exact().handle_strict_request(at(0), ID, request, TIMEOUT);
+    assert!(matches!(node.exact.replies.pop_front(), Some((ID, Reply::Decided(Decision { allowed: true, .. })))));
+    assert_eq!(callers.decide_alone(|| ()), Some(()));
+
+    node.core.phase = Phase::Leaving { since: at(0), until: at(0) };
+    node.exact().resign(at(0));
+    node.exact().handle_strict_request(at(0), ID, request, TIMEOUT);
+    assert_eq!(node.exact.replies, [(ID, Reply::NoOwner)]);
+    assert_eq!(callers.decide_alone(|| ()), None);
+}

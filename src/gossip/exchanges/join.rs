@@ -1,0 +1,94 @@
+//! The exchanges of a joining node: what it inherits from its host, and when it has the state of the cluster.
+
+use std::time::Duration;
+
+use crate::{
+    bucket::Timestamp,
+    crdt::RunId,
+    gossip::{
+        Origin,
+        outbox::Event,
+        peer::Peer,
+        phase::Phase,
+        state_exchange::{Exchange, Purpose},
+        wire::MemberUpdate,
+    },
+};
+
+use super::{Exchanges, Outcome, StreamId};
+
+impl Exchanges<'_> {
+    /// How long a newcomer waits for an established member to appear. If none appears, the newcomer assumes that the
+    /// whole cluster is new.
+    const ESTABLISHED_MEMBER_WAIT: Duration = Duration::from_millis(500);
+
+    /// Records the members that the host lists as down, and removes them from the list.
+    pub(super) fn inherit_unreachable(&mut self, now: Timestamp, id: StreamId, members: &mut Vec<MemberUpdate>) {
+        let (host, roster) = (self.state.open.get(&id).and_then(Exchange::peer_log), &mut self.core.roster);
+        for down in members.extract_if(.., |member| member.state() == foca::State::Down) {
+            let id = down.id();
+            let is_up = id.addr == self.core.config.advertise || roster.peers.values().any(|peer| peer.addr == id.addr);
+            // The member has been unreachable at most since the peer was last in sync with it. Counting from now would
+            // let a series of deploys remember a crashed member for ever.
+            if let Some(since) = host.and_then(|host| host.in_sync_with(id.run)).filter(|_| !is_up) {
+                roster.inherit_unreachable(&down, since, now);
+            }
+        }
+        self.core.replica.set_horizon(self.core.horizon(now), now);
+    }
+
+    /// Advances the life cycle after an exchange that this node has opened. Returns [`Outcome::Joined`] if the join is
+    /// complete.
+    pub(super) fn own_exchange_ended(&mut self, exchange: &Exchange, now: Timestamp) -> Option<Outcome> {
+        let (Phase::Searching { since } | Phase::Joining { since, .. }) = self.core.phase else {
+            if let Phase::Leaving { until, .. } = &mut self.core.phase {
+                *until = now;
+            }
+            return None;
+        };
+        // A node of the release 6bbf910 does not report whether it is still joining.
+        let history = exchange.peer_log().and_then(|peer| peer.summary).map(|summary| summary.history_from);
+        let had_state = exchange.purpose == Purpose::Join { is_established: true } && history != Some(None);
+        // A silent address may be a node that is still reading its snapshot.
+        let awaits_addresses = self.core.config.expects_snapshots
+            && now.saturating_since(since) < Phase::ANNOUNCE_TIMEOUT
+            && self.core.roster.has_silent_addresses();
+        let has_all_snapshots =
+            !awaits_addresses && !self.core.roster.peers.values().any(|peer| self.may_have_snapshots(peer));
+        if exchange.is_over() && (had_state || (self.is_cluster_new(now) && has_all_snapshots)) {
+            // The nodes that have the counts may be paused, while only other newcomers answer.
+            if !had_state && self.core.roster.has_silent_addresses() {
+                self.core.emit(Event::OnlyNewcomersReachable);
+            }
+            return Some(Outcome::Joined { history_from: history.flatten() });
+        }
+        if let Phase::Joining { setbacks, .. } = &mut self.core.phase {
+            *setbacks += u32::from(exchange.has_records());
+        }
+        self.state.due = now.saturating_add(Self::RETRY_DELAY);
+        None
+    }
+
+    /// Returns whether this node is joining, and assumes that no member has been running for long. An established member
+    /// would have answered within a few round trips.
+    pub(super) fn is_cluster_new(&self, now: Timestamp) -> bool {
+        let (Phase::Searching { since } | Phase::Joining { since, .. }) = self.core.phase else { return false };
+        now.saturating_since(since) >= Self::ESTABLISHED_MEMBER_WAIT
+            && !self.core.roster.peers.values().any(|peer| peer.is_established)
+    }
+
+    /// Returns whether a joining node has to fetch the levels of a peer, because they may include further snapshots.
+    pub(super) fn may_have_snapshots(&self, peer: &Peer) -> bool {
+        let compared = || self.core.roster.peers.values().filter(|peer| peer.restored.is_some()).count();
+        let Some(theirs) = &peer.restored else {
+            return self.core.config.expects_snapshots && compared() < Origin::MAX_SNAPSHOTS;
+        };
+        let is_lacked = |(run, version): &(RunId, _)| self.core.replica.log().version_of(*run) < *version;
+        let lacks_forgotten = theirs
+            .forgotten
+            .is_some_and(|of| ![of.first, of.last].into_iter().all(|at| self.core.replica.has_forgotten(at)));
+        !self.core.replica.origin().includes(&theirs.origin)
+            || lacks_forgotten
+            || (!peer.has_synced && theirs.versions.iter().any(is_lacked))
+    }
+}

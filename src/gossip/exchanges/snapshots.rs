@@ -1,0 +1,69 @@
+//! What nodes that have restored snapshots do when they meet.
+
+use crate::{
+    bucket::Timestamp,
+    crdt::RunId,
+    gossip::{peer::Restored, state_exchange::FetchReason},
+};
+
+use super::{Exchanges, StreamId};
+
+impl Exchanges<'_> {
+    /// Compares this node with a peer whose versions have arrived.
+    pub(super) fn compare_logs(&mut self, now: Timestamp, id: StreamId, sender: RunId) {
+        let (is_joining, is_cluster_new) = (self.core.phase.is_joining(), self.is_cluster_new(now));
+        let Some(exchange) = self.state.open.get_mut(&id) else { return };
+        let Some(log) = exchange.peer_log_mut() else { return };
+        let may_be_alive = |run| self.core.roster.may_be_alive(run);
+        self.core.replica.compare(log, may_be_alive, now);
+        let restored = is_joining.then(|| {
+            let ended = log.held.values().filter(|held| log.comparison.is_some() && !may_be_alive(held.run));
+            let lacked = ended.filter(|held| self.core.replica.lacks_updates_of(held));
+            let versions = lacked.map(|held| (held.run, held.version)).collect();
+            let forgotten = log.comparison.and(log.summary).and_then(|summary| summary.coverage?.forgotten);
+            Box::new(Restored { origin: log.origin(), versions, forgotten })
+        });
+        let Some(peer) = self.core.roster.peers.get_mut(&sender) else { return };
+        peer.restored = restored;
+        if self.core.replica.is_outdated_by(log, peer.started) {
+            let replaces = exchange.asks_for_levels();
+            exchange.withhold(replaces);
+            if !replaces && !is_joining && !self.state.awaits_levels() {
+                self.fetch_levels(sender, FetchReason::OutdatedSnapshot, now);
+            }
+            return;
+        }
+        self.core.replica.prepare_merge(log, now);
+        // Both nodes may be about to join a running cluster that has outdated this node's snapshots.
+        let is_peer_joining = log.summary.is_some_and(|summary| summary.history_from.is_none());
+        if is_joining && is_peer_joining && !is_cluster_new && !log.origin().includes(&self.core.replica.origin()) {
+            exchange.withhold(false);
+        }
+    }
+
+    /// Returns the ended runs whose cells a peer gets even if they follow a gap. A snapshot has such cells if they have
+    /// arrived during the save, and no node may be able to close the gap. So each peer gets them once.
+    pub(super) fn runs_with_stray_cells(&self, id: StreamId, to: RunId) -> Vec<RunId> {
+        let is_compared =
+            self.state.open.get(&id).and_then(|of| of.peer_log()).is_some_and(|of| of.comparison.is_some());
+        if !is_compared || self.core.roster.peers.get(&to).is_none_or(|peer| peer.has_synced) {
+            return Vec::new();
+        }
+        let runs = self.core.replica.log().versions().map(|(run, _)| run);
+        runs.filter(|run| *run != self.core.config.run && !self.core.roster.peers.contains_key(run)).collect()
+    }
+
+    /// Updates this node's origin and history, once the peer has sent everything.
+    pub(super) fn settle_origin(&mut self, now: Timestamp, id: StreamId, sender: RunId) {
+        let Some(log) = self.state.open.get_mut(&id).and_then(|exchange| exchange.peer_log_mut()) else { return };
+        let started = self.core.roster.peers.get(&sender).map_or(u64::MAX, |peer| peer.started);
+        if log.replaces && (log.notes.sends_all_levels || log.summary.is_none()) {
+            self.core.replica.finish_replacing(log, now, &mut self.core.stats);
+        }
+        let is_merged = log.notes.sends_all_levels && !self.core.replica.is_outdated_by(log, started);
+        // The other members may lack what has arrived too.
+        if (is_merged && self.core.replica.inherit_origin(log)) || log.is_load() {
+            self.schedule_exchange(now);
+        }
+    }
+}

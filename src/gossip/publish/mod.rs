@@ -1,0 +1,95 @@
+//! Publishing: sends this node's admissions, refunds and bans to its peers, within the datagram budget.
+//!
+//! | module | holds |
+//! |---|---|
+//! | `push` | early pushes, the periodic flush, and their pace |
+//! | `rationing` | the choice of keys under pressure |
+//! | `load` | the measures of pressure and overload |
+//! | `sums` | summing, which sends the permits of a quiet key to one member |
+//! | `bans` | the push of bans |
+
+mod bans;
+mod load;
+mod push;
+mod rationing;
+mod sums;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use crate::{bucket::Timestamp, table::ScopeIndex};
+
+use super::{Pace, core::Core};
+
+use bans::BanPush;
+use load::Load;
+use push::Push;
+use rationing::Rationing;
+use sums::Sums;
+
+#[derive(Debug)]
+pub(super) struct PublishState {
+    push: Push,
+    pub(super) load: Load,
+    rationing: Rationing,
+    pub(super) sums: Sums,
+    bans: BanPush,
+    /// The scopes in which this node has been asked to decide as an owner. Their keys are never summed.
+    pub(super) exact_scopes: BTreeSet<ScopeIndex>,
+}
+
+/// The state of publishing, and what it borrows.
+pub(super) struct Publisher<'a> {
+    pub(super) state: &'a mut PublishState,
+    pub(super) core: &'a mut Core,
+}
+
+impl PublishState {
+    pub(super) fn new(pace: &Pace, first_flush: Timestamp) -> Self {
+        Self {
+            push: Push::new(pace, first_flush),
+            load: Load::new(),
+            rationing: Rationing::default(),
+            sums: Sums::default(),
+            bans: BanPush::default(),
+            exact_scopes: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn set_peers(&mut self, peers: usize) {
+        self.push.peers = u32::try_from(peers).unwrap_or(u32::MAX);
+    }
+
+    pub(super) fn next_timeout(&self, core: &Core) -> Timestamp {
+        let (push, is_urgent) = (&self.push, core.replica.table.is_urgent());
+        let step = if self.is_rationing(core) {
+            self.rationing.next_timeout(push, is_urgent)
+        } else {
+            push.next_step(is_urgent)
+        };
+        let bans = self.bans.next_timeout(core.replica.table.bans().has_unpublished());
+        step.min(bans).min(push.next_timeout()).min(self.sums.next_timeout())
+    }
+
+    fn is_rationing(&self, core: &Core) -> bool {
+        self.load.is_under_pressure || core.stats.is_summing || self.rationing.has_candidates()
+    }
+}
+
+impl Publisher<'_> {
+    /// Sends all that is due at `now`.
+    pub(super) fn handle_timeout(&mut self, now: Timestamp) {
+        self.send_queued_if_due(now);
+        self.push_bans(now);
+        self.push_urgent(now);
+        self.core.send_to_peers(&self.state.push.repeat(now));
+        if self.state.push.begin_flush(now) {
+            self.note_excess(now);
+            self.publish_surplus_refunds(now);
+        }
+        self.flush_step(now);
+        self.handle_sums_timeout(now);
+    }
+}

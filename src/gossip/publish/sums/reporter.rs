@@ -1,0 +1,148 @@
+//! This node's reports: which permits go to a summer, and what happens to them if the summer is silent.
+
+use std::time::Duration;
+
+use crate::{
+    bucket::Timestamp,
+    crdt::{Digest, RunId, ScopedDigest},
+    gossip::{
+        Overload, RarePath,
+        wire::{SumEntry, SumKind},
+    },
+    table::{BucketUse, ScopeIndex, Unpublished},
+};
+
+use super::{
+    Publisher, Stage,
+    link::{Link, Report, Timing},
+};
+
+impl Publisher<'_> {
+    /// Takes the permits of a key from the table, and reports them, if the key is quiet. Returns whether it is.
+    pub(in super::super) fn report_if_quiet(&mut self, scope: ScopeIndex, digest: Digest, now: Timestamp) -> bool {
+        if self.summer_if_quiet(scope, digest, 0, now).is_none() {
+            return false;
+        }
+        // Other threads may have changed the bucket meanwhile.
+        let taken = self.core.replica.table.take_key(scope, digest, now);
+        if let Some(unpublished) = taken.filter(|unpublished| !self.report_taken(unpublished, now)) {
+            self.publish(vec![unpublished], now);
+        }
+        true
+    }
+
+    /// Reports permits that were taken from the table, if their key is quiet. Returns whether it is.
+    pub(in super::super) fn report_taken(&mut self, unpublished: &Unpublished, now: Timestamp) -> bool {
+        let Unpublished { scope, digest, quota, permits, is_refund, age } = *unpublished;
+        let refunded = if is_refund { permits } else { 0 };
+        let Some((summer, key, usage)) = self.summer_if_quiet(scope, digest, refunded, now) else { return false };
+        self.note_updates(1, now);
+        self.core.stats.published += permits - refunded;
+        self.core.replica.note_report();
+        let kind = if is_refund { SumKind::Refunded } else { SumKind::Admitted };
+        let entry = SumEntry { key, quota, kind, amount: permits, age };
+        if summer == self.core.config.run {
+            self.note_sum(&entry, usage, now);
+        } else {
+            self.queue_report(summer, Report { entry, at: now, fallback: Some(scope) });
+        }
+        true
+    }
+
+    /// Returns the summer of a key whose permits may go to it now. `refunded` permits have just been taken from the table.
+    fn summer_if_quiet(
+        &self,
+        scope: ScopeIndex,
+        digest: Digest,
+        refunded: u64,
+        now: Timestamp,
+    ) -> Option<(RunId, ScopedDigest, BucketUse)> {
+        if !self.core.stats.is_summing || self.state.exact_scopes.contains(&scope) {
+            return None;
+        }
+        let table = &self.core.replica.table;
+        let usage = table.use_of(scope, digest, now).filter(|usage| usage.is_short_lived)?;
+        // A level has no surcharge, and a window does not make up for that by refilling more slowly.
+        if usage.is_window && table.is_reduced() {
+            return None;
+        }
+        let key = ScopedDigest { scope: table.scopes().get(scope)?.id(), digest };
+        let refunded = refunded.saturating_add(usage.unpublished.min(0).unsigned_abs());
+        let is_quiet = if refunded == 0 {
+            Stage::of(usage, 0.0) != Stage::Loud
+        } else {
+            // A refund must reach all members if they may have its admission, by a level or by a delta.
+            Stage::of(usage, -(refunded as f64)) == Stage::FIRST
+                && !self.core.replica.has_recent_cells(key, now)
+                && !self.core.replica.has_recent_level(key)
+        };
+        let summer = self.state.sums.summer_of(digest).filter(|_| is_quiet)?;
+        self.state.sums.links.get(&summer).is_none_or(Link::accepts_reports).then_some((summer, key, usage))
+    }
+
+    /// Sends the refunds that found their bucket too full. The summer has the admissions of all members.
+    pub(in super::super) fn publish_surplus_refunds(&mut self, now: Timestamp) {
+        let mut of_windows = Vec::new();
+        for refund @ Unpublished { scope, digest, permits, .. } in self.core.replica.table.take_surplus_refunds(now) {
+            let spec =
+                self.core.replica.table.scopes().get(scope).filter(|_| !self.state.exact_scopes.contains(&scope));
+            let Some((spec, summer)) = spec.zip(self.state.sums.summer_of(digest)) else { continue };
+            // The admitting node keeps its charge, which never refills in a window.
+            if self.core.replica.table.is_count(digest, now) {
+                of_windows.push(Unpublished { is_refund: true, ..refund });
+                continue;
+            }
+            let (key, kind) = (ScopedDigest { scope: spec.id(), digest }, SumKind::Refunded);
+            let entry = SumEntry { key, quota: None, kind, amount: permits, age: Duration::ZERO };
+            self.queue_report(summer, Report { entry, at: now, fallback: None });
+        }
+        if !of_windows.is_empty() {
+            self.broadcast(of_windows, now);
+        }
+    }
+
+    /// Queues a report for a peer. Drops it if the link does not accept it.
+    pub(super) fn queue_report(&mut self, summer: RunId, report: Report) {
+        let Some(peer) = self.core.roster.peers.get(&summer) else { return };
+        let link = self.state.sums.links.entry(summer).or_insert_with(|| Link::new(peer.addr, report.at));
+        if link.accepts_reports() {
+            link.push(report);
+            self.state.sums.has_busy_links = true;
+            self.state.sums.next_reports = self.state.sums.next_reports.max(report.at);
+        }
+    }
+
+    /// Sends the reports, repetitions and probes that are due. Publishes the reports that a summer has not acknowledged.
+    pub(in super::super) fn send_reports(&mut self, now: Timestamp) {
+        if now < self.state.sums.next_reports || self.state.sums.links.is_empty() {
+            return;
+        }
+        let pace = self.core.config.pace;
+        // Acknowledgements may be waiting in the socket, and giving up on the summers would only add to the load.
+        let patience = if self.core.stats.overload == Some(Overload::Cpu) { 4 } else { 1 };
+        let repeat = (self.acknowledgement_interval() + pace.sync_interval / 4).saturating_mul(patience);
+        let timing = Timing { repeat, probe: pace.probe_interval };
+        let (mut links, mut returned, mut recipients) = (std::mem::take(&mut self.state.sums.links), Vec::new(), 0);
+        for link in links.values_mut() {
+            let mut frames = Vec::new();
+            link.poll(timing, now, &mut frames, &mut returned);
+            recipients += usize::from(!frames.is_empty());
+            frames.iter().for_each(|frame| self.send_sums(&[link.addr], frame));
+        }
+        links.retain(|run, link| !link.has_ended(now) && (link.is_busy() || self.state.sums.summers.contains(run)));
+        self.state.sums.has_busy_links = links.values().any(Link::is_busy);
+        self.state.sums.links = links;
+        self.state.sums.next_reports = now.saturating_add(self.time_for(recipients).max(pace.push_gap));
+
+        let unpublished = |report: Report| {
+            let SumEntry { key, quota, kind, amount: permits, age } = report.entry_at(now);
+            let is_refund = kind == SumKind::Refunded;
+            Some(Unpublished { scope: report.fallback?, digest: key.digest, quota, permits, is_refund, age })
+        };
+        let returned: Vec<_> = returned.into_iter().filter_map(unpublished).collect();
+        if !returned.is_empty() {
+            RarePath::ReportsPublished.mark();
+            self.broadcast(returned, now);
+        }
+    }
+}

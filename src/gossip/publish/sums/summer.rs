@@ -1,0 +1,272 @@
+//! This node as a summer: it adds up reports, sends levels to all members, and hands its sums over.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use crate::{
+    bucket::Timestamp,
+    crdt::{RunId, ScopedDigest},
+    gossip::{
+        RarePath,
+        wire::{DeltaFrame, ReceivedReports, SumEntry, SumKind, SumMessage},
+    },
+    table::BucketUse,
+};
+
+use super::{
+    Phase, Publisher, Stage,
+    link::{Link, Report},
+    summer_among,
+};
+
+/// The state of a summer.
+#[derive(Debug, Default)]
+pub(super) struct Summer {
+    received: BTreeMap<RunId, ReceivedReports>,
+    /// The reporters that wait for an acknowledgement.
+    unacknowledged: BTreeSet<RunId>,
+    next_acknowledgements: Timestamp,
+    /// Until this time, buckets may have permits that other members lack.
+    has_sums_until: Timestamp,
+    /// Until this time, the node acknowledges nothing, because its table had no room for a sum.
+    declines_until: Timestamp,
+    /// The same for single reporters, which have used a scope that this node lacks.
+    declined: BTreeMap<RunId, Timestamp>,
+    /// The keys whose levels all members need.
+    due: BTreeSet<ScopedDigest>,
+    /// The keys that become due at a later time, in that order.
+    soon: VecDeque<(Timestamp, ScopedDigest)>,
+    next_levels: Timestamp,
+    moving: Option<Moving>,
+}
+
+/// The progress of a hand-over of sums.
+#[derive(Debug)]
+struct Moving {
+    /// The summers from before the change.
+    former: Vec<RunId>,
+    /// The next group of the table.
+    position: usize,
+    due: Timestamp,
+}
+
+impl Summer {
+    /// No sum lasts longer: it is the longest window, and twice the longest refill time.
+    const SUM_LIFETIME: Duration = Duration::from_secs(60);
+    /// For how long the probes of a declined reporter get no answer. Each answer hides its next reports for a moment.
+    const DECLINED_FOR: Duration = Duration::from_secs(10);
+    /// The most keys that wait for their level to be sent. The next report about a further loud key adds it.
+    const MAX_DUE: usize = 4_096;
+    /// The most frames of levels that are sent at once.
+    const MAX_FRAMES: usize = 4;
+    /// Each step of a hand-over reads this many groups of the table, which takes less than a millisecond.
+    const GROUPS_PER_STEP: usize = 1_024;
+
+    pub(super) fn next_timeout(&self) -> Timestamp {
+        let timers = [
+            (!self.unacknowledged.is_empty()).then_some(self.next_acknowledgements),
+            (!self.due.is_empty()).then_some(self.next_levels),
+            self.soon.front().map(|(due, _)| *due),
+            self.moving.as_ref().map(|moving| moving.due),
+        ];
+        timers.into_iter().flatten().fold(Timestamp::MAX, Timestamp::min)
+    }
+
+    pub(super) fn retain_reporters(&mut self, is_member: impl Fn(RunId) -> bool) {
+        self.received.retain(|run, _| is_member(*run));
+        self.declined.retain(|run, _| is_member(*run));
+    }
+
+    pub(super) fn is_moving(&self) -> bool {
+        self.moving.is_some()
+    }
+
+    /// Makes all timers due.
+    pub(super) fn hurry(&mut self) {
+        (self.next_acknowledgements, self.next_levels) = (Timestamp::ZERO, Timestamp::ZERO);
+        self.moving.iter_mut().for_each(|moving| moving.due = Timestamp::ZERO);
+    }
+
+    fn add_due(&mut self, key: ScopedDigest, now: Timestamp) {
+        self.next_levels = self.next_levels.max(now);
+        if self.due.len() < Self::MAX_DUE {
+            self.due.insert(key);
+        }
+    }
+}
+
+impl Publisher<'_> {
+    pub(super) fn handle_reports(&mut self, sender: RunId, number: u64, entries: &[SumEntry], now: Timestamp) {
+        let scopes = self.core.replica.table.scopes();
+        let mut groups = entries.chunk_by(|one, next| one.key.scope == next.key.scope);
+        if groups.any(|group| scopes.find(group[0].key.scope).is_none()) {
+            self.state.sums.summer.declined.insert(sender, now.saturating_add(Summer::DECLINED_FOR));
+        }
+        // Without an acknowledgement, the sender publishes these permits to all members.
+        if matches!(self.core.phase, Phase::Leaving { .. })
+            || now < self.state.sums.summer.declines_until
+            || self.state.sums.summer.declined.get(&sender).is_some_and(|until| now < *until)
+        {
+            return RarePath::ReportsDeclined.mark();
+        }
+        let summer = &mut self.state.sums.summer;
+        summer.unacknowledged.insert(sender);
+        summer.next_acknowledgements = summer.next_acknowledgements.max(now);
+        if !summer.received.entry(sender).or_default().insert(number) {
+            return;
+        }
+        let at = self.core.pauses.arrival(now);
+        // Prefetch the buckets.
+        entries.iter().for_each(|entry| _ = self.core.replica.table.place(entry.key.digest));
+        for entry in entries {
+            self.core.replica.merge_sum(entry, [at, now], &mut self.core.stats);
+            match self.usage_of(entry.key, now) {
+                Some(usage) => self.note_sum(entry, usage, now),
+                // The level of shared buckets includes other keys, so it must not spread.
+                None if self.core.replica.has_shared_level(entry.key, now) => {
+                    self.state.sums.summer.declines_until = now.saturating_add(self.core.config.pace.probe_interval);
+                }
+                None => {}
+            }
+        }
+    }
+
+    fn usage_of(&self, key: ScopedDigest, now: Timestamp) -> Option<BucketUse> {
+        let table = &self.core.replica.table;
+        table.use_of(table.scopes().find(key.scope)?.index(), key.digest, now)
+    }
+
+    /// Decides whether all members need a key's level, now that its bucket includes an entry.
+    pub(super) fn note_sum(&mut self, entry: &SumEntry, usage: BucketUse, now: Timestamp) {
+        let summer = &mut self.state.sums.summer;
+        summer.has_sums_until = now.saturating_add(Summer::SUM_LIFETIME);
+        // The report of a loud key shows that its sender lacks the level.
+        let stage = Stage::of(usage, 0.0);
+        if entry.kind == SumKind::Admitted && (stage == Stage::Loud || stage > Stage::of(usage, entry.amount as f64)) {
+            summer.add_due(entry.key, now);
+        }
+    }
+
+    /// Looks for sums that reach their next stage by published permits, of which no report may follow.
+    pub(in crate::gossip) fn note_deltas(&mut self, frame: &DeltaFrame, now: Timestamp) {
+        if now < self.state.sums.summer.has_sums_until {
+            frame.deltas.iter().for_each(|delta| self.note_published(delta.key(), delta.to - delta.from, now));
+        }
+    }
+
+    /// Like [`Publisher::note_deltas`], for one key.
+    pub(in super::super) fn note_published(&mut self, key: ScopedDigest, permits: u64, now: Timestamp) {
+        let summer = &self.state.sums.summer;
+        if now >= summer.has_sums_until
+            || summer.soon.len() >= Summer::MAX_DUE
+            || self.state.sums.summer_of(key.digest) != Some(self.core.config.run)
+        {
+            return;
+        }
+        let has_risen =
+            |usage: BucketUse| usage.is_short_lived && Stage::of(usage, 0.0) > Stage::of(usage, permits as f64);
+        if self.usage_of(key, now).is_some_and(has_risen) {
+            // A level that overtook the delta would make a member count it twice.
+            self.state.sums.summer.soon.push_back((now.saturating_add(self.core.config.pace.push_gap), key));
+        }
+    }
+
+    pub(super) fn send_acknowledgements(&mut self, now: Timestamp) {
+        if self.state.sums.summer.unacknowledged.is_empty() || now < self.state.sums.summer.next_acknowledgements {
+            return;
+        }
+        self.state.sums.summer.next_acknowledgements = now.saturating_add(self.acknowledgement_interval());
+        for run in std::mem::take(&mut self.state.sums.summer.unacknowledged) {
+            if let Some((peer, received)) =
+                self.core.roster.peers.get(&run).zip(self.state.sums.summer.received.get(&run))
+            {
+                self.send_sums(&[peer.addr], &SumMessage::Received(*received));
+            }
+        }
+    }
+
+    /// Sends the levels that are due to all members, those of the most used buckets first.
+    pub(super) fn send_levels(&mut self, now: Timestamp) {
+        let summer = &mut self.state.sums.summer;
+        while let Some((_, key)) = summer.soon.front().copied().filter(|(due, _)| *due <= now) {
+            summer.soon.pop_front();
+            summer.add_due(key, now);
+        }
+        if summer.due.is_empty() || now < summer.next_levels {
+            return;
+        }
+        let due = std::mem::take(&mut summer.due).into_iter();
+        let mut ranked: Vec<_> = due.filter_map(|key| Some((self.usage_of(key, now)?.used, key))).collect();
+        ranked.sort_by(|one, other| other.0.total_cmp(&one.0));
+        let mut entries: Vec<_> = ranked.into_iter().filter_map(|(_, key)| self.level_entry(key, now)).collect();
+        let recipients: Vec<_> =
+            self.core.roster.peers.values().filter(|peer| peer.can_sum).map(|peer| peer.addr).collect();
+        let mut frames = 0;
+        while !entries.is_empty() && frames < Summer::MAX_FRAMES {
+            let count = SumEntry::fitting(entries.iter().copied());
+            self.send_sums(&recipients, &SumMessage::Levels(entries.drain(..count).collect()));
+            frames += 1;
+        }
+        let cost = self.state.push.cost(frames);
+        self.state.sums.summer.next_levels = now.saturating_add(cost);
+        if !entries.is_empty() {
+            self.state.sums.summer.due.extend(entries.iter().map(|entry| entry.key));
+            self.state.load.note_waiting(cost, now);
+        }
+    }
+
+    /// Returns the level of a bucket that is not full.
+    fn level_entry(&self, key: ScopedDigest, now: Timestamp) -> Option<SumEntry> {
+        let table = &self.core.replica.table;
+        let (meter, quota) = table.meter_of_bucket(&*table.scopes().find(key.scope)?, key.digest);
+        let amount = table.missing(&meter, key.digest, now).raw();
+        // The bucket refills in transit. The age allows for a delay that is usual for this pace.
+        (amount != 0).then_some(SumEntry {
+            key,
+            quota,
+            kind: SumKind::Level,
+            amount,
+            age: self.core.config.pace.push_gap,
+        })
+    }
+
+    /// Begins to hand over the sums whose keys have moved away from this node.
+    pub(super) fn begin_moving_sums(&mut self, former: Vec<RunId>, now: Timestamp) {
+        let summer = &mut self.state.sums.summer;
+        let former = summer.moving.take().map_or(former, |moving| moving.former);
+        if now < summer.has_sums_until && former.contains(&self.core.config.run) && !self.state.sums.summers.is_empty()
+        {
+            summer.moving = Some(Moving { former, position: 0, due: now });
+        }
+    }
+
+    /// Runs a step of the hand-over if one is due. It goes only as fast as the next summers acknowledge.
+    pub(super) fn move_sums(&mut self, now: Timestamp) {
+        let Some(Moving { former, mut position, .. }) =
+            self.state.sums.summer.moving.take_if(|moving| moving.due <= now)
+        else {
+            return;
+        };
+        let end = position + Summer::GROUPS_PER_STEP;
+        while position < end && !self.state.sums.links.values().any(Link::is_congested) {
+            let Some(keys) = self.core.replica.table.keys_of(position) else { return };
+            position += 1;
+            for key in keys {
+                let was_own = summer_among(&former, key.digest) == Some(self.core.config.run);
+                let next = was_own
+                    .then(|| self.state.sums.summer_of(key.digest))
+                    .flatten()
+                    .filter(|run| *run != self.core.config.run);
+                let next = next.filter(|_| self.usage_of(key, now).is_some_and(|usage| usage.is_short_lived));
+                if let Some((next, entry)) = next.and_then(|next| Some((next, self.level_entry(key, now)?))) {
+                    RarePath::SumMoved.mark();
+                    self.queue_report(next, Report { entry, at: now, fallback: None });
+                }
+            }
+        }
+        let due = now.saturating_add(Duration::from_millis(1));
+        self.state.sums.summer.moving = Some(Moving { former, position, due });
+    }
+}

@@ -1,0 +1,71 @@
+//! Unreachable members: those that disappeared without a leave message. They may be paused, or on the other side of a
+//! partition, so this node keeps the cells that they need to catch up.
+//!
+//! A newcomer inherits the list. Otherwise a deploy during a partition would discard these cells.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    bucket::Timestamp,
+    crdt::{ReplicaLog, RunId, Version},
+    gossip::wire::{Identity, MemberUpdate},
+};
+
+#[derive(Debug, Default)]
+pub(in super::super) struct Unreachable(BTreeMap<RunId, Absent>);
+
+/// One unreachable member.
+#[derive(Debug)]
+pub(super) struct Absent {
+    pub(super) id: Identity,
+    pub(super) since: Timestamp,
+    /// Whether a node that was in contact with the member has lost it. Only then does it reduce a share. Otherwise it
+    /// may have left before it met this node.
+    pub(super) is_missing: bool,
+    /// The version of this node's own run that the member is known to have.
+    pub(super) acknowledged: Version,
+    /// The highest such version that it may have.
+    pub(super) sent: Version,
+}
+
+impl Unreachable {
+    /// Adds a member, unless the log could not keep its run anyway.
+    pub(super) fn add(&mut self, absent: Absent) {
+        if self.0.len() < ReplicaLog::MAX_ENDED_RUNS {
+            self.0.entry(absent.id.run).or_insert(absent);
+        }
+    }
+
+    /// Removes a member that has returned, and any member that had its address. Returns the former.
+    pub(super) fn note_up(&mut self, id: &Identity) -> Option<Absent> {
+        let returned = self.0.remove(&id.run);
+        self.0.retain(|_, absent| absent.id.addr != id.addr);
+        returned
+    }
+
+    /// Removes the members that have been unreachable for `longest`.
+    pub(in super::super) fn expire(&mut self, longest: Duration, now: Timestamp) {
+        self.0.retain(|_, absent| now.saturating_since(absent.since) < longest);
+    }
+
+    pub(super) fn contains(&self, run: RunId) -> bool {
+        self.0.contains_key(&run)
+    }
+
+    /// Returns the run of each member, and since when it is unreachable.
+    pub(in super::super) fn runs(&self) -> impl Iterator<Item = (RunId, Timestamp)> + '_ {
+        self.0.iter().map(|(run, absent)| (*run, absent.since))
+    }
+
+    /// Returns the versions of this node's own run that the members are known to have. Leaves out those that certainly
+    /// lack the version `dropped`, because they cannot catch up by cells anyway.
+    pub(super) fn acknowledged(&self, dropped: Version) -> impl Iterator<Item = Version> + '_ {
+        self.0.values().filter(move |absent| absent.sent >= dropped).map(|absent| absent.acknowledged)
+    }
+
+    /// Returns the list for a newcomer. Earlier releases pass it to SWIM, which agrees that these members are down.
+    /// SWIM ignores the incarnation of such a member, so that field carries [`Absent::is_missing`].
+    pub(super) fn updates(&self) -> impl Iterator<Item = MemberUpdate> + '_ {
+        self.0.values().map(|absent| MemberUpdate::new(absent.id.clone(), absent.is_missing.into(), foca::State::Down))
+    }
+}
