@@ -52,6 +52,8 @@ pub struct Cluster {
     pub regions: (usize, Duration),
     /// A node, and the delay that is added between it and all others.
     pub distant: Option<(usize, Duration)>,
+    /// The first of these nodes cannot open a stream to the second one.
+    pub blocked_streams: Option<(usize, usize)>,
     /// Bandwidth of a stream, in bytes per second.
     pub stream_bandwidth: f64,
     /// Whether to print each event.
@@ -178,6 +180,7 @@ impl Cluster {
             cuts: Vec::new(),
             regions: (1, Duration::ZERO),
             distant: None,
+            blocked_streams: None,
             stream_bandwidth: 100e6,
             trace: false,
             quota,

@@ -195,6 +195,7 @@ impl Cluster {
             SimEvent::Connect { from, to } => {
                 if self.is_cut(from.node, to)
                     || self.is_cut(to, from.node)
+                    || self.blocked_streams == Some((from.node, to))
                     || self.nodes[from.node].generation != from.generation
                 {
                     return self.schedule(self.now + CONNECT_TIMEOUT, SimEvent::Closed(from));

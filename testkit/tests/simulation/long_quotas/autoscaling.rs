@@ -81,6 +81,7 @@ fn peer_that_loads_in_mid_exchange_spreads_no_old_count() {
         let mut service = busy(seed, 3, 2);
         service.scale_up(&[None, None], 0..KEYS);
         let files = service.close(&[3, 4]);
+        service.run(secs(1));
         // The resets are the first refunds. Half of the seeds make them in a run that neither file lists.
         service.next_address = 5;
         let node = if seed % 2 == 0 { 0 } else { service.add_node() };
@@ -90,7 +91,8 @@ fn peer_that_loads_in_mid_exchange_spreads_no_old_count() {
         }
         service.run(secs(60));
 
-        let (near, far, now, healing) = (7, 11, service.cluster.now, millis(300 + seed / 2 % 20 * 120));
+        let (near, far, now, healing) = (7, 11, service.cluster.now, millis(500 + seed / 2 % 20 * 50));
+        service.cluster.blocked_streams = Some((near, far));
         service.cluster.distant = Some((far, millis(120)));
         for (node, until) in [(near, healing), (far, secs(4))] {
             service.cluster.cuts.push(Cut {
