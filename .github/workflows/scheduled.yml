@@ -19,7 +19,8 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo sim --locked
+      # Each day has its own seeds. A failure prints the seed that repeats it.
+      - run: PEERLIMIT_FIRST_SEED=$(date +%Y%m%d)000 cargo sim --locked
         env:
           PEERLIMIT_SEEDS: 1000
 

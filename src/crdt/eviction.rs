@@ -177,55 +177,36 @@ impl ReplicaLog {
         self.runs.get(run)?.dropped
     }
 
-    /// Removes runs that have ended: all except this node's own run and those for which `may_be_alive` holds. Returns
+    /// Removes runs that have ended: those other than this node's own for which `may_be_alive` does not hold. Returns
     /// those of which the log has received updates.
     ///
-    /// An ended run stays while it has cells, and until its last update has expired. Otherwise peers would send its
-    /// cells again. But at most [`MAX_ENDED_RUNS`](Self::MAX_ENDED_RUNS) stay, and they never take the room of members.
-    pub fn forget_runs(&mut self, now: Timestamp, may_be_alive: impl Fn(RunId) -> bool) -> Vec<RunId> {
-        let ended = self.runs.iter().filter(|(id, _)| *id != self.own && !may_be_alive(*id));
-        let mut ended: Vec<_> = ended.map(|(id, run)| (run.updated, id)).collect();
-        ended.sort_unstable();
-        let (surplus, mut forgotten) = (self.surplus_among(ended.len()), Vec::new());
-        for (rank, (_, id)) in ended.into_iter().enumerate() {
-            if rank < surplus || !(self.has_cells_of(id) || self.is_recent(id, now)) {
-                forgotten.extend(self.forget_run(id).then_some(id));
-            }
+    /// A run is *settled* once it has no cells, and its last update has expired. Of these, the `kept` runs that ended
+    /// last stay. Their floors show a log that lacks the forgotten ones that it is behind. Other runs are removed only
+    /// beyond [`MAX_ENDED_RUNS`](Self::MAX_ENDED_RUNS), or if they would take the room of members.
+    pub fn forget_runs(&mut self, now: Timestamp, kept: usize, may_be_alive: impl Fn(RunId) -> bool) -> Vec<RunId> {
+        /// Entries that are kept free for members that join before the next call.
+        const SPARE: usize = 64;
+        let (mut ended, mut idle) = (Vec::new(), Vec::new());
+        for (id, run) in self.runs.iter().filter(|(id, _)| *id != self.own && !may_be_alive(*id)) {
+            let is_unsettled = !run.order.is_empty() || run.updated.is_some_and(|at| !self.is_expired(at, now));
+            // No node is in sync with a run after its end, so this time is nearly the same on all nodes.
+            let end = run.in_sync.max(run.updated);
+            if run.has_updates() { ended.push((is_unsettled, end, id)) } else { idle.push(id) }
         }
-        forgotten
-    }
-
-    /// Like [`forget_runs`](Self::forget_runs), but keeps as many of the runs with updates as there is room for. Those
-    /// with the lowest `rank` are removed first, and recent ones last.
-    pub fn forget_surplus_runs<R: Ord>(
-        &mut self,
-        now: Timestamp,
-        may_be_alive: impl Fn(RunId) -> bool,
-        rank: impl Fn(RunId) -> R,
-    ) -> Vec<RunId> {
-        let ended = self.runs.iter().map(|(id, _)| id).filter(|id| *id != self.own && !may_be_alive(*id));
-        let (mut ended, idle): (Vec<_>, Vec<_>) = ended.partition(|id| self.has_updates_of(*id));
         idle.into_iter().for_each(|id| self.runs.remove(id));
-        let surplus = self.surplus_among(ended.len());
+        let room = self.limits.max_runs.saturating_sub(self.runs.len() - ended.len() + SPARE);
+        let settled = ended.iter().filter(|(is_unsettled, ..)| !is_unsettled).count();
+        let beyond_room = ended.len().saturating_sub(room.min(Self::MAX_ENDED_RUNS));
+        let surplus = settled.saturating_sub(kept).max(beyond_room);
         if surplus == 0 {
             return Vec::new();
         }
-        ended.sort_by_cached_key(|id| (self.is_recent(*id, now), rank(*id)));
-        // A log that lacks the forgotten runs also lacks the next one. Its floor shows that log that it is behind.
-        if let Some(next) = ended.get(surplus) {
+        ended.sort_unstable();
+        // If no settled run stays, the next one needs a floor.
+        if let Some((.., next)) = ended.get(surplus).filter(|_| beyond_room != 0) {
             while self.drop_first(*next) {}
         }
-        ended.truncate(surplus);
-        ended.retain(|id| self.forget_run(*id));
-        ended
-    }
-
-    /// Returns how many of the ended runs do not fit.
-    fn surplus_among(&self, ended: usize) -> usize {
-        /// Entries that are kept free for members that join before the next call.
-        const SPARE: usize = 64;
-        let room = self.limits.max_runs.saturating_sub(self.runs.len() - ended + SPARE);
-        ended.saturating_sub(room.min(Self::MAX_ENDED_RUNS))
+        ended.into_iter().take(surplus).map(|(.., id)| id).filter(|id| self.forget_run(*id)).collect()
     }
 
     /// Returns whether the last update of a run has not expired yet.
@@ -233,19 +214,15 @@ impl ReplicaLog {
         self.runs.get(run).and_then(|run| run.updated).is_some_and(|at| !self.is_expired(at, now))
     }
 
-    fn has_updates_of(&self, run: RunId) -> bool {
-        self.had_cells_of(run) || self.version_of(run) != Version::NONE
-    }
-
     /// Removes a peer's run with all its cells. Returns whether the log had received updates of it.
     pub fn forget_run(&mut self, run: RunId) -> bool {
         debug_assert!(run != self.own, "a log never forgets its own run");
-        let had_updates = self.has_updates_of(run);
+        let had_updates = self.runs.get(run).is_some_and(Run::has_updates);
         while self.drop_first(run) {}
         self.runs.remove(run);
         had_updates
     }
 
-    /// Maximum number of ended runs that the log keeps.
-    pub const MAX_ENDED_RUNS: usize = 256;
+    /// Maximum number of ended runs. Each may need an entry in every batch of records.
+    pub const MAX_ENDED_RUNS: usize = 768;
 }

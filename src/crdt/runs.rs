@@ -77,6 +77,11 @@ impl Run {
         self.in_sync.is_some() && self.dropped.max(self.retired).is_none_or(|dropped| epoch > dropped)
     }
 
+    /// Returns whether the levels may contain an update of the run.
+    pub(super) fn has_updates(&self) -> bool {
+        self.updated.is_some() || self.held.upto() != Version::NONE
+    }
+
     pub(super) fn note_dropped(&mut self, epoch: Option<Epoch>) {
         self.dropped = self.dropped.max(epoch);
     }

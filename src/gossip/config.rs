@@ -49,7 +49,12 @@ pub struct EngineConfig {
     pub snapshot_state: SnapshotState,
     /// Whether the members save snapshots. In a new cluster, this node then waits for those of its peers.
     pub expects_snapshots: bool,
+    /// The number of ended runs that the log keeps after their cells have expired.
+    pub kept_runs: usize,
 }
+
+/// How long an exchange may go without progress.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum size of a node's state.
 #[derive(Clone, Copy, Debug)]
@@ -154,6 +159,9 @@ impl EngineConfig {
     /// The default of `key_ttl`.
     pub const DEFAULT_KEY_TTL: Duration = Duration::from_secs(600);
 
+    /// The default of `kept_runs`.
+    pub const KEPT_RUNS: usize = 256;
+
     /// Divides a memory budget, in bytes.
     ///
     /// Buckets get 72 %, because they hold the long-term state. Cells get 14 %: they are needed only until all members
@@ -185,6 +193,7 @@ impl EngineConfig {
             limits: Limits { max_keys: 1 << 20, max_cells: 1 << 24 },
             snapshot_state: SnapshotState::default(),
             expects_snapshots: false,
+            kept_runs: Self::KEPT_RUNS,
         }
     }
 

@@ -34,7 +34,7 @@ pub mod wire;
 #[cfg(test)]
 mod tests;
 
-pub use config::{EngineConfig, Limits, Pace, Preset, Summing};
+pub use config::{EngineConfig, Limits, Pace, Preset, STALL_TIMEOUT, Summing};
 pub use engine::Engine;
 pub use exact::{InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StrictCallers, Ticket, WhenSilent};
 pub use exchanges::{StreamCommand, StreamId};
@@ -50,5 +50,5 @@ pub use refusals::Refusals;
 pub use replica::{LogEntry, UnmatchedKind};
 pub use restoration::Restoration;
 pub use seal::{Sealing, SecretError, Secrets};
-pub use state_exchange::{FIRST_FRAME_TIMEOUT, MAX_DURATION, STALL_TIMEOUT};
+pub use state_exchange::{FIRST_FRAME_TIMEOUT, MAX_DURATION};
 pub use stats::{Drops, Evictions, ExactStatus, Stats};

@@ -51,6 +51,8 @@ rare_paths! {
     RunForgottenByPeer,
     /// A peer that is ahead sends all levels while another one does.
     SecondLoadRefused,
+    /// A load changes the levels between a report and the records that it describes.
+    StaleReport,
     /// Two nodes cannot add up their counts.
     PartialMerge,
     /// A peer lacks dropped cells, and gets all levels instead.

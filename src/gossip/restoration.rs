@@ -72,8 +72,6 @@ impl Restoration {
             PeerLog::new(Report::new(of.held_runs(now).collect(), Some(summary)), now)
         };
         let (mut theirs, mut ours) = (describe(other, own), describe(own, other));
-        own.lineage.keeps_runs = true;
-        other.lineage.keeps_runs = true;
         own.compare(&mut theirs, |_| false, now);
         other.compare(&mut ours, |_| false, now);
         let runs: Vec<RunId> = other.log().versions().map(|(run, _)| run).collect();

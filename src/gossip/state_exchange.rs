@@ -12,15 +12,14 @@ use crate::{
 };
 
 use super::{
-    lineage::Report,
+    config::STALL_TIMEOUT,
+    lineage::{EndedRuns, Report},
     replica::{PeerLog, Replica},
     seal::Channel,
-    transfer::Transfer,
-    wire::{Covered, HeldRun, MAX_RUNS, MemberUpdate, RecordBatch, ScopeInfo, SyncMessage},
+    transfer::{Transfer, take_front},
+    wire::{Covered, HeldRun, MAX_MEMBERS_SENT, MAX_RUNS, MemberUpdate, RecordBatch, ScopeInfo, Summary, SyncMessage},
 };
 
-/// How long an exchange may go without progress.
-pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a peer may take to identify itself after it opened a stream. A member identifies itself as soon as it is
 /// connected.
 pub const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,7 +69,9 @@ pub(super) struct Exchange {
     /// The number of keys whose counts could not be added up.
     pub(super) partial_keys: u64,
     /// Whether one of the two nodes has left out records that the other one lacks.
-    is_shortened: bool,
+    pub(super) is_shortened: bool,
+    /// Whether the peer's records would answer a report that no longer describes this node.
+    pub(super) has_stale_report: bool,
     /// The member at the other end. `None` until its first message has arrived.
     peer: Option<RunId>,
     began: Timestamp,
@@ -78,28 +79,40 @@ pub(super) struct Exchange {
     active: Timestamp,
     /// The number of records sent and received.
     records: usize,
-    /// When this node sent its `Versions`; `None` until then.
-    versions_sent: Option<Timestamp>,
+    /// The ended runs that both nodes have, or that this node has offered to omit.
+    ended: Option<EndedRuns>,
+    /// `None` until this node has sent its `Versions`.
+    reported: Option<Reported>,
     /// What the peer has reported about its log; `None` until its `Versions` have arrived.
     theirs: Option<PeerLog>,
     sending: Sending,
     received_all: bool,
 }
 
+/// The state of this node when it sent its `Versions`.
+#[derive(Clone, Copy, Debug)]
+struct Reported {
+    at: Timestamp,
+    /// See [`Replica::loads`].
+    loads: u64,
+    /// Whether this node had nothing to send. It may have had parts of transfers, which no report describes.
+    had_nothing: bool,
+}
+
 enum Sending {
     /// The peer's `Versions` have not arrived yet. If the peer has asked for the whole state, this holds the members.
     Waiting(Option<Vec<MemberUpdate>>),
     Transfer(Box<Transfer>),
-    /// The peer needs no records, or must not get them, so only `Done` is left to send.
-    Nothing,
+    /// The peer needs no records, or must not get them. It gets only these members.
+    NoRecords(Vec<MemberUpdate>),
     Done,
 }
 
 /// The engine's next action after a message from the peer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Answer with [`Exchange::versions`].
-    SendVersions,
+    /// Answer with [`Exchange::versions`]. Holds the hash of the peer's ended runs, if it has sent one.
+    SendVersions(Option<u64>),
     /// The peer's versions have arrived. Call [`Exchange::plan`].
     Plan,
     /// Add these members, if this node is still joining.
@@ -122,11 +135,13 @@ impl Exchange {
             channel: Channel::default(),
             partial_keys: 0,
             is_shortened: false,
+            has_stale_report: false,
             peer: None,
             began: now,
             active: now,
             records: 0,
-            versions_sent: None,
+            ended: None,
+            reported: None,
             theirs: None,
             sending: Sending::Waiting(None),
             received_all: false,
@@ -209,14 +224,21 @@ impl Exchange {
     ) -> Option<Step> {
         self.active = now;
         let (opened_here, is_receiving) = (self.is_opened_here(), self.theirs.is_some() && !self.received_all);
-        let step = match (message, self.versions_sent) {
-            (SyncMessage::Start, None) if !opened_here => Step::SendVersions,
+        let step = match (message, self.reported.map(|reported| reported.at)) {
+            (SyncMessage::Start, None) if !opened_here => Step::SendVersions(None),
+            (SyncMessage::StartWith(check), None) if !opened_here => Step::SendVersions(Some(check)),
             (SyncMessage::Join, None) if !opened_here => {
                 self.sending = Sending::Waiting(Some(members()));
-                Step::SendVersions
+                Step::SendVersions(None)
             }
             (SyncMessage::Members(members), _) if opened_here && !self.received_all => Step::LearnMembers(members),
             (SyncMessage::Versions(held, summary), sent) if self.theirs.is_none() && opened_here == sent.is_none() => {
+                self.ended.take_if(|_| !summary.is_some_and(|summary| summary.omits_ended));
+                let held = match &self.ended {
+                    Some(ended) => ended.complete(held),
+                    None if summary.is_some_and(|summary| summary.omits_ended) => return None,
+                    None => held,
+                };
                 self.theirs = Some(PeerLog::new(Report::new(held, summary), now));
                 Step::Plan
             }
@@ -242,6 +264,25 @@ impl Exchange {
         Some(step)
     }
 
+    /// Returns the first message of an exchange that asks only for what this node lacks.
+    pub(super) fn start(&mut self, ended: Option<EndedRuns>) -> SyncMessage {
+        self.ended = ended;
+        self.ended.as_ref().map_or(SyncMessage::Start, |ended| SyncMessage::StartWith(ended.check()))
+    }
+
+    /// Records the ended runs that the peer has too.
+    pub(super) fn agree_on(&mut self, ended: Option<EndedRuns>) {
+        self.ended = ended;
+    }
+
+    /// Checks whether a load has changed this node's levels since its `Versions`, once those of the peer have arrived.
+    /// Returns whether the exchange must end, because the peer would judge the new levels by the old report.
+    pub(super) fn check_report(&mut self, replica: &Replica) -> bool {
+        let stale = self.reported.filter(|reported| reported.loads != replica.loads);
+        self.has_stale_report = stale.is_some();
+        stale.is_some_and(|reported| !reported.had_nothing)
+    }
+
     /// Records which runs are members, once the peer's versions have arrived.
     pub(super) fn note_members(&mut self, members: impl Iterator<Item = RunId>) {
         if let Some(peer) = &mut self.theirs {
@@ -257,7 +298,7 @@ impl Exchange {
         is_loading: bool,
         now: Timestamp,
     ) -> SyncMessage {
-        self.versions_sent = Some(now);
+        self.reported = Some(Reported { at: now, loads: replica.loads, had_nothing: replica.lineage.has_nothing() });
         let log = replica.log();
         // A node of the release 6bbf910 sends only the levels of keys whose cells the peer lacks.
         let hides_versions = matches!(self.purpose, Purpose::Fetch(_))
@@ -265,15 +306,16 @@ impl Exchange {
         // Leave out an ended run that is only just arriving. The peer would conclude that this node has missed its start.
         let is_listed = |run, version| version != Version::NONE || is_peer(run) || log.in_sync(run).is_some();
         let is_sent = |held: &HeldRun| held.run == log.own() || (!hides_versions && is_listed(held.run, held.version));
-        let held = replica.held_runs(now).filter(is_sent).take(MAX_RUNS);
+        let mut held = replica.held_runs(now).filter(is_sent).take(MAX_RUNS).collect();
+        let omits_ended = self.ended.as_ref().is_some_and(|ended| ended.omit_from(&mut held));
         self.is_shortened |= is_loading;
-        SyncMessage::Versions(held.collect(), Some(replica.summary(is_loading, now)))
+        SyncMessage::Versions(held, Some(Summary { omits_ended, ..replica.summary(is_loading, now) }))
     }
 
     /// Sends no levels and no cells in this exchange, instead of a [plan](Self::plan). If `replaces` is set, the
     /// peer's levels replace those of this node.
     pub(super) fn withhold(&mut self, replaces: bool) {
-        (self.sending, self.is_shortened) = (Sending::Nothing, true);
+        (self.sending, self.is_shortened) = (Sending::NoRecords(Vec::new()), true);
         self.theirs.iter_mut().for_each(|peer| peer.replaces = replaces);
     }
 
@@ -282,9 +324,13 @@ impl Exchange {
     pub(super) fn plan(&mut self, replica: &Replica, hot_since: Timestamp, ended: &[RunId], is_leaving: bool) {
         let (Some(peer), Sending::Waiting(members)) = (&self.theirs, &mut self.sending) else { return };
         let is_busy = peer.report.summary().is_some_and(|summary| summary.is_loading);
-        self.sending = if is_busy && members.is_none() && !is_leaving {
+        // A peer that has nothing asks one member for all counts. It would refuse those of a second one.
+        let is_about_to_ask = peer.is_empty && self.purpose != Purpose::Answer;
+        let has_nothing = self.reported.map_or_else(|| replica.lineage.has_nothing(), |reported| reported.had_nothing);
+        let is_withheld = (is_busy && members.is_none()) || is_about_to_ask || has_nothing;
+        self.sending = if is_withheld && !is_leaving {
             self.is_shortened = true;
-            Sending::Nothing
+            Sending::NoRecords(members.take().unwrap_or_default())
         } else {
             Sending::Transfer(Box::new(Transfer::new(replica, peer, members.take(), hot_since, ended)))
         };
@@ -296,7 +342,8 @@ impl Exchange {
         let received = self.theirs.as_ref()?.received;
         let message = match &mut self.sending {
             Sending::Transfer(transfer) => transfer.next(replica, now.saturating_since(received), now),
-            Sending::Nothing => SyncMessage::Done(Vec::new()),
+            Sending::NoRecords(members) if members.is_empty() => SyncMessage::Done(Vec::new()),
+            Sending::NoRecords(members) => SyncMessage::Members(take_front(members, MAX_MEMBERS_SENT)),
             Sending::Waiting(_) | Sending::Done => return None,
         };
         self.active = now;

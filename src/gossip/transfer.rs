@@ -75,13 +75,7 @@ impl Transfer {
         let (reads_notes, is_compared) = (peer.report.summary().is_some(), peer.comparison.is_some());
         let recipient = Recipient { is_newcomer: members.is_some(), reads_notes, is_compared };
         let theirs: BTreeMap<_, _> = peer.versions().collect();
-        // The version vector does not show that a peer lacks the permits of runs that this node has forgotten.
-        let histories =
-            replica.lineage.history_from().zip(peer.report.summary().and_then(|summary| summary.history_from));
-        let needs_levels = recipient.is_newcomer
-            || (is_compared && replica.has_replaced_beyond(theirs.iter().map(|(run, version)| (*run, *version))))
-            || histories.is_some_and(|(own, theirs)| own < theirs)
-            || peer.report.summary().is_some_and(|summary| !summary.origin.includes(&replica.lineage.origin()));
+        let needs_levels = recipient.is_newcomer || peer.was_ahead().unwrap_or_else(|| replica.may_be_ahead_of(peer));
         let describes =
             peer.report.summary().is_some_and(|summary| needs_levels || summary.scopes_check != replica.scopes_check());
         let mut hot = replica.log().hot_keys(hot_since, HOT_KEYS);
@@ -249,6 +243,6 @@ impl Writer<'_> {
     }
 }
 
-fn take_front<T>(list: &mut Vec<T>, most: usize) -> Vec<T> {
+pub(super) fn take_front<T>(list: &mut Vec<T>, most: usize) -> Vec<T> {
     list.drain(..list.len().min(most)).collect()
 }

@@ -264,7 +264,7 @@ fn expired_cells_are_dropped_once_all_members_are_in_sync() {
     assert_eq!(log.sweep(later, 1_000).dropped, 0);
     log.set_horizon(later);
     assert_eq!(log.sweep(later, 1_000).dropped, 48, "the bucket is not full, but it holds the count");
-    log.forget_runs(later, |_| false);
+    log.forget_runs(later, 0, |_| false);
     assert_eq!((log.cells(), log.runs()), (0, 1));
 }
 
@@ -303,15 +303,29 @@ fn full_log_drops_the_oldest_cells_of_any_run() {
 
 #[test]
 fn ended_runs_never_take_the_room_of_new_ones() {
-    let mut log = ReplicaLog::new(run(1), LogLimits { max_runs: 400, ..NO_LIMITS }, TTL, salt());
+    let mut log = ReplicaLog::new(run(1), LogLimits { max_runs: 1_000, ..NO_LIMITS }, TTL, salt());
     for id in 2..2_000 {
         let applied = log.apply_delta(run(id), &delta(id, 0, 2, 1), Timestamp::from_millis(id));
         assert_eq!(applied.map(|new| new.recent), Some(2), "run {id}");
-        log.forget_runs(at(2), |alive| alive == run(id));
+        log.forget_runs(at(2), 0, |alive| alive == run(id));
     }
     assert_eq!(log.runs(), ReplicaLog::MAX_ENDED_RUNS + 2);
     assert!(log.has_cells_of(run(1_998)) && !log.has_cells_of(run(2)));
     check(&log, (0..2_000).map(key));
+}
+
+#[test]
+fn runs_that_ended_last_stay_whenever_they_started() {
+    let mut log = log(1);
+    for id in 2..20 {
+        log.apply_delta(run(id), &delta(id, 0, 2, 1), at(id));
+        // Run 2 has the oldest update, and outlives all others.
+        log.note_in_sync(run(id), Version::NONE, at(if id == 2 { 30 } else { id }));
+    }
+    assert_eq!(log.forget_runs(at(30), 3, |_| false), [], "runs with cells stay");
+    log.sweep(at(500), 1_000);
+    assert_eq!(log.forget_runs(at(500), 3, |_| false).len(), 15);
+    assert_eq!(log.versions().map(|(id, _)| id).collect::<Vec<_>>(), [1, 2, 18, 19].map(run));
 }
 
 #[test]
@@ -354,7 +368,7 @@ fn sweep_works_while_the_log_changes() {
     let mut rounds = 0;
     while log.sweep(at(200), 3).more {
         // This may remove the run that the sweep's cursor points to. The sweep must still finish.
-        log.forget_runs(at(500), |_| false);
+        log.forget_runs(at(500), 0, |_| false);
         rounds += 1;
         assert!(rounds < 100, "the sweep never ends");
     }
@@ -376,14 +390,14 @@ fn published_cell_survives_the_next_sweep() {
 #[test]
 fn run_without_cells_is_forgotten() {
     let mut log = aged();
-    log.forget_runs(at(500), |_| false);
+    log.forget_runs(at(500), 0, |_| false);
     assert_eq!(log.versions().count(), 3, "runs with cells stay");
     log.sweep(at(500), 1_000);
     assert_eq!(log.cells(), 0);
-    log.forget_runs(at(500), |id| id == run(3));
+    log.forget_runs(at(500), 0, |id| id == run(3));
     assert_eq!(log.versions().map(|(id, _)| id).collect::<Vec<_>>(), [run(1), run(3)]);
     assert_eq!(log.version_of(run(2)), Version::NONE);
-    log.forget_runs(at(500), |_| false);
+    log.forget_runs(at(500), 0, |_| false);
     assert_eq!(log.versions().map(|(id, _)| id).collect::<Vec<_>>(), [run(1)]);
     // The log never forgets its own run, so the next version is 11, not 1.
     assert_eq!(log.publish(key(1), 1, at(501)).version, version(11));

@@ -31,9 +31,8 @@ impl Engine {
         next
     }
 
-    /// Returns the entries of the log that belong to no key. From the first call on, the cluster keeps ended runs.
+    /// Returns the entries of the log that belong to no key.
     pub fn outline_to_save(&mut self, now: Timestamp) -> Vec<LogEntry> {
-        self.core.replica.lineage.keeps_runs = true;
         self.core.replica.collect_own_refunds(now);
         self.core.replica.outline(now)
     }

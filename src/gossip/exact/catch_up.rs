@@ -121,7 +121,9 @@ impl ExactScopes<'_> {
 
     /// Returns whether a member may have restored updates that this node lacks, and that its reports do not mention.
     fn may_have_restored_more(&self, addr: SocketAddr, now: Timestamp) -> bool {
-        self.core.replica.awaits_snapshots(now)
+        let is_ended = |run| run != self.core.config.run && !self.core.roster.may_be_alive(run);
+        (self.core.config.expects_snapshots || self.core.replica.log().versions().any(|(run, _)| is_ended(run)))
+            && self.core.replica.awaits_snapshots(now)
             && self.core.replica.lineage.has_young_history(now)
             && self.core.roster.peers.values().any(|peer| peer.addr == addr && !peer.has_synced)
     }

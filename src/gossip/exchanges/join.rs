@@ -7,6 +7,7 @@ use crate::{
     crdt::RunId,
     gossip::{
         Origin,
+        lineage::Report,
         outbox::Event,
         peer::Peer,
         phase::Phase,
@@ -21,6 +22,22 @@ impl Exchanges<'_> {
     /// How long a newcomer waits for an established member to appear. If none appears, the newcomer assumes that the
     /// whole cluster is new.
     const ESTABLISHED_MEMBER_WAIT: Duration = Duration::from_millis(500);
+
+    /// Returns what a joining node asks a peer for, or `None` if it waits for an established member.
+    pub(super) fn purpose_of_join(&self, is_established: bool, now: Timestamp) -> Option<Purpose> {
+        let replica = &self.core.replica;
+        if !is_established && self.core.config.expects_snapshots {
+            // The snapshot of another newcomer may be long outdated.
+            if !self.is_cluster_new(now) {
+                return None;
+            }
+            // A peer that is ahead sends its levels anyway.
+            if self.state.has_fetched && replica.lineage.origin().snapshots().is_empty() {
+                return Some(Purpose::Compare);
+            }
+        }
+        Some(Purpose::Join { is_established })
+    }
 
     /// Records the members that the host lists as down, and removes them from the list.
     pub(super) fn inherit_unreachable(&mut self, now: Timestamp, id: StreamId, members: &mut Vec<MemberUpdate>) {
@@ -65,7 +82,14 @@ impl Exchanges<'_> {
         if let Phase::Joining { setbacks, .. } = &mut self.core.phase {
             *setbacks += u32::from(exchange.has_records());
         }
-        self.state.due = now.saturating_add(Self::RETRY_DELAY);
+        let report = exchange.peer_log().filter(|_| exchange.is_over()).map(|peer| &peer.report);
+        let has_all_counts = report.and_then(Report::coverage).is_some_and(|coverage| coverage.has_all_counts);
+        self.state.has_fetched |= exchange.asks_for_levels() && has_all_counts && !self.core.replica.lineage.is_empty();
+        // The next peer need not wait, but the same one must not be asked again and again.
+        let has_next_peer = exchange.is_over()
+            && self.is_cluster_new(now)
+            && self.core.roster.peers.values().any(|peer| peer.restored.is_none() && self.may_have_snapshots(peer));
+        self.state.due = if has_next_peer { now } else { now.saturating_add(Self::RETRY_DELAY) };
         None
     }
 

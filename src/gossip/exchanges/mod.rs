@@ -27,6 +27,7 @@ use crate::{
 use super::{
     Limits, RarePath,
     core::Core,
+    lineage::EndedRuns,
     peer::Peer,
     phase::Phase,
     publish::{PublishState, Publisher},
@@ -80,6 +81,8 @@ pub(super) struct ExchangeState {
     /// The earliest time of the next warning about a partial merge.
     next_warning: Timestamp,
     fetch: Option<Fetch>,
+    /// Whether this node has fetched all counts of a peer during its join.
+    has_fetched: bool,
 }
 
 /// The state of anti-entropy, and what it borrows.
@@ -101,6 +104,7 @@ impl ExchangeState {
             last_completed: now,
             next_warning: now,
             fetch: None,
+            has_fetched: false,
         }
     }
 
@@ -162,7 +166,7 @@ impl Exchanges<'_> {
     pub(super) fn open_for_handover(&mut self, addr: SocketAddr, now: Timestamp) -> StreamId {
         let id = self.state.add(Purpose::Handover, now);
         self.state.commands.push_back(StreamCommand::Open(id, addr));
-        self.send_sync(id, &SyncMessage::Start);
+        self.send_start(now, id);
         id
     }
 
@@ -190,18 +194,27 @@ impl Exchanges<'_> {
         let Some(best) = peers.iter().map(rank).max() else { return };
         let candidates: Vec<_> = peers.iter().filter(|peer| rank(*peer) == best).collect();
         let (&run, &Peer { addr, .. }) = candidates[self.core.rng.random_range(0..candidates.len())];
-        self.state.failures.target = Some(run);
-        let (purpose, request) = if is_joining {
-            (Purpose::Join { is_established: best.0 }, SyncMessage::Join)
-        } else if let Some(fetch) = fetch {
-            (fetch.begin(), SyncMessage::Join)
-        } else {
-            (Purpose::Compare, SyncMessage::Start)
+        let purpose = match fetch {
+            _ if is_joining => self.purpose_of_join(best.0, now),
+            Some(fetch) => Some(fetch.begin()),
+            None => Some(Purpose::Compare),
         };
-        self.state.fetch = None;
+        let Some(purpose) = purpose else { return self.state.due = now.saturating_add(Self::RETRY_DELAY) };
+        (self.state.failures.target, self.state.fetch) = (Some(run), None);
         let id = self.state.add(purpose, now);
         self.state.commands.push_back(StreamCommand::Open(id, addr));
-        self.send_sync(id, &request);
+        if purpose == Purpose::Compare { self.send_start(now, id) } else { self.send_sync(id, &SyncMessage::Join) }
+    }
+
+    fn ended_runs(&self, now: Timestamp) -> Option<EndedRuns> {
+        let is_member = |run| run == self.core.config.run || self.core.roster.peers.contains_key(&run);
+        EndedRuns::of(self.core.replica.held_runs(now), is_member)
+    }
+
+    fn send_start(&mut self, now: Timestamp, id: StreamId) {
+        let ended = self.ended_runs(now);
+        let Some(start) = self.state.open.get_mut(&id).map(|exchange| exchange.start(ended)) else { return };
+        self.send_sync(id, &start);
     }
 
     fn handle_sync(
@@ -218,8 +231,16 @@ impl Exchanges<'_> {
         }
         let exchange = self.state.open.get_mut(&id)?;
         match exchange.handle(message, || self.core.roster.updates(), now) {
-            Some(Step::SendVersions) => self.send_versions(now, id),
+            Some(Step::SendVersions(check)) => {
+                let agreed = check.and_then(|check| self.ended_runs(now).filter(|ended| ended.check() == check));
+                self.state.open.get_mut(&id)?.agree_on(agreed);
+                self.send_versions(now, id);
+            }
             Some(Step::Plan) => {
+                if exchange.check_report(&self.core.replica) {
+                    RarePath::StaleReport.mark();
+                    return self.abort_exchange(now, id);
+                }
                 self.compare_logs(now, id, sender);
                 ended.extend(self.runs_with_stray_cells(id, sender));
                 let exchange = self.state.open.get_mut(&id)?;
@@ -281,11 +302,13 @@ impl Exchanges<'_> {
     ) -> Option<Outcome> {
         let is_loading = self.state.open.iter().any(|(other, exchange)| *other != id && exchange.is_load());
         let exchange = self.state.open.get_mut(&id)?;
-        let is_fetch = exchange.asks_for_levels();
+        let is_fetch = exchange.asks_for_levels() || (exchange.is_opened_here() && self.core.phase.is_joining());
+        let has_stale_report = exchange.has_stale_report;
         let peer = exchange.peer_log_mut()?;
         // A leaving peer has no later chance to deliver its cells, which precede its levels.
         let is_leaving = self.core.roster.peers.get(&sender).is_some_and(|peer| peer.is_leaving);
-        if self.core.replica.is_overtaken(peer, is_loading) && (peer.notes.sends_all_levels || !is_leaving) {
+        let is_overtaken = has_stale_report || self.core.replica.is_overtaken(peer, is_loading);
+        if is_overtaken && (peer.notes.sends_all_levels || !is_leaving) {
             RarePath::SecondLoadRefused.mark();
             return self.abort_exchange(now, id);
         }
@@ -327,8 +350,8 @@ impl Exchanges<'_> {
             self.state.next_warning = now.saturating_add(WARNING_GAP);
             tracing::warn!(
                 keys,
-                "this node and a peer missed more of each other's updates than their logs hold; keys that both used \
-                 keep only the higher count; raise max_memory, or after a restart see the guide on snapshots"
+                "this node and a peer cannot add up their counts, because no log has the updates that they missed; \
+                 some counts may be wrong; raise max_memory, or after a restart see the guide on snapshots"
             );
         }
     }

@@ -59,12 +59,17 @@ impl Exchanges<'_> {
 
     /// Updates this node's origin and history, once the peer has sent everything.
     pub(super) fn settle_origin(&mut self, now: Timestamp, id: StreamId, sender: RunId) {
-        let Some(log) = self.state.open.get_mut(&id).and_then(|exchange| exchange.peer_log_mut()) else { return };
+        let Some(exchange) = self.state.open.get_mut(&id) else { return };
+        let is_whole = !exchange.is_shortened;
+        let Some(log) = exchange.peer_log_mut() else { return };
         let started = self.core.roster.peers.get(&sender).map_or(u64::MAX, |peer| peer.started);
         if log.replaces && (log.notes.sends_all_levels || log.report.summary().is_none()) {
             self.core.replica.finish_replacing(log, now, &mut self.core.stats);
         }
         let is_merged = log.notes.sends_all_levels && !self.core.replica.is_outdated_by(log, started);
+        if is_merged || (is_whole && log.comparison.is_some()) {
+            self.core.replica.lineage.inherit_history(log.report.history_from());
+        }
         // The other members may lack what has arrived too.
         if (is_merged && self.core.replica.inherit_origin(log)) || log.is_load() {
             self.schedule_exchange(now);

@@ -4,6 +4,7 @@
 //! runs have started, which of them the log has forgotten, and where the levels come from. Together they are the node's
 //! [`Contents`]. A peer states its own in a [`Report`], and [`relate`] compares the two.
 
+mod ended;
 mod relation;
 mod report;
 
@@ -20,6 +21,7 @@ use super::{
     wire::{MAX_RUNS, Starts},
 };
 
+pub(super) use ended::EndedRuns;
 pub(super) use relation::{Contents, Relation, RunContents, may_be_forgotten, relate};
 pub(super) use report::Report;
 
@@ -33,8 +35,6 @@ pub(super) struct Lineage {
     starts: BTreeMap<RunId, u64>,
     /// See [`Coverage::forgotten`](super::wire::Coverage::forgotten).
     forgotten: Option<Starts>,
-    /// See [`Coverage::keeps_runs`](super::wire::Coverage::keeps_runs).
-    pub(super) keeps_runs: bool,
     /// See [`Summary::history_from`](super::wire::Summary::history_from).
     history_from: Option<u64>,
     /// Whether this node has restored a log, or has received all levels of a peer.
@@ -54,6 +54,7 @@ pub(super) struct Lineage {
     /// The end of the time after this node's start in which other nodes may return with their snapshots.
     young_until: Timestamp,
     key_ttl: Duration,
+    kept_runs: usize,
 }
 
 impl Lineage {
@@ -62,7 +63,6 @@ impl Lineage {
         Self {
             starts: BTreeMap::from([(config.run, config.started)]),
             forgotten: None,
-            keeps_runs: config.expects_snapshots,
             history_from: None,
             has_levels: false,
             has_lost_keys: false,
@@ -73,13 +73,13 @@ impl Lineage {
             started: (now, config.started),
             young_until: now.saturating_add(config.key_ttl).saturating_add(spreading),
             key_ttl: config.key_ttl,
+            kept_runs: config.kept_runs,
         }
     }
 
     /// Continues with the levels of the run `run`, whose engine has panicked. Its log is lost.
     pub(super) fn take_over(&mut self, former: &Self, run: RunId) {
         self.former_run = Some(run);
-        self.keeps_runs |= former.keeps_runs;
         self.inherit_forgotten(former.forgotten);
         self.note_forgotten(former.starts.values().copied());
     }
@@ -123,14 +123,26 @@ impl Lineage {
         self.snapshot_state.set_history_from(millis);
     }
 
+    /// Records that the levels contain all those of a peer with this history.
+    pub(super) fn inherit_history(&mut self, theirs: Option<u64>) {
+        if let Some((own, theirs)) = self.history_from.zip(theirs) {
+            self.set_history_from(own.min(theirs));
+        }
+    }
+
     /// Returns whether this node's history began within `key_ttl`. An older history then takes all its cells for new.
     pub(super) fn has_young_history(&self, now: Timestamp) -> bool {
         self.history_from.is_some_and(|history| self.age_of(history, now) < self.key_ttl)
     }
 
-    /// Returns whether this node is joining, and has no levels yet, neither from a snapshot nor from a peer.
+    /// Returns whether this node is joining, and has no levels yet that a log describes.
     pub(super) fn is_empty(&self) -> bool {
         self.history_from.is_none() && !self.has_levels
+    }
+
+    /// Returns whether this node has no counts that it could pass on, not even from a snapshot without a log.
+    pub(super) fn has_nothing(&self) -> bool {
+        self.is_empty() && self.origin().snapshots().is_empty()
     }
 
     /// Returns the snapshots without a log that the levels include.
@@ -181,11 +193,7 @@ impl Lineage {
 
     /// Removes the runs that have ended, once the log does not need them any more.
     pub(super) fn forget_runs(&mut self, log: &mut ReplicaLog, now: Timestamp, may_be_alive: impl Fn(RunId) -> bool) {
-        let forgotten = if self.keeps_runs {
-            log.forget_surplus_runs(now, &may_be_alive, |run| self.start_of(run))
-        } else {
-            log.forget_runs(now, &may_be_alive)
-        };
+        let forgotten = log.forget_runs(now, self.kept_runs, &may_be_alive);
         let starts: Vec<u64> = forgotten.into_iter().filter_map(|run| self.start_of(run)).collect();
         self.note_forgotten(starts);
         self.starts.retain(|run, _| log.knows(*run) || may_be_alive(*run));

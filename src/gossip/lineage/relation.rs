@@ -86,9 +86,28 @@ impl Contents {
     /// Returns whether these levels hide an update that `other` certainly lacks.
     fn hides_from(&self, other: &Self) -> bool {
         let is_lacked = |(run, of): (&RunId, &RunContents)| {
-            other.runs.get(run).and_then(|theirs| theirs.version).is_some_and(|version| version < of.floor)
+            other.version_of(*run, of.started).is_some_and(|version| version < of.floor)
         };
-        !other.origin.includes(&self.origin) || self.runs.iter().any(is_lacked)
+        self.runs.iter().any(is_lacked)
+            || self.forgotten.is_some_and(|forgotten| other.has_no_run_of(forgotten))
+            || !other.origin.includes(&self.origin)
+    }
+
+    /// Returns the version up to which the levels contain a run, if that is known.
+    fn version_of(&self, run: RunId, started: Option<u64>) -> Option<Version> {
+        match self.runs.get(&run) {
+            Some(listed) => listed.version,
+            None => started.filter(|started| !may_be_forgotten(*started, self.forgotten)).map(|_| Version::NONE),
+        }
+    }
+
+    /// Returns whether the levels certainly contain no run that has started in this range.
+    fn has_no_run_of(&self, starts: Starts) -> bool {
+        let is_outside = |run: &RunContents| {
+            run.version == Some(Version::NONE) || run.started.is_some_and(|at| !may_be_forgotten(at, Some(starts)))
+        };
+        self.forgotten.is_none_or(|own| own.last < starts.first || starts.last < own.first)
+            && self.runs.values().all(is_outside)
     }
 
     /// Returns whether all of these updates are from runs that began after the snapshots of `origin`, so that no update
@@ -98,3 +117,6 @@ impl Contents {
         self.origin.snapshots().is_empty() && self.forgotten.is_none() && self.runs.values().all(is_later)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,14 +1,13 @@
-//! The comparison of two logs, either of which may come from a snapshot.
-//!
-//! A restored node looks like one that was paused, except that its peers have not waited for it. A node is *behind* a
-//! peer if it has not reached the floor of one of the peer's runs (`crdt::saved`), and the peer is then *ahead*.
+//! What a node does with a peer's records, by the [`Relation`] of the two nodes.
 //!
 //! | this node is | it takes |
 //! |---|---|
-//! | neither | the peer's cells, as in any exchange |
-//! | only behind | all of the peer's levels, plus its own cells that the peer lacks, even if that is lower |
-//! | only ahead | the peer's cells, but not its levels |
-//! | both | the higher of the two sums, which is a partial merge |
+//! | the same | the peer's cells |
+//! | behind | all of the peer's levels, plus its own cells that the peer lacks, even if that is lower: a *load* |
+//! | ahead | the peer's cells, but not its levels |
+//! | diverged | the higher of the two sums, which is a partial merge |
+//!
+//! The relation comes from the peer's report. Both logs may drop cells during the exchange, which can only raise floors.
 
 use std::{collections::BTreeSet, mem};
 
@@ -18,7 +17,7 @@ use crate::{
     gossip::{
         RarePath, Stats,
         lineage::{Contents, Relation, RunContents, may_be_forgotten, relate},
-        wire::{Coverage, HeldRun, RecordBatch, Starts},
+        wire::{Coverage, Fidelity, HeldRun, RecordBatch, Starts},
     },
     table::Charge,
 };
@@ -32,8 +31,8 @@ use super::{
 /// The state of an exchange in which both version vectors list all runs that matter.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::gossip) struct Comparison {
-    /// Whether this node was ahead when the exchange began. The cells that restart later are those that all members have.
-    was_ahead: bool,
+    /// The relation by the two reports. The cells that restart later are those that all members have.
+    at_start: Relation,
     /// Whether this node had no levels then. It cannot tell which of two peers is ahead until it has the versions of
     /// one, so it loads from one at a time.
     was_empty: bool,
@@ -54,40 +53,29 @@ impl Replica {
         for held in peer.report.held() {
             held.started.into_iter().for_each(|started| self.lineage.note_start(held.run, started));
         }
-        self.lineage.keeps_runs |= peer.report.coverage().is_some_and(|coverage| coverage.keeps_runs);
+        peer.is_empty = peer.report.is_empty(&may_be_alive);
         let shares_keys = peer.report.summary().is_none_or(|of| of.digest_check == self.table.scopes().digest_check());
-        if !self.lineage.keeps_runs || !shares_keys {
+        if !shares_keys {
             return self.meet_other_history(peer, now);
         }
-        let is_known = relate(&self.contents(), &peer.contents()) != Relation::Unknown;
-        let Some(coverage) = peer.report.coverage().filter(|_| is_known) else {
+        let at_start = relate(&self.contents(), &peer.contents());
+        let Some(coverage) = peer.report.coverage().filter(|_| at_start != Relation::Unknown) else {
             return self.meet_unknown(peer, may_be_alive, now);
         };
         self.forget_runs_like(peer, coverage, &may_be_alive, now);
         self.list_lacked_runs(peer, coverage.forgotten, now);
-        if peer.report.is_empty(&may_be_alive) {
+        if peer.is_empty {
             // It may load from a node that has forgotten ended runs. Its levels then have their permits without cells.
             peer.runs.iter_mut().filter(|(run, _)| !may_be_alive(**run)).for_each(|(_, of)| of.age_secs = None);
         }
         // An empty node takes the peer's levels as they are.
         let was_empty = self.lineage.is_empty();
         if !was_empty {
-            for (&run, of) in &peer.runs {
-                // This node has certainly never had an update of the run, except for some after a gap.
-                if self.is_kept(of.started)
-                    && self.log.in_sync(run).is_none()
-                    && self.log.version_of(run) == Version::NONE
-                {
-                    let age = self.lineage.age_of(of.started.unwrap_or_default(), now);
-                    self.note_new_run(run, now.saturating_sub(age));
-                }
-            }
+            peer.runs.iter().for_each(|(run, of)| self.note_if_new(*run, of.started, now));
         }
         let theirs = peer.report.origin();
         self.lineage.knows_refunds |= self.lineage.origin().refunded_at.max(theirs.refunded_at) != 0;
-        let was_ahead = !theirs.includes(&self.lineage.origin())
-            || self.relate_by(peer, |run| self.log.floor_of(run), false).is_ahead();
-        peer.comparison = Some(Comparison { was_ahead, was_empty, loads: self.loads, is_load: false });
+        peer.comparison = Some(Comparison { at_start, was_empty, loads: self.loads, is_load: false });
     }
 
     /// Forgets the runs that the peer has forgotten. Its levels reflect all of them, and their cells here may be old.
@@ -108,9 +96,6 @@ impl Replica {
         RarePath::RunForgottenByPeer.mark();
         if known.is_empty() && self.lineage.history_from().is_none() {
             peer.unknown_overlap = Some(UnknownOverlap::ForgottenRuns);
-            tracing::warn!(
-                "the cluster has forgotten the nodes of the snapshot; updates that only it has cannot be added"
-            );
         }
         // The peer may still lack the last cells of a recent run.
         let expired: BTreeSet<RunId> =
@@ -196,10 +181,9 @@ impl Replica {
         } else {
             self.relate_by(peer, |run| self.log.dropped_version(run).min(self.log.version_of(run)), false)
         };
-        let has_other_origin = !self.lineage.origin().includes(&peer.report.origin());
         Relation::of(
-            by_floors.is_ahead() || comparison.was_ahead || comparison.loads != self.loads,
-            by_floors.is_behind() || peer.notes.lacks_replaced || has_other_origin,
+            by_floors.is_ahead() || comparison.at_start.is_ahead() || comparison.loads != self.loads,
+            by_floors.is_behind() || peer.notes.lacks_replaced || comparison.at_start.is_behind(),
         )
     }
 
@@ -231,6 +215,8 @@ impl Replica {
 
     /// Prepares for a batch of the peer. `is_loading` is set while all levels arrive in another exchange.
     pub(in crate::gossip) fn admit_batch(&mut self, peer: &mut PeerLog, batch: &RecordBatch, is_loading: bool) {
+        // Only a node that knows of refunds calls a level authoritative.
+        self.lineage.knows_refunds |= batch.keys().any(|(.., fidelity)| fidelity == Fidelity::Authoritative);
         // An empty node lists the keys too, because another exchange may give it levels before this one ends.
         if peer.replaces || (peer.comparison.is_some() && peer.notes.sends_all_levels) {
             let (salt, room) = (self.table.salt(), self.max_records.saturating_sub(peer.sent_keys.len()));
@@ -240,9 +226,10 @@ impl Replica {
         if comparison.was_empty || (peer.notes.sends_all_levels && self.relation(peer, comparison).is_behind()) {
             self.loads += 1;
             peer.comparison = Some(Comparison { loads: self.loads, is_load: true, ..comparison });
-        } else {
+        } else if is_loading {
             // Count as ahead of this peer while better levels arrive.
-            peer.comparison = Some(Comparison { was_ahead: comparison.was_ahead || is_loading, ..comparison });
+            let at_start = Relation::of(true, comparison.at_start.is_behind());
+            peer.comparison = Some(Comparison { at_start, ..comparison });
         }
     }
 
@@ -298,6 +285,11 @@ impl PeerLog {
         };
         let forgotten = self.report.coverage().and_then(|coverage| coverage.forgotten);
         Contents { runs: self.report.held().map(run).collect(), forgotten, origin: self.report.origin() }
+    }
+
+    /// Returns whether this node was ahead of the peer when the exchange began, or `None` if that is unknown.
+    pub(in crate::gossip) fn was_ahead(&self) -> Option<bool> {
+        self.comparison.map(|comparison| comparison.at_start.is_ahead())
     }
 
     /// Returns whether the peer's levels are taking the place of this node's, or raise them by more than cells show.

@@ -26,6 +26,8 @@ struct Arrival {
 pub(super) struct Update {
     pub(super) key: ScopedDigest,
     pub(super) new: NewPermits,
+    /// The earlier permits of a cell without a baseline. This node may or may not have applied them.
+    pub(super) unsure: u64,
     pub(super) missing: Option<Missing>,
     pub(super) as_of: Timestamp,
     /// Whether the update arrived during a pause. Its real time is then unknown, and `as_of` is too early.
@@ -105,17 +107,16 @@ impl Replica {
             stats.drops.cells_refused += 1;
             return NewPermits::default();
         };
-        if let Some(subject) = is_in_doubt.then(|| self.subject(delta.scope)).flatten() {
+        if is_in_doubt {
             RarePath::DeltaWithoutBaseline.mark();
             // With a fast quota, the error refills, and is not worth an exchange.
-            if self.is_slow(delta, quota) {
+            if self.subject(delta.scope).is_none() || self.is_slow(delta, quota) {
                 self.log.require_exchange(sender, delta.version);
             }
-            if subject.is_refund {
-                self.unmatched.add(delta.key().of_refunds(), Kind::DoubtfulRefunds, delta.from, now);
-            }
         }
-        self.apply(Update { key: delta.key(), new, missing: None, as_of, is_backdated: at < now }, quota, now, stats);
+        let unsure = if is_in_doubt { delta.from } else { 0 };
+        let update = Update { key: delta.key(), new, unsure, missing: None, as_of, is_backdated: at < now };
+        self.apply(update, quota, now, stats);
         new
     }
 
@@ -146,6 +147,7 @@ impl Replica {
     fn apply_refunds(&mut self, meter: &Meter, update: Update, now: Timestamp, stats: &mut Stats) {
         let (Update { key, new, as_of, .. }, refill_time) = (update, meter.gcra.refill_time());
         self.lineage.note_refund(now);
+        self.unmatched.add(key, Kind::DoubtfulRefunds, update.unsure, now);
         // The bucket has never charged the admissions that its debt limit cut off, so it must not get them back.
         let earlier = self.permits_before(Kind::CutAdmissions, &update, refill_time);
         let cancelled = self.unmatched.take(key, Kind::CutAdmissions, earlier, refill_time, now);

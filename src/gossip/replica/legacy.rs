@@ -126,6 +126,13 @@ impl Replica {
         (relation, standing)
     }
 
+    /// Returns whether a peer may lack the permits of runs that this node has forgotten, or of one of its snapshots.
+    pub(in crate::gossip) fn may_be_ahead_of(&self, peer: &PeerLog) -> bool {
+        let histories = self.lineage.history_from().zip(peer.report.history_from());
+        histories.is_some_and(|(own, theirs)| own < theirs)
+            || peer.report.summary().is_some_and(|summary| !summary.origin.includes(&self.lineage.origin()))
+    }
+
     /// Records the cells that a node of the release 6bbf910 has dropped. It does not report up to which version.
     pub(super) fn note_unreported_drops(&mut self, report: &Report, covered: &[Covered]) {
         for of in covered.iter().filter(|of| of.from == Version::NONE && report.summary().is_none()) {
@@ -216,9 +223,6 @@ impl Replica {
     /// Records that all levels of the peer were merged. Returns whether they include further snapshots.
     pub(in super::super) fn inherit_origin(&mut self, peer: &PeerLog) -> bool {
         let Some(summary) = peer.report.summary() else { return false };
-        if let Some((own, theirs)) = self.lineage.history_from().zip(summary.history_from) {
-            self.lineage.set_history_from(own.min(theirs));
-        }
         let gains = !self.lineage.origin().includes(&summary.origin);
         self.lineage.snapshot_state.change_origin(|origin| origin.merge(&summary.origin));
         gains

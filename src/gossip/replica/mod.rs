@@ -41,7 +41,7 @@ use crate::{
     table::{Charge, Meter, ScopeSpec, Table, Unpublished},
 };
 
-use super::{EngineConfig, RarePath, Stats, lineage::Lineage, state_exchange::STALL_TIMEOUT, wire::Fidelity};
+use super::{EngineConfig, RarePath, Stats, config::STALL_TIMEOUT, lineage::Lineage, wire::Fidelity};
 
 pub(super) use peer_log::PeerLog;
 pub use saved::LogEntry;
@@ -67,7 +67,7 @@ pub(super) struct Replica {
     /// Whether the table had no room for more real levels at the last tick.
     lacks_real_levels: bool,
     /// Rises when a peer that is ahead begins to send all levels, and when it has sent them.
-    loads: u64,
+    pub(super) loads: u64,
     /// The number of keys that an honest transfer has at most, if all members have the same limits.
     max_records: usize,
     sweep: Sweep,

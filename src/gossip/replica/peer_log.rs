@@ -25,6 +25,8 @@ pub(in crate::gossip) struct PeerLog {
     pub(super) runs: BTreeMap<RunId, PeerRun>,
     /// The members that the report lacks, because the peer has not met them yet.
     pub(in crate::gossip) unlisted_members: Vec<RunId>,
+    /// See [`Report::is_empty`].
+    pub(in crate::gossip) is_empty: bool,
     /// When the report arrived.
     pub(in crate::gossip) received: Timestamp,
     /// The notes of the last batch that had any.
@@ -69,6 +71,7 @@ impl PeerLog {
             runs: report.held().map(|held| (held.run, PeerRun::of(held))).collect(),
             report,
             unlisted_members: Vec::new(),
+            is_empty: false,
             received,
             notes: Notes::default(),
             replaces: false,
@@ -176,7 +179,6 @@ impl Replica {
         stats: &mut Stats,
     ) {
         self.finish_load(peer, now, stats);
-        let is_peer_empty = peer.report.is_empty(&may_be_alive);
         let kept = peer.runs.iter().filter(|(_, run)| peer.comparison.is_some() && self.is_kept(run.started));
         let kept: BTreeSet<RunId> = kept.map(|(run, _)| *run).collect();
         let may_be_alive = |run| may_be_alive(run) || kept.contains(&run);
@@ -204,7 +206,7 @@ impl Replica {
         if has_all_levels {
             peer.notes.dropped.iter().for_each(|dropped| log.note_dropped(*dropped));
             self.inherit_runs(peer, now);
-            self.lineage.has_levels |= !is_peer_empty;
+            self.lineage.has_levels |= !peer.is_empty;
         }
     }
 

@@ -134,8 +134,13 @@ impl Replica {
                     && facts.may_undo_refunds(outcome, || {
                         self.table.missing(&meter, key.digest, now).adjusted(admitted.permits, refunded.permits).0
                     }));
-            partial_keys += u64::from(is_partial);
             self.apply_outcome(key, &meter, outcome, [admitted, refunded], &context, stats);
+            // The level of a summed key is only a lower bound, although no update is lost.
+            let is_summed = || {
+                (fidelity == Fidelity::Partial && context.relation != Relation::Diverged)
+                    && self.table.use_of(spec.index(), key.digest, now).is_some_and(|usage| usage.is_short_lived)
+            };
+            partial_keys += u64::from(is_partial && !is_summed());
             self.repeat_refund(&meter, key, admitted.before_own_refunds, now);
         }
         partial_keys
@@ -160,8 +165,8 @@ impl Replica {
         let (own, theirs) = (self.table.missing(meter, key.digest, context.now).permits(), theirs.permits());
         match overlap {
             UnknownOverlap::Snapshots => !context.peer.replaces && own != 0 && theirs != 0 && own != theirs,
-            // Without refunds, a higher level proves that the peer has never had some of these updates.
-            UnknownOverlap::ForgottenRuns => !self.lineage.knows_refunds && theirs != 0 && own > theirs,
+            // The peer has either had a refund, or has never had some of these updates.
+            UnknownOverlap::ForgottenRuns => own > theirs,
         }
     }
 
@@ -347,7 +352,7 @@ impl Replica {
         stats: &mut Stats,
     ) {
         let Context { peer, as_of, now, .. } = *context;
-        let update = |key, new, missing| Update { key, new, missing, as_of, is_backdated: false };
+        let update = |key, new, missing| Update { key, new, unsure: 0, missing, as_of, is_backdated: false };
         for record in std::iter::once(first).chain(second) {
             for cell in &record.cells {
                 let Some(merged) = self.merge_cell(record.key(), cell, now, stats) else { continue };

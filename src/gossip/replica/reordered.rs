@@ -52,7 +52,9 @@ impl Replica {
         // Even a cell that the log has now may be dropped to make room for the frame's other cells.
         let needs_baseline =
             |(index, delta): (usize, &Delta)| delta.from != 0 && self.is_slow(delta, frame.quotas.get(index).copied());
-        let waits = frame.from > self.log.version_of(sender)
+        // After a pause, only the order of the frames shows which admissions precede a refund.
+        let waits = at == now
+            && frame.from > self.log.version_of(sender)
             && self.reordered.frames.len() < Reordered::MAX_FRAMES
             && frame.deltas.iter().enumerate().any(needs_baseline);
         if !waits {

@@ -29,22 +29,35 @@ impl Replica {
             ban_checks: self.table.bans().checks(),
             wall_millis: calendar.is_used().then(|| calendar.wall_at(now).as_millis() as u64),
             coverage: Some(self.coverage(now)),
+            omits_ended: false,
         }
     }
 
     pub(super) fn coverage(&self, now: Timestamp) -> Coverage {
-        let (keeps_runs, forgotten) = (self.lineage.keeps_runs, self.lineage.forgotten());
         let has_all_counts = self.late_scopes.are_complete() && !self.may_lack_keys(now);
-        Coverage { keeps_runs, has_all_counts, forgotten }
+        Coverage { keeps_runs: true, has_all_counts, forgotten: self.lineage.forgotten() }
     }
 
     /// Returns whether cells must neither expire nor restart, because a node may still return with a snapshot that this
     /// node has not seen. The two can add up their counts only if one of them has all the cells that the other lacks.
     pub(in crate::gossip) fn awaits_snapshots(&self, now: Timestamp) -> bool {
         // Once a full log has dropped a cell of this run, no snapshot can catch up by cells.
-        self.lineage.keeps_runs
-            && self.lineage.is_young(now)
-            && self.log.dropped_version(self.log.own()) == Version::NONE
+        self.lineage.is_young(now) && self.log.dropped_version(self.log.own()) == Version::NONE
+    }
+
+    /// Records that a new member's cells are all new, if the log shows that. Its first deltas then need no baseline.
+    pub(in crate::gossip) fn meet_run(&mut self, run: RunId, started: u64, now: Timestamp) {
+        if self.lineage.has_levels && self.lineage.origin().snapshots().is_empty() {
+            self.note_if_new(run, Some(started), now);
+        }
+    }
+
+    /// Records that a run is new, if this node has certainly never had an update of it, except for some after a gap.
+    pub(super) fn note_if_new(&mut self, run: RunId, started: Option<u64>, now: Timestamp) {
+        if self.is_kept(started) && self.log.in_sync(run).is_none() && self.log.version_of(run) == Version::NONE {
+            let age = self.lineage.age_of(started.unwrap_or_default(), now);
+            self.note_new_run(run, now.saturating_sub(age));
+        }
     }
 
     /// Removes the runs that have ended, once the log does not need them any more.

@@ -68,7 +68,7 @@ impl LateScopes {
 
     /// Keeps an update until its scope is known.
     pub(super) fn park(&mut self, update: Update, quota: Option<KeyQuota>) {
-        if update.new == NewPermits::default() && update.missing.is_none() {
+        if update.new == NewPermits::default() && update.unsure == 0 && update.missing.is_none() {
             return;
         }
         RarePath::UpdateParked.mark();

@@ -70,7 +70,8 @@ impl Replica {
     /// Applies an entry that has arrived at the time `at`, which is before `now` after a pause.
     pub(in crate::gossip) fn merge_sum(&mut self, entry: &SumEntry, [at, now]: [Timestamp; 2], stats: &mut Stats) {
         let (SumEntry { key, quota, kind, amount, .. }, as_of) = (*entry, at.saturating_sub(entry.age));
-        let update = Update { key, new: NewPermits::default(), missing: None, as_of, is_backdated: at < now };
+        let update =
+            Update { key, new: NewPermits::default(), unsure: 0, missing: None, as_of, is_backdated: at < now };
         match kind {
             SumKind::Level => {
                 let (level, before) = (Missing::from_raw(amount), self.permits_in(key, now));

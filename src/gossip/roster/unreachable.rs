@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     bucket::Timestamp,
-    crdt::{ReplicaLog, RunId, Version},
+    crdt::{RunId, Version},
     gossip::wire::{Identity, MemberUpdate},
 };
 
@@ -29,9 +29,12 @@ pub(super) struct Absent {
 }
 
 impl Unreachable {
-    /// Adds a member, unless the log could not keep its run anyway.
+    /// Maximum number of members. Each keeps its run in the log.
+    const MAX: usize = 256;
+
+    /// Adds a member, unless the list is full.
     pub(super) fn add(&mut self, absent: Absent) {
-        if self.0.len() < ReplicaLog::MAX_ENDED_RUNS {
+        if self.0.len() < Self::MAX {
             self.0.entry(absent.id.run).or_insert(absent);
         }
     }

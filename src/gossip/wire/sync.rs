@@ -36,6 +36,8 @@ pub const MAX_RUNS: usize = 1600;
 pub enum SyncMessage {
     /// Message 1: the sender requests an exchange.
     Start,
+    /// Message 1, followed by the label `ends` and a hash of the sender's ended runs. Earlier releases ignore both.
+    StartWith(u64),
     /// Message 2: the members that the sender considers alive. Only newcomers receive this message.
     Members(Vec<MemberUpdate>),
     /// Message 3: the sender's version vector, which shows the updates it already has.
@@ -78,12 +80,16 @@ pub struct Summary {
     /// [starts](HeldRun::started) of the runs. Nodes of the release 200577bd do not send it.
     #[serde(skip)]
     pub coverage: Option<Coverage>,
+    /// Whether the version vector omits the ended runs of [`SyncMessage::StartWith`] that have not changed since. If so,
+    /// the label `ends` follows.
+    #[serde(skip)]
+    pub omits_ended: bool,
 }
 
 /// How far a node's version vector describes its levels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
-    /// Whether the node keeps runs after their end, because snapshots are in use.
+    /// Whether the node keeps runs after their end. A node of the release 1d521af6 does so once it or a peer sets this.
     pub keeps_runs: bool,
     /// Whether the levels reflect all updates up to the listed versions. A full table or a late scope prevents that.
     pub has_all_counts: bool,
@@ -104,6 +110,7 @@ const BAN_CHECKS: [u8; 4] = *b"bans";
 const WALL_CLOCK: [u8; 4] = *b"wall";
 const ORIGIN: [u8; 4] = *b"snap";
 const COVERAGE: [u8; 4] = *b"runs";
+const ENDED: [u8; 4] = *b"ends";
 const REPLACED: [u8; 4] = *b"repl";
 
 impl Summary {
@@ -119,7 +126,8 @@ impl Summary {
             encode((ORIGIN, fields), body)?;
         }
         let starts: Vec<_> = held.iter().map(|held| held.started).collect();
-        self.coverage.map_or(Ok(()), |coverage| encode((COVERAGE, coverage, starts), body))
+        self.coverage.map_or(Ok(()), |coverage| encode((COVERAGE, coverage, starts), body))?;
+        if self.omits_ended { encode(ENDED, body) } else { Ok(()) }
     }
 
     fn decode(held: &mut [HeldRun], body: &mut &[u8]) -> Result<Option<Self>, FrameError> {
@@ -130,7 +138,8 @@ impl Summary {
         snapshots.iter().for_each(|id: &SnapshotId| origin.add(*id));
         let (coverage, starts) = labelled::<(Coverage, Vec<Option<u64>>)>(COVERAGE, body)?.unzip();
         held.iter_mut().zip(starts.unwrap_or_default()).for_each(|(held, started)| held.started = started);
-        Ok(Some(Self { ban_checks, wall_millis, origin, coverage, ..summary }))
+        let omits_ended = labelled::<()>(ENDED, body)?.is_some();
+        Ok(Some(Self { ban_checks, wall_millis, origin, coverage, omits_ended, ..summary }))
     }
 }
 
@@ -226,6 +235,7 @@ impl SyncMessage {
         let mut body = Vec::new();
         let written = match self {
             Self::Start => encode(1_u8, &mut body),
+            Self::StartWith(check) => encode((1_u8, ENDED, check.to_le_bytes()), &mut body),
             Self::Members(members) => encode((2_u8, &members[..members.len().min(MAX_MEMBERS_SENT)]), &mut body),
             Self::Versions(versions, summary) => {
                 let held = &versions[..versions.len().min(MAX_RUNS)];
@@ -255,7 +265,7 @@ impl SyncMessage {
     pub fn decode(mut body: &[u8]) -> Result<Self, FrameError> {
         let body = &mut body;
         match decode::<u8>(body)? {
-            1 => Ok(Self::Start),
+            1 => Ok(labelled(ENDED, body)?.map_or(Self::Start, |check| Self::StartWith(u64::from_le_bytes(check)))),
             2 => Ok(Self::Members(bounded(decode(body)?, MAX_MEMBERS_SENT)?)),
             3 => {
                 let mut held = bounded(decode(body)?, MAX_RUNS)?;

@@ -111,6 +111,7 @@ fn a_message() -> impl Strategy<Value = SyncMessage> {
             history_from,
             digest_check,
             scopes_check,
+            omits_ended: false,
             is_loading,
         },
     );
@@ -131,6 +132,7 @@ fn a_message() -> impl Strategy<Value = SyncMessage> {
     );
     prop_oneof![
         Just(SyncMessage::Start),
+        any::<u64>().prop_map(SyncMessage::StartWith),
         (prop::collection::vec(held, 0..40), summary)
             .prop_map(|(held, summary)| SyncMessage::Versions(held, Some(summary))),
         prop::collection::vec(scope, 0..40).prop_map(SyncMessage::Scopes),

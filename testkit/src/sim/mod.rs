@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `PEERLIMIT_ALL_SEEDS=1` | runs all seeds that a test asks for, as `.ci/run --all` does; without it, at most a fifth |
 //! | `PEERLIMIT_SEEDS=1000` | runs each scenario with that many seeds |
+//! | `PEERLIMIT_FIRST_SEED=5000` | begins with that seed instead of 0 |
 //! | `PEERLIMIT_SEED=81` | runs only that seed and traces it; select one test, and pass `--nocapture` |
 //! | `RUST_LOG=peerlimit=trace` | together with `PEERLIMIT_SEED`: prints the logs of the engines |
 //!
@@ -127,14 +128,15 @@ pub fn play_some_or_all(name: &str, [some, all]: [u64; 2], run: impl Fn(u64, boo
     }
     let by_default = if std::env::var_os("PEERLIMIT_ALL_SEEDS").is_some() { all } else { some };
     let seeds = env_number("PEERLIMIT_SEEDS").unwrap_or(by_default);
-    let next = AtomicU64::new(0);
+    let first = env_number("PEERLIMIT_FIRST_SEED").unwrap_or(0);
+    let next = AtomicU64::new(first);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let failed: Vec<u64> = std::thread::scope(|scope| {
         let work = || {
             let mut failed = Vec::new();
             loop {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
-                if seed >= seeds {
+                if seed - first >= seeds {
                     return failed;
                 }
                 if catch_unwind(AssertUnwindSafe(|| run(seed, false))).is_err() {

@@ -84,6 +84,14 @@ impl World<'_> {
                 self.start_successor(seat, self.new_address(seat), overlap);
             }
             Action::Crash { .. } | Action::Deploy(_) => {}
+            Action::Surge(ref seats, overlap) => {
+                for &seat in seats {
+                    if self.may_replace(seat) {
+                        self.start_successor(seat, self.new_address(seat), overlap);
+                    }
+                }
+            }
+            Action::Scale(ref seats, away) => self.scale(seats, away),
             Action::StopAll(ref stop) => self.stop_all(stop),
             Action::Clock(fault, length) => self.step_clock(seat, fault, length),
             Action::NewSecret => {
@@ -93,6 +101,19 @@ impl World<'_> {
                     self.after(secs(stage as u64), move |world| world.set_secrets(&secrets(&numbers)));
                 }
                 self.after(secs(3), move |world| world.rotations = Some(old + 1));
+            }
+        }
+    }
+
+    /// Closes those of the seats' nodes that are idle, and starts their successors together.
+    fn scale(&mut self, seats: &[usize], away: Duration) {
+        for &seat in seats {
+            let Some((process, _)) = self.serving(seat).filter(|_| self.may_replace(seat)) else { continue };
+            if !self.has_operations(process) && !self.has_pending_vouchers(process) {
+                self.close(process);
+                self.after(away.max(secs(3)), move |world| {
+                    world.start_successor(seat, world.new_address(seat), Duration::ZERO)
+                });
             }
         }
     }

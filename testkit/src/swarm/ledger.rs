@@ -18,7 +18,7 @@ pub enum Exception {
     NotInSnapshots,
     /// The key's permits exceeded the debt limit.
     DebtLimit,
-    /// A node reported a partial merge while nodes lacked each other's updates of the key.
+    /// A fault outlasted the logs, and a node reported it, while nodes lacked each other's updates of the key.
     PartialMerge,
     /// A log dropped the update within a flush interval, while its datagram may still have been in transit.
     DroppedInTransit,

@@ -28,6 +28,8 @@ pub struct Restarts {
     empty_seats: usize,
     /// The end of the last fault that can make a node miss more updates than its peers keep.
     last_absence: Option<Duration>,
+    /// The end of the last step that can make a node miss more updates than a small log holds.
+    last_gap: Option<Duration>,
 }
 
 /// How far a stop of all nodes has come.
@@ -56,15 +58,21 @@ impl World<'_> {
         self.setup.seats - self.restarts.empty_seats
     }
 
-    /// Returns whether a reported partial merge excuses a count. It does not if the logs have room, and nothing has
-    /// happened lately but deploys and orderly stops.
+    /// Returns whether the precondition of a partial merge holds: two nodes may each lack updates for which the other
+    /// one has no cells. That needs a fault, or a log that is too small for the updates since a node has stopped.
     pub fn may_merge_partially(&self) -> bool {
         let has_room = self.setup.limits.max_cells >= EngineConfig::limits_in(4 << 20).max_cells;
-        let was_absent = self.restarts.last_absence.is_some_and(|until| self.cluster.now < until + secs(60));
-        self.setup.snapshots.is_none() || !has_room || was_absent
+        let is_recent = |until: Option<Duration>| until.is_some_and(|until| self.cluster.now < until + secs(60));
+        is_recent(self.restarts.last_absence) || (!has_room && is_recent(self.restarts.last_gap))
     }
 
     pub fn note_fault(&mut self, step: &Step) {
+        let gap = match &step.action {
+            Action::BadLink(_, length) => Some(*length),
+            Action::StopAll(_) => Some(secs(40)),
+            _ => None,
+        };
+        self.restarts.last_gap = self.restarts.last_gap.max(gap.map(|gap| step.at + gap));
         let length = match &step.action {
             Action::Pause(length) | Action::Partition { length, .. } | Action::Clock(_, length) => *length,
             Action::Crash { restart_after, .. } => *restart_after,

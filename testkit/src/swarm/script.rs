@@ -65,6 +65,10 @@ pub enum Action {
     },
     /// Starts a new node. The old one closes when both have served for this time.
     Deploy(Duration),
+    /// Like `Deploy`, for these seats at once.
+    Surge(Vec<usize>, Duration),
+    /// Closes the nodes of these seats. New ones start together after this time.
+    Scale(Vec<usize>, Duration),
     StopAll(Stop),
     Clock(ClockStep, Duration),
     NewSecret,
@@ -203,6 +207,10 @@ impl Author<'_> {
         self.rng.random_range(0..self.setup.seats)
     }
 
+    fn several_seats(&mut self) -> Vec<usize> {
+        (0..self.setup.seats).filter(|_| self.rng.random_bool(0.7)).collect()
+    }
+
     fn with_chance(&mut self, feature: Feature, chance: f64) -> bool {
         self.setup.has(feature) && self.rng.random_bool(chance)
     }
@@ -286,6 +294,8 @@ impl Author<'_> {
             }
             Fault::Crash => Action::Crash { keeps_address: self.rng.random_bool(0.7), restart_after: length },
             Fault::Deploy => Action::Deploy(self.up_to(secs(2))),
+            Fault::Surge => Action::Surge(self.several_seats(), self.up_to(secs(2))),
+            Fault::Scale => Action::Scale(self.several_seats(), length),
             Fault::ClockStep => {
                 let step = match self.rng.random_range(0..4) {
                     0 => ClockStep::Jump(self.up_to(secs(30))),

@@ -77,6 +77,10 @@ pub enum Fault {
     NewSecret,
     /// A flood of keys fills a small table.
     Flood,
+    /// Several nodes close, and start again at the same instant.
+    Scale,
+    /// Several nodes are replaced at once.
+    Surge,
 }
 
 #[derive(Clone, Debug)]
@@ -95,6 +99,7 @@ pub struct Setup {
     pub sync_interval: Duration,
     pub anti_entropy_interval: Duration,
     pub limits: Limits,
+    pub kept_runs: usize,
     pub link: Link,
     /// Whether the nodes always sum. Otherwise, they never have the pressure for it.
     pub sums: bool,
@@ -197,9 +202,17 @@ impl Setup {
                 stops: pick(rng, &[0, 1, 1, 2]),
             }),
             sums: false,
+            kept_runs: 0,
         };
         setup.features.extend([StartDays, OwnLimits].into_iter().filter(|_| rng.random_bool(0.5)));
         setup.sums = rng.random_bool(0.4);
+        setup.kept_runs = pick(rng, &[4, 4, 16, EngineConfig::KEPT_RUNS]);
+        if rng.random_bool(0.15) {
+            // A healthy cluster, in which any report of a partial merge is false.
+            setup.faults = vec![Deploy, Scale, Surge];
+        } else {
+            setup.faults.extend([Scale, Surge].into_iter().filter(|_| rng.random_bool(0.5)));
+        }
         setup
     }
 
@@ -260,13 +273,14 @@ impl Setup {
 
     /// Returns the settings of a node that starts with these secrets.
     pub fn tuning(&self, secrets: Option<Secrets>) -> Box<dyn Fn(&mut EngineConfig)> {
-        let Self { policy, key_ttl, sync_interval, anti_entropy_interval, limits, snapshots, sums, .. } = *self;
+        let Self { policy, key_ttl, sync_interval, anti_entropy_interval, limits, snapshots, sums, kept_runs, .. } =
+            *self;
         Box::new(move |config| {
             config.on_partition = policy;
             config.key_ttl = key_ttl;
             config.pace.sync_interval = sync_interval;
             config.pace.anti_entropy_interval = anti_entropy_interval;
-            config.limits = limits;
+            (config.limits, config.kept_runs) = (limits, kept_runs);
             config.expects_snapshots = snapshots.is_some();
             config.summing = if sums { Summing::Always } else { Summing::UnderPressure };
             config.digest_key = secrets.as_ref().map(|_| DigestKey::new([1, 2]));

@@ -49,6 +49,10 @@ impl Search<'_> {
         let kept = self.steps.iter().enumerate().filter(|(at, step)| !is_removed(*at, step));
         let steps: Vec<Step> = kept.map(|(_, step)| step.clone()).collect();
         let Err(failure) = World::play(self.setup, &steps, None) else { return false };
+        // A wrong count must not turn into a failure of another kind.
+        if failure.key.is_some() != self.failure.key.is_some() {
+            return false;
+        }
         (self.steps, self.failure) = (steps, failure);
         true
     }

@@ -136,6 +136,9 @@ impl World<'_> {
         }
         self.postpone_waiting_refunds();
         let (mut updates, may_merge_partially) = (std::mem::take(&mut self.updates), self.may_merge_partially());
+        if has_partial_merge && !may_merge_partially {
+            self.fail(None, "a node reports a partial merge without a cause".to_owned());
+        }
         updates.retain_mut(|update| {
             let origin = &self.processes[update.origin];
             if matches!(update.state, State::Due(uptime) if uptime <= origin.uptime) {
@@ -148,7 +151,8 @@ impl World<'_> {
             if matches!(update.state, State::Due(_)) && is_link_slow && running.iter().any(is_dropped) {
                 self.ledger.account(update.count).allow(update.id, Exception::DroppedInTransit, update.permits);
             }
-            if has_partial_merge && may_merge_partially && (update.is_contested || update.permits < 0) {
+            // A count that a partial merge has changed is excused only if a node has reported it.
+            if may_merge_partially && has_partial_merge && (update.is_contested || update.permits < 0) {
                 let account = self.ledger.account(update.count);
                 account.allow(update.id, Exception::PartialMerge, -update.permits);
                 // Without a baseline, a node subtracts the whole cell of a refund, with the refunds before it.

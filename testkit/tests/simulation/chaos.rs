@@ -39,15 +39,15 @@ fn quota_holds_at_thirty_percent_loss() {
 fn old_runs_are_forgotten_even_if_their_keys_stay_in_use() {
     let mut scenario = Scenario {
         tune: |config| {
-            config.key_ttl = Duration::from_secs(30);
+            (config.key_ttl, config.kept_runs) = (Duration::from_secs(30), 10);
         },
         check: |outcome| {
             no_wrong_refusals(outcome);
             for node in 0..4 {
                 let stats = outcome.cluster.engine(node).stats();
-                // Each restart, one every 2 s, leaves an old run id behind. Nodes forget that id at the first sweep
-                // after 30 s (`key_ttl`).
-                assert!(stats.runs <= 4 + 25, "seed {}: node {node} remembers {} runs", outcome.seed, stats.runs);
+                // Each restart, one every 2 s, leaves an old run id behind. It settles at the first sweep after
+                // 30 s (`key_ttl`), and the nodes keep ten settled runs.
+                assert!(stats.runs <= 4 + 25 + 10, "seed {}: node {node} remembers {} runs", outcome.seed, stats.runs);
             }
         },
         ..Scenario::new("old_runs_are_forgotten_even_if_their_keys_stay_in_use", 4, 220)

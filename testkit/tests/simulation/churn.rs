@@ -22,7 +22,12 @@ fn three_hundred_restarts_leave_no_stale_runs_or_cells() {
             membership_is_complete(outcome);
             for node in 0..5 {
                 let stats = outcome.cluster.engine(node).stats();
-                assert!(stats.runs <= 5, "seed {}: node {node} remembers {} runs", outcome.seed, stats.runs);
+                assert!(
+                    stats.runs <= 5 + peerlimit::gossip::EngineConfig::KEPT_RUNS as u64,
+                    "seed {}: node {node} remembers {} runs",
+                    outcome.seed,
+                    stats.runs
+                );
                 assert!(stats.cells <= 5, "seed {}: node {node} holds {} cells", outcome.seed, stats.cells);
             }
         },

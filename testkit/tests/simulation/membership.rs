@@ -95,7 +95,7 @@ fn long_partition_heals_at_the_next_discovery() {
 fn run_of_a_crashed_node_is_forgotten_but_its_permits_are_not() {
     play_seeds("run_of_a_crashed_node_is_forgotten_but_its_permits_are_not", 5, |seed, trace| {
         let mut cluster = cluster(seed, trace, 3, 3, |config| {
-            (config.forget_after, config.key_ttl) = (SECS(60), SECS(10));
+            (config.forget_after, config.key_ttl, config.kept_runs) = (SECS(60), SECS(10), 0);
         });
         cluster.add_scope("slow", SLOW);
         assert!(cluster.spend(2, "slow", "key", 60_000));

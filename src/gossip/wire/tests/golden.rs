@@ -127,6 +127,7 @@ fn summaries_notes_and_scopes_match_their_golden_bytes() {
         history_from: Some(300),
         digest_check: 1,
         scopes_check: 2,
+        omits_ended: false,
         is_loading: true,
         ban_checks: Default::default(),
         wall_millis: None,

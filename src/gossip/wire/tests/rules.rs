@@ -42,12 +42,14 @@ fn bans_and_quotas_keep_their_bytes() {
         history_from: None,
         digest_check: 1,
         scopes_check: 2,
+        omits_ended: false,
         is_loading: false,
         ban_checks,
         wall_millis: None,
         origin: Default::default(),
     };
-    let mut restored = Summary { ban_checks: Default::default(), ..summary };
+    let plain = Summary { ban_checks: Default::default(), ..summary };
+    let mut restored = plain;
     restored.origin.add(SnapshotId { restored_at: 9, saved_at: 7, history_from: 6, checksum: 8 });
     (restored.origin.refunded_at, restored.origin.forgotten_refund_at) = (5, 4);
     let coverage = Coverage { keeps_runs: true, has_all_counts: false, forgotten: Some(Starts { first: 3, last: 4 }) };
@@ -63,6 +65,11 @@ fn bans_and_quotas_keep_their_bytes() {
         ),
         (SyncMessage::Done(vec![covered]), "0501 0500000000000000 01 09 00 7265706c 01 0103".into()),
         (SyncMessage::Records(RecordBatch::with_notes(Duration::ZERO, notes)), "0400 000000 0000 00 7265706c".into()),
+        (SyncMessage::StartWith(7), "01 656e6473 0700000000000000".into()),
+        (
+            SyncMessage::Versions(Vec::new(), Some(Summary { omits_ended: true, ..plain })),
+            "0300 00010200 656e6473".into(),
+        ),
         (SyncMessage::Versions(Vec::new(), Some(restored)), "0300 00010200 736e6170 05 04 01 09070608".into()),
         (SyncMessage::Bans(Duration::ZERO, vec![ban]), format!("0800 01 0500000000000000 {KEY} 09 08 fb2c01 07 0a")),
         (

@@ -141,6 +141,7 @@ fn lists_of_runs_are_cut_to_fit_into_a_frame() {
         history_from: Some(u64::MAX),
         digest_check: u64::MAX,
         scopes_check: u64::MAX,
+        omits_ended: false,
         is_loading: false,
         ban_checks: [u64::MAX; 32],
         wall_millis: Some(u64::MAX),

@@ -62,6 +62,7 @@ fn exchange(node: &mut Node, rng: &mut Xoshiro256PlusPlus, runs: &[RunId], recor
             forgotten: rng.random::<bool>().then(|| Starts { first: number(rng), last: number(rng) }),
         }),
         scopes_check: number(rng),
+        omits_ended: false,
         is_loading: rng.random(),
     };
     send(SyncMessage::Versions(held, rng.random::<bool>().then_some(summary)));

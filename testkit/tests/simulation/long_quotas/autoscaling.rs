@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use peerlimit::gossip::EngineConfig;
+use peerlimit::gossip::{EngineConfig, wire::Tag};
 use peerlimit_testkit::sim::{network::Cut, play_seeds};
 use rand::RngExt;
 
@@ -203,22 +203,67 @@ fn nodes_fetch_all_counts_at_most_twice_after_a_stop_of_all() {
 #[test]
 fn refund_that_precedes_its_scope_hides_no_earlier_refund() {
     play_seeds("refund_that_precedes_its_scope_hides_no_earlier_refund", 10, |seed, _| {
-        let mut service = Service::new(seed, 2, DAILY, |config| config.expects_snapshots = true);
+        let mut service = Service::new(seed, 1, DAILY, |config| config.expects_snapshots = true);
         let file = service.save(0);
-        service.spend(1, 0..KEYS, 40);
+        service.add_node();
+        service.spend(0, 0..KEYS, 40);
         service.run(secs(1));
-        (0..KEYS).for_each(|key| service.refund(0, key, 9));
+        (0..KEYS).for_each(|key| service.refund(1, key, 9));
         service.run(secs(1));
         // The newcomer gets some of the second refunds as deltas, before it knows their scope or their cells.
         service.cluster.link = service.cluster.link.with_delay(millis(100));
         service.cluster.seeds = vec![0, 1, 2];
         service.cluster.start_with(2, [&*file]);
         for key in 0..KEYS {
-            service.refund(0, key, 5);
+            service.refund(1, key, 5);
             service.run(millis(5));
         }
         service.await_ready(2);
         service.create_scope(2);
+        service.check_sums();
+    });
+}
+
+#[test]
+fn refund_that_overtakes_a_waiting_frame_after_a_pause_cancels_it() {
+    play_seeds("refund_that_overtakes_a_waiting_frame_after_a_pause_cancels_it", 50, |seed, _| {
+        let mut service = Service::new(seed, 3, DAILY, |_| {});
+        service.cluster.freeze(2);
+        // The paused node misses a frame, so the one with the second admission waits for it.
+        service.cluster.lost_tag = Some(Tag::Deltas);
+        service.spend(0, 1..2, 1);
+        service.run(millis(300));
+        service.cluster.lost_tag = None;
+        for cost in [3, 12] {
+            service.spend(0, 0..1, cost);
+            service.run(millis(300));
+        }
+        service.refund(1, 0, 11);
+        service.run(millis(300));
+        service.cluster.thaw(2);
+        service.check_sums();
+    });
+}
+
+#[test]
+fn newest_snapshot_keeps_the_permits_before_a_first_delta() {
+    play("newest_snapshot_keeps_the_permits_before_a_first_delta", |seed| {
+        let mut service = busy(seed, 2, 2);
+        let older = service.close(&[1]).remove(0);
+        service.correct(0);
+        service.run(secs(60));
+        let newest = service.close(&[0]).remove(0);
+        let first = service.restart(&[Some(&older)], |_| {});
+        service.spend(first, 100..KEYS, 4);
+        service.run(secs(1));
+        // The second node gets deltas of the first one before their first exchange, in which it is ahead.
+        service.cluster.blocked_streams = Some((first, 9));
+        service.cluster.seeds = vec![first, 9];
+        service.cluster.start_with(9, [&*newest]);
+        service.run(millis(50));
+        service.spend(first, 100..KEYS, 1);
+        service.await_ready(9);
+        service.create_scope(9);
         service.check_sums();
     });
 }

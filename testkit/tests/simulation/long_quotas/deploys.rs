@@ -155,7 +155,8 @@ fn limits_are_shared_after_thousands_of_starts() {
         service.run(millis(5));
     }
     assert!((545..=555).contains(&admitted), "{admitted} admitted in 5 s");
-    assert!(nodes.iter().all(|node| service.cluster.engine(*node).stats().runs < 300));
+    let most = peerlimit::crdt::ReplicaLog::MAX_ENDED_RUNS + nodes.len();
+    assert!(nodes.iter().all(|node| service.cluster.engine(*node).log().runs() <= most));
 }
 
 #[test]

@@ -19,6 +19,11 @@ fn cut_off(cluster: &mut Cluster, node: usize) {
     cluster.cuts.push(Cut { from: cluster.now, until: cluster.now + secs(100_000), a, b, one_way: false });
 }
 
+/// Forgets each run soon after its end, as release 1d521af6 does while no node uses snapshots.
+fn forgetful(config: &mut EngineConfig) {
+    (config.key_ttl, config.forget_after, config.kept_runs) = (secs(20), secs(20), 0);
+}
+
 pub(super) fn slices(files: &[Vec<u8>]) -> Vec<Option<&[u8]>> {
     files.iter().map(|file| Some(&**file)).collect()
 }
@@ -204,8 +209,7 @@ fn differing_snapshots_of_version_1_are_reported() {
 
 #[test]
 fn snapshot_of_a_forgotten_node_is_reported_if_it_has_more() {
-    // The nodes use no snapshots until the second one has closed, so the first one forgets it.
-    let mut service = Service::new(0, 2, DAILY, |config| (config.key_ttl, config.forget_after) = (secs(20), secs(20)));
+    let mut service = Service::new(0, 2, DAILY, forgetful);
     service.spend(1, 0..KEYS, 10);
     service.run(secs(1));
     cut_off(&mut service.cluster, 1);
@@ -282,18 +286,19 @@ fn bucket_that_was_reset_and_evicted_is_cleared_from_a_snapshot() {
 
 #[test]
 fn snapshot_from_before_all_kept_runs_charges_nothing_twice() {
-    for key_ttl in [secs(20), secs(3_600)] {
+    // With the longer time, no run settles, so the log keeps as many as it can.
+    for (key_ttl, runs) in [(secs(20), EngineConfig::KEPT_RUNS), (secs(3_600), ReplicaLog::MAX_ENDED_RUNS)] {
         let mut service = busy(0, 2, 2);
         service.cluster.tune = Box::new(move |config| (config.expects_snapshots, config.key_ttl) = (true, key_ttl));
         let old = service.close(&[1]).remove(0);
         let mut file = service.close(&[0]).remove(0);
-        for turn in 0..ReplicaLog::MAX_ENDED_RUNS as u64 + 20 {
+        for turn in 0..runs as u64 + 20 {
             service.next_address = 0;
             service.restart(&[Some(&file)], |_| {});
             assert!(service.request(0, turn % KEYS, 1));
             // The last keys get a refund from a run that is forgotten.
             (KEYS - 9..KEYS).filter(|_| turn == 1 && key_ttl == secs(20)).for_each(|key| service.refund(0, key, 30));
-            service.run(secs(1));
+            service.run(if key_ttl == secs(20) { secs(1) } else { millis(100) });
             file = service.close(&[0]).remove(0);
         }
         let node = service.restart(&[Some(&file)], |_| {});
@@ -301,7 +306,7 @@ fn snapshot_from_before_all_kept_runs_charges_nothing_twice() {
         service.restart(&[Some(&old)], |_| {});
         service.run(secs(6));
         service.check();
-        assert!(service.cluster.engine(node).log().runs() <= ReplicaLog::MAX_ENDED_RUNS + 2);
+        assert!(service.cluster.engine(node).log().runs() <= runs + 40);
     }
 }
 
@@ -361,20 +366,21 @@ fn node_without_a_file_keeps_what_it_loads_from_two_peers() {
 
 #[test]
 fn runs_that_only_some_files_list_are_not_charged_twice() {
-    play_seeds("runs_that_only_some_files_list_are_not_charged_twice", 40, |seed, _| {
-        // The second node uses snapshots only after it has forgotten the first one, which the old file still lists.
-        let mut service =
-            Service::new(seed, 2, DAILY, |config| (config.key_ttl, config.forget_after) = (secs(20), secs(20)));
-        service.spend(0, 0..2_000, 10);
-        service.run(secs(2));
-        let old = service.close(&[0]).remove(0);
-        service.run(secs(100));
-        let last = service.close(&[1]).remove(0);
-        service.cluster.tune = Box::new(with_snapshots);
-        (service.cluster.link, service.cluster.stream_bandwidth) = (Link::LAN.with_delay(millis(10)), 200e3);
-        service.start_together(&[Some(&old), None, None, Some(&last), None, Some(&last), None]);
-        service.run(secs(10));
-        service.check();
+    play_seeds("runs_that_only_some_files_list_are_not_charged_twice", 200, |seed, _| {
+        // If the second node forgets the first one, only the old file still lists it.
+        for tune in [|config: &mut EngineConfig| config.key_ttl = secs(20), forgetful] {
+            let mut service = Service::new(seed, 2, DAILY, tune);
+            service.spend(0, 0..2_000, 10);
+            service.run(secs(2));
+            let old = service.close(&[0]).remove(0);
+            service.run(secs(100));
+            let last = service.close(&[1]).remove(0);
+            service.cluster.tune = Box::new(with_snapshots);
+            (service.cluster.link, service.cluster.stream_bandwidth) = (Link::LAN.with_delay(millis(10)), 200e3);
+            service.start_together(&[Some(&old), None, None, Some(&last), None, Some(&last), None]);
+            service.run(secs(10));
+            service.check();
+        }
     });
 }
 

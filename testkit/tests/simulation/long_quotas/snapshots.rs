@@ -225,7 +225,7 @@ fn late_node_undoes_no_refund_of_a_restored_cluster() {
 
 #[test]
 fn older_snapshot_undoes_no_refund_in_a_newer_one() {
-    play_versions("older_snapshot_undoes_no_refund_in_a_newer_one", 5, |seed, version| {
+    play_versions("older_snapshot_undoes_no_refund_in_a_newer_one", 200, |seed, version| {
         let mut service = busy(seed, 2, version);
         let older = service.stop(1);
         service.correct(0);
@@ -233,12 +233,20 @@ fn older_snapshot_undoes_no_refund_in_a_newer_one() {
         let mut files = [Some(&*newer), None, Some(&*older), Some(&*older)];
         if seed & 1 == 0 {
             files.shuffle(&mut service.cluster.rng);
-            service.restart(&files, Service::check);
+            // A file of version 1 does not show what it lacks, so its node may serve before it has met the newer one.
+            service.restart(&files, if version == 1 { |_: &Service| {} } else { Service::check });
         } else {
             files.into_iter().for_each(|file| _ = service.restart(&[file], Service::check));
         }
         service.run(secs(5));
-        service.check();
+        if version == 2 || seed & 1 == 1 || service.partial_merges() == 0 {
+            return service.check();
+        }
+        // The nodes have reported that they cannot tell which file is right. Each count is that of one of the files.
+        for (key, used) in &service.used {
+            let mut left = service.nodes.iter().map(|node| service.cluster.remaining_in(*node, PAID, &key.to_string()));
+            assert!(left.all(|left| [100 - used, 60].contains(&left)), "seed {seed}, key {key}");
+        }
     });
 }
 
