@@ -94,7 +94,10 @@ impl Replica {
             return;
         }
         RarePath::RunForgottenByPeer.mark();
-        if known.is_empty() && self.lineage.history_from().is_none() {
+        // Within one history, a run's updates have spread long before any node forgets it.
+        let history = self.lineage.history_from();
+        let has_cells = stale.iter().any(|held| self.log.has_cells_of(held.run));
+        if (known.is_empty() && history.is_none()) || (has_cells && history != peer.report.history_from()) {
             peer.unknown_overlap = Some(UnknownOverlap::ForgottenRuns);
         }
         // The peer may still lack the last cells of a recent run.

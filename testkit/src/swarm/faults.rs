@@ -112,7 +112,7 @@ impl World<'_> {
             if !self.has_operations(process) && !self.has_pending_vouchers(process) {
                 self.close(process);
                 self.after(away.max(secs(3)), move |world| {
-                    world.start_successor(seat, world.new_address(seat), Duration::ZERO)
+                    world.start_successor(seat, world.new_address(seat), Duration::ZERO);
                 });
             }
         }

@@ -20,6 +20,8 @@ pub enum Exception {
     DebtLimit,
     /// A fault outlasted the logs, and a node reported it, while nodes lacked each other's updates of the key.
     PartialMerge,
+    /// A node forgot the run of the update before it had received the update.
+    ForgottenRun,
     /// A log dropped the update within a flush interval, while its datagram may still have been in transit.
     DroppedInTransit,
     /// The resetting node had not received some updates of the key.

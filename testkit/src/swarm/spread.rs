@@ -12,7 +12,7 @@ use super::{
     millis,
     restarts::Saved,
     secs,
-    world::{ProcessId, World},
+    world::{Process, ProcessId, World},
 };
 
 /// An admission or a refund that some process may still lack.
@@ -147,6 +147,15 @@ impl World<'_> {
             let is_dropped = |id: &ProcessId| {
                 self.cluster.engine(self.processes[*id].address).log().dropped_version(origin.run) > update.after
             };
+            let has_forgotten = |id: &ProcessId| {
+                let Process { address, ref received, .. } = self.processes[*id];
+                received[update.origin] != Version::NONE
+                    && !self.has_received(*id, update)
+                    && !self.cluster.engine(address).log().knows(origin.run)
+            };
+            if running.iter().any(has_forgotten) {
+                self.ledger.account(update.count).allow(update.id, Exception::ForgottenRun, -update.permits);
+            }
             let is_link_slow = self.last_bad_link >= update.at;
             if matches!(update.state, State::Due(_)) && is_link_slow && running.iter().any(is_dropped) {
                 self.ledger.account(update.count).allow(update.id, Exception::DroppedInTransit, update.permits);
