@@ -41,9 +41,9 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, data: &[u8]) -> Vec<u8> {
     [&(data.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), data].concat()
 }
 
-/// Does what the request's domain says. Publishes the number of calls, and the sizes of the last request.
+/// Does what the request's domain says. Publishes the number of calls with the sizes of the last request, and all errors.
 #[derive(Default)]
-pub(crate) struct Scripted(watch::Sender<(usize, Vec<usize>)>);
+pub(crate) struct Scripted(watch::Sender<(usize, Vec<usize>)>, watch::Sender<Vec<String>>);
 
 impl Limits for Scripted {
     async fn answer(&self, request: &Request) -> Result<Response, RequestError> {
@@ -60,7 +60,9 @@ impl Limits for Scripted {
         }
     }
 
-    fn note_invalid(&self, _: &dyn Display) {}
+    fn note_invalid(&self, error: &dyn Display) {
+        self.1.send_modify(|errors| errors.push(error.to_string()));
+    }
 }
 
 struct Rig {
@@ -102,7 +104,7 @@ impl Client {
         self.send_to(proto::METHOD, fields, body, ends).await
     }
 
-    async fn send_to(
+    pub(crate) async fn send_to(
         &mut self,
         path: &str,
         fields: &[(&str, &str)],
@@ -117,7 +119,7 @@ impl Client {
         (response, stream)
     }
 
-    async fn call(&mut self, fields: &[(&str, &str)], body: Bytes) -> Code {
+    pub(crate) async fn call(&mut self, fields: &[(&str, &str)], body: Bytes) -> Code {
         code(self.send(fields, body, true).await.0).await
     }
 }
@@ -183,6 +185,7 @@ async fn calls_beyond_the_bound_of_a_connection_are_refused() {
     assert_eq!(reset, frame(RESET, 0, 2_049, &REFUSED_STREAM.to_be_bytes()));
     let mut seen = rig.limits.0.subscribe();
     assert_eq!(timeout(PATIENCE, seen.wait_for(|seen| seen.0 >= 1_024)).await.unwrap().unwrap().0, 1_024);
+    assert_eq!(*rig.limits.1.borrow(), ["a connection must have at most 1024 open calls"]);
 }
 
 #[tokio::test]
@@ -262,6 +265,7 @@ async fn cancelled_calls_count_and_keep_the_connection() {
     timeout(PATIENCE, seen.wait_for(|seen| seen.0 == 300)).await.unwrap().unwrap();
     stream.write_all(&call_frames(601, "d")).await.unwrap();
     timeout(PATIENCE, seen.wait_for(|seen| seen.0 == 301)).await.unwrap().unwrap();
+    assert!(rig.limits.1.borrow().is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -36,3 +36,4 @@ mod surroundings;
 #[cfg(target_os = "linux")]
 mod tls;
 mod top;
+mod undecided;

@@ -8,11 +8,12 @@ use std::{
     thread,
 };
 
+use peerlimit_server::proto;
 use tonic::Code;
 use yaml_rust2::YamlLoader;
 
 use crate::{
-    grpc::{Client, code, framed},
+    grpc::{Client, PREFACE, code, frame, framed},
     support::{Folder, PATIENCE, Server, program, program_after, yearly},
 };
 
@@ -155,6 +156,51 @@ async fn open_calls_follow_the_sizing_rule() {
         let each = (peak_of(&server) - before) / CALLS;
         assert!(each <= allowance("each open gRPC call") + 2 * size, "{each} bytes for each call of {size}");
     }
+}
+
+/// Returns the frames that start a call with 63 KiB of header fields. Without `ends`, the last frame is missing.
+fn large_head(stream: u32, ends: bool) -> Vec<u8> {
+    // In HPACK: POST, http, the path, and the name and the length of a field.
+    let path = [&[0x83, 0x86, 0x04, proto::METHOD.len() as u8], proto::METHOD.as_bytes()].concat();
+    let start = frame(1, 0, stream, &[&path[..], b"\0\x01x\x7f\x81\xf7\x03"].concat());
+    let end = if ends { frame(9, 4, stream, &[b'a'; 3]) } else { Vec::new() };
+    [start, frame(9, 0, stream, &[b'a'; 16_127]).repeat(4), frame(9, 0, stream, b"a"), end].concat()
+}
+
+#[test]
+#[ignore = "measures memory"]
+fn large_header_fields_follow_the_sizing_rule() {
+    const CONNECTIONS: usize = 200;
+    const CALLS: u32 = 20;
+    const PING: u8 = 6;
+    let each = allowance("up to 64 KiB") + CALLS as usize * allowance("each open gRPC call");
+    let bound = sizing_rule(8 * MIB, 2, 1, 0) + CONNECTIONS * each;
+    let mut command = program_after(&format!("ulimit -v {}", (bound + 64 * MIB + 2 * 2 * MIB) / KIB));
+    let folder = Folder::new();
+    command.arg(folder.write("a.yaml", yearly(1))).arg("--max-memory=8MiB");
+    let server = Server::spawn(command.envs([("TOKIO_WORKER_THREADS", "2"), ("MALLOC_ARENA_MAX", "1")])).ready();
+    let before = peak_of(&server);
+
+    // The calls wait for their messages.
+    let calls = (0..CALLS).map(|number| large_head(2 * number + 1, true)).collect::<Vec<_>>().concat();
+    let bytes = [PREFACE, &calls, &frame(PING, 0, 0, &[0; 8]), &large_head(2 * CALLS + 1, false)].concat();
+    let load = || {
+        let mut stream = TcpStream::connect(server.address("grpc")).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(&bytes).unwrap();
+        let mut head = [0; 9];
+        while head[3] != PING {
+            stream.read_exact(&mut head).unwrap();
+            stream.read_exact(&mut vec![0; head[2].into()]).unwrap();
+        }
+        stream
+    };
+    let _open = thread::scope(|scope| [(); CONNECTIONS].map(|()| scope.spawn(load)).map(|it| it.join().unwrap()));
+    assert_eq!(server.ask("user", "last", 1).0, 200);
+    assert!(!server.log().contains("header fields"));
+    let used = (peak_of(&server) - before) / CONNECTIONS;
+    println!("{} KiB for each connection with its calls; the rule gives {} KiB", used / KIB, each / KIB);
+    assert!(used <= each);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::{
     future::{pending, poll_fn},
+    mem,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::pin,
     sync::Arc,
@@ -23,6 +24,7 @@ use tower::ServiceExt as _;
 use crate::{
     decide::RequestError,
     proto::{self, MAX_MESSAGE},
+    quoted,
     uploads::{self, Room},
 };
 
@@ -32,6 +34,8 @@ use super::{Limits, Server};
 const PREFIX: usize = 5;
 /// The start of the paths of the health service.
 const HEALTH: &str = "/grpc.health.v1.Health/";
+/// The start of the paths of gRPC's own services. Tools try some of them, such as reflection.
+const STANDARD: &str = "/grpc.";
 
 impl<L: Limits> Server<L> {
     /// Answers a call. Returns an error if the client has cancelled it, which needs no further action.
@@ -40,7 +44,7 @@ impl<L: Limits> Server<L> {
         request: Request<RecvStream>,
         mut reply: SendResponse<Bytes>,
     ) -> Result<(), h2::Error> {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
         if head.method != Method::POST || head.uri.path() != proto::METHOD {
             return Box::pin(self.call_other(head, body, reply)).await;
         }
@@ -50,7 +54,7 @@ impl<L: Limits> Server<L> {
             biased;
             answer = self.answer_or_fail(body) => answer,
             reason = poll_fn(|context| reply.poll_reset(context)) => return Err(reason?.into()),
-            status = deadline(&head.headers) => Err(status),
+            status = async { deadline(take_timeout(&mut head)).await } => Err(self.reject(status)),
         };
         let message = match answer {
             Ok(message) => message,
@@ -103,12 +107,22 @@ impl<L: Limits> Server<L> {
     }
 
     /// Lets tonic answer a call of the health service. Its method `Watch` answers until the call is cancelled or expires.
-    async fn call_other(&self, head: Parts, body: RecvStream, mut reply: SendResponse<Bytes>) -> Result<(), h2::Error> {
-        if !head.uri.path().starts_with(HEALTH) {
-            return fail(reply, Status::unimplemented("unknown method"));
+    async fn call_other(
+        &self,
+        mut head: Parts,
+        body: RecvStream,
+        mut reply: SendResponse<Bytes>,
+    ) -> Result<(), h2::Error> {
+        let path = head.uri.path();
+        if !path.starts_with(HEALTH) {
+            let status = Status::unimplemented(format!(
+                "unknown method: {} {}; Envoy needs `transport_api_version: V3`",
+                head.method,
+                quoted(path)
+            ));
+            return fail(reply, if path.starts_with(STANDARD) { status } else { self.reject(status) });
         }
-        let fields = head.headers.clone();
-        let mut expired = pin!(deadline(&fields));
+        let mut expired = pin!(deadline(take_timeout(&mut head)));
         let message = tokio::select! {
             biased;
             message = read(body, uploads::SMALL) => message,
@@ -190,9 +204,16 @@ fn length_after([flags, length @ ..]: [u8; PREFIX], most: usize) -> Result<usize
     }
 }
 
-/// Waits for the time in `grpc-timeout`, or for ever if the field is missing or invalid.
-async fn deadline(fields: &HeaderMap) -> Status {
-    match fields.get("grpc-timeout").and_then(|value| parse_timeout(value.to_str().ok()?)) {
+/// Returns the time in `grpc-timeout`, if that is valid. Frees all header fields, so that a waiting call holds none.
+fn take_timeout(head: &mut Parts) -> Option<Duration> {
+    // The URI shares the buffer in which the fields have arrived. A copy of its path is always valid.
+    head.uri = head.uri.path().parse().unwrap_or_default();
+    parse_timeout(mem::take(&mut head.headers).get("grpc-timeout")?.to_str().ok()?)
+}
+
+/// Waits for the timeout of a call, or for ever if it has none.
+async fn deadline(timeout: Option<Duration>) -> Status {
+    match timeout {
         Some(time) => sleep(time).await,
         None => pending().await,
     }

@@ -4,6 +4,7 @@
 //! would need a task and a system call for each.
 
 mod call;
+mod rejections;
 
 use std::{
     fmt::Display,
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use h2::{Ping, PingPong, server::Connection};
 use tokio::{
     sync::watch,
+    task::unconstrained,
     time::{sleep, timeout},
 };
 use tonic_health::{
@@ -33,6 +35,7 @@ use crate::{
     proto::{self, Request, Response},
     uploads,
 };
+use rejections::Watched;
 
 /// The names under which the health service answers. envoyproxy/ratelimit uses `ratelimit`.
 const HEALTH_NAMES: [&str; 3] = ["", "ratelimit", proto::SERVICE];
@@ -43,14 +46,19 @@ const MAX_STREAMS: u32 = 1_024;
 const MAX_UNREAD_RESETS: usize = 1 << 16;
 /// The most unread bytes on a connection. Calls that wait for room must leave some of them to the others.
 const WINDOW: u32 = (uploads::MAX_WAITING * uploads::SMALL + proto::MAX_MESSAGE) as u32;
-/// The most bytes of header fields in a call.
-const MAX_FIELDS_LEN: u32 = 16 << 10;
+/// The bound on the bytes of header fields in a call. With tracing, Envoy copies fields of its client into the call, and
+/// by default it accepts 60 KiB of them.
+const MAX_FIELDS_LEN: u32 = 64 << 10;
 /// How long a new connection may stay silent.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause between the answer to a ping and the next ping.
 const PING_GAP: Duration = Duration::from_secs(60);
 /// How long a client may take to answer a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(60);
+
+const NOT_HTTP_2: &str = "a client of the gRPC port does not use HTTP/2; Envoy's cluster needs `http2_protocol_options`, \
+                          and TLS only if the port has --grpc-tls-cert";
+const BROKEN: &str = "closing a gRPC connection with all its calls, for oversized header fields or invalid HTTP/2";
 
 /// The rate limit service behind the port.
 pub trait Limits: Send + Sync + 'static {
@@ -97,14 +105,18 @@ impl<L: Limits> Server<L> {
 
     /// Serves connections until `stop` changes, and then waits for the calls in progress.
     pub async fn serve(self: Arc<Self>, listener: Listener, stop: watch::Receiver<()>) {
-        let connect = move |stream, stop| {
-            let connection = self.connection(stream, stop);
-            async { connection.await.unwrap_or_else(|error| tracing::debug!(%error, "connection closed")) }
+        let connect = move |stream, stop| async move {
+            let Err(error) = self.connection(stream, stop).await else { return };
+            match error.downcast_ref::<h2::Error>() {
+                Some(cause) if cause.is_library() => self.limits.note_invalid(&format_args!("{error:#}")),
+                // The client has left or is silent, as after a TCP probe.
+                _ => tracing::debug!(error = %error.root_cause(), "connection closed"),
+            }
         };
         listener.serve(stop, connect).await;
     }
 
-    async fn connection(self: Arc<Self>, stream: Stream, mut stop: watch::Receiver<()>) -> anyhow::Result<()> {
+    async fn connection(self: &Arc<Self>, stream: Stream, mut stop: watch::Receiver<()>) -> anyhow::Result<()> {
         let handshake = h2::server::Builder::new()
             .initial_connection_window_size(WINDOW)
             .max_concurrent_streams(MAX_STREAMS)
@@ -112,9 +124,9 @@ impl<L: Limits> Server<L> {
             // This limit is for the whole life of a connection. The rest of a rejected message can count towards it.
             .max_local_error_reset_streams(None)
             .max_header_list_size(MAX_FIELDS_LEN)
-            .handshake(stream);
+            .handshake(Watched::new(stream, Arc::clone(&self.limits)));
         let mut connection = tokio::select! {
-            connection = timeout(HANDSHAKE_TIMEOUT, handshake) => connection??,
+            connection = timeout(HANDSHAKE_TIMEOUT, handshake) => connection?.context(NOT_HTTP_2)?,
             _ = stop.changed() => return Ok(()),
         };
         let mut pings = pin!(keep_alive(connection.ping_pong().context("the connection cannot send pings")?));
@@ -123,7 +135,7 @@ impl<L: Limits> Server<L> {
             // First, because a busy connection uses up the budget of its task, after which tokio polls no timer.
             _ = stop.changed() => {}
             () = after(self.lifetime.age) => {}
-            result = self.answer_calls(&mut connection) => return Ok(result?),
+            result = self.answer_calls(&mut connection) => return result.context(BROKEN),
             // Last, so that an answer that has arrived is read before its timeout is checked.
             result = &mut pings => return result,
         }
@@ -131,13 +143,13 @@ impl<L: Limits> Server<L> {
         tokio::select! {
             biased;
             () = after(self.lifetime.grace) => anyhow::bail!("calls are still open after the grace period"),
-            result = self.answer_calls(&mut connection) => Ok(result?),
+            result = self.answer_calls(&mut connection) => result.context(BROKEN),
             result = pings => result,
         }
     }
 
     /// Returns when the connection has closed. Dropping the future loses no call.
-    async fn answer_calls(self: &Arc<Self>, connection: &mut Connection<Stream, Bytes>) -> Result<(), h2::Error> {
+    async fn answer_calls(self: &Arc<Self>, connection: &mut Connection<Watched<L>, Bytes>) -> Result<(), h2::Error> {
         let mut arrived = Vec::new();
         poll_fn(|context| {
             // Each answer wakes the waker of the last poll. Only the poll before `Pending` needs that of this task.
@@ -156,7 +168,8 @@ impl<L: Limits> Server<L> {
                 for (request, reply) in arrived.drain(..) {
                     // Only a call that has to wait gets a task. The task polls it again, with its own waker.
                     let mut call = Box::pin(Arc::clone(self).call(request, reply));
-                    if call.as_mut().poll(unwoken).is_pending() {
+                    // Also if reading has used up the task's budget: until its first poll, a call holds its fields.
+                    if pin!(unconstrained(&mut call)).poll(unwoken).is_pending() {
                         tokio::spawn(call);
                     }
                 }

@@ -45,6 +45,27 @@ fn no_header_field_lets_a_client_escape() {
     assert_eq!(invalid, Some(3.0), "only the descriptor with 33 entries");
 }
 
+#[test]
+#[ignore = "needs envoy"]
+fn a_long_tracestate_lets_no_client_escape() {
+    let tracing = "tracing: {provider: {name: envoy.tracers.opentelemetry, typed_config: {service_name: web, \
+        '@type': type.googleapis.com/envoy.config.trace.v3.OpenTelemetryConfig, \
+        grpc_service: {envoy_grpc: {cluster_name: app}}}}}";
+    let site = Site::start(Kind::Envoy, &daily(KEY, 1), |text| {
+        let text = replaced(text, "failure_mode_deny: true", "failure_mode_deny: false");
+        let settings = ["stat_prefix: web", "max_request_headers_kb: 96", tracing].join("\n                ");
+        replaced(&replaced(&text, "timeout: 1s", "timeout: 60s"), "stat_prefix: web", &settings)
+    });
+    let parent = format!("traceparent: 00-{}-{}-00", "1".repeat(32), "2".repeat(16));
+    let status = |size| {
+        let state = format!("tracestate: a={}", "b".repeat(size));
+        curl(site.proxy.address(), "/", &["--header", &parent, "--header", &state]).status
+    };
+    // By default, Envoy accepts 60 KiB.
+    assert_eq!([10, 17_000, 60 << 10, 70_000, 10].map(status), [200, 429, 429, 200, 429]);
+    assert_eq!(site.server.metric(r#"peerlimit_server_requests_total{outcome="invalid"}"#), Some(1.0));
+}
+
 #[cfg(unix)]
 #[test]
 #[ignore = "needs envoy"]
