@@ -98,7 +98,7 @@ impl Monitor {
 
     pub(crate) fn debug_router(self: &Arc<Self>) -> Router {
         Router::new()
-            .route("/rlconfig", get(async |State(this): State<Arc<Self>>| this.decider.rules().to_string()))
+            .route("/rlconfig", get(async |State(this): State<Arc<Self>>| this.rule_list()))
             .route("/cluster", get(async |State(this): State<Arc<Self>>| format!("{}\n", this.health())))
             .with_state(Arc::clone(self))
             .merge(self.router())
@@ -138,6 +138,10 @@ impl Monitor {
         self.decider.publish_top()
     }
 
+    fn rule_list(&self) -> String {
+        self.decider.rules().list(self.decider.settings().hide_rule_values)
+    }
+
     fn probe(&self, failure: StatusCode) -> (StatusCode, &'static str) {
         if self.is_stopping.load(Relaxed) {
             (failure, "stopping")
@@ -154,7 +158,9 @@ async fn metrics(State(monitor): State<Arc<Monitor>>) -> impl IntoResponse {
     let text = tokio::task::spawn_blocking(move || {
         monitor.decider.limiter().record_metrics();
         log::record_metrics();
-        monitor.recorder.render()
+        let mut text = monitor.recorder.render();
+        monitor.decider.write_metrics(&mut text);
+        text
     });
     let text = text.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()));
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)

@@ -20,6 +20,8 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 /// A change is loaded if a second read after this time agrees. A single read may see a half-written file, or some files
 /// from before a swap and some from after it.
 pub(crate) const SETTLE: Duration = Duration::from_millis(200);
+/// More rules get a warning about their metrics.
+const MANY_RULES: usize = 10_000;
 
 const RELOADS: &str = "peerlimit_server_reloads_total";
 const STALE: &str = "peerlimit_server_rules_stale";
@@ -128,6 +130,9 @@ impl Reloader {
             tracing::warn!(%warning, "rule is probably a mistake; loading it as written");
         }
         let (domains, rules) = (set.domain_count(), set.rules().len());
+        if rules > MANY_RULES && !decider.settings().hide_rule_values {
+            tracing::warn!(rules, "each rule in use adds series to the metrics; to merge them, set --hide-rule-values");
+        }
         tracing::info!(domains, rules, fingerprint = self.in_force, "rule files loaded");
     }
 

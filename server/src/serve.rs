@@ -63,6 +63,7 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
             shadow_mode,
             quota_mode,
             track_top: options.track_top,
+            hide_rule_values: options.hide_rule_values,
             near_limit_millionths,
             exact_timeout,
             on_timeout,

@@ -48,6 +48,9 @@ pub(crate) struct Serve {
     /// Keep the names of the top descriptors under all rules, not only under those with detailed_metric
     #[arg(long, env = "PEERLIMIT_SERVER_TRACK_TOP", value_parser = switch)]
     pub(crate) track_top: bool,
+    /// Leave the values of rules, which may be API keys, out of /metrics and /rlconfig
+    #[arg(long, env = "PEERLIMIT_SERVER_HIDE_RULE_VALUES", value_parser = switch)]
+    pub(crate) hide_rule_values: bool,
     /// The part of a limit above which the metrics count a descriptor as near it
     #[arg(long, env = "NEAR_LIMIT_RATIO", value_name = "RATIO", default_value = "0.8", value_parser = millionths)]
     pub(crate) near_limit_ratio: u32,

@@ -12,6 +12,7 @@ mod connections;
 mod costs;
 mod counts;
 mod curl;
+mod customers;
 mod decisions;
 mod diagnosis;
 mod envoy_api;

@@ -9,10 +9,12 @@ use std::{
 };
 
 use peerlimit_server::proto;
+use serde_json::json;
 use tonic::Code;
 use yaml_rust2::YamlLoader;
 
 use crate::{
+    customers::customers,
     grpc::{Client, PREFACE, code, frame, framed},
     support::{Folder, PATIENCE, Server, program, program_after, yearly},
 };
@@ -23,7 +25,10 @@ const THREADS: usize = 16;
 const RULES: usize = 49_000;
 const UPLOADS: usize = 150;
 
-/// Returns the bytes that `docs/operation.md` demands.
+/// The allowance for a series of a rule.
+const SERIES: usize = 512;
+
+/// Returns the bytes that `docs/operation.md` demands, without the series of rules.
 fn sizing_rule(max_memory: usize, threads: usize, items: usize, connections: usize) -> usize {
     max_memory + 80 * MIB + threads * MIB + items * 4 * KIB + 8 * rules(items, 1).len() + connections * 64 * KIB
 }
@@ -158,6 +163,28 @@ async fn open_calls_follow_the_sizing_rule() {
     }
 }
 
+#[test]
+#[ignore = "measures memory"]
+fn series_follow_the_sizing_rule() {
+    const CUSTOMERS: usize = 10_000;
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("a.yaml", customers(0..CUSTOMERS)), &[]);
+    // Parsing has left a higher peak.
+    fs::write(format!("/proc/{}/clear_refs", server.id()), "5").unwrap();
+    let before = peak_of(&server);
+    for first in (0..CUSTOMERS).step_by(50) {
+        let entry = |n| json!({ "entries": [{ "key": "api_key", "value": format!("sk-live-{n:032}") }] });
+        let twice: Vec<_> = (first..first + 50).flat_map(|n| [entry(n), entry(n)]).collect();
+        assert_eq!(server.post("/json", &json!({ "domain": "d", "descriptors": twice }).to_string()).0, 429);
+    }
+    let scrape = || server.get("/metrics").1.matches("sk-live").count();
+    let series = thread::scope(|scope| [(); 2].map(|()| scope.spawn(scrape)).map(|it| it.join().unwrap()));
+    assert_eq!(series, [3 * CUSTOMERS; 2]);
+    let each = (peak_of(&server) - before) / series[0];
+    println!("{each} bytes for each series");
+    assert!(each <= SERIES);
+}
+
 /// Returns the frames that start a call with 63 KiB of header fields. Without `ends`, the last frame is missing.
 fn large_head(stream: u32, ends: bool) -> Vec<u8> {
     // In HPACK: POST, http, the path, and the name and the length of a field.
@@ -212,6 +239,6 @@ fn the_sidecar_follows_the_sizing_rule() {
     let max_memory = arguments.find_map(|it| it.as_str()?.strip_prefix("--max-memory=")).unwrap();
     let mut variables = sidecar["env"].as_vec().unwrap().iter();
     let threads = variables.find(|it| it["name"].as_str() == Some("TOKIO_WORKER_THREADS")).unwrap()["value"].as_str();
-    let needed = sizing_rule(mib(max_memory), threads.unwrap().parse().unwrap(), 5_000, 200);
+    let needed = sizing_rule(mib(max_memory), threads.unwrap().parse().unwrap(), 5_000, 200) + 3 * 5_000 * SERIES;
     assert!(mib(sidecar["resources"]["limits"]["memory"].as_str().unwrap()) >= needed);
 }

@@ -6,6 +6,7 @@ mod inspect;
 mod key;
 mod plans;
 mod quota_mode;
+mod series;
 mod tally;
 mod top;
 mod verdict;
@@ -32,6 +33,7 @@ pub use verdict::{Outcome, RequestError, Status, Verdict};
 use count::Check;
 use key::{Key, key};
 use plans::{Plan, Plans};
+use series::AllSeries;
 use tally::{RuleTally, Tally};
 use top::Top;
 
@@ -52,6 +54,8 @@ pub struct Settings {
     pub quota_mode: bool,
     /// Whether the top descriptors include those of rules without `detailed_metric`, and those without a rule.
     pub track_top: bool,
+    /// Whether the metrics and the list of rules leave out the values in the paths of rules.
+    pub hide_rule_values: bool,
     /// A descriptor is near its limit if it has used more than this part of it.
     pub near_limit_millionths: u32,
     /// How long an exact limit waits for the owner of a key.
@@ -81,6 +85,7 @@ struct Loaded {
     plans: Vec<Arc<Plan>>,
     /// One for each rule.
     tallies: Vec<RuleTally>,
+    series: AllSeries,
     /// Whether any descriptors are tracked for the top lists.
     is_tracking: bool,
 }
@@ -106,9 +111,12 @@ impl Decider {
     /// Returns an error if the limiter has no room for the limits. The previous rules then stay in force.
     pub fn load(&self, rules: RuleSet) -> anyhow::Result<()> {
         let plans = self.plans.load(rules.limits())?;
-        let tallies = rules.rules().iter().map(|_| RuleTally::default()).collect();
+        let (previous, mut series) = (Arc::clone(&self.loaded.read()), AllSeries::default());
+        let tally =
+            |rule: &Arc<Rule>| RuleTally::new(series.add(rule, self.settings.hide_rule_values, &previous.series));
+        let tallies = rules.rules().iter().map(tally).collect();
         let is_tracking = self.settings.track_top || rules.rules().iter().any(|rule| rule.is_detailed);
-        let loaded = Arc::new(Loaded { rules: Arc::new(rules), plans, tallies, is_tracking });
+        let loaded = Arc::new(Loaded { rules: Arc::new(rules), plans, tallies, series, is_tracking });
         // The old rules are freed after the lock is released.
         let _old = std::mem::replace(&mut *self.loaded.write(), loaded);
         Ok(())
@@ -213,7 +221,7 @@ impl Decider {
                 self.tally_of(&loaded, rule).watch_costs(rule, check.cost, status.outcome);
             }
             if self.is_near_limit(check) {
-                self.tally_of(&loaded, rule).count_near_limit(rule);
+                self.tally_of(&loaded, rule).series.count_near_limit();
             }
         }
         if checks.iter().any(|check| check.group.is_some()) {
@@ -269,7 +277,7 @@ impl Decider {
         fault: Option<RequestError>,
     ) -> Result<Verdict, RequestError> {
         for (rule, status) in rules.iter().zip(&statuses) {
-            self.tally_of(loaded, *rule).count(*rule, self.outcome_of(status));
+            self.tally_of(loaded, *rule).series.count(self.outcome_of(status));
         }
         let allowed = self.settings.shadow_mode || !statuses.iter().any(|status| status.outcome.refuses());
         if let Some(error) = fault.filter(|_| allowed) {
@@ -344,6 +352,12 @@ impl Decider {
     /// Frees the room of the limits that no descriptor has had since the last call. It may wait for a reload.
     pub fn expire_overrides(&self) {
         self.plans.expire_overrides();
+    }
+
+    /// Appends the metrics of the rules in force, in the text format of Prometheus.
+    pub(crate) fn write_metrics(&self, text: &mut String) {
+        let loaded = Arc::clone(&self.loaded.read());
+        loaded.series.write(&self.tally.without_rule.series, text);
     }
 
     /// Counts a request that could not be decided. Logs the first one after each [`Self::repeat_warnings`].

@@ -3,7 +3,7 @@
 use std::{
     fmt::Display,
     sync::{
-        OnceLock,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
@@ -12,39 +12,22 @@ use metrics::{Counter, counter, describe_counter};
 
 use crate::{abbreviated, quoted, rules::Rule};
 
-use super::Outcome;
+use super::{Outcome, series::Series};
 
 const REQUESTS: &str = "peerlimit_server_requests_total";
-const DESCRIPTORS: &str = "peerlimit_server_descriptors_total";
-const NEAR_LIMIT: &str = "peerlimit_server_near_limit_total";
 
-/// The counters of one rule, by outcome. Each is registered at its first use, because files may have many idle rules.
+/// The metrics and warnings of one rule. The default, with empty labels, is for descriptors without a rule.
 #[derive(Debug, Default)]
 pub(super) struct RuleTally {
-    counters: [OnceLock<Counter>; 7],
-    near_limit: OnceLock<Counter>,
+    pub(super) series: Arc<Series>,
     /// Whether a descriptor had a cost of 0. Both flags only control the log, so `Relaxed` is enough.
     has_checks: AtomicBool,
     has_warned: AtomicBool,
 }
 
 impl RuleTally {
-    /// Counts a descriptor. Those without a rule have empty labels.
-    pub(super) fn count(&self, rule: Option<&Rule>, outcome: Outcome) {
-        let register = || {
-            let (domain, path) = labels(rule);
-            counter!(DESCRIPTORS, "domain" => domain, "rule" => path, "outcome" => outcome.label())
-        };
-        self.counters[outcome as usize].get_or_init(register).increment(1);
-    }
-
-    /// Counts an admission that has left little of its limit.
-    pub(super) fn count_near_limit(&self, rule: Option<&Rule>) {
-        let register = || {
-            let (domain, path) = labels(rule);
-            counter!(NEAR_LIMIT, "domain" => domain, "rule" => path)
-        };
-        self.near_limit.get_or_init(register).increment(1);
+    pub(super) fn new(series: Arc<Series>) -> Self {
+        Self { series, has_checks: AtomicBool::new(false), has_warned: AtomicBool::new(false) }
     }
 
     /// Warns once if a limit gets both checks without a cost and costs that do not fit. A proxy that reports costs
@@ -62,11 +45,6 @@ impl RuleTally {
             );
         }
     }
-}
-
-/// Returns the domain and the path of a rule.
-fn labels(rule: Option<&Rule>) -> (String, String) {
-    rule.map(|rule| (rule.domain.to_string(), rule.path.to_string())).unwrap_or_default()
 }
 
 /// The counters of whole requests.
@@ -99,8 +77,6 @@ impl Trouble {
 impl Tally {
     pub(super) fn new() -> Self {
         describe_counter!(REQUESTS, "Requests for a decision, by outcome");
-        describe_counter!(DESCRIPTORS, "Descriptors in requests, by rule and outcome");
-        describe_counter!(NEAR_LIMIT, "Descriptors that were within their limit but near it, by rule");
         let requests = |outcome: &'static str| counter!(REQUESTS, "outcome" => outcome);
         let trouble = |outcome| Trouble { counter: requests(outcome), is_logged: AtomicBool::new(false) };
         Self {

@@ -72,6 +72,9 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    pub(super) const ALL: [Self; 7] =
+        [Self::NoRule, Self::Unlimited, Self::Allowed, Self::Shadowed, Self::QuotaSpent, Self::Refused, Self::Banned];
+
     /// Returns whether the descriptor refuses its request.
     pub fn refuses(self) -> bool {
         matches!(self, Self::Refused | Self::Banned)

@@ -106,6 +106,8 @@ pub struct Rule {
     pub(crate) domain: Arc<str>,
     /// The keys and values that lead to the rule, such as `plan=free,user`. A long path is cut.
     pub(crate) path: Arc<str>,
+    /// The path without its values, such as `plan,user`.
+    keys: Arc<str>,
     pub(crate) name: Option<Arc<str>>,
     pub(crate) replaces: Vec<String>,
     /// A position in [`RuleSet::limits`], or `None` if the rule is `unlimited`.
@@ -122,6 +124,13 @@ pub struct Rule {
     pub(crate) shared: Vec<(usize, Arc<str>)>,
     /// The start of the rule's item.
     place: Place,
+}
+
+impl Rule {
+    /// Returns the label in the metrics. Values may be secrets, such as API keys.
+    pub(crate) fn label(&self, hides_values: bool) -> &Arc<str> {
+        if hides_values { self.name.as_ref().unwrap_or(&self.keys) } else { &self.path }
+    }
 }
 
 impl RuleSet {
@@ -151,6 +160,15 @@ impl RuleSet {
         &self.limits
     }
 
+    /// Lists the rules, one on each line.
+    pub(crate) fn list(&self, hides_values: bool) -> String {
+        let line = |rule: &Arc<Rule>| {
+            let path = if hides_values { &rule.keys } else { &rule.path };
+            format!("{} {}: {}\n", rule.domain.escape_debug(), path.escape_debug(), self.describe(rule))
+        };
+        self.rules.iter().map(line).collect()
+    }
+
     /// Returns the limit and the modes of a rule, as in `5 per day, exact`.
     fn describe(&self, rule: &Rule) -> String {
         let modes = [
@@ -171,10 +189,7 @@ impl RuleSet {
 /// Lists the rules, one on each line.
 impl fmt::Display for RuleSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for rule in &self.rules {
-            writeln!(f, "{} {}: {}", rule.domain.escape_debug(), rule.path.escape_debug(), self.describe(rule))?;
-        }
-        Ok(())
+        f.write_str(&self.list(false))
     }
 }
 

@@ -52,6 +52,7 @@ pub(super) struct Parser {
 }
 
 struct Step {
+    key: String,
     /// `key` or `key=value`.
     label: String,
     /// The item's wildcard or range, if it has `share_threshold`.
@@ -114,7 +115,11 @@ impl Parser {
     }
 
     fn path(&self) -> String {
-        abbreviated(&self.stack.iter().map(|step| &*step.label).collect::<Vec<_>>().join(","), MAX_PATH)
+        self.joined(|step| &step.label)
+    }
+
+    fn joined(&self, part: fn(&Step) -> &str) -> String {
+        abbreviated(&self.stack.iter().map(part).collect::<Vec<_>>().join(","), MAX_PATH)
     }
 
     fn document(&mut self, text: &str) -> Result<(), Fault> {
@@ -157,7 +162,11 @@ impl Parser {
         let is_range = |value: &str| value.contains('/') && parse_range(value.as_bytes()).is_some();
         let pattern = value.filter(|value| value.contains('*') || is_range(value));
         let is_shared = fields.flag("share_threshold")? == Some(true);
-        self.stack.push(Step { label, shared: pattern.filter(|_| is_shared).map(Arc::from) });
+        self.stack.push(Step {
+            key: abbreviated(key, MAX_PATH),
+            label,
+            shared: pattern.filter(|_| is_shared).map(Arc::from),
+        });
         self.report(fields.allow(ITEM_FIELDS));
         self.items += 1;
         if self.items > MAX_ITEMS {
@@ -270,6 +279,7 @@ impl Parser {
             index: self.set.rules.len(),
             domain: Arc::clone(&self.domain),
             path: self.path().into(),
+            keys: self.joined(|step| &step.key).into(),
             name: name.map(Arc::from),
             replaces,
             limit,

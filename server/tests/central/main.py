@@ -54,8 +54,8 @@ def defaults(api, image):
     namespace.helm("install", {})
     upgrade_keeps_the_secret(namespace, {})
     assert open_ports(namespace) == {7946, 8081, 6070}
-    # 256 + 80 + 4 threads + 8 for the files + (5,000 * 4 KiB + 500 * 256 KiB + 256 * 136 KiB).
-    assert memory(namespace) == "527Mi"
+    # 256 + 80 + 4 threads + 8 for the files + (5,000 * 5.5 KiB + 500 * 256 KiB + 256 * 136 KiB).
+    assert memory(namespace) == "534Mi"
 
     namespace.put("ConfigMap", f"{RELEASE}-rules", {"web.yaml": RULES})
     pods, dns = kubelet.start(namespace, image)
@@ -146,8 +146,8 @@ def everything(api, image):
     secret = upgrade_keeps_the_secret(namespace, EVERYTHING)
     assert {kind for kind, _ in namespace.objects()} == set(KINDS) - {"Deployment"}
     assert open_ports(namespace) == {7946, 8080, 8081, 8082, 6070}
-    # 64 + 80 + 2 threads + 8 for the files + 100 + (256 * 4 KiB + 16 * 384 KiB + 128 * 136 KiB).
-    assert memory(namespace) == "278Mi"
+    # 64 + 80 + 2 threads + 8 for the files + 100 + (256 * 5.5 KiB + 16 * 384 KiB + 128 * 136 KiB).
+    assert memory(namespace) == "279Mi"
 
     pods, _dns = kubelet.start(namespace, image)
     envoy = Envoy("envoy", authority.issue("envoy.example.com"))

@@ -1,0 +1,66 @@
+//! Many customers, each with a rule or a count: their metrics, and their protection from floods.
+
+use std::fs;
+
+use crate::support::{Folder, Server, http};
+
+/// Returns rules with an item for each customer, whose API key is `sk-live-` and a number.
+pub(crate) fn customers(numbers: impl Iterator<Item = usize>) -> String {
+    let item =
+        |n| format!("- {{key: api_key, value: sk-live-{n:032}, rate_limit: {{unit: year, requests_per_unit: 1}}}}\n");
+    format!("domain: d\ndescriptors:\n{}", numbers.map(item).collect::<String>())
+}
+
+/// Returns the sorted series of all rules, without the common start of their names.
+fn series(server: &Server) -> Vec<String> {
+    let text = server.get("/metrics").1;
+    let lines = text.lines().filter(|line| line.contains("domain=\"d\""));
+    let mut lines: Vec<_> = lines.map(|line| line.replace("peerlimit_server_", "")).collect();
+    lines.sort();
+    lines
+}
+
+#[test]
+fn a_reload_keeps_only_the_series_of_remaining_rules() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("a.yaml", customers(0..2)), &[]);
+    let ask = |number: usize| server.ask("api_key", &format!("sk-live-{number:032}"), 1).0;
+    assert_eq!([0, 0, 1, 1].map(ask), [200, 429, 200, 429]);
+    let before = series(&server);
+    assert_eq!(before.len(), 6);
+
+    fs::rename(folder.write(".new", customers(1..3)), folder.path().join("a.yaml")).unwrap();
+    server.wait_for_log("rule files loaded", 2);
+    assert_eq!(series(&server), Vec::from_iter(before.into_iter().filter(|line| line.contains("001\""))));
+}
+
+#[test]
+fn a_setting_hides_the_values_of_rules() {
+    let named = "- {key: api_key, value: sk-live-x, rate_limit: {unlimited: true, name: 'a\"b'}}\n\
+                 - {key: api_key, value: sk-live-y, descriptors: [{key: user, rate_limit: {unlimited: true}}]}";
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", customers(0..2) + named);
+    let server = Server::start(&rules, &["--hide-rule-values", "--debug-port=0"]);
+    for value in [format!("sk-live-{:032}", 0), format!("sk-live-{:032}", 1), "sk-live-x".into()] {
+        server.ask("api_key", &value, 1);
+    }
+    let expected = [
+        r#"descriptors_total{domain="d",rule="a\"b",outcome="unlimited"} 1"#,
+        r#"descriptors_total{domain="d",rule="api_key",outcome="allowed"} 2"#,
+        r#"near_limit_total{domain="d",rule="api_key"} 2"#,
+    ];
+    assert_eq!(series(&server), expected);
+    let listed = http(server.address("debug"), "GET", "/rlconfig", "").1;
+    assert!(listed.ends_with("d api_key,user: unlimited\n") && !listed.contains("sk-live"), "{listed}");
+}
+
+#[test]
+#[ignore = "parses many rules"]
+fn many_rules_get_a_warning_about_their_series() {
+    let folder = Folder::new();
+    for (count, hides, warns) in [(10_000, false, false), (10_001, false, true), (10_001, true, false)] {
+        let flag = format!("--hide-rule-values={hides}");
+        let log = Server::start(&folder.write("a.yaml", customers(0..count)), &[&flag]).log();
+        assert_eq!(log.contains("set --hide-rule-values"), warns, "{count} {flag}");
+    }
+}
