@@ -68,6 +68,27 @@ impl Unit {
     }
 }
 
+/// The `scope` of a rule. It is stored inline, so that a [`Limit`] is `Copy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ScopeName([u8; Self::MAX_LEN]);
+
+impl ScopeName {
+    pub(crate) const MAX_LEN: usize = 24;
+
+    /// Returns `None` if the name is too long, or has other characters than ASCII letters, digits, `-` and `_`.
+    pub(crate) fn new(name: &str) -> Option<Self> {
+        let mut padded = [0; Self::MAX_LEN];
+        padded.get_mut(..name.len())?.copy_from_slice(name.as_bytes());
+        name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)).then_some(Self(padded))
+    }
+}
+
+impl fmt::Display for ScopeName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(String::from_utf8_lossy(&self.0).trim_end_matches('\0'))
+    }
+}
+
 /// A number of requests for each unit of time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Limit {
@@ -81,6 +102,8 @@ pub struct Limit {
     pub burst: Option<u32>,
     /// The quota, if the windows have a time zone or a start day.
     pub calendar: Option<Quota>,
+    /// Keeps the counts apart from those of other limits with the same unit.
+    pub scope: Option<ScopeName>,
 }
 
 impl Limit {
@@ -88,7 +111,7 @@ impl Limit {
     pub fn new(count: u32, unit: Unit, units: u32, is_token_bucket: bool) -> Self {
         // The calendar has no windows of several units.
         let burst = ((is_token_bucket || units > 1) && count != 0).then_some(count);
-        Self { count, unit, units: units.max(1), burst, calendar: None }
+        Self { count, unit, units: units.max(1), burst, calendar: None, scope: None }
     }
 
     /// Returns the name of the windows' time zone, unless that is UTC.
@@ -120,7 +143,7 @@ impl Limit {
         }
         let plain = Self::new(self.count, self.unit, 1, false);
         let calendar = self.time_zone().map(|zone| anyhow::Ok(plain.quota()?.in_time_zone(zone)?)).transpose()?;
-        Ok(Self { calendar, ..plain })
+        Ok(Self { calendar, scope: self.scope, ..plain })
     }
 
     /// Returns the library's quota.
@@ -152,6 +175,7 @@ impl fmt::Display for Limit {
         }
         self.start_day().map_or(Ok(()), |day| write!(f, " from day {day}"))?;
         self.time_zone().map_or(Ok(()), |zone| write!(f, " in {zone}"))?;
-        self.burst.map_or(Ok(()), |burst| write!(f, ", token bucket of {burst}"))
+        self.burst.map_or(Ok(()), |burst| write!(f, ", token bucket of {burst}"))?;
+        self.scope.map_or(Ok(()), |scope| write!(f, ", scope {scope}"))
     }
 }

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use serde_json::json;
+
 use crate::support::{Folder, Server, http};
 
 /// Returns rules with an item for each customer, whose API key is `sk-live-` and a number.
@@ -63,4 +65,30 @@ fn many_rules_get_a_warning_about_their_series() {
         let log = Server::start(&folder.write("a.yaml", customers(0..count)), &[&flag]).log();
         assert_eq!(log.contains("set --hide-rule-values"), warns, "{count} {flag}");
     }
+}
+
+#[test]
+#[ignore = "floods the table"]
+fn a_flood_evicts_no_counts_of_a_smaller_scope() {
+    let rules = "domain: d\ndescriptors:\n\
+        - {key: address, rate_limit: {unit: year, requests_per_unit: 3, scope: addresses}}\n\
+        - {key: login, rate_limit: {unit: year, requests_per_unit: 5, scope: logins}}\n\
+        - {key: customer, rate_limit: {unit: year, requests_per_unit: 1000000}}";
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("a.yaml", rules), &["--max-memory=2MiB"]);
+    // Returns what is left to each of 100 values.
+    let ask = |key: &str, batch: u32, hits: u32| {
+        let entry = |n| json!({ "entries": [{ "key": key, "value": format!("{batch}-{n}") }], "hitsAddend": hits });
+        let request = json!({ "domain": "d", "descriptors": Vec::from_iter((0..100).map(entry)) });
+        let answer: serde_json::Value = serde_json::from_str(&server.post("/json", &request.to_string()).1).unwrap();
+        Vec::from_iter(answer["statuses"].as_array().unwrap().iter().map(|it| it["limitRemaining"].as_u64()))
+    };
+    ask("customer", 0, 300_000);
+    ask("login", 0, 4);
+    for batch in 0..450 {
+        ask("address", batch, 1);
+    }
+    server.wait_for_log("no room for all keys", 1);
+    assert_eq!(ask("customer", 0, 0), [Some(700_000); 100]);
+    assert_eq!(ask("login", 0, 0), [Some(1); 100]);
 }

@@ -311,3 +311,18 @@ fn the_server_logs_the_warnings_of_check() {
     let server = Server::start(&folder.write("a.yaml", with_limit("unlimited: true, replaces: [{name: n}]")), &[]);
     assert!(server.log().contains("a.yaml:3: rule \"k\": `replaces` has \"n\""), "{}", server.log());
 }
+
+#[test]
+fn scopes_are_listed_and_bounded() {
+    let with_scope = |name: &str| with_limit(&format!("unit: day, requests_per_unit: 1, scope: {name}"));
+    assert!(load(with_scope("Log-in_2")).unwrap().ends_with("1 per day, scope Log-in_2\n"));
+    assert_rejected(with_scope("a.b"), "`scope` is \"a.b\", must have at most 24 ASCII letters");
+    assert_rejected(with_scope(&"a".repeat(25)), "must have at most 24");
+    assert_rejected(with_limit("unlimited: true, scope: a"), "cannot be combined with `scope`");
+    let many = |count: u32| {
+        let item = |n| format!("- {{key: k{n}, rate_limit: {{unit: day, requests_per_unit: 1, scope: s{n}}}}}\n");
+        format!("domain: d\ndescriptors:\n{}", (0..count).map(item).collect::<String>())
+    };
+    assert!(load(many(32)).is_ok());
+    assert_rejected(many(33), "more than 32 different scopes");
+}

@@ -1,10 +1,11 @@
 //! The scopes and plans that hold the counts of limits.
 //!
-//! There is one scope for each unit and algorithm. The key is the descriptor. A token bucket has a plan in its scope.
+//! There is one scope for each unit, algorithm and `scope` of a rule. The key is the descriptor. A token bucket has a
+//! plan in its scope.
 //! A window names its number and its start day with each request, so there can be any number of them.
 //!
 //! All names follow from the limit alone, so instances agree on them whatever files they have loaded. A descriptor
-//! keeps its count under any rule with the same unit, and reloads never use up scopes.
+//! keeps its count under any rule with the same unit and `scope`. Only a new `scope` lets a reload use up scopes.
 //!
 //! While there is room, a plain window has a plan too. An owner of an earlier release answers only exact requests that
 //! name a plan. A window with a time zone gets one next, so that peers check its counts against the right zone.
@@ -13,7 +14,7 @@ use std::{
     collections::{HashMap, HashSet},
     iter,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -23,7 +24,8 @@ use parking_lot::{Mutex, RwLock};
 use peerlimit::{Exact, Limiter, Quota, Rules, Scope};
 
 use crate::{
-    limit::{Limit, Unit},
+    FastMap,
+    limit::{Limit, ScopeName, Unit},
     rules::MAX_PLANS,
 };
 
@@ -58,12 +60,14 @@ impl Plan {
 /// `Relaxed` is enough.
 type Overrides = RwLock<HashMap<Limit, (Arc<Plan>, AtomicBool)>>;
 
+/// What selects the scope of a limit: whether it is a token bucket, its unit, and its `scope`.
+type ScopeKey = (bool, Unit, Option<ScopeName>);
+
 #[derive(Debug)]
 pub(super) struct Plans {
     limiter: Limiter,
     settings: Settings,
-    /// Windows and token buckets, by the number of the unit.
-    scopes: [[OnceLock<(Scope, Exact)>; Unit::ALL.len()]; 2],
+    scopes: RwLock<FastMap<ScopeKey, (Scope, Exact)>>,
     /// Held during every change, which may visit all keys. Taken before the overrides.
     state: Mutex<State>,
     /// The limits that need a plan.
@@ -201,7 +205,9 @@ impl Plans {
                 *rules = std::mem::take(rules).plan(plan_name(named), named.quota()?);
             }
         }
-        for (scope, _) in self.scopes.iter().flatten().filter_map(OnceLock::get) {
+        // Requests must not wait for the lock while all keys are visited.
+        let scopes: Vec<_> = self.scopes.read().values().map(|(scope, _)| scope.clone()).collect();
+        for scope in scopes {
             scope.set_rules(rules.remove(scope.name()).unwrap_or_default())?;
         }
         Ok(())
@@ -213,7 +219,7 @@ impl Plans {
         let named = if is_named { Some(limit.own_plan()?) } else { limit.required_plan()? };
         let (mut local, mut exact) = match named.map(plan_name) {
             Some(name) => (scope.plan(&name)?, exact.plan(&name)?),
-            None => (scope.clone(), exact.clone()),
+            None => (scope, exact),
         };
         if named.is_none_or(|named| named.count != limit.count) {
             (local, exact) = (local.with_limit(limit.count.into())?, exact.with_limit(limit.count.into())?);
@@ -224,19 +230,20 @@ impl Plans {
         Ok(Arc::new(Plan { limit, local, exact }))
     }
 
-    fn scope(&self, limit: Limit) -> anyhow::Result<&(Scope, Exact)> {
-        let cell = &self.scopes[usize::from(limit.burst.is_some())][limit.unit as usize - 1];
-        if let Some(handles) = cell.get() {
-            return Ok(handles);
+    fn scope(&self, limit: Limit) -> anyhow::Result<(Scope, Exact)> {
+        let key = (limit.burst.is_some(), limit.unit, limit.scope);
+        if let Some(handles) = self.scopes.read().get(&key) {
+            return Ok(handles.clone());
         }
         // No request has the scope's own quota. It holds the counts of removed plans, and must not lose them.
         let (algorithm, quota) = match limit.burst {
             Some(_) => ("bucket", Quota::new(1, Duration::from_secs(limit.unit.seconds()).min(Quota::MAX_INTERVAL))?),
             None => ("window", Limit::new(u32::MAX, limit.unit, 1, false).quota()?),
         };
-        let scope = self.limiter.try_scope(&format!("{algorithm}-{}", limit.unit.name()), quota)?;
+        let own = limit.scope.map(|name| format!("-{name}")).unwrap_or_default();
+        let scope = self.limiter.try_scope(&format!("{algorithm}-{}{own}", limit.unit.name()), quota)?;
         let exact = scope.exact().timeout(self.settings.exact_timeout)?.on_timeout(self.settings.on_timeout);
-        Ok(cell.get_or_init(|| (scope, exact)))
+        Ok(self.scopes.write().entry(key).or_insert((scope, exact)).clone())
     }
 }
 

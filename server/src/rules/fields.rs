@@ -25,6 +25,7 @@ pub(super) const LIMIT_FIELDS: &[&str] = &[
     "unit_multiplier",
     "time_zone",
     "start_day",
+    "scope",
 ];
 /// Fields for the statistics of envoyproxy/ratelimit, which may stand anywhere.
 const STATISTICS_FIELDS: &[&str] = &["detailed_metric", "value_to_metric"];

@@ -13,7 +13,7 @@ use peerlimit::Quota;
 
 use crate::{
     abbreviated,
-    limit::{Limit, Unit},
+    limit::{Limit, ScopeName, Unit},
     quoted,
 };
 
@@ -30,6 +30,8 @@ const MAX_ITEMS: usize = 50_000;
 const MAX_DEPTH: usize = 16;
 /// The most wildcards for one key in one list. A request may be compared with all of them.
 const MAX_WILDCARDS: usize = 2_000;
+/// The most different values of `scope`. Each takes some of the node's scopes until the process ends.
+const MAX_SCOPES: usize = 32;
 
 /// Collects the rules of several files.
 #[derive(Default)]
@@ -42,6 +44,7 @@ pub(super) struct Parser {
     positions: HashMap<Limit, usize>,
     /// The plans that these limits need.
     plans: HashSet<Limit>,
+    scopes: HashSet<ScopeName>,
     expanded: usize,
     items: usize,
     errors: Vec<String>,
@@ -263,7 +266,7 @@ impl Parser {
             replaces.push(replaced.to_owned());
         }
         let limit = if fields.flag("unlimited")? == Some(true) {
-            let mut of_limits = ["unit", "burst", "unit_multiplier", "time_zone", "start_day"].into_iter();
+            let mut of_limits = ["unit", "burst", "unit_multiplier", "time_zone", "start_day", "scope"].into_iter();
             if let Some(field) = of_limits.find(|field| !matches!(fields.text(field), Ok(None))) {
                 return Err(fields.fault(field, format!("`unlimited` cannot be combined with `{field}`")));
             }
@@ -309,6 +312,7 @@ impl Parser {
         limit.burst = fields.number("burst")?.filter(|_| count != 0).or(limit.burst);
         let plain = limit.quota().map_err(|error| fields.fault("requests_per_unit", format!("{limit}: {error}")))?;
         limit.calendar = Some(with_calendar(plain, fields)?).filter(|quota| *quota != plain);
+        limit.scope = fields.text("scope")?.map(|name| self.scope(name, fields)).transpose()?;
         if let Some(index) = self.positions.get(&limit) {
             return Ok(*index);
         }
@@ -321,6 +325,18 @@ impl Parser {
         self.positions.insert(limit, self.set.limits.len());
         self.set.limits.push(limit);
         Ok(self.set.limits.len() - 1)
+    }
+
+    fn scope(&mut self, name: &str, fields: &Fields<'_>) -> Result<ScopeName, Fault> {
+        let scope = ScopeName::new(name).ok_or_else(|| {
+            let bound = format!("at most {} ASCII letters, digits, `-` and `_`", ScopeName::MAX_LEN);
+            fields.fault("scope", format!("`scope` is {}, must have {bound}", quoted(name)))
+        })?;
+        if self.scopes.len() == MAX_SCOPES && !self.scopes.contains(&scope) {
+            return Err(fields.fault("scope", format!("the files have more than {MAX_SCOPES} different scopes")));
+        }
+        self.scopes.insert(scope);
+        Ok(scope)
     }
 }
 
