@@ -51,7 +51,10 @@ fn ban_reaches_all_instances_and_survives_a_deploy() {
     let replacement = join(&without_admin, &ADMIN);
     drop(first);
     eventually("the new instance has the ban", || admin(&replacement, "GET", "web/user=secret-ann").0 == 200);
-    assert_eq!(admin(&replacement, "DELETE", "web/user=secret-ann"), (200, "ban lifted\n".into()));
+    let (status, text) = admin(&replacement, "DELETE", "web/user=secret-ann");
+    // The crash of the first instance may be known by now.
+    let lines: Vec<_> = text.lines().filter(|line| !line.starts_with("warning: members are missing")).collect();
+    assert_eq!((status, lines), (200, vec!["ban lifted"]));
     assert_eq!(admin(&replacement, "GET", "web/user=secret-ann").0, 404);
     eventually("the ban is lifted", || ask(&without_admin, "secret-ann").status == 200);
 }
@@ -158,4 +161,25 @@ fn a_ban_that_names_no_single_client_gets_a_warning() {
         assert_eq!((status, body.contains("names no single client")), (200, is_unlikely), "{descriptor}");
     }
     server.wait_for_log("names no single client", 4);
+}
+
+#[test]
+fn a_ban_that_may_refuse_nothing_prints_no_success() {
+    let folder = Folder::new();
+    let nested = "  - { key: plan, descriptors: [{ key: user, rate_limit: { unlimited: true } }] }";
+    let rules = folder.write("rules.yaml", RULES.to_owned() + nested);
+    let [server, in_shadow_mode] =
+        [&ADMIN[..], &["--admin=:0", "--shadow-mode"]].map(|args| Server::start(&rules, args));
+    for (server, entries, is_doubtful) in [
+        (&server, &["user=ann"][..], false),
+        (&server, &["plan=free", "user=ann"], false),
+        (&server, &["plan=free"], true),
+        (&server, &["usr=ann"], true),
+        (&server, &["user=bot-*"], true),
+        (&in_shadow_mode, &["user=ann"], true),
+    ] {
+        let text = server.command(&[&["ban", "--duration=1h", "web"], entries].concat());
+        let start = if is_doubtful { "the ban may refuse no request" } else { "banned for" };
+        assert!(text.starts_with(start) && text.contains("\nwarning: ") == is_doubtful, "{entries:?}: {text}");
+    }
 }

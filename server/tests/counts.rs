@@ -21,6 +21,9 @@ const MORE_RULES: &str = "\
 - {key: login, rate_limit: {unit: day, unit_multiplier: 30, requests_per_unit: 5}}
 - {key: team, value: 'red*', share_threshold: true, rate_limit: {unit: year, requests_per_unit: 5}}
 - {key: remote_address, rate_limit: {unit: year, requests_per_unit: 5}}
+- key: shop
+  rate_limit: {unit: year, requests_per_unit: 5}
+  descriptors: [{key: path, descriptors: [{key: user, rate_limit: {unit: year, requests_per_unit: 1}}]}]
 - {key: free, rate_limit: {unlimited: true}}";
 
 fn start<const N: usize>() -> (Folder, [Server; N]) {
@@ -210,4 +213,19 @@ async fn reading_counts_takes_no_room_from_requests() {
         assert_eq!(read.usage().await.limit, u64::from(count));
     }
     assert_eq!(rig.state_of(with_limit("k=v", 3, Unit::Hour)).await, (Outcome::Allowed, 2));
+}
+
+#[test]
+fn a_reset_says_what_it_leaves() {
+    let (_folder, [server]) = start();
+    let reset = |key: &str, hits| {
+        server.ask(key, "ann", hits);
+        server.command(&["reset", "d", &format!("{key}=ann")])
+    };
+    let (plain, unused, nested) = (reset("user", 2), reset("user", 0), reset("shop", 2));
+    assert!(plain.contains("reset from  2") && !plain.contains("warning"), "{plain}");
+    assert!(unused.contains("nothing was reset") && !unused.contains("reset from"), "{unused}");
+    assert!(nested.contains(r#"nested rules stay: "shop,path,user""#), "{nested}");
+    server.command(&["ban", "d", "user=ann", "--duration=1h"]);
+    assert!(reset("user", 2).contains("the ban stays"));
 }

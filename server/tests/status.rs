@@ -45,6 +45,13 @@ fn status_shows_other_rules_stale_rules_and_failing_snapshots() {
     eventually("its report", || report(&first, &in_shadow_mode)["same_rules"] == false);
 }
 
+/// Returns for each subcommand on a descriptor whether it warns of missing members.
+#[cfg(unix)]
+fn warn_of_missing_members(server: &Server) -> [bool; 4] {
+    [&["usage"][..], &["reset"], &["ban", "--duration=1h"], &["unban"]]
+        .map(|command| server.command(&[command, &["d", "user=ann"]].concat()).contains("members are missing (1,"))
+}
+
 #[cfg(unix)]
 #[test]
 fn a_member_is_missing_after_a_crash_but_not_after_a_stop() {
@@ -53,6 +60,7 @@ fn a_member_is_missing_after_a_crash_but_not_after_a_stop() {
     let [first, mut stopped, crashed] = crate::costs::cluster(&folder.write("a.yaml", yearly(5)), &["--admin=:0"]);
     eventually("all have reported", || [&stopped, &crashed].iter().all(|peer| report(&first, peer).is_object()));
     let address = crashed.address("gossip").to_string();
+    assert_eq!(warn_of_missing_members(&first), [false; 4]);
     stopped.signal("TERM");
     assert!(stopped.wait_for_exit().success());
     drop(crashed);
@@ -62,9 +70,11 @@ fn a_member_is_missing_after_a_crash_but_not_after_a_stop() {
         missing.eq([&json!(address)]) && status["members"].as_array().unwrap().len() == 1
     });
     assert!(first.command(&["status"]).lines().any(|line| line.starts_with(&address) && line.contains("missing for")));
+    assert_eq!(warn_of_missing_members(&first), [true; 4]);
 
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let peers = format!("--peers={}", silent.local_addr().unwrap());
     let alone = Server::spawn(crate::support::program().arg(folder.path().join("a.yaml")).args(["--admin=:0", &peers]));
     eventually("the address is reported", || alone.command(&["status"]).contains("no answer  1 of the addresses"));
+    assert_eq!(warn_of_missing_members(&alone), [true; 4]);
 }

@@ -8,13 +8,15 @@ use serde::{Deserialize, Serialize};
 use crate::{
     decide::{Count, Decider, MAX_LISTED, Ranking},
     limit::Unit,
+    monitoring::Monitor,
     notation,
     proto::{Descriptor, Override},
     rules::Explanation,
 };
 
 use super::{
-    AdminError, Answer, json, parameter, seconds,
+    AdminError, Answer, SHADOW_MODE, json, parameter, seconds,
+    status::warn_of_unreached,
     target::{self, Target},
 };
 
@@ -92,20 +94,24 @@ impl Usage {
 type Spelling = (Descriptor, Option<(Count, peerlimit::Usage)>);
 
 /// Describes the first spelling that has used permits, else the first with a ban, else the first with a limit.
-pub(super) async fn show(State(decider): State<Arc<Decider>>, uri: Uri) -> Answer {
-    let target = Target::of(&uri, ROUTE, &decider).await?;
-    let mut all = spellings(&target, &uri, &decider).await?;
+pub(super) async fn show(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answer {
+    let decider = &monitor.decider;
+    let target = Target::of(&uri, ROUTE, decider).await?;
+    let mut all = spellings(&target, &uri, decider).await?;
     let is_banned = |(descriptor, _): &Spelling| decider.ban_left(&target.domain, &descriptor.entries).is_some();
     let first = all.iter().position(|it| used(it) != 0).or_else(|| all.iter().position(is_banned));
     let first = first.unwrap_or_else(|| first_with_limit(&all));
     let (descriptor, counted) = all.remove(first);
-    json(&describe(&target, &descriptor, counted, &decider))
+    let mut counted = describe(&target, &descriptor, counted, decider);
+    counted.warnings.extend(warn_of_unreached(&monitor, "the count may lack their requests"));
+    json(&counted)
 }
 
 /// Resets the first spelling with a limit. The counts play no part in that choice, so a repetition resets no other one.
-pub(super) async fn reset(State(decider): State<Arc<Decider>>, uri: Uri) -> Answer {
-    let target = Target::of(&uri, ROUTE, &decider).await?;
-    let mut all = spellings(&target, &uri, &decider).await?;
+pub(super) async fn reset(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answer {
+    let decider = &monitor.decider;
+    let target = Target::of(&uri, ROUTE, decider).await?;
+    let mut all = spellings(&target, &uri, decider).await?;
     let (descriptor, counted) = all.remove(first_with_limit(&all));
     let Some((count, before)) = counted else {
         let cause = decider.rules().explain(&target.domain, &descriptor.entries).no_rule;
@@ -114,9 +120,20 @@ pub(super) async fn reset(State(decider): State<Arc<Decider>>, uri: Uri) -> Answ
     count.reset().await?;
     tracing::info!(domain = ?target.domain, keys = ?target.keys(), used = before.used, "count reset");
     let after = count.usage().await;
-    let mut counted = describe(&target, &descriptor, Some((count, after)), &decider);
+    let mut counted = describe(&target, &descriptor, Some((count, after)), decider);
+    if before.used == 0 {
+        counted
+            .warnings
+            .push("nothing was reset, because the count was 0; does the proxy send exactly this descriptor?".into());
+    }
+    if target.ban_left(decider).is_some() {
+        counted.warnings.push("the ban stays, and refuses the client; lift it with `unban`".into());
+    }
+    let nested = decider.rules().nested_limits(&target.domain, &descriptor.entries);
+    counted.warnings.extend(nested.map(|rules| format!("the counts under these nested rules stay: {rules}")));
+    counted.warnings.extend(warn_of_unreached(&monitor, "what they have counted meanwhile stays"));
     // Read them again: with `share_threshold`, the spellings may have one count.
-    for (other, _) in spellings(&target, &uri, &decider).await?.iter().filter(|it| used(it) != 0) {
+    for (other, _) in spellings(&target, &uri, decider).await?.iter().filter(|it| used(it) != 0) {
         if other.entries != descriptor.entries {
             counted.warnings.push(format!("{} has a count of its own, which stays", notation::encode(&other.entries)));
         }
@@ -124,15 +141,16 @@ pub(super) async fn reset(State(decider): State<Arc<Decider>>, uri: Uri) -> Answ
     json(&Counted { used_before_reset: Some(before.used), ..counted })
 }
 
-pub(super) async fn top(State(decider): State<Arc<Decider>>, uri: Uri) -> Answer {
-    let domain = target::known_domain(target::below(&uri, "/top/")?, &decider)?;
+pub(super) async fn top(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answer {
+    let decider = &monitor.decider;
+    let domain = target::known_domain(target::below(&uri, "/top/")?, decider)?;
     let parse =
         |text: String| text.parse().ok().filter(|n| (1..=MAX_LISTED).contains(n)).ok_or(AdminError::Count(text));
     let most = parameter(&uri, "count")?.map_or(Ok(LISTED), parse)?;
     decider.limiter().ready().await;
     let top = decider.top(&domain, most)?.ok_or(AdminError::NotTracked)?;
-    let permits = ranked(top.permits, &domain, &decider).await;
-    let refusals = ranked(top.refusals, &domain, &decider).await;
+    let permits = ranked(top.permits, &domain, decider).await;
+    let refusals = ranked(top.refusals, &domain, decider).await;
     json(&Top { domain, since: date(top.since), permits, refusals })
 }
 
@@ -183,7 +201,7 @@ fn describe(
     decider: &Decider,
 ) -> Counted {
     let ban = decider.ban_left(&target.domain, &descriptor.entries);
-    let shadow = decider.settings().shadow_mode.then(|| "the server is in shadow mode, and refuses nothing".to_owned());
+    let shadow = decider.settings().shadow_mode.then(|| SHADOW_MODE.to_owned());
     let explanation = match descriptor.limit {
         Some(_) => {
             Explanation { no_rule: Some("the limit inside the descriptor applies".into()), ..Explanation::default() }

@@ -25,6 +25,7 @@ use crate::{
 
 /// Maximum length of a request's path and query, in bytes.
 const MAX_URI_LEN: usize = 8_192;
+const SHADOW_MODE: &str = "the server is in shadow mode, and refuses nothing";
 
 pub(crate) fn router(monitor: &Arc<Monitor>) -> Router {
     // No route uses `POST`, which any web page could send to a loopback port.
@@ -32,8 +33,8 @@ pub(crate) fn router(monitor: &Arc<Monitor>) -> Router {
         .route("/bans/{*descriptor}", get(bans::show).put(bans::ban).delete(bans::unban))
         .route("/counts/{*descriptor}", get(counts::show).delete(counts::reset))
         .route("/top/{*domain}", get(counts::top))
-        .with_state(Arc::clone(&monitor.decider))
-        .merge(Router::new().route("/status", get(status::show)).with_state(Arc::clone(monitor)))
+        .route("/status", get(status::show))
+        .with_state(Arc::clone(monitor))
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use axum::extract::State;
-use peerlimit::{MemberState, PeerHealth};
+use peerlimit::{Health, MemberState, PeerHealth};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -105,6 +105,21 @@ pub(super) async fn show(State(monitor): State<Arc<Monitor>>) -> Answer {
         }),
         members: own.chain(peers).collect(),
         missing: missing.collect(),
-        unanswered_addresses: health.found.saturating_sub(health.peers.len()),
+        unanswered_addresses: unanswered_addresses(&health),
     })
+}
+
+fn unanswered_addresses(health: &Health) -> usize {
+    health.found.saturating_sub(health.peers.len())
+}
+
+/// Returns how many members this instance does not reach. A missing member may also be an address without an answer.
+pub(super) fn unreached(monitor: &Monitor) -> usize {
+    monitor.reporter.missing().len().max(unanswered_addresses(&monitor.health()))
+}
+
+/// Returns a warning that ends with `consequence`, if this instance does not reach all members.
+pub(super) fn warn_of_unreached(monitor: &Monitor, consequence: &str) -> Option<String> {
+    let count = unreached(monitor);
+    (count != 0).then(|| format!("members are missing ({count}, see `status`); {consequence}"))
 }

@@ -30,7 +30,7 @@ pub(super) fn counted(counted: &Counted) -> String {
     rows.extend(rule(&counted.explanation));
     if let Some(usage) = &counted.usage {
         rows.extend(counted.explanation.rule.is_none().then(|| row("limit", &usage.description)));
-        rows.extend(counted.used_before_reset.map(|used| row("reset from", used)));
+        rows.extend(counted.used_before_reset.filter(|used| *used != 0).map(|used| row("reset from", used)));
         rows.extend([row("used", format!("{} of {}", usage.used, usage.limit)), row("remaining", usage.remaining)]);
         let left = time(usage.full_in_seconds);
         rows.push(match &usage.window {
@@ -44,8 +44,7 @@ pub(super) fn counted(counted: &Counted) -> String {
 }
 
 pub(super) fn ban(ban: &Ban) -> String {
-    let state = ban.banned_for_seconds.map_or_else(|| "ban lifted".into(), |left| format!("banned for {}", time(left)));
-    ban.warnings.iter().fold(state, |text, warning| format!("{text}\nwarning: {}", printable(warning)))
+    ban.text(time).lines().map(printable).collect::<Vec<_>>().join("\n")
 }
 
 pub(super) fn top(top: &Top) -> String {

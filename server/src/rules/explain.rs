@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{proto::Entry, quoted};
 
-use super::{Level, Node, Rule, RuleSet};
+use super::{Level, Node, Rule, RuleSet, Values};
 
 /// The most names that a message lists.
 const MAX_LISTED: usize = 10;
@@ -65,6 +65,19 @@ impl RuleSet {
             cause += &format!("; the rule {path:?} at {place} does not apply, because a more specific item matches");
         }
         Explanation { items, rule: None, no_rule: Some(cause) }
+    }
+
+    /// Lists the rules with a limit for longer descriptors that start with `entries`, if there are any.
+    pub(crate) fn nested_limits(&self, domain: &str, entries: &[Entry]) -> Option<String> {
+        let below = entries.iter().try_fold(self.domain(domain)?, |level, entry| Some(&level.step(entry)?.next))?;
+        let (mut levels, mut paths) = (vec![below], Vec::new());
+        while let Some(level) = levels.pop() {
+            for (_, node) in level.0.values().flat_map(Values::items) {
+                paths.extend(node.rule.iter().filter(|rule| rule.limit.is_some()).map(|rule| rule.path.as_bytes()));
+                levels.push(&node.next);
+            }
+        }
+        (!paths.is_empty()).then(|| listed(paths.into_iter()))
     }
 }
 

@@ -206,6 +206,10 @@ impl Level {
         self.0.get(key).into_iter().flat_map(Values::items)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     fn step(&self, entry: &Entry) -> Option<&Node> {
         self.0.get(&entry.key[..])?.find(&entry.value).map(|node| &**node)
     }
