@@ -199,7 +199,7 @@ fn host_and_port(text: &str) -> Result<(String, u16), &'static str> {
 }
 
 /// Parses the address of the admin port. Unless it names a host, the port is on loopback.
-fn admin_address(text: &str) -> Result<(String, u16), &'static str> {
+pub(crate) fn admin_address(text: &str) -> Result<(String, u16), &'static str> {
     text.trim_start_matches(':').parse().map(|port| ("127.0.0.1".to_owned(), port)).or_else(|_| host_and_port(text))
 }
 

@@ -229,3 +229,16 @@ fn a_reset_says_what_it_leaves() {
     server.command(&["ban", "d", "user=ann", "--duration=1h"]);
     assert!(reset("user", 2).contains("the ban stays"));
 }
+
+#[test]
+fn the_first_command_of_the_readme_opens_the_admin_port() {
+    let readme = include_str!("../README.md");
+    let command = |start: &str| readme.split('`').find(|code| code.starts_with(start)).unwrap().replace(":8082", ":0");
+    let folder = Folder::new();
+    folder.write("rules.yaml", readme.split_once("```yaml").unwrap().1.split_once("```").unwrap().0);
+    let start = command("peerlimit-server rules.yaml");
+    let server = Server::spawn(program().args(start.split(' ').skip(1)).current_dir(folder.path())).ready();
+    assert!(server.log().contains("port=\"admin\" address=127.0.0.1:"));
+    let usage = command("peerlimit-server usage");
+    assert!(server.command(&Vec::from_iter(usage.split(' ').skip(1).take(3))).contains("0 of 3"));
+}

@@ -125,3 +125,29 @@ async fn a_spent_quota_is_a_refusal_only_if_all_are_spent() {
     }
     assert_eq!(top(&rig, 10)[1], "small:1 large:1");
 }
+
+#[test]
+fn the_subcommand_joins_the_lists_of_several_instances() {
+    avoid_the_end_of(3_600);
+    let folder = Folder::new();
+    let [first, second] = cluster(&folder.write("a.yaml", yearly(100)), &["--admin=:0", "--track-top"]);
+    for (server, user, cost) in [(&first, "ann", 5), (&second, "ann", 4), (&first, "bob", 1), (&second, "worst", 70)] {
+        server.ask("user", user, cost);
+    }
+    let alone = first.command(&["top", "d"]);
+    assert!(alone.contains("covers 1 of 2 members; for the clients") && !alone.contains("worst"), "{alone}");
+
+    let also = format!("--also=localhost:{},{}", second.address("admin").port(), first.address("admin"));
+    eventually("the joined list", || {
+        let top: serde_json::Value =
+            serde_json::from_str(&first.command(&["top", "d", "--count=2", "--json", &also])).unwrap();
+        let rows = top["permits"].as_array().unwrap().iter().map(|row| [&row["descriptor"], &row["count"]]);
+        json!(rows.collect::<Vec<_>>()) == json!([["user=worst", 70], ["user=ann", 9]])
+    });
+    assert!(first.command(&["top", "d", &also]).contains("covers 2 of 2 members\n"));
+
+    let ports = [format!("--admin={}", first.address("admin")), format!("--also={}", second.address("http"))];
+    let output = crate::support::program().args(["top", "d"]).args(ports).output().unwrap();
+    let [table, warnings] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(table.contains("covers 1 of 2") && warnings.contains("is no admin port"), "{output:?}");
+}

@@ -1,6 +1,6 @@
 //! Showing and resetting the count of a descriptor, and listing the top descriptors.
 
-use std::{sync::Arc, time::SystemTime};
+use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
 use axum::{extract::State, http::Uri};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use crate::{
 
 use super::{
     AdminError, Answer, SHADOW_MODE, json, parameter, seconds,
-    status::warn_of_unreached,
+    status::{unreached, warn_of_unreached},
     target::{self, Target},
 };
 
@@ -64,6 +64,11 @@ pub(crate) struct Window {
 pub(crate) struct Top {
     pub(crate) domain: String,
     pub(crate) since: String,
+    /// The gossip addresses of the instances whose names the lists cover.
+    #[serde(default)]
+    pub(crate) instances: Vec<SocketAddr>,
+    /// The size of the cluster, including its missing members. Earlier releases send neither field.
+    pub(crate) members: Option<usize>,
     pub(crate) permits: Vec<Ranked>,
     pub(crate) refusals: Vec<Ranked>,
 }
@@ -151,7 +156,9 @@ pub(super) async fn top(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answer
     let top = decider.top(&domain, most)?.ok_or(AdminError::NotTracked)?;
     let permits = ranked(top.permits, &domain, decider).await;
     let refusals = ranked(top.refusals, &domain, decider).await;
-    json(&Top { domain, since: date(top.since), permits, refusals })
+    let instances = Vec::from_iter(decider.limiter().members().iter().filter(|it| it.is_self).map(|it| it.addr));
+    let members = Some(1 + monitor.health().peers.len() + unreached(&monitor));
+    json(&Top { domain, since: date(top.since), instances, members, permits, refusals })
 }
 
 async fn ranked(ranking: Ranking, domain: &str, decider: &Decider) -> Vec<Ranked> {

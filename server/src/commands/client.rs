@@ -3,9 +3,11 @@
 #![allow(clippy::doc_markdown, reason = "the comments are the text of --help")]
 
 use std::{
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
+    panic::resume_unwind,
     path::{Path, PathBuf},
     sync::Arc,
+    thread,
     time::Duration,
 };
 
@@ -19,7 +21,10 @@ use axum::{
 };
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::{TcpStream, lookup_host},
+    time::timeout,
+};
 use tokio_rustls::TlsConnector;
 
 use crate::{
@@ -32,6 +37,9 @@ use super::text::printable;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest answer, in bytes.
 const MAX_ANSWER: usize = 16 << 20;
+/// The most addresses that a command asks at once.
+const MAX_ADDRESSES: usize = 200;
+const NO_PORT: &str = "no admin port; name it with --admin or PEERLIMIT_SERVER_ADMIN, as in `--admin 127.0.0.1:8082`";
 /// The server's variable, which a command inherits in the server's container.
 const SERVER_CERT: &str = "PEERLIMIT_SERVER_ADMIN_TLS_CERT";
 
@@ -56,21 +64,68 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Sends a request, and returns the body of a successful response.
-    pub(super) fn call(&self, ports: &Ports, method: Method, path: &str) -> anyhow::Result<String> {
-        let (host, port) = ports
-            .admin
-            .as_ref()
-            .context("no admin port; name it with --admin or PEERLIMIT_SERVER_ADMIN, as in `--admin 127.0.0.1:8082`")?;
-        let (host, tls) = (reachable(host), self.tls(reachable(host))?);
-        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-        let mut request = Request::builder().method(method).uri(path).header(HOST, &address);
+    /// Sends a request to `--admin`, and returns the body of a successful response.
+    pub(super) fn call(&self, ports: &Ports, method: &Method, path: &str) -> anyhow::Result<String> {
+        let (host, port) = ports.admin.as_ref().context(NO_PORT)?;
+        self.call_at(ports, (reachable(host), *port), None, method, path)
+    }
+
+    /// Sends a request to each address of `--admin` and of the `further` ports, at once. Returns at least one result.
+    pub(super) fn call_all(
+        &self,
+        ports: &Ports,
+        further: &[(String, u16)],
+        method: &Method,
+        path: &str,
+    ) -> anyhow::Result<Vec<anyhow::Result<String>>> {
+        let (mut targets, mut unknown) = (Vec::new(), Vec::new());
+        for (host, port) in [ports.admin.as_ref().context(NO_PORT)?].into_iter().chain(further) {
+            let host = reachable(host);
+            match block_on(async { Ok(lookup_host((host, *port)).await?.collect::<Vec<_>>()) }) {
+                Ok(addresses) => targets.extend(addresses.into_iter().map(|address| (host, address))),
+                Err(error) => unknown.push(Err(error.context(format!("cannot look up {}", quoted(host))))),
+            }
+        }
+        ensure!(!targets.is_empty() || !unknown.is_empty(), "the host of --admin has no address");
+        ensure!(
+            targets.len() <= MAX_ADDRESSES,
+            "at most {MAX_ADDRESSES} addresses can be asked, got {}",
+            targets.len()
+        );
+        thread::scope(|scope| {
+            let start = |(host, address): (_, SocketAddr)| {
+                let call = move || self.call_at(ports, (host, address.port()), Some(address), method, path);
+                thread::Builder::new().spawn_scoped(scope, call)
+            };
+            let calls =
+                targets.into_iter().map(start).collect::<Result<Vec<_>, _>>().context("cannot start threads")?;
+            Ok(calls
+                .into_iter()
+                .map(|call| call.join().unwrap_or_else(|panic| resume_unwind(panic)))
+                .chain(unknown)
+                .collect())
+        })
+    }
+
+    /// Sends a request to a host: to its address `only`, or else to the first one that accepts a connection.
+    fn call_at(
+        &self,
+        ports: &Ports,
+        (host, port): (&str, u16),
+        only: Option<SocketAddr>,
+        method: &Method,
+        path: &str,
+    ) -> anyhow::Result<String> {
+        let tls = self.tls(host)?;
+        let authority = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        let mut request = Request::builder().method(method).uri(path).header(HOST, &authority);
         if let Some(file) = &ports.admin_token_file {
             request = request.header(AUTHORIZATION, Token::parse(&read(file)?)?.field());
         }
         let request = request.body(Body::empty()).context("cannot form the request")?;
+        let address = only.map_or(authority, |address| address.to_string());
         let exchange = async {
-            let stream = TcpStream::connect((host, *port)).await?;
+            let stream = TcpStream::connect(&address).await?;
             let stream: Stream = match tls {
                 Some((connector, name)) => Box::new(connector.connect(name, stream).await?),
                 None => Box::new(stream),
@@ -78,12 +133,8 @@ impl Options {
             let hint = if self.ca.is_some() { "does it need --cert?" } else { "does it need TLS, with --ca?" };
             send(stream, request).await.with_context(|| format!("no valid response; {hint}"))
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let result = runtime.block_on(async { timeout(TIMEOUT, exchange).await });
-        // A hanging look-up of the host must not keep the process alive.
-        runtime.shutdown_background();
-        let result = result.unwrap_or_else(|_| Err(anyhow!("no response within {TIMEOUT:?}")));
-        let (status, body) = result.with_context(|| format!("cannot call the admin port {}", quoted(&address)))?;
+        let (status, body) =
+            block_on(exchange).with_context(|| format!("cannot call the admin port {}", quoted(&address)))?;
         match (status, body.trim()) {
             (StatusCode::OK, body) => Ok(body.to_owned()),
             (StatusCode::UNAUTHORIZED, _) if ports.admin_token_file.is_some() => {
@@ -106,6 +157,15 @@ impl Options {
         let invalid = |_| anyhow!("the server's name must be a DNS name or an IP address, got {}", quoted(name));
         Ok(Some((Arc::new(config).into(), ServerName::try_from(name.to_owned()).map_err(invalid)?)))
     }
+}
+
+/// Runs a future for at most [`TIMEOUT`].
+fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(async { timeout(TIMEOUT, future).await });
+    // A hanging look-up of the host must not keep the process alive.
+    runtime.shutdown_background();
+    result.unwrap_or_else(|_| Err(anyhow!("no response within {TIMEOUT:?}")))
 }
 
 /// Replaces the host for all interfaces with loopback, so that the server's own setting also works for a command.

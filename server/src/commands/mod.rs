@@ -4,6 +4,7 @@
 
 mod client;
 mod text;
+mod top;
 
 use std::{
     ffi::OsString,
@@ -66,15 +67,7 @@ pub(crate) enum Command {
         client: client::Options,
     },
     /// List the descriptors with the most permits and the most refusals in this hour
-    Top {
-        /// The domain of the rules
-        domain: String,
-        /// The length of each list
-        #[arg(long, value_name = "NUMBER", default_value_t = 10)]
-        count: usize,
-        #[command(flatten)]
-        client: client::Options,
-    },
+    Top(top::Options),
     /// Show the members of the cluster, their rules and their snapshots
     Status(client::Options),
 }
@@ -126,9 +119,7 @@ impl Command {
             Self::Unban { descriptor, client } => {
                 client.show(ports, Method::DELETE, &format!("/bans/{}?format=json", descriptor.path()?), text::ban)
             }
-            Self::Top { domain, count, client } => {
-                client.show(ports, Method::GET, &format!("/top/{}?count={count}", encoded(&domain)), text::top)
-            }
+            Self::Top(top) => top.run(ports),
             Self::Status(client) => client.show(ports, Method::GET, "/status", text::status),
         }
     }
@@ -143,10 +134,14 @@ impl client::Options {
         path: &str,
         as_text: fn(&T) -> String,
     ) -> anyhow::Result<()> {
-        let body = self.call(ports, method, path)?;
-        let answer = serde_json::from_str(&body).context("the answer is not that of an admin port of this release")?;
+        let body = self.call(ports, &method, path)?;
+        let answer = parse(&body)?;
         print(if self.json { body } else { as_text(&answer) })
     }
+}
+
+fn parse<T: DeserializeOwned>(body: &str) -> anyhow::Result<T> {
+    serde_json::from_str(body).context("the answer is not that of an admin port of this release")
 }
 
 impl OfCount {

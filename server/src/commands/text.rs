@@ -65,7 +65,13 @@ pub(super) fn top(top: &Top) -> String {
         with_head(&[title, "USED", "LIMIT", "BANNED", "DESCRIPTOR"], rows)
     };
     let (permits, refusals) = (list("PERMITS", &top.permits), list("REFUSALS", &top.refusals));
-    format!("since {}\n\n{permits}\n\n{refusals}", printable(&top.since))
+    let coverage = top.members.map(|members| {
+        let covered = top.instances.len();
+        let advice = if covered < members { "; for the clients of the others, add --also" } else { "" };
+        format!("\ncovers {covered} of {members} members{advice}")
+    });
+    let coverage = coverage.unwrap_or_default();
+    format!("since {}{coverage}\n\n{permits}\n\n{refusals}", printable(&top.since))
 }
 
 pub(super) fn status(status: &Status) -> String {
