@@ -114,6 +114,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "the certificate of the {{ $labels.port }} port on {{ $labels.instance }} has less than six hours left"
+      - alert: PeerlimitServerAuthorityExpiring
+        expr: peerlimit_server_authority_expiry_timestamp_seconds{job="peerlimit"} - time() < 3 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "an authority ({{ $labels.kind }}) of the {{ $labels.port }} port on {{ $labels.instance }} has less than three days left"
       - alert: PeerlimitServerHandshakesFailing
         expr: rate(peerlimit_server_tls_handshake_errors_total{job="peerlimit"}[5m]) > 0
         for: 10m

@@ -342,3 +342,59 @@ fn subcommands_use_the_token_and_tls() {
         assert_eq!(files.status(&format!("https://{}{path}", server.address("admin")), &options), 401);
     }
 }
+
+#[test]
+#[ignore = "needs openssl and curl"]
+fn authorities_have_their_own_expiry() {
+    let files = Files::new();
+    // Only their dates matter here.
+    files.issue("middle", "ca", "DNS:middle.test", [FOR_EVER[0], "20990101000000Z"]);
+    files.issue("old", "ca", "DNS:old.test", [FOR_EVER[0], "20210101000000Z"]);
+    files.replace("chain", &(files.read("server") + &files.read("middle")));
+    files.replace("clients", &(files.read("ca") + &files.read("old")));
+    let server = files.start("--grpc-tls-cert=chain --grpc-tls-key=server.key --grpc-client-ca=clients");
+    let expiry = |kind| {
+        server.metric(&format!(r#"peerlimit_server_authority_expiry_timestamp_seconds{{port="grpc",kind="{kind}"}}"#))
+    };
+    assert_eq!(["chain", "clients"].map(expiry), [Some(4_070_908_800.0), Some(1_609_459_200.0)]);
+    files.replace("clients", &files.read("server"));
+    eventually("the new authority", || expiry("clients") == Some(4_102_444_800.0));
+}
+
+#[test]
+#[ignore = "needs openssl and curl"]
+fn an_authority_as_a_certificate_gets_its_remedy() {
+    const REMEDY: &str = "-addext basicConstraints=critical,CA:FALSE";
+    let files = Files::new();
+    for (options, works) in [("-extensions root", false), (REMEDY, true)] {
+        let names = "-subj /CN=own -addext subjectAltName=IP:127.0.0.1";
+        files.openssl(&format!("req -x509 {NEW_KEY} {options} {names} -keyout own.key -out own"));
+        let server = files.start("--admin=0 --admin-tls-cert=own --admin-tls-key=own.key");
+        let mut status = program();
+        status.args(["status", "--ca=own", &format!("--admin={}", server.address("admin"))]);
+        let output = status.current_dir(files.0.path()).output().unwrap();
+        let names_remedy = String::from_utf8_lossy(&output.stderr).contains(REMEDY);
+        assert_eq!((output.status.success(), names_remedy), (works, !works), "{output:?}");
+    }
+    let server = files.start("--http-tls-cert=server --http-tls-key=server.key --http-client-ca=ca");
+    assert!(!files.answers(&server, "http", "ca", Some("ca")));
+    server.wait_for_log(REMEDY, 1);
+}
+
+#[test]
+#[ignore = "needs openssl and curl"]
+fn an_incomplete_ec_key_gets_its_remedy() {
+    let files = Files::new();
+    let convert = |options: &str, from, to| {
+        let mut openssl = Command::new("openssl");
+        openssl.args(options.split(' ')).args(["-in", from, "-out", to]).current_dir(files.0.path());
+        assert!(openssl.output().unwrap().status.success());
+    };
+    for options in ["ec -no_public", "ec -param_enc explicit"] {
+        convert(options, "server.key", "odd.key");
+        let log = files.assert_stops("--grpc-tls-cert=server --grpc-tls-key=odd.key", "needs its public part");
+        let (remedy, _) = log.split_once("`openssl ").unwrap().1.split_once(" -in OLD").unwrap();
+        convert(remedy, "odd.key", "new.key");
+        files.start("--grpc-tls-cert=server --grpc-tls-key=new.key");
+    }
+}

@@ -127,7 +127,7 @@ impl Options {
         let exchange = async {
             let stream = TcpStream::connect(&address).await?;
             let stream: Stream = match tls {
-                Some((connector, name)) => Box::new(connector.connect(name, stream).await?),
+                Some((connector, name)) => Box::new(connector.connect(name, stream).await.map_err(tls::with_remedy)?),
                 None => Box::new(stream),
             };
             let hint = if self.ca.is_some() { "does it need --cert?" } else { "does it need TLS, with --ca?" };

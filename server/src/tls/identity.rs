@@ -1,35 +1,41 @@
 //! The certificate, key and client authorities of a port, parsed and checked.
 
-use std::{
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{path::Path, sync::Arc, time::SystemTime};
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use metrics::{describe_gauge, gauge};
 use rustls::{
-    CertificateError, ClientConfig, Error, RootCertStore, ServerConfig,
-    client::verify_server_cert_signed_by_trust_anchor,
+    ClientConfig, Error, RootCertStore, ServerConfig,
     crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject as _},
-    server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier},
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    server::{NoServerSessionStorage, WebPkiClientVerifier},
 };
 
 use crate::credentials::{Credentials, Text};
 
+use super::validity::{first_expiry, own_expiry};
+
 const EXPIRY: &str = "peerlimit_server_certificate_expiry_timestamp_seconds";
+const AUTHORITY_EXPIRY: &str = "peerlimit_server_authority_expiry_timestamp_seconds";
 
 pub(super) struct Identity {
     pub(super) config: Arc<ServerConfig>,
-    expiry: UnixTime,
+    expiry: SystemTime,
+    /// The first expiry among the rest of the port's own chain, and among the authorities of clients, with its label.
+    authorities: [(&'static str, Option<SystemTime>); 2],
 }
 
 impl Credentials for Identity {
     const KIND: &'static str = "tls";
 
     fn record(&self, port: &'static str) {
+        let seconds = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         describe_gauge!(EXPIRY, "The Unix time at which the certificate in force expires, by port");
-        gauge!(EXPIRY, "port" => port).set(self.expiry.as_secs() as f64);
+        gauge!(EXPIRY, "port" => port).set(seconds(self.expiry));
+        describe_gauge!(AUTHORITY_EXPIRY, "The Unix time at which the first authority expires, by port and kind");
+        for (kind, expiry) in self.authorities {
+            expiry.inspect(|time| gauge!(AUTHORITY_EXPIRY, "port" => port, "kind" => kind).set(seconds(*time)));
+        }
     }
 }
 
@@ -38,7 +44,9 @@ impl Identity {
     pub(super) fn parse(cert: &Text, key: &Text, client_ca: Option<&Text>, protocols: &[&str]) -> anyhow::Result<Self> {
         let chain = certificates(cert)?;
         let expiry =
-            expiry(&chain[0]).map_err(|error| anyhow!("the first certificate in {:?} {error:#}", cert.path))?;
+            own_expiry(&chain[0]).map_err(|error| anyhow!("the first certificate in {:?} {error:#}", cert.path))?;
+        let clients = client_ca.map(certificates).transpose()?.unwrap_or_default();
+        let authorities = [("chain", first_expiry(&chain[1..])), ("clients", first_expiry(&clients))];
         let (private, provider) = (private_key(key)?, provider());
         let verifier = match client_ca {
             Some(text) => {
@@ -47,20 +55,13 @@ impl Identity {
             None => WebPkiClientVerifier::no_client_auth(),
         };
         let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let mut config = match builder.with_client_cert_verifier(verifier).with_single_cert(chain, private) {
-            Ok(config) => config,
-            Err(Error::InconsistentKeys(_)) => {
-                bail!("the key in {:?} does not match the first certificate in {:?}", key.path, cert.path)
-            }
-            Err(error) => {
-                bail!("the key in {:?} must be RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519: {error}", key.path)
-            }
-        };
+        let config = builder.with_client_cert_verifier(verifier).with_single_cert(chain, private);
+        let mut config = config.map_err(|error| unusable_key(&error, &key.path, &cert.path))?;
         config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         // A resumed session would skip the check of a client certificate that has expired since.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(Self { config: Arc::new(config), expiry })
+        Ok(Self { config: Arc::new(config), expiry, authorities })
     }
 }
 
@@ -70,7 +71,19 @@ pub(crate) fn client_config(ca: &Text, identity: Option<(Text, Text)>) -> anyhow
     let builder = builder.with_root_certificates(roots(ca)?);
     let Some((cert, key)) = identity else { return Ok(builder.with_no_client_auth()) };
     let config = builder.with_client_auth_cert(certificates(&cert)?, private_key(&key)?);
-    config.with_context(|| format!("cannot use the key in {:?} with the certificate in {:?}", key.path, cert.path))
+    config.map_err(|error| unusable_key(&error, &key.path, &cert.path))
+}
+
+/// Explains why rustls has rejected a key together with its certificate.
+fn unusable_key(error: &Error, key: &Path, cert: &Path) -> anyhow::Error {
+    match error {
+        Error::InconsistentKeys(_) => anyhow!("the key in {key:?} does not match the first certificate in {cert:?}"),
+        Error::InvalidCertificate(_) => anyhow!("cannot use the first certificate in {cert:?}: {error}"),
+        _ => anyhow!(
+            "the key in {key:?} must be RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519. An EC key needs its public \
+             part and the name of its curve, which `openssl ec -param_enc named_curve -in OLD -out NEW` adds: {error}"
+        ),
+    }
 }
 
 #[allow(deprecated, reason = "it lacks post-quantum algorithms, but the other provider needs a second C library")]
@@ -103,24 +116,4 @@ fn certificates(Text { path, content }: &Text) -> anyhow::Result<Vec<Certificate
         parsed.with_context(|| format!("certificate {number} in {path:?} is damaged"))?;
     }
     Ok(all)
-}
-
-/// Returns the end of a certificate's validity, or an error if it is not valid now.
-fn expiry(certificate: &CertificateDer<'_>) -> anyhow::Result<UnixTime> {
-    let parsed = ParsedCertificate::try_from(certificate).context("is not valid X.509 of version 3")?;
-    // rustls reveals the dates only in its errors. It checks them before it looks for an authority.
-    let verify = |time| verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], time, &[]);
-    let date = |time: UnixTime| {
-        humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs()))
-    };
-    match [UnixTime::now(), UnixTime::since_unix_epoch(Duration::MAX)].map(verify) {
-        [Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })), _] => {
-            bail!("expired at {}", date(not_after))
-        }
-        [Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. })), _] => {
-            bail!("is not valid before {}", date(not_before))
-        }
-        [_, Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }))] => Ok(not_after),
-        _ => bail!("has invalid dates"),
-    }
 }

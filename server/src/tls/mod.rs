@@ -2,6 +2,7 @@
 
 mod identity;
 mod options;
+mod validity;
 
 use std::{
     fmt,
@@ -13,7 +14,7 @@ use std::{
 use anyhow::Context as _;
 use metrics::{Counter, counter, describe_counter};
 use parking_lot::Mutex;
-use rustls::{client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
+use rustls::{CertificateError, client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
 use tokio::{
     net::TcpStream,
     time::{Instant, timeout},
@@ -65,7 +66,7 @@ impl Acceptor {
         let is_rejected = error.kind() == ErrorKind::InvalidData;
         self.errors.increment(is_rejected.into());
         // The error may list the names in the client's certificate.
-        let (port, error) = (self.port, abbreviated(&error.to_string(), 300));
+        let (port, error) = (self.port, abbreviated(&with_remedy(error).to_string(), 300));
         if is_rejected && self.is_warning_due() {
             tracing::warn!(port, client, ?error, "TLS handshake failed; closing the connection");
         } else {
@@ -94,6 +95,20 @@ impl Acceptor {
             *last = Some(Instant::now());
         }
         is_due
+    }
+}
+
+/// Rewords the error of a handshake if the other side has presented an authority as its own certificate.
+pub(crate) fn with_remedy(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
+            if matches!(cause.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
+        {
+            let remedy = "the certificate of the other side has CA:TRUE, which only an authority may have; create it \
+                          again, with `-addext basicConstraints=critical,CA:FALSE` for `openssl req -x509`";
+            io::Error::new(error.kind(), remedy)
+        }
+        _ => error,
     }
 }
 
