@@ -6,6 +6,12 @@ image:
   # The names of Secrets.
   pullSecrets: []
 
+# The objects have the name RELEASE. These change it to RELEASE-nameOverride, or to fullnameOverride. The first also sets
+# the label app.kubernetes.io/name. Set them before the first installation: a new name starts without the counts.
+nameOverride: ""
+fullnameOverride: ""
+
+# Set it to null for an autoscaler.
 replicas: 3
 
 # Set one of these. Without either, the pods wait until the ConfigMap RELEASE-rules exists.
@@ -20,7 +26,7 @@ clusterName: ""
 clusterDomain: cluster.local
 
 # A Secret with the entries `keys` and `digest`, and `admin-token` if the admin port is on. By default, the chart
-# creates one, and keeps its values in upgrades. Set this with Argo CD or `helm template`, which would change them.
+# creates one, and keeps its values in upgrades. Set this with Argo CD or `helm template`, which cannot read them.
 existingSecret: ""
 
 # The chart computes the memory request and limit from these, by the server's sizing rule.
@@ -57,6 +63,8 @@ http:
 # Port 8082, for counts, status and bans. It always requires the token.
 admin:
   enabled: false
+  # A Secret with the entry `admin-token`. Default: the Secret with the gossip secret.
+  tokenSecret: ""
   tls: { secret: "", clientCaSecret: "", clientName: "" }
 
 # How long a stopping pod keeps answering, while it fails probes and health checks.
@@ -105,6 +113,7 @@ podLabels: {}
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []
+# The chart adds a preference for different zones.
 affinity: {}
 priorityClassName: ""
 # The user and group of the pods. Set it to `auto` on a platform that assigns them, such as OpenShift.

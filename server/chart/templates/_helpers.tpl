@@ -1,13 +1,16 @@
 {{/* The name of the objects. The name of a StatefulSet has at most 52 characters. */}}
 {{- define "peerlimit.name" -}}
-{{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" .Release.Name) -}}
-{{- fail (printf "the release's name must start with a letter, and have at most 52 characters and no dot, got %q" .Release.Name) -}}
+{{- $name := .Release.Name -}}
+{{- with .Values.nameOverride }}{{ if not (contains . $name) }}{{ $name = print $name "-" . }}{{ end }}{{ end -}}
+{{- $name = default $name .Values.fullnameOverride -}}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" $name) -}}
+{{- fail (printf "the release's name, or its override, must start with a letter, and have at most 52 characters and no dot, got %q" $name) -}}
 {{- end -}}
-{{- .Release.Name -}}
+{{- $name -}}
 {{- end -}}
 
 {{- define "peerlimit.selector" -}}
-app.kubernetes.io/name: peerlimit-server
+app.kubernetes.io/name: {{ default "peerlimit-server" .Values.nameOverride | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
@@ -16,7 +19,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- $root := first . -}}
 {{- $labels := include "peerlimit.selector" $root | fromYaml -}}
 {{- $_ := set $labels "app.kubernetes.io/managed-by" $root.Release.Service -}}
-{{- range slice . 2 }}{{ $labels = merge $labels . }}{{ end -}}
+{{- range slice . 2 }}{{ $labels = merge $labels (default dict .) }}{{ end -}}
 metadata:
   name: {{ print (include "peerlimit.name" $root) (index . 1) | quote }}
   namespace: {{ $root.Release.Namespace | quote }}
@@ -31,6 +34,8 @@ metadata:
 {{ $name }}: {{ merge (dict "number" $number) $port.tls | toJson }}
 {{- else if $port.tls.secret }}
 {{- fail (printf "%s.tls needs %s.enabled" $name $name) }}
+{{- else if $port.tokenSecret }}
+{{- fail "admin.tokenSecret needs admin.enabled" }}
 {{- end }}
 {{- end }}
 {{- end -}}
@@ -42,6 +47,20 @@ metadata:
 {{- with .Values.sizing -}}
 {{- add .countsMiB 80 .threads 8 .extraMiB (div (add (mul .ruleItems 4) (div (mul .ruleItems 3) 2) (mul .connections $connectionKiB) (mul .calls 136) 1023) 1024) -}}
 {{- end -}}
+{{- end -}}
+
+{{/*
+The affinity of the pods, with a preference for different zones. That cannot be a second spread constraint: the scheduler
+would ignore both constraints on a node without a zone.
+*/}}
+{{- define "peerlimit.affinity" -}}
+{{- $field := "preferredDuringSchedulingIgnoredDuringExecution" -}}
+{{- $affinity := default dict .Values.affinity | deepCopy -}}
+{{- $apart := default dict $affinity.podAntiAffinity -}}
+{{- $peers := dict "matchLabels" (include "peerlimit.selector" . | fromYaml) -}}
+{{- $term := dict "topologyKey" "topology.kubernetes.io/zone" "labelSelector" $peers -}}
+{{- $_ := append (get $apart $field | default list) (dict "weight" 50 "podAffinityTerm" $term) | set $apart $field -}}
+{{- set $affinity "podAntiAffinity" $apart | toJson -}}
 {{- end -}}
 
 {{/* Quotes a text for `args` or `env`, where Kubernetes would expand `$(NAME)`. */}}

@@ -5,10 +5,12 @@ apiVersion: apps/v1
 kind: {{ ternary "StatefulSet" "Deployment" .Values.snapshots.enabled }}
 {{ include "peerlimit.metadata" (list . "") }}
 spec:
-  replicas: {{ int .Values.replicas }}
+  {{- with .Values.replicas }}
+  replicas: {{ int . }}
+  {{- end }}
   selector:
     matchLabels: {{- include "peerlimit.selector" . | nindent 6 }}
-  # Gives proxies the time to find a new pod before the next one stops.
+  # Gives proxies the time to find a new pod before the next one stops. Kubernetes 1.33 ignores it in a StatefulSet.
   minReadySeconds: 10
   {{- if .Values.snapshots.enabled }}
   serviceName: {{ $name }}-peers
@@ -34,7 +36,7 @@ spec:
   {{- end }}
   template:
     metadata:
-      labels: {{- merge (include "peerlimit.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      labels: {{- merge (include "peerlimit.selector" . | fromYaml) (default dict .Values.podLabels) | toYaml | nindent 8 }}
       {{- with .Values.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -52,14 +54,15 @@ spec:
         {{- end }}
         seccompProfile: { type: RuntimeDefault }
       topologySpreadConstraints:
-        {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
-        - topologyKey: {{ . }}
+        - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {{- include "peerlimit.selector" $ | nindent 14 }}
-        {{- end }}
-      {{- range $field, $value := pick .Values "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+            matchLabels: {{- include "peerlimit.selector" . | nindent 14 }}
+          # In a rollout, the old pods do not count.
+          matchLabelKeys: [pod-template-hash]
+      affinity: {{ include "peerlimit.affinity" . }}
+      {{- range $field, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" }}
       {{- if $value }}
       {{ $field }}: {{ toJson $value }}
       {{- end }}
@@ -89,10 +92,6 @@ spec:
             {{- if .Values.http.enabled }}
             - "--host=::"
             {{- end }}
-            {{- if .Values.admin.enabled }}
-            - --admin=[::]:8082
-            - --admin-token-file=/etc/peerlimit/secret/admin-token
-            {{- end }}
             {{- if .Values.snapshots.enabled }}
             - --snapshot=/var/lib/peerlimit/snapshot
             {{- end }}
@@ -116,6 +115,13 @@ spec:
               value: /etc/peerlimit/secret/digest
             - name: TOKIO_WORKER_THREADS
               value: {{ int .Values.sizing.threads | quote }}
+            {{- if .Values.admin.enabled }}
+            # These are no arguments, so that a subcommand in the container inherits them.
+            - name: PEERLIMIT_SERVER_ADMIN
+              value: "[::]:8082"
+            - name: PEERLIMIT_SERVER_ADMIN_TOKEN_FILE
+              value: /etc/peerlimit/{{ if .Values.admin.tokenSecret }}token{{ else }}secret{{ end }}/admin-token
+            {{- end }}
             {{- range $variable, $value := .Values.env }}
             {{- if regexMatch "^(POD_IP|TOKIO_WORKER_THREADS|(GRPC_|DEBUG_)?(HOST|PORT)|GRPC_(SERVER|CLIENT)_.*TLS.*|PEERLIMIT_(CLUSTER|BIND|ADVERTISE|DNS|MAX_MEMORY|SNAPSHOT_FILE|(DIGEST_)?SECRET(_FILE)?|SERVER_(DRAIN|ADMIN.*|GRPC_.*|HTTP_.*)))$" $variable }}
             {{- fail (printf "env.%s conflicts with a setting of the chart; use the chart's value for it" $variable) }}
@@ -154,6 +160,9 @@ spec:
           volumeMounts:
             - { name: rules, mountPath: /etc/peerlimit/rules, readOnly: true }
             - { name: secret, mountPath: /etc/peerlimit/secret, readOnly: true }
+            {{- if .Values.admin.tokenSecret }}
+            - { name: token, mountPath: /etc/peerlimit/token, readOnly: true }
+            {{- end }}
             {{- if .Values.snapshots.enabled }}
             - { name: counts, mountPath: /var/lib/peerlimit }
             {{- end }}
@@ -173,6 +182,10 @@ spec:
           secret:
             secretName: {{ default (print $name "-secret") .Values.existingSecret | quote }}
             defaultMode: 288 # 0440
+        {{- with .Values.admin.tokenSecret }}
+        - name: token
+          secret: { secretName: {{ quote . }}, defaultMode: 288 }
+        {{- end }}
         {{- range $port, $tls := $ports }}
         {{- with $tls.secret }}
         - name: {{ $port }}-tls

@@ -1,9 +1,10 @@
-"""A real API server on loopback, without controllers or nodes, and Helm."""
+"""A real API server on loopback, and Helm."""
 
 import base64
 import json
 import secrets
 
+import yaml
 from support import HOST, SERVER, Authority, request, run, spawn, wait_for, write
 
 CHART = SERVER / "chart"
@@ -21,6 +22,12 @@ KINDS = {
     "ServiceMonitor": ("apis/monitoring.coreos.com/v1", "servicemonitors"),
     "PrometheusRule": ("apis/monitoring.coreos.com/v1", "prometheusrules"),
 }
+
+
+def rendered(values, release=RELEASE, chart=CHART, namespace="default"):
+    """Returns the objects that `helm template` prints."""
+    options = ["--namespace", namespace, "--values", write("values.json", json.dumps(values))]
+    return [item for item in yaml.safe_load_all(run("helm", "template", release, chart, *options).stdout) if item]
 
 
 class Api:
@@ -42,8 +49,8 @@ class Api:
             "service-account-issuer": "https://127.0.0.1",
             "service-account-key-file": files["tls.crt"],
             "service-account-signing-key-file": files["tls.key"],
-            # No controller creates the default account.
-            "disable-admission-plugins": "ServiceAccount",
+            # No controller creates the default account, or finds that a node is ready.
+            "disable-admission-plugins": "ServiceAccount,TaintNodesByCondition",
         }
         spawn("api", "kube-apiserver", *(f"--{name}={value}" for name, value in options.items()))
         cluster = {"server": f"https://127.0.0.1:{PORT}", "certificate-authority": str(files["ca.crt"])}
@@ -70,7 +77,8 @@ class Api:
         wait_for(kind, lambda: plural in self.send("GET", path)[1])
 
     def send(self, method, path, body=None):
-        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
+        patch = "apply-patch+yaml" if "fieldManager" in path else "merge-patch+json"
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": f"application/{patch if method == 'PATCH' else 'json'}"}
         return request("127.0.0.1", PORT, f"/{path}", method, body, headers, self.tls)
 
     def call(self, method, path, body=None):
@@ -94,6 +102,16 @@ class Namespace:
         chart = [] if values is None else [CHART, "--values", write("values.json", json.dumps(values))]
         result = run("helm", command, RELEASE, *chart, "--namespace", self.name, "--kubeconfig", self.api.config)
         assert not result.stderr, result.stderr
+        return result.stdout
+
+    def sync(self, values):
+        """Applies the output of `helm template`, as Argo CD does. Returns the kinds that are rejected."""
+
+        def is_accepted(item):
+            path = f"{self._path(item['kind'])}/{item['metadata']['name']}?fieldManager=sync"
+            return self.api.send("PATCH", path, item)[0] < 300
+
+        return [item["kind"] for item in rendered(values, namespace=self.name) if not is_accepted(item)]
 
     def objects(self):
         """Returns the objects of the release, by kind and name."""

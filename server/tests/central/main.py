@@ -6,7 +6,10 @@ import time
 
 import monitoring
 import pods as kubelet
+import rollouts
+import scheduling
 import values
+from controllers import start_controllers
 from envoy import Envoy, Load, replaced
 from kubernetes import KINDS, RELEASE, Api, Namespace
 from support import Authority, request, wait_for
@@ -23,6 +26,7 @@ def upgrade_keeps_the_secret(namespace, settings):
     namespace.helm("upgrade", {**settings, "replicas": 4})
     assert [it["spec"]["replicas"] for it in namespace.objects().values() if "replicas" in it.get("spec", {})] == [4]
     assert namespace.files("Secret", SECRET) == before, "the upgrade has changed the secret"
+    assert not namespace.objects()["Secret", SECRET].get("immutable"), "the token cannot be changed"
     return before
 
 
@@ -139,6 +143,22 @@ def no_request_fails(namespace, authority, envoy, pods):
     print(f"none of {total} requests has failed in a rolling restart and a renewal of the certificates")
 
 
+def each_key_type_works(namespace, authority, pods):
+    """Returns with an RSA key on the servers."""
+    curves = [f"ec -pkeyopt ec_paramgen_curve:{name}" for name in ("P-256", "P-384")]
+    expiry = 'peerlimit_server_certificate_expiry_timestamp_seconds{port="grpc"}'
+    for days, kind in enumerate([*curves, "ed25519", "rsa:2048"], 21):
+        namespace.put("Secret", "server-tls", authority.issue("peerlimit.example.com", days, kind))
+        for pod in pods:
+            pod.update_volumes()
+        wait_for(kind, lambda: all(pod.metric(expiry) > time.time() + (days - 0.5) * 86400 for pod in pods))
+        envoy = Envoy(f"keys-{days}", authority.issue("envoy.example.com", kind=kind.replace("ed25519", "rsa:2048")))
+        envoy.wait_for_healthy(3)
+        assert envoy.statuses(3, 3) == [200] * 3, kind
+        envoy.stop()
+    print("Envoy works with keys of the types P-256, P-384, Ed25519 and RSA")
+
+
 def everything(api, image):
     namespace, authority = Namespace(api, "everything"), Authority("ca")
     namespace.put("Secret", "server-tls", authority.issue("peerlimit.example.com"))
@@ -149,12 +169,13 @@ def everything(api, image):
     # 64 + 80 + 2 threads + 8 for the files + 100 + (256 * 5.5 KiB + 16 * 384 KiB + 128 * 136 KiB).
     assert memory(namespace) == "279Mi"
 
-    pods, _dns = kubelet.start(namespace, image)
+    pods, dns = kubelet.start(namespace, image)
     envoy = Envoy("envoy", authority.issue("envoy.example.com"))
     pods_share_one_limit(envoy, pods)
     no_request_fails(namespace, authority, envoy, pods)
     assert envoy.statuses(2, 12) == [429] * 12 and envoy.statuses(3, 12) == [200] * 12
     monitoring.check(namespace, pods)
+    each_key_type_works(namespace, authority, pods)
     strangers_get_no_decision(authority, pods)
 
     tls, ban = authority.client("envoy.example.com"), "/bans/web/masked_remote_address=127.0.0.9/32?duration=1h"
@@ -170,6 +191,10 @@ def everything(api, image):
     envoy.wait_for_healthy(3)
     assert envoy.statuses(2, 3) + envoy.statuses(9, 3) + envoy.statuses(3, 3) == [429] * 6 + [200] * 3
     print("counts and bans have survived a stop of all pods")
+    envoy.stop()
+    for process in (dns, *(pod.process for pod in pods)):
+        process.kill()
+        process.wait()
 
     namespace.helm("uninstall")
     assert list(namespace.objects()) == [("Secret", SECRET)], "only the secret of the snapshots may remain"
@@ -178,8 +203,20 @@ def everything(api, image):
     print("all options: installed, upgraded with the same secret, uninstalled, and installed again")
 
 
+CHECKS = {
+    # First, while the nodes are empty.
+    "scheduling": lambda api, image: scheduling.check(api),
+    "values": lambda api, image: values.check(),
+    "defaults": defaults,
+    "everything": everything,
+    "syncs": rollouts.syncs_keep_the_counts,
+    "rollouts": rollouts.no_request_fails,
+}
+chosen = sys.argv[2:] or list(CHECKS)
+if not set(chosen) <= set(CHECKS):
+    sys.exit(f"the checks are {', '.join(CHECKS)}; got {', '.join(chosen)}")
 kubelet.create_network()
-values.check()
 api, image = Api(), kubelet.Image(sys.argv[1])
-defaults(api, image)
-everything(api, image)
+start_controllers(api)
+for name in chosen:
+    CHECKS[name](api, image)

@@ -1,11 +1,15 @@
 """The image, and a stand-in for the kubelet: each pod is a process in a network namespace and a chroot."""
 
 import json
+import os
 import pathlib
 import re
 import shutil
 
 from support import HOST, PATIENCE, SERVER, project, request, run, spawn, wait_for, write
+
+# The pods have the addresses from 10.0.0.1 on.
+ADDRESSES = 30
 
 
 class Image:
@@ -35,7 +39,9 @@ def create_network():
     run("ip", "link", "set", "lo", "up")
     run("ip", "link", "add", "pods", "up", "type", "bridge")
     run("ip", "address", "add", f"{HOST}/24", "dev", "pods")
-    for number in (1, 2, 3):
+    # The addresses of Services.
+    run("ip", "route", "add", "10.96.0.0/16", "dev", "pods")
+    for number in range(1, ADDRESSES + 1):
         name = f"pod{number}"
         run("ip", "netns", "add", name)
         run("ip", "link", "add", name, "up", "master", "pods", "type", "veth", "peer", "name", "eth0", "netns", name)
@@ -51,7 +57,7 @@ class Pod:
         (self.container,) = self.spec["containers"]
         self.ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
         self.root = pathlib.Path(f"{namespace.name}-{number}").absolute()
-        shutil.copytree(image.root, self.root, symlinks=True)
+        shutil.copytree(image.root, self.root, symlinks=True, copy_function=os.link)
         self.root.chmod(0o755)
         write(self.root / "etc/resolv.conf", f"nameserver {HOST}\n")
         self.update_volumes()
@@ -73,6 +79,10 @@ class Pod:
             project(folder, files, source["defaultMode"], group)
 
     def start(self):
+        self.process = spawn(self.root.name, *self.command(*self.container["args"]))
+
+    def command(self, *arguments):
+        """Returns the words that run the program in the container."""
         variables = {}
 
         def expand(text):
@@ -84,8 +94,8 @@ class Pod:
         environment = ["env", "-i", *(f"{name}={value}" for name, value in variables.items())]
         user = "{runAsUser}:{runAsGroup}".format(**self.spec["securityContext"])
         chroot = [shutil.which("chroot"), f"--userspec={user}", self.root]
-        command = [*self.image.config["Entrypoint"], *map(expand, self.container["args"])]
-        self.process = spawn(self.root.name, "ip", "netns", "exec", f"pod{self.number}", *environment, *chroot, *command)
+        command = [*self.image.config["Entrypoint"], *map(expand, arguments)]
+        return ["ip", "netns", "exec", f"pod{self.number}", *environment, *chroot, *command]
 
     def probe(self, name):
         assert self.process.poll() is None, f"{self.root.name} has exited"
@@ -104,6 +114,11 @@ class Pod:
         return max(map(float, found), default=None)
 
 
+def start_dns(*options):
+    alone = ["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/#/", "--bind-interfaces"]
+    return spawn("dns", "dnsmasq", *alone, f"--listen-address={HOST}", *options)
+
+
 def start(namespace, image):
     """Starts three pods of the release, and a DNS server with the names of its headless services."""
     manifest = namespace.pod()
@@ -115,8 +130,7 @@ def start(namespace, image):
         if item["spec"]["selector"].items() <= manifest["metadata"]["labels"].items()
         for pod in pods
     ]
-    alone = ["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/#/", "--bind-interfaces"]
-    dns = spawn("dns", "dnsmasq", *alone, f"--listen-address={HOST}", *records)
+    dns = start_dns(*records)
     for pod in pods:
         pod.start()
     for pod in pods:

@@ -79,15 +79,15 @@ class Authority:
         self.name = name
         self._create(name, name, 30)
 
-    def _create(self, file, name, days, *options):
-        key = ["-newkey", "rsa:2048", "-nodes", "-keyout", f"{file}.key"]
+    def _create(self, file, name, days, *options, kind="rsa:2048"):
+        key = ["-newkey", *kind.split(), "-nodes", "-keyout", f"{file}.key"]
         run("openssl", "req", "-x509", *key, "-subj", f"/CN={name}", "-days", days, "-out", f"{file}.crt", *options)
 
-    def issue(self, name, days=10):
+    def issue(self, name, days=10, kind="rsa:2048"):
         """Returns the entries of a Secret, as cert-manager writes them. The addresses are those of HTTPS clients."""
         addresses = "IP:127.0.0.1,IP:10.0.0.1,IP:10.0.0.2,IP:10.0.0.3"
         extensions = ["-addext", f"subjectAltName=DNS:{name},{addresses}", "-addext", "basicConstraints=CA:false"]
-        self._create("issued", name, days, "-CA", f"{self.name}.crt", "-CAkey", f"{self.name}.key", *extensions)
+        self._create("issued", name, days, "-CA", f"{self.name}.crt", "-CAkey", f"{self.name}.key", *extensions, kind=kind)
         files = {"tls.crt": "issued.crt", "tls.key": "issued.key", "ca.crt": f"{self.name}.crt"}
         return {entry: pathlib.Path(file).read_text() for entry, file in files.items()}
 

@@ -2,9 +2,11 @@
 
 import json
 import re
+import shutil
 import tomllib
 
-from kubernetes import CHART
+import yaml
+from kubernetes import CHART, rendered
 from support import SERVER, run, write
 
 QUOTA = 20
@@ -19,7 +21,7 @@ descriptors:
 """
 TLS = {"secret": "server-tls", "clientCaSecret": "server-tls", "clientName": "envoy.example.com"}
 ADDITION = {"enabled": True, "labels": {"release": "monitoring"}}
-# Each option, except for the two `existing` ones, which exclude others.
+# Each option, except for the names, and for those that replace a generated object.
 EVERYTHING = {
     "image": {"repository": "localhost:5000/server", "tag": "1.10", "pullPolicy": "Never", "pullSecrets": ["pull"]},
     "rules": {"files": {"web.yaml": RULES}},
@@ -86,7 +88,47 @@ MISTAKES = [
     ({"podLabels": {"a b": "c"}}, "a b"),
     ({"env": {"PEERLIMIT_ADVERTISE": "10.0.0.1:7946"}}, "conflicts"),
     ({"user": 0}, "user"),
+    ({"fullnameOverride": "a.b"}, "fullnameOverride"),
+    ({"nameOverride": "a" * 50}, "at most 52"),
+    ({"fullnameOverride": "own", "existingSecret": "own-secret"}, "Helm would delete"),
+    ({"admin": {"tokenSecret": "token"}}, "needs admin.enabled"),
+    ({"grpc": {"tls": {"secret": None, "clientCaSecret": "ca"}}}, "secret"),
+    ({"networkPolicy": {"clients": None}}, "clients"),
 ]
+
+
+def names(objects):
+    return sorted(f"{item['kind']}/{item['metadata']['name']}" for item in objects)
+
+
+def without_secret(objects):
+    return [item for item in objects if item["kind"] != "Secret"]
+
+
+def overrides_resolve_conflicts():
+    run("helm", "create", "shop")
+    shutil.copytree(CHART, "shop/charts/peerlimit-server")
+    for values, name in [({}, "shop"), ({"nameOverride": "limits"}, "shop-limits"), ({"fullnameOverride": "limits"}, "limits")]:
+        objects = rendered({"peerlimit-server": {**values, "rules": EVERYTHING["rules"]}}, "shop", "shop")
+        found = names(objects)
+        assert (len(set(found)) == len(found)) == bool(values), found
+        own = (item for item in objects if item["kind"] == "Deployment" and item["metadata"]["name"] == name)
+        pod = json.dumps([item["spec"]["template"] for item in own])
+        for kind, end in [("Service", "-peers"), ("Secret", "-secret"), ("ConfigMap", "-rules")]:
+            assert f"{kind}/{name}{end}" in found and name + end in pod, (kind, found)
+
+
+def empty_values_may_be_null():
+    def nulls(values):
+        return {key: nulls(it) if it else None for key, it in values.items() if it in ("", []) or isinstance(it, dict)}
+
+    empty = nulls(yaml.safe_load((CHART / "values.yaml").read_text()))
+    on = {"serviceMonitor": {"enabled": True}, "admin": {"enabled": True}}
+    values = {**empty, **{key: {**empty[key], **it} for key, it in on.items()}}
+    assert values["env"] is None and without_secret(rendered(values)) == without_secret(rendered(on))
+    rendered({"peerlimit-server": {**values, "replicas": None}}, "shop", "shop")
+    (workload,) = (item for item in rendered({"replicas": None}) if item["kind"] == "Deployment")
+    assert "replicas" not in workload["spec"]
 
 
 def check():
@@ -102,4 +144,6 @@ def check():
         run("helm", "template", "test", CHART, "--values", write("values.json", json.dumps(values)))
     for name in ("1st", "a.b", "a" * 53):
         assert "the release's name" in run("helm", "template", name, CHART, check=False).stderr, name
-    print(f"the chart rejects {len(MISTAKES)} mistakes")
+    overrides_resolve_conflicts()
+    empty_values_may_be_null()
+    print(f"the chart rejects {len(MISTAKES)} mistakes, and accepts other names and null for empty values")
