@@ -3,7 +3,7 @@
 #     docker build -f server/Dockerfile -t registry.example.com/peerlimit-server:1 .
 #
 # To use programs that are built already, add `--build-context build=FOLDER`, with FOLDER/amd64/peerlimit-server or
-# FOLDER/arm64/peerlimit-server.
+# FOLDER/arm64/peerlimit-server. Put LICENSE beside each, and the output of server/licenses.py as LICENSE-dependencies.
 
 # Both stages use the same Debian release, so that the program finds the libc that it was built against.
 ARG BASE=gcr.io/distroless/cc-debian13:nonroot
@@ -15,11 +15,13 @@ COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/src/target,sharing=locked,id=peerlimit-$TARGETARCH \
     cargo build --profile dist --locked -p peerlimit-server \
-    && install -D target/dist/peerlimit-server /$TARGETARCH/peerlimit-server
+    && install -D target/dist/peerlimit-server /$TARGETARCH/peerlimit-server \
+    && cp LICENSE /$TARGETARCH/ \
+    && python3 server/licenses.py >/$TARGETARCH/LICENSE-dependencies
 
 FROM $BASE
 ARG TARGETARCH
-COPY --from=build /$TARGETARCH/peerlimit-server /peerlimit-server
+COPY --from=build /$TARGETARCH/peerlimit-server /$TARGETARCH/LICENSE* /
 USER 65532:65532
 # All ports bind to loopback unless a setting says otherwise.
 EXPOSE 8080/tcp 8081/tcp 6070/tcp 7946/udp 7946/tcp

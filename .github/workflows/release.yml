@@ -40,10 +40,10 @@ jobs:
     needs: draft
     strategy:
       matrix:
-        # The programs for Linux need at least the glibc of their runner, which is 2.35.
+        # cargo-zigbuild links the programs for Linux against this glibc, instead of the newer one of the runner.
         include:
-          - { target: x86_64-unknown-linux-gnu, runner: ubuntu-22.04, architecture: amd64 }
-          - { target: aarch64-unknown-linux-gnu, runner: ubuntu-22.04-arm, architecture: arm64 }
+          - { target: x86_64-unknown-linux-gnu, runner: ubuntu-24.04, architecture: amd64, glibc: "2.35" }
+          - { target: aarch64-unknown-linux-gnu, runner: ubuntu-24.04-arm, architecture: arm64, glibc: "2.35" }
           - { target: x86_64-apple-darwin, runner: macos-latest }
           - { target: aarch64-apple-darwin, runner: macos-latest }
     runs-on: ${{ matrix.runner }}
@@ -53,22 +53,37 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target ${{ matrix.target }}
+      - if: matrix.glibc
+        run: |
+          python3 -m venv "$RUNNER_TEMP/zig"
+          "$RUNNER_TEMP/zig/bin/pip" install cargo-zigbuild==0.24.1 ziglang==0.17.1
+          echo "$RUNNER_TEMP/zig/bin" >>"$GITHUB_PATH"
+      - run: python3 server/licenses.py ${{ matrix.target }} >LICENSE-dependencies
       - uses: taiki-e/upload-rust-binary-action@v1
         with:
           bin: peerlimit-server
           manifest-path: server/Cargo.toml
-          target: ${{ matrix.target }}
-          build-tool: cargo
+          target: ${{ matrix.target }}${{ matrix.glibc && format('.{0}', matrix.glibc) }}
+          build-tool: ${{ matrix.glibc && 'cargo-zigbuild' || 'cargo' }}
           profile: dist
           locked: true
-          include: LICENSE
+          include: LICENSE,LICENSE-dependencies
           checksum: sha256
           token: ${{ github.token }}
+      - if: matrix.glibc
+        name: Check that the program needs no newer glibc
+        run: |
+          cp target/${{ matrix.target }}/dist/peerlimit-server .
+          needed=$(objdump -T peerlimit-server | grep -oP 'GLIBC_\K[0-9.]+' | sort -V | tail -n 1)
+          printf '%s\n' "$needed" ${{ matrix.glibc }} | sort -V --check
       - if: matrix.architecture
         uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.architecture }}
-          path: target/${{ matrix.target }}/dist/peerlimit-server
+          path: |
+            peerlimit-server
+            LICENSE
+            LICENSE-dependencies
           if-no-files-found: error
 
   image-and-chart:

@@ -1,5 +1,6 @@
 """The checks of .ci/central. Run that script: it installs the programs, and isolates the network."""
 
+import pathlib
 import re
 import sys
 import time
@@ -51,6 +52,14 @@ def pods_share_one_limit(envoy, pods):
     assert envoy.statuses(2, 12) == [429] * 12
     assert all(pod.metric(ALLOWED) and pod.metric(REFUSED) for pod in pods), "a pod has not decided"
     print(f"three pods have found each other by DNS, and admitted {QUOTA} of {QUOTA + 12} requests")
+
+
+def licences(_api, image):
+    own, others = (pathlib.Path(image.root, name).read_text() for name in ("LICENSE", "LICENSE-dependencies"))
+    crates = re.findall(r"^=+\n(\S+) \S+: .*\nSource: ", others, re.MULTILINE)
+    assert "MIT" in own and {"foca", "ring", "tokio"} <= set(crates) and "proptest" not in crates, crates
+    assert "Mozilla Public License" in others and "--- third_party/fiat/LICENSE" in others
+    print(f"the image has the licences of {len(crates)} crates")
 
 
 def defaults(api, image):
@@ -207,6 +216,7 @@ CHECKS = {
     # First, while the nodes are empty.
     "scheduling": lambda api, image: scheduling.check(api),
     "values": lambda api, image: values.check(),
+    "licences": licences,
     "defaults": defaults,
     "everything": everything,
     "syncs": rollouts.syncs_keep_the_counts,

@@ -28,7 +28,8 @@ class Image:
         programs = pathlib.Path("programs").absolute()
         folder = programs / run("dpkg", "--print-architecture").stdout.strip()
         folder.mkdir(parents=True)
-        shutil.copy(program, folder)
+        for file in (program, SERVER.parent / "LICENSE", "LICENSE-dependencies"):
+            shutil.copy(file, folder)
         options = ["--pull-never", "--build-arg", "BASE=localhost/base", "--build-context", f"build={programs}"]
         buildah("build", *options, "--file", SERVER / "Dockerfile", "--tag", "localhost/server", programs)
         self.config = json.loads(buildah("inspect", "--type", "image", "localhost/server"))["OCIv1"]["config"]
