@@ -98,8 +98,8 @@ class Namespace:
     def _path(self, kind):
         return "{0}/namespaces/{2}/{1}".format(*KINDS[kind], self.name)
 
-    def helm(self, command, values=None):
-        chart = [] if values is None else [CHART, "--values", write("values.json", json.dumps(values))]
+    def helm(self, command, values=None, chart=CHART):
+        chart = [] if values is None else [chart, "--values", write("values.json", json.dumps(values))]
         result = run("helm", command, RELEASE, *chart, "--namespace", self.name, "--kubeconfig", self.api.config)
         assert not result.stderr, result.stderr
         return result.stdout

@@ -54,6 +54,24 @@ def pods_share_one_limit(envoy, pods):
     print(f"three pods have found each other by DNS, and admitted {QUOTA} of {QUOTA + 12} requests")
 
 
+def upgrade(api, _image):
+    """Upgrades a release of the chart of 0.1.3, and rolls it back."""
+    namespace = Namespace(api, "upgrade")
+
+    def state():
+        return {key: it["metadata"]["uid"] for key, it in namespace.objects().items()}, namespace.files("Secret", SECRET)
+
+    for settings in ({}, EVERYTHING):
+        namespace.helm("install", settings, "released/server/chart")
+        before = state()
+        namespace.helm("upgrade", settings)
+        assert state() == before
+        namespace.helm("rollback")
+        assert state() == before
+        namespace.helm("uninstall")
+    print("an older release keeps its objects and its secret through an upgrade and a rollback")
+
+
 def licences(_api, image):
     own, others = (pathlib.Path(image.root, name).read_text() for name in ("LICENSE", "LICENSE-dependencies"))
     crates = re.findall(r"^=+\n(\S+) \S+: .*\nSource: ", others, re.MULTILINE)
@@ -217,6 +235,7 @@ CHECKS = {
     "scheduling": lambda api, image: scheduling.check(api),
     "values": lambda api, image: values.check(),
     "licences": licences,
+    "upgrade": upgrade,
     "defaults": defaults,
     "everything": everything,
     "syncs": rollouts.syncs_keep_the_counts,
