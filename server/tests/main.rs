@@ -12,6 +12,7 @@ mod connections;
 mod costs;
 mod counts;
 mod curl;
+mod customers;
 mod decisions;
 mod diagnosis;
 mod envoy_api;
@@ -36,3 +37,4 @@ mod surroundings;
 #[cfg(target_os = "linux")]
 mod tls;
 mod top;
+mod undecided;

@@ -8,11 +8,14 @@ use std::{
     thread,
 };
 
+use peerlimit_server::proto;
+use serde_json::json;
 use tonic::Code;
 use yaml_rust2::YamlLoader;
 
 use crate::{
-    grpc::{Client, code, framed},
+    customers::customers,
+    grpc::{Client, PREFACE, code, frame, framed},
     support::{Folder, PATIENCE, Server, program, program_after, yearly},
 };
 
@@ -22,7 +25,10 @@ const THREADS: usize = 16;
 const RULES: usize = 49_000;
 const UPLOADS: usize = 150;
 
-/// Returns the bytes that `docs/operation.md` demands.
+/// The allowance for a series of a rule.
+const SERIES: usize = 512;
+
+/// Returns the bytes that `docs/operation.md` demands, without the series of rules.
 fn sizing_rule(max_memory: usize, threads: usize, items: usize, connections: usize) -> usize {
     max_memory + 80 * MIB + threads * MIB + items * 4 * KIB + 8 * rules(items, 1).len() + connections * 64 * KIB
 }
@@ -158,6 +164,73 @@ async fn open_calls_follow_the_sizing_rule() {
 }
 
 #[test]
+#[ignore = "measures memory"]
+fn series_follow_the_sizing_rule() {
+    const CUSTOMERS: usize = 10_000;
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("a.yaml", customers(0..CUSTOMERS)), &[]);
+    // Parsing has left a higher peak.
+    fs::write(format!("/proc/{}/clear_refs", server.id()), "5").unwrap();
+    let before = peak_of(&server);
+    for first in (0..CUSTOMERS).step_by(50) {
+        let entry = |n| json!({ "entries": [{ "key": "api_key", "value": format!("sk-live-{n:032}") }] });
+        let twice: Vec<_> = (first..first + 50).flat_map(|n| [entry(n), entry(n)]).collect();
+        assert_eq!(server.post("/json", &json!({ "domain": "d", "descriptors": twice }).to_string()).0, 429);
+    }
+    let scrape = || server.get("/metrics").1.matches("sk-live").count();
+    let series = thread::scope(|scope| [(); 2].map(|()| scope.spawn(scrape)).map(|it| it.join().unwrap()));
+    assert_eq!(series, [3 * CUSTOMERS; 2]);
+    let each = (peak_of(&server) - before) / series[0];
+    println!("{each} bytes for each series");
+    assert!(each <= SERIES);
+}
+
+/// Returns the frames that start a call with 63 KiB of header fields. Without `ends`, the last frame is missing.
+fn large_head(stream: u32, ends: bool) -> Vec<u8> {
+    // In HPACK: POST, http, the path, and the name and the length of a field.
+    let path = [&[0x83, 0x86, 0x04, proto::METHOD.len() as u8], proto::METHOD.as_bytes()].concat();
+    let start = frame(1, 0, stream, &[&path[..], b"\0\x01x\x7f\x81\xf7\x03"].concat());
+    let end = if ends { frame(9, 4, stream, &[b'a'; 3]) } else { Vec::new() };
+    [start, frame(9, 0, stream, &[b'a'; 16_127]).repeat(4), frame(9, 0, stream, b"a"), end].concat()
+}
+
+#[test]
+#[ignore = "measures memory"]
+fn large_header_fields_follow_the_sizing_rule() {
+    const CONNECTIONS: usize = 200;
+    const CALLS: u32 = 20;
+    const PING: u8 = 6;
+    let each = allowance("up to 64 KiB") + CALLS as usize * allowance("each open gRPC call");
+    let bound = sizing_rule(8 * MIB, 2, 1, 0) + CONNECTIONS * each;
+    let mut command = program_after(&format!("ulimit -v {}", (bound + 64 * MIB + 2 * 2 * MIB) / KIB));
+    let folder = Folder::new();
+    command.arg(folder.write("a.yaml", yearly(1))).arg("--max-memory=8MiB");
+    let server = Server::spawn(command.envs([("TOKIO_WORKER_THREADS", "2"), ("MALLOC_ARENA_MAX", "1")])).ready();
+    let before = peak_of(&server);
+
+    // The calls wait for their messages.
+    let calls = (0..CALLS).map(|number| large_head(2 * number + 1, true)).collect::<Vec<_>>().concat();
+    let bytes = [PREFACE, &calls, &frame(PING, 0, 0, &[0; 8]), &large_head(2 * CALLS + 1, false)].concat();
+    let load = || {
+        let mut stream = TcpStream::connect(server.address("grpc")).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(&bytes).unwrap();
+        let mut head = [0; 9];
+        while head[3] != PING {
+            stream.read_exact(&mut head).unwrap();
+            stream.read_exact(&mut vec![0; head[2].into()]).unwrap();
+        }
+        stream
+    };
+    let _open = thread::scope(|scope| [(); CONNECTIONS].map(|()| scope.spawn(load)).map(|it| it.join().unwrap()));
+    assert_eq!(server.ask("user", "last", 1).0, 200);
+    assert!(!server.log().contains("header fields"));
+    let used = (peak_of(&server) - before) / CONNECTIONS;
+    println!("{} KiB for each connection with its calls; the rule gives {} KiB", used / KIB, each / KIB);
+    assert!(used <= each);
+}
+
+#[test]
 fn the_sidecar_follows_the_sizing_rule() {
     let documents = YamlLoader::load_from_str(include_str!("../../examples/kubernetes/sidecar/manifest.yaml")).unwrap();
     let sidecar = &documents[1]["spec"]["template"]["spec"]["initContainers"][0];
@@ -166,6 +239,6 @@ fn the_sidecar_follows_the_sizing_rule() {
     let max_memory = arguments.find_map(|it| it.as_str()?.strip_prefix("--max-memory=")).unwrap();
     let mut variables = sidecar["env"].as_vec().unwrap().iter();
     let threads = variables.find(|it| it["name"].as_str() == Some("TOKIO_WORKER_THREADS")).unwrap()["value"].as_str();
-    let needed = sizing_rule(mib(max_memory), threads.unwrap().parse().unwrap(), 5_000, 200);
+    let needed = sizing_rule(mib(max_memory), threads.unwrap().parse().unwrap(), 5_000, 200) + 3 * 5_000 * SERIES;
     assert!(mib(sidecar["resources"]["limits"]["memory"].as_str().unwrap()) >= needed);
 }

@@ -30,7 +30,7 @@ pub(super) fn counted(counted: &Counted) -> String {
     rows.extend(rule(&counted.explanation));
     if let Some(usage) = &counted.usage {
         rows.extend(counted.explanation.rule.is_none().then(|| row("limit", &usage.description)));
-        rows.extend(counted.used_before_reset.map(|used| row("reset from", used)));
+        rows.extend(counted.used_before_reset.filter(|used| *used != 0).map(|used| row("reset from", used)));
         rows.extend([row("used", format!("{} of {}", usage.used, usage.limit)), row("remaining", usage.remaining)]);
         let left = time(usage.full_in_seconds);
         rows.push(match &usage.window {
@@ -44,8 +44,7 @@ pub(super) fn counted(counted: &Counted) -> String {
 }
 
 pub(super) fn ban(ban: &Ban) -> String {
-    let state = ban.banned_for_seconds.map_or_else(|| "ban lifted".into(), |left| format!("banned for {}", time(left)));
-    ban.warnings.iter().fold(state, |text, warning| format!("{text}\nwarning: {}", printable(warning)))
+    ban.text(time).lines().map(printable).collect::<Vec<_>>().join("\n")
 }
 
 pub(super) fn top(top: &Top) -> String {
@@ -66,7 +65,13 @@ pub(super) fn top(top: &Top) -> String {
         with_head(&[title, "USED", "LIMIT", "BANNED", "DESCRIPTOR"], rows)
     };
     let (permits, refusals) = (list("PERMITS", &top.permits), list("REFUSALS", &top.refusals));
-    format!("since {}\n\n{permits}\n\n{refusals}", printable(&top.since))
+    let coverage = top.members.map(|members| {
+        let covered = top.instances.len();
+        let advice = if covered < members { "; for the clients of the others, add --also" } else { "" };
+        format!("\ncovers {covered} of {members} members{advice}")
+    });
+    let coverage = coverage.unwrap_or_default();
+    format!("since {}{coverage}\n\n{permits}\n\n{refusals}", printable(&top.since))
 }
 
 pub(super) fn status(status: &Status) -> String {

@@ -13,7 +13,7 @@ use peerlimit::Quota;
 
 use crate::{
     abbreviated,
-    limit::{Limit, Unit},
+    limit::{Limit, ScopeName, Unit},
     quoted,
 };
 
@@ -30,6 +30,8 @@ const MAX_ITEMS: usize = 50_000;
 const MAX_DEPTH: usize = 16;
 /// The most wildcards for one key in one list. A request may be compared with all of them.
 const MAX_WILDCARDS: usize = 2_000;
+/// The most different values of `scope`. Each takes some of the node's scopes until the process ends.
+const MAX_SCOPES: usize = 32;
 
 /// Collects the rules of several files.
 #[derive(Default)]
@@ -42,6 +44,7 @@ pub(super) struct Parser {
     positions: HashMap<Limit, usize>,
     /// The plans that these limits need.
     plans: HashSet<Limit>,
+    scopes: HashSet<ScopeName>,
     expanded: usize,
     items: usize,
     errors: Vec<String>,
@@ -52,6 +55,7 @@ pub(super) struct Parser {
 }
 
 struct Step {
+    key: String,
     /// `key` or `key=value`.
     label: String,
     /// The item's wildcard or range, if it has `share_threshold`.
@@ -114,7 +118,11 @@ impl Parser {
     }
 
     fn path(&self) -> String {
-        abbreviated(&self.stack.iter().map(|step| &*step.label).collect::<Vec<_>>().join(","), MAX_PATH)
+        self.joined(|step| &step.label)
+    }
+
+    fn joined(&self, part: fn(&Step) -> &str) -> String {
+        abbreviated(&self.stack.iter().map(part).collect::<Vec<_>>().join(","), MAX_PATH)
     }
 
     fn document(&mut self, text: &str) -> Result<(), Fault> {
@@ -157,7 +165,11 @@ impl Parser {
         let is_range = |value: &str| value.contains('/') && parse_range(value.as_bytes()).is_some();
         let pattern = value.filter(|value| value.contains('*') || is_range(value));
         let is_shared = fields.flag("share_threshold")? == Some(true);
-        self.stack.push(Step { label, shared: pattern.filter(|_| is_shared).map(Arc::from) });
+        self.stack.push(Step {
+            key: abbreviated(key, MAX_PATH),
+            label,
+            shared: pattern.filter(|_| is_shared).map(Arc::from),
+        });
         self.report(fields.allow(ITEM_FIELDS));
         self.items += 1;
         if self.items > MAX_ITEMS {
@@ -254,7 +266,7 @@ impl Parser {
             replaces.push(replaced.to_owned());
         }
         let limit = if fields.flag("unlimited")? == Some(true) {
-            let mut of_limits = ["unit", "burst", "unit_multiplier", "time_zone", "start_day"].into_iter();
+            let mut of_limits = ["unit", "burst", "unit_multiplier", "time_zone", "start_day", "scope"].into_iter();
             if let Some(field) = of_limits.find(|field| !matches!(fields.text(field), Ok(None))) {
                 return Err(fields.fault(field, format!("`unlimited` cannot be combined with `{field}`")));
             }
@@ -270,6 +282,7 @@ impl Parser {
             index: self.set.rules.len(),
             domain: Arc::clone(&self.domain),
             path: self.path().into(),
+            keys: self.joined(|step| &step.key).into(),
             name: name.map(Arc::from),
             replaces,
             limit,
@@ -299,6 +312,7 @@ impl Parser {
         limit.burst = fields.number("burst")?.filter(|_| count != 0).or(limit.burst);
         let plain = limit.quota().map_err(|error| fields.fault("requests_per_unit", format!("{limit}: {error}")))?;
         limit.calendar = Some(with_calendar(plain, fields)?).filter(|quota| *quota != plain);
+        limit.scope = fields.text("scope")?.map(|name| self.scope(name, fields)).transpose()?;
         if let Some(index) = self.positions.get(&limit) {
             return Ok(*index);
         }
@@ -311,6 +325,18 @@ impl Parser {
         self.positions.insert(limit, self.set.limits.len());
         self.set.limits.push(limit);
         Ok(self.set.limits.len() - 1)
+    }
+
+    fn scope(&mut self, name: &str, fields: &Fields<'_>) -> Result<ScopeName, Fault> {
+        let scope = ScopeName::new(name).ok_or_else(|| {
+            let bound = format!("at most {} ASCII letters, digits, `-` and `_`", ScopeName::MAX_LEN);
+            fields.fault("scope", format!("`scope` is {}, must have {bound}", quoted(name)))
+        })?;
+        if self.scopes.len() == MAX_SCOPES && !self.scopes.contains(&scope) {
+            return Err(fields.fault("scope", format!("the files have more than {MAX_SCOPES} different scopes")));
+        }
+        self.scopes.insert(scope);
+        Ok(scope)
     }
 }
 
