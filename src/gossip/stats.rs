@@ -13,7 +13,7 @@ pub struct Stats {
     pub keys: u64,
     /// G-Counter cells that the node currently holds, for all runs.
     pub cells: u64,
-    /// Node processes that this node tracks, including itself. Stopped ones count until they are forgotten.
+    /// Node processes that this node tracks, including itself, and the last few hundred that have stopped.
     pub runs: u64,
     /// Members currently considered alive, including this node; 0 for a local limiter.
     pub members: u64,
