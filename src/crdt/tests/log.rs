@@ -323,8 +323,9 @@ fn runs_that_ended_last_stay_whenever_they_started() {
         log.note_in_sync(run(id), Version::NONE, at(if id == 2 { 30 } else { id }));
     }
     assert_eq!(log.forget_runs(at(30), 3, |_| false), [], "runs with cells stay");
-    log.sweep(at(500), 1_000);
-    assert_eq!(log.forget_runs(at(500), 3, |_| false).len(), 15);
+    let expired = at(30).saturating_add(TTL);
+    log.sweep(expired, 1_000);
+    assert_eq!(log.forget_runs(expired, 3, |_| false).len(), 15);
     assert_eq!(log.versions().map(|(id, _)| id).collect::<Vec<_>>(), [1, 2, 18, 19].map(run));
 }
 

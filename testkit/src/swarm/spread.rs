@@ -125,14 +125,20 @@ impl World<'_> {
         let running = self.running();
         let mut has_partial_merge = false;
         for &id in &running {
+            let partial_merges = self.cluster.engine(self.processes[id].address).stats().partial_merges;
+            has_partial_merge |=
+                std::mem::replace(&mut self.processes[id].partial_merges, partial_merges) != partial_merges;
+        }
+        if has_partial_merge && self.may_merge_partially() {
+            self.excuse_refunds_before_a_start(&running);
+        }
+        for &id in &running {
             let engine = self.cluster.engine(self.processes[id].address);
             let versions: Vec<Version> = self.processes.iter().map(|of| engine.log().version_of(of.run)).collect();
             let process = &mut self.processes[id];
             process.received.resize(versions.len(), Version::NONE);
             // A log forgets the versions of runs that have ended.
             process.received.iter_mut().zip(versions).for_each(|(known, now)| *known = now.max(*known));
-            let partial_merges = engine.stats().partial_merges;
-            has_partial_merge |= std::mem::replace(&mut process.partial_merges, partial_merges) != partial_merges;
         }
         self.postpone_waiting_refunds();
         let (mut updates, may_merge_partially) = (std::mem::take(&mut self.updates), self.may_merge_partially());
@@ -175,9 +181,26 @@ impl World<'_> {
             if has_spread && self.setup.snapshots.is_some() {
                 self.restarts.spread.push(update.clone());
             }
+            if has_spread && update.permits < 0 {
+                self.spread_refunds.push(update.clone());
+            }
             !has_spread
         });
         self.updates = updates;
+    }
+
+    /// A process that has started cut off lacks refunds that all earlier ones had. A partial merge can lose these too, once
+    /// a log has dropped them.
+    fn excuse_refunds_before_a_start(&mut self, running: &[ProcessId]) {
+        for refund in &self.spread_refunds {
+            let run = self.processes[refund.origin].run;
+            let has_dropped = |id: &ProcessId| {
+                self.cluster.engine(self.processes[*id].address).log().dropped_version(run) > refund.after
+            };
+            if running.iter().any(|id| !self.has_received(*id, refund)) && running.iter().any(has_dropped) {
+                self.ledger.account(refund.count).allow(refund.id, Exception::PartialMerge, -refund.permits);
+            }
+        }
     }
 
     /// A refund that finds its bucket full is published only after the admissions that its node lacks have arrived.

@@ -53,6 +53,8 @@ pub struct World<'a> {
     pub seats: Vec<ProcessId>,
     pub ledger: Ledger,
     pub updates: Vec<Update>,
+    /// The refunds that all running processes have had at some time.
+    pub spread_refunds: Vec<Update>,
     pub clients: Clients,
     pub vouchers: Vouchers,
     pub operations: Operations,
@@ -154,6 +156,7 @@ impl<'a> World<'a> {
             seats: (0..setup.seats).collect(),
             ledger: Ledger::default(),
             updates: Vec::new(),
+            spread_refunds: Vec::new(),
             clients: Clients::default(),
             vouchers: Vouchers::default(),
             operations: Operations::default(),
