@@ -137,19 +137,14 @@ fn check_cleanup(fleet: &Fleet) {
     eventually("old cells are removed", || most(|stats| stats.cells) <= (NODES * STEADY_KEYS) as u64);
 }
 
-/// Checks that all nodes forget the run of a member that has closed.
+/// Checks that all nodes drop a member that has closed, and accept its successor.
 ///
 /// This needs a quiet cluster. During the flood, leave messages get lost, and a closed node then looks like one behind a
-/// partition. Its run stays for an hour, which only simulations can test.
+/// partition. The nodes remember its run either way; only simulations replace enough nodes to reach the bound of that.
 fn check_departure(fleet: &Fleet) {
     check_membership(fleet);
-    let runs = || fleet.nodes().iter().map(|node| node.stats().runs).collect::<Vec<_>>();
-    eventually("all nodes know all runs", || {
-        fleet.nodes().iter().all(|node| node.is_ready() && node.stats().runs >= NODES as u64)
-    });
-    let before = runs();
     fleet.close_newest();
-    eventually("the run is removed", || runs().iter().zip(&before).all(|(now, before)| now < before));
+    check_membership(fleet);
     fleet.start_node(own_address());
     check_membership(fleet);
 }

@@ -177,6 +177,10 @@ fn idle_traffic_does_not_grow_with_past_deploys() {
         println!("bytes for each node and second: {} at first, {} after 300 replacements", at_first / 180, later / 180);
         assert!(later <= 2 * at_first);
         service.check_sums();
+        service.run(secs(1_800));
+        for &node in &service.nodes {
+            assert_eq!(service.cluster.engine(node).stats().runs, (EngineConfig::KEPT_RUNS + 3) as u64);
+        }
     }
 }
 
