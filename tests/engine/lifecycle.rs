@@ -171,13 +171,16 @@ fn sweep_ends_after_one_pass_over_table_and_log() {
     });
     let own = node.addr;
     node.engine.handle_found(at(1_000), &[own]);
+    // A young node keeps all its cells, for 15 anti-entropy intervals.
+    let start = at(1_000).saturating_add(1_600 * hour);
+    node.engine.handle_timeout(start);
     for key in 0..3_000 {
-        assert!(node.check(at(1_000), key, 5).allowed);
+        assert!(node.check(start, key, 5).allowed);
     }
-    let mut now = at(1_000);
+    let mut now = start;
     while node.engine.log().cells() < 3_000 {
         now = run_until_idle(&mut node, now).0;
-        assert!(now < at(7_200_000), "some keys were not published within two hours");
+        assert!(now < start.saturating_add(2 * hour), "some keys were not published within two hours");
     }
     // From the tenth sweep on, all cells are idle.
     for _ in 0..12 {
