@@ -24,6 +24,17 @@ struct Episode {
     last_drop: Timestamp,
 }
 
+impl Episode {
+    /// In a healthy cluster, a few frames arrive before their sender is a member, or after it has left.
+    const FRAMES_OF_NON_MEMBERS: u64 = 100;
+
+    /// Returns whether the drops with this cause are worth a warning.
+    fn is_notable(&self, drops: &Drops, cause: &str) -> bool {
+        let usual = if matches!(cause, "not_a_member" | "unknown_senders") { Self::FRAMES_OF_NON_MEMBERS } else { 0 };
+        count(drops, cause).saturating_sub(count(&self.before, cause)) > usual
+    }
+}
+
 /// What to log.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Report {
@@ -47,12 +58,13 @@ impl DropLog {
             let from = self.from.take();
             let episode = self.episode.get_or_insert(Episode { before: seen, last_drop: now });
             episode.last_drop = now;
-            let is_new = |cause: &str| count(&seen, cause) == count(&episode.before, cause);
-            let causes = causes(&seen, drops, is_new);
+            let is_new = |cause: &str| episode.is_notable(drops, cause) && !episode.is_notable(&seen, cause);
+            let causes = causes(&episode.before, drops, is_new);
             return (!causes.is_empty()).then_some(Report::Began { from, causes });
         }
         let over = self.episode.take_if(|episode| now.saturating_since(episode.last_drop) >= Self::QUIET_PERIOD)?;
-        Some(Report::Ended { causes: causes(&over.before, drops, |_| true) })
+        let causes = causes(&over.before, drops, |cause| over.is_notable(drops, cause));
+        (!causes.is_empty()).then_some(Report::Ended { causes })
     }
 }
 

@@ -22,7 +22,23 @@ fn log_shows_when_dropping_of_frames_begins_and_ends() {
     assert_eq!(log.check(&drops, at(110)), Some(ended));
     assert_eq!(log.check(&drops, at(200)), None);
 
-    drops.unknown_senders = 1;
-    let again = Report::Began { from: None, causes: "unknown_senders 1".to_owned() };
+    drops.unsealed = 2;
+    let again = Report::Began { from: None, causes: "unsealed 1".to_owned() };
     assert_eq!(log.check(&drops, at(300)), Some(again));
+}
+
+#[test]
+fn few_frames_of_joining_and_leaving_nodes_cause_no_warning() {
+    let at = |secs| Timestamp::ZERO.saturating_add(Duration::from_secs(secs));
+    let mut log = DropLog::default();
+    let mut drops = Drops { not_a_member: 100, unknown_senders: 3, ..Drops::default() };
+    assert_eq!(log.check(&drops, at(1)), None);
+    assert_eq!(log.check(&drops, at(61)), None, "nothing has begun, so nothing ends");
+
+    drops.not_a_member = 200;
+    assert_eq!(log.check(&drops, at(62)), None);
+    drops.not_a_member = 201;
+    let causes = "not_a_member 101".to_owned();
+    assert_eq!(log.check(&drops, at(63)), Some(Report::Began { from: None, causes: causes.clone() }));
+    assert_eq!(log.check(&drops, at(123)), Some(Report::Ended { causes }));
 }
