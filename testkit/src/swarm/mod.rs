@@ -55,6 +55,7 @@ pub fn play(seed: u64, trace: bool) -> Report {
     let steps = script::write(&setup);
     World::play(&setup, &steps, None).unwrap_or_else(|failure| {
         // A broken build fails with many seeds, and shrinking takes hundreds of runs.
+        println!("{setup:?}");
         static HAS_FAILED: AtomicBool = AtomicBool::new(false);
         assert!(!HAS_FAILED.swap(true, Relaxed), "seed {seed}: {failure}");
         let (steps, failure) = shrink::shrink(&setup, steps, failure);
