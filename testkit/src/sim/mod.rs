@@ -11,6 +11,7 @@
 //! | `PEERLIMIT_SEEDS=1000` | runs each scenario with that many seeds |
 //! | `PEERLIMIT_FIRST_SEED=5000` | begins with that seed instead of 0 |
 //! | `PEERLIMIT_SEED=81` | runs only that seed and traces it; select one test, and pass `--nocapture` |
+//! | `PEERLIMIT_SHRINK_RUNS=0` | prints a failing script of the swarm as it is, instead of searching for a shorter one |
 //! | `RUST_LOG=peerlimit=trace` | together with `PEERLIMIT_SEED`: prints the logs of the engines |
 //!
 //! | module | holds |
@@ -156,6 +157,6 @@ pub fn play_some_or_all(name: &str, [some, all]: [u64; 2], run: impl Fn(u64, boo
     );
 }
 
-fn env_number(name: &str) -> Option<u64> {
+pub(crate) fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }

@@ -22,12 +22,14 @@ pub struct Clients {
 }
 
 /// The last ban or unban of a key.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Ban {
     /// Whether the key must be banned at the end. `None` if the order of two changes is open, or if one may be lost.
     is_banned: Option<bool>,
     /// Whether all nodes have shown this state.
     has_spread: bool,
+    /// Whether a further ban has renewed this one. The nodes look the same before and after they have received that.
+    is_renewed: bool,
 }
 
 fn target(key: Key, names_plan: bool) -> (&'static str, Option<&'static str>, &'static str) {
@@ -135,9 +137,18 @@ impl World<'_> {
         // A reset has returned some of these permits already.
         let surplus = permits.saturating_sub(account.used);
         account.used -= permits - surplus;
+        // An admission that has ended with its nodes may return in a snapshot, after its refund has found no permits.
+        let is_lost = |(exception, _): &(Exception, i64)| *exception == Exception::LostUpdate;
+        let lost: u64 = account.allowed(false).filter(is_lost).map(|(_, permits)| permits.unsigned_abs()).sum();
+        if self.setup.snapshots.is_some() {
+            let unmatched = lost.saturating_sub(account.used).min(permits);
+            self.ledger.allow(count, Exception::RefundBeforeItsAdmission, unmatched.cast_signed());
+        }
         self.ledger.allow(count, Exception::RefundedTwice, -surplus.cast_signed());
         if self.last_disorder + secs(5) > self.cluster.now {
             self.ledger.allow(count, Exception::RefundedTwice, twice.min(permits).cast_signed());
+        } else if surplus != 0 {
+            self.ledger.allow(count, Exception::RefundedTwice, twice.min(permits - surplus).cast_signed());
         }
         self.note_update(id, count, -permits.cast_signed(), &[process], false);
     }
@@ -172,10 +183,15 @@ impl World<'_> {
             Some(length) => self.cluster.ban(address, key.0.name(), name_of(key.1), length),
             None => self.cluster.on_terms(address, target(key, false), |terms, now| terms.unban(|| now)).expect("bans"),
         }
+        if let Some(ban) = self.clients.bans.get_mut(&key).filter(|ban| length.is_some() && ban.is_banned == Some(true))
+        {
+            (ban.has_spread, ban.is_renewed) = (false, true);
+            return;
+        }
         // The ban that ends later wins, so a short one only renews a long ban whose unban has not arrived yet.
         if length.is_some_and(|length| length != LONG_BAN) {
             if let Some(ban) = self.clients.bans.get_mut(&key).filter(|ban| !ban.has_spread) {
-                ban.is_banned = ban.is_banned.filter(|is_banned| *is_banned);
+                ban.is_banned = None;
             }
             return;
         }
@@ -183,7 +199,7 @@ impl World<'_> {
         let is_ordered = before.is_none_or(|before| {
             before.is_banned == Some(is_banned) || (before.has_spread && self.processes[process].has_counts)
         });
-        self.clients.bans.insert(key, Ban { is_banned: is_ordered.then_some(is_banned), has_spread: false });
+        self.clients.bans.insert(key, Ban { is_banned: is_ordered.then_some(is_banned), ..Ban::default() });
     }
 
     /// Returns for each node that is ready whether it has a long ban of the key.
@@ -200,7 +216,7 @@ impl World<'_> {
 
     /// Excuses all changes, because the nodes may return with snapshots from before them.
     pub fn forget_bans(&mut self) {
-        self.clients.bans.values_mut().for_each(|ban| *ban = Ban { is_banned: None, has_spread: false });
+        self.clients.bans.values_mut().for_each(|ban| *ban = Ban::default());
     }
 
     pub fn follow_bans(&mut self) {
@@ -210,8 +226,10 @@ impl World<'_> {
         for (key, is_banned) in self.spreading_bans() {
             // A node that had no ban looks the same before and after it has received an unban.
             let is_calm = self.last_disorder.max(self.last_bad_link) + secs(5) < self.cluster.now;
-            let has_spread = (is_banned || is_calm) && self.bans_of(key).iter().all(|shown| *shown == is_banned);
-            self.clients.bans.insert(key, Ban { is_banned: Some(is_banned), has_spread });
+            let ban = self.clients.bans[&key];
+            let is_visible = is_banned && !ban.is_renewed;
+            let has_spread = (is_visible || is_calm) && self.bans_of(key).iter().all(|shown| *shown == is_banned);
+            self.clients.bans.insert(key, Ban { has_spread, ..ban });
         }
     }
 
@@ -219,7 +237,7 @@ impl World<'_> {
     pub fn note_lost_bans(&mut self) {
         for (key, is_banned) in self.spreading_bans() {
             if !self.bans_of(key).contains(&is_banned) {
-                self.clients.bans.insert(key, Ban { is_banned: None, has_spread: false });
+                self.clients.bans.insert(key, Ban::default());
             }
         }
     }

@@ -7,16 +7,18 @@ use super::{
     setup::Setup,
     world::{Failure, World},
 };
+use crate::sim::env_number;
 
-/// The most scripts that a search plays.
-const MAX_RUNS: u32 = 300;
+/// The most scripts that a search plays, unless `PEERLIMIT_SHRINK_RUNS` sets another number.
+const MAX_RUNS: u64 = 300;
 
 /// Removes steps as long as the script still fails, and returns the remaining steps with their failure.
 ///
 /// A removed step changes the timing of later datagrams, so a fault that depends on a lost datagram shrinks less.
 pub fn shrink(setup: &Setup, steps: Vec<Step>, failure: Failure) -> (Vec<Step>, Failure) {
     let _quiet = tracing_subscriber::registry().with(LevelFilter::OFF).set_default();
-    let mut search = Search { setup, steps, failure, runs_left: MAX_RUNS };
+    let mut search =
+        Search { setup, steps, failure, runs_left: env_number("PEERLIMIT_SHRINK_RUNS").unwrap_or(MAX_RUNS) };
     if let Some(key) = search.failure.key {
         search.try_without(|_, step| step.action.key().is_some_and(|other| other != key));
     }
@@ -38,7 +40,7 @@ struct Search<'a> {
     setup: &'a Setup,
     steps: Vec<Step>,
     failure: Failure,
-    runs_left: u32,
+    runs_left: u64,
 }
 
 impl Search<'_> {
