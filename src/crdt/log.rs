@@ -271,7 +271,7 @@ impl ReplicaLog {
     pub fn cover(&mut self, run: RunId, from: Version, to: Version, now: Timestamp) -> bool {
         let Some(run) = self.run_mut(run) else { return true };
         let before = run.held.upto();
-        if before.max(from).next() < run.in_doubt {
+        if before.max(from) < run.in_doubt {
             return false;
         }
         let contiguous = run.held.cover(from, to);
@@ -282,14 +282,19 @@ impl ReplicaLog {
         contiguous
     }
 
-    /// Lets only anti-entropy close the gaps below `version`, whose delta was merged without a baseline.
+    /// Lets only anti-entropy deliver the versions up to `version`, whose delta was merged without a baseline.
     ///
     /// An earlier delta of that cell may just be late. It would be ignored, because the log has a higher count, and its
-    /// permits would never be charged. The open gap makes a peer send the key's level.
+    /// permits would never be charged. The open gap makes a peer send the key's level, once that includes the delta.
     pub fn require_exchange(&mut self, run: RunId, version: Version) {
         if let Some(run) = self.run_mut(run) {
             run.in_doubt = run.in_doubt.max(version);
         }
+    }
+
+    /// Returns whether a cell is one that anti-entropy [still has to deliver](Self::require_exchange).
+    pub fn is_in_doubt(&self, cell: &Cell) -> bool {
+        self.runs.get(cell.run).is_some_and(|run| run.held.upto() < cell.version && cell.version <= run.in_doubt)
     }
 
     /// Records that anti-entropy has delivered a run's versions `(from, to]`.

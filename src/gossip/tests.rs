@@ -51,7 +51,7 @@ impl Parts {
             core.roster.add(&id, 0);
         }
         core.phase = Phase::Ready;
-        core.replica.lineage.set_history_from(0);
+        core.replica.lineage.begin_history(Some(0));
         core.replica.set_peers(peers.len(), 0, at(0));
         let mut publish = PublishState::new(&core.config.pace, at(200));
         publish.set_peers(peers.len());

@@ -40,7 +40,10 @@ fn only_anti_entropy_closes_a_gap_below_a_doubtful_delta() {
     log.cover(run(2), version(1), version(2), at(1));
     assert!(!log.cover(run(2), version(0), version(1), at(1)));
     assert_eq!(log.version_of(run(2)), Version::NONE);
+    // This peer's level lacks the doubtful delta, so a later one has to bring it.
     log.fill(run(2), Version::NONE, version(1), None);
+    assert_eq!(log.version_of(run(2)), version(1));
+    log.fill(run(2), version(1), version(2), None);
     assert!(log.cover(run(2), version(2), version(3), at(2)));
     assert_eq!(log.version_of(run(2)), version(3));
 }

@@ -51,7 +51,8 @@ pub(super) struct Lineage {
     pub(super) snapshot_state: SnapshotState,
     /// When this run has started, and the wall clock's time then, in milliseconds since the Unix epoch.
     started: (Timestamp, u64),
-    /// The end of the time after this node's start in which other nodes may return with their snapshots.
+    /// The end of the time after the cluster's start in which other nodes may return with their snapshots. It is the same
+    /// on all members, so none continues a cell that the others have dropped.
     young_until: Timestamp,
     key_ttl: Duration,
     kept_runs: usize,
@@ -118,7 +119,15 @@ impl Lineage {
         self.history_from
     }
 
-    pub(super) fn set_history_from(&mut self, millis: u64) {
+    /// Ends the join. `host` is the history of the member whose levels this node has received, if there is one.
+    pub(super) fn begin_history(&mut self, host: Option<u64>) {
+        let history = host.unwrap_or(self.started());
+        self.young_until =
+            self.young_until.saturating_sub(Duration::from_millis(self.started().saturating_sub(history)));
+        self.set_history_from(history);
+    }
+
+    fn set_history_from(&mut self, millis: u64) {
         self.history_from = Some(millis);
         self.snapshot_state.set_history_from(millis);
     }

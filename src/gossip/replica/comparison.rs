@@ -26,6 +26,7 @@ use super::{
     PeerLog, Replica,
     outcome::Standing,
     peer_log::{PeerRun, UnknownOverlap, whole_secs},
+    unmatched::Kind,
 };
 
 /// The state of an exchange in which both version vectors list all runs that matter.
@@ -54,6 +55,10 @@ impl Replica {
             held.started.into_iter().for_each(|started| self.lineage.note_start(held.run, started));
         }
         peer.is_empty = peer.report.is_empty(&may_be_alive);
+        // Another node of a running cluster may have restored the same snapshot, and published the refunds that wait in it.
+        if self.lineage.history_from().is_none() && !peer.report.is_joining() {
+            self.unmatched.clear(Kind::OwnRefunds);
+        }
         let shares_keys = peer.report.summary().is_none_or(|of| of.digest_check == self.table.scopes().digest_check());
         if !shares_keys {
             return self.meet_other_history(peer, now);
@@ -87,17 +92,21 @@ impl Replica {
         now: Timestamp,
     ) {
         let has_ended = |held: &HeldRun| held.run != self.log.own() && !may_be_alive(held.run);
-        let (stale, known): (Vec<_>, Vec<_>) = self.held_runs(now).filter(has_ended).partition(|held| {
+        let is_forgotten = |held: &HeldRun| {
             !peer.report.lists(held.run) && held.started.is_some_and(|at| may_be_forgotten(at, theirs.forgotten))
-        });
+        };
+        let stale: Vec<_> = self.held_runs(now).filter(has_ended).filter(is_forgotten).collect();
         if stale.is_empty() {
             return;
         }
         RarePath::RunForgottenByPeer.mark();
         // Within one history, a run's updates have spread long before any node forgets it.
-        let history = self.lineage.history_from();
-        let has_cells = stale.iter().any(|held| self.log.has_cells_of(held.run));
-        if (known.is_empty() && history.is_none()) || (has_cells && history != peer.report.history_from()) {
+        let may_be_apart = match self.lineage.history_from() {
+            // A snapshot is from the peer's history if both have updates of the same run.
+            None => !self.log.versions().any(|(run, version)| version.min(peer.version_of(run)) != Version::NONE),
+            own => own != peer.report.history_from() && stale.iter().any(|held| self.log.has_cells_of(held.run)),
+        };
+        if may_be_apart {
             peer.unknown_overlap = Some(UnknownOverlap::ForgottenRuns);
         }
         // The peer may still lack the last cells of a recent run.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::{
-    bucket::{Gcra, Timestamp},
+    bucket::{Gcra, Missing, Timestamp},
     crdt::{KeyRecord, NewPermits, RunCell, RunId, ScopedDigest, Version},
     gossip::{
         RarePath, Stats,
@@ -128,19 +128,20 @@ impl Replica {
             let facts = self.facts(key, &meter, sent, [admitted, refunded], &context);
             let outcome = classify(&facts);
             tracing::trace!(run = %self.log.own(), ?key, ?admitted, ?refunded, ?facts, ?outcome, "merging a record");
-            let is_partial = facts.may_lose_permits()
-                || self.differs_without_a_log(key, &meter, &facts, &context)
-                || (self.lineage.knows_refunds
-                    && facts.may_undo_refunds(outcome, || {
-                        self.table.missing(&meter, key.digest, now).adjusted(admitted.permits, refunded.permits).0
-                    }));
+            let own_sum = || self.table.missing(&meter, key.digest, now).adjusted(admitted.permits, refunded.permits).0;
+            let is_partial = (facts.may_lose_permits() && (facts.is_ahead || !self.awaits_record(key, peer)))
+                || differs_without_a_log(&facts, peer, own_sum)
+                || (self.lineage.knows_refunds && facts.may_undo_refunds(outcome, own_sum));
             self.apply_outcome(key, &meter, outcome, [admitted, refunded], &context, stats);
             // The level of a summed key is only a lower bound, although no update is lost.
             let is_summed = || {
                 (fidelity == Fidelity::Partial && context.relation != Relation::Diverged)
                     && self.table.use_of(spec.index(), key.digest, now).is_some_and(|usage| usage.is_short_lived)
             };
-            partial_keys += u64::from(is_partial && !is_summed());
+            if is_partial && !is_summed() {
+                tracing::trace!(run = %self.log.own(), ?key, "the counts cannot be added up");
+                partial_keys += 1;
+            }
             self.repeat_refund(&meter, key, admitted.before_own_refunds, now);
         }
         partial_keys
@@ -157,17 +158,10 @@ impl Replica {
         Context { peer, relation, standing, may_overlap, drops: self.log.drops(), as_of, now }
     }
 
-    /// Returns whether the two levels of a key differ, and no log tells which updates are in both.
-    fn differs_without_a_log(&self, key: ScopedDigest, meter: &Meter, facts: &Facts, context: &Context<'_>) -> bool {
-        let Some((overlap, theirs)) = context.peer.unknown_overlap.zip(facts.level).filter(|_| facts.is_slow) else {
-            return false;
-        };
-        let (own, theirs) = (self.table.missing(meter, key.digest, context.now).permits(), theirs.permits());
-        match overlap {
-            UnknownOverlap::Snapshots => !context.peer.replaces && own != 0 && theirs != 0 && own != theirs,
-            // The peer has either had a refund, or has never had some of these updates.
-            UnknownOverlap::ForgottenRuns => own > theirs,
-        }
+    /// Returns whether a key has a delta without a baseline that the peer lacks. A later exchange settles that key.
+    fn awaits_record(&self, key: ScopedDigest, peer: &PeerLog) -> bool {
+        let mut cells = self.log.cells_of(key).chain(self.log.cells_of(key.of_refunds()));
+        cells.any(|cell| cell.version > peer.version_of(cell.run) && self.log.is_in_doubt(&cell))
     }
 
     /// Merges the cells of a record into the log, and adds up their new permits.
@@ -367,5 +361,18 @@ impl Replica {
         let lacked_refunds = self.lacked(first.key().of_refunds(), second, Duration::ZERO, peer);
         let missing = first.missing.map(|level| level.adjusted(0, lacked_refunds.most).0);
         self.late_scopes.park(update(first.key(), NewPermits::default(), missing), quota);
+    }
+}
+
+/// Returns whether the peer's level of a key differs from this node's sum, and no log tells which updates are in both.
+fn differs_without_a_log(facts: &Facts, peer: &PeerLog, own_sum: impl FnOnce() -> Missing) -> bool {
+    let Some((overlap, theirs)) = peer.unknown_overlap.zip(facts.level).filter(|_| facts.is_slow) else {
+        return false;
+    };
+    let (own, theirs) = (own_sum().permits(), theirs.permits());
+    match overlap {
+        UnknownOverlap::Snapshots => !peer.replaces && own != 0 && theirs != 0 && own != theirs,
+        // The peer has either had a refund, or has never had some of these updates.
+        UnknownOverlap::ForgottenRuns => own > theirs,
     }
 }

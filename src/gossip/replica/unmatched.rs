@@ -159,6 +159,14 @@ impl Unmatched {
         }
     }
 
+    /// Drops all permits of one kind.
+    pub(super) fn clear(&mut self, kind: Kind) {
+        self.by_key.retain(|_, record| {
+            *record.field(kind) = Pending::default();
+            !record.is_empty()
+        });
+    }
+
     /// Drops the permits from before `horizon`: their other halves have arrived, or never will.
     ///
     /// That holds only for the members that this node knows. It may be cut off from others since its start, so it keeps

@@ -102,6 +102,10 @@ impl Publisher<'_> {
         let scopes = self.core.replica.table.scopes();
         let mut groups = entries.chunk_by(|one, next| one.key.scope == next.key.scope);
         if groups.any(|group| scopes.find(group[0].key.scope).is_none()) {
+            // The join is about to bring the scope, and the sender repeats its reports.
+            if self.core.phase.is_joining() {
+                return;
+            }
             self.state.sums.summer.declined.insert(sender, now.saturating_add(Summer::DECLINED_FOR));
         }
         // Without an acknowledgement, the sender publishes these permits to all members.
