@@ -189,7 +189,7 @@ impl Replica {
     pub(super) fn relation(&self, peer: &PeerLog, comparison: Comparison) -> Relation {
         // A joining node drops the updates that members push during the transfer. The peer receives these too.
         let by_floors = if self.lineage.history_from().is_some() {
-            self.relate_by(peer, |run| self.log.dropped_version(run), true)
+            self.relate_by(peer, |run| self.dropped_floor(run, peer), true)
         } else {
             self.relate_by(peer, |run| self.log.dropped_version(run).min(self.log.version_of(run)), false)
         };
@@ -199,15 +199,25 @@ impl Replica {
         )
     }
 
+    /// Returns the version that the peer needs of a run, so that it has all cells that this node has dropped.
+    fn dropped_floor(&self, run: RunId, peer: &PeerLog) -> Version {
+        let (dropped, version) = (self.log.dropped_version(run), self.log.version_of(run));
+        // A run that crashes can leave a gap that no node ever closes. The cells after it must not put each node ahead
+        // of all others for good.
+        let is_final = version == peer.version_of(run) && !self.log.is_recent(run, peer.received);
+        if is_final { dropped.min(version) } else { dropped }
+    }
+
     /// Returns how the peer's levels compare with those of this node.
     pub(super) fn compared_standing(&self, peer: &PeerLog, comparison: Comparison, now: Timestamp) -> Standing {
         // Without refunds, no level is too high. After a panic, the levels have more than the log shows.
         if !self.lineage.knows_refunds || self.lineage.former_run.is_some() {
             return Standing::Equal;
         }
+        let is_complete = || self.late_scopes.worst_lack().is_none() && !self.may_lack_keys(now);
         match self.relation(peer, comparison) {
             // All levels may be what a node with incomplete counts has asked for.
-            Relation::Ahead if !peer.notes.sends_all_levels || self.coverage(now).has_all_counts => Standing::Behind,
+            Relation::Ahead if !peer.notes.sends_all_levels || is_complete() => Standing::Behind,
             Relation::Behind if peer.report.coverage().is_some_and(|of| of.has_all_counts) => {
                 Standing::AheadWithAllCounts
             }

@@ -10,7 +10,7 @@ use crate::{
     crdt::{Cell, Dropped, KeyRecord, RunId, ScopedDigest, Version},
     gossip::{
         Stats,
-        lineage::Report,
+        lineage::{Report, may_be_forgotten},
         wire::{Covered, HeldRun, Notes},
     },
 };
@@ -122,7 +122,8 @@ impl Replica {
         peer: &PeerLog,
     ) -> Lacked {
         let mut lacked = Lacked::default();
-        for cell in self.log.cells_of(key).filter(|cell| cell.version > peer.version_of(cell.run)) {
+        let is_lacked = |cell: &Cell| cell.version > peer.version_of(cell.run) && !self.is_forgotten_by(peer, cell.run);
+        for cell in self.log.cells_of(key).filter(is_lacked) {
             let theirs = sent.and_then(|sent| sent.cells.iter().find(|theirs| theirs.run == cell.run));
             let permits = match theirs {
                 // The cell has reached the peer after a gap, or during the exchange.
@@ -143,6 +144,16 @@ impl Replica {
             }
         }
         lacked
+    }
+
+    /// Returns whether the peer has had all updates of a run, and has forgotten it. This node keeps such a run while it
+    /// takes that member for unreachable.
+    fn is_forgotten_by(&self, peer: &PeerLog, run: RunId) -> bool {
+        let forgotten = peer.report.coverage().and_then(|coverage| coverage.forgotten);
+        let is_member = run == self.log.own() || peer.unlisted_members.contains(&run);
+        (!is_member && !peer.report.lists(run) && !self.log.is_recent(run, peer.received))
+            && self.lineage.start_of(run).is_some_and(|started| may_be_forgotten(started, forgotten))
+            && self.lineage.history_from().is_some_and(|own| peer.report.history_from() == Some(own))
     }
 
     /// Prepares the log for a batch of the peer's levels. They reflect the cells that the peer has dropped, so these

@@ -6,7 +6,7 @@ use crate::{
     gossip::wire::{Coverage, HeldRun, Summary},
 };
 
-use super::{Replica, peer_log::whole_secs};
+use super::{Replica, peer_log::whole_secs, scopes::Lack};
 
 impl Replica {
     /// Returns this node's version vector.
@@ -34,7 +34,7 @@ impl Replica {
     }
 
     pub(super) fn coverage(&self, now: Timestamp) -> Coverage {
-        let has_all_counts = self.late_scopes.are_complete() && !self.may_lack_keys(now);
+        let has_all_counts = self.late_scopes.worst_lack() != Some(Lack::Updates) && !self.may_lack_keys(now);
         Coverage { keeps_runs: true, has_all_counts, forgotten: self.lineage.forgotten() }
     }
 

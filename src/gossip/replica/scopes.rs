@@ -7,7 +7,7 @@
 //! again once it knows the scope. It does the same after a quota was raised whose debt limit had cut some levels.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     mem,
     sync::Arc,
     time::Duration,
@@ -32,8 +32,8 @@ pub(super) struct LateScopes {
     max_learned: usize,
     /// Whether a peer has described a scope that did not fit.
     lacks_room: bool,
-    /// The scopes of which this node has missed updates. It may not know them yet, so an id may be that of refunds.
-    incomplete: BTreeSet<ScopeId>,
+    /// The scopes whose levels this node has to fetch. It may not know them yet, so an id may be that of refunds.
+    incomplete: BTreeMap<ScopeId, Lack>,
     /// The incomplete scopes whose levels the running transfer delivers.
     arriving: Vec<ScopeId>,
     /// The number of transfers in a row after which a known scope was still incomplete.
@@ -42,6 +42,15 @@ pub(super) struct LateScopes {
     changes: u64,
     /// A learned scope takes on the quota of a peer no earlier than this.
     next_quota_change: Timestamp,
+}
+
+/// What the buckets of a scope may lack, from the least to the most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Lack {
+    /// The permits that a former quota has cut off. The levels are as good as before the quota changed, so they still
+    /// replace those of an old snapshot.
+    CutPermits,
+    Updates,
 }
 
 impl LateScopes {
@@ -58,7 +67,7 @@ impl LateScopes {
             // A scope takes up to 2 kB, as much as 36 buckets.
             max_learned: (limits.max_keys / 512).clamp(16, Scopes::MAX),
             lacks_room: false,
-            incomplete: BTreeSet::new(),
+            incomplete: BTreeMap::new(),
             arriving: Vec::new(),
             failures: 0,
             changes: 0,
@@ -82,24 +91,29 @@ impl LateScopes {
     }
 
     pub(super) fn note_incomplete(&mut self, id: ScopeId) {
+        self.note_lack(id, Lack::Updates);
+    }
+
+    fn note_lack(&mut self, id: ScopeId, lack: Lack) {
         // Each scope has one id for admissions, and one for refunds.
         if self.incomplete.len() < 2 * Scopes::MAX {
-            self.incomplete.insert(id);
+            self.incomplete.entry(id).and_modify(|known| *known = lack.max(*known)).or_insert(lack);
         }
     }
 
-    /// Returns whether the buckets reflect all updates in the log.
-    pub(super) fn are_complete(&self) -> bool {
-        self.incomplete.is_empty() && self.parked.is_empty() && !self.lacks_room
+    /// Returns the most that any scope lacks, or `None` if the buckets reflect all updates in the log.
+    pub(super) fn worst_lack(&self) -> Option<Lack> {
+        let has_all_scopes = self.parked.is_empty() && !self.lacks_room;
+        if has_all_scopes { self.incomplete.values().copied().max() } else { Some(Lack::Updates) }
     }
 
     /// Returns the scopes whose buckets lack updates that are in the log.
     pub(super) fn lagging(&self) -> BTreeSet<ScopeId> {
-        self.parked.iter().map(|(update, _)| update.key.scope).chain(self.incomplete.iter().copied()).collect()
+        self.parked.iter().map(|(update, _)| update.key.scope).chain(self.incomplete.keys().copied()).collect()
     }
 
     pub(super) fn is_incomplete(&self, id: ScopeId) -> bool {
-        self.incomplete.contains(&id) || self.incomplete.contains(&id.of_refunds())
+        self.incomplete.contains_key(&id) || self.incomplete.contains_key(&id.of_refunds())
     }
 }
 
@@ -115,14 +129,14 @@ impl Replica {
             self.apply(update, quota.map(|quota| *quota), now, stats);
         }
         for spec in self.table.scopes().all().iter().filter(|spec| spec.take_outgrown_cut()) {
-            self.late_scopes.note_incomplete(spec.id());
+            self.late_scopes.note_lack(spec.id(), Lack::CutPermits);
         }
         true
     }
 
     /// Returns whether this node knows a scope whose levels it has to fetch again.
     pub(in super::super) fn lacks_levels(&self) -> bool {
-        self.late_scopes.incomplete.iter().any(|id| self.subject(*id).is_some())
+        self.late_scopes.incomplete.keys().any(|id| self.subject(*id).is_some())
     }
 
     /// Returns whether this node has missed no updates of a scope.
@@ -136,7 +150,7 @@ impl Replica {
         let late = &mut self.late_scopes;
         let arrived = mem::take(&mut late.arriving);
         let Some(describes_scopes) = describes_scopes else { return };
-        late.incomplete.retain(|id| !arrived.contains(id) && !arrived.contains(&id.of_refunds()));
+        late.incomplete.retain(|id, _| !arrived.contains(id) && !arrived.contains(&id.of_refunds()));
         self.late_scopes.failures = if self.lacks_levels() { self.late_scopes.failures + 1 } else { 0 };
         let gives_up = self.late_scopes.failures >= LateScopes::MAX_FAILURES;
         if gives_up {
@@ -145,7 +159,7 @@ impl Replica {
         }
         if gives_up || !describes_scopes {
             self.late_scopes.failures = 0;
-            self.late_scopes.incomplete.retain(|id| super::Subject::find(&self.table, *id).is_none());
+            self.late_scopes.incomplete.retain(|id, _| super::Subject::find(&self.table, *id).is_none());
         }
     }
 

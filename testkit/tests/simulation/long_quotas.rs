@@ -3,6 +3,7 @@
 mod autoscaling;
 mod bans;
 mod conservative;
+mod departures;
 mod deploys;
 mod large;
 mod partitions;

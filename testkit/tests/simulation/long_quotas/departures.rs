@@ -1,0 +1,53 @@
+//! What nodes leave behind when they close or crash.
+
+use peerlimit::gossip::wire::Tag;
+
+use super::{
+    DAILY, PAID, millis, play, secs,
+    snapshots::{KEYS, busy},
+};
+
+#[test]
+fn gap_of_a_crashed_node_lets_no_old_volume_undo_a_reset() {
+    play("gap_of_a_crashed_node_lets_no_old_volume_undo_a_reset", |seed| {
+        let mut service = busy(seed, 3, 2);
+        // Both updates are urgent. No node ever gets the first one.
+        service.cluster.lost_tag = Some(Tag::Deltas);
+        assert!(service.cluster.spend(2, PAID, "lost", 100));
+        service.run(millis(20));
+        service.cluster.lost_tag = None;
+        assert!(service.request(2, KEYS, 100));
+        service.run(millis(20));
+        service.stop(2);
+        service.next_address = 2;
+        service.add_node();
+        service.run(secs(90));
+
+        let file = service.close(&[1]).remove(0);
+        service.correct(0);
+        service.run(secs(60));
+        let node = service.launch(&[Some(&file)], true)[0];
+        service.await_ready(node);
+        service.create_scope(node);
+        service.cluster.discover(node);
+        service.check_sums();
+    });
+}
+
+#[test]
+fn old_volume_undoes_no_reset_after_the_last_node_raises_a_quota() {
+    play("old_volume_undoes_no_reset_after_the_last_node_raises_a_quota", |seed| {
+        let mut service = busy(seed, 2, 2);
+        // The debt limit cuts this count, so the node tries to fetch it again under a higher quota.
+        (0..2).for_each(|node| service.cluster.charge_in(node, PAID, "ann", 150));
+        service.run(secs(1));
+        let file = service.close(&[1]).remove(0);
+        service.correct(0);
+        service.run(secs(60));
+        service.quota = DAILY.burst(200);
+        service.cluster.set_quota(0, PAID, service.quota);
+        service.run(secs(1));
+        service.restart(&[Some(&file)], |_| {});
+        service.check_sums();
+    });
+}
