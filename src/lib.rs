@@ -50,10 +50,11 @@
 //!   each customer a billing day and a number of their own.
 //! - **Generic code** takes a [`RateLimiter`], or a [`DynRateLimiter`] if limiters have different types.
 //! - **Life cycle.** [`Limiter::ready`] resolves when the node has received the cluster's state, or has found no peers.
-//!   It also resolves if peers do not answer in time. [`Limiter::close`] publishes the remaining updates and leaves the
-//!   cluster.
+//!   It also resolves if peers do not answer in time, whereas [`Limiter::wait_for_counts`] goes on waiting.
+//!   [`Limiter::close`] publishes the remaining updates and leaves the cluster. [`Builder::start_on_thread`] needs no
+//!   async runtime.
 //! - **Snapshots.** With [`Builder::snapshot_file`], counts and bans survive a stop of all nodes.
-//! - **Observability.** [`Limiter::health`] shows whether the cluster is in sync, [`Limiter::stats`] returns counters,
+//! - **Observability.** [`Limiter::health`] lists the current problems, [`Limiter::stats`] returns counters,
 //!   and [`Scope::top_keys`] lists the keys that request the most permits. Events are logged through `tracing`.
 //! - **Encryption.** [`Builder::secret`] encrypts and authenticates all traffic between members. Without a secret, any
 //!   process that reaches the port can join, and a client can craft a key that uses up another client's quota.
@@ -117,8 +118,8 @@ pub use crdt::RunId;
 pub use discovery::DnsDiscoverer;
 pub use discovery::{DiscoverError, Discoverer, StaticDiscoverer};
 pub use gossip::{
-    Drops, Evictions, ExactStatus, InFlightStatus, Member, MemberState, Overload, PartitionPolicy, PeerHealth, Preset,
-    Sealing, SecretError, Secrets, Stats, Summing,
+    CountsStatus, Drops, Evictions, ExactStatus, InFlightStatus, Member, MemberState, Overload, PartitionPolicy,
+    PeerHealth, Preset, Problem, ProblemKind, Sealing, SecretError, Secrets, Stats, Summing,
 };
 pub use limiter::{
     Acquiring, Builder, Exact, Health, InFlight, InFlightStats, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError,

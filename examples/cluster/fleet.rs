@@ -98,11 +98,13 @@ impl Fleet {
         Ok(name)
     }
 
-    /// Simulates a crash by dropping the limiter without `close`. Peers get no leave message and no final update.
+    /// Simulates a crash. Peers get no leave message and no final update.
     pub(crate) fn crash(&mut self, index: usize) {
         let slot = &mut self.slots[index];
         slot.past = slot.traffic();
-        slot.running = None;
+        if let Some(running) = slot.running.take() {
+            running.limiter.simulate_crash();
+        }
     }
 
     /// Restarts a crashed node with the same name and port.

@@ -11,7 +11,7 @@ use std::{
 use axum::{Router, http::StatusCode, routing::get};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
 use metrics_util::MetricKindMask;
-use peerlimit::Limiter;
+use peerlimit::{CountsStatus, Limiter};
 use tokio::time::interval;
 
 /// Gauges expire after this long without an update. Otherwise, departed peers would stay in the metrics forever.
@@ -40,7 +40,7 @@ impl Metrics {
 }
 
 pub(crate) fn router(limiter: Limiter, shutting_down: Arc<AtomicBool>, metrics: Metrics) -> Router {
-    let health = limiter.clone();
+    let (health, counts) = (limiter.clone(), limiter.clone());
     let ready = move || async move {
         // Readiness must not depend on reaching peers, because a network fault between pods would then take them all
         // out of service. An isolated pod still limits locally.
@@ -50,8 +50,22 @@ pub(crate) fn router(limiter: Limiter, shutting_down: Arc<AtomicBool>, metrics: 
             (false, true) => (StatusCode::OK, "ready\n"),
         }
     };
+    let is_ready = ready.clone();
+    let has_counts = move || async move {
+        match is_ready().await {
+            (StatusCode::OK, _) if counts.counts_status() == CountsStatus::Awaited => {
+                let problems: Vec<_> = counts.health().problems.iter().map(|problem| format!("{problem}\n")).collect();
+                (
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    problems.concat() + "waiting for the counts; to go on without them, set WAIVE_COUNTS=true\n",
+                )
+            }
+            (status, text) => (status, text.to_owned()),
+        }
+    };
     Router::new()
         .route("/ready", get(ready))
+        .route("/ready/counts", get(has_counts))
         .route("/live", get(|| async { "alive\n" }))
         .route("/health", get(move || async move { format!("{}\n", health.health()) }))
         .route("/metrics", get(move || async move { metrics.0.render() }))

@@ -2,6 +2,11 @@
 groups:
   - name: peerlimit
     rules:
+      - alert: PeerlimitProblem
+        expr: peerlimit_problems == 1
+        for: 2m
+        annotations:
+          summary: "{{ $labels.node }} has the problem {{ $labels.problem }}; its log has the remedy"
       - alert: PeerlimitIsolated
         expr: peerlimit_isolated == 1
         for: 1m

@@ -64,6 +64,9 @@ async fn run() -> Result<(), Box<dyn Error>> {
     // Install the recorder before the limiter starts, so that no metrics are lost.
     let metrics = admin::Metrics::install()?;
     let limiter = start(&settings).await?;
+    if settings.waives_counts {
+        limiter.waive_counts();
+    }
     if let Some(path) = &settings.limits {
         // Without its rules, the pod would admit blocked keys. If it fails instead, a deploy stops at the first pod.
         let mut file = MountedFile::new(path.clone());

@@ -36,6 +36,8 @@ pub(crate) struct Settings {
     pub(crate) limits: Option<PathBuf>,
     /// The quota if there is no such file.
     pub(crate) quota: Quota,
+    /// Whether the pod may become ready without the counts of the other pods.
+    pub(crate) waives_counts: bool,
     /// The memory limit of the limiter, in MiB.
     pub(crate) memory: usize,
 }
@@ -73,6 +75,7 @@ impl Settings {
             snapshot: text("SNAPSHOT")?.map(PathBuf::from),
             limits: text("LIMITS")?.map(PathBuf::from),
             quota: Quota::new(rate, Duration::from_secs(1))?.with_burst(burst)?,
+            waives_counts: parsed("WAIVE_COUNTS", "true or false")?.unwrap_or(false),
             memory: parsed("MEMORY_MIB", POSITIVE)?.unwrap_or(64),
         })
     }

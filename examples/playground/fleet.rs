@@ -113,12 +113,12 @@ impl Fleet {
         Ok(())
     }
 
-    /// Simulates a crash by dropping the limiter without `close`. Peers get no leave message and no final update.
+    /// Simulates a crash. Peers get no leave message and no final update.
     pub(crate) async fn kill(&mut self, index: usize) {
         self.network.set_host(index, None);
         let Some(Running { limiters, load }) = self.nodes[index].running.take() else { return };
         stop(load).await;
-        drop(limiters);
+        limiters.shared.simulate_crash();
     }
 
     pub(crate) fn limit(&self) -> Limit {

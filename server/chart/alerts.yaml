@@ -8,6 +8,18 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "no instance is ready, so proxies admit or refuse all requests"
+      - alert: PeerlimitServerProblem
+        expr: peerlimit_problems{job="peerlimit"} == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has the problem {{ $labels.problem }}; its log and `status` have the remedy"
+      - alert: PeerlimitServerAllWaiting
+        expr: min(peerlimit_problems{job="peerlimit", problem="no_counts"}) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "all instances wait for counts, so the Service may have no pod; their logs name the cause and the override"
       - alert: PeerlimitServerIsolated
         expr: peerlimit_isolated{job="peerlimit"} == 1
         for: 1m

@@ -18,7 +18,8 @@ use axum::{
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use metrics_util::MetricKindMask;
-use peerlimit::{Health, ScopeError};
+use peerlimit::{CountsStatus, Health, ProblemKind, ScopeError};
+use tokio::time::timeout;
 
 use crate::{
     decide::Decider,
@@ -29,6 +30,10 @@ use crate::{
 
 /// A gauge that is not set for this long is dropped, such as that of a former peer.
 const GAUGE_LIFE: Duration = Duration::from_secs(60);
+
+/// How an operator ends the wait for the counts.
+const OVERRIDE: &str = "to go on without the counts, run `peerlimit-server waive-counts` against this instance, or \
+                        start it with PEERLIMIT_SERVER_WAIVE_COUNTS=true";
 
 /// Installs the recorder. Counters that were registered earlier record nothing.
 pub(crate) fn install_recorder() -> anyhow::Result<PrometheusHandle> {
@@ -79,6 +84,8 @@ pub(crate) struct Monitor {
     pub(crate) recorder: PrometheusHandle,
     /// Guards no other data, so `Relaxed` is enough.
     pub(crate) is_stopping: AtomicBool,
+    /// Whether the first rules had a slow limit. A reload must not take running instances out of service.
+    pub(crate) needs_counts: bool,
     pub(crate) rejection: Rejection,
     pub(crate) reporter: Reporter,
 }
@@ -89,6 +96,7 @@ impl Monitor {
         let probe = |failure| get(async move |State(this): State<Arc<Self>>| this.probe(failure));
         Router::new()
             .route("/ready", probe(StatusCode::SERVICE_UNAVAILABLE))
+            .route("/ready/counts", get(async |State(this): State<Arc<Self>>| this.probe_counts()))
             // The status is that of envoyproxy/ratelimit.
             .route("/healthcheck", probe(StatusCode::INTERNAL_SERVER_ERROR))
             .route("/live", get(async || "OK"))
@@ -140,6 +148,36 @@ impl Monitor {
 
     fn rule_list(&self) -> String {
         self.decider.rules().list(self.decider.settings().hide_rule_values)
+    }
+
+    /// Waits until a ready instance may replace an older one. Logs how to override a wait that a fault causes.
+    pub(crate) async fn wait_for_counts(&self) {
+        let mut is_logged = false;
+        while self.needs_counts
+            && timeout(Duration::from_secs(1), self.decider.limiter().wait_for_counts()).await.is_err()
+        {
+            if !is_logged && let Some(reason) = self.reason_to_wait() {
+                is_logged = true;
+                tracing::warn!(reason, "failing /ready/counts, so that a rollout stalls; {OVERRIDE}");
+            }
+        }
+    }
+
+    fn reason_to_wait(&self) -> Option<String> {
+        self.health().problems.iter().find(|problem| problem.kind == ProblemKind::NoCounts).map(ToString::to_string)
+    }
+
+    fn probe_counts(&self) -> (StatusCode, String) {
+        let failure = StatusCode::SERVICE_UNAVAILABLE;
+        match self.probe(failure) {
+            (StatusCode::OK, _)
+                if self.needs_counts && self.decider.limiter().counts_status() == CountsStatus::Awaited =>
+            {
+                let reason = self.reason_to_wait().unwrap_or_else(|| "looking for other instances".into());
+                (failure, format!("{reason}\n{OVERRIDE}\n"))
+            }
+            (status, text) => (status, text.into()),
+        }
     }
 
     fn probe(&self, failure: StatusCode) -> (StatusCode, &'static str) {

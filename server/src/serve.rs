@@ -25,7 +25,7 @@ use crate::{
     monitoring::{self, Monitor},
     reload::Reloader,
     reports::{self, Reporter},
-    settings::Serve,
+    settings::{self, Serve},
     tasks,
     tls::{self, Acceptor},
     token,
@@ -54,22 +54,30 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
     let limiter = options.cluster.start().await?;
     limiter.local_addr().inspect(|address| tracing::info!(port = "gossip", %address, "listening"));
 
+    // Up to the last port, an error drops the limiter. It then leaves the cluster, and does not touch its snapshot file.
+    let on_timeout = if options.refuse_on_timeout { OnTimeout::Refuse } else { OnTimeout::Decide };
+    let (shadow_mode, exact_timeout) = (options.shadow_mode, options.exact_timeout);
+    let (quota_mode, near_limit_millionths) = (options.quota_mode, options.near_limit_ratio);
+    let settings = Settings {
+        dialect,
+        shadow_mode,
+        quota_mode,
+        track_top: options.track_top,
+        hide_rule_values: options.hide_rule_values,
+        near_limit_millionths,
+        exact_timeout,
+        on_timeout,
+    };
+    let decider = Arc::new(Decider::new(limiter.clone(), settings)?);
+    decider.load(rules)?;
+    let at = &options.ports;
+    let listeners = Listeners::bind(at).await?;
+
     let serving = async {
-        let on_timeout = if options.refuse_on_timeout { OnTimeout::Refuse } else { OnTimeout::Decide };
-        let (shadow_mode, exact_timeout) = (options.shadow_mode, options.exact_timeout);
-        let (quota_mode, near_limit_millionths) = (options.quota_mode, options.near_limit_ratio);
-        let settings = Settings {
-            dialect,
-            shadow_mode,
-            quota_mode,
-            track_top: options.track_top,
-            hide_rule_values: options.hide_rule_values,
-            near_limit_millionths,
-            exact_timeout,
-            on_timeout,
-        };
-        let decider = Arc::new(Decider::new(limiter.clone(), settings)?);
-        decider.load(rules)?;
+        if options.waive_counts {
+            tracing::warn!("--waive-counts is set, so a rollout may lose all counts; remove it after this one");
+            limiter.waive_counts();
+        }
         let rejection = Arc::clone(&reloader.rejection);
         reloader.spawn(Arc::clone(&decider))?;
         if shadow_mode {
@@ -82,29 +90,27 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
             decider: Arc::clone(&decider),
             recorder,
             is_stopping: AtomicBool::new(false),
+            needs_counts: decider.rules().limits().iter().any(|limit| limit.is_slow()),
             rejection,
             reporter: Reporter::default(),
         });
         keep_house(&monitor).context("cannot start threads")?;
 
         let service = Arc::new(envoy::Service { decider: Arc::clone(&decider), options: options.envoy });
-        let at = &options.ports;
-        let bind = |name, host, port| bind(name, host, port, at.max_connections);
         let lifetime = grpc::Lifetime { age: at.grpc_max_connection_age, grace: at.grpc_max_connection_age_grace };
         let grpc = grpc::Server::new(Arc::clone(&service), lifetime);
         grpc.report_health(false).await;
         let mut ports = Ports { decider: Arc::clone(&decider), servers: JoinSet::new(), stop: watch::Sender::new(()) };
-        let listener = bind("grpc", &at.grpc_host, at.grpc_port).await?.with_tls(grpc_tls);
+        let listener = listeners.grpc.with_tls(grpc_tls);
         ports.servers.spawn(Arc::clone(&grpc).serve(listener, ports.stop.subscribe()));
-        if let Some(port) = at.debug_port {
-            ports.http(bind("debug", &at.debug_host, port).await?, monitor.debug_router());
+        if let Some(listener) = listeners.debug {
+            ports.http(listener, monitor.debug_router());
         }
-        if at.use_prometheus {
-            let (host, port) = &at.prometheus_addr;
-            ports.http(bind("prometheus", host, *port).await?, monitor.metrics_router(&at.prometheus_path));
+        if let Some(listener) = listeners.prometheus {
+            ports.http(listener, monitor.metrics_router(&at.prometheus_path));
         }
-        if let Some((host, port)) = &at.admin {
-            let listener = bind("admin", host, *port).await?.with_tls(admin_tls);
+        if let Some(listener) = listeners.admin {
+            let listener = listener.with_tls(admin_tls);
             let address = listener.address()?;
             if is_admin_open && !address.ip().to_canonical().is_loopback() {
                 tracing::warn!(
@@ -120,12 +126,17 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
             forward_auth: forward_auth::Service::new(Arc::clone(&decider), options.exempt_preflights),
             others: monitor.router(),
         };
-        ports.http(bind("http", &at.host, at.port).await?.with_tls(http_tls), routes);
+        ports.http(listeners.http.with_tls(http_tls), routes);
 
         let until_failure = async {
             limiter.ready().await;
             grpc.report_health(true).await;
             tracing::info!(members = limiter.members().len(), "ready");
+            tokio::select! {
+            error = ports.failure() => return error,
+            () = monitor.wait_for_counts() => grpc.report_counts().await,
+            }
+            tracing::info!(counts = ?limiter.counts_status(), "this instance may replace older ones");
             ports.failure().await
         };
         tokio::select! {
@@ -228,8 +239,32 @@ impl Ports {
     }
 }
 
-async fn bind(name: &'static str, host: &str, port: u16, max_connections: u32) -> anyhow::Result<Listener> {
-    let listener = Listener::bind(name, host, port).await;
-    let listener = listener.with_context(|| format!("cannot bind the {name} port {port} on {host:?}"))?;
-    Ok(listener.with_max_connections(max_connections))
+/// All TCP ports, before they serve.
+struct Listeners {
+    grpc: Listener,
+    debug: Option<Listener>,
+    prometheus: Option<Listener>,
+    admin: Option<Listener>,
+    http: Listener,
+}
+
+impl Listeners {
+    async fn bind(at: &settings::Ports) -> anyhow::Result<Self> {
+        let bind = async |name, host: &str, port: u16| {
+            let listener = Listener::bind(name, host, port).await;
+            let listener = listener.with_context(|| format!("cannot bind the {name} port {port} on {host:?}"))?;
+            anyhow::Ok(listener.with_max_connections(at.max_connections))
+        };
+        let optional = async |name, address: Option<(String, u16)>| match address {
+            Some((host, port)) => bind(name, &host, port).await.map(Some),
+            None => Ok(None),
+        };
+        Ok(Self {
+            grpc: bind("grpc", &at.grpc_host, at.grpc_port).await?,
+            debug: optional("debug", at.debug_port.map(|port| (at.debug_host.clone(), port))).await?,
+            prometheus: optional("prometheus", at.use_prometheus.then(|| at.prometheus_addr.clone())).await?,
+            admin: optional("admin", at.admin.clone()).await?,
+            http: bind("http", &at.host, at.port).await?,
+        })
+    }
 }

@@ -66,6 +66,9 @@ pub(crate) struct Serve {
     /// How long to keep answering after SIGTERM, while readiness fails
     #[arg(long, env = "PEERLIMIT_SERVER_DRAIN", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
     pub(crate) drain: Duration,
+    /// Let /ready/counts succeed without the counts of the cluster. Remove it after the rollout that needs it
+    #[arg(long, env = "PEERLIMIT_SERVER_WAIVE_COUNTS", value_parser = switch)]
+    pub(crate) waive_counts: bool,
     /// error, warn, info, debug (with each decision and its values) or trace
     #[arg(long, env = "LOG_LEVEL", value_name = "LEVEL", default_value = "info", value_parser = log_level)]
     pub(crate) log_level: LevelFilter,

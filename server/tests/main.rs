@@ -25,6 +25,7 @@ mod operation;
 mod own_limits;
 mod proxies;
 mod quota_mode;
+mod rollouts;
 mod rules;
 mod settings;
 mod sidecar;

@@ -74,3 +74,28 @@ fn a_mount_that_allows_no_save_stops_the_start() {
         assert!(error.contains(advice) && !error.contains(ON_BAD_SNAPSHOT), "{error}");
     }
 }
+
+#[test]
+fn a_failed_start_leaves_the_file_and_its_owner() {
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+
+    let folder = Folder::new();
+    let mut saving = Server::spawn(&mut command(&folder, "counts")).ready();
+    saving.signal("TERM");
+    assert!(saving.wait_for_exit().success());
+    let path = folder.path().join("counts");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
+    // Only root can give a file to another user.
+    if fs::metadata(&path).unwrap().uid() == 0 {
+        chown(&path, Some(65_532), Some(65_532)).unwrap();
+    }
+    let state = || fs::metadata(&path).map(|it| (it.uid(), it.gid(), it.mode(), fs::read(&path).unwrap())).unwrap();
+    let (before, taken) = (state(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    for (flag, cause) in [
+        (format!("--secret-file={}", folder.write("secret", "a".repeat(64)).display()), "another digest key"),
+        (format!("--port={}", taken.local_addr().unwrap().port()), "cannot bind"),
+    ] {
+        assert!(error(command(&folder, "counts").arg(flag)).contains(cause));
+        assert_eq!(state(), before, "{cause}");
+    }
+}

@@ -75,6 +75,8 @@ pub(super) struct Fields {
     #[serde(default, deserialize_with = "text::optional")]
     discover_interval: Option<Duration>,
     #[serde(default, deserialize_with = "text::optional")]
+    counts_timeout: Option<Duration>,
+    #[serde(default, deserialize_with = "text::optional")]
     sync_interval: Option<Duration>,
     #[serde(default, deserialize_with = "text::optional")]
     push_gap: Option<Duration>,
@@ -144,6 +146,7 @@ impl TryFrom<Fields> for Config {
             srv: fields.srv,
             name_servers: fields.name_servers,
             discover_interval: fields.discover_interval,
+            counts_timeout: fields.counts_timeout,
             sync_interval: fields.sync_interval,
             push_gap: fields.push_gap,
             datagram_budget: fields.datagram_budget,

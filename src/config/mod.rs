@@ -107,6 +107,8 @@ pub struct Config {
     pub name_servers: Vec<SocketAddr>,
     /// See [`Builder::discover_interval`].
     pub discover_interval: Option<Duration>,
+    /// See [`Builder::counts_timeout`].
+    pub counts_timeout: Option<Duration>,
     /// See [`Builder::sync_interval`].
     pub sync_interval: Option<Duration>,
     /// See [`Builder::push_gap`].
@@ -222,6 +224,7 @@ impl Config {
             builder = builder.discover(dns);
         }
         builder = set(builder, self.discover_interval, Builder::discover_interval);
+        builder = set(builder, self.counts_timeout, Builder::counts_timeout);
         builder = set(builder, self.sync_interval, Builder::sync_interval);
         builder = set(builder, self.push_gap, Builder::push_gap);
         builder = set(builder, self.datagram_budget, Builder::datagram_budget);
@@ -260,9 +263,20 @@ impl Config {
     pub async fn start(self) -> Result<Limiter, ConfigError> {
         let limiter = self.clone().into_builder()?.start().await.map_err(ConfigError::bounds)?;
         if let Err(error) = limiter.apply(&self) {
-            limiter.close().await;
+            limiter.keep_snapshot_file().close().await;
             return Err(error);
         }
+        Ok(limiter)
+    }
+
+    /// Like [`start`](Self::start), but with [`Builder::start_on_thread`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`start`](Self::start).
+    pub fn start_on_thread(self) -> Result<Limiter, ConfigError> {
+        let limiter = self.clone().into_builder()?.start_on_thread().map_err(ConfigError::bounds)?;
+        limiter.apply(&self).inspect_err(|_| limiter.keep_snapshot_file().close_blocking())?;
         Ok(limiter)
     }
 }

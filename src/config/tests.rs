@@ -43,6 +43,7 @@ peers = ["a:7946", "b:7946"]
 dns = "peers.default.svc:7946"
 srv = "_peerlimit._udp.peers.default.svc"
 discover_interval = "5s"
+counts_timeout = "1h"
 sync_interval = "100ms"
 push_gap = "10ms"
 datagram_budget = 500
@@ -77,6 +78,7 @@ peers: [a:7946, b:7946]
 dns: peers.default.svc:7946
 srv: _peerlimit._udp.peers.default.svc
 discover_interval: 5s
+counts_timeout: 1h
 sync_interval: 100ms
 push_gap: 10ms
 datagram_budget: 500
@@ -108,6 +110,7 @@ const VARS: &[(&str, &str)] = &[
     ("PL_DNS", "peers.default.svc:7946"),
     ("PL_SRV", "_peerlimit._udp.peers.default.svc"),
     ("PL_DISCOVER_INTERVAL", "5s"),
+    ("PL_COUNTS_TIMEOUT", "1h"),
     ("PL_SYNC_INTERVAL", "100ms"),
     ("PL_PUSH_GAP", "10ms"),
     ("PL_DATAGRAM_BUDGET", "500"),

@@ -37,6 +37,8 @@ pub struct EngineConfig {
     pub pace: Pace,
     /// How long a bucket is kept after it has refilled, and a cell after it was last published.
     pub key_ttl: Duration,
+    /// See [`Builder::counts_timeout`](crate::Builder::counts_timeout).
+    pub counts_timeout: Duration,
     /// How long the node remembers a member that is down.
     pub forget_after: Duration,
     /// What each part of the cluster may admit during a network partition.
@@ -159,6 +161,9 @@ impl EngineConfig {
     /// The default of `key_ttl`.
     pub const DEFAULT_KEY_TTL: Duration = Duration::from_secs(600);
 
+    /// The default of `counts_timeout`. Kubernetes reports a stalled rollout after ten minutes.
+    pub const DEFAULT_COUNTS_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
     /// The default of `kept_runs`.
     pub const KEPT_RUNS: usize = 256;
 
@@ -187,6 +192,7 @@ impl EngineConfig {
             seed: run.raw(),
             pace: Preset::default().pace(),
             key_ttl: Self::DEFAULT_KEY_TTL,
+            counts_timeout: Self::DEFAULT_COUNTS_TIMEOUT,
             forget_after: Duration::from_secs(60 * 60),
             on_partition: PartitionPolicy::default(),
             summing: Summing::default(),

@@ -13,6 +13,7 @@ use crate::{
 
 use super::{
     EngineConfig, Stats, Summing,
+    counts::CountsWait,
     membership::Membership,
     outbox::{Event, Outbox, Transmit},
     pauses::Pauses,
@@ -26,6 +27,7 @@ use super::{
 pub(super) struct Core {
     pub(super) config: EngineConfig,
     pub(super) phase: Phase,
+    pub(super) counts: CountsWait,
     pub(super) rng: Xoshiro256PlusPlus,
     pub(super) roster: Roster,
     pub(super) replica: Replica,
@@ -59,6 +61,7 @@ impl Core {
             [pace.sync_interval, pace.anti_entropy_interval, sweep_interval].map(&mut spread);
         let core = Self {
             phase: Phase::Searching { since: now },
+            counts: CountsWait { since: now, ..CountsWait::default() },
             rng,
             roster: Roster::new(Membership::new(identity, &config, foca_rng), config.on_partition),
             replica: Replica::new(&config, table, sweep, now),

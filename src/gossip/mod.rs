@@ -6,6 +6,7 @@
 
 mod config;
 mod core;
+mod counts;
 mod engine;
 mod exact;
 mod exchanges;
@@ -19,6 +20,7 @@ mod partition;
 mod pauses;
 mod peer;
 mod phase;
+mod problem;
 mod publish;
 mod rare_paths;
 mod refusals;
@@ -35,6 +37,7 @@ pub mod wire;
 mod tests;
 
 pub use config::{EngineConfig, Limits, Pace, Preset, STALL_TIMEOUT, Summing};
+pub use counts::{CountsStatus, Port};
 pub use engine::Engine;
 pub use exact::{InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StrictCallers, Ticket, WhenSilent};
 pub use exchanges::{StreamCommand, StreamId};
@@ -45,6 +48,7 @@ pub use outbox::{Event, Transmit};
 pub use overload::Overload;
 pub use partition::PartitionPolicy;
 pub use peer::PeerHealth;
+pub use problem::{Problem, ProblemKind};
 pub use rare_paths::RarePath;
 pub use refusals::Refusals;
 pub use replica::{LogEntry, UnmatchedKind};

@@ -30,7 +30,7 @@ impl Overload {
         match self {
             Self::Budget => "raise datagram_budget, or split the cluster",
             Self::NoSumming => "upgrade all members and turn summing on, or raise datagram_budget",
-            Self::Cpu => "give the process more CPU, or start the limiter on a runtime of its own",
+            Self::Cpu => "give the process more CPU, or start the limiter on a thread of its own",
         }
     }
 }

@@ -32,7 +32,7 @@ impl Phase {
     /// the middle of a transfer would block a deploy for ever.
     const MAX_SETBACKS: u32 = 8;
     /// How long a leaving node waits for its last exchange to make progress.
-    const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+    pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
     /// Maximum duration of that exchange, and of the hand-over of sums. It leaves time to stop before `Limiter::close` gives up.
     pub(super) const MAX_LEAVE_TIME: Duration = Duration::from_secs(2);
 

@@ -43,6 +43,9 @@ pub enum StartError {
     /// The operating system returned no random numbers.
     #[error("the operating system returned no random numbers")]
     Randomness(#[source] io::Error),
+    /// The operating system has refused a thread, or the resources for its runtime.
+    #[error("cannot start a thread for the node")]
+    Thread(#[source] io::Error),
     /// A snapshot cannot be restored, or the folder of the snapshot file is not writable. The file is unchanged.
     #[error("cannot use {}", file.as_ref().map_or("the snapshot".into(), |file| format!("the snapshot file {file:?}")))]
     #[non_exhaustive]

@@ -1,8 +1,13 @@
 //! Health: whether this node is ready, and how up to date it is with each peer.
 
+mod problems;
+
 use std::{fmt, time::Duration};
 
-use crate::gossip::{ExactStatus, InFlightStatus, MemberState, Overload, PeerHealth};
+use crate::{
+    gossip::{ExactStatus, InFlightStatus, MemberState, Overload, PeerHealth, Problem, ProblemKind},
+    node::Node,
+};
 
 use super::{Limiter, SnapshotHealth};
 
@@ -12,6 +17,9 @@ use super::{Limiter, SnapshotHealth};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Health {
+    /// All that keeps this node from sharing and enforcing its limits right now, each with its remedy. It is empty when
+    /// all is well, and has at most one entry of each kind. Past losses show only in counters such as `partial_merges`.
+    pub problems: Vec<Problem>,
     /// Whether [`Limiter::ready`] has resolved.
     pub ready: bool,
     /// The other members that this node considers alive.
@@ -143,6 +151,17 @@ impl fmt::Display for Health {
         if self.rules != 0 {
             write!(f, ", rules fingerprint {}", self.rules_fingerprint)?;
         }
+        for problem in &self.problems {
+            let is_shown_above = match problem.kind {
+                ProblemKind::NotRunning | ProblemKind::AddressLost | ProblemKind::MembersMissing => false,
+                ProblemKind::NoCounts => !self.ready,
+                ProblemKind::SilentAddresses => self.is_isolated(),
+                _ => true,
+            };
+            if !is_shown_above {
+                write!(f, ", {}", problem.description)?;
+            }
+        }
         for PeerHealth { member, sync_age, merge_lag, shares_limits, clock_skew, .. } in &self.peers {
             let state = match member.state {
                 MemberState::Alive => "alive",
@@ -175,8 +194,8 @@ impl Limiter {
         fingerprint
     }
 
-    /// Returns whether this node is ready, who its peers are, and when it was last in sync with each of them. The
-    /// result is at most half a second old.
+    /// Returns the current [problems](Health::problems) of this node, whether it is ready, and the state of each peer.
+    /// The result is at most half a second old.
     ///
     /// A local limiter is always ready and has no peers.
     #[must_use]
@@ -185,6 +204,7 @@ impl Limiter {
         let node = self.shared.node.as_ref();
         Health {
             ready: self.is_ready(),
+            problems: node.map(Node::problems).unwrap_or_default(),
             peers: node.map(|node| node.members(self.shared.clock.now()).peers).unwrap_or_default(),
             found: usize::try_from(stats.found).unwrap_or(usize::MAX),
             discovery_failing: stats.failing_discoverers != 0,
@@ -203,6 +223,7 @@ impl Limiter {
             time_zones_differ: self.shared.table.time_zones_differ(),
             snapshots: self.shared.snapshots.health(),
         }
+        .with_problems_of_fields()
         .with_deprecated_fields()
     }
 }

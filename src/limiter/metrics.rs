@@ -4,8 +4,6 @@ use std::{
     collections::BTreeMap,
     mem,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Weak},
-    time::Duration,
 };
 
 use metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
@@ -14,15 +12,12 @@ use parking_lot::Mutex;
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
-    gossip::{ExactStatus, InFlightStatus, Overload, PeerHealth, Stats},
-    node::{Node, every},
+    gossip::{ExactStatus, InFlightStatus, Overload, PeerHealth, ProblemKind, Stats},
+    node::Node,
     table::{BanStats, Outcome, ScopeSpec},
 };
 
-use super::{InFlightStats, Limiter, Shared, SnapshotHealth};
-
-/// How often a running node reports its metrics. Monitoring systems usually collect them at longer intervals.
-const PERIOD: Duration = Duration::from_secs(1);
+use super::{InFlightStats, Limiter, SnapshotHealth};
 
 /// The counter values as of the last report. Counters are reported as increments, so that limiters with the same name
 /// add up instead of overwriting each other.
@@ -56,6 +51,7 @@ impl Limiter {
     ///
     /// | name | other labels | meaning |
     /// |---|---|---|
+    /// | `peerlimit_problems` | `problem` | 1 while the node has a problem of this [kind](crate::ProblemKind), else 0 |
     /// | `peerlimit_decisions_total` | `scope`, `outcome` | requests that were `allowed`, `refused`, `shadow_refused` (admitted only because the scope is in shadow mode) or `exempt` |
     /// | `peerlimit_plan_decisions_total` | `scope`, `plan`, `outcome` | those of the requests that had a [plan](crate::Rules::plan); `custom` for keys with a quota of their own |
     /// | `peerlimit_rules_fingerprint` | | see [`Health::rules_fingerprint`](super::Health::rules_fingerprint) |
@@ -122,6 +118,10 @@ impl Limiter {
             ("peerlimit_mismatched_peers", health.peers.iter().filter(|peer| !peer.shares_limits).count() as u64),
         ] {
             gauge!(name, "node" => node.to_owned()).set(value as f64);
+        }
+        for kind in ProblemKind::ALL {
+            let gauge = gauge!("peerlimit_problems", "node" => node.to_owned(), "problem" => kind.as_str());
+            gauge.set(f64::from(health.problems.iter().any(|problem| problem.kind == *kind)));
         }
         for status in [ExactStatus::Stalled, ExactStatus::NoMajority, ExactStatus::OlderPeer] {
             let gauge = gauge!("peerlimit_exact_trouble", "node" => node.to_owned(), "cause" => status.as_str());
@@ -214,25 +214,16 @@ impl Limiter {
         }
     }
 
-    /// Spawns a task that reports once a second until the limiter is dropped.
-    pub(super) fn record_metrics_regularly(&self) {
-        let (shared, default) = (Arc::downgrade(&self.shared), Arc::clone(&self.default.spec));
-        let mut is_failing = false;
-        every(PERIOD, move || {
-            let Some(shared) = Weak::<Shared>::upgrade(&shared) else { return false };
-            let limiter = Self { default: super::Scope::from_spec(Arc::clone(&default), &shared), shared };
-            // The application provides the recorder. A panic in the recorder must not end this task.
-            let recorded = catch_unwind(AssertUnwindSafe(|| limiter.record_metrics()));
-            if recorded.is_err() {
-                if !mem::replace(&mut is_failing, true) {
-                    tracing::error!("metrics recorder panicked; retrying");
-                }
-                limiter.shared.node.iter().for_each(Node::count_panic);
-            } else if mem::take(&mut is_failing) {
-                tracing::info!("metrics recorder works again");
+    /// Reports all metrics, and logs when the application's recorder begins or ceases to panic.
+    pub(super) fn record_metrics_despite_panics(&self, is_failing: &mut bool) {
+        if catch_unwind(AssertUnwindSafe(|| self.record_metrics())).is_err() {
+            if !mem::replace(is_failing, true) {
+                tracing::error!("metrics recorder panicked; retrying");
             }
-            true
-        });
+            self.shared.node.iter().for_each(Node::count_panic);
+        } else if mem::take(is_failing) {
+            tracing::info!("metrics recorder works again");
+        }
     }
 }
 
@@ -294,6 +285,7 @@ fn counters(stats: &Stats) -> Vec<CounterValue> {
 
 /// Describes the metrics to the recorder. Called for each report, because a recorder may be installed at any time.
 fn describe() {
+    describe_gauge!("peerlimit_problems", "1 while the node has this problem, else 0");
     describe_counter!("peerlimit_decisions_total", "Decided requests, by scope and outcome");
     describe_counter!("peerlimit_plan_decisions_total", "Decided requests that had a plan, by scope, plan and outcome");
     describe_gauge!("peerlimit_rules_fingerprint", "Hash of the quotas and rules; equal on nodes with equal settings");

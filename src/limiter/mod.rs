@@ -10,6 +10,7 @@ mod error;
 mod exact;
 mod health;
 mod in_flight;
+mod life;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod named;
@@ -20,6 +21,7 @@ mod secrets;
 mod snapshots;
 mod usage;
 mod wait;
+mod watch;
 
 #[cfg(test)]
 mod tests;
@@ -61,8 +63,10 @@ use snapshots::Snapshots;
 /// Cloning is cheap, and clones share all state. Every decision reads only this process's memory: it never waits for
 /// the network, and takes tens of nanoseconds.
 ///
-/// All tasks stop and the port is released when the last clone and the last [`Scope`] are dropped. Call
-/// [`close`](Self::close) first, so that peers receive the last admissions.
+/// When the last clone and the last [`Scope`] are dropped, or its runtime ends, the node sends its pending updates and
+/// stops. It also leaves the cluster, except under [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority).
+/// That waits for nothing, so a lost datagram stays lost. [`close`](Self::close) also hands the updates to a peer over
+/// TCP, and saves the snapshot file.
 ///
 /// The [crate's documentation](crate) begins with an example.
 #[derive(Clone, Debug)]
@@ -77,15 +81,17 @@ pub(crate) struct Shared {
     table: Arc<Table>,
     clock: Clock,
     wait_queues: WaitQueues,
-    in_flight: in_flight::InFlightLimits,
-    decision_times: Samples,
+    in_flight: Arc<in_flight::InFlightLimits>,
+    decision_times: Arc<Samples>,
     #[cfg(feature = "config")]
-    modes: configured::Modes,
+    modes: Arc<configured::Modes>,
     #[cfg(feature = "metrics")]
-    reported: metrics::Reported,
-    snapshots: Snapshots,
+    reported: Arc<metrics::Reported>,
+    snapshots: Arc<Snapshots>,
     /// `None` for a local limiter.
     node: Option<Node>,
+    /// `None` for a local limiter, and in the handle of the thread that watches a node.
+    _stop: Option<life::StopGuard>,
 }
 
 impl Limiter {
@@ -127,14 +133,15 @@ impl Limiter {
             table,
             clock,
             wait_queues: WaitQueues::default(),
-            in_flight: in_flight::InFlightLimits::new(node.as_ref().map(|node| Arc::clone(&node.slots))),
-            decision_times: Samples::default(),
+            in_flight: in_flight::InFlightLimits::new(node.as_ref().map(|node| Arc::clone(&node.slots))).into(),
+            decision_times: Arc::default(),
             #[cfg(feature = "config")]
-            modes: configured::Modes::default(),
+            modes: Arc::default(),
             #[cfg(feature = "metrics")]
-            reported: metrics::Reported::default(),
-            snapshots,
+            reported: Arc::default(),
+            snapshots: Arc::new(snapshots),
             node,
+            _stop: None,
         });
         Self { default: Scope::from_spec(default, &shared), shared }
     }
@@ -286,26 +293,6 @@ impl Limiter {
         &self.default
     }
 
-    /// Waits until this node has received the cluster's state from a peer, or discovery has found no peers. Use this
-    /// method for a readiness probe. A local limiter is ready immediately.
-    ///
-    /// Until the node is ready, it does not know what its peers have admitted, so every key starts with a full bucket.
-    /// If no discovered peer answers, the node becomes ready after about two seconds; if only other new nodes answer,
-    /// after half a second. It waits for as long as the state keeps arriving, but becomes ready if discovery or the
-    /// transfer makes no progress for ten seconds. If it may lack the state, it logs a warning, and fetches the state
-    /// as soon as it can.
-    pub async fn ready(&self) {
-        if let Some(node) = &self.shared.node {
-            node.ready().await;
-        }
-    }
-
-    /// Returns whether this node is ready; see [`ready`](Self::ready).
-    #[must_use]
-    pub fn is_ready(&self) -> bool {
-        self.shared.node.as_ref().is_none_or(Node::is_ready)
-    }
-
     /// Returns the members that this node considers alive, starting with itself; empty for a local limiter. The list is
     /// at most half a second old.
     #[must_use]
@@ -349,18 +336,6 @@ impl Limiter {
         if let Some(node) = &self.shared.node {
             node.set_secrets(secrets).await;
         }
-    }
-
-    /// Publishes the last admissions, sends a leave message, and stops all tasks. Returns when the port is free, or
-    /// after three seconds. With a [snapshot file](Builder::snapshot_file), it then saves the last snapshot, and waits
-    /// for the disk. [`health`](Self::health) shows whether that has failed.
-    ///
-    /// The limiter can still be used afterwards; this node then limits on its own. Further calls do nothing.
-    pub async fn close(&self) {
-        if let Some(node) = &self.shared.node {
-            node.close().await;
-        }
-        self.shared.snapshots.close().await;
     }
 }
 

@@ -22,7 +22,7 @@ use super::{Builder, Limiter, StartError};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotHealth {
-    /// How many snapshots were saved to the file since the start.
+    /// How many snapshots were saved to the file since the start. A file that is still current counts as saved again.
     pub saves: u64,
     /// How many saves have failed since the start, for example because the disk was full.
     pub failures: u64,
@@ -89,7 +89,8 @@ impl Builder {
 
     /// Sets how often the [snapshot file](Self::snapshot_file) is saved. A crash of all nodes loses the counts of up to
     /// one interval, provided that a save takes less than a third of it. Each save writes 27 bytes for each key, and up
-    /// to 54 for each recent update. From 100 ms to one day. Default: 30 s.
+    /// to 54 for each recent update. A file that is still current is not written again. From 100 ms to one day.
+    /// Default: 30 s.
     pub fn snapshot_interval(mut self, interval: Duration) -> Self {
         self.snapshots.interval = interval;
         self
@@ -175,7 +176,7 @@ impl SnapshotSettings {
         create: impl FnOnce(Option<DigestKey>) -> Counts,
     ) -> Result<(Unsaved, Restoration), StartError> {
         let passed = mem::take(&mut self.passed);
-        let file = self.file.as_deref().map(SnapshotFile::prepare).transpose().map_err(|error| self.failed(error))?;
+        let file = self.file.as_deref().map(SnapshotFile::at).transpose().map_err(|error| self.failed(error))?;
         let opened = file.as_ref().map(SnapshotFile::open).transpose().map_err(|error| self.failed(error))?.flatten();
         let passed = passed.iter().map(|bytes| Source::new(Cursor::new(bytes), None));
         let mut sources: Vec<_> =
@@ -190,6 +191,7 @@ impl SnapshotSettings {
             let restored = source.restore(&mut restorer, &counts, self.on_bad);
             was_rejected |= !restored.map_err(|source| StartError::Snapshot { file, source })?;
         }
+        file.iter().try_for_each(SnapshotFile::prepare).map_err(|error| self.failed(error))?;
         let restoration = restorer.finish();
         let partial_merges = restoration.partial_merges();
         Ok((Unsaved { settings: self, file, counts, was_rejected, partial_merges }, restoration))
@@ -233,6 +235,10 @@ impl Snapshots {
             age: self.counts.clock.now().saturating_since(saves.last),
             ..without_file
         })
+    }
+
+    pub(super) fn abandon(&self) {
+        self.saver.iter().for_each(Saver::abandon);
     }
 
     pub(super) async fn close(&self) {

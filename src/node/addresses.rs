@@ -118,6 +118,12 @@ impl Found {
     }
 }
 
+/// Returns whether the system reports that this host does not have the IP address.
+pub(super) fn is_foreign(mut addr: SocketAddr) -> bool {
+    addr.set_port(0);
+    UdpSocket::bind(addr).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+}
+
 /// Returns the source addresses of traffic to the internet, for the families that a socket bound to `local` supports.
 fn outgoing_addresses(local: SocketAddr) -> impl Iterator<Item = IpAddr> {
     // The two destinations are reserved for documentation (RFC 3849, RFC 5737).

@@ -15,11 +15,14 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::discovery::{DynDiscoverer, why_unreachable};
+use crate::{
+    discovery::{DynDiscoverer, why_unreachable},
+    gossip::CountsStatus,
+};
 
 use super::{
     addresses::Found,
-    handle::Status,
+    status::Status,
     tasks::{catch_panic, log},
 };
 
@@ -27,8 +30,18 @@ use super::{
 const ROUND_TIMEOUT: Duration = Duration::from_secs(70);
 /// A discoverer counts as failing once a call takes this long. A starting node stops waiting for it after this time.
 const SLOW_ROUND: Duration = Duration::from_secs(10);
+/// The first pause between two calls while the node has no peers. It doubles until it reaches the usual interval.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
 
-/// Polls each discoverer, pausing for `interval` between calls. Whenever one answers, sends the combined addresses of
+/// The combined result of all discoverers.
+#[derive(Debug)]
+pub(super) struct Discovered {
+    pub(super) addrs: Vec<SocketAddr>,
+    /// Whether all discoverers have answered. An empty answer counts only if it is repeated.
+    pub(super) is_conclusive: bool,
+}
+
+/// Polls each discoverer, pausing for up to `interval` between calls. Whenever one answers, sends the combined addresses of
 /// all discoverers to the channel. A discoverer that fails or hangs is retried, and does not delay the others. Returns
 /// when the receiver is dropped.
 ///
@@ -37,13 +50,13 @@ const SLOW_ROUND: Duration = Duration::from_secs(10);
 pub(super) async fn find(
     discoverers: Vec<Box<dyn DynDiscoverer>>,
     interval: Duration,
-    found: mpsc::Sender<Vec<SocketAddr>>,
+    found: mpsc::Sender<Discovered>,
     local: SocketAddr,
     shared: Arc<Status>,
 ) {
     if discoverers.is_empty() {
         // An error means that the receiver was dropped.
-        let _no_receiver = found.send(Vec::new()).await;
+        let _no_receiver = found.send(Discovered { addrs: Vec::new(), is_conclusive: true }).await;
         return;
     }
     let mut known: Vec<Option<Vec<SocketAddr>>> = vec![None; discoverers.len()];
@@ -62,6 +75,7 @@ pub(super) async fn find(
         };
         // `recv` never returns `None`, because this function holds a sender.
         let Some((discoverer, addrs)) = answer else { return };
+        let was_complete = known.iter().all(Option::is_some);
         known[discoverer] = Some(addrs);
         let all = known.iter().flatten().flatten().copied().filter(|addr| why_unreachable(*addr).is_none());
         let all: BTreeSet<SocketAddr> = all.collect();
@@ -88,7 +102,8 @@ pub(super) async fn find(
             log!(info, "discovery no longer finds only peers of another IP family");
         }
         (was_wrong_family, was_skipping) = (is_wrong_family, is_skipping);
-        if (is_complete || !all.is_empty()) && found.send(all).await.is_err() {
+        let is_conclusive = if all.is_empty() { was_complete } else { is_complete };
+        if (is_complete || !all.is_empty()) && found.send(Discovered { addrs: all, is_conclusive }).await.is_err() {
             return;
         }
     }
@@ -107,7 +122,7 @@ async fn ask(
     answers: mpsc::Sender<(usize, Vec<SocketAddr>)>,
     shared: Arc<Status>,
 ) {
-    let mut is_failing = false;
+    let (mut is_failing, mut has_answered, mut pause) = (false, false, FIRST_PAUSE.min(interval));
     loop {
         let mut round = pin!(catch_panic(timeout(ROUND_TIMEOUT, async { discoverer.discover_dyn().await })));
         let answer = match timeout(SLOW_ROUND, &mut round).await {
@@ -132,13 +147,22 @@ async fn ask(
                     shared.failing_discoverers.fetch_sub(1, Relaxed);
                     log!(info, "discovery works again");
                 }
+                // The first answer may be empty, and then has to be confirmed soon.
+                if !std::mem::replace(&mut has_answered, true) {
+                    pause = FIRST_PAUSE.min(interval);
+                }
                 if answers.send((index, addrs)).await.is_err() {
                     return;
                 }
             }
             Err(error) => note_failure(&error, &mut is_failing, &shared),
         }
-        sleep(interval).await;
+        sleep(pause).await;
+        let has_joined = !shared.members.lock().peers.is_empty() && *shared.counts.borrow() != CountsStatus::Awaited;
+        if has_joined {
+            sleep(interval.saturating_sub(pause)).await;
+        }
+        pause = (pause * 2).min(interval);
     }
 }
 

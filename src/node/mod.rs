@@ -1,8 +1,8 @@
 //! The node: the sockets and tasks of gossip, the clock, and the operating system's randomness.
 //!
-//! [`Sockets::bind`] binds the port. [`Node::start`] spawns two tasks: one for discovery, and the driver of the
-//! [engine](crate::gossip::Engine). The driver spawns one task for each stream. All of these tasks end when the
-//! [`Node`] is dropped or closed. A [`Saver`] has a thread of its own.
+//! [`Sockets::bind`] binds the port. [`Node::start`] spawns three tasks: for discovery, for the ports of silent
+//! addresses, and the driver of the [engine](crate::gossip::Engine). The driver spawns one task for each stream. All of
+//! these tasks end with the driver. A [`Saver`] has a thread of its own.
 
 mod addresses;
 mod clock;
@@ -10,11 +10,15 @@ mod discovery;
 mod driver;
 mod drop_log;
 mod handle;
+mod ports;
 mod saver;
+mod sender;
 mod snapshot_file;
 mod sockets;
+mod status;
 mod streams;
 mod tasks;
+mod threads;
 mod wait_queue;
 
 use std::{
@@ -29,9 +33,8 @@ pub(crate) use handle::{Node, SharedEngine};
 pub(crate) use saver::{Counts, Saver};
 pub(crate) use snapshot_file::SnapshotFile;
 pub(crate) use sockets::Sockets;
-#[cfg(feature = "metrics")]
-pub(crate) use tasks::every;
 pub(crate) use tasks::{blocking, has_complete_runtime};
+pub(crate) use threads::{block_on, every, start_on_thread};
 pub(crate) use wait_queue::WaitQueues;
 
 /// Returns 64 random bits.

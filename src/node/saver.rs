@@ -4,6 +4,7 @@ use std::{
     fs::File,
     io::{self, Write},
     mem,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 use crate::{
     bucket::Timestamp,
     gossip::SnapshotState,
-    snapshot::{self, LockEngine},
+    snapshot::{self, Fingerprint, LockEngine},
     table::Table,
 };
 
@@ -55,7 +56,13 @@ impl Counts {
         self.engine.clone().is_some_and(|mut engine| engine.with(|engine| engine.is_under_pressure()))
     }
 
-    pub(crate) fn write(&self, out: impl Write) -> io::Result<()> {
+    fn are_in(&self, saved: &Fingerprint) -> bool {
+        let clock = || self.clock.now();
+        let outline = self.engine.clone().map(|mut engine| engine.with(|engine| engine.outline_to_save(clock())));
+        saved.is_current((&self.table, &self.state), &outline.unwrap_or_default(), self.unix_time(), clock)
+    }
+
+    pub(crate) fn write(&self, out: impl Write) -> io::Result<Fingerprint> {
         let (wall, clock) = (self.unix_time(), || self.clock.now());
         match self.engine.clone() {
             Some(mut engine) => snapshot::write(&mut engine, wall, clock, out),
@@ -92,10 +99,20 @@ struct Shared {
     /// Locked during a save, so that an earlier snapshot never replaces a later one.
     file: Mutex<SnapshotFile>,
     saves: Mutex<Saves>,
-    /// The time of the file after this limiter last read or wrote it, and whether another one had written it before.
-    seen: Mutex<(Option<SystemTime>, bool)>,
+    seen: Mutex<Seen>,
     /// Keeps a running save from replacing the file of a later limiter. It guards no data, so `Relaxed` is enough.
     is_abandoned: AtomicBool,
+}
+
+/// What this limiter knows about its file.
+#[derive(Debug, Default)]
+struct Seen {
+    /// The time of the file after this limiter last read or wrote it.
+    modified: Option<SystemTime>,
+    /// Whether another limiter had written it before that.
+    was_shared: bool,
+    /// `None` unless the last save has succeeded.
+    contents: Option<Fingerprint>,
 }
 
 impl Saver {
@@ -106,7 +123,7 @@ impl Saver {
         saves_on_drop: bool,
     ) -> io::Result<Self> {
         let saves = Mutex::new(Saves { last: counts.clock.now(), ..Saves::default() });
-        let seen = Mutex::new((file.modified(), false));
+        let seen = Mutex::new(Seen { modified: file.modified(), ..Seen::default() });
         let shared =
             Arc::new(Shared { counts, file: Mutex::new(file), saves, seen, is_abandoned: AtomicBool::new(false) });
         let ((close, closing), (alive, ended)) = (mpsc::channel(), watch::channel(()));
@@ -127,6 +144,12 @@ impl Saver {
         *self.shared.saves.lock()
     }
 
+    /// Ends the saves without a last one.
+    pub(crate) fn abandon(&self) {
+        self.shared.is_abandoned.store(true, Relaxed);
+        let _ended = self.close.send(());
+    }
+
     /// Saves a last snapshot, and waits until the thread has ended.
     pub(crate) async fn close(&self) {
         // Both calls fail only because the thread has ended.
@@ -137,7 +160,7 @@ impl Saver {
 
 impl Drop for Saver {
     fn drop(&mut self) {
-        let Some(thread) = self.awaited.take() else { return self.shared.is_abandoned.store(true, Relaxed) };
+        let Some(thread) = self.awaited.take() else { return self.abandon() };
         let _ended = self.close.send(());
         if thread.join().is_err() {
             log!(error, "the thread that saves snapshots has panicked");
@@ -151,6 +174,7 @@ impl Shared {
         let mut pause = interval / 2;
         loop {
             let is_last = match closing.recv_timeout(pause) {
+                _ if self.is_abandoned.load(Relaxed) => return,
                 Ok(()) => true,
                 Err(RecvTimeoutError::Timeout) => false,
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -167,23 +191,31 @@ impl Shared {
         }
     }
 
-    /// Under pressure, a regular save leaves out the unpublished permits, so that it does not disturb the pace of gossip.
-    fn save(&self, has_all_permits: bool) -> io::Result<()> {
+    /// A regular save keeps a file that is current. Under pressure, it leaves out the unpublished permits, so that it
+    /// does not disturb the pace of gossip.
+    fn save(&self, is_requested: bool) -> io::Result<()> {
         let (file, clock) = (self.file.lock(), &self.counts.clock);
         let began = clock.now();
         let (modified, mut seen) = (file.modified(), self.seen.lock());
-        let is_shared = modified.is_some() && modified != seen.0;
-        if is_shared && !seen.1 {
+        let is_shared = modified.is_some() && modified != seen.modified;
+        if is_shared && !seen.was_shared {
             log!(warn, path = ?file.path(), "another process has written the snapshot file; overwriting its counts");
         }
+        let mut contents = seen.contents.take().filter(|saved| {
+            // After a panic, the save runs and reports it.
+            let is_current = || catch_unwind(AssertUnwindSafe(|| self.counts.are_in(saved))).unwrap_or(false);
+            !is_requested && modified.is_some() && !is_shared && is_current()
+        });
+        let is_current = contents.is_some();
         let write = |out: &mut File| {
-            if has_all_permits || !self.counts.is_under_pressure() {
+            if is_requested || !self.counts.is_under_pressure() {
                 self.counts.publish_pending();
             }
-            self.counts.write(out)
+            self.counts.write(out).map(|written| contents = Some(written))
         };
-        let result = file.replace(write, || !self.is_abandoned.load(Relaxed));
-        *seen = (file.modified().or(seen.0), is_shared);
+        let result = if is_current { Ok(()) } else { file.replace(write, || !self.is_abandoned.load(Relaxed)) };
+        let contents = contents.filter(|_| result.is_ok());
+        *seen = Seen { modified: file.modified().or(seen.modified), was_shared: is_shared, contents };
         let was_failing = {
             let mut saves = self.saves.lock();
             if result.is_ok() {
@@ -195,6 +227,7 @@ impl Shared {
         };
         let path = file.path();
         match (&result, was_failing) {
+            (Ok(()), false) if is_current => {}
             (Ok(()), false) => log!(debug, ?path, took = ?clock.now().saturating_since(began), "snapshot saved"),
             (Ok(()), true) => log!(info, ?path, "saving snapshots works again"),
             (Err(error), false) => log!(error, ?path, %error, "cannot save a snapshot; keeping the last good file"),

@@ -1,6 +1,7 @@
 //! The file of a snapshot, which is only ever replaced as a whole.
 
 use std::{
+    cell::Cell,
     ffi::OsString,
     fs::{self, File, OpenOptions},
     io::{self, ErrorKind},
@@ -29,8 +30,8 @@ pub(crate) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Tries every step of a save, and removes the temporary files of processes that were killed.
-    pub(crate) fn prepare(path: &Path) -> io::Result<Self> {
+    /// Resolves the path, and changes nothing.
+    pub(crate) fn at(path: &Path) -> io::Result<Self> {
         // Follow symbolic links, which a rename would replace. Their target may not exist yet.
         let mut path = std::path::absolute(path)?;
         for _ in 0..MAX_LINKS {
@@ -41,22 +42,26 @@ impl SnapshotFile {
         if path.file_name().is_none() || fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
             return Err(io::Error::new(ErrorKind::InvalidInput, "the path must name a regular file"));
         }
-        let file = Self { temporary: with_suffix(&path, &temporary_suffix()), path };
-        match file.try_saving() {
+        Ok(Self { temporary: with_suffix(&path, &temporary_suffix()), path })
+    }
+
+    /// Tries every step of a save, and removes the temporary files of processes that were killed.
+    pub(crate) fn prepare(&self) -> io::Result<()> {
+        match self.try_saving() {
             // A full disk must not keep a node from starting. Its saves report the error.
             Err(error) if !is_disk_full(&error) => return Err(error),
             _works_or_is_full => {}
         }
         let cannot_list = |error| explain(&error, "cannot list its folder", "let the process's user read the folder");
-        let prefix = with_suffix(&file.path, TEMPORARY);
-        for entry in fs::read_dir(file.folder()).map_err(cannot_list)? {
+        let prefix = with_suffix(&self.path, TEMPORARY);
+        for entry in fs::read_dir(self.folder()).map_err(cannot_list)? {
             let found = entry?.path();
             let digits = found.as_os_str().as_encoded_bytes().strip_prefix(prefix.as_os_str().as_encoded_bytes());
             if digits.is_some_and(|digits| digits.len() == 16 && digits.iter().all(u8::is_ascii_hexdigit)) {
                 remove(&found);
             }
         }
-        Ok(file)
+        Ok(())
     }
 
     /// Replaces the file by a copy of itself. If there is no file, creates and removes one of another name.
@@ -67,16 +72,18 @@ impl SnapshotFile {
             remove(&probe.path);
             return replaced;
         };
-        let modified = self.modified();
+        // The start may still fail, and the former user must then be able to read the file.
+        let (modified, has_same_access) = (self.modified(), Cell::new(false));
         let copy = |out: &mut File| {
             io::copy(&mut original, out)?;
             // Only people read this time, and some file systems cannot set it.
             let _unchanged = modified.map(|time| out.set_modified(time));
+            has_same_access.set(copy_access(&original, out).is_ok());
             // Some systems cannot replace a file that is open.
             drop(original);
             Ok(())
         };
-        self.replace(copy, || true)
+        self.replace(copy, || has_same_access.get())
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -146,6 +153,17 @@ impl SnapshotFile {
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         options.write(true).create_new(true).open(&self.temporary)
     }
+}
+
+/// Gives a copy the owner and the permissions of its original.
+fn copy_access(original: &File, copy: &File) -> io::Result<()> {
+    let original = original.metadata()?;
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::{MetadataExt as _, fchown};
+        fchown(copy, Some(original.uid()), Some(original.gid()))?;
+    }
+    copy.set_permissions(original.permissions())
 }
 
 /// Makes a rename durable, if the file system can do that.

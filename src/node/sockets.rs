@@ -1,6 +1,6 @@
 //! The node's port, bound for both UDP and TCP.
 
-use std::{io, net::SocketAddr};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
@@ -10,7 +10,7 @@ use super::tasks::log;
 /// The sockets of one node. UDP and TCP share the port.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    pub(super) udp: UdpSocket,
+    pub(super) udp: Arc<UdpSocket>,
     pub(super) tcp: TcpListener,
     local: SocketAddr,
 }
@@ -36,7 +36,7 @@ impl Sockets {
             let tcp = bind_tcp(addr)?;
             let local = tcp.local_addr()?;
             match bind_udp(local) {
-                Ok(udp) => return Ok(Self { udp, tcp, local }),
+                Ok(udp) => return Ok(Self { udp: Arc::new(udp), tcp, local }),
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries > 0 => {}
                 Err(error) => return Err(error),
             }
@@ -88,6 +88,14 @@ fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
         Err(error) => log!(info, %error, "cannot set the UDP receive buffer size; using the system default"),
     }
     UdpSocket::from_std(socket.into())
+}
+
+/// Returns a UDP socket that sends from the IP address of `local`, and from any port.
+pub(super) fn bind_spare(mut local: SocketAddr) -> io::Result<Socket> {
+    local.set_port(0);
+    let socket = new_socket(local, Type::DGRAM, Protocol::UDP)?;
+    socket.bind(&local.into())?;
+    Ok(socket)
 }
 
 /// Sets the size of the receive buffer, and returns the size that the system has granted. Linux caps it silently.

@@ -1,4 +1,4 @@
-//! Helpers for background tasks: catching panics, logging without them, and calling a function at regular intervals.
+//! Helpers for background tasks: catching panics, and logging without them.
 
 use std::{
     any::Any,
@@ -47,21 +47,6 @@ pub(crate) fn has_complete_runtime() -> bool {
     };
     // Only a panic matters here. I/O errors are reported later, when the node binds its real sockets.
     Handle::try_current().is_ok() && catch_unwind(uses_both).is_ok()
-}
-
-/// Spawns a task that repeatedly sleeps for `period` and then calls `work`, until `work` returns `false`.
-/// A panic ends only one call.
-#[cfg(feature = "metrics")]
-pub(crate) fn every(period: Duration, mut work: impl FnMut() -> bool + Send + 'static) {
-    tokio::spawn(async move {
-        loop {
-            tokio::time::sleep(period).await;
-            // The panic hook reports a panic.
-            if !catch_unwind(AssertUnwindSafe(&mut work)).unwrap_or(true) {
-                return;
-            }
-        }
-    });
 }
 
 /// Runs `work` on a thread that may block, with the caller's log subscriber. Returns `None` if the runtime shuts down.

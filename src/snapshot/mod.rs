@@ -6,6 +6,7 @@
 //! | module | holds |
 //! |---|---|
 //! | `write` | the order in which a running node is saved |
+//! | `fingerprint` | whether a saved snapshot is still current |
 //! | `read` | checking and restoring |
 //! | `blocks` | the version, and blocks with checksums |
 //! | `records`, `entries` | the contents of blocks |
@@ -66,6 +67,7 @@
 
 mod blocks;
 mod entries;
+mod fingerprint;
 mod read;
 mod records;
 mod write;
@@ -73,6 +75,7 @@ mod write;
 use std::io;
 
 use blocks::VERSION;
+pub use fingerprint::Fingerprint;
 pub use read::{Checked, Restorer};
 pub use write::{LockEngine, publish_pending, write, write_without_log};
 

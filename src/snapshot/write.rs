@@ -23,6 +23,7 @@ use crate::{
 };
 
 use super::{
+    Fingerprint,
     blocks::{BlockWriter, UNLOGGED, VERSION},
     entries::EntryWriter,
     records::{self, Header, Kinds},
@@ -53,7 +54,7 @@ pub fn write(
     wall: Duration,
     clock: impl Fn() -> Timestamp + Copy,
     out: impl Write,
-) -> io::Result<()> {
+) -> io::Result<Fingerprint> {
     /// The number of keys to read under one lock of the engine. That takes about 50 microseconds.
     const KEYS_AT_ONCE: usize = 64;
     let as_of = clock();
@@ -61,8 +62,9 @@ pub fn write(
         let outline = engine.outline_to_save(as_of);
         (engine.log().own(), engine.table().clone(), engine.snapshot_state().clone(), outline)
     });
+    let mut fingerprint = Fingerprint::new((&table, &state), &before, wall, as_of);
     let mut writer = Writer::new(out, VERSION, (&table, &state), state.origin(), wall, as_of)?;
-    writer.add_levels(clock, |level| level.published)?;
+    writer.add_levels(clock, |level| level.published, &mut fingerprint)?;
 
     let (mut encoder, mut read, mut entries) = (EntryWriter::new(as_of), Vec::new(), Vec::new());
     for part in 0.. {
@@ -96,7 +98,7 @@ pub fn write(
     for entry in outline_of_all_keys(before, after) {
         encoder.encode(&entry, writer.blocks.room()?);
     }
-    writer.blocks.finish()
+    writer.blocks.finish().map(|()| fingerprint)
 }
 
 /// Writes a snapshot of version 1, whose levels include the unpublished permits. The arguments are as for [`write()`].
@@ -110,10 +112,12 @@ pub fn write_without_log(
     wall: Duration,
     clock: impl Fn() -> Timestamp + Copy,
     out: impl Write,
-) -> io::Result<()> {
-    let mut writer = Writer::new(out, UNLOGGED, (table, state), state.origin_without_log(), wall, clock())?;
-    writer.add_levels(clock, |level| level.missing)?;
-    writer.blocks.finish()
+) -> io::Result<Fingerprint> {
+    let as_of = clock();
+    let mut fingerprint = Fingerprint::new((table, state), &[], wall, as_of);
+    let mut writer = Writer::new(out, UNLOGGED, (table, state), state.origin_without_log(), wall, as_of)?;
+    writer.add_levels(clock, |level| level.missing, &mut fingerprint)?;
+    writer.blocks.finish().map(|()| fingerprint)
 }
 
 /// Returns each key once, with the id of its admissions.
@@ -193,11 +197,13 @@ impl<'t, W: Write> Writer<'t, W> {
         &mut self,
         clock: impl Fn() -> Timestamp + Copy,
         missing: impl Fn(&Level) -> Missing,
+        fingerprint: &mut Fingerprint,
     ) -> io::Result<()> {
         let (mut levels, mut home) = (Vec::new(), 0);
         while self.table.levels_of(home, self.as_of, clock, &mut levels) {
             home += 1;
             for level in levels.drain(..) {
+                fingerprint.add(&level, missing(&level));
                 self.kinds.encode_level(&level, missing(&level), self.blocks.room()?);
             }
         }

@@ -5,6 +5,7 @@ mod discovery;
 mod exact;
 mod hostile_keys;
 mod in_flight;
+mod life;
 mod loopback;
 mod runtimes;
 mod sealed;

@@ -2,6 +2,7 @@
 
 mod files;
 mod format;
+mod idle;
 mod logs;
 
 use std::time::{Duration, UNIX_EPOCH};

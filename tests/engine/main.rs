@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a panic fails the test")]
 
 mod agreement;
+mod counts;
 mod discovery;
 mod exact;
 mod handover;
@@ -15,6 +16,7 @@ mod lifecycle;
 mod networks;
 mod non_members;
 mod plans;
+mod problems;
 mod sealed;
 mod streams;
 mod swarm;

@@ -4,7 +4,7 @@ use super::*;
 
 const ALIAS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 96, 0, 1)), 80);
 
-fn daily(id: u8, now: Timestamp, tune: impl FnOnce(&mut EngineConfig)) -> Node {
+pub(super) fn daily(id: u8, now: Timestamp, tune: impl FnOnce(&mut EngineConfig)) -> Node {
     Node::with_quota(id, now, Quota::per_day(50), |config| {
         config.started = now.as_nanos() / 1_000_000;
         tune(config);

@@ -224,14 +224,18 @@ fn health_and_metrics_show_that_a_cluster_is_in_sync() {
         // The nodes record their metrics periodically.
         eventually("the first node's metrics show all published permits", || {
             recorded.update().sums.get("peerlimit_published_permits_total{node=first}") == Some(&(spent as f64))
+                && recorded.sums.contains_key("peerlimit_unpublished_permits{node=first}")
         })
         .await;
+        // Another thread records them, so a snapshot may have only a part of a report.
+        let late_gauge = format!("peerlimit_sync_age_seconds{{node=second,peer={seed}}}");
         eventually("the second node has recorded its metrics", || {
             recorded.update().sums.get("peerlimit_members{node=second}") == Some(&2.0)
                 && recorded.value("peerlimit_merges_total{node=second}") >= 1.0
+                && recorded.sums.get(&late_gauge).is_some_and(|age| *age > 0.0)
         })
         .await;
-        assert!(recorded.value(&format!("peerlimit_sync_age_seconds{{node=second,peer={seed}}}")) < 10.0);
+        assert!(recorded.value(&late_gauge) < 10.0);
         let lag = recorded.value(&format!("peerlimit_merge_lag_seconds{{node=second,peer={seed}}}"));
         assert!(lag > 0.0 && lag < 10.0, "{lag}");
         assert!(recorded.value("peerlimit_bytes_total{direction=in,node=second}") > 100.0);
@@ -274,7 +278,9 @@ fn closed_tcp_port_shows_in_log_health_and_metrics() {
         assert_eq!(second.health().peers[0].sync_age, None);
         assert_eq!(recorded.of(&second).value("peerlimit_sync_failing{node=second}"), 1.0);
         assert!(second.health().to_string().contains("open the port for TCP"));
-        assert!(log.text().lines().any(|line| line.contains("WARN") && line.contains("open the port for TCP")));
+        let is_warning = |line: &str| line.contains("WARN") && line.contains("open the port for TCP");
+        eventually("the log reports it", || log.text().lines().any(is_warning)).await;
+        assert_eq!(recorded.of(&second).value("peerlimit_problems{node=second,problem=sync_failing}"), 1.0);
     });
 }
 
@@ -383,6 +389,7 @@ fn starved_gossip_task_shows_in_log_health_and_metrics() {
         .await;
         assert_eq!(recorded.of(&first).value("peerlimit_overloaded{cause=cpu,node=first}"), 1.0);
         assert!(first.health().to_string().contains("overloaded (cpu): give the process more CPU"));
-        assert!(log.text().lines().any(|line| line.contains("WARN") && line.contains("give the process more CPU")));
+        let is_warning = |line: &str| line.contains("WARN") && line.contains("give the process more CPU");
+        eventually("the log reports it", || log.text().lines().any(is_warning)).await;
     });
 }

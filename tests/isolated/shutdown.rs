@@ -122,8 +122,8 @@ fn close_under_load_publishes_all_admissions() {
 fn close_returns_in_time_without_reachable_peers() {
     in_own_process_on(runtime::Builder::new_multi_thread(), async {
         for silent in [false, true] {
-            // Run the peers on their own runtime, to test two kinds of failure. Dropping the runtime closes their
-            // sockets, as a crash would. Pausing it (`silent`) leaves the sockets open but unresponsive.
+            // Run the peers on their own runtime, to test two kinds of failure. A crash closes their sockets.
+            // Pausing the runtime (`silent`) leaves the sockets open but unresponsive.
             let (ready, is_ready) = mpsc::channel();
             let (end, ended) = mpsc::channel::<()>();
             let first = builder("first").suspicion_timeout(Duration::from_secs(600)).start().await.unwrap();
@@ -140,6 +140,9 @@ fn close_returns_in_time_without_reachable_peers() {
                     eventually("all nodes see each other", all).await;
                     peers
                 });
+                if !silent {
+                    peers.iter().for_each(Limiter::simulate_crash);
+                }
                 let runtime = silent.then_some(runtime);
                 ready.send(()).unwrap();
                 let _end = ended.recv();

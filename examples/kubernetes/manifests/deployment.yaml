@@ -88,6 +88,9 @@ spec:
               value: /etc/hello/peerlimit/keys
             - name: LIMITS
               value: /etc/hello/limits/limits.toml
+            # Set it to "true" for one rollout that should go on without the counts.
+            - name: WAIVE_COUNTS
+              value: "false"
             # Limits the limiter's own memory, not that of the process.
             - name: MEMORY_MIB
               value: "64"
@@ -105,11 +108,10 @@ spec:
               port: admin
             periodSeconds: 1
             failureThreshold: 30
-          # Succeeds once the limiter has the state of the cluster. This takes no time without peers, and at most 15
-          # seconds if no state arrives.
+          # Fails while the pod lacks counts that other pods may hold, so a fault stalls the rollout.
           readinessProbe:
             httpGet:
-              path: /ready
+              path: /ready/counts
               port: admin
             periodSeconds: 1
             failureThreshold: 2

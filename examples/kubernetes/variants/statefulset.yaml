@@ -84,6 +84,8 @@ spec:
               value: /etc/hello/peerlimit/keys
             - name: LIMITS
               value: /etc/hello/limits/limits.toml
+            - name: WAIVE_COUNTS
+              value: "false"
             - name: MEMORY_MIB
               value: "64"
             - name: SNAPSHOT
@@ -111,7 +113,7 @@ spec:
             failureThreshold: 30
           readinessProbe:
             httpGet:
-              path: /ready
+              path: /ready/counts
               port: admin
             periodSeconds: 1
             failureThreshold: 2

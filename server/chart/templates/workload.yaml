@@ -141,8 +141,9 @@ spec:
             httpGet: { path: /live, port: debug }
             periodSeconds: 1
             failureThreshold: 120
+          # A pod that lacks the counts gets no traffic from the Service, and replaces no older pod.
           readinessProbe:
-            httpGet: { path: /ready, port: debug }
+            httpGet: { path: /ready/counts, port: debug }
             periodSeconds: 2
             timeoutSeconds: 2
           livenessProbe:

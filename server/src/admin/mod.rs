@@ -11,7 +11,7 @@ use axum::{
     Router,
     http::{StatusCode, Uri, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
-    routing::get,
+    routing::{get, put},
 };
 use ipnet::IpNet;
 use peerlimit::{BanError, OwnerTimeout, ScopeError};
@@ -34,6 +34,7 @@ pub(crate) fn router(monitor: &Arc<Monitor>) -> Router {
         .route("/counts/{*descriptor}", get(counts::show).delete(counts::reset))
         .route("/top/{*domain}", get(counts::top))
         .route("/status", get(status::show))
+        .route("/waive-counts", put(status::waive_counts))
         .with_state(Arc::clone(monitor))
 }
 

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use axum::extract::State;
-use peerlimit::{Health, MemberState, PeerHealth};
+use peerlimit::{CountsStatus, Health, MemberState, PeerHealth};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -18,6 +18,9 @@ use super::{Answer, json};
 pub(crate) struct Status {
     /// The readiness and the faults of this instance, in words.
     pub(crate) health: String,
+    /// Empty if all is well. Older releases do not send it.
+    #[serde(default)]
+    pub(crate) problems: Vec<Problem>,
     pub(crate) rules: Rules,
     /// `None` without a snapshot file.
     pub(crate) snapshot: Option<Snapshot>,
@@ -26,6 +29,18 @@ pub(crate) struct Status {
     pub(crate) missing: Vec<Missing>,
     /// How many more addresses the settings or DNS list than there are peers.
     pub(crate) unanswered_addresses: usize,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Problem {
+    pub(crate) kind: String,
+    pub(crate) description: String,
+    pub(crate) remedy: String,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Waiver {
+    pub(crate) was_waiting: bool,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -94,7 +109,13 @@ pub(super) async fn show(State(monitor): State<Arc<Monitor>>) -> Answer {
         missing_for_seconds: time.as_secs(),
     });
     let stale = monitor.rejection.lock().clone();
+    let problems = health.problems.iter().map(|it| Problem {
+        kind: it.kind.as_str().into(),
+        description: it.description.clone(),
+        remedy: it.remedy.into(),
+    });
     json(&Status {
+        problems: problems.collect(),
         health: health.to_string().lines().next().unwrap_or_default().into(),
         rules: Rules { fingerprint: set.fingerprint, domains: set.domain_count(), rules: set.rules().len(), stale },
         snapshot: health.snapshots.map(|it| Snapshot {
@@ -107,6 +128,13 @@ pub(super) async fn show(State(monitor): State<Arc<Monitor>>) -> Answer {
         missing: missing.collect(),
         unanswered_addresses: unanswered_addresses(&health),
     })
+}
+
+pub(super) async fn waive_counts(State(monitor): State<Arc<Monitor>>) -> Answer {
+    let limiter = monitor.decider.limiter();
+    let was_waiting = limiter.counts_status() == CountsStatus::Awaited;
+    limiter.waive_counts();
+    json(&Waiver { was_waiting })
 }
 
 fn unanswered_addresses(health: &Health) -> usize {

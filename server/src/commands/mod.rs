@@ -68,8 +68,10 @@ pub(crate) enum Command {
     },
     /// List the descriptors with the most permits and the most refusals in this hour
     Top(top::Options),
-    /// Show the members of the cluster, their rules and their snapshots
+    /// Show the problems of an instance, the members of its cluster, their rules and their snapshots
     Status(client::Options),
+    /// Let an instance pass /ready/counts without the counts of the cluster. The rollout may then lose them
+    WaiveCounts(client::Options),
 }
 
 /// The arguments of the commands on a count.
@@ -121,6 +123,7 @@ impl Command {
             }
             Self::Top(top) => top.run(ports),
             Self::Status(client) => client.show(ports, Method::GET, "/status", text::status),
+            Self::WaiveCounts(client) => client.show(ports, Method::PUT, "/waive-counts", text::waiver),
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::{
     admin::{
         bans::Ban,
         counts::{Counted, Ranked, Top},
-        status::{Member, Status},
+        status::{Member, Status, Waiver},
     },
     notation,
     rules::Explanation,
@@ -80,6 +80,7 @@ pub(super) fn status(status: &Status) -> String {
         row("instance", &status.health),
         row("rules", format!("domains: {}, rules: {}", rules.domains, rules.rules)),
     ];
+    rows.extend(status.problems.iter().flat_map(|it| [row("problem", &it.description), row("remedy", &it.remedy)]));
     rows.extend(rules.stale.iter().flat_map(|causes| causes.lines()).map(|cause| row("stale", cause)));
     let snapshot = status.snapshot.as_ref().map(|it| {
         let state = if it.failing { "failing" } else { "working" };
@@ -94,6 +95,10 @@ pub(super) fn status(status: &Status) -> String {
     });
     let members = status.members.iter().map(member).chain(missing);
     format!("{}\n\n{}", table(&rows), with_head(&["ADDRESS", "NAME", "STATE", "IN SYNC", "RULES", "PROBLEMS"], members))
+}
+
+pub(super) fn waiver(waiver: &Waiver) -> String {
+    format!("the instance {} for the counts", if waiver.was_waiting { "no longer waits" } else { "was not waiting" })
 }
 
 fn member(member: &Member) -> Row {

@@ -39,6 +39,8 @@ use rejections::Watched;
 
 /// The names under which the health service answers. envoyproxy/ratelimit uses `ratelimit`.
 const HEALTH_NAMES: [&str; 3] = ["", "ratelimit", proto::SERVICE];
+/// The name that is not served either while the instance waits for the counts of the cluster.
+const COUNTS_HEALTH_NAME: &str = "counts";
 /// The most open calls on a connection. By default, Envoy has no more in a whole cluster.
 const MAX_STREAMS: u32 = 1_024;
 /// The most cancelled calls among those that a connection reads at once. Envoy cancels the calls of each client that
@@ -101,6 +103,14 @@ impl<L: Limits> Server<L> {
         for name in HEALTH_NAMES {
             self.reporter.set_service_status(name, status).await;
         }
+        if !is_serving {
+            self.reporter.set_service_status(COUNTS_HEALTH_NAME, status).await;
+        }
+    }
+
+    /// Lets the health service report that the wait for the counts has ended.
+    pub(crate) async fn report_counts(&self) {
+        self.reporter.set_service_status(COUNTS_HEALTH_NAME, ServingStatus::Serving).await;
     }
 
     /// Serves connections until `stop` changes, and then waits for the calls in progress.

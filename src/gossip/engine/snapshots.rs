@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::{
     bucket::Timestamp,
     crdt::ScopedDigest,
-    gossip::{EngineConfig, LogEntry, Restoration},
+    gossip::{CountsStatus, EngineConfig, LogEntry, Restoration},
 };
 
 use super::{Engine, Phase, Publisher};
@@ -18,6 +18,9 @@ impl Engine {
         engine.core.replica.continue_from(replica);
         engine.core.replica.set_horizon(now, now);
         (engine.core.stats.partial_merges, engine.core.stats.partially_merged_keys) = (merges, keys);
+        if engine.table().stats().keys != 0 {
+            engine.core.counts.fallback = CountsStatus::Restored;
+        }
         engine
     }
 

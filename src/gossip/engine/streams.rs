@@ -33,6 +33,7 @@ impl Engine {
     /// Handles a frame that arrived on a stream. `bytes` does not include the length prefix.
     pub fn handle_stream_frame(&mut self, now: Timestamp, id: StreamId, bytes: &[u8]) {
         self.notice_pause(now);
+        self.core.roster.last_contact = now;
         let ended = self.exact.runs_to_hand_over(now);
         let outcome = self.exchanges().handle_frame(now, id, bytes, ended);
         self.route(now, outcome);
@@ -57,6 +58,7 @@ impl Engine {
             Some(Outcome::Joined { history_from }) => {
                 self.become_ready(history_from);
                 self.exact().try_to_settle(now);
+                self.core.review_counts(now);
             }
             Some(Outcome::Ended { id, is_completed }) => self.exact().note_exchange_end(now, id, is_completed),
             None => {}

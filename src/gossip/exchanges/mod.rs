@@ -327,8 +327,11 @@ impl Exchanges<'_> {
         let is_loading = self.state.open.iter().any(|(other, exchange)| *other != id && exchange.is_loading());
         let Some(exchange) = self.state.open.get_mut(&id) else { return };
         let is_loading = is_loading && exchange.purpose != Purpose::Handover;
-        let versions =
+        let mut versions =
             exchange.versions(&self.core.replica, |run| self.core.roster.peers.contains_key(&run), is_loading, now);
+        if let SyncMessage::Versions(_, Some(summary)) = &mut versions {
+            summary.lacks_counts = self.core.lacks_counts();
+        }
         self.send_sync(id, &versions);
     }
 
@@ -417,6 +420,11 @@ impl Exchanges<'_> {
         if exchange.is_opened_here() {
             self.note_sync_outcome(completed, now);
             joined = self.own_exchange_ended(&exchange, now);
+        }
+        let synced = exchange.synced_peer().filter(|_| self.core.phase == Phase::Ready && !self.state.awaits_levels());
+        let source = if joined.is_some() { self.state.failures.target } else { synced };
+        if let Some((run, peer)) = source.zip(exchange.peer_log()) {
+            self.core.note_counts_of(run, &peer.report);
         }
         joined.or(Some(Outcome::Ended { id, is_completed: completed }))
     }

@@ -30,6 +30,7 @@ impl Replica {
             wall_millis: calendar.is_used().then(|| calendar.wall_at(now).as_millis() as u64),
             coverage: Some(self.coverage(now)),
             omits_ended: false,
+            lacks_counts: false,
         }
     }
 

@@ -1,5 +1,6 @@
 //! The other nodes that this node knows of: peers, former peers, and discovered addresses.
 
+mod listing;
 mod reconnect;
 mod unreachable;
 
@@ -26,6 +27,7 @@ use super::{
     wire::{Identity, MAX_RUNS, MIN_UPDATE_LEN, MemberUpdate, retain_updates},
 };
 
+use listing::Listing;
 use reconnect::Lost;
 use unreachable::{Absent, Unreachable};
 
@@ -37,6 +39,9 @@ pub(super) struct Roster {
     departed: BTreeMap<RunId, Timestamp>,
     pub(super) unreachable: Unreachable,
     pub(super) lost: Lost,
+    pub(super) listing: Listing,
+    /// When a message from a peer last arrived.
+    pub(super) last_contact: Timestamp,
     pub(super) partition: Partition,
     pub(super) non_members: NonMembers,
     /// Whether this node is in contact with the cluster. Reset when it loses all peers or renews its identity.
@@ -48,7 +53,7 @@ pub(super) struct Roster {
     /// Peers that have answered an announcement while this node was joining.
     pub(super) answered: BTreeSet<RunId>,
     /// The latest datagrams to addresses in `found`. One of these addresses may lead back to this node.
-    sent_to_found: VecDeque<Bytes>,
+    sent_to_found: VecDeque<(SocketAddr, Bytes)>,
 }
 
 impl Roster {
@@ -75,6 +80,8 @@ impl Roster {
             departed: BTreeMap::new(),
             unreachable: Unreachable::default(),
             lost: Lost::default(),
+            listing: Listing::default(),
+            last_contact: Timestamp::ZERO,
             partition: Partition::new(on_partition),
             non_members: NonMembers::new(),
             connected: false,
@@ -93,8 +100,9 @@ impl Roster {
 
     /// Returns whether a datagram is this node's own announcement. Further copies of it count as replays.
     pub(super) fn take_echo(&mut self, datagram: &[u8]) -> bool {
-        let index = self.sent_to_found.iter().position(|sent| sent == datagram);
-        index.and_then(|index| self.sent_to_found.remove(index)).is_some()
+        let index = self.sent_to_found.iter().position(|(_, sent)| sent == datagram);
+        let echo = index.and_then(|index| self.sent_to_found.remove(index));
+        echo.inspect(|(to, _)| self.listing.note_own(*to)).is_some()
     }
 
     pub(super) fn may_be_alive(&self, run: RunId) -> bool {
@@ -148,6 +156,7 @@ impl Roster {
         };
         // A member that has never contacted this node may be fake, so it must not reduce the node's share of a quota.
         let is_missing = peer.is_confirmed && !peer.is_leaving;
+        self.begin_grace(id.addr, now);
         self.peers.remove(&id.run);
         self.answered.remove(&id.run);
         self.lost.note_down(&peer, forget_after, now);
@@ -170,6 +179,7 @@ impl Roster {
         if is_missing && now.saturating_since(since) < Partition::MISSING_TTL {
             self.partition.note_missing(id.run, id.addr, since);
         }
+        self.listing.note_inherited(id.addr);
         self.unreachable.add(Absent { id, since, is_missing, acknowledged: Version::NONE, sent: Version::NONE });
     }
 
@@ -224,7 +234,7 @@ impl Roster {
     pub(super) fn note_sent(&mut self, to: SocketAddr, datagram: &Bytes) {
         if self.found.contains(&to) {
             self.sent_to_found.truncate(2 * Self::MAX_ANNOUNCEMENTS);
-            self.sent_to_found.push_front(datagram.clone());
+            self.sent_to_found.push_front((to, datagram.clone()));
         }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! A newcomer inherits the list. Otherwise a deploy during a partition would discard these cells.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use crate::{
     bucket::Timestamp,
@@ -53,6 +53,11 @@ impl Unreachable {
 
     pub(super) fn contains(&self, run: RunId) -> bool {
         self.0.contains_key(&run)
+    }
+
+    /// Returns the address of each member that [is missing](Absent::is_missing), and since when.
+    pub(super) fn missing(&self) -> impl Iterator<Item = (SocketAddr, Timestamp)> + '_ {
+        self.0.values().filter(|absent| absent.is_missing).map(|absent| (absent.id.addr, absent.since))
     }
 
     /// Returns the run of each member, and since when it is unreachable.

@@ -84,6 +84,9 @@ pub struct Summary {
     /// the label `ends` follows.
     #[serde(skip)]
     pub omits_ended: bool,
+    /// Whether the sender has stopped joining, but still waits for the counts. If so, the label `wait` follows.
+    #[serde(skip)]
+    pub lacks_counts: bool,
 }
 
 /// How far a node's version vector describes its levels.
@@ -111,6 +114,7 @@ const WALL_CLOCK: [u8; 4] = *b"wall";
 const ORIGIN: [u8; 4] = *b"snap";
 const COVERAGE: [u8; 4] = *b"runs";
 const ENDED: [u8; 4] = *b"ends";
+const WAITING: [u8; 4] = *b"wait";
 const REPLACED: [u8; 4] = *b"repl";
 
 impl Summary {
@@ -127,7 +131,10 @@ impl Summary {
         }
         let starts: Vec<_> = held.iter().map(|held| held.started).collect();
         self.coverage.map_or(Ok(()), |coverage| encode((COVERAGE, coverage, starts), body))?;
-        if self.omits_ended { encode(ENDED, body) } else { Ok(()) }
+        if self.omits_ended {
+            encode(ENDED, body)?;
+        }
+        if self.lacks_counts { encode(WAITING, body) } else { Ok(()) }
     }
 
     fn decode(held: &mut [HeldRun], body: &mut &[u8]) -> Result<Option<Self>, FrameError> {
@@ -139,7 +146,8 @@ impl Summary {
         let (coverage, starts) = labelled::<(Coverage, Vec<Option<u64>>)>(COVERAGE, body)?.unzip();
         held.iter_mut().zip(starts.unwrap_or_default()).for_each(|(held, started)| held.started = started);
         let omits_ended = labelled::<()>(ENDED, body)?.is_some();
-        Ok(Some(Self { ban_checks, wall_millis, origin, coverage, omits_ended, ..summary }))
+        let lacks_counts = labelled::<()>(WAITING, body)?.is_some();
+        Ok(Some(Self { ban_checks, wall_millis, origin, coverage, omits_ended, lacks_counts, ..summary }))
     }
 }
 

@@ -112,6 +112,7 @@ fn a_message() -> impl Strategy<Value = SyncMessage> {
             digest_check,
             scopes_check,
             omits_ended: false,
+            lacks_counts: false,
             is_loading,
         },
     );

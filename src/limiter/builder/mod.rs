@@ -42,6 +42,7 @@ pub struct Builder {
     advertise_network: Option<Result<Network, InvalidSetting>>,
     discoverers: Vec<Box<dyn DynDiscoverer>>,
     discover_interval: Duration,
+    counts_timeout: Duration,
     pace: Pace,
     on_partition: PartitionPolicy,
     summing: Summing,
@@ -63,6 +64,7 @@ impl Builder {
             advertise_network: None,
             discoverers: Vec::new(),
             discover_interval: Duration::from_secs(10),
+            counts_timeout: EngineConfig::DEFAULT_COUNTS_TIMEOUT,
             pace: Preset::default().pace(),
             key_ttl: EngineConfig::DEFAULT_KEY_TTL,
             on_partition: PartitionPolicy::default(),
@@ -172,10 +174,21 @@ impl Builder {
     }
 
     /// Sets how often the node runs discovery. Discovery continues for as long as the node runs. A shorter interval
-    /// finds new peers and heals long partitions sooner, but sends more queries to name servers. From 100 ms to one
-    /// day. Default: 10 s.
+    /// finds new peers and heals long partitions sooner, but sends more queries to name servers. A node that starts
+    /// without peers begins with shorter pauses. From 100 ms to one day. Default: 10 s.
     pub fn discover_interval(mut self, interval: Duration) -> Self {
         self.discover_interval = interval;
+        self
+    }
+
+    /// Sets how long [`Limiter::wait_for_counts`](super::Limiter::wait_for_counts) waits while the node cannot tell
+    /// whether other nodes hold counts, as when discovery fails. It does not apply while such nodes are known.
+    ///
+    /// If all nodes restart during such a fault, none passes its probe for this long. If the fault lasts longer, a deploy
+    /// goes on by one step in each such time, and loses the counts with the last old node. The node warns when it stops
+    /// waiting. From 0 to 365 days. Default: 15 minutes.
+    pub fn counts_timeout(mut self, timeout: Duration) -> Self {
+        self.counts_timeout = timeout;
         self
     }
 

@@ -11,7 +11,10 @@ use crate::{
         EngineConfig, Limits, Sealing, Secrets,
         wire::{ClusterId, MAX_NAME_LEN, NameError, NodeName},
     },
-    node::{Clock, Network, Node, Sockets, blocking, has_complete_runtime, random_u64, unguessable_u64, wall_millis},
+    node::{
+        Clock, Network, Node, Sockets, blocking, has_complete_runtime, random_u64, start_on_thread, unguessable_u64,
+        wall_millis,
+    },
     setting::InvalidSetting,
     table::TableOptions,
 };
@@ -24,6 +27,9 @@ use super::{
 impl Builder {
     /// Binds the port, restores any snapshots, and starts the node. Returns without waiting for peers. To wait until
     /// the node has received the cluster's state, call [`Limiter::ready`].
+    ///
+    /// The node runs on the caller's runtime, which must keep running. Otherwise, use
+    /// [`start_on_thread`](Self::start_on_thread).
     ///
     /// # Errors
     ///
@@ -58,6 +64,7 @@ impl Builder {
             on_partition: self.on_partition,
             summing: self.summing,
             key_ttl: self.key_ttl,
+            counts_timeout: self.counts_timeout,
             limits,
             ..EngineConfig::new(name.clone(), advertise, run)
         };
@@ -87,10 +94,32 @@ impl Builder {
         tracing::info!(node = name.as_str(), bind = %sockets.local_addr(), %advertise, %run, "starting peerlimit");
         let clock = snapshots.counts.clock.clone();
         let node = Node::start(sockets, config, restoration, clock, self.discoverers, self.discover_interval);
-        let limiter = Limiter::assemble(snapshots.start_saving(Some(node.engine.clone()))?, quota, Some(node));
-        #[cfg(feature = "metrics")]
-        limiter.record_metrics_regularly();
-        Ok(limiter)
+        let snapshots = snapshots.start_saving(Some(node.engine.clone())).inspect_err(|_| node.stop())?;
+        Limiter::assemble(snapshots, quota, Some(node.clone())).watched(node).map_err(StartError::Thread)
+    }
+
+    /// Like [`start`](Self::start), but runs the node on a thread of its own. The caller needs no async runtime, and
+    /// cannot delay gossip by blocking one. This method blocks while it restores the snapshots.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// let limiter = Limiter::builder(Quota::per_hour(10)).bind("127.0.0.1:0".parse()?).start_on_thread()?;
+    /// limiter.ready_blocking();
+    /// assert!(limiter.allow("user:123"));
+    /// limiter.close_blocking();
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// The limiter's async methods work on any tokio runtime. Rust never drops a `static`, so close a limiter in one
+    /// before `main` returns.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`start`](Self::start).
+    pub fn start_on_thread(self) -> Result<Limiter, StartError> {
+        start_on_thread(self.start(), |started| started.as_ref().ok()?.shared.node.as_ref())
+            .map_err(StartError::Thread)?
     }
 
     /// Starts a [local limiter](Limiter::local), which needs no network and no async runtime. It uses the settings for
@@ -155,6 +184,7 @@ impl Builder {
             ("anti_entropy_interval", pace.anti_entropy_interval, MS(100)..=SECS(60)),
             ("probe_interval", pace.probe_interval, MS(100)..=SECS(60)),
             ("suspicion_timeout", pace.suspicion_timeout, MS(100)..=SECS(600)),
+            ("counts_timeout", self.counts_timeout, SECS(0)..=SECS(365 * DAY)),
             ("key_ttl", self.key_ttl, SECS(1)..=SECS(365 * DAY)),
         ] {
             InvalidSetting::check_range(field, value, range)?;

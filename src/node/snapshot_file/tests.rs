@@ -6,7 +6,7 @@ use super::*;
 fn panic_fails_only_its_own_save() -> io::Result<()> {
     let folder = std::env::temp_dir().join(format!("peerlimit-{:016x}", unguessable_u64()));
     fs::create_dir(&folder)?;
-    let file = SnapshotFile::prepare(&folder.join("counts"))?;
+    let file = SnapshotFile::at(&folder.join("counts"))?;
     file.replace(|out| out.write_all(b"first"), || true)?;
 
     let failed = file.replace(|out| out.write_all(b"half").map(|()| panic!("a fault")), || true);

@@ -56,6 +56,7 @@ impl World<'_> {
                 let (a, b) = (0..self.cluster.size()).partition(is_inside);
                 self.cluster.cuts.push(Cut { from: step.at, until: step.at + length, a, b, one_way });
                 self.last_disorder = self.last_disorder.max(step.at + length);
+                self.expect_reports_of_last_cut();
                 self.after(length, |world| world.cluster.cuts.retain(|cut| cut.until > world.cluster.now));
             }
             Action::Pause(length) => {

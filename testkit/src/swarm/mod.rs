@@ -15,6 +15,7 @@
 //! | `restarts` | snapshots, and stops of all nodes |
 //! | `vouchers`, `slots` | the clients of an exact scope, and those of an in-flight limit |
 //! | `sums` | the clients of a calendar minute, whose keys are summed |
+//! | `problems` | what nodes report during a partition, and after the recovery |
 //! | `ledger` | the central counts, and the exceptions |
 //! | `spread` | which process has received which update |
 //! | `shrink` | the search for a short script that still fails |
@@ -22,6 +23,7 @@
 mod clients;
 mod faults;
 mod ledger;
+mod problems;
 mod restarts;
 mod script;
 mod setup;

@@ -136,6 +136,7 @@ impl<'a> World<'a> {
             let report = world.check_counts();
             world.check_bans();
             world.check_slots();
+            world.check_problems();
             world.failure.map_or(Ok(report), Err)
         }));
         played.unwrap_or_else(|_| Err(Failure { key: None, text: "a node panicked".to_owned() }))

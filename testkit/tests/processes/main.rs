@@ -16,5 +16,6 @@ mod loopback;
 mod namespaces;
 mod node;
 mod node_process;
+mod quiet;
 mod snapshots;
 mod vouchers;

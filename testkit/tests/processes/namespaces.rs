@@ -29,3 +29,4 @@ mod networks;
 mod pods;
 mod restarts;
 mod switch;
+mod vanishing;

@@ -88,12 +88,12 @@ async fn crashed_node_is_removed_and_can_restart_on_its_port() {
     let mut nodes = cluster(3).await;
     let crashed = nodes.pop().unwrap();
     let port = addr(&crashed);
-    drop(crashed);
+    crashed.simulate_crash();
     sees(&nodes, 2).await;
 
     let seed = addr(&nodes[0]).to_string();
     let restarted = builder("back").bind(port).discover(StaticDiscoverer::new([seed]));
-    // Wait for the port, because the task of the dropped limiter needs a moment to close it.
+    // Wait for the port, because the task of the crashed limiter needs a moment to close it.
     let restarted = start_when_free(restarted, port).await;
     nodes.push(restarted);
     sees(&nodes, 3).await;

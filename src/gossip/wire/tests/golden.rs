@@ -128,6 +128,7 @@ fn summaries_notes_and_scopes_match_their_golden_bytes() {
         digest_check: 1,
         scopes_check: 2,
         omits_ended: false,
+        lacks_counts: false,
         is_loading: true,
         ban_checks: Default::default(),
         wall_millis: None,

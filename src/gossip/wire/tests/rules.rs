@@ -43,6 +43,7 @@ fn bans_and_quotas_keep_their_bytes() {
         digest_check: 1,
         scopes_check: 2,
         omits_ended: false,
+        lacks_counts: false,
         is_loading: false,
         ban_checks,
         wall_millis: None,

@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods, reason = "this program measures real time")]
 
 mod load;
+mod peers_file;
 mod slots;
 mod users;
 
@@ -48,6 +49,8 @@ slots work KEYS LIMIT SECS  run operations of 20 ms under an in-flight limit, wi
 members                     list the members of the cluster
 stats                       show counters and sizes
 ready                       wait until this node has received the state of the cluster
+counts                      wait until this node no longer awaits the counts of the cluster, and show their status
+problems                    list the kinds of the current problems
 help                        show this text
 close                       leave the cluster, but keep running
 quit                        leave the cluster and exit";
@@ -67,6 +70,9 @@ struct Args {
     /// Address of a peer; may be repeated
     #[arg(long = "peer", value_name = "HOST:PORT")]
     peers: Vec<String>,
+    /// File that lists the addresses of the peers, one per line
+    #[arg(long, value_name = "FILE")]
+    peers_file: Option<PathBuf>,
     /// DNS name that resolves to the peers' addresses, and the port they listen on
     #[arg(long, value_name = "NAME:PORT", value_parser = dns_name)]
     dns: Option<(String, u16)>,
@@ -237,6 +243,9 @@ async fn start(args: Args) -> Result<Limiter, Box<dyn Error>> {
     if !args.peers.is_empty() {
         builder = builder.discover(StaticDiscoverer::new(args.peers));
     }
+    if let Some(path) = args.peers_file {
+        builder = builder.discover(peers_file::PeersFile(path));
+    }
     if let Some((name, port)) = args.dns {
         builder = builder.discover(DnsDiscoverer::new(name, port));
     }
@@ -292,6 +301,8 @@ enum Command {
     Members,
     Stats,
     Ready,
+    Counts,
+    Problems,
     Help,
     Close,
     Quit,
@@ -343,9 +354,13 @@ impl Command {
             ["members"] => Ok(Self::Members),
             ["stats"] => Ok(Self::Stats),
             ["ready"] => Ok(Self::Ready),
+            ["counts"] => Ok(Self::Counts),
+            ["problems"] => Ok(Self::Problems),
             ["help"] => Ok(Self::Help),
             ["quit"] => Ok(Self::Quit),
-            [word @ ("members" | "stats" | "ready" | "help" | "close" | "quit"), ..] => Err(format!("usage: {word}")),
+            [word @ ("members" | "stats" | "ready" | "counts" | "problems" | "help" | "close" | "quit"), ..] => {
+                Err(format!("usage: {word}"))
+            }
             [word, ..] => Err(format!("unknown command {word:?}, try help")),
         }
     }
@@ -368,6 +383,10 @@ impl Command {
                 limiter.ready().await;
                 emit("ready")?;
             }
+            Self::Counts => emit(&format!("counts {:?}", limiter.wait_for_counts().await))?,
+            Self::Problems => emit(
+                &limiter.health().problems.iter().fold("problems".to_owned(), |text, it| text + " " + it.kind.as_str()),
+            )?,
             Self::Help => emit(HELP)?,
             Self::Quit | Self::Nothing => {}
         }

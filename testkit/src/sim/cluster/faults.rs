@@ -26,6 +26,11 @@ impl Cluster {
         }
     }
 
+    /// Ends node `index` like a program that drops its limiter and exits.
+    pub fn drop_limiter(&mut self, index: usize) {
+        self.with_engine(index, |engine, now| engine.leave_at_once(now));
+    }
+
     /// Queues the event if it is for a stopped process. Otherwise, returns the event.
     pub(super) fn hold(&mut self, event: SimEvent) -> Option<SimEvent> {
         let node = match &event {

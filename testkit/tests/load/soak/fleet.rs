@@ -101,6 +101,8 @@ impl Fleet {
         let addr = stopped.local_addr().expect("a node on the network");
         if rng.random() {
             self.runtime.block_on(stopped.close());
+        } else {
+            stopped.simulate_crash();
         }
         drop(stopped);
         if rng.random() {

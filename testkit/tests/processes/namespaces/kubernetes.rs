@@ -23,7 +23,7 @@ const NEW: &str = "0d2e9d3f1b7a4c58961e0f3a5c7b2d4e8f6a1c3e5d7b9a0c2e4f6a8b0d1c3
 fn two_pods(network: &mut Network, volumes: [&Volume; 2]) -> [Pod; 2] {
     // The first pod must become ready even though DNS lists no other pods yet.
     let first = network.pod(1, volumes[0]);
-    eventually("a pod without peers is ready", || first.probe("/ready").0 == 200);
+    eventually("a pod without peers is ready", || first.probe("/ready/counts").0 == 200);
     let second = network.pod(2, volumes[1]);
     let pods = [first, second];
     pods.iter().for_each(|pod| eventually("the pod is ready", || pod.probe("/ready") == (200, "ready\n".into())));

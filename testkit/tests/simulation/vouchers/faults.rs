@@ -50,6 +50,21 @@ fn replacing_all_nodes_at_once_is_seamless() {
 }
 
 #[test]
+fn no_voucher_passes_twice_if_nodes_are_dropped_in_a_rush() {
+    let run = |seed, link| {
+        let mut shop = Shop::open(seed, 6, link, 1, |_| {});
+        for node in 0..5 {
+            shop.sell(secs(2));
+            shop.rush();
+            shop.cluster.drop_limiter(node);
+            shop.rush();
+        }
+        shop.close()
+    };
+    play("no_voucher_passes_twice_if_nodes_are_dropped_in_a_rush", run, |figures| figures.repeated.is_empty());
+}
+
+#[test]
 fn no_voucher_passes_twice_if_nodes_close_in_a_rush() {
     let run = |seed, link| {
         let mut shop = Shop::open(seed, 6, link, 1, |_| {});

@@ -1,0 +1,88 @@
+//! The problems in a node's contact with its cluster.
+
+use crate::{
+    bucket::Timestamp,
+    gossip::{CountsStatus, Problem, ProblemKind, counts::Doubt},
+};
+
+use super::{Engine, Phase};
+
+impl Engine {
+    /// Returns what keeps this node from exchanging its counts with all other nodes.
+    pub fn problems(&self, now: Timestamp) -> Vec<Problem> {
+        let (roster, stats) = (&self.core.roster, self.stats());
+        let missing = roster.missing(now);
+        let silent = Problem::new(
+            ProblemKind::SilentAddresses,
+            "discovery lists addresses at which no member answers",
+            "start or unlist these nodes; if they run, open the port for UDP, and compare `advertise`, the cluster \
+             name and the secret",
+        )
+        .at(roster.silent(now).into_iter().filter(|addr| !missing.contains(addr)));
+        let missing = Problem::new(
+            ProblemKind::MembersMissing,
+            "members have vanished without leaving, and may be limiting on their own",
+            "if they run, repair the network, and check their `advertise` address; otherwise restart or unlist them",
+        )
+        .at(missing);
+        let sync = stats.sync_failing.then(|| {
+            Problem::new(
+                ProblemKind::SyncFailing,
+                "peers are alive, but every sync over TCP fails, so counts may be missing",
+                "check that each node has its `advertise` address, and open the port for TCP too",
+            )
+        });
+        let overload = stats.overload.map(|cause| {
+            let description = format!("gossip is overloaded ({}), so keys may exceed their quota", cause.as_str());
+            Problem::new(ProblemKind::Overloaded, description, cause.remedy())
+        });
+        [self.lack_of_counts(now), missing, silent, sync, overload].into_iter().flatten().collect()
+    }
+
+    fn lack_of_counts(&self, now: Timestamp) -> Option<Problem> {
+        if self.counts_status() != CountsStatus::Awaited {
+            return None;
+        }
+        if self.core.phase.is_joining() {
+            return Some(Problem::new(
+                ProblemKind::NoCounts,
+                "the node is joining the cluster",
+                "wait until it is ready",
+            ));
+        }
+        // The first nodes of a cluster need a moment to rule out others.
+        let is_overdue = now.saturating_since(self.created) >= Phase::ANNOUNCE_TIMEOUT;
+        let (reason, remedy) = match self.core.doubt(now).filter(|doubt| doubt.is_certain() || is_overdue)? {
+            Doubt::Transfer(addr) => (
+                format!("the member {addr} has not sent them"),
+                "open the port for TCP, and check the health of that member; or give up the counts with waive_counts",
+            ),
+            Doubt::OtherSecret => (
+                "other nodes run with another secret or cluster name".to_owned(),
+                "give this node their secrets and cluster name; or give up the counts with waive_counts",
+            ),
+            Doubt::Unanswered(addr) => (
+                format!("{addr} may be running, but does not answer"),
+                "compare the secrets and cluster names, and open the port for UDP; or give up the counts with \
+                 waive_counts, as the node does after counts_timeout",
+            ),
+            Doubt::Discovery => (
+                "discovery fails".to_owned(),
+                "repair discovery; or give up the counts with waive_counts, as the node does after counts_timeout",
+            ),
+        };
+        let description = format!("the node lacks the counts of the cluster, because {reason}");
+        Some(Problem::new(ProblemKind::NoCounts, description, remedy))
+    }
+
+    /// Returns whether other nodes may be running, but this one has no peer that stays.
+    pub(super) fn is_cut_off(&self, now: Timestamp) -> bool {
+        let roster = &self.core.roster;
+        let expects_others = if self.core.phase.is_joining() {
+            self.core.doubt(now).is_some()
+        } else {
+            self.problems(now).iter().any(|problem| problem.kind != ProblemKind::Overloaded)
+        };
+        expects_others && roster.peers.values().all(|peer| peer.is_leaving)
+    }
+}

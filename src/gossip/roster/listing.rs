@@ -1,0 +1,106 @@
+//! The comparison of the members with the addresses that discovery lists: which nodes should be in contact, and are not.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use crate::{bucket::Timestamp, crdt::RunId, gossip::partition::Partition};
+
+use super::Roster;
+
+#[derive(Debug, Default)]
+pub(in super::super) struct Listing {
+    /// The other addresses in the last answer that had any, each with the time from which its silence is a problem.
+    /// That time is `None` if the address leads back to this node.
+    listed: BTreeMap<SocketAddr, Option<Timestamp>>,
+    /// The addresses of peers and unreachable members that discovery would list if their node were running.
+    covered: BTreeSet<SocketAddr>,
+}
+
+impl Listing {
+    /// For how long discovery may list a node before its start, or after its end. DNS caches often add 30 seconds.
+    const GRACE: Duration = Duration::from_secs(60);
+
+    pub(in super::super) fn contains(&self, addr: SocketAddr) -> bool {
+        self.listed.contains_key(&addr)
+    }
+
+    pub(super) fn note_own(&mut self, addr: SocketAddr) {
+        self.listed.entry(addr).and_modify(|due| *due = None);
+    }
+
+    /// Lets a member that vanished before this node's start count only while discovery lists it.
+    pub(super) fn note_inherited(&mut self, addr: SocketAddr) {
+        self.covered.insert(addr);
+    }
+
+    /// Makes the silence of the listed addresses a problem from now on.
+    pub(in super::super) fn end_grace(&mut self, now: Timestamp) {
+        self.listed.values_mut().flatten().for_each(|due| *due = now);
+    }
+}
+
+impl Roster {
+    /// Records the addresses of the other nodes that discovery lists.
+    pub(in super::super) fn note_listed(&mut self, addrs: &[SocketAddr], now: Timestamp) {
+        let Listing { listed, covered } = &mut self.listing;
+        let members = self.peers.values().map(|peer| peer.addr).chain(self.unreachable.missing().map(|(addr, _)| addr));
+        *covered = members.filter(|addr| covered.contains(addr) || listed.contains_key(addr)).collect();
+        let due = Some(now.saturating_add(Listing::GRACE));
+        *listed = addrs.iter().map(|addr| (*addr, listed.get(addr).copied().unwrap_or(due))).collect();
+    }
+
+    /// Gives discovery the time to drop a peer that is about to be removed.
+    pub(super) fn begin_grace(&mut self, addr: SocketAddr, now: Timestamp) {
+        // The peer may account for another listed address, unless that is a problem already.
+        let is_listed = self.listing.contains(addr);
+        let may_be_alias = |other: &SocketAddr| !is_listed || other.is_ipv4() != addr.is_ipv4();
+        let has_alias = self.listing.listed.keys().any(may_be_alias) && self.silent(now).is_empty();
+        let own =
+            self.listing.listed.iter_mut().filter(|(other, _)| **other == addr || (has_alias && may_be_alias(other)));
+        own.filter_map(|(_, due)| due.as_mut()).for_each(|due| *due = now.saturating_add(Listing::GRACE));
+    }
+
+    /// Returns the members that have vanished without leaving, and may still be running.
+    pub(in super::super) fn missing(&self, now: Timestamp) -> BTreeSet<SocketAddr> {
+        let may_run = |(addr, since): &(SocketAddr, Timestamp)| {
+            self.listing.contains(*addr)
+                || (!self.listing.covered.contains(addr) && now.saturating_since(*since) < Partition::MISSING_TTL)
+        };
+        self.unreachable.missing().filter(may_run).map(|(addr, _)| addr).collect()
+    }
+
+    /// Returns the listed addresses whose silence is a problem. In doubt, an address counts as that of a peer.
+    pub(in super::super) fn silent(&self, now: Timestamp) -> Vec<SocketAddr> {
+        self.without_member(|_, due| due <= now, |_| true)
+    }
+
+    /// Returns those of the chosen addresses that may belong to a node with counts. In doubt, an address counts.
+    pub(in super::super) fn unanswered(&self, is_chosen: impl Fn(SocketAddr) -> bool) -> Vec<SocketAddr> {
+        self.without_member(|addr, _| is_chosen(addr), |run| self.answered.contains(run))
+    }
+
+    /// Returns the chosen addresses of the list, unless peers account for them. `is_seed` tells whether a peer that is
+    /// not listed may have been reached at a listed address.
+    fn without_member(
+        &self,
+        is_chosen: impl Fn(SocketAddr, Timestamp) -> bool,
+        is_seed: impl Fn(&RunId) -> bool,
+    ) -> Vec<SocketAddr> {
+        let advertised: BTreeSet<_> = self.peers.values().map(|peer| peer.addr).collect();
+        let others = self.listing.listed.iter().filter(|(addr, _)| !advertised.contains(addr));
+        let chosen = others.filter(|(addr, due)| due.is_some_and(|due| is_chosen(**addr, due)));
+        let (v4, v6): (Vec<_>, Vec<_>) = chosen.map(|(addr, _)| *addr).partition(SocketAddr::is_ipv4);
+        // An answer does not show at which address a peer was reached. So a peer accounts for one address of the other
+        // IP family, and an unlisted seed for one of its own.
+        let aliases = |is_ipv4| {
+            let has_alias =
+                |run, addr: SocketAddr| addr.is_ipv4() != is_ipv4 || (!self.listing.contains(addr) && is_seed(run));
+            self.peers.iter().filter(|(run, peer)| has_alias(*run, peer.addr)).count()
+        };
+        let families = [(v4, aliases(true)), (v6, aliases(false))].into_iter();
+        families.filter(|(addrs, aliases)| addrs.len() > *aliases).flat_map(|(addrs, _)| addrs).collect()
+    }
+}

@@ -1,0 +1,130 @@
+//! The life cycle of a running limiter: readiness, the wait for the counts, and the ways to stop.
+
+use std::{
+    sync::{Arc, mpsc},
+    time::Duration,
+};
+
+use crate::{
+    gossip::CountsStatus,
+    node::{Node, block_on},
+};
+
+use super::{Limiter, Snapshots};
+
+/// Stops a node when the program drops its last handle.
+#[derive(Debug)]
+pub(super) struct StopGuard {
+    pub(super) node: Node,
+    pub(super) snapshots: Arc<Snapshots>,
+    /// Dropping it ends the thread that watches the node.
+    pub(super) _watch: mpsc::Sender<()>,
+}
+
+impl Drop for StopGuard {
+    fn drop(&mut self) {
+        self.snapshots.abandon();
+        self.node.stop();
+    }
+}
+
+impl Limiter {
+    /// Waits until this node has received the cluster's state from a peer, or discovery has found no peers. A local
+    /// limiter is ready immediately. With slow quotas, let a deploy [wait for the counts](Self::wait_for_counts) instead.
+    ///
+    /// Until the node is ready, it does not know what its peers have admitted, so every key starts with a full bucket.
+    /// If no discovered peer answers, the node becomes ready after about two seconds; if only other new nodes answer,
+    /// after half a second. It waits for as long as the state keeps arriving, but becomes ready if discovery or the
+    /// transfer makes no progress for ten seconds. If it may lack the state, it logs a warning, and fetches the state
+    /// as soon as it can.
+    pub async fn ready(&self) {
+        if let Some(node) = &self.shared.node {
+            node.ready().await;
+        }
+    }
+
+    /// Returns whether this node is ready; see [`ready`](Self::ready).
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.shared.node.as_ref().is_none_or(Node::is_ready)
+    }
+
+    /// Like [`ready`](Self::ready), but blocks the thread; for a node [on its own thread](super::Builder::start_on_thread).
+    pub fn ready_blocking(&self) {
+        self.block_on(self.ready());
+    }
+
+    /// Waits until this node is [ready](Self::ready), and can replace an older one without a loss of counts. If a deploy
+    /// waits for this, a fault stalls it, and the old nodes keep the counts. The node decides on requests meanwhile.
+    ///
+    /// | situation | the wait ends |
+    /// |---|---|
+    /// | a peer sends the counts; the cluster is new; the node has restored counts from a snapshot | with `ready`, or a moment later |
+    /// | an older member does not send the counts, as with a closed TCP port; other nodes have another secret | when that ends, or by [`waive_counts`](Self::waive_counts) |
+    /// | discovery fails; a listed address accepts connections, but does not answer | also after the [`counts_timeout`](super::Builder::counts_timeout) |
+    ///
+    /// The log and [`Health::problems`](super::Health::problems) have the reason. The result is
+    /// [`CountsStatus::Awaited`] only if the node has stopped.
+    pub async fn wait_for_counts(&self) -> CountsStatus {
+        if let Some(node) = &self.shared.node {
+            node.wait_for_counts().await;
+        }
+        self.counts_status()
+    }
+
+    /// Like [`wait_for_counts`](Self::wait_for_counts), but blocks the thread.
+    pub fn wait_for_counts_blocking(&self) -> CountsStatus {
+        self.shared.node.iter().for_each(|node| self.block_on(node.wait_for_counts()));
+        self.counts_status()
+    }
+
+    /// Returns whether this node has the counts of the cluster. Let a readiness probe fail while they are
+    /// [awaited](CountsStatus::Awaited). Those of a local limiter are always complete.
+    #[must_use]
+    pub fn counts_status(&self) -> CountsStatus {
+        self.shared.node.as_ref().map_or(CountsStatus::Complete, Node::counts_status)
+    }
+
+    /// Ends the [wait for the counts](Self::wait_for_counts) as soon as the node is ready. Nodes that then join through
+    /// this one do not wait either. The node still fetches the counts if it can.
+    pub fn waive_counts(&self) {
+        self.shared.node.iter().for_each(Node::waive_counts);
+    }
+
+    /// Publishes the last admissions, sends a leave message, and stops all tasks. Returns when the port is free, or
+    /// after three seconds. With a [snapshot file](Builder::snapshot_file), it then saves the last snapshot, and waits
+    /// for the disk. [`health`](Self::health) shows whether that has failed.
+    ///
+    /// The limiter can still be used afterwards; this node then limits on its own. Further calls do nothing.
+    pub async fn close(&self) {
+        if let Some(node) = &self.shared.node {
+            node.close().await;
+        }
+        self.shared.snapshots.close().await;
+    }
+
+    /// Like [`close`](Self::close), but blocks the thread; for a local limiter, or a node
+    /// [on its own thread](super::Builder::start_on_thread).
+    pub fn close_blocking(&self) {
+        self.shared.node.iter().for_each(Node::close_blocking);
+        self.block_on(self.shared.snapshots.close());
+    }
+
+    /// Stops as a crash would, for tests: peers get no last updates and no leave message, and no further snapshot is
+    /// saved. The port is free a moment later.
+    pub fn simulate_crash(&self) {
+        self.shared.snapshots.abandon();
+        self.shared.node.iter().for_each(Node::abort);
+    }
+
+    /// Ends the saves, because the start has failed.
+    #[cfg(feature = "config")]
+    pub(crate) fn keep_snapshot_file(&self) -> &Self {
+        self.shared.snapshots.abandon();
+        self
+    }
+
+    fn block_on(&self, work: impl Future<Output = ()>) {
+        block_on(work, Duration::MAX, &self.shared.clock);
+    }
+}

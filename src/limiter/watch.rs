@@ -1,0 +1,70 @@
+//! The thread that logs a node's problems and reports its metrics. It also runs while the node's runtime does not.
+
+use std::{
+    io, mem,
+    sync::{Arc, mpsc},
+    time::Duration,
+};
+
+use crate::{
+    gossip::{Problem, ProblemKind},
+    node::{Node, WaitQueues, every},
+};
+
+use super::{Limiter, Scope, Shared, life::StopGuard};
+
+/// Monitoring systems usually collect metrics at longer intervals.
+const PERIOD: Duration = Duration::from_secs(1);
+
+impl Limiter {
+    /// Gives this handle to a thread that watches its node, and returns the handle for the program.
+    ///
+    /// Only the latter keeps the node running. If the thread could hold the last such handle, `main` might return
+    /// before the last updates are sent.
+    pub(super) fn watched(self, node: Node) -> io::Result<Self> {
+        let ((watch, stop), of) = (mpsc::channel(), &self.shared);
+        let shared = Arc::new(Shared {
+            table: Arc::clone(&of.table),
+            clock: of.clock.clone(),
+            wait_queues: WaitQueues::default(),
+            in_flight: Arc::clone(&of.in_flight),
+            decision_times: Arc::clone(&of.decision_times),
+            #[cfg(feature = "config")]
+            modes: Arc::clone(&of.modes),
+            #[cfg(feature = "metrics")]
+            reported: Arc::clone(&of.reported),
+            snapshots: Arc::clone(&of.snapshots),
+            node: Some(node.clone()),
+            _stop: Some(StopGuard { node: node.clone(), snapshots: Arc::clone(&of.snapshots), _watch: watch }),
+        });
+        let handle = Self { default: Scope::from_spec(Arc::clone(&self.default.spec), &shared), shared };
+        let mut logged = Vec::new();
+        #[cfg(feature = "metrics")]
+        let mut is_recorder_failing = false;
+        every(PERIOD, stop, move || {
+            let _in_node = node.span.enter();
+            node.inspect();
+            #[cfg(feature = "metrics")]
+            self.record_metrics_despite_panics(&mut is_recorder_failing);
+            // A join and a close are no faults. In this order, neither can end or begin unnoticed in between.
+            let (is_ready, mut problems) = (node.is_ready(), node.problems());
+            problems.retain(|problem| is_ready || problem.kind != ProblemKind::NoCounts);
+            if !node.is_closed() {
+                log_changes(&mem::replace(&mut logged, problems), &logged);
+            }
+        })?;
+        Ok(handle)
+    }
+}
+
+/// Logs each problem when it begins or needs another remedy, and when it ends.
+fn log_changes(before: &[Problem], now: &[Problem]) {
+    for Problem { kind, description, remedy } in now {
+        if !before.iter().any(|known| known.kind == *kind && known.remedy == *remedy) {
+            tracing::warn!(problem = kind.as_str(), remedy, "{description}");
+        }
+    }
+    for ended in before.iter().filter(|known| now.iter().all(|problem| problem.kind != known.kind)) {
+        tracing::info!(problem = ended.kind.as_str(), "problem has ended");
+    }
+}

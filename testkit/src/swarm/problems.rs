@@ -1,0 +1,70 @@
+//! The problems that nodes report: a partition on both of its sides, and nothing after the recovery.
+
+use std::time::Duration;
+
+use peerlimit::{CountsStatus, ProblemKind};
+
+use super::{
+    secs,
+    world::{ProcessId, Stage, World},
+};
+use crate::sim::cluster::addr_of;
+
+impl World<'_> {
+    /// Checks at the end of the cut that has just begun whether both sides report it, if it outlasts detection.
+    pub fn expect_reports_of_last_cut(&mut self) {
+        let cut = self.cluster.cuts.last().expect("a cut has begun").clone();
+        let (length, running) = (cut.until - cut.from, self.running());
+        // A round of probes takes a second for each member, and one more round may pass. Suspicion takes three seconds.
+        let detection = secs(2 * running.len() as u64 + 4);
+        // The processes that have a peer on the other side, each with that peer and its own uptime.
+        // One that has joined during an earlier cut, and has never reached that side, needs a minute to report it.
+        let mut pairs = Vec::new();
+        for (own, other) in running.iter().flat_map(|own| running.iter().map(move |other| (*own, *other))) {
+            let [from, to] = [own, other].map(|id| &self.processes[id]);
+            if cut.a.contains(&from.address) != cut.a.contains(&to.address)
+                && self.cluster.engine(from.address).has_confirmed_peer(to.run)
+            {
+                pairs.push((own, other, from.uptime));
+            }
+        }
+        self.after(length, move |world| {
+            for (own, other, uptime) in pairs {
+                let are_serving = [own, other].iter().all(|id| world.processes[*id].stage == Stage::Ready);
+                if are_serving && world.processes[own].uptime - uptime >= detection {
+                    world.expect_report(own);
+                }
+            }
+        });
+    }
+
+    fn expect_report(&mut self, process: ProcessId) {
+        let node = self.processes[process].address;
+        let problems = self.cluster.engine(node).problems(self.cluster.local(node));
+        if problems.iter().all(|problem| problem.kind == ProblemKind::Overloaded) {
+            self.fail(None, format!("node {node} does not report the partition"));
+        }
+    }
+
+    /// Checks that no problem lasts once the cluster has recovered, and discovery lists only the running nodes.
+    pub fn check_problems(&mut self) {
+        /// For so long, a crashed member counts as missing if discovery has never listed it.
+        const UNLISTED_FOR: Duration = secs(300);
+        let nodes = self.cluster.running_nodes();
+        self.cluster.seeds.clone_from(&nodes);
+        for &node in &nodes {
+            self.cluster.discover(node);
+            let (engine, now) = (self.cluster.engine(node), self.cluster.local(node));
+            let mut problems = engine.problems(now);
+            problems.retain(|problem| {
+                let names_running = nodes.iter().any(|node| problem.description.contains(&addr_of(*node).to_string()));
+                problem.kind != ProblemKind::MembersMissing || names_running
+            });
+            problems.extend(engine.problems(now.saturating_add(UNLISTED_FOR)));
+            let counts = engine.counts_status();
+            if !problems.is_empty() || counts != CountsStatus::Complete {
+                self.fail(None, format!("after the recovery, node {node} has the counts {counts:?}, and {problems:?}"));
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The shortest ways to start and stop a node.
+
+use std::{
+    net::SocketAddr,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+use peerlimit::{Builder, CountsStatus, DiscoverError, Discoverer, Limiter, ProblemKind, Quota};
+use peerlimit_testkit::{log::Log, ports::free_port, wait::eventually};
+use tokio::runtime::{self, Runtime};
+
+fn builder() -> Builder {
+    // Only a leave message removes a member during a test.
+    let builder = Limiter::builder(Quota::per_day(100)).suspicion_timeout(Duration::from_secs(600));
+    builder.bind(([127, 0, 0, 1], free_port()).into())
+}
+
+fn joining(seed: &Limiter) -> Builder {
+    builder().discover(Vec::from_iter(seed.local_addr()))
+}
+
+fn one_thread() -> Runtime {
+    runtime::Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+fn kinds(limiter: &Limiter) -> Vec<ProblemKind> {
+    limiter.health().problems.iter().map(|problem| problem.kind).collect()
+}
+
+#[test]
+fn nodes_on_threads_share_a_limit_without_a_runtime() {
+    let first = builder().start_on_thread().unwrap();
+    first.ready_blocking();
+    assert_eq!((first.check_n("ann", 30).remaining, kinds(&first)), (70, vec![]));
+    assert!(builder().bind(first.local_addr().unwrap()).start_on_thread().is_err());
+    let second = joining(&first).start_on_thread().unwrap();
+    assert_eq!(second.wait_for_counts_blocking(), CountsStatus::Complete);
+    assert_eq!(second.check_n("ann", 2).remaining, 68);
+    second.close_blocking();
+    eventually("the first node has the admission", || first.peek("ann").remaining == 68);
+    assert_eq!(kinds(&second), [ProblemKind::NotRunning]);
+}
+
+#[test]
+fn node_reports_a_runtime_that_has_ended_or_is_idle() {
+    for (is_kept, cause) in [(false, "its runtime has ended"), (true, "does not poll")] {
+        let (log, runtime) = (Log::default(), one_thread());
+        let _capture = log.capture_thread();
+        let limiter = runtime.block_on(builder().start()).unwrap();
+        let runtime = is_kept.then_some(runtime);
+        let is_warning = |line: &str| ["WARN", cause, "start_on_thread"].iter().all(|words| line.contains(words));
+        eventually(cause, || log.text().lines().any(is_warning));
+        assert_eq!(kinds(&limiter), [ProblemKind::NotRunning]);
+        if let Some(runtime) = runtime {
+            runtime.block_on(limiter.ready());
+            assert_eq!(kinds(&limiter), []);
+        }
+    }
+}
+
+#[test]
+fn short_program_reports_admissions_that_it_has_not_shared() {
+    let (seed, log) = (builder().start_on_thread().unwrap(), Log::default());
+    let _capture = log.capture_thread();
+    for is_kept in [false, true] {
+        let runtime = one_thread();
+        let limiter = runtime.block_on(joining(&seed).start()).unwrap();
+        let _runtime = is_kept.then_some(runtime);
+        assert!(limiter.allow("ann"));
+        drop(limiter);
+        assert!(log.take().contains("start_on_thread"), "runtime kept: {is_kept}");
+    }
+}
+
+#[test]
+fn jobs_that_return_without_close_are_counted() {
+    let cluster = builder().start_on_thread().unwrap();
+    for job in 1..=5 {
+        let runtime = one_thread();
+        let limiter = runtime.block_on(joining(&cluster).start()).unwrap();
+        runtime.block_on(limiter.wait_for_counts());
+        // The runtime never runs again, as after the end of `main`.
+        assert!(limiter.check_n("ann", 2).allowed);
+        if job % 2 == 0 {
+            drop(runtime);
+        } else {
+            drop(limiter);
+        }
+        eventually("the job is counted", || cluster.peek("ann").remaining == 100 - 2 * job);
+        eventually("the job has left", || cluster.members().len() == 1);
+    }
+    assert!(!kinds(&cluster).contains(&ProblemKind::MembersMissing));
+}
+
+#[test]
+fn node_warns_of_a_vanished_member_and_of_a_close_without_it() {
+    let (first, log) = (builder().start_on_thread().unwrap(), Log::default());
+    let _capture = log.capture_thread();
+    let second = joining(&first).probe_interval(Duration::from_millis(300)).suspicion_timeout(Duration::from_secs(1));
+    let second = second.start_on_thread().unwrap();
+    second.wait_for_counts_blocking();
+    first.simulate_crash();
+    eventually("the warning", || log.text().contains("problem=\"members_missing\""));
+    assert!(second.allow("ann") && second.health().to_string().contains("members have vanished"));
+    second.close_blocking();
+    assert!(log.text().contains("its latest admissions may be lost"), "{}", log.text());
+}
+
+struct EmptyAtFirst(AtomicBool, SocketAddr);
+
+impl Discoverer for EmptyAtFirst {
+    async fn discover(&self) -> Result<Vec<SocketAddr>, DiscoverError> {
+        Ok(Vec::from_iter(self.0.swap(true, Relaxed).then_some(self.1)))
+    }
+}
+
+#[test]
+fn empty_answer_of_discovery_is_checked_before_the_interval() {
+    let first = builder().start_on_thread().unwrap();
+    assert!(first.check_n("ann", 30).allowed);
+    eventually("the admission is published", || first.stats().published == 30);
+    let discoverer = EmptyAtFirst(AtomicBool::new(false), first.local_addr().unwrap());
+    let second = builder().discover(discoverer).discover_interval(Duration::from_secs(3_600));
+    let second = second.start_on_thread().unwrap();
+    eventually("the wait has ended", || second.counts_status() == CountsStatus::Complete);
+    assert_eq!(second.peek("ann").remaining, 70);
+}

@@ -1,0 +1,144 @@
+//! The wait for the counts of the cluster.
+
+use CountsStatus::{Awaited, Complete, Waived};
+
+use super::{
+    networks::{Deployment as _, daily},
+    *,
+};
+
+/// The `counts_timeout`, in seconds.
+const BOUND: u64 = 20;
+
+pub(super) fn addrs(ids: impl IntoIterator<Item = u8>) -> Vec<SocketAddr> {
+    ids.into_iter().map(|id| SocketAddr::from(([10, 0, 0, id], 7_946))).collect()
+}
+
+/// Starts a node whose discovery has not answered yet.
+fn start(net: &mut Net, tune: impl FnOnce(&mut EngineConfig)) {
+    let mut node = daily(net.nodes.len() as u8 + 1, net.now, |config| {
+        config.counts_timeout = Duration::from_secs(BOUND);
+        tune(config);
+    });
+    node.engine.expect_discovery();
+    net.nodes.push(node);
+}
+
+/// Reports a result of discovery to a node, and then the state of all silent ports.
+fn discover(net: &mut Net, node: usize, found: &[SocketAddr], port: Port) {
+    net.nodes[node].engine.handle_found(net.now, found);
+    net.nodes[node].engine.handle_conclusive_discovery(net.now);
+    net.settle();
+    for (addr, _) in net.nodes[node].engine.ports_to_try() {
+        net.nodes[node].engine.handle_port(net.now, addr, port);
+    }
+}
+
+/// Returns a cluster of one node that has used 30 of 50 permits.
+fn old_cluster() -> Net {
+    let mut net = Net::seeded(1);
+    assert!(net.nodes[0].check(net.now, 1, 30).allowed);
+    net
+}
+
+fn after(net: &mut Net, seconds: u64) -> (CountsStatus, u64) {
+    net.wait(seconds);
+    let newest = net.nodes.last().unwrap();
+    (newest.engine.counts_status(), newest.remaining(net.now, 1))
+}
+
+#[track_caller]
+fn assert_reason(net: &Net, words: &str) {
+    let problem = &net.nodes.last().unwrap().engine.problems(net.now)[0];
+    assert!(problem.description.contains(words) && problem.remedy.contains("waive_counts"), "{problem}");
+}
+
+#[test]
+fn closed_tcp_port_holds_a_node_beyond_the_bound() {
+    let mut net = old_cluster();
+    net.wait(1);
+    net.refuses_streams = true;
+    start(&mut net, |_| {});
+    discover(&mut net, 1, &addrs(1..=2), Port::Unreachable);
+    assert_eq!((after(&mut net, 2 * BOUND), net.count_events("1 Ready")), ((Awaited, 50), 1));
+    assert_reason(&net, "10.0.0.1:7946 has not sent them");
+
+    net.wire = |_, _| Vec::new();
+    assert_eq!(after(&mut net, BOUND / 2), (Awaited, 50), "the bound runs from the last contact");
+    net.wire = |_, frame| vec![frame.clone()];
+    net.refuses_streams = false;
+    assert_eq!(after(&mut net, 5), (Complete, 20));
+}
+
+#[test]
+fn failing_discovery_holds_a_node_up_to_the_bound() {
+    let mut net = old_cluster();
+    start(&mut net, |_| {});
+    assert_eq!(after(&mut net, BOUND - 1), (Awaited, 50));
+    assert_reason(&net, "discovery fails");
+    assert_eq!(after(&mut net, 2), (Waived, 50));
+    discover(&mut net, 1, &addrs(1..=2), Port::Open);
+    assert_eq!(after(&mut net, 1), (Complete, 20));
+}
+
+#[test]
+fn new_secret_holds_all_new_nodes_until_one_is_released() {
+    let new_secret = |config: &mut EngineConfig| config.secrets = Secrets::new([[8; 32]]).ok();
+    let mut net = old_cluster();
+    start(&mut net, new_secret);
+    discover(&mut net, 1, &addrs(1..=2), Port::Open);
+    discover(&mut net, 1, &addrs(1..=2), Port::Unreachable);
+    assert_eq!(after(&mut net, 10), (Awaited, 50));
+    assert_reason(&net, "does not answer");
+    net.nodes[0].engine.handle_found(net.now, &addrs(1..=2));
+    assert_eq!(after(&mut net, 2 * BOUND), (Awaited, 50));
+    assert_reason(&net, "another secret");
+
+    // This node knows only the waiting one, which is ready and established.
+    start(&mut net, new_secret);
+    discover(&mut net, 2, &addrs([2]), Port::Open);
+    assert_eq!(after(&mut net, 2 * BOUND), (Awaited, 50));
+    net.nodes[1].engine.waive_counts(net.now);
+    assert_eq!(net.nodes[1].engine.counts_status(), Waived);
+    assert_eq!(after(&mut net, 3), (Complete, 50));
+}
+
+#[test]
+fn counts_under_another_digest_secret_end_no_wait() {
+    let mut net = old_cluster();
+    start(&mut net, |config| config.digest_key = Some(peerlimit::crdt::DigestKey::new([1, 2])));
+    discover(&mut net, 1, &addrs(1..=2), Port::Open);
+    assert_eq!(after(&mut net, 2 * BOUND), (Awaited, 50));
+    assert_reason(&net, "another secret");
+}
+
+#[test]
+fn new_cluster_has_its_counts_as_soon_as_it_is_ready() {
+    for (running, port) in [(3, Port::Open), (2, Port::Closed), (2, Port::Unreachable), (1, Port::Closed)] {
+        for expects_snapshots in [false, true] {
+            let mut net = Net::empty();
+            (0..running).for_each(|_| start(&mut net, |config| config.expects_snapshots = expects_snapshots));
+            (0..running).for_each(|node| discover(&mut net, node, &addrs(1..=3), port));
+            for _ in 0..50 {
+                net.run_until(net.now.saturating_add(Duration::from_millis(50)));
+                let complete = net.nodes.iter().filter(|node| node.engine.counts_status() == Complete);
+                assert_eq!(complete.count(), net.count_events(" Ready"), "{running} nodes, {port:?}");
+            }
+            assert_eq!(net.count_events(" Ready"), running);
+        }
+    }
+}
+
+#[test]
+fn second_addresses_of_members_are_not_silent() {
+    let mut net = Net::empty();
+    let second = [1, 2].map(|id| SocketAddr::from(([0xfd00, 0, 0, 0, 0, 0, 0, id], 7_946)));
+    net.aliases.extend(second.into_iter().zip(addrs(1..=2)));
+    (0..2).for_each(|_| start(&mut net, |_| {}));
+    (0..2).for_each(|node| discover(&mut net, node, &[addrs(1..=2), second.to_vec()].concat(), Port::Open));
+    assert_eq!(after(&mut net, 1).0, Complete);
+    net.wait(70);
+    assert_eq!(net.nodes[0].engine.problems(net.now), []);
+    net.close_last();
+    assert_eq!(net.nodes[0].engine.problems(net.now), []);
+}
