@@ -291,7 +291,8 @@ impl Replica {
                 cells.map(|cell| cell.count.permits).fold(0, u64::saturating_add)
             };
             let (level, _) = Missing::default().adjusted(lacked(key), lacked(key.of_refunds()));
-            if is_chosen(&meter.gcra) && level < table.missing(&meter, key.digest, now) {
+            if is_chosen(&meter.gcra) && level < table.missing(&meter, key.digest, now) && !self.may_have_sum(key, now)
+            {
                 RarePath::UnsentLevelCleared.mark();
                 self.charge(&meter, key, Charge::replacing(level, now), now, stats);
             }

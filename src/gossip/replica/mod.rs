@@ -62,6 +62,8 @@ pub(super) struct Replica {
     unmatched: Unmatched,
     reordered: Reordered,
     raised: Raised,
+    /// See [`Replica::may_have_sum`].
+    has_sums_until: Timestamp,
     late_scopes: LateScopes,
     max_real_levels: usize,
     /// Whether the table had no room for more real levels at the last tick.
@@ -96,6 +98,7 @@ impl Replica {
             key_ttl: config.key_ttl,
             unmatched: Unmatched::new(limits.max_cells / 8, config.pace.sync_interval),
             raised: Raised::new(limits.max_cells),
+            has_sums_until: Timestamp::ZERO,
             reordered: Reordered::new(config.pace.push_gap),
             late_scopes: LateScopes::new(limits),
             max_real_levels: limits.max_cells / 4,

@@ -135,8 +135,8 @@ impl Replica {
             self.apply_outcome(key, &meter, outcome, [admitted, refunded], &context, stats);
             // The level of a summed key is only a lower bound, although no update is lost.
             let is_summed = || {
-                (fidelity == Fidelity::Partial && context.relation != Relation::Diverged)
-                    && self.table.use_of(spec.index(), key.digest, now).is_some_and(|usage| usage.is_short_lived)
+                let is_theirs_summed = fidelity == Fidelity::Partial && self.is_short_lived(key, now);
+                context.relation != Relation::Diverged && (is_theirs_summed || self.may_have_sum(key, now))
             };
             if is_partial && !is_summed() {
                 tracing::trace!(run = %self.log.own(), ?key, "the counts cannot be added up");
@@ -252,7 +252,12 @@ impl Replica {
             is_slow,
             level: sent.admissions.and_then(|record| record.missing),
             fidelity: sent.fidelity,
-            standing: context.standing,
+            standing: match context.standing {
+                Standing::Ahead | Standing::AheadWithAllCounts if self.may_have_sum(key, context.now) => {
+                    Standing::Equal
+                }
+                standing => standing,
+            },
             may_overlap: context.may_overlap,
             is_ahead: context.relation.is_ahead(),
             is_behind: context.relation.is_behind(),

@@ -62,6 +62,19 @@ impl Raised {
 }
 
 impl Replica {
+    /// No sum lasts longer: it is the longest window, and twice the longest refill time.
+    pub(in crate::gossip) const SUM_LIFETIME: Duration = Duration::from_secs(60);
+
+    /// Returns whether a key's bucket may have summed permits. No log has them, so even a peer that is ahead lacks them.
+    pub(super) fn may_have_sum(&self, key: ScopedDigest, now: Timestamp) -> bool {
+        now < self.has_sums_until && self.is_short_lived(key, now)
+    }
+
+    pub(super) fn is_short_lived(&self, key: ScopedDigest, now: Timestamp) -> bool {
+        let usage = self.table.scopes().find(key.scope).and_then(|of| self.table.use_of(of.index(), key.digest, now));
+        usage.is_some_and(|usage| usage.is_short_lived)
+    }
+
     fn permits_in(&self, key: ScopedDigest, now: Timestamp) -> u64 {
         let Some(spec) = self.table.scopes().find(key.scope) else { return 0 };
         self.table.missing(&self.table.meter_of_bucket(&spec, key.digest).0, key.digest, now).permits()
@@ -72,6 +85,7 @@ impl Replica {
         let (SumEntry { key, quota, kind, amount, .. }, as_of) = (*entry, at.saturating_sub(entry.age));
         let update =
             Update { key, new: NewPermits::default(), unsure: 0, missing: None, as_of, is_backdated: at < now };
+        self.has_sums_until = now.saturating_add(Self::SUM_LIFETIME);
         match kind {
             SumKind::Level => {
                 let (level, before) = (Missing::from_raw(amount), self.permits_in(key, now));
@@ -91,7 +105,8 @@ impl Replica {
     }
 
     /// Records that this node has reported permits instead of publishing them.
-    pub(in crate::gossip) fn note_report(&mut self) {
+    pub(in crate::gossip) fn note_report(&mut self, now: Timestamp) {
+        self.has_sums_until = now.saturating_add(Self::SUM_LIFETIME);
         self.lineage.snapshot_state.note_change();
     }
 

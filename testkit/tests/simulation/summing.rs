@@ -398,3 +398,24 @@ fn summing_follows_the_pressure_without_flapping() {
     assert_eq!((&calm[..29], &calm[35..]), (&[true; 29][..], &[false; 5][..]));
     assert_eq!(cluster.overload, None);
 }
+
+#[test]
+fn summer_keeps_its_sums_when_it_loads_all_levels() {
+    play_seeds("summer_keeps_its_sums_when_it_loads", 25, |seed, _| {
+        let mut cluster =
+            start(seed, MINUTE, |config| (config.summing, config.limits.max_cells) = (Summing::Always, 64));
+        cluster.add_scope("daily", Quota::per_day(100));
+        let (summer, others) = roles(&cluster, "ann");
+        spend(&mut cluster, &others[..4], "ann", 20);
+        assert!(cluster.spend(others[0], "daily", "bob", 10));
+        cluster.run_for(millis(2_000));
+        // The summer misses a refund, and more updates than the logs hold.
+        let (from, until) = (cluster.now, cluster.now + millis(700));
+        cluster.cuts.push(Cut { from, until, a: vec![summer], b: others.clone(), one_way: false });
+        cluster.refund_in(others[0], "daily", "bob", 4);
+        (0..200).for_each(|key| assert!(cluster.spend(others[0], "daily", &key.to_string(), 1)));
+        cluster.run_for(millis(10_000));
+        assert_eq!(cluster.remaining_in(summer, "daily", "bob"), 94);
+        assert_eq!(count(&cluster, summer, "ann"), 80);
+    });
+}

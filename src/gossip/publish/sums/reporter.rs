@@ -38,7 +38,7 @@ impl Publisher<'_> {
         let Some((summer, key, usage)) = self.summer_if_quiet(scope, digest, refunded, now) else { return false };
         self.note_updates(1, now);
         self.core.stats.published += permits - refunded;
-        self.core.replica.note_report();
+        self.core.replica.note_report(now);
         let kind = if is_refund { SumKind::Refunded } else { SumKind::Admitted };
         let entry = SumEntry { key, quota, kind, amount: permits, age };
         if summer == self.core.config.run {

@@ -10,6 +10,7 @@ use crate::{
     crdt::{RunId, ScopedDigest},
     gossip::{
         RarePath,
+        replica::Replica,
         wire::{DeltaFrame, ReceivedReports, SumEntry, SumKind, SumMessage},
     },
     table::BucketUse,
@@ -53,8 +54,6 @@ struct Moving {
 }
 
 impl Summer {
-    /// No sum lasts longer: it is the longest window, and twice the longest refill time.
-    const SUM_LIFETIME: Duration = Duration::from_secs(60);
     /// For how long the probes of a declined reporter get no answer. Each answer hides its next reports for a moment.
     const DECLINED_FOR: Duration = Duration::from_secs(10);
     /// The most keys that wait for their level to be sent. The next report about a further loud key adds it.
@@ -145,7 +144,7 @@ impl Publisher<'_> {
     /// Decides whether all members need a key's level, now that its bucket includes an entry.
     pub(super) fn note_sum(&mut self, entry: &SumEntry, usage: BucketUse, now: Timestamp) {
         let summer = &mut self.state.sums.summer;
-        summer.has_sums_until = now.saturating_add(Summer::SUM_LIFETIME);
+        summer.has_sums_until = now.saturating_add(Replica::SUM_LIFETIME);
         // The report of a loud key shows that its sender lacks the level.
         let stage = Stage::of(usage, 0.0);
         if entry.kind == SumKind::Admitted && (stage == Stage::Loud || stage > Stage::of(usage, entry.amount as f64)) {
