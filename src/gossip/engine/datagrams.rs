@@ -39,13 +39,16 @@ impl Engine {
                 self.handle_deltas(now, frame.sender, DeltaFrame::decode_as(frame.tag, frame.body)?);
             }
             Tag::Sums => self.publisher().handle_sums(now, frame)?,
-            Tag::Leave => match self.core.roster.peers.get_mut(&frame.sender) {
-                Some(peer) => {
+            Tag::Leave => {
+                if let Some(peer) = self.core.roster.peers.get_mut(&frame.sender) {
                     peer.is_leaving = true;
                     self.follow_peers(now);
+                } else if self.core.roster.note_late_leave(frame.sender) {
+                    self.peers_changed(now);
+                } else {
+                    self.core.stats.drops.not_a_member += 1;
                 }
-                None => self.core.stats.drops.not_a_member += 1,
-            },
+            }
             Tag::Sync | Tag::Sealed => self.core.stats.drops.unknown_tag += 1,
             _ if !self.core.roster.confirm(frame.sender) => self.core.stats.drops.not_a_member += 1,
             Tag::Bans => self.core.merge_bans(&decode_bans(frame.body)?, self.core.pauses.arrival(now), now),

@@ -58,9 +58,7 @@ impl Exchanges<'_> {
     /// complete.
     pub(super) fn own_exchange_ended(&mut self, exchange: &Exchange, now: Timestamp) -> Option<Outcome> {
         let (Phase::Searching { since } | Phase::Joining { since, .. }) = self.core.phase else {
-            if let Phase::Leaving { until, .. } = &mut self.core.phase {
-                *until = now;
-            }
+            self.continue_leaving(exchange, now);
             return None;
         };
         // A node of the release 6bbf910 does not report whether it is still joining.

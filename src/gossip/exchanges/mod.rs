@@ -3,6 +3,7 @@
 
 mod fetch;
 mod join;
+mod leave;
 mod snapshots;
 mod streams;
 mod sync_failures;
@@ -83,6 +84,8 @@ pub(super) struct ExchangeState {
     fetch: Option<Fetch>,
     /// Whether this node has fetched all counts of a peer during its join.
     has_fetched: bool,
+    /// The peers to which this node has offered its last updates while leaving.
+    heirs: BTreeSet<RunId>,
 }
 
 /// The state of anti-entropy, and what it borrows.
@@ -105,6 +108,7 @@ impl ExchangeState {
             next_warning: now,
             fetch: None,
             has_fetched: false,
+            heirs: BTreeSet::new(),
         }
     }
 
@@ -188,7 +192,8 @@ impl Exchanges<'_> {
         let rank = |(run, peer): (&RunId, &Peer)| {
             let may_have_snapshots = is_joining && self.may_have_snapshots(peer);
             let is_named = fetch.is_some_and(|fetch| fetch.from == Some(*run));
-            (is_joining && peer.is_established, may_have_snapshots, is_joining && peer.is_confirmed, is_named)
+            let is_preferred = is_named || self.may_inherit(*run, peer);
+            (is_joining && peer.is_established, may_have_snapshots, is_joining && peer.is_confirmed, is_preferred)
         };
         let peers = &self.core.roster.peers;
         let Some(best) = peers.iter().map(rank).max() else { return };
@@ -200,6 +205,7 @@ impl Exchanges<'_> {
             None => Some(Purpose::Compare),
         };
         let Some(purpose) = purpose else { return self.state.due = now.saturating_add(Self::RETRY_DELAY) };
+        self.state.heirs.extend(matches!(self.core.phase, Phase::Leaving { .. }).then_some(run));
         (self.state.failures.target, self.state.fetch) = (Some(run), None);
         let id = self.state.add(purpose, now);
         self.state.commands.push_back(StreamCommand::Open(id, addr));
@@ -330,6 +336,7 @@ impl Exchanges<'_> {
         let mut versions =
             exchange.versions(&self.core.replica, |run| self.core.roster.peers.contains_key(&run), is_loading, now);
         if let SyncMessage::Versions(_, Some(summary)) = &mut versions {
+            summary.is_leaving = matches!(self.core.phase, Phase::Leaving { .. });
             summary.lacks_counts = self.core.lacks_counts();
         }
         self.send_sync(id, &versions);

@@ -31,6 +31,7 @@ impl Replica {
             coverage: Some(self.coverage(now)),
             omits_ended: false,
             lacks_counts: false,
+            is_leaving: false,
         }
     }
 

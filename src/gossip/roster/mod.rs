@@ -173,6 +173,15 @@ impl Roster {
         true
     }
 
+    /// Handles a leave message that SWIM's notice of the departure has overtaken. Returns whether this node took its
+    /// sender for unreachable.
+    pub(super) fn note_late_leave(&mut self, run: RunId) -> bool {
+        let Some(Absent { id, .. }) = self.unreachable.remove(run) else { return false };
+        self.lost.note_up(id.addr);
+        self.partition.note_up(run, id.addr);
+        true
+    }
+
     /// Adds a member that the host of this node's join has listed as down.
     pub(super) fn inherit_unreachable(&mut self, down: &MemberUpdate, since: Timestamp, now: Timestamp) {
         let (id, is_missing) = (down.id().clone(), down.incarnation() != 0);

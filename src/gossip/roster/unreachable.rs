@@ -51,6 +51,10 @@ impl Unreachable {
         self.0.retain(|_, absent| now.saturating_since(absent.since) < longest);
     }
 
+    pub(super) fn remove(&mut self, run: RunId) -> Option<Absent> {
+        self.0.remove(&run)
+    }
+
     pub(super) fn contains(&self, run: RunId) -> bool {
         self.0.contains_key(&run)
     }

@@ -87,6 +87,9 @@ pub struct Summary {
     /// Whether the sender has stopped joining, but still waits for the counts. If so, the label `wait` follows.
     #[serde(skip)]
     pub lacks_counts: bool,
+    /// Whether the sender is leaving, so that it may not pass on what it receives. If so, the label `exit` follows.
+    #[serde(skip)]
+    pub is_leaving: bool,
 }
 
 /// How far a node's version vector describes its levels.
@@ -115,6 +118,7 @@ const ORIGIN: [u8; 4] = *b"snap";
 const COVERAGE: [u8; 4] = *b"runs";
 const ENDED: [u8; 4] = *b"ends";
 const WAITING: [u8; 4] = *b"wait";
+const LEAVING: [u8; 4] = *b"exit";
 const REPLACED: [u8; 4] = *b"repl";
 
 impl Summary {
@@ -131,10 +135,8 @@ impl Summary {
         }
         let starts: Vec<_> = held.iter().map(|held| held.started).collect();
         self.coverage.map_or(Ok(()), |coverage| encode((COVERAGE, coverage, starts), body))?;
-        if self.omits_ended {
-            encode(ENDED, body)?;
-        }
-        if self.lacks_counts { encode(WAITING, body) } else { Ok(()) }
+        let flags = [(ENDED, self.omits_ended), (WAITING, self.lacks_counts), (LEAVING, self.is_leaving)];
+        flags.into_iter().filter(|(_, is_set)| *is_set).try_for_each(|(label, _)| encode(label, body))
     }
 
     fn decode(held: &mut [HeldRun], body: &mut &[u8]) -> Result<Option<Self>, FrameError> {
@@ -147,7 +149,8 @@ impl Summary {
         held.iter_mut().zip(starts.unwrap_or_default()).for_each(|(held, started)| held.started = started);
         let omits_ended = labelled::<()>(ENDED, body)?.is_some();
         let lacks_counts = labelled::<()>(WAITING, body)?.is_some();
-        Ok(Some(Self { ban_checks, wall_millis, origin, coverage, omits_ended, lacks_counts, ..summary }))
+        let is_leaving = labelled::<()>(LEAVING, body)?.is_some();
+        Ok(Some(Self { ban_checks, wall_millis, origin, coverage, omits_ended, lacks_counts, is_leaving, ..summary }))
     }
 }
 

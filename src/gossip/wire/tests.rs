@@ -113,6 +113,7 @@ fn a_message() -> impl Strategy<Value = SyncMessage> {
             scopes_check,
             omits_ended: false,
             lacks_counts: false,
+            is_leaving: false,
             is_loading,
         },
     );

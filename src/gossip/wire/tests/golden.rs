@@ -129,6 +129,7 @@ fn summaries_notes_and_scopes_match_their_golden_bytes() {
         scopes_check: 2,
         omits_ended: false,
         lacks_counts: false,
+        is_leaving: false,
         is_loading: true,
         ban_checks: Default::default(),
         wall_millis: None,

@@ -44,6 +44,7 @@ fn bans_and_quotas_keep_their_bytes() {
         scopes_check: 2,
         omits_ended: false,
         lacks_counts: false,
+        is_leaving: false,
         is_loading: false,
         ban_checks,
         wall_millis: None,

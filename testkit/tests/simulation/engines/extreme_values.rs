@@ -64,6 +64,7 @@ fn exchange(node: &mut Node, rng: &mut Xoshiro256PlusPlus, runs: &[RunId], recor
         scopes_check: number(rng),
         omits_ended: false,
         lacks_counts: false,
+        is_leaving: false,
         is_loading: rng.random(),
     };
     send(SyncMessage::Versions(held, rng.random::<bool>().then_some(summary)));

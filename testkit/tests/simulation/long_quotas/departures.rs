@@ -1,9 +1,10 @@
 //! What nodes leave behind when they close or crash.
 
-use peerlimit::gossip::wire::Tag;
+use peerlimit::{PartitionPolicy, gossip::wire::Tag};
+use peerlimit_testkit::sim::{network::Link, play_seeds};
 
 use super::{
-    DAILY, PAID, millis, play, secs,
+    DAILY, PAID, Service, millis, play, secs,
     snapshots::{KEYS, busy},
 };
 
@@ -49,5 +50,36 @@ fn old_volume_undoes_no_reset_after_the_last_node_raises_a_quota() {
         service.run(secs(1));
         service.restart(&[Some(&file)], |_| {});
         service.check_sums();
+    });
+}
+
+#[test]
+fn nodes_that_close_together_hand_over_to_one_that_stays() {
+    play("nodes_that_close_together_hand_over_to_one_that_stays", |seed| {
+        let mut service = Service::new(seed, 8, DAILY, |_| {});
+        service.spend(0, 0..1, 1);
+        service.run(secs(3));
+        // Neither the updates nor the leave messages arrive as datagrams.
+        service.cluster.link = Link::LAN.with_loss(1.0);
+        (1..8).for_each(|node| service.spend(node, 0..10, 3));
+        service.close(&[1, 2, 3, 4, 5, 6, 7]);
+        service.check_sums();
+    });
+}
+
+#[test]
+fn newcomers_take_no_closing_node_for_a_crashed_one() {
+    play_seeds("newcomers_take_no_closing_node_for_a_crashed_one", 50, |seed, _| {
+        let mut service = Service::new(seed, 6, DAILY, |config| config.on_partition = PartitionPolicy::Conservative);
+        // Owners of in-flight limits linger after their first leave message, which the newcomers miss.
+        (0..6).for_each(|node| service.cluster.with_slots(node, |slots, _| slots.announce()));
+        service.run(secs(2));
+        (0..4).for_each(|_| service.remove_oldest());
+        service.run(millis(45));
+        (0..5).for_each(|_| _ = service.start());
+        service.run(secs(20));
+        for node in service.cluster.running_nodes() {
+            assert!(!service.cluster.table(node).is_reduced(), "seed {seed}: node {node}");
+        }
     });
 }
