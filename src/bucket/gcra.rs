@@ -218,6 +218,14 @@ impl Gcra {
         Decision::refuse(self.burst, self.remaining(tat, now), self.until_full(tat, now), retry_after)
     }
 
+    /// Peeks at a bucket that is full after `reset_after`, as if it had first given `ahead` permits to other callers.
+    pub(crate) fn peek_behind(&self, reset_after: Duration, ahead: u64, cost: u64, now: Timestamp) -> Decision {
+        // The time was rounded up to a nanosecond, which could hide a whole permit.
+        let tat = max(self.full_after(reset_after, now).0.saturating_sub(TICKS_PER_NANO - 1), self.at(now));
+        let tat = Tat(tat.saturating_add(ahead.saturating_mul(self.price)));
+        if self.admit(tat, now, cost).is_some() { self.allowed(tat, now) } else { self.refused(tat, now, cost) }
+    }
+
     /// Consumes permits unconditionally. Charges add up, which `DESIGN.md` calls the additive law.
     ///
     /// The new theoretical arrival time is `max(TAT, now) + permits * price`, where `price` is in ticks per permit. It

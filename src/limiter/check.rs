@@ -10,7 +10,7 @@ use crate::{
     table::{Decisions, Request, Terms, strictest},
 };
 
-use super::{Limiter, Scope, Shared};
+use super::{Limiter, Scope, Shared, wait::Need};
 
 impl Limiter {
     /// Requests one permit for `key`, and returns whether the request is admitted. Consumes the permit if so.
@@ -100,7 +100,7 @@ impl Limiter {
             keep: 0,
             is_refundable: false,
         });
-        overall(&check_all(&self.shared, limits))
+        overall(&check_all(&self.shared, limits, false))
     }
 
     /// Decides like [`check_all`](Self::check_all), with a cost for each key.
@@ -116,7 +116,7 @@ impl Limiter {
             keep: 0,
             is_refundable: false,
         });
-        overall(&check_all(&self.shared, limits))
+        overall(&check_all(&self.shared, limits, false))
     }
 
     /// Returns the decision that [`check`](Self::check) would make now, without consuming anything. `remaining`
@@ -157,8 +157,13 @@ const FEW: usize = 4;
 /// decision for each limit. If one is a refusal, the others describe their buckets as a peek does.
 ///
 /// A blocked or banned key refuses the whole request, even in shadow mode. Limits in shadow mode are checked last, and
-/// consume permits only if the enforced limits admit the request.
-fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'a>>) -> SmallVec<[Answer; FEW]> {
+/// consume permits only if the enforced limits admit the request. If the caller `waits`, a refusal is not counted, and
+/// starts no lockout.
+fn check_all<'a>(
+    shared: &Arc<Shared>,
+    limits: impl Iterator<Item = ScopeLimit<'a>>,
+    waits: bool,
+) -> SmallVec<[Answer; FEW]> {
     let clock = || shared.clock.now();
     let look_up = |ScopeLimit { scope, key, cost, keep, is_refundable }| {
         assert!(Arc::ptr_eq(&scope.shared, shared), "scope {:?} belongs to another limiter", scope.name());
@@ -179,13 +184,21 @@ fn check_all<'a>(shared: &Arc<Shared>, limits: impl Iterator<Item = ScopeLimit<'
         let attempt = if is_enforced(terms) { attempts.next() } else { terms.imposed };
         // An admission counts in every scope; a refusal counts only in the scopes that refuse.
         match attempt {
-            Some(attempt) if attempt.allowed == is_admitted => terms.conclude(*cost, attempt, clock),
+            Some(attempt) if attempt.allowed == is_admitted && (is_admitted || !waits) => {
+                terms.conclude(*cost, attempt, clock)
+            }
             Some(attempt) => terms.describe(attempt, clock),
             None if is_admitted => terms.decide(*cost, clock),
             None => terms.peek(*cost, clock),
         }
     };
     limits.iter().map(|limit| Answer { decision: decide(limit), is_enforced: is_enforced(&limit.0) }).collect()
+}
+
+/// Tries several limits for a caller that may keep waiting. Returns one decision for each.
+pub(super) fn try_admit_all(shared: &Arc<Shared>, needs: &[Need<'_>]) -> impl Iterator<Item = Decision> {
+    let limit = |&Need { scope, key, cost }| ScopeLimit { scope, key, cost, keep: 0, is_refundable: false };
+    check_all(shared, needs.iter().map(limit), true).into_iter().map(|answer| answer.decision)
 }
 
 /// The decision of one of several limits.
@@ -227,7 +240,7 @@ pub(super) fn decide_together<L>(asks: &mut [Ask<'_, L>], scope: impl Fn(&L) -> 
         keep: ask.keep,
         is_refundable: ask.is_refundable,
     });
-    let answers = check_all(shared, limits);
+    let answers = check_all(shared, limits, false);
     asks.iter_mut().zip(answers).for_each(|(ask, answer)| *ask.answer = Some(answer.decision));
     true
 }

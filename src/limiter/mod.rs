@@ -81,6 +81,7 @@ pub(crate) struct Shared {
     table: Arc<Table>,
     clock: Clock,
     wait_queues: WaitQueues,
+    turns: wait::Turns,
     in_flight: Arc<in_flight::InFlightLimits>,
     decision_times: Arc<Samples>,
     #[cfg(feature = "config")]
@@ -133,6 +134,7 @@ impl Limiter {
             table,
             clock,
             wait_queues: WaitQueues::default(),
+            turns: wait::Turns::default(),
             in_flight: in_flight::InFlightLimits::new(node.as_ref().map(|node| Arc::clone(&node.slots))).into(),
             decision_times: Arc::default(),
             #[cfg(feature = "config")]
@@ -148,9 +150,9 @@ impl Limiter {
 
     /// Waits until a request for `key` is admitted. Its permit is consumed when this method returns, not before.
     ///
-    /// Callers that wait for the same key on this node are admitted in order of arrival. Calls to
-    /// [`check`](Self::check) and callers on other nodes bypass this queue. Dropping the future consumes nothing and
-    /// does not delay other callers.
+    /// Callers that wait for the same key on this node are admitted in order of arrival, and nodes
+    /// [take turns](crate::guide::waiting). Calls to [`check`](Self::check) bypass this queue. Dropping the future
+    /// consumes nothing. Later callers overtake a future that is no longer polled.
     ///
     /// ```
     /// # async fn run(limiter: peerlimit::Limiter) -> Result<(), Box<dyn std::error::Error>> {
@@ -170,7 +172,7 @@ impl Limiter {
     ///
     /// # Panics
     ///
-    /// Panics if the caller has to wait, but is not on a tokio runtime with its timer enabled.
+    /// Panics if the caller has to wait for permits or a turn, but is not on a tokio runtime with its timer enabled.
     pub async fn until_ready(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
         self.default.until_ready(key).await
     }

@@ -27,6 +27,7 @@ impl Limiter {
             table: Arc::clone(&of.table),
             clock: of.clock.clone(),
             wait_queues: WaitQueues::default(),
+            turns: super::wait::Turns::default(),
             in_flight: Arc::clone(&of.in_flight),
             decision_times: Arc::clone(&of.decision_times),
             #[cfg(feature = "config")]

@@ -35,7 +35,7 @@ pub(crate) use snapshot_file::SnapshotFile;
 pub(crate) use sockets::Sockets;
 pub(crate) use tasks::{blocking, has_complete_runtime};
 pub(crate) use threads::{block_on, every, start_on_thread};
-pub(crate) use wait_queue::WaitQueues;
+pub(crate) use wait_queue::{Ticket, WaitQueues};
 
 /// Returns 64 random bits.
 ///

@@ -130,6 +130,11 @@ impl Meter {
         self.push_weight != 0
     }
 
+    /// Returns the number of peers. With a very slow quota in a large cluster, it may be too low.
+    pub fn peers(&self) -> u64 {
+        self.push_weight / self.gcra.interval() / 2
+    }
+
     /// Returns a stricter meter that keeps the given number of permits in reserve.
     #[must_use]
     pub fn keeping(self, permits: u64) -> Self {

@@ -15,11 +15,13 @@
 //! | `polls` | the messages of a round |
 //! | `catch_up` | the updates that a node needs before it takes over keys |
 //! | `majority` | the voters of [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority) |
+//! | `lines` | the turns of nodes whose callers wait, also in ordinary scopes |
 //! | `slots` | in-flight limits, which use the same owners |
 //! | `status` | what callers and operators see of the hand-over |
 
 mod catch_up;
 mod handover;
+mod lines;
 mod majority;
 mod owner;
 mod polls;
@@ -50,10 +52,12 @@ use super::{
     wire::{ExactMessage, Frame, FrameError, OwnerRequest, SlotMessage, Tag},
 };
 
+pub(crate) use lines::TURN_RENEWAL;
 pub use slots::{InFlightStatus, SlotOutcome, SlotRequest, Slots, Ticket, WhenSilent};
 pub use status::StrictCallers;
 
 use handover::Handover;
+use lines::Lines;
 use owner::Performed;
 use receipts::{Kept, Unconfirmed};
 use requester::Requester;
@@ -93,6 +97,7 @@ pub(super) struct ExactState {
     numbers: StdRng,
     requester: Requester,
     performed: Performed,
+    lines: Lines,
     kept: Kept,
     unconfirmed: Unconfirmed,
     handover: Handover,
@@ -114,6 +119,7 @@ impl ExactState {
             numbers: StdRng::seed_from_u64(config.seed),
             requester: Requester::default(),
             performed: Performed::default(),
+            lines: Lines::default(),
             kept: Kept::default(),
             unconfirmed: Unconfirmed::default(),
             handover: Handover::new(config, now),
@@ -147,6 +153,10 @@ impl ExactState {
 impl ExactScopes<'_> {
     pub(super) fn handle_request(&mut self, now: Timestamp, id: RequestId, request: OwnerRequest, timeout: Duration) {
         self.exchanges().notice_scopes(now);
+        if request.is_turn {
+            // The owner must see an admission before its node leaves the line, or it would offer the permit again.
+            self.publisher().push_urgent(now);
+        }
         self.route(now, Call { id, request, deadline: now.saturating_add(timeout), retries: 0 }, timeout);
     }
 
@@ -175,6 +185,7 @@ impl ExactScopes<'_> {
         self.send_requests(now);
         self.send_unconfirmed(now);
         self.merge_old_receipts(now);
+        self.state.lines.sweep(now);
         self.handle_slot_changes(now);
         self.in_flight().handle_timeout(now);
     }

@@ -84,6 +84,7 @@ impl ExactScopes<'_> {
         for (place, request) in frame.requests.iter().enumerate() {
             let decision = match (before, expires) {
                 (Some(before), _) if before.declined & 1 << place != 0 => None,
+                _ if request.is_turn => self.advise(sender, request, before.is_some(), now),
                 (Some(before), _) => match self.repeat(request, before.consumed & 1 << place != 0, now) {
                     // After a decline, the sender would have the request performed again.
                     None => return,

@@ -146,7 +146,10 @@ impl ExactScopes<'_> {
         match owner_among(members, call.request.digest).filter(|_| self.core.phase != Phase::Left) {
             Some(owner) if owner != self.core.config.run => self.enqueue(now, owner, call, timeout, false),
             owner => {
-                let decision = owner.and_then(|_| self.perform(&call.request, now));
+                let decision = match owner {
+                    Some(this) if call.request.is_turn => self.advise(this, &call.request, false, now),
+                    _ => owner.and_then(|_| self.perform(&call.request, now)),
+                };
                 self.handle_urgent(now);
                 self.state.replies.push_back((call.id, decision.map_or(Reply::NoOwner, Reply::Decided)));
             }
@@ -276,7 +279,7 @@ impl ExactScopes<'_> {
         for call in &batch.calls {
             // Do not send a refund to a new owner: the old one may have applied it, even if no answer arrived.
             if left.is_zero() || (was_sent && call.request.op == Op::Refund) {
-                self.core.stats.owner_timeouts += 1;
+                self.core.stats.owner_timeouts += u64::from(!call.request.is_turn);
                 self.state.replies.push_back((call.id, Reply::TimedOut));
             } else if batch.kind.is_strict {
                 self.state.requester.park(now, *call);
@@ -330,7 +333,7 @@ impl ExactScopes<'_> {
                 Some(decision) => self.state.replies.push_back((call.id, Reply::Decided(decision))),
                 // This node no longer has the request's quota. The owner has performed it, so it must not be repeated.
                 None if answer.is_some() => {
-                    self.core.stats.owner_timeouts += 1;
+                    self.core.stats.owner_timeouts += u64::from(!call.request.is_turn);
                     self.state.replies.push_back((call.id, Reply::TimedOut));
                 }
                 // An owner never performs a strict request that it has declined.
@@ -356,6 +359,11 @@ impl ExactScopes<'_> {
     /// change to a smaller quota, counts as far as this node's copy of the bucket has it too.
     fn decision_of(&self, request: &OwnerRequest, answer: OwnerAnswer, now: Timestamp) -> Option<Decision> {
         let (_, meter) = self.terms_of(request)?;
+        if request.is_turn {
+            // A line may be longer than any debt.
+            let advice = meter.gcra.peek_behind(answer.reset_after, 0, request.permits, now);
+            return Some(Decision { reset_after: answer.reset_after, ..advice });
+        }
         // A key that has consumed more than its new quota can hold still refills at its former rate.
         let kept = meter.keeping(request.op.keep());
         let gcra =

@@ -11,7 +11,13 @@ const ID: RequestId = RequestId(7);
 const TIMEOUT: Duration = Duration::from_millis(80);
 
 fn request(node: &Parts) -> OwnerRequest {
-    OwnerRequest { scope: node.scope.id(), digest: node.scope.digest(b"key"), op: Op::Decide { keep: 0 }, permits: 10 }
+    OwnerRequest {
+        scope: node.scope.id(),
+        digest: node.scope.digest(b"key"),
+        op: Op::Decide { keep: 0 },
+        permits: 10,
+        is_turn: false,
+    }
 }
 
 /// Returns a node that has requested ten permits, and the owner of their key.

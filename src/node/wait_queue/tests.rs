@@ -1,16 +1,30 @@
 use super::*;
+use crate::node::ManualClock;
 
 const KEY: Digest = Digest::from_words(1, 2);
 
-#[tokio::test]
-async fn queue_is_removed_when_its_last_caller_leaves() {
-    let turns = WaitQueues::default();
-    let first = turns.take(KEY).await;
-    let mut second = Box::pin(turns.take(KEY));
-    let waits = tokio::time::timeout(std::time::Duration::ZERO, second.as_mut()).await;
-    assert!(waits.is_err(), "the second caller did not wait for the first");
+#[test]
+fn queue_is_removed_when_its_last_caller_leaves() {
+    let (queues, clock) = (WaitQueues::default(), ManualClock::new().into());
+    let mut first = queues.ticket(&clock, &[KEY], smallvec![3]);
+    let mut second = queues.ticket(&clock, &[Digest::from_words(3, 4), KEY], smallvec![1, 2]);
+    assert!(first.follow(None).is_none());
+    assert!(second.follow(None).is_some(), "the second caller did not wait for the first");
+    assert_eq!(second.queued_permits()[..], [1, 5]);
     drop(first);
-    assert!(turns.is_awaited(KEY));
-    drop(second.await);
-    assert_eq!((turns.is_awaited(KEY), turns.len()), (false, 0));
+    assert!(queues.is_awaited(KEY));
+    drop(second);
+    assert!(queues.by_key.lock().is_empty());
+}
+
+#[test]
+fn backlog_of_new_callers_removes_no_place() {
+    let (queues, time) = (WaitQueues::default(), ManualClock::new());
+    let clock = time.clone().into();
+    let mut callers: Vec<_> = (0..20).map(|_| queues.ticket(&clock, &[KEY], smallvec![1])).collect();
+    for (rank, caller) in callers.iter_mut().enumerate() {
+        assert_eq!(caller.follow(None).is_none(), rank == 0);
+        time.advance(2 * GRACE);
+    }
+    assert_eq!(callers[0].queued_permits()[..], [20]);
 }

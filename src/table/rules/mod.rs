@@ -7,9 +7,11 @@
 //! | `book` | the rules in force |
 //! | `named` | what a caller names with a request |
 //! | `terms` | what applies to one request |
+//! | `forecast` | how long a caller waits behind others |
 
 mod book;
 mod check;
+mod forecast;
 mod load;
 mod named;
 mod terms;

@@ -10,7 +10,7 @@ use crate::{
 
 /// All that applies to one request for a key. Every operation beside the fast path of a decision begins with this.
 pub struct Terms<'a> {
-    table: &'a Table,
+    pub(super) table: &'a Table,
     spec: &'a ScopeSpec,
     key: &'a [u8],
     /// The key's digest, under which it is banned.

@@ -281,7 +281,7 @@ impl Engine {
         let digest = self.node.scope.digest(&u64::from(key % 20).to_le_bytes());
         let permits = if kind >= 128 { u64::MAX } else { u64::from(kind) };
         let op = [Op::Decide { keep: permits / 2 }, Op::Peek, Op::Charge, Op::Refund][usize::from(kind % 4)];
-        OwnerRequest { scope: self.node.scope.id(), digest, op, permits }
+        OwnerRequest { scope: self.node.scope.id(), digest, op, permits, is_turn: op == Op::Peek && permits % 2 == 0 }
     }
 
     /// Delivers a datagram from the peer to the engine.

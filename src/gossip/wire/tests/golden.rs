@@ -159,8 +159,13 @@ fn summaries_notes_and_scopes_match_their_golden_bytes() {
 
 #[test]
 fn messages_of_exact_scopes_match_their_golden_bytes() {
-    let request =
-        |op, permits| OwnerRequest { scope: scope("default"), digest: digest("default", "user-42"), op, permits };
+    let request = |op, permits| OwnerRequest {
+        scope: scope("default"),
+        digest: digest("default", "user-42"),
+        op,
+        permits,
+        is_turn: false,
+    };
     let requests = vec![
         request(Op::Decide { keep: 20 }, 1),
         request(Op::Peek, 2),
@@ -192,7 +197,7 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
     const ANSWERS: &str = "07 07 02 00 01010200 fb2c01 02 00 01 02050106";
     const QUOTA: &str = "01 00 0a fc00ca9a3b 0a";
     let (scope, digest, clock) = (scope("default"), digest("default", "user-42"), Timestamp::from_nanos(300));
-    let requests = vec![OwnerRequest { scope, digest, op: Op::Decide { keep: 0 }, permits: 1 }];
+    let requests = vec![OwnerRequest { scope, digest, op: Op::Decide { keep: 0 }, permits: 1, is_turn: false }];
     let answers = vec![None, Some(OwnerAnswer { allowed: true, reset_after: Duration::from_secs(2) })];
     let delta = Delta { scope, digest, epoch: Epoch::from_raw(2), from: 4, to: 5, version: Version::from_raw(6) };
     let quota = Some(crate::table::KeyQuota::new(None, crate::Quota::per_second(10)));

@@ -93,8 +93,13 @@ impl Cluster {
             self.requests.push(ExactRequest { ticket, node: index, key, allowed, decided, timed_out: false, date });
             return ticket;
         }
-        let request =
-            OwnerRequest { scope, digest, op: if op == Op::Refund { op } else { Op::Decide { keep } }, permits: 1 };
+        let request = OwnerRequest {
+            scope,
+            digest,
+            op: if op == Op::Refund { op } else { Op::Decide { keep } },
+            permits: 1,
+            is_turn: false,
+        };
         self.asked += 1;
         let id = RequestId(ticket);
         self.pending.insert(ticket, PendingRequest { node: index, key, op, sent: now, date, meter, digest });

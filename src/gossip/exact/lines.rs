@@ -1,0 +1,106 @@
+//! The owner's lines of the nodes whose callers wait for a key, in ordinary and in exact scopes.
+//!
+//! A node asks for its *turn* with a peek, which the owner answers as if the nodes ahead had been served. The node then
+//! gets its permits as usual, and leaves the line. A line changes no count, and no decision looks at it. So it needs no
+//! hand-over, and a lost place costs only fairness.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    bucket::{Decision, Timestamp},
+    crdt::{Digest, RunId},
+    gossip::wire::OwnerRequest,
+};
+
+use super::{ExactScopes, Phase};
+
+/// A waiting node renews its place at least this often.
+pub(crate) const TURN_RENEWAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct Lines {
+    by_key: BTreeMap<Digest, Vec<Place>>,
+    next_sweep: Timestamp,
+}
+
+#[derive(Debug)]
+struct Place {
+    node: RunId,
+    cost: u64,
+    lapses: Timestamp,
+}
+
+impl Lines {
+    /// Maximum number of lines. Further keys get the answer of a plain peek.
+    const MAX_KEYS: usize = 4_096;
+    /// Maximum length of a line. Further nodes wait behind it, in no order.
+    const MAX_PLACES: usize = 256;
+    /// How long a place outlasts the time at which its node should have used or renewed it.
+    const GRACE: Duration = Duration::from_millis(250);
+
+    /// Frees the lines whose nodes have all stopped asking.
+    pub(super) fn sweep(&mut self, now: Timestamp) {
+        if self.next_sweep <= now {
+            self.by_key.retain(|_, line| line.iter().any(|place| now < place.lapses));
+            self.next_sweep = now.saturating_add(TURN_RENEWAL);
+        }
+    }
+
+    /// Returns the permits that the nodes ahead of `node` wait for.
+    fn ahead_of(&mut self, node: RunId, key: Digest, now: Timestamp) -> u64 {
+        let Some(line) = self.by_key.get_mut(&key) else { return 0 };
+        line.retain(|place| place.node == node || now < place.lapses);
+        line.iter().take_while(|place| place.node != node).map(|place| place.cost).fold(0, u64::saturating_add)
+    }
+
+    fn stand(&mut self, key: Digest, place: Place) {
+        if self.by_key.len() < Self::MAX_KEYS || self.by_key.contains_key(&key) {
+            let line = self.by_key.entry(key).or_default();
+            match line.iter().position(|known| known.node == place.node) {
+                Some(rank) => line[rank] = place,
+                None if line.len() < Self::MAX_PLACES => line.push(place),
+                None => {}
+            }
+        }
+    }
+
+    fn leave(&mut self, node: RunId, key: Digest) {
+        let Some(line) = self.by_key.get_mut(&key) else { return };
+        line.retain(|place| place.node != node);
+        if line.is_empty() {
+            self.by_key.remove(&key);
+        }
+    }
+}
+
+impl ExactScopes<'_> {
+    /// Answers a request for a turn. Returns `None` if this node lacks the quota, or is joining or leaving.
+    ///
+    /// A repeated request changes no place, because the node may have left or rejoined the line since.
+    pub(super) fn advise(
+        &mut self,
+        node: RunId,
+        request: &OwnerRequest,
+        is_repeated: bool,
+        now: Timestamp,
+    ) -> Option<Decision> {
+        let (_, meter) = self.terms_of(request).filter(|_| self.core.phase == Phase::Ready)?;
+        let (table, lines) = (&self.core.replica.table, &mut self.state.lines);
+        let OwnerRequest { digest, permits: cost, .. } = *request;
+        // Unlike a peek, this never moves the bucket to the owner's quota.
+        let (gcra, tat) = (table.effective_meter(&meter, digest, now).gcra, table.effective_tat(&meter, digest, now));
+        let advice = gcra.peek_behind(gcra.until_full(tat, now), lines.ahead_of(node, digest, now), cost, now);
+        if is_repeated {
+            return Some(advice);
+        }
+        if cost == 0 || advice.is_impossible() {
+            lines.leave(node, digest);
+        } else {
+            // The times of a calendar window only encode its count.
+            let wait = if gcra.is_window() { TURN_RENEWAL } else { advice.retry_after.unwrap_or_default() };
+            let lapses = now.saturating_add(wait.min(TURN_RENEWAL) + Lines::GRACE);
+            lines.stand(digest, Place { node, cost, lapses });
+        }
+        Some(advice)
+    }
+}

@@ -1,0 +1,145 @@
+//! Waiting for permits.
+
+mod turn;
+mod waiter;
+
+use std::{sync::Arc, time::Duration};
+
+use crate::bucket::Decision;
+
+use super::{Limiter, OwnerTimeout, Scope};
+
+pub(super) use turn::Turns;
+pub(super) use waiter::{Need, wait_for};
+
+/// How long to wait for permits, and with how much jitter. Jitter is a random delay that is added to each wake-up.
+///
+/// A `Duration` converts into a `Wait` with that timeout and no jitter.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[must_use]
+pub struct Wait {
+    most: Option<Duration>,
+    jitter: Duration,
+}
+
+impl Wait {
+    /// Waits as long as necessary.
+    pub const FOREVER: Self = Self { most: None, jitter: Duration::ZERO };
+
+    /// Waits no longer than the given duration.
+    pub const fn at_most(most: Duration) -> Self {
+        Self { most: Some(most), jitter: Duration::ZERO }
+    }
+
+    /// Adds a random delay between zero and `jitter` to each wake-up. Default: no delay.
+    ///
+    /// Use jitter to keep the callers of many keys from waking at once. Callers of one key need none, because they take
+    /// turns. It makes the average wait `jitter / 2` longer.
+    pub const fn jitter(self, jitter: Duration) -> Self {
+        Self { jitter, ..self }
+    }
+}
+
+impl From<Duration> for Wait {
+    fn from(most: Duration) -> Self {
+        Self::at_most(most)
+    }
+}
+
+/// The reason why a wait failed. No permits were consumed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum WaitError {
+    /// The request can never be admitted: the cost is above the burst, the quota refuses every request, or the key is
+    /// [blocked](Scope::block).
+    #[error("a cost of {cost} can never be admitted: it exceeds the burst of {limit}, or the key is blocked")]
+    Impossible {
+        /// The requested cost.
+        cost: u64,
+        /// The burst: the most permits that one request can get.
+        limit: u64,
+    },
+    /// The wait would exceed the caller's timeout. A caller fails at once if the earlier callers of this node need
+    /// all permits until then. It fails later if other nodes or other calls take the permits.
+    #[error("the wait would exceed the maximum of {most:?}")]
+    TooLong {
+        /// The maximum wait that the caller allowed.
+        most: Duration,
+        /// Time until the request could be admitted, after the earlier callers of this node. `None` if the caller
+        /// timed out before reaching the head of the queue.
+        retry_after: Option<Duration>,
+    },
+    /// In an [exact scope](super::Exact::until_ready_n), no owner of the key answered.
+    #[error(transparent)]
+    OwnerTimeout(#[from] OwnerTimeout),
+}
+
+impl Scope {
+    /// Waits until a request for `key` is admitted in this scope. See
+    /// [`Limiter::until_ready`](super::Limiter::until_ready).
+    pub async fn until_ready(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
+        self.until_ready_n(key, 1, Wait::FOREVER).await
+    }
+
+    /// Waits until a request for `cost` permits of `key` is admitted in this scope. See
+    /// [`Limiter::until_ready_n`](super::Limiter::until_ready_n).
+    pub async fn until_ready_n(
+        &self,
+        key: impl AsRef<[u8]>,
+        cost: u64,
+        wait: impl Into<Wait>,
+    ) -> Result<(), WaitError> {
+        wait_for(&[Need { scope: self, key: key.as_ref(), cost }], wait.into(), None).await
+    }
+
+    /// Tries to admit a request. A failed attempt neither counts as a refusal nor starts a lockout, because the caller
+    /// may keep waiting.
+    pub(super) fn try_admit(&self, key: &[u8], cost: u64) -> Decision {
+        self.warn_if_configured_exact();
+        let terms = self.terms(key, 0);
+        let attempt = terms.attempt(cost, self.clock());
+        if terms.softened(attempt).allowed { terms.conclude(cost, attempt, self.clock()) } else { attempt }
+    }
+}
+
+impl Limiter {
+    /// Waits until several limits admit a request, and consumes their permits at one instant. Each limit is a scope, a
+    /// key and a cost, as in [`check_all_n`](Self::check_all_n).
+    ///
+    /// Two calls of [`until_ready`](Self::until_ready) in a row do not keep both limits: callers collect permits of the
+    /// first while they wait for the second. Here, a caller that waits long for one limit does not hold up the others.
+    /// Nodes take turns at the limit with the longest wait.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota, Wait};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), peerlimit::WaitError> {
+    /// # let limiter = Limiter::local(Quota::per_second(100));
+    /// let calls = limiter.scope("calls", Quota::per_minute(500));
+    /// let tokens = limiter.scope("tokens", Quota::per_minute(30_000));
+    /// limiter.until_all_ready(&[(&calls, "model", 1), (&tokens, "model", 1_200)], Wait::FOREVER).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`until_ready_n`](Self::until_ready_n). No limit has then consumed anything.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a scope belongs to another limiter, and in the same cases as [`until_ready`](Self::until_ready).
+    pub async fn until_all_ready<K: AsRef<[u8]>>(
+        &self,
+        limits: &[(&Scope, K, u64)],
+        wait: impl Into<Wait>,
+    ) -> Result<(), WaitError> {
+        let mut needs = Vec::with_capacity(limits.len());
+        for (scope, key, cost) in limits {
+            assert!(Arc::ptr_eq(&scope.shared, &self.shared), "scope {:?} belongs to another limiter", scope.name());
+            needs.push(Need { scope, key: key.as_ref(), cost: *cost });
+        }
+        wait_for(&needs, wait.into(), None).await
+    }
+}

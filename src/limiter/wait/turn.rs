@@ -1,0 +1,134 @@
+//! This node's place in the line that a key's owner keeps; see `gossip::exact::lines`.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::{
+    bucket::Timestamp,
+    crdt::Digest,
+    gossip::{Reply, TURN_RENEWAL, wire::OwnerRequest},
+    limiter::{Exact, Shared, exact::owner_request},
+    rate_limiter::Op,
+};
+
+use super::Need;
+
+/// How long a caller waits for the owner's advice.
+const TIMEOUT: Duration = Duration::from_millis(200);
+/// Calls that may follow each other faster than this take no turns, which would cost throughput.
+const MIN_GAP: Duration = Duration::from_millis(10);
+/// The same bound in round trips: one for the turn, one for an exact decision, and one to spare.
+const MIN_GAP_ROUND_TRIPS: u32 = 3;
+/// Maximum number of lines in which a node stands. It bounds the traffic; further keys take no turns.
+const MAX_PLACES: usize = 1_024;
+
+/// What all turns of one node share.
+#[derive(Debug, Default)]
+pub(in crate::limiter) struct Turns(Mutex<Record>);
+
+#[derive(Debug, Default)]
+struct Record {
+    places: usize,
+    /// A moving average of the time that owners take to answer.
+    round_trip: Duration,
+    measured: Timestamp,
+}
+
+impl Record {
+    fn measure(&mut self, asked: Timestamp, now: Timestamp) {
+        self.round_trip = (self.round_trip * 7 + now.saturating_since(asked).min(TIMEOUT)) / 8;
+        self.measured = now;
+    }
+
+    /// Returns whether calls that are `gap` apart can afford a turn. One is taken now and then, to measure again.
+    fn affords(&self, gap: Duration, now: Timestamp) -> bool {
+        let is_outdated = now.saturating_since(self.measured) > TURN_RENEWAL + 20 * self.round_trip;
+        self.places < MAX_PLACES && gap >= MIN_GAP && (is_outdated || gap >= self.round_trip * MIN_GAP_ROUND_TRIPS)
+    }
+}
+
+/// Guard for a place in a line. If it is dropped, the node's next caller inherits the place.
+pub(super) struct Turn<'a> {
+    shared: &'a Shared,
+    /// The timeout of the requests. An exact scope uses its own, or a turn could make a slow owner count as silent.
+    timeout: Duration,
+    /// The key's digest, and the last request.
+    place: Option<(Digest, OwnerRequest)>,
+}
+
+impl<'a> Turn<'a> {
+    pub(super) fn new(shared: &'a Shared, exact: Option<&Exact>) -> Self {
+        Self { shared, timeout: exact.map_or(TIMEOUT, |exact| exact.timeout), place: None }
+    }
+
+    /// Returns whether other nodes may compete for the same permits.
+    pub(super) fn is_needed(&self, need: &Need<'_>) -> bool {
+        let nodes = need.scope.spec.meter().peers() + 1;
+        if nodes == 1 {
+            return false;
+        }
+        let (terms, now) = (need.scope.terms(need.key, 0), self.shared.clock.now());
+        if terms.imposed.is_some() || terms.is_shadow() {
+            return false;
+        }
+        // A caller stays in line while the bucket fills, or it would starve a call that needs most of the burst.
+        if self.place.is_some_and(|(_, request)| request.digest == terms.digest) {
+            return true;
+        }
+        let state = terms.peek(0, || now);
+        let is_scarce = state.remaining < need.cost.saturating_mul(nodes).saturating_add(state.limit / 2);
+        is_scarce && self.shared.turns.0.lock().affords(need.refill_time(), now)
+    }
+
+    /// Takes or renews a place. Returns the time until the turn, or `None` if none is needed or no owner answers.
+    pub(super) async fn ask(&mut self, need: &Need<'_>, deadline: Timestamp) -> Option<Duration> {
+        let Shared { clock, node, turns, .. } = self.shared;
+        let request = owner_request(&need.scope.terms(need.key, 0), Op::Peek, need.cost);
+        let (request, is_needed, asked) =
+            (OwnerRequest { is_turn: true, ..request }, self.is_needed(need), clock.now());
+        if !is_needed || self.place.is_some_and(|(_, former)| former.digest != request.digest) {
+            self.leave();
+        }
+        let node = node.as_ref().filter(|_| is_needed && asked < deadline)?;
+        let replied = node.try_request(request, self.timeout)?;
+        if self.place.replace((need.digest(), request)).is_none() {
+            turns.0.lock().places += 1;
+        }
+        let reply = clock.before(asked.saturating_add(TIMEOUT).min(deadline), replied).await;
+        let now = clock.now();
+        turns.0.lock().measure(asked, now);
+        let Some(Ok(Reply::Decided(advice))) = reply else { return None };
+        let terms = need.scope.terms(need.key, 0);
+        // A new calendar window may have begun meanwhile.
+        let advice = (terms.digest == request.digest).then(|| terms.peek_at(advice.reset_after, 0, need.cost, now))?;
+        if advice.allowed { Some(Duration::ZERO) } else { advice.retry_after }
+    }
+
+    /// Leaves the line, so that the node's next caller starts at its end.
+    pub(super) fn leave(&mut self) {
+        if let Some((request, node)) = self.take_place().zip(self.shared.node.as_ref()) {
+            // If the driver is overloaded, the place lapses instead.
+            let _reply = node.try_request(OwnerRequest { permits: 0, ..request }, self.timeout);
+        }
+    }
+
+    fn take_place(&mut self) -> Option<OwnerRequest> {
+        let (_, request) = self.place.take()?;
+        self.shared.turns.0.lock().places -= 1;
+        Some(request)
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        if self.place.is_some_and(|(key, _)| self.shared.wait_queues.is_awaited(key)) {
+            self.take_place();
+        } else {
+            self.leave();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

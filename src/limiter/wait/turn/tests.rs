@@ -1,0 +1,14 @@
+use super::*;
+
+#[test]
+fn fast_quotas_and_slow_links_take_no_turns() {
+    let (mut record, at, millis) = (Record::default(), Timestamp::from_millis, Duration::from_millis);
+    assert!(!record.affords(millis(1), at(0)));
+    record.measure(at(0), at(5_000));
+    assert!(record.affords(millis(250), at(5_000)), "one stall has ended the turns");
+    (0..20).for_each(|_| record.measure(at(6_000), at(6_040)));
+    assert_eq!([50, 250].map(|gap| record.affords(millis(gap), at(6_040))), [false, true]);
+    assert!(record.affords(millis(50), at(9_000)), "the link is never measured again");
+    record.places = MAX_PLACES;
+    assert!(!record.affords(millis(250), at(9_000)));
+}

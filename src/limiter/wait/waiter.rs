@@ -1,0 +1,205 @@
+//! One caller's wait: first for the earlier callers of this node, then for this node's turn, then for the permits.
+
+use std::time::Duration;
+
+use smallvec::{SmallVec, smallvec};
+
+use crate::{
+    bucket::{Decision, Timestamp},
+    crdt::Digest,
+    gossip::TURN_RENEWAL,
+    limiter::{Exact, Scope, Shared, check::try_admit_all},
+    node::{Ticket, unguessable_u64},
+};
+
+use super::{Wait, WaitError, turn::Turn};
+
+/// How often the first caller looks at its bucket, because refunds and quota increases do not wake it. Each look also
+/// renews its node's place in the line.
+const RECHECK_INTERVAL: Duration = TURN_RENEWAL;
+/// A caller whose turn is this close does not ask again, so no round trip delays its permit.
+const TURN_IS_NEAR: Duration = Duration::from_millis(40);
+
+/// The permits that a caller needs of one limit.
+#[derive(Clone, Copy)]
+pub(in crate::limiter) struct Need<'a> {
+    pub(in crate::limiter) scope: &'a Scope,
+    pub(in crate::limiter) key: &'a [u8],
+    pub(in crate::limiter) cost: u64,
+}
+
+/// One value for each limit of a caller.
+type Each<T> = SmallVec<[T; 2]>;
+
+struct Waiter<'a> {
+    shared: &'a Shared,
+    /// At least one; exactly one with `exact`.
+    needs: &'a [Need<'a>],
+    exact: Option<&'a Exact>,
+    wait: Wait,
+    deadline: Timestamp,
+    /// The index of the limit that has last delayed the caller most.
+    slowest: usize,
+    /// Dropped before `turn`, which checks whether further callers wait.
+    ticket: Ticket<'a>,
+    turn: Turn<'a>,
+}
+
+impl Need<'_> {
+    pub(super) fn digest(&self) -> Digest {
+        self.scope.spec.digest(self.key)
+    }
+
+    /// Returns the time in which the quota provides the cost, on average.
+    pub(super) fn refill_time(&self) -> Duration {
+        let quota = self.scope.terms(self.key, 0).quota();
+        quota.period().mul_f64(self.cost.min(quota.burst_size()) as f64 / quota.count() as f64)
+    }
+
+    fn peek_behind(&self, ahead: u64) -> Decision {
+        self.scope.terms(self.key, 0).peek_behind(ahead, self.cost, self.scope.shared.clock.now())
+    }
+}
+
+/// Waits until a request is admitted: by the key's owner if `exact` is given, and otherwise by this node.
+pub(in crate::limiter) async fn wait_for(
+    needs: &[Need<'_>],
+    wait: Wait,
+    exact: Option<&Exact>,
+) -> Result<(), WaitError> {
+    let Some(first) = needs.first() else { return Ok(()) };
+    let shared = &*first.scope.shared;
+    let mut waiter = {
+        let (keys, turn) = (needs.iter().map(Need::digest).collect::<Each<_>>(), Turn::new(shared, exact));
+        // An owner is asked only from the front of the queue, because each attempt can take a whole timeout.
+        if let ([key], None) = (&keys[..], exact)
+            && !shared.wait_queues.is_awaited(*key)
+            && !turn.is_needed(first)
+            && first.scope.try_admit(first.key, first.cost).allowed
+        {
+            return Ok(());
+        }
+        let ticket = shared.wait_queues.ticket(&shared.clock, &keys, needs.iter().map(|need| need.cost).collect());
+        let deadline = wait.most.map_or(Timestamp::MAX, |most| shared.clock.now().saturating_add(most));
+        Waiter { shared, needs, exact, wait, deadline, slowest: 0, ticket, turn }
+    };
+    let waited = waiter.run().await;
+    if waited.is_err() {
+        let Need { scope, key, cost } = needs[waiter.slowest];
+        scope.terms(key, 0).count(cost, &Decision::refuse(0, 0, Duration::ZERO, None));
+    }
+    waited
+}
+
+impl Waiter<'_> {
+    async fn run(&mut self) -> Result<(), WaitError> {
+        self.reject_if_hopeless()?;
+        loop {
+            if !self.ticket.reach_front(self.deadline).await && !self.has_enough_for_all() {
+                return Err(self.too_long(None));
+            }
+            // Boxed, so that the many callers further back stay small.
+            let Some(pause) = Box::pin(self.attempt()).await? else { return Ok(()) };
+            self.ticket.sleep_until(self.after(pause)).await;
+        }
+    }
+
+    /// Fails before the caller joins a queue, if its cost or the callers ahead leave it no chance.
+    fn reject_if_hopeless(&mut self) -> Result<(), WaitError> {
+        for (limit, (need, ahead)) in self.needs.iter().zip(self.ticket.queued_permits()).enumerate() {
+            let predicted = need.peek_behind(ahead);
+            // Without a queue, the first attempt tells. An owner may know of permits that this node does not.
+            if ahead != 0 || predicted.is_impossible() {
+                self.slowest = limit;
+                self.time_to_wait(&predicted)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the caller may overtake, because the earlier ones lack no permits. They may be asking for a turn.
+    fn has_enough_for_all(&self) -> bool {
+        let mut queued = self.needs.iter().zip(self.ticket.queued_permits());
+        self.exact.is_none() && queued.all(|(need, all)| need.peek_behind(all.saturating_sub(need.cost)).allowed)
+    }
+
+    /// Tries to get the permits. Returns the time until the next attempt, or `None` if the request is admitted.
+    async fn attempt(&mut self) -> Result<Option<Duration>, WaitError> {
+        match self.time_to_turn().await {
+            None | Some(Duration::ZERO) => {}
+            Some(left) if left <= TURN_IS_NEAR => self.ticket.sleep_until(self.after(self.with_jitter(left))).await,
+            // Ask again halfway, because a node ahead may leave the line.
+            Some(left) => return Ok(Some(RECHECK_INTERVAL.min(left / 2))),
+        }
+        let decisions: Each<_> = match (self.needs, self.exact) {
+            ([need], Some(exact)) => smallvec![self.ticket.during(exact.try_admit(need.key, need.cost)).await?],
+            ([need], None) => smallvec![need.scope.try_admit(need.key, need.cost)],
+            (needs, _) => try_admit_all(&needs[0].scope.shared, needs).collect(),
+        };
+        if decisions.iter().all(|decision| decision.allowed) {
+            self.turn.leave();
+            return Ok(None);
+        }
+        let left = self.wait_for_slowest(&decisions)?;
+        Ok(Some(if left > RECHECK_INTERVAL { RECHECK_INTERVAL.min(left / 2) } else { self.with_jitter(left) }))
+    }
+
+    /// Returns the time until this node's turn at the slowest limit, or `None` if the caller goes on without a turn.
+    /// The line is only advice, so it never makes a wait fail before its deadline.
+    async fn time_to_turn(&mut self) -> Option<Duration> {
+        let contested = self.needs.iter().position(|need| self.turn.is_needed(need));
+        let Some(contested) = contested else {
+            self.turn.leave();
+            return None;
+        };
+        let peeks: Each<_> = self.needs.iter().map(|need| need.peek_behind(0)).collect();
+        if !self.turn.is_needed(&self.needs[self.slowest]) {
+            self.slowest = contested;
+        }
+        // The attempt that follows reports the error, unless the owner knows better.
+        let left = self.wait_for_slowest(&peeks).ok()?;
+        let advised = self.ticket.during(self.turn.ask(&self.needs[self.slowest], self.deadline)).await?;
+        // This node's copy of an exact bucket may lack a refund.
+        Some(if self.exact.is_none() && left > TURN_IS_NEAR { advised.max(left) } else { advised })
+    }
+
+    /// Finds the limit with the longest wait, and returns that wait.
+    fn wait_for_slowest(&mut self, decisions: &[Decision]) -> Result<Duration, WaitError> {
+        let refusals = decisions.iter().enumerate().filter(|(_, decision)| !decision.allowed);
+        let longest = refusals.max_by_key(|(_, refusal)| refusal.retry_after.unwrap_or(Duration::MAX));
+        self.slowest = longest.map_or(self.slowest, |(limit, _)| limit);
+        let left = self.time_to_wait(&decisions[self.slowest])?;
+        // Block another limit only for as long as it takes to refill this cost. With more, one spent tenant would stop
+        // a limit that all share. With less, two busy limits would never be free together.
+        self.ticket.block(|limit| limit == self.slowest || left <= self.needs[limit].refill_time());
+        Ok(left)
+    }
+
+    /// Returns the wait that a decision of the slowest limit calls for.
+    fn time_to_wait(&self, decision: &Decision) -> Result<Duration, WaitError> {
+        match decision.retry_after {
+            _ if decision.allowed => Ok(Duration::ZERO),
+            None => Err(WaitError::Impossible { cost: self.needs[self.slowest].cost, limit: decision.limit }),
+            Some(left) if self.shared.clock.now().saturating_add(left) <= self.deadline => Ok(left),
+            retry_after => Err(self.too_long(retry_after)),
+        }
+    }
+
+    fn too_long(&self, retry_after: Option<Duration>) -> WaitError {
+        WaitError::TooLong { most: self.wait.most.unwrap_or(Duration::MAX), retry_after }
+    }
+
+    /// Returns the end of a pause, which never extends the wait past its deadline.
+    fn after(&self, pause: Duration) -> Timestamp {
+        self.shared.clock.now().saturating_add(pause).min(self.deadline)
+    }
+
+    /// Adds a uniformly random part of the jitter.
+    fn with_jitter(&self, pause: Duration) -> Duration {
+        if self.wait.jitter.is_zero() {
+            return pause;
+        }
+        let part = (unguessable_u64() >> 32) as u32;
+        pause.saturating_add(self.wait.jitter.mul_f64(f64::from(part) / f64::from(u32::MAX)))
+    }
+}

@@ -1,0 +1,33 @@
+//! Forecasts for a caller that waits behind others.
+
+use std::time::Duration;
+
+use crate::bucket::{Decision, Timestamp, Window};
+
+use super::Terms;
+
+impl Terms<'_> {
+    /// Like [`Terms::peek`], if other callers first get `ahead` permits.
+    pub fn peek_behind(&self, ahead: u64, cost: u64, now: Timestamp) -> Decision {
+        if ahead == 0 || self.imposed.is_some() || self.is_shadow() {
+            return self.peek(cost, || now);
+        }
+        self.peek_at(self.table.peek(&self.meter, self.digest, cost, now).reset_after, ahead, cost, now)
+    }
+
+    /// Like [`Terms::peek_behind`], for a bucket that is full after `reset_after` on its own clock.
+    pub fn peek_at(&self, reset_after: Duration, ahead: u64, cost: u64, now: Timestamp) -> Decision {
+        let gcra = self.table.effective_meter(&self.meter, self.digest, now).gcra;
+        let decision = self.describe(gcra.peek_behind(reset_after, ahead, cost, now), || now);
+        let Some((window, wait)) = self.window.and_then(|window| window.id.kind()).zip(decision.retry_after) else {
+            return decision;
+        };
+        let remaining = gcra.peek_behind(reset_after, 0, 0, now).remaining;
+        let further = ahead.saturating_add(cost).saturating_sub(remaining + 1) / decision.limit.max(1);
+        // Days and months differ in length, and the forecast must not be too long.
+        let period = self.quota().period();
+        let shortest = if window < Window::Day { period } else { period / 10 * 9 };
+        let later = shortest.saturating_mul(further.try_into().unwrap_or(u32::MAX));
+        Decision { retry_after: Some(wait.saturating_add(later)), ..decision }
+    }
+}
