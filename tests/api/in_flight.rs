@@ -153,3 +153,24 @@ fn bad_names_and_timeouts_are_errors() {
     assert!((1..8_192).all(|name| limiter.try_in_flight(&name.to_string(), 1).is_ok()));
     assert!(limiter.try_in_flight("one more", 1).unwrap_err().to_string().contains("at most 8192"));
 }
+
+#[test]
+fn callers_that_are_not_polled_are_passed_over() {
+    let clock = ManualClock::new();
+    let limiter = Limiter::local_with_clock(Quota::per_day(1), clock.clone());
+    let limit = limiter.in_flight("exports", 1).max_wait(Duration::MAX);
+    let slot = take(&limit, "key").unwrap();
+    let mut unpolled: Vec<_> = (0..50).map(|_| waiting(&limit)).collect();
+    drop(slot);
+    let mut polled = waiting(&limit);
+    let slot = (0..10).find_map(|_| {
+        clock.advance(Duration::from_millis(100));
+        poll(&mut polled)
+    });
+    assert!(matches!(slot, Some(Ok(_))), "{slot:?}");
+    drop(unpolled.pop());
+    assert!(unpolled.iter_mut().rev().all(|caller| poll(caller).is_none()), "the limit was exceeded");
+    drop(slot);
+    assert!(unpolled.iter_mut().all(|caller| matches!(poll(caller), Some(Ok(_)))), "the callers have lost their ranks");
+    assert!(take(&limit, "key").is_ok());
+}

@@ -89,7 +89,12 @@ pub struct Acquiring {
     /// Set while the caller is in a queue.
     ticket: Option<Ticket>,
     timer: Option<(Timestamp, Sleep)>,
+    /// The longest time for which the next timer runs. Each timer ends with a [sweep](Slots::sweep).
+    sweep_gap: Duration,
 }
+
+/// The gap between one caller's sweeps doubles up to this time.
+const MAX_SWEEP_GAP: Duration = Duration::from_secs(5);
 
 type Sleep = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
@@ -108,7 +113,14 @@ impl InFlight {
     /// The future panics if it has to wait, but is not on a tokio runtime with its timer enabled.
     pub fn acquire(&self, key: impl AsRef<[u8]>) -> Acquiring {
         let digest = self.digest(key.as_ref());
-        Acquiring { limit: self.clone(), settings: self.settings(), digest, ticket: None, timer: None }
+        Acquiring {
+            limit: self.clone(),
+            settings: self.settings(),
+            digest,
+            ticket: None,
+            timer: None,
+            sweep_gap: Slots::SWEEP_GAP,
+        }
     }
 
     /// Acquires a slot or is refused at once, without a runtime. Returns `None`, and changes nothing, if the caller
@@ -170,7 +182,7 @@ impl Future for Acquiring {
     type Output = Result<Slot, SlotError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { limit, settings, digest, ticket: queued, timer } = self.get_mut();
+        let Self { limit, settings, digest, ticket: queued, timer, sweep_gap } = self.get_mut();
         let (slots, clock) = (&limit.shared.in_flight.slots, &limit.shared.clock);
         let ticket = match *queued {
             Some(ticket) => ticket,
@@ -185,16 +197,17 @@ impl Future for Acquiring {
         let outcome = loop {
             let until = match slots.poll(clock.now(), ticket, context.waker()) {
                 Ok(outcome) => break outcome,
-                Err(Timestamp::MAX) => return Poll::Pending,
+                Err(Timestamp::MAX) if !clock.can_sleep() => return Poll::Pending,
                 Err(until) => until,
             };
             timer.take_if(|(due, _)| *due != until);
             let (_, sleep) = timer.get_or_insert_with(|| {
-                let clock = clock.clone();
-                (until, Box::pin(async move { clock.sleep_until(until).await }))
+                let (clock, due) = (clock.clone(), until.min(clock.now().saturating_add(*sweep_gap)));
+                (until, Box::pin(async move { clock.sleep_until(due).await }))
             });
             std::task::ready!(sleep.as_mut().poll(context));
-            *timer = None;
+            (*timer, *sweep_gap) = (None, MAX_SWEEP_GAP.min(*sweep_gap * 2));
+            slots.sweep(clock.now());
         };
         (*queued, *timer) = (None, None);
         limit.named.waiting.fetch_sub(1, Relaxed);

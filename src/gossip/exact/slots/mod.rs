@@ -123,6 +123,8 @@ impl InFlight<'_> {
         if !self.state.is_active {
             return;
         }
+        self.state.ledger.sweep(now);
+        self.send_changes(now);
         if self.state.next_timeout <= now {
             self.state.next_timeout = Timestamp::MAX;
             self.send_inquiries(now);

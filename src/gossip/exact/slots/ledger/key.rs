@@ -14,9 +14,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{bucket::Timestamp, gossip::wire::Claim};
+use crate::{bucket::Timestamp, crdt::Digest, gossip::wire::Claim};
 
-use super::{Mode, SlotOutcome, SlotRequest, WhenSilent};
+use super::{Mode, SlotOutcome, SlotRequest, WhenSilent, absent::Uncollected};
 
 #[derive(Debug, Default)]
 pub(super) struct Key {
@@ -33,10 +33,11 @@ pub(super) struct Key {
 }
 
 #[derive(Debug)]
-struct Caller {
+pub(super) struct Caller {
     ticket: u64,
     since: Timestamp,
     request: SlotRequest,
+    /// `None` from a wake-up until the next poll.
     waker: Option<Waker>,
 }
 
@@ -45,6 +46,10 @@ struct Caller {
 pub(super) struct Mailbox {
     /// The outcomes of callers that have left their queue, by ticket.
     pub(super) outcomes: BTreeMap<u64, SlotOutcome>,
+    /// One entry for each outcome that is a slot.
+    pub(super) uncollected: BTreeMap<u64, Uncollected>,
+    /// The callers that are in no queue, and have no outcome.
+    pub(super) absent: BTreeMap<u64, Caller>,
     pub(super) woken: Vec<Waker>,
     pub(super) unused: Vec<Waker>,
 }
@@ -68,7 +73,18 @@ pub(in super::super) enum FollowUp {
 /// The claim of a key, and the ticket at the head of its queue.
 pub(super) type Summary = (Ask, Option<u64>);
 
+impl Mailbox {
+    pub(super) fn collect(&mut self, ticket: u64) -> Option<SlotOutcome> {
+        self.uncollected.remove(&ticket);
+        self.outcomes.remove(&ticket)
+    }
+}
+
 impl Caller {
+    pub(super) fn digest(&self) -> Digest {
+        self.request.digest
+    }
+
     fn limit(&self) -> u32 {
         self.request.limit.load(Relaxed)
     }
@@ -170,8 +186,23 @@ impl Key {
     }
 
     pub(super) fn enqueue(&mut self, now: Timestamp, ticket: u64, request: SlotRequest) {
-        self.is_mixed |= self.queue.front().is_some_and(|head| head.limit() != request.limit.load(Relaxed));
-        self.queue.push_back(Caller { ticket, since: now, request, waker: None });
+        self.insert(Caller { ticket, since: now, request, waker: None });
+    }
+
+    pub(super) fn insert(&mut self, caller: Caller) {
+        self.is_mixed |= self.queue.front().is_some_and(|head| head.limit() != caller.limit());
+        self.queue.insert(self.queue.partition_point(|earlier| earlier.ticket < caller.ticket), caller);
+    }
+
+    /// Removes the callers that have not polled since they were woken.
+    pub(super) fn remove_absent(&mut self, mailbox: &mut Mailbox) {
+        let absent: VecDeque<_>;
+        (absent, self.queue) = self.queue.drain(..).partition(|caller| caller.waker.is_none());
+        mailbox.absent.extend(absent.into_iter().map(|caller| (caller.ticket, caller)));
+    }
+
+    pub(super) fn wake_all(&mut self, mailbox: &mut Mailbox) {
+        self.queue.iter_mut().for_each(|caller| caller.wake(mailbox));
     }
 
     fn position(&self, ticket: u64) -> Option<usize> {
@@ -187,7 +218,7 @@ impl Key {
     pub(super) fn review(&mut self, now: Timestamp, mailbox: &mut Mailbox) {
         self.is_mixed = self.queue.iter().any(|caller| caller.limit() != self.queue[0].limit());
         self.answer_due = now;
-        self.queue.iter_mut().for_each(|caller| caller.wake(mailbox));
+        self.wake_all(mailbox);
     }
 
     /// Applies the deadlines of a caller. If it stays in the queue, returns its next deadline.
@@ -237,6 +268,7 @@ impl Key {
         let Some(mut caller) = position.and_then(|position| self.queue.remove(position)) else { return false };
         self.held += 1;
         caller.finish(outcome, mailbox);
+        mailbox.uncollected.insert(caller.ticket, Uncollected { caller, sweeps: 0 });
         true
     }
 
@@ -260,7 +292,7 @@ impl Key {
             first.wake(mailbox);
         }
         if self.is_mixed && self.summary() != before {
-            self.queue.iter_mut().for_each(|caller| caller.wake(mailbox));
+            self.wake_all(mailbox);
         }
     }
 

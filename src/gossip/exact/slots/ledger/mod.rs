@@ -4,6 +4,7 @@
 //! Callers enforce their own deadlines, so they get an outcome even if the engine hangs. Without an engine, the ledger
 //! grants slots itself.
 
+mod absent;
 mod key;
 
 #[cfg(test)]
@@ -141,6 +142,7 @@ struct Ledger {
     /// The keys whose claims have changed since the engine last took this set.
     changed: BTreeSet<Digest>,
     mailbox: Mailbox,
+    next_sweep: Timestamp,
     last_timeout: Option<Timestamp>,
     last_shortage: Option<Timestamp>,
 }
@@ -206,7 +208,10 @@ impl Slots {
     /// If there is no outcome yet, returns when to poll again, unless `waker` is woken earlier.
     pub fn poll(&self, now: Timestamp, ticket: Ticket, waker: &Waker) -> Result<SlotOutcome, Timestamp> {
         self.with(|ledger| {
-            if let Some(outcome) = ledger.mailbox.outcomes.remove(&ticket.number) {
+            if let Some(caller) = ledger.mailbox.absent.remove(&ticket.number) {
+                ledger.update(now, ticket.digest, |key, _| key.insert(caller));
+            }
+            if let Some(outcome) = ledger.mailbox.collect(ticket.number) {
                 return Ok(ledger.note(now, outcome));
             }
             let node = (ledger.mode, ledger.joined.unwrap_or(now));
@@ -218,11 +223,12 @@ impl Slots {
 
     /// Gives up a ticket. If a slot was granted meanwhile, releases it.
     pub fn cancel(&self, now: Timestamp, ticket: Ticket) {
-        self.with(|ledger| match ledger.mailbox.outcomes.remove(&ticket.number) {
+        self.with(|ledger| match ledger.mailbox.collect(ticket.number) {
             Some(SlotOutcome::Granted | SlotOutcome::GrantedAlone) => {
                 ledger.update(now, ticket.digest, |key, _| key.release(now));
             }
             Some(_) => {}
+            None if ledger.mailbox.absent.remove(&ticket.number).is_some() => {}
             None => ledger.update(now, ticket.digest, |key, mailbox| key.dequeue(ticket.number, mailbox)),
         });
     }
@@ -323,6 +329,7 @@ impl Slots {
 
 impl Ledger {
     fn decide_now(&mut self, now: Timestamp, request: &SlotRequest) -> Option<SlotOutcome> {
+        self.sweep(now);
         if self.mode == Mode::Closed && request.when_silent != WhenSilent::Decide {
             return Some(self.note(now, SlotOutcome::TimedOut));
         }
