@@ -1,52 +1,83 @@
-//! A client that respects the rate limit of an API:
-//! `cargo run --example client`.
+//! Calling someone else's API from several workers: `cargo run --example client`.
 //!
-//! The API returns 429 above five requests per second. Twenty tasks call it concurrently, and avoid the 429 by waiting
-//! for a permit from a client-side limiter first. That limiter covers only this process. To share the limit between
-//! replicas, create it with [`Limiter::builder`].
+//! The API returns 429 above five requests a second. Four workers, each a node of one cluster, take turns below that
+//! limit. Once, the API asks for a pause, and all workers keep it. In a service, each worker is a process.
 
-use std::{error::Error, net::SocketAddr, time::Duration};
+use std::{
+    error::Error,
+    net::SocketAddr,
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    time::Duration,
+};
 
 use axum::{Router, routing::get};
 use bytes::Bytes;
+use http::{StatusCode, header::RETRY_AFTER};
 use http_body_util::Empty;
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use peerlimit::{
-    Limiter, Quota, Wait,
+    Limiter, Quota, Rules, Scope,
     http::{RateLimitLayer, key},
 };
 use tokio::{net::TcpListener, task::JoinSet};
 
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// A fifth below the API's limit, and evenly spaced, because the network delays some calls more than others.
+const QUOTA: Quota = Quota::per_second(4).burst(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> Result<(), Failure> {
     let api = api().await?;
-    // Stay slightly below the API's limit, to allow for network jitter.
-    let limiter = Limiter::local(Quota::new(9, Duration::from_secs(2))?.burst(4));
-    let client = Client::builder(TokioExecutor::new()).build_http();
-    let mut tasks = JoinSet::new();
-    for _ in 0..20 {
-        let (limiter, client) = (limiter.clone(), client.clone());
-        tasks.spawn(async move {
-            // Wait for a permit, for at most ten seconds. The tasks get permits in order of arrival.
-            limiter.until_ready_n("api", 1, Wait::at_most(Duration::from_secs(10))).await?;
-            let request = http::Request::get(format!("http://{api}/")).body(Empty::<Bytes>::new())?;
-            Ok::<_, Box<dyn Error + Send + Sync>>(client.request(request).await?.status())
-        });
+    let (mut nodes, mut workers) = (Vec::new(), JoinSet::new());
+    for worker in 1..=4 {
+        let seeds: Vec<_> = nodes.iter().filter_map(Limiter::local_addr).collect();
+        let node = Limiter::builder(QUOTA).bind("127.0.0.1:0".parse()?).discover(seeds).start().await?;
+        let partner = node.scope("partner", QUOTA);
+        partner.set_rules(Rules::new().longest_ban(LONGEST_PAUSE))?;
+        node.ready().await;
+        workers.spawn(work(worker, partner, api));
+        nodes.push(node);
     }
-    let mut succeeded = 0;
-    while let Some(status) = tasks.join_next().await {
-        let status = status?.map_err(|error| error.to_string())?;
-        succeeded += u32::from(status.is_success());
-        println!("{status}");
+    let passed = workers.join_all().await.into_iter().sum::<Result<u32, _>>()?;
+    println!("{passed} of 20 passed");
+    for node in nodes {
+        node.close().await;
     }
-    println!("{succeeded} of 20 passed");
     Ok(())
 }
 
-/// Starts an API that allows five requests a second. Returns its address.
-async fn api() -> Result<SocketAddr, Box<dyn Error>> {
+/// Makes five calls, and repeats those that the API postpones. Returns how many have succeeded.
+async fn work(worker: u32, partner: Scope, api: SocketAddr) -> Result<u32, Failure> {
+    let (client, mut passed) = (Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>(), 0);
+    for _call in 0..5 {
+        for _attempt in 0..3 {
+            partner.until_ready("api").await?;
+            let response = client.get(format!("http://{api}/").parse()?).await?;
+            println!("worker {worker}: {}", response.status());
+            let Some(retry_after) = response.headers().get(RETRY_AFTER) else {
+                passed += u32::from(response.status().is_success());
+                break;
+            };
+            // The field may also be a date, which this example does not parse.
+            let pause = retry_after.to_str()?.parse().map_or(LONGEST_PAUSE, Duration::from_secs).min(LONGEST_PAUSE);
+            println!("worker {worker}: pausing all workers for {pause:?}");
+            partner.ban("api", pause)?;
+        }
+    }
+    Ok(passed)
+}
+
+/// Starts an API that allows five requests a second, and is unavailable for the tenth. Returns its address.
+async fn api() -> Result<SocketAddr, Failure> {
+    static REQUESTS: AtomicU32 = AtomicU32::new(1);
+    let answer = || async {
+        let is_available = REQUESTS.fetch_add(1, Relaxed) != 10;
+        if is_available { Ok("hello") } else { Err((StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")])) }
+    };
     let limits = RateLimitLayer::new(Limiter::local(Quota::per_second(5)), key::same());
-    let router = Router::new().route("/", get(|| async { "hello" })).layer(limits);
+    let router = Router::new().route("/", get(answer)).layer(limits);
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let addr = listener.local_addr()?;
     tokio::spawn(async move { axum::serve(listener, router).await });

@@ -7,6 +7,7 @@
 //! | [`concepts`] | The terms that the guide and the API use. |
 //! | [`middleware`] | Keys, several limits, costs, headers, refusals. With the feature `tower`. |
 //! | [`exact`] | Limits that are exact even in a burst of traffic. |
+//! | [`waiting`] | Calling someone else's API: workers that wait for permits. |
 //! | [`in_flight`] | Limits on the operations that run at a time. |
 //! | [`reservations`] | Costs that are not known until the response ends. With the feature `tower`. |
 //! | [`priorities`] | Keeping permits for interactive requests. With the feature `tower`. |
@@ -14,7 +15,7 @@
 //! | [`windows`] | Quotas for a calendar day or month, start days, time zones, wrong clocks. |
 //! | [`rules`] | Plans, quotas for single customers, bans and lockouts. |
 //! | [`paid_plan`] | Plans, billing days, teams, usage and prepaid credits in one service. |
-//! | [`operations`] | Changing quotas, blocking keys, waiting for permits, capacity, memory. |
+//! | [`operations`] | Changing quotas, blocking keys, capacity, memory. |
 //! | [`snapshots`] | Counts that survive a stop of all nodes. |
 //! | [`configuration`] | Which settings matter; files and environment variables. With the feature `config`. |
 //! | [`platforms`] | Where nodes can gossip, and where they cannot. |
@@ -58,6 +59,7 @@ pages! {
     rules: "guide/rules.md",
     paid_plan: "guide/paid_plan.md",
     exact: "guide/exact.md",
+    waiting: "guide/waiting.md",
     in_flight: "guide/in_flight.md",
     reservations: "guide/reservations.md" if "tower",
     priorities: "guide/priorities.md" if "tower",

@@ -32,6 +32,7 @@
 //!   consume permits, and the bucket refills at the quota's rate. An invalid `const` quota is a compile error.
 //!   [`Quota::per_calendar`] counts in a day, a month or another [`Window`] instead, and resets at its end.
 //! - **Keys** are arbitrary bytes. Buckets and messages hold only a 128-bit keyed hash, never the key itself.
+//!   The module [`keys`] makes them from addresses, numbers and several parts.
 //! - **Scopes.** [`Limiter::scope`] adds a second limit with its own keys and quota, on the same node and port.
 //!   [`Scope::exact`] makes a limit exact even in a burst of traffic.
 //! - **Decisions.** [`Limiter::allow`] returns yes or no. [`Limiter::check`] also returns how many permits are left and
@@ -47,7 +48,7 @@
 //! - **Plans and bans.** [`Scope::set_rules`] loads plans, quotas for single keys, exemptions and blocks. [`Scope::ban`]
 //!   refuses a key on all nodes for a time, and a [lockout](Rules::lockout) does so at its first refusal.
 //! - **Paid plans.** [`Scope::usage`] shows what a key has used. [`Scope::starting_on`] and [`Scope::with_limit`] give
-//!   each customer a billing day and a number of their own.
+//!   each customer a billing day and a number of their own, and [`Scope::with_quota`] a whole quota.
 //! - **Generic code** takes a [`RateLimiter`], or a [`DynRateLimiter`] if limiters have different types.
 //! - **Life cycle.** [`Limiter::ready`] resolves when the node has received the cluster's state, or has found no peers.
 //!   It also resolves if peers do not answer in time, whereas [`Limiter::wait_for_counts`] goes on waiting.
@@ -68,7 +69,7 @@
 //! | feature | adds |
 //! |---|---|
 //! | `dns` | `DnsDiscoverer`: discovery by DNS, such as by a headless service in Kubernetes |
-//! | `tower` | the module `http`: middleware for axum, hyper, tonic, clients |
+//! | `tower` | the module `http`: middleware for axum, hyper, tonic |
 //! | `redis`, `memcached`, `failover` | the module `stores`: limits stored on a server, and failover |
 //! | `redis-tls`, `redis-sentinel` | Redis over TLS, and behind Sentinel |
 //! | `time-zones` | `Quota::in_time_zone`: calendar windows in a named time zone |
@@ -99,6 +100,7 @@ mod discovery;
 pub mod guide;
 #[cfg(feature = "tower")]
 pub mod http;
+pub mod keys;
 mod limiter;
 mod names;
 mod node;

@@ -7,7 +7,7 @@
 use std::{hint::black_box, net::SocketAddr};
 
 use peerlimit::{
-    Limiter, ManualClock, Quota, Rules, Scope, Secrets, Window,
+    Limiter, ManualClock, Quota, Rules, Scope, ScopeError, Secrets, Window,
     bucket::Timestamp,
     table::{Table, TableOptions},
 };
@@ -24,7 +24,7 @@ const MONTH: Quota = Quota::per_calendar(Quota::MAX_BURST, Window::Month);
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 9] = [
+const CASES: [(&str, Case); 12] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
@@ -34,6 +34,11 @@ const CASES: [(&str, Case); 9] = [
     ("plan", |keys, decisions| under_plan(BUCKET, |pro| check(pro, keys, decisions))),
     ("plan-window", |keys, decisions| under_plan(MONTH, |pro| check(pro, keys, decisions))),
     ("own-limit", own_limit),
+    ("with-quota", |keys, decisions| {
+        on_node(Rules::new(), |api| check(&api.with_quota(BUCKET).expect("room for the quota"), keys, decisions))
+    }),
+    ("plan-each", |keys, decisions| with_new_handles(keys, decisions, |api| api.plan(black_box("pro")))),
+    ("with-quota-each", |keys, decisions| with_new_handles(keys, decisions, |api| api.with_quota(black_box(BUCKET)))),
 ];
 
 fn main() {
@@ -77,6 +82,13 @@ fn own_limit(keys: &[String], decisions: usize) -> usize {
     under_plan(MONTH, |pro| {
         let handle = || pro.with_limit(black_box(1_000_000)).expect("a valid limit");
         repeat(keys, decisions, |key| black_box(handle().check(key)).allowed)
+    })
+}
+
+/// Creates a handle for each request.
+fn with_new_handles(keys: &[String], decisions: usize, handle: impl Fn(&Scope) -> Result<Scope, ScopeError>) -> usize {
+    on_node(Rules::new().plan("pro", BUCKET), |api| {
+        repeat(keys, decisions, |key| black_box(handle(api).expect("a valid handle").check(key)).allowed)
     })
 }
 

@@ -28,8 +28,9 @@ struct OwnerRefusal {
     /// When the local bucket will be full again: the latest such time seen since the refusal. Only a refund or a quota
     /// change can make the bucket refill earlier.
     own_tat: Tat,
-    /// The name of the scope or plan. Under another plan, `reset_after` would stand for another number of permits.
-    policy: &'static str,
+    /// The name of the scope or plan, and the refill interval. Under others, `reset_after` would stand for another
+    /// number of permits.
+    policy: (&'static str, u64),
 }
 
 impl Refusals {
@@ -38,7 +39,7 @@ impl Refusals {
 
     /// Caches an owner's decision. An admission is stored only if the key is already cached. `sent` is when the request
     /// was sent.
-    pub fn note(&mut self, digest: Digest, decision: &Decision, sent: Timestamp, now: Timestamp) {
+    pub fn note(&mut self, meter: &Meter, digest: Digest, decision: &Decision, sent: Timestamp, now: Timestamp) {
         let before = self.by_key.get(&digest).map(|refusal| refusal.round_trip);
         if before.is_none() && decision.allowed {
             return;
@@ -46,7 +47,7 @@ impl Refusals {
         if before.is_none() && self.by_key.len() >= Self::MAX_KEYS {
             self.by_key.clear();
         }
-        let Decision { reset_after, policy, .. } = *decision;
+        let (reset_after, policy) = (decision.reset_after, (decision.policy, meter.gcra.interval()));
         let round_trip = now.saturating_since(sent).max(before.unwrap_or_default() / 16 * 15);
         self.by_key.insert(digest, OwnerRefusal { at: now, reset_after, round_trip, own_tat: Tat::FULL, policy });
     }
@@ -69,7 +70,7 @@ impl Refusals {
         now: Timestamp,
     ) -> Option<Decision> {
         let OwnerRefusal { at, reset_after, round_trip, own_tat, .. } =
-            self.by_key.get_mut(&digest).filter(|refusal| refusal.policy == meter.name)?;
+            self.by_key.get_mut(&digest).filter(|refusal| refusal.policy == (meter.name, meter.gcra.interval()))?;
         let meter = &table.effective_meter(meter, digest, now);
         let own = table.peek(meter, digest, cost, now);
         let (tat, own_tat_now) =

@@ -122,8 +122,8 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limit<L, K
         Self::from_source(LimiterSource::Always(limiter), key)
     }
 
-    /// Creates a limit whose limiter and cost depend on the request, for example on its [plan](crate::Scope::plan).
-    /// `choose` returns both, or `None` if this limit does not apply to the request.
+    /// Creates a limit whose limiter and cost depend on the request, for example on its [plan](crate::Scope::plan)
+    /// or [quota](crate::Scope::with_quota). `choose` returns both, or `None` if this limit does not apply to the request.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota, Rules, http::{Limit, RateLimitLayer, RequestHead, key}};

@@ -1,8 +1,8 @@
-//! Rate limiting middleware for [`tower_service::Service`]: for axum, hyper and tonic servers, and for HTTP clients.
+//! Rate limiting middleware for [`tower_service::Service`]: for axum, hyper and tonic servers.
 //!
 //! [`RateLimitLayer`] wraps a service. For each request it determines a [key], such as the client's address, and
 //! asks a limiter whether that key has permits left. If so, the request goes to the service. Otherwise the layer
-//! responds with status 429.
+//! responds with status 429. It never delays a request; a client [waits for its permits](crate::guide::waiting) instead.
 //!
 //! Requires the feature `tower`.
 //!

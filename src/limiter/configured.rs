@@ -14,7 +14,7 @@ use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use crate::{
-    bucket::Decision,
+    bucket::{Decision, Quota},
     crdt::DigestKey,
     rate_limiter::{Answer, Ask, Op, Policy, RateLimiter},
     table::{Rules, RulesError, ScopeSettings},
@@ -242,6 +242,33 @@ impl Configured {
     /// Returns the errors of [`Scope::with_limit`].
     pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
         Ok(self.for_scope(self.scope.with_limit(limit)?))
+    }
+
+    /// Returns a handle that decides with `quota`. **Two quotas on one key are one bucket, not two limits.**
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::with_quota`].
+    pub fn with_quota(&self, quota: Quota) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.with_quota(quota)?))
+    }
+
+    /// Requests one permit for `key`; see [`check_n`](Self::check_n).
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of `check_n`.
+    pub async fn check(&self, key: impl AsRef<[u8]>) -> Result<Decision, OwnerTimeout> {
+        self.check_n(key, 1).await
+    }
+
+    /// Requests `cost` permits for `key`, like [`Scope::check_n`]. An exact scope asks the owner.
+    ///
+    /// # Errors
+    ///
+    /// With [`OnTimeout::Fail`], returns an error if no owner answers in time.
+    pub async fn check_n(&self, key: impl AsRef<[u8]>, cost: u64) -> Result<Decision, OwnerTimeout> {
+        self.decide(key.as_ref(), cost).await
     }
 
     /// Returns what `key` has used; see [`Scope::usage`]. An exact scope asks the owner.

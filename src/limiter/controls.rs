@@ -81,6 +81,7 @@ impl Scope {
     }
 
     /// Resets a key's bucket to full, as a [refund](Self::refund). The reset reaches all members, so call it on one.
+    /// It also applies while the key is exempt, blocked or banned.
     ///
     /// The middleware derives its keys from requests. Name them with the functions of `http::key::of`:
     ///

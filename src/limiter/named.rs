@@ -1,10 +1,10 @@
-//! Handles that name a plan, a start day or a limit with their requests.
+//! Handles that name a plan, a start day, a limit or a quota with their requests.
 
 use std::sync::Arc;
 
 use crate::{
     bucket::{Quota, QuotaError, Window},
-    table::{Named, OwnLimit, Plan},
+    table::{Named, OwnLimit, Plan, Table},
 };
 
 use super::{Exact, Scope, ScopeError};
@@ -18,13 +18,20 @@ pub(super) struct Choice {
 }
 
 impl Scope {
+    /// The maximum number of different token buckets that [`with_quota`](Self::with_quota) accepts, in all scopes and
+    /// on all nodes together: 3,072.
+    ///
+    /// A quota counts while a handle or a key has it. Calendar scopes, sizes of [limits](Self::with_limit), and plans
+    /// that only peers have count too.
+    pub const MAX_QUOTAS: usize = Table::MAX_OWN_QUOTAS;
+
     /// Returns a handle that decides with the quota of a [plan](crate::Rules::plan). Use it if the caller knows the plan, from
     /// a token for example.
     ///
     /// The handle uses the buckets of this scope, so what a key has consumed under one plan also counts under all others.
     /// A rule for the key takes precedence. The handle follows changes of the rules, and uses the scope's quota while
     /// they lack the plan. Its settings, such as shadow mode, are those of the scope. It keeps this handle's
-    /// [start day](Self::starting_on), but not its [limit](Self::with_limit).
+    /// [start day](Self::starting_on), but not its [limit](Self::with_limit) or [quota](Self::with_quota).
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota, Rules};
@@ -79,7 +86,8 @@ impl Scope {
     ///
     /// The limit replaces the count of this handle's quota, and may be higher or lower. The window, the time zone and
     /// the name of the plan stay. What a key has used counts under every limit. A rule for the key takes precedence. If
-    /// the scope or plan changes to another kind of quota, the handle uses that quota without the limit.
+    /// the scope or plan changes to another kind of quota, the handle uses that quota without the limit. For a token
+    /// bucket, use [`with_quota`](Self::with_quota).
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota, Window};
@@ -97,9 +105,40 @@ impl Scope {
     pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
         let window = self.quota().window().ok_or(QuotaError::LimitWithoutWindow);
         let quota = window.and_then(|window| Quota::calendar(limit, window)).map_err(|source| self.invalid(source))?;
+        if self.named().limit.is_some_and(OwnLimit::is_quota) {
+            return self.with_quota(self.quota().with_count(limit));
+        }
         let limit = self.shared.table.own_limit(&self.spec, quota);
         let limit = limit.ok_or(ScopeError::TooManyQuotas { scope: self.name() })?;
         Ok(self.choosing(|choice| choice.limit = Some(limit)))
+    }
+
+    /// Returns a handle that decides with `quota`. **Two quotas on one key are one bucket, not two limits.**
+    ///
+    /// For 10 a second *and* 100 an hour, use two scopes and [`check_all`](super::Limiter::check_all). If a key keeps
+    /// alternating between two token buckets, the scope logs a warning, once.
+    ///
+    /// Use this if each customer's quota comes from a database. The call is cheap enough for each request. A key
+    /// [keeps its count](crate::guide::rules#when-a-key-changes-its-plan) when its quota changes. A rule for the key
+    /// takes precedence. Decisions and metrics keep the name of this handle's scope or plan.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_hour(5));
+    /// assert!(api.with_quota(Quota::per_hour(20))?.check_n("acme", 20).allowed);
+    /// assert_eq!(api.with_quota(Quota::per_hour(25))?.peek("acme").remaining, 5);
+    /// # Ok::<(), peerlimit::ScopeError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ScopeError::TooManyQuotas`] for a new token bucket beyond [`MAX_QUOTAS`](Self::MAX_QUOTAS). Calendar
+    /// quotas may differ for every key, like [limits](Self::with_limit).
+    pub fn with_quota(&self, quota: Quota) -> Result<Self, ScopeError> {
+        let own = self.shared.table.own_quota(&self.spec, quota, self.clock());
+        let own = own.ok_or_else(|| ScopeError::TooManyQuotas { scope: self.name() })?;
+        Ok(self.choosing(|choice| choice.limit = Some(own)))
     }
 
     /// Returns what this handle names with each request.
@@ -150,5 +189,14 @@ impl Exact {
     /// Returns the errors of [`Scope::with_limit`].
     pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
         Ok(self.for_scope(self.scope.with_limit(limit)?))
+    }
+
+    /// Returns a handle that decides with `quota`. **Two quotas on one key are one bucket, not two limits.**
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::with_quota`].
+    pub fn with_quota(&self, quota: Quota) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.with_quota(quota)?))
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     bucket::{Decision, Quota, QuotaError, Timestamp},
     crdt::{Digest, ScopeId},
     rate_limiter::Op,
-    table::{Meter, Outcome, Plan, ScopeSpec, Scopes, Terms},
+    table::{Meter, Outcome, OwnLimit, Plan, ScopeSpec, Scopes, Terms},
 };
 
 use super::{Shared, decision_times::Stopwatch, named::Choice};
@@ -75,8 +75,12 @@ pub enum ScopeError {
         /// What is invalid.
         source: QuotaError,
     },
-    /// The limiter has no room for a [limit](Scope::with_limit) of this size.
-    #[error("scope {scope:?}: a limiter has at most 4096 calendar scopes, sizes of limits, and quotas of peers")]
+    /// The limiter has no room for a [limit](Scope::with_limit) of this size, or for another [quota](Scope::with_quota).
+    #[error(
+        "scope {scope:?}: a limiter has at most 4096 calendar scopes, sizes of limits, and quotas of peers, \
+         and with_quota adds no token bucket beyond {}; round the quotas",
+        Scope::MAX_QUOTAS
+    )]
     #[non_exhaustive]
     TooManyQuotas {
         /// The name of the scope.
@@ -148,7 +152,7 @@ impl Scope {
     }
 
     /// Returns the scope's quota, or that of the [plan](Self::plan) that this handle names, with the handle's start
-    /// day and limit. [Rules](Self::set_rules) may give single keys another one.
+    /// day, limit and [own quota](Self::with_quota). [Rules](Self::set_rules) may give single keys another one.
     #[must_use]
     pub fn quota(&self) -> Quota {
         let named = self.named();
@@ -245,6 +249,9 @@ impl Scope {
     #[inline(never)]
     fn decide_by_plan_or_window(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
         let (table, named) = (&self.shared.table, self.named());
+        if let Some(own) = named.limit.filter(|limit| limit.is_quota()) {
+            return self.decide_by_own_quota(own, key, digest, cost);
+        }
         let decision = if let Some(meter) = named.plan.and_then(|plan| table.bucket_meter_of(plan)) {
             self.decide_in_bucket(digest, || meter, cost)
         } else if let Some(decision) = table.decide_in_window(&self.spec, named, digest, cost, self.clock()) {
@@ -253,6 +260,24 @@ impl Scope {
             return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
         };
         self.count(named.plan, decision.allowed);
+        decision
+    }
+
+    /// The fast path of [`Scope::with_quota`].
+    #[inline(never)]
+    fn decide_by_own_quota(&self, own: &OwnLimit, key: &[u8], digest: Digest, cost: u64) -> Decision {
+        let (table, named) = (&self.shared.table, self.named());
+        let plan = named.plan.filter(|plan| plan.quota().is_some());
+        let name = plan.map_or_else(|| self.name(), Plan::policy);
+        let decision = if let Some(meter) = table.bucket_meter_with(own, name) {
+            table.note_own_quota(&self.spec, digest, &meter, self.clock());
+            self.decide_in_bucket(digest, || meter, cost)
+        } else if let Some(decision) = table.decide_in_own_window(name, named, digest, cost, self.clock()) {
+            decision
+        } else {
+            return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
+        };
+        self.count(plan, decision.allowed);
         decision
     }
 

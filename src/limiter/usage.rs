@@ -76,8 +76,8 @@ impl Scope {
     /// Returns what `key` has used, as far as this node knows. Consumes and changes nothing.
     ///
     /// Call it on the handle that decides on the key's requests, with the same [plan](Self::plan),
-    /// [start day](Self::starting_on) and [limit](Self::with_limit). The admissions of peers arrive within a
-    /// [`sync_interval`](crate::Builder::sync_interval).
+    /// [start day](Self::starting_on), [limit](Self::with_limit) and [quota](Self::with_quota). The admissions of
+    /// peers arrive within a [`sync_interval`](crate::Builder::sync_interval).
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota, Window};
@@ -124,9 +124,6 @@ impl Exact {
     /// reset all the same.
     pub async fn reset(&self, key: impl AsRef<[u8]>) -> Result<(), OwnerTimeout> {
         let terms = self.scope.terms(key.as_ref(), 0);
-        if terms.imposed.is_some_and(|decision| decision.exempt) {
-            return Ok(());
-        }
         match self.ask_owner(&terms, Op::Refund, u64::MAX).await {
             Some(Reply::Decided(_)) => terms.reset_confirmed(u64::MAX, self.scope.clock()),
             Some(_) => return Err(self.timed_out()),

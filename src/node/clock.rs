@@ -82,11 +82,6 @@ impl Clock {
         }
     }
 
-    /// Returns `false` if [`sleep_until`](Self::sleep_until) needs a runtime, and the caller is on none.
-    pub(crate) fn can_sleep(&self) -> bool {
-        matches!(self.0, Source::Manual(_)) || tokio::runtime::Handle::try_current().is_ok()
-    }
-
     /// Awaits a future until the deadline. Returns `None` on timeout.
     pub(crate) async fn before<T>(&self, deadline: Timestamp, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {

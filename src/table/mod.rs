@@ -160,6 +160,7 @@ pub struct Table {
     bans: Bans,
     calendar: Calendar,
     recent_limits: RecentLimits,
+    own_quotas: rules::OwnQuotas,
     /// Held from the check of new rules until they are in force.
     loading_rules: Mutex<()>,
     /// Whether a gossip task collects admitted permits. `Relaxed` is enough: the flag only changes once, to `false`,
@@ -234,6 +235,7 @@ impl Table {
             bans: Bans::new(max_keys),
             calendar: Calendar::default(),
             recent_limits: RecentLimits::default(),
+            own_quotas: rules::OwnQuotas::default(),
             loading_rules: Mutex::new(()),
             publishes: options.publish,
             is_attached: AtomicBool::new(options.publish),

@@ -7,6 +7,8 @@ mod hostile_keys;
 mod in_flight;
 mod life;
 mod loopback;
+mod own_quotas;
 mod runtimes;
 mod sealed;
+mod turns;
 mod usage;

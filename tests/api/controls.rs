@@ -157,3 +157,18 @@ fn scope_beyond_the_limit_is_an_error() {
     assert!(limiter.try_scope("7", QUOTA).is_ok());
     assert!(limiter.existing_scope("one more").unwrap_err().to_string().ends_with("and 8172 more"));
 }
+
+#[tokio::test]
+async fn reset_applies_to_an_exempt_key_but_a_refund_does_not() {
+    let scope = Limiter::local(Quota::per_day(1)).scope("api", Quota::per_day(100));
+    let keys = ["ordinary", "exact", "refunded"];
+    for key in keys {
+        assert!(scope.check_n(key, 100).allowed);
+        scope.exempt(key);
+    }
+    scope.reset("ordinary");
+    scope.exact().reset("exact").await.unwrap();
+    scope.refund("refunded", 100);
+    keys.iter().for_each(|key| scope.release(key));
+    assert_eq!(keys.map(|key| scope.usage(key).used), [0, 0, 100]);
+}

@@ -158,7 +158,7 @@ fn bad_names_and_timeouts_are_errors() {
 fn callers_that_are_not_polled_are_passed_over() {
     let clock = ManualClock::new();
     let limiter = Limiter::local_with_clock(Quota::per_day(1), clock.clone());
-    let limit = limiter.in_flight("exports", 1).max_wait(Duration::MAX);
+    let limit = limiter.in_flight("exports", 1).max_wait(Duration::from_secs(60));
     let slot = take(&limit, "key").unwrap();
     let mut unpolled: Vec<_> = (0..50).map(|_| waiting(&limit)).collect();
     drop(slot);

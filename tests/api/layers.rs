@@ -47,6 +47,7 @@ const ASYNC: &[&str] = &["async", "await", "Future"];
 
 const LAYERS: &[Layer] = &[
     Layer { name: "names", uses: &[], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
+    Layer { name: "keys", uses: &[], never: &["LOCKS", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "setting", uses: &[], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "time_zones", uses: &[], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "bucket", uses: &["time_zones"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
@@ -56,7 +57,7 @@ const LAYERS: &[Layer] = &[
     // `IO` is allowed here, because this layer handles network addresses, whose types are in `std::net`.
     Layer {
         name: "http",
-        uses: &["bucket", "compat", "rate_limiter", "reservation"],
+        uses: &["bucket", "compat", "keys", "rate_limiter", "reservation"],
         never: &["LOCKS", "OUTSIDE", "RANDOM"],
     },
     // The only state of the middleware that layers share: one atomic flag.

@@ -1,5 +1,7 @@
 //! Tests of `until_ready`, in virtual time.
 
+mod queues;
+
 use std::{
     sync::{
         Arc, Mutex,
@@ -123,9 +125,9 @@ async fn request_fails_if_its_maximum_wait_is_too_short() {
     });
     settle().await;
     clock.advance(SECOND / 2);
-    // Only the head of the queue can predict its wait and fail early. The second waiter fails when it times out.
+    // The second waiter's forecast includes the permit of the first.
     let error = second.await.expect("no panic").expect_err("too long");
-    assert_eq!(error, WaitError::TooLong { most: SECOND / 2, retry_after: None });
+    assert_eq!(error, WaitError::TooLong { most: SECOND / 2, retry_after: Some(2 * SECOND) });
     clock.advance(SECOND / 2);
     assert!(first.await.expect("no panic").is_ok());
     clock.advance(SECOND);

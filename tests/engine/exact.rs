@@ -354,7 +354,7 @@ fn owner_is_asked_again_when_permits_may_be_available() {
     let key = node.key(1);
     let refusal = Decision::refuse(10, 0, Duration::from_secs(3_600), Some(Duration::from_secs(360))).by("default");
     let mut refusals = Refusals::default();
-    refusals.note(key, &refusal, now, after(2));
+    refusals.note(&node.spec.meter(), key, &refusal, now, after(2));
     let repeats = |refusals: &mut Refusals, node: &Node, cost, now| {
         refusals.repeat(&node.table, &node.spec.meter(), key, cost, now).is_some()
     };
@@ -371,6 +371,7 @@ fn owner_is_asked_again_when_permits_may_be_available() {
     // The owner reports that 3 permits are left. So this node forwards a request for 3 permits to the owner, but
     // refuses a request for 4 permits itself.
     refusals.note(
+        &node.spec.meter(),
         key,
         &Decision::allow(10, 3, Duration::from_secs(2_520)).by("default"),
         after(359_001),

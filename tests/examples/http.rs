@@ -240,4 +240,5 @@ fn client_example_stays_within_the_limit() {
     let output = start("client", &[]).wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success() && text.ends_with("20 of 20 passed\n"), "{text}");
+    assert!(text.contains("pausing all workers") && !text.contains("429"), "{text}");
 }

@@ -15,6 +15,7 @@ use crate::{
     bucket::{Decision, Timestamp},
     crdt::{RunId, ScopeId},
     gossip::{
+        Summing,
         peer::Peer,
         wire::{
             AnswerFrame, ExactMessage, MAX_REQUESTS, MAX_STRICT, OwnerAnswer, OwnerRequest, Receipts, RequestFrame,
@@ -231,7 +232,25 @@ impl ExactScopes<'_> {
             expires: self.state.handover.on_clock_of(owner, ends),
             quota: self.core.replica.table.quota_of_request(batch.kind.scope, batch.calls[0].request.digest),
         });
+        if strict.is_none() {
+            self.introduce_quota(owner, &batch.calls[0].request);
+        }
         self.send_exact(owner, &ExactMessage::Requests(batch.frame(number), strict));
+    }
+
+    /// Sends a quota that a caller has named ahead of an ordinary request, which has no field for it.
+    fn introduce_quota(&mut self, owner: RunId, request: &OwnerRequest) {
+        // Release 0.1.1 would count the message as invalid. Unless summing is off, its flag shows a newer member.
+        if let Some((scope, quota)) = self.core.replica.table.named_quota_of_request(request.scope)
+            && self
+                .core
+                .roster
+                .peers
+                .get(&owner)
+                .is_some_and(|peer| peer.can_sum || self.core.config.summing == Summing::Off)
+        {
+            self.send_exact(owner, &ExactMessage::Quota(scope, quota));
+        }
     }
 
     /// Repeats the strict requests to a member ahead of time, because it no longer owns keys and may stop soon.

@@ -1,11 +1,11 @@
 //! Keys from client addresses.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use http::{Extensions, HeaderName};
 
 use super::{ForwardedHeader, KeyError, KeyExtractor, KeyWriter, TrustedProxies, forwarded::AddrHeader, of};
-use crate::http::head::RequestHead;
+use crate::{http::head::RequestHead, keys::Prefixes};
 
 /// A request extension that contains the address of the connected peer. [`peer_addr`] reads this extension.
 ///
@@ -62,7 +62,7 @@ where
     A: Into<Option<IpAddr>>,
 {
     let peer = move |extensions: &Extensions| extensions.get().and_then(|extension| read(extension).into());
-    ClientAddr { peer, forwarded: None, ipv6_prefix: ClientAddr::<()>::IPV6_PREFIX, nat64_prefix: None }
+    ClientAddr { peer, forwarded: None, prefixes: Prefixes::DEFAULT }
 }
 
 /// Counts requests by client address; created by [`peer_addr`] and [`peer_addr_from`].
@@ -83,13 +83,10 @@ pub struct ClientAddr<P> {
     /// Returns the peer's address from the extensions of a request.
     peer: P,
     forwarded: Option<(TrustedProxies, AddrHeader)>,
-    ipv6_prefix: u8,
-    nat64_prefix: Option<Ipv6Addr>,
+    prefixes: Prefixes,
 }
 
 impl<P> ClientAddr<P> {
-    const IPV6_PREFIX: u8 = 64;
-
     /// Takes the client's address from a header field that your proxies set. Use this if the service is behind a
     /// reverse proxy or load balancer. Otherwise all clients of the proxy share one bucket.
     ///
@@ -136,13 +133,13 @@ impl<P> ClientAddr<P> {
     ///
     /// The value is too high if your access log shows many clients whose addresses differ only in the last bits.
     pub fn ipv6_prefix(self, bits: u8) -> Self {
-        Self { ipv6_prefix: bits.min(128), ..self }
+        Self { prefixes: Prefixes { bits: bits.min(128), ..self.prefixes }, ..self }
     }
 
     /// Sets the /96 prefix under which your network translates IPv4 clients to IPv6, if it is not `64:ff9b::`. Without
     /// it, all translated clients are in one /64 network, and share a bucket. The last 32 bits of `prefix` are ignored.
     pub fn nat64_prefix(self, prefix: Ipv6Addr) -> Self {
-        Self { nat64_prefix: Some(prefix), ..self }
+        Self { prefixes: Prefixes { nat64: Some(prefix), ..self.prefixes }, ..self }
     }
 
     /// Returns the key of a client, for methods such as [`Scope::block`](crate::Scope::block). Unlike [`of::addr`], it
@@ -162,29 +159,9 @@ impl<P> ClientAddr<P> {
 
     #[inline(always)]
     fn write(&self, client: IpAddr, key: &mut KeyWriter) {
-        match client {
+        match self.prefixes.counted(client) {
             IpAddr::V4(addr) => key.write(addr.octets()),
-            IpAddr::V6(addr) => match self.embedded_ipv4(addr) {
-                Some(addr) => key.write(addr.octets()),
-                // The position of the IPv4 address depends on the operator's prefix (RFC 8215), so all bits count.
-                None if matches!(addr.segments(), [0x64, 0xff9b, 1, ..]) => key.write(addr.octets()),
-                None => key.write(network(addr, self.ipv6_prefix).octets()),
-            },
-        }
-    }
-
-    /// Returns the IPv4 client that an IPv6 address stands for. Unrelated clients share the first 64 bits of these.
-    #[inline]
-    fn embedded_ipv4(&self, addr: Ipv6Addr) -> Option<Ipv4Addr> {
-        let last = Ipv4Addr::from_bits(addr.to_bits() as u32);
-        match addr.to_bits() >> 32 {
-            // IPv4-mapped (RFC 4291), IPv4-translated (RFC 2765), and the well-known prefix of NAT64 (RFC 6052).
-            0xffff | 0xffff_0000 | 0x0064_ff9b_0000_0000_0000_0000 => Some(last),
-            // IPv4-compatible (RFC 4291), but not an address such as `::1`.
-            0 if last.octets()[0] != 0 => Some(last),
-            // Teredo inverts the bits of the client's address (RFC 4380).
-            prefix if prefix >> 64 == 0x2001_0000 => Some(!last),
-            prefix => self.nat64_prefix.is_some_and(|own| own.to_bits() >> 32 == prefix).then_some(last),
+            IpAddr::V6(addr) => key.write(addr.octets()),
         }
     }
 }
@@ -202,10 +179,4 @@ impl<P: Fn(&Extensions) -> Option<IpAddr>> KeyExtractor for ClientAddr<P> {
         }
         Ok(())
     }
-}
-
-/// Masks an address to a prefix of the given length.
-fn network(addr: Ipv6Addr, bits: u8) -> Ipv6Addr {
-    let mask = u128::MAX.checked_shl(128 - u32::from(bits)).unwrap_or(0);
-    Ipv6Addr::from_bits(addr.to_bits() & mask)
 }

@@ -18,7 +18,7 @@
 //! # Ok::<(), std::net::AddrParseError>(())
 //! ```
 
-use std::{convert::Infallible, net::IpAddr};
+use std::net::IpAddr;
 
 use http::Method;
 
@@ -34,7 +34,7 @@ use super::{
 /// [`ClientAddr::key_of`](super::ClientAddr::key_of) instead.
 #[must_use]
 pub fn addr(client: IpAddr) -> Vec<u8> {
-    super::peer_addr().key_of(client)
+    crate::keys::addr(client)
 }
 
 /// Returns the key of [`bearer_token`](super::bearer_token). Pass the token without the word `Bearer`.
@@ -93,14 +93,7 @@ pub fn missing() -> Vec<u8> {
 /// ```
 #[must_use]
 pub fn parts<P: AsRef<[u8]>>(parts: impl IntoIterator<Item = P>) -> Vec<u8> {
-    written(|key| {
-        for part in parts {
-            let Ok(()) = key.part(|key| {
-                key.write(part);
-                Ok::<_, Infallible>(())
-            });
-        }
-    })
+    crate::keys::parts(parts)
 }
 
 pub(super) fn written(write: impl FnOnce(&mut KeyWriter)) -> Vec<u8> {

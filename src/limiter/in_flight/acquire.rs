@@ -197,7 +197,8 @@ impl Future for Acquiring {
         let outcome = loop {
             let until = match slots.poll(clock.now(), ticket, context.waker()) {
                 Ok(outcome) => break outcome,
-                Err(Timestamp::MAX) if !clock.can_sleep() => return Poll::Pending,
+                // An endless wait works without timers. It leaves the sweeps to the engine and to new callers.
+                Err(Timestamp::MAX) => return Poll::Pending,
                 Err(until) => until,
             };
             timer.take_if(|(due, _)| *due != until);

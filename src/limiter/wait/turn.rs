@@ -18,8 +18,9 @@ use super::Need;
 const TIMEOUT: Duration = Duration::from_millis(200);
 /// Calls that may follow each other faster than this take no turns, which would cost throughput.
 const MIN_GAP: Duration = Duration::from_millis(10);
-/// The same bound in round trips: one for the turn, one for an exact decision, and one to spare.
-const MIN_GAP_ROUND_TRIPS: u32 = 3;
+/// A bucket loses permits while it is full, so a call takes a turn only if it has this many round trips of slack: one
+/// for the turn, one for an exact decision, and one to spare.
+const SLACK_ROUND_TRIPS: u32 = 3;
 /// Maximum number of lines in which a node stands. It bounds the traffic; further keys take no turns.
 const MAX_PLACES: usize = 1_024;
 
@@ -41,10 +42,10 @@ impl Record {
         self.measured = now;
     }
 
-    /// Returns whether calls that are `gap` apart can afford a turn. One is taken now and then, to measure again.
-    fn affords(&self, gap: Duration, now: Timestamp) -> bool {
+    /// Returns whether a call with this much slack can afford a turn. One is taken now and then, to measure again.
+    fn affords(&self, slack: Duration, now: Timestamp) -> bool {
         let is_outdated = now.saturating_since(self.measured) > TURN_RENEWAL + 20 * self.round_trip;
-        self.places < MAX_PLACES && gap >= MIN_GAP && (is_outdated || gap >= self.round_trip * MIN_GAP_ROUND_TRIPS)
+        self.places < MAX_PLACES && (is_outdated || slack >= self.round_trip * SLACK_ROUND_TRIPS)
     }
 }
 
@@ -69,7 +70,8 @@ impl<'a> Turn<'a> {
             return false;
         }
         let (terms, now) = (need.scope.terms(need.key, 0), self.shared.clock.now());
-        if terms.imposed.is_some() || terms.is_shadow() {
+        let gap = need.refill_time(terms.quota());
+        if gap < MIN_GAP || terms.imposed.is_some() || terms.is_shadow() {
             return false;
         }
         // A caller stays in line while the bucket fills, or it would starve a call that needs most of the burst.
@@ -78,7 +80,8 @@ impl<'a> Turn<'a> {
         }
         let state = terms.peek(0, || now);
         let is_scarce = state.remaining < need.cost.saturating_mul(nodes).saturating_add(state.limit / 2);
-        is_scarce && self.shared.turns.0.lock().affords(need.refill_time(), now)
+        let slack = if terms.window.is_some() { gap } else { gap.max(state.reset_after) };
+        is_scarce && self.shared.turns.0.lock().affords(slack, now)
     }
 
     /// Takes or renews a place. Returns the time until the turn, or `None` if none is needed or no owner answers.

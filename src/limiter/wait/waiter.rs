@@ -5,7 +5,7 @@ use std::time::Duration;
 use smallvec::{SmallVec, smallvec};
 
 use crate::{
-    bucket::{Decision, Timestamp},
+    bucket::{Decision, Quota, Timestamp},
     crdt::Digest,
     gossip::TURN_RENEWAL,
     limiter::{Exact, Scope, Shared, check::try_admit_all},
@@ -51,8 +51,7 @@ impl Need<'_> {
     }
 
     /// Returns the time in which the quota provides the cost, on average.
-    pub(super) fn refill_time(&self) -> Duration {
-        let quota = self.scope.terms(self.key, 0).quota();
+    pub(super) fn refill_time(&self, quota: Quota) -> Duration {
         quota.period().mul_f64(self.cost.min(quota.burst_size()) as f64 / quota.count() as f64)
     }
 
@@ -106,7 +105,9 @@ impl Waiter<'_> {
 
     /// Fails before the caller joins a queue, if its cost or the callers ahead leave it no chance.
     fn reject_if_hopeless(&mut self) -> Result<(), WaitError> {
-        for (limit, (need, ahead)) in self.needs.iter().zip(self.ticket.queued_permits()).enumerate() {
+        let queued = self.wait.most.map(|_| self.ticket.queued_permits());
+        for (limit, need) in self.needs.iter().enumerate() {
+            let ahead = queued.as_ref().map_or(0, |queued| queued[limit]);
             let predicted = need.peek_behind(ahead);
             // Without a queue, the first attempt tells. An owner may know of permits that this node does not.
             if ahead != 0 || predicted.is_impossible() {
@@ -171,7 +172,8 @@ impl Waiter<'_> {
         let left = self.time_to_wait(&decisions[self.slowest])?;
         // Block another limit only for as long as it takes to refill this cost. With more, one spent tenant would stop
         // a limit that all share. With less, two busy limits would never be free together.
-        self.ticket.block(|limit| limit == self.slowest || left <= self.needs[limit].refill_time());
+        let is_soon = |need: &Need<'_>| left <= need.refill_time(need.scope.terms(need.key, 0).quota());
+        self.ticket.block(|limit| limit == self.slowest || is_soon(&self.needs[limit]));
         Ok(left)
     }
 

@@ -97,6 +97,32 @@ impl Table {
             }
             calendar = quota.calendar_word();
         }
+        self.count_in_window(meter, calendar, digest, cost, clock)
+    }
+
+    /// Like [`Table::decide_in_window`], for a caller that names a whole quota. Decisions bear the given name.
+    pub fn decide_in_own_window(
+        &self,
+        name: &'static str,
+        named: Named<'_>,
+        digest: Digest,
+        cost: u64,
+        clock: impl Fn() -> Timestamp,
+    ) -> Option<Decision> {
+        let quota = Some(named.applied_to(named.limit?.quota())).filter(|quota| quota.window().is_some())?;
+        let meter = Meter::of_window(self.meter_with_limit(named.limit?, &quota, digest).words(), name);
+        self.count_in_window(meter, quota.calendar_word(), digest, cost, clock)
+    }
+
+    #[inline(always)]
+    fn count_in_window(
+        &self,
+        meter: Meter,
+        calendar: u64,
+        digest: Digest,
+        cost: u64,
+        clock: impl Fn() -> Timestamp,
+    ) -> Option<Decision> {
         let cached = self.calendar.cached(calendar)?;
         // Locate the bucket first, so that the CPU prefetches it while the clock is read.
         let place = self.place(digest.in_window(cached.window.id));

@@ -55,6 +55,8 @@ impl Table {
         let differs = match plan {
             _ if own.is_some() => true,
             Some(plan) => has_window && plan == spec.id().of_own_quota(),
+            // Each key may have another zone.
+            None if spec.controls().has_own_quotas() => false,
             // A caller has named the limit, under any of the plans. A node without zones may not have loaded its rules
             // yet, so it leaves the report to the peer.
             None => {

@@ -8,7 +8,10 @@ use std::{
     mem,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU32,
+            Ordering::{Acquire, Relaxed, Release},
+        },
     },
     time::Duration,
 };
@@ -41,12 +44,19 @@ pub enum Override {
     Blocked,
 }
 
+/// A likely mistake of a caller, which is logged once for each scope.
+#[derive(Clone, Copy)]
+pub(super) enum Mistake {
+    AlternatingQuotas,
+    OmittedAnchor,
+}
+
 /// The controls of one scope on this node.
 ///
 /// Most scopes use none of these controls. A decision in such a scope reads only one flag.
 #[derive(Default)]
 pub struct Controls {
-    /// Whether any of the controls below is in use. Relaxed ordering is enough for all atomics here: a change need not
+    /// Whether any of the controls below is in use. Relaxed ordering is enough for most atomics here: a change need not
     /// reach all threads immediately.
     in_use: AtomicBool,
     /// Whether a control concerns every key: shadow mode, tracking, a lockout, or `expects_exact`.
@@ -55,6 +65,8 @@ pub struct Controls {
     window: AtomicBool,
     shadow: AtomicBool,
     tracks: AtomicBool,
+    /// Whether a caller has ever named a whole quota.
+    own_quotas: AtomicBool,
     /// Whether the settings make the scope exact, and no decision without the owner has been reported yet.
     expects_exact: AtomicBool,
     /// In milliseconds; 0 if the scope has no bans.
@@ -66,6 +78,8 @@ pub struct Controls {
     /// The write lock also guards changes of all fields above.
     keys: RwLock<Keys>,
     top_keys: Mutex<TopKeys>,
+    /// One flag for each [`Mistake`].
+    logged: [AtomicBool; 2],
 }
 
 /// What applies to single keys. The maps contain the keys, because digests change with the cluster's secret, and because
@@ -142,6 +156,27 @@ impl Controls {
         let keys = self.keys.write();
         self.window.store(window, Relaxed);
         self.update_flags(&keys);
+    }
+
+    pub(super) fn has_own_quotas(&self) -> bool {
+        self.own_quotas.load(Relaxed)
+    }
+
+    /// Makes decisions look at what their handles name, from now on.
+    #[inline]
+    pub(super) fn note_own_quotas(&self) {
+        // Acquire pairs with the Release below: a thread that skips the lock must see `in_use` too.
+        if !self.own_quotas.load(Acquire) {
+            let _keys = self.keys.write();
+            self.in_use.store(true, Relaxed);
+            self.own_quotas.store(true, Release);
+        }
+    }
+
+    /// Returns `true` once for each kind of mistake.
+    pub(super) fn is_first(&self, mistake: Mistake) -> bool {
+        let logged = &self.logged[mistake as usize];
+        !logged.load(Relaxed) && !logged.swap(true, Relaxed)
     }
 
     /// Returns the longest ban, or `None` if the scope has no bans.
@@ -290,8 +325,8 @@ impl Controls {
         let concerns_all =
             self.is_shadow() || self.tracks.load(Relaxed) || self.lockout().is_some() || self.expects_exact();
         self.concerns_all.store(concerns_all, Relaxed);
-        self.in_use
-            .store(concerns_all || self.has_window() || !keys.overrides.is_empty() || keys.book.count != 0, Relaxed);
+        let has_rules = !keys.overrides.is_empty() || keys.book.count != 0;
+        self.in_use.store(concerns_all || has_rules || self.has_window() || self.has_own_quotas(), Relaxed);
     }
 }
 

@@ -18,6 +18,7 @@ use super::{
     },
     Assignment, CUSTOM, Plan, RuleBook, Rules, RulesError,
     check::Checked,
+    own_quota::{omits_anchor, warn_of_omitted_anchor},
 };
 
 /// The maximum number of names in a process. Decisions hold the names of plans, so these are never freed.
@@ -56,7 +57,9 @@ impl Table {
         let _loading = self.loading_rules.lock();
         self.collect_tiers();
         let prepared = self.prepare(spec.name(), rules, &mut self.tiers.room());
-        self.commit(spec, prepared.map_err(|error| error.in_scope(spec.name()))?, clock);
+        if self.commit(spec, prepared.map_err(|error| error.in_scope(spec.name()))?, clock) {
+            check_anchors(spec);
+        }
         Ok(())
     }
 
@@ -90,9 +93,12 @@ impl Table {
         let specs = prepared.iter().map(create).collect::<Result<Vec<_>, _>>()?;
         for (spec, (_, quota, shadow, rules)) in specs.iter().zip(prepared) {
             // The rules come first: a lower quota would cut the levels of keys that are about to get a plan.
-            self.commit(spec, rules, clock);
+            let has_changed = self.commit(spec, rules, clock) || spec.quota() != quota;
             self.set_quota(spec, quota, clock);
             spec.controls().set_shadow(shadow);
+            if has_changed {
+                check_anchors(spec);
+            }
         }
         Ok(specs)
     }
@@ -141,10 +147,11 @@ impl Table {
         Ok(Prepared { fingerprint: checked.fingerprint(), checked, quotas, _existing: existing })
     }
 
-    fn commit(&self, spec: &ScopeSpec, prepared: Prepared, clock: impl Fn() -> Timestamp) {
+    /// Returns whether the rules have changed.
+    fn commit(&self, spec: &ScopeSpec, prepared: Prepared, clock: impl Fn() -> Timestamp) -> bool {
         let former = spec.controls().book();
         if former.fingerprint == prepared.fingerprint {
-            return;
+            return false;
         }
         let book = Arc::new(self.bind(spec, &former, prepared));
         let was_assigned = spec.controls().set_book(Arc::clone(&book), |key| spec.digest(key));
@@ -166,7 +173,7 @@ impl Table {
                 let wanted =
                     spec.controls().tier_for(seat.digest(), held.as_ref().and_then(|tier| tier.quota.plan), None);
                 // Later rules may still bring the quota of a foreign tier.
-                if wanted.is_some() || held.is_none_or(|tier| !tier.is_foreign()) {
+                if wanted.is_some() || held.is_none_or(|tier| !tier.is_foreign() && !tier.may_be_named(spec)) {
                     self.try_move(
                         seat,
                         spec,
@@ -180,6 +187,7 @@ impl Table {
             self.wake_for_scopes();
         }
         tracing::info!(scope = spec.name(), rules = book.count, "rules changed");
+        true
     }
 
     /// Creates the tiers of new rules, and updates their plans, which callers may hold.
@@ -206,5 +214,13 @@ impl Table {
         book.retired.extend(known.values().map(Arc::downgrade));
         let Checked { keys, longest_ban_millis, lockout_millis, .. } = checked;
         RuleBook { keys, longest_ban_millis, lockout_millis, ..book }
+    }
+}
+
+/// Warns of the first quota of the rules that seems to count in other windows than its scope by mistake.
+fn check_anchors(spec: &ScopeSpec) {
+    let (book, of_scope) = (spec.controls().book(), spec.quota());
+    if let Some(rule) = book.quotas.iter().find(|rule| omits_anchor(&of_scope, &rule.quota)) {
+        warn_of_omitted_anchor(spec, rule.plan.name(), &rule.quota);
     }
 }

@@ -6,6 +6,7 @@
 //! | `load` | putting rules in force |
 //! | `book` | the rules in force |
 //! | `named` | what a caller names with a request |
+//! | `own_quota` | whole quotas that callers name |
 //! | `terms` | what applies to one request |
 //! | `forecast` | how long a caller waits behind others |
 
@@ -14,6 +15,7 @@ mod check;
 mod forecast;
 mod load;
 mod named;
+mod own_quota;
 mod terms;
 
 use std::{fmt, time::Duration};
@@ -25,6 +27,7 @@ pub(super) use book::{Assignment, RuleBook};
 pub use load::ScopeSettings;
 pub(super) use named::RecentLimits;
 pub use named::{Named, OwnLimit};
+pub(super) use own_quota::OwnQuotas;
 pub use terms::Terms;
 
 /// The name of the plan of keys that have a quota of their own.

@@ -23,7 +23,7 @@ use crate::{
 pub struct Named<'a> {
     /// The plan.
     pub plan: Option<&'a Plan>,
-    /// Replaces the count of the plan's or the scope's quota, if that is for the same kind of window.
+    /// Replaces the plan's or the scope's quota, or only its count if that is for the same kind of window.
     pub limit: Option<&'a OwnLimit>,
     /// Replaces the start day of a monthly quota.
     pub start_day: Option<u8>,
@@ -39,19 +39,53 @@ impl Named<'_> {
     /// Returns a quota of the scope or a plan with the named limit and start day.
     #[inline]
     pub fn applied_to(&self, quota: Quota) -> Quota {
-        let quota = self.limit.filter(|limit| limit.fits(&quota)).map_or(quota, |limit| quota.with_count(limit.count));
+        let quota = match self.limit {
+            Some(own) if own.is_quota => own.quota(),
+            Some(limit) if limit.fits(&quota) => quota.with_count(limit.count.into()),
+            _ => quota,
+        };
         self.start_day.and_then(|day| quota.with_start_day(day).ok()).unwrap_or(quota)
     }
 }
 
-/// The count that one key may reach in a calendar window.
+/// The count that one key may reach in a calendar window, or a [whole quota](super::own_quota).
 #[derive(Clone, Debug)]
 pub struct OwnLimit {
-    pub(super) count: u64,
+    /// The count of a window, or the burst of a token bucket.
+    count: u32,
+    is_quota: bool,
+    /// The last of the quota's [words](Quota::words), which its tier does not keep.
+    flags: u64,
     pub(super) step: Arc<Tier>,
 }
 
 impl OwnLimit {
+    pub(super) fn of_quota(step: Arc<Tier>, quota: Quota) -> Self {
+        // A burst is at most `u32::MAX`.
+        Self { count: quota.burst_size() as u32, is_quota: true, flags: quota.words()[3], step }
+    }
+
+    /// Returns whether this replaces the whole quota, and not only its count.
+    #[inline]
+    pub fn is_quota(&self) -> bool {
+        self.is_quota
+    }
+
+    pub(super) fn is_bucket(&self) -> bool {
+        !self.step.meter.gcra.is_window()
+    }
+
+    /// Returns whether this is a token bucket that does not refuse all.
+    #[inline]
+    pub(super) fn is_open_bucket(&self) -> bool {
+        self.is_quota && self.flags == 0
+    }
+
+    pub(in crate::table) fn quota(&self) -> Quota {
+        let ([rate, period, ..], burst) = (self.step.quota.quota.words(), self.count.into());
+        Quota::from_words([if self.is_bucket() { rate } else { burst }, period, burst, self.flags])
+    }
+
     #[inline]
     pub(in crate::table) fn fits(&self, quota: &Quota) -> bool {
         self.step.quota.quota.window() == quota.window()
@@ -98,15 +132,15 @@ impl Table {
             let _loading = self.loading_rules.lock();
             self.tiers.borrow(spec, step)
         })?;
-        Some(OwnLimit { count: quota.count(), step })
+        Some(OwnLimit { count: quota.count() as u32, is_quota: false, flags: 0, step })
     }
 
     /// Returns the meter for a request with a limit, which `quota` already has. The meter has no name.
     #[inline]
     pub(in crate::table) fn meter_with_limit(&self, limit: &OwnLimit, quota: &Quota, digest: Digest) -> Meter {
         let meter = self.scopes.in_cluster(limit.step.meter_for(quota));
-        if meter.has_peers() {
-            self.recent_limits.note(digest, limit.count);
+        if meter.has_peers() && meter.gcra.is_window() {
+            self.recent_limits.note(digest, limit.count.into());
         }
         meter
     }

@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     bucket::{Decision, Quota, Reason, Tat, Timestamp},
     crdt::{Digest, ScopeId, ScopedDigest},
-    table::{BanError, Current, KeyQuota, Meter, Named, Override, Plan, Request, ScopeSpec, Table, rules::Assignment},
+    table::{
+        BanError, Current, KeyQuota, Meter, Named, Override, OwnLimit, Plan, Request, ScopeSpec, Table,
+        rules::Assignment,
+    },
 };
 
 /// All that applies to one request for a key. Every operation beside the fast path of a decision begins with this.
@@ -88,10 +91,15 @@ impl Table {
         };
         let mut window = None;
         if meter.gcra.is_window() || named.limit.is_some() {
-            named.limit = named.limit.filter(|limit| limit.fits(&quota) && !matches!(source, Source::Rules(_)));
+            named.limit = named
+                .limit
+                .filter(|limit| (limit.is_quota() || limit.fits(&quota)) && !matches!(source, Source::Rules(_)));
             let quota = named.applied_to(quota);
             if let Some(limit) = named.limit {
                 meter = Meter { name: meter.name, ..self.meter_with_limit(limit, &quota, digest) };
+                if limit.is_bucket() && quota.refuses_all() {
+                    meter = meter.keeping(u64::MAX);
+                }
             }
             window = self.calendar.current(&quota, clock()).filter(|_| meter.gcra.is_window());
         }
@@ -196,6 +204,9 @@ impl Terms<'_> {
     /// quota, except for a limit that the caller has named; see [`Terms::request_keep`].
     pub fn request_id(&self) -> ScopeId {
         let kind = self.window.and_then(|window| window.id.kind());
+        if let Some(own) = self.own_bucket() {
+            return own.step.request_id;
+        }
         match &self.source {
             _ if self.named.limit.is_some() => self.spec.id().of_own_limits(),
             Source::Scope if kind.is_some() => self.spec.id().of_own_quota().of_kind(kind),
@@ -208,16 +219,20 @@ impl Terms<'_> {
     /// Returns how many permits the owner's decision must leave, for a request that must leave `keep`. The owner does
     /// not know a limit that the caller has named, so the request keeps all that is above it.
     pub fn request_keep(&self, keep: u64) -> u64 {
-        if self.named.limit.is_some() { Quota::MAX_BURST - self.meter.gcra.burst() } else { keep }
+        let is_known = self.named.limit.is_none_or(OwnLimit::is_open_bucket);
+        if is_known { keep } else { Quota::MAX_BURST - self.meter.gcra.burst() }
+    }
+
+    /// Returns the token bucket that the caller has named, if it applies.
+    fn own_bucket(&self) -> Option<&OwnLimit> {
+        self.named.limit.filter(|own| own.is_bucket())
     }
 
     /// Applies a limit that the caller has named to the owner's answer. `peeked` is the cost of a peek, 0 for a
     /// correction, and `None` for a decision, to which the owner has applied the limit.
     pub fn under_own_limit(&self, by_owner: Decision, peeked: Option<u64>, now: Timestamp) -> Decision {
-        if self.named.limit.is_none() {
-            return by_owner;
-        }
-        let Some(cost) = peeked else { return by_owner.by(self.meter.name) };
+        let Some(own) = self.named.limit else { return by_owner };
+        let Some(cost) = peeked.filter(|_| !own.is_open_bucket()) else { return by_owner.by(self.meter.name) };
         let (meter, tat) = (&self.meter, self.meter.gcra.full_after(by_owner.reset_after, now));
         if meter.gcra.admit(tat, now, cost).is_some() { meter.allowed(tat, now) } else { meter.refused(tat, now, cost) }
     }
@@ -308,6 +323,9 @@ impl Terms<'_> {
         {
             decision = Decision { window: decision.window, ..banned(decision.limit, left).by(self.meter.name) };
         }
+        if self.own_bucket().is_some() {
+            self.table.note_own_quota(self.spec, self.key_digest, &self.meter, clock);
+        }
         self.count(cost, &decision);
         decision
     }
@@ -372,11 +390,16 @@ impl Terms<'_> {
             .unwrap_or_else(|| self.describe(self.table.spend(&self.meter, self.digest, permits, &clock), &clock))
     }
 
-    /// Gives permits back, unless the key is exempt. Returns the new state of the bucket.
+    /// Gives permits back, and returns the new state of the bucket. The requests of an exempt key have consumed
+    /// nothing, so only a reset changes its bucket.
     pub fn refund(&self, permits: u64, clock: impl Fn() -> Timestamp + Copy) -> Decision {
         self.reset_confirmed(permits, clock);
         let refund = || self.table.refund_in(self.spec, &self.meter, self.digest, permits, clock);
-        self.exemption().unwrap_or_else(|| self.describe(refund(), clock))
+        let Some(exemption) = self.exemption() else { return self.describe(refund(), clock) };
+        if permits == u64::MAX {
+            let _state = refund();
+        }
+        exemption
     }
 
     /// Lifts the key's ban. If a lockout has started the ban, also resets the key.

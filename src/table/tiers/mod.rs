@@ -9,6 +9,7 @@
 //! Updates carry the bucket's quota, because the receiver may have other rules, or none yet. A tier that this node
 //! knows only from peers is *foreign*. It holds the level for later, but never decides a local request: the bucket
 //! first moves to a quota of this node, and is cut to that debt limit. So a peer cannot prolong a refusal by inventing a quota.
+//! The exception is a scope whose callers name quotas: there, a foreign tier without a plan is as good as any other.
 
 mod moves;
 
@@ -86,6 +87,11 @@ impl Tier {
     #[inline]
     pub(super) fn meter_for(&self, quota: &Quota) -> Meter {
         if self.meter.gcra.is_window() { Meter { gcra: Gcra::new(quota), ..self.meter } } else { self.meter }
+    }
+
+    /// Returns whether a caller on any node may have named this quota.
+    pub(super) fn may_be_named(&self, spec: &ScopeSpec) -> bool {
+        self.quota.plan.is_none() && spec.controls().has_own_quotas()
     }
 
     pub(super) fn is_foreign(&self) -> bool {
@@ -227,6 +233,15 @@ impl Tiers {
         (!lacks_room).then(|| self.find_or_add(&mut registry, spec, quota))
     }
 
+    /// Returns a tier for a token bucket that a caller names, or `None` if a new one would exceed
+    /// [`Table::MAX_OWN_QUOTAS`].
+    pub(super) fn for_caller(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
+        self.find(spec.index(), quota).or_else(|| {
+            let mut registry = self.registry.write();
+            (registry.foreign < Table::MAX_OWN_QUOTAS).then(|| self.find_or_add(&mut registry, spec, quota))
+        })
+    }
+
     /// Returns a foreign tier from the room of this node's rules, unless they have less than a quarter of it left. The
     /// caller keeps rules from loading meanwhile.
     pub(super) fn borrow(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
@@ -305,6 +320,10 @@ impl Tiers {
 }
 
 impl Table {
+    /// The number of foreign tiers from which callers can name no further token bucket. The rest is for calendar
+    /// windows, and for the quotas that peers add at the same time.
+    pub const MAX_OWN_QUOTAS: usize = Tiers::MAX / 4 * 3;
+
     /// Makes room for further tiers.
     pub(super) fn collect_tiers(&self) {
         self.tiers.collect(self.is_attached(), 0);

@@ -75,7 +75,9 @@ impl Table {
         if held.quota_id == wanted.quota_id || (tier.is_none() && !wanted.quota_id.is_tier()) {
             return (Meter { name: wanted.name, gcra: held.gcra.sized_as(&wanted.gcra), ..held }, None);
         }
-        if tier.is_some_and(|tier| tier.is_foreign()) && !(held.gcra.is_window() && wanted.gcra.is_window()) {
+        if tier.is_some_and(|tier| self.may_cut(spec, &tier, &wanted))
+            && !(held.gcra.is_window() && wanted.gcra.is_window())
+        {
             let tat = wanted.gcra.convert_from(seat.tat(), now, &held.gcra);
             return (wanted, Some(Move { tat, is_from_foreign: true }));
         }
@@ -93,7 +95,7 @@ impl Table {
         if held.quota_id == wanted.quota_id || (tier.is_none() && !wanted.quota_id.is_tier()) {
             return held;
         }
-        if tier.is_some_and(|tier| tier.is_foreign()) {
+        if tier.is_some_and(|tier| self.may_cut(spec, &tier, &wanted)) {
             self.leave_foreign_tier(seat, &wanted, wanted.gcra.convert_from(seat.tat(), now, &held.gcra), now);
         } else if let Some(tat) = wanted.gcra.carry_over(seat.tat(), now, &held.gcra, wanted.gcra.most_missing()) {
             self.move_bucket(seat, wanted.quota_id, tat);
@@ -101,6 +103,15 @@ impl Table {
             return held;
         }
         wanted
+    }
+
+    /// Returns whether a bucket is cut to the debt limit of `wanted` when it leaves `held`.
+    fn may_cut(&self, spec: &ScopeSpec, held: &Tier, wanted: &Meter) -> bool {
+        // A node also holds and owns keys whose quotas only the callers of its peers name.
+        let is_of_peer = |tier: &Tier| tier.is_foreign() && tier.quota.plan.is_none();
+        held.is_foreign()
+            && !held.may_be_named(spec)
+            && !(is_of_peer(held) && self.tiers.get(wanted.quota_id).is_some_and(|wanted| is_of_peer(&wanted)))
     }
 
     /// Moves a bucket out of a foreign tier. `tat` is its level under `wanted`, cut to that debt limit.

@@ -237,9 +237,10 @@ impl Setup {
         }
     }
 
-    /// Returns the function that gives each key its start day and its limit.
+    /// Returns the function that gives each key its start day, and its limit or its whole quota.
     pub fn contracts(&self) -> Contracts {
         let (has_days, has_limits) = (self.has(Feature::StartDays), self.has(Feature::OwnLimits));
+        let [slow, month, vouchers] = [Scope::Slow, Scope::Month, Scope::Vouchers].map(|scope| self.quota(scope));
         Box::new(move |scope, key| {
             if scope == super::sums::SCOPE {
                 return Contract::default();
@@ -247,7 +248,14 @@ impl Setup {
             let hash = DigestKey::PUBLIC.digest(key.as_bytes()).word();
             let day = if hash.is_multiple_of(2) { 28 + hash / 2 % 4 } else { 1 + hash / 2 % 31 };
             let limit = if scope == EXACT { VOUCHER } else { BURST / 2 + (hash >> 32) % BURST };
-            Contract { start_day: has_days.then_some(day as u8), limit: has_limits.then_some(limit) }
+            let quota = match scope {
+                EXACT => Some(vouchers),
+                _ if scope == Scope::Slow.name() => Some(slow.burst(BURST + limit)),
+                _ if scope == Scope::Month.name() => month.window().map(|window| Quota::per_calendar(limit, window)),
+                _ => None,
+            };
+            let quota = quota.filter(|_| has_limits && (hash >> 16).is_multiple_of(2));
+            Contract { start_day: has_days.then_some(day as u8), limit: has_limits.then_some(limit), quota }
         })
     }
 

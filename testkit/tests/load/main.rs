@@ -13,5 +13,6 @@
 mod floods;
 mod leaks;
 mod million;
+mod own_quotas;
 mod sizing;
 mod soak;

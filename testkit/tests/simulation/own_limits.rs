@@ -40,7 +40,7 @@ fn excess(seed: u64, source: Source) -> [u64; 2] {
         Source::Caller => Rules::new(),
     };
     if source == Source::Caller {
-        cluster.contract_of = Box::new(|_, key| Contract { limit: key.parse().ok(), start_day: None });
+        cluster.contract_of = Box::new(|_, key| Contract { limit: key.parse().ok(), ..Contract::default() });
     }
     for node in 0..3 {
         cluster.set_date(node, Duration::from_secs(1_803_859_200));

@@ -112,3 +112,15 @@ async fn nested_routers_can_count_by_the_whole_path() {
     // Outside of a router, the extension is missing.
     assert_names(key::path_from(|OriginalUri(uri): &OriginalUri| uri), key::of::path("/u/a@b")).await;
 }
+
+#[test]
+fn keys_without_the_middleware_have_the_same_bytes() {
+    use peerlimit::keys;
+
+    assert_eq!(keys::addr([192, 0, 2, 7].into()), [192, 0, 2, 7]);
+    for client in ["2001:db8::1", "::ffff:192.0.2.7", "64:ff9b:1::7"].map(|text| text.parse().unwrap()) {
+        assert_eq!(keys::addr(client), key::peer_addr().key_of(client));
+    }
+    assert_eq!([keys::number(42_u8), keys::number(-7_i64)], ["42", "-7"].map(key::of::header));
+    assert_eq!(keys::parts(["a", "bc"]), b"\x01\0\0\0a\x02\0\0\0bc");
+}

@@ -253,3 +253,21 @@ async fn exact_scopes_have_plans_and_lockouts() {
     let (scope, clock) = logins();
     assert_lockout(scope.exact(), clock).await;
 }
+
+#[tokio::test]
+async fn quota_of_each_request_decides_and_is_in_the_fields() {
+    let (api, _) = scope(Quota::per_second(1), Rules::new());
+    let by_row = move |head: &RequestHead<'_>| Some((api.with_quota(*head.extensions().get().unwrap()).unwrap(), 1));
+    let (service, _) = behind(&RateLimitLayer::limits(Limit::resolve(by_row, key::bearer_token())));
+    let (hourly, daily) = (Quota::per_hour(1), Quota::per_day(1));
+    for (quota, status) in [(hourly, 200), (hourly, 429), (daily, 429), (Quota::per_day(2), 200)] {
+        let mut request = with_token("sk-acme");
+        request.extensions_mut().insert(quota);
+        let answer = send(&service, request).await;
+        assert_eq!(answer.status, status, "{quota}");
+        assert_eq!(
+            answer.field("ratelimit-policy"),
+            format!("\"api\";q={};w={}", quota.count(), quota.period().as_secs())
+        );
+    }
+}

@@ -124,7 +124,6 @@ impl InFlight<'_> {
             return;
         }
         self.state.ledger.sweep(now);
-        self.send_changes(now);
         if self.state.next_timeout <= now {
             self.state.next_timeout = Timestamp::MAX;
             self.send_inquiries(now);

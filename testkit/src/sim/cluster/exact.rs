@@ -124,7 +124,7 @@ impl Cluster {
                 self.pending.remove(&id).expect("one reply to each request");
             let (allowed, decided) = match reply {
                 Reply::Decided(decision) => {
-                    node.refusals.note(digest, &decision, sent, now);
+                    node.refusals.note(&meter, digest, &decision, sent, now);
                     (decision.allowed || op == Op::Refund, self.answered.unwrap_or(self.now))
                 }
                 // The owner may have performed a refund that timed out. Any node can perform one that found no owner.

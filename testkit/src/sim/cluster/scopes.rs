@@ -16,6 +16,8 @@ use super::Cluster;
 pub struct Contract {
     pub start_day: Option<u8>,
     pub limit: Option<u64>,
+    /// The whole quota, for requests that name no plan.
+    pub quota: Option<Quota>,
 }
 
 pub type Contracts = Box<dyn Fn(&str, &str) -> Contract>;
@@ -31,6 +33,8 @@ impl Contract {
     ) -> R {
         let quota = self.limit.zip(spec.quota().window()).map(|(limit, window)| Quota::per_calendar(limit, window));
         let limit = quota.map(|quota| table.own_limit(spec, quota).expect("room for the limit"));
+        let own = self.quota.filter(|_| plan.is_none());
+        let limit = own.map(|quota| table.own_quota(spec, quota, || now).expect("room for the quota")).or(limit);
         let (named, key) = (Named { plan, limit: limit.as_ref(), start_day: self.start_day }, key.as_bytes());
         work(&table.terms(spec, named, key, spec.digest(key), 0, || now))
     }
