@@ -13,7 +13,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .start()
         .await?;
     // Wait for the cluster's current state before accepting traffic.
-    limiter.ready().await;
+    limiter.wait_for_counts().await;
 
     let allowed = (0..60).filter(|_| limiter.allow("user:123")).count();
     println!("60 requests of user:123 at once: {allowed} allowed");

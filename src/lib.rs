@@ -13,7 +13,7 @@
 //!     .discover(StaticDiscoverer::new(["10.0.0.2:7946", "peer-3.internal:7946"]))
 //!     .start()
 //!     .await?;
-//! limiter.ready().await;
+//! limiter.wait_for_counts().await;
 //!
 //! let decision = limiter.check("user:123");
 //! if !decision.allowed {

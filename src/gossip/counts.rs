@@ -22,7 +22,7 @@ pub enum CountsStatus {
     /// The node has restored counts from a snapshot, and may lack later ones.
     Restored,
     /// The node may lack the counts, but [`waive_counts`](crate::Limiter::waive_counts) or the
-    /// [`counts_timeout`](crate::Builder::counts_timeout) has ended the wait.
+    /// [`counts_timeout`](crate::Builder::counts_timeout) has ended the wait, or the nodes that held them have stopped.
     Waived,
 }
 
@@ -67,6 +67,8 @@ pub(super) struct CountsWait {
     pub(super) fallback: CountsStatus,
     /// The node's start, or the last time at which a doubt was certain. The `counts_timeout` runs from then.
     pub(super) since: Timestamp,
+    /// Whether an established member has shown that the cluster is not new.
+    pub(super) has_met_holder: bool,
     pub(super) awaits_discovery: bool,
     /// The ports of listed addresses. `None` if the driver tries no ports.
     pub(super) ports: Option<BTreeMap<SocketAddr, Port>>,
@@ -118,11 +120,13 @@ impl Core {
             return;
         }
         let (doubt, wait) = (self.doubt(now), &mut self.counts);
-        let Some(doubt) = doubt else { return wait.status = CountsStatus::Complete };
-        if doubt.is_certain() {
-            wait.since = now;
-        } else if now.saturating_since(wait.since) >= self.config.counts_timeout {
-            wait.waive();
+        wait.has_met_holder |= self.roster.peers.values().any(|peer| peer.is_established);
+        match doubt {
+            Some(doubt) if doubt.is_certain() => wait.since = now,
+            Some(_) if now.saturating_since(wait.since) < self.config.counts_timeout => {}
+            None if !wait.has_met_holder => return wait.status = CountsStatus::Complete,
+            // The time is up, or the holders have stopped without sending their counts.
+            _ => wait.waive(),
         }
         wait.status = wait.fallback;
     }

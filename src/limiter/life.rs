@@ -60,8 +60,10 @@ impl Limiter {
     /// | situation | the wait ends |
     /// |---|---|
     /// | a peer sends the counts; the cluster is new; the node has restored counts from a snapshot | with `ready`, or a moment later |
-    /// | an older member does not send the counts, as with a closed TCP port; other nodes have another secret | when that ends, or by [`waive_counts`](Self::waive_counts) |
+    /// | an older member does not send the counts, as with a closed TCP port; nodes with another secret contact this one | when that ends, or by [`waive_counts`](Self::waive_counts) |
     /// | discovery fails; a listed address accepts connections, but does not answer | also after the [`counts_timeout`](super::Builder::counts_timeout) |
+    ///
+    /// A node whose UDP and TCP are both blocked looks like one that is not running, and causes no wait.
     ///
     /// The log and [`Health::problems`](super::Health::problems) have the reason. The result is
     /// [`CountsStatus::Awaited`] only if the node has stopped.

@@ -142,3 +142,17 @@ fn second_addresses_of_members_are_not_silent() {
     net.close_last();
     assert_eq!(net.nodes[0].engine.problems(net.now), []);
 }
+
+#[test]
+fn counts_that_leave_with_their_holder_are_not_complete() {
+    let mut net = old_cluster();
+    net.wait(6);
+    net.refuses_streams = true;
+    start(&mut net, |_| {});
+    discover(&mut net, 1, &addrs(1..=2), Port::Closed);
+    assert_eq!(after(&mut net, 12), (Awaited, 50));
+    net.nodes[0].engine.leave(net.now);
+    net.wait(2);
+    discover(&mut net, 1, &addrs([2]), Port::Closed);
+    assert_eq!(after(&mut net, 1), (Waived, 50));
+}

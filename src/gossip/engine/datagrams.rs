@@ -3,7 +3,7 @@
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
-    gossip::wire::{DeltaFrame, Frame, FrameError, MAX_DATAGRAM, Tag, decode_bans, is_from},
+    gossip::wire::{DeltaFrame, Frame, FrameError, MAX_DATAGRAM, SyncMessage, Tag, decode_bans, is_from},
 };
 
 use super::Engine;
@@ -40,6 +40,13 @@ impl Engine {
             }
             Tag::Sums => self.publisher().handle_sums(now, frame)?,
             Tag::Leave => {
+                // Any other body is empty, or from a later release.
+                if let Ok(SyncMessage::Scopes(scopes)) = SyncMessage::decode(frame.body)
+                    && self.core.roster.accepts_updates_of(frame.sender, now)
+                {
+                    self.core.replica.learn_scopes(&scopes, false, now);
+                    self.exchanges().notice_scopes(now);
+                }
                 if let Some(peer) = self.core.roster.peers.get_mut(&frame.sender) {
                     peer.is_leaving = true;
                     self.follow_peers(now);

@@ -35,6 +35,12 @@ impl BanPush {
 }
 
 impl Publisher<'_> {
+    /// Sends the next round of new bans, whatever the pace.
+    pub(in crate::gossip) fn flush_bans(&mut self, now: Timestamp) {
+        self.state.bans.next_round = now;
+        self.push_bans(now);
+    }
+
     pub(super) fn push_bans(&mut self, now: Timestamp) {
         while self.state.bans.repetitions.front().is_some_and(|(due, _)| *due <= now) {
             let Some((_, frames)) = self.state.bans.repetitions.pop_front() else { break };

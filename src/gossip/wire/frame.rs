@@ -48,7 +48,8 @@ pub enum Tag {
     Deltas = 2,
     /// A step of anti-entropy: [`super::SyncMessage`]. Sent only on streams.
     Sync = 3,
-    /// A leave message: the sender is about to leave on purpose. No body. Sent only in datagrams.
+    /// A leave message: the sender is about to leave on purpose. Sent only in datagrams. The body is empty, or a
+    /// [`super::SyncMessage::Scopes`], which releases up to 0.1.3 ignore.
     Leave = 4,
     /// An encrypted frame. The actual tag and body are in the encrypted part: see [`super::SealedHeader`].
     Sealed = 5,

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use peerlimit::{Builder, CountsStatus, DiscoverError, Discoverer, Limiter, ProblemKind, Quota};
+use peerlimit::{Builder, CountsStatus, DiscoverError, Discoverer, Limiter, ProblemKind, Quota, Rules};
 use peerlimit_testkit::{log::Log, ports::free_port, wait::eventually};
 use tokio::runtime::{self, Runtime};
 
@@ -91,6 +91,26 @@ fn jobs_that_return_without_close_are_counted() {
         eventually("the job has left", || cluster.members().len() == 1);
     }
     assert!(!kinds(&cluster).contains(&ProblemKind::MembersMissing));
+}
+
+#[test]
+fn drop_delivers_bans_and_scopes_that_no_peer_has() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let (cluster, runtime) = (builder().start_on_thread().unwrap(), one_thread());
+    let job = runtime.block_on(joining(&cluster).start()).unwrap();
+    runtime.block_on(job.wait_for_counts());
+    for node in [&cluster, &job] {
+        node.default_scope().set_rules(Rules::new().longest_ban(HOUR)).unwrap();
+    }
+    job.default_scope().ban("bob", HOUR).unwrap();
+    assert!(job.scope("exports", Quota::per_day(10)).check_n("ann", 2).allowed);
+    drop(job);
+    eventually("the job has left", || cluster.members().len() == 1);
+    assert!(!cluster.allow("bob"));
+
+    let next = runtime.block_on(joining(&cluster).start()).unwrap();
+    runtime.block_on(next.wait_for_counts());
+    assert_eq!(next.scope("exports", Quota::per_day(10)).peek("ann").remaining, 8);
 }
 
 #[test]
