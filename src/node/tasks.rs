@@ -36,6 +36,11 @@ pub(super) async fn catch_panic<T>(task: impl Future<Output = T>) -> Result<T, S
     .await
 }
 
+/// Returns whether the caller runs on a tokio runtime.
+pub(crate) fn is_in_runtime() -> bool {
+    tokio::runtime::Handle::try_current().is_ok()
+}
+
 /// Returns whether the caller is on a tokio runtime with I/O and timers enabled. tokio has no API for this, so the
 /// function creates a timer and a socket, and checks whether tokio panics.
 pub(crate) fn has_complete_runtime() -> bool {

@@ -93,7 +93,8 @@ impl ExactScopes<'_> {
         if is_repeated {
             return Some(advice);
         }
-        if cost == 0 || advice.is_impossible() {
+        // A window does not refill, so a cost that does not fit would only hold up the cheaper calls of other nodes.
+        if cost == 0 || advice.is_impossible() || (gcra.is_window() && !advice.allowed) {
             lines.leave(node, digest);
         } else {
             // The times of a calendar window only encode its count.

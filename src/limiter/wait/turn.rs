@@ -9,6 +9,7 @@ use crate::{
     crdt::Digest,
     gossip::{Reply, TURN_RENEWAL, wire::OwnerRequest},
     limiter::{Exact, Shared, exact::owner_request},
+    node::is_in_runtime,
     rate_limiter::Op,
 };
 
@@ -21,6 +22,8 @@ const MIN_GAP: Duration = Duration::from_millis(10);
 /// A bucket loses permits while it is full, so a call takes a turn only if it has this many round trips of slack: one
 /// for the turn, one for an exact decision, and one to spare.
 const SLACK_ROUND_TRIPS: u32 = 3;
+/// Permits are scarce below half of the burst, unless each node can still make this many calls.
+const SCARCE_ROUNDS: u64 = 100;
 /// Maximum number of lines in which a node stands. It bounds the traffic; further keys take no turns.
 const MAX_PLACES: usize = 1_024;
 
@@ -66,7 +69,8 @@ impl<'a> Turn<'a> {
     /// Returns whether other nodes may compete for the same permits.
     pub(super) fn is_needed(&self, need: &Need<'_>) -> bool {
         let nodes = need.scope.spec.meter().peers() + 1;
-        if nodes == 1 {
+        // A caller that finds its permits needs no timer, and so no runtime.
+        if nodes == 1 || !is_in_runtime() {
             return false;
         }
         let (terms, now) = (need.scope.terms(need.key, 0), self.shared.clock.now());
@@ -79,7 +83,9 @@ impl<'a> Turn<'a> {
             return true;
         }
         let state = terms.peek(0, || now);
-        let is_scarce = state.remaining < need.cost.saturating_mul(nodes).saturating_add(state.limit / 2);
+        let round = need.cost.saturating_mul(nodes);
+        let is_scarce =
+            state.remaining < round.saturating_add(round.saturating_mul(SCARCE_ROUNDS).min(state.limit / 2));
         let slack = if terms.window.is_some() { gap } else { gap.max(state.reset_after) };
         is_scarce && self.shared.turns.0.lock().affords(slack, now)
     }

@@ -173,7 +173,9 @@ impl Waiter<'_> {
         // Block another limit only for as long as it takes to refill this cost. With more, one spent tenant would stop
         // a limit that all share. With less, two busy limits would never be free together.
         let is_soon = |need: &Need<'_>| left <= need.refill_time(need.scope.terms(need.key, 0).quota());
-        self.ticket.block(|limit| limit == self.slowest || is_soon(&self.needs[limit]));
+        // A limit that has permits to spare needs no block, however slowly it refills.
+        let is_tight = |limit: usize| decisions[limit].remaining / 2 < self.needs[limit].cost;
+        self.ticket.block(|limit| limit == self.slowest || (is_tight(limit) && is_soon(&self.needs[limit])));
         Ok(left)
     }
 

@@ -1,8 +1,13 @@
 //! Callers on several real nodes that wait for the same key.
 
-use std::time::{Duration, Instant};
+use std::{
+    pin::pin,
+    task::{Context, Poll, Waker},
+    thread,
+    time::{Duration, Instant},
+};
 
-use peerlimit::{Limiter, OnTimeout, Quota, Wait};
+use peerlimit::{Limiter, OnTimeout, Quota, Wait, Window};
 use peerlimit_testkit::wait_async::eventually;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 
@@ -101,4 +106,31 @@ async fn waiting_goes_on_while_the_owner_is_silent() {
         assert_eq!(timeout(PATIENCE, both).await, Ok((Ok(()), Ok(()))));
     }
     assert_eq!(node.stats().owner_timeouts, 0);
+}
+
+#[tokio::test]
+async fn cost_beyond_the_rest_of_a_window_holds_up_no_other_node() {
+    let [costly, cheap] = cluster(Quota::per_calendar(100, Window::Year)).await;
+    assert!(costly.check_n("api", 60).allowed);
+    eventually("the count has arrived", || cheap.usage("api").used == 60).await;
+    let calls = async {
+        for _ in 0..40 {
+            cheap.until_ready("api").await.unwrap();
+        }
+    };
+    tokio::select! {
+        biased;
+        waited = costly.until_ready_n("api", 50, Wait::FOREVER) => panic!("{waited:?}"),
+        called = timeout(PATIENCE, calls) => called.unwrap(),
+    }
+}
+
+#[tokio::test]
+async fn caller_with_many_permits_or_no_runtime_takes_no_turn() {
+    let [node, _peer] = cluster(Quota::per_calendar(1_000_000, Window::Year)).await;
+    let first_poll = || pin!(node.until_ready("api")).poll(&mut Context::from_waker(Waker::noop()));
+    assert!(node.check_n("api", 600_000).allowed);
+    assert_eq!(first_poll(), Poll::Ready(Ok(())));
+    assert!(node.check_n("api", 399_990).allowed);
+    assert_eq!(thread::scope(|threads| threads.spawn(first_poll).join().unwrap()), Poll::Ready(Ok(())));
 }

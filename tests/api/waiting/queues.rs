@@ -138,3 +138,14 @@ fn spent_tenant_does_not_hold_up_a_shared_limit() {
         clock.advance(SECOND / 10);
     }
 }
+
+#[test]
+fn spent_tenant_does_not_hold_up_a_slow_shared_limit() {
+    let (limiter, _clock) = limiter(Quota::per_calendar(1_000, Window::Month));
+    let tenants = limiter.scope("tenants", Quota::per_hour(2));
+    assert!(tenants.check_n("spent", 2).allowed);
+    let limits = [(limiter.default_scope(), "api", 1), (&tenants, "spent", 1)];
+    let _spent = queued(limiter.until_all_ready(&limits, Wait::FOREVER));
+    let mut other: Waiting<'_> = Box::pin(limiter.until_ready("api"));
+    assert_eq!(poll(&mut other), Poll::Ready(Ok(())));
+}
