@@ -166,7 +166,11 @@ fn kill_of_all_nodes_forgets_only_unsaved_counts() {
         let saved_at: Vec<_> = nodes.iter_mut().map(saved_at).collect();
         let is_saving = || folder.names().len() > FILES.len();
         if kill % 3 == 0 {
-            eventually("a node is saving", is_saving);
+            // Idle nodes write no file.
+            eventually("a node is saving", || {
+                assert!(nodes[0].ask(&format!("check {kill}busy")).contains("allowed=true"));
+                is_saving()
+            });
         }
         nodes.iter_mut().for_each(|node| _ = node.kill());
         during_saves += u32::from(is_saving());
