@@ -44,7 +44,7 @@ jobs:
       - name: Add the loopback addresses that the tests use
         run: for host in 2 3 4 99; do sudo ifconfig lo0 alias "127.0.0.$host"; done
       - run: cargo test --locked --no-fail-fast
-      - run: cargo test --locked --test stores
+      - run: cargo test --locked --test stores --test server
       - run: cargo sim --locked
 
   windows:
@@ -58,4 +58,5 @@ jobs:
       - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo test --locked --no-fail-fast
+      - run: cargo test --locked --test server
       - run: cargo sim --locked
