@@ -114,7 +114,7 @@ impl Replica {
             // A bucket that was moved while this node's rules lagged cannot hold the peer's level.
             let is_too_small = sent.quota.is_some() && first.missing.is_some_and(|missing| meter.gcra.cuts(missing));
             // New admissions show that the peer's quota is the newer one.
-            let is_replaced = peer.replaces || context.standing == Standing::AheadWithAllCounts;
+            let is_replaced = peer.replaces || self.standing_for(key, &context) == Standing::AheadWithAllCounts;
             // A restored bucket is in a foreign tier, and a move to a smaller quota would cut it.
             let would_be_cut = || {
                 let theirs = sent.quota.map_or_else(|| spec.gcra(), |of| Gcra::new(&of.quota));
@@ -156,6 +156,12 @@ impl Replica {
             }
         };
         Context { peer, relation, standing, may_overlap, drops: self.log.drops(), as_of, now }
+    }
+
+    /// Returns how the peer's level of one key compares with that of this node.
+    fn standing_for(&self, key: ScopedDigest, context: &Context<'_>) -> Standing {
+        let is_ahead = matches!(context.standing, Standing::Ahead | Standing::AheadWithAllCounts);
+        if is_ahead && self.may_have_sum(key, context.now) { Standing::Equal } else { context.standing }
     }
 
     /// Returns whether a key has a delta without a baseline that the peer lacks. A later exchange settles that key.
@@ -252,12 +258,7 @@ impl Replica {
             is_slow,
             level: sent.admissions.and_then(|record| record.missing),
             fidelity: sent.fidelity,
-            standing: match context.standing {
-                Standing::Ahead | Standing::AheadWithAllCounts if self.may_have_sum(key, context.now) => {
-                    Standing::Equal
-                }
-                standing => standing,
-            },
+            standing: self.standing_for(key, context),
             may_overlap: context.may_overlap,
             is_ahead: context.relation.is_ahead(),
             is_behind: context.relation.is_behind(),
