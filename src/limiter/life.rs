@@ -94,7 +94,7 @@ impl Limiter {
     }
 
     /// Publishes the last admissions, sends a leave message, and stops all tasks. Returns when the port is free, or
-    /// after three seconds. With a [snapshot file](Builder::snapshot_file), it then saves the last snapshot, and waits
+    /// after three seconds. With a [snapshot file](super::Builder::snapshot_file), it then saves the last snapshot, and waits
     /// for the disk. [`health`](Self::health) shows whether that has failed.
     ///
     /// The limiter can still be used afterwards; this node then limits on its own. Further calls do nothing.

@@ -48,7 +48,7 @@ impl Named<'_> {
     }
 }
 
-/// The count that one key may reach in a calendar window, or a [whole quota](super::own_quota).
+/// The count that one key may reach in a calendar window, or a whole quota.
 #[derive(Clone, Debug)]
 pub struct OwnLimit {
     /// The count of a window, or the burst of a token bucket.
