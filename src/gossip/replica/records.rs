@@ -138,7 +138,9 @@ impl Replica {
                 let is_theirs_summed = fidelity == Fidelity::Partial && self.is_short_lived(key, now);
                 context.relation != Relation::Diverged && (is_theirs_summed || self.may_have_sum(key, now))
             };
-            if is_partial && !is_summed() {
+            // The cells of a window outlast its count, which the peer has evicted.
+            let has_ended = || sent.quota.is_none() && self.table.is_past_count(key.digest, now);
+            if is_partial && !is_summed() && !has_ended() {
                 tracing::trace!(run = %self.log.own(), ?key, "the counts cannot be added up");
                 partial_keys += 1;
             }
@@ -282,7 +284,8 @@ impl Replica {
         let (now, refill_time) = (context.now, meter.gcra.refill_time());
         // New permits first cancel the unmatched ones that have been waiting for them.
         let mut take = |kind, most| self.unmatched.take(key, kind, most, refill_time, now);
-        let permits = admitted.permits - take(Kind::PeerRefunds, admitted.before_credit);
+        let used_credit = take(Kind::PeerRefunds, admitted.before_credit);
+        let permits = admitted.permits - used_credit;
         let own_sum = Charge {
             permits: permits - self.raised.take(key, permits.min(admitted.before_level)),
             refunded: refunded.permits - take(Kind::CutAdmissions, refunded.permits),
@@ -318,6 +321,9 @@ impl Replica {
                 // This node's sum may have assumed too many refunds. The exact sum shows how many are really left.
                 if self.unmatched.of(key, Kind::PeerRefunds) != 0 {
                     self.unmatched.correct(key, Kind::PeerRefunds, self.credit_after(sum, meter, key, now));
+                } else {
+                    // The credit has cancelled later admissions, which the peer's level has just brought back.
+                    self.unmatched.add(key, Kind::PeerRefunds, used_credit.min(sum.credit), now);
                 }
             }
             Outcome::Replace(sum) => {

@@ -33,6 +33,13 @@ impl Table {
         self.assumed_quota(digest, now).is_some()
     }
 
+    /// Returns whether a digest is that of a count whose calendar window has ended within the last day.
+    pub fn is_past_count(&self, digest: Digest, now: Timestamp) -> bool {
+        const DAY: i64 = 24 * 60 * 60;
+        let (window, wall) = (digest.window(), self.calendar.wall_at(now).as_secs().cast_signed());
+        window.kind().is_some() && (0..DAY).contains(&(wall - window.end()))
+    }
+
     /// Returns the state of a key's bucket, or `None` if the key has no bucket of its own.
     pub fn use_of(&self, scope: ScopeIndex, digest: Digest, now: Timestamp) -> Option<BucketUse> {
         let spec = self.scopes.get(scope)?;

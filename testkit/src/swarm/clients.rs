@@ -9,7 +9,7 @@ use super::{
     script::{Key, Settle},
     secs,
     setup::{BURST, Fault, LONG_BAN, PLAN, Scope},
-    world::{ProcessId, Stage, World, name_of},
+    world::{Process, ProcessId, Stage, World, name_of},
 };
 
 #[derive(Debug, Default)]
@@ -97,7 +97,7 @@ impl World<'_> {
                 if refunded_in != digest {
                     world.fail(Some(key), "a refund reached another window than its admission".to_owned());
                 }
-                world.note_refund((key.0, digest), refund, settling);
+                world.note_refund((key.0, digest), refund, [process, settling]);
             });
         });
     }
@@ -128,7 +128,7 @@ impl World<'_> {
         self.note_update(id, count, cost.cast_signed(), &[process], false);
     }
 
-    fn note_refund(&mut self, count: CountId, permits: u64, process: ProcessId) {
+    fn note_refund(&mut self, count: CountId, permits: u64, [admitting, process]: [ProcessId; 2]) {
         let id = self.ledger.new_id();
         let account = self.ledger.account(count);
         // This node may have cancelled the admission with permits that were returned twice, and its peers may not.
@@ -143,6 +143,11 @@ impl World<'_> {
         if self.setup.snapshots.is_some() {
             let unmatched = lost.saturating_sub(account.used).min(permits);
             self.ledger.allow(count, Exception::RefundBeforeItsAdmission, unmatched.cast_signed());
+        }
+        // A node that has started cut off also lacks the admissions that had spread before its start.
+        let Process { has_counts, address, .. } = self.processes[process];
+        if !has_counts && self.cluster.started_blind(address) && admitting != process {
+            self.ledger.allow(count, Exception::RefundBeforeItsAdmission, permits.cast_signed());
         }
         self.ledger.allow(count, Exception::RefundedTwice, -surplus.cast_signed());
         if self.last_disorder + secs(5) > self.cluster.now {
