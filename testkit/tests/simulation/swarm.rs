@@ -25,6 +25,19 @@ fn every_node_ends_with_the_central_counts() {
     println!("rare paths that this process has not reached: {:?}", RarePath::unreached().collect::<Vec<_>>());
 }
 
+#[test]
+fn seeds_with_rare_situations_pass() {
+    let situations = [
+        (700_417, "a newcomer gets the sum of a window that its host has evicted"),
+        (800_270, "an old snapshot lacks cells of a window that has ended"),
+        (800_708, "a restored credit meets later admissions before its own"),
+    ];
+    for (seed, situation) in situations {
+        println!("{situation}");
+        play(seed, false);
+    }
+}
+
 /// Without this, a printed seed would not repeat its failure, and equal fingerprints would prove nothing.
 #[test]
 fn a_seed_always_plays_the_same_way() {
