@@ -35,7 +35,8 @@ jobs:
       - run: >-
           cargo test --locked --release --no-fail-fast -p peerlimit -p peerlimit-testkit
           --test load --test simulation --test stores -- --ignored --skip write_corpus --test-threads 1
-      - run: cargo test --locked --release --tests --test server weekly_ -- --ignored --test-threads 1
+      - run: cargo test --locked --release --tests weekly_ -- --ignored --test-threads 1
+      - run: cargo test --locked --release --test server weekly_ -- --ignored --test-threads 1
       # Network namespaces need root.
       - run: cargo test --locked --release -p peerlimit-testkit --test processes weekly_ -- --ignored --test-threads 1
         env:

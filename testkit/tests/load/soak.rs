@@ -82,6 +82,8 @@ fn soak(length: Duration, seed: u64) {
     check_updates(&fleet);
     let at_rest = HEAP.allocated();
     drop(fleet);
+    // The thread that watches a node frees its memory.
+    eventually("all nodes have ended", || HEAP.allocated().saturating_sub(heap_before) <= MAX_RESIDUE);
     let heap = [HEAP.max_allocated(), at_rest, HEAP.allocated()].map(|bytes| bytes.saturating_sub(heap_before));
     let limits = [MAX_PEAK, MAX_AT_REST, MAX_RESIDUE];
     println!("bytes at the peak, at rest and without nodes: {heap:?} of {limits:?}");
