@@ -46,6 +46,8 @@ pub struct Cluster {
     failed_during_stops: u64,
     /// Frames from non-members that were dropped while a node was joining.
     rejected_during_joins: u64,
+    /// Exchanges that have failed at a newcomer, up to its first regular ones.
+    cut_by_newcomers: u64,
     /// Whether current nodes send frames that the released ones must skip.
     pub has_new_frames: bool,
 }
@@ -60,6 +62,7 @@ impl Cluster {
             stopped: BTreeMap::new(),
             failed_during_stops: 0,
             rejected_during_joins: 0,
+            cut_by_newcomers: 0,
             has_new_frames: false,
         };
         (0..SIZE).for_each(|_| cluster.join(version, None));
@@ -106,6 +109,11 @@ impl Cluster {
             assert!(self.total("stalls") > stalls_before, "just after it became ready, {error}");
         }
         self.await_members();
+        // An exchange that began during the join is cut only when its records arrive.
+        if self.nodes.len() > 1 {
+            self.await_exchanges();
+        }
+        self.cut_by_newcomers += self.nodes.last().unwrap().stats()["syncs_failed"];
         self.rejected_during_joins += self.total("drops.not_a_member") - rejected_before;
     }
 
@@ -182,10 +190,11 @@ impl Cluster {
 
     /// Checks that all frames were understood, and that no exchange has failed.
     ///
-    /// Three events also cut exchanges between nodes of one version, and are excused:
+    /// Four events also cut exchanges between nodes of one version, and are excused:
     ///
     /// - A node stops. Failures are ignored from its `close` until the other nodes have removed it and synced again.
     /// - A joining node is not yet a member at the other end. Each such frame fails one exchange, at both ends.
+    /// - A joining node loads from one peer at a time, and cuts the exchange of a second one that sends records.
     /// - A process stalls for a second. It aborts its own exchange and one of each peer, at both ends.
     pub fn assert_no_failures(&self) {
         self.assert_frames_understood();
@@ -199,6 +208,6 @@ impl Cluster {
             self.total("syncs"),
             self.failed_during_stops,
         );
-        assert!(failed <= 2 * (rejected + stalls * SIZE as u64), "{failed} exchanges failed");
+        assert!(failed <= 2 * (rejected + self.cut_by_newcomers + stalls * SIZE as u64), "{failed} exchanges failed");
     }
 }
