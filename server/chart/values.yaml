@@ -1,3 +1,5 @@
+# A schema rejects unknown names and invalid values. Only Kubernetes checks the terms in `affinity`.
+
 image:
   repository: registry.example.com/peerlimit-server
   # Default: the chart's appVersion. Put a tag such as "1.10" in quotes.
@@ -8,10 +10,11 @@ image:
 
 # The objects have the name RELEASE. These change it to RELEASE-nameOverride, or to fullnameOverride. The first also sets
 # the label app.kubernetes.io/name. Set them before the first installation: a new name starts without the counts.
+# Two copies of the chart in one release each need a nameOverride.
 nameOverride: ""
 fullnameOverride: ""
 
-# Set it to null for an autoscaler.
+# Set it to null for an autoscaler. Until that acts, one pod runs.
 replicas: 3
 
 # Set one of these. Without either, the pods wait until the ConfigMap RELEASE-rules exists.
@@ -29,7 +32,7 @@ clusterDomain: cluster.local
 # creates one, and keeps its values in upgrades. Set this with Argo CD or `helm template`, which cannot read them.
 existingSecret: ""
 
-# The chart computes the memory request and limit from these, by the server's sizing rule.
+# The chart computes the memory request and limit from these, by the server's sizing rule. The defaults make 534 MiB.
 sizing:
   # The memory for counts.
   countsMiB: 256
@@ -40,7 +43,7 @@ sizing:
   # The most gRPC calls that a pod has open at once. Most calls are answered as soon as they arrive.
   calls: 256
   threads: 4
-  # Added to the sum, for example for connections with requests above 64 KiB.
+  # Added to the sum. Put the rule's rows for floods, exact limits and requests above 64 KiB here.
   extraMiB: 0
   # The CPU request. There is no limit: a throttled process delays its decisions and its updates to peers.
   cpu: 250m
@@ -48,7 +51,7 @@ sizing:
 # Port 8081, for Envoy.
 grpc:
   tls:
-    # A Secret with `tls.crt` and `tls.key`. It turns TLS on.
+    # A Secret with `tls.crt` and `tls.key`, such as one of cert-manager. It turns TLS on.
     secret: ""
     # A Secret with `ca.crt`, which may be the same one. Clients then need a certificate from that authority.
     clientCaSecret: ""
@@ -60,7 +63,7 @@ http:
   enabled: false
   tls: { secret: "", clientCaSecret: "", clientName: "" }
 
-# Port 8082, for counts, status and bans. It always requires the token.
+# Port 8082, for counts, status and bans. It always requires the token. With TLS, subcommands need --ca.
 admin:
   enabled: false
   # A Secret with the entry `admin-token`. Default: the Secret with the gossip secret.
@@ -71,12 +74,16 @@ admin:
 drainSeconds: 10
 
 # Keeps counts and bans when all pods stop. The pods then belong to a StatefulSet, with a volume each.
+# Turning this on or off replaces all pods at once.
+# Kubernetes rejects a later change of `size` or `storageClass`.
+# A pod with an unusable snapshot does not start, unless `env` has `PEERLIMIT_ON_BAD_SNAPSHOT: warn`.
 snapshots:
   enabled: false
   size: 1Gi
   # Default: that of the Kubernetes cluster.
   storageClass: ""
 
+# Lets Kubernetes evict only one pod at a time.
 disruptionBudget:
   enabled: true
 

@@ -10,8 +10,11 @@ use clap::{Arg, ArgAction, CommandFactory as _, FromArgMatches as _, Parser};
 use crate::{commands::Command, log, serve, settings::Serve, uploads, variables};
 
 /// A rate limit server for Envoy, nginx, Caddy and Traefik. Instances share their counts by gossip.
+///
+/// A flag takes precedence over its variable, also one such as --shadow-mode=false. An empty variable counts as unset,
+/// and so does one that Kubernetes sets for a service.
 #[derive(Debug, Parser)]
-#[command(name = "peerlimit-server", version)]
+#[command(name = "peerlimit-server", version, verbatim_doc_comment)]
 pub struct Cli {
     #[command(subcommand)]
     command: Option<Command>,

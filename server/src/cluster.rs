@@ -30,6 +30,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "ADDRESS")]
     gossip: Option<String>,
     /// The address at which peers reach this instance [env: PEERLIMIT_ADVERTISE]
+    ///
+    /// Here and in --gossip, an IPv4 address may have brackets, so `[$(POD_IP)]:7946` suits both IP families.
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<String>,
     /// The gossip addresses of other instances, separated by commas [env: PEERLIMIT_PEERS]
@@ -39,13 +41,20 @@ pub(crate) struct Options {
     #[arg(long, value_name = "NAME:PORT")]
     dns: Option<String>,
     /// The file with the secret that encrypts gossip [env: PEERLIMIT_SECRET_FILE]
+    ///
+    /// It is read at the start. It also keeps a client from crafting a value that shares another client's count.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<String>,
     /// The memory for counts, such as 256MiB [env: PEERLIMIT_MAX_MEMORY] [default: 64MiB]
+    ///
+    /// Each descriptor takes room until its window ends. When the memory is full, counts are evicted or shared.
     #[arg(long, value_name = "SIZE")]
     max_memory: Option<String>,
     /// The file that keeps counts and bans when all instances stop [env: PEERLIMIT_SNAPSHOT_FILE]
-    #[arg(long, value_name = "FILE")]
+    ///
+    /// An unusable or damaged file stops the start, unless PEERLIMIT_ON_BAD_SNAPSHOT is warn.
+    /// A file that cannot be replaced always does, so mount its folder, not the file.
+    #[arg(long, value_name = "FILE", verbatim_doc_comment)]
     snapshot: Option<String>,
 }
 

@@ -27,9 +27,14 @@ pub(crate) struct Source {
     #[arg(long, global = true, env = "MERGE_DOMAIN_CONFIG", value_parser = switch)]
     pub(crate) merge_domains: bool,
     /// Refill all limits steadily, instead of at the end of each window
-    #[arg(long, global = true, env = "PEERLIMIT_SERVER_TOKEN_BUCKETS", value_parser = switch)]
+    ///
+    /// The burst is then requests_per_unit. Any token bucket refills at 1 per 30 days to 1,000,000 per second.
+    /// Its month has 30 days, and its year 365.
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_TOKEN_BUCKETS", value_parser = switch, verbatim_doc_comment)]
     pub(crate) token_buckets: bool,
     /// Let one instance decide on each descriptor, which costs a round trip
+    ///
+    /// A rule with `exact: false` is exempt.
     #[arg(long, global = true, env = "PEERLIMIT_SERVER_EXACT", value_parser = switch)]
     pub(crate) exact: bool,
 }
@@ -46,31 +51,52 @@ pub(crate) struct Serve {
     #[arg(long, env = "QUOTA_MODE", value_parser = switch)]
     pub(crate) quota_mode: bool,
     /// Keep the names of the top descriptors under all rules, not only under those with detailed_metric
-    #[arg(long, env = "PEERLIMIT_SERVER_TRACK_TOP", value_parser = switch)]
+    ///
+    /// Descriptors without a rule are tracked too. Peers and snapshots get only hashes.
+    /// A descriptor is not tracked if its domain, keys and values exceed 1,024 bytes, with 5 more for each of them.
+    #[arg(long, env = "PEERLIMIT_SERVER_TRACK_TOP", value_parser = switch, verbatim_doc_comment)]
     pub(crate) track_top: bool,
     /// Leave the values of rules, which may be API keys, out of /metrics and /rlconfig
-    #[arg(long, env = "PEERLIMIT_SERVER_HIDE_RULE_VALUES", value_parser = switch)]
+    ///
+    /// The label `rule` is then the rule's name, or else its keys. Rules with the same label share their series.
+    /// The log still quotes the value of a rule that has an error or a warning.
+    #[arg(long, env = "PEERLIMIT_SERVER_HIDE_RULE_VALUES", value_parser = switch, verbatim_doc_comment)]
     pub(crate) hide_rule_values: bool,
     /// The part of a limit above which the metrics count a descriptor as near it
     #[arg(long, env = "NEAR_LIMIT_RATIO", value_name = "RATIO", default_value = "0.8", value_parser = millionths)]
     pub(crate) near_limit_ratio: u32,
     /// How long an exact limit waits for the deciding instance
+    ///
+    /// It applies to each descriptor. Give the proxy a longer timeout; Envoy's default is 20 ms.
     #[arg(long, env = "PEERLIMIT_SERVER_EXACT_TIMEOUT", value_name = "TIME", default_value = "50ms", value_parser = humantime::parse_duration)]
     pub(crate) exact_timeout: Duration,
     /// Refuse a request after that time, instead of deciding locally
     #[arg(long, env = "PEERLIMIT_SERVER_REFUSE_ON_TIMEOUT", value_parser = switch)]
     pub(crate) refuse_on_timeout: bool,
     /// In forward authentication, do not count CORS preflights under descriptors with a header or query entry
-    #[arg(long, env = "PEERLIMIT_SERVER_EXEMPT_PREFLIGHTS", value_parser = switch)]
+    ///
+    /// A preflight is an OPTIONS request with the fields Origin and Access-Control-Request-Method.
+    /// Any client can send one, so the other descriptors and all bans still apply.
+    /// A field that has an IP address, such as X-Real-IP, causes no exemption.
+    #[arg(long, env = "PEERLIMIT_SERVER_EXEMPT_PREFLIGHTS", value_parser = switch, verbatim_doc_comment)]
     pub(crate) exempt_preflights: bool,
     /// How long to keep answering after SIGTERM, while readiness fails
-    #[arg(long, env = "PEERLIMIT_SERVER_DRAIN", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
+    ///
+    /// A second signal ends the wait. Open requests then get 3 s. Finally the server sends its last counts to the
+    /// peers, and saves the snapshot. If that save fails, the exit status is 1.
+    #[arg(long, env = "PEERLIMIT_SERVER_DRAIN", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration, verbatim_doc_comment)]
     pub(crate) drain: Duration,
     /// Let /ready/counts succeed without the counts of the cluster. Remove it after the rollout that needs it
-    #[arg(long, env = "PEERLIMIT_SERVER_WAIVE_COUNTS", value_parser = switch)]
+    ///
+    /// An instance waits only if its first rules have a window or a refill time of 30 s or more.
+    /// Limits inside descriptors cause no wait.
+    #[arg(long, env = "PEERLIMIT_SERVER_WAIVE_COUNTS", value_parser = switch, verbatim_doc_comment)]
     pub(crate) waive_counts: bool,
     /// error, warn, info, debug (with each decision and its values) or trace
-    #[arg(long, env = "LOG_LEVEL", value_name = "LEVEL", default_value = "info", value_parser = log_level)]
+    ///
+    /// At debug, the log has values that may be API keys. They are percent-encoded, and cut after 1,024 bytes.
+    /// It also has each failed TLS handshake, instead of one per minute and port. Trace adds other libraries.
+    #[arg(long, env = "LOG_LEVEL", value_name = "LEVEL", default_value = "info", value_parser = log_level, verbatim_doc_comment)]
     pub(crate) log_level: LevelFilter,
     /// The format of the log, which goes to standard error
     #[arg(long, env = "LOG_FORMAT", value_name = "FORMAT", default_value = "text", ignore_case = true)]
@@ -92,13 +118,24 @@ pub(crate) struct Ports {
     #[arg(long, env = "HOST", default_value = "127.0.0.1")]
     pub(crate) host: String,
     /// The port for HTTP: decisions, probes and metrics
-    #[arg(long, env = "PORT", default_value_t = 8080)]
+    ///
+    /// A request may have 1,024 header fields, a head of 400 KiB, and 1 MiB of JSON.
+    /// A connection is closed after 3 minutes without a request, or 1 minute in which its client does not read.
+    #[arg(long, env = "PORT", default_value_t = 8080, verbatim_doc_comment)]
     pub(crate) port: u16,
     /// The address for gRPC
     #[arg(long, env = "GRPC_HOST", value_name = "HOST", default_value = "127.0.0.1")]
     pub(crate) grpc_host: String,
     /// The port for gRPC
-    #[arg(long, env = "GRPC_PORT", value_name = "PORT", default_value_t = 8081)]
+    ///
+    /// A connection may have 1,024 open calls. It needs a handshake within 20 s, and must answer pings within 1 minute.
+    /// A message may have 4 MiB and 128 descriptors with 32 entries each. A waiting call ends at its grpc-timeout.
+    /// Envoy accepts 60 KiB of header fields from a client, so copy them into at most 60 descriptors.
+    /// The call's own fields must stay below 64 KiB: with tracing, keep Envoy's max_request_headers_kb at 60 or less.
+    ///
+    /// The limits inside descriptors may be 500 different token buckets and limits of 0, and any number of windows.
+    /// Each frees its place after one to two hours without a request. A unit_multiplier makes it a token bucket.
+    #[arg(long, env = "GRPC_PORT", value_name = "PORT", default_value_t = 8081, verbatim_doc_comment)]
     pub(crate) grpc_port: u16,
     /// The age at which a gRPC connection is replaced; 0s: never
     #[arg(long, env = "GRPC_MAX_CONNECTION_AGE", value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
@@ -107,7 +144,10 @@ pub(crate) struct Ports {
     #[arg(long, env = "GRPC_MAX_CONNECTION_AGE_GRACE", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
     pub(crate) grpc_max_connection_age_grace: Duration,
     /// The most open connections on each port other than that of gossip; further ones are closed at once
-    #[arg(long, env = "PEERLIMIT_SERVER_MAX_CONNECTIONS", value_name = "NUMBER", default_value_t = MAX_CONNECTIONS, value_parser = clap::value_parser!(u32).range(1..))]
+    ///
+    /// Probes of a full port fail too, so probe the debug port.
+    /// At the start, the server raises its limit of open files to the hard limit.
+    #[arg(long, env = "PEERLIMIT_SERVER_MAX_CONNECTIONS", value_name = "NUMBER", default_value_t = MAX_CONNECTIONS, value_parser = clap::value_parser!(u32).range(1..), verbatim_doc_comment)]
     pub(crate) max_connections: u32,
     /// The address of the debug port
     #[arg(long, env = "DEBUG_HOST", value_name = "HOST", default_value = "127.0.0.1")]
@@ -116,10 +156,16 @@ pub(crate) struct Ports {
     #[arg(long, env = "DEBUG_PORT", value_name = "PORT")]
     pub(crate) debug_port: Option<u16>,
     /// The port for counts, bans and the status, which the subcommands call [default: off]
-    #[arg(long, global = true, env = "PEERLIMIT_SERVER_ADMIN", value_name = "HOST:PORT", value_parser = admin_address)]
+    ///
+    /// Without a host, it is on loopback. A URL may have 8,192 bytes, and errors are plain text.
+    /// A subcommand exits with status 1 after an error, or after 30 s without an answer.
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_ADMIN", value_name = "HOST:PORT", value_parser = admin_address, verbatim_doc_comment)]
     pub(crate) admin: Option<(String, u16)>,
     /// The file with the token that each request to the admin port must have
-    #[arg(long, global = true, env = "PEERLIMIT_SERVER_ADMIN_TOKEN_FILE", value_name = "FILE")]
+    ///
+    /// The token has 16 to 1,024 ASCII letters, digits and `-._~+/=`. A request without it gets a 401.
+    /// A change applies within 2 s. An invalid file stops the start; later, the previous token stays in force.
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_ADMIN_TOKEN_FILE", value_name = "FILE", verbatim_doc_comment)]
     pub(crate) admin_token_file: Option<PathBuf>,
     #[arg(long, env = "USE_PROMETHEUS", value_parser = switch, hide = true)]
     pub(crate) use_prometheus: bool,

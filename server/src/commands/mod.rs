@@ -31,11 +31,30 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Check rule files as the server would load them, and list their rules
+    ///
+    /// Lists up to 100 errors, only the first of each rate_limit, and then exits with status 1.
+    /// Probable mistakes cause warnings, and the rules load as written.
+    ///
+    /// Files are in UTF-8, or in UTF-16 with a byte order mark. They may have:
+    /// - 8 MiB in all, in 2,000 files and folders, 8 levels deep
+    /// - 50,000 items of descriptors, 16 levels deep
+    /// - 2,000 wildcards for one key in one list
+    /// - 4,096 bytes in a domain, key, value or name
+    /// - 32 scopes, each named by up to 24 ASCII letters, digits, `-` and `_`
+    /// - 1,000,000 YAML nodes each, 64 levels deep; all aliases may expand to 8 MiB
+    /// - 750 kinds of limits
+    ///
+    /// Each different token bucket is one kind, and so is each different limit of 0.
+    /// Windows with the same unit and time_zone are one kind, whatever their numbers and start days.
+    /// Other windows do not count. A kind counts again in each scope that has it.
+    #[command(verbatim_doc_comment)]
     Check {
         /// Rule files, or folders with .yaml files [default: as for the server]
         rules: Vec<PathBuf>,
     },
     /// Show which rule applies to a descriptor, or why none does; needs no server
+    ///
+    /// It shows the modes of the rule, but not the server's --shadow-mode or --quota-mode.
     Explain {
         /// A rule file, or a folder with .yaml files
         rules: PathBuf,
@@ -46,29 +65,69 @@ pub(crate) enum Command {
         json: bool,
     },
     /// Show the rule, the count and the ban of a descriptor
+    ///
+    /// If the descriptor has used nothing, its normal form is tried: 2001:db8::7 finds 2001:db8::/64.
+    /// An exact count comes from its owner, or after 2 s from this instance's copy.
+    /// A count exceeds its limit after a burst, with debt, or after the limit was lowered. Shadow mode stops at it.
+    #[command(verbatim_doc_comment)]
     Usage(OfCount),
     /// Set the count of a descriptor to 0, on all instances
+    ///
+    /// Name the descriptor as `usage` shows it: the normal form is tried only if this spelling has no limit.
+    /// Bans and the counts of nested rules stay. With share_threshold, all values that share the count are reset.
+    ///
+    /// The answer is that of `usage`, with used_before_reset. A descriptor without a limit gives a 404.
+    /// A 504 means that the owner of an exact count did not answer; check the usage before you try again.
+    #[command(verbatim_doc_comment)]
     Reset(OfCount),
     /// Refuse all requests with a descriptor, on all instances
+    ///
+    /// A ban needs no rule. It also applies to the normal form of an address, a path, a host or a method.
+    /// It can name a range only under masked_remote_address, with the length of Envoy's mask.
+    /// Banned requests get a 429, and /json has the positions of their descriptors in dynamicMetadata.banned.
+    ///
+    /// The route answers in text. With format=json, it has banned_for_seconds, doubtful and warnings.
+    /// A doubtful ban is stored and succeeds, but may refuse no request. The causes are keys that no rule has,
+    /// a `*` in a value, an address that is not one client's, and --shadow-mode.
+    /// Invalid input gives a 400. A 507 means that there is no room; raise --max-memory.
+    #[command(verbatim_doc_comment)]
     Ban {
         #[command(flatten)]
         descriptor: Named,
-        /// The length of the ban, such as 1h
+        /// The length of the ban, from 1ms to 30d. The ban that ends later applies, so lift a ban to shorten it
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         duration: Duration,
         #[command(flatten)]
         client: client::Options,
     },
     /// Lift a ban, on all instances
+    ///
+    /// The route gives a 404 if this instance knows no such ban.
     Unban {
         #[command(flatten)]
         descriptor: Named,
         #[command(flatten)]
         client: client::Options,
     },
-    /// List the descriptors with the most permits and the most refusals in this hour
+    /// List the descriptors with the most permits and the most refusals in this hour of UTC
+    ///
+    /// Permits are those that were asked for, admitted or not. Refusals include bans and shadow mode.
+    /// An instance finds each descriptor with more than 1/1,024 of its permits or refusals in the domain.
+    /// The numbers are the cluster's, to which each instance adds only its 100 largest, once a second.
+    ///
+    /// In JSON, `instances` has the gossip addresses that are covered, and `members` the size of the cluster.
+    /// The table quotes unusual bytes so that bash and zsh pass them on to the next command.
+    #[command(verbatim_doc_comment)]
     Top(top::Options),
     /// Show the problems of an instance, the members of its cluster, their rules and their snapshots
+    ///
+    /// The exit status is 0 whenever the instance answers. The table can show:
+    /// - other rules: the files, --token-buckets, --exact, --shadow-mode or --quota-mode differ
+    /// - unknown rules: an older release; also for a few seconds after a start, and at the start of each hour
+    /// - stale rules: the member has rejected its files; its own status has the cause
+    /// - missing: the member has vanished within the last hour, without a graceful stop
+    /// - no answer: --peers or --dns lists more addresses than there are peers
+    #[command(verbatim_doc_comment)]
     Status(client::Options),
     /// Let an instance pass /ready/counts without the counts of the cluster. The rollout may then lose them
     WaiveCounts(client::Options),
@@ -80,6 +139,8 @@ pub(crate) struct OfCount {
     #[command(flatten)]
     descriptor: Named,
     /// The limit that the proxy sends inside the descriptor, such as 1000/month or 5/15minute
+    ///
+    /// The route takes it as the query parameter `limit`.
     #[arg(long)]
     limit: Option<String>,
     #[command(flatten)]

@@ -18,10 +18,12 @@ use super::{client, encoded, parse, print, text, warn};
 pub(crate) struct Options {
     /// The domain of the rules
     domain: String,
-    /// The length of each list
+    /// The length of each list, at most 100
     #[arg(long, value_name = "NUMBER", default_value_t = 10)]
     count: usize,
     /// The admin ports of further instances, separated by commas. All addresses of a name are asked, also for --admin
+    ///
+    /// With the Helm chart, `--admin RELEASE-peers.NAMESPACE:8082` asks all pods. A failed address causes a warning.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = admin_address)]
     also: Vec<(String, u16)>,
     #[command(flatten)]

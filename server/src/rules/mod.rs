@@ -21,8 +21,8 @@ pub(crate) use ranges::parse_range;
 
 use ranges::Ranges;
 
-/// The most plans that the limits of all files need: one for each different token bucket, and one for each unit in a
-/// time zone or with the limit 0.
+/// The most plans that the limits of all files need. Each different token bucket needs one, and so does each different
+/// limit of 0. Windows with the same unit and time zone share one.
 pub const MAX_PLANS: usize = 750;
 /// The most errors, and the most warnings, that are reported.
 const MAX_MESSAGES: usize = 100;

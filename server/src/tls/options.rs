@@ -19,6 +19,20 @@ const FLAGS: [(&str, &str, &str); 4] = [
     ("client-ca", "FILE", "Require a client certificate from one of these authorities, in PEM"),
     ("client-name", "NAME", "Require this DNS name or IP address in the client certificate"),
 ];
+/// The end of `--help`: what applies to the flags of all ports.
+const BOUNDS: &str = "\
+TLS on all ports:
+  Versions      1.2 and 1.3, without resumed sessions or post-quantum key exchange. A handshake may take 10 s.
+  Files         PEM, up to 1 MiB, without a password. One file may have both the chain and the key.
+  Keys          RSA of 2,048 to 4,096 bits, P-256, P-384 or Ed25519. An EC key needs its public part and a named curve.
+  Certificates  X.509 version 3. No revocation lists. No CA:TRUE for a client, or for a port that a subcommand calls.
+  Client names  Alternative names, also under a wildcard. Not the common name, or a URI such as a SPIFFE ID.
+
+  Unusable files, or a certificate outside of its validity, stop the start. Later, the previous files stay in force.
+  The server does not verify its own chain, so it accepts a missing or expired intermediate certificate.
+
+  With GRPC_SERVER_USE_TLS=true, the four flags of the gRPC port default to GRPC_SERVER_TLS_CERT, GRPC_SERVER_TLS_KEY,
+  GRPC_CLIENT_TLS_CACERT and GRPC_CLIENT_TLS_SAN. PROMETHEUS_ADDR never has TLS.";
 /// The switch without which envoyproxy/ratelimit ignores the next variables.
 const USE_TLS: &str = "GRPC_SERVER_USE_TLS";
 /// Its variables for the gRPC port, in the order of `FLAGS`.
@@ -86,7 +100,7 @@ impl Settings {
 impl clap::Args for Options {
     fn augment_args(command: Command) -> Command {
         let flags = PORTS.into_iter().flat_map(|port| FLAGS.map(|flag| (port, flag)));
-        command.args(flags.map(|(port, (end, value, help))| {
+        command.after_long_help(BOUNDS).args(flags.map(|(port, (end, value, help))| {
             let name = format!("{port}-{end}");
             let variable = format!("PEERLIMIT_SERVER_{}", name.to_uppercase().replace('-', "_"));
             let arg = Arg::new(&name).long(name).env(variable).value_parser(value_parser!(PathBuf));

@@ -14,9 +14,9 @@ from support import PATIENCE, SERVER, project, request, spawn, wait_for, write
 PORTS = itertools.count(8000, 2)
 
 
-def printed(page, title):
-    """Returns the code block of a page that has the given title."""
-    return (SERVER / "docs" / page).read_text().split(f' title="{title}"\n')[1].split("```")[0]
+def example(name):
+    """Returns a configuration that the manual links to."""
+    return (SERVER / "examples" / name).read_text()
 
 
 def replaced(text, pattern, new):
@@ -30,8 +30,8 @@ class Envoy:
         """`files` are the entries of a TLS Secret. `edit` changes the cluster of the manual."""
         self.port, self.folder = next(PORTS), pathlib.Path(name).absolute()
         self.renew(files)
-        cluster = textwrap.indent(edit(printed("central.md", "cluster.yaml")), "    ")
-        config = replaced(printed("proxies.md", "envoy.yaml"), r"    - name: peerlimit\n.*?(?=    - name: app)", cluster)
+        cluster = textwrap.indent(edit(example("envoy-cluster.yaml")), "    ")
+        config = replaced(example("envoy.yaml"), r"    - name: peerlimit\n.*?(?=    - name: app)", cluster)
         # Envoy's admin port is the service, and a busy machine needs longer timeouts.
         config += f"admin: {{ address: {{ socket_address: {{ address: 127.0.0.1, port_value: {self.port + 1} }} }} }}\n"
         for old, new in [
@@ -41,7 +41,7 @@ class Envoy:
             ("/etc/envoy", str(self.folder)),
         ]:
             config = replaced(config, old, new)
-        write(self.folder / "client.yaml", replaced(printed("central.md", "client.yaml"), "/etc/envoy", str(self.folder)))
+        write(self.folder / "client.yaml", replaced(example("envoy-client.yaml"), "/etc/envoy", str(self.folder)))
         options = ["--service-node", name, "--service-cluster", name, "--concurrency", 2, "--disable-hot-restart"]
         self.process = spawn(name, "envoy", "-c", write(self.folder / "envoy.yaml", config), *options, "-l", "warn")
         wait_for(name, lambda: self.admin("/ready") == "LIVE\n")

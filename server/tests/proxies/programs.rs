@@ -151,14 +151,15 @@ fn command(
     edit: &dyn Fn(&str) -> String,
 ) -> Command {
     let listen = port.address();
-    let adapt = |title, changes: &[(&str, String)]| {
-        changes.iter().fold(edit(printed(title)), |text, (old, new)| replaced(&text, old, new))
+    let adapt = |config: &str, changes: &[(&str, String)]| {
+        changes.iter().fold(edit(config), |text, (old, new)| replaced(&text, old, new))
     };
     let [limiter_at, service_at] = [("127.0.0.1:8080", limiter.to_string()), ("127.0.0.1:3000", service.to_string())];
     let mut command = Command::new(format!("{kind:?}").to_lowercase());
     match kind {
         Kind::Nginx => {
-            let site = adapt("site.conf", &[("listen 8000", format!("listen {listen}")), limiter_at, service_at]);
+            let site =
+                adapt(printed("site.conf"), &[("listen 8000", format!("listen {listen}")), limiter_at, service_at]);
             let folders =
                 ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|name| format!("{name}_temp_path {name};"));
             let main = "daemon off; master_process off; pid nginx.pid; events {}";
@@ -167,12 +168,12 @@ fn command(
             command.args(["-e", "stderr", "-p"]).arg(folder.path()).arg("-c").arg(file)
         }
         Kind::Caddy => {
-            let site = adapt("Caddyfile", &[(":8000", format!(":{}", listen.port())), limiter_at, service_at]);
+            let site = adapt(printed("Caddyfile"), &[(":8000", format!(":{}", listen.port())), limiter_at, service_at]);
             folder.write("Caddyfile", format!("{{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\n}}\n{site}"));
             command.args(["run", "--config", "Caddyfile"])
         }
         Kind::Traefik => {
-            folder.write("routes.yaml", adapt("traefik-routes.yaml", &[limiter_at, service_at]));
+            folder.write("routes.yaml", adapt(printed("traefik-routes.yaml"), &[limiter_at, service_at]));
             let settings = format!(
                 "global: {{ checkNewVersion: false, sendAnonymousUsage: false }}\n\
                  entryPoints: {{ web: {{ address: '{listen}' }} }}\n\
@@ -188,7 +189,7 @@ fn command(
                 ("127.0.0.1, port_value: 8081", at(limiter)),
                 ("127.0.0.1, port_value: 3000", at(service)),
             ];
-            folder.write("envoy.yaml", adapt("envoy.yaml", &changes));
+            folder.write("envoy.yaml", adapt(include_str!("../../examples/envoy.yaml"), &changes));
             command.args(["-c", "envoy.yaml", "--concurrency", "1", "--disable-hot-restart", "--log-level", "warn"])
         }
     };

@@ -1,0 +1,23 @@
+# Limits Contour, by a rule with the key `remote_address`. This configuration has not been run.
+# It assumes the chart as the release `peerlimit` in the namespace `limits`, without TLS.
+apiVersion: projectcontour.io/v1alpha1
+kind: ExtensionService
+metadata: { name: peerlimit, namespace: limits }
+spec:
+  protocol: h2c
+  services: [{ name: peerlimit, port: 8081 }]
+  timeoutPolicy: { response: 1s }
+
+# Add to Contour's configuration file:
+#
+#   rateLimitService:
+#     extensionService: limits/peerlimit
+#     domain: web
+#     failOpen: false
+#
+# Add to the `virtualhost` of an `HTTPProxy`:
+#
+#   rateLimitPolicy:
+#     global:
+#       descriptors:
+#         - entries: [remoteAddress: {}]

@@ -1,0 +1,62 @@
+static_resources:
+  listeners:
+    - address: { socket_address: { address: 0.0.0.0, port_value: 8000 } }
+      filter_chains:
+        - filters:
+            - name: envoy.filters.network.http_connection_manager
+              typed_config:
+                "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
+                stat_prefix: web
+                use_remote_address: true
+                normalize_path: true
+                merge_slashes: true
+                route_config:
+                  virtual_hosts:
+                    - name: app
+                      domains: ["*"]
+                      routes:
+                        - match: { safe_regex: { regex: "(?i)/login(/|%2f|;.*)?" } }
+                          route:
+                            cluster: app
+                            rate_limits:
+                              - actions: [masked_remote_address: { v6_prefix_mask_len: 64 }]
+                              - actions:
+                                  - masked_remote_address: { v6_prefix_mask_len: 64 }
+                                  - generic_key: { descriptor_key: path, descriptor_value: /login }
+                        - match: { prefix: / }
+                          route:
+                            cluster: app
+                            rate_limits:
+                              - actions: [masked_remote_address: { v6_prefix_mask_len: 64 }]
+                http_filters:
+                  - name: envoy.filters.http.ratelimit
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
+                      domain: web
+                      timeout: 1s
+                      failure_mode_deny: true
+                      enable_x_ratelimit_headers: DRAFT_VERSION_03
+                      enable_retry_after_header: true
+                      rate_limit_service:
+                        transport_api_version: V3
+                        grpc_service: { envoy_grpc: { cluster_name: peerlimit } }
+                  - name: envoy.filters.http.router
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
+  clusters:
+    - name: peerlimit
+      typed_extension_protocol_options:
+        envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
+          "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
+          explicit_http_config: { http2_protocol_options: {} }
+      load_assignment:
+        cluster_name: peerlimit
+        endpoints:
+          - lb_endpoints:
+              - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 8081 } } }
+    - name: app
+      load_assignment:
+        cluster_name: app
+        endpoints:
+          - lb_endpoints:
+              - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 3000 } } }

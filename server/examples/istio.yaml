@@ -1,0 +1,39 @@
+# Limits Istio's ingress gateway, by a rule with the key `masked_remote_address`. This configuration has not been run.
+# It assumes the chart as the release `peerlimit` in the namespace `limits`, without TLS.
+apiVersion: networking.istio.io/v1alpha3
+kind: EnvoyFilter
+metadata: { name: peerlimit, namespace: istio-system }
+spec:
+  workloadSelector:
+    labels: { istio: ingressgateway }
+  configPatches:
+    - applyTo: HTTP_FILTER
+      match:
+        context: GATEWAY
+        listener:
+          filterChain:
+            filter:
+              name: envoy.filters.network.http_connection_manager
+              subFilter: { name: envoy.filters.http.router }
+      patch:
+        operation: INSERT_BEFORE
+        value:
+          name: envoy.filters.http.ratelimit
+          typed_config:
+            "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
+            domain: web
+            timeout: 1s
+            failure_mode_deny: true
+            rate_limit_service:
+              transport_api_version: V3
+              grpc_service:
+                envoy_grpc:
+                  cluster_name: outbound|8081||peerlimit.limits.svc.cluster.local
+                  authority: peerlimit.limits.svc.cluster.local
+    - applyTo: VIRTUAL_HOST
+      match: { context: GATEWAY }
+      patch:
+        operation: MERGE
+        value:
+          rate_limits:
+            - actions: [masked_remote_address: { v6_prefix_mask_len: 64 }]
