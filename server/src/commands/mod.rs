@@ -46,7 +46,7 @@ pub(crate) enum Command {
     ///
     /// Each different token bucket is one kind, and so is each different limit of 0.
     /// Windows with the same unit and time_zone are one kind, whatever their numbers and start days.
-    /// Other windows do not count. A kind counts again in each scope that has it.
+    /// Windows without a time_zone do not count. A kind counts again in each scope that has it.
     #[command(verbatim_doc_comment)]
     Check {
         /// Rule files, or folders with .yaml files [default: as for the server]
