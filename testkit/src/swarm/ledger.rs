@@ -6,7 +6,7 @@ use peerlimit::crdt::Digest;
 
 use super::setup::Scope;
 
-/// An exception of `docs/guarantees.md`, where a comment names the variant.
+/// An exception of `docs/guarantees.md` or `docs/exceptions.md`, where a comment names the variant.
 ///
 /// The swarm avoids the preconditions of the other exceptions. For example, its nodes have a digest secret, some node
 /// always has the cluster's counts, and `Conservative` has room for all keys.

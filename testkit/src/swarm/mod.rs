@@ -2,7 +2,7 @@
 //!
 //! A seed chooses the settings, and turns some features and faults off, so that the remaining ones meet more often. It
 //! then writes a script of requests and faults. After the script, the network heals, and every node must have the
-//! central count of every key. A count may differ only under an exception of `docs/guarantees.md` that the run has met
+//! central count of every key. A count may differ only under a documented exception that the run has met
 //! for that key, and only by the permits concerned.
 //!
 //! | module | holds |
