@@ -2,33 +2,22 @@
 //!
 //! | page | |
 //! |---|---|
-//! | [`choosing`] | Which limit do I need? Start here. |
-//! | [`guarantees`] | What holds in a deploy, a crash and a partition, with all exceptions. |
-//! | [`concepts`] | The terms that the guide and the API use. |
+//! | [`choosing`] | Which limit do I need? Start here. It also defines the terms. |
+//! | [`quotas`] | Token buckets, calendar windows, plans, bans and reservations. |
+//! | [`exact`] | Limits that hold in a burst of traffic, and limits on operations in flight. |
 //! | [`middleware`] | Keys, several limits, costs, headers, refusals. With the feature `tower`. |
-//! | [`exact`] | Limits that are exact even in a burst of traffic. |
+//! | [`paid_plan`] | Billing days, teams, usage and prepaid credits in one service. |
 //! | [`waiting`] | Calling someone else's API: workers that wait for permits. |
-//! | [`in_flight`] | Limits on the operations that run at a time. |
-//! | [`reservations`] | Costs that are not known until the response ends. With the feature `tower`. |
-//! | [`priorities`] | Keeping permits for interactive requests. With the feature `tower`. |
-//! | [`soft_limits`] | Warnings instead of refusals. With the feature `tower`. |
-//! | [`windows`] | Quotas for a calendar day or month, start days, time zones, wrong clocks. |
-//! | [`rules`] | Plans, quotas for single customers, bans and lockouts. |
-//! | [`paid_plan`] | Plans, billing days, teams, usage and prepaid credits in one service. |
-//! | [`operations`] | Changing quotas, blocking keys, capacity, memory. |
-//! | [`snapshots`] | Counts that survive a stop of all nodes. |
-//! | [`configuration`] | Which settings matter; files and environment variables. With the feature `config`. |
-//! | [`platforms`] | Where nodes can gossip, and where they cannot. |
-//! | [`kubernetes`] | A headless service, probes, rolling deploys. With the feature `dns`. |
-//! | [`metrics`] | What to watch, and why `/metrics` may be empty. With the feature `metrics`. |
-//! | [`encryption`] | Secrets, and how to change them. |
+//! | [`deploying`] | Discovery, secrets, snapshots, Kubernetes and other platforms. |
+//! | [`operations`] | Configuration files, health, metrics, capacity and memory. |
 //! | [`stores`] | Redis, memcached and failover. With all three features of the same names. |
-//! | [`testing`] | A clock that moves only when a test advances it. |
-//! | [`migration`] | Moving from governor and `tower_governor`. With the feature `tower`. |
+//! | [`testing`] | A clock that a test controls; moving from governor and `tower_governor`. |
+//! | [`guarantees`] | What holds in a deploy, a crash and a partition. |
 //!
 //! # In the repository
 //!
-//! Some pages are only in the repository, in the folder `docs`: `performance.md`, `security.md` and `compatibility.md`.
+//! Some pages are only in the repository, in the folder `docs`: `performance.md`, `exceptions.md`, `security.md` and
+//! `upgrading.md`.
 
 /// Defines a module for each page. Without the features after `if`, the module only names them, so that no link breaks.
 ///
@@ -52,26 +41,49 @@ macro_rules! pages {
 
 pages! {
     choosing: "guide/choosing.md",
-    guarantees: "../docs/guarantees.md",
-    concepts: "guide/concepts.md",
-    middleware: "guide/middleware.md" if "tower",
-    windows: "guide/windows.md",
-    rules: "guide/rules.md",
-    paid_plan: "guide/paid_plan.md",
+    quotas: "guide/quotas.md",
     exact: "guide/exact.md",
+    middleware: "guide/middleware.md" if "tower",
+    paid_plan: "guide/paid_plan.md",
     waiting: "guide/waiting.md",
-    in_flight: "guide/in_flight.md",
-    reservations: "guide/reservations.md" if "tower",
-    priorities: "guide/priorities.md" if "tower",
-    soft_limits: "guide/soft_limits.md" if "tower",
+    deploying: "guide/deploying.md",
     operations: "guide/operations.md",
-    snapshots: "guide/snapshots.md",
-    configuration: "guide/configuration.md" if "config",
-    platforms: "guide/platforms.md",
-    kubernetes: "guide/kubernetes.md" if "dns",
-    metrics: "guide/metrics.md" if "metrics",
-    encryption: "guide/encryption.md",
     stores: "guide/stores.md" if "failover" and "memcached" and "redis",
     testing: "guide/testing.md",
-    migration: "guide/migration.md" if "tower",
+    guarantees: "../docs/guarantees.md",
+}
+
+/// Defines hidden modules that point to a section of a page. Their paths are a part of the released API.
+///
+/// Each exists with and without the feature after `if`, under which `.ci/releases` lists it.
+macro_rules! pointers {
+    ($($name:ident => $section:literal $(if $feature:literal)?,)+) => {$(
+        $(
+            #[cfg(not(feature = $feature))]
+            #[doc(hidden)]
+            pub mod $name {}
+
+            #[cfg(feature = $feature)]
+        )?
+        #[doc(hidden)]
+        #[doc = concat!("See [the guide](crate::guide::", $section, ").")]
+        pub mod $name {}
+    )+};
+}
+
+pointers! {
+    concepts => "choosing#terms",
+    configuration => "operations#configuration" if "config",
+    encryption => "deploying#secrets",
+    in_flight => "exact#in-flight-limits",
+    kubernetes => "deploying#kubernetes" if "dns",
+    metrics => "operations#metrics" if "metrics",
+    migration => "testing#from-governor" if "tower",
+    platforms => "deploying#other-platforms",
+    priorities => "quotas#priorities" if "tower",
+    reservations => "quotas#reservations" if "tower",
+    rules => "quotas#plans",
+    snapshots => "deploying#snapshots",
+    soft_limits => "quotas#soft-limits" if "tower",
+    windows => "quotas#calendar-windows",
 }

@@ -5,12 +5,13 @@
 //! own [`Discoverer`].
 //!
 //! ```no_run
-//! use peerlimit::{Limiter, Quota, StaticDiscoverer};
+//! use peerlimit::{Limiter, Quota, Secrets, StaticDiscoverer};
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 //! let limiter = Limiter::builder(Quota::per_second(100).burst(50))
 //!     .bind("0.0.0.0:7946".parse()?)
 //!     .discover(StaticDiscoverer::new(["10.0.0.2:7946", "peer-3.internal:7946"]))
+//!     .secret(Secrets::from_file("/run/secrets/peerlimit")?)
 //!     .start()
 //!     .await?;
 //! limiter.wait_for_counts().await;
@@ -19,52 +20,29 @@
 //! if !decision.allowed {
 //!     println!("try again in {:?}", decision.retry_after);
 //! }
+//!
+//! limiter.close().await; // on SIGTERM, after the last request
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! # Overview
+//! # Where to start
 //!
-//! The [`guide`] has one page for each task, and defines the [terms](guide::concepts). Start with
-//! [Which limit do I need?](guide::choosing).
+//! | type | is |
+//! |---|---|
+//! | [`Quota`] | how much a key may use: a rate and a burst, or a number for each calendar day or month |
+//! | [`Builder`] | the settings of a node: peers, secrets, snapshots and memory |
+//! | [`Limiter`] | a running node; [`Limiter::local`] limits one process, without a network |
+//! | [`Scope`] | a named limit on that node, with its own quota and [keys] |
+//! | [`Decision`] | whether a request is admitted, what remains, and how long to wait |
+//! | [`Rules`] | a scope's plans, exemptions, blocks and lockout |
 //!
-//! - **Quotas.** A [`Quota`] is a rate and a burst. Each key has a *bucket* of up to `burst` *permits*. Requests
-//!   consume permits, and the bucket refills at the quota's rate. An invalid `const` quota is a compile error.
-//!   [`Quota::per_calendar`] counts in a day, a month or another [`Window`] instead, and resets at its end.
-//! - **Keys** are arbitrary bytes. Buckets and messages hold only a 128-bit keyed hash, never the key itself.
-//!   The module [`keys`] makes them from addresses, numbers and several parts.
-//! - **Scopes.** [`Limiter::scope`] adds a second limit with its own keys and quota, on the same node and port.
-//!   [`Scope::exact`] makes a limit exact even in a burst of traffic.
-//! - **Decisions.** [`Limiter::allow`] returns yes or no. [`Limiter::check`] also returns how many permits are left and
-//!   how long to wait. [`Limiter::check_n`] requests several permits. [`Limiter::peek`] consumes nothing.
-//!   [`Limiter::check_keeping`] leaves permits for higher-priority requests. None of these methods blocks or awaits.
-//! - **Corrections and waiting.** [`RateLimiter::reserve`] charges an estimated cost, which you settle later.
-//!   [`Limiter::charge`] and [`Limiter::refund`] correct a cost directly. [`Limiter::check_all`] consumes permits only
-//!   if all given limits allow the request. [`Limiter::until_ready`] waits in line for a permit.
-//! - **In-flight limits.** [`Limiter::in_flight`] limits how many operations run at a time for each key.
-//! - **Operation.** [`Scope::set_quota`] changes a quota; consumed permits stay consumed. [`Scope::set_shadow`] marks
-//!   requests beyond a quota instead of refusing them. [`Scope::exempt`] and [`Scope::block`] override the quota for
-//!   one key.
-//! - **Plans and bans.** [`Scope::set_rules`] loads plans, quotas for single keys, exemptions and blocks. [`Scope::ban`]
-//!   refuses a key on all nodes for a time, and a [lockout](Rules::lockout) does so at its first refusal.
-//! - **Paid plans.** [`Scope::usage`] shows what a key has used. [`Scope::starting_on`] and [`Scope::with_limit`] give
-//!   each customer a billing day and a number of their own, and [`Scope::with_quota`] a whole quota.
-//! - **Generic code** takes a [`RateLimiter`], or a [`DynRateLimiter`] if limiters have different types.
-//! - **Life cycle.** [`Limiter::ready`] resolves when the node has received the cluster's state, or has found no peers.
-//!   It also resolves if peers do not answer in time, whereas [`Limiter::wait_for_counts`] goes on waiting.
-//!   [`Limiter::close`] publishes the remaining updates and leaves the cluster. [`Builder::start_on_thread`] needs no
-//!   async runtime.
-//! - **Snapshots.** With [`Builder::snapshot_file`], counts and bans survive a stop of all nodes.
-//! - **Observability.** [`Limiter::health`] lists the current problems, [`Limiter::stats`] returns counters,
-//!   and [`Scope::top_keys`] lists the keys that request the most permits. Events are logged through `tracing`.
-//! - **Encryption.** [`Builder::secret`] encrypts and authenticates all traffic between members. Without a secret, any
-//!   process that reaches the port can join, and a client can craft a key that uses up another client's quota.
-//!   [`Limiter::set_secrets`] replaces the [`Secrets`] of a running node.
-//! - **Tests.** [`Limiter::local`] needs no network, and with a [`ManualClock`] tests need not sleep.
+//! The [`guide`] has one page for each task. Read [Which limit do I need?](guide::choosing) first, then
+//! [Middleware](guide::middleware) for HTTP and gRPC, and [Deploying](guide::deploying).
 //!
 //! # Features
 //!
-//! Only `dns` is enabled by default.
+//! Only `dns` is enabled by default. A [`StaticDiscoverer`] resolves host names without it.
 //!
 //! | feature | adds |
 //! |---|---|
@@ -136,6 +114,6 @@ pub use table::{BanError, Rules, RulesError, TopKey};
 pub use time_zones::TimeZoneError;
 
 /// Compiles the program in the README.
-#[cfg(all(doctest, feature = "tower"))]
+#[cfg(all(doctest, unix, feature = "tower"))]
 #[doc = include_str!("../README.md")]
 struct Readme;

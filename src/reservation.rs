@@ -27,6 +27,10 @@ type Correcting = Pin<Box<dyn Future<Output = ()> + Send>>;
 ///
 /// A handler can move the reservation into a streaming body. If the client disconnects, the server drops the body,
 /// which settles the reservation.
+///
+/// In a scope with a [lockout](crate::Rules::lockout), settled costs count in a second bucket of the key, on all nodes.
+/// Only that bucket starts a ban, and plain calls such as `check` do not use it. A reset clears it, and so does lifting
+/// a lockout.
 #[derive(Clone)]
 #[must_use = "the estimate is final if the reservation is dropped"]
 pub struct Reservation(Arc<Shared>);

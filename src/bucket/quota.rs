@@ -139,7 +139,10 @@ impl Quota {
     }
 
     /// Returns a quota of `count` permits in each calendar window, in UTC. All keys reset when the window ends, and no
-    /// permit returns before that. See [the guide](crate::guide::windows).
+    /// permit returns before that. See [the guide](crate::guide::quotas#calendar-windows).
+    ///
+    /// A limiter has room for 4,096 scopes with a calendar quota, less the quotas that only its peers or callers name.
+    /// Further scopes use token buckets, which [`Health::quotas_full`](crate::Health::quotas_full) reports.
     ///
     /// ```
     /// use peerlimit::{Quota, Window};
@@ -169,7 +172,7 @@ impl Quota {
     }
 
     /// Returns this monthly quota with windows that start on `day`, from 1 to 31. In a month without that day, the
-    /// window starts on the last day. See [the guide](crate::guide::windows#start-days).
+    /// window starts on the last day. See [the guide](crate::guide::quotas#start-days).
     ///
     /// ```
     /// use peerlimit::{Quota, Window};
@@ -201,7 +204,7 @@ impl Quota {
     /// Returns this quota with its windows in a time zone of the IANA database.
     ///
     /// The zone's rules are read once, from the system's database, or from the copy in the crate `jiff` if the system
-    /// lacks the name. All nodes need [the same rules](crate::guide::windows#time-zones).
+    /// lacks the name. All nodes need [the same rules](crate::guide::quotas#time-zones).
     ///
     /// ```
     /// use peerlimit::{Quota, Window};
@@ -338,6 +341,9 @@ impl Quota {
     }
 
     /// Returns the time that an empty bucket takes to refill: `burst / rate`, rounded down to nanoseconds.
+    ///
+    /// A quota is *slow* if this is 30 seconds or more, or if it has a calendar window. An error in its counts would
+    /// last, so nodes do more to avoid one.
     pub const fn refill_time(&self) -> Duration {
         let nanos = self.burst as u128 * self.period.as_nanos() / self.count as u128;
         // Fits into a `u64`: a refill takes at most `MAX_REFILL_TIME`, 3.2e17 ns.

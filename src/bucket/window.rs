@@ -8,6 +8,15 @@ const HOUR: i64 = 60 * 60;
 const DAY: i64 = 24 * HOUR;
 
 /// A unit of the calendar, for [`Quota::per_calendar`](super::Quota::per_calendar).
+///
+/// # Wrong clocks
+///
+/// If its clock is set back into a window that has ended, a node continues the later window until that would have
+/// ended. An idle node cannot know when its clock was set, so a window has ended only if the node was in use after its
+/// end. After a restart, a node continues the window of its snapshot only if that is at most a day ahead.
+///
+/// A node that started with its clock ahead takes the correction for such a step back, unless it has joined peers with
+/// the right time. Requests that it counted in a later window may still count when that window comes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Window {

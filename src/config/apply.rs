@@ -8,8 +8,9 @@ use crate::{
 use super::{Config, ConfigError, scopes::Details};
 
 impl Limiter {
-    /// Puts the quotas, rules and modes of `config` in force on this node, for the default scope and for all scopes that
-    /// it lists. Does the same for in-flight limits. Missing ones are created. The [guide](crate::guide::configuration) describes the settings.
+    /// Puts the quotas, rules and modes of `config` in force on this node, for the default scope and for all scopes
+    /// that it lists. Does the same for in-flight limits. Missing ones are created. The
+    /// [guide](crate::guide::operations#configuration) describes the settings.
     ///
     /// Consumed permits stay consumed, as with [`Scope::set_quota`](crate::Scope::set_quota).
     ///
@@ -18,6 +19,9 @@ impl Limiter {
     /// ignored: only [`Config::start`] uses them.
     ///
     /// Decisions continue during the call. It may visit every key, so run it on a thread that can block.
+    ///
+    /// A removed in-flight limit keeps its `limit`, and its other fields return to their defaults. The node logs a
+    /// warning.
     ///
     /// ```
     /// use peerlimit::{Limiter, config::Config};

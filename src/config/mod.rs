@@ -49,6 +49,10 @@ pub use crate::compat::config::EvictIdle;
 /// Unknown fields are rejected, so that misspelled names are detected. Durations are text with units, such as `200ms`
 /// or `1h 30m`. Quotas are text too, such as `100/s burst 50` (see [`Quota`]'s `FromStr`).
 ///
+/// Choices such as `lan` may be in any case. Names stay as they are written: `cluster: 1.10` is not `1.1`. Ambiguous
+/// values are rejected, such as the duration `10M` or the address `fd00::1:7946`. Errors never quote a line of the
+/// file, a key, or text that looks like a secret.
+///
 /// ```
 /// use peerlimit::config::Config;
 ///
@@ -70,8 +74,21 @@ pub use crate::compat::config::EvictIdle;
 ///
 /// Environment variables can contain the same settings. For example, with the prefix `PEERLIMIT`,
 /// `PEERLIMIT_QUOTA="100/s burst 50"` sets the quota, and `PEERLIMIT_SCOPES__LOGIN=5/m` sets the quota of the scope
-/// `login`. Two underscores separate a nested field from its parent. The [guide](crate::guide::configuration) lists the
-/// accepted spellings and the size limits.
+/// `login`. Two underscores separate a nested field from its parent. The
+/// [guide](crate::guide::operations#configuration) shows rules and in-flight limits in a file.
+///
+/// # Limits
+///
+/// | | at most |
+/// |---|---|
+/// | a value | 1 MiB |
+/// | levels of lists and tables | 16 |
+/// | what YAML anchors and aliases copy | 8 MiB |
+/// | `peers` | 10,000 |
+/// | `scopes` | 8,191 |
+/// | `in_flight` | 8,192 |
+///
+/// [`Rules`](crate::Rules) has the limits on keys and plans.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "fields::Fields")]
 #[non_exhaustive]
@@ -127,7 +144,7 @@ pub struct Config {
     pub on_partition: Option<PartitionPolicy>,
     /// See [`Builder::key_ttl`].
     pub key_ttl: Option<Duration>,
-    /// See [`Builder::max_memory`]. A number of bytes, or text such as `64 MiB`.
+    /// See [`Builder::max_memory`]. A number of bytes, or text such as `64 MiB` or `64Mi`.
     pub max_memory: Option<usize>,
     /// See [`Builder::snapshot_file`].
     pub snapshot_file: Option<PathBuf>,
@@ -140,6 +157,9 @@ pub struct Config {
     /// The file with the secrets for [`Builder::secret`]. Takes precedence over [`secrets`](Self::secrets).
     pub secret: Option<SecretFile>,
     /// The secrets, if the setting `secret` holds them instead of naming a file, as `PEERLIMIT_SECRET` does.
+    ///
+    /// Commas or white space separate them. Use `secret.value` to combine them with `secret.sealing`. Prefer a file,
+    /// because a variable cannot change without a restart.
     pub secrets: Option<Secrets>,
     /// See [`Builder::digest_secret`].
     digest_secret: Option<DigestSecret>,

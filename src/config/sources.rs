@@ -44,6 +44,13 @@ impl Config {
     /// Reads settings from the environment variables whose names start with `prefix` and an underscore. Variables that
     /// Kubernetes sets for services are ignored, such as `PEERLIMIT_SERVICE_HOST`.
     ///
+    /// - Variables can set all fields except those that hold keys, as in `PEERLIMIT_IN_FLIGHT__EXPORTS__MAX_WAIT=2s`.
+    /// - `PEERLIMIT_SECRET_FILE` and `PEERLIMIT_SECRET_SEALING` set the fields of `secret`.
+    /// - `PEERLIMIT_SCOPES__FREE_TIER` matches a file's scope `free-tier`, `Free.Tier` or the like. If there is none,
+    ///   it creates `free_tier`.
+    /// - White space around a value is ignored. An empty variable counts as unset, but an empty `PEERLIMIT_CLUSTER` or
+    ///   `PEERLIMIT_PEERS` clears a file's value.
+    ///
     /// # Errors
     ///
     /// Returns the same errors as [`from_toml`](Self::from_toml).

@@ -203,6 +203,9 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limit<L, K
     /// Saves permits for more important requests. The function returns how many permits a request must leave in the
     /// bucket. Default: 0. See [`Op::Decide`](crate::Op::Decide).
     ///
+    /// The memcached store ignores this. With a sliding log in Redis, such requests get a lower rate, because each
+    /// window keeps permits back.
+    ///
     /// ```
     /// use peerlimit::{Limiter, Quota, http::{Limit, key}};
     ///

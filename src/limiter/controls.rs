@@ -85,6 +85,9 @@ impl Scope {
     ///
     /// The middleware derives its keys from requests. Name them with the functions of `http::key::of`:
     ///
+    /// An open [`Reservation`](crate::Reservation) still refunds its unused permits afterwards, which can erase newer
+    /// usage.
+    ///
     /// ```
     /// # #[cfg(feature = "tower")] {
     /// use peerlimit::{Limiter, Quota, http::key};

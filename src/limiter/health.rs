@@ -62,8 +62,11 @@ pub struct Health {
     /// Whether a calendar scope, or a plan that only peers have, has found no room among the 4,096 such quotas of a
     /// limiter. Its keys then count in token buckets.
     pub quotas_full: bool,
-    /// Whether this node has received counts with other [time zone rules](crate::guide::windows#time-zones) in the last
+    /// Whether this node has received counts with other [time zone rules](crate::guide::quotas#time-zones) in the last
     /// ten minutes. Such nodes count apart.
+    ///
+    /// Only windows of a day or longer reveal this. A count under [`with_limit`](crate::Scope::with_limit) may not, if
+    /// the peer's window ends at midnight in another zone of the scope's rules.
     pub time_zones_differ: bool,
     /// The state of the [snapshot file](super::Builder::snapshot_file). `None` if there is none, and no snapshot was
     /// rejected.

@@ -30,7 +30,8 @@ impl Drop for StopGuard {
 
 impl Limiter {
     /// Waits until this node has received the cluster's state from a peer, or discovery has found no peers. A local
-    /// limiter is ready immediately. With slow quotas, let a deploy [wait for the counts](Self::wait_for_counts) instead.
+    /// limiter is ready immediately. With [slow quotas](crate::Quota::refill_time), let a deploy
+    /// [wait for the counts](Self::wait_for_counts) instead.
     ///
     /// Until the node is ready, it does not know what its peers have admitted, so every key starts with a full bucket.
     /// If no discovered peer answers, the node becomes ready after about two seconds; if only other new nodes answer,
@@ -59,7 +60,7 @@ impl Limiter {
     ///
     /// | situation | the wait ends |
     /// |---|---|
-    /// | a peer sends the counts; the cluster is new; the node has restored counts from a snapshot | with `ready`, or a moment later |
+    /// | a peer sends the counts; the cluster is new; the node has restored counts from a snapshot | with `ready`, or 250 ms later if discovery lists nothing |
     /// | an older member does not send the counts, as with a closed TCP port; nodes with another secret contact this one | when that ends, or by [`waive_counts`](Self::waive_counts) |
     /// | discovery fails; a listed address accepts connections, but does not answer | also after the [`counts_timeout`](super::Builder::counts_timeout) |
     ///

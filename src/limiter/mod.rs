@@ -69,6 +69,9 @@ use snapshots::Snapshots;
 /// TCP, and saves the snapshot file.
 ///
 /// The [crate's documentation](crate) begins with an example.
+///
+/// On Linux, its clock keeps running while the host is suspended. Elsewhere it may stand still, so some requests may be
+/// wrongly refused for up to one refill time afterwards.
 #[derive(Clone, Debug)]
 pub struct Limiter {
     default: Scope,
@@ -220,7 +223,7 @@ impl Limiter {
     /// Gives unused permits back to a key's bucket, which never fills beyond its burst. Peers receive a refund as
     /// promptly as an admission of the same size.
     ///
-    /// Refund only permits that were consumed, and only once. With a [slow quota](crate::guide::concepts), a refund that
+    /// Refund only permits that were consumed, and only once. With a [slow quota](Quota::refill_time), a refund that
     /// does not fit into the bucket waits briefly, in case its admission is still on the way from another node. It can
     /// then cancel other requests that peers admit at that time, or during a partition.
     ///
@@ -327,9 +330,9 @@ impl Limiter {
 
     /// Replaces the secrets that encrypt this node's traffic, and waits until the new secrets are in use.
     ///
-    /// The [guide](crate::guide::encryption) explains how to rotate the secret of a running cluster, or add a first
-    /// one. Without a [digest secret](Builder::digest_secret), every key gets a new, full bucket when the node starts
-    /// to encrypt with a new secret.
+    /// The [guide](crate::guide::deploying#secrets) explains how to rotate the secret of a running cluster, or add a
+    /// first one. Without a [digest secret](Builder::digest_secret), every key gets a new, full bucket when the node
+    /// starts to encrypt with a new secret.
     ///
     /// The change is not persisted: after a restart, the node uses the secrets passed to its builder.
     ///

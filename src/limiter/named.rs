@@ -60,7 +60,7 @@ impl Scope {
     /// billing day. The call is cheap enough for each request.
     ///
     /// The day replaces that of the key's monthly quota, whether the quota is from the scope, a plan or a rule. Other
-    /// quotas ignore it. Another day has another window, and so [another count](crate::guide::windows#start-days).
+    /// quotas ignore it. Another day has another window, and so [another count](crate::guide::quotas#start-days).
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota, Window};
@@ -101,7 +101,9 @@ impl Scope {
     /// # Errors
     ///
     /// Returns [`ScopeError::Quota`] if the limit is out of range, or if this handle's quota is a token bucket. Returns
-    /// [`ScopeError::TooManyQuotas`] if the limiter is [out of room](crate::guide::windows#a-limit-for-each-key).
+    /// [`ScopeError::TooManyQuotas`] if the limiter is out of room. Limits of similar size share one internal quota,
+    /// so a scope needs at most 123 for each kind of window. They first use the room of
+    /// [calendar scopes](Quota::per_calendar), and then that of rules, until 1,024 of its 4,096 quotas are left.
     pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
         let window = self.quota().window().ok_or(QuotaError::LimitWithoutWindow);
         let quota = window.and_then(|window| Quota::calendar(limit, window)).map_err(|source| self.invalid(source))?;
@@ -119,8 +121,11 @@ impl Scope {
     /// alternating between two token buckets, the scope logs a warning, once.
     ///
     /// Use this if each customer's quota comes from a database. The call is cheap enough for each request. A key
-    /// [keeps its count](crate::guide::rules#when-a-key-changes-its-plan) when its quota changes. A rule for the key
+    /// [keeps its count](crate::guide::quotas#when-a-key-changes-its-plan) when its quota changes. A rule for the key
     /// takes precedence. Decisions and metrics keep the name of this handle's scope or plan.
+    ///
+    /// If the keys have different time zones, give the scope's own quota none, or nodes may report that their zone
+    /// rules differ.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};

@@ -15,6 +15,8 @@ impl Scope {
     /// [`set_quota`](Self::set_quota). Rules that equal the current ones change nothing. Bans, and calls of
     /// [`exempt`](Self::exempt) and [`block`](Self::block), stay in force.
     ///
+    /// A replaced quota counts towards [`Rules::MAX_QUOTAS`] for as long as a bucket still uses it.
+    ///
     /// # Errors
     ///
     /// Returns an error that names the rule if one is invalid, contradicts another one, or exceeds a limit. The
@@ -28,6 +30,10 @@ impl Scope {
     ///
     /// Requests during a ban consume nothing and do not extend it. Their `retry_after` is the time left. Bans do not
     /// add up: the one that ends last applies. To shorten a ban, [`unban`](Self::unban) the key first.
+    ///
+    /// A node holds one ban for every eight keys that fit into `max_memory`, and at least 4,096. No ban is dropped for
+    /// another one. Lockouts stop at seven eighths of that, which leaves room for this method; further keys are limited
+    /// by their quota alone.
     ///
     /// ```
     /// use std::time::Duration;

@@ -80,8 +80,19 @@ impl Builder {
     /// [intervals](Self::snapshot_interval), and in [`Limiter::close`]. The counts then survive a stop of all nodes.
     /// Default: no file.
     ///
-    /// The file need not exist, but its folder must exist and be writable. The [guide](crate::guide::snapshots)
-    /// explains what is restored.
+    /// The file need not exist, but its folder must exist and be writable. The
+    /// [guide](crate::guide::deploying#snapshots) explains what is restored.
+    ///
+    /// A save runs on a thread of its own. It writes a temporary file with mode 600, syncs it, renames it, and syncs
+    /// the folder if the file system can. The start tries each step, and fails if one does, unless the disk is only
+    /// full. A limiter warns when it overwrites the save of another one.
+    ///
+    /// If nodes start together, each is ready once it has the snapshots of its peers, or of 16 of them. The others
+    /// follow within seconds. If the file has more keys than `max_memory` holds, the least used are evicted. The next
+    /// save lacks them, and the keys in shared buckets.
+    ///
+    /// The wall clock gives the age of the file; one from the future has the age 0. So buckets refill by as much as the
+    /// saving clock was behind. A clock that is far ahead drops the counts of calendar windows after an hour.
     pub fn snapshot_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.snapshots.file = Some(path.into());
         self
@@ -97,7 +108,7 @@ impl Builder {
     }
 
     /// Sets what happens if a snapshot is damaged, has a newer version, or was saved with another digest key. Such a
-    /// file is never overwritten. Default: [`OnBadSnapshot::Fail`].
+    /// file is never overwritten, and never restored in part. Default: [`OnBadSnapshot::Fail`].
     pub fn on_bad_snapshot(mut self, action: OnBadSnapshot) -> Self {
         self.snapshots.on_bad = action;
         self
@@ -105,7 +116,7 @@ impl Builder {
 
     /// Sets the version of the format in which the limiter saves snapshots: 1 or 2. It reads both. Default: 2.
     ///
-    /// Version 1 is for a [rollback](crate::guide::snapshots#upgrade-and-rollback) to a release that reads only that.
+    /// Version 1 is for a rollback to a release that reads only that; see `docs/upgrading.md` in the repository.
     /// It lacks the log of updates, so a restart can lose admissions or refunds. A local limiter always saves version 1.
     pub fn snapshot_version(mut self, version: u32) -> Self {
         self.snapshots.version = version;
@@ -114,6 +125,9 @@ impl Builder {
 
     /// Restores the bytes of [`Limiter::snapshot`] at the start, for example from an object store. The snapshots of
     /// several nodes are added up like the counts of peers; those of local limiters only keep the highest count. Meanwhile, they need up to twice `max_memory`.
+    ///
+    /// A cluster remembers the 256 nodes that stopped last. The snapshot of an earlier one cannot be added up: each key
+    /// keeps the higher count, or that of the cluster if there have been refunds.
     pub fn restore(mut self, snapshot: impl Into<Vec<u8>>) -> Self {
         self.snapshots.passed.push(snapshot.into());
         self

@@ -259,8 +259,9 @@ impl ManualClock {
         self.0.moved.notify_waiters();
     }
 
-    /// Sets the date and time of the wall clock, which determines [calendar windows](crate::guide::windows). Dates from
-    /// 1970 to 2262 are supported. [`advance`](Self::advance) moves the wall clock too.
+    /// Sets the date and time of the wall clock, which determines [calendar
+    /// windows](crate::guide::quotas#calendar-windows). Dates from 1970 to 2262 are supported.
+    /// [`advance`](Self::advance) moves the wall clock too.
     ///
     /// No time passes, so token buckets do not refill, and waiting callers do not wake. After its first decision, a
     /// limiter treats this call like a system clock that is set.

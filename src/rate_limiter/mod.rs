@@ -38,6 +38,19 @@ pub type Answer<E> = Pin<Box<dyn Future<Output = Result<Decision, E>> + Send>>;
 /// # assert_eq!(runtime.block_on(may_pass(&limiter, "ann")), Ok(true));
 /// # assert_eq!(runtime.block_on(may_pass(&limiter, "ann")), Ok(false));
 /// ```
+///
+/// # Wrapping a limiter
+///
+/// The default methods know nothing of an inner limiter, so a wrapper should forward these too:
+///
+/// | forward | or else |
+/// |---|---|
+/// | `call_now` | Every decision has to be awaited. |
+/// | `policy_for` | Header fields show the scope's quota instead of the key's. |
+/// | `has_lockout` | `ByResponse::count_failures` never starts a lockout. |
+/// | `decide_refundable`, `decide_refundable_now` and `confirm` | An open reservation can start a lockout. |
+/// | `refund_after`, `refund_after_now` and `refund_clock` | A late refund can free permits in a later window. |
+/// | `decide_all_now` | Several limits are charged one after the other, and refunded if a later one refuses. |
 pub trait RateLimiter {
     /// Why the limiter could not answer. A refusal is a [`Decision`], not an error.
     type Error: Error + Send + Sync + 'static;

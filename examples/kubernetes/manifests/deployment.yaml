@@ -11,6 +11,7 @@ spec:
       app.kubernetes.io/name: hello
   # Replace one pod at a time, so that each new pod can copy the state of the limiter from the others. If all pods were
   # replaced at once, as with `Recreate`, that state would be lost and each key would get an extra burst.
+  # Scaling up by several pods is safe: each fetches the state from a pod that is at least five seconds older.
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -64,7 +65,7 @@ spec:
               protocol: TCP
           env:
             # The limiter binds to this address, and peers connect to it. In a dual-stack cluster it has the cluster's
-            # preferred IP family.
+            # preferred IP family. With `hostPort` or NAT, let the program bind 0.0.0.0 and advertise the external address.
             - name: POD_IP
               valueFrom:
                 fieldRef:
@@ -86,12 +87,14 @@ spec:
               value: $(POD_NAMESPACE)/hello
             - name: KEY_RING
               value: /etc/hello/peerlimit/keys
+            # Without this file, the program has no rules, and takes its quota from RATE_PER_SECOND and BURST.
             - name: LIMITS
               value: /etc/hello/limits/limits.toml
             # Set it to "true" for one rollout that should go on without the counts.
             - name: WAIVE_COUNTS
               value: "false"
-            # Limits the limiter's own memory, not that of the process.
+            # Limits the limiter's own memory, not that of the process. Raise the container's memory with it, by the rule
+            # in src/guide/operations.md.
             - name: MEMORY_MIB
               value: "64"
           volumeMounts:
@@ -133,7 +136,7 @@ spec:
               cpu: 100m
               memory: 128Mi
             # No CPU limit: a throttled process pauses for tens of milliseconds at a time, which delays its updates to
-            # peers.
+            # peers. One core is enough, and so is a runtime with one thread.
             limits:
               memory: 128Mi
           securityContext:

@@ -1,4 +1,5 @@
-# Replaces manifests/service-peers.yaml if DNS must list only pods that are ready. See README.md.
+# Replaces manifests/service-peers.yaml if DNS must list only pods that are ready. Rolling updates work as before.
+# But pods that all start together find each other only ten seconds later, and each admits the whole quota until then.
 apiVersion: v1
 kind: Service
 metadata:

@@ -16,8 +16,8 @@ pub const MAX_SECRETS: usize = 8;
 /// The secrets of a cluster: 1 to 8 secrets of 32 random bytes each. A node seals frames with the first secret, and
 /// accepts frames that are sealed with any of them.
 ///
-/// Several secrets allow a [rotation](crate::guide::encryption) without downtime. The bytes are overwritten when the
-/// last clone is dropped, and [`Debug`](fmt::Debug) never shows them.
+/// Several secrets allow a [rotation](crate::guide::deploying#secrets) without downtime. The bytes are overwritten when
+/// the last clone is dropped, and [`Debug`](fmt::Debug) never shows them.
 ///
 /// ```
 /// use peerlimit::Secrets;

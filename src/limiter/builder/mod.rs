@@ -92,8 +92,8 @@ impl Builder {
     /// stops clients from crafting a key that collides with another client's key. Default: no secret, in which case
     /// [`start`](Self::start) logs a warning.
     ///
-    /// See [`Secrets`] for the formats of a secret. The [guide](crate::guide::encryption) explains when to set one, and
-    /// how to replace or introduce one in a running cluster.
+    /// See [`Secrets`] for the formats of a secret. The [guide](crate::guide::deploying#secrets) explains when to set
+    /// one, and how to replace or introduce one in a running cluster.
     pub fn secret(mut self, secrets: Secrets) -> Self {
         self.secrets = Some(secrets);
         self
@@ -107,7 +107,8 @@ impl Builder {
     /// count each key separately, so each group admits the whole quota. The digest secret does not encrypt anything.
     ///
     /// To add a digest secret to a running cluster without resetting its counts, pass the encryption secret that is in
-    /// use; see the [guide](crate::guide::encryption).
+    /// use; see the [guide](crate::guide::deploying#secrets). Keep it in a file of its own, which no rotation changes.
+    /// That copy still decrypts traffic that was recorded while the secret was in use.
     ///
     /// | `secret` is | keys are hashed with |
     /// |---|---|
@@ -125,6 +126,8 @@ impl Builder {
 
     /// Sets the address to bind. UDP and TCP share the port; port 0 picks a free one. `[::]` also accepts IPv4 if the
     /// system allows it. Default: `0.0.0.0:7946`.
+    ///
+    /// While datagrams for vanished hosts fill this socket, the node sends from a second one, with another port.
     pub fn bind(mut self, addr: SocketAddr) -> Self {
         self.bind = addr;
         self
@@ -168,6 +171,9 @@ impl Builder {
 
     /// Adds a discoverer, which finds the addresses of peers. The node contacts the addresses found by all its
     /// discoverers. Default: no discoverer; the node then has no peers until another node contacts it.
+    ///
+    /// A member that has left is contacted only while discovery lists it. One that disappears without a leave message
+    /// is contacted for an hour, in case the network is partitioned.
     pub fn discover(mut self, discoverer: impl Discoverer) -> Self {
         self.discoverers.push(Box::new(discoverer));
         self

@@ -128,6 +128,8 @@ impl Builder {
     /// With a [snapshot file](Self::snapshot_file), dropping the last handle saves it like [`Limiter::close`], and blocks
     /// until that is done. After `close`, only [`Limiter::save_snapshot`] saves the file.
     ///
+    /// Its snapshots suit a node, and the reverse, only if both have the same secret.
+    ///
     /// # Errors
     ///
     /// Returns a [`StartError`] if a setting is invalid, or a snapshot cannot be restored.

@@ -19,7 +19,10 @@ use super::{super::OwnerTimeout, InFlight, InFlightSettings, Named, OnTimeout, S
 /// The right to run one operation under an [`InFlight`] limit. Dropping it releases the slot, on any thread.
 ///
 /// The node keeps running as long as a slot exists, unless it is [closed](super::Limiter::close). If the last
-/// slot stops a node that was not closed, its peers see a crash, and free the slot only when the node is down.
+/// slot stops a node that was not closed, its peers may see a crash. They then free the slot when the node is down.
+///
+/// A lost release is repeated at least ten times a second, or every one and a half round trips on a slower network. A
+/// later request on the same node is never refused because of the released slot.
 #[must_use = "the slot is released when it is dropped"]
 pub struct Slot {
     named: Arc<Named>,

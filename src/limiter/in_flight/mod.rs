@@ -24,7 +24,7 @@ pub use acquire::{Acquiring, Slot, SlotError};
 ///
 /// Each running operation holds a [`Slot`]. The key's owner grants it, as in an [exact scope](Exact). A slot never
 /// expires: it is free when it is dropped, or when its node leaves the cluster or is declared down.
-/// [The guide](crate::guide::in_flight) states what holds in deploys, crashes and partitions.
+/// [The guide](crate::guide::exact#in-flight-limits) states what holds in deploys, crashes and partitions.
 ///
 /// Cloning is cheap. Methods such as [`max_wait`](Self::max_wait) return a handle for the same slots, with one setting
 /// replaced.
@@ -43,6 +43,16 @@ pub use acquire::{Acquiring, Slot, SlotError};
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Memory and traffic
+///
+/// A key takes memory only while it has slots or callers; [`SlotError::NoRoom`] states the bounds. An owner tracks at
+/// most 200,000 pairs of a key and a node. It grants nothing for further pairs, so their requests [time
+/// out](Self::timeout). These bounds apply to all in-flight limits of a node together.
+///
+/// Acquiring and releasing each take a datagram and its acknowledgement; simultaneous requests share them. A node also
+/// repeats to each owner which slots it holds: every second, or 1,000 keys a second if it holds more. A key with
+/// waiting callers is repeated five times a second.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct InFlight {
@@ -173,6 +183,9 @@ impl Limiter {
 
     /// Returns an in-flight limit that this node has already created, for example from a configuration file.
     ///
+    /// In a file, its entry is a number, or a table with `limit` and any of `max_wait`, `max_waiting`, `timeout` and
+    /// `on_timeout`. The methods of these names override the field for the handle that they return.
+    ///
     /// # Errors
     ///
     /// Returns [`ScopeError::UnknownInFlight`], which lists the existing names, if there is no such limit.
@@ -232,6 +245,13 @@ impl InFlight {
     ///
     /// The callers of one node are served in order of arrival, and the nodes take turns. A caller that arrives while
     /// a slot seems free always awaits the owner's answer, which may take up to one [`timeout`](Self::timeout) longer.
+    ///
+    /// A caller that does not wait never overtakes one that does. A crashed node with waiting callers can keep a free
+    /// slot from other nodes for up to 1.5 s.
+    ///
+    /// A future that is no longer polled is passed over, and keeps its rank; on a local limiter, only with a finite
+    /// `max_wait`. A future that already holds a [`Slot`] keeps it, so do not acquire one in the loop over a buffered
+    /// stream of such futures.
     pub fn max_wait(&self, max_wait: Duration) -> Self {
         Self { replaced: Replaced { max_wait: Some(max_wait), ..self.replaced }, ..self.clone() }
     }
@@ -249,6 +269,14 @@ impl InFlight {
     /// With a shorter timeout, callers wait less while an owner is down. If it is too short,
     /// [`InFlightStats::owner_timeouts`] rises although no node has failed.
     ///
+    /// Requests to a healthy owner can be late too:
+    ///
+    /// - Keys move only when all members answer, so a silent member stalls those of a node that joins or leaves. It
+    ///   stalls all keys of a new node that reaches fewer than two members with in-flight limits.
+    /// - After a change of members, each node repeats its slots. With tens of thousands of keys, raise the timeout.
+    /// - If only the link between two nodes is broken, their requests to each other time out, and their releases wait.
+    /// - If discovery lists only this node, requests wait for the first 2.5 s, in case members find it.
+    ///
     /// # Errors
     ///
     /// Returns an error if the timeout is out of range.
@@ -264,6 +292,8 @@ impl InFlight {
     /// | [`Decide`](OnTimeout::Decide), the default | gets a slot if this node alone holds fewer than the limit |
     /// | [`Refuse`](OnTimeout::Refuse) | gets [`SlotError::Unconfirmed`], but not before the end of its [`max_wait`](Self::max_wait) |
     /// | [`Fail`](OnTimeout::Fail) | gets [`SlotError::OwnerTimeout`] |
+    ///
+    /// Slots that `Decide` has granted count for all nodes as soon as an owner answers again.
     pub fn on_timeout(&self, on_timeout: OnTimeout) -> Self {
         Self { replaced: Replaced { on_timeout: Some(on_timeout), ..self.replaced }, ..self.clone() }
     }

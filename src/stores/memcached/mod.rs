@@ -29,6 +29,7 @@
 //! - If the **period is shortened**, a key's window ends at most one new period after its next request.
 //! - A [`Reservation`](crate::Reservation) **refunds** permits only while their window is open, which takes a second
 //!   round trip. With a period of one second, it refunds for half a second, even if the window has just ended.
+//! - Charges can leave any **debt**, which ends with the window.
 //! - For windows longer than 30 days, client and server clocks must agree, because the expiry is sent as a Unix time.
 //! - Memcached is a cache. A server that runs **out of memory evicts** counters, and a restart deletes all of them. A
 //!   key without its counter starts a new window with the full limit. Give the servers enough memory that `stats` shows

@@ -17,7 +17,7 @@ impl Builder {
     /// PEM file with one or more certificates. Needs the feature `redis-tls`, and `rediss://` URLs.
     ///
     /// The client still reads the authorities of the operating system, and cannot connect if that fails. Set the
-    /// variable `SSL_CERT_FILE` to a readable file of certificates in that case.
+    /// variable `SSL_CERT_FILE` to a readable file of certificates in that case, and unset `SSL_CERT_DIR`.
     pub fn ca_certificate(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.certificates.get_or_insert(NONE).root_cert = Some(pem.into());
         self
@@ -26,7 +26,8 @@ impl Builder {
     /// Sets the certificate that identifies this client, for a server with `tls-auth-clients yes`. `chain` and `key`
     /// are the contents of PEM files. Needs the feature `redis-tls`, and `rediss://` URLs.
     ///
-    /// The certificate cannot be replaced later. After a renewal, build a new [`Redis`](super::Redis).
+    /// The certificate cannot be replaced later. After a renewal, build a new [`Redis`](super::Redis), and new
+    /// limiters from it. They share the same counts.
     pub fn client_certificate(mut self, chain: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         let identity = ClientTlsConfig { client_cert: chain.into(), client_key: key.into() };
         self.certificates.get_or_insert(NONE).client_tls = Some(identity);

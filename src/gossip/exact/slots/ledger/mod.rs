@@ -95,7 +95,7 @@ pub enum InFlightStatus {
     /// were refused, or the limit may have been exceeded. This is expected after a crash, and on a closed node.
     OwnerTimeouts,
     /// In the last ten seconds, this node had no room for the slots of a key; see
-    /// [the guide](crate::guide::in_flight#memory-and-traffic).
+    /// [`InFlight`](crate::InFlight#memory-and-traffic).
     ShortOfMemory,
 }
 
