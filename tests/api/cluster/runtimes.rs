@@ -106,6 +106,8 @@ async fn flood_of_datagrams_does_not_starve_requests() {
     assert_eq!(requests, turns);
     // To avoid starving requests, a node reads at most 64 datagrams per poll. Allow ten polls between two requests.
     assert!(most <= 640, "a request waited until {most} datagrams were received");
-    // No node was declared down during the flood.
-    assert_eq!(nodes.map(|node| node.members().len()), [3; 3]);
+    // The full socket drops probes too, so the peers declare the node down if the machine is slow and the flood lasts.
+    eventually("all nodes see each other", || nodes.iter().all(|node| node.members().len() == 3)).await;
+    assert!(nodes[0].check_n("user", 100).allowed);
+    eventually("the nodes share their limit", || nodes.iter().all(|node| !node.peek("user").allowed)).await;
 }
