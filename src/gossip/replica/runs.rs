@@ -49,7 +49,7 @@ impl Replica {
 
     /// Records that a new member's cells are all new, if the log shows that. Its first deltas then need no baseline.
     pub(in crate::gossip) fn meet_run(&mut self, run: RunId, started: u64, now: Timestamp) {
-        if self.lineage.has_levels && self.lineage.origin().snapshots().is_empty() {
+        if !self.lineage.is_empty() && self.lineage.origin().snapshots().is_empty() {
             self.note_if_new(run, Some(started), now);
         }
     }
