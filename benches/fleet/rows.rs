@@ -25,6 +25,7 @@ impl Row {
         let misses = [
             (figures.ratio > self.most[0], "MISSED: admitted too much"),
             (figures.kilobytes > self.most[1], "MISSED: too much traffic"),
+            (self.most[1] != ANY && figures.overload.is_some(), "MISSED: overload"),
             (has_target && figures.wrongly_refused != 0, "MISSED: wrong refusals"),
             (!has_target && figures.ratio > 1.05 && figures.overload.is_none(), "MISSED: silent overload"),
             (figures.wrong_counts != 0, "MISSED: wrong daily counts"),
@@ -52,6 +53,16 @@ pub fn all() -> Vec<Row> {
     // A mild abuser needs this long to use up its burst.
     let long = Fleet { length: Duration::from_secs(20), ..Fleet::new(30, 100_000.0) };
     let regions = Fleet { regions: 3, ..Fleet::new(30, 20_000.0) };
+    let bucket = Fleet {
+        quota: Quota::per_minute(100),
+        keys: 1_000_000,
+        abusers_move: true,
+        length: Duration::from_secs(4),
+        ..usual
+    };
+    let deploy =
+        Fleet { nodes: 10, rate: 500_000.0, fault: Some(Fault::Deploy), length: Duration::from_secs(10), ..bucket };
+    let stack = Fleet { quota: Quota::per_minute(60), stack: Fleet::PLAN, rate: 12_500.0, ..bucket };
     let (tight, loose, loud) = ([1.01, 600.0], [1.02, ANY], [ANY, ANY]);
     vec![
         row("scale", Fleet::new(30, 100_000.0), "", tight),
@@ -62,6 +73,13 @@ pub fn all() -> Vec<Row> {
         row("scale", Fleet::new(300, 100_000.0), "", tight),
         row("scale", Fleet { quota: Quota::per_second(10), keys: 1_000_000, ..usual }, "", [1.2, ANY]),
         row("scale", Fleet { quota: minute, ..usual }, "", tight),
+        row("refunds", Fleet { has_refunds: true, ..usual }, ", resets and 1 % refunds", tight),
+        row("bucket", bucket, "", [1.04, 400.0]),
+        row("bucket", Fleet { has_refunds: true, ..bucket }, ", resets and 1 % refunds", [1.04, 600.0]),
+        row("bucket", deploy, ", deploy", [1.03, ANY]),
+        row("bucket", Fleet { nodes: 100, rate: 1e6, ..bucket }, "", loud),
+        row("stack", stack, ", and three longer quotas", loud),
+        row("stack", Fleet { rate: 50_000.0, ..stack }, ", and three longer quotas", loud),
         row("mild", Fleet { abuse: Abuse::Random(110.0), ..long }, ", abusers at 1.1 times", loose),
         row("mild", Fleet { abuse: Abuse::InTurn(150.0), ..long }, ", abusers at 1.5 times, in turn", loose),
         row("fault", Fleet { fault: Some(Fault::Deploy), length: Duration::from_secs(10), ..usual }, ", deploy", loose),

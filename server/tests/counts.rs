@@ -242,3 +242,19 @@ fn the_first_command_of_the_readme_opens_the_admin_port() {
     let usage = command("peerlimit-server usage");
     assert!(server.command(&Vec::from_iter(usage.split(' ').skip(1).take(3))).contains("0 of 3"));
 }
+
+#[test]
+fn a_summed_count_states_how_much_it_may_lack() {
+    let folder = Folder::new();
+    let rules = yearly(5) + "- {key: call, rate_limit: {unit: minute, requests_per_unit: 1000}}";
+    let rules = folder.write("a.yaml", rules);
+    let start = |args: &[&str]| Server::start_with(&rules, args, &[("PEERLIMIT_SUMMING", "always")]);
+    let first = start(&["--admin=:0"]);
+    let usage = |count: &str| first.admin(&format!("/counts/d/{count}"))["usage"].clone();
+    assert_eq!(usage("call=ann")["may_lack"], 0, "a single instance does not sum");
+
+    let _others = [(); 2].map(|()| start(&[&format!("--peers={}", first.address("gossip"))]));
+    eventually("the instances sum", || usage("call=ann")["may_lack"] == 500);
+    assert!(first.command(&["usage", "d", "call=ann"]).contains("up to 500 that other instances have admitted"));
+    assert_eq!(usage("user=ann")["may_lack"], 0, "a yearly count is never summed");
+}

@@ -50,7 +50,7 @@ impl Core {
             addr: config.advertise,
             run: config.run,
             started: config.started,
-            renewals: if config.summing == Summing::Off { 0 } else { Identity::CAN_SUM },
+            renewals: if config.summing == Summing::Off { 0 } else { Identity::CAN_SUM | Identity::CAN_SUM_MINUTES },
             name: config.name.clone(),
         };
         let foca_rng = Xoshiro256PlusPlus::from_rng(&mut rng);

@@ -21,6 +21,8 @@ pub(super) struct Peer {
     pub(super) started: u64,
     /// See [`Identity::can_sum`].
     pub(super) can_sum: bool,
+    /// See [`Identity::CAN_SUM_MINUTES`].
+    pub(super) can_sum_minutes: bool,
     /// The version of this node's own run that the peer is known to have.
     pub(super) acknowledged: Version,
     /// See [`PeerHealth::shares_limits`].
@@ -64,6 +66,7 @@ impl Peer {
             addr: id.addr,
             started: id.started,
             can_sum: id.can_sum(),
+            can_sum_minutes: id.renewals & Identity::CAN_SUM_MINUTES != 0,
             acknowledged,
             shares_limits: true,
             clock_skew: Duration::ZERO,

@@ -21,6 +21,9 @@ pub struct Usage {
     /// The permits consumed in the calendar window, or missing from the token bucket, rounded up. It exceeds `limit` if
     /// the key is in debt.
     pub used: u64,
+    /// By how many permits `used` may be too low, and `remaining` too high, because of [summing](crate::Summing). It is 0
+    /// if no member has summed for two minutes, if the quota is too long to be summed, or if half of it is used.
+    pub may_lack: u64,
     /// Permits in a full bucket or a new window; 0 if the quota [refuses all](Quota::refuse_all).
     pub limit: u64,
     /// Permits available right now. It is 0 for a blocked or banned key, and `limit` for an exempt one. In a partition
@@ -51,6 +54,7 @@ impl Usage {
         let window = terms.window.and_then(|window| quota.window_around(window.id.end() - 1));
         Self {
             used,
+            may_lack: 0,
             limit: shown.limit,
             remaining: shown.remaining,
             quota,
@@ -91,7 +95,8 @@ impl Scope {
     #[must_use]
     pub fn usage(&self, key: impl AsRef<[u8]>) -> Usage {
         let terms = self.terms(key.as_ref(), 0);
-        Usage::new(&terms, terms.used(self.clock()))
+        let usage = Usage::new(&terms, terms.used(self.clock()));
+        Usage { may_lack: terms.may_lack(usage.used, self.clock()()), ..usage }
     }
 }
 

@@ -170,7 +170,7 @@ impl Table {
             let is_reset = permits > meter.gcra.most_missing();
             // A node without peers may be cut off from the admitting node.
             if given < permits && !is_reset && self.publishes() {
-                if self.is_summing.load(Relaxed) && self.is_short_lived(&meter.gcra, digest, now) {
+                if self.may_be_summed(&meter.gcra, digest, now) {
                     self.surplus_refunds.add(meter.scope, digest, permits - given, now);
                 } else if meter.gcra.is_slow() {
                     self.unmatched_refunds.add(meter.scope, digest, permits - given, now);
@@ -191,7 +191,9 @@ impl Table {
         clock: impl Now + Copy,
     ) -> Decision {
         let (held, _) = self.meter_of_bucket(spec, digest);
-        if held.quota_id == meter.quota_id {
+        // Without a bucket, only the caller knows for how long the refund should wait for its admission.
+        let has_bucket = || self.find(&self.index.lock(self.place(digest)), meter.scope, digest).is_some();
+        if held.quota_id == meter.quota_id || !has_bucket() {
             return self.refund(meter, digest, permits, clock);
         }
         let _state = self.refund(&held, digest, permits, clock);

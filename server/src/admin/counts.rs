@@ -44,6 +44,9 @@ pub(crate) struct Counted {
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Usage {
     pub(crate) used: u64,
+    /// See [`peerlimit::Usage::may_lack`]. Earlier releases do not send it.
+    #[serde(default)]
+    pub(crate) may_lack: u64,
     pub(crate) limit: u64,
     pub(crate) remaining: u64,
     /// The limit in words.
@@ -85,6 +88,7 @@ impl Usage {
     fn new(count: &Count, usage: peerlimit::Usage, is_banned: bool) -> Self {
         Self {
             used: usage.used,
+            may_lack: usage.may_lack,
             limit: usage.limit,
             // Bans have a scope of their own, so the count knows nothing of them.
             remaining: if is_banned { 0 } else { usage.remaining },

@@ -32,6 +32,9 @@ pub(super) fn counted(counted: &Counted) -> String {
         rows.extend(counted.explanation.rule.is_none().then(|| row("limit", &usage.description)));
         rows.extend(counted.used_before_reset.filter(|used| *used != 0).map(|used| row("reset from", used)));
         rows.extend([row("used", format!("{} of {}", usage.used, usage.limit)), row("remaining", usage.remaining)]);
+        if usage.may_lack != 0 {
+            rows.push(row("may lack", format!("up to {} that other instances have admitted", usage.may_lack)));
+        }
         let left = time(usage.full_in_seconds);
         rows.push(match &usage.window {
             Some(window) => row("window", format!("{} to {}, ends in {left}", window.start, window.end)),
@@ -51,6 +54,9 @@ pub(super) fn top(top: &Top) -> String {
     let list = |title: &str, ranking: &[Ranked]| {
         let rows = ranking.iter().map(|ranked| {
             let (used, limit) = match &ranked.usage {
+                Some(usage) if usage.may_lack != 0 => {
+                    (format!("{}-{}", usage.used, usage.used.saturating_add(usage.may_lack)), usage.description.clone())
+                }
                 Some(usage) => (usage.used.to_string(), usage.description.clone()),
                 None => ("-".into(), "none".into()),
             };

@@ -6,12 +6,14 @@
 //! | `rationing` | the choice of keys under pressure |
 //! | `load` | the measures of pressure and overload |
 //! | `sums` | summing, which sends the permits of a quiet key to one member |
+//! | `refunds` | refunds that did not fit into their buckets |
 //! | `bans` | the push of bans |
 
 mod bans;
 mod load;
 mod push;
 mod rationing;
+mod refunds;
 mod sums;
 
 #[cfg(test)]
@@ -88,6 +90,7 @@ impl Publisher<'_> {
         if self.state.push.begin_flush(now) {
             self.note_excess(now);
             self.publish_surplus_refunds(now);
+            self.repeat_deducted_levels(now);
         }
         self.flush_step(now);
         self.handle_sums_timeout(now);

@@ -151,9 +151,11 @@ impl Replica {
         // The bucket has never charged the admissions that its debt limit cut off, so it must not get them back.
         let earlier = self.permits_before(Kind::CutAdmissions, &update, refill_time);
         let cancelled = self.unmatched.take(key, Kind::CutAdmissions, earlier, refill_time, now);
-        let charge = Charge { refunded: new.charge(refill_time) - cancelled, as_of, ..Charge::default() };
-        let left_over = self.charge(meter, key, charge, now, stats);
-        self.unmatched.add(key, Kind::PeerRefunds, left_over, now);
+        let refunded = new.charge(refill_time) - cancelled;
+        if self.table.may_be_summed(&meter.gcra, key.digest, now) {
+            self.recent_refunds.add(key, refunded, 0, now);
+        }
+        self.give_back(meter, key, refunded, [as_of, now], stats);
     }
 
     fn apply_admissions(&mut self, meter: &Meter, update: Update, now: Timestamp, stats: &mut Stats) {
@@ -162,6 +164,7 @@ impl Replica {
         let cancellable = self.permits_before(Kind::PeerRefunds, &update, refill_time);
         let cancelled = self.unmatched.take(key, Kind::PeerRefunds, cancellable, refill_time, now);
         let permits = new.charge(refill_time) - cancelled;
+        let permits = if update.is_backdated { permits } else { self.recent_refunds.cancel(key, permits, as_of) };
         let late = permits.saturating_sub(new.recent);
         let may_be_in_level = late != 0 && self.raised.may_include(key, as_of.saturating_sub(new.gap));
         let charge = Charge::of(permits - if may_be_in_level { self.raised.take(key, late) } else { 0 }, as_of);

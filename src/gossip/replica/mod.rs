@@ -8,9 +8,11 @@
 //! | `deltas` | updates that peers push |
 //! | `reordered` | frames that wait for an earlier one |
 //! | `sums` | reports and levels of summing |
+//! | `recent_refunds` | refunds that may cross a report or a level |
 //! | `records` | records from anti-entropy |
 //! | `outcome` | the decision how a peer's level combines with what this node knows |
 //! | `peer_log` | what this node concludes from a peer's report |
+//! | `refunds` | what happens to a refund that does not fit into its bucket |
 //! | `unmatched` | refunds that arrive before their admissions, and the reverse |
 //! | `scopes` | scopes that peers have created before this node |
 //! | `runs` | what this node reports about its runs, and when it forgets them |
@@ -24,7 +26,9 @@ mod deltas;
 mod legacy;
 mod outcome;
 mod peer_log;
+mod recent_refunds;
 mod records;
+mod refunds;
 mod reordered;
 mod runs;
 mod saved;
@@ -48,6 +52,7 @@ pub use saved::LogEntry;
 pub use unmatched::Kind as UnmatchedKind;
 
 use deltas::Update;
+use recent_refunds::RecentRefunds;
 use reordered::Reordered;
 use scopes::LateScopes;
 use sums::Raised;
@@ -62,6 +67,7 @@ pub(super) struct Replica {
     unmatched: Unmatched,
     reordered: Reordered,
     raised: Raised,
+    recent_refunds: RecentRefunds,
     /// See [`Replica::may_have_sum`].
     has_sums_until: Timestamp,
     late_scopes: LateScopes,
@@ -91,12 +97,14 @@ impl Replica {
         let limits = config.limits;
         let mut log = ReplicaLog::new(config.run, limits.of_log(), config.key_ttl, table.salt());
         log.set_acknowledged(Version::NONE);
+        let unmatched = Unmatched::new(limits.max_cells / 8, config.pace.sync_interval);
         Self {
             log,
             table,
             lineage: Lineage::new(config, now),
             key_ttl: config.key_ttl,
-            unmatched: Unmatched::new(limits.max_cells / 8, config.pace.sync_interval),
+            recent_refunds: RecentRefunds::new((limits.max_cells / 8).max(256), unmatched.tolerance),
+            unmatched,
             raised: Raised::new(limits.max_cells),
             has_sums_until: Timestamp::ZERO,
             reordered: Reordered::new(config.pace.push_gap),
@@ -131,10 +139,14 @@ impl Replica {
         let admissions = ScopedDigest { scope: spec.id(), digest };
         let key = if is_refund { admissions.of_refunds() } else { admissions };
         self.lineage.snapshot_state.note_change();
+        let gcra = unpublished.quota.map_or_else(|| spec.gcra(), |own| Gcra::new(&own.quota));
         if is_refund {
             self.lineage.note_refund(now);
+            if self.table.may_be_summed(&gcra, digest, now) {
+                self.recent_refunds.add(admissions, permits, 0, now);
+            }
         }
-        if unpublished.quota.map_or_else(|| spec.gcra(), |own| Gcra::new(&own.quota)).is_slow() {
+        if gcra.is_slow() {
             let acknowledged = self.log.acknowledged();
             // Repeat the admissions that a peer may lack, so that their refund does not arrive without them.
             if is_refund && self.log.own_version_of(admissions) > Some(acknowledged) {
@@ -162,33 +174,6 @@ impl Replica {
     /// Returns whether some keys may have lost their buckets for lack of memory.
     fn may_lack_keys(&self, now: Timestamp) -> bool {
         self.lineage.has_lost_keys || self.table.is_short_of_memory(now)
-    }
-
-    /// Collects the refunds of this node that found their bucket too full. Call this before merging updates.
-    pub(super) fn collect_own_refunds(&mut self, now: Timestamp) {
-        for Unpublished { scope, digest, permits, age, .. } in self.table.take_unmatched_refunds(now) {
-            let Some(spec) = self.table.scopes().get(scope) else { continue };
-            let key = ScopedDigest { scope: spec.id(), digest };
-            self.unmatched.add(key, Kind::OwnRefunds, permits, now.saturating_sub(age));
-        }
-    }
-
-    /// Forgets the refunds of this node that found the key's bucket too full.
-    pub(super) fn drop_own_refunds(&mut self, key: ScopedDigest, now: Timestamp) {
-        self.collect_own_refunds(now);
-        self.unmatched.correct(key, Kind::OwnRefunds, 0);
-    }
-
-    /// Completes a refund of this node, now that up to `earlier` permits have arrived that were admitted before it.
-    fn repeat_refund(&mut self, meter: &Meter, key: ScopedDigest, earlier: u64, now: Timestamp) {
-        // Refunds without any admission add up too. Together, they must not cancel more than one burst, or one
-        // charge that exceeds it.
-        let waiting = self.unmatched.of(key, Kind::OwnRefunds);
-        self.unmatched.correct(key, Kind::OwnRefunds, waiting.min(meter.gcra.burst().max(earlier)));
-        let permits = self.unmatched.take(key, Kind::OwnRefunds, earlier, meter.gcra.refill_time(), now);
-        if permits != 0 {
-            let _state = self.table.refund(meter, key.digest, permits, now);
-        }
     }
 
     /// Changes a bucket. Returns the refunded permits that did not fit into it.
@@ -253,6 +238,8 @@ impl Replica {
         self.collect_own_refunds(now);
         self.unmatched.expire(horizon, now.saturating_sub(self.key_ttl), self.awaits_snapshots(now));
         self.raised.expire(now);
+        self.recent_refunds.expire(now);
+        self.table.set_summing(now < self.has_sums_until);
         // The exchange has closed the gap by now, or has failed.
         self.lineage.covered_by_levels.retain(|_, (_, at)| now.saturating_since(*at) < STALL_TIMEOUT);
         let lacks_real_levels = self.table.lacks_real_levels();
@@ -290,7 +277,7 @@ impl Replica {
 
     /// Returns whether this node has dropped unmatched permits for lack of room since the last call.
     pub(super) fn take_overflow(&mut self) -> bool {
-        self.unmatched.take_overflow()
+        self.unmatched.take_overflow() | self.recent_refunds.take_overflow()
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) struct Facts {
 pub(super) enum Standing {
     /// Neither node's levels are known to be better.
     Equal,
-    /// The peer's levels may lack refunds whose cells this node has dropped.
+    /// The peer's levels may be too high, mostly because they lack refunds whose cells this node has dropped.
     Behind,
     /// This node's levels may lack refunds whose cells the peer has dropped. The peer lacks only cells that this node
     /// still has.

@@ -256,11 +256,18 @@ impl Replica {
     ) -> Facts {
         let is_slow = meter.gcra.is_slow();
         let lacked = |key, record| self.lacked(key, record, meter.gcra.refill_time(), context.peer);
+        let level = sent.admissions.and_then(|record| record.missing);
+        // The level of a quiet key may overtake reports that it includes, which the summer would then count twice.
+        let needs_only_cells = level.is_some_and(|level| level.permits() <= meter.gcra.burst() / 2)
+            && self.table.may_be_summed(&meter.gcra, key.digest, context.now)
+            && self.lineage.history_from().is_some()
+            && !context.relation.is_behind()
+            && self.unmatched.of(key, Kind::DoubtfulRefunds) == 0;
         Facts {
             is_slow,
-            level: sent.admissions.and_then(|record| record.missing),
+            level,
             fidelity: sent.fidelity,
-            standing: self.standing_for(key, context),
+            standing: if needs_only_cells { Standing::Behind } else { self.standing_for(key, context) },
             may_overlap: context.may_overlap,
             is_ahead: context.relation.is_ahead(),
             is_behind: context.relation.is_behind(),

@@ -62,8 +62,8 @@ impl Raised {
 }
 
 impl Replica {
-    /// No sum lasts longer: it is the longest window, and twice the longest refill time.
-    pub(in crate::gossip) const SUM_LIFETIME: Duration = Duration::from_secs(60);
+    /// No sum lasts longer: it is twice the longest refill time.
+    pub(in crate::gossip) const SUM_LIFETIME: Duration = Duration::from_secs(120);
 
     /// Returns whether a key's bucket may have summed permits. No log has them, so even a peer that is ahead lacks them.
     pub(super) fn may_have_sum(&self, key: ScopedDigest, now: Timestamp) -> bool {
@@ -85,10 +85,12 @@ impl Replica {
         let (SumEntry { key, quota, kind, amount, .. }, as_of) = (*entry, at.saturating_sub(entry.age));
         let update =
             Update { key, new: NewPermits::default(), unsure: 0, missing: None, as_of, is_backdated: at < now };
-        self.has_sums_until = now.saturating_add(Self::SUM_LIFETIME);
+        self.note_summing(now);
         match kind {
             SumKind::Level => {
-                let (level, before) = (Missing::from_raw(amount), self.permits_in(key, now));
+                // Refunds are subtracted even in doubt, because the max law would undo them.
+                let (level, _) = Missing::from_raw(amount).adjusted(0, self.recent_refunds.in_transit(key, as_of));
+                let before = self.permits_in(key, now);
                 self.apply(Update { missing: Some(level), ..update }, quota, now, stats);
                 self.raised.add(key, level.permits().saturating_sub(before), now);
             }
@@ -106,21 +108,21 @@ impl Replica {
 
     /// Records that this node has reported permits instead of publishing them.
     pub(in crate::gossip) fn note_report(&mut self, now: Timestamp) {
-        self.has_sums_until = now.saturating_add(Self::SUM_LIFETIME);
+        self.note_summing(now);
         self.lineage.snapshot_state.note_change();
     }
 
-    /// Returns whether some member has published admissions of the key that may still count.
-    pub(in crate::gossip) fn has_recent_cells(&self, key: ScopedDigest, now: Timestamp) -> bool {
-        let newest = self.log.cells_of(key).map(|cell| cell.published_at).max();
-        newest.zip(self.table.scopes().find(key.scope)).is_some_and(|(newest, spec)| {
-            now.saturating_since(newest) <= self.table.meter_of_bucket(&spec, key.digest).0.gcra.refill_time()
-        })
+    /// Records that some member is summing.
+    pub(in crate::gossip) fn note_summing(&mut self, now: Timestamp) {
+        if self.has_sums_until <= now {
+            self.table.set_summing(true);
+        }
+        self.has_sums_until = now.saturating_add(Self::SUM_LIFETIME);
     }
 
-    /// Returns whether a summer has recently sent all members a level of the key.
-    pub(in crate::gossip) fn has_recent_level(&self, key: ScopedDigest) -> bool {
-        self.raised.contains(key)
+    /// Returns whether the key has a refund that its summer may not have received yet.
+    pub(in crate::gossip) fn has_refund_in_transit(&self, key: ScopedDigest, now: Timestamp) -> bool {
+        self.recent_refunds.in_transit(key, now) != 0
     }
 
     /// Returns whether a key without a bucket of its own has used shared buckets.

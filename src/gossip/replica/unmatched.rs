@@ -16,7 +16,7 @@ pub(super) struct Unmatched {
     max_keys: usize,
     has_overflowed: bool,
     /// How much later than it happened an update may seem to be.
-    tolerance: Duration,
+    pub(super) tolerance: Duration,
 }
 
 /// The unmatched permits of one key.

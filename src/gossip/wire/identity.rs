@@ -53,8 +53,8 @@ pub struct Identity {
     /// The process's start time, in milliseconds since the Unix epoch; renewing the identity increases it. If two
     /// processes claim one address, the later one wins. Joining nodes also use it to find long-running members.
     pub started: u64,
-    /// Number of times that the member was declared down by mistake and came back, plus [`Identity::CAN_SUM`] if it
-    /// applies.
+    /// Number of times that the member was declared down by mistake and came back, plus flags such as
+    /// [`Identity::CAN_SUM`].
     pub renewals: u32,
     /// The name of the node.
     pub name: NodeName,
@@ -66,6 +66,8 @@ impl Identity {
     /// Earlier releases would drop a new field when they pass an identity on. They keep this flag, and compare it only
     /// between two processes that start at one address in the same millisecond.
     pub const CAN_SUM: u32 = 1 << 15;
+    /// The flag of a member that also sums slow token buckets that refill within a minute.
+    pub const CAN_SUM_MINUTES: u32 = 1 << 16;
 
     /// Returns whether the member takes part in summing.
     pub fn can_sum(&self) -> bool {

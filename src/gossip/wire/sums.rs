@@ -36,7 +36,7 @@ pub enum SumMessage {
     Reports(u64, Vec<SumEntry>),
     /// The acknowledgement of `Reports`.
     Received(ReceivedReports),
-    /// Levels that a summer sends to all members.
+    /// Levels that a summer sends to all members. An empty list states only that the sender has sums.
     Levels(Vec<SumEntry>),
 }
 

@@ -17,19 +17,29 @@ pub struct BucketUse {
     pub unpublished: i64,
     /// Whether the bucket is the count of a calendar window.
     pub is_window: bool,
-    /// Whether an error in the bucket ends soon: its quota is not slow, or its window is at most a minute.
+    /// Whether an error in the bucket ends soon: its refill time or its window is at most a minute.
     pub is_short_lived: bool,
+    /// Whether it is a token bucket with a slow quota.
+    pub is_slow_bucket: bool,
 }
 
 impl Table {
     /// See [`BucketUse::is_short_lived`]. For a count without a bucket, `gcra` may be that of the scope's token bucket.
-    pub(in crate::table) fn is_short_lived(&self, gcra: &Gcra, digest: Digest, now: Timestamp) -> bool {
-        let is_count = || gcra.is_window() || self.assumed_quota(digest, now).is_some();
-        !gcra.is_slow() || (matches!(digest.window().kind(), Some(Window::Second | Window::Minute)) && is_count())
+    fn is_short_lived(&self, gcra: &Gcra, digest: Digest, now: Timestamp) -> bool {
+        if gcra.is_window() || self.is_count(digest, now) {
+            return matches!(digest.window().kind(), Some(Window::Second | Window::Minute));
+        }
+        // Whole seconds, because the interval of a quota such as 7 a minute is rounded.
+        gcra.refill_time().as_secs() <= 60
+    }
+
+    /// Returns whether a summer may have permits of a key that its bucket lacks.
+    pub fn may_be_summed(&self, gcra: &Gcra, digest: Digest, now: Timestamp) -> bool {
+        self.is_summing.load(Relaxed) && self.is_short_lived(gcra, digest, now)
     }
 
     /// Returns whether a digest is that of a count in a current calendar window.
-    pub fn is_count(&self, digest: Digest, now: Timestamp) -> bool {
+    fn is_count(&self, digest: Digest, now: Timestamp) -> bool {
         self.assumed_quota(digest, now).is_some()
     }
 
@@ -48,7 +58,8 @@ impl Table {
         let gcra = self.held_meter(&seat, &spec, now).0.gcra;
         let [used, per_permit] = gcra.parts_of_burst(seat.tat(), now);
         let (is_window, is_short_lived) = (gcra.is_window(), self.is_short_lived(&gcra, digest, now));
-        Some(BucketUse { used, per_permit, unpublished: seat.unpublished(), is_window, is_short_lived })
+        let is_slow_bucket = gcra.is_slow() && !is_window;
+        Some(BucketUse { used, per_permit, unpublished: seat.unpublished(), is_window, is_short_lived, is_slow_bucket })
     }
 
     /// Like [`Table::drain_urgent_from`], but only lists the keys. They stay urgent, and the caller passes each one to
@@ -71,7 +82,7 @@ impl Table {
         }
     }
 
-    /// Sets whether other members add up the permits of quiet keys. A short-lived bucket then lacks most admissions, so
+    /// Sets whether summers may have the permits of quiet keys. A short-lived bucket then lacks most admissions, so
     /// the table keeps the refunds that do not fit into it for [`Table::take_surplus_refunds`].
     pub fn set_summing(&self, is_summing: bool) {
         self.is_summing.store(is_summing, Relaxed);

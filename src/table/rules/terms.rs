@@ -246,6 +246,12 @@ impl Terms<'_> {
         })
     }
 
+    /// Returns how many more than `used` permits the key's summer may have counted. It sends its level at half the burst.
+    pub fn may_lack(&self, used: u64, now: Timestamp) -> u64 {
+        let gcra = &self.meter.gcra;
+        if self.table.may_be_summed(gcra, self.digest, now) { gcra.burst().div_ceil(2).saturating_sub(used) } else { 0 }
+    }
+
     /// Like [`Terms::used`], from the owner's answer to a peek at one permit.
     pub fn used_at_owner(&self, by_owner: Decision, clock: impl Fn() -> Timestamp) -> (u64, Decision) {
         let now = clock();

@@ -17,8 +17,8 @@
 //! | `stats` | | counters, as `name=value` |
 //! | `close` | leaves the cluster | `done` |
 //!
-//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named`, `exact` and
-//! `calendar`.
+//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named`, `exact`,
+//! `calendar` and `minute`. In a cluster whose name begins with `summing`, the node sums as if it were under pressure.
 #![allow(
     clippy::disallowed_methods,
     clippy::unwrap_used,
@@ -41,7 +41,7 @@ use tokio::{
     time::sleep,
 };
 
-/// The quota of every scope. One permit takes 14 minutes to refill, so none refills during a test.
+/// The quota of most scopes. One permit takes 14 minutes to refill, so none refills during a test.
 const QUOTA: Quota = Quota::per_day(100);
 /// The timeout for peers, long enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -85,6 +85,10 @@ impl Node {
         #[cfg(not(any(release = "0.1.1", release = "0.1.2")))]
         if let Ok(version) = env::var("SNAPSHOT_VERSION") {
             builder = builder.snapshot_version(version.parse().unwrap());
+        }
+        #[cfg(not(any(release = "0.1.1", release = "0.1.2")))]
+        if cluster.starts_with("summing") {
+            builder = builder.summing(peerlimit::Summing::Always);
         }
         let limiter = builder.start().await.unwrap();
         // The runtime has one thread, so the scopes exist before the node receives its first frame.
@@ -142,6 +146,7 @@ impl Node {
         match scope {
             "default" => self.limiter.default_scope().clone(),
             "named" => self.named.clone(),
+            "minute" => self.limiter.scope(scope, Quota::per_minute(100)),
             "exact" => self.exact_buckets.clone(),
             #[cfg(not(release = "0.1.1"))]
             "calendar" => self.limiter.scope(scope, Quota::per_calendar(100, peerlimit::Window::Year)),

@@ -5,16 +5,16 @@
 
 pub mod load;
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use peerlimit::{
-    Overload, Quota, Secrets, Summing,
+    Overload, Quota, Secrets, Summing, Window,
     bucket::Gcra,
     gossip::{EngineConfig, Preset, Stats},
 };
 
 use super::{cluster::Cluster, network::Link};
-use load::{Ledger, Load, Request};
+use load::{ABUSERS, Ledger, Load, Request};
 
 /// The beginning of a minute, at which the load begins.
 const DATE: Duration = Duration::from_secs(1_803_859_200);
@@ -39,6 +39,12 @@ pub struct Fleet {
     pub fault: Option<Fault>,
     /// Every so many requests, one also counts in a scope with [`Fleet::DAILY`].
     pub daily_every: Option<usize>,
+    /// Further scopes, in which each admitted request counts too. No key reaches their limits.
+    pub stack: &'static [(&'static str, Quota)],
+    /// Whether one admission in 100 is refunded after 300 ms, and one in 10,000 is followed by a reset of its key.
+    pub has_refunds: bool,
+    /// Whether each abuser moves to a new key once a second, and so always finds a full bucket.
+    pub abusers_move: bool,
     pub datagram_budget: u32,
     pub max_memory: usize,
     pub summing: Summing,
@@ -87,6 +93,12 @@ pub struct Figures {
 impl Fleet {
     pub const WARM_UP: Duration = Duration::from_secs(2);
     pub const DAILY: Quota = Quota::per_day(2_000);
+    /// The longer quotas of a typical paid plan.
+    pub const PLAN: &[(&str, Quota)] = &[
+        ("hour", Quota::per_hour(1_000)),
+        ("day", Quota::per_day(5_000)),
+        ("month", Quota::per_calendar(100_000, Window::Month)),
+    ];
 
     /// Returns a fleet on a LAN with default settings, and a quota of 100 a second.
     pub const fn new(nodes: usize, rate: f64) -> Self {
@@ -101,6 +113,9 @@ impl Fleet {
             regions: 1,
             fault: None,
             daily_every: None,
+            stack: &[],
+            has_refunds: false,
+            abusers_move: false,
             datagram_budget: Preset::Lan.pace().datagram_budget,
             max_memory: 64 << 20,
             summing: Summing::UnderPressure,
@@ -132,7 +147,7 @@ impl Fleet {
             most_merges: merges().max().unwrap_or(0) as f64 / seconds,
             overload: run.cluster.overload,
             wrong_counts: run.wrong_counts(),
-            partial_merges: run.stats().iter().map(|stats| stats.partial_merges).sum(),
+            partial_merges: run.past_partial_merges + run.stats().iter().map(|stats| stats.partial_merges).sum::<u64>(),
         }
     }
 }
@@ -144,6 +159,12 @@ struct Run {
     ledger: Ledger,
     daily: Ledger,
     requests: usize,
+    /// The refunds that are not due yet, with their permits.
+    refunds: VecDeque<(Request, u64)>,
+    /// How often abusers have moved to a new key.
+    moves: usize,
+    /// Those of the nodes that have left.
+    past_partial_merges: u64,
     serving: Vec<usize>,
     /// The time of the next [`Run::look`], since the start of the load.
     next_look: Duration,
@@ -161,7 +182,20 @@ impl Run {
         let load = Load::new(&fleet, seed);
         let [ledger, daily] = [fleet.quota, Fleet::DAILY].map(|quota| Ledger::new(Gcra::new(&quota), load.names.len()));
         let (serving, next_look, deployed) = (Vec::new(), Duration::ZERO, [0, 0]);
-        let mut run = Self { fleet, cluster, load, ledger, daily, requests: 0, serving, next_look, deployed };
+        let mut run = Self {
+            fleet,
+            cluster,
+            load,
+            ledger,
+            daily,
+            requests: 0,
+            refunds: VecDeque::new(),
+            moves: 0,
+            past_partial_merges: 0,
+            serving,
+            next_look,
+            deployed,
+        };
         for node in 0..fleet.nodes {
             run.start_node(node);
             run.cluster.run_for(STARTUP[0] / fleet.nodes as u32);
@@ -183,6 +217,7 @@ impl Run {
         });
         self.cluster.start(node);
         self.cluster.create_scope(node, DAILY, Fleet::DAILY);
+        fleet.stack.iter().for_each(|(scope, quota)| self.cluster.create_scope(node, scope, *quota));
     }
 
     fn stats(&self) -> Vec<Stats> {
@@ -200,20 +235,40 @@ impl Run {
                 self.look(at);
             }
             let (node, name) = (self.serving[node % self.serving.len()], self.load.names[key].as_str());
-            self.ledger.record(at, key, self.cluster.decide_on(node, ("", None, name), 1).allowed);
+            let is_allowed = self.cluster.decide_on(node, ("", None, name), 1).allowed;
+            self.ledger.record(at, key, is_allowed);
             self.requests += 1;
+            for (scope, _) in self.fleet.stack.iter().filter(|_| is_allowed) {
+                self.ledger.wrongly_refused += u64::from(!self.cluster.decide_on(node, (scope, None, name), 1).allowed);
+            }
+            if is_allowed && self.fleet.has_refunds && self.requests.is_multiple_of(100) {
+                let permits = if self.requests.is_multiple_of(10_000) { u64::MAX } else { 1 };
+                self.refunds.push_back((Request { at: at + Duration::from_millis(300), node, key }, permits));
+            }
             if self.fleet.daily_every.is_some_and(|every| self.requests.is_multiple_of(every)) {
                 self.daily.record(at, key, self.cluster.decide_on(node, (DAILY, None, name), 1).allowed);
             }
         }
     }
 
-    /// Causes the faults that are due, and reads the state of the nodes.
+    /// Causes the refunds, moves and faults that are due, and reads the state of the nodes.
     fn look(&mut self, at: Duration) {
         self.next_look = at + Duration::from_millis(10);
+        let due = self.refunds.partition_point(|(refund, _)| refund.at <= at);
+        for (Request { node, key, .. }, permits) in self.refunds.drain(..due) {
+            self.cluster
+                .on_terms(node, ("", None, &self.load.names[key]), |terms, now| _ = terms.refund(permits, || now));
+            self.ledger.refund(at, key, permits);
+        }
+        if self.fleet.abusers_move && at >= Load::start_of(ABUSERS + self.moves) {
+            self.load.names[self.moves % ABUSERS] = format!("abuser-{}", self.moves);
+            self.ledger.refund(at, self.moves % ABUSERS, u64::MAX);
+            self.moves += 1;
+        }
         let ([started, ended], nodes) = (self.deployed, self.fleet.nodes);
         match self.fleet.fault {
             Some(Fault::Deploy) if ended < started && self.cluster.serving().contains(&(nodes + ended)) => {
+                self.past_partial_merges += self.cluster.engine(ended).stats().partial_merges;
                 self.cluster.leave(ended);
                 self.deployed[1] += 1;
             }

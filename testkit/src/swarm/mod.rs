@@ -14,7 +14,7 @@
 //! | `faults` | faults, deploys and the recovery |
 //! | `restarts` | snapshots, and stops of all nodes |
 //! | `vouchers`, `slots` | the clients of an exact scope, and those of an in-flight limit |
-//! | `sums` | the clients of a calendar minute, whose keys are summed |
+//! | `sums` | the clients of quotas per minute, whose keys are summed |
 //! | `problems` | what nodes report during a partition, and after the recovery |
 //! | `ledger` | the central counts, and the exceptions |
 //! | `spread` | which process has received which update |

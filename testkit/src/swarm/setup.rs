@@ -242,7 +242,7 @@ impl Setup {
         let (has_days, has_limits) = (self.has(Feature::StartDays), self.has(Feature::OwnLimits));
         let [slow, month, vouchers] = [Scope::Slow, Scope::Month, Scope::Vouchers].map(|scope| self.quota(scope));
         Box::new(move |scope, key| {
-            if scope == super::sums::SCOPE {
+            if super::sums::SCOPES.iter().any(|(name, _)| *name == scope) {
                 return Contract::default();
             }
             let hash = DigestKey::PUBLIC.digest(key.as_bytes()).word();

@@ -1,5 +1,5 @@
-//! The clients of a calendar minute. Each key passes from quiet to spent, with refunds on the way, so its permits reach
-//! the members first by its summer, and then by deltas.
+//! The clients of a quota per minute, in a window and in a bucket. Each key passes from quiet to spent, with refunds on
+//! the way, so its permits reach the members first by its summer, and then by deltas.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,9 +11,10 @@ use super::{
     world::{ProcessId, Stage, World, name_of},
 };
 
-pub const SCOPE: &str = "minute";
+pub const SCOPES: [(&str, Quota); 2] =
+    [("minute", Quota::per_calendar(QUOTA, Window::Minute)), ("minute-bucket", Quota::per_minute(QUOTA))];
 const QUOTA: u64 = 200;
-/// The number of requests for each key. The last fifth is beyond the quota.
+/// The number of requests for each key. The last ones are beyond the quota.
 const REQUESTS: usize = 300;
 
 #[derive(Debug, Default)]
@@ -26,7 +27,7 @@ pub struct Sums {
 impl World<'_> {
     pub fn create_summed_scope(&mut self, address: usize) {
         if self.setup.sums {
-            self.cluster.create_scope(address, SCOPE, Quota::per_calendar(QUOTA, Window::Minute));
+            SCOPES.into_iter().for_each(|(scope, quota)| self.cluster.create_scope(address, scope, quota));
         }
     }
 
@@ -39,33 +40,36 @@ impl World<'_> {
         self.sums.requests += 1;
         let Some((process, address)) = self.serving(number % self.setup.seats) else { return };
         let key = name_of(number / REQUESTS);
+        let (scope, quota) = SCOPES[(number / REQUESTS + self.setup.seed as usize % 2) % 2];
         let (digest, is_allowed) = self
             .cluster
-            .on_terms(address, (SCOPE, None, key), |terms, now| (terms.digest, terms.decide(1, || now).allowed));
+            .on_terms(address, (scope, None, key), |terms, now| (terms.digest, terms.decide(1, || now).allowed));
         let (since, used) = self.sums.counts.entry(digest).or_insert((now, 0));
         *used += u64::from(is_allowed);
-        let (since, used) = (*since, *used);
+        let refilled = if quota.window().is_some() { 0 } else { (now - *since).as_millis() as u64 * QUOTA / 60_000 };
+        let (since, used) = (*since, used.saturating_sub(refilled));
 
         let may_be_reduced = self.setup.policy == PartitionPolicy::Conservative && !self.last_disorder.is_zero();
         // Faults delay updates, and a flood evicts counts.
         let is_calm = self.last_disorder.max(self.last_bad_link).max(self.last_split) + secs(2) < since;
         let is_calm = is_calm && !self.setup.faults.contains(&Fault::Flood);
         if !is_allowed && used <= QUOTA * 8 / 10 && !may_be_reduced {
-            self.fail(None, format!("key {key} of the minute was refused at {now:?}, after only {used} permits"));
+            self.fail(None, format!("key {key} of {scope} was refused at {now:?}, after only {used} permits"));
         } else if is_calm && used > QUOTA + QUOTA / 8 {
-            self.fail(None, format!("key {key} of the minute has got {used} permits at {now:?}"));
+            self.fail(None, format!("key {key} of {scope} has got {used} permits at {now:?}"));
         }
-        if is_allowed && number.is_multiple_of(7) {
-            self.after(millis(400), move |world| world.refund_sum(process, key, digest));
+        // A refund ends the summing of its key for a moment, so half of the keys get few.
+        if is_allowed && number.is_multiple_of([7, 23][number / REQUESTS / 2 % 2]) {
+            self.after(millis(400), move |world| world.refund_sum(process, scope, key, digest));
         }
     }
 
-    fn refund_sum(&mut self, process: ProcessId, key: &str, digest: Digest) {
+    fn refund_sum(&mut self, process: ProcessId, scope: &str, key: &str, digest: Digest) {
         let address = self.processes[process].address;
         if self.processes[process].stage != Stage::Ready || self.cluster.is_frozen(address) {
             return;
         }
-        let refund = self.cluster.on_terms(address, (SCOPE, None, key), |terms, now| {
+        let refund = self.cluster.on_terms(address, (scope, None, key), |terms, now| {
             (terms.digest == digest).then(|| terms.refund(1, || now))
         });
         self.sums.counts.entry(digest).and_modify(|(_, used)| *used -= u64::from(refund.is_some()));

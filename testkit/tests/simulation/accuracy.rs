@@ -1,6 +1,9 @@
 //! Accuracy: how close the cluster stays to one central bucket in each scenario of the catalog.
 
-use peerlimit_testkit::sim::{catalog::named, play_target};
+use std::time::Duration;
+
+use peerlimit::Quota;
+use peerlimit_testkit::sim::{catalog::named, cluster::Cluster, network::Link, play_seeds, play_target};
 
 macro_rules! targets {
     ($($name:ident)*) => {
@@ -47,4 +50,26 @@ fn ten_busy_nodes_keep_their_accuracy_with_a_full_log() {
         target.scenario.link.loss = loss;
         play_target(&target);
     }
+}
+
+/// Each key has so few permits that no later update makes up for a lost one. With one repetition of a push instead of
+/// two, the guessers get too much.
+#[test]
+fn repeated_pushes_keep_a_small_quota_despite_loss() {
+    const NODES: usize = 10;
+    const KEYS: usize = 1_000;
+    play_seeds("repeated_pushes_keep_a_small_quota", 5, |seed, _| {
+        let mut cluster = Cluster::new(seed, NODES, Quota::per_minute(5), Link::LAN, |_| {});
+        (0..NODES).for_each(|node| cluster.start(node));
+        cluster.run_for(Duration::from_secs(6));
+        cluster.link = Link::LAN.with_loss(0.1);
+        let mut admitted = 0;
+        for (key, attempt) in (0..KEYS).flat_map(|key| (0..NODES).map(move |attempt| (key, attempt))) {
+            admitted += usize::from(cluster.spend((key + attempt) % NODES, "", &key.to_string(), 1));
+            cluster.run_for(Duration::from_millis(15));
+        }
+        let ratio = admitted as f64 / (5 * KEYS) as f64;
+        println!("the guessers get {ratio:.4} of their quota");
+        assert!((1.0..=1.01).contains(&ratio), "{ratio}");
+    });
 }

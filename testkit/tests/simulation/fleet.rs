@@ -40,6 +40,12 @@ fn fleet_beyond_the_budget_keeps_its_quota() {
 }
 
 #[test]
+fn fleet_beyond_the_budget_keeps_a_quota_per_minute() {
+    let fleet = Fleet { quota: Quota::per_minute(100), keys: 50_000, has_refunds: true, ..SMALL };
+    play("fleet_beyond_the_budget_keeps_a", fleet, |of| of.ratio <= 1.04 && of.overload.is_none());
+}
+
+#[test]
 fn mild_abusers_get_no_more_than_their_quota() {
     for abuse in [Abuse::Random(110.0), Abuse::InTurn(150.0)] {
         let fleet = Fleet { abuse, quota: Quota::per_second(100).burst(50), length: Duration::from_secs(12), ..TINY };

@@ -1,5 +1,7 @@
 //! Summing: the permits of quiet keys go to one member. Most tests count in a calendar minute, where nothing refills.
 
+mod refunds;
+
 use std::time::Duration;
 
 use peerlimit::{
@@ -123,59 +125,6 @@ fn lost_and_repeated_reports_count_once() {
         assert_eq!(count(&cluster, summer, "ann"), 420);
         assert_eq!(cluster.engine(summer).stats().cells, 0);
     });
-}
-
-#[test]
-fn refunds_reach_the_sum_from_any_node() {
-    play_seeds("refunds_reach_the_sum", 10, |seed, _| {
-        let mut cluster = start(seed, MINUTE, always);
-        let (summer, others) = roles(&cluster, "ann");
-        let refund = |cluster: &mut Cluster, node, permits| {
-            cluster.on_terms(node, ("", None, "ann"), |terms, now| _ = terms.refund(permits, || now));
-            cluster.run_for(millis(300));
-        };
-        spend(&mut cluster, &others[..2], "ann", 30);
-        refund(&mut cluster, others[0], 20);
-        assert_eq!([summer, others[0], others[1]].map(|node| count(&cluster, node, "ann")), [40, 10, 30]);
-        // This node has none of the admissions.
-        refund(&mut cluster, others[2], 15);
-        assert_eq!(count(&cluster, summer, "ann"), 25);
-
-        // Once all members have a level, they also get the refunds.
-        assert!(cluster.decide_on(others[3], ("", None, "ann"), 275).allowed);
-        cluster.run_for(millis(300));
-        assert_eq!(counts(&cluster, "ann"), [300; NODES]);
-        refund(&mut cluster, others[3], 250);
-        assert_eq!(counts(&cluster, "ann"), [50; NODES]);
-    });
-}
-
-#[test]
-fn refund_on_another_node_reaches_the_admitting_one() {
-    let mut cluster = start(0, MINUTE, always);
-    let (summer, others) = roles(&cluster, "ann");
-    assert!(cluster.decide_on(others[0], ("", None, "ann"), 11).allowed);
-    cluster.run_for(millis(300));
-    cluster.on_terms(others[1], ("", None, "ann"), |terms, now| _ = terms.refund(11, || now));
-    cluster.run_for(millis(300));
-    assert_eq!([summer, others[0]].map(|node| count(&cluster, node, "ann")), [0, 0]);
-}
-
-#[test]
-fn refund_reaches_all_members_that_have_got_a_level() {
-    let mut cluster = start(0, Quota::per_second(5).burst(100), always);
-    let (_, others) = roles(&cluster, "ann");
-    // The members exchange all levels when they first learn of a scope.
-    spend(&mut cluster, &others, "bob", 1);
-    cluster.run_for(millis(4_000));
-    others[..3].iter().for_each(|node| assert!(cluster.decide_on(*node, ("", None, "ann"), 20).allowed));
-    cluster.run_for(millis(2_600));
-    assert!(counts(&cluster, "ann").iter().all(|count| (40..50).contains(count)), "{:?}", counts(&cluster, "ann"));
-    for &node in &others[..3] {
-        cluster.on_terms(node, ("", None, "ann"), |terms, now| _ = terms.refund(20, || now));
-    }
-    cluster.run_for(millis(500));
-    assert_eq!(counts(&cluster, "ann"), [0; NODES]);
 }
 
 #[test]
@@ -418,4 +367,35 @@ fn summer_keeps_its_sums_when_it_loads_all_levels() {
         assert_eq!(cluster.remaining_in(summer, "daily", "bob"), 94);
         assert_eq!(count(&cluster, summer, "ann"), 80);
     });
+}
+
+#[test]
+fn bucket_of_a_minute_is_summed_as_the_setting_says() {
+    for quota in [Quota::per_minute(60), Quota::per_minute(49)] {
+        let mut cluster = start(0, quota, always);
+        let (summer, others) = roles(&cluster, "ann");
+        spend(&mut cluster, &others, "ann", 2);
+        assert_eq!([summer, others[0]].map(|node| count(&cluster, node, "ann")), [14, 2], "{quota}");
+
+        let mut cluster = start(0, quota, |_| {});
+        spend(&mut cluster, &others, "ann", 2);
+        assert_eq!(counts(&cluster, "ann"), [14; NODES], "{quota}");
+    }
+}
+
+#[test]
+fn member_that_does_not_sum_knows_what_its_count_may_lack() {
+    let mut cluster = start(0, MINUTE, |_| {});
+    let may_lack = |cluster: &mut Cluster| -> Vec<u64> {
+        let of = |node| cluster.on_terms(node, ("", None, "ann"), |terms, now| terms.may_lack(30, now));
+        (0..NODES).map(of).collect()
+    };
+    cluster.tune = Box::new(always);
+    cluster.start(NODES);
+    cluster.run_for(millis(2_000));
+    assert_eq!(may_lack(&mut cluster), [0; NODES]);
+    spend(&mut cluster, &[NODES], "ann", 30);
+    assert_eq!(may_lack(&mut cluster), [370; NODES]);
+    cluster.run_for(millis(122_000));
+    assert_eq!(may_lack(&mut cluster), [0; NODES]);
 }

@@ -31,6 +31,8 @@ fn seeds_with_rare_situations_pass() {
         (700_417, "a newcomer gets the sum of a window that its host has evicted"),
         (800_270, "an old snapshot lacks cells of a window that has ended"),
         (800_708, "a restored credit meets later admissions before its own"),
+        (801_576, "a node closes while its refund waits for an admission"),
+        (900_352, "a founder of the cluster gets a refund from a peer that has been cut off since its start"),
     ];
     for (seed, situation) in situations {
         println!("{situation}");

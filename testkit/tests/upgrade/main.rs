@@ -136,6 +136,24 @@ fn current_nodes_share_a_calendar_window_beside_a_released_node() {
     cluster.assert_no_failures();
 }
 
+#[test]
+fn summing_nodes_share_a_quota_per_minute_with_a_released_node() {
+    let mut cluster = Cluster::start("summing", Version::Released, false);
+    (1..SIZE).for_each(|step| cluster.replace_oldest(Version::Current, step));
+    let group = Group { scope: "minute", name: "quiet".to_owned(), keys: 2_000 };
+    cluster.nodes.iter().for_each(|node| assert_eq!(node.ask(&format!("remaining {group}")), "100 100"));
+    cluster.await_exchanges();
+    // Each key stays below half of its burst. If it were summed, the released node would miss most of these permits.
+    assert_eq!(cluster.nodes[1].ask(&format!("decide {group} 49")), group.keys.to_string());
+    let lacks_none = |node: &process::Node| !node.ask(&format!("remaining {group}")).ends_with(" 100");
+    peerlimit_testkit::wait::eventually("all nodes have the permits of all keys", || {
+        cluster.nodes.iter().all(lacks_none)
+    });
+    assert_eq!(decide_on_all(&cluster, &group, 100), 0);
+    cluster.await_counts();
+    cluster.assert_no_failures();
+}
+
 fn upgrade_and_roll_back(sealed: bool) {
     let mut cluster = Cluster::start("upgrade", Version::Released, sealed);
     let release_is_complete = cluster.nodes[0].is_complete;

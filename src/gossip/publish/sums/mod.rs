@@ -38,7 +38,9 @@ pub(in super::super) struct Sums {
     /// The members that sum keys.
     summers: Vec<RunId>,
     /// Whether all members, including this node, take part in summing.
-    pub(super) are_all_able: bool,
+    are_all_able: bool,
+    /// Whether all of them also sum slow token buckets that refill within a minute.
+    pub(super) can_all_sum_minutes: bool,
     links: BTreeMap<RunId, Link>,
     /// The earliest time at which the links send again.
     next_reports: Timestamp,
@@ -59,6 +61,7 @@ enum Stage {
 
 impl Stage {
     const FIRST: Self = Self::Quiet { step: 0 };
+    const LOUD_FROM: f64 = 0.5;
     /// The fewest permits in a step. With fewer, the levels would cost as much as the updates that they replace.
     const MIN_STEP: f64 = 4.0;
 
@@ -68,7 +71,7 @@ impl Stage {
         let used = usage.used - (fewer - if usage.is_window { 0.5 } else { 0.0 }) * usage.per_permit;
         let step = (Self::MIN_STEP * usage.per_permit).max(1.0 / 8.0);
         match used {
-            0.5.. => Self::Loud,
+            Self::LOUD_FROM.. => Self::Loud,
             _ if usage.is_window => Self::Quiet { step: (used / step) as u32 },
             _ => Self::FIRST,
         }
@@ -113,6 +116,7 @@ impl Publisher<'_> {
         summers.sort_unstable();
         summers.truncate((4 * summers.len()).isqrt());
         self.state.sums.are_all_able = is_able && peers.values().all(|peer| peer.can_sum);
+        self.state.sums.can_all_sum_minutes = is_able && peers.values().all(|peer| peer.can_sum_minutes);
 
         for (run, link) in &mut self.state.sums.links {
             if peers.get(run).is_none_or(|peer| peer.is_leaving) {
@@ -121,7 +125,7 @@ impl Publisher<'_> {
                 self.state.sums.has_busy_links = true;
             }
         }
-        self.state.sums.summer.retain_reporters(|run| peers.contains_key(&run));
+        self.state.sums.summer.set_members(|run| peers.contains_key(&run));
         if summers != self.state.sums.summers {
             let former = std::mem::replace(&mut self.state.sums.summers, summers);
             self.begin_moving_sums(former, now);
@@ -135,7 +139,6 @@ impl Publisher<'_> {
             && self.state.sums.are_all_able
             && self.core.phase == Phase::Ready
             && self.core.roster.peers.len() + 1 >= Self::MIN_MEMBERS_TO_SUM;
-        self.core.replica.table.set_summing(is_summing);
         if std::mem::replace(&mut self.core.stats.is_summing, is_summing) != is_summing {
             self.core.emit(Event::Summing(is_summing));
         }
@@ -156,6 +159,7 @@ impl Publisher<'_> {
             SumMessage::Reports(number, entries) => self.handle_reports(frame.sender, number, &entries, now),
             SumMessage::Levels(entries) => {
                 let at = self.core.pauses.arrival(now);
+                self.core.replica.note_summing(now);
                 entries.iter().for_each(|entry| self.core.replica.merge_sum(entry, [at, now], &mut self.core.stats));
             }
         }
@@ -163,6 +167,9 @@ impl Publisher<'_> {
     }
 
     pub(super) fn handle_sums_timeout(&mut self, now: Timestamp) {
+        if self.core.stats.is_summing {
+            self.core.replica.note_summing(now);
+        }
         self.move_sums(now);
         self.send_reports(now);
         self.send_acknowledgements(now);

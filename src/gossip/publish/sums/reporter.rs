@@ -1,7 +1,5 @@
 //! This node's reports: which permits go to a summer, and what happens to them if the summer is silent.
 
-use std::time::Duration;
-
 use crate::{
     bucket::Timestamp,
     crdt::{Digest, RunId, ScopedDigest},
@@ -20,7 +18,7 @@ use super::{
 impl Publisher<'_> {
     /// Takes the permits of a key from the table, and reports them, if the key is quiet. Returns whether it is.
     pub(in super::super) fn report_if_quiet(&mut self, scope: ScopeIndex, digest: Digest, now: Timestamp) -> bool {
-        if self.summer_if_quiet(scope, digest, 0, now).is_none() {
+        if self.summer_if_quiet(scope, digest, now).is_none() {
             return false;
         }
         // Other threads may have changed the bucket meanwhile.
@@ -34,13 +32,13 @@ impl Publisher<'_> {
     /// Reports permits that were taken from the table, if their key is quiet. Returns whether it is.
     pub(in super::super) fn report_taken(&mut self, unpublished: &Unpublished, now: Timestamp) -> bool {
         let Unpublished { scope, digest, quota, permits, is_refund, age } = *unpublished;
-        let refunded = if is_refund { permits } else { 0 };
-        let Some((summer, key, usage)) = self.summer_if_quiet(scope, digest, refunded, now) else { return false };
+        let Some((summer, key, usage)) = self.summer_if_quiet(scope, digest, now).filter(|_| !is_refund) else {
+            return false;
+        };
         self.note_updates(1, now);
-        self.core.stats.published += permits - refunded;
+        self.core.stats.published += permits;
         self.core.replica.note_report(now);
-        let kind = if is_refund { SumKind::Refunded } else { SumKind::Admitted };
-        let entry = SumEntry { key, quota, kind, amount: permits, age };
+        let entry = SumEntry { key, quota, kind: SumKind::Admitted, amount: permits, age };
         if summer == self.core.config.run {
             self.note_sum(&entry, usage, now);
         } else {
@@ -49,12 +47,11 @@ impl Publisher<'_> {
         true
     }
 
-    /// Returns the summer of a key whose permits may go to it now. `refunded` permits have just been taken from the table.
+    /// Returns the summer of a key whose permits may go to it now.
     fn summer_if_quiet(
         &self,
         scope: ScopeIndex,
         digest: Digest,
-        refunded: u64,
         now: Timestamp,
     ) -> Option<(RunId, ScopedDigest, BucketUse)> {
         if !self.core.stats.is_summing || self.state.exact_scopes.contains(&scope) {
@@ -62,42 +59,32 @@ impl Publisher<'_> {
         }
         let table = &self.core.replica.table;
         let usage = table.use_of(scope, digest, now).filter(|usage| usage.is_short_lived)?;
+        // A summer of 0.1.3 would not hand this sum over.
+        if usage.is_slow_bucket && !self.state.sums.can_all_sum_minutes {
+            return None;
+        }
         // A level has no surcharge, and a window does not make up for that by refilling more slowly.
         if usage.is_window && table.is_reduced() {
             return None;
         }
         let key = ScopedDigest { scope: table.scopes().get(scope)?.id(), digest };
-        let refunded = refunded.saturating_add(usage.unpublished.min(0).unsigned_abs());
-        let is_quiet = if refunded == 0 {
-            Stage::of(usage, 0.0) != Stage::Loud
-        } else {
-            // A refund must reach all members if they may have its admission, by a level or by a delta.
-            Stage::of(usage, -(refunded as f64)) == Stage::FIRST
-                && !self.core.replica.has_recent_cells(key, now)
-                && !self.core.replica.has_recent_level(key)
-        };
+        // A refund goes to all members, because a level may have spread its admission. They then deduct it from the
+        // summer's levels for a moment, so they need the next admissions too.
+        let is_quiet = Stage::of(usage, 0.0) != Stage::Loud
+            && usage.unpublished >= 0
+            && !self.core.replica.has_refund_in_transit(key, now);
         let summer = self.state.sums.summer_of(digest).filter(|_| is_quiet)?;
         self.state.sums.links.get(&summer).is_none_or(Link::accepts_reports).then_some((summer, key, usage))
     }
 
-    /// Sends the refunds that found their bucket too full. The summer has the admissions of all members.
-    pub(in super::super) fn publish_surplus_refunds(&mut self, now: Timestamp) {
-        let mut of_windows = Vec::new();
-        for refund @ Unpublished { scope, digest, permits, .. } in self.core.replica.table.take_surplus_refunds(now) {
-            let spec =
-                self.core.replica.table.scopes().get(scope).filter(|_| !self.state.exact_scopes.contains(&scope));
-            let Some((spec, summer)) = spec.zip(self.state.sums.summer_of(digest)) else { continue };
-            // The admitting node keeps its charge, which never refills in a window.
-            if self.core.replica.table.is_count(digest, now) {
-                of_windows.push(Unpublished { is_refund: true, ..refund });
-                continue;
-            }
-            let (key, kind) = (ScopedDigest { scope: spec.id(), digest }, SumKind::Refunded);
-            let entry = SumEntry { key, quota: None, kind, amount: permits, age: Duration::ZERO };
+    /// Sends a refund only to the summer of its key.
+    pub(in super::super) fn report_refund(&mut self, refund: &Unpublished, now: Timestamp) {
+        let Unpublished { scope, digest, quota, permits: amount, age, .. } = *refund;
+        if let Some((spec, summer)) = self.core.replica.table.scopes().get(scope).zip(self.state.sums.summer_of(digest))
+        {
+            let key = ScopedDigest { scope: spec.id(), digest };
+            let entry = SumEntry { key, quota, kind: SumKind::Refunded, amount, age };
             self.queue_report(summer, Report { entry, at: now, fallback: None });
-        }
-        if !of_windows.is_empty() {
-            self.broadcast(of_windows, now);
         }
     }
 
@@ -135,9 +122,8 @@ impl Publisher<'_> {
         self.state.sums.next_reports = now.saturating_add(self.time_for(recipients).max(pace.push_gap));
 
         let unpublished = |report: Report| {
-            let SumEntry { key, quota, kind, amount: permits, age } = report.entry_at(now);
-            let is_refund = kind == SumKind::Refunded;
-            Some(Unpublished { scope: report.fallback?, digest: key.digest, quota, permits, is_refund, age })
+            let SumEntry { key, quota, amount: permits, age, .. } = report.entry_at(now);
+            Some(Unpublished { scope: report.fallback?, digest: key.digest, quota, permits, is_refund: false, age })
         };
         let returned: Vec<_> = returned.into_iter().filter_map(unpublished).collect();
         if !returned.is_empty() {

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -39,7 +40,11 @@ pub(super) struct Summer {
     due: BTreeSet<ScopedDigest>,
     /// The keys that become due at a later time, in that order.
     soon: VecDeque<(Timestamp, ScopedDigest)>,
+    /// The keys from whose last level the members have deducted a refund that it included.
+    deducted: BTreeSet<ScopedDigest>,
     next_levels: Timestamp,
+    /// When the next report makes this node remind all members that their counts may lack sums.
+    next_notice: Timestamp,
     moving: Option<Moving>,
 }
 
@@ -56,6 +61,8 @@ struct Moving {
 impl Summer {
     /// For how long the probes of a declined reporter get no answer. Each answer hides its next reports for a moment.
     const DECLINED_FOR: Duration = Duration::from_secs(10);
+    /// Much shorter than [`Replica::SUM_LIFETIME`], because a notice may be lost.
+    const NOTICE_INTERVAL: Duration = Duration::from_secs(5);
     /// The most keys that wait for their level to be sent. The next report about a further loud key adds it.
     const MAX_DUE: usize = 4_096;
     /// The most frames of levels that are sent at once.
@@ -73,7 +80,8 @@ impl Summer {
         timers.into_iter().flatten().fold(Timestamp::MAX, Timestamp::min)
     }
 
-    pub(super) fn retain_reporters(&mut self, is_member: impl Fn(RunId) -> bool) {
+    pub(super) fn set_members(&mut self, is_member: impl Fn(RunId) -> bool) {
+        self.next_notice = Timestamp::ZERO;
         self.received.retain(|run, _| is_member(*run));
         self.declined.retain(|run, _| is_member(*run));
     }
@@ -150,6 +158,15 @@ impl Publisher<'_> {
         if entry.kind == SumKind::Admitted && (stage == Stage::Loud || stage > Stage::of(usage, entry.amount as f64)) {
             summer.add_due(entry.key, now);
         }
+        // Pressure differs between members. An idle one would otherwise take its counts for complete.
+        if entry.kind == SumKind::Admitted && now >= summer.next_notice {
+            summer.next_notice = now.saturating_add(Summer::NOTICE_INTERVAL);
+            self.send_sums(&self.able_peers(), &SumMessage::Levels(Vec::new()));
+        }
+    }
+
+    fn able_peers(&self) -> Vec<SocketAddr> {
+        self.core.roster.peers.values().filter(|peer| peer.can_sum).map(|peer| peer.addr).collect()
     }
 
     /// Looks for sums that reach their next stage by published permits, of which no report may follow.
@@ -202,10 +219,24 @@ impl Publisher<'_> {
         }
         let due = std::mem::take(&mut summer.due).into_iter();
         let mut ranked: Vec<_> = due.filter_map(|key| Some((self.usage_of(key, now)?.used, key))).collect();
+        // A level that overtook a delta would make a member count it twice. Only a loud key is worth that risk.
+        let (gap, soon) = (self.core.config.pace.push_gap, &mut self.state.sums.summer.soon);
+        ranked.retain(|&(used, key)| {
+            let is_fresh =
+                || self.core.replica.log().cells_of(key).any(|cell| now.saturating_since(cell.published_at) < gap);
+            let waits = used < Stage::LOUD_FROM && soon.len() < Summer::MAX_DUE && is_fresh();
+            soon.extend(waits.then(|| (now.saturating_add(gap), key)));
+            !waits
+        });
         ranked.sort_by(|one, other| other.0.total_cmp(&one.0));
         let mut entries: Vec<_> = ranked.into_iter().filter_map(|(_, key)| self.level_entry(key, now)).collect();
-        let recipients: Vec<_> =
-            self.core.roster.peers.values().filter(|peer| peer.can_sum).map(|peer| peer.addr).collect();
+        let deducted = &mut self.state.sums.summer.deducted;
+        // A member may have received the refund later than this node.
+        let since = now.saturating_sub(self.core.config.pace.sync_interval / 4);
+        let refunded =
+            entries.iter().map(|entry| entry.key).filter(|key| self.core.replica.has_refund_in_transit(*key, since));
+        deducted.extend(refunded.take(Summer::MAX_DUE - deducted.len()));
+        let recipients = self.able_peers();
         let mut frames = 0;
         while !entries.is_empty() && frames < Summer::MAX_FRAMES {
             let count = SumEntry::fitting(entries.iter().copied());
@@ -218,6 +249,20 @@ impl Publisher<'_> {
             self.state.sums.summer.due.extend(entries.iter().map(|entry| entry.key));
             self.state.load.note_waiting(cost, now);
         }
+    }
+
+    /// Sends levels again once the members deduct no refund from them any more. Call this once for each flush.
+    pub(in super::super) fn repeat_deducted_levels(&mut self, now: Timestamp) {
+        let summer = &mut self.state.sums.summer;
+        for key in std::mem::take(&mut summer.deducted) {
+            if self.core.replica.has_refund_in_transit(key, now) {
+                summer.deducted.insert(key);
+            } else {
+                summer.add_due(key, now);
+            }
+        }
+        // Before the flush, whose deltas these levels would include, and might overtake.
+        self.send_levels(now);
     }
 
     /// Returns the level of a bucket that is not full.

@@ -114,6 +114,11 @@ impl Ledger {
         self.wrongly_refused += u64::from(key >= ABUSERS && central.is_some() && !allowed);
     }
 
+    /// Gives permits back to a key's central bucket.
+    pub fn refund(&mut self, at: Duration, key: usize, permits: u64) {
+        self.tats[key] = self.gcra.refund(self.tats[key], Timestamp::ZERO.saturating_add(at), permits).0;
+    }
+
     /// Returns what the cluster has admitted for the abusers, divided by what central buckets have.
     pub fn ratio(&self) -> f64 {
         self.admitted[..ABUSERS].iter().sum::<u64>() as f64 / self.central_for_abusers as f64

@@ -83,3 +83,23 @@ fn newcomers_take_no_closing_node_for_a_crashed_one() {
         }
     });
 }
+
+#[test]
+fn closing_node_publishes_a_refund_that_awaits_its_admission() {
+    play("closing_node_publishes_a_refund_that_awaits_its_admission", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, |_| {});
+        service.spend(0, 0..1, 1);
+        // This refund has no admission, so it must not cancel a later one.
+        service.cluster.refund_in(1, PAID, "ann", 5);
+        service.run(secs(3));
+        assert!(service.cluster.spend(0, PAID, "ann", 5));
+        service.spend(0, 0..10, 10);
+        (0..10).for_each(|key| service.refund(1, key, 9));
+        // Nor must this one.
+        service.cluster.refund_in(1, PAID, "bob", 5);
+        assert!(service.cluster.spend(1, PAID, "bob", 5));
+        service.close(&[1]);
+        service.check_sums();
+        assert_eq!(["ann", "bob"].map(|key| service.cluster.remaining_in(2, PAID, key)), [95; 2]);
+    });
+}

@@ -1,0 +1,42 @@
+//! Refunds that found their bucket too full, and cannot wait on this node for their admissions.
+
+use crate::{bucket::Timestamp, table::Unpublished};
+
+use super::Publisher;
+
+impl Publisher<'_> {
+    /// Sends the refunds whose admissions may have gone only to a summer.
+    pub(super) fn publish_surplus_refunds(&mut self, now: Timestamp) {
+        let (room, mut for_all) = (self.state.push.room(now), Vec::new());
+        for refund in self.core.replica.table.take_surplus_refunds(now) {
+            // The owner of an exact key has all its admissions.
+            if self.state.exact_scopes.contains(&refund.scope) {
+                continue;
+            }
+            // With a slow quota, the admitting node still has its charge. But spent keys need the budget more.
+            if for_all.len() < room && self.core.replica.has_slow_quota(&refund, now) {
+                for_all.push(Unpublished { is_refund: true, ..refund });
+            } else {
+                self.report_refund(&refund, now);
+            }
+        }
+        self.publish_unmatched(for_all, now);
+    }
+
+    /// Publishes all that a leaving node has, including the refunds whose admissions a peer may not have sent yet.
+    pub(in super::super) fn publish_last_updates(&mut self, now: Timestamp) {
+        self.publish_surplus_refunds(now);
+        self.flush_now(usize::MAX, now);
+        if !self.core.roster.peers.is_empty() {
+            let refunds = self.core.replica.take_latest_own_refunds(&self.state.exact_scopes, now);
+            self.publish_unmatched(refunds, now);
+        }
+    }
+
+    fn publish_unmatched(&mut self, refunds: Vec<Unpublished>, now: Timestamp) {
+        if !refunds.is_empty() {
+            refunds.iter().for_each(|refund| self.core.replica.apply_own_refund(refund, now, &mut self.core.stats));
+            self.publish(refunds, now);
+        }
+    }
+}

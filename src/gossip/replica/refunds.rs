@@ -1,0 +1,106 @@
+//! Refunds that do not fit into their bucket, because their admissions have not arrived.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use crate::{
+    bucket::{Missing, Timestamp},
+    crdt::{Digest, ScopedDigest},
+    gossip::Stats,
+    table::{Adopt, Charge, KeyQuota, Meter, ScopeIndex, Unpublished},
+};
+
+use super::{Replica, unmatched::Kind};
+
+impl Replica {
+    /// Collects the refunds of this node that found their bucket too full. Call this before merging updates.
+    pub(in crate::gossip) fn collect_own_refunds(&mut self, now: Timestamp) {
+        for Unpublished { scope, digest, permits, age, .. } in self.table.take_unmatched_refunds(now) {
+            let Some(spec) = self.table.scopes().get(scope) else { continue };
+            let key = ScopedDigest { scope: spec.id(), digest };
+            self.unmatched.add(key, Kind::OwnRefunds, permits, now.saturating_sub(age));
+        }
+    }
+
+    /// Forgets the refunds of this node that found the key's bucket too full.
+    pub(in crate::gossip) fn drop_own_refunds(&mut self, key: ScopedDigest, now: Timestamp) {
+        self.collect_own_refunds(now);
+        self.unmatched.correct(key, Kind::OwnRefunds, 0);
+    }
+
+    /// Takes the unmatched refunds of this node that would still cancel an admission that is published now.
+    pub(in crate::gossip) fn take_latest_own_refunds(
+        &mut self,
+        except: &BTreeSet<ScopeIndex>,
+        now: Timestamp,
+    ) -> Vec<Unpublished> {
+        self.collect_own_refunds(now);
+        let keys = self.unmatched.keys();
+        let take = |key: ScopedDigest| {
+            let scope = self.table.scopes().find(key.scope)?.index();
+            if except.contains(&scope) || !self.unmatched.may_precede(key, Kind::OwnRefunds, now) {
+                return None;
+            }
+            let (_, meter, quota) = self.bucket_of(scope, key.digest, now)?;
+            // The permits in the bucket were admitted after the refund, so it must not cancel them.
+            if self.table.missing(&meter, key.digest, now) != Missing::default() {
+                return None;
+            }
+            let permits = self.unmatched.take(key, Kind::OwnRefunds, meter.gcra.burst(), meter.gcra.refill_time(), now);
+            Some(Unpublished { scope, digest: key.digest, quota, permits, is_refund: true, age: Duration::ZERO })
+        };
+        keys.into_iter().filter_map(take).collect()
+    }
+
+    /// Returns the key, the meter and the own quota of a bucket. Unlike the table, it knows a count without a bucket.
+    fn bucket_of(
+        &self,
+        scope: ScopeIndex,
+        digest: Digest,
+        now: Timestamp,
+    ) -> Option<(ScopedDigest, Meter, Option<KeyQuota>)> {
+        let spec = self.table.scopes().get(scope)?;
+        let (_, quota) = self.table.meter_of_bucket(&spec, digest);
+        let meter = self.table.meter_for_update(&spec, digest, quota, Adopt::IfFull, now);
+        Some((ScopedDigest { scope: spec.id(), digest }, meter, quota))
+    }
+
+    pub(in crate::gossip) fn has_slow_quota(&self, refund: &Unpublished, now: Timestamp) -> bool {
+        self.bucket_of(refund.scope, refund.digest, now).is_some_and(|(_, meter, _)| meter.gcra.is_slow())
+    }
+
+    /// Applies an unmatched refund that this node is about to publish, as its peers will.
+    pub(in crate::gossip) fn apply_own_refund(&mut self, refund: &Unpublished, now: Timestamp, stats: &mut Stats) {
+        if let Some((key, meter, _)) = self.bucket_of(refund.scope, refund.digest, now) {
+            self.give_back(&meter, key, refund.permits, [now, now], stats);
+        }
+    }
+
+    /// Applies a published refund. The part that does not fit into the bucket waits for its admission.
+    pub(super) fn give_back(
+        &mut self,
+        meter: &Meter,
+        key: ScopedDigest,
+        refunded: u64,
+        [as_of, now]: [Timestamp; 2],
+        stats: &mut Stats,
+    ) {
+        let left_over = self.charge(meter, key, Charge { refunded, as_of, ..Charge::default() }, now, stats);
+        if self.table.may_be_summed(&meter.gcra, key.digest, now) {
+            self.recent_refunds.add(key, 0, left_over, now);
+        } else {
+            self.unmatched.add(key, Kind::PeerRefunds, left_over, now);
+        }
+    }
+
+    /// Completes a refund of this node, now that up to `earlier` permits have arrived that were admitted before it.
+    pub(super) fn repeat_refund(&mut self, meter: &Meter, key: ScopedDigest, earlier: u64, now: Timestamp) {
+        // Refunds without any admission add up too. Together, they must not cancel more than one burst, or one
+        // charge that exceeds it.
+        let waiting = self.unmatched.of(key, Kind::OwnRefunds);
+        self.unmatched.correct(key, Kind::OwnRefunds, waiting.min(meter.gcra.burst().max(earlier)));
+        let permits = self.unmatched.take(key, Kind::OwnRefunds, earlier, meter.gcra.refill_time(), now);
+        if permits != 0 {
+            let _state = self.table.refund(meter, key.digest, permits, now);
+        }
+    }
+}
