@@ -78,7 +78,7 @@ pub fn all() -> Vec<Row> {
         row("bucket", Fleet { has_refunds: true, ..bucket }, ", resets and 1 % refunds", [1.04, 600.0]),
         row("bucket", deploy, ", deploy", [1.03, ANY]),
         row("bucket", Fleet { nodes: 100, rate: 1e6, ..bucket }, "", loud),
-        row("stack", stack, ", and three longer quotas", loud),
+        row("stack", stack, ", and three longer quotas", [1.07, ANY]),
         row("stack", Fleet { rate: 50_000.0, ..stack }, ", and three longer quotas", loud),
         row("mild", Fleet { abuse: Abuse::Random(110.0), ..long }, ", abusers at 1.1 times", loose),
         row("mild", Fleet { abuse: Abuse::InTurn(150.0), ..long }, ", abusers at 1.5 times, in turn", loose),

@@ -95,9 +95,16 @@ impl Link {
         self.state == State::Open && self.queued.len() < Self::MAX_QUEUED
     }
 
-    /// Returns whether a hand-over has to wait for this link. It leaves half of the queue to this node's own reports.
+    /// Returns whether a hand-over has to wait for this link. It leaves room for this node's own reports, which must
+    /// not wait for an acknowledgement: their keys may be flooded.
     pub(super) fn is_congested(&self) -> bool {
-        self.state == State::Open && self.queued.len() >= Self::MAX_QUEUED / 2
+        self.state == State::Open
+            && (self.queued.len() >= Self::MAX_QUEUED / 4 || self.span() >= ReceivedReports::SPAN / 2)
+    }
+
+    /// Returns the number of frames from the oldest one that lacks its acknowledgement.
+    fn span(&self) -> u64 {
+        self.sent.front().map_or(0, |oldest| self.next_number - oldest.number)
     }
 
     /// Returns whether a summer that answers has yet to acknowledge some reports.
@@ -177,9 +184,7 @@ impl Link {
         // Neighbours share the header of their group. A key's admissions stay ahead of its refunds.
         self.queued.sort_by_key(|Report { entry, .. }| (entry.key.scope, entry.kind, entry.quota.map(|own| own.plan)));
         let mut done = 0;
-        while done < self.queued.len()
-            && self.sent.front().is_none_or(|oldest| self.next_number - oldest.number < ReceivedReports::SPAN)
-        {
+        while done < self.queued.len() && self.span() < ReceivedReports::SPAN {
             let count = SumEntry::fitting(self.queued[done..].iter().map(|report| report.entry));
             frames.push(self.send(self.queued[done..done + count].to_vec(), now));
             done += count;
