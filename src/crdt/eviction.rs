@@ -90,24 +90,31 @@ impl ReplicaLog {
         }
         let oldest = self.runs.iter().filter_map(|(id, run)| Some((self.first_published(run)?, id))).min();
         let Some((since, id)) = oldest else { return };
-        for _ in 0..(self.cells() / 256).clamp(1, 64) {
-            let next = self.runs.get(id).and_then(|run| self.first_published(run));
-            if next.is_none_or(|at| at.saturating_since(since) > SAME_AGE) {
-                return;
-            }
-            self.drop_first(id);
-        }
+        let Some(run) = self.runs.get(id) else { return };
+        // This short loop also loads the cells into the CPU's cache, and its loads overlap.
+        let cells = run.order.oldest().take((self.cells() / 256).clamp(1, 64)).map_while(|at| self.cells.get(at));
+        let count = cells.take_while(|node| node.published_at.saturating_since(since) <= SAME_AGE).count();
+        self.drop_oldest(id, count);
     }
 
     fn first_published(&self, run: &Run) -> Option<Timestamp> {
-        let (_, at) = run.order.first_from(Version::NONE)?;
-        self.cells.get(at).map(|node| node.published_at)
+        self.cells.get(run.order.oldest().next()?).map(|node| node.published_at)
     }
 
-    /// Drops the oldest cell of a run. Returns whether there was one.
-    fn drop_first(&mut self, id: RunId) -> bool {
-        let first = self.runs.get(id).and_then(|run| run.order.first_from(Version::NONE));
-        first.map(|(version, at)| self.drop_cell(id, version, at)).is_some()
+    /// Drops up to `count` of a run's oldest cells.
+    fn drop_oldest(&mut self, id: RunId, count: usize) {
+        let Some(run) = self.runs.get_mut(id) else { return };
+        let mut latest_epoch = None;
+        for node in run.order.oldest().take(count).filter_map(|at| self.cells.remove(at)) {
+            self.drops += 1;
+            latest_epoch = latest_epoch.max(Some(node.epoch));
+            run.dropped_version = run.dropped_version.max(node.version);
+        }
+        run.order.remove_oldest(count);
+        run.note_dropped(latest_epoch);
+        if let Some(epoch) = latest_epoch.filter(|_| id == self.own) {
+            self.end_epoch(epoch);
+        }
     }
 
     fn retire_cell(&mut self, id: RunId, version: Version, at: u32) {
@@ -204,7 +211,7 @@ impl ReplicaLog {
         ended.sort_unstable();
         // If no settled run stays, the next one needs a floor.
         if let Some((.., next)) = ended.get(surplus).filter(|_| beyond_room != 0) {
-            while self.drop_first(*next) {}
+            self.drop_oldest(*next, usize::MAX);
         }
         ended.into_iter().take(surplus).map(|(.., id)| id).filter(|id| self.forget_run(*id)).collect()
     }
@@ -218,7 +225,7 @@ impl ReplicaLog {
     pub fn forget_run(&mut self, run: RunId) -> bool {
         debug_assert!(run != self.own, "a log never forgets its own run");
         let had_updates = self.runs.get(run).is_some_and(Run::has_updates);
-        while self.drop_first(run) {}
+        self.drop_oldest(run, usize::MAX);
         self.runs.remove(run);
         had_updates
     }

@@ -80,6 +80,11 @@ impl VersionIndex {
         self.blocks.values().rev().flat_map(|block| block.iter().rev().map(|entry| entry.cell))
     }
 
+    /// Returns all cells, lowest version first.
+    pub(super) fn oldest(&self) -> impl Iterator<Item = u32> {
+        self.blocks.values().flatten().map(|entry| entry.cell)
+    }
+
     /// Inserts a cell at `version`, which must not have a cell yet.
     pub(super) fn insert(&mut self, version: Version, cell: u32) {
         self.len += 1;
@@ -149,6 +154,18 @@ impl VersionIndex {
             }
         }
         Some(entry.cell)
+    }
+
+    /// Removes up to `count` of the lowest versions.
+    pub(super) fn remove_oldest(&mut self, mut count: usize) {
+        self.len = self.len.saturating_sub(count);
+        while let Some(mut first) = self.blocks.first_entry() {
+            if count < first.get().len() {
+                first.get_mut().drain(..count);
+                return;
+            }
+            count -= first.remove().len();
+        }
     }
 
     /// Merges a block with the next one unless the result would exceed `max_len`. Returns `true` on success.

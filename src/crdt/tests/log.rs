@@ -304,6 +304,40 @@ fn full_log_drops_the_oldest_cells_of_any_run() {
     check(&log, (0..100).map(key));
 }
 
+/// A log of this size drops up to four cells at once.
+const FOUR_DROPS: LogLimits = LogLimits { max_cells: 1_024, ..NO_LIMITS };
+
+#[test]
+fn full_log_drops_only_cells_of_the_same_age_together() {
+    for (old, dropped) in [(1, 1), (3, 3), (10, 4)] {
+        let mut log = ReplicaLog::new(run(1), FOUR_DROPS, TTL, salt());
+        for number in 1..=1_025 {
+            // The highest epoch is not that of the last dropped cell.
+            let delta =
+                Delta { epoch: Epoch::from_raw(if number == 1 { 7 } else { 2 }), ..delta(number, 0, 1, number) };
+            assert!(log.apply_delta(run(2), &delta, at(if number <= old { 1 } else { 2 })).is_some());
+        }
+        assert!((1..=1_025).filter(|number| log.cells_of(key(*number)).len() == 0).eq(1..=dropped));
+        assert_eq!((log.drops(), log.dropped_version(run(2))), (dropped, version(dropped)));
+        assert_eq!(log.dropped(run(2)), Some(Epoch::from_raw(7)));
+        check(&log, (1..=1_025).map(key));
+    }
+}
+
+#[test]
+fn own_cells_dropped_together_restart_in_a_later_epoch() {
+    let mut log = ReplicaLog::new(run(1), FOUR_DROPS, TTL, salt());
+    log.publish(key(1), 1, at(1));
+    log.renew_epoch();
+    let before = log.publish(key(2), 5, at(1));
+    for number in 3..=1_025 {
+        log.publish(key(number), 1, at(1));
+    }
+    let after = log.publish(key(2), 1, at(1));
+    assert_eq!((log.drops(), after.from, after.epoch), (4, 0, before.epoch.next()));
+    check(&log, (1..=1_025).map(key));
+}
+
 #[test]
 fn ended_runs_never_take_the_room_of_new_ones() {
     let mut log = ReplicaLog::new(run(1), LogLimits { max_runs: 1_000, ..NO_LIMITS }, TTL, salt());

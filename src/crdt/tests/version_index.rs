@@ -10,6 +10,8 @@ enum Step {
     Row { from: u64, count: u64, stride: u64, up: bool },
     /// Removes the versions at the indices `(from..from + count).step_by(every)`.
     Remove { from: usize, count: usize, every: usize },
+    /// Removes up to this many of the lowest versions.
+    RemoveOldest(usize),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -19,12 +21,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let row = row.prop_map(|(from, count, stride, up)| Step::Row { from, count, stride, up });
     let remove = (0..2_000_usize, 0..600_usize, 1..5_usize);
     let remove = remove.prop_map(|(from, count, every)| Step::Remove { from, count, every });
-    prop::collection::vec(prop_oneof![3 => row, 2 => remove], 0..20)
+    prop::collection::vec(prop_oneof![3 => row, 2 => remove, 1 => (0..200_usize).prop_map(Step::RemoveOldest)], 0..20)
 }
 
 fn agree(order: &VersionIndex, model: &BTreeMap<u64, u32>) -> Result<(), TestCaseError> {
     prop_assert_eq!((order.len(), order.is_empty()), (model.len(), model.is_empty()));
     prop_assert!(order.newest().eq(model.values().rev().copied()));
+    prop_assert!(order.oldest().eq(model.values().copied()));
     let near = model.keys().flat_map(|at| [at.saturating_sub(1), *at, at.saturating_add(1)]);
     for at in near.chain([0, 1, 1_000, u64::MAX]) {
         let plain = |(at, cell): (&u64, &u32)| (version(*at), *cell);
@@ -61,9 +64,25 @@ proptest! {
                         prop_assert_eq!(order.remove(version(at)), None);
                     }
                 }
+                Step::RemoveOldest(count) => {
+                    order.remove_oldest(count);
+                    model = model.into_iter().skip(count).collect();
+                }
             }
             agree(&order, &model)?;
         }
+    }
+}
+
+#[test]
+fn oldest_versions_are_removed_across_blocks() {
+    for count in [0, 1, 63, 64, 65, 128, 199, 200, usize::MAX] {
+        let entries = (1..=200_u32).map(|cell| (u64::from(cell), cell));
+        let mut order = VersionIndex::default();
+        entries.clone().for_each(|(at, cell)| order.insert(version(at), cell));
+        order.remove_oldest(count);
+        agree(&order, &entries.skip(count).collect()).unwrap();
+        assert!(order.blocks.values().all(|block| !block.is_empty()), "removing {count} leaves an empty block");
     }
 }
 
