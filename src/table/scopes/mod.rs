@@ -3,7 +3,7 @@
 mod hasher;
 mod quotas;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     bucket::{Gcra, Quota, Window},
@@ -190,7 +190,8 @@ pub struct Scopes {
 #[derive(Debug)]
 struct Inner {
     specs: Vec<Arc<ScopeSpec>>,
-    by_id: HashMap<ScopeId, ScopeIndex>,
+    /// Searched for each update from a peer. With few scopes, a tree is faster than hashing the id.
+    by_id: BTreeMap<ScopeId, ScopeIndex>,
     /// The number of learned scopes in `specs`.
     learned: usize,
     /// The cluster's secret hash key. If there is none, [`Scopes::default_key`] is used as the hash key.
@@ -209,7 +210,7 @@ impl Scopes {
 
     /// Returns an empty set of scopes. While no [secret](Self::set_secret) is set, `default_key` is the hash key.
     pub(super) fn new(default_key: DigestKey) -> Self {
-        let inner = Inner { specs: Vec::new(), by_id: HashMap::new(), learned: 0, secret: None };
+        let inner = Inner { specs: Vec::new(), by_id: BTreeMap::new(), learned: 0, secret: None };
         Self {
             default_key,
             inner: RwLock::new(inner),
