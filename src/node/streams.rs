@@ -4,7 +4,7 @@ use std::{collections::HashMap, io, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::TcpStream,
     sync::mpsc,
     task::{AbortHandle, JoinSet},
@@ -150,7 +150,8 @@ async fn run(
 ) -> io::Result<()> {
     let stream = connect.await?;
     stream.set_nodelay(true)?;
-    let (mut reader, mut writer) = stream.into_split();
+    let (reader, mut writer) = stream.into_split();
+    let mut reader = BufReader::new(reader);
     notify(events, StreamEvent::Writable(id)).await?;
 
     let write = async {
@@ -187,8 +188,8 @@ async fn notify(events: &mpsc::Sender<StreamEvent>, event: StreamEvent) -> io::R
 
 async fn write_frame(writer: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> io::Result<()> {
     let length = u32::try_from(frame.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
-    writer.write_all(&length.to_le_bytes()).await?;
-    writer.write_all(frame).await
+    // One write, so that the peer wakes once.
+    writer.write_all(&[&length.to_le_bytes(), frame].concat()).await
 }
 
 /// Reads one frame; `None` at the end of the stream.
