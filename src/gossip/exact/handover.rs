@@ -202,7 +202,7 @@ impl ExactScopes<'_> {
         if !std::mem::replace(&mut self.state.handover.is_active, true) {
             // Callers may have decided while this node was alone.
             self.update_sole_owner();
-            self.publisher().flush_now(usize::MAX, now);
+            self.publisher().flush_now(now);
             self.begin_round(now);
         }
     }
@@ -305,7 +305,7 @@ impl ExactScopes<'_> {
         self.update_sole_owner();
         if flushes && self.state.handover.is_active {
             // Admissions that were made without the hand-over may be unpublished.
-            self.publisher().flush_now(usize::MAX, now);
+            self.publisher().flush_now(now);
         }
         removed.iter().for_each(|run| self.abandon_requests_to(now, *run));
         if has_changed {

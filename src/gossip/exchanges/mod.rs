@@ -233,7 +233,7 @@ impl Exchanges<'_> {
     ) -> Option<Outcome> {
         if message == SyncMessage::Join {
             // Publish pending permits first, so that the state sent to the newcomer includes them.
-            Publisher { state: self.publish, core: self.core }.flush_now(Publisher::JOIN_FLUSH_KEYS, now);
+            Publisher { state: self.publish, core: self.core }.flush_for_join(now);
         }
         let exchange = self.state.open.get_mut(&id)?;
         match exchange.handle(message, || self.core.roster.updates(), now) {

@@ -32,7 +32,7 @@ fn exchange(mut nodes: [&mut Parts; 2], now: Timestamp) -> Vec<Outcome> {
 fn exchange_delivers_the_updates_of_lost_datagrams() {
     let (mut one, mut other) = (Parts::new(1, &[2]), Parts::new(2, &[1]));
     other.consume(30);
-    other.publisher().flush_now(usize::MAX, at(0));
+    other.publisher().flush_now(at(0));
     let outcomes = exchange([&mut one, &mut other], at(0));
     assert_eq!(outcomes, [Outcome::Ended { id: StreamId(1), is_completed: true }]);
     assert_eq!(one.consume(1), 69);

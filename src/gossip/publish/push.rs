@@ -260,7 +260,7 @@ impl Publisher<'_> {
     pub(in super::super) const FLUSH_STEP: usize = 1024;
     /// A node publishes pending permits before it answers a join request, so that the answer is up to date. It stops
     /// after about this many keys, which takes a few milliseconds.
-    pub(in super::super) const JOIN_FLUSH_KEYS: usize = 1 << 14;
+    const JOIN_FLUSH_KEYS: usize = 1 << 14;
     /// Number of deltas that usually fit into one datagram.
     const MAX_QUEUED: usize = 40;
 
@@ -331,12 +331,25 @@ impl Publisher<'_> {
         }
     }
 
-    /// Publishes pending permits without pacing, urgent keys first. Stops after about `keys` keys.
-    pub(in super::super) fn flush_now(&mut self, keys: usize, now: Timestamp) {
+    /// Publishes all pending permits to all peers, without pacing.
+    pub(in super::super) fn flush_now(&mut self, now: Timestamp) {
+        let mut unpublished = self.take_urgent(usize::MAX, now);
+        self.core.replica.table.drain_dirty_from(0, usize::MAX, now, &mut unpublished);
+        self.publish(unpublished, now);
+    }
+
+    /// Sends the pending permits that a newcomer should get, without pacing.
+    pub(in super::super) fn flush_for_join(&mut self, now: Timestamp) {
+        let urgent = self.take_urgent(Self::JOIN_FLUSH_KEYS, now);
+        self.flush(0, Self::JOIN_FLUSH_KEYS, urgent, now);
+    }
+
+    /// Sends the queued deltas, and takes the permits of about `keys` urgent keys.
+    fn take_urgent(&mut self, keys: usize, now: Timestamp) -> Vec<Unpublished> {
         self.send_queued(now);
-        let mut unpublished = Vec::new();
-        self.core.replica.table.drain_urgent_from(0, keys, now, &mut unpublished);
-        self.flush(0, keys, unpublished, now);
+        let mut urgent = Vec::new();
+        self.core.replica.table.drain_urgent_from(0, keys, now, &mut urgent);
+        urgent
     }
 
     /// Tops up the batch `unpublished` with pending permits from the table, and publishes it. `keys` is the target
@@ -349,6 +362,8 @@ impl Publisher<'_> {
         now: Timestamp,
     ) -> Option<usize> {
         let next = self.core.replica.table.drain_dirty_from(from, keys, now, &mut unpublished);
+        // Under pressure, the quiet keys would use up the budget, and hold up the next pushes for up to a second.
+        unpublished.retain(|unpublished| !self.report_taken(unpublished, now));
         self.publish(unpublished, now);
         next
     }

@@ -32,7 +32,7 @@ fn urgent_key_is_pushed_at_once_and_repeated_twice() {
 fn forced_flush_sends_one_frame_to_each_peer() {
     let mut node = Parts::new(1, &[2, 3]);
     node.consume(1);
-    node.publisher().flush_now(usize::MAX, at(0));
+    node.publisher().flush_now(at(0));
     let [one, other] = node.transmits().try_into().unwrap();
     assert_eq!((one.to, other.to), (addr(2), addr(3)));
     assert_eq!(one.payload, other.payload);

@@ -399,3 +399,14 @@ fn member_that_does_not_sum_knows_what_its_count_may_lack() {
     cluster.run_for(millis(122_000));
     assert_eq!(may_lack(&mut cluster), [0; NODES]);
 }
+
+#[test]
+fn join_sends_no_quiet_keys_to_all_members() {
+    let mut cluster = start(0, Quota::per_minute(100), always);
+    for (node, key) in (0..NODES).flat_map(|node| (0..500).map(move |key| (node, key))) {
+        assert!(cluster.spend(node, "", &key.to_string(), 1));
+    }
+    cluster.start(NODES);
+    cluster.run_for(millis(1_000));
+    assert_eq!((cluster.serving().len(), cluster.engine(0).stats().cells), (NODES + 1, 0));
+}
