@@ -280,7 +280,9 @@ fn closed_tcp_port_shows_in_log_health_and_metrics() {
         assert!(second.health().to_string().contains("open the port for TCP"));
         let is_warning = |line: &str| line.contains("WARN") && line.contains("open the port for TCP");
         eventually("the log reports it", || log.text().lines().any(is_warning)).await;
-        assert_eq!(recorded.of(&second).value("peerlimit_problems{node=second,problem=sync_failing}"), 1.0);
+        // That warning may be the first node's, and each node updates its list of problems by a timer of its own.
+        let problem = "peerlimit_problems{node=second,problem=sync_failing}";
+        eventually("the problem is listed", || recorded.of(&second).value(problem) == 1.0).await;
     });
 }
 
