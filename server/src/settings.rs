@@ -120,6 +120,7 @@ pub(crate) struct Ports {
     /// The port for HTTP: decisions, probes and metrics
     ///
     /// A request may have 1,024 header fields, a head of 400 KiB, and 1 MiB of JSON.
+    /// A larger head gets a 431, and a malformed one a 400. Both count as invalid requests.
     /// A connection is closed after 3 minutes without a request, or 1 minute in which its client does not read.
     #[arg(long, env = "PORT", default_value_t = 8080, verbatim_doc_comment)]
     pub(crate) port: u16,

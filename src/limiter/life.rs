@@ -36,8 +36,8 @@ impl Limiter {
     /// Until the node is ready, it does not know what its peers have admitted, so every key starts with a full bucket.
     /// If no discovered peer answers, the node becomes ready after about two seconds; if only other new nodes answer,
     /// after half a second. It waits for as long as the state keeps arriving, but becomes ready if discovery or the
-    /// transfer makes no progress for ten seconds. If it may lack the state, it logs a warning, and fetches the state
-    /// as soon as it can.
+    /// transfer makes no progress for ten seconds. After eight broken transfers, further ones do not count as progress.
+    /// If the node may lack the state, it logs a warning, and fetches the state as soon as it can.
     pub async fn ready(&self) {
         if let Some(node) = &self.shared.node {
             node.ready().await;

@@ -172,6 +172,9 @@ impl Builder {
     /// Adds a discoverer, which finds the addresses of peers. The node contacts the addresses found by all its
     /// discoverers. Default: no discoverer; the node then has no peers until another node contacts it.
     ///
+    /// A discoverer may return any address that leads to a node, such as `localhost`, or one in a second network. After
+    /// the first contact, peers use the node's [advertised](Self::advertise) address.
+    ///
     /// A member that has left is contacted only while discovery lists it. One that disappears without a leave message
     /// is contacted for an hour, in case the network is partitioned.
     pub fn discover(mut self, discoverer: impl Discoverer) -> Self {
