@@ -91,6 +91,7 @@ impl Publisher<'_> {
             self.note_excess(now);
             self.publish_surplus_refunds(now);
             self.repeat_deducted_levels(now);
+            self.repeat_hand_overs(now);
         }
         self.flush_step(now);
         self.handle_sums_timeout(now);

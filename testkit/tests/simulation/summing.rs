@@ -176,6 +176,44 @@ fn sums_survive_the_replacement_of_all_nodes() {
     });
 }
 
+/// The members learn of the newcomers, and of the departures, in different orders.
+#[test]
+fn sums_survive_the_replacement_of_all_nodes_at_once() {
+    play_seeds("sums_survive_the_replacement_of_all_nodes_at_once", 50, |seed, _| {
+        let mut cluster = start(seed, MINUTE, always);
+        let (nodes, keys) = (cluster.serving(), (0..20).map(|key| key.to_string()).collect::<Vec<_>>());
+        keys.iter().for_each(|key| _ = spend(&mut cluster, &nodes, key, 10));
+        let sums = |cluster: &Cluster| -> Vec<u64> {
+            keys.iter().map(|key| count(cluster, roles(cluster, key).0, key)).collect()
+        };
+        cluster.seeds = (0..2 * NODES).collect();
+        (NODES..2 * NODES).for_each(|node| cluster.start(node));
+        cluster.run_for(millis(1_500));
+        assert_eq!(sums(&cluster), [80; 20], "seed {seed}");
+        for old in nodes {
+            cluster.leave(old);
+            cluster.run_for(Duration::from_micros(seed % 5 * 500));
+        }
+        cluster.run_for(millis(3_000));
+        assert_eq!(sums(&cluster), [80; 20], "seed {seed}");
+    });
+}
+
+#[test]
+fn sums_wait_for_a_newcomer_that_answers_late() {
+    play_seeds("sums_wait_for_a_newcomer_that_answers_late", 10, |seed, _| {
+        let mut cluster = start(seed, MINUTE, always);
+        let (nodes, keys) = (cluster.serving(), (0..20).map(|key| key.to_string()).collect::<Vec<_>>());
+        keys.iter().for_each(|key| _ = spend(&mut cluster, &nodes, key, 10));
+        cluster.lost_tag = Some(Tag::Sums);
+        (NODES..2 * NODES).for_each(|node| cluster.start(node));
+        cluster.run_for(millis(800));
+        cluster.lost_tag = None;
+        cluster.run_for(millis(2_000));
+        assert!(keys.iter().all(|key| count(&cluster, roles(&cluster, key).0, key) == 80), "seed {seed}");
+    });
+}
+
 /// Each of the next summers gets far more sums than a link holds at once.
 #[test]
 fn closing_summer_hands_over_every_sum() {

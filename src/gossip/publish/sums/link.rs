@@ -95,6 +95,11 @@ impl Link {
         self.state == State::Open && self.queued.len() < Self::MAX_QUEUED
     }
 
+    /// Like [`Link::accepts_reports`], but leaves half of the room to this node's own reports.
+    pub(super) fn accepts_levels(&self) -> bool {
+        self.state == State::Open && self.queued.len() < Self::MAX_QUEUED / 2
+    }
+
     /// Returns whether a hand-over has to wait for this link. It leaves room for this node's own reports, which must
     /// not wait for an acknowledgement: their keys may be flooded.
     pub(super) fn is_congested(&self) -> bool {
@@ -107,9 +112,9 @@ impl Link {
         self.sent.front().map_or(0, |oldest| self.next_number - oldest.number)
     }
 
-    /// Returns whether a summer that answers has yet to acknowledge some reports.
+    /// Returns whether some reports are neither acknowledged nor given back yet.
     pub(super) fn is_delivering(&self) -> bool {
-        self.state == State::Open && self.is_busy()
+        !self.queued.is_empty() || self.sent.iter().any(|sent| !sent.reports.is_empty())
     }
 
     pub(super) fn push(&mut self, report: Report) {

@@ -7,9 +7,11 @@
 //! |---|---|
 //! | `reporter` | which permits this node reports, and what it does if a summer is silent |
 //! | `link` | the reports on their way to one summer |
-//! | `summer` | reports that arrive, levels for all members, and the hand-over of sums |
+//! | `summer` | reports that arrive, and levels for all members |
+//! | `moves` | the hand-over of sums to the next summers |
 
 mod link;
+mod moves;
 mod reporter;
 mod summer;
 
@@ -30,6 +32,7 @@ use crate::{
 use super::Publisher;
 
 use link::Link;
+use moves::Moves;
 use summer::Summer;
 
 /// The state of summing.
@@ -47,6 +50,7 @@ pub(in super::super) struct Sums {
     /// Whether a link has reports to send, or waits for an acknowledgement.
     has_busy_links: bool,
     summer: Summer,
+    moves: Moves,
 }
 
 /// How far a key is from being published to all members. The summer sends its level whenever this rises.
@@ -81,11 +85,12 @@ impl Stage {
 impl Sums {
     /// Returns whether other summers still lack some of this node's sums or reports.
     pub(in super::super) fn are_in_transit(&self) -> bool {
-        self.summer.is_moving() || self.links.values().any(Link::is_delivering)
+        self.moves.is_pending() || self.links.values().any(Link::is_delivering)
     }
 
     pub(super) fn next_timeout(&self) -> Timestamp {
-        self.summer.next_timeout().min(if self.has_busy_links { self.next_reports } else { Timestamp::MAX })
+        let reports = if self.has_busy_links { self.next_reports } else { Timestamp::MAX };
+        reports.min(self.summer.next_timeout()).min(self.moves.next_timeout())
     }
 
     /// Returns the member that adds up the reports about a key.

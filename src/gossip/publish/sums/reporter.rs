@@ -121,6 +121,9 @@ impl Publisher<'_> {
         self.state.sums.links = links;
         self.state.sums.next_reports = now.saturating_add(self.time_for(recipients).max(pace.push_gap));
 
+        for report in returned.iter().filter(|report| report.entry.kind == SumKind::Level) {
+            self.hand_over(report.entry.key, now);
+        }
         let unpublished = |report: Report| {
             let SumEntry { key, quota, amount: permits, age, .. } = report.entry_at(now);
             Some(Unpublished { scope: report.fallback?, digest: key.digest, quota, permits, is_refund: false, age })

@@ -1,4 +1,4 @@
-//! This node as a summer: it adds up reports, sends levels to all members, and hands its sums over.
+//! This node as a summer: it adds up reports, and sends levels to all members.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,11 +17,7 @@ use crate::{
     table::BucketUse,
 };
 
-use super::{
-    Phase, Publisher, Stage,
-    link::{Link, Report},
-    summer_among,
-};
+use super::{Phase, Publisher, Stage};
 
 /// The state of a summer.
 #[derive(Debug, Default)]
@@ -31,7 +27,7 @@ pub(super) struct Summer {
     unacknowledged: BTreeSet<RunId>,
     next_acknowledgements: Timestamp,
     /// Until this time, buckets may have permits that other members lack.
-    has_sums_until: Timestamp,
+    pub(super) has_sums_until: Timestamp,
     /// Until this time, the node acknowledges nothing, because its table had no room for a sum.
     declines_until: Timestamp,
     /// The same for single reporters, which have used a scope that this node lacks.
@@ -45,17 +41,6 @@ pub(super) struct Summer {
     next_levels: Timestamp,
     /// When the next report makes this node remind all members that their counts may lack sums.
     next_notice: Timestamp,
-    moving: Option<Moving>,
-}
-
-/// The progress of a hand-over of sums.
-#[derive(Debug)]
-struct Moving {
-    /// The summers from before the change.
-    former: Vec<RunId>,
-    /// The next group of the table.
-    position: usize,
-    due: Timestamp,
 }
 
 impl Summer {
@@ -67,15 +52,12 @@ impl Summer {
     const MAX_DUE: usize = 4_096;
     /// The most frames of levels that are sent at once.
     const MAX_FRAMES: usize = 4;
-    /// Each step of a hand-over reads this many groups of the table, which takes less than a millisecond.
-    const GROUPS_PER_STEP: usize = 1_024;
 
     pub(super) fn next_timeout(&self) -> Timestamp {
         let timers = [
             (!self.unacknowledged.is_empty()).then_some(self.next_acknowledgements),
             (!self.due.is_empty()).then_some(self.next_levels),
             self.soon.front().map(|(due, _)| *due),
-            self.moving.as_ref().map(|moving| moving.due),
         ];
         timers.into_iter().flatten().fold(Timestamp::MAX, Timestamp::min)
     }
@@ -86,14 +68,9 @@ impl Summer {
         self.declined.retain(|run, _| is_member(*run));
     }
 
-    pub(super) fn is_moving(&self) -> bool {
-        self.moving.is_some()
-    }
-
     /// Makes all timers due.
     pub(super) fn hurry(&mut self) {
         (self.next_acknowledgements, self.next_levels) = (Timestamp::ZERO, Timestamp::ZERO);
-        self.moving.iter_mut().for_each(|moving| moving.due = Timestamp::ZERO);
     }
 
     fn add_due(&mut self, key: ScopedDigest, now: Timestamp) {
@@ -141,10 +118,14 @@ impl Publisher<'_> {
                 }
                 None => {}
             }
+            // The sender has not met the key's summer yet, so no later change of the members would move this sum.
+            if entry.kind == SumKind::Level {
+                self.hand_over(entry.key, now);
+            }
         }
     }
 
-    fn usage_of(&self, key: ScopedDigest, now: Timestamp) -> Option<BucketUse> {
+    pub(super) fn usage_of(&self, key: ScopedDigest, now: Timestamp) -> Option<BucketUse> {
         let table = &self.core.replica.table;
         table.use_of(table.scopes().find(key.scope)?.index(), key.digest, now)
     }
@@ -266,7 +247,7 @@ impl Publisher<'_> {
     }
 
     /// Returns the level of a bucket that is not full.
-    fn level_entry(&self, key: ScopedDigest, now: Timestamp) -> Option<SumEntry> {
+    pub(super) fn level_entry(&self, key: ScopedDigest, now: Timestamp) -> Option<SumEntry> {
         let table = &self.core.replica.table;
         let (meter, quota) = table.meter_of_bucket(&*table.scopes().find(key.scope)?, key.digest);
         let amount = table.missing(&meter, key.digest, now).raw();
@@ -278,43 +259,5 @@ impl Publisher<'_> {
             amount,
             age: self.core.config.pace.push_gap,
         })
-    }
-
-    /// Begins to hand over the sums whose keys have moved away from this node.
-    pub(super) fn begin_moving_sums(&mut self, former: Vec<RunId>, now: Timestamp) {
-        let summer = &mut self.state.sums.summer;
-        let former = summer.moving.take().map_or(former, |moving| moving.former);
-        if now < summer.has_sums_until && former.contains(&self.core.config.run) && !self.state.sums.summers.is_empty()
-        {
-            summer.moving = Some(Moving { former, position: 0, due: now });
-        }
-    }
-
-    /// Runs a step of the hand-over if one is due. It goes only as fast as the next summers acknowledge.
-    pub(super) fn move_sums(&mut self, now: Timestamp) {
-        let Some(Moving { former, mut position, .. }) =
-            self.state.sums.summer.moving.take_if(|moving| moving.due <= now)
-        else {
-            return;
-        };
-        let end = position + Summer::GROUPS_PER_STEP;
-        while position < end && !self.state.sums.links.values().any(Link::is_congested) {
-            let Some(keys) = self.core.replica.table.keys_of(position) else { return };
-            position += 1;
-            for key in keys {
-                let was_own = summer_among(&former, key.digest) == Some(self.core.config.run);
-                let next = was_own
-                    .then(|| self.state.sums.summer_of(key.digest))
-                    .flatten()
-                    .filter(|run| *run != self.core.config.run);
-                let next = next.filter(|_| self.usage_of(key, now).is_some_and(|usage| usage.is_short_lived));
-                if let Some((next, entry)) = next.and_then(|next| Some((next, self.level_entry(key, now)?))) {
-                    RarePath::SumMoved.mark();
-                    self.queue_report(next, Report { entry, at: now, fallback: None });
-                }
-            }
-        }
-        let due = now.saturating_add(Duration::from_millis(1));
-        self.state.sums.summer.moving = Some(Moving { former, position, due });
     }
 }
