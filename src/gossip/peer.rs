@@ -35,6 +35,9 @@ pub(super) struct Peer {
     /// Whether this node has received a message from the peer itself. Until then, it knows the peer only from reports
     /// of other members.
     pub(super) is_confirmed: bool,
+    /// Since when the peer is missing, if one of the two nodes has declared the other down, and the peer has not answered
+    /// since. Other messages prove nothing, because this node may be able to receive, but not to send.
+    pub(super) missing_since: Option<Timestamp>,
     /// Whether the peer has sent a leave message. The peer stays a member until SWIM removes it.
     pub(super) is_leaving: bool,
     /// What the peer had last reported from snapshots while this node was joining.
@@ -72,6 +75,7 @@ impl Peer {
             clock_skew: Duration::ZERO,
             is_established,
             is_confirmed: false,
+            missing_since: None,
             is_leaving: false,
             restored: None,
             has_synced: false,

@@ -69,7 +69,7 @@ impl Roster {
             self.listing.contains(*addr)
                 || (!self.listing.covered.contains(addr) && now.saturating_since(*since) < Partition::MISSING_TTL)
         };
-        self.unreachable.missing().filter(may_run).map(|(addr, _)| addr).collect()
+        self.unreachable.missing().chain(self.returning()).filter(may_run).map(|(addr, _)| addr).collect()
     }
 
     /// Returns the listed addresses whose silence is a problem. In doubt, an address counts as that of a peer.

@@ -138,12 +138,14 @@ impl Roster {
     /// Adds a peer. `own_start` is [`Identity::started`] of this node.
     pub(super) fn add(&mut self, id: &Identity, own_start: u64) {
         // A newcomer receives the state of some member, so it has what all of them have.
-        let returned = self.unreachable.note_up(id).map(|absent| absent.acknowledged);
-        let acknowledged = returned.or_else(|| self.peers.values().map(|peer| peer.acknowledged).min());
+        let returned = self.unreachable.note_up(id);
+        let acknowledged = returned.as_ref().map(|absent| absent.acknowledged);
+        let acknowledged = acknowledged.or_else(|| self.peers.values().map(|peer| peer.acknowledged).min());
         let acknowledged = acknowledged.unwrap_or_default();
         // Clock skew can make an old member look new, which only delays the join briefly.
         let is_established = id.started.saturating_add(Self::ESTABLISHED_BY_MILLIS) <= own_start;
-        self.peers.insert(id.run, Peer::new(id, is_established, acknowledged));
+        let missing_since = returned.filter(|absent| absent.is_missing).map(|absent| absent.since);
+        self.peers.insert(id.run, Peer { missing_since, ..Peer::new(id, is_established, acknowledged) });
         self.departed.remove(&id.run);
         self.lost.note_up(id.addr);
         self.partition.note_up(id.run, id.addr);
@@ -155,7 +157,7 @@ impl Roster {
             return false;
         };
         // A member that has never contacted this node may be fake, so it must not reduce the node's share of a quota.
-        let is_missing = peer.is_confirmed && !peer.is_leaving;
+        let is_missing = (peer.is_confirmed || peer.missing_since.is_some()) && !peer.is_leaving;
         self.begin_grace(id.addr, now);
         self.peers.remove(&id.run);
         self.answered.remove(&id.run);
@@ -200,6 +202,24 @@ impl Roster {
             peer.avoided.clear();
         }
         true
+    }
+
+    /// Records that a peer has answered a message of this node.
+    pub(super) fn note_answer(&mut self, run: RunId) {
+        self.peers.entry(run).and_modify(|peer| peer.missing_since = None);
+    }
+
+    /// Records that a peer has declared this node down.
+    pub(super) fn note_unheard(&mut self, run: RunId, now: Timestamp) {
+        if let Some(peer) = self.peers.get_mut(&run) {
+            peer.missing_since.get_or_insert(now);
+            self.lost.schedule(now);
+        }
+    }
+
+    /// Returns the address of each peer that counts as missing until it answers, and since when.
+    fn returning(&self) -> impl Iterator<Item = (SocketAddr, Timestamp)> + '_ {
+        self.peers.values().filter(|peer| !peer.is_leaving).filter_map(|peer| Some((peer.addr, peer.missing_since?)))
     }
 
     /// Returns whether a run is a member, or has just left.

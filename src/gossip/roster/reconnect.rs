@@ -23,16 +23,20 @@ pub(in super::super) struct Lost {
 impl Lost {
     /// Time between two attempts.
     const INTERVAL: Duration = Duration::from_secs(1);
-    /// Maximum number of lost members, and of discovered addresses, that one attempt contacts.
+    /// Maximum number of addresses of each kind that one attempt contacts.
     const PER_ATTEMPT: usize = 3;
     /// Maximum number of addresses. Those that expire first are forgotten first.
     const MAX_ADDRESSES: usize = 4_096;
     /// How long a member is contacted that has never contacted this node. It probably left before it knew this node.
     const UNCONFIRMED_TTL: Duration = Duration::from_secs(60);
 
+    pub(super) fn schedule(&mut self, now: Timestamp) {
+        self.next_attempt.get_or_insert(now.saturating_add(Self::INTERVAL));
+    }
+
     /// Records that a peer is down. Unless it has left on purpose, it is contacted for up to `ttl`.
     pub(super) fn note_down(&mut self, peer: &Peer, ttl: Duration, now: Timestamp) {
-        self.next_attempt.get_or_insert(now.saturating_add(Self::INTERVAL));
+        self.schedule(now);
         if peer.is_leaving {
             return;
         }
@@ -55,11 +59,13 @@ impl Lost {
 }
 
 impl Roster {
-    /// Announces this node to a few lost members, and to a few discovered addresses at which it has no peer. A seed
-    /// that restarts may know no other node, and would otherwise limit locally until the next discovery round.
+    /// Announces this node to a few members that are lost or have yet to answer, and to a few discovered addresses at
+    /// which it has no peer. A seed that restarts may know no other node, and would otherwise limit locally until the
+    /// next discovery round.
     pub(in super::super) fn reconnect(&mut self, rng: &mut impl Rng, now: Timestamp) {
         self.lost.until.retain(|_, until| now < *until);
-        let continues = !self.lost.until.is_empty() || self.membership.down().next().is_some();
+        let returning: Vec<_> = self.returning().map(|(addr, _)| addr).collect();
+        let continues = !self.lost.until.is_empty() || !returning.is_empty() || self.membership.down().next().is_some();
         self.lost.next_attempt = continues.then(|| now.saturating_add(Lost::INTERVAL));
         // Without a connection, `Engine::announce` contacts the same addresses more often.
         if !self.connected {
@@ -67,7 +73,7 @@ impl Roster {
         }
         let lost: Vec<_> = self.lost.addrs().collect();
         let found: Vec<_> = self.found_non_peers().filter(|addr| !self.lost.until.contains_key(addr)).collect();
-        for mut addrs in [lost, found] {
+        for mut addrs in [lost, returning, found] {
             for addr in addrs.partial_shuffle(rng, Lost::PER_ATTEMPT).0 {
                 self.membership.announce(now, *addr);
             }

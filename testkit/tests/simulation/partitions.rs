@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use peerlimit::{PartitionPolicy, gossip::EngineConfig};
+use peerlimit::{PartitionPolicy, Quota, gossip::EngineConfig};
 use peerlimit_testkit::sim::{
+    cluster::{Cluster, addr_of},
     network::{Cut, Link},
-    play, play_long,
+    play, play_long, play_seeds,
     scenario::{Load, Outcome, Scenario, Step},
 };
 
@@ -155,6 +156,41 @@ fn one_way_link_failure_does_not_split_the_cluster() {
     }
     .load(Load::even("key", BELOW, 2, 90));
     play(&scenario);
+}
+
+#[test]
+fn node_that_only_receives_keeps_reporting_its_missing_members() {
+    play_seeds("node_that_only_receives_keeps_reporting", 25, |seed, _| {
+        let mut cluster = Cluster::new(seed, 3, Quota::per_second(100), Link::LAN, |_| {});
+        (0..3).for_each(|node| cluster.start(node));
+        // Node 1 returns with a new identity, which node 2 takes for a sign of life.
+        cluster.cuts =
+            vec![Cut::between(10, 25, [1], [0, 2]), Cut { one_way: true, ..Cut::between(12, 45, [2], [0, 1]) }];
+        let problems = |cluster: &Cluster, node| cluster.engine(node).problems(cluster.local(node));
+        cluster.run_until(Duration::from_secs(24));
+        while cluster.now < Duration::from_secs(45) {
+            let problems = problems(&cluster, 2);
+            let names_both = |text: &str| [0, 1].iter().all(|node| text.contains(&addr_of(*node).to_string()));
+            assert!(problems.iter().any(|of| names_both(&of.description)), "at {:?}: {problems:?}", cluster.now);
+            cluster.run_for(Duration::from_millis(100));
+        }
+        let is_well = |cluster: &Cluster| (0..3).all(|node| problems(cluster, node).is_empty());
+        cluster.run_until_true("no node has a problem", Duration::from_secs(10), is_well);
+    });
+}
+
+#[test]
+fn both_sides_report_a_one_way_partition_in_time() {
+    play_seeds("both_sides_report_a_one_way_partition_in_time", 50, |seed, _| {
+        let mut cluster = Cluster::new(seed, 2, Quota::per_second(100), Link::LAN, |_| {});
+        cluster.start(0);
+        cluster.run_for(Duration::from_millis(seed * 20 % 1_000));
+        cluster.start(1);
+        cluster.cuts = vec![Cut { one_way: true, ..Cut::between(10, 45, [1], [0]) }];
+        // Up to two probes, and the suspicion.
+        cluster.run_until(Duration::from_millis(15_100));
+        assert!((0..2).all(|node| !cluster.engine(node).problems(cluster.local(node)).is_empty()), "seed {seed}");
+    });
 }
 
 #[test]
