@@ -68,9 +68,9 @@ impl Exchanges<'_> {
         let awaits_addresses = self.core.config.expects_snapshots
             && now.saturating_since(since) < Phase::ANNOUNCE_TIMEOUT
             && self.core.roster.has_silent_addresses();
-        let has_all_snapshots =
-            !awaits_addresses && !self.core.roster.peers.values().any(|peer| self.may_have_snapshots(peer));
-        if exchange.is_over() && (had_state || (self.is_cluster_new(now) && has_all_snapshots)) {
+        let has_all_counts =
+            !awaits_addresses && !self.core.roster.peers.values().any(|peer| self.may_have_counts(peer));
+        if exchange.is_over() && (had_state || (self.is_cluster_new(now) && has_all_counts)) {
             // The nodes that have the counts may be paused, while only other newcomers answer.
             if !had_state && self.core.roster.has_silent_addresses() {
                 self.core.emit(Event::OnlyNewcomersReachable);
@@ -81,12 +81,12 @@ impl Exchanges<'_> {
             *setbacks += u32::from(exchange.has_records());
         }
         let report = exchange.peer_log().filter(|_| exchange.is_over()).map(|peer| &peer.report);
-        let has_all_counts = report.and_then(Report::coverage).is_some_and(|coverage| coverage.has_all_counts);
-        self.state.has_fetched |= exchange.asks_for_levels() && has_all_counts && !self.core.replica.lineage.is_empty();
+        let is_complete = report.and_then(Report::coverage).is_some_and(|coverage| coverage.has_all_counts);
+        self.state.has_fetched |= exchange.asks_for_levels() && is_complete && !self.core.replica.lineage.is_empty();
         // The next peer need not wait, but the same one must not be asked again and again.
         let has_next_peer = exchange.is_over()
             && self.is_cluster_new(now)
-            && self.core.roster.peers.values().any(|peer| peer.restored.is_none() && self.may_have_snapshots(peer));
+            && self.core.roster.peers.values().any(|peer| peer.restored.is_none() && self.may_have_counts(peer));
         self.state.due = if has_next_peer { now } else { now.saturating_add(Self::RETRY_DELAY) };
         None
     }
@@ -99,8 +99,17 @@ impl Exchanges<'_> {
             && !self.core.roster.peers.values().any(|peer| peer.is_established)
     }
 
-    /// Returns whether a joining node has to fetch the levels of a peer, because they may include further snapshots.
-    pub(super) fn may_have_snapshots(&self, peer: &Peer) -> bool {
+    /// Returns whether a joining node has to ask a peer that is not established, before it takes the cluster for new.
+    pub(super) fn may_have_counts(&self, peer: &Peer) -> bool {
+        // After a quick deploy, no member is established, but the older ones have the counts of their predecessors.
+        let may_have_joined = peer.started < self.core.config.started && !peer.has_synced;
+        let synced = || self.core.roster.peers.values().filter(|peer| peer.has_synced).count();
+        (may_have_joined && self.core.replica.lineage.has_nothing() && synced() < Origin::MAX_SNAPSHOTS)
+            || self.may_have_snapshots(peer)
+    }
+
+    /// Returns whether the levels of a peer may include snapshots that this node lacks.
+    fn may_have_snapshots(&self, peer: &Peer) -> bool {
         let compared = || self.core.roster.peers.values().filter(|peer| peer.restored.is_some()).count();
         let Some(theirs) = &peer.restored else {
             return self.core.config.expects_snapshots && compared() < Origin::MAX_SNAPSHOTS;

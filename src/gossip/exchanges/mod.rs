@@ -190,10 +190,10 @@ impl Exchanges<'_> {
         // contacted this node directly, because the others may be down.
         let fetch = self.state.fetch.filter(|_| self.core.phase == Phase::Ready);
         let rank = |(run, peer): (&RunId, &Peer)| {
-            let may_have_snapshots = is_joining && self.may_have_snapshots(peer);
+            let may_have_counts = is_joining && self.may_have_counts(peer);
             let is_named = fetch.is_some_and(|fetch| fetch.from == Some(*run));
             let is_preferred = is_named || self.may_inherit(*run, peer);
-            (is_joining && peer.is_established, may_have_snapshots, is_joining && peer.is_confirmed, is_preferred)
+            (is_joining && peer.is_established, may_have_counts, is_joining && peer.is_confirmed, is_preferred)
         };
         let peers = &self.core.roster.peers;
         let Some(best) = peers.iter().map(rank).max() else { return };

@@ -99,3 +99,29 @@ fn crashed_member_does_not_delay_newcomers() {
         assert!(took < Duration::from_millis(500), "seed {seed}: ready after {took:?}");
     });
 }
+
+#[test]
+fn newcomers_get_the_counts_when_all_members_are_new() {
+    play_seeds("newcomers_get_the_counts_when_all_members_are_new", 20, |seed, _| {
+        let mut cluster = Cluster::new(seed, 6, QUOTA, Link::LAN, |_| {});
+        let key = cluster.digest("ann");
+        cluster.seeds = vec![0];
+        cluster.start(0);
+        assert!((0..30).all(|_| cluster.check(0, key)));
+        cluster.run_for(Duration::from_secs(6));
+        cluster.start(1);
+        cluster.run_for(Duration::from_secs(1));
+        cluster.leave(0);
+        cluster.run_for(Duration::from_secs(1));
+        // The only member with the counts is not established yet, and answers later than the other newcomers.
+        cluster.distant = Some((1, Duration::from_millis(100)));
+        cluster.seeds = (1..6).collect();
+        (2..6).for_each(|node| cluster.start(node));
+        let deadline = cluster.now + Duration::from_secs(5);
+        while cluster.serving().len() < 5 {
+            assert!(cluster.now < deadline, "seed {seed}: only {:?} are ready", cluster.serving());
+            cluster.run_for(Duration::from_millis(1));
+            cluster.serving().into_iter().for_each(|node| assert_eq!(cluster.remaining(node, key), 70, "seed {seed}"));
+        }
+    });
+}
