@@ -195,7 +195,9 @@ impl ReplicaLog {
         const SPARE: usize = 64;
         let (mut ended, mut idle) = (Vec::new(), Vec::new());
         for (id, run) in self.runs.iter().filter(|(id, _)| *id != self.own && !may_be_alive(*id)) {
-            let is_unsettled = !run.order.is_empty() || run.updated.is_some_and(|at| !self.is_expired(at, now));
+            // A newcomer gets no cell of a run whose cells its host has dropped.
+            let updated = run.updated.or(run.in_sync);
+            let is_unsettled = !run.order.is_empty() || updated.is_some_and(|at| !self.is_expired(at, now));
             // No node is in sync with a run after its end, so this time is nearly the same on all nodes.
             let end = run.in_sync.max(run.updated);
             if run.has_updates() { ended.push((is_unsettled, end, id)) } else { idle.push(id) }

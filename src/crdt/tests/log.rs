@@ -367,6 +367,16 @@ fn runs_that_ended_last_stay_whenever_they_started() {
 }
 
 #[test]
+fn run_that_has_just_ended_stays_without_cells() {
+    let mut log = log(1);
+    // A newcomer gets only the version, because its host has dropped the cells.
+    log.fill(run(2), version(0), version(9), Some(Epoch::default()));
+    log.note_in_sync(run(2), version(9), at(30));
+    assert_eq!(log.forget_runs(at(31), 0, |_| false), []);
+    assert_eq!(log.forget_runs(at(30).saturating_add(TTL), 0, |_| false), [run(2)]);
+}
+
+#[test]
 fn cell_is_no_baseline_once_a_level_has_overtaken_it() {
     let mut log = log(1);
     log.apply_delta(run(2), &delta(1, 0, 5, 1), at(1));

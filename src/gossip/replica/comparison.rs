@@ -103,7 +103,10 @@ impl Replica {
         // Within one history, a run's updates have spread long before any node forgets it.
         let may_be_apart = match self.lineage.history_from() {
             // A snapshot is from the peer's history if both have updates of the same run.
-            None => !self.log.versions().any(|(run, version)| version.min(peer.version_of(run)) != Version::NONE),
+            None => {
+                stale.iter().any(|held| held.version != Version::NONE || self.log.has_cells_of(held.run))
+                    && !self.log.versions().any(|(run, version)| version.min(peer.version_of(run)) != Version::NONE)
+            }
             own => own != peer.report.history_from() && stale.iter().any(|held| self.log.has_cells_of(held.run)),
         };
         if may_be_apart {
