@@ -138,7 +138,7 @@ impl World<'_> {
         let surplus = permits.saturating_sub(account.used);
         account.used -= permits - surplus;
         // An admission that has ended with its nodes may return in a snapshot, after its refund has found no permits.
-        let is_lost = |(exception, _): &(Exception, i64)| *exception == Exception::LostUpdate;
+        let is_lost = |(of, _): &(Exception, i64)| matches!(of, Exception::LostUpdate | Exception::NotInSnapshots);
         let lost: u64 = account.allowed(false).filter(is_lost).map(|(_, permits)| permits.unsigned_abs()).sum();
         if self.setup.snapshots.is_some() {
             let unmatched = lost.saturating_sub(account.used).min(permits);
@@ -150,7 +150,7 @@ impl World<'_> {
             self.ledger.allow(count, Exception::RefundBeforeItsAdmission, permits.cast_signed());
         }
         self.ledger.allow(count, Exception::RefundedTwice, -surplus.cast_signed());
-        if self.last_disorder + secs(5) > self.cluster.now {
+        if admitting != process || self.last_disorder + secs(5) > self.cluster.now {
             self.ledger.allow(count, Exception::RefundedTwice, twice.min(permits).cast_signed());
         } else if surplus != 0 {
             self.ledger.allow(count, Exception::RefundedTwice, twice.min(permits - surplus).cast_signed());

@@ -59,7 +59,8 @@ impl World<'_> {
     }
 
     /// Returns whether the precondition of a partial merge holds: two nodes may each lack updates for which the other
-    /// one has no cells. That needs a fault, or a log that is too small for the updates since a node has stopped.
+    /// one has no cells. That needs a fault, a file whose runs are all forgotten, or a log that is too small for the
+    /// updates since a node has stopped.
     pub fn may_merge_partially(&self) -> bool {
         let has_room = self.setup.limits.max_cells >= EngineConfig::limits_in(4 << 20).max_cells;
         let is_recent = |until: Option<Duration>| until.is_some_and(|until| self.cluster.now < until + secs(60));
@@ -150,9 +151,24 @@ impl World<'_> {
         let in_all = |id| files.iter().map(|file| file.received.get(id).copied().unwrap_or_default()).min();
         let in_all = |id| in_all(id).unwrap_or_default();
         self.processes[process].received = (0..self.processes.len()).map(in_all).collect();
+        if self.has_only_forgotten_runs(process) {
+            self.restarts.last_absence = self.restarts.last_absence.max(Some(self.cluster.now));
+        }
         if !files.is_empty() || self.is_stopping() {
             self.recall_updates(process);
         }
+    }
+
+    /// Returns whether a node has forgotten all runs of the files that a process has restored. No log then shows whether
+    /// the files have further updates.
+    fn has_only_forgotten_runs(&self, process: ProcessId) -> bool {
+        let restored = |id: &ProcessId| self.processes[process].received[*id] != Version::NONE;
+        let restored: Vec<ProcessId> = (0..self.processes.len()).filter(restored).collect();
+        let has_forgotten = |of: &Process| {
+            let log = self.cluster.engine(of.address).log();
+            of.has_counts && restored.iter().all(|id| !log.knows(self.processes[*id].run))
+        };
+        !restored.is_empty() && self.running().iter().any(|id| has_forgotten(&self.processes[*id]))
     }
 
     /// Begins a stop of all nodes, unless a node is being replaced.

@@ -29,7 +29,7 @@ pub struct Update {
     state: State,
     /// Whether another process has changed the count while this update was spreading.
     is_contested: bool,
-    /// Whether two nodes have the update already, as in a strict exact scope.
+    /// Whether two nodes have the update already, as with an admission in a strict exact scope.
     has_receipt: bool,
     /// Whether this is a refund that may not fit into the bucket of its node, which lacks admissions.
     may_wait: bool,
@@ -57,7 +57,7 @@ impl World<'_> {
     const FLUSH_TIME: Duration = millis(100);
 
     /// Records an update of the request `id` that one of the `origins` has to publish.
-    pub fn note_update(&mut self, id: u64, count: CountId, permits: i64, origins: &[ProcessId], has_receipt: bool) {
+    pub fn note_update(&mut self, id: u64, count: CountId, permits: i64, origins: &[ProcessId], is_strict: bool) {
         let mut is_contested = origins.len() > 1 || !self.processes[origins[0]].has_counts;
         for other in self.updates.iter_mut().filter(|other| other.count == count && origins != [other.origin]) {
             (other.is_contested, is_contested) = (true, true);
@@ -66,7 +66,7 @@ impl World<'_> {
         for &origin in origins {
             let (state, at) = (self.due(origin), self.cluster.now);
             let [lacked, _] = self.lacked(Some(origin), count);
-            let may_wait = permits < 0 && !has_receipt && lacked > *self.ledger.account(count).range().start();
+            let may_wait = permits < 0 && !is_strict && lacked > *self.ledger.account(count).range().start();
             let after = self.cluster.engine(self.processes[origin].address).log().own_version();
             self.updates.push(Update {
                 after,
@@ -77,7 +77,7 @@ impl World<'_> {
                 origin,
                 state,
                 is_contested,
-                has_receipt,
+                has_receipt: is_strict && permits > 0,
                 at,
             });
         }

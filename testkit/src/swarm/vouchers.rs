@@ -91,8 +91,8 @@ impl World<'_> {
         let account = self.ledger.account(count);
         let range = account.range();
         account.used = account.used.saturating_add_signed(permits);
-        // Only the answer to a strict request carries its update.
-        if may_lack_owner && !is_strict {
+        // Only the answer to a strict admission carries its update.
+        if may_lack_owner && !(is_strict && permits > 0) {
             account.allow(id, Exception::LostUpdate, -permits);
         }
         if permits > 0 && range.end() + late_refunds >= 2 * VOUCHER {

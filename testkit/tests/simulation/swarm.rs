@@ -32,7 +32,10 @@ fn seeds_with_rare_situations_pass() {
         (800_270, "an old snapshot lacks cells of a window that has ended"),
         (800_708, "a restored credit meets later admissions before its own"),
         (801_576, "a node closes while its refund waits for an admission"),
+        (900_329, "a node restores a file without updates, whose runs the cluster has forgotten"),
         (900_352, "a founder of the cluster gets a refund from a peer that has been cut off since its start"),
+        (930_074, "an owner crashes just after a strict refund"),
+        (1_000_389, "an admission that a stop of all has lost returns in a file, after its refund"),
     ];
     for (seed, situation) in situations {
         println!("{situation}");
