@@ -236,7 +236,12 @@ impl Push {
 
     /// Returns when pacing allows the next push.
     pub(super) fn urgent_from(&self) -> Timestamp {
-        self.paced_until.saturating_sub(self.round() * (Self::BURST_ROUNDS - 1))
+        self.paced_until.saturating_sub(self.credit())
+    }
+
+    /// Returns by how much a sender may be ahead of its pace after a quiet period.
+    pub(super) fn credit(&self) -> Duration {
+        self.round() * (Self::BURST_ROUNDS - 1)
     }
 
     /// Returns the steady-state interval between pushes, assuming one datagram per peer. This is `push_gap`, stretched

@@ -108,6 +108,21 @@ fn sum_is_sent_when_published_permits_make_the_key_loud() {
     });
 }
 
+/// With this budget, one level for all members takes the time of 100 ms.
+#[test]
+fn level_of_a_late_report_does_not_wait_for_the_pace() {
+    play_seeds("level_of_a_late_report", 10, |seed, _| {
+        let mut cluster =
+            start(seed, MINUTE, |config| (config.summing, config.pace.datagram_budget) = (Summing::Always, 70));
+        let (_, others) = roles(&cluster, "ann");
+        for (node, sum) in others.iter().zip([150, 300]) {
+            assert!(cluster.decide_on(*node, ("", None, "ann"), 150).allowed);
+            cluster.run_for(millis(20));
+            assert_eq!(counts(&cluster, "ann"), [sum; NODES], "seed {seed}");
+        }
+    });
+}
+
 #[test]
 fn lost_and_repeated_reports_count_once() {
     play_seeds("lost_and_repeated_reports", 10, |seed, _| {

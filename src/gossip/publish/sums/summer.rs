@@ -39,6 +39,8 @@ pub(super) struct Summer {
     /// The keys from whose last level the members have deducted a refund that it included.
     deducted: BTreeSet<ScopedDigest>,
     next_levels: Timestamp,
+    /// State of the GCRA that paces the levels: its theoretical arrival time.
+    paced_until: Timestamp,
     /// When the next report makes this node remind all members that their counts may lack sums.
     next_notice: Timestamp,
 }
@@ -225,7 +227,11 @@ impl Publisher<'_> {
             frames += 1;
         }
         let cost = self.state.push.cost(frames);
-        self.state.sums.summer.next_levels = now.saturating_add(cost);
+        // The first level of a burst lacks the reports in transit, so the next ones must not wait for a whole round.
+        let summer = &mut self.state.sums.summer;
+        summer.paced_until = summer.paced_until.max(now).saturating_add(cost);
+        summer.next_levels =
+            summer.paced_until.saturating_sub(self.state.push.credit()).max(now.saturating_add(cost.min(gap)));
         if !entries.is_empty() {
             self.state.sums.summer.due.extend(entries.iter().map(|entry| entry.key));
             self.state.load.note_waiting(cost, now);
