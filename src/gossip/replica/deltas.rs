@@ -19,6 +19,8 @@ struct Arrival {
     as_of: Timestamp,
     /// Whether an earlier delta of the sender may be missing.
     follows_gap: bool,
+    /// See [`Update::is_backdated`].
+    is_backdated: bool,
 }
 
 /// What one cell or one level reveals about a key.
@@ -35,12 +37,13 @@ pub(super) struct Update {
 }
 
 impl Replica {
-    /// Merges a frame that has arrived at the time `at`, which is before `now` after a pause. Returns how old its
-    /// oldest new permits were by then, or `None` if the frame was skipped.
+    /// Merges a frame that has arrived at the time `at`, or during a pause from then on if it `is_backdated`. Returns how
+    /// old its oldest new permits were by then, or `None` if the frame was skipped.
     pub(in crate::gossip) fn merge_frame(
         &mut self,
         sender: RunId,
         frame: &DeltaFrame,
+        is_backdated: bool,
         [at, now]: [Timestamp; 2],
         stats: &mut Stats,
     ) -> Option<Duration> {
@@ -56,7 +59,7 @@ impl Replica {
         }
         self.collect_own_refunds(now);
         let follows_gap = frame.from > self.log.version_of(sender);
-        let arrival = Arrival { sender, at, as_of: at.saturating_sub(frame.age), follows_gap };
+        let arrival = Arrival { sender, at, as_of: at.saturating_sub(frame.age), follows_gap, is_backdated };
         // A merge mostly waits for memory.
         frame.deltas.iter().for_each(|delta| _ = self.table.place(delta.digest));
         self.log.prefetch(sender, &frame.deltas);
@@ -87,7 +90,8 @@ impl Replica {
         }
         RarePath::ReceiptMerged.mark();
         self.collect_own_refunds(now);
-        self.merge_delta(delta, quota, &Arrival { sender, at: now, as_of, follows_gap: true }, now, stats);
+        let arrival = Arrival { sender, at: now, as_of, follows_gap: true, is_backdated: false };
+        self.merge_delta(delta, quota, &arrival, now, stats);
     }
 
     /// Merges a delta into the log and the bucket. Returns the permits that were new.
@@ -99,7 +103,7 @@ impl Replica {
         now: Timestamp,
         stats: &mut Stats,
     ) -> NewPermits {
-        let Arrival { sender, at, as_of, follows_gap } = *arrival;
+        let Arrival { sender, at, as_of, follows_gap, is_backdated } = *arrival;
         // If an earlier delta of this cell was lost, and the log has no baseline, only a level can show its permits.
         let is_in_doubt = follows_gap && delta.from != 0 && !self.log.has_baseline(delta.key(), sender, delta.epoch);
         self.note_restart(delta.key(), sender, delta.epoch);
@@ -115,7 +119,7 @@ impl Replica {
             }
         }
         let unsure = if is_in_doubt { delta.from } else { 0 };
-        let update = Update { key: delta.key(), new, unsure, missing: None, as_of, is_backdated: at < now };
+        let update = Update { key: delta.key(), new, unsure, missing: None, as_of, is_backdated };
         self.apply(update, quota, now, stats);
         new
     }

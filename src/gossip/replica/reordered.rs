@@ -26,9 +26,6 @@ pub(super) struct Reordered {
 pub(in crate::gossip) struct Early {
     pub(in crate::gossip) sender: RunId,
     pub(in crate::gossip) frame: DeltaFrame,
-    /// When the frame has arrived, as for [`Replica::merge_frame`].
-    pub(in crate::gossip) at: Timestamp,
-    /// When this node has read the frame.
     pub(in crate::gossip) arrived: Timestamp,
 }
 
@@ -61,7 +58,7 @@ impl Replica {
             return Some(frame);
         }
         RarePath::FrameHeld.mark();
-        self.reordered.frames.push(Early { sender, frame, at, arrived: now });
+        self.reordered.frames.push(Early { sender, frame, arrived: now });
         None
     }
 

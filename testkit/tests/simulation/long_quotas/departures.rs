@@ -86,7 +86,8 @@ fn newcomers_take_no_closing_node_for_a_crashed_one() {
 
 #[test]
 fn closing_node_publishes_a_refund_that_awaits_its_admission() {
-    play("closing_node_publishes_a_refund_that_awaits_its_admission", |seed| {
+    // In a fifth of the seeds, the frame with the waiting part overtakes that with the rest of the refund.
+    play_seeds("closing_node_publishes_a_refund_that_awaits_its_admission", 100, |seed, _| {
         let mut service = Service::new(seed, 3, DAILY, |_| {});
         service.spend(0, 0..1, 1);
         // This refund has no admission, so it must not cancel a later one.
