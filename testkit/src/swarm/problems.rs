@@ -15,9 +15,8 @@ impl World<'_> {
     pub fn expect_reports_of_last_cut(&mut self) {
         let cut = self.cluster.cuts.last().expect("a cut has begun").clone();
         let (length, running) = (cut.until - cut.from, self.running());
-        // A round of probes takes a second for each member, and one more round may pass. Suspicion takes three seconds.
-        let detection = secs(2 * running.len() as u64 + 4);
-        // The processes that have a peer on the other side, each with that peer and its own uptime.
+        // The processes that have a peer on the other side, each with that peer and the uptime by which
+        // it has detected the cut.
         // One that has joined during an earlier cut, and has never reached that side, needs a minute to report it.
         let mut pairs = Vec::new();
         for (own, other) in running.iter().flat_map(|own| running.iter().map(move |other| (*own, *other))) {
@@ -25,13 +24,16 @@ impl World<'_> {
             if cut.a.contains(&from.address) != cut.a.contains(&to.address)
                 && self.cluster.engine(from.address).has_confirmed_peer(to.run)
             {
-                pairs.push((own, other, from.uptime));
+                // A round of probes takes a second for each member, even if that has stopped unnoticed. One more round
+                // may pass, and suspicion takes three seconds.
+                let members = running.len().max(self.cluster.engine(from.address).members().len() + 1);
+                pairs.push((own, other, from.uptime + secs(2 * members as u64 + 4)));
             }
         }
         self.after(length, move |world| {
-            for (own, other, uptime) in pairs {
+            for (own, other, detected) in pairs {
                 let are_serving = [own, other].iter().all(|id| world.processes[*id].stage == Stage::Ready);
-                if are_serving && world.processes[own].uptime - uptime >= detection {
+                if are_serving && world.processes[own].uptime >= detected {
                     world.expect_report(own);
                 }
             }
