@@ -171,6 +171,8 @@ fn read_with_log(
         Record::Ban(ban) => restore_ban(bans_to.unwrap_or(into.table()), ban, age, now),
         Record::Level(kind, digest, missing) => match kind.refilled(missing, age) {
             full if full == Missing::default() => {
+                // The key's cells need their scope. Without room for it, they count as those of an unknown one.
+                let _scope = into.table().restore_scope(kind.scope, kind.quota, kind.is_shadow);
                 into.table().clear_level(ScopedDigest { scope: kind.scope, digest }, now);
             }
             missing => tally.count(into.table().restore_level(kind, digest, missing, Merge::Replace, now)),

@@ -79,7 +79,8 @@ pub fn write(
                 }
             });
             for (key, level, range) in read.drain(..) {
-                match level {
+                // A node that restored cells without their scope could not send their levels to its peers.
+                match level.or_else(|| table.full_level_of(key)) {
                     Some(level) => writer.kinds.encode_level(&level, level.published, writer.blocks.room()?),
                     None => records::encode_key(key, writer.blocks.room()?),
                 }

@@ -78,6 +78,19 @@ impl Table {
         self.level_in(&self.find(&chain, spec.index(), key.digest)?, &spec, as_of, now)
     }
 
+    /// Returns the level of a key whose bucket is full, or `None` if its scope is unknown.
+    pub(crate) fn full_level_of(&self, key: ScopedDigest) -> Option<Level> {
+        let spec = self.scopes.find(key.scope)?;
+        let (quota, is_shadow) = (spec.quota().without_zone(), spec.controls().is_shadow());
+        Some(Level {
+            kind: BucketKind { scope: spec.id(), quota, is_shadow, own: None },
+            kind_number: spec.meter().quota_id.raw(),
+            digest: key.digest,
+            missing: Missing::default(),
+            published: Missing::default(),
+        })
+    }
+
     fn level_in(&self, seat: &Seat<'_>, spec: &ScopeSpec, as_of: Timestamp, now: Timestamp) -> Option<Level> {
         let unpublished = seat.unpublished();
         if (seat.tat().is_full_since(now) && unpublished >= 0) || self.has_expired(seat, now) {

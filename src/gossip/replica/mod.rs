@@ -237,6 +237,10 @@ impl Replica {
         self.set_horizon(horizon, now);
         self.collect_own_refunds(now);
         self.unmatched.expire(horizon, now.saturating_sub(self.key_ttl), self.awaits_snapshots(now));
+        // Restored cells begin to expire when the cluster is no longer young.
+        if !self.lineage.is_young(now.saturating_sub(self.key_ttl)) {
+            self.late_scopes.restored.clear();
+        }
         self.raised.expire(now);
         self.recent_refunds.expire(now);
         self.table.set_summing(now < self.has_sums_until);

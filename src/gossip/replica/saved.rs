@@ -75,5 +75,8 @@ impl Replica {
     pub(in crate::gossip) fn continue_from(&mut self, restored: Self) {
         (self.log, self.unmatched, self.late_scopes) = (restored.log, restored.unmatched, restored.late_scopes);
         self.lineage.continue_from(restored.lineage);
+        if self.log.cells() != 0 {
+            self.late_scopes.restored.extend(self.table.scopes().all().iter().map(|spec| spec.id()));
+        }
     }
 }

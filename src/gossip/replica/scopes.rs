@@ -30,6 +30,9 @@ pub(super) struct LateScopes {
     parked: VecDeque<(Update, Option<Box<KeyQuota>>)>,
     max_parked: usize,
     max_learned: usize,
+    /// The scopes of which restored logs may have cells, although all their buckets have refilled. A peer would park
+    /// these cells unless it learns their scope.
+    pub(super) restored: BTreeSet<ScopeId>,
     /// Whether a peer has described a scope that did not fit.
     lacks_room: bool,
     /// The scopes whose levels this node has to fetch. It may not know them yet, so an id may be that of refunds.
@@ -66,6 +69,7 @@ impl LateScopes {
             max_parked: limits.max_cells / 4,
             // A scope takes up to 2 kB, as much as 36 buckets.
             max_learned: (limits.max_keys / 512).clamp(16, Scopes::MAX),
+            restored: BTreeSet::new(),
             lacks_room: false,
             incomplete: BTreeMap::new(),
             arriving: Vec::new(),
@@ -180,6 +184,7 @@ impl Replica {
                 }
                 continue;
             };
+            late.restored.extend((is_new && self.lineage.is_young(now)).then_some(info.id()));
             if spec.is_learned() && (is_new || !info.is_learned) {
                 // Eviction treats the buckets of a shadow scope differently.
                 spec.controls().set_shadow(info.is_shadow);
@@ -203,10 +208,11 @@ impl Replica {
         }
     }
 
-    /// Describes the scopes that have buckets. A scope that no node uses any more is thus not passed on for ever.
+    /// Describes the scopes that have buckets, or restored cells. A scope that no node uses any more is thus not passed on for ever.
     pub(in super::super) fn describe_scopes(&self) -> Vec<ScopeInfo> {
         let specs = self.table.scopes().all();
-        let in_use = specs.iter().filter(|spec| self.table.keys_in(spec.index()) != 0);
+        let is_restored = |spec: &ScopeSpec| self.late_scopes.restored.contains(&spec.id());
+        let in_use = specs.iter().filter(|spec| self.table.keys_in(spec.index()) != 0 || is_restored(spec));
         let describe = |spec: &Arc<ScopeSpec>| {
             let mut info = ScopeInfo::new(spec.id(), spec.quota());
             info.is_learned = spec.is_learned();
@@ -218,7 +224,7 @@ impl Replica {
         in_use.map(describe).collect()
     }
 
-    /// Returns a hash of the ids, quotas and modes of the scopes that have buckets. It does not depend on their order.
+    /// Returns a hash of the ids, quotas and modes of the described scopes. It does not depend on their order.
     pub(in super::super) fn scopes_check(&self) -> u64 {
         let hash = |info: &ScopeInfo| {
             let [count, period, burst, _] = info.quota().map_or([0; 4], |quota| quota.words());

@@ -2,7 +2,10 @@
 
 use std::{ops::Range, time::Duration};
 
-use peerlimit::gossip::{EngineConfig, wire::Tag};
+use peerlimit::{
+    Quota,
+    gossip::{EngineConfig, wire::Tag},
+};
 use peerlimit_testkit::sim::{network::Cut, play_seeds};
 use rand::RngExt;
 
@@ -202,6 +205,24 @@ fn nodes_fetch_all_counts_at_most_twice_after_a_stop_of_all() {
     let fetches = (streamed(&service) - before) / one_fetch / NODES as f64;
     println!("each node has fetched all counts {fetches:.1} times");
     assert!(fetches <= 2.0);
+}
+
+#[test]
+fn refilled_scope_in_the_files_undoes_no_reset() {
+    play_seeds("refilled_scope_in_the_files_undoes_no_reset", 50, |seed, _| {
+        let mut service = busy(seed, 2, 2);
+        let old = service.close(&[1]).remove(0);
+        (0..20).for_each(|key| service.refund(0, key, u64::MAX));
+        service.run(secs(60));
+        service.cluster.create_scope(0, "fast", Quota::per_second(10));
+        (0..50).for_each(|key| assert!(service.cluster.spend(0, "fast", &key.to_string(), 1)));
+        // In half of the seeds, these buckets are full before the save, and otherwise before the restore.
+        service.run(secs(seed % 2));
+        let last = service.close(&[0]).remove(0);
+        service.run(secs(2));
+        service.start_together(&[None, None, None, Some(&old), Some(&last)]);
+        service.check_sums();
+    });
 }
 
 #[test]
