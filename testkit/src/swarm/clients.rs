@@ -149,6 +149,11 @@ impl World<'_> {
         if !has_counts && self.cluster.started_blind(address) && admitting != process {
             self.ledger.allow(count, Exception::RefundBeforeItsAdmission, permits.cast_signed());
         }
+        // The refund cancels another admission before that is published. A refund that waits for that one is lost.
+        if admitting != process && self.lacked(Some(process), count)[0] != 0 {
+            let cancelled = self.unpublished(process, count).min(permits);
+            self.ledger.allow(count, Exception::RefundBeforeItsAdmission, cancelled.cast_signed());
+        }
         self.ledger.allow(count, Exception::RefundedTwice, -surplus.cast_signed());
         if admitting != process || self.last_disorder + secs(5) > self.cluster.now {
             self.ledger.allow(count, Exception::RefundedTwice, twice.min(permits).cast_signed());

@@ -26,7 +26,7 @@ pub enum Exception {
     DroppedInTransit,
     /// The resetting node had not received some updates of the key.
     ResetOfAnOldCount,
-    /// A refund found its node's bucket too full, and the admission was delayed by a fault.
+    /// A refund found its node's bucket too full, and a fault has delayed the admission, or another refund has cancelled it.
     RefundBeforeItsAdmission,
     /// The same permits were returned twice, by resets or refunds.
     RefundedTwice,

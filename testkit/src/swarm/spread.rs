@@ -120,6 +120,12 @@ impl World<'_> {
         [sum(1), sum(-1)]
     }
 
+    /// Returns the permits of a count that a process has admitted, and may not have published yet.
+    pub fn unpublished(&self, process: ProcessId, count: CountId) -> u64 {
+        let is_due = |of: &&Update| of.count == count && of.origin == process && matches!(of.state, State::Due(_));
+        self.updates.iter().filter(is_due).map(|of| of.permits.max(0).unsigned_abs()).sum()
+    }
+
     /// Reads the versions and the warnings of all nodes, and forgets the updates that all of them have.
     pub fn follow_updates(&mut self) {
         let running = self.running();

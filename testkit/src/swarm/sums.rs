@@ -20,8 +20,16 @@ const REQUESTS: usize = 300;
 #[derive(Debug, Default)]
 pub struct Sums {
     requests: usize,
-    /// For each key in each window: the time of its first request, and its admitted permits minus the refunded ones.
-    counts: BTreeMap<Digest, (Duration, u64)>,
+    /// The central bucket of each key in each window.
+    counts: BTreeMap<Digest, Count>,
+}
+
+#[derive(Debug)]
+struct Count {
+    first_request: Duration,
+    last_request: Duration,
+    /// The admitted permits, minus those that were refunded or have refilled.
+    used: f64,
 }
 
 impl World<'_> {
@@ -44,10 +52,12 @@ impl World<'_> {
         let (digest, is_allowed) = self
             .cluster
             .on_terms(address, (scope, None, key), |terms, now| (terms.digest, terms.decide(1, || now).allowed));
-        let (since, used) = self.sums.counts.entry(digest).or_insert((now, 0));
-        *used += u64::from(is_allowed);
-        let refilled = if quota.window().is_some() { 0 } else { (now - *since).as_millis() as u64 * QUOTA / 60_000 };
-        let (since, used) = (*since, used.saturating_sub(refilled));
+        let count =
+            self.sums.counts.entry(digest).or_insert(Count { first_request: now, last_request: now, used: 0.0 });
+        let idle = now - std::mem::replace(&mut count.last_request, now);
+        let refilled = if quota.window().is_some() { 0.0 } else { idle.as_secs_f64() * QUOTA as f64 / 60.0 };
+        count.used = (count.used - refilled).max(0.0) + f64::from(u8::from(is_allowed));
+        let (since, used) = (count.first_request, count.used.ceil() as u64);
 
         let may_be_reduced = self.setup.policy == PartitionPolicy::Conservative && !self.last_disorder.is_zero();
         // Faults delay updates, and a flood evicts counts.
@@ -72,6 +82,6 @@ impl World<'_> {
         let refund = self.cluster.on_terms(address, (scope, None, key), |terms, now| {
             (terms.digest == digest).then(|| terms.refund(1, || now))
         });
-        self.sums.counts.entry(digest).and_modify(|(_, used)| *used -= u64::from(refund.is_some()));
+        self.sums.counts.entry(digest).and_modify(|count| count.used -= f64::from(u8::from(refund.is_some())));
     }
 }

@@ -36,6 +36,8 @@ fn seeds_with_rare_situations_pass() {
         (900_352, "a founder of the cluster gets a refund from a peer that has been cut off since its start"),
         (930_074, "an owner crashes just after a strict refund"),
         (1_000_389, "an admission that a stop of all has lost returns in a file, after its refund"),
+        (1_300_714, "a summed bucket refills while all nodes are stopped"),
+        (1_301_705, "two nodes refund each other's admissions before either is published"),
     ];
     for (seed, situation) in situations {
         println!("{situation}");
