@@ -196,13 +196,12 @@ impl World<'_> {
     }
 
     /// A process that has started cut off lacks refunds that all earlier ones had. A partial merge can lose these too, once
-    /// a log has dropped them.
+    /// a log has dropped or replaced their cells.
     fn excuse_refunds_before_a_start(&mut self, running: &[ProcessId]) {
         for refund in &self.spread_refunds {
             let run = self.processes[refund.origin].run;
-            let has_dropped = |id: &ProcessId| {
-                self.cluster.engine(self.processes[*id].address).log().dropped_version(run) > refund.after
-            };
+            let has_dropped =
+                |id: &ProcessId| self.cluster.engine(self.processes[*id].address).log().floor_of(run) > refund.after;
             if running.iter().any(|id| !self.has_received(*id, refund)) && running.iter().any(has_dropped) {
                 self.ledger.account(refund.count).allow(refund.id, Exception::PartialMerge, -refund.permits);
             }

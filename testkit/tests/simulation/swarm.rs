@@ -38,6 +38,7 @@ fn seeds_with_rare_situations_pass() {
         (1_000_389, "an admission that a stop of all has lost returns in a file, after its refund"),
         (1_300_714, "a summed bucket refills while all nodes are stopped"),
         (1_301_705, "two nodes refund each other's admissions before either is published"),
+        (1_400_782, "a node that started cut off meets a peer that is short of memory, and has replaced a reset"),
     ];
     for (seed, situation) in situations {
         println!("{situation}");
