@@ -137,7 +137,12 @@ impl World<'_> {
         }
         if has_partial_merge && self.may_merge_partially() {
             self.excuse_refunds_before_a_start(&running);
+            for (_, update) in &self.just_spread {
+                self.ledger.account(update.count).allow(update.id, Exception::PartialMerge, -update.permits);
+            }
         }
+        let (now, round_trip) = (self.cluster.now, self.cluster.link.delay * 4);
+        self.just_spread.retain(|(at, _)| now < *at + round_trip);
         for &id in &running {
             let engine = self.cluster.engine(self.processes[id].address);
             let versions: Vec<Version> = self.processes.iter().map(|of| engine.log().version_of(of.run)).collect();
@@ -184,6 +189,10 @@ impl World<'_> {
             // A snapshot can have an update only once its version is known.
             let is_known = self.setup.snapshots.is_none() || matches!(update.state, State::Published(_));
             let has_spread = is_known && running.iter().all(|process| self.has_received(*process, update));
+            // A node reports a partial merge at the end of the exchange, a round trip after its versions have changed.
+            if has_spread && may_merge_partially && (update.is_contested || update.permits < 0) {
+                self.just_spread.push((self.cluster.now, update.clone()));
+            }
             if has_spread && self.setup.snapshots.is_some() {
                 self.restarts.spread.push(update.clone());
             }

@@ -107,6 +107,10 @@ impl World<'_> {
             .running()
             .iter()
             .all(|id| self.processes[*id].has_counts || matches!(self.processes[*id].stage, Stage::Joining(_)));
+        // An owner that has started cut off also lacks the admissions that had spread before its start.
+        if permits < 0 && !has_counts {
+            self.ledger.allow(count, Exception::RefundBeforeItsAdmission, 1);
+        }
         let pending_refunds = self.vouchers.pending.values().filter(|of| of.count == count && of.permits < 0).count();
         let is_spent = *range.start() >= VOUCHER + pending_refunds as u64;
         // A node whose clock is in another window may have evicted the counts of this one.

@@ -55,6 +55,8 @@ pub struct World<'a> {
     pub updates: Vec<Update>,
     /// The refunds that all running processes have had at some time.
     pub spread_refunds: Vec<Update>,
+    /// The updates that the last process has just received in what may turn out to be a partial merge, and when.
+    pub just_spread: Vec<(Duration, Update)>,
     pub clients: Clients,
     pub vouchers: Vouchers,
     pub operations: Operations,
@@ -158,6 +160,7 @@ impl<'a> World<'a> {
             ledger: Ledger::default(),
             updates: Vec::new(),
             spread_refunds: Vec::new(),
+            just_spread: Vec::new(),
             clients: Clients::default(),
             vouchers: Vouchers::default(),
             operations: Operations::default(),
