@@ -77,7 +77,8 @@ pub fn all() -> Vec<Row> {
         row("bucket", bucket, "", [1.04, 400.0]),
         row("bucket", Fleet { has_refunds: true, ..bucket }, ", resets and 1 % refunds", [1.04, 600.0]),
         row("bucket", deploy, ", deploy", [1.03, ANY]),
-        row("bucket", Fleet { nodes: 100, rate: 1e6, ..bucket }, "", loud),
+        // A round of updates takes 50 ms here, in which an abuser spends half of each new burst.
+        row("bucket", Fleet { nodes: 100, rate: 1e6, ..bucket }, "", [1.1, 400.0]),
         row("stack", stack, ", and three longer quotas", [1.07, ANY]),
         row("stack", Fleet { rate: 50_000.0, ..stack }, ", and three longer quotas", loud),
         row("mild", Fleet { abuse: Abuse::Random(110.0), ..long }, ", abusers at 1.1 times", loose),
