@@ -4,7 +4,8 @@
 //! down, another test could get its port, and the two tests would interfere.
 
 use std::{
-    net::{Ipv4Addr, TcpListener, TcpStream},
+    io::ErrorKind,
+    net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket},
     ops::Range,
     sync::{LazyLock, Mutex},
 };
@@ -30,10 +31,16 @@ impl Block {
     }
 }
 
-/// Returns a port without a TCP listener. Never returns the same port twice.
+/// Returns whether a UDP socket has this port on all addresses, as the DNS queries of other tests do on random ports.
+fn has_udp_socket(port: u16) -> bool {
+    // No test uses this address, so the probe does no harm if a child process inherits it.
+    UdpSocket::bind((Ipv4Addr::new(127, 0, 0, 254), port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+}
+
+/// Returns a port that is free for TCP and UDP. Never returns the same port twice.
 pub fn free_port() -> u16 {
     static BLOCK: LazyLock<Mutex<Block>> = LazyLock::new(|| Mutex::new(Block::reserve()));
     // Probe with `connect`, not `bind`: a child process could inherit the bound socket and briefly occupy the port.
-    let is_free = |port: &u16| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_err();
+    let is_free = |port: &u16| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_err() && !has_udp_socket(*port);
     BLOCK.lock().unwrap().unused.find(is_free).expect("no port is left; increase PORTS_PER_PROCESS")
 }
