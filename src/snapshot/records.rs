@@ -1,7 +1,7 @@
 //! The contents of a snapshot's blocks: the header, and records for bans, kinds of buckets, and buckets.
 //! `entries` has the records of the log.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::{Buf, BufMut, TryGetError};
 
@@ -86,19 +86,27 @@ pub(super) enum Record<'k> {
     Entry(ScopedDigest, LogEntry),
 }
 
-/// The kinds of buckets that the snapshot has defined so far, by their numbers.
+/// The kinds of buckets that the snapshot has defined so far.
 #[derive(Default)]
-pub(super) struct Kinds(Vec<Option<Box<BucketKind>>>);
+pub(super) struct Kinds {
+    by_number: Vec<Option<Box<BucketKind>>>,
+    /// The scopes of the kinds that were encoded.
+    scopes: BTreeSet<ScopeId>,
+}
 
 impl Kinds {
     fn get(&self, number: u16) -> Option<&BucketKind> {
-        self.0.get(usize::from(number))?.as_deref()
+        self.by_number.get(usize::from(number))?.as_deref()
     }
 
     fn define(&mut self, number: u16, kind: BucketKind) {
         let at = usize::from(number);
-        self.0.resize(self.0.len().max(at + 1), None);
-        self.0[at] = Some(Box::new(kind));
+        self.by_number.resize(self.by_number.len().max(at + 1), None);
+        self.by_number[at] = Some(Box::new(kind));
+    }
+
+    pub(super) fn has_scope(&self, scope: ScopeId) -> bool {
+        self.scopes.contains(&scope)
     }
 
     /// Appends a bucket, after its kind if that is new.
@@ -106,6 +114,7 @@ impl Kinds {
         let Level { kind, kind_number, digest, .. } = level;
         if self.get(*kind_number) != Some(kind) {
             self.define(*kind_number, *kind);
+            self.scopes.insert(kind.scope);
             out.put_u8(KIND);
             out.put_u16_le(*kind_number);
             out.put_u64_le(kind.scope.raw());

@@ -80,7 +80,8 @@ pub fn write(
             });
             for (key, level, range) in read.drain(..) {
                 // A node that restored cells without their scope could not send their levels to its peers.
-                match level.or_else(|| table.full_level_of(key)) {
+                let describe_scope = || table.full_level_of(key).filter(|_| !writer.kinds.has_scope(key.scope));
+                match level.or_else(describe_scope) {
                     Some(level) => writer.kinds.encode_level(&level, level.published, writer.blocks.room()?),
                     None => records::encode_key(key, writer.blocks.room()?),
                 }
