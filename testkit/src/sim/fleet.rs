@@ -18,7 +18,7 @@ use load::{ABUSERS, Ledger, Load, Request};
 
 /// The beginning of a minute, at which the load begins.
 const DATE: Duration = Duration::from_secs(1_803_859_200);
-/// The time in which the nodes start, and that in which they have found each other.
+/// The time in which the nodes start, and that in which they have usually found each other.
 const STARTUP: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(10)];
 /// The name of the scope for [`Fleet::daily_every`].
 const DAILY: &str = "daily";
@@ -155,6 +155,8 @@ impl Fleet {
 struct Run {
     fleet: Fleet,
     cluster: Cluster,
+    /// The start of the load.
+    begin: Duration,
     load: Load,
     ledger: Ledger,
     daily: Ledger,
@@ -185,6 +187,7 @@ impl Run {
         let mut run = Self {
             fleet,
             cluster,
+            begin: Duration::ZERO,
             load,
             ledger,
             daily,
@@ -201,6 +204,11 @@ impl Run {
             run.cluster.run_for(STARTUP[0] / fleet.nodes as u32);
         }
         run.cluster.run_until(STARTUP[1]);
+        // Among hundreds of nodes, a pair may meet only when one probes the other. The load still begins with a minute.
+        if !run.cluster.all_see_all() {
+            run.cluster.run_for(Duration::from_secs(60));
+        }
+        run.begin = run.cluster.now;
         assert!(run.cluster.all_see_all(), "the nodes have not found each other");
         run.cluster.link = fleet.link;
         run
@@ -228,9 +236,9 @@ impl Run {
 
     /// Performs the requests up to a time since the start of the load.
     fn play_until(&mut self, until: Duration) {
-        while self.cluster.now < STARTUP[1] + until {
+        while self.cluster.now < self.begin + until {
             let Request { at, node, key } = self.load.next_request();
-            self.cluster.run_until(STARTUP[1] + at);
+            self.cluster.run_until(self.begin + at);
             if self.next_look <= at {
                 self.look(at);
             }
