@@ -53,6 +53,8 @@ fn overflowing_partition_keeps_the_higher_count_and_is_reported() {
             service.spend(0, 0..6_000, 20);
             service.spend(1, 3_000..9_000, 30);
         });
+        let lacks_a_count = |key: u64| service.cluster.remaining_in(service.nodes[0], PAID, &key.to_string()) == 70;
+        assert!((3_000..6_000).any(lacks_a_count), "seed {seed}: all counts were added up");
         for key in 3_000..6_000 {
             let left = service.nodes.iter().map(|node| service.cluster.remaining_in(*node, PAID, &key.to_string()));
             let left: Vec<u64> = left.collect();
