@@ -134,8 +134,8 @@ pub(crate) struct Ports {
     /// Envoy accepts 60 KiB of header fields from a client, so copy them into at most 60 descriptors.
     /// The call's own fields must stay below 64 KiB: with tracing, keep Envoy's max_request_headers_kb at 60 or less.
     ///
-    /// The limits inside descriptors may be 500 different token buckets and limits of 0, and any number of windows.
-    /// Each frees its place after one to two hours without a request. A unit_multiplier makes it a token bucket.
+    /// Descriptors may bring any number of different limits, but only 500 that have a unit_multiplier or are 0.
+    /// Such a limit frees its place after one to two hours without a request. A unit_multiplier makes a token bucket.
     #[arg(long, env = "GRPC_PORT", value_name = "PORT", default_value_t = 8081, verbatim_doc_comment)]
     pub(crate) grpc_port: u16,
     /// The age at which a gRPC connection is replaced; 0s: never

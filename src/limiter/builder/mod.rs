@@ -296,7 +296,7 @@ impl Builder {
     /// when it is needed. Bans, exact scopes and in-flight limits take more; the
     /// [guide](crate::guide::operations#memory) has the rule for the whole process.
     ///
-    /// The node also keeps about 1,750 recent updates for each MiB. After a partition, the counts of both sides add up
+    /// The node also keeps about 1,800 recent updates for each MiB. After a partition, the counts of both sides add up
     /// as long as each side's updates fit.
     ///
     /// At the limit, a new key evicts a bucket that has fully refilled. If the node finds none, it evicts the least
