@@ -1,4 +1,5 @@
-//! Measures the memory per bucket in this library and in other limiters, and the memory per replica log cell.
+//! Measures the memory per bucket in this library and in other limiters. Also measures a cell of the update log, an
+//! empty limiter, a rule and a tracked key.
 //!
 //! The allocator of this program counts all allocations of a thread, so the results are exact, and the same in every
 //! run. The column "peak" shows the most memory that was in use while the table grew. If a full table was copied into a
@@ -7,7 +8,7 @@
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 
 use allocation_counter::measure;
-use peerlimit::Quota;
+use peerlimit::{Limiter, Quota, Rules};
 use peerlimit_benches::{
     keys::{names, short},
     log,
@@ -58,6 +59,29 @@ fn main() {
         let digests = log::digests(cells);
         print(&name, bytes_each(cells, || log::of_own(&digests)), None);
     }
+    if options.selects("limiter") {
+        parts_of_a_limiter();
+    }
+}
+
+fn parts_of_a_limiter() {
+    println!("\nheap bytes per item, with its key\ncell                 |   live    peak");
+    print("empty limiter", bytes_each(1, || Limiter::local(QUOTA)), None);
+
+    let (limiter, names) = (Limiter::local(QUOTA), names(1_000));
+    let scope = limiter.scope("rules", QUOTA);
+    let rules = || names.iter().fold(Rules::new(), |rules, name| rules.block(name.as_str()));
+    print("rule for a key", bytes_each(names.len(), || scope.set_rules(rules()).expect("valid rules")), None);
+
+    // The first round creates the buckets, so the second one allocates only for tracking.
+    let scope = limiter.scope("top", QUOTA);
+    let admitted = || names.iter().filter(|name| scope.allow(name)).count();
+    assert_eq!(admitted(), names.len());
+    let track = || {
+        scope.track_top_keys(names.len());
+        admitted()
+    };
+    print("tracked key", bytes_each(names.len(), track), None);
 }
 
 fn buckets(keys: usize) {
