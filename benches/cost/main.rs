@@ -9,7 +9,7 @@
 //! so that its periodic work counts too. The time includes the kernel and the Redis server, and that of a cluster
 //! without a limit is subtracted. The bytes exclude UDP, TCP and IP headers.
 //!
-//! On a shared machine, times differ by about 20 % between runs, so take the median of several.
+//! On a shared machine, times can differ severalfold between runs, so take the median of several.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
