@@ -28,16 +28,25 @@ fn updates_pass_vanished_hosts(vanished: u8) {
     }
     nodes.truncate(3);
     hosts[3..].iter().for_each(|host| drop(host.run(["ip", "addr", "flush", "dev", CABLE]).unwrap()));
-    hosts[0].run(["ip", "ntable", "change", "name", "arp_cache", "dev", CABLE, "mcast_probes", "1000"]).unwrap();
+    // The default queue for a host is as large as the send buffer, which mixed sizes would then not quite fill.
+    let arp = ["ip", "ntable", "change", "name", "arp_cache", "dev", CABLE, "mcast_probes", "1000", "queue", "1000"];
+    hosts[0].run(arp).unwrap();
     hosts[0].run(["ip", "neigh", "flush", "dev", CABLE]).unwrap();
     hosts[0].run(["iptables", "-w", "-A", "INPUT", "-p", "tcp", "-j", "DROP"]).unwrap();
+
+    // On a busy machine, updates share datagrams, so no fixed number of keys is sure to fill the buffer.
+    let mut round = 0;
+    eventually("the send buffer is full", || {
+        round += 1;
+        nodes[0].send_command(&format!("each filler{round}- 35 140"));
+        while nodes[0].line().starts_with("admitted") {}
+        hosts[0].run(["nstat", "--ignore", "--noupdate", "UdpSndbufErrors"]).unwrap().contains("UdpSndbufErrors")
+    });
 
     nodes[0].send_command(&format!("each key {KEYS} 140"));
     for node in &mut nodes[1..] {
         eventually("the last key is spent", || node.ask(&format!("peek key{}", KEYS - 1)).contains("allowed=false"));
     }
-    let counters = hosts[0].run(["nstat", "--ignore", "--noupdate", "UdpSndbufErrors"]).unwrap();
-    assert!(counters.contains("UdpSndbufErrors"), "the send buffer was never full, so the test proves nothing");
 }
 
 #[test]
