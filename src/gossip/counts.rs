@@ -17,7 +17,8 @@ pub enum CountsStatus {
     /// status. [`Health::problems`](crate::Health::problems) has the reason.
     #[default]
     Awaited,
-    /// The node has received the counts from a peer, or no other node holds any.
+    /// The node has received the counts from a peer, or no running node holds any. The snapshot of a stopped node may
+    /// have further counts.
     Complete,
     /// The node has restored counts from a snapshot, and may lack later ones.
     Restored,
