@@ -143,14 +143,16 @@ impl Status {
         }
         self.send_errors.fetch_add(sender.send_all(|| engine.poll_transmit(), Duration::ZERO, now), Relaxed);
         *self.stats.lock() = engine.stats();
-        let is_saved = end == End::Closed && self.has_snapshots;
-        if engine.has_stranded_counts() && !is_saved {
-            let remedy = if *self.ready.borrow() {
-                "stop a node while it reaches its peers, or close it with a snapshot_file"
+        if engine.has_stranded_counts() {
+            // A snapshot is no reason to stay silent: after a scale-down, no node restores it.
+            let remedy = if end == End::Closed && self.has_snapshots {
+                "start a node with this node's last snapshot"
+            } else if *self.ready.borrow() {
+                "stop few nodes at a time, while they reach their peers; or close them with a snapshot_file"
             } else {
                 "wait until the node is ready; without a running runtime, use Builder::start_on_thread"
             };
-            log!(warn, remedy, "node has stopped without reaching a peer; its latest admissions may be lost");
+            log!(warn, remedy, "node has stopped without syncing with a peer; its latest admissions may be lost");
         }
     }
 }

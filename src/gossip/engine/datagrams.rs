@@ -25,7 +25,7 @@ impl Engine {
         }
         let mut scratch = std::mem::take(&mut self.core.scratch);
         match self.core.seal.open(now, bytes, &mut scratch).and_then(|frame| self.handle_frame(now, &frame)) {
-            Ok(()) => self.core.roster.last_contact = now,
+            Ok(()) => {}
             Err(FrameError::Duplicate) => self.core.stats.duplicates += 1,
             Err(error) => self.core.stats.drops.count(error),
         }

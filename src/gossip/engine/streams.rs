@@ -33,7 +33,6 @@ impl Engine {
     /// Handles a frame that arrived on a stream. `bytes` does not include the length prefix.
     pub fn handle_stream_frame(&mut self, now: Timestamp, id: StreamId, bytes: &[u8]) {
         self.notice_pause(now);
-        self.core.roster.last_contact = now;
         let ended = self.exact.runs_to_hand_over(now);
         let outcome = self.exchanges().handle_frame(now, id, bytes, ended);
         self.route(now, outcome);

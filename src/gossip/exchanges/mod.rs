@@ -37,6 +37,7 @@ use super::{
 };
 
 use fetch::Fetch;
+use leave::Heir;
 use sync_failures::SyncFailures;
 
 /// Identifies a stream to the engine and its driver. It is never sent to peers.
@@ -85,7 +86,7 @@ pub(super) struct ExchangeState {
     /// Whether this node has fetched all counts of a peer during its join.
     has_fetched: bool,
     /// The peers to which this node has offered its last updates while leaving.
-    heirs: BTreeSet<RunId>,
+    heirs: BTreeMap<RunId, Heir>,
 }
 
 /// The state of anti-entropy, and what it borrows.
@@ -108,7 +109,7 @@ impl ExchangeState {
             next_warning: now,
             fetch: None,
             has_fetched: false,
-            heirs: BTreeSet::new(),
+            heirs: BTreeMap::new(),
         }
     }
 
@@ -205,7 +206,9 @@ impl Exchanges<'_> {
             None => Some(Purpose::Compare),
         };
         let Some(purpose) = purpose else { return self.state.due = now.saturating_add(Self::RETRY_DELAY) };
-        self.state.heirs.extend(matches!(self.core.phase, Phase::Leaving { .. }).then_some(run));
+        if matches!(self.core.phase, Phase::Leaving { .. }) {
+            self.state.heirs.entry(run).or_insert(Heir::Asked);
+        }
         (self.state.failures.target, self.state.fetch) = (Some(run), None);
         let id = self.state.add(purpose, now);
         self.state.commands.push_back(StreamCommand::Open(id, addr));
@@ -361,7 +364,7 @@ impl Exchanges<'_> {
             tracing::warn!(
                 keys,
                 "this node and a peer cannot add up their counts, because no log has the updates that they missed; \
-                 some counts may be wrong; raise max_memory, or after a restart see the guide on snapshots"
+                 some counts may be wrong; raise max_memory, or after a restart see guide::deploying"
             );
         }
     }

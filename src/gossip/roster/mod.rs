@@ -40,8 +40,6 @@ pub(super) struct Roster {
     pub(super) unreachable: Unreachable,
     pub(super) lost: Lost,
     pub(super) listing: Listing,
-    /// When a message from a peer last arrived.
-    pub(super) last_contact: Timestamp,
     pub(super) partition: Partition,
     pub(super) non_members: NonMembers,
     /// Whether this node is in contact with the cluster. Reset when it loses all peers or renews its identity.
@@ -81,7 +79,6 @@ impl Roster {
             unreachable: Unreachable::default(),
             lost: Lost::default(),
             listing: Listing::default(),
-            last_contact: Timestamp::ZERO,
             partition: Partition::new(on_partition),
             non_members: NonMembers::new(),
             connected: false,

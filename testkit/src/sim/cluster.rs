@@ -78,6 +78,8 @@ pub struct Cluster {
     pub last_rejoin: Duration,
     /// Number of events by which nodes have reported that they become ready without the cluster's counts.
     pub blind_starts: u64,
+    /// The nodes that have left, and reported that the cluster may lack their last updates.
+    pub stranded: Vec<usize>,
     /// The first overload that a node has reported.
     pub overload: Option<Overload>,
     /// The kind of datagram that the network always drops. It works only without a secret.
@@ -196,6 +198,7 @@ impl Cluster {
             members_lost: 0,
             last_rejoin: Duration::ZERO,
             blind_starts: 0,
+            stranded: Vec::new(),
             overload: None,
             lost_tag: None,
             seeds: (0..nodes).collect(),
@@ -426,6 +429,7 @@ impl Cluster {
             }
         }
         if left {
+            self.stranded.extend(node.engine.has_stranded_counts().then_some(index));
             self.save_after_leaving(index, &mut node.engine);
             self.pending.retain(|_, request| request.node != index);
             self.nodes[index].generation += 1;

@@ -255,6 +255,7 @@ impl World<'_> {
         for process in 0..self.processes.len() {
             let Process { stage: Stage::Closing(since), address, .. } = self.processes[process] else { continue };
             if !self.cluster.running_nodes().contains(&address) {
+                self.check_departure(address, since);
                 self.end(process, self.last_disorder + secs(1) < since);
             }
         }

@@ -48,6 +48,14 @@ impl World<'_> {
         }
     }
 
+    /// Checks that a node which began to close at the time `since` reports lost updates only after a fault.
+    pub fn check_departure(&mut self, node: usize, since: Duration) {
+        let has_reported = self.cluster.stranded.extract_if(.., |of| *of == node).count() != 0;
+        if has_reported && self.last_disorder.is_zero() && self.last_bad_link + secs(1) < since {
+            self.fail(None, format!("node {node} reports lost updates in a healthy cluster"));
+        }
+    }
+
     /// Checks that no problem lasts once the cluster has recovered, and discovery lists only the running nodes.
     pub fn check_problems(&mut self) {
         /// For so long, a crashed member counts as missing if discovery has never listed it.

@@ -1,13 +1,13 @@
 //! The shortest ways to start and stop a node.
 
 use std::{
-    net::SocketAddr,
+    net::{SocketAddr, TcpStream},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
 use peerlimit::{Builder, CountsStatus, DiscoverError, Discoverer, Limiter, ProblemKind, Quota, Rules};
-use peerlimit_testkit::{log::Log, ports::free_port, wait::eventually};
+use peerlimit_testkit::{log::Log, ports::free_port, scratch::Scratch, wait::eventually};
 use tokio::runtime::{self, Runtime};
 
 fn builder() -> Builder {
@@ -125,6 +125,20 @@ fn node_warns_of_a_vanished_member_and_of_a_close_without_it() {
     assert!(second.allow("ann") && second.health().to_string().contains("members have vanished"));
     second.close_blocking();
     assert!(log.text().contains("its latest admissions may be lost"), "{}", log.text());
+}
+
+#[test]
+fn node_warns_if_only_its_snapshot_has_its_last_updates() {
+    let (first, log, folder) = (builder().start_on_thread().unwrap(), Log::default(), Scratch::new());
+    let _capture = log.capture_thread();
+    let second = joining(&first).snapshot_file(folder.0.join("counts")).start_on_thread().unwrap();
+    second.wait_for_counts_blocking();
+    let addr = first.local_addr().unwrap();
+    first.simulate_crash();
+    eventually("the port is closed", || TcpStream::connect(addr).is_err());
+    assert!(second.allow("ann"));
+    second.close_blocking();
+    assert!(log.text().contains("start a node with this node's last snapshot"), "{}", log.text());
 }
 
 struct EmptyAtFirst(AtomicBool, SocketAddr);

@@ -64,6 +64,39 @@ fn nodes_that_close_together_hand_over_to_one_that_stays() {
         (1..8).for_each(|node| service.spend(node, 0..10, 3));
         service.close(&[1, 2, 3, 4, 5, 6, 7]);
         service.check_sums();
+        assert_eq!(service.cluster.stranded, [0; 0], "seed {seed}");
+    });
+}
+
+#[test]
+fn stop_of_all_nodes_reports_no_lost_updates() {
+    play_seeds("stop_of_all_nodes_reports_no_lost_updates", 40, |seed, _| {
+        let mut service = Service::new(seed, 5, DAILY, |_| {});
+        service.run(secs(3));
+        for node in 0..5 {
+            service.spend(node, 0..10, 3);
+            service.cluster.leave(node);
+            service.cluster.run_for(millis(seed % 40) / 4);
+        }
+        service.cluster.run_until_true("all have closed", secs(10), |cluster| cluster.running_nodes().is_empty());
+        assert_eq!(service.cluster.stranded, [0; 0], "seed {seed}");
+    });
+}
+
+#[test]
+fn unfinished_hand_over_is_reported_although_the_peer_answers() {
+    play("unfinished_hand_over_is_reported_although_the_peer_answers", |seed| {
+        for is_blocked in [false, true] {
+            let mut service = Service::new(seed, 2, DAILY, |_| {});
+            service.spend(0, 0..1, 1);
+            service.run(secs(3));
+            service.cluster.lost_tag = Some(Tag::Deltas);
+            service.cluster.stream_bandwidth = 10_000.0;
+            service.cluster.blocked_streams = is_blocked.then_some((1, 0));
+            service.spend(1, 0..5_000, 3);
+            service.close(&[1]);
+            assert_eq!(service.cluster.stranded, [1], "seed {seed}, blocked: {is_blocked}");
+        }
     });
 }
 
