@@ -144,9 +144,11 @@ impl World<'_> {
             let unmatched = lost.saturating_sub(account.used).min(permits);
             self.ledger.allow(count, Exception::RefundBeforeItsAdmission, unmatched.cast_signed());
         }
-        // A node that has started cut off also lacks the admissions that had spread before its start.
+        // A node that has started cut off, or has joined such a node, lacks the admissions from before its start too.
         let Process { has_counts, address, .. } = self.processes[process];
-        if !has_counts && self.cluster.started_blind(address) && admitting != process {
+        let is_blind = |node| self.cluster.running_nodes().contains(&node) && self.cluster.started_blind(node);
+        let has_blind_host = self.cluster.joined.get(&address).is_some_and(|(host, _)| is_blind(*host));
+        if !has_counts && (is_blind(address) || has_blind_host) && admitting != process {
             self.ledger.allow(count, Exception::RefundBeforeItsAdmission, permits.cast_signed());
         }
         // The refund cancels another admission before that is published. A refund that waits for that one is lost.

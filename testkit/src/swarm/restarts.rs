@@ -208,6 +208,7 @@ impl World<'_> {
         self.note_unsaved_updates(&starts.iter().flat_map(|(.., files)| files).collect::<Vec<_>>());
         if !is_orderly(stop, Duration::MAX) {
             self.forget_bans();
+            self.sums.last_unclean_stop = self.cluster.now;
         }
         self.restarts.listed = starts.iter().map(|(_, address, ..)| *address).filter(|_| stop.lists_all).collect();
         self.restarts.empty_seats = self.setup.seats - starts.len();

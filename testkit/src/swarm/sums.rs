@@ -22,14 +22,20 @@ pub struct Sums {
     requests: usize,
     /// The central bucket of each key in each window.
     counts: BTreeMap<Digest, Count>,
+    /// The last stop of all nodes after which a node may start with an outdated file.
+    pub last_unclean_stop: Duration,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Count {
     first_request: Duration,
     last_request: Duration,
     /// The admitted permits, minus those that were refunded or have refilled.
     used: f64,
+    /// The permits that have refilled.
+    refilled: f64,
+    /// The refill that the key may have lost, because a file has brought its permits late.
+    lost_refill: f64,
 }
 
 impl World<'_> {
@@ -52,18 +58,26 @@ impl World<'_> {
         let (digest, is_allowed) = self
             .cluster
             .on_terms(address, (scope, None, key), |terms, now| (terms.digest, terms.decide(1, || now).allowed));
-        let count =
-            self.sums.counts.entry(digest).or_insert(Count { first_request: now, last_request: now, used: 0.0 });
+        let count = self.sums.counts.entry(digest).or_insert(Count {
+            first_request: now,
+            last_request: now,
+            ..Count::default()
+        });
         let idle = now - std::mem::replace(&mut count.last_request, now);
         let refilled = if quota.window().is_some() { 0.0 } else { idle.as_secs_f64() * QUOTA as f64 / 60.0 };
+        count.refilled += refilled.min(count.used.max(0.0));
+        if now - idle < self.sums.last_unclean_stop {
+            count.lost_refill = count.refilled;
+        }
         count.used = (count.used - refilled).max(0.0) + f64::from(u8::from(is_allowed));
         let (since, used) = (count.first_request, count.used.ceil() as u64);
+        let most_charged = used + count.lost_refill as u64;
 
         let may_be_reduced = self.setup.policy == PartitionPolicy::Conservative && !self.last_disorder.is_zero();
         // Faults delay updates, and a flood evicts counts.
         let is_calm = self.last_disorder.max(self.last_bad_link).max(self.last_split) + secs(2) < since;
         let is_calm = is_calm && !self.setup.faults.contains(&Fault::Flood);
-        if !is_allowed && used <= QUOTA * 8 / 10 && !may_be_reduced {
+        if !is_allowed && most_charged <= QUOTA * 8 / 10 && !may_be_reduced {
             self.fail(None, format!("key {key} of {scope} was refused at {now:?}, after only {used} permits"));
         } else if is_calm && used > QUOTA + QUOTA / 8 {
             self.fail(None, format!("key {key} of {scope} has got {used} permits at {now:?}"));

@@ -1,15 +1,18 @@
 //! The clients of the exact scope.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use peerlimit::Op;
+use peerlimit::{Op, crdt::Digest};
 
 use super::{
     ledger::{CountId, Exception},
     millis,
     script::Key,
     secs,
-    setup::{Scope, VOUCHER},
+    setup::{Feature, Scope, VOUCHER},
     world::{ProcessId, Stage, World, name_of},
 };
 use crate::sim::cluster::ExactRequest;
@@ -18,6 +21,8 @@ use crate::sim::cluster::ExactRequest;
 pub struct Vouchers {
     /// The requests that have no answer yet, by their ticket.
     pending: BTreeMap<u64, Pending>,
+    /// The counts that a node has evicted while its clock was in another window.
+    evicted: BTreeSet<CountId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +47,22 @@ impl World<'_> {
 
     fn count_of(&self, process: ProcessId, key: Key) -> CountId {
         (Scope::Vouchers, self.cluster.level_of(self.processes[process].address, key.0.name(), name_of(key.1)).0)
+    }
+
+    /// Returns a value that differs between the windows of a node's vouchers; `None` unless the node is ready.
+    pub fn window_of_vouchers(&self, address: usize) -> Option<Digest> {
+        let process = self.processes.iter().position(|of| of.address == address && of.stage == Stage::Ready)?;
+        self.setup.has(Feature::Vouchers).then(|| self.count_of(process, Key(Scope::Vouchers, 0)).1)
+    }
+
+    /// Records the used vouchers for which a node has no count, now that its clock is back in the right window.
+    pub fn note_evicted_vouchers(&mut self, address: usize) {
+        for key in 0..self.setup.keys {
+            let (digest, level) = self.cluster.level_of(address, Scope::Vouchers.name(), name_of(key));
+            if level.permits() == 0 && self.ledger.account((Scope::Vouchers, digest)).used != 0 {
+                self.vouchers.evicted.insert((Scope::Vouchers, digest));
+            }
+        }
     }
 
     fn ask_owner(&mut self, process: ProcessId, key: Key, op: Op, refund_after: Option<Duration>) {
@@ -116,7 +137,8 @@ impl World<'_> {
         // A node whose clock is in another window may have evicted the counts of this one.
         let is_ready = |id: &ProcessId| self.processes[*id].stage == Stage::Ready;
         let clocks_agree = self.running().into_iter().filter(is_ready).all(|id| self.count_of(id, key) == count);
-        if permits > 0 && is_spent && has_counts && clocks_agree && !may_have_two_owners {
+        let is_kept = clocks_agree && !self.vouchers.evicted.contains(&count);
+        if permits > 0 && is_spent && has_counts && is_kept && !may_have_two_owners {
             self.fail(Some(key), format!("the spent voucher passes again at {:?}", answer.decided));
         }
         let owners = self.running();

@@ -39,6 +39,9 @@ fn seeds_with_rare_situations_pass() {
         (1_300_714, "a summed bucket refills while all nodes are stopped"),
         (1_301_705, "two nodes refund each other's admissions before either is published"),
         (1_400_782, "a node that started cut off meets a peer that is short of memory, and has replaced a reset"),
+        (1_601_050, "a flood evicts a voucher while its owner's clock is in the next window"),
+        (1_602_178, "a node refunds after it has joined a node that started without the counts"),
+        (1_602_201, "after a crash, a later file brings permits that have refilled since"),
     ];
     for (seed, situation) in situations {
         println!("{situation}");
