@@ -108,7 +108,7 @@ impl Scope {
     ///
     /// Tracking is off by default, because it stores raw keys, whereas a limiter normally stores only their hashes. Any
     /// key that accounts for more than 1/`room` of the requested permits is tracked. Each tracked key takes about 200
-    /// bytes plus its length, and each decision in this scope takes up to a few hundred nanoseconds longer. Under
+    /// bytes plus its length, and each decision in this scope takes up to about a microsecond longer. Under
     /// contention between threads, some requests are not counted.
     pub fn track_top_keys(&self, room: usize) {
         self.spec.controls().track(room);
