@@ -31,24 +31,20 @@ impl Phase {
     /// After this many setbacks, further transfers do not count as progress. Otherwise, a link that always breaks in
     /// the middle of a transfer would block a deploy for ever.
     const MAX_SETBACKS: u32 = 8;
-    /// How long a leaving node waits for its last exchange to make progress.
-    pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
-    /// Maximum duration of that exchange, and of the hand-over of sums. It leaves time to stop before `Limiter::close` gives up.
+    /// Maximum duration of a leaving node's last exchange, and of the hand-over of sums. It covers the round trips
+    /// between regions, and leaves time to stop before `Limiter::close` gives up.
     pub(super) const MAX_LEAVE_TIME: Duration = Duration::from_secs(2);
 
     pub(super) fn is_joining(self) -> bool {
         matches!(self, Self::Searching { .. } | Self::Joining { .. })
     }
 
-    /// Postpones the timeout of a join or a departure, because its transfer has made progress.
+    /// Postpones the timeout of a join, because its transfer has made progress.
     pub(super) fn note_progress(&mut self, now: Timestamp) {
         match self {
             // A peer has found this node before discovery has answered.
             Self::Searching { since } => *self = Self::Joining { since: *since, progress: now, setbacks: 0 },
             Self::Joining { progress, setbacks, .. } if *setbacks < Self::MAX_SETBACKS => *progress = now,
-            Self::Leaving { since, until } => {
-                *until = now.saturating_add(Self::LEAVE_TIMEOUT).min(since.saturating_add(Self::MAX_LEAVE_TIME));
-            }
             _ => {}
         }
     }

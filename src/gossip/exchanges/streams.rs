@@ -35,9 +35,6 @@ impl Exchanges<'_> {
         let exchange = self.state.open.get_mut(&id)?;
         let _in_exchange = exchange.span.clone().entered();
         if let Some(message) = exchange.next_piece(&self.core.replica, now) {
-            if exchange.is_opened_here() && matches!(self.core.phase, Phase::Leaving { .. }) {
-                self.core.phase.note_progress(now);
-            }
             self.send_sync(id, &message);
         }
         self.end_if_over(now, id)

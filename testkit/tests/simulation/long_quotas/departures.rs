@@ -69,6 +69,22 @@ fn nodes_that_close_together_hand_over_to_one_that_stays() {
 }
 
 #[test]
+fn closing_node_waits_for_a_distant_peer() {
+    play("closing_node_waits_for_a_distant_peer", |seed| {
+        let mut service = Service::new(seed, 2, DAILY, |_| {});
+        service.spend(0, 0..1, 1);
+        service.run(secs(3));
+        // The longest round trip that `Preset::Wan` is meant for.
+        service.cluster.link = Link { delay: millis(250), jitter: 0.1, ..Link::LAN };
+        service.cluster.lost_tag = Some(Tag::Deltas);
+        service.spend(1, 0..10, 3);
+        service.close(&[1]);
+        service.check_sums();
+        assert_eq!(service.cluster.stranded, [0; 0], "seed {seed}");
+    });
+}
+
+#[test]
 fn stop_of_all_nodes_reports_no_lost_updates() {
     play_seeds("stop_of_all_nodes_reports_no_lost_updates", 40, |seed, _| {
         let mut service = Service::new(seed, 5, DAILY, |_| {});
