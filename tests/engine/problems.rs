@@ -75,7 +75,8 @@ fn node_that_leaves_while_cut_off_reports_its_counts() {
             assert!(net.nodes[node].check(net.now, 1, 2).allowed);
             net.nodes[node].engine.leave(net.now);
             net.settle();
-            net.wait(1);
+            // As long as `Limiter::close` waits.
+            net.wait(3);
             assert_eq!(net.nodes[node].engine.has_stranded_counts(), cut_for.is_some(), "{cut_for:?}");
         }
     }
