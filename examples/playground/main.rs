@@ -78,6 +78,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error + Send + Sync>> {
     let mut fleet = Fleet::new(quota);
     fleet.add(args.nodes, args.load).await?;
 
+    let signalled = shutdown_signal()?;
     let mut out = io::stdout();
     writeln!(out, "Open http://{} in a browser. Press Ctrl-C to stop.", listener.local_addr()?)?;
     out.flush()?;
@@ -90,7 +91,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error + Send + Sync>> {
     }));
     tokio::select! {
         served = async { axum::serve(listener, server::router(remote)).await } => served?,
-        signalled = shutdown_signal() => signalled?,
+        _ = signalled => {}
         // Normally, this task runs until `stop` is dropped below. If the task ends earlier, it has failed.
         failed = &mut show => return Ok(failed??),
     }
@@ -99,16 +100,19 @@ async fn run(args: Args) -> Result<(), Box<dyn Error + Send + Sync>> {
     Ok(())
 }
 
-/// Waits for Ctrl-C or SIGTERM.
-async fn shutdown_signal() -> io::Result<()> {
+/// Returns a future that waits for Ctrl-C or SIGTERM. Installs the handlers at once, so that no early signal is missed.
+fn shutdown_signal() -> io::Result<impl Future<Output = Option<()>>> {
     #[cfg(unix)]
     {
-        let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-        tokio::select! {
-            interrupted = tokio::signal::ctrl_c() => interrupted,
-            _ = terminate.recv() => Ok(()),
-        }
+        use tokio::signal::unix::{SignalKind, signal};
+        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        Ok(async move {
+            tokio::select! {
+                received = interrupt.recv() => received,
+                received = terminate.recv() => received,
+            }
+        })
     }
-    #[cfg(not(unix))]
-    tokio::signal::ctrl_c().await
+    #[cfg(windows)]
+    tokio::signal::windows::ctrl_c().map(|mut interrupt| async move { interrupt.recv().await })
 }
