@@ -146,9 +146,11 @@ fn fingerprint(pod: &Pod) -> String {
 fn limits_are_reloaded_when_the_link_is_swapped() {
     let mut network = Network::start();
     let ring = Volume::new(&[OLD]);
+    // By default, a pod would decide on its own if the owner stalled for 50 ms, and the counts would not be exact.
+    let exact = "{ timeout = '10s', on_timeout = 'refuse' }";
     // The first two versions have the same length.
     let file = |quota: &str, blocked: &str| {
-        format!("quota = '200/d'\nexact = true\nblock = ['{blocked}']\nquotas = {{ 'Acme.io' = '{quota}' }}")
+        format!("quota = '200/d'\nexact = {exact}\nblock = ['{blocked}']\nquotas = {{ 'Acme.io' = '{quota}' }}")
     };
     let limits = Volume::with_file("limits.toml", &[&file("200/d", "ann")]);
     network.limits = Some(limits.file());
