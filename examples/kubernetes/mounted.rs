@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use tokio::{fs, time::sleep};
@@ -18,13 +18,9 @@ pub(crate) struct MountedFile {
 
 #[derive(PartialEq)]
 enum Version {
-    Missing,
-    /// A swap changes the target, even if the new file has the same time and length.
-    Present {
-        target: PathBuf,
-        modified: Option<SystemTime>,
-        length: u64,
-    },
+    Unreadable,
+    /// A swap may keep the file's time and length. Kubernetes limits the contents to 1 MiB.
+    Contents(Vec<u8>),
 }
 
 impl MountedFile {
@@ -41,12 +37,7 @@ impl MountedFile {
     /// Read the file afterwards. If it changes in between, the next call reports that.
     pub(crate) async fn changed(&mut self) {
         loop {
-            let version = match (fs::canonicalize(&self.path).await, fs::metadata(&self.path).await) {
-                (Ok(target), Ok(file)) => {
-                    Version::Present { target, modified: file.modified().ok(), length: file.len() }
-                }
-                _ => Version::Missing,
-            };
+            let version = fs::read(&self.path).await.map_or(Version::Unreadable, Version::Contents);
             if self.seen.as_ref() != Some(&version) {
                 self.seen = Some(version);
                 return;
