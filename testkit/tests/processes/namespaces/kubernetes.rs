@@ -71,6 +71,9 @@ fn pods_share_one_limit_and_report_their_state() {
 fn sigterm_finishes_pending_requests_and_publishes_admissions() {
     let mut network = Network::start();
     let volume = Volume::new(&[OLD]);
+    // No permit may refill before the last count.
+    let limits = Volume::with_file("limits.toml", &[&format!("quota = '{BURST}/d'")]);
+    network.limits = Some(limits.file());
     let [mut leaving, staying] = two_pods(&mut network, [&volume, &volume]);
     // Send the first half of a request.
     let mut pending = leaving.connect(8080);
