@@ -258,7 +258,9 @@ impl Load {
     pub(crate) fn excess(&self, rate: f64, burst: f64) -> f64 {
         let (mut level, mut highest, mut before) = (0.0_f64, 0.0_f64, 0);
         for step in self.in_order() {
-            level = (level - rate * seconds(step.last_us - before)).max(0.0) + step.admitted as f64;
+            // Permits also refill during a step, which is long if the process stalled in it.
+            let refilled = rate * seconds(step.last_us - step.first_us);
+            level = (level - rate * seconds(step.last_us - before)).max(-refilled) + step.admitted as f64;
             highest = highest.max(level);
             before = step.first_us;
         }
@@ -329,4 +331,13 @@ impl Load {
 
 fn seconds(us: u64) -> f64 {
     Duration::from_micros(us).as_secs_f64()
+}
+
+#[test]
+fn excess_counts_the_refill_within_a_step() {
+    let excess = |last_us| {
+        let steps = vec![Step { first_us: 10_000_000, last_us, offered: 60, admitted: 53 }];
+        Load { steps, late_us: 0 }.excess(2.0, 50.0).round() as i64
+    };
+    assert_eq!([10_000_000, 11_000_000].map(excess), [3, 1]);
 }

@@ -58,9 +58,12 @@ pub(crate) async fn load(
         ticks.tick().await;
         let now = start.elapsed();
         late = late.max(now.saturating_sub(ticked + TICK));
+        // After a stall, end the step before catching up, so that its times still tell when its requests were sent.
+        let is_cut = step.is_some_and(|step| now > ticked + step) && current.offered > 0;
         ticked = now;
         let elapsed = now.min(time);
         let due = if elapsed < time { (elapsed.as_secs_f64() * rate) as u64 } else { whole };
+        let due = if is_cut { sent } else { due };
         let (sent_us, decided) = (unix_us(), current.offered);
         for _ in sent..due {
             match limiter.call_now(Op::Decide { keep: 0 }, key.as_bytes(), 1) {
@@ -79,8 +82,8 @@ pub(crate) async fn load(
         if current.offered > decided {
             last_us = unix_us();
         }
-        let ended = elapsed >= time && waiting.is_empty();
-        if elapsed >= length.saturating_mul(steps + 1) || (ended && current.offered > 0) {
+        let ended = elapsed >= time && !is_cut && waiting.is_empty();
+        if is_cut || elapsed >= length.saturating_mul(steps + 1) || (ended && current.offered > 0) {
             steps += 1;
             let Step { first_us, offered: new, admitted: passed } = mem::take(&mut current);
             let counts = format!("offered={new} admitted={passed} refused={}", new - passed);
