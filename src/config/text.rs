@@ -1,6 +1,9 @@
 //! Parsers for the values of settings: quotas, durations, numbers, addresses, choices and lists.
 //!
 //! They also serve deserializers of other crates, because users may embed a `Config` in their own settings.
+//!
+//! humantime is no longer maintained. It stays because its grammar of durations is that of existing settings. It parses
+//! only what operators write: settings, and the server's flags and admin requests.
 
 use std::{
     fmt,
