@@ -10,7 +10,7 @@ image:
 
 # The objects have the name RELEASE. These change it to RELEASE-nameOverride, or to fullnameOverride. The first also sets
 # the label app.kubernetes.io/name. Set them before the first installation: a new name starts without the counts.
-# Two copies of the chart in one release each need a nameOverride.
+# Two copies of the chart in one release each need a nameOverride. Their metrics differ in the label `service`.
 nameOverride: ""
 fullnameOverride: ""
 
@@ -93,7 +93,7 @@ networkPolicy:
   # The gRPC and HTTP ports. Default: the pods of this namespace.
   clients:
     - podSelector: {}
-  # The admin port.
+  # The admin port. The server's own pods always reach it, for `top`.
   admins: []
   # Port 6070, with the metrics and the list of rules.
   monitoring:

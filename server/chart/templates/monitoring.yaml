@@ -7,7 +7,7 @@ spec:
   selector:
     matchLabels: {{- include "peerlimit.selector" . | nindent 6 }}
       app.kubernetes.io/component: peers
-  # The label `job` is the name of the release.
+  # The label `job` is the name of the release. Copies in one release differ in `service`, which the operator adds.
   jobLabel: app.kubernetes.io/instance
   endpoints:
     - { port: debug, path: /metrics }
@@ -16,11 +16,12 @@ spec:
 {{- if not .Values.serviceMonitor.enabled }}
 {{- fail "alerts.enabled needs serviceMonitor.enabled, whose labels the alerts select" }}
 {{- end }}
+{{- $selector := printf "namespace=%q, job=%q, service=\"%s-peers\"" .Release.Namespace .Release.Name (include "peerlimit.name" .) }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 {{ include "peerlimit.metadata" (list . "" .Values.alerts.labels) }}
-spec: {{- .Files.Get "alerts.yaml" | replace "job=\"peerlimit\"" (printf "namespace=%q, job=%q" .Release.Namespace .Release.Name) | nindent 2 }}
+spec: {{- .Files.Get "alerts.yaml" | replace "job=\"peerlimit\"" $selector | nindent 2 }}
 {{- end }}
 {{- if .Values.dashboard.enabled }}
 ---

@@ -1,5 +1,10 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $peers := list (dict "podSelector" (dict "matchLabels" (include "peerlimit.selector" . | fromYaml))) }}
+{{- $peerPorts := list (dict "port" 7946 "protocol" "UDP") (dict "port" 7946 "protocol" "TCP") }}
+{{- if .Values.admin.enabled }}
+{{- /* The subcommand `top` in one pod asks all pods. */}}
+{{- $peerPorts = append $peerPorts (dict "port" 8082 "protocol" "TCP") }}
+{{- end }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 {{ include "peerlimit.metadata" (list . "") }}
@@ -10,7 +15,7 @@ spec:
   # A rule with an empty `from` would allow all sources, so it is left out. The kubelet's probes need no rule.
   ingress:
     - from: {{ toJson $peers }}
-      ports: [{ port: 7946, protocol: UDP }, { port: 7946, protocol: TCP }]
+      ports: {{ toJson $peerPorts }}
     {{- range $port, $settings := include "peerlimit.ports" . | fromYaml }}
     {{- with get $.Values.networkPolicy (eq $port "admin" | ternary "admins" "clients") }}
     - from: {{ toJson . }}
@@ -23,7 +28,7 @@ spec:
     {{- end }}
   egress:
     - to: {{ toJson $peers }}
-      ports: [{ port: 7946, protocol: UDP }, { port: 7946, protocol: TCP }]
+      ports: {{ toJson $peerPorts }}
     # DNS at any address: no selector matches a node-local cache.
     - ports: [{ port: 53, protocol: UDP }, { port: 53, protocol: TCP }]
     # OpenShift's DNS pods listen on this port.

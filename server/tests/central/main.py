@@ -5,6 +5,7 @@ import re
 import sys
 import time
 
+import copies
 import monitoring
 import pods as kubelet
 import rollouts
@@ -193,6 +194,8 @@ def everything(api, image):
     secret = upgrade_keeps_the_secret(namespace, EVERYTHING)
     assert {kind for kind, _ in namespace.objects()} == set(KINDS) - {"Deployment"}
     assert open_ports(namespace) == {7946, 8080, 8081, 8082, 6070}
+    admins = {"from": EVERYTHING["networkPolicy"]["admins"], "ports": [{"port": 8082, "protocol": "TCP"}]}
+    assert admins in namespace.objects()["NetworkPolicy", RELEASE]["spec"]["ingress"]
     # 64 + 80 + 2 threads + 8 for the files + 100 + (256 * 5.5 KiB + 16 * 384 KiB + 128 * 136 KiB).
     assert memory(namespace) == "279Mi"
 
@@ -234,6 +237,7 @@ CHECKS = {
     # First, while the nodes are empty.
     "scheduling": lambda api, image: scheduling.check(api),
     "values": lambda api, image: values.check(),
+    "copies": lambda api, image: copies.check(),
     "licences": licences,
     "upgrade": upgrade,
     "defaults": defaults,

@@ -14,16 +14,22 @@ def query(expression):
     return json.loads(text)["data"]["result"]
 
 
-def scrape_config(namespace, objects, pods):
+def target_labels(monitor, services):
+    """Returns the labels that the Prometheus Operator gives to all targets of a ServiceMonitor."""
+    candidates = (item["metadata"] for item in services)
+    (service,) = (it for it in candidates if monitor["selector"]["matchLabels"].items() <= it["labels"].items())
+    return {"namespace": service["namespace"], "service": service["name"], "job": service["labels"][monitor["jobLabel"]]}
+
+
+def scrape_config(objects, pods):
     """Returns the targets that the Prometheus Operator would derive from the ServiceMonitor."""
     monitor = objects["ServiceMonitor", RELEASE]["spec"]
-    services = (item for (kind, _), item in objects.items() if kind == "Service")
-    (service,) = (it for it in services if monitor["selector"]["matchLabels"].items() <= it["metadata"]["labels"].items())
+    labels = target_labels(monitor, (item for (kind, _), item in objects.items() if kind == "Service"))
+    service = objects["Service", labels["service"]]
     (endpoint,) = monitor["endpoints"]
     (port,) = (port["targetPort"] for port in service["spec"]["ports"] if port["name"] == endpoint["port"])
-    targets = {"targets": [f"{pod.address}:{port}" for pod in pods], "labels": {"namespace": namespace.name}}
-    job = service["metadata"]["labels"][monitor["jobLabel"]]
-    return {"job_name": job, "metrics_path": endpoint["path"], "static_configs": [targets]}
+    targets = {"targets": [f"{pod.address}:{port}" for pod in pods], "labels": labels}
+    return {"job_name": labels["job"], "metrics_path": endpoint["path"], "static_configs": [targets]}
 
 
 def check(namespace, pods):
@@ -32,7 +38,7 @@ def check(namespace, pods):
     config = {
         "global": {"scrape_interval": "1s"},
         "rule_files": [str(write("alerts.json", json.dumps(rules)))],
-        "scrape_configs": [scrape_config(namespace, objects, pods)],
+        "scrape_configs": [scrape_config(objects, pods)],
     }
     file = write("prometheus.json", json.dumps(config))
     process = spawn("prometheus", "prometheus", f"--config.file={file}", "--web.listen-address=127.0.0.1:9090")
@@ -40,6 +46,7 @@ def check(namespace, pods):
     wait_for("two scrapes of each pod", lambda: len(query("count_over_time(peerlimit_ready[1m]) >= 2")) == 3)
 
     def filled(text):
+        text = text.replace("$service", f"{RELEASE}-peers")
         return text.replace("$job", RELEASE).replace("$namespace", namespace.name).replace("$__rate_interval", "1m")
 
     (text,) = objects["ConfigMap", f"{RELEASE}-dashboard"]["data"].values()
