@@ -6,6 +6,7 @@ use crate::support::{Folder, Server, eventually, program, yearly};
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 const BAN: &str = "/bans/d/user=ann?duration=1h";
+const EXPIRY: &str = r#"peerlimit_server_certificate_expiry_timestamp_seconds{port="grpc"}"#;
 const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
 const FOR_EVER: [&str; 2] = ["20200101000000Z", "21000101000000Z"];
 const CONFIG: &str = "[req]\ndistinguished_name = name\n[name]\ncommonName = optional\n\
@@ -145,7 +146,7 @@ fn bad_renewal_keeps_the_old_certificate() {
     files.issue("next", "other", "IP:127.0.0.1", [FOR_EVER[0], "20990101000000Z"]);
     let server = files.start("--grpc-tls-cert=server --grpc-tls-key=server.key");
     let stale = || server.metric(r#"peerlimit_server_credentials_stale{port="grpc",kind="tls"}"#);
-    let expiry = || server.metric(r#"peerlimit_server_certificate_expiry_timestamp_seconds{port="grpc"}"#);
+    let expiry = || server.metric(EXPIRY);
     assert_eq!((stale(), expiry()), (Some(0.0), Some(4_102_444_800.0)));
 
     files.replace("server", &files.read("next"));
@@ -359,6 +360,39 @@ fn authorities_have_their_own_expiry() {
     assert_eq!(["chain", "clients"].map(expiry), [Some(4_070_908_800.0), Some(1_609_459_200.0)]);
     files.replace("clients", &files.read("server"));
     eventually("the new authority", || expiry("clients") == Some(4_102_444_800.0));
+}
+
+#[test]
+#[ignore = "needs openssl and curl"]
+fn a_uuid_as_an_identifier_keeps_the_start_and_the_expiry() {
+    const UUID: &str = "2.25.329800735698586629295641978511506172918";
+    let files = Files::new();
+    files.replace("config", &format!("oid_section = oids\n{CONFIG}[oids]\ntenant = {UUID}\n"));
+    for names in [&format!("-subj /CN=odd -addext {UUID}=ASN1:NULL"), "-subj /CN=odd/tenant=a"] {
+        let address = "-addext subjectAltName=IP:127.0.0.1";
+        files.openssl(&format!("req -x509 {NEW_KEY} {names} {address} -keyout odd.key -out odd"));
+        let server = files.start("--grpc-tls-cert=odd --grpc-tls-key=odd.key --grpc-client-ca=odd");
+        let own = server.metric(EXPIRY);
+        let authority = r#"peerlimit_server_authority_expiry_timestamp_seconds{port="grpc",kind="clients"}"#;
+        assert!(own.is_some() && own == server.metric(authority), "{names}");
+        assert!(files.answers(&server, "grpc", "odd", Some("odd")), "{names}");
+    }
+}
+
+#[test]
+#[ignore = "needs openssl and curl"]
+fn an_unreadable_date_causes_only_a_warning() {
+    // The parser of dates supports no year before 1970.
+    const EARLY: &str = "19600101000000Z";
+    let (files, line) = (Files::new(), "--grpc-tls-cert=odd --grpc-tls-key=odd.key");
+    for (end, expiry) in [(FOR_EVER[1], Some(4_102_444_800.0)), (EARLY, None)] {
+        files.issue("odd", "ca", "IP:127.0.0.1", [EARLY, end]);
+        let server = files.start(line);
+        server.wait_for_log("cannot read a date", 1);
+        assert_eq!((server.metric(EXPIRY), files.answers(&server, "grpc", "ca", None)), (expiry, expiry.is_some()));
+    }
+    files.issue("odd", "ca", "IP:127.0.0.1", [EARLY, "20210101000000Z"]);
+    files.assert_stops(line, "expired at 2021-01-01T00:00:00Z");
 }
 
 #[test]

@@ -20,7 +20,7 @@ const AUTHORITY_EXPIRY: &str = "peerlimit_server_authority_expiry_timestamp_seco
 
 pub(super) struct Identity {
     pub(super) config: Arc<ServerConfig>,
-    expiry: SystemTime,
+    expiry: Option<SystemTime>,
     /// The first expiry among the rest of the port's own chain, and among the authorities of clients, with its label.
     authorities: [(&'static str, Option<SystemTime>); 2],
 }
@@ -31,7 +31,7 @@ impl Credentials for Identity {
     fn record(&self, port: &'static str) {
         let seconds = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         describe_gauge!(EXPIRY, "The Unix time at which the certificate in force expires, by port");
-        gauge!(EXPIRY, "port" => port).set(seconds(self.expiry));
+        self.expiry.inspect(|time| gauge!(EXPIRY, "port" => port).set(seconds(*time)));
         describe_gauge!(AUTHORITY_EXPIRY, "The Unix time at which the first authority expires, by port and kind");
         for (kind, expiry) in self.authorities {
             expiry.inspect(|time| gauge!(AUTHORITY_EXPIRY, "port" => port, "kind" => kind).set(seconds(*time)));
@@ -43,10 +43,11 @@ impl Identity {
     /// Parses the files of a port that speaks `protocols`, which are names for ALPN.
     pub(super) fn parse(cert: &Text, key: &Text, client_ca: Option<&Text>, protocols: &[&str]) -> anyhow::Result<Self> {
         let chain = certificates(cert)?;
-        let expiry =
-            own_expiry(&chain[0]).map_err(|error| anyhow!("the first certificate in {:?} {error:#}", cert.path))?;
+        let expiry = own_expiry(&chain[0], &cert.path)
+            .map_err(|error| anyhow!("the first certificate in {:?} {error:#}", cert.path))?;
         let clients = client_ca.map(certificates).transpose()?.unwrap_or_default();
-        let authorities = [("chain", first_expiry(&chain[1..])), ("clients", first_expiry(&clients))];
+        let of_clients = client_ca.and_then(|text| first_expiry(&clients, &text.path));
+        let authorities = [("chain", first_expiry(&chain[1..], &cert.path)), ("clients", of_clients)];
         let (private, provider) = (private_key(key)?, provider());
         let verifier = match client_ca {
             Some(text) => {
