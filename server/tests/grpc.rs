@@ -161,6 +161,18 @@ async fn a_panic_fails_only_its_call() {
     assert_eq!(code(response).await, Code::Ok);
 }
 
+/// h2 0.4.20 closes a connection after 100 such frames, even if each belongs to another call.
+#[tokio::test]
+async fn a_connection_survives_an_empty_frame_in_each_call() {
+    let rig = Rig::start().await;
+    let mut client = Client::connect(rig.address).await;
+    for _ in 0..150 {
+        let (response, mut open) = client.send(&[], Bytes::new(), false).await;
+        open.send_data(of_domain("d"), true).unwrap();
+        assert_eq!(code(response).await, Code::Ok);
+    }
+}
+
 #[tokio::test]
 async fn calls_beyond_the_bound_of_a_connection_are_refused() {
     const RESET: u8 = 3;
