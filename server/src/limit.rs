@@ -146,12 +146,6 @@ impl Limit {
         Ok(Self { calendar, scope: self.scope, ..plain })
     }
 
-    /// Returns whether a count lasts for 30 seconds or more, so that a deploy must not lose it.
-    pub(crate) fn is_slow(self) -> bool {
-        let period = u128::from(self.unit.seconds()) * u128::from(self.units);
-        self.count != 0 && period * u128::from(self.burst.unwrap_or(self.count)) >= 30 * u128::from(self.count)
-    }
-
     /// Returns the library's quota.
     ///
     /// # Errors

@@ -84,8 +84,6 @@ pub(crate) struct Monitor {
     pub(crate) recorder: PrometheusHandle,
     /// Guards no other data, so `Relaxed` is enough.
     pub(crate) is_stopping: AtomicBool,
-    /// Whether the first rules had a slow limit. A reload must not take running instances out of service.
-    pub(crate) needs_counts: bool,
     pub(crate) rejection: Rejection,
     pub(crate) reporter: Reporter,
 }
@@ -153,9 +151,7 @@ impl Monitor {
     /// Waits until a ready instance may replace an older one. Logs how to override a wait that a fault causes.
     pub(crate) async fn wait_for_counts(&self) {
         let mut is_logged = false;
-        while self.needs_counts
-            && timeout(Duration::from_secs(1), self.decider.limiter().wait_for_counts()).await.is_err()
-        {
+        while timeout(Duration::from_secs(1), self.decider.limiter().wait_for_counts()).await.is_err() {
             if !is_logged && let Some(reason) = self.reason_to_wait() {
                 is_logged = true;
                 tracing::warn!(reason, "failing /ready/counts, so that a rollout stalls; {OVERRIDE}");
@@ -167,12 +163,11 @@ impl Monitor {
         self.health().problems.iter().find(|problem| problem.kind == ProblemKind::NoCounts).map(ToString::to_string)
     }
 
+    /// Ignores the rules, because the cluster may also hold bans, or long limits from descriptors.
     fn probe_counts(&self) -> (StatusCode, String) {
         let failure = StatusCode::SERVICE_UNAVAILABLE;
         match self.probe(failure) {
-            (StatusCode::OK, _)
-                if self.needs_counts && self.decider.limiter().counts_status() == CountsStatus::Awaited =>
-            {
+            (StatusCode::OK, _) if self.decider.limiter().counts_status() == CountsStatus::Awaited => {
                 let reason = self.reason_to_wait().unwrap_or_else(|| "looking for other instances".into());
                 (failure, format!("{reason}\n{OVERRIDE}\n"))
             }

@@ -90,7 +90,6 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
             decider: Arc::clone(&decider),
             recorder,
             is_stopping: AtomicBool::new(false),
-            needs_counts: decider.rules().limits().iter().any(|limit| limit.is_slow()),
             rejection,
             reporter: Reporter::default(),
         });

@@ -88,8 +88,8 @@ pub(crate) struct Serve {
     pub(crate) drain: Duration,
     /// Let /ready/counts succeed without the counts of the cluster. Remove it after the rollout that needs it
     ///
-    /// An instance waits only if its first rules have a window or a refill time of 30 s or more.
-    /// Limits inside descriptors cause no wait.
+    /// Without it, an instance waits for up to PEERLIMIT_COUNTS_TIMEOUT (default: 15m), whatever its rules are.
+    /// It waits longer only for a live member that started at least that long before it.
     #[arg(long, env = "PEERLIMIT_SERVER_WAIVE_COUNTS", value_parser = switch, verbatim_doc_comment)]
     pub(crate) waive_counts: bool,
     /// error, warn, info, debug (with each decision and its values) or trace

@@ -31,24 +31,38 @@ async fn an_instance_with_a_new_secret_waits_for_the_operator() {
     assert_eq!((new.get("/ready/counts").0, health(&new, "counts").await), (200, ServingStatus::Serving));
 }
 
+/// The cluster may hold bans, or long limits from descriptors, which no rule file shows.
+#[tokio::test]
+async fn an_instance_with_only_fast_rules_waits_too() {
+    let (folder, silent) = (Folder::new(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let rules = folder.write("a.yaml", yearly(5).replace("year", "second"));
+    let server = Server::start(&rules, &[&format!("--peers={}", silent.local_addr().unwrap())]);
+    assert_eq!([server.get("/ready").0, server.get("/ready/counts").0], [200, 503]);
+    server.wait_for_log("failing /ready/counts", 1);
+    assert_eq!(health(&server, "counts").await, ServingStatus::NotServing);
+
+    drop(silent);
+    server.wait_for_log("may replace older ones", 1);
+    assert_eq!((server.get("/ready/counts").0, health(&server, "counts").await), (200, ServingStatus::Serving));
+}
+
 #[test]
 fn only_an_instance_that_could_lose_counts_waits() {
     let (folder, silent) = (Folder::new(), TcpListener::bind("127.0.0.1:0").unwrap());
-    let (slow, fast) = (folder.write("a.yaml", yearly(5)), folder.write("b.yaml", yearly(5).replace("year", "second")));
+    let rules = folder.write("a.yaml", yearly(5));
     let saved = peerlimit::Limiter::builder(peerlimit::Quota::per_day(5)).bind(([127, 0, 0, 1], 0).into());
     let saved = saved.start_on_thread().unwrap();
     assert!(saved.allow("ann"));
     let snapshot = folder.write("counts", saved.snapshot());
     let peers = silent.local_addr().unwrap().to_string();
     let servers = [
-        (&fast, None),
-        (&slow, Some(("PEERLIMIT_SNAPSHOT_FILE", snapshot.to_str().unwrap()))),
-        (&slow, Some(("PEERLIMIT_SERVER_WAIVE_COUNTS", "true"))),
-        (&slow, Some(("PEERLIMIT_COUNTS_TIMEOUT", "3s"))),
+        ("PEERLIMIT_SNAPSHOT_FILE", snapshot.to_str().unwrap()),
+        ("PEERLIMIT_SERVER_WAIVE_COUNTS", "true"),
+        ("PEERLIMIT_COUNTS_TIMEOUT", "3s"),
         // Nothing listens at port 1.
-        (&slow, Some(("PEERLIMIT_PEERS", "127.0.0.1:1"))),
+        ("PEERLIMIT_PEERS", "127.0.0.1:1"),
     ]
-    .map(|(rules, variable)| Server::spawn(program().arg(rules).env("PEERLIMIT_PEERS", &peers).envs(variable)));
+    .map(|(name, value)| Server::spawn(program().arg(&rules).env("PEERLIMIT_PEERS", &peers).env(name, value)));
     servers.iter().for_each(|server| eventually("the probe succeeds", || server.get("/ready/counts").0 == 200));
-    servers[3].wait_for_log("stopped waiting for the counts", 1);
+    servers[2].wait_for_log("stopped waiting for the counts", 1);
 }
