@@ -229,6 +229,9 @@ async fn fail_over(full_coverage: &str) {
     }
     let id: String = masters[0].ask("CLUSTER MYID").await;
     support::eventually("the replica knows its master", async || promoted.has("CLUSTER NODES", &id).await).await;
+    // A replica starts no election for a master whose slots it does not know.
+    let assigned = format!("cluster_slots_assigned:{SLOTS}");
+    support::eventually("the replica knows all slots", async || promoted.has("CLUSTER INFO", &assigned).await).await;
     let _ok: String = promoted.ask(&format!("CLUSTER REPLICATE {id}")).await;
     support::eventually("replication", async || promoted.has("INFO replication", "master_link_status:up").await).await;
     for master in &mut masters {
