@@ -2,8 +2,11 @@
 //!
 //! It has them after a whole exchange with a peer that has them, or once it has no [`Doubt`] that the cluster is new.
 //! The result changes nothing in the gossip. It only lets a deploy wait.
+//!
+//! The wait has no bound only while a live member that started at least `counts_timeout` earlier has not sent its counts.
+//! That member has had the time to end its own wait. Every other doubt may concern nodes that are waiting too.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use crate::{bucket::Timestamp, crdt::RunId};
 
@@ -40,24 +43,40 @@ pub enum Port {
     Unreachable,
 }
 
+/// What the attempts to connect to one port have shown.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TriedPort {
+    pub(super) port: Port,
+    /// Since when all attempts have timed out, if the last one has.
+    timeouts_since: Option<Timestamp>,
+}
+
+impl TriedPort {
+    /// An open port counts as closed after timeouts for this long, because a deleted host refuses nothing.
+    const PATIENCE: Duration = Duration::from_secs(30);
+
+    fn note(&mut self, result: Port, now: Timestamp) {
+        if result != Port::Unreachable {
+            *self = Self { port: result, timeouts_since: None };
+        } else if self.port == Port::Open
+            && now.saturating_since(*self.timeouts_since.get_or_insert(now)) >= Self::PATIENCE
+        {
+            self.port = Port::Closed;
+        }
+    }
+}
+
 /// A sign that other nodes hold counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Doubt {
     /// An older member at this address has not sent its counts.
     Transfer(SocketAddr),
-    /// Nodes run with another secret or cluster name.
-    OtherSecret,
+    /// An older member at this address hashes keys with another secret, so its counts are of no use.
+    OtherDigests(SocketAddr),
     /// A node may be running at this address, but is no member.
     Unanswered(SocketAddr),
     /// Discovery has no conclusive answer.
     Discovery,
-}
-
-impl Doubt {
-    /// Returns whether other nodes are known to run. The wait then has no bound.
-    pub(super) fn is_certain(self) -> bool {
-        matches!(self, Self::Transfer(_) | Self::OtherSecret)
-    }
 }
 
 /// What a node knows while it waits for the counts.
@@ -66,13 +85,13 @@ pub(super) struct CountsWait {
     pub(super) status: CountsStatus,
     /// The status that a ready node has despite a doubt.
     pub(super) fallback: CountsStatus,
-    /// The node's start, or the last time at which a doubt was certain. The `counts_timeout` runs from then.
+    /// The node's start, or the last time at which the wait had no bound. The `counts_timeout` runs from then.
     pub(super) since: Timestamp,
-    /// Whether an established member has shown that the cluster is not new.
+    /// Whether the cluster is known not to be new: a member was established, or a node has ended without answering.
     pub(super) has_met_holder: bool,
     pub(super) awaits_discovery: bool,
     /// The ports of listed addresses. `None` if the driver tries no ports.
-    pub(super) ports: Option<BTreeMap<SocketAddr, Port>>,
+    pub(super) ports: Option<BTreeMap<SocketAddr, TriedPort>>,
 }
 
 impl Core {
@@ -96,23 +115,27 @@ impl Core {
     pub(super) fn doubt(&self, now: Timestamp) -> Option<Doubt> {
         // A node waits only for older members, so no two wait for each other.
         let older = || self.roster.peers.values().filter(|peer| peer.started < self.config.started);
-        if older().any(|peer| !peer.shares_limits) {
-            return Some(Doubt::OtherSecret);
+        if let Some(holder) = older().find(|peer| !peer.shares_limits) {
+            return Some(Doubt::OtherDigests(holder.addr));
         }
         if let Some(holder) = older().find(|peer| peer.is_established || self.stats.syncs == 0) {
             return Some(Doubt::Transfer(holder.addr));
         }
         let is_port = |addr, is_chosen: fn(Port) -> bool| {
-            self.counts.ports.as_ref().is_some_and(|ports| ports.get(&addr).copied().is_none_or(is_chosen))
+            self.counts.ports.as_ref().is_some_and(|ports| ports.get(&addr).is_none_or(|tried| is_chosen(tried.port)))
         };
         let listening = self.roster.unanswered(|addr| is_port(addr, |port| port == Port::Open));
         let missing = self.roster.missing(now).into_iter().filter(|addr| is_port(*addr, |port| port != Port::Closed));
         let unanswered = missing.chain(listening).next().map(Doubt::Unanswered);
-        let doubt = unanswered.or(self.counts.awaits_discovery.then_some(Doubt::Discovery))?;
-        let drops = &self.stats.drops;
-        // Another cluster may still contact a former owner of this node's address, which proves nothing on its own.
-        let renamed = if unanswered.is_some() { drops.foreign_cluster } else { 0 };
-        Some(if drops.unknown_secret + drops.unsealed + renamed == 0 { doubt } else { Doubt::OtherSecret })
+        unanswered.or(self.counts.awaits_discovery.then_some(Doubt::Discovery))
+    }
+
+    /// Returns whether the `counts_timeout` applies to a doubt.
+    pub(super) fn is_bounded(&self, doubt: Doubt) -> bool {
+        let is_old = |peer: &Peer| {
+            Duration::from_millis(self.config.started.saturating_sub(peer.started)) >= self.config.counts_timeout
+        };
+        matches!(doubt, Doubt::Unanswered(_) | Doubt::Discovery) || !self.roster.peers.values().any(is_old)
     }
 
     /// Brings the status up to date.
@@ -120,10 +143,11 @@ impl Core {
         if self.counts.status == CountsStatus::Complete || self.phase != Phase::Ready {
             return;
         }
-        let (doubt, wait) = (self.doubt(now), &mut self.counts);
+        let doubt = self.doubt(now);
+        let (is_bounded, wait) = (doubt.is_none_or(|doubt| self.is_bounded(doubt)), &mut self.counts);
         wait.has_met_holder |= self.roster.peers.values().any(|peer| peer.is_established);
         match doubt {
-            Some(doubt) if doubt.is_certain() => wait.since = now,
+            Some(_) if !is_bounded => wait.since = now,
             Some(_) if now.saturating_since(wait.since) < self.config.counts_timeout => {}
             None if !wait.has_met_holder => return wait.status = CountsStatus::Complete,
             // The time is up, or the holders have stopped without sending their counts.
@@ -134,6 +158,16 @@ impl Core {
 }
 
 impl CountsWait {
+    /// Records the result of trying a port. Returns whether the port has just opened.
+    pub(super) fn note_port(&mut self, addr: SocketAddr, result: Port, now: Timestamp) -> bool {
+        let untried = TriedPort { port: Port::Unreachable, timeouts_since: None };
+        let tried = self.ports.get_or_insert_default().entry(addr).or_insert(untried);
+        let was_open = tried.port == Port::Open;
+        tried.note(result, now);
+        self.has_met_holder |= was_open && tried.port == Port::Closed;
+        !was_open && tried.port == Port::Open
+    }
+
     pub(super) fn waive(&mut self) {
         if self.fallback == CountsStatus::Awaited {
             self.fallback = CountsStatus::Waived;

@@ -197,6 +197,20 @@ impl Membership {
         Some(readdressed)
     }
 
+    /// Confirms to the sender of an announcement that `alias` leads to this node, which foca's answer does not show.
+    ///
+    /// The confirmation is an empty gossip message that repeats the announcement's destination. foca ignores a message
+    /// for another identity, and so do earlier releases.
+    pub(super) fn confirm_alias(&mut self, now: Timestamp, to: SocketAddr, alias: SocketAddr) {
+        self.run(now, "confirm an alias", |foca, io| {
+            let (src, dst, mut body) = (foca.identity().clone(), Identity::unknown(alias), Vec::new());
+            let header = foca::Header { src, src_incarnation: 0, dst, message: foca::Message::Gossip };
+            SwimCodec.encode_header(&header, &mut body).map_err(|error| foca::Error::Encode(error.into()))?;
+            io.sends.push((to, body));
+            Ok(())
+        });
+    }
+
     pub(super) fn announce(&mut self, now: Timestamp, addr: SocketAddr) {
         self.run(now, "announce", |foca, io| foca.announce(Identity::unknown(addr), io));
     }

@@ -20,8 +20,8 @@ pub(super) struct Pauses {
     last_input: Timestamp,
     /// When the last pause began.
     began: Timestamp,
-    /// Until this time, the node assumes that it is reading old datagrams, which arrived during the last pause.
-    drained: Timestamp,
+    /// When the last pause ended, if there was one.
+    ended: Option<Timestamp>,
 }
 
 impl Pauses {
@@ -31,10 +31,12 @@ impl Pauses {
     /// How long after a pause incoming datagrams are assumed to be stale. This is long enough to read a few hundred
     /// datagrams from the socket buffer, and short enough to affect few fresh ones.
     const DRAIN_TIME: Duration = Duration::from_millis(250);
+    /// How long a node may need after a pause until all peers have taken it back.
+    const REJOIN_TIME: Duration = Duration::from_secs(5);
 
     pub(super) fn new(sync_interval: Duration, now: Timestamp) -> Self {
         let max_input_gap = sync_interval.saturating_add(Self::MAX_DELAY);
-        Self { max_input_gap, last_input: now, began: now, drained: Timestamp::ZERO }
+        Self { max_input_gap, last_input: now, began: now, ended: None }
     }
 
     /// Records a call to the engine. Returns whether the process was paused since the previous call.
@@ -42,7 +44,7 @@ impl Pauses {
         let paused = now.saturating_since(self.last_input) > self.max_input_gap;
         if paused {
             self.began = self.last_input;
-            self.drained = now.saturating_add(Self::DRAIN_TIME);
+            self.ended = Some(now);
         }
         self.last_input = self.last_input.max(now);
         paused
@@ -51,7 +53,12 @@ impl Pauses {
     /// Returns the assumed arrival time of a datagram that the node reads at `now`. Shortly after a pause, this is the
     /// time at which the pause began, because the datagram may have been buffered since then.
     pub(super) fn arrival(&self, now: Timestamp) -> Timestamp {
-        if now < self.drained { self.began } else { now }
+        if self.ended.is_some_and(|ended| now.saturating_since(ended) < Self::DRAIN_TIME) { self.began } else { now }
+    }
+
+    /// Returns when the last pause ended, if the node may still be rejoining its cluster.
+    pub(super) fn recent_end(&self, now: Timestamp) -> Option<Timestamp> {
+        self.ended.filter(|ended| now.saturating_since(*ended) < Self::REJOIN_TIME)
     }
 }
 

@@ -82,8 +82,11 @@ fn failing_discovery_holds_a_node_up_to_the_bound() {
 }
 
 #[test]
-fn new_secret_holds_all_new_nodes_until_one_is_released() {
-    let new_secret = |config: &mut EngineConfig| config.secrets = Secrets::new([[8; 32]]).ok();
+fn long_bound_holds_all_nodes_with_a_new_secret_until_one_is_released() {
+    let new_secret = |config: &mut EngineConfig| {
+        config.secrets = Secrets::new([[8; 32]]).ok();
+        config.counts_timeout = Duration::from_secs(365 * 24 * 60 * 60);
+    };
     let mut net = old_cluster();
     start(&mut net, new_secret);
     discover(&mut net, 1, &addrs(1..=2), Port::Open);

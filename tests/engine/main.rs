@@ -18,8 +18,10 @@ mod non_members;
 mod plans;
 mod problems;
 mod sealed;
+mod starts;
 mod streams;
 mod swarm;
+mod turns;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

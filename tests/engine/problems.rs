@@ -95,3 +95,23 @@ fn dropped_voter_sends_its_updates_but_does_not_leave() {
         assert_eq!((net.nodes[0].remaining(net.now, 1), net.member_counts()[0]), (48, members), "{policy:?}");
     }
 }
+
+#[test]
+fn node_that_resumes_reports_no_vanished_peers() {
+    for count in [3, 8] {
+        let mut net = Net::seeded(count);
+        let mut paused = net.nodes.pop().unwrap();
+        net.datagrams.clear();
+        net.wait(20);
+        // The socket has kept the datagrams of the pause.
+        for (_, _, datagram) in net.datagrams.iter().filter(|(_, to, _)| *to == paused.addr) {
+            paused.engine.handle_datagram(net.now, datagram);
+        }
+        net.nodes.push(paused);
+        for _ in 0..100 {
+            assert_eq!(net.nodes.last().unwrap().engine.problems(net.now), [], "{count} nodes");
+            net.run_until(net.now.saturating_add(Duration::from_millis(100)));
+        }
+        assert_all_report(&net, &[]);
+    }
+}

@@ -7,7 +7,7 @@ use crate::{
     gossip::{CountsStatus, Port},
 };
 
-use super::Engine;
+use super::{Engine, Phase};
 
 impl Engine {
     /// Keeps the node from taking the cluster for new until the caller has reported that
@@ -27,16 +27,22 @@ impl Engine {
     /// Returns the addresses whose port the caller should try, each with its last result.
     pub fn ports_to_try(&self) -> Vec<(SocketAddr, Option<Port>)> {
         let Some(ports) = &self.core.counts.ports else { return Vec::new() };
-        self.core.roster.unanswered(|_| true).into_iter().map(|addr| (addr, ports.get(&addr).copied())).collect()
+        self.core
+            .roster
+            .unanswered(|_| true)
+            .into_iter()
+            .map(|addr| (addr, ports.get(&addr).map(|tried| tried.port)))
+            .collect()
     }
 
     /// Reports the result of trying a port.
     pub fn handle_port(&mut self, now: Timestamp, addr: SocketAddr, port: Port) {
-        let ports = self.core.counts.ports.get_or_insert_default();
-        // A lost packet must not end the wait.
-        if port != Port::Unreachable || !ports.contains_key(&addr) {
-            ports.insert(addr, port);
+        // A node that has just started there answers now, and not only in the next round of discovery.
+        if self.core.counts.note_port(addr, port, now) && self.core.phase != Phase::Left {
+            self.core.roster.membership.announce(now, addr);
+            self.core.drain_swim(now);
         }
+        let ports = self.core.counts.ports.get_or_insert_default();
         ports.retain(|addr, _| self.core.roster.listing.contains(*addr));
         self.core.review_counts(now);
     }

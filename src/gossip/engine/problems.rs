@@ -11,7 +11,11 @@ impl Engine {
     /// Returns what keeps this node from exchanging its counts with all other nodes.
     pub fn problems(&self, now: Timestamp) -> Vec<Problem> {
         let (roster, stats) = (&self.core.roster, self.stats());
-        let missing = roster.missing(now);
+        let mut missing = roster.missing(now);
+        // Peers have declared this node down because of its pause, and need a moment to answer it again.
+        if let Some(resumed) = self.core.pauses.recent_end(now) {
+            missing.retain(|addr| !roster.returning().any(|(peer, since)| peer == *addr && since >= resumed));
+        }
         let silent = Problem::new(
             ProblemKind::SilentAddresses,
             "discovery lists addresses at which no member answers",
@@ -52,26 +56,33 @@ impl Engine {
         }
         // The first nodes of a cluster need a moment to rule out others.
         let is_overdue = now.saturating_since(self.created) >= Phase::ANNOUNCE_TIMEOUT;
-        let (reason, remedy) = match self.core.doubt(now).filter(|doubt| doubt.is_certain() || is_overdue)? {
+        let is_worth_a_report =
+            |doubt: &Doubt| is_overdue || matches!(doubt, Doubt::Transfer(_) | Doubt::OtherDigests(_));
+        let (doubt, drops) = (self.core.doubt(now).filter(is_worth_a_report)?, &self.core.stats.drops);
+        let (reason, remedy) = match doubt {
             Doubt::Transfer(addr) => (
                 format!("the member {addr} has not sent them"),
                 "open the port for TCP, and check the health of that member; or give up the counts with waive_counts",
             ),
-            Doubt::OtherSecret => (
-                "other nodes run with another secret or cluster name".to_owned(),
-                "give this node their secrets and cluster name; or give up the counts with waive_counts",
+            Doubt::OtherDigests(addr) => (
+                format!("the member {addr} hashes keys with another secret"),
+                "give all nodes the same digest_secret; or give up the counts with waive_counts",
+            ),
+            Doubt::Unanswered(addr) if drops.unknown_secret + drops.unsealed + drops.foreign_cluster != 0 => (
+                format!("{addr} does not answer, and other nodes run with another secret or cluster name"),
+                "give all nodes the same secrets and cluster name; or give up the counts with waive_counts",
             ),
             Doubt::Unanswered(addr) => (
                 format!("{addr} may be running, but does not answer"),
                 "compare the secrets and cluster names, and open the port for UDP; or give up the counts with \
-                 waive_counts, as the node does after counts_timeout",
+                 waive_counts",
             ),
-            Doubt::Discovery => (
-                "discovery fails".to_owned(),
-                "repair discovery; or give up the counts with waive_counts, as the node does after counts_timeout",
-            ),
+            Doubt::Discovery => {
+                ("discovery fails".to_owned(), "repair discovery; or give up the counts with waive_counts")
+            }
         };
-        let description = format!("the node lacks the counts of the cluster, because {reason}");
+        let end = if self.core.is_bounded(doubt) { "until counts_timeout" } else { "while older members run" };
+        let description = format!("the node lacks the counts of the cluster, because {reason}; it waits {end}");
         Some(Problem::new(ProblemKind::NoCounts, description, remedy))
     }
 

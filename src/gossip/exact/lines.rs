@@ -74,7 +74,13 @@ impl Lines {
 }
 
 impl ExactScopes<'_> {
-    /// Answers a request for a turn. Returns `None` if this node lacks the quota, or is joining or leaving.
+    /// Returns whether this node answers requests for turns. It does so while it joins: its peers would otherwise form
+    /// a second line at another member, and the first node of each line would take the same permit.
+    pub(super) fn keeps_lines(&self) -> bool {
+        self.core.phase == Phase::Ready || self.core.phase.is_joining()
+    }
+
+    /// Answers a request for a turn. Returns `None` if this node lacks the quota, or is leaving.
     ///
     /// A repeated request changes no place, because the node may have left or rejoined the line since.
     pub(super) fn advise(
@@ -84,7 +90,7 @@ impl ExactScopes<'_> {
         is_repeated: bool,
         now: Timestamp,
     ) -> Option<Decision> {
-        let (_, meter) = self.terms_of(request).filter(|_| self.core.phase == Phase::Ready)?;
+        let (_, meter) = self.terms_of(request).filter(|_| self.keeps_lines())?;
         let (table, lines) = (&self.core.replica.table, &mut self.state.lines);
         let OwnerRequest { digest, permits: cost, .. } = *request;
         // Unlike a peek, this never moves the bucket to the owner's quota.

@@ -104,7 +104,8 @@ impl ExactScopes<'_> {
                 Backing::Minority => false,
                 // A node without voters may begin if no larger part can exist.
                 Backing::Unknown => {
-                    handover.start == Start::Done && (peers().count() as u64 + 1) * 2 > self.core.stats.found + 1
+                    let others = self.core.stats.found.saturating_sub(self.core.roster.listed_twice() as u64);
+                    handover.start == Start::Done && (peers().count() as u64 + 1) * 2 > others + 1
                 }
             }
     }

@@ -37,6 +37,8 @@ pub(super) struct Requester {
     open: BTreeMap<(RunId, BatchKind), BatchId>,
     /// Strict requests whose key is between two owners, by the time of their next attempt and their id.
     parked: BTreeMap<(Timestamp, u64), Call>,
+    /// The owners to which this node has described a scope for its turns, and which have not declined it since.
+    introduced: BTreeSet<(RunId, ScopeId)>,
 }
 
 /// The owner, and the id of the datagram.
@@ -71,6 +73,9 @@ enum Progress {
 }
 
 impl Requester {
+    /// Maximum size of `introduced`. Forgetting an entry only repeats a description.
+    const MAX_INTRODUCED: usize = 4_096;
+
     pub(super) fn next_timeout(&self) -> Timestamp {
         let parked = self.parked.first_key_value().map(|((due, _), _)| *due);
         self.due.first().map(|(due, _)| *due).into_iter().chain(parked).min().unwrap_or(Timestamp::MAX)
@@ -142,8 +147,8 @@ impl ExactScopes<'_> {
         let scope = call.request.scope;
         let is_avoided = |peer: &Peer| peer.avoided.get(&scope).is_some_and(|until| now < *until);
         let peers = self.core.roster.peers.iter().filter(|(_, peer)| !is_avoided(peer) && !peer.is_leaving);
-        let members =
-            peers.map(|(run, _)| *run).chain((self.core.phase == Phase::Ready).then_some(self.core.config.run));
+        let is_available = if call.request.is_turn { self.keeps_lines() } else { self.core.phase == Phase::Ready };
+        let members = peers.map(|(run, _)| *run).chain(is_available.then_some(self.core.config.run));
         match owner_among(members, call.request.digest).filter(|_| self.core.phase != Phase::Left) {
             Some(owner) if owner != self.core.config.run => self.enqueue(now, owner, call, timeout, false),
             owner => {
@@ -232,23 +237,37 @@ impl ExactScopes<'_> {
             expires: self.state.handover.on_clock_of(owner, ends),
             quota: self.core.replica.table.quota_of_request(batch.kind.scope, batch.calls[0].request.digest),
         });
-        if strict.is_none() {
+        if strict.is_none() && self.reads_descriptions(owner) {
+            if let Some(turn) = batch.calls.iter().find(|call| call.request.is_turn) {
+                self.introduce_scope(owner, &turn.request);
+            }
             self.introduce_quota(owner, &batch.calls[0].request);
         }
         self.send_exact(owner, &ExactMessage::Requests(batch.frame(number), strict));
     }
 
+    /// Returns whether an owner reads descriptions of scopes and quotas. Release 0.1.1 would count them as invalid.
+    fn reads_descriptions(&self, owner: RunId) -> bool {
+        // Unless summing is off, its flag shows a newer member.
+        let peer = self.core.roster.peers.get(&owner);
+        peer.is_some_and(|peer| peer.can_sum || self.core.config.summing == Summing::Off)
+    }
+
+    /// Describes the scope ahead of a first turn. An owner that has not created it yet would decline, and the nodes would
+    /// form a second line at another member.
+    fn introduce_scope(&mut self, owner: RunId, turn: &OwnerRequest) {
+        let introduced = &mut self.state.requester.introduced;
+        if introduced.len() >= Requester::MAX_INTRODUCED {
+            introduced.clear();
+        }
+        if introduced.insert((owner, turn.scope)) {
+            self.describe_scope(owner, turn);
+        }
+    }
+
     /// Sends a quota that a caller has named ahead of an ordinary request, which has no field for it.
     fn introduce_quota(&mut self, owner: RunId, request: &OwnerRequest) {
-        // Release 0.1.1 would count the message as invalid. Unless summing is off, its flag shows a newer member.
-        if let Some((scope, quota)) = self.core.replica.table.named_quota_of_request(request.scope)
-            && self
-                .core
-                .roster
-                .peers
-                .get(&owner)
-                .is_some_and(|peer| peer.can_sum || self.core.config.summing == Summing::Off)
-        {
+        if let Some((scope, quota)) = self.core.replica.table.named_quota_of_request(request.scope) {
             self.send_exact(owner, &ExactMessage::Quota(scope, quota));
         }
     }
@@ -325,6 +344,7 @@ impl ExactScopes<'_> {
         let Some(batch) = batch else { return };
         let (kind, is_declined) = (batch.kind, frame.answers.contains(&None));
         if is_declined && !kind.is_strict {
+            self.state.requester.introduced.remove(&(sender, kind.scope));
             peer.avoided.insert(kind.scope, now.saturating_add(Self::AVOID_FOR));
         }
         // Otherwise the answers are too late: this node has already stopped waiting for them.

@@ -17,6 +17,8 @@ pub(in super::super) struct Listing {
     listed: BTreeMap<SocketAddr, Option<Timestamp>>,
     /// The addresses of peers and unreachable members that discovery would list if their node were running.
     covered: BTreeSet<SocketAddr>,
+    /// The listed addresses at which a member has confirmed an announcement, each with the address that it advertises.
+    aliases: BTreeMap<SocketAddr, SocketAddr>,
 }
 
 impl Listing {
@@ -29,6 +31,12 @@ impl Listing {
 
     pub(super) fn note_own(&mut self, addr: SocketAddr) {
         self.listed.entry(addr).and_modify(|due| *due = None);
+    }
+
+    pub(in super::super) fn note_alias(&mut self, alias: SocketAddr, advertised: SocketAddr) {
+        if self.contains(alias) {
+            self.aliases.insert(alias, advertised);
+        }
     }
 
     /// Lets a member that vanished before this node's start count only while discovery lists it.
@@ -45,11 +53,25 @@ impl Listing {
 impl Roster {
     /// Records the addresses of the other nodes that discovery lists.
     pub(in super::super) fn note_listed(&mut self, addrs: &[SocketAddr], now: Timestamp) {
-        let Listing { listed, covered } = &mut self.listing;
+        let Listing { listed, covered, aliases } = &mut self.listing;
         let members = self.peers.values().map(|peer| peer.addr).chain(self.unreachable.missing().map(|(addr, _)| addr));
         *covered = members.filter(|addr| covered.contains(addr) || listed.contains_key(addr)).collect();
         let due = Some(now.saturating_add(Listing::GRACE));
         *listed = addrs.iter().map(|addr| (*addr, listed.get(addr).copied().unwrap_or(due))).collect();
+        aliases.retain(|alias, _| listed.contains_key(alias));
+    }
+
+    /// Returns the listed addresses that lead to a peer, each with the other address that the peer advertises.
+    pub(in super::super) fn aliases(&self) -> BTreeMap<SocketAddr, SocketAddr> {
+        let is_peer = |addr: &SocketAddr| self.peers.values().any(|peer| peer.addr == *addr);
+        let mut aliases = self.listing.aliases.clone();
+        aliases.retain(|alias, advertised| is_peer(advertised) && !is_peer(alias));
+        aliases
+    }
+
+    /// Returns how many of the listed addresses only repeat a peer that is listed anyway.
+    pub(in super::super) fn listed_twice(&self) -> usize {
+        self.aliases().into_values().filter(|advertised| self.listing.contains(*advertised)).count()
     }
 
     /// Gives discovery the time to drop a peer that is about to be removed.
@@ -58,8 +80,10 @@ impl Roster {
         let is_listed = self.listing.contains(addr);
         let may_be_alias = |other: &SocketAddr| !is_listed || other.is_ipv4() != addr.is_ipv4();
         let has_alias = self.listing.listed.keys().any(may_be_alias) && self.silent(now).is_empty();
-        let own =
-            self.listing.listed.iter_mut().filter(|(other, _)| **other == addr || (has_alias && may_be_alias(other)));
+        let Listing { listed, aliases, .. } = &mut self.listing;
+        let own = listed.iter_mut().filter(|(other, _)| {
+            **other == addr || aliases.get(other) == Some(&addr) || (has_alias && may_be_alias(other))
+        });
         own.filter_map(|(_, due)| due.as_mut()).for_each(|due| *due = now.saturating_add(Listing::GRACE));
     }
 
@@ -90,15 +114,21 @@ impl Roster {
         is_seed: impl Fn(&RunId) -> bool,
     ) -> Vec<SocketAddr> {
         let advertised: BTreeSet<_> = self.peers.values().map(|peer| peer.addr).collect();
-        let others = self.listing.listed.iter().filter(|(addr, _)| !advertised.contains(addr));
+        let confirmed = self.aliases();
+        let others =
+            self.listing.listed.iter().filter(|(addr, _)| !advertised.contains(addr) && !confirmed.contains_key(addr));
         let chosen = others.filter(|(addr, due)| due.is_some_and(|due| is_chosen(**addr, due)));
         let (v4, v6): (Vec<_>, Vec<_>) = chosen.map(|(addr, _)| *addr).partition(SocketAddr::is_ipv4);
-        // An answer does not show at which address a peer was reached. So a peer accounts for one address of the other
-        // IP family, and an unlisted seed for one of its own.
+        // Releases before 0.1.5 confirm no alias. So a peer without one accounts for one address of the other IP family,
+        // and an unlisted seed for one of its own.
+        let has_confirmed: BTreeSet<_> = confirmed.values().collect();
         let aliases = |is_ipv4| {
             let has_alias =
                 |run, addr: SocketAddr| addr.is_ipv4() != is_ipv4 || (!self.listing.contains(addr) && is_seed(run));
-            self.peers.iter().filter(|(run, peer)| has_alias(*run, peer.addr)).count()
+            self.peers
+                .iter()
+                .filter(|(run, peer)| !has_confirmed.contains(&peer.addr) && has_alias(*run, peer.addr))
+                .count()
         };
         let families = [(v4, aliases(true)), (v6, aliases(false))].into_iter();
         families.filter(|(addrs, aliases)| addrs.len() > *aliases).flat_map(|(addrs, _)| addrs).collect()

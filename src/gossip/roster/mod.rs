@@ -215,7 +215,7 @@ impl Roster {
     }
 
     /// Returns the address of each peer that counts as missing until it answers, and since when.
-    fn returning(&self) -> impl Iterator<Item = (SocketAddr, Timestamp)> + '_ {
+    pub(super) fn returning(&self) -> impl Iterator<Item = (SocketAddr, Timestamp)> + '_ {
         self.peers.values().filter(|peer| !peer.is_leaving).filter_map(|peer| Some((peer.addr, peer.missing_since?)))
     }
 
