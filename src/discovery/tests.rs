@@ -15,7 +15,7 @@ async fn one_list_can_hold_discoverers_of_different_types() {
     ];
     for discoverer in &stored {
         discoverer.validate_dyn().unwrap();
-        assert_eq!(discoverer.discover_dyn().await.unwrap(), [address]);
+        assert_eq!(discoverer.discover_dyn().await.unwrap().addrs, [address]);
     }
 }
 

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    discovery::{DynDiscoverer, why_unreachable},
+    discovery::{DynDiscoverer, Listed, why_unreachable},
     gossip::CountsStatus,
 };
 
@@ -37,7 +37,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(super) struct Discovered {
     pub(super) addrs: Vec<SocketAddr>,
-    /// Whether all discoverers have answered. An empty answer counts only if it is repeated.
+    /// Whether all discoverers have answered, and no lookup has failed. An empty answer counts only if it is repeated.
     pub(super) is_conclusive: bool,
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn find(
         let _no_receiver = found.send(Discovered { addrs: Vec::new(), is_conclusive: true }).await;
         return;
     }
-    let mut known: Vec<Option<Vec<SocketAddr>>> = vec![None; discoverers.len()];
+    let mut known: Vec<Option<Listed>> = vec![None; discoverers.len()];
     let (answers, mut answered) = mpsc::channel(discoverers.len());
     // Dropping the set aborts its tasks, so they end together with this function.
     let mut asking = JoinSet::new();
@@ -74,10 +74,12 @@ pub(super) async fn find(
             () = found.closed() => return,
         };
         // `recv` never returns `None`, because this function holds a sender.
-        let Some((discoverer, addrs)) = answer else { return };
-        let was_complete = known.iter().all(Option::is_some);
-        known[discoverer] = Some(addrs);
-        let all = known.iter().flatten().flatten().copied().filter(|addr| why_unreachable(*addr).is_none());
+        let Some((discoverer, listed)) = answer else { return };
+        let is_whole = |listed: &Option<Listed>| listed.as_ref().is_some_and(|listed| listed.is_whole);
+        let was_whole = known.iter().all(is_whole);
+        known[discoverer] = Some(listed);
+        let all = known.iter().flatten().flat_map(|listed| &listed.addrs).copied();
+        let all = all.filter(|addr| why_unreachable(*addr).is_none());
         let all: BTreeSet<SocketAddr> = all.collect();
         let is_complete = known.iter().all(Option::is_some);
         let Found { usable: mut all, other_family } = Found::sort(all, local, advertise);
@@ -102,7 +104,7 @@ pub(super) async fn find(
             log!(info, "discovery no longer finds only peers of another IP family");
         }
         (was_wrong_family, was_skipping) = (is_wrong_family, is_skipping);
-        let is_conclusive = if all.is_empty() { was_complete } else { is_complete };
+        let is_conclusive = known.iter().all(is_whole) && (was_whole || !all.is_empty());
         if (is_complete || !all.is_empty()) && found.send(Discovered { addrs: all, is_conclusive }).await.is_err() {
             return;
         }
@@ -119,7 +121,7 @@ async fn ask(
     index: usize,
     discoverer: Box<dyn DynDiscoverer>,
     interval: Duration,
-    answers: mpsc::Sender<(usize, Vec<SocketAddr>)>,
+    answers: mpsc::Sender<(usize, Listed)>,
     shared: Arc<Status>,
 ) {
     let (mut is_failing, mut has_answered, mut pause) = (false, false, FIRST_PAUSE.min(interval));
@@ -133,7 +135,7 @@ async fn ask(
             }
         };
         let outcome = match answer {
-            Ok(Ok(Ok(addrs))) => Ok(addrs),
+            Ok(Ok(Ok(listed))) => Ok(listed),
             Ok(Ok(Err(error))) => Err(with_cause(&error)),
             Ok(Err(_)) => Err(format!("no answer within {ROUND_TIMEOUT:?}")),
             Err(panic) => {
@@ -142,7 +144,7 @@ async fn ask(
             }
         };
         match outcome {
-            Ok(addrs) => {
+            Ok(listed) => {
                 if std::mem::take(&mut is_failing) {
                     shared.failing_discoverers.fetch_sub(1, Relaxed);
                     log!(info, "discovery works again");
@@ -151,7 +153,7 @@ async fn ask(
                 if !std::mem::replace(&mut has_answered, true) {
                     pause = FIRST_PAUSE.min(interval);
                 }
-                if answers.send((index, addrs)).await.is_err() {
+                if answers.send((index, listed)).await.is_err() {
                     return;
                 }
             }

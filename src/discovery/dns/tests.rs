@@ -12,7 +12,7 @@ async fn round(peers: &DnsDiscoverer, server: &DnsServer, conf: &str) -> Result<
     for connection in &mut config.name_servers[0].connections {
         connection.port = server.address.port();
     }
-    let mut found = peers.ask(config, options).await?;
+    let (mut found, _) = peers.ask(config, options).await?;
     found.sort();
     Ok(found.iter().map(ToString::to_string).collect())
 }

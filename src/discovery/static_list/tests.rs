@@ -82,21 +82,24 @@ fn scripted(host: &str) -> LookupResult {
     }
 }
 
-async fn round(entries: &[&str]) -> Result<Vec<SocketAddr>, DiscoverError> {
-    StaticDiscoverer::new(entries.iter().copied()).round(scripted, Duration::from_secs(60)).await
+async fn round(list: &StaticDiscoverer) -> (Vec<SocketAddr>, Result<(), DiscoverError>) {
+    let mut found = Vec::new();
+    let result = list.round(scripted, Duration::from_secs(60), &mut found).await;
+    (found, result)
 }
 
 #[tokio::test]
 async fn unresolvable_names_do_not_affect_other_entries() {
-    let bad = ["missing:1", "fails:1", "panics:1"];
-    let found = ["192.0.2.1:7946".parse().unwrap(), "192.0.2.2:7946".parse().unwrap()];
-    assert_eq!(round(&[&bad[..], &["good:7946", "192.0.2.2:7946"]].concat()).await.unwrap(), found);
+    let (found, result) = round(&StaticDiscoverer::new(["missing:1 fails:1 panics:1 good:7946 192.0.2.2:7946"])).await;
+    assert_eq!(found, ["192.0.2.1:7946".parse().unwrap(), "192.0.2.2:7946".parse().unwrap()]);
+    assert!(result.is_err());
 }
 
 #[tokio::test]
 async fn empty_result_is_an_error_only_if_a_lookup_failed() {
-    assert_eq!(round(&["missing:1", "missing:2"]).await.unwrap(), []);
-    let error = round(&["missing:1", "fails:1"]).await.unwrap_err();
+    let (found, result) = round(&StaticDiscoverer::new(["missing:1", "missing:2"])).await;
+    assert!(found.is_empty() && result.is_ok());
+    let error = round(&StaticDiscoverer::new(["missing:1", "fails:1"])).await.1.unwrap_err();
     let source = std::error::Error::source(&error).unwrap().to_string();
     assert_eq!(source, "fails:1: temporary failure");
 }
@@ -104,11 +107,9 @@ async fn empty_result_is_an_error_only_if_a_lookup_failed() {
 #[tokio::test]
 async fn concurrent_discovery_rounds_find_the_same_addresses() {
     let list = StaticDiscoverer::new(["good:1"]);
-    let rounds = [(); 3].map(|()| list.round(scripted, Duration::from_secs(60)));
-    let [first, second, third] = rounds;
-    let (first, second, third) = tokio::join!(first, second, third);
-    for found in [first, second, third] {
-        assert_eq!(found.unwrap(), ["192.0.2.1:1".parse().unwrap()]);
+    let (first, second, third) = tokio::join!(round(&list), round(&list), round(&list));
+    for (found, result) in [first, second, third] {
+        assert_eq!((found, result.ok()), (vec!["192.0.2.1:1".parse().unwrap()], Some(())));
     }
 }
 
@@ -121,12 +122,12 @@ async fn slow_lookup_is_not_started_again_after_a_timeout() {
         END.wait();
         scripted("good")
     }
-    let list = StaticDiscoverer::new(["slow:1"]);
+    let (list, mut found) = (StaticDiscoverer::new(["slow:1"]), Vec::new());
     for _ in 0..3 {
-        assert!(list.round(slow, Duration::ZERO).await.is_err());
+        assert!(list.round(slow, Duration::ZERO, &mut found).await.is_err());
     }
     END.wait();
-    let found = list.round(slow, Duration::from_secs(60)).await;
-    assert_eq!(found.unwrap(), ["192.0.2.1:1".parse().unwrap()]);
+    list.round(slow, Duration::from_secs(60), &mut found).await.unwrap();
+    assert_eq!(found, ["192.0.2.1:1".parse().unwrap()]);
     assert_eq!(STARTED.load(Ordering::Relaxed), 1);
 }

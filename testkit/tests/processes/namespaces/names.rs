@@ -40,3 +40,23 @@ fn failed_dns_lookup_delays_readiness() {
         assert_eq!((waiting.line(), waiting.line()), ("ready".into(), "members 2".into()), "{failure}");
     }
 }
+
+#[test]
+fn node_that_resolves_only_itself_waits_for_the_counts() {
+    let switch = required(Switch::start());
+    let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let dns = switch.dns(&runtime, Families::V4);
+    let [old, new] = [1, 2].map(|number| switch.plug(number, Families::V4).unwrap());
+    dns.addresses("new.test", &[new.addr()]);
+    for kind in [RecordType::A, RecordType::AAAA] {
+        dns.reply("old.test", kind, Reply::Code(ResponseCode::ServFail));
+    }
+    let mut waiting = start(&new, &format!("old.test.:{PORT},new.test."));
+    assert_eq!(waiting.ask("ready"), "ready");
+    waiting.send_command("counts");
+    waiting.send_command("members");
+    let mut first = start(&old, &format!("{}:{PORT},missing.test.", old.addr()));
+    assert_eq!(first.ask("counts"), "counts Complete");
+    dns.addresses("old.test", &[old.addr()]);
+    assert_eq!((waiting.line(), waiting.line()), ("counts Complete".into(), "members 2".into()));
+}

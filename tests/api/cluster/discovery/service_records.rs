@@ -1,5 +1,10 @@
 //! Discovery by SRV records.
 
+use std::sync::Arc;
+
+use peerlimit::{CountsStatus, Limiter, Quota};
+use peerlimit_testkit::wait_async::eventually;
+
 use super::*;
 
 fn serve(server: &DnsServer, targets: &[(&str, u16)], additionals: Vec<hickory_server::proto::rr::Record>) {
@@ -93,4 +98,18 @@ async fn truncated_answer_is_fetched_over_tcp() {
     server.reply(SERVICE, RecordType::SRV, Reply::OverTcp(srv));
     server.addresses("a.test", &["192.0.2.1"]);
     assert_eq!(round(&services(&server)).await, addresses(&["192.0.2.1:1001"]));
+}
+
+#[tokio::test]
+async fn failed_lookup_of_one_target_does_not_prove_a_new_cluster() {
+    let (server, port) = (DnsServer::start().await, peerlimit_testkit::ports::free_port());
+    serve(&server, &[("this.test", port), ("other.test", port)], records("this.test", &["127.0.0.1"]));
+    server.otherwise(Reply::Code(ResponseCode::ServFail));
+    let builder = Limiter::builder(Quota::per_day(1)).bind(([127, 0, 0, 1], port).into());
+    let node = builder.discover(Arc::new(services(&server))).start().await.unwrap();
+    let gives_reason = || node.health().problems.iter().any(|problem| problem.description.contains("discovery fails"));
+    eventually("a reason, or no wait", || gives_reason() || node.counts_status() != CountsStatus::Awaited).await;
+    assert_eq!(node.counts_status(), CountsStatus::Awaited);
+    server.otherwise(Reply::Code(ResponseCode::NXDomain));
+    assert_eq!(timeout(LONG_TIMEOUT, node.wait_for_counts()).await, Ok(CountsStatus::Complete));
 }
