@@ -207,7 +207,7 @@ impl Limiter {
         let node = self.shared.node.as_ref();
         Health {
             ready: self.is_ready(),
-            problems: node.map(Node::problems).unwrap_or_default(),
+            problems: node.map_or_else(|| Vec::from_iter(self.shared.snapshots.fork_problem()), Node::problems),
             peers: node.map(|node| node.members(self.shared.clock.now()).peers).unwrap_or_default(),
             found: usize::try_from(stats.found).unwrap_or(usize::MAX),
             discovery_failing: stats.failing_discoverers != 0,

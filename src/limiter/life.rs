@@ -12,7 +12,7 @@ use crate::{
 
 use super::{Limiter, Snapshots};
 
-/// Stops a node when the program drops its last handle.
+/// Stops a node, and saves its snapshot file, when the program drops its last handle.
 #[derive(Debug)]
 pub(super) struct StopGuard {
     pub(super) node: Node,
@@ -23,8 +23,8 @@ pub(super) struct StopGuard {
 
 impl Drop for StopGuard {
     fn drop(&mut self) {
-        self.snapshots.abandon();
         self.node.stop();
+        self.snapshots.finish();
     }
 }
 
@@ -61,13 +61,14 @@ impl Limiter {
     /// | situation | the wait ends |
     /// |---|---|
     /// | a peer sends the counts; the cluster is new; the node has restored counts from a snapshot | with `ready`, or 250 ms later if discovery lists nothing |
-    /// | an older member does not send the counts, as with a closed TCP port; nodes with another secret contact this one | when that ends, or by [`waive_counts`](Self::waive_counts) |
-    /// | discovery fails; a listed address accepts connections, but does not answer | also after the [`counts_timeout`](super::Builder::counts_timeout) |
+    /// | a live member that started at least [`counts_timeout`](super::Builder::counts_timeout) earlier does not send the counts, as with a closed TCP port or another digest secret | when that ends, or by [`waive_counts`](Self::waive_counts) |
+    /// | a younger member does not; discovery fails, even for one name; a listed address accepts connections but does not answer, as with another secret | also after the `counts_timeout` |
     ///
-    /// A node whose UDP and TCP are both blocked looks like one that is not running, and causes no wait.
+    /// A node whose UDP and TCP are both blocked looks like one that is not running, and causes no wait. A port that
+    /// was open counts as closed after about 30 seconds of timeouts.
     ///
     /// The log and [`Health::problems`](super::Health::problems) have the reason. The result is
-    /// [`CountsStatus::Awaited`] only if the node has stopped.
+    /// [`CountsStatus::Awaited`] only if the node has stopped, or the process has forked.
     pub async fn wait_for_counts(&self) -> CountsStatus {
         if let Some(node) = &self.shared.node {
             node.wait_for_counts().await;

@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     crdt::DigestKey,
-    gossip::{EngineConfig, Restoration},
+    gossip::{EngineConfig, Problem, Restoration},
     node::{Counts, Saver, SharedEngine, SnapshotFile},
     setting::InvalidSetting,
     snapshot::{Checked, OnBadSnapshot, Restorer, SnapshotError},
@@ -77,8 +77,8 @@ pub(super) struct Snapshots {
 
 impl Builder {
     /// Restores the counts and bans from this file at the start. Saves them to it at regular
-    /// [intervals](Self::snapshot_interval), and in [`Limiter::close`]. The counts then survive a stop of all nodes.
-    /// Default: no file.
+    /// [intervals](Self::snapshot_interval), in [`Limiter::close`], and otherwise when the last handle is dropped. The
+    /// counts then survive a stop of all nodes. Default: no file.
     ///
     /// The file need not exist, but its folder must exist and be writable. The
     /// [guide](crate::guide::deploying#snapshots) explains what is restored.
@@ -217,12 +217,11 @@ impl SnapshotSettings {
 }
 
 impl Unsaved {
-    /// Starts to save the file, if there is one. `engine` is `None` for a local limiter, which also saves on drop.
+    /// Starts to save the file, if there is one. `engine` is `None` for a local limiter.
     pub(super) fn start_saving(self, engine: Option<SharedEngine>) -> Result<Snapshots, StartError> {
         let Self { settings, file, counts, was_rejected, partial_merges } = self;
-        let is_local = engine.is_none();
         let counts = Counts { engine: engine.filter(|_| settings.version != 1), ..counts };
-        let saver = file.map(|file| Saver::start(counts.clone(), file, settings.interval, is_local));
+        let saver = file.map(|file| Saver::start(counts.clone(), file, settings.interval));
         Ok(Snapshots {
             saver: saver.transpose().map_err(|error| settings.failed(error))?,
             counts,
@@ -249,6 +248,14 @@ impl Snapshots {
             age: self.counts.clock.now().saturating_since(saves.last),
             ..without_file
         })
+    }
+
+    pub(super) fn fork_problem(&self) -> Option<Problem> {
+        self.saver.as_ref()?.fork_problem()
+    }
+
+    pub(super) fn finish(&self) {
+        self.saver.iter().for_each(Saver::finish);
     }
 
     pub(super) fn abandon(&self) {

@@ -5,7 +5,7 @@ use std::{
     fmt,
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -15,6 +15,8 @@ use crossbeam_utils::CachePadded;
 use tokio::sync::Notify;
 
 use crate::{bucket::Timestamp, table::WallOffset};
+
+use super::fork::Process;
 
 /// The source of a limiter's time.
 #[derive(Clone, Debug)]
@@ -40,6 +42,8 @@ struct System {
     shared: CachePadded<Shared>,
     /// Updated in each resynchronization that finds the wall clock moved by more than `Clock::LATEST_STEP`.
     wall: WallOffset,
+    /// Set if a limiter with threads uses this clock.
+    process: OnceLock<Process>,
 }
 
 struct Shared {
@@ -107,6 +111,13 @@ impl Clock {
         UNIX_EPOCH + self.wall_offset().wall_at(self.now())
     }
 
+    /// Lets each resynchronization check for a fork, which thus costs a decision nothing.
+    pub(super) fn report_forks_of(&self, process: &Process) {
+        if let Source::System(system) = &self.0 {
+            system.process.get_or_init(|| process.clone());
+        }
+    }
+
     /// Returns the wall clock as a table reads it. Each call of [`now`](Self::now) brings it up to date.
     pub(crate) fn wall_offset(&self) -> &WallOffset {
         match &self.0 {
@@ -125,7 +136,7 @@ impl System {
         let shared = CachePadded::new(Shared { behind: Clock::START.into(), latest: 0.into() });
         let (counter, start, wall) = (quanta::Clock::new(), uptime(), WallOffset::default());
         wall.set(since_1970(SystemTime::now()), Timestamp::from_nanos(Clock::START));
-        Self { counter, start, shared, wall }
+        Self { counter, start, shared, wall, process: OnceLock::new() }
     }
 
     #[inline]
@@ -148,6 +159,7 @@ impl System {
     /// Reads the operating system's clock, and stores its difference from the processor's counter.
     #[cold]
     fn resync(&self, counted: impl Fn() -> u64) -> u64 {
+        let _warned = self.process.get().is_some_and(Process::has_forked);
         let mut now = 0;
         // The two clocks can only be compared if they are read at almost the same time. If this thread was interrupted
         // between the readings, read both clocks again.

@@ -9,6 +9,7 @@ mod clock;
 mod discovery;
 mod driver;
 mod drop_log;
+mod fork;
 mod handle;
 mod ports;
 mod saver;

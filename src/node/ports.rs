@@ -1,6 +1,14 @@
 //! Tries the TCP ports of silent addresses while the node waits for the counts.
+//!
+//! A frozen process accepts nothing, so further connections would fill its backlog, and then time out as if its host had
+//! been deleted. The node therefore keeps a connection for as long as the other host's kernel confirms it.
 
-use std::{io::ErrorKind, net::SocketAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io::{self, ErrorKind},
+    net::SocketAddr,
+    time::Duration,
+};
 
 use tokio::{
     net::TcpStream,
@@ -19,35 +27,61 @@ use super::{Clock, SharedEngine};
 const PAUSE: Duration = Duration::from_millis(100);
 /// One in this many rounds repeats the ports that have a result.
 const REPEAT_EVERY: u32 = 10;
-/// Maximum number of connections in one round.
+/// Maximum number of connections in one round, and of those that are kept.
 const MAX_CONNECTIONS: usize = 64;
 
 /// Runs until the wait has ended. Each connection may take the time `patience`.
 pub(super) async fn try_ports(mut engine: SharedEngine, clock: Clock, patience: Duration) {
+    let mut kept = BTreeMap::new();
     for round in (1..=REPEAT_EVERY).cycle() {
         sleep(PAUSE).await;
         if engine.with(|engine| engine.counts_status()) != CountsStatus::Awaited {
             return;
         }
         let mut ports = engine.with(|engine| engine.ports_to_try());
-        ports.retain(|(_, last)| last.is_none() || round == REPEAT_EVERY);
+        kept.retain(|addr, stream| is_alive(stream) && ports.contains(&(*addr, Some(Port::Open))));
+        ports.retain(|(addr, last)| !kept.contains_key(addr) && (last.is_none() || round == REPEAT_EVERY));
         // The ports that hold up the node go first.
         ports.sort_by_key(|(_, last)| last.map(|port| port != Port::Open));
         let mut tries: JoinSet<_> =
             ports.iter().take(MAX_CONNECTIONS).map(|(addr, _)| connect(*addr, patience)).collect();
         // A task fails only if the runtime shuts down.
-        while let Some(Ok((addr, port))) = tries.join_next().await {
+        while let Some(Ok((addr, connected))) = tries.join_next().await {
+            let port = match &connected {
+                Ok(_) => Port::Open,
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => Port::Closed,
+                Err(_) => Port::Unreachable,
+            };
+            // Any other connection is opened again in a later round.
+            if let Ok(stream) = connected
+                && kept.len() < MAX_CONNECTIONS
+                && enable_keepalive(&stream).is_ok()
+            {
+                kept.insert(addr, stream);
+            }
             engine.with(|engine| engine.handle_port(clock.now(), addr, port));
             engine.wake();
         }
     }
 }
 
-async fn connect(addr: SocketAddr, patience: Duration) -> (SocketAddr, Port) {
-    let port = match timeout(patience, TcpStream::connect(addr)).await {
-        Ok(Ok(_)) => Port::Open,
-        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Port::Closed,
-        Ok(Err(_)) | Err(_) => Port::Unreachable,
-    };
-    (addr, port)
+async fn connect(addr: SocketAddr, patience: Duration) -> (SocketAddr, io::Result<TcpStream>) {
+    (addr, timeout(patience, TcpStream::connect(addr)).await.unwrap_or_else(|elapsed| Err(elapsed.into())))
+}
+
+fn is_alive(stream: &TcpStream) -> bool {
+    stream.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+}
+
+/// Lets the connection fail within four seconds if the other host vanishes.
+#[cfg(any(target_os = "linux", target_os = "macos", target_os = "freebsd", windows))]
+fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
+    const SECOND: Duration = Duration::from_secs(1);
+    let keepalive = socket2::TcpKeepalive::new().with_time(SECOND).with_interval(SECOND).with_retries(3);
+    socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive)
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "macos", target_os = "freebsd", windows)))]
+fn enable_keepalive(_: &TcpStream) -> io::Result<()> {
+    Err(ErrorKind::Unsupported.into())
 }

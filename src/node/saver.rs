@@ -19,13 +19,14 @@ use tokio::sync::watch;
 
 use crate::{
     bucket::Timestamp,
-    gossip::SnapshotState,
+    gossip::{Problem, SnapshotState},
     snapshot::{self, Fingerprint, LockEngine},
     table::Table,
 };
 
 use super::{
     Clock, SharedEngine, SnapshotFile,
+    fork::Process,
     tasks::{log, with_callers_log},
 };
 
@@ -44,27 +45,32 @@ impl Counts {
         self.clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 
+    /// Returns the engine, except in the child of a fork, which must not add to the cells of its parent.
+    fn engine(&self) -> Option<SharedEngine> {
+        self.engine.clone().filter(|engine| !engine.process.has_forked())
+    }
+
     /// Lets the next snapshot have all permits that are still unpublished. This ignores the budget for datagrams.
     pub(crate) fn publish_pending(&self) {
-        if let Some(mut engine) = self.engine.clone() {
+        if let Some(mut engine) = self.engine() {
             snapshot::publish_pending(&mut engine, || self.clock.now());
             engine.wake();
         }
     }
 
     fn is_under_pressure(&self) -> bool {
-        self.engine.clone().is_some_and(|mut engine| engine.with(|engine| engine.is_under_pressure()))
+        self.engine().is_some_and(|mut engine| engine.with(|engine| engine.is_under_pressure()))
     }
 
     fn are_in(&self, saved: &Fingerprint) -> bool {
         let clock = || self.clock.now();
-        let outline = self.engine.clone().map(|mut engine| engine.with(|engine| engine.outline_to_save(clock())));
+        let outline = self.engine().map(|mut engine| engine.with(|engine| engine.outline_to_save(clock())));
         saved.is_current((&self.table, &self.state), &outline.unwrap_or_default(), self.unix_time(), clock)
     }
 
     pub(crate) fn write(&self, out: impl Write) -> io::Result<Fingerprint> {
         let (wall, clock) = (self.unix_time(), || self.clock.now());
-        match self.engine.clone() {
+        match self.engine() {
             Some(mut engine) => snapshot::write(&mut engine, wall, clock, out),
             None => snapshot::write_without_log(&self.table, &self.state, wall, clock, out),
         }
@@ -89,8 +95,9 @@ pub(crate) struct Saver {
     close: mpsc::Sender<()>,
     /// This channel closes when the thread ends.
     ended: watch::Receiver<()>,
-    /// The thread, if dropping this value has to wait for a last save.
-    awaited: Option<JoinHandle<()>>,
+    /// `None` once a caller has waited for it.
+    thread: Mutex<Option<JoinHandle<()>>>,
+    process: Process,
 }
 
 #[derive(Debug)]
@@ -116,12 +123,8 @@ struct Seen {
 }
 
 impl Saver {
-    pub(crate) fn start(
-        counts: Counts,
-        file: SnapshotFile,
-        interval: Duration,
-        saves_on_drop: bool,
-    ) -> io::Result<Self> {
+    pub(crate) fn start(counts: Counts, file: SnapshotFile, interval: Duration) -> io::Result<Self> {
+        let process = Process::current(&counts.clock);
         let saves = Mutex::new(Saves { last: counts.clock.now(), ..Saves::default() });
         let seen = Mutex::new(Seen { modified: file.modified(), ..Seen::default() });
         let shared =
@@ -132,12 +135,16 @@ impl Saver {
             own.run(&closing, interval);
             drop(alive);
         }))?;
-        Ok(Self { shared, close, ended, awaited: saves_on_drop.then_some(thread) })
+        Ok(Self { shared, close, ended, thread: Mutex::new(Some(thread)), process })
     }
 
     /// Saves a snapshot on the caller's thread.
     pub(crate) fn save(&self) -> io::Result<()> {
-        self.shared.save(true)
+        self.fork_problem().map_or_else(|| self.shared.save(true), |problem| Err(io::Error::other(problem.to_string())))
+    }
+
+    pub(crate) fn fork_problem(&self) -> Option<Problem> {
+        self.process.fork_problem()
     }
 
     pub(crate) fn saves(&self) -> Saves {
@@ -152,19 +159,31 @@ impl Saver {
 
     /// Saves a last snapshot, and waits until the thread has ended.
     pub(crate) async fn close(&self) {
+        if self.process.has_forked() {
+            return;
+        }
         // Both calls fail only because the thread has ended.
         let _ended = self.close.send(());
         let _ended = self.ended.clone().changed().await;
+    }
+
+    /// Like [`close`](Self::close), for destructors.
+    pub(crate) fn finish(&self) {
+        let Some(thread) = self.thread.lock().take() else { return };
+        if self.process.has_forked() {
+            // The thread does not exist in this process, so it can be neither joined nor detached.
+            return mem::forget(thread);
+        }
+        let _ended = self.close.send(());
+        if thread.join().is_err() {
+            log!(error, "the thread that saves snapshots has panicked");
+        }
     }
 }
 
 impl Drop for Saver {
     fn drop(&mut self) {
-        let Some(thread) = self.awaited.take() else { return self.abandon() };
-        let _ended = self.close.send(());
-        if thread.join().is_err() {
-            log!(error, "the thread that saves snapshots has panicked");
-        }
+        self.finish();
     }
 }
 

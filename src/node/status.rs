@@ -17,7 +17,7 @@ use crate::{
     gossip::{CountsStatus, Engine, Member, PeerHealth, Problem, ProblemKind, Stats},
 };
 
-use super::{addresses::is_foreign, sender::Sender, tasks::log};
+use super::{addresses::is_foreign, fork::Process, sender::Sender, tasks::log};
 
 pub(super) const RUNTIME_REMEDY: &str =
     "keep the runtime that has started the limiter running and unblocked, or use Builder::start_on_thread";
@@ -25,6 +25,7 @@ pub(super) const RUNTIME_REMEDY: &str =
 /// No atomic guards other data, so `Relaxed` is enough.
 #[derive(Debug)]
 pub(super) struct Status {
+    pub(super) process: Process,
     pub(super) members: Mutex<Members>,
     pub(super) stats: Mutex<Stats>,
     pub(super) send_errors: AtomicU64,
@@ -72,9 +73,10 @@ impl Status {
     /// After more inspections than this without a sign of the driver, it counts as not running.
     const MAX_IDLE_INSPECTIONS: u64 = 3;
 
-    pub(super) fn new(engine: &Engine, sender: Sender, has_snapshots: bool, now: Timestamp) -> Self {
+    pub(super) fn new(engine: &Engine, sender: Sender, process: Process, has_snapshots: bool, now: Timestamp) -> Self {
         let advertise = engine.identity().addr;
         Self {
+            process,
             members: Mutex::new(Members::of(engine, now)),
             stats: Mutex::new(engine.stats()),
             send_errors: AtomicU64::new(0),
@@ -109,6 +111,9 @@ impl Status {
     }
 
     pub(super) fn problems(&self) -> Vec<Problem> {
+        if let Some(problem) = self.process.fork_problem() {
+            return vec![problem];
+        }
         let not_running = |cause, remedy| {
             vec![Problem::new(ProblemKind::NotRunning, format!("the node limits on its own, because {cause}"), remedy)]
         };

@@ -11,6 +11,8 @@
 #![allow(unreachable_pub, reason = "modules of a test are private by nature")]
 
 mod configured;
+#[cfg(target_os = "linux")]
+mod forks;
 mod in_flight_layer;
 mod logs;
 mod metrics;

@@ -191,7 +191,8 @@ impl Builder {
     }
 
     /// Sets how long [`Limiter::wait_for_counts`](super::Limiter::wait_for_counts) waits while the node cannot tell
-    /// whether other nodes hold counts, as when discovery fails. It does not apply while such nodes are known.
+    /// whether it will get counts, as when discovery fails, or other nodes have another secret. It does not apply while
+    /// a live member that started at least this long before the node has not sent its counts.
     ///
     /// If all nodes restart during such a fault, none passes its probe for this long. If the fault lasts longer, a deploy
     /// goes on by one step in each such time, and loses the counts with the last old node. The node warns when it stops

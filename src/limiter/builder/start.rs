@@ -114,6 +114,9 @@ impl Builder {
     /// The limiter's async methods work on any tokio runtime. Rust never drops a `static`, so close a limiter in one
     /// before `main` returns.
     ///
+    /// **Start the limiter after any fork,** such as that of a daemon. The child lacks the limiter's threads, so its copy
+    /// shares and saves nothing, and reports that as a problem. It can hang if a thread held a lock during the fork.
+    ///
     /// # Errors
     ///
     /// Returns the errors of [`start`](Self::start).

@@ -139,9 +139,16 @@ impl InFlight {
     /// ```
     pub fn acquire_now(&self, key: impl AsRef<[u8]>) -> Option<Result<Slot, SlotError>> {
         let (digest, settings) = (self.digest(key.as_ref()), self.settings());
-        let outcome =
-            self.shared.in_flight.slots.decide_now(self.shared.clock.now(), &self.request(digest, settings))?;
+        let outcome = self.slots().decide_now(self.shared.clock.now(), &self.request(digest, settings))?;
         Some(self.conclude(digest, settings, outcome))
+    }
+
+    /// Returns the slots for a request. In the child of a fork, no driver would ask their owners.
+    fn slots(&self) -> &Slots {
+        if self.shared.node.as_ref().is_some_and(crate::node::Node::has_forked) {
+            self.shared.in_flight.slots.close(self.shared.clock.now());
+        }
+        &self.shared.in_flight.slots
     }
 
     fn digest(&self, key: &[u8]) -> Digest {
@@ -186,7 +193,7 @@ impl Future for Acquiring {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { limit, settings, digest, ticket: queued, timer, sweep_gap } = self.get_mut();
-        let (slots, clock) = (&limit.shared.in_flight.slots, &limit.shared.clock);
+        let (slots, clock) = (limit.slots(), &limit.shared.clock);
         let ticket = match *queued {
             Some(ticket) => ticket,
             None => match slots.enter(clock.now(), limit.request(*digest, *settings)) {

@@ -160,3 +160,32 @@ fn empty_answer_of_discovery_is_checked_before_the_interval() {
     eventually("the wait has ended", || second.counts_status() == CountsStatus::Complete);
     assert_eq!(second.peek("ann").remaining, 70);
 }
+
+#[test]
+fn dropped_node_saves_its_snapshot_unless_it_has_crashed() {
+    let folder = Scratch::new();
+    for (used, crashes) in [(0, false), (30, true), (30, false), (60, false)] {
+        let builder = builder().snapshot_file(folder.0.join("counts")).snapshot_interval(Duration::from_secs(3_600));
+        let node = builder.start_on_thread().unwrap();
+        assert_eq!(node.usage("ann").used, used);
+        node.charge("ann", 30);
+        if crashes {
+            node.simulate_crash();
+        }
+    }
+}
+
+/// Each connection would stay in the backlog of a frozen process. A full backlog looks like a deleted host.
+#[test]
+#[cfg(target_os = "linux")]
+fn waiting_node_connects_to_a_frozen_one_only_once() {
+    let [frozen, running] = [(); 2].map(|()| std::net::TcpListener::bind(("127.0.0.1", free_port())).unwrap());
+    let listed = [&frozen, &running].map(|listener| listener.local_addr().unwrap());
+    let node = builder().probe_interval(Duration::from_secs(60)).discover(listed.to_vec()).start_on_thread().unwrap();
+    // The other port closes each connection, and so counts the rounds.
+    (0..3).for_each(|_| drop(running.accept().unwrap()));
+    frozen.set_nonblocking(true).unwrap();
+    assert_eq!((frozen.incoming().map_while(Result::ok).count(), node.counts_status()), (1, CountsStatus::Awaited));
+    drop((frozen, running));
+    assert_eq!(node.wait_for_counts_blocking(), CountsStatus::Waived);
+}
