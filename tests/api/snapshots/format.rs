@@ -10,6 +10,7 @@ use peerlimit::{
         Engine, EngineConfig, LogEntry, Restoration, UnmatchedKind,
         wire::{NodeName, Starts},
     },
+    keys,
     snapshot::{self, LockEngine},
     table::{Table, TableOptions},
 };
@@ -53,12 +54,11 @@ fn snapshot_of_200577bd_stays_readable() {
 /// lacks. These bytes never change.
 const OF_1D521AF6: [&[u8]; 2] = [include_bytes!("1d521af6-a.snapshot"), include_bytes!("1d521af6-b.snapshot")];
 
-#[test]
-fn snapshots_of_1d521af6_stay_readable_and_add_up() {
-    const SAVED_AT: u64 = 1_798_371_667;
+/// Restores the files of two nodes six hours after they were saved, and checks the keys that all such files have.
+fn assert_files_add_up(files: [&[u8]; 2], saved_at: u64) -> Limiter {
     let builder = Limiter::builder(DAILY).digest_secret("a secret for the digests");
-    let builder = OF_1D521AF6.into_iter().fold(builder, Builder::restore);
-    let limiter = builder.start_local_with_clock(clock_at(SAVED_AT + 6 * HOUR)).unwrap();
+    let builder = files.into_iter().fold(builder, Builder::restore);
+    let limiter = builder.start_local_with_clock(clock_at(saved_at + 6 * HOUR)).unwrap();
     let month = limiter.scope("month", MONTHLY);
     let rules = Rules::new().plan("pro", Quota::per_calendar(50_000, Window::Month));
     month.set_rules(rules.longest_ban(Duration::from_secs(24 * HOUR))).unwrap();
@@ -69,6 +69,27 @@ fn snapshots_of_1d521af6_stay_readable_and_add_up() {
     assert_eq!(left(&month.starting_on(15).unwrap().with_limit(700).unwrap(), "carol"), 200);
     assert_eq!(month.check("mallory").reason(), Some(Reason::Banned));
     assert_eq!(limiter.health().partial_merges, 0);
+    limiter
+}
+
+#[test]
+fn snapshots_of_1d521af6_stay_readable_and_add_up() {
+    assert_files_add_up(OF_1D521AF6, 1_798_371_667);
+}
+
+/// The same from release 2a6b6772. They also have quotas that callers named, a key from [`keys`], and a scope whose only
+/// bucket is full after a reset. These bytes never change.
+const OF_2A6B6772: [&[u8]; 2] = [include_bytes!("2a6b6772-a.snapshot"), include_bytes!("2a6b6772-b.snapshot")];
+
+#[test]
+fn snapshots_of_2a6b6772_stay_readable_and_add_up() {
+    let limiter = assert_files_add_up(OF_2A6B6772, 1_798_523_572);
+    let month = limiter.scope("month", MONTHLY);
+    assert_eq!(left(&limiter.default_scope().with_quota(Quota::per_day(400)).unwrap(), "dave"), 100 + 100);
+    assert_eq!(left(&month.with_quota(Quota::per_calendar(900, Window::Day)).unwrap(), "erin"), 300);
+    let key = keys::parts([keys::number(42), keys::addr("2001:db8::1".parse().unwrap())]);
+    assert_eq!(month.peek_n(key, 0).remaining, 10_000 - 7);
+    assert_eq!(left(&limiter.scope("full", DAILY), "alice"), 100);
 }
 
 /// What the [`engine`] saves in each version. These bytes never change.
