@@ -9,15 +9,17 @@
 //! |---|---|---|
 //! | `decide SCOPE GROUP KEYS PERMITS` | requests permits for each key | the number of admitted requests |
 //! | `refund SCOPE GROUP KEYS PERMITS` | refunds permits to each key | `done` |
+//! | `wait SCOPE GROUP KEYS PERMITS` | waits for permits for each key | `done` |
 //! | `remaining SCOPE GROUP KEYS` | reads this node's buckets | the lowest and the highest number of permits left |
 //! | `start-load GROUP` | requests one permit for each key, in the background | `done` |
 //! | `stop-load` | ends these requests | the number of keys used |
 //! | `hold GROUP KEYS` | acquires a slot of each key, with a limit of 1 | the number of slots |
 //! | `is-complete` | | `false` for 6bbf910, which lacks `hold`, the scope `calendar` and snapshots |
+//! | `is-0.1.4` | | whether the node sums the scope `minute` and has the scope `caller`, as since 0.1.4 |
 //! | `stats` | | counters, as `name=value` |
 //! | `close` | leaves the cluster | `done` |
 //!
-//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named`, `exact`,
+//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named`, `exact`, `caller`,
 //! `calendar` and `minute`. In a cluster whose name begins with `summing`, the node sums as if it were under pressure.
 #![allow(
     clippy::disallowed_methods,
@@ -95,6 +97,8 @@ impl Node {
         let (named, exact_buckets) = (limiter.scope("named", QUOTA), limiter.scope("exact", QUOTA));
         let exact = exact_buckets.exact().timeout(PATIENCE).unwrap().on_timeout(OnTimeout::Fail);
         limiter.ready().await;
+        #[cfg(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3")))]
+        assert_ne!(limiter.wait_for_counts().await, peerlimit::CountsStatus::Waived);
         Self {
             limiter,
             named,
@@ -118,6 +122,11 @@ impl Node {
             ["refund", scope, group, keys, permits] => {
                 self.call(Op::Refund, scope, group, number(keys), number(permits)).await;
             }
+            ["wait", scope, group, keys, permits] => {
+                for index in 0..number(keys) {
+                    self.buckets(scope).until_ready_n(key(group, index), number(permits), PATIENCE).await.unwrap();
+                }
+            }
             ["remaining", scope, group, keys] => {
                 let scope = self.buckets(scope);
                 let left: Vec<_> = (0..number(keys)).map(|index| scope.peek(key(group, index)).remaining).collect();
@@ -135,6 +144,7 @@ impl Node {
             #[cfg(not(release = "0.1.1"))]
             ["hold", group, keys] => return self.hold(group, number(keys)).await.to_string(),
             ["is-complete"] => return cfg!(not(release = "0.1.1")).to_string(),
+            ["is-0.1.4"] => return cfg!(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3"))).to_string(),
             ["stats"] => return self.stats(),
             ["close"] => self.limiter.close().await,
             _ => panic!("unknown command: {command}"),
@@ -150,6 +160,8 @@ impl Node {
             "exact" => self.exact_buckets.clone(),
             #[cfg(not(release = "0.1.1"))]
             "calendar" => self.limiter.scope(scope, Quota::per_calendar(100, peerlimit::Window::Year)),
+            #[cfg(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3")))]
+            "caller" => self.limiter.scope(scope, Quota::per_second(5)).with_quota(QUOTA).unwrap(),
             _ => panic!("unknown scope: {scope}"),
         }
     }

@@ -143,9 +143,17 @@ fn summing_nodes_share_a_quota_per_minute_with_a_released_node() {
     let group = Group { scope: "minute", name: "quiet".to_owned(), keys: 2_000 };
     cluster.nodes.iter().for_each(|node| assert_eq!(node.ask(&format!("remaining {group}")), "100 100"));
     cluster.await_exchanges();
-    // Each key stays below half of its burst. If it were summed, the released node would miss most of these permits.
+    // Each key stays below half of its burst. If it were summed, a node before 0.1.4 would miss most of these permits.
     assert_eq!(cluster.nodes[1].ask(&format!("decide {group} 49")), group.keys.to_string());
-    let lacks_none = |node: &process::Node| !node.ask(&format!("remaining {group}")).ends_with(" 100");
+    let mut most_left = 99;
+    if cluster.nodes[0].ask("is-0.1.4") == "true" {
+        // This release sums too. Only the permits of both versions together use up half of the burst.
+        assert_eq!(cluster.nodes[0].ask(&format!("decide {group} 49")), group.keys.to_string());
+        most_left = 50;
+    }
+    let lacks_none = |node: &process::Node| {
+        node.ask(&format!("remaining {group}")).split(' ').all(|left| left.parse::<u64>().unwrap() <= most_left)
+    };
     peerlimit_testkit::wait::eventually("all nodes have the permits of all keys", || {
         cluster.nodes.iter().all(lacks_none)
     });
@@ -157,6 +165,7 @@ fn summing_nodes_share_a_quota_per_minute_with_a_released_node() {
 fn upgrade_and_roll_back(sealed: bool) {
     let mut cluster = Cluster::start("upgrade", Version::Released, sealed);
     let release_is_complete = cluster.nodes[0].is_complete;
+    let callers_name_quotas = cluster.nodes[0].ask("is-0.1.4") == "true";
     let mut slot_holders = Vec::new();
     let mut use_cluster = |cluster: &mut Cluster, step| {
         admissions_and_refunds_add_up(cluster);
@@ -164,6 +173,7 @@ fn upgrade_and_roll_back(sealed: bool) {
         owners_decide_exactly(cluster, step);
         nodes_share_slots(cluster, step);
         slots_last_as_long_as_their_node(cluster, step, &mut slot_holders);
+        waiting_nodes_get_their_permits(cluster, if callers_name_quotas { "caller" } else { "named" }, step);
         if release_is_complete {
             calendar_counts_add_up(cluster);
         }
@@ -210,6 +220,14 @@ fn nodes_share_one_limit(cluster: &mut Cluster, step: usize) {
         cluster.await_counts();
     }
     assert_eq!(cluster.nodes[2].ask(&request), "0", "{}", cluster.nodes[2]);
+}
+
+/// The permits are scarce, so nodes that can take turns ask the owner of each key.
+fn waiting_nodes_get_their_permits(cluster: &mut Cluster, scope: &'static str, step: usize) {
+    let group = Group { scope, name: format!("partner-{step}"), keys: 20 };
+    ask_all(cluster, &format!("wait {group} 20"));
+    cluster.record(&group, SIZE as i64 * 20);
+    cluster.await_counts();
 }
 
 /// All nodes request 60 of 100 permits at once. If they agree on the owner of each key, exactly one is admitted.
