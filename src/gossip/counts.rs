@@ -118,7 +118,8 @@ impl Core {
         if let Some(holder) = older().find(|peer| !peer.shares_limits) {
             return Some(Doubt::OtherDigests(holder.addr));
         }
-        if let Some(holder) = older().find(|peer| peer.is_established || self.stats.syncs == 0) {
+        let holders = older().filter(|peer| peer.is_established || self.stats.syncs == 0);
+        if let Some(holder) = holders.min_by_key(|peer| peer.has_synced) {
             return Some(Doubt::Transfer(holder.addr));
         }
         let is_port = |addr, is_chosen: fn(Port) -> bool| {

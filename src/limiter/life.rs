@@ -62,10 +62,10 @@ impl Limiter {
     /// |---|---|
     /// | a peer sends the counts; the cluster is new; the node has restored counts from a snapshot | with `ready`, or 250 ms later if discovery lists nothing |
     /// | a live member that started at least [`counts_timeout`](super::Builder::counts_timeout) earlier does not send the counts, as with a closed TCP port or another digest secret | when that ends, or by [`waive_counts`](Self::waive_counts) |
-    /// | a younger member does not; discovery fails, even for one name; a listed address accepts connections but does not answer, as with another secret | also after the `counts_timeout` |
+    /// | a younger member does not, or a member has vanished; discovery fails, even for one name; a listed address accepts connections but does not answer, as with another secret | also after the `counts_timeout` |
     ///
-    /// A node whose UDP and TCP are both blocked looks like one that is not running, and causes no wait. A port that
-    /// was open counts as closed after about 30 seconds of timeouts.
+    /// A node whose UDP and TCP are both blocked looks like one that is not running, and causes no wait. The open port
+    /// of a non-member counts as closed after about 30 seconds of timeouts.
     ///
     /// The log and [`Health::problems`](super::Health::problems) have the reason. The result is
     /// [`CountsStatus::Awaited`] only if the node has stopped, or the process has forked.

@@ -145,7 +145,10 @@ async fn ask(
         };
         match outcome {
             Ok(listed) => {
-                if std::mem::take(&mut is_failing) {
+                // The addresses of the first round have not been contacted yet.
+                if !listed.is_whole && (has_answered || is_failing) && shared.members.lock().peers.is_empty() {
+                    note_failure("some lookups have failed, and the others lead to no peer", &mut is_failing, &shared);
+                } else if std::mem::take(&mut is_failing) {
                     shared.failing_discoverers.fetch_sub(1, Relaxed);
                     log!(info, "discovery works again");
                 }

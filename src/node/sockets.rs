@@ -11,7 +11,7 @@ use super::tasks::log;
 #[derive(Debug)]
 pub(crate) struct Sockets {
     pub(super) udp: Arc<UdpSocket>,
-    pub(super) tcp: TcpListener,
+    pub(super) tcp: Arc<TcpListener>,
     local: SocketAddr,
 }
 
@@ -36,7 +36,7 @@ impl Sockets {
             let tcp = bind_tcp(addr)?;
             let local = tcp.local_addr()?;
             match bind_udp(local) {
-                Ok(udp) => return Ok(Self { udp: Arc::new(udp), tcp, local }),
+                Ok(udp) => return Ok(Self { udp: Arc::new(udp), tcp: Arc::new(tcp), local }),
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries > 0 => {}
                 Err(error) => return Err(error),
             }

@@ -258,15 +258,33 @@ fn second_addresses_excuse_no_other_node() {
 }
 
 #[test]
-fn second_addresses_do_not_count_against_a_majority() {
-    let mut net = Net::empty();
-    net.aliases.extend((1..=3).map(second_address).zip(addrs(1..=3)));
-    net.nodes.extend((1..=3).map(|id| daily(id, net.now, |config| config.on_partition = PartitionPolicy::Majority)));
-    let listed: Vec<_> = addrs(1..=3).into_iter().chain((1..=3).map(second_address)).collect();
-    for node in &mut net.nodes {
-        node.engine.strict_callers().announce();
-        node.engine.handle_found(net.now, &listed);
+fn further_addresses_do_not_count_against_a_majority() {
+    // Only the first network has the advertised addresses.
+    for networks in [0..=1, 1..=3] {
+        let (mut net, hosts) = (Net::empty(), networks.flat_map(|network| (1..=3).map(move |id| (network, id))));
+        net.aliases.extend(hosts.map(|(network, id)| (([10, 0, network, id], 7_946).into(), addrs([id])[0])));
+        net.nodes
+            .extend((1..=3).map(|id| daily(id, net.now, |config| config.on_partition = PartitionPolicy::Majority)));
+        let listed: Vec<_> = net.aliases.keys().copied().collect();
+        for node in &mut net.nodes {
+            node.engine.strict_callers().announce();
+            node.engine.handle_found(net.now, &listed);
+        }
+        net.wait(10);
+        net.nodes.iter().for_each(|node| assert_eq!(node.engine.stats().exact, ExactStatus::Normal, "{listed:?}"));
     }
-    net.wait(10);
-    net.nodes.iter().for_each(|node| assert_eq!(node.engine.stats().exact, ExactStatus::Normal));
+}
+
+#[test]
+fn member_that_waits_too_is_not_taken_for_a_closed_port() {
+    let mut hosts = Hosts::new(Fault::OtherSecret);
+    for id in [2, 3] {
+        hosts.start(id);
+        hosts.wait(15);
+    }
+    let problem = &hosts.node(3).engine.problems(hosts.net.now)[0];
+    assert!(
+        problem.description.contains("10.0.0.2:7946 may be waiting") && !problem.remedy.contains("TCP"),
+        "{problem}"
+    );
 }

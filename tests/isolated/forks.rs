@@ -12,6 +12,7 @@ use peerlimit_testkit::{
     process::{in_own_process, own_address},
     scratch::Scratch,
     wait::eventually,
+    wait_async,
 };
 
 const REMEDY: &str = "start the limiter after the fork";
@@ -91,6 +92,29 @@ fn child_of_a_node_on_a_thread_awaits_no_counts() {
             assert_eq!(node.wait_for_counts_blocking(), peerlimit::CountsStatus::Awaited);
             node.close_blocking();
         });
+    });
+}
+
+#[test]
+fn child_of_a_lone_node_owns_no_key() {
+    in_own_process(|| {
+        let driving = runtime();
+        let node = driving.block_on(builder().start()).unwrap();
+        let strict = node.default_scope().exact().timeout(MINUTE).unwrap().on_timeout(OnTimeout::Refuse);
+        assert!(driving.block_on(strict.check("ann")).unwrap().allowed);
+        drop(in_fork(strict, |strict| assert!(!runtime().block_on(strict.check("ann")).unwrap().allowed)));
+    });
+}
+
+#[test]
+fn child_that_drops_the_runtime_leaves_the_port_to_its_parent() {
+    in_own_process(|| {
+        let driving = runtime();
+        let node = driving.block_on(builder().start()).unwrap();
+        driving.block_on(node.ready());
+        let (node, driving) = in_fork((node, driving), drop);
+        drop(std::net::TcpStream::connect(node.local_addr().unwrap()).unwrap());
+        driving.block_on(wait_async::eventually("the connection is accepted", || node.stats().syncs_failed == 1));
     });
 }
 

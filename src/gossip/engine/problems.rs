@@ -60,6 +60,14 @@ impl Engine {
             |doubt: &Doubt| is_overdue || matches!(doubt, Doubt::Transfer(_) | Doubt::OtherDigests(_));
         let (doubt, drops) = (self.core.doubt(now).filter(is_worth_a_report)?, &self.core.stats.drops);
         let (reason, remedy) = match doubt {
+            Doubt::Transfer(addr)
+                if self.core.roster.peers.values().any(|peer| peer.addr == addr && peer.has_synced) =>
+            {
+                (
+                    format!("the member {addr} may be waiting for them too"),
+                    "check the health of that member; or give up the counts with waive_counts",
+                )
+            }
             Doubt::Transfer(addr) => (
                 format!("the member {addr} has not sent them"),
                 "open the port for TCP, and check the health of that member; or give up the counts with waive_counts",

@@ -65,13 +65,20 @@ impl Roster {
     pub(in super::super) fn aliases(&self) -> BTreeMap<SocketAddr, SocketAddr> {
         let is_peer = |addr: &SocketAddr| self.peers.values().any(|peer| peer.addr == *addr);
         let mut aliases = self.listing.aliases.clone();
-        aliases.retain(|alias, advertised| is_peer(advertised) && !is_peer(alias));
+        aliases.retain(|alias, advertised| {
+            // A virtual IP may also lead back to this node.
+            is_peer(advertised) && !is_peer(alias) && self.listing.listed.get(alias) != Some(&None)
+        });
         aliases
     }
 
-    /// Returns how many of the listed addresses only repeat a peer that is listed anyway.
+    /// Returns how many of the listed addresses lead to the same node as another one.
     pub(in super::super) fn listed_twice(&self) -> usize {
-        self.aliases().into_values().filter(|advertised| self.listing.contains(*advertised)).count()
+        let aliases = self.aliases();
+        let unlisted: BTreeSet<_> =
+            aliases.values().filter(|advertised| !self.listing.contains(**advertised)).collect();
+        let of_this_node = self.listing.listed.values().filter(|due| due.is_none()).count();
+        aliases.len() - unlisted.len() + of_this_node.saturating_sub(1)
     }
 
     /// Gives discovery the time to drop a peer that is about to be removed.

@@ -195,8 +195,8 @@ impl Builder {
     /// a live member that started at least this long before the node has not sent its counts.
     ///
     /// If all nodes restart during such a fault, none passes its probe for this long. If the fault lasts longer, a deploy
-    /// goes on by one step in each such time, and loses the counts with the last old node. The node warns when it stops
-    /// waiting. From 0 to 365 days. Default: 15 minutes.
+    /// goes on, and loses the counts with the last old node. The node warns when it stops waiting, and nodes that then
+    /// join through it do not wait. From 0 to 365 days. Default: 15 minutes.
     pub fn counts_timeout(mut self, timeout: Duration) -> Self {
         self.counts_timeout = timeout;
         self

@@ -110,6 +110,7 @@ async fn failed_lookup_of_one_target_does_not_prove_a_new_cluster() {
     let gives_reason = || node.health().problems.iter().any(|problem| problem.description.contains("discovery fails"));
     eventually("a reason, or no wait", || gives_reason() || node.counts_status() != CountsStatus::Awaited).await;
     assert_eq!(node.counts_status(), CountsStatus::Awaited);
+    eventually("the node counts as isolated", || node.health().is_isolated()).await;
     server.otherwise(Reply::Code(ResponseCode::NXDomain));
     assert_eq!(timeout(LONG_TIMEOUT, node.wait_for_counts()).await, Ok(CountsStatus::Complete));
 }
