@@ -24,7 +24,7 @@ use crate::{
 
 use super::{
     PeerLog, Replica,
-    outcome::Standing,
+    outcome::Treatment,
     peer_log::{PeerRun, UnknownOverlap, whole_secs},
     unmatched::Kind,
 };
@@ -211,21 +211,19 @@ impl Replica {
         if is_final { dropped.min(version) } else { dropped }
     }
 
-    /// Returns how the peer's levels compare with those of this node.
-    pub(super) fn compared_standing(&self, peer: &PeerLog, comparison: Comparison, now: Timestamp) -> Standing {
+    /// Returns what this node does with the peer's levels.
+    pub(super) fn compared_treatment(&self, peer: &PeerLog, comparison: Comparison, now: Timestamp) -> Treatment {
         // Without refunds, no level is too high. After a panic, the levels have more than the log shows.
         if !self.lineage.knows_refunds || self.lineage.former_run.is_some() {
-            return Standing::Equal;
+            return Treatment::Combine;
         }
         let is_complete = || self.late_scopes.worst_lack().is_none() && !self.may_lack_keys(now);
         match self.relation(peer, comparison) {
             // All levels may be what a node with incomplete counts has asked for.
-            Relation::Ahead if !peer.notes.sends_all_levels || is_complete() => Standing::Behind,
-            Relation::Behind if peer.report.coverage().is_some_and(|of| of.has_all_counts) => {
-                Standing::AheadWithAllCounts
-            }
-            Relation::Behind => Standing::Ahead,
-            _ => Standing::Equal,
+            Relation::Ahead if !peer.notes.sends_all_levels || is_complete() => Treatment::Skip,
+            Relation::Behind if peer.report.coverage().is_some_and(|of| of.has_all_counts) => Treatment::Take,
+            Relation::Behind => Treatment::TakeIfAuthoritative,
+            _ => Treatment::Combine,
         }
     }
 
@@ -262,9 +260,9 @@ impl Replica {
     pub(super) fn finish_load(&mut self, peer: &mut PeerLog, now: Timestamp, stats: &mut Stats) {
         let Some(comparison) = peer.comparison.filter(|comparison| comparison.is_load) else { return };
         // Exchanges that have begun during the transfer have compared the former versions.
-        let standing = self.compared_standing(peer, comparison, now);
+        let treatment = self.compared_treatment(peer, comparison, now);
         self.loads += 1;
-        if standing == Standing::AheadWithAllCounts && peer.notes.sends_all_levels {
+        if treatment == Treatment::Take && peer.notes.sends_all_levels {
             // The errors of a fast quota refill.
             self.clear_unsent_keys(peer, Gcra::is_slow, now, stats);
         }

@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-use super::{PeerLog, Replica, outcome::Standing, peer_log::UnknownOverlap};
+use super::{PeerLog, Replica, outcome::Treatment, peer_log::UnknownOverlap};
 
 /// How far apart the last saves of nodes that stop together, or the wall clocks of two nodes, usually are at most.
 const SKEW_MILLIS: u64 = 3_000;
@@ -105,25 +105,25 @@ impl Replica {
     }
 
     /// Estimates the relation to a peer from the floors that it reports, and from the ages of the two histories. Also
-    /// returns how its levels compare.
-    pub(super) fn estimate_relation(&self, peer: &PeerLog) -> (Relation, Standing) {
+    /// returns what this node does with its levels.
+    pub(super) fn estimate_relation(&self, peer: &PeerLog) -> (Relation, Treatment) {
         let by_floors = self.relate_by(peer, |run| self.log.dropped_version(run), true);
         // A peer with a younger history may lack whole runs that this node has forgotten. The same goes for snapshots.
         let histories = peer.report.history_from().zip(self.lineage.history_from());
         let has_whole_history = histories.is_some_and(|(theirs, own)| theirs <= own)
             && peer.report.origin().includes(&self.lineage.origin());
-        let standing = match by_floors {
-            _ if peer.replaces => Standing::OutdatesSnapshot,
+        let treatment = match by_floors {
+            _ if peer.replaces => Treatment::TakeInsteadOfSnapshot,
             // Without refunds, no level is too high. A peer that sends all levels has counts that this node lacks.
-            Relation::Ahead if self.lineage.knows_refunds && !peer.notes.sends_all_levels => Standing::Behind,
-            Relation::Behind if has_whole_history => Standing::Ahead,
-            _ => Standing::Equal,
+            Relation::Ahead if self.lineage.knows_refunds && !peer.notes.sends_all_levels => Treatment::Skip,
+            Relation::Behind if has_whole_history => Treatment::TakeIfAuthoritative,
+            _ => Treatment::Combine,
         };
         let relation = Relation::of(
             by_floors.is_ahead() || histories.is_some_and(|(theirs, own)| own < theirs),
             by_floors.is_behind() || histories.is_some_and(|(theirs, own)| theirs < own),
         );
-        (relation, standing)
+        (relation, treatment)
     }
 
     /// Returns whether a peer may lack the permits of runs that this node has forgotten, or of one of its snapshots.

@@ -11,13 +11,13 @@ use crate::{
         lineage::Relation,
         wire::{Fidelity, RecordBatch},
     },
-    table::{Adopt, Charge, KeyQuota, Merge, Meter},
+    table::{Adopt, Charge, KeyQuota, Merge, Meter, ScopeSpec},
 };
 
 use super::{
     PeerLog, Replica, Subject, Update,
-    outcome::{Facts, Lacked, Outcome, Standing, Sum, classify},
-    peer_log::{UnknownOverlap, secs},
+    outcome::{AfterMerge, Facts, Lacked, Outcome, Sum, Treatment, classify, is_partial},
+    peer_log::secs,
     unmatched::Kind,
 };
 
@@ -25,7 +25,7 @@ use super::{
 struct Context<'a> {
     peer: &'a PeerLog,
     relation: Relation,
-    standing: Standing,
+    treatment: Treatment,
     /// See [`Facts::may_overlap`].
     may_overlap: bool,
     /// The [drops](crate::crdt::ReplicaLog::drops) of the log that these facts reflect.
@@ -38,6 +38,9 @@ struct Context<'a> {
 /// What the peer has sent about one key.
 #[derive(Clone, Copy)]
 struct Sent<'a> {
+    key: ScopedDigest,
+    /// `None` if the peer does not know the scope.
+    level: Option<Missing>,
     admissions: Option<&'a KeyRecord>,
     refunds: Option<&'a KeyRecord>,
     fidelity: Fidelity,
@@ -92,81 +95,105 @@ impl Replica {
             let key = ScopedDigest { scope: spec.id(), digest: first.digest };
             // A peer that does not know the scope cannot tell which of the two records has the refunds.
             let (admissions, refunds) = if is_refund { (second, Some(first)) } else { (Some(first), second) };
-            let sent = Sent { admissions, refunds, fidelity, quota: batch.quota_of(key) };
+            let level = admissions.and_then(|record| record.missing);
+            let sent = Sent { key, level, admissions, refunds, fidelity, quota: batch.quota_of(key) };
             self.lineage.knows_refunds |= refunds.is_some();
 
             // The peer's quota may be older than that of this node's bucket, so the bucket keeps its own for now.
             let mut meter = self.table.meter_for_update(&spec, key.digest, sent.quota, Adopt::IfFull, now);
-            let [admitted, refunded] = [admissions, refunds].map(|record| {
-                record
-                    .map_or_else(Gained::default, |record| self.merge_cells(record, &meter, now, stats, &mut note_lag))
-            });
+            let gained = self.merge_into_log(sent, &meter, now, stats, &mut note_lag);
             // The peer's cells may have pushed out cells that the peer lacks.
             if self.log.drops() != context.drops {
                 context = self.context(peer, as_of, now);
             }
-            let has_no_level = admissions.is_some_and(|record| record.missing.is_none());
-            if admitted.unsure != 0 && has_no_level && meter.gcra.is_slow() {
-                // The peer does not know the scope, so it cannot report how many of these permits still count.
-                self.late_scopes.note_incomplete(key.scope);
-            }
-
-            // A bucket that was moved while this node's rules lagged cannot hold the peer's level.
-            let is_too_small = sent.quota.is_some() && first.missing.is_some_and(|missing| meter.gcra.cuts(missing));
-            // New admissions show that the peer's quota is the newer one.
-            let is_replaced = peer.replaces || self.standing_for(key, &context) == Standing::AheadWithAllCounts;
-            // A restored bucket is in a foreign tier, and a move to a smaller quota would cut it.
-            let would_be_cut = || {
-                let theirs = sent.quota.map_or_else(|| spec.gcra(), |of| Gcra::new(&of.quota));
-                peer.comparison.is_some() && theirs.cuts(self.table.missing(&meter, key.digest, now))
-            };
-            let is_newer = first.missing.is_some() && (is_replaced || (admitted.permits != 0 && !would_be_cut()));
-            if is_too_small || is_newer {
+            if self.adopts_quota(&spec, &meter, sent, gained, &context) {
                 meter = self.table.meter_for_update(&spec, key.digest, sent.quota, Adopt::Always, now);
             }
-
-            let facts = self.facts(key, &meter, sent, [admitted, refunded], &context);
-            let outcome = classify(&facts);
-            tracing::trace!(run = %self.log.own(), ?key, ?admitted, ?refunded, ?facts, ?outcome, "merging a record");
-            let own_sum = || self.table.missing(&meter, key.digest, now).adjusted(admitted.permits, refunded.permits).0;
-            let is_partial = (facts.may_lose_permits() && (facts.is_ahead || !self.awaits_record(key, peer)))
-                || differs_without_a_log(&facts, peer, own_sum)
-                || (self.lineage.knows_refunds && facts.may_undo_refunds(outcome, own_sum));
-            self.apply_outcome(key, &meter, outcome, [admitted, refunded], &context, stats);
-            // The level of a summed key is only a lower bound, although no update is lost.
-            let is_summed = || {
-                let is_theirs_summed = fidelity == Fidelity::Partial && self.is_short_lived(key, now);
-                context.relation != Relation::Diverged && (is_theirs_summed || self.may_have_sum(key, now))
-            };
-            // The cells of a window outlast its count, which the peer has evicted.
-            let has_ended = || sent.quota.is_none() && self.table.is_past_count(key.digest, now);
-            if is_partial && !is_summed() && !has_ended() {
-                tracing::trace!(run = %self.log.own(), ?key, "the counts cannot be added up");
-                partial_keys += 1;
-            }
-            self.repeat_refund(&meter, key, admitted.before_own_refunds, now);
+            partial_keys += u64::from(self.merge_into_bucket(&meter, sent, gained, &context, stats));
         }
         partial_keys
     }
 
+    /// Merges the cells of a key. Returns the admissions and the refunds that they bring.
+    fn merge_into_log(
+        &mut self,
+        sent: Sent<'_>,
+        meter: &Meter,
+        now: Timestamp,
+        stats: &mut Stats,
+        note_lag: &mut impl FnMut(RunId, Duration),
+    ) -> [Gained; 2] {
+        let [admitted, refunded] = [sent.admissions, sent.refunds].map(|record| {
+            record.map_or_else(Gained::default, |record| self.merge_cells(record, meter, now, stats, note_lag))
+        });
+        if admitted.unsure != 0 && sent.level.is_none() && meter.gcra.is_slow() {
+            // The peer does not know the scope, so it cannot report how many of these permits still count.
+            self.late_scopes.note_incomplete(sent.key.scope);
+        }
+        [admitted, refunded]
+    }
+
+    /// Returns whether the key's bucket moves to the quota that it has on the peer.
+    fn adopts_quota(
+        &self,
+        spec: &ScopeSpec,
+        meter: &Meter,
+        sent: Sent<'_>,
+        [admitted, _]: [Gained; 2],
+        context: &Context<'_>,
+    ) -> bool {
+        let Some(level) = sent.level else { return false };
+        // A bucket that was moved while this node's rules lagged cannot hold the peer's level.
+        let is_too_small = sent.quota.is_some() && meter.gcra.cuts(level);
+        let treatment = context.treatment.for_bucket(self.may_have_sum(sent.key, context.now));
+        let is_replaced = matches!(treatment, Treatment::Take | Treatment::TakeInsteadOfSnapshot);
+        // A restored bucket is in a foreign tier, and a move to a smaller quota would cut it.
+        let would_be_cut = || {
+            let theirs = sent.quota.map_or_else(|| spec.gcra(), |of| Gcra::new(&of.quota));
+            context.peer.comparison.is_some() && theirs.cuts(self.table.missing(meter, sent.key.digest, context.now))
+        };
+        // New admissions show that the peer's quota is the newer one.
+        is_too_small || is_replaced || (admitted.permits != 0 && !would_be_cut())
+    }
+
+    /// Changes the key's bucket as [`classify`] decides. Returns whether that is a partial merge.
+    fn merge_into_bucket(
+        &mut self,
+        meter: &Meter,
+        sent: Sent<'_>,
+        gained @ [admitted, _]: [Gained; 2],
+        context: &Context<'_>,
+        stats: &mut Stats,
+    ) -> bool {
+        let (key, now) = (sent.key, context.now);
+        let facts = self.facts(meter, sent, gained, context);
+        let outcome = classify(&facts);
+        self.apply_outcome(key, meter, outcome, gained, context, stats);
+        let is_partial = is_partial(&facts, outcome, || AfterMerge {
+            awaits_record: self.awaits_record(key, context.peer),
+            is_short_lived: self.is_short_lived(key, now),
+            may_have_sum: self.may_have_sum(key, now),
+            has_ended: sent.quota.is_none() && self.table.is_past_count(key.digest, now),
+        });
+        tracing::trace!(run = %self.log.own(), ?key, ?gained, ?facts, ?outcome, is_partial, "merged a record");
+        self.repeat_refund(meter, key, admitted.before_own_refunds, now);
+        is_partial
+    }
+
     fn context<'a>(&self, peer: &'a PeerLog, as_of: Timestamp, now: Timestamp) -> Context<'a> {
-        let (relation, standing, may_overlap) = match peer.comparison.filter(|_| !peer.replaces) {
-            Some(comparison) => (self.relation(peer, comparison), self.compared_standing(peer, comparison, now), false),
+        let (relation, treatment, may_overlap) = match peer.comparison.filter(|_| !peer.replaces) {
+            Some(comparison) => {
+                (self.relation(peer, comparison), self.compared_treatment(peer, comparison, now), false)
+            }
             None => {
-                let (relation, standing) = self.estimate_relation(peer);
-                (relation, standing, self.may_overlap(peer))
+                let (relation, treatment) = self.estimate_relation(peer);
+                (relation, treatment, self.may_overlap(peer))
             }
         };
-        Context { peer, relation, standing, may_overlap, drops: self.log.drops(), as_of, now }
+        Context { peer, relation, treatment, may_overlap, drops: self.log.drops(), as_of, now }
     }
 
-    /// Returns how the peer's level of one key compares with that of this node.
-    fn standing_for(&self, key: ScopedDigest, context: &Context<'_>) -> Standing {
-        let is_ahead = matches!(context.standing, Standing::Ahead | Standing::AheadWithAllCounts);
-        if is_ahead && self.may_have_sum(key, context.now) { Standing::Equal } else { context.standing }
-    }
-
-    /// Returns whether a key has a delta without a baseline that the peer lacks. A later exchange settles that key.
+    /// See [`AfterMerge::awaits_record`].
     fn awaits_record(&self, key: ScopedDigest, peer: &PeerLog) -> bool {
         let mut cells = self.log.cells_of(key).chain(self.log.cells_of(key.of_refunds()));
         cells.any(|cell| cell.version > peer.version_of(cell.run) && self.log.is_in_doubt(&cell))
@@ -246,35 +273,30 @@ impl Replica {
     }
 
     /// Collects the facts about a key, after its cells were merged.
-    fn facts(
-        &self,
-        key: ScopedDigest,
-        meter: &Meter,
-        sent: Sent<'_>,
-        gained: [Gained; 2],
-        context: &Context<'_>,
-    ) -> Facts {
-        let is_slow = meter.gcra.is_slow();
+    fn facts(&self, meter: &Meter, sent: Sent<'_>, [admitted, refunded]: [Gained; 2], context: &Context<'_>) -> Facts {
+        let (Sent { key, level, fidelity, .. }, now, is_slow) = (sent, context.now, meter.gcra.is_slow());
         let lacked = |key, record| self.lacked(key, record, meter.gcra.refill_time(), context.peer);
-        let level = sent.admissions.and_then(|record| record.missing);
-        // The level of a quiet key may overtake reports that it includes, which the summer would then count twice.
-        let needs_only_cells = level.is_some_and(|level| level.permits() <= meter.gcra.burst() / 2)
-            && self.table.may_be_summed(&meter.gcra, key.digest, context.now)
-            && self.lineage.history_from().is_some()
-            && !context.relation.is_behind()
-            && self.unmatched.of(key, Kind::DoubtfulRefunds) == 0;
+        let local_sum = || self.table.missing(meter, key.digest, now).adjusted(admitted.permits, refunded.permits).0;
         Facts {
             is_slow,
             level,
-            fidelity: sent.fidelity,
-            standing: if needs_only_cells { Standing::Behind } else { self.standing_for(key, context) },
+            fidelity,
+            treatment: context.treatment,
             may_overlap: context.may_overlap,
             is_ahead: context.relation.is_ahead(),
             is_behind: context.relation.is_behind(),
-            has_unsure_cells: gained.iter().any(|gained| gained.unsure != 0),
+            has_unsure_cells: admitted.unsure != 0 || refunded.unsure != 0,
             // The admissions play no part with a fast quota, so the search for their cells is left out.
             lacked_admissions: if is_slow { lacked(key, sent.admissions) } else { Lacked::default() },
             lacked_refunds: lacked(key.of_refunds(), sent.refunds),
+            local_sum: is_slow.then(local_sum),
+            is_quiet: level.is_some_and(|level| level.permits() <= meter.gcra.burst() / 2)
+                && self.table.may_be_summed(&meter.gcra, key.digest, now),
+            may_have_sum: self.may_have_sum(key, now),
+            has_doubtful_refunds: self.unmatched.of(key, Kind::DoubtfulRefunds) != 0,
+            has_joined: self.lineage.history_from().is_some(),
+            knows_refunds: self.lineage.knows_refunds,
+            unknown_overlap: context.peer.unknown_overlap,
         }
     }
 
@@ -380,18 +402,5 @@ impl Replica {
         let lacked_refunds = self.lacked(first.key().of_refunds(), second, Duration::ZERO, peer);
         let missing = first.missing.map(|level| level.adjusted(0, lacked_refunds.most).0);
         self.late_scopes.park(update(first.key(), NewPermits::default(), missing), quota);
-    }
-}
-
-/// Returns whether the peer's level of a key differs from this node's sum, and no log tells which updates are in both.
-fn differs_without_a_log(facts: &Facts, peer: &PeerLog, own_sum: impl FnOnce() -> Missing) -> bool {
-    let Some((overlap, theirs)) = peer.unknown_overlap.zip(facts.level).filter(|_| facts.is_slow) else {
-        return false;
-    };
-    let (own, theirs) = (own_sum().permits(), theirs.permits());
-    match overlap {
-        UnknownOverlap::Snapshots => !peer.replaces && own != 0 && theirs != 0 && own != theirs,
-        // The peer has either had a refund, or has never had some of these updates.
-        UnknownOverlap::ForgottenRuns => own > theirs,
     }
 }

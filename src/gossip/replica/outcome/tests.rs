@@ -18,22 +18,37 @@ fn usual() -> Facts {
         is_slow: true,
         level: Some(permits(50)),
         fidelity: Fidelity::Authoritative,
-        standing: Standing::Equal,
+        treatment: Treatment::Combine,
         may_overlap: false,
         is_ahead: false,
         is_behind: false,
         has_unsure_cells: false,
         lacked_admissions: exactly(8),
         lacked_refunds: exactly(3),
+        local_sum: Some(permits(55)),
+        is_quiet: false,
+        may_have_sum: false,
+        has_doubtful_refunds: false,
+        has_joined: true,
+        knows_refunds: true,
+        unknown_overlap: None,
     }
+}
+
+fn is_reported(facts: Facts, after: AfterMerge) -> bool {
+    is_partial(&facts, classify(&facts), || after)
 }
 
 #[test]
 fn each_case_has_its_outcome() {
     let usual = usual();
-    let [behind, ahead, snapshot] = [Standing::Behind, Standing::Ahead, Standing::OutdatesSnapshot].map(|standing| {
-        Facts { standing, is_ahead: standing == Standing::Behind, is_behind: standing == Standing::Ahead, ..usual }
-    });
+    let [behind, ahead, snapshot] = [Treatment::Skip, Treatment::TakeIfAuthoritative, Treatment::TakeInsteadOfSnapshot]
+        .map(|treatment| Facts {
+            treatment,
+            is_ahead: treatment == Treatment::Skip,
+            is_behind: treatment == Treatment::TakeIfAuthoritative,
+            ..usual
+        });
     let unknown = Lacked { least: 2, most: 8 };
     let with_credit = |credit| Facts { level: Some(permits(0)), fidelity: Fidelity::WithCredit(credit), ..usual };
     let cases = [
@@ -89,11 +104,14 @@ fn merge_is_partial_only_if_neither_sum_is_whole() {
 
 #[test]
 fn higher_sum_may_undo_refunds_of_the_node_that_is_ahead() {
-    let may_undo = |facts: Facts| [54, 55, 56].map(|own| facts.may_undo_refunds(classify(&facts), || permits(own)));
+    let may_undo = |facts: Facts| {
+        [54, 55, 56].map(|ours| is_reported(Facts { local_sum: Some(permits(ours)), ..facts }, AfterMerge::default()))
+    };
     assert_eq!(may_undo(usual()), [false; 3]);
+    assert_eq!(may_undo(Facts { is_ahead: true, knows_refunds: false, ..usual() }), [false; 3]);
     assert_eq!(may_undo(Facts { is_ahead: true, ..usual() }), [true, false, false]);
     assert_eq!(may_undo(Facts { is_behind: true, ..usual() }), [false, false, true]);
-    assert_eq!(may_undo(Facts { is_behind: true, standing: Standing::Ahead, ..usual() }), [false; 3]);
+    assert_eq!(may_undo(Facts { is_behind: true, treatment: Treatment::TakeIfAuthoritative, ..usual() }), [false; 3]);
 }
 
 #[test]
@@ -103,4 +121,63 @@ fn extreme_numbers_do_not_overflow() {
     assert_eq!(classify(&facts), Add(Sum { missing: Missing::from_raw(u64::MAX), credit: 0 }));
     let facts = Facts { fidelity: Fidelity::WithCredit(u64::MAX), lacked_refunds: most, ..usual() };
     assert_eq!(classify(&facts), Add(sum(0, u64::MAX)));
+}
+
+#[test]
+fn level_of_a_quiet_key_is_ignored_unless_it_is_needed() {
+    let quiet = Facts { is_quiet: true, ..usual() };
+    assert_eq!(classify(&quiet), Ignore);
+    for facts in [
+        Facts { has_joined: false, ..quiet },
+        Facts { is_behind: true, ..quiet },
+        Facts { has_doubtful_refunds: true, ..quiet },
+        Facts { has_unsure_cells: true, ..quiet },
+    ] {
+        assert_eq!(classify(&facts), Add(sum(55, 0)), "{facts:?}");
+    }
+}
+
+#[test]
+fn bucket_with_summed_permits_is_not_replaced() {
+    for treatment in [Treatment::Take, Treatment::TakeIfAuthoritative] {
+        let facts = Facts { treatment, is_behind: true, ..usual() };
+        assert_eq!(classify(&facts), Replace(sum(55, 0)));
+        assert_eq!(classify(&Facts { may_have_sum: true, ..facts }), Add(sum(55, 0)));
+    }
+}
+
+#[test]
+fn only_errors_that_last_are_reported() {
+    let unsure = Facts { has_unsure_cells: true, lacked_admissions: Lacked { least: 0, most: 8 }, ..usual() };
+    let diverged = Facts { is_ahead: true, is_behind: true, ..usual() };
+    let plain = AfterMerge::default();
+    let awaiting = AfterMerge { awaits_record: true, ..plain };
+    let short_lived = AfterMerge { is_short_lived: true, ..plain };
+    let summed = AfterMerge { may_have_sum: true, ..short_lived };
+    let cases = [
+        ("neither sum is whole", unsure, plain, true),
+        ("a later record settles the key", unsure, awaiting, false),
+        ("it cannot if the peer lacks dropped cells", Facts { is_ahead: true, ..unsure }, awaiting, true),
+        ("nor if refunds may be undone", Facts { is_behind: true, ..unsure }, awaiting, true),
+        ("no node sums the key", unsure, short_lived, true),
+        ("this node may have a sum", unsure, summed, false),
+        ("the peer may have one", Facts { fidelity: Fidelity::Partial, ..unsure }, short_lived, false),
+        ("a sum does not explain diverged logs", diverged, summed, true),
+        ("the window has ended", diverged, AfterMerge { has_ended: true, ..plain }, false),
+    ];
+    for (case, facts, after, expected) in cases {
+        assert_eq!(is_reported(facts, after), expected, "{case}");
+    }
+}
+
+#[test]
+fn levels_that_no_log_relates_are_reported_if_they_differ() {
+    let reports = |overlap, treatment| {
+        let facts = Facts { unknown_overlap: Some(overlap), treatment, ..usual() };
+        [0, 49, 50, 51]
+            .map(|ours| is_reported(Facts { local_sum: Some(permits(ours)), ..facts }, AfterMerge::default()))
+    };
+    assert_eq!(reports(UnknownOverlap::Snapshots, Treatment::Combine), [false, true, false, true]);
+    assert_eq!(reports(UnknownOverlap::Snapshots, Treatment::TakeInsteadOfSnapshot), [false; 4]);
+    assert_eq!(reports(UnknownOverlap::ForgottenRuns, Treatment::Combine), [false, false, false, true]);
 }
