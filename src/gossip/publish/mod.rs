@@ -89,6 +89,7 @@ impl Publisher<'_> {
         self.core.send_to_peers(&self.state.push.repeat(now));
         if self.state.push.begin_flush(now) {
             self.note_excess(now);
+            self.match_crossed_refunds(now);
             self.publish_surplus_refunds(now);
             self.repeat_deducted_levels(now);
             self.repeat_hand_overs(now);

@@ -5,6 +5,13 @@ use crate::{bucket::Timestamp, table::Unpublished};
 use super::Publisher;
 
 impl Publisher<'_> {
+    /// Completes the refunds whose admissions a peer may never publish.
+    pub(super) fn match_crossed_refunds(&mut self, now: Timestamp) {
+        // A node without peers has all admissions, and so has the owner of an exact key.
+        let is_shared = |scope| !self.core.roster.peers.is_empty() && !self.state.exact_scopes.contains(&scope);
+        self.core.replica.match_crossed_refunds(is_shared, now);
+    }
+
     /// Sends the refunds whose admissions may have gone only to a summer.
     pub(super) fn publish_surplus_refunds(&mut self, now: Timestamp) {
         let (room, mut for_all) = (self.state.push.room(now), Vec::new());

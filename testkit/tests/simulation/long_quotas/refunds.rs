@@ -1,7 +1,10 @@
 //! Refunds are as urgent and as reliable as admissions.
 
-use peerlimit::gossip::wire::Tag;
+use std::sync::Mutex;
+
+use peerlimit::{Window, gossip::wire::Tag};
 use peerlimit_testkit::sim::network::Cut;
+use rand::RngExt;
 
 use super::{partitions::partition, *};
 
@@ -208,4 +211,69 @@ fn refunds_without_admissions_cancel_at_most_one_burst() {
         }
         assert!(service.used[&0] <= 200, "seed {seed}: {} permits have passed", service.used[&0]);
     });
+}
+
+#[test]
+fn refunds_that_cross_within_one_flush_cancel_both_admissions() {
+    play("refunds_that_cross_within_one_flush_cancel_both_admissions", |seed| {
+        // With the higher cost, an admission is urgent.
+        for (first, second) in [(10, 10), (10, 30), (30, 10), (10, 600)] {
+            let mut service = Service::new(seed, 3, Quota::per_day(10).burst(1_000), |_| {});
+            for key in 0..50 {
+                for (admitting, refunding, cost) in [(0, 1, first), (1, 0, second)] {
+                    assert!(service.request(admitting, key, cost));
+                    service.run(millis(3));
+                    service.refund(refunding, key, cost);
+                    service.run(millis(3));
+                }
+            }
+            service.check_sums();
+        }
+    });
+}
+
+#[test]
+fn refund_cancels_no_later_request_that_cannot_have_crossed_it() {
+    for (nodes, gap) in [(1, Duration::ZERO), (3, millis(300))] {
+        let mut service = Service::new(0, nodes, DAILY, |_| {});
+        for key in 0..10 {
+            service.refund(0, key, 7);
+            service.run(gap);
+            assert!(service.request(0, key, 10));
+            service.run(millis(30));
+        }
+        service.check_sums();
+    }
+}
+
+/// Each of 1,000 keys gets ten charges of 500 within a second. A random node refunds 480 of each after 50 ms.
+#[test]
+fn refunds_on_random_nodes_are_rarely_lost() {
+    let wrong_keys = Mutex::new(Vec::new());
+    play_seeds("refunds_on_random_nodes", 10, |seed, _| {
+        let mut cluster = Service::new(seed, 3, Quota::per_calendar(1_000_000, Window::Month), |_| {}).cluster;
+        let keys: Vec<String> = (0..1_000).map(|key| key.to_string()).collect();
+        let mut calls = Vec::new();
+        for (number, key) in (0..10).flat_map(|_| (0..).zip(&keys)) {
+            let at = cluster.now + millis(number * 5 + cluster.rng.random_range(0..1_000));
+            calls.extend([(at, key, false), (at + millis(50), key, true)]);
+        }
+        calls.sort_unstable();
+        for (at, key, is_refund) in calls {
+            cluster.run_until(at);
+            let (node, target) = (cluster.rng.random_range(0..3), (PAID, None, key.as_str()));
+            if is_refund {
+                cluster.on_terms(node, target, |terms, now| _ = terms.refund(480, || now));
+            } else {
+                assert!(cluster.decide_on(node, target, 500).allowed);
+            }
+        }
+        cluster.run_for(secs(10));
+        let counts = keys.iter().map(|key| (key, [0, 1, 2].map(|node| cluster.level_of(node, PAID, key).1.permits())));
+        let wrong: Vec<_> = counts.filter(|(_, counts)| *counts != [200; 3]).collect();
+        println!("seed {seed}: {} keys are wrong: {wrong:?}", wrong.len());
+        wrong_keys.lock().expect("not poisoned").push(wrong.len());
+    });
+    let wrong_keys = wrong_keys.into_inner().expect("not poisoned");
+    assert!(wrong_keys.iter().sum::<usize>() <= 3 * wrong_keys.len(), "{wrong_keys:?} of 1,000 keys are wrong");
 }
