@@ -50,6 +50,9 @@ pub(super) struct LateScopes {
 /// What the buckets of a scope may lack, from the least to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lack {
+    /// The permits that former rules may have cut off. All members can suspect that at once, so any peer's levels
+    /// settle it.
+    SuspectedCut,
     /// The permits that a former quota has cut off. The levels are as good as before the quota changed, so they still
     /// replace those of an old snapshot.
     CutPermits,
@@ -117,7 +120,11 @@ impl LateScopes {
     }
 
     pub(super) fn is_incomplete(&self, id: ScopeId) -> bool {
-        self.incomplete.contains_key(&id) || self.incomplete.contains_key(&id.of_refunds())
+        self.lack_of(id).is_some()
+    }
+
+    fn lack_of(&self, id: ScopeId) -> Option<Lack> {
+        self.incomplete.get(&id).max(self.incomplete.get(&id.of_refunds())).copied()
     }
 }
 
@@ -132,8 +139,11 @@ impl Replica {
         for (update, quota) in mem::take(&mut self.late_scopes.parked) {
             self.apply(update, quota.map(|quota| *quota), now, stats);
         }
-        for spec in self.table.scopes().all().iter().filter(|spec| spec.take_outgrown_cut()) {
-            self.late_scopes.note_lack(spec.id(), Lack::CutPermits);
+        for spec in self.table.scopes().all().iter() {
+            let lack = if spec.has_new_rules_since_cut() { Lack::SuspectedCut } else { Lack::CutPermits };
+            if spec.take_outgrown_cut() {
+                self.late_scopes.note_lack(spec.id(), lack);
+            }
         }
         true
     }
@@ -217,8 +227,9 @@ impl Replica {
             let mut info = ScopeInfo::new(spec.id(), spec.quota());
             info.is_learned = spec.is_learned();
             info.is_shadow = spec.controls().is_shadow();
-            info.has_cut_levels = spec.has_cut_levels();
-            info.is_incomplete = self.late_scopes.is_incomplete(spec.id());
+            let lack = self.late_scopes.lack_of(spec.id());
+            info.has_cut_levels = spec.has_cut_levels() || lack == Some(Lack::SuspectedCut);
+            info.is_incomplete = lack > Some(Lack::SuspectedCut);
             info
         };
         in_use.map(describe).collect()

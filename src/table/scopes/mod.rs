@@ -99,6 +99,11 @@ impl ScopeSpec {
         cut_to != 0 && cut_to < self.gcra().most_missing() && self.buckets.cut_to.swap(0, Relaxed) != 0
     }
 
+    /// Returns whether the rules have changed since the last cut.
+    pub(crate) fn has_new_rules_since_cut(&self) -> bool {
+        self.buckets.cut_to.load(Relaxed) == 1
+    }
+
     /// Lets [`ScopeSpec::take_outgrown_cut`] report cut levels, because new rules may give their keys larger quotas.
     pub(super) fn outgrow_cut(&self) {
         if self.has_cut_levels() {

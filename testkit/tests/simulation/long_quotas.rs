@@ -11,6 +11,7 @@ mod plans;
 mod refunds;
 mod restarts;
 mod snapshots;
+mod warnings;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 

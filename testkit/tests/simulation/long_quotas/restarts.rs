@@ -20,7 +20,7 @@ fn cut_off(cluster: &mut Cluster, node: usize) {
 }
 
 /// Forgets each run soon after its end, as release 1d521af6 does while no node uses snapshots.
-fn forgetful(config: &mut EngineConfig) {
+pub(super) fn forgetful(config: &mut EngineConfig) {
     (config.key_ttl, config.forget_after, config.kept_runs) = (secs(20), secs(20), 0);
 }
 
