@@ -291,3 +291,6 @@ impl Subject {
         find(id, false).or_else(|| find(id.of_refunds(), true))
     }
 }
+
+#[cfg(test)]
+mod tests;

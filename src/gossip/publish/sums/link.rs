@@ -205,3 +205,6 @@ impl Link {
         message
     }
 }
+
+#[cfg(test)]
+mod tests;
