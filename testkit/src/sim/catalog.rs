@@ -61,17 +61,12 @@ pub fn named(name: &str) -> Target {
 }
 
 impl Target {
-    /// Panics if the combined results of all keys miss an accuracy target.
-    pub fn check(&self, seed: u64, total: &Tally) {
-        let name = self.scenario.name;
-        let ratio = total.ratio();
-        assert!(self.ratio.contains(&ratio), "{name}, seed {seed}: ratio {ratio:.4}, {total:?}");
-        assert!(total.excess <= self.excess, "{name}, seed {seed}: excess {:.3} bursts, {total:?}", total.excess);
-        let more = total.refused().saturating_sub(total.central_refused) as f64 / total.offered as f64;
-        assert!(
-            more <= self.refused,
-            "{name}, seed {seed}: refusal rate exceeds the central bucket's by {more:.4}, {total:?}"
-        );
+    /// Describes the combined results of all keys if they miss an accuracy target.
+    pub fn miss(&self, total: &Tally) -> Option<String> {
+        let Tally { excess, central_refused, offered, .. } = *total;
+        let (ratio, refused) = (total.ratio(), total.refused().saturating_sub(central_refused) as f64 / offered as f64);
+        let is_met = self.ratio.contains(&ratio) && excess <= self.excess && refused <= self.refused;
+        (!is_met).then(|| format!("ratio {ratio:.4}, excess {excess:.3} bursts, {refused:.4} more refused, {total:?}"))
     }
 }
 

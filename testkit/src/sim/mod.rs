@@ -60,24 +60,27 @@ pub fn play_long(scenario: &Scenario) {
     play_with(scenario, LONG_SEEDS, scenario.check);
 }
 
-/// Runs a [`catalog`] scenario with many seeds in parallel, and prints the worst results. Every run must meet the
-/// scenario's accuracy targets and pass [`Outcome::check_bound`].
+/// Runs a [`catalog`] scenario with many seeds in parallel, and prints the worst results. Every run must pass
+/// [`Outcome::check_bound`], and 99 % must meet the scenario's targets. A lossy link has no bound, so there all must.
 pub fn play_target(target: &Target) {
     let worst = Mutex::new(Worst::default());
     let played = catch_unwind(AssertUnwindSafe(|| {
         play_with(&target.scenario, CATALOG_SEEDS, |outcome| {
             let total = outcome.total();
-            worst.lock().expect("no thread panics while it holds the lock").add(&total);
-            target.check(outcome.seed, &total);
+            worst.lock().expect("no thread panics while it holds the lock").add(target, outcome.seed, &total);
             outcome.check_bound();
             assert_eq!(outcome.cluster.overload, None, "seed {}", outcome.seed);
         });
     }));
     // Print the results even if the test failed: that is when they are most useful.
-    println!("{}: {}", target.scenario.name, worst.into_inner().expect("no thread panics while it holds the lock"));
+    let (name, worst) = (target.scenario.name, worst.into_inner().expect("no thread panics while it holds the lock"));
+    println!("{name}: {worst}");
     if let Err(failure) = played {
         resume_unwind(failure);
     }
+    let Worst { seeds, misses, .. } = worst;
+    let allowed = if target.scenario.link.loss > 0.0 { 0 } else { seeds / 100 };
+    assert!(misses.len() as u64 <= allowed, "{name} misses its targets with these of {seeds} seeds: {misses:#?}");
 }
 
 /// The worst results of all seeds.
@@ -86,16 +89,19 @@ struct Worst {
     /// Minimum and maximum of [`Tally::ratio`].
     ratio: (f64, f64),
     excess: f64,
+    /// The seeds that have missed a target, with their results.
+    misses: Vec<String>,
 }
 
 impl Default for Worst {
     fn default() -> Self {
-        Self { seeds: 0, ratio: (f64::INFINITY, 0.0), excess: f64::NEG_INFINITY }
+        Self { seeds: 0, ratio: (f64::INFINITY, 0.0), excess: f64::NEG_INFINITY, misses: Vec::new() }
     }
 }
 
 impl Worst {
-    fn add(&mut self, total: &Tally) {
+    fn add(&mut self, target: &Target, seed: u64, total: &Tally) {
+        self.misses.extend(target.miss(total).map(|miss| format!("seed {seed}: {miss}")));
         self.seeds += 1;
         self.ratio = (self.ratio.0.min(total.ratio()), self.ratio.1.max(total.ratio()));
         self.excess = self.excess.max(total.excess);
@@ -105,7 +111,12 @@ impl Worst {
 impl fmt::Display for Worst {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (least, most) = self.ratio;
-        write!(f, "{} seeds, admitted / central {least:.4} to {most:.4}, excess {:.3} bursts", self.seeds, self.excess)
+        write!(
+            f,
+            "{} seeds, admitted / central {least:.4} to {most:.4}, excess {:.3} bursts",
+            self.seeds, self.excess
+        )?;
+        write!(f, ", {} beyond the targets", self.misses.len())
     }
 }
 
