@@ -46,7 +46,7 @@ pub struct Cluster {
     failed_during_stops: u64,
     /// Frames from non-members that were dropped while a node was joining.
     rejected_during_joins: u64,
-    /// Exchanges that have failed at a newcomer, up to its first regular ones.
+    /// Exchanges that have failed at a newcomer, up to its first regular ones: at most one for each peer but its host.
     cut_by_newcomers: u64,
     /// Whether current nodes send frames that the released ones must skip.
     pub has_new_frames: bool,
@@ -113,7 +113,8 @@ impl Cluster {
         if self.nodes.len() > 1 {
             self.await_exchanges();
         }
-        self.cut_by_newcomers += self.nodes.last().unwrap().stats()["syncs_failed"];
+        let further_peers = self.nodes.len().saturating_sub(2) as u64;
+        self.cut_by_newcomers += self.nodes.last().unwrap().stats()["syncs_failed"].min(further_peers);
         self.rejected_during_joins += self.total("drops.not_a_member") - rejected_before;
     }
 
@@ -194,7 +195,7 @@ impl Cluster {
     ///
     /// - A node stops. Failures are ignored from its `close` until the other nodes have removed it and synced again.
     /// - A joining node is not yet a member at the other end. Each such frame fails one exchange, at both ends.
-    /// - A joining node loads from one peer at a time, and cuts the exchange of a second one that sends records.
+    /// - A joining node loads from one peer at a time, and cuts one exchange of each further peer that sends records.
     /// - A process stalls for a second. It aborts its own exchange and one of each peer, at both ends.
     pub fn assert_no_failures(&self) {
         self.assert_frames_understood();
