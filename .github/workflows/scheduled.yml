@@ -19,8 +19,8 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      # Each day has its own seeds. A failure prints the seed that repeats it.
-      - run: PEERLIMIT_FIRST_SEED=$(date +%Y%m%d)000 cargo sim --locked
+      # Each day has its own seeds. A failure prints the seed that repeats it. The skipped test is for fixed seeds.
+      - run: PEERLIMIT_FIRST_SEED=$(date +%Y%m%d)000 cargo sim --locked -- --skip swarm::extreme_counts
         env:
           PEERLIMIT_SEEDS: 1000
 

@@ -1,8 +1,10 @@
 //! A few seeds of the swarm, which tests all features and faults together. `cargo sim swarm` runs many more.
 
+use peerlimit_testkit::swarm::{Setup, play};
+
 #[test]
-fn two_seeds_end_with_the_central_counts() {
-    for seed in 1..3 {
-        peerlimit_testkit::swarm::play(seed, false);
+fn three_seeds_end_with_the_central_counts() {
+    for setup in [Setup::healthy(1), Setup::ordinary(2), Setup::extreme(1)] {
+        play(setup, false);
     }
 }

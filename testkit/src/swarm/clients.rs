@@ -19,6 +19,8 @@ pub struct Clients {
     /// The times and costs of the admissions in the fast scope.
     fast: BTreeMap<Key, Vec<(Duration, u64)>>,
     bans: BTreeMap<Key, Ban>,
+    /// The number of reservations of each key that have not been settled.
+    reservations: BTreeMap<Key, usize>,
 }
 
 /// The last ban or unban of a key.
@@ -79,9 +81,11 @@ impl World<'_> {
             self.note_admission((key.0, digest), cost, process);
         }
         let Some(Settle { after, seat: settling_seat, refund }) = settle.filter(|_| decision.allowed) else { return };
+        *self.clients.reservations.entry(key).or_default() += 1;
         self.after(after, move |world| {
-            // A node that closes leaves its reservations to its successor. Those of a crashed node stay consumed.
-            let settling = world.seats[settling_seat];
+            *world.clients.reservations.entry(key).or_default() -= 1;
+            // In an extreme run, a node that closes leaves its reservations to its successor.
+            let settling = if world.setup.is_extreme() { world.seats[settling_seat] } else { process };
             world.when_awake(settling, move |world| {
                 let (stage, address) = (world.processes[settling].stage, world.processes[settling].address);
                 if stage != Stage::Ready {
@@ -165,12 +169,21 @@ impl World<'_> {
         self.note_update(id, count, -permits.cast_signed(), &[process], false);
     }
 
+    /// Returns whether all nodes have the exact count of a key, and no refund is to come.
+    fn is_settled(&mut self, key: Key, count: CountId) -> bool {
+        let is_calm = !self.losses.has_fault_since(self.cluster.now) && !self.is_stopping();
+        let is_reserved = self.clients.reservations.get(&key).is_some_and(|open| *open != 0);
+        is_calm && !is_reserved && self.lacked(None, count) == [0; 2] && self.ledger.account(count).slack() == [0; 2]
+    }
+
     pub fn reset(&mut self, seat: usize, key: Key) {
         let Some((process, address)) = self.serving(seat) else { return };
-        let digest = self.cluster.on_terms(address, target(key, false), |terms, now| {
-            let _state = terms.refund(u64::MAX, || now);
-            terms.digest
-        });
+        let (digest, _) = self.cluster.level_of(address, key.0.name(), name_of(key.1));
+        if !self.setup.is_extreme() && !self.is_settled(key, (key.0, digest)) {
+            return;
+        }
+        let returned = self.cluster.count_of(address, key.0.name(), digest);
+        self.cluster.on_terms(address, target(key, false), |terms, now| _ = terms.refund(u64::MAX, || now));
         if key.0 == Scope::Fast {
             return;
         }
@@ -179,11 +192,14 @@ impl World<'_> {
         let account = self.ledger.account(count);
         // The reset returns this node's count, which may differ from that of another node in either direction.
         let [lower, higher] = account.slack();
-        let most = account.used + higher + refunded;
-        let unknown = if self.processes[process].has_counts { 0 } else { account.used };
-        account.used = 0;
-        self.ledger.allow(count, Exception::ResetOfAnOldCount, (admitted + lower + unknown).cast_signed());
-        self.ledger.allow(count, Exception::ResetOfAnOldCount, -higher.cast_signed());
+        let used = std::mem::take(&mut account.used);
+        let most = returned.min(used + higher + refunded);
+        let unknown = if self.processes[process].has_counts { 0 } else { used };
+        // Only the difference that this node really has is excused. The possible one would double with each reset.
+        let left = used.saturating_sub(returned).min(admitted + lower + unknown);
+        let surplus = most.saturating_sub(used);
+        self.ledger.allow(count, Exception::ResetOfAnOldCount, left.cast_signed());
+        self.ledger.allow(count, Exception::ResetOfAnOldCount, -higher.min(surplus).cast_signed());
         self.ledger.allow(count, Exception::RefundedTwice, -refunded.cast_signed());
         self.note_update(id, count, -most.cast_signed(), &[process], false);
     }

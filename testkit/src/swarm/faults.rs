@@ -32,6 +32,13 @@ impl World<'_> {
     pub fn perform(&mut self, step: &Step) {
         let (seat, process) = (step.seat, self.seats[step.seat]);
         self.note_fault(step);
+        if let Action::BadLink(_, length)
+        | Action::Partition { length, .. }
+        | Action::Pause(length)
+        | Action::Clock(_, length) = step.action
+        {
+            self.losses.note_fault(step.at, length);
+        }
         match step.action {
             Action::Request { key, cost, names_plan, settle } => {
                 if self.serving(seat).is_some() {
@@ -173,6 +180,7 @@ impl World<'_> {
             self.cluster.seeds.extend(self.restarts.listed.iter().chain([&address]));
             self.cluster.seeds.sort_unstable();
             self.cluster.seeds.dedup();
+            self.losses.note_churn(self.cluster.now, Duration::ZERO);
         }
         self.cluster.set_date(address, self.date());
         self.cluster.start_with(address, files.iter().map(|file| &*file.bytes));
@@ -226,6 +234,7 @@ impl World<'_> {
 
     pub fn leave(&mut self, process: ProcessId) {
         self.processes[process].stage = Stage::Closing(self.cluster.now);
+        self.losses.note_churn(self.cluster.now, Duration::ZERO);
         self.cluster.leave(self.processes[process].address);
         self.follow_closing_processes();
         if self.processes[process].stage != Stage::Ended {
@@ -235,7 +244,11 @@ impl World<'_> {
 
     pub fn kill(&mut self, process: ProcessId) {
         self.follow_vouchers();
+        self.losses.note_fault(self.cluster.now, Duration::ZERO);
         self.follow_updates();
+        if self.is_stopping() {
+            self.last_disorder = self.last_disorder.max(self.cluster.now);
+        }
         self.cluster.crash(self.processes[process].address);
         self.end(process, false);
     }
@@ -245,6 +258,9 @@ impl World<'_> {
         self.abandon_operations(process);
         self.abandon_vouchers(process);
         self.take_last_file(process);
+        if self.setup.is_healthy() {
+            self.cluster.seeds.retain(|address| *address != self.processes[process].address);
+        }
         if self.is_stopping() {
             // What is lost depends on the files with which the nodes return.
             return;
@@ -254,7 +270,10 @@ impl World<'_> {
         } else {
             self.note_lost_updates(process);
         }
-        self.note_lost_bans();
+        self.losses.note_end(&self.running(), self.cluster.now);
+        if self.accepts_excuses() {
+            self.note_lost_bans();
+        }
     }
 
     pub fn follow_closing_processes(&mut self) {
@@ -287,7 +306,8 @@ impl World<'_> {
             let engine = self.cluster.engine(process.address);
             ready.iter().any(|other| other.run != process.run && !engine.has_peer(other.run))
         };
-        if self.cluster.last_rejoin + elapsed >= now || ready.iter().any(misses_a_member) {
+        let may_be_split = self.accepts_excuses() || self.is_stopping();
+        if may_be_split && (self.cluster.last_rejoin + elapsed >= now || ready.iter().any(misses_a_member)) {
             (self.last_split, self.last_disorder) = (now, self.last_disorder.max(now));
         }
     }
@@ -304,7 +324,7 @@ impl World<'_> {
             || !is_whole(&self.cluster)
         {
             if self.cluster.now > deadline {
-                return self.fail(None, "the cluster does not recover".to_owned());
+                return self.fail_in_any_run(None, "the cluster does not recover".to_owned());
             }
             self.run_for(secs(1));
             if self.is_idle() && self.updates.is_empty() && self.cluster.all_see_all() {
@@ -312,6 +332,7 @@ impl World<'_> {
                 self.cluster.run_for(secs(5));
             }
         }
-        self.run_for(secs(5) + self.setup.anti_entropy_interval * 15);
+        let exchanges = if self.accepts_excuses() { 15 } else { 0 };
+        self.run_for(secs(5) + self.setup.anti_entropy_interval * exchanges);
     }
 }

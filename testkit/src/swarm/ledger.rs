@@ -85,6 +85,12 @@ impl Account {
         self.allowances.insert((0, false), (Exception::PartialMerge, -self.refunded.cast_signed()));
     }
 
+    /// Takes a count on which all nodes agree as the central one, and ends the allowances.
+    pub fn settle(&mut self, count: u64) {
+        self.used = count;
+        self.allowances.clear();
+    }
+
     /// Returns by how many permits a count may be lower, and by how many it may be higher.
     pub fn slack(&self) -> [u64; 2] {
         [false, true].map(|is_higher| self.allowed(is_higher).map(|(_, permits)| permits.unsigned_abs()).sum())

@@ -5,6 +5,9 @@
 //! central count of every key. A count may differ only under a documented exception that the run has met
 //! for that key, and only by the permits concerned.
 //!
+//! Two judges decide that, and a count must satisfy both. `spread` reads the nodes' logs, so it knows which updates a
+//! fault has hit. `losses` trusts no node, but cannot judge [extreme](Setup::extreme) settings.
+//!
 //! | module | holds |
 //! |---|---|
 //! | `setup` | the settings, features and kinds of faults of a seed |
@@ -15,14 +18,16 @@
 //! | `restarts` | snapshots, and stops of all nodes |
 //! | `vouchers`, `slots` | the clients of an exact scope, and those of an in-flight limit |
 //! | `sums` | the clients of quotas per minute, whose keys are summed |
-//! | `problems` | what nodes report during a partition, and after the recovery |
+//! | `problems` | what nodes report in a healthy cluster, during a partition, and after the recovery |
 //! | `ledger` | the central counts, and the exceptions |
 //! | `spread` | which process has received which update |
+//! | `losses` | what the script's faults can have lost |
 //! | `shrink` | the search for a short script that still fails |
 
 mod clients;
 mod faults;
 mod ledger;
+mod losses;
 mod problems;
 mod restarts;
 mod script;
@@ -39,7 +44,7 @@ use std::{
     time::Duration,
 };
 
-use setup::Setup;
+pub use setup::Setup;
 pub use world::Report;
 use world::World;
 
@@ -52,8 +57,8 @@ const fn millis(millis: u64) -> Duration {
 }
 
 /// Runs one seed. The first seed that fails panics with its settings and with the shortest failing script that was found.
-pub fn play(seed: u64, trace: bool) -> Report {
-    let setup = Setup::of(seed);
+pub fn play(setup: Setup, trace: bool) -> Report {
+    let seed = setup.seed;
     let steps = script::write(&setup);
     World::play(&setup, &steps, None).unwrap_or_else(|failure| {
         // A broken build fails with many seeds, and shrinking takes hundreds of runs.

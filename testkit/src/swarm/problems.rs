@@ -1,4 +1,4 @@
-//! The problems that nodes report: a partition on both of its sides, and nothing after the recovery.
+//! The problems that nodes report: a partition on both of its sides, and nothing in a healthy cluster.
 
 use std::time::Duration;
 
@@ -8,9 +8,38 @@ use super::{
     secs,
     world::{ProcessId, Stage, World},
 };
-use crate::sim::cluster::addr_of;
+use crate::{
+    log::Log,
+    sim::cluster::{Cluster, addr_of},
+};
 
 impl World<'_> {
+    /// Checks that a healthy cluster has none of the events and problems that a real node logs as warnings.
+    pub fn check_health(&mut self) {
+        if !self.setup.is_healthy() || self.failure.is_some() {
+            return;
+        }
+        let Cluster { now, blind_starts, last_rejoin, overload, .. } = self.cluster;
+        if blind_starts != 0 || !last_rejoin.is_zero() || overload.is_some() {
+            let text =
+                format!("{blind_starts} starts without counts, rejoin at {last_rejoin:?}, overload {overload:?}");
+            self.fail(None, format!("a node warns at {now:?}: {text}"));
+        }
+        for node in self.cluster.serving() {
+            let problems = self.cluster.engine(node).problems(self.cluster.local(node));
+            if !problems.is_empty() {
+                self.fail(None, format!("node {node} warns at {now:?}: {problems:?}"));
+            }
+        }
+    }
+
+    /// Checks that the engines have logged no warning.
+    pub fn check_log(&mut self, log: &Log) {
+        if let Some(line) = log.take().lines().find(|line| line.contains(" WARN ") || line.contains(" ERROR ")) {
+            self.fail(None, format!("a node warns: {line}"));
+        }
+    }
+
     /// Checks at the end of the cut that has just begun whether both sides report it, if it outlasts detection.
     pub fn expect_reports_of_last_cut(&mut self) {
         let cut = self.cluster.cuts.last().expect("a cut has begun").clone();
@@ -51,7 +80,8 @@ impl World<'_> {
     /// Checks that a node which began to close at the time `since` reports lost updates only after a fault.
     pub fn check_departure(&mut self, node: usize, since: Duration) {
         let has_reported = self.cluster.stranded.extract_if(.., |of| *of == node).count() != 0;
-        if has_reported && self.last_disorder.is_zero() && self.last_bad_link + secs(1) < since {
+        let is_calm = self.last_disorder.is_zero() && self.last_bad_link + secs(1) < since;
+        if has_reported && (is_calm || self.setup.is_healthy()) {
             self.fail(None, format!("node {node} reports lost updates in a healthy cluster"));
         }
     }
@@ -73,7 +103,10 @@ impl World<'_> {
             problems.extend(engine.problems(now.saturating_add(UNLISTED_FOR)));
             let counts = engine.counts_status();
             if !problems.is_empty() || counts != CountsStatus::Complete {
-                self.fail(None, format!("after the recovery, node {node} has the counts {counts:?}, and {problems:?}"));
+                self.fail_in_any_run(
+                    None,
+                    format!("after the recovery, node {node} has the counts {counts:?}, and {problems:?}"),
+                );
             }
         }
     }

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use peerlimit::{crdt::Version, gossip::EngineConfig};
 
 use super::{
+    millis,
     script::{Action, Key, Return, Step, Stop},
     secs,
     setup::Restores,
@@ -46,6 +47,8 @@ pub struct Saved {
     pub bytes: Vec<u8>,
     /// As in [`Process::received`].
     pub received: Vec<Version>,
+    /// When the file was saved; 0 if its node was still joining.
+    at: Duration,
 }
 
 impl World<'_> {
@@ -64,7 +67,8 @@ impl World<'_> {
     pub fn may_merge_partially(&self) -> bool {
         let has_room = self.setup.limits.max_cells >= EngineConfig::limits_in(4 << 20).max_cells;
         let is_recent = |until: Option<Duration>| until.is_some_and(|until| self.cluster.now < until + secs(60));
-        is_recent(self.restarts.last_absence) || (!has_room && is_recent(self.restarts.last_gap))
+        self.setup.is_extreme()
+            && (is_recent(self.restarts.last_absence) || (!has_room && is_recent(self.restarts.last_gap)))
     }
 
     pub fn note_fault(&mut self, step: &Step) {
@@ -107,11 +111,12 @@ impl World<'_> {
     }
 
     fn store(&mut self, process: ProcessId, File { bytes, versions }: File) {
-        let Process { seat, ref received, .. } = self.processes[process];
+        let Process { seat, stage, ref received, .. } = self.processes[process];
+        let at = if matches!(stage, Stage::Joining(_)) { Duration::ZERO } else { self.cluster.now };
         // A log forgets the versions of runs that have ended.
         let known =
             |(id, of): (ProcessId, &Process)| versions.get(&of.run).max(received.get(id)).copied().unwrap_or_default();
-        let saved = Saved { bytes, received: self.processes.iter().enumerate().map(known).collect() };
+        let saved = Saved { bytes, at, received: self.processes.iter().enumerate().map(known).collect() };
         // During a deploy, the disk belongs to the process that has the seat.
         if self.seats[seat] == process || self.processes[self.seats[seat]].stage == Stage::Ended {
             let [_, last] = self.restarts.disks.entry(seat).or_insert_with(|| [saved.clone(), saved.clone()]);
@@ -187,6 +192,11 @@ impl World<'_> {
     }
 
     fn close_at_once(&mut self, process: ProcessId) {
+        // A graceful shutdown waits for the answers of owners.
+        if !self.accepts_excuses() && self.has_pending_vouchers(process) {
+            return self
+                .after(millis(5), move |world| world.when_awake(process, move |world| world.close_at_once(process)));
+        }
         // The last requests are still unpublished when the process closes.
         for scope in self.setup.scopes() {
             self.request(process, Key(scope, self.setup.keys - 1), 1, false, None);
@@ -206,7 +216,12 @@ impl World<'_> {
             starts.push((*seat, address, *after, files));
         }
         self.note_unsaved_updates(&starts.iter().flat_map(|(.., files)| files).collect::<Vec<_>>());
+        let absence = starts.iter().map(|(_, _, after, _)| *after).max().unwrap_or_default();
+        self.losses.note_churn(self.cluster.now, absence);
         if !is_orderly(stop, Duration::MAX) {
+            let newest = starts.iter().flat_map(|(.., files)| files).map(|file| file.at).max();
+            self.losses.note_newest_file(newest.unwrap_or_default());
+            self.losses.note_fault(self.cluster.now, absence);
             self.forget_bans();
             self.sums.last_unclean_stop = self.cluster.now;
         }

@@ -151,7 +151,7 @@ pub fn write(setup: &Setup) -> Vec<Step> {
         author.add(count, action);
     }
     if !setup.faults.is_empty() {
-        let faults = author.rng.random_range(2..=MAX_FAULTS as u64);
+        let faults = author.rng.random_range(setup.fault_steps.clone());
         author.add(faults, Author::fault);
     }
     if setup.has(Feature::Vouchers) {
@@ -251,7 +251,7 @@ impl Author<'_> {
     }
 
     fn stop(&mut self) -> Action {
-        let (seats, is_orderly) = (self.setup.seats, self.rng.random_bool(0.6));
+        let (seats, is_orderly) = (self.setup.seats, self.rng.random_bool(0.6) || self.setup.is_healthy());
         let spread = *[millis(1), millis(50), secs(2), secs(6)].choose(&mut self.rng).expect("a time");
         let ends = (0..seats).map(|_| (self.up_to(spread), is_orderly || self.rng.random())).collect();
         // After an orderly stop, each file returns within `key_ttl`.
@@ -275,7 +275,10 @@ impl Author<'_> {
                 returns.push(Return { seat, after: down + self.up_to(spread), files: Vec::new() });
             }
         }
-        Action::StopAll(Stop { ends, returns, keeps_addresses: self.rng.random(), lists_all: self.rng.random() })
+        let keeps_addresses = self.rng.random();
+        // A node rightly warns if discovery lists peers that stay away for seconds.
+        let lists_all = self.rng.random::<bool>() && (spread < secs(1) || !self.setup.is_healthy());
+        Action::StopAll(Stop { ends, returns, keeps_addresses, lists_all })
     }
 
     fn fault(&mut self, seat: usize) -> Action {

@@ -1,15 +1,15 @@
 //! The settings, features and kinds of faults of one seed.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use peerlimit::{
-    PartitionPolicy, Quota, Rules, Secrets, Summing, Window,
+    PartitionPolicy, Preset, Quota, Rules, Secrets, Summing, Window,
     crdt::DigestKey,
     gossip::{EngineConfig, Limits},
 };
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus, seq::IndexedRandom};
 
-use super::{millis, secs};
+use super::{millis, script::MAX_FAULTS, secs};
 use crate::sim::{
     cluster::{Contract, Contracts, EXACT},
     network::Link,
@@ -21,6 +21,8 @@ pub const BURST: u64 = 200;
 pub const VOUCHER: u64 = 3;
 /// The plan that callers and rules name.
 pub const PLAN: &str = "pro";
+/// The default of `max_memory`.
+const DEFAULT_MEMORY: usize = 64 << 20;
 /// Longer than any run.
 pub const LONG_BAN: Duration = secs(24 * 60 * 60);
 
@@ -83,9 +85,20 @@ pub enum Fault {
     Surge,
 }
 
+/// What a run may meet. The constructors of [`Setup`] describe each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    Healthy,
+    Ordinary,
+    Extreme,
+}
+
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub seed: u64,
+    pub severity: Severity,
+    /// Whether the run passes if no node panics, the cluster recovers, and no problem lasts.
+    pub checks_only_recovery: bool,
     /// The number of nodes. A node that replaces another one takes its seat.
     pub seats: usize,
     /// The number of keys in each scope.
@@ -94,6 +107,7 @@ pub struct Setup {
     pub length: Duration,
     pub features: Vec<Feature>,
     pub faults: Vec<Fault>,
+    pub fault_steps: RangeInclusive<u64>,
     pub policy: PartitionPolicy,
     pub key_ttl: Duration,
     pub sync_interval: Duration,
@@ -137,12 +151,48 @@ impl Scope {
     }
 }
 
+fn pick<T: Copy>(rng: &mut Xoshiro256PlusPlus, choices: &[T]) -> T {
+    *choices.choose(rng).expect("a choice")
+}
+
 impl Setup {
-    pub fn of(seed: u64) -> Self {
-        use {Fault::*, Feature::*};
-        fn pick<T: Copy>(rng: &mut Xoshiro256PlusPlus, choices: &[T]) -> T {
-            *choices.choose(rng).expect("a choice")
+    /// Returns a run with only deploys, scaling and orderly stops. Each count must be exact, and no node may warn.
+    pub fn healthy(seed: u64) -> Self {
+        let faults = vec![Fault::Deploy, Fault::Scale, Fault::Surge];
+        Self { severity: Severity::Healthy, faults, policy: PartitionPolicy::default(), ..Self::ordinary(seed) }
+    }
+
+    /// Returns a run with all faults except floods. The nodes must agree, and a count may differ only by what a fault
+    /// has lost.
+    ///
+    /// Sizes and intervals have their defaults. Clients refund on the admitting node, and reset only settled keys.
+    pub fn ordinary(seed: u64) -> Self {
+        let (mut setup, pace) = (Self::extreme(seed), Preset::default().pace());
+        let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed ^ (1 << 63));
+        setup.features.retain(|feature| *feature != Feature::SettlingElsewhere);
+        setup.faults.retain(|fault| *fault != Fault::Flood);
+        Self {
+            severity: Severity::Ordinary,
+            seats: pick(rng, &[2, 3, 3, 3, 3, 4, 4, 5]),
+            keys: pick(rng, &[12, 30]),
+            requests_per_second: pick(rng, &[10, 30]),
+            length: secs(rng.random_range(10..25)),
+            fault_steps: 1..=5,
+            policy: if rng.random_bool(0.2) { setup.policy } else { PartitionPolicy::default() },
+            key_ttl: EngineConfig::DEFAULT_KEY_TTL,
+            sync_interval: pace.sync_interval,
+            anti_entropy_interval: pace.anti_entropy_interval,
+            limits: EngineConfig::limits_in(DEFAULT_MEMORY),
+            kept_runs: EngineConfig::KEPT_RUNS,
+            // This stands in for the pressure under which nodes sum by default.
+            sums: rng.random_bool(0.2),
+            ..setup
         }
+    }
+
+    /// Returns a run that may also have tiny logs, a short `key_ttl`, floods, and refunds and resets on any node.
+    pub fn extreme(seed: u64) -> Self {
+        use {Fault::*, Feature::*};
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut features = vec![
             FastBucket,
@@ -184,6 +234,9 @@ impl Setup {
         }
         let mut setup = Self {
             seed,
+            severity: Severity::Extreme,
+            checks_only_recovery: false,
+            fault_steps: 2..=MAX_FAULTS as u64,
             seats: pick(rng, &[2, 3, 3, 3, 4, 4, 5, 6, 9]),
             keys,
             requests_per_second: pick(rng, &[10, 30, 80]).min(keys as u64),
@@ -214,6 +267,14 @@ impl Setup {
             setup.faults.extend([Scale, Surge].into_iter().filter(|_| rng.random_bool(0.5)));
         }
         setup
+    }
+
+    pub fn is_healthy(&self) -> bool {
+        self.severity == Severity::Healthy
+    }
+
+    pub fn is_extreme(&self) -> bool {
+        self.severity == Severity::Extreme
     }
 
     pub fn has(&self, feature: Feature) -> bool {

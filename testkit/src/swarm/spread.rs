@@ -9,10 +9,12 @@ use peerlimit::crdt::Version;
 
 use super::{
     ledger::{CountId, Exception},
+    losses::Change,
     millis,
     restarts::Saved,
     secs,
-    world::{Process, ProcessId, World},
+    setup::Scope,
+    world::{Process, ProcessId, Stage, World},
 };
 
 /// An admission or a refund that some process may still lack.
@@ -58,6 +60,10 @@ impl World<'_> {
 
     /// Records an update of the request `id` that one of the `origins` has to publish.
     pub fn note_update(&mut self, id: u64, count: CountId, permits: i64, origins: &[ProcessId], is_strict: bool) {
+        if !self.setup.is_extreme() {
+            let origin = (count.0 != Scope::Vouchers).then_some(origins[0]);
+            self.losses.record(count, Change { id, permits, origin, at: self.cluster.now });
+        }
         let mut is_contested = origins.len() > 1 || !self.processes[origins[0]].has_counts;
         for other in self.updates.iter_mut().filter(|other| other.count == count && origins != [other.origin]) {
             (other.is_contested, is_contested) = (true, true);
@@ -80,6 +86,30 @@ impl World<'_> {
                 has_receipt: is_strict && permits > 0,
                 at,
             });
+        }
+    }
+
+    /// Ends the allowances of a count if all nodes have its updates, and agree on a number within its range. Otherwise,
+    /// the range of a busy key would grow until any count passes.
+    fn narrow_range(&mut self, count: CountId) {
+        let account = self.ledger.account(count);
+        let range = account.range();
+        // An old file can bring back an update that was lost.
+        let may_return =
+            |(of, _)| matches!(of, Exception::LostUpdate | Exception::NotInSnapshots | Exception::ForgottenRun);
+        let is_final =
+            self.setup.snapshots.is_none() || !account.allowed(false).chain(account.allowed(true)).any(may_return);
+        let is_calm = self.last_disorder + secs(2) < self.cluster.now;
+        if range.start() == range.end() || !is_final || !is_calm || self.updates.iter().any(|of| of.count == count) {
+            return;
+        }
+        let count_of = |id: ProcessId| {
+            let Process { stage, has_counts, address, .. } = self.processes[id];
+            (stage == Stage::Ready && has_counts).then(|| self.cluster.count_of(address, count.0.name(), count.1))
+        };
+        let counts: BTreeSet<Option<u64>> = self.running().into_iter().map(count_of).collect();
+        if let Some(agreed) = counts.first().copied().flatten().filter(|of| counts.len() == 1 && range.contains(of)) {
+            self.ledger.account(count).settle(agreed);
         }
     }
 
@@ -156,6 +186,7 @@ impl World<'_> {
         if has_partial_merge && !may_merge_partially {
             self.fail(None, "a node reports a partial merge without a cause".to_owned());
         }
+        let mut spread = BTreeSet::new();
         updates.retain_mut(|update| {
             let origin = &self.processes[update.origin];
             if matches!(update.state, State::Due(uptime) if uptime <= origin.uptime) {
@@ -199,9 +230,14 @@ impl World<'_> {
             if has_spread && update.permits < 0 {
                 self.spread_refunds.push(update.clone());
             }
+            spread.extend(has_spread.then_some(update.count));
             !has_spread
         });
         self.updates = updates;
+        if self.setup.is_extreme() {
+            // An owner may have performed requests that the ledger does not have yet.
+            spread.into_iter().filter(|count| count.0 != Scope::Vouchers).for_each(|count| self.narrow_range(count));
+        }
     }
 
     /// A process that has started cut off lacks refunds that all earlier ones had. A partial merge can lose these too, once

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use peerlimit::{PartitionPolicy, Quota, Window, crdt::Digest};
+use peerlimit::{Decision, PartitionPolicy, Quota, Window, crdt::Digest};
 
 use super::{
     millis, secs,
@@ -16,6 +16,10 @@ pub const SCOPES: [(&str, Quota); 2] =
 const QUOTA: u64 = 200;
 /// The number of requests for each key. The last ones are beyond the quota.
 const REQUESTS: usize = 300;
+/// The documented excess: one request within the delay of an update, one more permit, and the refunds of half a second.
+const EXCESS: u64 = 1 + 1 + 3;
+/// The requests that the nodes get until a flush has arrived.
+const UNPUBLISHED: u64 = 12;
 
 #[derive(Debug, Default)]
 pub struct Sums {
@@ -55,9 +59,8 @@ impl World<'_> {
         let Some((process, address)) = self.serving(number % self.setup.seats) else { return };
         let key = name_of(number / REQUESTS);
         let (scope, quota) = SCOPES[(number / REQUESTS + self.setup.seed as usize % 2) % 2];
-        let (digest, is_allowed) = self
-            .cluster
-            .on_terms(address, (scope, None, key), |terms, now| (terms.digest, terms.decide(1, || now).allowed));
+        let (digest, Decision { allowed: is_allowed, remaining, .. }) =
+            self.cluster.on_terms(address, (scope, None, key), |terms, now| (terms.digest, terms.decide(1, || now)));
         let count = self.sums.counts.entry(digest).or_insert(Count {
             first_request: now,
             last_request: now,
@@ -81,6 +84,12 @@ impl World<'_> {
             self.fail(None, format!("key {key} of {scope} was refused at {now:?}, after only {used} permits"));
         } else if is_calm && used > QUOTA + QUOTA / 8 {
             self.fail(None, format!("key {key} of {scope} has got {used} permits at {now:?}"));
+        }
+        // If the summer changes, permits can be lost.
+        let is_steady = !self.setup.is_extreme() && self.losses.is_steady_since(since);
+        let lacked = used.saturating_sub(QUOTA - remaining);
+        if is_steady && !may_be_reduced && (used > QUOTA + EXCESS || lacked > QUOTA / 2 + UNPUBLISHED) {
+            self.fail(None, format!("key {key} of {scope} has got {used} permits at {now:?}, and {remaining} remain"));
         }
         // A refund ends the summing of its key for a moment, so half of the keys get few.
         if is_allowed && number.is_multiple_of([7, 23][number / REQUESTS / 2 % 2]) {

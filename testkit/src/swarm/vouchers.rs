@@ -82,6 +82,7 @@ impl World<'_> {
     pub fn abandon_vouchers(&mut self, process: ProcessId) {
         for pending in self.vouchers.pending.values().filter(|pending| pending.process == process) {
             self.ledger.allow(pending.count, Exception::UnansweredRequest, pending.permits);
+            self.losses.note_unanswered(pending.count, self.ledger.new_id(), pending.permits, pending.sent);
         }
         self.vouchers.pending.retain(|_, pending| pending.process != process);
         self.vouchers.pending.values_mut().for_each(|pending| pending.may_lack_owner = true);
@@ -104,6 +105,7 @@ impl World<'_> {
         let was_slow = answer.decided > sent + self.setup.link.delay * 3;
         if (permits < 0 && answer.timed_out) || (may_lose_withdrawal && (answer.timed_out || was_slow)) {
             self.ledger.allow(count, Exception::UnansweredRequest, permits);
+            self.losses.note_unanswered(count, self.ledger.new_id(), permits, sent);
         }
         if !answer.allowed {
             return;
@@ -115,6 +117,7 @@ impl World<'_> {
         // Only the answer to a strict admission carries its update.
         if may_lack_owner && !(is_strict && permits > 0) {
             account.allow(id, Exception::LostUpdate, -permits);
+            self.losses.note_unanswered(count, id, -permits, sent);
         }
         if permits > 0 && range.end() + late_refunds >= 2 * VOUCHER {
             account.allow(id, Exception::DebtLimit, -1);

@@ -17,17 +17,21 @@ use peerlimit::{
 use super::{
     clients::Clients,
     ledger::{Exception, Ledger},
+    losses::Losses,
     millis,
     restarts::Restarts,
     script::{Key, MAX_FAULTS, MAX_STOPS, Step},
     secs,
-    setup::{Feature, Scope, Setup},
+    setup::{BURST, Feature, Scope, Setup},
     slots::Operations,
     spread::Update,
     sums::Sums,
     vouchers::Vouchers,
 };
-use crate::sim::cluster::{Cluster, Waiting};
+use crate::{
+    log::Log,
+    sim::cluster::{Cluster, Waiting},
+};
 
 /// How often the world looks at its nodes.
 const TICK: Duration = millis(25);
@@ -52,6 +56,7 @@ pub struct World<'a> {
     /// The process that gets the requests of each seat.
     pub seats: Vec<ProcessId>,
     pub ledger: Ledger,
+    pub losses: Losses,
     pub updates: Vec<Update>,
     /// The refunds that all running processes have had at some time.
     pub spread_refunds: Vec<Update>,
@@ -116,6 +121,8 @@ pub struct Report {
     counts: u64,
     /// The number of those to which an exception applied.
     excusable: u64,
+    /// The number of those whose range is wider than a burst.
+    wide: u64,
     /// For each exception, the number of keys that differ in the direction which it allows.
     differing: BTreeMap<Exception, u64>,
     /// A hash of every frame and of the final levels. A change that keeps the behaviour keeps this hash.
@@ -127,6 +134,8 @@ impl<'a> World<'a> {
     /// failure.
     pub fn play(setup: &'a Setup, steps: &[Step], trace: Option<&Failure>) -> Result<Report, Failure> {
         let played = catch_unwind(AssertUnwindSafe(|| {
+            let log = Log::default();
+            let _capture = (setup.is_healthy() && trace.is_none()).then(|| log.capture_thread());
             let mut world = Self::new(setup, trace.is_some());
             world.watched = trace.and_then(|failure| failure.key).map(|key| (key, String::new()));
             for step in steps {
@@ -139,6 +148,7 @@ impl<'a> World<'a> {
             world.check_bans();
             world.check_slots();
             world.check_problems();
+            world.check_log(&log);
             world.failure.map_or(Ok(report), Err)
         }));
         played.unwrap_or_else(|_| Err(Failure { key: None, text: "a node panicked".to_owned() }))
@@ -158,6 +168,7 @@ impl<'a> World<'a> {
             processes: Vec::new(),
             seats: (0..setup.seats).collect(),
             ledger: Ledger::default(),
+            losses: Losses::default(),
             updates: Vec::new(),
             spread_refunds: Vec::new(),
             just_spread: Vec::new(),
@@ -188,6 +199,12 @@ impl<'a> World<'a> {
 
     /// Records a broken promise. The first one is reported.
     pub fn fail(&mut self, key: Option<Key>, text: String) {
+        if !self.setup.checks_only_recovery {
+            self.fail_in_any_run(key, text);
+        }
+    }
+
+    pub fn fail_in_any_run(&mut self, key: Option<Key>, text: String) {
         self.cluster.log(|| format!("FAILURE {key:?}: {text}"));
         self.failure.get_or_insert(Failure { key, text });
     }
@@ -205,6 +222,11 @@ impl<'a> World<'a> {
             }
             _ => task(self),
         }
+    }
+
+    /// Returns whether a node's state may excuse anything now. Unless the run is extreme, that needs a fault.
+    pub fn accepts_excuses(&self) -> bool {
+        self.setup.is_extreme() || self.losses.has_fault_since(self.cluster.now)
     }
 
     /// Returns whether no task is left for later.
@@ -239,6 +261,7 @@ impl<'a> World<'a> {
                 self.follow_updates();
                 self.follow_bans();
                 self.follow_restarts();
+                self.check_health();
                 self.use_sums();
                 self.trace_counts();
             } else if next_task <= self.cluster.now {
@@ -278,6 +301,7 @@ impl<'a> World<'a> {
             let (range, used) = (account.range(), account.used);
             report.counts += 1;
             report.excusable += u64::from(range != (used..=used));
+            report.wide += u64::from(range.end() - range.start() > BURST);
             let directions: BTreeSet<bool> = counts.iter().filter(|of| **of != used).map(|of| *of > used).collect();
             let exceptions = directions.into_iter().flat_map(|is_higher| account.allowed(is_higher));
             for exception in exceptions.map(|(exception, _)| exception).collect::<BTreeSet<_>>() {
@@ -288,6 +312,12 @@ impl<'a> World<'a> {
             } else if !counts.iter().all(|count| range.contains(count)) {
                 let text = format!("the nodes {nodes:?} count {counts:?} instead of {account}");
                 self.fail(Some(key), text);
+            } else if !self.setup.is_extreme() {
+                let account = self.losses.ledger.account((key.0, digest));
+                if !account.range().contains(&counts[0]) || counts.iter().any(|count| *count != counts[0]) {
+                    let text = format!("the nodes {nodes:?} count {counts:?}, but must agree on {account}");
+                    self.fail(Some(key), text);
+                }
             }
         }
         self.cluster.fingerprint.value().hash(&mut hasher);
@@ -301,6 +331,7 @@ impl Report {
         Self {
             counts: self.counts + other.counts,
             excusable: self.excusable + other.excusable,
+            wide: self.wide + other.wide,
             differing: self.differing,
             fingerprint: self.fingerprint.rotate_left(5) ^ other.fingerprint,
         }
@@ -309,9 +340,9 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { counts, excusable, differing, fingerprint } = self;
-        write!(f, "{counts} counts; an exception applies to {excusable}; they differ under {differing:?}; ")?;
-        write!(f, "fingerprint {fingerprint:016x}")
+        let Self { counts, excusable, wide, differing, fingerprint } = self;
+        write!(f, "{counts} counts; an exception applies to {excusable}, and allows more than a burst for {wide}; ")?;
+        write!(f, "they differ under {differing:?}; fingerprint {fingerprint:016x}")
     }
 }
 

@@ -132,6 +132,13 @@ impl Cluster {
         (digest, table.missing(&table.meter_of_bucket(&spec, digest).0, digest, now))
     }
 
+    /// Returns a node's count of a digest, with its unpublished admissions and refunds.
+    pub fn count_of(&self, index: usize, scope: &str, digest: Digest) -> u64 {
+        let (table, spec, now) = (self.table(index), self.scope_of(index, scope), self.local(index));
+        let unpublished = table.use_of(spec.index(), digest, now).map_or(0, |usage| usage.unpublished);
+        table.missing(&table.meter_of_bucket(&spec, digest).0, digest, now).permits().saturating_add_signed(unpublished)
+    }
+
     /// Returns the node that adds up the reports about a key, as the first serving node sees it.
     pub fn summer_of(&self, scope: &str, key: &str) -> Option<usize> {
         let viewer = self.serving()[0];
