@@ -85,10 +85,15 @@ impl Account {
         self.allowances.insert((0, false), (Exception::PartialMerge, -self.refunded.cast_signed()));
     }
 
-    /// Takes a count on which all nodes agree as the central one, and ends the allowances.
-    pub fn settle(&mut self, count: u64) {
-        self.used = count;
-        self.allowances.clear();
+    /// Lowers the end of the range to a count on which all nodes agree, or to the central one. Its start stays, because
+    /// a refund that still waits can cancel later admissions.
+    pub fn narrow_to(&mut self, count: u64) {
+        let mut excess = count.saturating_sub(self.used).cast_signed();
+        for (_, permits) in self.allowances.values_mut().filter(|(_, permits)| *permits > 0) {
+            *permits = excess.min(*permits);
+            excess -= *permits;
+        }
+        self.allowances.retain(|_, (_, permits)| *permits != 0);
     }
 
     /// Returns by how many permits a count may be lower, and by how many it may be higher.

@@ -89,7 +89,7 @@ impl World<'_> {
         }
     }
 
-    /// Ends the allowances of a count if all nodes have its updates, and agree on a number within its range. Otherwise,
+    /// Narrows the range of a count if all nodes have its updates, and agree on a number within that range. Otherwise,
     /// the range of a busy key would grow until any count passes.
     fn narrow_range(&mut self, count: CountId) {
         let account = self.ledger.account(count);
@@ -100,7 +100,7 @@ impl World<'_> {
         let is_final =
             self.setup.snapshots.is_none() || !account.allowed(false).chain(account.allowed(true)).any(may_return);
         let is_calm = self.last_disorder + secs(2) < self.cluster.now;
-        if range.start() == range.end() || !is_final || !is_calm || self.updates.iter().any(|of| of.count == count) {
+        if *range.end() == account.used || !is_final || !is_calm || self.updates.iter().any(|of| of.count == count) {
             return;
         }
         let count_of = |id: ProcessId| {
@@ -109,7 +109,7 @@ impl World<'_> {
         };
         let counts: BTreeSet<Option<u64>> = self.running().into_iter().map(count_of).collect();
         if let Some(agreed) = counts.first().copied().flatten().filter(|of| counts.len() == 1 && range.contains(of)) {
-            self.ledger.account(count).settle(agreed);
+            self.ledger.account(count).narrow_to(agreed);
         }
     }
 
