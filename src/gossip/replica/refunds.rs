@@ -27,7 +27,7 @@ impl Replica {
         self.unmatched.correct(key, Kind::OwnRefunds, 0);
     }
 
-    /// Lets the latest unmatched refunds of this node cancel the permits that it has admitted since, in the chosen scopes.
+    /// Lets this node's latest unmatched refunds in the chosen scopes cancel what it has admitted since.
     ///
     /// A peer may have refunded these permits, and so cancelled the awaited admission before it was published.
     pub(in crate::gossip) fn match_crossed_refunds(&mut self, is_chosen: impl Fn(ScopeIndex) -> bool, now: Timestamp) {

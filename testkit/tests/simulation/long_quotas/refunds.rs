@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use peerlimit::{Window, gossip::wire::Tag};
-use peerlimit_testkit::sim::network::Cut;
+use peerlimit_testkit::sim::{network::Cut, play_some_or_all};
 use rand::RngExt;
 
 use super::{partitions::partition, *};
@@ -247,10 +247,11 @@ fn refund_cancels_no_later_request_that_cannot_have_crossed_it() {
 }
 
 /// Each of 1,000 keys gets ten charges of 500 within a second. A random node refunds 480 of each after 50 ms.
+/// On average, at most three keys may be wrong.
 #[test]
 fn refunds_on_random_nodes_are_rarely_lost() {
     let wrong_keys = Mutex::new(Vec::new());
-    play_seeds("refunds_on_random_nodes", 10, |seed, _| {
+    play_some_or_all("refunds_on_random_nodes", [20, 40], |seed, _| {
         let mut cluster = Service::new(seed, 3, Quota::per_calendar(1_000_000, Window::Month), |_| {}).cluster;
         let keys: Vec<String> = (0..1_000).map(|key| key.to_string()).collect();
         let mut calls = Vec::new();
