@@ -250,6 +250,11 @@ impl Quota {
         Anchor { zone: self.zone, late_days: self.late_days }
     }
 
+    /// Returns a calendar quota with the anchor of another one for the same kind of window.
+    pub(crate) const fn with_anchor(self, anchor: Anchor) -> Self {
+        Self { zone: anchor.zone, late_days: anchor.late_days, ..self }
+    }
+
     /// Returns the window that contains the Unix time `second`, or `None` if the quota is a token bucket.
     pub(crate) fn window_around(&self, second: i64) -> Option<Range<i64>> {
         Some(self.window?.around(second, self.anchor()))

@@ -119,13 +119,13 @@ impl ScopeId {
 
     /// Returns the id that stands for this scope's own quota where the id of a plan is expected.
     #[must_use]
-    pub(crate) const fn of_own_quota(self) -> Self {
-        Self(self.0 ^ OWN_QUOTA)
+    pub(crate) const fn of_scope_window(self) -> Self {
+        Self(self.0 ^ SCOPE_WINDOW)
     }
 
     /// Returns the id of this scope's requests that state their own limit. Calling this twice gives the original id.
     #[must_use]
-    pub(crate) const fn of_own_limits(self) -> Self {
+    pub(crate) const fn of_caller_limits(self) -> Self {
         Self(self.0 ^ u64::from_le_bytes(*b"ownlimit"))
     }
 
@@ -159,7 +159,7 @@ impl ScopeId {
 
 /// A scope's refunds are counted under a separate id: the scope id XOR this mask.
 const REFUNDS: u64 = 0x7265_6675_6e64_7321;
-const OWN_QUOTA: u64 = 0x6f77_6e20_7175_6f74;
+const SCOPE_WINDOW: u64 = 0x6f77_6e20_7175_6f74;
 
 impl fmt::Debug for ScopeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     bucket::{Quota, QuotaError, Window},
-    table::{Named, OwnLimit, Plan, Table},
+    table::{CallerQuota, Named, Plan, Table},
 };
 
 use super::{Exact, Scope, ScopeError};
@@ -13,7 +13,7 @@ use super::{Exact, Scope, ScopeError};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Choice {
     plan: Option<Arc<Plan>>,
-    limit: Option<OwnLimit>,
+    quota: Option<CallerQuota>,
     start_day: Option<u8>,
 }
 
@@ -23,7 +23,7 @@ impl Scope {
     ///
     /// A quota counts while a handle or a key has it. Calendar scopes, sizes of [limits](Self::with_limit), and plans
     /// that only peers have count too.
-    pub const MAX_QUOTAS: usize = Table::MAX_OWN_QUOTAS;
+    pub const MAX_QUOTAS: usize = Table::MAX_CALLER_QUOTAS;
 
     /// Returns a handle that decides with the quota of a [plan](crate::Rules::plan). Use it if the caller knows the plan, from
     /// a token for example.
@@ -53,7 +53,7 @@ impl Scope {
             let known = controls.plans().iter().filter(|plan| plan.id().is_some()).map(|plan| plan.name()).collect();
             ScopeError::UnknownPlan { scope: self.name(), name: name.chars().take(100).collect(), known }
         })?;
-        Ok(self.choosing(|choice| (choice.plan, choice.limit) = (Some(plan), None)))
+        Ok(self.choosing(|choice| (choice.plan, choice.quota) = (Some(plan), None)))
     }
 
     /// Returns a handle whose calendar months start on `day`, from 1 to 31. Use it if the caller knows the customer's
@@ -107,12 +107,12 @@ impl Scope {
     pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
         let window = self.quota().window().ok_or(QuotaError::LimitWithoutWindow);
         let quota = window.and_then(|window| Quota::calendar(limit, window)).map_err(|source| self.invalid(source))?;
-        if self.named().limit.is_some_and(OwnLimit::is_quota) {
+        if self.named().quota.is_some_and(|quota| !quota.is_limit()) {
             return self.with_quota(self.quota().with_count(limit));
         }
-        let limit = self.shared.table.own_limit(&self.spec, quota);
+        let limit = self.shared.table.caller_limit(&self.spec, quota);
         let limit = limit.ok_or(ScopeError::TooManyQuotas { scope: self.name() })?;
-        Ok(self.choosing(|choice| choice.limit = Some(limit)))
+        Ok(self.choosing(|choice| choice.quota = Some(limit)))
     }
 
     /// Returns a handle that decides with `quota`. **Two quotas on one key are one bucket, not two limits.**
@@ -141,17 +141,17 @@ impl Scope {
     /// Returns [`ScopeError::TooManyQuotas`] for a new token bucket beyond [`MAX_QUOTAS`](Self::MAX_QUOTAS). Calendar
     /// quotas may differ for every key, like [limits](Self::with_limit).
     pub fn with_quota(&self, quota: Quota) -> Result<Self, ScopeError> {
-        let own = self.shared.table.own_quota(&self.spec, quota, self.clock());
-        let own = own.ok_or_else(|| ScopeError::TooManyQuotas { scope: self.name() })?;
-        Ok(self.choosing(|choice| choice.limit = Some(own)))
+        let named = self.shared.table.caller_quota(&self.spec, quota, self.clock());
+        let named = named.ok_or_else(|| ScopeError::TooManyQuotas { scope: self.name() })?;
+        Ok(self.choosing(|choice| choice.quota = Some(named)))
     }
 
     /// Returns what this handle names with each request.
     #[inline]
     pub(super) fn named(&self) -> Named<'_> {
-        self.choice.as_ref().map_or_else(Named::default, |Choice { plan, limit, start_day }| Named {
+        self.choice.as_ref().map_or_else(Named::default, |Choice { plan, quota, start_day }| Named {
             plan: plan.as_deref(),
-            limit: limit.as_ref(),
+            quota: quota.as_ref(),
             start_day: *start_day,
         })
     }

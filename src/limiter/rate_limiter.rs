@@ -50,10 +50,8 @@ impl RateLimiter for Scope {
     }
 
     fn policy(&self) -> Policy {
-        let named = self.named();
-        let plan = named.plan.and_then(|plan| Some((plan.policy(), plan.quota()?)));
-        let (name, quota) = plan.unwrap_or_else(|| (self.name(), self.spec.quota()));
-        policy(name, named.applied_to(quota))
+        let chosen = self.shared.table.choose_without_rule(&self.spec, self.named());
+        policy(chosen.name, chosen.quota)
     }
 
     fn policy_for(&self, key: &[u8]) -> Policy {

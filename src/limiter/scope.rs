@@ -8,7 +8,7 @@ use crate::{
     bucket::{Decision, Quota, QuotaError, Timestamp},
     crdt::{Digest, ScopeId},
     rate_limiter::Op,
-    table::{Meter, Outcome, OwnLimit, Plan, ScopeSpec, Scopes, Terms},
+    table::{Meter, Outcome, Plan, ScopeSpec, Scopes, Terms},
 };
 
 use super::{Shared, decision_times::Stopwatch, named::Choice};
@@ -152,11 +152,10 @@ impl Scope {
     }
 
     /// Returns the scope's quota, or that of the [plan](Self::plan) that this handle names, with the handle's start
-    /// day, limit and [own quota](Self::with_quota). [Rules](Self::set_rules) may give single keys another one.
+    /// day, limit and [quota](Self::with_quota). [Rules](Self::set_rules) may give single keys another one.
     #[must_use]
     pub fn quota(&self) -> Quota {
-        let named = self.named();
-        named.applied_to(named.plan.and_then(|plan| plan.quota()).unwrap_or_else(|| self.spec.quota()))
+        self.shared.table.choose_without_rule(&self.spec, self.named()).quota
     }
 
     /// Changes the quota. Permits that were already consumed stay consumed. For example, if 70 permits of a burst of
@@ -249,12 +248,12 @@ impl Scope {
     #[inline(never)]
     fn decide_by_plan_or_window(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
         let (table, named) = (&self.shared.table, self.named());
-        if let Some(own) = named.limit.filter(|limit| limit.is_quota()) {
-            return self.decide_by_own_quota(own, key, digest, cost);
+        if named.quota.is_some() || named.start_day.is_some() {
+            return self.decide_by_caller_quota(key, digest, cost);
         }
         let decision = if let Some(meter) = named.plan.and_then(|plan| table.bucket_meter_of(plan)) {
             self.decide_in_bucket(digest, || meter, cost)
-        } else if let Some(decision) = table.decide_in_window(&self.spec, named, digest, cost, self.clock()) {
+        } else if let Some(decision) = table.decide_in_window(&self.spec, named.plan, digest, cost, self.clock()) {
             decision
         } else {
             return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
@@ -263,21 +262,37 @@ impl Scope {
         decision
     }
 
-    /// The fast path of [`Scope::with_quota`].
+    /// The fast path of a handle that names only a token bucket. Passes other handles on.
     #[inline(never)]
-    fn decide_by_own_quota(&self, own: &OwnLimit, key: &[u8], digest: Digest, cost: u64) -> Decision {
+    fn decide_by_caller_quota(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
         let (table, named) = (&self.shared.table, self.named());
-        let plan = named.plan.filter(|plan| plan.quota().is_some());
-        let name = plan.map_or_else(|| self.name(), Plan::policy);
-        let decision = if let Some(meter) = table.bucket_meter_with(own, name) {
-            table.note_own_quota(&self.spec, digest, &meter, self.clock());
+        let only_quota = named.quota.filter(|_| named.plan.is_none());
+        let Some(meter) = only_quota.and_then(|quota| table.bucket_meter_with(quota, self.name())) else {
+            return self.decide_by_precedence(key, digest, cost);
+        };
+        table.note_caller_quota(&self.spec, digest, &meter, self.clock());
+        let decision = self.decide_in_bucket(digest, || meter, cost);
+        self.count(None, decision.allowed);
+        decision
+    }
+
+    /// The fast path of all other handles.
+    #[inline(never)]
+    fn decide_by_precedence(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
+        let (table, clock) = (&self.shared.table, self.clock());
+        let chosen = table.choose_without_rule(&self.spec, self.named());
+        let meter = table.chosen_meter(&self.spec, &chosen, digest);
+        let decision = if !meter.gcra.is_window() {
+            if self.named().quota.is_some_and(|quota| !quota.is_limit()) {
+                table.note_caller_quota(&self.spec, digest, &meter, clock);
+            }
             self.decide_in_bucket(digest, || meter, cost)
-        } else if let Some(decision) = table.decide_in_own_window(name, named, digest, cost, self.clock()) {
+        } else if let Some(decision) = table.decide_in_chosen_window(&meter, &chosen.quota, digest, cost, clock) {
             decision
         } else {
             return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
         };
-        self.count(plan, decision.allowed);
+        self.count(chosen.plan(), decision.allowed);
         decision
     }
 

@@ -182,7 +182,7 @@ impl Table {
                 return meter.allowed(tat, now);
             }
             // Otherwise, a quota that a peer has invented could keep refusing a caller that only peeks.
-            if entry.is_foreign() {
+            if entry.would_be_cut() {
                 entry.adopt_meter();
             }
             meter.refused(tat, now, cost)

@@ -126,8 +126,8 @@ impl Entry<'_> {
     pub(super) fn adopt_meter(&mut self) {
         let Access { table, now, .. } = self.access;
         match self.seat.zip(self.pending.take()) {
-            Some((seat, Move { tat, is_from_foreign: true })) => {
-                table.leave_foreign_tier(&seat, &self.meter, tat, *now);
+            Some((seat, Move { tat, may_cut: true })) => {
+                table.cut_and_move(&seat, &self.meter, tat, *now);
             }
             Some((seat, Move { tat, .. })) => table.move_bucket(&seat, self.meter.quota_id, tat),
             None => {}
@@ -135,8 +135,8 @@ impl Entry<'_> {
     }
 
     /// Returns whether the bucket has a quota that only peers have, and that does not apply to this request.
-    pub(super) fn is_foreign(&self) -> bool {
-        self.pending.is_some_and(|pending| pending.is_from_foreign)
+    pub(super) fn would_be_cut(&self) -> bool {
+        self.pending.is_some_and(|pending| pending.may_cut)
     }
 
     /// Returns the bucket's unpublished admissions minus its unpublished refunds.

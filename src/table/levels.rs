@@ -109,8 +109,8 @@ impl Table {
         })
     }
 
-    /// Merges a level into a bucket, and publishes nothing. An unknown scope is learned, and an unknown quota becomes a
-    /// foreign tier. Returns `false` if there is no room for the scope.
+    /// Merges a level into a bucket, and publishes nothing. An unknown scope is learned, and an unknown quota gets a
+    /// tier on demand. Returns `false` if there is no room for the scope.
     pub fn restore_level(
         &self,
         kind: &BucketKind,

@@ -97,7 +97,7 @@ pub use index::Place;
 pub use levels::{BucketKind, Level};
 pub use meter::{Meter, QuotaId, ScopeIndex};
 pub use publish::BucketUse;
-pub use rules::{Named, OwnLimit, Plan, Rules, RulesError, ScopeSettings, Terms};
+pub use rules::{CallerQuota, Chosen, Named, Plan, Rules, RulesError, ScopeSettings, Terms};
 pub use scopes::{ScopeSpec, Scopes};
 #[cfg(test)]
 pub(crate) use shared_words::interrupts;
@@ -160,7 +160,7 @@ pub struct Table {
     bans: Bans,
     calendar: Calendar,
     recent_limits: RecentLimits,
-    own_quotas: rules::OwnQuotas,
+    caller_quotas: rules::CallerQuotas,
     /// Held from the check of new rules until they are in force.
     loading_rules: Mutex<()>,
     /// Whether a gossip task collects admitted permits. `Relaxed` is enough: the flag only changes once, to `false`,
@@ -235,7 +235,7 @@ impl Table {
             bans: Bans::new(max_keys),
             calendar: Calendar::default(),
             recent_limits: RecentLimits::default(),
-            own_quotas: rules::OwnQuotas::default(),
+            caller_quotas: rules::CallerQuotas::default(),
             loading_rules: Mutex::new(()),
             publishes: options.publish,
             is_attached: AtomicBool::new(options.publish),

@@ -34,7 +34,7 @@ impl SharedQuota {
     }
 
     /// Returns the meter, under the given name, and its quota.
-    #[inline]
+    #[inline(always)]
     pub(super) fn get(&self, name: &'static str) -> Option<(Meter, Quota)> {
         let [meter @ .., _calendar, count, period, burst, flags] = self.0.read();
         (count != 0).then(|| (Meter::from_words(meter, name), Quota::from_words([count, period, burst, flags])))

@@ -14,8 +14,7 @@ use crate::{
     bucket::{Decision, Quota, Tat, Timestamp, Window},
     crdt::Digest,
     table::{
-        KeyQuota, Meter, Named, Plan, ScopeSpec, Table, group::Seat, shared_quota::SharedQuota, sync::OnceLock,
-        tiers::Tier,
+        KeyQuota, Meter, Plan, ScopeSpec, Table, group::Seat, shared_quota::SharedQuota, sync::OnceLock, tiers::Tier,
     },
 };
 
@@ -64,7 +63,7 @@ impl Table {
         let mut held = spec.window.tier.lock();
         let quota = Some(spec.quota()).filter(|quota| quota.window().is_some())?;
         self.calendar.note_use();
-        let tier = self.tiers.foreign(spec, KeyQuota::new(Some(spec.id().of_own_quota()), quota))?;
+        let tier = self.tiers.on_demand(spec, KeyQuota::new(Some(spec.id().of_scope_window()), quota))?;
         spec.window.quota.get_or_init(Box::default).set(Some((tier.meter, quota)));
         Some((Meter { name: spec.name(), ..held.insert(tier).meter }, quota))
     }
@@ -75,42 +74,29 @@ impl Table {
     pub fn decide_in_window(
         &self,
         spec: &ScopeSpec,
-        named: Named<'_>,
+        plan: Option<&Plan>,
         digest: Digest,
         cost: u64,
         clock: impl Fn() -> Timestamp,
     ) -> Option<Decision> {
-        let (meter, mut calendar) = match named.plan {
+        let (meter, calendar) = match plan {
             Some(plan) => plan.window()?,
             None => spec.window.quota.get()?.window(spec.name())?,
         };
-        let mut meter = self.scopes.in_cluster(meter);
-        if named.limit.is_some() || named.start_day.is_some() {
-            let quota = named.plan.map_or_else(|| Some(spec.quota()), Plan::quota)?;
-            // The quota may have changed to another window since its meter was read.
-            if quota.calendar_word() != calendar {
-                return None;
-            }
-            let quota = named.applied_to(quota);
-            if let Some(limit) = named.limit.filter(|limit| limit.fits(&quota)) {
-                meter = Meter::of_window(self.meter_with_limit(limit, &quota, digest).words(), meter.name);
-            }
-            calendar = quota.calendar_word();
-        }
-        self.count_in_window(meter, calendar, digest, cost, clock)
+        self.count_in_window(self.scopes.in_cluster(meter), calendar, digest, cost, clock)
     }
 
-    /// Like [`Table::decide_in_window`], for a caller that names a whole quota. Decisions bear the given name.
-    pub fn decide_in_own_window(
+    /// Like [`Table::decide_in_window`], for a quota that is already chosen.
+    #[inline(always)]
+    pub fn decide_in_chosen_window(
         &self,
-        name: &'static str,
-        named: Named<'_>,
+        meter: &Meter,
+        quota: &Quota,
         digest: Digest,
         cost: u64,
         clock: impl Fn() -> Timestamp,
     ) -> Option<Decision> {
-        let quota = Some(named.applied_to(named.limit?.quota())).filter(|quota| quota.window().is_some())?;
-        let meter = Meter::of_window(self.meter_with_limit(named.limit?, &quota, digest).words(), name);
+        let meter = meter.gcra.is_window().then(|| Meter::of_window(meter.words(), meter.name))?;
         self.count_in_window(meter, quota.calendar_word(), digest, cost, clock)
     }
 

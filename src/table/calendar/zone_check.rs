@@ -15,7 +15,7 @@ use crate::{
     table::{ScopeSpec, Table, rules::Assignment},
 };
 
-/// Until when the last foreign window is reported, as a raw [`Timestamp`]; 0 if none is. No other data depends on it, so
+/// Until when the last mismatched window is reported, as a raw [`Timestamp`]; 0 if none is. No other data depends on it, so
 /// `Relaxed` is enough.
 #[derive(Debug, Default)]
 pub(super) struct ZoneCheck(AtomicU64);
@@ -23,7 +23,7 @@ pub(super) struct ZoneCheck(AtomicU64);
 impl ZoneCheck {
     const REPORTED_FOR: Duration = Duration::from_secs(10 * 60);
 
-    /// Ends the report if no foreign window has arrived for a while.
+    /// Ends the report if no mismatched window has arrived for a while.
     pub(super) fn expire(&self, now: Timestamp) {
         if self.0.fetch_update(Relaxed, Relaxed, |until| (1..=now.raw()).contains(&until).then_some(0)).is_ok() {
             tracing::info!("no more counts with other time zone rules have arrived");
@@ -54,9 +54,9 @@ impl Table {
         }
         let differs = match plan {
             _ if own.is_some() => true,
-            Some(plan) => has_window && plan == spec.id().of_own_quota(),
+            Some(plan) => has_window && plan == spec.id().of_scope_window(),
             // Each key may have another zone.
-            None if spec.controls().has_own_quotas() => false,
+            None if spec.controls().has_caller_quotas() => false,
             // A caller has named the limit, under any of the plans. A node without zones may not have loaded its rules
             // yet, so it leaves the report to the peer.
             None => {

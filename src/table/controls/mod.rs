@@ -66,7 +66,7 @@ pub struct Controls {
     shadow: AtomicBool,
     tracks: AtomicBool,
     /// Whether a caller has ever named a whole quota.
-    own_quotas: AtomicBool,
+    caller_quotas: AtomicBool,
     /// Whether the settings make the scope exact, and no decision without the owner has been reported yet.
     expects_exact: AtomicBool,
     /// In milliseconds; 0 if the scope has no bans.
@@ -158,18 +158,18 @@ impl Controls {
         self.update_flags(&keys);
     }
 
-    pub(super) fn has_own_quotas(&self) -> bool {
-        self.own_quotas.load(Relaxed)
+    pub(super) fn has_caller_quotas(&self) -> bool {
+        self.caller_quotas.load(Relaxed)
     }
 
     /// Makes decisions look at what their handles name, from now on.
     #[inline]
-    pub(super) fn note_own_quotas(&self) {
+    pub(super) fn note_caller_quotas(&self) {
         // Acquire pairs with the Release below: a thread that skips the lock must see `in_use` too.
-        if !self.own_quotas.load(Acquire) {
+        if !self.caller_quotas.load(Acquire) {
             let _keys = self.keys.write();
             self.in_use.store(true, Relaxed);
-            self.own_quotas.store(true, Release);
+            self.caller_quotas.store(true, Release);
         }
     }
 
@@ -326,7 +326,7 @@ impl Controls {
             self.is_shadow() || self.tracks.load(Relaxed) || self.lockout().is_some() || self.expects_exact();
         self.concerns_all.store(concerns_all, Relaxed);
         let has_rules = !keys.overrides.is_empty() || keys.book.count != 0;
-        self.in_use.store(concerns_all || has_rules || self.has_window() || self.has_own_quotas(), Relaxed);
+        self.in_use.store(concerns_all || has_rules || self.has_window() || self.has_caller_quotas(), Relaxed);
     }
 }
 

@@ -45,7 +45,7 @@ pub(in crate::table) struct KeyRule {
 pub(in crate::table) struct Assignment {
     pub(in crate::table) tier: Arc<Tier>,
     pub(in crate::table) plan: Arc<Plan>,
-    /// The quota, with its time zone and start day. The tier may be only its [step](super::named).
+    /// The quota, with its time zone and start day. The tier may be only its [step](super::steps).
     pub(in crate::table) quota: Quota,
 }
 
@@ -112,7 +112,7 @@ impl Plan {
     }
 
     /// Returns the meter for a node without peers and its quota, or `None` if the rules no longer have the plan.
-    #[inline]
+    #[inline(always)]
     pub(super) fn meter(&self) -> Option<(Meter, Quota)> {
         self.quota.get(self.policy)
     }

@@ -14,11 +14,11 @@ use crate::{
 use super::{
     super::{
         KeyQuota, ScopeSpec, Scopes, Table,
-        tiers::{Tier, Tiers},
+        tiers::{Origin, Tier, Tiers},
     },
     Assignment, CUSTOM, Plan, RuleBook, Rules, RulesError,
+    caller_quota::{omits_anchor, warn_of_omitted_anchor},
     check::Checked,
-    own_quota::{omits_anchor, warn_of_omitted_anchor},
 };
 
 /// The maximum number of names in a process. Decisions hold the names of plans, so these are never freed.
@@ -128,7 +128,7 @@ impl Table {
                 None if needs_steps && quota.window().is_some() => KeyQuota::step_of(*quota),
                 plan => KeyQuota::new(plan.as_ref().map(|name| id.of_plan(name)), *quota),
             };
-            match index.and_then(|index| self.tiers.find(index, quota)).filter(|tier| !tier.is_foreign()) {
+            match index.and_then(|index| self.tiers.find(index, quota)).filter(|tier| !tier.is_on_demand()) {
                 _ if !counted.insert(quota) => {}
                 Some(tier) => existing.push(tier),
                 None if *room == 0 => {
@@ -155,7 +155,7 @@ impl Table {
         }
         let book = Arc::new(self.bind(spec, &former, prepared));
         let was_assigned = spec.controls().set_book(Arc::clone(&book), |key| spec.digest(key));
-        // Only now, because a rule for a key may replace its plan; see `Table::terms`.
+        // Only now, because a rule for a key may replace its plan; see `Table::choose`.
         book.retired.iter().filter_map(Weak::upgrade).for_each(|plan| plan.set_tier(None));
         if !book.quotas.is_empty() || !former.quotas.is_empty() {
             // Keeps the scope's quota from changing while buckets move to it.
@@ -172,8 +172,8 @@ impl Table {
                     self.tiers.get(seat.quota_id()).filter(|_| !was_assigned.contains_key(&seat.digest().stem()));
                 let wanted =
                     spec.controls().tier_for(seat.digest(), held.as_ref().and_then(|tier| tier.quota.plan), None);
-                // Later rules may still bring the quota of a foreign tier.
-                if wanted.is_some() || held.is_none_or(|tier| !tier.is_foreign() && !tier.may_be_named(spec)) {
+                // Later rules may still bring the quota of a peer's tier.
+                if wanted.is_some() || held.is_none_or(|tier| tier.origin(spec) == Origin::Rules) {
                     self.try_move(
                         seat,
                         spec,
@@ -198,7 +198,7 @@ impl Table {
         let (mut book, mut plans) =
             (RuleBook { fingerprint, count: checked.count(), ..RuleBook::default() }, HashMap::new());
         for ((quota, policy), (_, with_zone)) in quotas.into_iter().zip(&checked.quotas) {
-            let tier = self.tiers.own(spec, quota);
+            let tier = self.tiers.for_rules(spec, quota);
             if quota.quota.window().is_some() {
                 self.calendar.note_use();
                 book.zones.insert(with_zone.zone());

@@ -5,17 +5,21 @@
 //! | `check` | validation, and the fingerprint |
 //! | `load` | putting rules in force |
 //! | `book` | the rules in force |
-//! | `named` | what a caller names with a request |
-//! | `own_quota` | whole quotas that callers name |
+//! | `precedence` | the choice of a request's quota |
+//! | `caller_quota` | quotas and limits that callers name |
+//! | `steps` | the tiers that similar limits share |
 //! | `terms` | what applies to one request |
+//! | `forwarding` | the quota of a request to a key's owner |
 //! | `forecast` | how long a caller waits behind others |
 
 mod book;
+mod caller_quota;
 mod check;
 mod forecast;
+mod forwarding;
 mod load;
-mod named;
-mod own_quota;
+mod precedence;
+mod steps;
 mod terms;
 
 use std::{fmt, time::Duration};
@@ -24,10 +28,11 @@ use crate::bucket::Quota;
 
 pub use book::Plan;
 pub(super) use book::{Assignment, RuleBook};
+pub use caller_quota::CallerQuota;
+pub(super) use caller_quota::CallerQuotas;
 pub use load::ScopeSettings;
-pub(super) use named::RecentLimits;
-pub use named::{Named, OwnLimit};
-pub(super) use own_quota::OwnQuotas;
+pub use precedence::{Chosen, Named};
+pub(super) use steps::RecentLimits;
 pub use terms::Terms;
 
 /// The name of the plan of keys that have a quota of their own.

@@ -1,20 +1,20 @@
 //! The terms of one request: its quota, and whether the key is exempt, blocked or banned.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use crate::{
     bucket::{Decision, Quota, Reason, Tat, Timestamp},
-    crdt::{Digest, ScopeId, ScopedDigest},
+    crdt::{Digest, ScopedDigest},
     table::{
-        BanError, Current, KeyQuota, Meter, Named, Override, OwnLimit, Plan, Request, ScopeSpec, Table,
-        rules::Assignment,
+        BanError, Current, Meter, Named, Override, Plan, Request, ScopeSpec, Table,
+        rules::{Chosen, caller_quota::Kind},
     },
 };
 
 /// All that applies to one request for a key. Every operation beside the fast path of a decision begins with this.
 pub struct Terms<'a> {
     pub(super) table: &'a Table,
-    spec: &'a ScopeSpec,
+    pub(super) spec: &'a ScopeSpec,
     key: &'a [u8],
     /// The key's digest, under which it is banned.
     key_digest: Digest,
@@ -22,7 +22,7 @@ pub struct Terms<'a> {
     pub digest: Digest,
     /// The calendar window in which the request counts.
     pub window: Option<Current>,
-    /// The meter of the key's plan or own quota, or else of the scope.
+    /// The meter of the chosen quota.
     pub meter: Meter,
     /// The decision if the key is exempt, blocked or banned. The bucket is then left alone.
     pub imposed: Option<Decision>,
@@ -31,18 +31,7 @@ pub struct Terms<'a> {
     /// Whether the caller may refund the request later, and [confirms](Terms::confirm) it otherwise.
     pub is_refundable: bool,
     is_shadow: bool,
-    source: Source<'a>,
-    /// The quota of the source when the terms were looked up.
-    quota: Quota,
-    /// What the caller has named. It has a limit only if that applies.
-    named: Named<'a>,
-}
-
-/// Where the quota of a request comes from.
-enum Source<'a> {
-    Scope,
-    Caller(&'a Plan),
-    Rules(Assignment),
+    pub(super) chosen: Chosen<'a>,
 }
 
 impl Table {
@@ -75,35 +64,14 @@ impl Table {
         keep: u64,
         clock: impl Fn() -> Timestamp,
     ) -> Terms<'a> {
-        let (controls, mut named) = (spec.controls(), named.into());
-        let of_plan = || named.plan.and_then(|plan| Some((plan.meter()?, plan)));
-        // A reload sets its plans, then its rules for keys, and then removes the other plans. So a key that changes
-        // between a plan and a rule finds one of them, if a missing plan is looked up both before and after the rule.
-        let (planned, (fixed, assignment)) = (of_plan(), controls.of_key(key, digest));
-        let (mut meter, quota, source) = if let Some(own) = assignment {
-            (self.scopes.in_cluster(own.meter()), own.quota, Source::Rules(own))
-        } else if let Some(((meter, quota), plan)) = planned.or_else(of_plan) {
-            (self.scopes.in_cluster(meter), quota, Source::Caller(plan))
-        } else if let Some((meter, quota)) = self.window_meter(spec) {
-            (self.scopes.in_cluster(meter), quota, Source::Scope)
-        } else {
-            (spec.meter(), spec.quota(), Source::Scope)
-        };
-        let mut window = None;
-        if meter.gcra.is_window() || named.limit.is_some() {
-            named.limit = named
-                .limit
-                .filter(|limit| (limit.is_quota() || limit.fits(&quota)) && !matches!(source, Source::Rules(_)));
-            let quota = named.applied_to(quota);
-            if let Some(limit) = named.limit {
-                meter = Meter { name: meter.name, ..self.meter_with_limit(limit, &quota, digest) };
-                if limit.is_bucket() && quota.refuses_all() {
-                    meter = meter.keeping(u64::MAX);
-                }
-            }
-            window = self.calendar.current(&quota, clock()).filter(|_| meter.gcra.is_window());
-        }
-        let meter = meter.keeping(keep);
+        let (controls, mut fixed) = (spec.controls(), None);
+        let chosen = self.choose(spec, named.into(), || {
+            let rule;
+            (fixed, rule) = controls.of_key(key, digest);
+            rule
+        });
+        let meter = self.chosen_meter(spec, &chosen, digest).keeping(keep);
+        let window = if meter.gcra.is_window() { self.calendar.current(&chosen.quota, clock()) } else { None };
         let limit = meter.gcra.burst();
         let imposed = match fixed {
             Some(Override::Exempt) => Some(Decision { exempt: true, ..Decision::allow(limit, limit, Duration::ZERO) }),
@@ -123,53 +91,7 @@ impl Table {
             lockout: controls.lockout().filter(|_| keep == 0),
             is_refundable: false,
             is_shadow: controls.is_shadow(),
-            source,
-            quota,
-            named,
-        }
-    }
-
-    /// Returns the scope and the meter for a request to a key's owner. `id` is from [`Terms::request_id`].
-    ///
-    /// This node's rules apply if they have the key or the plan. Otherwise, the requester's quota does. Returns `None` if
-    /// this node does not know that quota; see [`Table::learn_quota`].
-    pub fn meter_for_request(&self, id: ScopeId, digest: Digest) -> Option<(Arc<ScopeSpec>, Meter)> {
-        let (spec, named) = match self.scopes.find(id) {
-            Some(spec) => (spec, None),
-            None => {
-                self.tiers.of_request(id).and_then(|tier| Some((self.scopes.get(tier.meter.scope)?, Some(tier))))?
-            }
-        };
-        let (plan, window) = named.as_ref().map_or((None, None), |tier| (tier.quota.plan, tier.quota.quota.window()));
-        let is_own_window = plan == Some(spec.id().of_own_quota()) && window == spec.quota().window();
-        let meter = if let Some(own) = spec.controls().assignment_for(digest, plan, window) {
-            self.scopes.in_cluster(own.meter())
-        } else if let Some((meter, _)) = is_own_window.then(|| self.window_meter(&spec)).flatten() {
-            self.scopes.in_cluster(meter)
-        } else {
-            named.map_or_else(|| spec.meter(), |tier| Meter { name: spec.name(), ..self.meter_of(&tier) })
-        };
-        Some((spec, meter))
-    }
-
-    /// Returns the quota of a meter, if it is not that of the scope.
-    pub fn key_quota_of(&self, meter: &Meter) -> Option<KeyQuota> {
-        self.tiers.get(meter.quota_id).map(|tier| tier.quota)
-    }
-
-    /// Returns the scope and the quota that the id of a request stands for, or `None` if it is the id of a scope.
-    pub fn quota_of_request(&self, id: ScopeId, digest: Digest) -> Option<(ScopeId, KeyQuota)> {
-        let named = self.tiers.of_request(id)?;
-        let (spec, meter) = self.meter_for_request(id, digest)?;
-        // A peer may have reported another quota for the same plan.
-        let own = self.tiers.get(meter.quota_id).filter(|own| own.request_id == id);
-        Some((spec.id(), own.unwrap_or(named).quota))
-    }
-
-    /// Keeps a peer's quota for its next requests.
-    pub fn learn_quota(&self, scope: ScopeId, quota: KeyQuota) {
-        if let Some(tier) = self.scopes.find(scope).and_then(|spec| self.tiers.foreign(&spec, quota)) {
-            self.tiers.prefer(&tier);
+            chosen,
         }
     }
 
@@ -188,53 +110,12 @@ impl Table {
 impl Terms<'_> {
     /// Returns the quota of the request.
     pub fn quota(&self) -> Quota {
-        self.named.applied_to(self.quota)
+        self.chosen.quota
     }
 
     /// Returns the name of the key's plan, or `None` if it has the scope's quota.
     pub fn plan(&self) -> Option<&'static str> {
-        match &self.source {
-            Source::Scope => None,
-            Source::Caller(plan) => Some(plan.name()),
-            Source::Rules(own) => Some(own.plan.name()),
-        }
-    }
-
-    /// Returns the id under which this node forwards the request to the key's owner. It stands for the scope and the
-    /// quota, except for a limit that the caller has named; see [`Terms::request_keep`].
-    pub fn request_id(&self) -> ScopeId {
-        let kind = self.window.and_then(|window| window.id.kind());
-        if let Some(own) = self.own_bucket() {
-            return own.step.request_id;
-        }
-        match &self.source {
-            _ if self.named.limit.is_some() => self.spec.id().of_own_limits(),
-            Source::Scope if kind.is_some() => self.spec.id().of_own_quota().of_kind(kind),
-            Source::Scope => self.spec.id(),
-            Source::Caller(plan) => plan.id().map_or(self.spec.id(), |id| id.of_kind(kind)),
-            Source::Rules(own) => own.tier.request_id,
-        }
-    }
-
-    /// Returns how many permits the owner's decision must leave, for a request that must leave `keep`. The owner does
-    /// not know a limit that the caller has named, so the request keeps all that is above it.
-    pub fn request_keep(&self, keep: u64) -> u64 {
-        let is_known = self.named.limit.is_none_or(OwnLimit::is_open_bucket);
-        if is_known { keep } else { Quota::MAX_BURST - self.meter.gcra.burst() }
-    }
-
-    /// Returns the token bucket that the caller has named, if it applies.
-    fn own_bucket(&self) -> Option<&OwnLimit> {
-        self.named.limit.filter(|own| own.is_bucket())
-    }
-
-    /// Applies a limit that the caller has named to the owner's answer. `peeked` is the cost of a peek, 0 for a
-    /// correction, and `None` for a decision, to which the owner has applied the limit.
-    pub fn under_own_limit(&self, by_owner: Decision, peeked: Option<u64>, now: Timestamp) -> Decision {
-        let Some(own) = self.named.limit else { return by_owner };
-        let Some(cost) = peeked.filter(|_| !own.is_open_bucket()) else { return by_owner.by(self.meter.name) };
-        let (meter, tat) = (&self.meter, self.meter.gcra.full_after(by_owner.reset_after, now));
-        if meter.gcra.admit(tat, now, cost).is_some() { meter.allowed(tat, now) } else { meter.refused(tat, now, cost) }
+        self.chosen.plan().map(Plan::name)
     }
 
     /// Returns the permits that the key has used, and the state of its bucket. Ignores what is imposed, and changes
@@ -250,18 +131,6 @@ impl Terms<'_> {
     pub fn may_lack(&self, used: u64, now: Timestamp) -> u64 {
         let gcra = &self.meter.gcra;
         if self.table.may_be_summed(gcra, self.digest, now) { gcra.burst().div_ceil(2).saturating_sub(used) } else { 0 }
-    }
-
-    /// Like [`Terms::used`], from the owner's answer to a peek at one permit.
-    pub fn used_at_owner(&self, by_owner: Decision, clock: impl Fn() -> Timestamp) -> (u64, Decision) {
-        let now = clock();
-        // A key that has used more than its new quota can hold still refills at its former rate.
-        let meter =
-            if by_owner.allowed { self.meter } else { self.table.effective_meter(&self.meter, self.digest, now) };
-        let tat = meter.gcra.full_after(by_owner.reset_after, now);
-        // The owner's answer includes the surcharge of a reduced share.
-        let used = if self.table.is_reduced() { self.used(|| now).0 } else { meter.gcra.consumed(tat, now) };
-        (used, self.describe(meter.state(tat, now), || now))
     }
 
     /// Completes a decision of the table or of the key's owner with the end of the calendar window, if there is one.
@@ -329,8 +198,8 @@ impl Terms<'_> {
         {
             decision = Decision { window: decision.window, ..banned(decision.limit, left).by(self.meter.name) };
         }
-        if self.own_bucket().is_some() {
-            self.table.note_own_quota(self.spec, self.key_digest, &self.meter, clock);
+        if matches!(self.chosen.caller_kind(), Some(Kind::Bucket | Kind::RefusingBucket)) {
+            self.table.note_caller_quota(self.spec, self.key_digest, &self.meter, clock);
         }
         self.count(cost, &decision);
         decision
@@ -369,10 +238,8 @@ impl Terms<'_> {
     #[inline]
     pub fn count(&self, cost: u64, decision: &Decision) {
         self.spec.tally().count(decision);
-        match &self.source {
-            Source::Scope => {}
-            Source::Caller(plan) => plan.tally().count(decision),
-            Source::Rules(own) => own.plan.tally().count(decision),
+        if let Some(plan) = self.chosen.plan() {
+            plan.tally().count(decision);
         }
         self.spec.controls().note(self.key_digest, self.key, cost, decision);
     }

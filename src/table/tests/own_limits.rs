@@ -41,8 +41,8 @@ fn update_is_urgent_near_the_limit_of_its_key() {
     for limit in [100, 1_024, 1_279, 999_999, Quota::MAX_BURST] {
         for of_scope in [1, Quota::MAX_BURST] {
             let (table, spec) = table_of(256, true, monthly(of_scope));
-            let own = table.own_limit(&spec, monthly(limit));
-            assert_urgency(&table, &spec, Named { limit: own.as_ref(), ..Named::default() }, limit);
+            let own = table.caller_limit(&spec, monthly(limit));
+            assert_urgency(&table, &spec, Named { quota: own.as_ref(), ..Named::default() }, limit);
         }
         let (table, spec) = table_of(256, true, monthly(1));
         let rules = (1..3_000_u64).fold(Rules::new(), |rules, n| rules.quota_for(n.to_le_bytes(), monthly(n)));
@@ -55,8 +55,8 @@ fn update_is_urgent_near_the_limit_of_its_key() {
 #[ignore = "a flood"]
 fn key_that_has_spent_its_own_limit_survives_a_flood() {
     let (table, spec) = table_of(256, false, monthly(1_000_000));
-    let own = table.own_limit(&spec, monthly(19));
-    let ann = terms(&table, &spec, Named { limit: own.as_ref(), ..Named::default() }, b"ann");
+    let own = table.caller_limit(&spec, monthly(19));
+    let ann = terms(&table, &spec, Named { quota: own.as_ref(), ..Named::default() }, b"ann");
     assert!(ann.decide(19, || NOW).allowed);
     for key in (0..10_000_u64).map(u64::to_le_bytes) {
         let _decision = terms(&table, &spec, Named::default(), &key).decide(500_000, || NOW);

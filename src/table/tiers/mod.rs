@@ -1,4 +1,4 @@
-//! Tiers: quotas that only some keys of a scope have, through a plan or a rule.
+//! Tiers: quotas that only some keys of a scope have, through a plan, a rule or a caller.
 //!
 //! A key has one bucket, whichever quota applies to it. The bucket records its quota, and refills at that rate. When a
 //! request or an update comes with another quota, the bucket *moves* to it, and the same permits stay missing.
@@ -6,10 +6,12 @@
 //! A move never forgives permits, or switching plans would gain some. A move to a faster quota is always possible,
 //! even beyond its debt limit. A bucket that lacks too much for a slower quota keeps its rate until it fits.
 //!
-//! Updates carry the bucket's quota, because the receiver may have other rules, or none yet. A tier that this node
-//! knows only from peers is *foreign*. It holds the level for later, but never decides a local request: the bucket
-//! first moves to a quota of this node, and is cut to that debt limit. So a peer cannot prolong a refusal by inventing a quota.
-//! The exception is a scope whose callers name quotas: there, a foreign tier without a plan is as good as any other.
+//! Rules create their tiers when they are set. All other tiers are created *on demand*, and share the rest of the room.
+//! [`Origin`] says whose quota a tier is.
+//!
+//! Updates carry the bucket's quota, because the receiver may have other rules, or none yet. A peer's tier holds the
+//! level for later, but never decides a local request: the bucket first moves to a quota of this node, and is cut to
+//! that debt limit. So a peer cannot prolong a refusal by inventing a quota.
 
 mod moves;
 
@@ -39,7 +41,7 @@ pub(super) use moves::Move;
 /// The quota of a key that does not have its scope's quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KeyQuota {
-    /// The id of the key's plan; `None` for a quota that a rule gives to the key directly.
+    /// The id of the key's plan; `None` for a quota that a rule or a caller gives to the key.
     pub plan: Option<ScopeId>,
     /// The quota. It has no time zone and no start day, because the digest of a count says when its window ends.
     pub quota: Quota,
@@ -66,6 +68,20 @@ impl KeyQuota {
 /// The scope, the plan and the [words](Quota::words) of a tier.
 type TierKey = (ScopeIndex, Option<ScopeId>, [u64; 4]);
 
+/// Whose quota a tier is, as far as this node can tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The scope's calendar window.
+    Scope,
+    /// A plan's or a key's, from this node's rules.
+    Rules,
+    /// A caller's, on any node. Updates do not mark these, so each tier without a plan counts as one, once this node
+    /// has named a quota in the scope.
+    Caller,
+    /// A peer's or a snapshot's.
+    Peer,
+}
+
 /// A quota within one scope. It never changes: a new quota for a plan is a new tier.
 #[derive(Debug)]
 pub(super) struct Tier {
@@ -76,7 +92,7 @@ pub(super) struct Tier {
     pub(super) request_id: ScopeId,
     /// Changes under the write lock of the registry; to `true` only while nothing refers to the tier. A stale `true`
     /// only cuts a level once more.
-    is_foreign: AtomicBool,
+    is_on_demand: AtomicBool,
     /// For how many seconds nothing has referred to the tier.
     idle_secs: AtomicU8,
     pub(super) shared_buckets: OnceLock<SharedBuckets>,
@@ -89,19 +105,23 @@ impl Tier {
         if self.meter.gcra.is_window() { Meter { gcra: Gcra::new(quota), ..self.meter } } else { self.meter }
     }
 
-    /// Returns whether a caller on any node may have named this quota.
-    pub(super) fn may_be_named(&self, spec: &ScopeSpec) -> bool {
-        self.quota.plan.is_none() && spec.controls().has_own_quotas()
+    pub(super) fn origin(&self, spec: &ScopeSpec) -> Origin {
+        match self.quota.plan {
+            None if spec.controls().has_caller_quotas() => Origin::Caller,
+            _ if !self.is_on_demand() => Origin::Rules,
+            Some(plan) if plan == spec.id().of_scope_window() => Origin::Scope,
+            _ => Origin::Peer,
+        }
     }
 
-    pub(super) fn is_foreign(&self) -> bool {
-        self.is_foreign.load(Relaxed)
+    pub(super) fn is_on_demand(&self) -> bool {
+        self.is_on_demand.load(Relaxed)
     }
 }
 
 /// The tiers of all scopes. A tier is freed once no rule, bucket or thread refers to it.
 ///
-/// In a cluster, an unused tier first stays as a foreign one for [`Tiers::LINGER_SECS`], if there is room. Requests to
+/// In a cluster, an unused tier first stays as an on-demand one for [`Tiers::LINGER_SECS`], if there is room. Requests to
 /// owners refer to it by its id, and may still be answered, repeated or withdrawn.
 #[derive(Debug, Default)]
 pub(super) struct Tiers {
@@ -128,13 +148,13 @@ struct Registry {
     /// Reused oldest first, and only once every index has been used. So a thread with an outdated meter finds another
     /// tier at its index only if thousands of tiers were added while it was stalled.
     free: VecDeque<u16>,
-    foreign: usize,
-    /// Whether the last foreign tier did not fit.
+    on_demand: usize,
+    /// Whether the last on-demand tier did not fit.
     lacks_room: bool,
 }
 
 impl Tiers {
-    /// The maximum number of tiers of this node's rules. As many again may be foreign.
+    /// The maximum number of tiers of this node's rules. As many again may be on demand.
     pub(super) const MAX: usize = 1 << (QuotaId::INDEX_BITS - 1);
     /// Longer than the longest timeout of a request and its withdrawal.
     const LINGER_SECS: u8 = 120;
@@ -176,8 +196,8 @@ impl Tiers {
     /// Returns how many more tiers this node's rules may have.
     pub(super) fn room(&self) -> usize {
         let registry = self.registry.read();
-        let own = registry.by_quota.len() - registry.foreign;
-        (2 * Self::MAX).saturating_sub(own + registry.foreign.max(Self::MAX))
+        let of_rules = registry.by_quota.len() - registry.on_demand;
+        (2 * Self::MAX).saturating_sub(of_rules + registry.on_demand.max(Self::MAX))
     }
 
     pub(super) fn lacks_room(&self) -> bool {
@@ -203,18 +223,18 @@ impl Tiers {
     }
 
     /// Returns a tier for this node's rules. The caller has checked that there is [room](Self::room).
-    pub(super) fn own(&self, spec: &ScopeSpec, quota: KeyQuota) -> Arc<Tier> {
+    pub(super) fn for_rules(&self, spec: &ScopeSpec, quota: KeyQuota) -> Arc<Tier> {
         let mut registry = self.registry.write();
         let tier = self.find_or_add(&mut registry, spec, quota);
-        if tier.is_foreign.swap(false, Relaxed) {
-            registry.foreign -= 1;
+        if tier.is_on_demand.swap(false, Relaxed) {
+            registry.on_demand -= 1;
         }
         tier
     }
 
     /// Returns a tier for a quota that a peer has reported, for the calendar window of a scope, or for a limit that a caller
     /// names. Returns `None` if there is no room for it.
-    pub(super) fn foreign(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
+    pub(super) fn on_demand(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
         if let Some(tier) = self.find(spec.index(), quota) {
             // The caller may keep only the meter. The test saves a write to memory that all threads read.
             if tier.idle_secs.load(Relaxed) != 0 {
@@ -223,7 +243,7 @@ impl Tiers {
             return Some(tier);
         }
         let mut registry = self.registry.write();
-        let lacks_room = registry.foreign >= Self::MAX;
+        let lacks_room = registry.on_demand >= Self::MAX;
         if !std::mem::replace(&mut registry.lacks_room, lacks_room) && lacks_room {
             tracing::warn!(
                 most = Self::MAX,
@@ -234,21 +254,21 @@ impl Tiers {
     }
 
     /// Returns a tier for a token bucket that a caller names, or `None` if a new one would exceed
-    /// [`Table::MAX_OWN_QUOTAS`].
+    /// [`Table::MAX_CALLER_QUOTAS`].
     pub(super) fn for_caller(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
         self.find(spec.index(), quota).or_else(|| {
             let mut registry = self.registry.write();
-            (registry.foreign < Table::MAX_OWN_QUOTAS).then(|| self.find_or_add(&mut registry, spec, quota))
+            (registry.on_demand < Table::MAX_CALLER_QUOTAS).then(|| self.find_or_add(&mut registry, spec, quota))
         })
     }
 
-    /// Returns a foreign tier from the room of this node's rules, unless they have less than a quarter of it left. The
+    /// Returns an on-demand tier from the room of this node's rules, unless they have less than a quarter of it left. The
     /// caller keeps rules from loading meanwhile.
     pub(super) fn borrow(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
         (self.room() > Self::MAX / 4).then(|| self.find_or_add(&mut self.registry.write(), spec, quota))
     }
 
-    /// Returns a tier. A new one is foreign.
+    /// Returns a tier. A new one is on demand.
     fn find_or_add(&self, registry: &mut Registry, spec: &ScopeSpec, quota: KeyQuota) -> Arc<Tier> {
         let scope = spec.index();
         if let Some(tier) =
@@ -275,13 +295,13 @@ impl Tiers {
             meter,
             quota,
             request_id,
-            is_foreign: AtomicBool::new(true),
+            is_on_demand: AtomicBool::new(true),
             idle_secs: AtomicU8::new(0),
             shared_buckets: OnceLock::new(),
         });
         registry.by_index[index] = Some(Arc::clone(&tier));
         registry.by_quota.insert(quota.key_in(scope), index);
-        registry.foreign += 1;
+        registry.on_demand += 1;
         registry.by_request_id.insert(request_id, index);
         tier
     }
@@ -298,10 +318,10 @@ impl Tiers {
                 tier.idle_secs.store(0, Relaxed);
                 continue;
             }
-            registry.foreign -= usize::from(tier.is_foreign.swap(true, Relaxed));
+            registry.on_demand -= usize::from(tier.is_on_demand.swap(true, Relaxed));
             let is_recent = tier.idle_secs.fetch_add(elapsed_secs, Relaxed) < Self::LINGER_SECS;
-            if may_linger && is_recent && registry.foreign < Self::MAX / 2 {
-                registry.foreign += 1;
+            if may_linger && is_recent && registry.on_demand < Self::MAX / 2 {
+                registry.on_demand += 1;
             } else {
                 registry.by_quota.remove(&tier.quota.key_in(tier.meter.scope));
                 registry.by_request_id.remove(&tier.request_id);
@@ -310,7 +330,7 @@ impl Tiers {
             }
         }
         if registry.free.len() != were_free {
-            registry.lacks_room &= registry.foreign >= Self::MAX;
+            registry.lacks_room &= registry.on_demand >= Self::MAX;
             for (index, tier) in registry.by_index.iter().enumerate() {
                 let Some(tier) = tier else { continue };
                 registry.by_request_id.entry(tier.request_id).or_insert(index);
@@ -320,9 +340,9 @@ impl Tiers {
 }
 
 impl Table {
-    /// The number of foreign tiers from which callers can name no further token bucket. The rest is for calendar
+    /// The number of on-demand tiers from which callers can name no further token bucket. The rest is for calendar
     /// windows, and for the quotas that peers add at the same time.
-    pub const MAX_OWN_QUOTAS: usize = Tiers::MAX / 4 * 3;
+    pub const MAX_CALLER_QUOTAS: usize = Tiers::MAX / 4 * 3;
 
     /// Makes room for further tiers.
     pub(super) fn collect_tiers(&self) {

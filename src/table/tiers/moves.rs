@@ -8,7 +8,7 @@ use crate::{
     table::{Meter, QuotaId, ScopeSpec, Table, group::Seat},
 };
 
-use super::{KeyQuota, Tier};
+use super::{KeyQuota, Origin, Tier};
 
 /// When a bucket takes on the quota that a peer reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,8 +24,8 @@ pub enum Adopt {
 pub(in crate::table) struct Move {
     /// The bucket's TAT under the new quota.
     pub(in crate::table) tat: Tat,
-    /// Whether the bucket leaves a foreign tier, and may be cut.
-    pub(in crate::table) is_from_foreign: bool,
+    /// Whether the bucket leaves a peer's tier, and may be cut.
+    pub(in crate::table) may_cut: bool,
 }
 
 impl Table {
@@ -36,7 +36,7 @@ impl Table {
     /// Returns the current form of a meter that may be outdated, and its tier.
     ///
     /// A meter does not hold its tier, which may thus be freed while a thread is stalled. The request then keeps its
-    /// quota in a foreign tier. The scope's quota may be far lower or higher, so it applies only if there is no room.
+    /// quota in an on-demand tier. The scope's quota may be far lower or higher, so it applies only if there is no room.
     pub(in crate::table) fn current_meter(
         &self,
         spec: &ScopeSpec,
@@ -45,7 +45,7 @@ impl Table {
     ) -> (Meter, Option<Arc<Tier>>) {
         let tier = self.tiers.get(meter.quota_id).filter(|tier| tier.meter.scope == meter.scope).or_else(|| {
             let quota = meter.quota_id.is_tier().then(|| meter.gcra.quota(digest.window().kind()))??;
-            self.tiers.foreign(spec, KeyQuota::new(None, quota))
+            self.tiers.on_demand(spec, KeyQuota::new(None, quota))
         });
         let current = tier.as_ref().map_or_else(|| spec.meter(), |tier| self.meter_of(tier));
         (Meter { name: meter.name, gcra: current.gcra.sized_as(&meter.gcra), ..current }, tier)
@@ -79,11 +79,11 @@ impl Table {
             && !(held.gcra.is_window() && wanted.gcra.is_window())
         {
             let tat = wanted.gcra.convert_from(seat.tat(), now, &held.gcra);
-            return (wanted, Some(Move { tat, is_from_foreign: true }));
+            return (wanted, Some(Move { tat, may_cut: true }));
         }
         let burst = wanted.gcra.most_missing() / 2;
         match wanted.gcra.carry_over(seat.tat(), now, &held.gcra, burst - 1) {
-            Some(tat) => (wanted, Some(Move { tat, is_from_foreign: false })),
+            Some(tat) => (wanted, Some(Move { tat, may_cut: false })),
             None => (Meter { gcra: wanted.gcra.at_rate_of(&held.gcra), name: wanted.name, ..held }, None),
         }
     }
@@ -96,7 +96,7 @@ impl Table {
             return held;
         }
         if tier.is_some_and(|tier| self.may_cut(spec, &tier, &wanted)) {
-            self.leave_foreign_tier(seat, &wanted, wanted.gcra.convert_from(seat.tat(), now, &held.gcra), now);
+            self.cut_and_move(seat, &wanted, wanted.gcra.convert_from(seat.tat(), now, &held.gcra), now);
         } else if let Some(tat) = wanted.gcra.carry_over(seat.tat(), now, &held.gcra, wanted.gcra.most_missing()) {
             self.move_bucket(seat, wanted.quota_id, tat);
         } else {
@@ -108,14 +108,13 @@ impl Table {
     /// Returns whether a bucket is cut to the debt limit of `wanted` when it leaves `held`.
     fn may_cut(&self, spec: &ScopeSpec, held: &Tier, wanted: &Meter) -> bool {
         // A node also holds and owns keys whose quotas only the callers of its peers name.
-        let is_of_peer = |tier: &Tier| tier.is_foreign() && tier.quota.plan.is_none();
-        held.is_foreign()
-            && !held.may_be_named(spec)
-            && !(is_of_peer(held) && self.tiers.get(wanted.quota_id).is_some_and(|wanted| is_of_peer(&wanted)))
+        let may_be_named = |tier: &Tier| tier.is_on_demand() && tier.quota.plan.is_none();
+        matches!(held.origin(spec), Origin::Peer | Origin::Scope)
+            && !(may_be_named(held) && self.tiers.get(wanted.quota_id).is_some_and(|wanted| may_be_named(&wanted)))
     }
 
-    /// Moves a bucket out of a foreign tier. `tat` is its level under `wanted`, cut to that debt limit.
-    pub(in crate::table) fn leave_foreign_tier(&self, seat: &Seat<'_>, wanted: &Meter, tat: Tat, now: Timestamp) {
+    /// Moves a bucket out of a peer's tier. `tat` is its level under `wanted`, cut to that debt limit.
+    pub(in crate::table) fn cut_and_move(&self, seat: &Seat<'_>, wanted: &Meter, tat: Tat, now: Timestamp) {
         // This node's rules may lag. Once they change, it fetches the permits that it has cut off or refilled too fast.
         let is_cut = tat == wanted.gcra.latest(now) || (!wanted.quota_id.is_tier() && !tat.is_full_since(now));
         if is_cut && let Some(spec) = self.scopes.get(wanted.scope) {
@@ -166,21 +165,21 @@ impl Table {
         }
         let window = reported.and_then(|reported| reported.quota.window());
         let plan = reported.and_then(|reported| reported.plan);
-        let own = spec.controls().assignment_for(digest, plan, window);
+        let rule = spec.controls().assignment_for(digest, plan, window);
         if window.is_some() {
             self.calendar.note_use();
             if adopt == Adopt::Always {
-                self.check_zone(spec, digest, (plan, own.as_ref()), now);
+                self.check_zone(spec, digest, (plan, rule.as_ref()), now);
             }
         }
-        let (ruled, own) = own.map(|own| (own.quota.count(), own.tier)).unzip();
+        let (ruled, of_rules) = rule.map(|rule| (rule.quota.count(), rule.tier)).unzip();
         // This node's rules apply, unless they could not hold all that the peer admits.
-        let holds = |own: &Arc<Tier>, reported: KeyQuota| own.quota.quota.burst_size() >= reported.quota.burst_size();
+        let holds = |tier: &Arc<Tier>, reported: KeyQuota| tier.quota.quota.burst_size() >= reported.quota.burst_size();
         let tier = match reported {
-            Some(reported) if !own.as_ref().is_some_and(|own| holds(own, reported)) => {
-                self.tiers.foreign(spec, reported).or(own)
+            Some(reported) if !of_rules.as_ref().is_some_and(|tier| holds(tier, reported)) => {
+                self.tiers.on_demand(spec, reported).or(of_rules)
             }
-            _ => own,
+            _ => of_rules,
         };
         let wanted = tier.as_ref().map_or_else(|| spec.meter(), |tier| self.meter_of(tier));
         let chain = self.index.lock(self.place(digest));

@@ -32,10 +32,10 @@ impl Contract {
         work: impl FnOnce(&Terms<'_>) -> R,
     ) -> R {
         let quota = self.limit.zip(spec.quota().window()).map(|(limit, window)| Quota::per_calendar(limit, window));
-        let limit = quota.map(|quota| table.own_limit(spec, quota).expect("room for the limit"));
+        let limit = quota.map(|quota| table.caller_limit(spec, quota).expect("room for the limit"));
         let own = self.quota.filter(|_| plan.is_none());
-        let limit = own.map(|quota| table.own_quota(spec, quota, || now).expect("room for the quota")).or(limit);
-        let (named, key) = (Named { plan, limit: limit.as_ref(), start_day: self.start_day }, key.as_bytes());
+        let limit = own.map(|quota| table.caller_quota(spec, quota, || now).expect("room for the quota")).or(limit);
+        let (named, key) = (Named { plan, quota: limit.as_ref(), start_day: self.start_day }, key.as_bytes());
         work(&table.terms(spec, named, key, spec.digest(key), 0, || now))
     }
 }

@@ -1,26 +1,67 @@
 //! Quotas that callers name with their requests.
 //!
-//! Each token bucket is a foreign tier, like a quota that a peer reports. So every node holds the quotas of the whole
+//! Each token bucket gets a tier on demand, like a quota that a peer reports. So every node holds the quotas of the whole
 //! cluster in one pool, and rejects a new one while its peers still have room. A calendar quota needs only a
-//! [step](super::named).
+//! [step](super::steps).
 
 use std::{
     sync::{
-        OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use crate::{
-    bucket::{Quota, Timestamp, Window},
-    crdt::{Digest, ScopeId},
-    table::{KeyQuota, Meter, OwnLimit, ScopeSpec, Table, controls::Mistake},
+    bucket::{Anchor, Quota, Timestamp, Window},
+    crdt::Digest,
+    table::{KeyQuota, Meter, ScopeSpec, Table, controls::Mistake, tiers::Tier},
 };
+
+/// A quota, or a part of one, that a caller names.
+#[derive(Clone, Debug)]
+pub struct CallerQuota {
+    /// For a calendar window, this is its step.
+    pub(super) tier: Arc<Tier>,
+    pub(super) kind: Kind,
+}
+
+/// What a caller has named. Handles are created for each request, so this has only what the tier lacks.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Kind {
+    /// A token bucket that admits requests.
+    Bucket,
+    /// A token bucket that refuses all. Peers cannot tell that from its tier, so its requests keep the whole burst.
+    RefusingBucket,
+    /// A calendar quota.
+    Window { count: u32, anchor: Anchor },
+    /// Only the count, for a quota of the scope or a plan with the same kind of window.
+    Limit { count: u32 },
+}
+
+impl CallerQuota {
+    /// Returns whether this replaces only the count of another quota.
+    #[inline]
+    pub fn is_limit(&self) -> bool {
+        matches!(self.kind, Kind::Limit { .. })
+    }
+
+    /// Returns what replaces a quota of the scope or a plan, or `None` if that quota stays.
+    #[inline(always)]
+    pub(super) fn replace(&self, quota: Quota) -> Option<Quota> {
+        let of_tier = &self.tier.quota.quota;
+        match self.kind {
+            Kind::Bucket => Some(*of_tier),
+            Kind::RefusingBucket => Some(of_tier.refuse_all()),
+            Kind::Window { count, anchor } => Some(of_tier.with_count(count.into()).with_anchor(anchor)),
+            Kind::Limit { count } => (of_tier.window() == quota.window()).then(|| quota.with_count(count.into())),
+        }
+    }
+}
 
 /// What a table keeps about the quotas of callers. All of it is only a hint, so `Relaxed` is enough.
 #[derive(Debug, Default)]
-pub(in crate::table) struct OwnQuotas {
+pub(in crate::table) struct CallerQuotas {
     /// One [`History`] in each word.
     histories: OnceLock<Box<[AtomicU64]>>,
     /// The raw [`Timestamp`] from which a full pool may be searched for room again.
@@ -58,22 +99,26 @@ impl History {
 
 impl Table {
     /// Returns the form in which requests name a quota, or `None` if there is no room for it.
-    pub fn own_quota(&self, spec: &ScopeSpec, quota: Quota, clock: impl Fn() -> Timestamp) -> Option<OwnLimit> {
-        spec.controls().note_own_quotas();
-        let step = if quota.window().is_some() {
+    pub fn caller_quota(&self, spec: &ScopeSpec, quota: Quota, clock: impl Fn() -> Timestamp) -> Option<CallerQuota> {
+        spec.controls().note_caller_quotas();
+        let refuses_all = quota.refuses_all();
+        if quota.window().is_some() {
             self.calendar.note_use();
             if omits_anchor(&spec.quota(), &quota) && spec.controls().is_first(Mistake::OmittedAnchor) {
                 warn_of_omitted_anchor(spec, "with_quota", &quota);
             }
-            self.own_limit(spec, quota)?.step
-        } else {
-            // Peers cannot tell that a quota refuses all, so its requests keep the whole burst instead.
-            let [count, period, burst, _flags] = quota.words();
-            let tier =
-                || self.tiers.for_caller(spec, KeyQuota::new(None, Quota::from_words([count, period, burst, 0])));
-            tier().or_else(|| self.search_for_room(clock).then(tier)?)?
-        };
-        Some(OwnLimit::of_quota(step, quota))
+            let kind = Kind::Window { count: quota.count() as u32, anchor: quota.anchor() };
+            return Some(CallerQuota { tier: self.step(spec, quota)?, kind });
+        }
+        let [count, period, burst, _flags] = quota.words();
+        let tier = || self.tiers.for_caller(spec, KeyQuota::new(None, Quota::from_words([count, period, burst, 0])));
+        let tier = tier().or_else(|| self.search_for_room(clock).then(tier)?)?;
+        Some(CallerQuota { tier, kind: if refuses_all { Kind::RefusingBucket } else { Kind::Bucket } })
+    }
+
+    /// Returns the form in which requests name only the count of a calendar quota, or `None` if there is no room for it.
+    pub fn caller_limit(&self, spec: &ScopeSpec, quota: Quota) -> Option<CallerQuota> {
+        Some(CallerQuota { tier: self.step(spec, quota)?, kind: Kind::Limit { count: quota.count() as u32 } })
     }
 
     /// Frees the tiers that no key needs, at most once a second. Returns whether it has tried.
@@ -81,7 +126,7 @@ impl Table {
     fn search_for_room(&self, clock: impl Fn() -> Timestamp) -> bool {
         let now = clock();
         let postpone = |due| (due <= now.raw()).then(|| now.saturating_add(Duration::from_secs(1)).raw());
-        if self.own_quotas.next_search.fetch_update(Relaxed, Relaxed, postpone).is_err() {
+        if self.caller_quotas.next_search.fetch_update(Relaxed, Relaxed, postpone).is_err() {
             return false;
         }
         // Without a gossip task, full buckets are not evicted, and would keep their tiers.
@@ -99,22 +144,17 @@ impl Table {
         true
     }
 
-    /// Returns the scope and the quota that the id of a request stands for, if a caller may have named that quota.
-    pub fn named_quota_of_request(&self, id: ScopeId) -> Option<(ScopeId, KeyQuota)> {
-        let tier = self.tiers.of_request(id)?;
-        self.scopes.get(tier.meter.scope).filter(|spec| tier.may_be_named(spec)).map(|spec| (spec.id(), tier.quota))
-    }
-
     /// Returns the meter for the fast path, if the caller has named a token bucket that admits requests.
     #[inline(always)]
-    pub fn bucket_meter_with(&self, own: &OwnLimit, name: &'static str) -> Option<Meter> {
-        own.is_open_bucket().then(|| self.scopes.in_cluster(Meter::of_bucket(own.step.meter.words(), name)))
+    pub fn bucket_meter_with(&self, named: &CallerQuota, name: &'static str) -> Option<Meter> {
+        matches!(named.kind, Kind::Bucket)
+            .then(|| self.scopes.in_cluster(Meter::of_bucket(named.tier.meter.words(), name)))
     }
 
     /// Records the token bucket of a decision, and warns if the key keeps alternating between two.
     #[inline]
-    pub fn note_own_quota(&self, spec: &ScopeSpec, digest: Digest, meter: &Meter, clock: impl Fn() -> Timestamp) {
-        let places = self.own_quotas.histories.get_or_init(|| (0..History::PLACES).map(|_| 0.into()).collect());
+    pub fn note_caller_quota(&self, spec: &ScopeSpec, digest: Digest, meter: &Meter, clock: impl Fn() -> Timestamp) {
+        let places = self.caller_quotas.histories.get_or_init(|| (0..History::PLACES).map(|_| 0.into()).collect());
         let place = &places[(digest.word() % History::PLACES) as usize];
         let (key, last) = ((digest.word() >> 48) as u16, meter.quota_id.raw());
         let before = History::from_word(place.load(Relaxed));
