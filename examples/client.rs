@@ -61,7 +61,9 @@ async fn work(worker: u32, partner: Scope, api: SocketAddr) -> Result<u32, Failu
                 break;
             };
             // The field may also be a date, which this example does not parse.
-            let pause = retry_after.to_str()?.parse().map_or(LONGEST_PAUSE, Duration::from_secs).min(LONGEST_PAUSE);
+            let pause = retry_after.to_str()?.parse().map_or(LONGEST_PAUSE, Duration::from_secs);
+            // A ban of 0 is an error.
+            let pause = pause.clamp(Duration::from_millis(1), LONGEST_PAUSE);
             println!("worker {worker}: pausing all workers for {pause:?}");
             partner.ban("api", pause)?;
         }

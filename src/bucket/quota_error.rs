@@ -17,7 +17,7 @@ pub enum QuotaError {
         period: Duration,
     },
     /// The rate is below one permit per [`Quota::MAX_INTERVAL`].
-    #[error("quota rate is {count} per {period:?}, must be at least 1 per {:?}", Quota::MAX_INTERVAL)]
+    #[error("quota rate is {count} per {period:?}, must be at least 1 per {:?}{}", Quota::MAX_INTERVAL, hint(*.count))]
     TooSlow {
         /// The requested count.
         count: u64,
@@ -25,7 +25,7 @@ pub enum QuotaError {
         period: Duration,
     },
     /// The burst is zero, or above [`Quota::MAX_BURST`].
-    #[error("quota burst is {burst}, must be from 1 to {}", Quota::MAX_BURST)]
+    #[error("quota burst is {burst}, must be from 1 to {}{}", Quota::MAX_BURST, hint(*.burst))]
     Burst {
         /// The requested burst.
         burst: u64,
@@ -44,7 +44,7 @@ pub enum QuotaError {
         period: Duration,
     },
     /// The count of a calendar window is zero, or above [`Quota::MAX_BURST`].
-    #[error("quota count is {count}, must be from 1 to {} in a calendar window", Quota::MAX_BURST)]
+    #[error("quota count is {count}, must be from 1 to {} in a calendar window{}", Quota::MAX_BURST, hint(*.count))]
     #[non_exhaustive]
     WindowCount {
         /// The requested count.
@@ -70,8 +70,12 @@ pub enum QuotaError {
     #[error("only a quota for a calendar month can have a start day")]
     StartDayWithoutMonth,
     /// [`Scope::with_limit`](crate::Scope::with_limit) was called for a token bucket.
-    #[error("a caller can name a limit only for a calendar window; for a token bucket, use a plan")]
+    #[error("a caller can name a limit only for a calendar window; for a token bucket, use with_quota or a plan")]
     LimitWithoutWindow,
+}
+
+fn hint(permits: u64) -> &'static str {
+    if permits == 0 { "; to admit nothing, use a valid quota with refuse_all" } else { "" }
 }
 
 impl QuotaError {
@@ -79,10 +83,13 @@ impl QuotaError {
     pub(super) const fn summary(&self) -> &'static str {
         match self {
             Self::TooFast { .. } => "quota rate is above 1,000,000 per second",
+            Self::TooSlow { count: 0, .. } | Self::WindowCount { count: 0 } => {
+                "quota count is 0; to admit nothing, use a valid quota with refuse_all"
+            }
             Self::TooSlow { .. } => "quota rate is below 1 per 30 days",
             Self::Burst { .. } => "quota burst is 0 or above 2^32 - 1",
             Self::RefillTooLong { .. } => "quota burst takes more than ten years to refill",
-            Self::WindowCount { .. } => "quota count is 0 or above 2^32 - 1",
+            Self::WindowCount { .. } => "quota count is above 2^32 - 1",
             Self::BurstInWindow { .. } => "a calendar window has no separate burst",
             Self::StartDay { .. } => "start day is 0 or above 31",
             Self::StartDayWithoutMonth => "only a calendar month has a start day",
