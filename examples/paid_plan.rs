@@ -82,7 +82,9 @@ impl Service {
             request_rules = request_rules.plan(name, Quota::per_minute(requests));
             token_rules = token_rules.plan(name, monthly(tokens));
         }
-        let (requests, tokens) = (limiter.scope("requests", Quota::per_minute(1)), limiter.scope("tokens", monthly(1)));
+        // A request that names no plan is refused.
+        let requests = limiter.scope("requests", Quota::per_minute(1).refuse_all());
+        let tokens = limiter.scope("tokens", monthly(1).refuse_all());
         requests.set_rules(request_rules)?;
         tokens.set_rules(token_rules)?;
         let acme = Some(Team { name: "acme", tokens: 1_500_000, billing_day: 31 });

@@ -91,6 +91,11 @@ impl Gcra {
         self.burst
     }
 
+    /// Returns whether no request can get a permit.
+    pub(crate) const fn refuses_all(&self) -> bool {
+        self.burst == 0
+    }
+
     pub(crate) const fn interval(&self) -> u64 {
         self.interval
     }

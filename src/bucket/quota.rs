@@ -304,8 +304,10 @@ impl Quota {
     /// Returns a copy of this quota that refuses every request. Decisions report these requests as
     /// [impossible](crate::Decision::is_impossible).
     ///
-    /// Use it to block a scope temporarily, and restore the original quota afterwards. Buckets keep refilling at the
-    /// original rate while the scope is blocked.
+    /// Use it to block a scope temporarily, and restore the original quota afterwards. Buckets keep their rate
+    /// meanwhile. A node that starts during the block knows only this quota, so derive it from the original one.
+    ///
+    /// It is also the safe quota for a scope whose callers [name theirs](crate::guide::quotas#quotas-from-a-database).
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};

@@ -373,6 +373,9 @@ impl Admission {
             return check.limiter.decide_refundable_now(check.key.as_bytes(), check.cost);
         }
         let (op, permits) = self.operation(check);
+        if op == Op::Peek {
+            check.limiter.apply_quota(check.key.as_bytes());
+        }
         check.limiter.call_now(op, check.key.as_bytes(), permits)
     }
 

@@ -355,6 +355,13 @@ impl RateLimiter for Configured {
         }
     }
 
+    fn apply_quota(&self, key: &[u8]) {
+        match self.current_exact() {
+            Some(exact) => exact.apply_quota(key),
+            None => self.scope.apply_quota(key),
+        }
+    }
+
     fn confirm(&self, key: &[u8], permits: u64) {
         self.scope.confirm(key, permits);
     }

@@ -60,7 +60,8 @@ pub struct Health {
     /// [`Builder::max_memory`](super::Builder::max_memory).
     pub bans_full: bool,
     /// Whether a calendar scope, or a plan that only peers have, has found no room among the 4,096 such quotas of a
-    /// limiter. Its keys then count in token buckets.
+    /// limiter. Its keys then count in token buckets. It is also set for a minute after
+    /// [`with_quota`](crate::Scope::with_quota) has rejected a token bucket on this node.
     pub quotas_full: bool,
     /// Whether this node has received counts with other [time zone rules](crate::guide::quotas#time-zones) in the last
     /// ten minutes. Such nodes count apart.
@@ -222,7 +223,7 @@ impl Limiter {
             rules: self.shared.table.scopes().all().iter().map(|spec| spec.controls().rule_count()).sum(),
             rules_fingerprint: self.rules_fingerprint(),
             bans_full: self.shared.table.bans().stats(self.shared.clock.now()).is_full,
-            quotas_full: self.shared.table.lacks_tiers(),
+            quotas_full: self.shared.table.lacks_tiers(self.shared.clock.now()),
             time_zones_differ: self.shared.table.time_zones_differ(),
             snapshots: self.shared.snapshots.health(),
         }

@@ -302,7 +302,7 @@ fn describe() {
     describe_gauge!("peerlimit_runs", "Current number of known runs (each start of a node is a new run)");
     describe_counter!("peerlimit_evictions_total", "Evicted buckets and cells, by cause");
     describe_gauge!("peerlimit_short_of_memory", "1 while counts are wrong because not all keys fit, else 0");
-    describe_gauge!("peerlimit_quotas_full", "1 while a calendar scope or a plan of peers has no room, else 0");
+    describe_gauge!("peerlimit_quotas_full", "1 while further quotas have no room, else 0");
     describe_gauge!("peerlimit_time_zones_differ", "1 while peers count with other time zone rules, else 0");
     describe_gauge!("peerlimit_mismatched_peers", "Peers that hash keys with another secret");
     describe_counter!("peerlimit_partial_merges_total", "Exchanges in which two nodes could not add up their counts");

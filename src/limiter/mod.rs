@@ -205,7 +205,8 @@ impl Limiter {
     /// Consumes permits unconditionally, even if the key has too few left. Use this if the cost of a request is known
     /// only after it was admitted.
     ///
-    /// The bucket may go into debt, by at most its burst. Requests are refused until the debt is paid back.
+    /// The bucket may go into debt, by at most its burst. Requests are refused until the debt is paid back. It
+    /// [keeps a quota](crate::guide::quotas#when-a-key-changes-its-plan) that an earlier request has named.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};

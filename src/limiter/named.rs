@@ -12,9 +12,9 @@ use super::{Exact, Scope, ScopeError};
 /// What a handle names; the owned form of [`Named`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Choice {
-    plan: Option<Arc<Plan>>,
-    quota: Option<CallerQuota>,
-    start_day: Option<u8>,
+    pub(super) plan: Option<Arc<Plan>>,
+    pub(super) quota: Option<CallerQuota>,
+    pub(super) start_day: Option<u8>,
 }
 
 impl Scope {
@@ -105,7 +105,9 @@ impl Scope {
     /// so a scope needs at most 123 for each kind of window. They first use the room of
     /// [calendar scopes](Quota::per_calendar), and then that of rules, until 1,024 of its 4,096 quotas are left.
     pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
-        let window = self.quota().window().ok_or(QuotaError::LimitWithoutWindow);
+        // Unlike `quota`, this is inlined, so only the window is calculated.
+        let window = self.shared.table.choose_without_rule(&self.spec, self.named()).quota.window();
+        let window = window.ok_or(QuotaError::LimitWithoutWindow);
         let quota = window.and_then(|window| Quota::calendar(limit, window)).map_err(|source| self.invalid(source))?;
         if self.named().quota.is_some_and(|quota| !quota.is_limit()) {
             return self.with_quota(self.quota().with_count(limit));
@@ -124,13 +126,16 @@ impl Scope {
     /// [keeps its count](crate::guide::quotas#when-a-key-changes-its-plan) when its quota changes. A rule for the key
     /// takes precedence. Decisions and metrics keep the name of this handle's scope or plan.
     ///
+    /// Give the scope a quota that [refuses all](Quota::refuse_all). Otherwise, one request without `with_quota` lets
+    /// the key refill at the scope's rate.
+    ///
     /// If the keys have different time zones, give the scope's own quota none, or nodes may report that their zone
     /// rules differ.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
     ///
-    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_hour(5));
+    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_hour(5).refuse_all());
     /// assert!(api.with_quota(Quota::per_hour(20))?.check_n("acme", 20).allowed);
     /// assert_eq!(api.with_quota(Quota::per_hour(25))?.peek("acme").remaining, 5);
     /// # Ok::<(), peerlimit::ScopeError>(())

@@ -72,6 +72,12 @@ impl RateLimiter for Scope {
         Some(Ok(self.check_refundable(key, cost)))
     }
 
+    fn apply_quota(&self, key: &[u8]) {
+        if self.shared.table.has_tiers() {
+            self.terms(key, 0).apply_quota(self.clock());
+        }
+    }
+
     fn confirm(&self, key: &[u8], permits: u64) {
         if self.has_lockout() {
             self.terms(key, 0).confirm(permits, self.clock());
@@ -137,6 +143,10 @@ impl RateLimiter for Limiter {
     #[inline(always)]
     fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, Infallible>> {
         self.default.decide_refundable_now(key, cost)
+    }
+
+    fn apply_quota(&self, key: &[u8]) {
+        self.default.apply_quota(key);
     }
 
     fn confirm(&self, key: &[u8], permits: u64) {

@@ -209,11 +209,23 @@ impl Scope {
     fn decide_fast(&self, key: &[u8], cost: u64) -> Decision {
         let digest = self.spec.digest(key);
         if self.spec.controls().in_use() {
-            if self.shared.table.may_have_terms(&self.spec, digest) {
+            let table = &self.shared.table;
+            // Only the terms warn of a quota that alternates or is missing.
+            let may_warn =
+                || if self.choice.is_some() { table.has_history(digest) } else { self.spec.expects_caller_quota() };
+            if table.may_have_terms(&self.spec, digest) || may_warn() {
                 return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
             }
-            if self.choice.is_some() || self.spec.controls().has_window() {
-                return self.decide_by_plan_or_window(key, digest, cost);
+            match &self.choice {
+                Some(Choice { quota: None, start_day: None, .. }) => {
+                    return self.decide_by_plan_or_window(key, digest, cost);
+                }
+                Some(Choice { plan: None, quota: Some(quota), .. }) if !quota.is_limit() => {
+                    return self.decide_by_caller_quota(key, digest, cost);
+                }
+                Some(_) => return self.decide_by_precedence(key, digest, cost),
+                None if self.spec.controls().has_window() => return self.decide_by_plan_or_window(key, digest, cost),
+                None => {}
             }
         }
         let decision = self.decide_in_bucket(digest, || self.spec.meter(), cost);
@@ -248,9 +260,6 @@ impl Scope {
     #[inline(never)]
     fn decide_by_plan_or_window(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
         let (table, named) = (&self.shared.table, self.named());
-        if named.quota.is_some() || named.start_day.is_some() {
-            return self.decide_by_caller_quota(key, digest, cost);
-        }
         let decision = if let Some(meter) = named.plan.and_then(|plan| table.bucket_meter_of(plan)) {
             self.decide_in_bucket(digest, || meter, cost)
         } else if let Some(decision) = table.decide_in_window(&self.spec, named.plan, digest, cost, self.clock()) {
@@ -262,15 +271,13 @@ impl Scope {
         decision
     }
 
-    /// The fast path of a handle that names only a token bucket. Passes other handles on.
+    /// The fast path of a handle that names a token bucket and no plan. Passes other quotas on.
     #[inline(never)]
     fn decide_by_caller_quota(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
         let (table, named) = (&self.shared.table, self.named());
-        let only_quota = named.quota.filter(|_| named.plan.is_none());
-        let Some(meter) = only_quota.and_then(|quota| table.bucket_meter_with(quota, self.name())) else {
+        let Some(meter) = named.quota.and_then(|quota| table.bucket_meter_with(quota, self.name())) else {
             return self.decide_by_precedence(key, digest, cost);
         };
-        table.note_caller_quota(&self.spec, digest, &meter, self.clock());
         let decision = self.decide_in_bucket(digest, || meter, cost);
         self.count(None, decision.allowed);
         decision
@@ -282,10 +289,11 @@ impl Scope {
         let (table, clock) = (&self.shared.table, self.clock());
         let chosen = table.choose_without_rule(&self.spec, self.named());
         let meter = table.chosen_meter(&self.spec, &chosen, digest);
+        // The terms warn of a missing quota.
+        if meter.gcra.refuses_all() {
+            return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
+        }
         let decision = if !meter.gcra.is_window() {
-            if self.named().quota.is_some_and(|quota| !quota.is_limit()) {
-                table.note_caller_quota(&self.spec, digest, &meter, clock);
-            }
             self.decide_in_bucket(digest, || meter, cost)
         } else if let Some(decision) = table.decide_in_chosen_window(&meter, &chosen.quota, digest, cost, clock) {
             decision
@@ -357,7 +365,7 @@ impl Scope {
 
     /// Requests one permit for each key in this scope. See [`Limiter::check_many`](super::Limiter::check_many).
     pub fn check_many<K: AsRef<[u8]>>(&self, keys: &[K]) -> Vec<Decision> {
-        if self.spec.controls().has_window() {
+        if self.spec.controls().has_window() || self.spec.expects_caller_quota() {
             return keys.iter().map(|key| self.check(key)).collect();
         }
         let table = &self.shared.table;

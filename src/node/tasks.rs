@@ -36,6 +36,18 @@ pub(super) async fn catch_panic<T>(task: impl Future<Output = T>) -> Result<T, S
     .await
 }
 
+impl super::Node {
+    /// Passes on a request whose reply does not matter. Drops it if the driver is overloaded, or outside a runtime.
+    pub(crate) fn request_in_background(&self, request: crate::gossip::wire::OwnerRequest, timeout: Duration) {
+        if is_in_runtime()
+            && let Some(reply) = self.try_request(request, timeout)
+        {
+            // The driver skips a request whose reply is not awaited.
+            tokio::spawn(reply);
+        }
+    }
+}
+
 /// Returns whether the caller runs on a tokio runtime.
 pub(crate) fn is_in_runtime() -> bool {
     tokio::runtime::Handle::try_current().is_ok()

@@ -74,6 +74,10 @@ impl RateLimiter for DynRateLimiter {
         self.0.decide_refundable_now(key, cost)
     }
 
+    fn apply_quota(&self, key: &[u8]) {
+        self.0.apply_quota(key);
+    }
+
     fn confirm(&self, key: &[u8], permits: u64) {
         self.0.confirm(key, permits);
     }
@@ -106,6 +110,7 @@ trait Erased: Send + Sync {
     fn has_lockout(&self) -> bool;
     fn decide_refundable(&self, key: &[u8], cost: u64) -> Answer<DynError>;
     fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, DynError>>;
+    fn apply_quota(&self, key: &[u8]);
     fn confirm(&self, key: &[u8], permits: u64);
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Answer<DynError>;
     fn refund_after_now(
@@ -147,6 +152,10 @@ impl<L: RateLimiter + Send + Sync> Erased for L {
 
     fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, DynError>> {
         RateLimiter::decide_refundable_now(self, key, cost).map(|answer| answer.map_err(DynError::new))
+    }
+
+    fn apply_quota(&self, key: &[u8]) {
+        RateLimiter::apply_quota(self, key);
     }
 
     fn confirm(&self, key: &[u8], permits: u64) {

@@ -48,6 +48,7 @@ pub type Answer<E> = Pin<Box<dyn Future<Output = Result<Decision, E>> + Send>>;
 /// | `call_now` | Every decision has to be awaited. |
 /// | `policy_for` | Header fields show the scope's quota instead of the key's. |
 /// | `has_lockout` | `ByResponse::count_failures` never starts a lockout. |
+/// | `apply_quota` | With `count_failures`, a key may keep the rate of its former quota. |
 /// | `decide_refundable`, `decide_refundable_now` and `confirm` | An open reservation can start a lockout. |
 /// | `refund_after`, `refund_after_now` and `refund_clock` | A late refund can free permits in a later window. |
 /// | `decide_all_now` | Several limits are charged one after the other, and refunded if a later one refuses. |
@@ -98,6 +99,15 @@ pub trait RateLimiter {
     /// to repeat a refused peek as a decision.
     fn has_lockout(&self) -> bool {
         false
+    }
+
+    /// Lets the key's bucket [refill at this limiter's rate](crate::guide::quotas#when-a-key-changes-its-plan), as a
+    /// request does. Consumes nothing, and never waits.
+    ///
+    /// A peek changes nothing, so a caller that admits requests with [`Op::Peek`] calls this first, as the middleware
+    /// does. Otherwise, a key may keep the rate of its former quota. The default implementation does nothing.
+    fn apply_quota(&self, key: &[u8]) {
+        let _ = key;
     }
 
     /// Tries to consume `cost` permits for `key`. The request gets all of them or is refused. A cost of 0 consumes

@@ -140,7 +140,8 @@ impl Table {
     /// Consumes the permits of a request that was already admitted. If the bucket has too few permits, it goes into
     /// debt, up to the debt limit. Returns the resulting state of the bucket.
     pub fn spend(&self, meter: &Meter, digest: Digest, permits: u64, clock: impl Now) -> Decision {
-        self.with_entry(meter, digest, clock, |entry| {
+        let (state, now) = self.with_entry(meter, digest, clock, |mut entry| {
+            let keeps_quota = entry.choose_quota_of_charge(meter, permits);
             let (meter, before, now) = (entry.meter, entry.tat(), entry.now());
             // Only the permits within the debt limit are published. A refund could not reverse permits that peers have
             // charged, but this bucket has not.
@@ -149,7 +150,17 @@ impl Table {
             if after != before || counted != 0 {
                 entry.store(after, counted);
             }
-            meter.state(after, now)
+            ((!keeps_quota).then(|| meter.state(after, now)), now)
+        });
+        // The caller reads the times of the state at the rate of its meter.
+        state.unwrap_or_else(|| self.peek(meter, digest, 0, now))
+    }
+
+    /// Returns whether a bucket is at the debt limit of a charge with `meter`.
+    pub fn is_at_debt_limit(&self, meter: &Meter, digest: Digest, now: Timestamp) -> bool {
+        self.with_entry(meter, digest, now, |mut entry| {
+            entry.choose_quota_of_charge(meter, 0);
+            entry.tat() >= entry.meter.gcra.latest(now)
         })
     }
 

@@ -138,7 +138,7 @@ impl Table {
         // Move the lock after the guard, so that the lock is released first.
         let chain = chain;
         let mut entry = access.entry(&chain, &meter, digest);
-        entry.adopt_meter();
+        entry.apply_quota();
         let (meter, tat) = (entry.meter, entry.tat());
         let Some(admitted) = meter.gcra.admit(tat, now, cost) else {
             drop(entry);
@@ -173,20 +173,28 @@ impl Table {
         meter.refused(tat, now, cost)
     }
 
-    /// Returns what [`Table::decide`] would decide, without consuming permits.
+    /// Returns what [`Table::decide`] would decide. Changes nothing.
     pub fn peek(&self, meter: &Meter, digest: Digest, cost: u64, clock: impl Now) -> Decision {
-        self.with_entry(meter, digest, clock, |mut entry| {
+        self.with_entry(meter, digest, clock, |entry| {
             let (tat, meter, now) = (entry.tat(), entry.meter, entry.now());
             if meter.gcra.admit(tat, now, cost).is_some() {
                 // Describe the bucket as it is, not as it would be after the request: a peek consumes no permits.
                 return meter.allowed(tat, now);
             }
-            // Otherwise, a quota that a peer has invented could keep refusing a caller that only peeks.
-            if entry.would_be_cut() {
-                entry.adopt_meter();
-            }
             meter.refused(tat, now, cost)
         })
+    }
+
+    /// Moves a key's token bucket to the quota of `meter` as a request does, but decides nothing.
+    pub fn apply_quota(&self, meter: &Meter, digest: Digest, clock: impl Now) {
+        if self.tiers.are_used() && !meter.gcra.is_window() {
+            self.with_entry(meter, digest, clock, |mut entry| entry.apply_quota());
+        }
+    }
+
+    /// Returns whether [`Table::apply_quota`] would change the bucket. Until then, the times of a peek do not hold.
+    pub fn would_move(&self, meter: &Meter, digest: Digest, now: Timestamp) -> bool {
+        self.tiers.are_used() && self.with_entry(meter, digest, now, |entry| entry.would_move())
     }
 
     /// Decides on all requests atomically: if one is refused, no bucket changes. Costs for the same key are added up.
@@ -211,7 +219,7 @@ impl Table {
                 continue;
             }
             let mut entry = access.entry(chains.of(*digest), meter, *digest);
-            entry.adopt_meter();
+            entry.apply_quota();
             demands.push(Demand {
                 digest: *digest,
                 meter: entry.meter,

@@ -11,6 +11,7 @@ use super::{
     Meter, ScopeIndex, Table,
     group::{NewMarks, Seat},
     index::Chain,
+    rules::Cause,
     tiers::{Move, Tier},
 };
 
@@ -123,7 +124,7 @@ impl Entry<'_> {
     }
 
     /// Gives the bucket the quota of `meter`, so that it refills at that rate from now on.
-    pub(super) fn adopt_meter(&mut self) {
+    fn adopt_meter(&mut self) {
         let Access { table, now, .. } = self.access;
         match self.seat.zip(self.pending.take()) {
             Some((seat, Move { tat, may_cut: true })) => {
@@ -134,9 +135,43 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns whether the bucket has a quota that only peers have, and that does not apply to this request.
-    pub(super) fn would_be_cut(&self) -> bool {
-        self.pending.is_some_and(|pending| pending.may_cut)
+    /// Returns whether a request would change the rate or the level of a token bucket, even if it is refused.
+    pub(super) fn would_move(&self) -> bool {
+        self.pending.is_some() && !self.meter.gcra.is_window() && !self.meter.gcra.refuses_all()
+    }
+
+    /// Moves the bucket to the quota of a request, unless that refuses all.
+    #[inline]
+    pub(super) fn apply_quota(&mut self) {
+        let Access { table, now, .. } = self.access;
+        // A bucket that lacks too much for a slower tier has no pending move.
+        let differs =
+            self.pending.is_some() || self.tier.as_ref().is_some_and(|tier| tier.meter.quota_id != self.meter.quota_id);
+        let Some(seat) = self.seat.filter(|_| differs && !self.meter.gcra.refuses_all()) else { return };
+        if !self.meter.gcra.is_window()
+            && let Some(spec) = table.scopes.get(self.meter.scope)
+        {
+            table.note_other_quota(&seat, &spec, self.tier.as_deref(), Cause::Request, *now);
+        }
+        self.adopt_meter();
+    }
+
+    /// Makes the bucket's quota that of a charge, if `meter` is the scope's or refuses all. Returns whether it has.
+    ///
+    /// A full bucket still takes on a slower quota of the scope, or a key that is only charged would keep a former plan.
+    pub(super) fn choose_quota_of_charge(&mut self, meter: &Meter, permits: u64) -> bool {
+        let Access { table, now, .. } = self.access;
+        let may_keep =
+            |seat: &Seat<'_>| meter.gcra.refuses_all() || (seat.quota_id().is_tier() && !meter.quota_id.is_tier());
+        let Some(seat) = self.seat.filter(may_keep) else { return false };
+        let Some(spec) = table.scopes.get(meter.scope) else { return false };
+        let (held, tier) = table.held_meter(&seat, &spec, *now);
+        let only_slows = meter.gcra.interval() > held.gcra.interval() && (1..=meter.gcra.burst()).contains(&permits);
+        if only_slows && seat.tat().is_full_since(*now) {
+            return false;
+        }
+        (self.meter, self.tier, self.pending) = (held, tier, None);
+        true
     }
 
     /// Returns the bucket's unpublished admissions minus its unpublished refunds.

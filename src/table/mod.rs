@@ -161,6 +161,7 @@ pub struct Table {
     calendar: Calendar,
     recent_limits: RecentLimits,
     caller_quotas: rules::CallerQuotas,
+    histories: rules::Histories,
     /// Held from the check of new rules until they are in force.
     loading_rules: Mutex<()>,
     /// Whether a gossip task collects admitted permits. `Relaxed` is enough: the flag only changes once, to `false`,
@@ -236,6 +237,7 @@ impl Table {
             calendar: Calendar::default(),
             recent_limits: RecentLimits::default(),
             caller_quotas: rules::CallerQuotas::default(),
+            histories: rules::Histories::default(),
             loading_rules: Mutex::new(()),
             publishes: options.publish,
             is_attached: AtomicBool::new(options.publish),

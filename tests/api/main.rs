@@ -19,6 +19,7 @@ mod kinds;
 mod layers;
 mod limits;
 mod lockouts;
+mod omitted_quotas;
 mod own_quotas;
 mod rules;
 mod snapshots;

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use peerlimit::{Limiter, ManualClock, Quota, Rules, Scope, ScopeError, Window, keys};
+use peerlimit::{Limiter, ManualClock, ProblemKind, Quota, Rules, Scope, ScopeError, Window, keys};
 use peerlimit_testkit::log::Log;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const MONTHLY: Quota = Quota::per_calendar(100, Window::Month);
 
-fn scope(quota: Quota) -> (Scope, ManualClock) {
+pub(super) fn scope(quota: Quota) -> (Scope, ManualClock) {
     let clock = ManualClock::new();
     (Limiter::local_with_clock(quota, clock.clone()).scope("api", quota), clock)
 }
@@ -103,4 +103,43 @@ fn quota_without_the_zone_of_its_scope_is_reported() {
         admitted(&api, quota);
         assert_eq!(log.take().matches("lacks the time zone").count(), warnings, "{of_scope}, {quota}");
     }
+}
+
+#[test]
+fn slow_alternation_is_reported_among_many_keys() {
+    let (log, (api, clock)) = (Log::default(), scope(Quota::per_second(5)));
+    let _guard = log.capture_thread();
+    let [mail, other] = [Quota::per_hour(5), Quota::per_minute(100)].map(|quota| api.with_quota(quota).unwrap());
+    for _ in 0..10 {
+        assert!(mail.check_n("ann", 5).allowed && other.allow("ann"));
+        assert!((0..10_000).all(|key| other.allow(keys::number(key))));
+        clock.advance(HOUR / 30);
+    }
+    assert_eq!(log.take().matches("keeps alternating").count(), 1);
+}
+
+#[test]
+fn rejected_quotas_are_a_problem_until_they_end() {
+    let (log, clock) = (Log::default(), ManualClock::new());
+    let (_guard, limiter) = (log.capture_thread(), Limiter::local_with_clock(Quota::per_day(1), clock.clone()));
+    let handle = |count| limiter.default_scope().with_quota(Quota::per_hour(count));
+    let problems = || limiter.health().problems.iter().map(|problem| problem.kind).collect::<Vec<_>>();
+    let handles: Vec<_> = (1..=Scope::MAX_QUOTAS as u64).map(|count| handle(count).unwrap()).collect();
+    assert_eq!((problems(), log.take()), (vec![], String::new()));
+    for _ in 0..2 {
+        assert!((5_000..5_100).all(|count| handle(count).is_err()));
+        assert_eq!(problems(), [ProblemKind::QuotasFull]);
+        assert_eq!(log.take().matches("too many different quotas").count(), 1);
+        clock.advance(HOUR);
+    }
+    drop(handles);
+    assert!(handle(5_000).is_ok() && problems().is_empty());
+}
+
+#[test]
+fn error_for_zero_names_refuse_all() {
+    for zero in [Quota::new(0, HOUR), Quota::calendar(0, Window::Day), Quota::per_day(1).with_burst(0)] {
+        assert!(zero.unwrap_err().to_string().contains("refuse_all"), "{zero:?}");
+    }
+    assert!(!Quota::new(1, 1_000 * HOUR).unwrap_err().to_string().contains("refuse_all"));
 }

@@ -41,6 +41,7 @@ pub(super) async fn count(checks: &mut [Check<'_>], counting: Counting, is_banne
             let state = check.refund().await;
             check.decision = Some(Decision::allow(state.limit, state.remaining, state.reset_after));
         } else if check.cost == 0 {
+            check.apply_quota();
             // Counts stop at the limit, so a spent limit has to refuse a request that only asks.
             check.decision = Some(check.call(Op::Peek, 1).await);
         } else if counting == Counting::Every || (counting == Counting::AdmittedOrOver && check.allows_debt) {
@@ -63,6 +64,7 @@ async fn count_if_admitted(checks: &mut [Check<'_>], is_banned: bool) {
     let mut is_refused = is_banned || checks.iter().any(Check::refuses);
     let (mut reservations, mut reserved_at) = (Vec::new(), Vec::new());
     if checks.iter().any(Check::reserves) {
+        checks.iter().filter(|check| check.is_open() && !check.is_exact).for_each(Check::apply_quota);
         // A request that this node can refuse needs no round trip, and no refund.
         let is_over =
             |check: &Check<'_>| check.is_over() || (check.is_open() && !check.is_exact && !check.peek().allowed);
@@ -142,6 +144,15 @@ impl Check<'_> {
         }
         let Ok(reserved) = self.plan.local.reserve(&self.key, self.cost).await;
         Some(reserved)
+    }
+
+    /// Prepares a peek that may refuse the request. A token bucket may still have the rate of a former limit.
+    fn apply_quota(&self) {
+        match self.plan.limit.burst {
+            Some(_) if self.is_exact => self.plan.exact.apply_quota(&self.key),
+            Some(_) => self.plan.local.apply_quota(&self.key),
+            None => {}
+        }
     }
 
     fn peek(&self) -> Decision {

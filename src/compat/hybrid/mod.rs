@@ -138,6 +138,10 @@ where
         Some(self.failover.decide_refundable_now(key, cost)?.or_else(|error| self.recover(error)))
     }
 
+    fn apply_quota(&self, key: &[u8]) {
+        self.failover.apply_quota(key);
+    }
+
     fn confirm(&self, key: &[u8], permits: u64) {
         self.failover.confirm(key, permits);
     }

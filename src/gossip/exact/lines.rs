@@ -93,9 +93,10 @@ impl ExactScopes<'_> {
         let (_, meter) = self.terms_of(request).filter(|_| self.keeps_lines())?;
         let (table, lines) = (&self.core.replica.table, &mut self.state.lines);
         let OwnerRequest { digest, permits: cost, .. } = *request;
-        // Unlike a peek, this never moves the bucket to the owner's quota.
         let (gcra, tat) = (table.effective_meter(&meter, digest, now).gcra, table.effective_tat(&meter, digest, now));
-        let advice = gcra.peek_behind(gcra.until_full(tat, now), lines.ahead_of(node, digest, now), cost, now);
+        // A turn moves no bucket, so one with another quota would not refill as predicted. Only the line counts then.
+        let until_full = if table.would_move(&meter, digest, now) { Duration::ZERO } else { gcra.until_full(tat, now) };
+        let advice = gcra.peek_behind(until_full, lines.ahead_of(node, digest, now), cost, now);
         if is_repeated {
             return Some(advice);
         }

@@ -191,7 +191,7 @@ impl ExactScopes<'_> {
             // because the applied amount is not recorded.
             Op::Charge => self
                 .terms_of(request)
-                .is_some_and(|(_, meter)| decision.reset_after < meter.gcra.until_full(meter.gcra.latest(now), now)),
+                .is_some_and(|(_, meter)| !self.core.replica.table.is_at_debt_limit(&meter, request.digest, now)),
             Op::Peek | Op::Refund => false,
         }
     }

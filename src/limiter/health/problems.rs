@@ -44,8 +44,8 @@ impl Health {
             when(
                 self.quotas_full,
                 Kind::QuotasFull,
-                "further quotas have no room, so their keys count in token buckets",
-                "use fewer calendar scopes, and give all nodes the same plans",
+                "further quotas have no room, so with_quota fails, or their keys count in token buckets",
+                "round the quotas of with_quota, use fewer calendar scopes, and give all nodes the same plans",
             ),
             when(
                 self.snapshots.is_some_and(|snapshots| snapshots.is_failing),

@@ -55,6 +55,8 @@ fn results(seed: u64, has_fast_path: bool) -> Vec<String> {
             12 => *handle = handle.starting_on(rng.random_range(1..=31)).unwrap(),
             13..17 => clock.advance(Duration::from_millis(pick(rng, &[7, 300, 1_100, 20_000, 900_000_000]))),
             17..21 => handle.refund(key, cost),
+            21..23 => *handle = handle.with_quota(random_quota(rng)).unwrap(),
+            23..26 => handle.charge(key, cost),
             _ => {
                 let decision = handle.check_n(key, cost);
                 let of_plan = handle.named().plan.map(|plan| plan.tally().totals());

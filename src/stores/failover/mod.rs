@@ -196,6 +196,11 @@ where
         self.0.call_now(|fallback| fallback.decide_refundable_now(key, cost))
     }
 
+    fn apply_quota(&self, key: &[u8]) {
+        self.0.primary.apply_quota(key);
+        self.0.fallback.apply_quota(key);
+    }
+
     fn confirm(&self, key: &[u8], permits: u64) {
         self.0.primary.confirm(key, permits);
         self.0.fallback.confirm(key, permits);

@@ -45,11 +45,6 @@ impl Table {
         }
     }
 
-    /// Returns whether the last quota of a peer or a calendar scope has found no room for its tier.
-    pub fn lacks_tiers(&self) -> bool {
-        self.tiers.lacks_room()
-    }
-
     /// Returns a scope's own quota and its local meter, if it is for a calendar window. Creates its tier if necessary.
     ///
     /// If there is no room for the tier, returns `None`, and the scope decides with its token bucket.

@@ -49,6 +49,7 @@ pub enum Override {
 pub(super) enum Mistake {
     AlternatingQuotas,
     OmittedAnchor,
+    OmittedQuota,
 }
 
 /// The controls of one scope on this node.
@@ -79,7 +80,7 @@ pub struct Controls {
     keys: RwLock<Keys>,
     top_keys: Mutex<TopKeys>,
     /// One flag for each [`Mistake`].
-    logged: [AtomicBool; 2],
+    logged: [AtomicBool; 3],
 }
 
 /// What applies to single keys. The maps contain the keys, because digests change with the cluster's secret, and because
@@ -158,6 +159,7 @@ impl Controls {
         self.update_flags(&keys);
     }
 
+    #[inline]
     pub(super) fn has_caller_quotas(&self) -> bool {
         self.caller_quotas.load(Relaxed)
     }

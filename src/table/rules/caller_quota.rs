@@ -6,16 +6,15 @@
 
 use std::{
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use crate::{
-    bucket::{Anchor, Quota, Timestamp, Window},
-    crdt::Digest,
-    table::{KeyQuota, Meter, ScopeSpec, Table, controls::Mistake, tiers::Tier},
+    bucket::{Anchor, Quota, Tat, Timestamp, Window},
+    table::{KeyQuota, Meter, ScopeSpec, Table, controls::Mistake, shortage::Shortage, tiers::Tier},
 };
 
 /// A quota, or a part of one, that a caller names.
@@ -62,39 +61,10 @@ impl CallerQuota {
 /// What a table keeps about the quotas of callers. All of it is only a hint, so `Relaxed` is enough.
 #[derive(Debug, Default)]
 pub(in crate::table) struct CallerQuotas {
-    /// One [`History`] in each word.
-    histories: OnceLock<Box<[AtomicU64]>>,
+    /// Lasts while token buckets are rejected.
+    shortage: Shortage,
     /// The raw [`Timestamp`] from which a full pool may be searched for room again.
     next_search: AtomicU64,
-}
-
-/// The last two quotas that this node's callers have named for a key. Those of peers do not count, because their
-/// caches differ for a while after each change.
-#[derive(Clone, Copy)]
-struct History {
-    key: u16,
-    last: u16,
-    former: u16,
-    /// The wrapping minute of the last change.
-    minute: u8,
-    /// How many changes in a row have returned to the former quota, each within two minutes.
-    returns: u8,
-}
-
-impl History {
-    const PLACES: u64 = 1 << 14;
-    const REPORTED_RETURNS: u8 = 16;
-
-    #[inline]
-    fn from_word(word: u64) -> Self {
-        let [key, last, former, rest] = [0, 16, 32, 48].map(|shift| (word >> shift) as u16);
-        Self { key, last, former, minute: rest as u8, returns: (rest >> 8) as u8 }
-    }
-
-    fn word(self) -> u64 {
-        let parts = [u16::from_le_bytes([self.minute, self.returns]), self.former, self.last, self.key];
-        parts.into_iter().fold(0, |word, part| word << 16 | u64::from(part))
-    }
 }
 
 impl Table {
@@ -112,7 +82,10 @@ impl Table {
         }
         let [count, period, burst, _flags] = quota.words();
         let tier = || self.tiers.for_caller(spec, KeyQuota::new(None, Quota::from_words([count, period, burst, 0])));
-        let tier = tier().or_else(|| self.search_for_room(clock).then(tier)?)?;
+        let Some(tier) = tier().or_else(|| self.search_for_room(&clock).then(tier)?) else {
+            self.note_rejected_quota(clock());
+            return None;
+        };
         Some(CallerQuota { tier, kind: if refuses_all { Kind::RefusingBucket } else { Kind::Bucket } })
     }
 
@@ -151,33 +124,49 @@ impl Table {
             .then(|| self.scopes.in_cluster(Meter::of_bucket(named.tier.meter.words(), name)))
     }
 
-    /// Records the token bucket of a decision, and warns if the key keeps alternating between two.
-    #[inline]
-    pub fn note_caller_quota(&self, spec: &ScopeSpec, digest: Digest, meter: &Meter, clock: impl Fn() -> Timestamp) {
-        let places = self.caller_quotas.histories.get_or_init(|| (0..History::PLACES).map(|_| 0.into()).collect());
-        let place = &places[(digest.word() % History::PLACES) as usize];
-        let (key, last) = ((digest.word() >> 48) as u16, meter.quota_id.raw());
-        let before = History::from_word(place.load(Relaxed));
-        if before.key != key {
-            place.store(History { key, last, former: last, minute: 0, returns: 0 }.word(), Relaxed);
-        } else if before.last != last {
-            let minute = (clock().saturating_since(Timestamp::ZERO).as_secs() / 60) as u8;
-            let is_return = before.former == last && minute.wrapping_sub(before.minute) <= 1;
-            let returns = if is_return { before.returns.saturating_add(1) } else { 0 };
-            place.store(History { key, last, former: before.last, minute, returns }.word(), Relaxed);
-            if returns >= History::REPORTED_RETURNS && spec.controls().is_first(Mistake::AlternatingQuotas) {
-                warn_of_alternation(spec);
-            }
+    /// Returns whether a quota of a peer, a calendar scope or a caller has found no room for its tier.
+    pub fn lacks_tiers(&self, now: Timestamp) -> bool {
+        self.tiers.lacks_room() || self.caller_quotas.shortage.lasts_at(now)
+    }
+
+    /// Logs the start or the end of a time in which the token buckets of callers are rejected.
+    pub(in crate::table) fn report_rejected_quotas(&self, now: Timestamp) {
+        match self.caller_quotas.shortage.take_change(now) {
+            Some(true) => tracing::warn!(
+                most = Self::MAX_CALLER_QUOTAS,
+                "too many different quotas; with_quota rejects further token buckets; round the quotas"
+            ),
+            Some(false) => tracing::info!("with_quota has rejected no quota for a minute"),
+            None => {}
         }
+    }
+
+    #[cold]
+    fn note_rejected_quota(&self, now: Timestamp) {
+        // Without a gossip task, the end of the previous shortage has not been logged yet.
+        self.report_rejected_quotas(now);
+        self.caller_quotas.shortage.note(Tat::FULL, now);
+        self.report_rejected_quotas(now);
     }
 }
 
-#[cold]
-fn warn_of_alternation(spec: &ScopeSpec) {
-    tracing::warn!(
-        scope = spec.name(),
-        "a key keeps alternating between two quotas, which share one bucket; use a scope for each limit"
-    );
+impl ScopeSpec {
+    /// Returns whether each caller has to name a quota, because the scope's refuses all.
+    #[inline]
+    pub fn expects_caller_quota(&self) -> bool {
+        self.controls().has_caller_quotas() && self.quota().refuses_all()
+    }
+
+    /// Warns once if a request or a charge with the scope's quota should have named one.
+    #[inline]
+    pub(super) fn warn_if_quota_is_expected(&self) {
+        if self.expects_caller_quota() && self.controls().is_first(Mistake::OmittedQuota) {
+            tracing::warn!(
+                scope = self.name(),
+                "a request or charge names no quota, and the scope's quota refuses all; use with_quota in every call"
+            );
+        }
+    }
 }
 
 /// Returns whether `quota` has the kind of window of the scope's quota, but lacks its time zone or start day.

@@ -27,9 +27,20 @@ impl Terms<'_> {
         }
     }
 
+    /// Like [`Terms::request_id`], for a charge. It cannot state that a quota refuses all, so it then names none, which
+    /// leaves the bucket at its rate too.
+    pub fn charge_id(&self) -> ScopeId {
+        if matches!(self.chosen.caller_kind(), Some(Kind::RefusingBucket)) { self.spec.id() } else { self.request_id() }
+    }
+
     /// Returns whether the [id](Terms::request_id) of the request gives the owner its limit.
     fn id_states_limit(&self) -> bool {
-        matches!(self.chosen.caller_kind(), None | Some(Kind::Bucket))
+        match self.chosen.source {
+            Source::Caller(named, _) => matches!(named.kind, Kind::Bucket),
+            // An owner that knows the scope only from its peers cannot tell that it refuses all.
+            Source::ScopeBucket | Source::ScopeWindow(_) => !self.chosen.quota.refuses_all(),
+            Source::Key(_) | Source::Plan(..) => true,
+        }
     }
 
     /// Returns how many permits the owner's decision must leave, for a request that must leave `keep`. If the owner

@@ -7,11 +7,13 @@
 //! | `book` | the rules in force |
 //! | `precedence` | the choice of a request's quota |
 //! | `caller_quota` | quotas and limits that callers name |
+//! | `alternation` | the warning about keys that alternate between quotas |
 //! | `steps` | the tiers that similar limits share |
 //! | `terms` | what applies to one request |
 //! | `forwarding` | the quota of a request to a key's owner |
 //! | `forecast` | how long a caller waits behind others |
 
+mod alternation;
 mod book;
 mod caller_quota;
 mod check;
@@ -26,6 +28,7 @@ use std::{fmt, time::Duration};
 
 use crate::bucket::Quota;
 
+pub(super) use alternation::{Cause, Histories};
 pub use book::Plan;
 pub(super) use book::{Assignment, RuleBook};
 pub use caller_quota::CallerQuota;

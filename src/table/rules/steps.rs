@@ -61,7 +61,7 @@ impl Table {
     }
 
     /// Returns the meter for a request with a calendar quota that belongs to `step`. The meter has no name.
-    #[inline]
+    #[inline(always)]
     pub(super) fn meter_in_step(&self, step: &Tier, quota: &Quota, digest: Digest) -> Meter {
         let meter = self.scopes.in_cluster(step.meter_for(quota));
         if meter.has_peers() {

@@ -7,7 +7,7 @@ use crate::{
     crdt::{Digest, ScopedDigest},
     table::{
         BanError, Current, Meter, Named, Override, Plan, Request, ScopeSpec, Table,
-        rules::{Chosen, caller_quota::Kind},
+        rules::{Chosen, precedence::Source},
     },
 };
 
@@ -198,11 +198,43 @@ impl Terms<'_> {
         {
             decision = Decision { window: decision.window, ..banned(decision.limit, left).by(self.meter.name) };
         }
-        if matches!(self.chosen.caller_kind(), Some(Kind::Bucket | Kind::RefusingBucket)) {
-            self.table.note_caller_quota(self.spec, self.key_digest, &self.meter, clock);
-        }
+        self.note_named_bucket(clock);
         self.count(cost, &decision);
         decision
+    }
+
+    /// Moves the bucket to the quota of these terms, as a request does. Call it before a peek that stands for one.
+    pub fn apply_quota(&self, clock: impl Fn() -> Timestamp) {
+        if self.imposed.is_none() {
+            self.table.apply_quota(&self.meter, self.digest, &clock);
+        }
+        self.warn_of_mistakes(clock);
+    }
+
+    /// Warns if a request that is not [concluded](Terms::conclude) omits its quota, or alternates between two.
+    pub fn warn_of_mistakes(&self, clock: impl Fn() -> Timestamp) {
+        self.warn_if_quota_is_omitted();
+        self.note_named_bucket(clock);
+    }
+
+    /// Warns once if the caller names no quota, in a scope that expects one.
+    #[inline]
+    pub fn warn_if_quota_is_omitted(&self) {
+        let is_of_scope = match self.chosen.source {
+            Source::ScopeBucket | Source::ScopeWindow(_) => true,
+            Source::Caller(named, plan) => named.is_limit() && plan.is_none(),
+            Source::Key(_) | Source::Plan(..) => false,
+        };
+        if is_of_scope && self.imposed.is_none() {
+            self.spec.warn_if_quota_is_expected();
+        }
+    }
+
+    #[inline]
+    fn note_named_bucket(&self, clock: impl Fn() -> Timestamp) {
+        if self.window.is_none() && matches!(self.chosen.source, Source::Caller(..) | Source::Plan(..)) {
+            self.table.note_named_bucket(self.spec, self.digest, &self.meter, clock);
+        }
     }
 
     /// Records the final cost of a refundable request, if the scope has a lockout.
@@ -212,6 +244,7 @@ impl Terms<'_> {
     /// are late, a lockout starts later, never earlier.
     pub fn confirm(&self, permits: u64, clock: impl Fn() -> Timestamp) {
         if self.lockout.is_some() && permits > 0 && self.exemption().is_none() {
+            self.table.apply_quota(&self.meter, self.confirmed_digest(), &clock);
             let _state = self.table.spend(&self.meter, self.confirmed_digest(), permits, clock);
         }
     }
@@ -225,6 +258,7 @@ impl Terms<'_> {
 
     /// Returns whether the quota would refuse the request even if all requests in progress were refunded.
     fn exceeds_confirmed(&self, cost: u64, clock: impl Fn() -> Timestamp) -> bool {
+        self.table.apply_quota(&self.meter, self.confirmed_digest(), &clock);
         !self.table.peek(&self.meter, self.confirmed_digest(), cost, clock).allowed
     }
 
@@ -237,6 +271,7 @@ impl Terms<'_> {
     /// Counts a final decision in the metrics and among the top keys.
     #[inline]
     pub fn count(&self, cost: u64, decision: &Decision) {
+        self.warn_if_quota_is_omitted();
         self.spec.tally().count(decision);
         if let Some(plan) = self.chosen.plan() {
             plan.tally().count(decision);
@@ -259,6 +294,7 @@ impl Terms<'_> {
 
     /// Consumes permits unconditionally, unless the key is exempt. Returns the new state of the bucket.
     pub fn charge(&self, permits: u64, clock: impl Fn() -> Timestamp) -> Decision {
+        self.warn_if_quota_is_omitted();
         self.exemption()
             .unwrap_or_else(|| self.describe(self.table.spend(&self.meter, self.digest, permits, &clock), &clock))
     }

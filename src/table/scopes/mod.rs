@@ -44,7 +44,7 @@ pub struct ScopeSpec {
     /// The quota as the caller specified it. Reads are lock-free, because the middleware reads it on every request.
     /// Writers must hold the write lock on `Scopes::inner`.
     quota: SharedWords<4>,
-    /// The quota of `meter`. If `quota` becomes one for a calendar window, the token buckets keep their rate.
+    /// The quota of `meter`. If `quota` becomes a calendar quota or refuses all, the token buckets keep their rate.
     bucket_quota: SharedWords<4>,
     pub(super) window: ScopeWindow,
     controls: Controls,
@@ -364,6 +364,9 @@ impl Scopes {
             return false;
         }
         if quota.window().is_none() {
+            // A quota that refuses all leaves the buckets at their rate.
+            let quota =
+                if quota.refuses_all() { Quota::from_words(spec.bucket_quota.read()).refuse_all() } else { quota };
             let quota_id = spec.next_quota_id(&quota);
             let meter = self.in_cluster(Meter::local(spec.index, quota_id, &quota, spec.name));
             spec.intervals[quota_id.generation()].store(meter.gcra.interval(), Relaxed);

@@ -242,7 +242,7 @@ fn invented_quota_of_a_peer_does_not_prolong_a_refusal() {
         let (key, reported) = (digest(&spec, 1), KeyQuota { plan: None, quota: invented });
         let meter = table.meter_for_update(&spec, key, Some(reported), Adopt::Always, at(1));
         table.charge(&meter, key, Charge::of(u64::MAX, at(1)), at(1));
-        assert_eq!(table.peek(&spec.meter(), key, 1, at(1)).reset_after, Duration::from_secs(2));
+        assert_eq!(table.decide(&spec.meter(), key, 1, at(1)).reset_after, Duration::from_secs(2));
         assert!(table.decide(&spec.meter(), key, 10, at(1).saturating_add(Duration::from_secs(2))).allowed);
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! A key has one bucket, whichever quota applies to it. The bucket records its quota, and refills at that rate. When a
 //! request or an update comes with another quota, the bucket *moves* to it, and the same permits stay missing.
+//! Peeks, refunds and quotas that refuse all move no bucket. For charges, see `Entry::choose_quota_of_charge`.
 //!
 //! A move never forgives permits, or switching plans would gain some. A move to a faster quota is always possible,
 //! even beyond its debt limit. A bucket that lacks too much for a slower quota keeps its rate until it fits.
@@ -344,6 +345,11 @@ impl Table {
     /// windows, and for the quotas that peers add at the same time.
     pub const MAX_CALLER_QUOTAS: usize = Tiers::MAX / 4 * 3;
 
+    /// Returns `false` if every bucket has the quota of its scope.
+    pub fn has_tiers(&self) -> bool {
+        self.tiers.are_used()
+    }
+
     /// Makes room for further tiers.
     pub(super) fn collect_tiers(&self) {
         self.tiers.collect(self.is_attached(), 0);
@@ -353,6 +359,7 @@ impl Table {
     pub fn tidy(&self, now: Timestamp) {
         self.calendar.observe(now);
         self.tiers.collect(self.is_attached(), 1);
+        self.report_rejected_quotas(now);
         self.bans.expire(now);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::{
     bucket::{Tat, Timestamp},
     crdt::Digest,
-    table::{Meter, QuotaId, ScopeSpec, Table, group::Seat},
+    table::{Meter, QuotaId, ScopeSpec, Table, group::Seat, rules::Cause},
 };
 
 use super::{KeyQuota, Origin, Tier};
@@ -95,6 +95,10 @@ impl Table {
         if held.quota_id == wanted.quota_id || (tier.is_none() && !wanted.quota_id.is_tier()) {
             return held;
         }
+        // Only a full bucket moves to a quota that refuses all, so that its tier can be freed.
+        if wanted.gcra.refuses_all() && !wanted.gcra.is_window() && !seat.tat().is_full_since(now) {
+            return held;
+        }
         if tier.is_some_and(|tier| self.may_cut(spec, &tier, &wanted)) {
             self.cut_and_move(seat, &wanted, wanted.gcra.convert_from(seat.tat(), now, &held.gcra), now);
         } else if let Some(tat) = wanted.gcra.carry_over(seat.tat(), now, &held.gcra, wanted.gcra.most_missing()) {
@@ -106,10 +110,11 @@ impl Table {
     }
 
     /// Returns whether a bucket is cut to the debt limit of `wanted` when it leaves `held`.
-    fn may_cut(&self, spec: &ScopeSpec, held: &Tier, wanted: &Meter) -> bool {
+    pub(in crate::table) fn may_cut(&self, spec: &ScopeSpec, held: &Tier, wanted: &Meter) -> bool {
         // A node also holds and owns keys whose quotas only the callers of its peers name.
         let may_be_named = |tier: &Tier| tier.is_on_demand() && tier.quota.plan.is_none();
         matches!(held.origin(spec), Origin::Peer | Origin::Scope)
+            && !wanted.gcra.refuses_all()
             && !(may_be_named(held) && self.tiers.get(wanted.quota_id).is_some_and(|wanted| may_be_named(&wanted)))
     }
 
@@ -172,6 +177,8 @@ impl Table {
                 self.check_zone(spec, digest, (plan, rule.as_ref()), now);
             }
         }
+        // A rule that refuses all leaves the bucket at the rate that the peer reports.
+        let rule = rule.filter(|rule| window.is_some() || !rule.quota.refuses_all());
         let (ruled, of_rules) = rule.map(|rule| (rule.quota.count(), rule.tier)).unzip();
         // This node's rules apply, unless they could not hold all that the peer admits.
         let holds = |tier: &Arc<Tier>, reported: KeyQuota| tier.quota.quota.burst_size() >= reported.quota.burst_size();
@@ -185,6 +192,9 @@ impl Table {
         let chain = self.index.lock(self.place(digest));
         let meter = match self.find(&chain, spec.index(), digest) {
             Some(seat) if adopt == Adopt::Always || seat.tat().is_full_since(now) => {
+                if seat.quota_id() != wanted.quota_id && window.is_none() && !wanted.gcra.refuses_all() {
+                    self.note_other_quota(&seat, spec, tier.as_deref(), Cause::Update, now);
+                }
                 self.try_move(&seat, spec, wanted, now)
             }
             Some(seat) => self.held_meter(&seat, spec, now).0,

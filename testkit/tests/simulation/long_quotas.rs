@@ -2,6 +2,7 @@
 
 mod autoscaling;
 mod bans;
+mod caller_quotas;
 mod conservative;
 mod departures;
 mod deploys;

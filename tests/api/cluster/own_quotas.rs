@@ -2,10 +2,22 @@
 
 use std::time::Duration;
 
-use peerlimit::{OnTimeout, Quota, RateLimiter as _, Window, keys};
-use peerlimit_testkit::wait_async::eventually;
+use peerlimit::{
+    OnTimeout, Quota, RateLimiter as _, Window,
+    http::{ByResponse, RateLimitLayer, key},
+    keys,
+};
+use peerlimit_testkit::{
+    http::{behind, request, send},
+    log::Log,
+    wait_async::eventually,
+};
+use tokio::time::{sleep, timeout};
 
 use super::turns::cluster;
+
+const DAILY: Quota = Quota::per_day(100);
+const PATIENCE: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn node_that_never_had_the_former_quota_keeps_the_count() {
@@ -52,4 +64,75 @@ async fn refusal_under_one_quota_is_not_repeated_under_another() {
     assert!(daily.check("acme").await.unwrap().allowed && !daily.check("acme").await.unwrap().allowed);
     eventually("the count has arrived", || nodes[0].usage("acme").used == 1).await;
     assert!(hourly.check("acme").await.unwrap().retry_after.unwrap() <= Duration::from_secs(3_600));
+}
+
+#[tokio::test]
+async fn owner_keeps_the_count_in_plain_and_refusing_calls() {
+    let (log, fast) = (Log::default(), Quota::per_second(1_000_000).burst(5));
+    let (_guard, nodes) = (log.capture_thread(), cluster::<2>(fast).await);
+    let yearly = Quota::per_calendar(100, Window::Year);
+    for (name, of_scope, quota) in
+        [("open", fast, DAILY), ("closed", fast.refuse_all(), DAILY), ("year", yearly.refuse_all(), yearly)]
+    {
+        // The other node owns half of the keys, and knows the scope only from this one.
+        let plain = nodes[0].scope(name, of_scope).exact().timeout(PATIENCE).unwrap().on_timeout(OnTimeout::Fail);
+        let [named, suspended] = [quota, of_scope.refuse_all()].map(|quota| plain.with_quota(quota).unwrap());
+        for key in (0..16).map(keys::number) {
+            assert!(!of_scope.refuses_all() || plain.check(&key).await.unwrap().is_impossible());
+            assert!(named.check_n(&key, 60).await.unwrap().allowed);
+            assert!(!plain.peek(&key).await.unwrap().allowed);
+            assert!(!of_scope.refuses_all() || plain.check(&key).await.unwrap().is_impossible());
+            assert!(suspended.check(&key).await.unwrap().is_impossible());
+            for handle in [&plain, &suspended] {
+                assert_eq!(handle.charge(&key, 20).await.unwrap().remaining, 0);
+                assert_eq!(handle.refund(&key, 5).await.unwrap().remaining, 0);
+            }
+            assert_eq!(named.usage(&key).await.unwrap().used, 90, "{name}");
+        }
+        assert_eq!(log.take().matches("names no quota").count(), usize::from(of_scope.refuses_all()), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn waiter_gets_its_turn_after_a_slower_quota() {
+    let nodes = cluster::<2>(Quota::per_second(20).burst(2)).await;
+    for key in (0..8).map(keys::number) {
+        assert!(nodes[0].default_scope().with_quota(DAILY).unwrap().check_n(&key, 100).allowed);
+        eventually("the count has arrived", || !nodes[1].peek(&key).allowed).await;
+        timeout(PATIENCE, nodes[1].until_ready(&key)).await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn count_failures_moves_the_bucket_of_the_owner() {
+    let nodes = cluster::<2>(DAILY).await;
+    for name in ["a", "b", "c", "d", "e", "f"] {
+        let [exact, _] = nodes.each_ref().map(|node| node.scope(name, Quota::per_second(1_000).burst(5)).exact());
+        let exact = exact.timeout(PATIENCE).unwrap();
+        assert!(exact.with_quota(DAILY).unwrap().check_n("", 100).await.unwrap().allowed);
+        let (service, _) = behind(&RateLimitLayer::new(exact, key::same()).by_response(ByResponse::count_failures()));
+        let admitted = async {
+            while send(&service, request(&[])).await.status != 200 {
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        timeout(PATIENCE, admitted).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn peer_reports_that_the_quotas_are_used_up() {
+    let nodes = cluster::<2>(DAILY).await;
+    let handle = |node: usize, burst| nodes[node].default_scope().with_quota(DAILY.burst(burst));
+    let mut bursts = 1..=peerlimit::Scope::MAX_QUOTAS as u64;
+    assert!(bursts.clone().all(|burst| handle(0, burst).unwrap().allow(keys::number(burst))));
+    eventually("the counts have arrived", || bursts.clone().all(|key| nodes[1].usage(keys::number(key)).used == 1))
+        .await;
+    let restored = peerlimit::Limiter::builder(DAILY).restore(nodes[1].snapshot());
+    let restored = restored.bind(([127, 0, 0, 1], 0).into()).start().await.unwrap();
+    for node in [&nodes[0], &nodes[1], &restored] {
+        assert!(!node.health().quotas_full);
+        assert!(node.default_scope().with_quota(Quota::per_hour(7)).is_err() && node.health().quotas_full);
+    }
+    assert!(bursts.all(|burst| handle(1, burst).is_ok()));
 }

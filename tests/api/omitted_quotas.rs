@@ -1,0 +1,126 @@
+//! Calls that omit the quota which other calls name for the key, on one node.
+
+use std::time::Duration;
+
+use peerlimit::{
+    DynRateLimiter, Limiter, ManualClock, Quota, Rules, Scope, Window,
+    http::{ByResponse, RateLimitLayer, key},
+};
+use peerlimit_testkit::{
+    http::{behind, request, send},
+    log::Log,
+};
+
+use super::own_quotas::scope;
+
+const SECOND: Duration = Duration::from_secs(1);
+const PLACEHOLDER: Quota = Quota::per_second(100);
+const DAILY: Quota = Quota::per_day(1_000);
+const MONTHLY: Quota = Quota::per_calendar(1_000, Window::Month);
+
+#[test]
+fn plain_charges_do_not_lift_the_limit() {
+    let (api, clock) = scope(PLACEHOLDER);
+    let mut used = 0;
+    for _ in 0..3_600 {
+        if api.with_quota(DAILY).unwrap().allow("acme") {
+            api.charge("acme", 9);
+            used += 10;
+        }
+        clock.advance(SECOND);
+    }
+    assert_eq!(used, 1_050);
+}
+
+#[test]
+fn plain_charge_gives_a_full_bucket_the_slower_quota() {
+    for (of_scope, named) in [(PLACEHOLDER, DAILY), (DAILY, PLACEHOLDER)] {
+        let (api, clock) = scope(of_scope);
+        assert!(api.with_quota(named).unwrap().allow("acme"));
+        clock.advance(100 * SECOND);
+        api.charge("acme", 50);
+        clock.advance(5 * SECOND);
+        assert_eq!(api.usage("acme").used, 50, "{of_scope}");
+    }
+}
+
+#[test]
+fn suspended_scope_keeps_its_rate_and_counts() {
+    let (api, clock) = scope(DAILY);
+    assert!(api.check_n("acme", 1_000).allowed);
+    api.set_quota(PLACEHOLDER.refuse_all());
+    clock.advance(87 * SECOND);
+    assert!(api.check("acme").is_impossible());
+    api.set_quota(DAILY);
+    assert_eq!(api.usage("acme").used, 999);
+}
+
+#[test]
+fn refusing_scope_refuses_plain_calls_and_warns_once() {
+    let calls: [fn(&Scope, &str); 5] = [
+        |api, key| assert!(api.check(key).is_impossible()),
+        |api, key| assert!(api.check_many(&[key])[0].is_impossible()),
+        |api, key| assert!(api.check_keeping(key, 1, 1).is_impossible()),
+        |api, key| assert!(api.starting_on(1).unwrap().check(key).is_impossible()),
+        |api, key| api.charge(key, 0),
+    ];
+    for (of_scope, quota) in [(PLACEHOLDER, DAILY), (PLACEHOLDER, MONTHLY), (MONTHLY, DAILY), (MONTHLY, MONTHLY)] {
+        for call in calls {
+            let (log, (api, clock)) = (Log::default(), scope(of_scope.refuse_all()));
+            let _guard = log.capture_thread();
+            call(&api, "acme");
+            let named = api.with_quota(quota).unwrap();
+            assert!(named.check_n("acme", 900).allowed && !api.peek("acme").allowed);
+            assert!(!api.with_quota(quota.refuse_all()).unwrap().allow("acme"));
+            assert_eq!(log.take(), "");
+            for key in ["acme", "new"] {
+                call(&api, key);
+            }
+            clock.advance(20 * SECOND);
+            assert_eq!(["acme", "new"].map(|key| named.check(key).remaining), [99, 999], "{of_scope}, {quota}");
+            let text = log.take();
+            assert!(text.lines().count() == 1 && text.contains("names no quota"), "{text}");
+        }
+    }
+}
+
+#[test]
+fn plain_request_warns_only_if_it_has_lifted_the_limit() {
+    // After two hours, the 50 permits would have refilled anyway.
+    for (of_scope, pause, warnings) in [(PLACEHOLDER, 3, 1), (PLACEHOLDER, 7_200, 0), (Quota::per_day(100), 3, 0)] {
+        for names_plan in [false, true] {
+            let (log, (api, clock)) = (Log::default(), scope(of_scope));
+            api.set_rules(Rules::new().plan("daily", DAILY)).unwrap();
+            let _guard = log.capture_thread();
+            let named = if names_plan { api.plan("daily") } else { api.with_quota(DAILY) }.unwrap();
+            assert!(named.check_n("acme", 50).allowed);
+            assert_eq!(api.check("acme").remaining, 49);
+            clock.advance(pause * SECOND);
+            assert!(named.peek("acme").allowed && log.take().is_empty());
+            assert!(named.allow("acme") && named.allow("acme"));
+            assert_eq!(log.take().matches("keeps alternating").count(), warnings, "{of_scope}, {pause} s");
+        }
+    }
+}
+
+#[tokio::test]
+async fn count_failures_applies_the_current_quota() {
+    // A restored quota is like a peer's.
+    for is_restored in [true, false] {
+        let clock = ManualClock::new();
+        let mut limiter = Limiter::local_with_clock(PLACEHOLDER, clock.clone());
+        assert!(limiter.default_scope().with_quota(DAILY).unwrap().check_n("", 1_000).allowed);
+        if is_restored {
+            limiter = Limiter::builder(PLACEHOLDER)
+                .restore(limiter.snapshot())
+                .start_local_with_clock(clock.clone())
+                .unwrap();
+        }
+        let layer = RateLimitLayer::new(DynRateLimiter::new(limiter), key::same());
+        let (service, _) = behind(&layer.by_response(ByResponse::count_failures()));
+        let refusal = send(&service, request(&[])).await;
+        assert_eq!(refusal.status, 429);
+        clock.advance(Duration::from_secs(refusal.field("retry-after").parse().unwrap()));
+        assert_eq!(send(&service, request(&[])).await.status, 200, "restored: {is_restored}");
+    }
+}
