@@ -159,3 +159,17 @@ fn counts_that_leave_with_their_holder_are_not_complete() {
     discover(&mut net, 1, &addrs([2]), Port::Closed);
     assert_eq!(after(&mut net, 1), (Waived, 50));
 }
+
+#[test]
+fn vanished_holder_that_is_not_listed_holds_a_node_up_to_the_bound() {
+    let mut net = old_cluster();
+    net.refuses_streams = true;
+    start(&mut net, |_| {});
+    net.nodes[0].engine.handle_found(net.now, &addrs([2]));
+    net.settle();
+    discover(&mut net, 1, &addrs([2]), Port::Closed);
+    assert_eq!(after(&mut net, 12).0, Awaited);
+    net.nodes.remove(0);
+    assert_eq!(after(&mut net, BOUND - 1).0, Awaited);
+    assert_eq!(after(&mut net, 10).0, Waived);
+}

@@ -12,6 +12,7 @@ impl Engine {
     pub fn problems(&self, now: Timestamp) -> Vec<Problem> {
         let (roster, stats) = (&self.core.roster, self.stats());
         let mut missing = roster.missing(now);
+        missing.retain(|addr| !roster.unreachable.may_have_left(*addr, now));
         // Peers have declared this node down because of its pause, and need a moment to answer it again.
         if let Some(resumed) = self.core.pauses.recent_end(now) {
             missing.retain(|addr| !roster.returning().any(|(peer, since)| peer == *addr && since >= resumed));

@@ -69,7 +69,7 @@ impl Roster {
     /// A member counts as established if it started at least this many milliseconds before this node. That is long
     /// enough to have joined and fetched the cluster's state. The margin keeps nodes that start together from relying
     /// on each other's empty state.
-    const ESTABLISHED_BY_MILLIS: u64 = 5_000;
+    pub(super) const ESTABLISHED_BY_MILLIS: u64 = 5_000;
 
     pub(super) fn new(membership: Membership, on_partition: PartitionPolicy) -> Self {
         Self {
@@ -167,7 +167,8 @@ impl Roster {
         // A node that has joined during a partition knows the other side only from the log of its host.
         if is_missing || (!peer.is_leaving && log.in_sync(id.run).is_some()) {
             let (acknowledged, sent) = (peer.acknowledged, log.own_version());
-            self.unreachable.add(Absent { id: id.clone(), since: now, is_missing, acknowledged, sent });
+            let may_have_left = peer.missing_since.is_none();
+            self.unreachable.add(Absent { id: id.clone(), since: now, is_missing, may_have_left, acknowledged, sent });
         }
         true
     }
@@ -188,7 +189,8 @@ impl Roster {
             self.partition.note_missing(id.run, id.addr, since);
         }
         self.listing.note_inherited(id.addr);
-        self.unreachable.add(Absent { id, since, is_missing, acknowledged: Version::NONE, sent: Version::NONE });
+        let (acknowledged, sent) = (Version::NONE, Version::NONE);
+        self.unreachable.add(Absent { id, since, is_missing, may_have_left: false, acknowledged, sent });
     }
 
     /// Marks a peer as having contacted this node directly. Returns `false` if there is no such peer.

@@ -22,6 +22,8 @@ pub(super) struct Absent {
     /// Whether a node that was in contact with the member has lost it. Only then does it reduce a share. Otherwise it
     /// may have left before it met this node.
     pub(super) is_missing: bool,
+    /// Whether the member has just been removed for the first time, so that its leave message may still arrive.
+    pub(super) may_have_left: bool,
     /// The version of this node's own run that the member is known to have.
     pub(super) acknowledged: Version,
     /// The highest such version that it may have.
@@ -62,6 +64,12 @@ impl Unreachable {
     /// Returns the address of each member that [is missing](Absent::is_missing), and since when.
     pub(super) fn missing(&self) -> impl Iterator<Item = (SocketAddr, Timestamp)> + '_ {
         self.0.values().filter(|absent| absent.is_missing).map(|absent| (absent.id.addr, absent.since))
+    }
+
+    /// Returns whether SWIM may just have overtaken the leave message of the member at `addr`.
+    pub(in super::super) fn may_have_left(&self, addr: SocketAddr, now: Timestamp) -> bool {
+        const REORDERING: Duration = Duration::from_millis(100);
+        self.0.values().any(|of| of.id.addr == addr && of.may_have_left && now.saturating_since(of.since) < REORDERING)
     }
 
     /// Returns the run of each member, and since when it is unreachable.

@@ -153,3 +153,39 @@ fn closing_node_publishes_a_refund_that_awaits_its_admission() {
         assert_eq!(["ann", "bob"].map(|key| service.cluster.remaining_in(2, PAID, key)), [95; 2]);
     });
 }
+
+#[test]
+fn newcomers_never_report_a_closing_node_as_missing() {
+    play_seeds("newcomers_never_report_a_closing_node_as_missing", 25, |seed, _| {
+        let mut service = Service::new(seed, 4, DAILY, |_| {});
+        // The newcomers get only the last leave message of a node that lingers.
+        (0..4).for_each(|node| service.cluster.with_slots(node, |slots, _| slots.announce()));
+        service.run(secs(2));
+        (0..2).for_each(|_| service.remove_oldest());
+        service.run(millis(45));
+        (0..3).for_each(|_| _ = service.start());
+        for _ in 0..5_000 {
+            service.run(millis(1) / 10);
+            for node in service.cluster.serving() {
+                let problems = service.cluster.engine(node).problems(service.cluster.local(node));
+                assert!(problems.is_empty(), "seed {seed}, node {node}: {problems:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn join_after_a_quick_deploy_does_not_warn_of_a_closed_node() {
+    play("join_after_a_quick_deploy_does_not_warn_of_a_closed_node", |seed| {
+        let mut service = Service::new(seed, 1, DAILY, |_| {});
+        service.spend(0, 0..10, 10);
+        let [_, closing] = [service.add_node(), service.add_node()];
+        service.close(&[0]);
+        let newcomer = service.start();
+        service.close(&[closing]);
+        service.await_ready(newcomer);
+        service.create_scope(newcomer);
+        service.check();
+        assert!(!service.cluster.started_blind(newcomer), "seed {seed}");
+    });
+}
