@@ -124,3 +124,17 @@ async fn count_failures_applies_the_current_quota() {
         assert_eq!(send(&service, request(&[])).await.status, 200, "restored: {is_restored}");
     }
 }
+
+#[test]
+fn end_of_a_suspension_by_a_rule_leaves_the_key_spent() {
+    for names_plan in [false, true] {
+        let ((api, clock), rules) = (scope(PLACEHOLDER), || Rules::new().plan("daily", DAILY));
+        api.set_rules(rules()).unwrap();
+        let named = if names_plan { api.plan("daily") } else { api.with_quota(DAILY) }.unwrap();
+        assert!(named.check_n("acme", 100).allowed);
+        api.set_rules(rules().quota_for("acme", DAILY.refuse_all())).unwrap();
+        api.set_rules(rules()).unwrap();
+        clock.advance(5 * SECOND);
+        assert_eq!(named.usage("acme").used, 100, "plan: {names_plan}");
+    }
+}

@@ -168,8 +168,10 @@ impl Table {
                     return;
                 }
                 // A bucket stays on the plan that a caller has named, but not on one that a rule has given it.
-                let held =
-                    self.tiers.get(seat.quota_id()).filter(|_| !was_assigned.contains_key(&seat.digest().stem()));
+                // A rule that refuses all has given it none.
+                let rule = was_assigned.get(&seat.digest().stem()).map(|index| former.quotas.get(*index as usize));
+                let is_named = rule.is_none_or(|rule| rule.is_some_and(|rule| rule.quota.refuses_all()));
+                let held = self.tiers.get(seat.quota_id()).filter(|_| is_named);
                 let wanted =
                     spec.controls().tier_for(seat.digest(), held.as_ref().and_then(|tier| tier.quota.plan), None);
                 // Later rules may still bring the quota of a peer's tier.
