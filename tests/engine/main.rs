@@ -17,6 +17,7 @@ mod networks;
 mod non_members;
 mod plans;
 mod problems;
+mod refunds;
 mod sealed;
 mod starts;
 mod streams;

@@ -32,14 +32,15 @@ impl Replica {
     /// A peer may have refunded these permits, and so cancelled the awaited admission before it was published.
     pub(in crate::gossip) fn match_crossed_refunds(&mut self, is_chosen: impl Fn(ScopeIndex) -> bool, now: Timestamp) {
         self.collect_own_refunds(now);
-        for key in self.unmatched.just_refunded(now) {
+        for (key, latest) in self.unmatched.just_refunded(now) {
             let scope = self.table.scopes().find(key.scope).map(|spec| spec.index()).filter(|scope| is_chosen(*scope));
             let Some(scope) = scope else { continue };
             let Some((_, meter, _)) = self.bucket_of(scope, key.digest, now) else { continue };
             let unpublished = self.table.use_of(scope, key.digest, now).map_or(0, |usage| usage.unpublished);
             let (level, overdrawn) = self.table.level(&meter, key.digest, now).unwrap_or_default();
-            let used = level.permits().saturating_add_signed(unpublished).saturating_sub(overdrawn);
-            if used != 0 {
+            let used = level.permits().saturating_add_signed(unpublished).saturating_sub(overdrawn).min(latest);
+            // A faster bucket has often just refilled before the refund, and soon forgets a lost one.
+            if used != 0 && meter.gcra.refill_time() > Duration::from_secs(60) {
                 self.repeat_refund(&meter, key, used, now);
             }
         }

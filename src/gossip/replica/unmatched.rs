@@ -3,11 +3,7 @@
 //! A bucket holds neither more than its burst, nor more debt than the debt limit. So if the two halves arrive in the
 //! wrong order, the first one would be cut off, and the second one would count in full.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    time::Duration,
-};
+use std::{collections::BTreeMap, mem, time::Duration};
 
 use crate::{bucket::Timestamp, crdt::ScopedDigest, gossip::RarePath};
 
@@ -16,8 +12,8 @@ use crate::{bucket::Timestamp, crdt::ScopedDigest, gossip::RarePath};
 pub(super) struct Unmatched {
     /// No record is empty.
     by_key: BTreeMap<ScopedDigest, Record>,
-    /// The keys that have got [`Kind::OwnRefunds`] lately, so that a flush need not visit all keys.
-    just_refunded: BTreeSet<ScopedDigest>,
+    /// The keys that have got [`Kind::OwnRefunds`] lately, each with the number of its older ones.
+    just_refunded: BTreeMap<ScopedDigest, u64>,
     /// At this number of keys, the permits of further keys are dropped.
     max_keys: usize,
     has_overflowed: bool,
@@ -95,7 +91,7 @@ impl Unmatched {
         // A frame has the age of its youngest delta, so an admission may seem later by the time between two flushes.
         Self {
             by_key: BTreeMap::new(),
-            just_refunded: BTreeSet::new(),
+            just_refunded: BTreeMap::new(),
             max_keys,
             has_overflowed: false,
             tolerance: Self::REORDERING.saturating_add(sync_interval),
@@ -131,18 +127,22 @@ impl Unmatched {
             return;
         }
         let pending = self.by_key.entry(key).or_default().field(kind);
-        *pending = Pending { permits: pending.permits.saturating_add(permits), at };
         if kind == Kind::OwnRefunds && self.just_refunded.len() < self.max_keys {
-            self.just_refunded.insert(key);
+            let older = self.just_refunded.get(&key).filter(|_| at.saturating_since(pending.at) <= self.tolerance);
+            self.just_refunded.insert(key, pending.permits.min(older.copied().unwrap_or(u64::MAX)));
         }
+        *pending = Pending { permits: pending.permits.saturating_add(permits), at };
     }
 
-    /// Returns the keys with refunds of this node that would still cancel an admission from the time `as_of`.
-    pub(super) fn just_refunded(&mut self, as_of: Timestamp) -> Vec<ScopedDigest> {
+    /// Returns the latest refunds of this node, if they would still cancel an admission from the time `as_of`.
+    pub(super) fn just_refunded(&mut self, as_of: Timestamp) -> Vec<(ScopedDigest, u64)> {
         let mut keys = mem::take(&mut self.just_refunded);
-        keys.retain(|key| self.may_precede(*key, Kind::OwnRefunds, as_of));
+        keys.retain(|key, _| self.may_precede(*key, Kind::OwnRefunds, as_of));
         self.just_refunded = keys;
-        self.just_refunded.iter().copied().collect()
+        self.just_refunded
+            .iter()
+            .map(|(key, old)| (*key, self.of(*key, Kind::OwnRefunds).saturating_sub(*old)))
+            .collect()
     }
 
     /// Returns whether permits were dropped for lack of room since the last call.

@@ -85,6 +85,9 @@ fn permits_outlast_the_horizon_only_while_there_is_room() {
 fn key_counts_as_just_refunded_within_the_tolerance() {
     let mut unmatched = filled(8);
     unmatched.add(key(1), DoubtfulRefunds, 1, at(1_000));
-    assert_eq!([1_100, 1_250, 1_251].map(|now| unmatched.just_refunded(at(now))), [vec![key(0)], vec![key(0)], vec![]]);
+    assert_eq!(
+        [1_100, 1_250, 1_251].map(|now| unmatched.just_refunded(at(now))),
+        [vec![(key(0), 10)], vec![(key(0), 10)], vec![]]
+    );
     assert_eq!(permits(&unmatched), [10; 4]);
 }

@@ -1,0 +1,33 @@
+//! Refunds that find their bucket full must not cancel later requests of their node.
+
+use super::{counts::addrs, networks::Deployment as _, *};
+
+fn refund(net: &mut Net, permits: u64) {
+    let node = &net.nodes[0];
+    let _state = node.table.refund(&node.spec.meter(), node.key(1), permits, net.now);
+}
+
+#[test]
+fn small_refund_revives_no_earlier_surplus() {
+    let mut net = Net::seeded(2);
+    refund(&mut net, 40);
+    net.wait(5);
+    refund(&mut net, 1);
+    assert!(net.nodes[0].check(net.now, 1, 30).allowed);
+    net.wait(5);
+    // The second refund may have crossed one of a peer.
+    net.nodes.iter().for_each(|node| assert_eq!(node.remaining(net.now, 1), 21));
+}
+
+#[test]
+fn refund_of_refilled_permits_of_a_minute_cancels_nothing() {
+    let mut net = Net::empty();
+    (1..=2).for_each(|id| net.start(Node::with_quota(id, net.now, Quota::per_minute(600), |_| {}), &addrs([1])));
+    net.wait(5);
+    assert!(net.nodes[0].check(net.now, 1, 40).allowed);
+    net.wait(5);
+    refund(&mut net, 30);
+    assert!(net.nodes[0].check(net.now, 1, 100).allowed);
+    net.wait(1);
+    assert_eq!(net.nodes[0].remaining(net.now, 1), 510);
+}
