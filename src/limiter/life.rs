@@ -6,8 +6,11 @@ use std::{
 };
 
 use crate::{
+    crdt::Version,
     gossip::CountsStatus,
     node::{Node, block_on},
+    snapshot::LockEngine as _,
+    table::BanChecks,
 };
 
 use super::{Limiter, Snapshots};
@@ -17,13 +20,33 @@ use super::{Limiter, Snapshots};
 pub(super) struct StopGuard {
     pub(super) node: Node,
     pub(super) snapshots: Arc<Snapshots>,
+    pub(super) bans_at_start: BanChecks,
     /// Dropping it ends the thread that watches the node.
     pub(super) _watch: mpsc::Sender<()>,
+}
+
+impl StopGuard {
+    /// Returns whether the stopped node has changed a count or a ban, or is the last holder of a peer's change.
+    fn has_changes(&mut self) -> bool {
+        let now = self.snapshots.counts.clock.now();
+        self.node.engine.with(|engine| {
+            let (stats, table) = (engine.stats(), engine.table());
+            // The log lacks summed permits, and the counters lack refunds.
+            let has_counted =
+                engine.log().own_version() != Version::NONE || stats.published != 0 || table.unpublished() != 0;
+            let has_merged = stats.merges != 0 || table.bans().checks() != self.bans_at_start;
+            has_counted || table.bans().stats(now).started != 0 || (has_merged && stats.members == 1)
+        })
+    }
 }
 
 impl Drop for StopGuard {
     fn drop(&mut self) {
         self.node.stop();
+        // A program whose start fails must leave the file as it is, because it may run as the wrong user.
+        if !self.node.has_forked() && !self.has_changes() {
+            self.snapshots.abandon();
+        }
         self.snapshots.finish();
     }
 }

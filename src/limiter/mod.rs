@@ -66,7 +66,7 @@ use snapshots::Snapshots;
 /// When the last clone and the last [`Scope`] are dropped, or its runtime ends, the node sends its pending updates and
 /// stops. It also leaves the cluster, except under [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority).
 /// That waits for no peer, so a lost datagram stays lost. [`close`](Self::close) also hands the updates to a peer over
-/// TCP. Both `close` and the drop of the last handle save the snapshot file, and wait for the disk.
+/// TCP. It saves the snapshot file, and waits for the disk. So does the drop of the last handle, unless the node was unused.
 ///
 /// The [crate's documentation](crate) begins with an example.
 ///

@@ -36,7 +36,12 @@ impl Limiter {
             reported: Arc::clone(&of.reported),
             snapshots: Arc::clone(&of.snapshots),
             node: Some(node.clone()),
-            _stop: Some(StopGuard { node: node.clone(), snapshots: Arc::clone(&of.snapshots), _watch: watch }),
+            _stop: Some(StopGuard {
+                node: node.clone(),
+                snapshots: Arc::clone(&of.snapshots),
+                bans_at_start: of.table.bans().checks(),
+                _watch: watch,
+            }),
         });
         let handle = Self { default: Scope::from_spec(Arc::clone(&self.default.spec), &shared), shared };
         let mut logged = Vec::new();

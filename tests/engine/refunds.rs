@@ -28,6 +28,7 @@ fn refund_of_refilled_permits_of_a_minute_cancels_nothing() {
     net.wait(5);
     refund(&mut net, 30);
     assert!(net.nodes[0].check(net.now, 1, 100).allowed);
-    net.wait(1);
+    // Halfway between two permits, because nodes round the levels that they exchange.
+    net.run_until(net.now.saturating_add(Duration::from_millis(1_050)));
     assert_eq!(net.nodes[0].remaining(net.now, 1), 510);
 }

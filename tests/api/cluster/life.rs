@@ -189,3 +189,23 @@ fn waiting_node_connects_to_a_frozen_one_only_once() {
     drop((frozen, running));
     assert_eq!(node.wait_for_counts_blocking(), CountsStatus::Waived);
 }
+
+#[test]
+fn dropped_node_replaces_its_snapshot_only_after_a_change() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let folder = Scratch::new();
+    let file = folder.0.join("counts");
+    let saves_after = |call: fn(&Limiter)| {
+        let before = std::fs::read(&file).ok();
+        let node = builder().snapshot_file(&file).snapshot_interval(HOUR).start_on_thread().unwrap();
+        node.default_scope().set_rules(Rules::new().longest_ban(HOUR)).unwrap();
+        call(&node);
+        drop(node);
+        std::fs::read(&file).ok() != before
+    };
+    assert!(saves_after(|node| node.charge("ann", 30)));
+    assert!(saves_after(|node| node.refund("ann", 10)));
+    assert!(saves_after(|node| node.default_scope().ban("bob", HOUR).unwrap()));
+    assert!(!saves_after(Limiter::ready_blocking));
+    assert!(saves_after(|node| node.default_scope().unban("bob").unwrap()));
+}
