@@ -9,7 +9,13 @@
 //!
 //! Ann is on the free plan. Bob and Eve are on the plan pro, and share the tokens of their team.
 
-use std::{collections::HashMap, error::Error, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    error::Error,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use axum::{
     Router,
@@ -20,7 +26,7 @@ use axum::{
 };
 use clap::Parser;
 use parking_lot::RwLock;
-use peerlimit::{Decision, InFlight, Limiter, Quota, RateLimiter as _, Rules, Scope, Usage, Window};
+use peerlimit::{Decision, InFlight, Limiter, Quota, RateLimiter as _, Rules, Scope, Usage};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
@@ -33,7 +39,7 @@ const ESTIMATE: u64 = 500;
 #[derive(Clone, Copy)]
 struct Account {
     plan: &'static str,
-    billing_day: u8,
+    subscribed: SystemTime,
     team: Option<Team>,
 }
 
@@ -42,7 +48,7 @@ struct Account {
 struct Team {
     name: &'static str,
     tokens: u64,
-    billing_day: u8,
+    subscribed: SystemTime,
 }
 
 struct Service {
@@ -76,7 +82,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 impl Service {
     fn new(limiter: &Limiter) -> Result<Self, Box<dyn Error>> {
-        let monthly = |tokens| Quota::per_calendar(tokens, Window::Month);
+        let monthly = |tokens| Quota::per_fixed_months(tokens, 1);
         let (mut request_rules, mut token_rules) = (Rules::new(), Rules::new());
         for (name, requests, tokens) in PLANS {
             request_rules = request_rules.plan(name, Quota::per_minute(requests));
@@ -87,11 +93,13 @@ impl Service {
         let tokens = limiter.scope("tokens", monthly(1).refuse_all());
         requests.set_rules(request_rules)?;
         tokens.set_rules(token_rules)?;
-        let acme = Some(Team { name: "acme", tokens: 1_500_000, billing_day: 31 });
+        // 17 March 2026 at 15:00, and 31 January 2026 at 09:30, in UTC.
+        let [march, january] = [1_773_759_600, 1_769_851_800].map(|second| UNIX_EPOCH + Duration::from_secs(second));
+        let acme = Some(Team { name: "acme", tokens: 1_500_000, subscribed: january });
         let accounts = HashMap::from([
-            ("ann", Account { plan: "free", billing_day: 17, team: None }),
-            ("bob", Account { plan: "pro", billing_day: 31, team: acme }),
-            ("eve", Account { plan: "pro", billing_day: 31, team: acme }),
+            ("ann", Account { plan: "free", subscribed: march, team: None }),
+            ("bob", Account { plan: "pro", subscribed: january, team: acme }),
+            ("eve", Account { plan: "pro", subscribed: january, team: acme }),
         ]);
         Ok(Self {
             requests,
@@ -112,9 +120,9 @@ impl Service {
 
     /// Returns the monthly quotas of a user, each with its key: the user's own, and that of the team.
     fn token_quotas(&self, user: &'static str, account: Account) -> Result<Vec<(Scope, &'static str)>, Rejection> {
-        let mut quotas = vec![(self.tokens.plan(account.plan)?.starting_on(account.billing_day)?, user)];
+        let mut quotas = vec![(self.tokens.plan(account.plan)?.starting_at(account.subscribed)?, user)];
         if let Some(team) = account.team {
-            quotas.push((self.team_tokens.with_limit(team.tokens)?.starting_on(team.billing_day)?, team.name));
+            quotas.push((self.team_tokens.with_limit(team.tokens)?.starting_at(team.subscribed)?, team.name));
         }
         Ok(quotas)
     }

@@ -30,7 +30,7 @@
 //!
 //! | type | is |
 //! |---|---|
-//! | [`Quota`] | how much a key may use: a rate and a burst, or a number for each calendar day or month |
+//! | [`Quota`] | how much a key may use: a rate and a burst, or a number for each window, such as 15 minutes or a month |
 //! | [`Builder`] | the settings of a node: peers, secrets, snapshots and memory |
 //! | [`Limiter`] | a running node; [`Limiter::local`] limits one process, without a network |
 //! | [`Scope`] | a named limit on that node, with its own quota and [keys] |

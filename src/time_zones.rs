@@ -23,6 +23,9 @@ pub enum TimeZoneError {
     /// The quota is a token bucket.
     #[error("only a quota for a calendar window can have a time zone")]
     NoWindow,
+    /// The quota has windows, but not those of the calendar.
+    #[error("only a calendar window can have a time zone, as in \"1000 per calendar day\"; other windows are in UTC")]
+    OnlyUtc,
 }
 
 impl ZoneId {

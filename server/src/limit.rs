@@ -96,11 +96,11 @@ pub struct Limit {
     pub count: u32,
     /// The unit of time.
     pub unit: Unit,
-    /// The number of units in the period. Above 1, the limit is a token bucket.
+    /// The number of units in the period. Above 1, the limit is a token bucket, unless it has a `calendar`.
     pub units: u32,
-    /// The size of the token bucket, or `None` for calendar windows.
+    /// The size of the token bucket, or `None` for windows.
     pub burst: Option<u32>,
-    /// The quota, if the windows have a time zone or a start day.
+    /// The quota, if the windows have a time zone, a start, or several units.
     pub calendar: Option<Quota>,
     /// Keeps the counts apart from those of other limits with the same unit.
     pub scope: Option<ScopeName>,
@@ -122,6 +122,25 @@ impl Limit {
     /// Returns the day on which a month begins, unless that is the first.
     pub fn start_day(self) -> Option<u8> {
         self.calendar?.start_day().filter(|day| *day != 1)
+    }
+
+    /// Returns the quota if its windows are not those of the calendar. Each request names it, so it needs no plan.
+    pub(crate) fn named_quota(self) -> Option<Quota> {
+        self.calendar.filter(|quota| quota.window().is_none() && self.count != 0)
+    }
+
+    /// Returns the quota for fixed windows of this limit's length.
+    pub(crate) fn fixed(self) -> Result<Quota, QuotaError> {
+        let count = self.count.max(1).into();
+        match self.unit {
+            Unit::Month => Quota::fixed_months(count, self.units),
+            Unit::Year => Quota::fixed_months(count, self.units.saturating_mul(12)),
+            _ => Quota::fixed(count, self.period()),
+        }
+    }
+
+    pub(crate) fn period(self) -> Duration {
+        Duration::from_secs(self.unit.seconds() * u64::from(self.units))
     }
 
     /// Returns whether the limit has a [required plan](Self::required_plan).
@@ -155,23 +174,21 @@ impl Limit {
         if let Some(quota) = self.calendar {
             return Ok(quota);
         }
-        let (_, seconds, window) = self.unit.facts();
+        let (.., window) = self.unit.facts();
         match (self.count, self.burst) {
             (0, _) => Quota::calendar(1, window).map(Quota::refuse_all),
             (count, None) => Quota::calendar(count.into(), window),
-            (count, Some(burst)) => {
-                let period = Duration::from_secs(seconds * u64::from(self.units));
-                Quota::new(count.into(), period)?.with_burst(burst.into())
-            }
+            (count, Some(burst)) => Quota::new(count.into(), self.period())?.with_burst(burst.into()),
         }
     }
 }
 
 impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.units {
-            1 => write!(f, "{} per {}", self.count, self.unit.name())?,
-            units => write!(f, "{} per {units} {}s", self.count, self.unit.name())?,
+        match (self.named_quota(), self.units) {
+            (Some(quota), _) => write!(f, "{quota}")?,
+            (None, 1) => write!(f, "{} per {}", self.count, self.unit.name())?,
+            (None, units) => write!(f, "{} per {units} {}s", self.count, self.unit.name())?,
         }
         self.start_day().map_or(Ok(()), |day| write!(f, " from day {day}"))?;
         self.time_zone().map_or(Ok(()), |zone| write!(f, " in {zone}"))?;

@@ -39,3 +39,4 @@ mod surroundings;
 mod tls;
 mod top;
 mod undecided;
+mod windows;

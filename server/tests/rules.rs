@@ -147,6 +147,17 @@ fn errors_name_the_file_the_line_the_rule_and_the_cause() {
         (with_limit("unit: month, requests_per_unit: 1, start_day: 257"), "`start_day` is \"257\""),
         (with_limit("unit: week, requests_per_unit: 1, start_day: 2"), "`start_day`: it needs `unit: month`"),
         (with_limit("unit: month, requests_per_unit: 9, start_day: 2, burst: 1"), "has no calendar"),
+        (with_limit("unit: day, requests_per_unit: 1, window: true"), "`window` is \"true\", must be fixed"),
+        (with_limit("unit: day, requests_per_unit: 1, window: fixed, burst: 2"), "cannot be combined with `burst`"),
+        (with_limit("unit: year, requests_per_unit: 1, window: fixed, unit_multiplier: 2"), "from 1 to 12 months"),
+        (
+            with_limit("unit: day, requests_per_unit: 1, window: fixed, unit_multiplier: 2, time_zone: Japan"),
+            "are in UTC",
+        ),
+        (with_limit("unit: day, requests_per_unit: 1, start: 2027-01-31, time_zone: Japan"), "are in UTC"),
+        (with_limit("unit: day, requests_per_unit: 1, start: 2027-01-31, unit_multiplier: 2"), "`window: fixed` makes"),
+        (with_limit("unit: day, requests_per_unit: 1, start: 2027-01-31 12:00:00"), "with Z or an offset"),
+        (with_limit("unit: month, requests_per_unit: 1, start: 2027-01-31, start_day: 3"), "combined with `start_day`"),
         (with_limit("unit: day, requests_per_unit: 1, burst: 0"), "burst is 0"),
         (with_limit("unit: year, requests_per_unit: 1, burst: 1"), "1 per year, token bucket of 1: quota rate"),
     ] {

@@ -20,7 +20,7 @@ pub struct Decision {
     /// Permits available right now, from 0 to `limit`.
     pub remaining: u64,
     /// Time until the bucket is full again if no more permits are consumed, rounded up to nanoseconds. In a calendar
-    /// window, the time until the window ends.
+    /// or fixed window, the time until the window ends.
     pub reset_after: Duration,
     /// Time until the same request can pass, rounded up to nanoseconds. Assumes that no other request takes permits.
     ///
@@ -28,7 +28,7 @@ pub struct Decision {
     pub retry_after: Option<Duration>,
     /// The reason of a refusal that did not come from the quota.
     pub(crate) imposed: Option<Reason>,
-    /// The [tag](super::WindowId::tag) of the calendar window in which the request counts; 0 for a token bucket.
+    /// The [tag](super::Schedule::identify) of the window in which the request counts; 0 for a token bucket.
     pub(crate) window: u32,
 }
 

@@ -33,7 +33,7 @@ pub struct Gcra {
 impl Gcra {
     /// Converts `quota` to ticks.
     pub const fn new(quota: &Quota) -> Self {
-        let is_window = quota.window().is_some();
+        let is_window = !quota.is_token_bucket();
         let interval = if is_window { Tat::PER_COUNT } else { quota.interval_ticks() };
         // Cannot overflow: a refill takes at most ten years, 5.1e18 ticks.
         let tolerance = quota.burst_size() * interval;

@@ -4,23 +4,31 @@
 //! perform I/O.
 
 mod decision;
+mod fixed;
 mod gcra;
 mod level;
 mod parse;
 mod quota;
 mod quota_error;
+mod schedule;
+mod start;
 mod timestamp;
 mod window;
+mod window_id;
 
 #[cfg(test)]
 mod tests;
 
 pub use decision::{Decision, Reason};
+pub(crate) use fixed::Fixed;
 pub use gcra::Gcra;
 pub use level::{Missing, Tat};
 pub use parse::ParseQuotaError;
 pub use quota::Quota;
 pub use quota_error::QuotaError;
+pub(crate) use schedule::Schedule;
+pub use start::Start;
 pub use timestamp::{Now, Timestamp};
+pub(crate) use window::Anchor;
 pub use window::Window;
-pub(crate) use window::{Anchor, WindowId};
+pub(crate) use window_id::WindowId;

@@ -1,16 +1,16 @@
-//! Quotas: a refill rate and a burst size, or a count for each calendar window.
+//! Quotas: a refill rate and a burst size, or a count for each window.
 
-use std::{num::NonZeroU32, ops::Range, time::Duration};
+use std::{fmt, time::Duration};
 
 use crate::time_zones::{TimeZoneError, ZoneId};
 
-use super::{Anchor, QuotaError, Window, timestamp::TICKS_PER_NANO};
+use super::{Anchor, QuotaError, Schedule, Window, timestamp::TICKS_PER_NANO};
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 const DAY: u64 = 24 * 60 * 60;
 
 /// A rate and a burst: a bucket refills at `count` permits per `period`, and holds up to `burst` permits.
-/// A quota from [`per_calendar`](Self::per_calendar) is a count for each calendar window instead.
+/// A quota from [`per_calendar`](Self::per_calendar) or [`per_fixed`](Self::per_fixed) is a count for each window instead.
 ///
 /// A `Quota` is always valid, because its constructors reject values out of range. There are two kinds of constructor:
 ///
@@ -39,17 +39,20 @@ const DAY: u64 = 24 * 60 * 60;
 /// # assert_eq!(LOGIN.burst_size(), 5);
 /// # Ok::<(), peerlimit::QuotaError>(())
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Quota {
     count: u64,
     period: Duration,
     burst: u64,
-    refuses_all: bool,
-    window: Option<Window>,
-    /// `None` for UTC, and without a window.
-    zone: Option<ZoneId>,
-    /// See [`Anchor::late_days`]. 0 unless the window is a month.
-    late_days: u8,
+    /// The [`Schedule::word`], or 0 for a token bucket. Bit 0 is set if the quota refuses all. Requests copy and compare
+    /// quotas, so this is one word.
+    flags: u64,
+}
+
+impl fmt::Debug for Quota {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Quota({self})")
+    }
 }
 
 impl Quota {
@@ -78,17 +81,17 @@ impl Quota {
         if count == 0 || nanos > count as u128 * Self::MAX_INTERVAL.as_nanos() {
             return Err(QuotaError::TooSlow { count, period });
         }
-        Self { count, period, burst: 0, refuses_all: false, window: None, zone: None, late_days: 0 }.with_burst(count)
+        Self { count, period, burst: 0, flags: 0 }.with_burst(count)
     }
 
     /// Returns a quota with the same rate and a burst of `burst` permits.
     ///
     /// # Errors
     ///
-    /// Returns an error if the burst is out of range. The error names the burst and the bound. In a calendar window,
+    /// Returns an error if the burst is out of range. The error names the burst and the bound. In a window,
     /// the burst must equal the count.
     pub const fn with_burst(self, burst: u64) -> Result<Self, QuotaError> {
-        if self.window.is_some() && burst != self.count {
+        if !self.is_token_bucket() && burst != self.count {
             return Err(QuotaError::BurstInWindow { burst, count: self.count });
         }
         if burst == 0 || burst > Self::MAX_BURST {
@@ -163,42 +166,14 @@ impl Quota {
     /// # Errors
     ///
     /// Returns an error unless `count` is from 1 to [`MAX_BURST`](Self::MAX_BURST).
+    #[inline]
     pub const fn calendar(count: u64, window: Window) -> Result<Self, QuotaError> {
-        if count == 0 || count > Self::MAX_BURST {
-            return Err(QuotaError::WindowCount { count });
-        }
-        let period = Duration::from_secs(window.seconds().unsigned_abs());
-        Ok(Self { count, period, burst: count, refuses_all: false, window: Some(window), zone: None, late_days: 0 })
+        Self::in_windows(count, Schedule::Calendar(window, Anchor::in_zone(None)))
     }
 
-    /// Returns this monthly quota with windows that start on `day`, from 1 to 31. In a month without that day, the
-    /// window starts on the last day. See [the guide](crate::guide::quotas#start-days).
-    ///
-    /// ```
-    /// use peerlimit::{Quota, Window};
-    ///
-    /// const PLAN: Quota = Quota::per_calendar(10_000, Window::Month).starting_on(15);
-    /// assert_eq!("10000 per calendar month from day 15".parse(), Ok(PLAN));
-    /// ```
-    ///
-    /// # Panics
-    ///
-    /// Panics if [`Quota::with_start_day`] would return an error. In a constant, this is a compile error.
-    pub const fn starting_on(self, day: u8) -> Self {
-        Self::expect_valid(self.with_start_day(day))
-    }
-
-    /// Returns the same quota as [`starting_on`](Self::starting_on), for a day that is known only at run time.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error unless the window is a month, and `day` is from 1 to 31.
-    pub const fn with_start_day(self, day: u8) -> Result<Self, QuotaError> {
-        match (self.window, day) {
-            (Some(Window::Month), 1..=31) => Ok(Self { late_days: day - 1, ..self }),
-            (Some(Window::Month), _) => Err(QuotaError::StartDay { day: day as u64 }),
-            _ => Err(QuotaError::StartDayWithoutMonth),
-        }
+    #[inline]
+    pub(super) const fn in_windows(count: u64, schedule: Schedule) -> Result<Self, QuotaError> {
+        Self { count, period: schedule.period(), burst: count, flags: schedule.word() }.limited_to(count)
     }
 
     /// Returns this quota with its windows in a time zone of the IANA database.
@@ -216,71 +191,100 @@ impl Quota {
     ///
     /// # Errors
     ///
-    /// Returns an error if there is no such zone, or if the quota is a token bucket.
+    /// Returns an error if there is no such zone, or if the quota is not for a calendar window.
     #[cfg(feature = "time-zones")]
     pub fn in_time_zone(self, name: &str) -> Result<Self, TimeZoneError> {
         self.with_zone(name)
     }
 
     pub(super) fn with_zone(self, name: &str) -> Result<Self, TimeZoneError> {
-        self.window.ok_or(TimeZoneError::NoWindow)?;
-        Ok(Self { zone: ZoneId::of(name)?, ..self })
+        let Schedule::Calendar(kind, anchor) = self.schedule().ok_or(TimeZoneError::NoWindow)? else {
+            return if name.eq_ignore_ascii_case("UTC") { Ok(self) } else { Err(TimeZoneError::OnlyUtc) };
+        };
+        Ok(self.with_schedule(Schedule::Calendar(kind, Anchor { zone: ZoneId::of(name)?, ..anchor })))
     }
 
-    /// Returns the kind of calendar window, or `None` if the quota is a token bucket.
+    /// Returns whether the quota refills steadily, and has no windows.
+    #[inline]
+    pub const fn is_token_bucket(&self) -> bool {
+        self.flags & Schedule::CARRIER == 0
+    }
+
+    /// Returns the kind of calendar window, or `None` for any other quota. A [fixed window](Self::per_fixed) has a
+    /// [`period`](Self::period) and a [`start`](Self::start) instead.
+    #[inline]
     pub const fn window(&self) -> Option<Window> {
-        self.window
+        if let Some(Schedule::Calendar(kind, _)) = self.schedule() { Some(kind) } else { None }
     }
 
     /// Returns the name of the windows' time zone; `None` for UTC, and for a token bucket.
     pub fn time_zone(&self) -> Option<&'static str> {
-        self.zone?.name()
+        self.zone()?.name()
     }
 
+    #[inline]
     pub(crate) const fn zone(&self) -> Option<ZoneId> {
-        self.zone
+        if let Some(Schedule::Calendar(_, anchor)) = self.schedule() { anchor.zone } else { None }
     }
 
-    /// Returns the day on which the windows start, from 1 to 31; `None` unless they are months.
-    pub const fn start_day(&self) -> Option<u8> {
-        if matches!(self.window, Some(Window::Month)) { Some(self.late_days + 1) } else { None }
+    /// Returns the windows, or `None` for a token bucket.
+    #[inline]
+    pub(crate) const fn schedule(&self) -> Option<Schedule> {
+        Schedule::from_word(self.flags)
     }
 
-    pub(crate) const fn anchor(&self) -> Anchor {
-        Anchor { zone: self.zone, late_days: self.late_days }
+    /// Returns a quota with the count of this one, which is no token bucket, in other windows.
+    #[inline]
+    pub(super) const fn with_schedule(self, schedule: Schedule) -> Self {
+        self.with_calendar_word(schedule.word())
     }
 
-    /// Returns a calendar quota with the anchor of another one for the same kind of window.
-    pub(crate) const fn with_anchor(self, anchor: Anchor) -> Self {
-        Self { zone: anchor.zone, late_days: anchor.late_days, ..self }
+    /// Like [`Quota::with_schedule`], with the [`Quota::calendar_word`] of another quota.
+    #[inline]
+    pub(crate) const fn with_calendar_word(self, word: u64) -> Self {
+        let Some(schedule) = Schedule::from_word(word) else { return self };
+        Self { period: schedule.period(), flags: word | self.flags & 1, ..self }
     }
 
-    /// Returns the window that contains the Unix time `second`, or `None` if the quota is a token bucket.
-    pub(crate) fn window_around(&self, second: i64) -> Option<Range<i64>> {
-        Some(self.window?.around(second, self.anchor()))
+    /// Returns the kind of calendar window under which tiers, peers and snapshots know the counts; `None` for a token
+    /// bucket.
+    #[inline]
+    pub(crate) const fn carrier(&self) -> Option<Window> {
+        Window::from_code((self.flags & Schedule::CARRIER) >> 1)
     }
 
-    /// Returns the quota as peers and snapshots know it: in UTC, with months that begin on the 1st.
-    pub(crate) const fn without_zone(self) -> Self {
-        Self { zone: None, late_days: 0, ..self }
+    /// Returns the quota as tiers, peers and snapshots know it: in windows of its carrier, without a zone or a start.
+    #[inline]
+    pub(crate) const fn as_carried(self) -> Self {
+        self.with_calendar_word(self.flags & Schedule::CARRIER)
     }
 
-    /// Returns a calendar quota with another valid count.
+    /// Returns a quota with the same windows and another valid count.
     pub(crate) const fn with_count(self, count: u64) -> Self {
-        debug_assert!(self.window.is_some() && count != 0 && count <= Self::MAX_BURST);
+        debug_assert!(!self.is_token_bucket() && count != 0 && count <= Self::MAX_BURST);
         Self { count, burst: count, ..self }
+    }
+
+    /// Returns a quota that admits `count` permits in the windows of this one.
+    #[inline]
+    pub(crate) const fn limited_to(self, count: u64) -> Result<Self, QuotaError> {
+        match count {
+            _ if self.is_token_bucket() => Err(QuotaError::LimitWithoutWindow),
+            1..=Self::MAX_BURST => Ok(Self { flags: self.calendar_word(), ..self.with_count(count) }),
+            _ => Err(QuotaError::WindowCount { count }),
+        }
     }
 
     /// Returns the token bucket that comes closest to this quota.
     pub(crate) const fn as_bucket(self) -> Self {
-        if self.window.is_none() {
+        if self.is_token_bucket() {
             return self;
         }
         let (seconds, least, most) =
             (self.period.as_secs(), self.count.div_ceil(Self::MAX_RATE_PER_SECOND), self.count * 29 * DAY);
         let seconds = if seconds < least { least } else { seconds };
         let period = Duration::from_secs(if seconds > most { most } else { seconds });
-        Self { period, window: None, ..self.without_zone() }
+        Self { period, flags: self.flags & 1, ..self }
     }
 
     /// Returns a quota of one permit every `interval`, with a burst of one.
@@ -322,12 +326,12 @@ impl Quota {
     /// ```
     #[must_use]
     pub const fn refuse_all(self) -> Self {
-        Self { refuses_all: true, ..self }
+        Self { flags: self.flags | 1, ..self }
     }
 
     /// Returns whether the quota refuses every request.
     pub const fn refuses_all(&self) -> bool {
-        self.refuses_all
+        self.flags & 1 != 0
     }
 
     /// Returns the number of permits per [`period`](Self::period).
@@ -337,7 +341,7 @@ impl Quota {
 
     /// Returns the period of the rate, such as one minute for a [`count`](Self::count) of 100 per minute.
     ///
-    /// For a calendar window, returns its usual length. A month counts as 30 days, and a year as 365.
+    /// For a window, returns its usual length. A month counts as 30 days, and a year as 365.
     pub const fn period(&self) -> Duration {
         self.period
     }
@@ -349,7 +353,7 @@ impl Quota {
 
     /// Returns the time that an empty bucket takes to refill: `burst / rate`, rounded down to nanoseconds.
     ///
-    /// A quota is *slow* if this is 30 seconds or more, or if it has a calendar window. An error in its counts would
+    /// A quota is *slow* if this is 30 seconds or more, or if it has windows. An error in its counts would
     /// last, so nodes do more to avoid one.
     pub const fn refill_time(&self) -> Duration {
         let nanos = self.burst as u128 * self.period.as_nanos() / self.count as u128;
@@ -367,46 +371,31 @@ impl Quota {
     /// Returns the quota in a form that atomics can store.
     pub(crate) const fn words(&self) -> [u64; 4] {
         // The period fits into a `u64`, because `new` limits it to `MAX_REFILL_TIME`.
-        [self.count, self.period.as_nanos() as u64, self.burst, self.calendar_word() | self.refuses_all as u64]
+        [self.count, self.period.as_nanos() as u64, self.burst, self.flags]
     }
 
-    /// Returns the [code](Window::code) of the window in bits 1 to 3, the start day in bits 4 to 8, and the zone in
-    /// the highest 32. Returns 0 for a token bucket.
+    /// Returns the [`Schedule::word`], or 0 for a token bucket.
     pub(crate) const fn calendar_word(&self) -> u64 {
-        let Some(window) = self.window else { return 0 };
-        let zone = if let Some(zone) = self.zone { zone.0.get() as u64 } else { 0 };
-        zone << 32 | (self.late_days as u64) << 4 | window.code() << 1
+        self.flags & !1
     }
 
     /// Restores a quota from its [`words`](Self::words).
     pub(crate) const fn from_words([count, nanos, burst, flags]: [u64; 4]) -> Self {
-        let zone = match NonZeroU32::new((flags >> 32) as u32) {
-            Some(id) => Some(ZoneId(id)),
-            None => None,
-        };
-        let (refuses_all, window) = (flags & 1 != 0, Window::from_code(flags >> 1 & 7));
-        Self {
-            count,
-            period: Duration::from_nanos(nanos),
-            burst,
-            refuses_all,
-            window,
-            zone,
-            late_days: (flags >> 4 & 31) as u8,
-        }
+        Self { count, period: Duration::from_nanos(nanos), burst, flags }
     }
 
     /// Like [`Quota::from_words`], for words from outside the process. Returns `None` if they are no valid quota. The
     /// result has no time zone.
     pub(crate) fn from_foreign_words(words: [u64; 4]) -> Option<Self> {
-        let Self { count, period, burst, refuses_all, window, zone, .. } = Self::from_words(words);
-        let quota = window.map_or_else(|| Self::new(count, period), |window| Self::calendar(count, window)).ok()?;
-        let quota = Self { refuses_all, ..quota.with_burst(burst).ok()? };
-        (Self { zone, ..quota }.words() == words).then_some(quota)
+        let read @ Self { count, period, burst, flags } = Self::from_words(words);
+        let quota = read.window().map_or_else(|| Self::new(count, period), |kind| Self::calendar(count, kind)).ok()?;
+        let quota = Self { flags: quota.flags | flags & 1, ..quota.with_burst(burst).ok()? };
+        let zone = read.zone().map_or(0, |zone| u64::from(zone.0.get()) << 32);
+        (Self { flags: quota.flags | zone, ..quota } == read).then_some(quota)
     }
 
     #[allow(clippy::panic, reason = "documented: a quota written in the source code is invalid")]
-    const fn expect_valid(result: Result<Self, QuotaError>) -> Self {
+    pub(super) const fn expect_valid(result: Result<Self, QuotaError>) -> Self {
         match result {
             Ok(quota) => quota,
             Err(error) => panic!("{}", error.summary()),

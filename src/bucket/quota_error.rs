@@ -43,15 +43,15 @@ pub enum QuotaError {
         /// The period of the rate.
         period: Duration,
     },
-    /// The count of a calendar window is zero, or above [`Quota::MAX_BURST`].
-    #[error("quota count is {count}, must be from 1 to {} in a calendar window{}", Quota::MAX_BURST, hint(*.count))]
+    /// The count of a window is zero, or above [`Quota::MAX_BURST`].
+    #[error("quota count is {count}, must be from 1 to {} in a window{}", Quota::MAX_BURST, hint(*.count))]
     #[non_exhaustive]
     WindowCount {
         /// The requested count.
         count: u64,
     },
-    /// A calendar window has no burst of its own.
-    #[error("quota burst is {burst}, must equal the count ({count}): a calendar window has no separate burst")]
+    /// A window has no burst of its own.
+    #[error("quota burst is {burst}, must equal the count ({count}): a window has no separate burst")]
     #[non_exhaustive]
     BurstInWindow {
         /// The requested burst.
@@ -70,8 +70,35 @@ pub enum QuotaError {
     #[error("only a quota for a calendar month can have a start day")]
     StartDayWithoutMonth,
     /// [`Scope::with_limit`](crate::Scope::with_limit) was called for a token bucket.
-    #[error("a caller can name a limit only for a calendar window; for a token bucket, use with_quota or a plan")]
+    #[error("a caller can name a limit only for a window; for a token bucket, use with_quota or a plan")]
     LimitWithoutWindow,
+    /// The length of a fixed window is out of range, or has a fraction of a second.
+    #[error("fixed window is {length:?} long, must be whole seconds, from 1s to 366 days")]
+    #[non_exhaustive]
+    FixedLength {
+        /// The requested length.
+        length: Duration,
+    },
+    /// The number of months in a fixed window is out of range.
+    #[error("fixed window is {months} months long, must be from 1 to 12 months")]
+    #[non_exhaustive]
+    FixedMonths {
+        /// The requested number.
+        months: u32,
+    },
+    /// The start instant is out of range.
+    #[error("start is the Unix time {second} in seconds, must be in the years 1970 to 2105")]
+    #[non_exhaustive]
+    Start {
+        /// The requested start, in seconds since 1970.
+        second: i64,
+    },
+    /// The quota has a start instant, but neither fixed nor calendar windows.
+    #[error("only a fixed or a calendar window can have a start instant")]
+    StartWithoutWindow,
+    /// The quota has both a start instant and a time zone.
+    #[error("windows with a start instant are in UTC; remove the quota's time zone, or use a start day")]
+    StartInTimeZone,
 }
 
 fn hint(permits: u64) -> &'static str {
@@ -90,10 +117,13 @@ impl QuotaError {
             Self::Burst { .. } => "quota burst is 0 or above 2^32 - 1",
             Self::RefillTooLong { .. } => "quota burst takes more than ten years to refill",
             Self::WindowCount { .. } => "quota count is above 2^32 - 1",
-            Self::BurstInWindow { .. } => "a calendar window has no separate burst",
+            Self::BurstInWindow { .. } => "a window has no separate burst",
             Self::StartDay { .. } => "start day is 0 or above 31",
             Self::StartDayWithoutMonth => "only a calendar month has a start day",
             Self::LimitWithoutWindow => "a token bucket has no limit for a window",
+            Self::FixedLength { .. } => "fixed window is not whole seconds, from 1s to 366 days",
+            Self::FixedMonths { .. } => "fixed window is not from 1 to 12 months long",
+            Self::Start { .. } | Self::StartWithoutWindow | Self::StartInTimeZone => "invalid start instant",
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of buckets and quotas: exact arithmetic, and properties over random quotas and states.
 
 mod clock;
+mod fixed;
 mod gcra;
 mod laws;
 mod parse;

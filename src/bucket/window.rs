@@ -4,8 +4,8 @@ use std::{fmt, ops::Range};
 
 use crate::time_zones::ZoneId;
 
-const HOUR: i64 = 60 * 60;
-const DAY: i64 = 24 * HOUR;
+pub(super) const HOUR: i64 = 60 * 60;
+pub(super) const DAY: i64 = 24 * HOUR;
 
 /// A unit of the calendar, for [`Quota::per_calendar`](super::Quota::per_calendar).
 ///
@@ -72,19 +72,22 @@ impl Window {
         [1, 60, HOUR, DAY, 7 * DAY, 30 * DAY, 365 * DAY][self as usize - 1]
     }
 
+    /// Returns the shortest kind whose windows can be this long.
+    pub(super) const fn covering(seconds: u32) -> Self {
+        match seconds as i64 {
+            ..=1 => Self::Second,
+            2..=60 => Self::Minute,
+            61..=HOUR => Self::Hour,
+            seconds if seconds <= DAY => Self::Day,
+            seconds if seconds <= 7 * DAY => Self::Week,
+            seconds if seconds <= 31 * DAY => Self::Month,
+            _ => Self::Year,
+        }
+    }
+
     /// Returns the window that contains the Unix time `second`.
     pub(crate) fn around(self, second: i64, Anchor { zone, late_days }: Anchor) -> Range<i64> {
         zone.and_then(|zone| self.in_zone(second, zone, late_days)).unwrap_or_else(|| self.in_utc(second, late_days))
-    }
-
-    /// Returns the length in seconds of the window with this [tag](WindowId::tag), or the usual one if it is no such tag.
-    #[cfg(feature = "tower")]
-    pub(crate) fn seconds_of(self, tag: u32, anchor: Anchor) -> i64 {
-        // A tag has the low 29 bits of the end. Only one choice of the other bits makes it a multiple of 15 minutes.
-        let mut ends = (0..1 << (WindowId::END_BITS - 29)).map(|high| high << 29 | i64::from(tag >> 3));
-        let is_end = |end: &i64| end % (15 * 60) == 0 && WindowId::new(self, *end).tag() == tag;
-        let window = (self >= Self::Day).then(|| ends.find(is_end)).flatten().map(|end| self.around(end - 1, anchor));
-        window.map_or(self.seconds(), |window| window.end - window.start)
     }
 
     fn in_zone(self, second: i64, zone: ZoneId, late_days: u8) -> Option<Range<i64>> {
@@ -99,29 +102,38 @@ impl Window {
     }
 
     fn in_utc(self, second: i64, late_days: u8) -> Range<i64> {
-        let months = match self {
-            Self::Month => 1,
-            Self::Year => 12,
+        match self {
+            Self::Month => months_around(second, 1, i64::from(late_days) * DAY),
+            Self::Year => months_around(second, 12, 0),
             _ => {
                 // 5 January 1970 was a Monday.
                 let start = second - (second - 4 * DAY).rem_euclid(self.seconds());
-                return start..start + self.seconds();
+                start..start + self.seconds()
             }
-        };
-        // A month that lacks the start day begins on its last day.
-        let start = |month| (start_of_month(month) + i64::from(late_days) * DAY).min(start_of_month(month + 1) - DAY);
-        // 400 years have 146,097 days and 4,800 months. The estimate is too low by at most three months.
-        let mut month = (second.div_euclid(DAY) * 4_800).div_euclid(146_097) - 2;
-        while start(month + 1) <= second {
-            month += 1;
         }
-        let first = month - month.rem_euclid(months);
-        start(first)..start(first + months)
     }
 }
 
+/// Returns the month that contains a Unix time.
+pub(super) fn month_of(second: i64) -> i64 {
+    // 400 years have 146,097 days and 4,800 months. An estimate for half a month earlier is right, or one too low.
+    let month = ((second.div_euclid(DAY) - 15) * 4_800).div_euclid(146_097);
+    month + i64::from(start_of_month(month + 1) <= second)
+}
+
+/// Returns the window of `months` months that contains the Unix time `second`. One such window begins at `start`.
+pub(super) fn months_around(second: i64, months: i64, start: i64) -> Range<i64> {
+    let (first, month) = (month_of(start), month_of(second));
+    let late = start - start_of_month(first);
+    // A month that lacks the day of the start uses its last day.
+    let start_in = |month| (start_of_month(month) + late).min(start_of_month(month + 1) - DAY + late % DAY);
+    let month = month - (month - first).rem_euclid(months);
+    let near = start_in(month);
+    if near <= second { near..start_in(month + months) } else { start_in(month - months)..near }
+}
+
 /// Returns the Unix time at which a month begins. January 1970 is month 0.
-fn start_of_month(month: i64) -> i64 {
+pub(super) fn start_of_month(month: i64) -> i64 {
     // Count from 1 March of the year 0, so that a leap day ends its year (Hinnant, "Low-Level Date Algorithms").
     let months = month + 1970 * 12 - 2;
     let (year, month) = (months.div_euclid(12), months.rem_euclid(12));
@@ -132,44 +144,5 @@ fn start_of_month(month: i64) -> i64 {
 impl fmt::Display for Window {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
-    }
-}
-
-/// The identity of one window: its kind and its end. The digest of a key's count contains it, so each window has keys
-/// of its own, and any node can tell when a count expires.
-///
-/// From the lowest bit up: the end as a Unix time (35 bits), the kind (3 bits), and a constant (10 bits).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct WindowId(u64);
-
-impl WindowId {
-    pub(crate) const BITS: u32 = 48;
-    const END_BITS: u32 = 35;
-    const MARK: u64 = 0x2d7;
-
-    pub(crate) const fn new(kind: Window, end: i64) -> Self {
-        Self((Self::MARK << 3 | kind.code()) << Self::END_BITS | end.cast_unsigned() & ((1 << Self::END_BITS) - 1))
-    }
-
-    pub(crate) const fn from_raw(raw: u64) -> Self {
-        Self(raw)
-    }
-
-    pub(crate) const fn raw(self) -> u64 {
-        self.0
-    }
-
-    /// Returns the kind, or `None` if no window has this id.
-    pub(crate) fn kind(self) -> Option<Window> {
-        Window::from_code((self.0 >> Self::END_BITS) ^ (Self::MARK << 3))
-    }
-
-    pub(crate) const fn end(self) -> i64 {
-        (self.0 & ((1 << Self::END_BITS) - 1)).cast_signed()
-    }
-
-    /// Returns a number by which a decision names its window. It is never 0.
-    pub(crate) const fn tag(self) -> u32 {
-        (self.0 as u32) << 3 | (self.0 >> Self::END_BITS) as u32 & 7
     }
 }

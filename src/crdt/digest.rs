@@ -44,21 +44,15 @@ impl Digest {
         self.0[1]
     }
 
-    /// Returns the digest of this key's count in a window. The window's id replaces the last 48 bits.
+    /// Returns the digest of this key's count in a window. It has the same [first word](Digest::word).
     #[inline]
     pub(crate) const fn in_window(self, id: WindowId) -> Self {
-        Self([self.0[0], self.stem().0[1] | id.raw() << (u64::BITS - WindowId::BITS)])
+        Self([self.0[0], id.mixed_with(self.0[1])])
     }
 
     /// Returns the window of a count. For other digests, the result is arbitrary.
     pub(crate) const fn window(self) -> WindowId {
-        WindowId::from_raw(self.0[1] >> (u64::BITS - WindowId::BITS))
-    }
-
-    /// Returns the 80 bits that a key's digest has in common with those of its counts.
-    #[inline]
-    pub(crate) const fn stem(self) -> Self {
-        Self([self.0[0], self.0[1] & u64::MAX >> WindowId::BITS])
+        WindowId::from_raw(self.0[1])
     }
 }
 

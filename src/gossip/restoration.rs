@@ -121,7 +121,7 @@ impl Restoration {
 
 fn copy_scopes(from: &Table, to: &Table) {
     for spec in from.scopes().all().iter() {
-        to.restore_scope(spec.id(), spec.quota().without_zone(), spec.controls().is_shadow());
+        to.restore_scope(spec.id(), spec.quota().as_carried(), spec.controls().is_shadow());
     }
 }
 

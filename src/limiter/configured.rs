@@ -106,7 +106,7 @@ impl Modes {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Configured {
-    scope: Scope,
+    pub(super) scope: Scope,
     /// The same scope, with default settings. It holds the cache of refusals. Ordinary decisions use its scope too, so
     /// that a decision during a change of the settings causes no warning.
     exact: Exact,
@@ -226,15 +226,6 @@ impl Configured {
         Ok(self.for_scope(self.scope.plan(name)?))
     }
 
-    /// Returns a handle whose calendar months start on `day`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Scope::starting_on`].
-    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
-        Ok(self.for_scope(self.scope.starting_on(day)?))
-    }
-
     /// Returns a handle that admits `limit` permits in each calendar window.
     ///
     /// # Errors
@@ -294,7 +285,7 @@ impl Configured {
         Ok(())
     }
 
-    fn for_scope(&self, scope: Scope) -> Self {
+    pub(super) fn for_scope(&self, scope: Scope) -> Self {
         Self { exact: self.exact.for_scope(scope.clone()), scope, mode: Arc::clone(&self.mode) }
     }
 }

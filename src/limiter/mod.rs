@@ -19,6 +19,7 @@ mod rules;
 mod scope;
 mod secrets;
 mod snapshots;
+mod starts;
 mod usage;
 mod wait;
 mod watch;

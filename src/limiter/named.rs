@@ -1,9 +1,9 @@
-//! Handles that name a plan, a start day, a limit or a quota with their requests.
+//! Handles that name a plan, a limit or a quota with their requests.
 
 use std::sync::Arc;
 
 use crate::{
-    bucket::{Quota, QuotaError, Window},
+    bucket::{Quota, QuotaError, Start},
     table::{CallerQuota, Named, Plan, Table},
 };
 
@@ -14,7 +14,7 @@ use super::{Exact, Scope, ScopeError};
 pub(super) struct Choice {
     pub(super) plan: Option<Arc<Plan>>,
     pub(super) quota: Option<CallerQuota>,
-    pub(super) start_day: Option<u8>,
+    pub(super) start: Option<Start>,
 }
 
 impl Scope {
@@ -31,7 +31,7 @@ impl Scope {
     /// The handle uses the buckets of this scope, so what a key has consumed under one plan also counts under all others.
     /// A rule for the key takes precedence. The handle follows changes of the rules, and uses the scope's quota while
     /// they lack the plan. Its settings, such as shadow mode, are those of the scope. It keeps this handle's
-    /// [start day](Self::starting_on), but not its [limit](Self::with_limit) or [quota](Self::with_quota).
+    /// [start](Self::starting_at), but not its [limit](Self::with_limit) or [quota](Self::with_quota).
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota, Rules};
@@ -56,37 +56,13 @@ impl Scope {
         Ok(self.choosing(|choice| (choice.plan, choice.quota) = (Some(plan), None)))
     }
 
-    /// Returns a handle whose calendar months start on `day`, from 1 to 31. Use it if the caller knows the customer's
-    /// billing day. The call is cheap enough for each request.
-    ///
-    /// The day replaces that of the key's monthly quota, whether the quota is from the scope, a plan or a rule. Other
-    /// quotas ignore it. Another day has another window, and so [another count](crate::guide::quotas#start-days).
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota, Window};
-    ///
-    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_calendar(1_000, Window::Month));
-    /// let acme = api.starting_on(17)?;
-    /// assert!(acme.allow("acme"));
-    /// assert_eq!(acme.quota().to_string(), "1000 per calendar month from day 17");
-    /// # Ok::<(), peerlimit::ScopeError>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ScopeError::Quota`] if the day is out of range.
-    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
-        Quota::per_calendar(1, Window::Month).with_start_day(day).map_err(|source| self.invalid(source))?;
-        Ok(self.choosing(|choice| choice.start_day = Some(day)))
-    }
-
-    /// Returns a handle that admits `limit` permits in each calendar window, from 1 to 2^32 - 1. Use it if the caller
+    /// Returns a handle that admits `limit` permits in each window, from 1 to 2^32 - 1. Use it if the caller
     /// knows each customer's own number. The call is cheap enough for each request, and every key may have another
     /// limit.
     ///
     /// The limit replaces the count of this handle's quota, and may be higher or lower. The window, the time zone and
     /// the name of the plan stay. What a key has used counts under every limit. A rule for the key takes precedence. If
-    /// the scope or plan changes to another kind of quota, the handle uses that quota without the limit. For a token
+    /// the scope or plan changes to another length of window, the handle uses that quota without the limit. For a token
     /// bucket, use [`with_quota`](Self::with_quota).
     ///
     /// ```
@@ -105,10 +81,9 @@ impl Scope {
     /// so a scope needs at most 123 for each kind of window. They first use the room of
     /// [calendar scopes](Quota::per_calendar), and then that of rules, until 1,024 of its 4,096 quotas are left.
     pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
-        // Unlike `quota`, this is inlined, so only the window is calculated.
-        let window = self.shared.table.choose_without_rule(&self.spec, self.named()).quota.window();
-        let window = window.ok_or(QuotaError::LimitWithoutWindow);
-        let quota = window.and_then(|window| Quota::calendar(limit, window)).map_err(|source| self.invalid(source))?;
+        // Unlike `quota`, this is inlined, so only the windows are calculated.
+        let quota = self.shared.table.choose_without_rule(&self.spec, self.named()).quota;
+        let quota = quota.limited_to(limit).map_err(|source| self.invalid(source))?;
         if self.named().quota.is_some_and(|quota| !quota.is_limit()) {
             return self.with_quota(self.quota().with_count(limit));
         }
@@ -143,8 +118,8 @@ impl Scope {
     ///
     /// # Errors
     ///
-    /// Returns [`ScopeError::TooManyQuotas`] for a new token bucket beyond [`MAX_QUOTAS`](Self::MAX_QUOTAS). Calendar
-    /// quotas may differ for every key, like [limits](Self::with_limit).
+    /// Returns [`ScopeError::TooManyQuotas`] for a new token bucket beyond [`MAX_QUOTAS`](Self::MAX_QUOTAS). Quotas
+    /// with windows may differ for every key, like [limits](Self::with_limit).
     pub fn with_quota(&self, quota: Quota) -> Result<Self, ScopeError> {
         let named = self.shared.table.caller_quota(&self.spec, quota, self.clock());
         let named = named.ok_or_else(|| ScopeError::TooManyQuotas { scope: self.name() })?;
@@ -154,20 +129,20 @@ impl Scope {
     /// Returns what this handle names with each request.
     #[inline]
     pub(super) fn named(&self) -> Named<'_> {
-        self.choice.as_ref().map_or_else(Named::default, |Choice { plan, quota, start_day }| Named {
+        self.choice.as_ref().map_or_else(Named::default, |Choice { plan, quota, start }| Named {
             plan: plan.as_deref(),
             quota: quota.as_ref(),
-            start_day: *start_day,
+            start: *start,
         })
     }
 
-    fn choosing(&self, change: impl FnOnce(&mut Choice)) -> Self {
+    pub(super) fn choosing(&self, change: impl FnOnce(&mut Choice)) -> Self {
         let mut scope = self.clone();
         change(scope.choice.get_or_insert_default());
         scope
     }
 
-    fn invalid(&self, source: QuotaError) -> ScopeError {
+    pub(super) fn invalid(&self, source: QuotaError) -> ScopeError {
         ScopeError::Quota { scope: self.name(), source }
     }
 }
@@ -182,16 +157,7 @@ impl Exact {
         Ok(self.for_scope(self.scope.plan(name)?))
     }
 
-    /// Returns a handle with the same settings whose calendar months start on `day`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Scope::starting_on`].
-    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
-        Ok(self.for_scope(self.scope.starting_on(day)?))
-    }
-
-    /// Returns a handle with the same settings that admits `limit` permits in each calendar window. The owner of a key
+    /// Returns a handle with the same settings that admits `limit` permits in each window. The owner of a key
     /// applies the limit of each request.
     ///
     /// # Errors

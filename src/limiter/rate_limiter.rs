@@ -104,7 +104,7 @@ impl RateLimiter for Scope {
 }
 
 fn policy(name: &'static str, quota: Quota) -> Policy {
-    Policy { name, quota, refill: if quota.window().is_some() { Refill::Window } else { Refill::Steady } }
+    Policy { name, quota, refill: if quota.carrier().is_some() { Refill::Window } else { Refill::Steady } }
 }
 
 impl RateLimiter for Limiter {

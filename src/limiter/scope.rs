@@ -169,8 +169,8 @@ impl Scope {
     /// If peers already had a much higher quota, this node may hold only a part of what a key has consumed. It then
     /// fetches the counts again, which takes about as long as a join.
     ///
-    /// A token bucket and each kind of [calendar window](Quota::per_calendar) count separately. After a change between
-    /// them, or to another time zone or start day, only what a key has used in the new window counts.
+    /// A token bucket and [each window](crate::guide::quotas#changing-a-window) count separately. After a change between
+    /// them, only what a key has used in the new window counts.
     pub fn set_quota(&self, quota: Quota) {
         self.shared.table.set_quota(&self.spec, quota, || self.shared.clock.now());
     }
@@ -217,7 +217,7 @@ impl Scope {
                 return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
             }
             match &self.choice {
-                Some(Choice { quota: None, start_day: None, .. }) => {
+                Some(Choice { quota: None, start: None, .. }) => {
                     return self.decide_by_plan_or_window(key, digest, cost);
                 }
                 Some(Choice { plan: None, quota: Some(quota), .. }) if !quota.is_limit() => {

@@ -18,7 +18,7 @@ use super::{Exact, Limiter, OwnerTimeout, Scope};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Usage {
-    /// The permits consumed in the calendar window, or missing from the token bucket, rounded up. It exceeds `limit` if
+    /// The permits consumed in the window, or missing from the token bucket, rounded up. It exceeds `limit` if
     /// the key is in debt.
     pub used: u64,
     /// By how many permits `used` may be too low, and `remaining` too high, because of [summing](crate::Summing). It is 0
@@ -34,7 +34,7 @@ pub struct Usage {
     /// The name of the key's plan. It is `custom` for a quota from [`Rules::quota_for`](crate::Rules::quota_for), and
     /// `None` for the scope's quota.
     pub plan: Option<&'static str>,
-    /// The start and the end of the current calendar window; `None` for a token bucket.
+    /// The start and the end of the current calendar or fixed window; `None` for other quotas.
     pub window: Option<Range<SystemTime>>,
     /// Time until the window ends, or until the bucket is full if no more permits are consumed.
     pub reset_after: Duration,
@@ -51,7 +51,6 @@ impl Usage {
     fn new(terms: &Terms<'_>, (used, state): (u64, Decision)) -> Self {
         let (quota, shown) = (terms.quota(), terms.imposed.unwrap_or(state));
         let time = |second: i64| UNIX_EPOCH + Duration::from_secs(second.max(0).unsigned_abs());
-        let window = terms.window.and_then(|window| quota.window_around(window.id.end() - 1));
         Self {
             used,
             may_lack: 0,
@@ -59,7 +58,7 @@ impl Usage {
             remaining: shown.remaining,
             quota,
             plan: terms.plan(),
-            window: window.map(|window| time(window.start)..time(window.end)),
+            window: terms.window_range().map(|window| time(window.start)..time(window.end)),
             reset_after: state.reset_after,
             exempt: shown.exempt,
             blocked: shown.reason() == Some(Reason::Blocked),
@@ -80,7 +79,7 @@ impl Scope {
     /// Returns what `key` has used, as far as this node knows. Consumes and changes nothing.
     ///
     /// Call it on the handle that decides on the key's requests, with the same [plan](Self::plan),
-    /// [start day](Self::starting_on), [limit](Self::with_limit) and [quota](Self::with_quota). The admissions of
+    /// [start](Self::starting_at), [limit](Self::with_limit) and [quota](Self::with_quota). The admissions of
     /// peers arrive within a [`sync_interval`](crate::Builder::sync_interval).
     ///
     /// ```

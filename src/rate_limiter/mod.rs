@@ -215,7 +215,7 @@ pub trait RateLimiter {
         age: Duration,
     ) -> Option<Result<Decision, Self::Error>> {
         let _ = age;
-        if admission.window != 0 || self.policy_for(key).quota.window().is_some() {
+        if admission.window != 0 || self.policy_for(key).quota.carrier().is_some() {
             let state = self.call_now(Op::Peek, key, 0)?;
             if !state.as_ref().is_ok_and(|state| state.window == admission.window) {
                 return Some(state);

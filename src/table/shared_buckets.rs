@@ -130,7 +130,7 @@ impl Table {
         self.shortage.note(self.full_again(tat, digest), now);
         let create = || SharedBuckets::new(self.max_keys as usize, self.sketches.fetch_add(1, Relaxed));
         let (hash, second) = (self.salt().hash(digest), self.calendar.wall_at(now).as_secs() as u32);
-        let end = self.tiers.window_of(quota_id).map(|_| digest.window().end() as u32);
+        let end = self.tiers.window_of(quota_id).map(|_| digest.window().expiry() as u32);
         self.with_sketch(quota_id, |sketch| match end {
             Some(end) => sketch.get_or_init(create).raise_count(hash, tat, end, second),
             None => sketch.get_or_init(create).raise(hash, tat),
@@ -146,7 +146,7 @@ impl Table {
         match self.tiers.get(quota_id) {
             Some(tier) if !tier.meter.gcra.is_window() => Some(work(&tier.shared_buckets)),
             tier => {
-                let window = tier.and_then(|tier| tier.quota.quota.window());
+                let window = tier.and_then(|tier| tier.quota.quota.carrier());
                 Some(work(self.scopes.get(self.tiers.scope_of(quota_id))?.shared_buckets(window)))
             }
         }

@@ -88,7 +88,7 @@ fn invalid_day_or_limit_is_named() {
         (api.starting_on(32), r#"scope "api": start day is 32, must be from 1 to 31"#),
         (api.with_limit(0), r#"scope "api": quota count is 0, must be from 1 to 4294967295"#),
         (api.with_limit(1 << 32), r#"scope "api": quota count is 4294967296, must be from 1 to 4294967295"#),
-        (rate.with_limit(5), r#"scope "rate": a caller can name a limit only for a calendar window"#),
+        (rate.with_limit(5), r#"scope "rate": a caller can name a limit only for a window"#),
     ] {
         let error = result.unwrap_err().to_string();
         assert!(error.starts_with(message), "{error}");

@@ -45,6 +45,9 @@ const RANDOM: &[&str] = &["rand", "RandomState"];
 /// rely on clippy's `await_holding_lock` instead.
 const ASYNC: &[&str] = &["async", "await", "Future"];
 
+/// The rules for code that handles dates, but reads no clock.
+const ONLY_DATES: &[&str] = &["LOCKS", "IO", "RANDOM", "Instant", "SystemTime::now", "elapsed", "tokio"];
+
 const LAYERS: &[Layer] = &[
     Layer { name: "names", uses: &[], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "keys", uses: &[], never: &["LOCKS", "OUTSIDE", "RANDOM", "ASYNC"] },
@@ -109,12 +112,11 @@ const LAYERS: &[Layer] = &[
         ],
         never: &["OUTSIDE"],
     },
+    // A caller passes the start of its windows as a date.
+    Layer { name: "bucket/start", uses: &["bucket"], never: ONLY_DATES },
+    Layer { name: "limiter/starts", uses: &["bucket", "limiter"], never: ONLY_DATES },
     // A usage names the dates of its window, and reads no clock for them.
-    Layer {
-        name: "limiter/usage",
-        uses: &["bucket", "rate_limiter", "table", "gossip", "limiter"],
-        never: &["LOCKS", "IO", "RANDOM", "Instant", "SystemTime::now", "elapsed", "tokio"],
-    },
+    Layer { name: "limiter/usage", uses: &["bucket", "rate_limiter", "table", "gossip", "limiter"], never: ONLY_DATES },
     Layer {
         name: "compat",
         uses: &[

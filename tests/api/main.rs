@@ -13,6 +13,7 @@ mod billing;
 mod cluster;
 mod compat;
 mod controls;
+mod fixed_windows;
 mod http;
 mod in_flight;
 mod kinds;

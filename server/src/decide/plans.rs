@@ -2,7 +2,7 @@
 //!
 //! There is one scope for each unit, algorithm and `scope` of a rule. The key is the descriptor. A token bucket has a
 //! plan in its scope.
-//! A window names its number and its start day with each request, so there can be any number of them.
+//! A window names its number, length and start with each request, so there can be any number of them.
 //!
 //! All names follow from the limit alone, so instances agree on them whatever files they have loaded. A descriptor
 //! keeps its count under any rule with the same unit and `scope`. Only a new `scope` lets a reload use up scopes.
@@ -216,6 +216,9 @@ impl Plans {
     /// Returns the handles for a limit. `is_named` tells whether the scope has the limit's [own plan](Limit::own_plan).
     fn plan(&self, limit: Limit, is_named: bool) -> anyhow::Result<Arc<Plan>> {
         let (scope, exact) = self.scope(limit)?;
+        if let Some(quota) = limit.named_quota() {
+            return Ok(Arc::new(Plan { limit, local: scope.with_quota(quota)?, exact: exact.with_quota(quota)? }));
+        }
         let named = if is_named { Some(limit.own_plan()?) } else { limit.required_plan()? };
         let (mut local, mut exact) = match named.map(plan_name) {
             Some(name) => (scope.plan(&name)?, exact.plan(&name)?),

@@ -25,6 +25,8 @@ pub(super) const LIMIT_FIELDS: &[&str] = &[
     "unit_multiplier",
     "time_zone",
     "start_day",
+    "window",
+    "start",
     "scope",
 ];
 /// Fields for the statistics of envoyproxy/ratelimit, which may stand anywhere.

@@ -9,6 +9,7 @@ mod files;
 mod lint;
 mod parse;
 mod ranges;
+mod windows;
 mod yaml;
 
 use std::{fmt, sync::Arc};

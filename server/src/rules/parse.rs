@@ -2,14 +2,12 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    fmt::Display,
     mem,
     net::IpAddr,
     sync::Arc,
 };
 
 use ipnet::IpNet;
-use peerlimit::Quota;
 
 use crate::{
     abbreviated,
@@ -266,7 +264,8 @@ impl Parser {
             replaces.push(replaced.to_owned());
         }
         let limit = if fields.flag("unlimited")? == Some(true) {
-            let mut of_limits = ["unit", "burst", "unit_multiplier", "time_zone", "start_day", "scope"].into_iter();
+            let mut of_limits =
+                ["unit", "burst", "unit_multiplier", "time_zone", "start_day", "window", "start", "scope"].into_iter();
             if let Some(field) = of_limits.find(|field| !matches!(fields.text(field), Ok(None))) {
                 return Err(fields.fault(field, format!("`unlimited` cannot be combined with `{field}`")));
             }
@@ -310,8 +309,7 @@ impl Parser {
         let units = fields.number("unit_multiplier")?.unwrap_or(1);
         let mut limit = Limit::new(count, unit, units, self.dialect.token_buckets);
         limit.burst = fields.number("burst")?.filter(|_| count != 0).or(limit.burst);
-        let plain = limit.quota().map_err(|error| fields.fault("requests_per_unit", format!("{limit}: {error}")))?;
-        limit.calendar = Some(with_calendar(plain, fields)?).filter(|quota| *quota != plain);
+        let mut limit = super::windows::apply(limit, fields)?;
         limit.scope = fields.text("scope")?.map(|name| self.scope(name, fields)).transpose()?;
         if let Some(index) = self.positions.get(&limit) {
             return Ok(*index);
@@ -338,26 +336,6 @@ impl Parser {
         self.scopes.insert(scope);
         Ok(scope)
     }
-}
-
-/// Applies the fields that move the windows of a quota.
-fn with_calendar(mut quota: Quota, fields: &Fields<'_>) -> Result<Quota, Fault> {
-    let is_bucket = quota.window().is_none();
-    let fault = |field, error: &dyn Display| {
-        let bucket = "`burst`, `unit_multiplier` and --token-buckets make a token bucket, which has no calendar";
-        fields.fault(field, format!("`{field}`: {}", if is_bucket { &bucket } else { error }))
-    };
-    if let Some(text) = fields.text("start_day")? {
-        let day = text.parse().ok().filter(|day| (1..=31).contains(day));
-        let day = day.ok_or_else(|| {
-            fields.fault("start_day", format!("`start_day` is {}, must be from 1 to 31", quoted(text)))
-        })?;
-        quota = quota.with_start_day(day).map_err(|_| fault("start_day", &"it needs `unit: month`"))?;
-    }
-    if let Some(zone) = fields.text("time_zone")? {
-        quota = quota.in_time_zone(zone).map_err(|error| fault("time_zone", &error))?;
-    }
-    Ok(quota)
 }
 
 /// Returns whether a value is probably meant as addresses: it has the key of a client's address, or begins with an

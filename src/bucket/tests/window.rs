@@ -40,7 +40,7 @@ fn windows_in_a_zone_cover_the_year_without_gaps() {
     let zones = ["Europe/Berlin", "America/Havana", "America/Santiago", "Australia/Lord_Howe", "Asia/Kathmandu"];
     let lengths = [[46, 50], [46, 50], [46, 50], [47, 49], [48, 48]];
     for (name, half_hours) in zones.into_iter().zip(lengths) {
-        let zone = Quota::per_calendar(1, Window::Day).in_time_zone(name).unwrap().anchor();
+        let zone = Anchor::in_zone(Quota::per_calendar(1, Window::Day).in_time_zone(name).unwrap().zone());
         for (kind, count) in [(Window::Hour, 9_000), (Window::Day, 366), (Window::Week, 53), (Window::Month, 12)] {
             let (mut at, mut lengths) = (kind.around(1_801_440_000, zone).end, Vec::new());
             for _ in 0..count {
@@ -68,7 +68,7 @@ fn start_days_agree_with_jiff_for_eight_years() {
             let start = |months: i32| date(2024, 1, day as i8) + months.months();
             for months in 0..96 {
                 let [start, end] = [months, months + 1].map(|n| start(n).in_tz(name).unwrap().timestamp().as_second());
-                assert_eq!([start, end - 1].map(|at| quota.window_around(at).unwrap()), [start..end, start..end]);
+                assert_eq!([start, end - 1].map(|at| quota.schedule().unwrap().around(at)), [start..end, start..end]);
             }
         }
     }
@@ -80,7 +80,7 @@ fn start_day_is_parsed_and_written() {
     for day in 1..=31 {
         let quota = monthly.starting_on(day).refuse_all();
         assert_eq!((quota.to_string().parse(), Quota::from_words(quota.words())), (Ok(quota), quota));
-        assert_eq!((quota.without_zone(), quota.as_bucket()), (monthly.refuse_all(), monthly.refuse_all().as_bucket()));
+        assert_eq!((quota.as_carried(), quota.as_bucket()), (monthly.refuse_all(), monthly.refuse_all().as_bucket()));
     }
     let parse = |rest: &str| format!("5/calendar month{rest}").parse::<Quota>();
     for rest in [" from day 3", ", starting on the 3rd", " Starts On Day 03 UTC", " in UTC, from the 3rd", " on 3"] {

@@ -26,7 +26,7 @@ fn file_of_the_guide_sets_limits_and_a_monthly_quota() {
     };
     let models = InFlightSettings { max_wait: Duration::from_secs(2), on_timeout: OnTimeout::Refuse, ..defaults };
     assert_eq!(config.in_flight, [("exports".into(), (2, defaults)), ("models".into(), (5, models))].into());
-    assert_eq!(config.quota.window(), Some(crate::Window::Month));
+    assert_eq!(config.quota.carrier(), Some(crate::Window::Month));
 }
 
 #[test]

@@ -54,6 +54,8 @@ fn scopes_plans_and_keys_take_calendar_quotas() {
     assert_window_ends_after("10000 per calendar month", HOUR);
     assert_window_ends_after("10k / Calendar Day in UTC", HOUR);
     assert_window_ends_after("10000 per calendar month from day 3", 49 * HOUR);
+    assert_window_ends_after("10000 per fixed 15m", HOUR / 4);
+    assert_window_ends_after("10000 per fixed 3 months from 2026-11-01T03:00:00+01:00", 3 * HOUR);
     let monthly = Quota::per_calendar(10_000, Window::Month);
     assert_eq!(Config::from_yaml("quota: 10000 per calendar month").unwrap().quota, monthly);
     assert_eq!(layered("quota = '1/s'", &[("PL_QUOTA", "10000 per calendar month")]).unwrap().quota, monthly);
@@ -73,9 +75,11 @@ fn time_zone_needs_its_feature() {
 
 #[test]
 fn invalid_calendar_quota_names_its_place_and_cause() {
-    assert_rejected("100 per calendar day burst 5", "a calendar window has no separate burst");
+    assert_rejected("100 per calendar day burst 5", "a window has no separate burst");
     assert_rejected("100 per calendar month from day 32", "start day is 32, must be from 1 to 31");
     assert_rejected("100 per calendar week from day 2", "only a quota for a calendar month");
+    assert_rejected("100 per fixed 2d in Europe/Berlin", "other windows are in UTC");
+    assert_rejected("100 per fixed 15m from 2027-01-31T12:00:00", "with Z or an offset");
     assert_rejected("100 per month", "per calendar month");
     assert_rejected("100 per calendar quarter", "day, week, month or year");
     assert_rejected("100/d in Europe/Berlin", "per calendar day in Europe/Berlin");

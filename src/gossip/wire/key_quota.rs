@@ -34,7 +34,7 @@ impl KeyQuotaWire {
 
     fn numbers(quota: Quota) -> [u64; 3] {
         let [count, period_nanos, burst, _flags] = quota.as_bucket().words();
-        [count, period_nanos + quota.window().map_or(0, |window| Self::WINDOW + window.code()), burst]
+        [count, period_nanos + quota.carrier().map_or(0, |window| Self::WINDOW + window.code()), burst]
     }
 
     fn window(&self) -> Option<Quota> {

@@ -73,8 +73,8 @@ impl Written {
     fn new(&Decision { policy, window: tag, .. }: &Decision, quota: Quota) -> Self {
         let mut name = format!("\"{}\"", name(policy).replace('\\', r"\\").replace('"', r#"\""#));
         let (mut window, burst) = (Window::of(&quota), quota.burst_size());
-        if let Some(kind) = quota.window() {
-            window.seconds = kind.seconds_of(tag, quota.anchor()).unsigned_abs();
+        if let Some(schedule) = quota.schedule() {
+            window.seconds = schedule.seconds_of(tag);
         }
         // The draft has no parameter for the burst size. Custom parameters need a vendor prefix, hence
         // `peerlimit-burst` (section 3.1 of draft 10).

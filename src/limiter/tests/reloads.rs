@@ -43,7 +43,7 @@ fn assert_old_or_new(case: &str, start: impl Fn() -> (Limiter, Scope), change: i
     for ((name, request), used) in REQUESTS.into_iter().flat_map(|request| [(request, 0), (request, 7)]) {
         let start = || {
             let (limiter, scope) = start();
-            let has_limit = name == "with_limit" && scope.quota().window().is_some();
+            let has_limit = name == "with_limit" && scope.quota().carrier().is_some();
             let scope = if has_limit { scope.with_limit(777).unwrap() } else { scope };
             // The fast path needs a window that has been calculated.
             assert!(scope.starting_on(9).unwrap().peek("ann").allowed && scope.check_n("ann", used).allowed);

@@ -111,6 +111,10 @@ impl<'a> Turn<'a> {
         let terms = need.scope.terms(need.key, 0);
         // A new calendar window may have begun meanwhile.
         let advice = (terms.digest == request.digest).then(|| terms.peek_at(advice.reset_after, 0, need.cost, now))?;
+        // An owner that does not know the limit keeps a cost in line that does not fit, ahead of cheaper calls.
+        if !advice.allowed && terms.request_keep(0) != 0 {
+            self.leave();
+        }
         if advice.allowed { Some(Duration::ZERO) } else { advice.retry_after }
     }
 

@@ -18,7 +18,7 @@ use std::{
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::bucket::{Anchor, Decision, Quota, Timestamp, Window, WindowId};
+use crate::bucket::{Decision, Quota, Schedule, Timestamp, Window, WindowId};
 
 use super::shared_words::SharedWords;
 
@@ -112,9 +112,11 @@ struct Clocks {
 }
 
 /// The window in which requests count now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub struct Current {
     pub(crate) id: WindowId,
+    /// See [`Schedule::identify`].
+    pub(crate) tag: u32,
     end: Timestamp,
 }
 
@@ -123,7 +125,7 @@ impl Current {
     #[inline]
     pub(super) fn describe(self, decision: Decision, now: Timestamp) -> Decision {
         if decision.window != 0 || decision.exempt || decision.imposed.is_some() {
-            return Decision { window: self.id.tag(), ..decision };
+            return Decision { window: self.tag, ..decision };
         }
         Decision { shadowed: decision.shadowed, ..self.describe_count(decision, now) }
     }
@@ -133,7 +135,7 @@ impl Current {
     fn describe_count(self, decision: Decision, now: Timestamp) -> Decision {
         let (Decision { allowed, policy, limit, remaining, .. }, left) = (decision, self.end.saturating_since(now));
         let retry_after = decision.retry_after.map(|_| left);
-        Decision { allowed, policy, retry_after, window: self.id.tag(), ..Decision::allow(limit, remaining, left) }
+        Decision { allowed, policy, retry_after, window: self.tag, ..Decision::allow(limit, remaining, left) }
     }
 }
 
@@ -154,12 +156,12 @@ pub struct Calendar {
     is_used: AtomicBool,
     /// The write lock also guards the writers of `cache`.
     clocks: RwLock<Clocks>,
-    cache: OnceLock<Box<[SharedWords<5>]>>,
+    cache: OnceLock<Box<[SharedWords<6>]>>,
     zone_check: ZoneCheck,
 }
 
 impl Calendar {
-    /// The number of places in the cache, which takes about 100 kB. The 31 start days of two zones share their places
+    /// The number of places in the cache, which takes about 115 kB. The 31 start days of two zones share their places
     /// with a probability of 1 in 64.
     const CACHED: u64 = 2_048;
     /// The maximum number of former clocks, and of different clocks of peers.
@@ -247,22 +249,22 @@ impl Calendar {
     /// Returns whether the counts of a window have to stay.
     pub(super) fn is_live(&self, id: WindowId, now: Timestamp) -> bool {
         let Some(kind) = id.kind() else { return false };
-        self.offset().holds(kind, id.end(), now) || {
+        self.offset().holds(kind, id.expiry(), now) || {
             let clocks = self.clocks(now);
-            clocks.former.iter().chain(clocks.recent_peers(now)).any(|clock| clock.offset.holds(kind, id.end(), now))
+            clocks.former.iter().chain(clocks.recent_peers(now)).any(|clock| clock.offset.holds(kind, id.expiry(), now))
         }
     }
 
-    /// Returns when a window ends by this node's clock.
+    /// Returns when a window's counts expire by this node's clock.
     pub(super) fn end_of(&self, id: WindowId) -> Timestamp {
-        self.offset().reaches(id.end())
+        self.offset().reaches(id.expiry())
     }
 
     /// Returns the window that was last calculated for a [`Quota::calendar_word`].
     #[inline(always)]
     fn cached(&self, key: u64) -> Option<Cached> {
-        let [of, offset, valid_until, id, end] = self.cache.get()?.get(Self::place_of(key))?.read();
-        let window = Current { id: WindowId::from_raw(id), end: Timestamp::from_raw(end) };
+        let [of, offset, valid_until, id, tag, end] = self.cache.get()?.get(Self::place_of(key))?.read();
+        let window = Current { id: WindowId::from_raw(id), tag: tag as u32, end: Timestamp::from_raw(end) };
         let (offset, valid_until) = (Offset(offset.cast_signed()), Timestamp::from_raw(valid_until));
         (of == key).then_some(Cached { window, offset, valid_until })
     }
@@ -273,31 +275,38 @@ impl Calendar {
         (now < cached.valid_until && cached.offset == self.offset()).then_some(cached.window)
     }
 
-    /// The windows of one time zone never share a place.
+    /// The calendar windows of one time zone never share a place.
     #[inline]
     const fn place_of(key: u64) -> usize {
-        ((key ^ key >> 32) % Self::CACHED) as usize
+        ((key ^ key >> 11 ^ key >> 32) % Self::CACHED) as usize
     }
 
     /// Returns the window in which a request with this quota counts, or `None` if the quota is a token bucket.
     pub(super) fn current(&self, quota: &Quota, now: Timestamp) -> Option<Current> {
-        let (kind, key) = (quota.window()?, quota.calendar_word());
+        let key = quota.calendar_word();
         if let Some(window) = self.cached(key).and_then(|cached| self.if_current(cached, now)) {
             return Some(window);
         }
-        let cache = self.cache.get_or_init(|| (0..Self::CACHED).map(|_| SharedWords::new([0; 5])).collect());
+        let schedule = quota.schedule()?;
+        let cache = self.cache.get_or_init(|| (0..Self::CACHED).map(|_| SharedWords::new([0; 6])).collect());
+        // Each key may have another start. These windows take only free places, or they would displace all others.
+        let [holder, _offset, taken_until, ..] = cache[Self::place_of(key)].read();
+        if quota.has_start() && holder != key && now.raw() < taken_until {
+            return Some(self.clocks(now).current(self.offset(), schedule, now).0);
+        }
         let (mut clocks, offset) = (self.clocks.write(), self.offset());
         clocks.observe(offset, now);
-        let ((window, changes), jumps) = (clocks.current(offset, kind, quota.anchor(), now), clocks.jumps);
+        let ((window, changes), jumps) = (clocks.current(offset, schedule, now), clocks.jumps);
         // A peer's report may change the result, so calculate it again each second.
         let valid_until = changes.min(now.saturating_add(Self::OBSERVATION_GAP));
-        let words = [key, offset.0.cast_unsigned(), valid_until.raw(), window.id.raw(), window.end.raw()];
+        let words =
+            [key, offset.0.cast_unsigned(), valid_until.raw(), window.id.raw(), window.tag.into(), window.end.raw()];
         cache[Self::place_of(key)].write(words);
         let has_jumped = mem::replace(&mut clocks.logged_jumps, jumps) != jumps;
         // A log subscriber may use the limiter.
         drop(clocks);
         if has_jumped {
-            tracing::warn!(%kind, ends_in = ?window.end.saturating_since(now), "wall clock jumped; keeping the counts");
+            tracing::warn!(%quota, ends_in = ?window.end.saturating_since(now), "wall clock jumped; keeping the counts");
         }
         Some(window)
     }
@@ -343,11 +352,11 @@ impl Clocks {
     ///
     /// If the clock was set back into a window whose counts may be gone, that window would grant its quota again. So
     /// the later window continues instead, until it ends on the former clock.
-    fn current(&self, offset: Offset, kind: Window, anchor: Anchor, now: Timestamp) -> (Current, Timestamp) {
-        let shown = kind.around(offset.second_at(now), anchor);
+    fn current(&self, offset: Offset, schedule: Schedule, now: Timestamp) -> (Current, Timestamp) {
+        let shown = schedule.around(offset.second_at(now));
         let continued = self.former.iter().filter(|former| former.offset > offset).find_map(|former| {
             let (trusted, at) = (self.trusted_before(former, offset), former.until);
-            let [window, landed] = [trusted.offset, offset].map(|clock| kind.around(clock.second_at(at), anchor));
+            let [window, landed] = [trusted.offset, offset].map(|clock| schedule.around(clock.second_at(at)));
             let is_in = |clock: &Known| (landed.start..landed.end + GRACE).contains(&clock.offset.second_at(at));
             // Later clocks of peers prove nothing: they may have been set back too, after they had dropped the counts.
             let has_counts = is_in(trusted) || self.recent_peers(now).any(|peer| peer.order == 0 && is_in(peer));
@@ -357,7 +366,8 @@ impl Clocks {
         let (window, changes) = continued.unwrap_or_else(|| (shown.clone(), offset.reaches(shown.end)));
         let is_reached = offset.reaches(window.start) <= changes;
         let end = if is_reached { offset.reaches(window.end) } else { changes };
-        (Current { id: WindowId::new(kind, window.end), end }, changes)
+        let (id, tag) = schedule.identify(&window);
+        (Current { id, tag, end }, changes)
     }
 
     /// Returns the clock that was right before this node left `former` for `offset`. That is an older clock if the jump

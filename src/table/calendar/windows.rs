@@ -56,7 +56,7 @@ impl Table {
             return Some(current);
         }
         let mut held = spec.window.tier.lock();
-        let quota = Some(spec.quota()).filter(|quota| quota.window().is_some())?;
+        let quota = Some(spec.quota()).filter(|quota| quota.carrier().is_some())?;
         self.calendar.note_use();
         let tier = self.tiers.on_demand(spec, KeyQuota::new(Some(spec.id().of_scope_window()), quota))?;
         spec.window.quota.get_or_init(Box::default).set(Some((tier.meter, quota)));
@@ -118,8 +118,7 @@ impl Table {
     /// refilling on this node, until this node decides on the key.
     fn live_window_of(&self, digest: Digest, now: Timestamp) -> Option<Window> {
         let id = digest.window();
-        // The offset of every time zone is a multiple of 15 minutes, since 1980.
-        id.kind().filter(|kind| id.end() % kind.seconds().min(15 * 60) == 0 && self.calendar.is_live(id, now))
+        id.plausible_kind().filter(|_| self.calendar.is_live(id, now))
     }
 
     /// Returns a quota for a count whose update names none, such as a receipt.

@@ -46,14 +46,14 @@ impl Table {
         (plan, own): (Option<ScopeId>, Option<&Assignment>),
         now: Timestamp,
     ) {
-        let (end, quota) = (digest.window().end(), own.map_or_else(|| spec.quota(), |own| own.quota));
+        let (end, quota) = (digest.window().expiry(), own.map_or_else(|| spec.quota(), |own| own.quota));
         let is_midnight = |zone| Window::Day.around(end - 1, Anchor::in_zone(zone)).end == end;
         let has_window = quota.window().is_some();
-        if digest.window().kind() < Some(Window::Day) || (has_window && is_midnight(quota.zone())) {
+        if !digest.window().ends_at_a_midnight() || (has_window && is_midnight(quota.zone())) {
             return;
         }
         let differs = match plan {
-            _ if own.is_some() => true,
+            _ if own.is_some() => has_window,
             Some(plan) => has_window && plan == spec.id().of_scope_window(),
             // Each key may have another zone.
             None if spec.controls().has_caller_quotas() => false,

@@ -92,7 +92,7 @@ struct Keys {
     book: Arc<RuleBook>,
     /// The [stems](Digest::stem) of the keys to which the rules give a quota, for updates from peers. The values are
     /// indexes into the book's quotas.
-    assigned: Arc<HashMap<Digest, u32>>,
+    assigned: Arc<HashMap<u64, u32>>,
     /// The names in decisions of all plans that the scope has ever had. A reservation may outlast its plan. The limit
     /// on the names of a process bounds this set.
     policies: HashSet<&'static str>,
@@ -216,8 +216,8 @@ impl Controls {
             return None;
         }
         let keys = self.keys.read();
-        let at = keys.assigned.get(&digest.stem()).or_else(|| keys.book.plans.get(&plan?))?;
-        Some(&keys.book.quotas[*at as usize]).filter(|own| own.quota.window() == window).cloned()
+        let at = keys.assigned.get(&digest.word()).or_else(|| keys.book.plans.get(&plan?))?;
+        Some(&keys.book.quotas[*at as usize]).filter(|own| own.quota.carrier() == window).cloned()
     }
 
     /// Returns the tier of [`Controls::assignment_for`].
@@ -251,7 +251,7 @@ impl Controls {
     }
 
     /// Replaces the rules. Returns the stems of the keys that had a quota before.
-    pub(super) fn set_book(&self, book: Arc<RuleBook>, hash: impl Fn(&[u8]) -> Digest) -> Arc<HashMap<Digest, u32>> {
+    pub(super) fn set_book(&self, book: Arc<RuleBook>, hash: impl Fn(&[u8]) -> Digest) -> Arc<HashMap<u64, u32>> {
         loop {
             // Hash the keys before taking the lock, so that decisions do not wait for it.
             let probe = hash(b"");

@@ -47,7 +47,7 @@ impl Table {
     pub fn is_past_count(&self, digest: Digest, now: Timestamp) -> bool {
         const DAY: i64 = 24 * 60 * 60;
         let (window, wall) = (digest.window(), self.calendar.wall_at(now).as_secs().cast_signed());
-        window.kind().is_some() && (0..DAY).contains(&(wall - window.end()))
+        window.kind().is_some() && (0..DAY).contains(&(wall - window.expiry()))
     }
 
     /// Returns the state of a key's bucket, or `None` if the key has no bucket of its own.

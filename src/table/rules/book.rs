@@ -58,8 +58,8 @@ impl Assignment {
 
 impl RuleBook {
     /// Maps the keys with a quota to its index. `digests` has one digest for each entry of `keys`, in their order.
-    pub(in crate::table) fn assigned(&self, digests: impl Iterator<Item = Digest>) -> HashMap<Digest, u32> {
-        digests.zip(self.keys.values()).filter_map(|(digest, rule)| Some((digest.stem(), rule.quota?))).collect()
+    pub(in crate::table) fn assigned(&self, digests: impl Iterator<Item = Digest>) -> HashMap<u64, u32> {
+        digests.zip(self.keys.values()).filter_map(|(digest, rule)| Some((digest.word(), rule.quota?))).collect()
     }
 
     /// Returns each plan once. All quotas of single keys have the same plan, which comes last.

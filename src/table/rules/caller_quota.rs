@@ -13,7 +13,7 @@ use std::{
 };
 
 use crate::{
-    bucket::{Anchor, Quota, Tat, Timestamp, Window},
+    bucket::{Quota, Tat, Timestamp, Window},
     table::{KeyQuota, Meter, ScopeSpec, Table, controls::Mistake, shortage::Shortage, tiers::Tier},
 };
 
@@ -32,10 +32,10 @@ pub(super) enum Kind {
     Bucket,
     /// A token bucket that refuses all. Peers cannot tell that from its tier, so its requests keep the whole burst.
     RefusingBucket,
-    /// A calendar quota.
-    Window { count: u32, anchor: Anchor },
-    /// Only the count, for a quota of the scope or a plan with the same kind of window.
-    Limit { count: u32 },
+    /// A quota with windows, and its [`Quota::calendar_word`].
+    Window { count: u32, calendar: u64 },
+    /// Only the count, for a quota of the scope or a plan whose windows have this length.
+    Limit { count: u32, seconds: u64 },
 }
 
 impl CallerQuota {
@@ -52,8 +52,11 @@ impl CallerQuota {
         match self.kind {
             Kind::Bucket => Some(*of_tier),
             Kind::RefusingBucket => Some(of_tier.refuse_all()),
-            Kind::Window { count, anchor } => Some(of_tier.with_count(count.into()).with_anchor(anchor)),
-            Kind::Limit { count } => (of_tier.window() == quota.window()).then(|| quota.with_count(count.into())),
+            Kind::Window { count, calendar } => Some(of_tier.with_count(count.into()).with_calendar_word(calendar)),
+            Kind::Limit { count, seconds } => {
+                let fits = of_tier.carrier() == quota.carrier() && quota.period().as_secs() == seconds;
+                fits.then(|| quota.with_count(count.into()))
+            }
         }
     }
 }
@@ -72,12 +75,12 @@ impl Table {
     pub fn caller_quota(&self, spec: &ScopeSpec, quota: Quota, clock: impl Fn() -> Timestamp) -> Option<CallerQuota> {
         spec.controls().note_caller_quotas();
         let refuses_all = quota.refuses_all();
-        if quota.window().is_some() {
+        if quota.carrier().is_some() {
             self.calendar.note_use();
             if omits_anchor(&spec.quota(), &quota) && spec.controls().is_first(Mistake::OmittedAnchor) {
                 warn_of_omitted_anchor(spec, "with_quota", &quota);
             }
-            let kind = Kind::Window { count: quota.count() as u32, anchor: quota.anchor() };
+            let kind = Kind::Window { count: quota.count() as u32, calendar: quota.calendar_word() };
             return Some(CallerQuota { tier: self.step(spec, quota)?, kind });
         }
         let [count, period, burst, _flags] = quota.words();
@@ -91,7 +94,8 @@ impl Table {
 
     /// Returns the form in which requests name only the count of a calendar quota, or `None` if there is no room for it.
     pub fn caller_limit(&self, spec: &ScopeSpec, quota: Quota) -> Option<CallerQuota> {
-        Some(CallerQuota { tier: self.step(spec, quota)?, kind: Kind::Limit { count: quota.count() as u32 } })
+        let kind = Kind::Limit { count: quota.count() as u32, seconds: quota.period().as_secs() };
+        Some(CallerQuota { tier: self.step(spec, quota)?, kind })
     }
 
     /// Frees the tiers that no key needs, at most once a second. Returns whether it has tried.
@@ -169,17 +173,19 @@ impl ScopeSpec {
     }
 }
 
-/// Returns whether `quota` has the kind of window of the scope's quota, but lacks its time zone or start day.
+/// Returns whether `quota` has windows as long as those of the scope's quota, but lacks its time zone or start.
 pub(super) fn omits_anchor(of_scope: &Quota, quota: &Quota) -> bool {
     // Shorter windows are the same in nearly all zones.
-    let lacks_zone = of_scope.zone().is_some() && quota.zone().is_none() && quota.window() >= Some(Window::Day);
-    let lacks_day = of_scope.start_day() > Some(1) && quota.start_day() == Some(1);
-    quota.window() == of_scope.window() && (lacks_zone || lacks_day)
+    let has_zone = of_scope.zone().is_some() && of_scope.window() >= Some(Window::Day);
+    let has_start = |quota: &Quota| quota.start_day() > Some(1) || quota.has_start();
+    let lacks_zone = has_zone && quota.zone().is_none() && !quota.has_start();
+    let lacks_start = has_start(of_scope) && !has_start(quota);
+    (lacks_zone || lacks_start) && quota.period() == of_scope.period() && !quota.is_token_bucket()
 }
 
 pub(super) fn warn_of_omitted_anchor(spec: &ScopeSpec, plan: &str, quota: &Quota) {
     tracing::warn!(
         scope = spec.name(), plan, %quota, scope_quota = %spec.quota(),
-        "quota lacks the time zone or start day of its scope; a key that changes between them starts at 0"
+        "quota lacks the time zone or start of its scope; a key that changes between them starts at 0"
     );
 }

@@ -105,7 +105,7 @@ impl Checked {
     }
 
     fn add_quota(&mut self, plan: Option<Box<str>>, quota: Quota) -> Result<u32, String> {
-        self.unshared += usize::from(plan.is_some() || quota.window().is_none());
+        self.unshared += usize::from(plan.is_some() || quota.is_token_bucket());
         if self.unshared > Rules::MAX_QUOTAS {
             return Err(format!("a scope has at most {} plans and different quotas", Rules::MAX_QUOTAS));
         }

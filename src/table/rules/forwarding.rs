@@ -16,6 +16,7 @@ impl Terms<'_> {
     pub fn request_id(&self) -> ScopeId {
         let (scope, window) = (self.spec.id(), self.window.and_then(|window| window.id.kind()));
         match &self.chosen.source {
+            _ if self.has_any_length() => scope.of_caller_limits(),
             Source::Key(rule) => rule.tier.request_id,
             Source::Caller(named, _) => match named.kind {
                 Kind::Bucket | Kind::RefusingBucket => named.tier.request_id,
@@ -33,9 +34,16 @@ impl Terms<'_> {
         if matches!(self.chosen.caller_kind(), Some(Kind::RefusingBucket)) { self.spec.id() } else { self.request_id() }
     }
 
+    /// Returns whether the request counts in a window that is not of the calendar. No id states its length, and the
+    /// owner's rule may be for another one. So the request states its limit, as if the caller had named it.
+    fn has_any_length(&self) -> bool {
+        self.window.is_some() && self.chosen.quota.window().is_none()
+    }
+
     /// Returns whether the [id](Terms::request_id) of the request gives the owner its limit.
     fn id_states_limit(&self) -> bool {
         match self.chosen.source {
+            _ if self.has_any_length() => false,
             Source::Caller(named, _) => matches!(named.kind, Kind::Bucket),
             // An owner that knows the scope only from its peers cannot tell that it refuses all.
             Source::ScopeBucket | Source::ScopeWindow(_) => !self.chosen.quota.refuses_all(),
@@ -52,7 +60,7 @@ impl Terms<'_> {
     /// Applies a limit that the caller has named to the owner's answer. `peeked` is the cost of a peek, 0 for a
     /// correction, and `None` for a decision, to which the owner has applied the limit.
     pub fn under_caller_quota(&self, by_owner: Decision, peeked: Option<u64>, now: Timestamp) -> Decision {
-        if self.chosen.caller_kind().is_none() {
+        if self.chosen.caller_kind().is_none() && !self.has_any_length() {
             return by_owner;
         }
         let Some(cost) = peeked.filter(|_| !self.id_states_limit()) else { return by_owner.by(self.meter.name) };
@@ -85,8 +93,8 @@ impl Table {
                 self.tiers.of_request(id).and_then(|tier| Some((self.scopes.get(tier.meter.scope)?, Some(tier))))?
             }
         };
-        let (plan, window) = named.as_ref().map_or((None, None), |tier| (tier.quota.plan, tier.quota.quota.window()));
-        let is_scope_window = plan == Some(spec.id().of_scope_window()) && window == spec.quota().window();
+        let (plan, window) = named.as_ref().map_or((None, None), |tier| (tier.quota.plan, tier.quota.quota.carrier()));
+        let is_scope_window = plan == Some(spec.id().of_scope_window()) && window == spec.quota().carrier();
         let meter = if let Some(rule) = spec.controls().assignment_for(digest, plan, window) {
             self.scopes.in_cluster(rule.meter())
         } else if let Some((meter, _)) = is_scope_window.then(|| self.window_meter(&spec)).flatten() {
@@ -136,7 +144,7 @@ impl Table {
         let held = (keep == 0).then(|| self.meter_of_bucket(&spec, digest).1).flatten();
         let step = || KeyQuota::step_of(widest.with_count(Quota::MAX_BURST.saturating_sub(keep).max(1)));
         let tier =
-            self.tiers.on_demand(&spec, held.filter(|held| held.quota.window().is_some()).unwrap_or_else(step))?;
+            self.tiers.on_demand(&spec, held.filter(|held| held.quota.carrier().is_some()).unwrap_or_else(step))?;
         self.calendar.note_use();
         let meter = Meter { name: spec.name(), ..self.scopes.in_cluster(tier.meter_for(&widest)) };
         Some((spec, meter))

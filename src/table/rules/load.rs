@@ -125,7 +125,7 @@ impl Table {
             let name = plan.as_deref().unwrap_or(CUSTOM);
             let error = |problem| RulesError::new(format!("plan {name:?}"), problem);
             let quota = match plan {
-                None if needs_steps && quota.window().is_some() => KeyQuota::step_of(*quota),
+                None if needs_steps && quota.carrier().is_some() => KeyQuota::step_of(*quota),
                 plan => KeyQuota::new(plan.as_ref().map(|name| id.of_plan(name)), *quota),
             };
             match index.and_then(|index| self.tiers.find(index, quota)).filter(|tier| !tier.is_on_demand()) {
@@ -169,7 +169,7 @@ impl Table {
                 }
                 // A bucket stays on the plan that a caller has named, but not on one that a rule has given it.
                 // A rule that refuses all has given it none.
-                let rule = was_assigned.get(&seat.digest().stem()).map(|index| former.quotas.get(*index as usize));
+                let rule = was_assigned.get(&seat.digest().word()).map(|index| former.quotas.get(*index as usize));
                 let is_named = rule.is_none_or(|rule| rule.is_some_and(|rule| rule.quota.refuses_all()));
                 let held = self.tiers.get(seat.quota_id()).filter(|_| is_named);
                 let wanted =
@@ -201,7 +201,7 @@ impl Table {
             (RuleBook { fingerprint, count: checked.count(), ..RuleBook::default() }, HashMap::new());
         for ((quota, policy), (_, with_zone)) in quotas.into_iter().zip(&checked.quotas) {
             let tier = self.tiers.for_rules(spec, quota);
-            if quota.quota.window().is_some() {
+            if quota.quota.carrier().is_some() {
                 self.calendar.note_use();
                 book.zones.insert(with_zone.zone());
             }

@@ -3,7 +3,7 @@
 //! Only [`Table::choose`] applies this order. A fast path may skip it where only one quota can apply.
 
 use crate::{
-    bucket::Quota,
+    bucket::{Quota, Start},
     crdt::Digest,
     table::{CallerQuota, Meter, Plan, ScopeSpec, Table},
 };
@@ -17,8 +17,8 @@ pub struct Named<'a> {
     pub plan: Option<&'a Plan>,
     /// Replaces the plan's or the scope's quota, or its count.
     pub quota: Option<&'a CallerQuota>,
-    /// Replaces the start day of a monthly quota.
-    pub start_day: Option<u8>,
+    /// Replaces the start of the windows.
+    pub start: Option<Start>,
 }
 
 impl<'a> From<Option<&'a Plan>> for Named<'a> {
@@ -29,7 +29,7 @@ impl<'a> From<Option<&'a Plan>> for Named<'a> {
 
 /// The quota that applies to a request.
 pub struct Chosen<'a> {
-    /// The quota, with the caller's start day.
+    /// The quota, with the caller's start.
     pub quota: Quota,
     /// The name in decisions.
     pub name: &'static str,
@@ -93,15 +93,14 @@ impl Table {
                 (quota, name, Source::Caller(of_caller, plan))
             } else if let Some((plan, (meter, _))) = plan.zip(of_plan) {
                 (quota, name, Source::Plan(plan, meter))
-            } else if let Some((meter, quota)) = quota.window().and_then(|_| self.window_meter(spec)) {
+            } else if let Some((meter, quota)) = quota.carrier().and_then(|_| self.window_meter(spec)) {
                 (quota, name, Source::ScopeWindow(meter))
             } else {
                 (quota, name, Source::ScopeBucket)
             }
         };
-        if let Some(day) = named.start_day {
-            // Only monthly quotas have a start day.
-            quota = quota.with_start_day(day).unwrap_or(quota);
+        if let Some(start) = named.start {
+            quota = start.applied_to(quota);
         }
         Chosen { quota, name, source }
     }

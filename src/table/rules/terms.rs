@@ -1,6 +1,6 @@
 //! The terms of one request: its quota, and whether the key is exempt, blocked or banned.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use crate::{
     bucket::{Decision, Quota, Reason, Tat, Timestamp},
@@ -113,6 +113,11 @@ impl Terms<'_> {
         self.chosen.quota
     }
 
+    /// Returns the start and the end of the request's window as Unix times; `None` for a token bucket.
+    pub fn window_range(&self) -> Option<Range<i64>> {
+        Some(self.quota().schedule()?.window_of(self.window?.id))
+    }
+
     /// Returns the name of the key's plan, or `None` if it has the scope's quota.
     pub fn plan(&self) -> Option<&'static str> {
         self.chosen.plan().map(Plan::name)
@@ -142,11 +147,9 @@ impl Terms<'_> {
     /// Returns whether a request counts in the bucket or window that the key has now, so that its refund belongs there.
     /// The request received `admission` at least `age` ago.
     pub fn takes_refund(&self, admission: &Decision, age: Duration, clock: impl Fn() -> Timestamp) -> bool {
-        let Some((id, kind)) = self.window.and_then(|window| Some((window.id, window.id.kind()?))) else {
-            return admission.window == 0;
-        };
+        let Some(window) = self.window else { return admission.window == 0 };
         if admission.window != 0 {
-            return admission.window == id.tag();
+            return admission.window == window.tag;
         }
         // A token bucket of this scope has admitted the request, under whichever plan the key had then.
         if admission.policy == self.spec.name() || self.spec.controls().has_had_policy(admission.policy) {
@@ -154,7 +157,7 @@ impl Terms<'_> {
         }
         // Another limiter has admitted the request, such as the primary of a failover, and passed it on to this scope.
         let admitted = self.table.calendar.wall_at(clock()).saturating_sub(age);
-        admitted.as_secs().cast_signed() >= kind.around(id.end() - 1, self.quota().anchor()).start
+        self.window_range().is_some_and(|window| admitted.as_secs().cast_signed() >= window.start)
     }
 
     /// Returns whether the scope was in shadow mode when the terms were looked up.
@@ -332,7 +335,7 @@ impl Terms<'_> {
 }
 
 fn tag_of(window: Option<Current>) -> u32 {
-    window.map_or(0, |window| window.id.tag())
+    window.map_or(0, |window| window.tag)
 }
 
 fn banned(limit: u64, left: Duration) -> Decision {

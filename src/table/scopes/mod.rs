@@ -327,7 +327,7 @@ impl Scopes {
             buckets: former.map_or_else(Arc::default, |former| Arc::clone(&former.buckets)),
         });
         spec.intervals[quota_id.generation()].store(meter.gcra.interval(), Relaxed);
-        spec.controls.set_window(quota.window().is_some());
+        spec.controls.set_window(quota.carrier().is_some());
         if let Some(former) = former {
             inner.by_id.remove(&former.id);
             inner.learned -= 1;
@@ -363,7 +363,7 @@ impl Scopes {
         if spec.quota() == quota {
             return false;
         }
-        if quota.window().is_none() {
+        if quota.is_token_bucket() {
             // A quota that refuses all leaves the buckets at their rate.
             let quota =
                 if quota.refuses_all() { Quota::from_words(spec.bucket_quota.read()).refuse_all() } else { quota };
@@ -375,7 +375,7 @@ impl Scopes {
         }
         spec.quota.write(quota.words());
         spec.window.clear();
-        spec.controls.set_window(quota.window().is_some());
+        spec.controls.set_window(quota.carrier().is_some());
         self.changes.fetch_add(1, Relaxed);
         true
     }

@@ -56,7 +56,11 @@ fn reports(own: &str, of_peer: &str, plan: Option<&str>, limit: Option<u64>) -> 
     });
     let plan = plan.and_then(|name| peer_spec.controls().plan(peer_spec.id().of_plan(name)));
     let limit = limit.and_then(|limit| peer.caller_limit(&peer_spec, Quota::per_calendar(limit, Window::Month)));
-    let named = crate::table::Named { plan: plan.as_deref(), quota: limit.as_ref(), start_day: Some(17) };
+    let named = crate::table::Named {
+        plan: plan.as_deref(),
+        quota: limit.as_ref(),
+        start: Some(crate::bucket::Start::Day(17)),
+    };
     assert!(peer.terms(&peer_spec, named, b"ann", spec.digest(b"ann"), 0, || now).decide(1, || now).allowed);
     let mut sent = Vec::new();
     peer.drain_dirty(now, &mut sent);

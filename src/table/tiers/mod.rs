@@ -51,7 +51,7 @@ pub struct KeyQuota {
 impl KeyQuota {
     /// Returns the form in which tiers and peers know a quota.
     pub fn new(plan: Option<ScopeId>, quota: Quota) -> Self {
-        Self { plan, quota: quota.without_zone() }
+        Self { plan, quota: quota.as_carried() }
     }
 
     fn key_in(&self, scope: ScopeIndex) -> TierKey {
@@ -62,7 +62,7 @@ impl KeyQuota {
     fn request_id(&self, scope: ScopeId) -> ScopeId {
         let [count, period, burst, _flags] = self.quota.words();
         // No plan has such a name.
-        self.plan.unwrap_or_else(|| scope.of_plan(&format!("{count}/{period}/{burst}"))).of_kind(self.quota.window())
+        self.plan.unwrap_or_else(|| scope.of_plan(&format!("{count}/{period}/{burst}"))).of_kind(self.quota.carrier())
     }
 }
 
@@ -182,7 +182,7 @@ impl Tiers {
 
     /// Returns the kind of window in which the buckets with this id count.
     pub(super) fn window_of(&self, quota_id: QuotaId) -> Option<Window> {
-        self.get(quota_id)?.quota.quota.window()
+        self.get(quota_id)?.quota.quota.carrier()
     }
 
     pub(super) fn add_bucket(&self, quota_id: QuotaId) {

@@ -160,7 +160,7 @@ impl Table {
         adopt: Adopt,
         now: Timestamp,
     ) -> Meter {
-        let names_no_window = reported.is_none_or(|reported| reported.quota.window().is_none());
+        let names_no_window = reported.is_none_or(|reported| reported.quota.is_token_bucket());
         let (reported, adopt) = match names_no_window.then(|| self.assumed_quota(digest, now)).flatten() {
             Some(assumed) => (Some(assumed), Adopt::IfFull),
             None => (reported, adopt),
@@ -168,7 +168,7 @@ impl Table {
         if reported.is_none() && !self.tiers.are_used() {
             return spec.meter();
         }
-        let window = reported.and_then(|reported| reported.quota.window());
+        let window = reported.and_then(|reported| reported.quota.carrier());
         let plan = reported.and_then(|reported| reported.plan);
         let rule = spec.controls().assignment_for(digest, plan, window);
         if window.is_some() {

@@ -20,7 +20,8 @@
 //! | `close` | leaves the cluster | `done` |
 //!
 //! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named`, `exact`, `caller`,
-//! `calendar` and `minute`. In a cluster whose name begins with `summing`, the node sums as if it were under pressure.
+//! `calendar` and `minute`, or the text of a quota, with `_` for each space.
+//! In a cluster whose name begins with `summing`, the node sums as if it were under pressure.
 #![allow(
     clippy::disallowed_methods,
     clippy::unwrap_used,
@@ -162,6 +163,9 @@ impl Node {
             "calendar" => self.limiter.scope(scope, Quota::per_calendar(100, peerlimit::Window::Year)),
             #[cfg(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3")))]
             "caller" => self.limiter.scope(scope, Quota::per_second(5)).with_quota(QUOTA).unwrap(),
+            _ if scope.contains('/') => {
+                self.limiter.scope(&scope.replace(['/', ':'], "_"), scope.replace('_', " ").parse().unwrap())
+            }
             _ => panic!("unknown scope: {scope}"),
         }
     }

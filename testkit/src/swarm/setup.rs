@@ -1,9 +1,13 @@
 //! The settings, features and kinds of faults of one seed.
 
-use std::{ops::RangeInclusive, time::Duration};
+use std::{
+    ops::RangeInclusive,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use peerlimit::{
     PartitionPolicy, Preset, Quota, Rules, Secrets, Summing, Window,
+    bucket::Start,
     crdt::DigestKey,
     gossip::{EngineConfig, Limits},
 };
@@ -65,6 +69,10 @@ pub enum Feature {
     StartDays,
     /// Callers name a limit for each key that counts in a window.
     OwnLimits,
+    /// Months and the summed minute are replaced by fixed windows of other lengths.
+    FixedWindows,
+    /// Callers name a start instant for each key. At the month's end, the windows of half the keys end, one by one.
+    StartInstants,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -266,6 +274,7 @@ impl Setup {
         } else {
             setup.faults.extend([Scale, Surge].into_iter().filter(|_| rng.random_bool(0.5)));
         }
+        setup.features.extend([FixedWindows, StartInstants].into_iter().filter(|_| rng.random_bool(0.3)));
         setup
     }
 
@@ -288,22 +297,43 @@ impl Setup {
         all.into_iter().filter(|(feature, _)| self.has(*feature)).map(|(_, scope)| scope).collect()
     }
 
+    /// Returns the date at which the month ends, as a Unix time.
+    pub fn end_of_month(&self) -> Duration {
+        // 28 February or 1 March 2027, at midnight in UTC.
+        secs(if self.has(Feature::StartDays) { 1_803_772_800 } else { 1_803_859_200 })
+    }
+
+    /// Returns the function that gives the quota of a month with a count.
+    fn monthly(&self) -> impl Fn(u64) -> Quota + use<> {
+        let (is_fixed, is_months) = (self.has(Feature::FixedWindows), self.seed.is_multiple_of(2));
+        let end = UNIX_EPOCH + self.end_of_month();
+        move |count| {
+            if !is_fixed {
+                return Quota::per_calendar(count, Window::Month);
+            }
+            let quota =
+                if is_months { Quota::per_fixed_months(count, 3) } else { Quota::per_fixed(count, secs(2_000_003)) };
+            quota.starting_at(end).expect("a valid start")
+        }
+    }
+
     pub fn quota(&self, scope: Scope) -> Quota {
         match scope {
             Scope::Fast => Quota::per_second(BURST),
             Scope::Slow | Scope::Flood => Quota::per_day(10).burst(BURST),
-            Scope::Month => Quota::per_calendar(BURST, Window::Month),
-            Scope::Vouchers if self.has(Feature::MonthlyVouchers) => Quota::per_calendar(VOUCHER, Window::Month),
+            Scope::Month => self.monthly()(BURST),
+            Scope::Vouchers if self.has(Feature::MonthlyVouchers) => self.monthly()(VOUCHER),
             Scope::Vouchers => Quota::per_day(VOUCHER),
         }
     }
 
-    /// Returns the function that gives each key its start day, and its limit or its whole quota.
+    /// Returns the function that gives each key its start, and its limit or its whole quota.
     pub fn contracts(&self) -> Contracts {
         let (has_days, has_limits) = (self.has(Feature::StartDays), self.has(Feature::OwnLimits));
-        let [slow, month, vouchers] = [Scope::Slow, Scope::Month, Scope::Vouchers].map(|scope| self.quota(scope));
+        let [slow, vouchers] = [Scope::Slow, Scope::Vouchers].map(|scope| self.quota(scope));
+        let (monthly, has_instants, end) = (self.monthly(), self.has(Feature::StartInstants), self.end_of_month());
         Box::new(move |scope, key| {
-            if super::sums::SCOPES.iter().any(|(name, _)| *name == scope) {
+            if super::sums::SCOPES.contains(&scope) {
                 return Contract::default();
             }
             let hash = DigestKey::PUBLIC.digest(key.as_bytes()).word();
@@ -312,11 +342,19 @@ impl Setup {
             let quota = match scope {
                 EXACT => Some(vouchers),
                 _ if scope == Scope::Slow.name() => Some(slow.burst(BURST + limit)),
-                _ if scope == Scope::Month.name() => month.window().map(|window| Quota::per_calendar(limit, window)),
+                _ if scope == Scope::Month.name() => Some(monthly(limit)),
                 _ => None,
             };
             let quota = quota.filter(|_| has_limits && (hash >> 16).is_multiple_of(2));
-            Contract { start_day: has_days.then_some(day as u8), limit: has_limits.then_some(limit), quota }
+            // The judge compares the clocks of nodes by the window of one voucher.
+            let early = match scope {
+                EXACT => 1,
+                _ if hash.is_multiple_of(2) => hash / 2 % 8,
+                _ => 1_000 + hash / 2 % 500_000,
+            };
+            let instant = has_instants.then_some(Start::At((end.as_secs() - early) as u32));
+            let start = instant.or(has_days.then_some(Start::Day(day as u8)));
+            Contract { start, limit: has_limits.then_some(limit), quota }
         })
     }
 
@@ -329,7 +367,7 @@ impl Setup {
         if self.has(Feature::Plans) && scope != Scope::Fast {
             let burst = BURST * [3, 2, 4][version % 3];
             let quota = match scope {
-                Scope::Month => Quota::per_calendar(burst, Window::Month),
+                Scope::Month => self.monthly()(burst),
                 _ => Quota::per_day(20).burst(burst),
             };
             rules = rules.plan(PLAN, quota);

@@ -7,12 +7,11 @@ use peerlimit::{Decision, PartitionPolicy, Quota, Window, crdt::Digest};
 
 use super::{
     millis, secs,
-    setup::Fault,
+    setup::{Fault, Feature},
     world::{ProcessId, Stage, World, name_of},
 };
 
-pub const SCOPES: [(&str, Quota); 2] =
-    [("minute", Quota::per_calendar(QUOTA, Window::Minute)), ("minute-bucket", Quota::per_minute(QUOTA))];
+pub const SCOPES: [&str; 2] = ["minute", "minute-bucket"];
 const QUOTA: u64 = 200;
 /// The number of requests for each key. The last ones are beyond the quota.
 const REQUESTS: usize = 300;
@@ -43,9 +42,18 @@ struct Count {
 }
 
 impl World<'_> {
+    fn summed_scopes(&self) -> [(&'static str, Quota); 2] {
+        let is_fixed = self.setup.has(Feature::FixedWindows);
+        let window =
+            if is_fixed { Quota::per_fixed(QUOTA, secs(47)) } else { Quota::per_calendar(QUOTA, Window::Minute) };
+        [(SCOPES[0], window), (SCOPES[1], Quota::per_minute(QUOTA))]
+    }
+
     pub fn create_summed_scope(&mut self, address: usize) {
         if self.setup.sums {
-            SCOPES.into_iter().for_each(|(scope, quota)| self.cluster.create_scope(address, scope, quota));
+            self.summed_scopes()
+                .into_iter()
+                .for_each(|(scope, quota)| self.cluster.create_scope(address, scope, quota));
         }
     }
 
@@ -58,7 +66,7 @@ impl World<'_> {
         self.sums.requests += 1;
         let Some((process, address)) = self.serving(number % self.setup.seats) else { return };
         let key = name_of(number / REQUESTS);
-        let (scope, quota) = SCOPES[(number / REQUESTS + self.setup.seed as usize % 2) % 2];
+        let (scope, quota) = self.summed_scopes()[(number / REQUESTS + self.setup.seed as usize % 2) % 2];
         let (digest, Decision { allowed: is_allowed, remaining, .. }) =
             self.cluster.on_terms(address, (scope, None, key), |terms, now| (terms.digest, terms.decide(1, || now)));
         let count = self.sums.counts.entry(digest).or_insert(Count {
@@ -67,7 +75,7 @@ impl World<'_> {
             ..Count::default()
         });
         let idle = now - std::mem::replace(&mut count.last_request, now);
-        let refilled = if quota.window().is_some() { 0.0 } else { idle.as_secs_f64() * QUOTA as f64 / 60.0 };
+        let refilled = if !quota.is_token_bucket() { 0.0 } else { idle.as_secs_f64() * QUOTA as f64 / 60.0 };
         count.refilled += refilled.min(count.used.max(0.0));
         if now - idle < self.sums.last_unclean_stop {
             count.lost_refill = count.refilled;

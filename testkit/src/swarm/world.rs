@@ -35,8 +35,6 @@ use crate::{
 
 /// How often the world looks at its nodes.
 const TICK: Duration = millis(25);
-/// 1 March 2027, at midnight in UTC.
-const MARCH: Duration = secs(1_803_859_200);
 
 pub fn name_of(key: usize) -> &'static str {
     static NAMES: LazyLock<Vec<String>> = LazyLock::new(|| (0..1_000).map(|key| key.to_string()).collect());
@@ -193,8 +191,7 @@ impl<'a> World<'a> {
     /// Returns the true date.
     pub fn date(&self) -> Duration {
         let until_march = if self.setup.has(Feature::MonthEnd) { self.setup.length } else { secs(10 * 24 * 60 * 60) };
-        let last_of_february = if self.setup.has(Feature::StartDays) { secs(24 * 60 * 60) } else { Duration::ZERO };
-        MARCH - last_of_february - until_march + self.cluster.now
+        self.setup.end_of_month() - until_march + self.cluster.now
     }
 
     /// Records a broken promise. The first one is reported.

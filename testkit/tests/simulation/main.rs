@@ -10,6 +10,7 @@ mod churn;
 mod clocks;
 mod engines;
 mod exact;
+mod fixed_windows;
 mod fleet;
 mod fuzz;
 mod in_flight;

@@ -55,7 +55,7 @@ fn assert_parts(cluster: &mut Cluster, node: usize, users: usize) {
     }
 }
 
-fn replace(cluster: &mut Cluster, old: usize, new: usize) {
+pub(crate) fn replace(cluster: &mut Cluster, old: usize, new: usize) {
     cluster.seeds = cluster.running_nodes();
     cluster.start(new);
     cluster.run_until_true("the node is ready", secs(60), |cluster| cluster.serving().contains(&new));
@@ -107,6 +107,8 @@ fn exact_windows_hold_across_the_end_of_a_day() {
 fn exact_windows_hold_across_the_end_of_a_month() {
     cross("end_of_a_month", MONTHLY, MARCH, true);
     cross("end_of_a_month", MONTHLY, MARCH + DAY, false);
+    let bought = MONTHLY.starting_at(std::time::UNIX_EPOCH + MARCH + secs(54_321)).expect("a valid start");
+    cross("end_of_a_month", bought, MARCH + secs(54_321), true);
 }
 
 #[test]

@@ -137,6 +137,36 @@ fn current_nodes_share_a_calendar_window_beside_a_released_node() {
 }
 
 #[test]
+fn released_nodes_hold_save_and_pass_on_fixed_windows() {
+    let file = env::temp_dir().join(format!("peerlimit-fixed-{}", std::process::id()));
+    let mut cluster = Cluster::start("fixed", Version::Released, false);
+    if !cluster.nodes[0].is_complete {
+        return println!("this release has no windows");
+    }
+    (1..SIZE).for_each(|_| cluster.stop(0));
+    cluster.join(Version::Current, None);
+    // These windows begin now, so none ends during the test.
+    let groups = ["899s", "15m", "5h", "month", "3 months"].map(|length| {
+        let quota = format!("100/fixed {length}").parse::<peerlimit::Quota>().unwrap();
+        let text = quota.starting_at(std::time::SystemTime::now()).unwrap().to_string();
+        Group { scope: text.replace(" per ", "/").replace(' ', "_").leak(), name: "plan".to_owned(), keys: 200 }
+    });
+    groups.iter().for_each(|group| assert_eq!(cluster.nodes[1].ask(&format!("decide {group} 70")), "200"));
+    cluster.await_exchanges();
+    groups.iter().for_each(|group| _ = cluster.nodes[1].ask(&format!("refund {group} 10")));
+    cluster.stop(1);
+    cluster.join(Version::Released, Some(&file));
+    (0..2).for_each(|_| cluster.stop(0));
+    cluster.join(Version::Released, Some(&file));
+    cluster.join(Version::Current, None);
+    cluster.stop(0);
+    groups.iter().for_each(|group| cluster.record(group, 60));
+    cluster.await_counts();
+    cluster.assert_no_failures();
+    fs::remove_file(file).unwrap();
+}
+
+#[test]
 fn summing_nodes_share_a_quota_per_minute_with_a_released_node() {
     let mut cluster = Cluster::start("summing", Version::Released, false);
     (1..SIZE).for_each(|step| cluster.replace_oldest(Version::Current, step));

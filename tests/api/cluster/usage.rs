@@ -30,7 +30,10 @@ async fn pair(quota: Quota, on_timeout: OnTimeout) -> ([Limiter; 2], [Exact; 2])
 #[tokio::test]
 async fn usage_and_reset_ask_the_owner() {
     let slow = Quota::per_day(10).burst(1_000);
-    for (quota, on_timeout) in [(YEARLY, OnTimeout::Decide), (YEARLY, OnTimeout::Fail), (slow, OnTimeout::Refuse)] {
+    let fixed = Quota::per_fixed(1_000, HOUR * 5).starting_at(std::time::SystemTime::now() - HOUR).unwrap();
+    for (quota, on_timeout) in
+        [(YEARLY, OnTimeout::Decide), (YEARLY, OnTimeout::Fail), (fixed, OnTimeout::Fail), (slow, OnTimeout::Refuse)]
+    {
         let (nodes, [here, there]) = pair(quota, on_timeout).await;
         for key in (0..KEYS).map(u64::to_le_bytes) {
             // Three permits are not urgent, so only the owner knows of them.

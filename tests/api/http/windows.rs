@@ -70,6 +70,9 @@ async fn policy_has_the_real_length_of_each_window() {
     for (kind, length) in [("second", 1), ("minute", 60), ("hour", HOUR), ("day", DAY), ("week", 7 * DAY)] {
         assert_window(FEBRUARY, &format!("5 per calendar {kind}"), length, length).await;
     }
+    assert_window(FEBRUARY + 60, "5 per fixed 15m", 900, 840).await;
+    assert_window(FEBRUARY + 60 * DAY, "5 per fixed 3 months", 91 * DAY, 90 * DAY).await;
+    assert_window(FEBRUARY, "5 per fixed month from 2027-01-31T12:00:07Z", 28 * DAY, 27 * DAY + 12 * HOUR + 7).await;
     for year in (1970..2100).step_by(9) {
         let (mut date, leap_day) = (((year - 1970) * 365 + (year - 1969) / 4) * DAY, u64::from(year % 4 == 0));
         assert_window(date, "5 per calendar year", (365 + leap_day) * DAY, (365 + leap_day) * DAY).await;

@@ -4,23 +4,31 @@ use std::{sync::Arc, time::Duration};
 
 use peerlimit::{
     Decision, Quota, Rules,
-    bucket::{Missing, Timestamp},
+    bucket::{Missing, Start, Timestamp},
     crdt::{Digest, ScopeId},
     table::{Named, Plan, ScopeSpec, Table, Terms},
 };
 
 use super::Cluster;
 
-/// The start day and the limit that callers name for a key, where its quota has such a setting.
+/// The start and the limit that callers name for a key, where its quota has such a setting.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Contract {
-    pub start_day: Option<u8>,
+    pub start: Option<Start>,
     pub limit: Option<u64>,
     /// The whole quota, for requests that name no plan.
     pub quota: Option<Quota>,
 }
 
 pub type Contracts = Box<dyn Fn(&str, &str) -> Contract>;
+
+/// Returns a quota with the same length of window and another count, or `None` for a token bucket.
+fn with_count(quota: Quota, count: u64) -> Option<Quota> {
+    match quota.window() {
+        Some(window) => Some(Quota::per_calendar(count, window)),
+        None => (!quota.is_token_bucket()).then(|| Quota::per_fixed(count, quota.period())),
+    }
+}
 
 impl Contract {
     /// Calls `work` with the terms of a key, as the handles of a `Scope` do.
@@ -31,11 +39,11 @@ impl Contract {
         now: Timestamp,
         work: impl FnOnce(&Terms<'_>) -> R,
     ) -> R {
-        let quota = self.limit.zip(spec.quota().window()).map(|(limit, window)| Quota::per_calendar(limit, window));
+        let quota = self.limit.and_then(|limit| with_count(spec.quota(), limit));
         let limit = quota.map(|quota| table.caller_limit(spec, quota).expect("room for the limit"));
         let own = self.quota.filter(|_| plan.is_none());
         let limit = own.map(|quota| table.caller_quota(spec, quota, || now).expect("room for the quota")).or(limit);
-        let (named, key) = (Named { plan, quota: limit.as_ref(), start_day: self.start_day }, key.as_bytes());
+        let (named, key) = (Named { plan, quota: limit.as_ref(), start: self.start }, key.as_bytes());
         work(&table.terms(spec, named, key, spec.digest(key), 0, || now))
     }
 }

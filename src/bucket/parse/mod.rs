@@ -1,10 +1,12 @@
 //! Quotas as text: parsing and formatting.
 
+mod windows;
+
 use std::{fmt, str::FromStr, time::Duration};
 
 use crate::time_zones::TimeZoneError;
 
-use super::{Quota, QuotaError, Window};
+use super::{Quota, QuotaError, Schedule, Start, Window};
 
 const SECOND: u64 = 1_000_000_000;
 const DAY: u64 = 24 * 60 * 60 * SECOND;
@@ -33,7 +35,8 @@ pub enum ParseQuotaError {
     /// The text does not have the form of a quota.
     #[error(
         "{text:?} is not a quota; expected COUNT/PERIOD, as in \"100/s\", \"5/10m\" or \"100/s burst 50\", or a \
-         calendar window, as in \"1000 per calendar day in Europe/Berlin\" or \"1000 per calendar month from day 15\""
+         window, as in \"100 per fixed 15m\", \"1000 per calendar day in Europe/Berlin\" or \
+         \"1000 per calendar month from day 15\""
     )]
     Form {
         /// The text.
@@ -99,9 +102,11 @@ fn hint(error: &QuotaError) -> &'static str {
 /// | burst | `100/s burst 50`, `100/s, burst=50`, `100/s (burst: 50)` |
 /// | [calendar window](Quota::per_calendar) | `10000 per calendar month`, `1k/calendar day in Europe/Berlin` |
 /// | [start day](Quota::starting_on) of a month, before or after the zone | `from day 15`, `starting on the 15th` |
+/// | [fixed window](Quota::per_fixed) | `100 per fixed 15m`, `1000 per fixed 3 months`, `5/fixed year` |
+/// | its [start](Quota::starting_at) | `from 2027-01-31T12:00:00Z`, `starting at 2027-01-31 13:00:00.5+01`, `from 2027-01-31` (UTC) |
 ///
-/// Ambiguous text is rejected: the unit `M` (minutes or months), months and years without `calendar` (their lengths
-/// vary), `1.000` (one or a thousand), and a count that is not a whole number.
+/// Ambiguous text is rejected: the unit `M` (minutes or months), months and years without `calendar` or `fixed` (their
+/// lengths vary), a time without an offset, `1.000` (one or a thousand), and a count that is not a whole number.
 ///
 /// ```
 /// use peerlimit::Quota;
@@ -134,13 +139,17 @@ impl FromStr for Quota {
 /// Writes the form that [`FromStr`] parses.
 impl fmt::Display for Quota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(window) = self.window() {
-            write!(f, "{} per calendar {window}", self.count())?;
-            self.start_day().filter(|day| *day != 1).map_or(Ok(()), |day| write!(f, " from day {day}"))?;
-            self.time_zone().map_or(Ok(()), |zone| write!(f, " in {zone}"))?;
-        } else {
-            write!(f, "{}/", self.count())?;
-            write_period(self.period(), f)?;
+        match self.schedule() {
+            Some(Schedule::Calendar(window, _)) => {
+                write!(f, "{} per calendar {window}", self.count())?;
+                self.start_day().filter(|day| *day != 1).map_or(Ok(()), |day| write!(f, " from day {day}"))?;
+                self.time_zone().map_or(Ok(()), |zone| write!(f, " in {zone}"))?;
+            }
+            Some(Schedule::Fixed(fixed)) => write!(f, "{} per fixed {fixed}", self.count())?,
+            None => {
+                write!(f, "{}/", self.count())?;
+                write_period(self.period(), f)?;
+            }
         }
         if self.burst_size() != self.count() {
             write!(f, " burst {}", self.burst_size())?;
@@ -173,6 +182,8 @@ enum Per<'a> {
     Period(Duration),
     /// A calendar window, its start day, and the name of its time zone.
     Window(Window, Option<u64>, &'a str),
+    /// A fixed window, its start as a Unix time, and the name of its time zone.
+    Fixed(windows::Length, i64, &'a str),
 }
 
 /// The text that remains to be parsed. Each method skips leading white space.
@@ -196,6 +207,10 @@ impl<'a> Reader<'a> {
         }
         let quota = match per {
             Per::Period(period) => Quota::new(count, period).map_err(Problem::Range)?,
+            Per::Fixed(length, start, zone) => {
+                let quota = length.quota(count).and_then(|quota| Ok(Start::at_second(start)?.applied_to(quota)));
+                quota.map_err(Problem::Range)?.with_zone(zone).map_err(Problem::TimeZone)?
+            }
             Per::Window(window, day, zone) => {
                 let quota = Quota::calendar(count, window).map_err(Problem::Range)?;
                 let on = |day| quota.with_start_day(u8::try_from(day).map_err(|_| QuotaError::StartDay { day })?);
@@ -250,48 +265,13 @@ impl<'a> Reader<'a> {
         if !self.symbol(&['/']) && !self.keyword(&["per", "a", "an", "every", "in"]) {
             return Err(Problem::Form);
         }
-        if self.keyword(&["calendar"]) { self.window() } else { self.period().map(Per::Period) }
-    }
-
-    /// Reads the rest of a calendar window, such as `month` or `day in Europe/Berlin`.
-    fn window(&mut self) -> Result<Per<'a>, Problem> {
-        self.symbol(&['-', '_']);
-        let word = self.word_if(|_| true).unwrap_or_default();
-        let cause = "a calendar window is one second, minute, hour, day, week, month or year";
-        let window = Window::ALL.into_iter().find(|window| is_name(word, window.name()));
-        let window = window.ok_or(Problem::Ambiguous(cause))?;
-        let (day, zone) = (self.start_day()?, self.zone());
-        Ok(Per::Window(window, if day.is_some() { day } else { self.start_day()? }, zone))
-    }
-
-    fn zone(&mut self) -> &'a str {
-        if !self.clause(&["in"]) {
-            self.clause(&["utc"]);
-            return "UTC";
+        if self.keyword(&["calendar"]) {
+            self.calendar()
+        } else if self.keyword(&["fixed"]) {
+            self.fixed()
+        } else {
+            self.period().map(Per::Period)
         }
-        let (zone, rest) = self.split(|char| !char.is_whitespace() && !",;".contains(char));
-        self.0 = rest;
-        zone
-    }
-
-    /// Reads a start day, such as `from day 15` or `starting on the 15th`, if one follows.
-    fn start_day(&mut self) -> Result<Option<u64>, Problem> {
-        if !self.clause(&["from", "starting", "starts", "start", "beginning", "on"]) {
-            return Ok(None);
-        }
-        for words in [&["on", "from"][..], &["the"], &["day"]] {
-            self.keyword(words);
-        }
-        let day = self.digits().parse().map_err(|_| Problem::Form)?;
-        self.keyword(&["st", "nd", "rd", "th"]);
-        Ok(Some(day))
-    }
-
-    /// Like [`Reader::keyword`], for a word that may follow a comma.
-    fn clause(&mut self, words: &[&str]) -> bool {
-        let mut ahead = Self(self.0);
-        ahead.symbol(&[',']);
-        ahead.keyword(words).then(|| *self = ahead).is_some()
     }
 
     /// Reads a period, such as `10m` or `day`.

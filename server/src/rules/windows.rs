@@ -1,0 +1,64 @@
+//! The fields of a `rate_limit` that shape its windows.
+
+use std::fmt::Display;
+
+use peerlimit::Quota;
+
+use crate::{limit::Limit, quoted};
+
+use super::{fields::Fields, yaml::Fault};
+
+/// Returns the limit with the windows that the fields describe.
+pub(super) fn apply(mut limit: Limit, fields: &Fields<'_>) -> Result<Limit, Fault> {
+    let shaped = fields.text("window")?.map(|name| shape(limit, name, fields)).transpose()?;
+    limit.burst = limit.burst.filter(|_| shaped.is_none());
+    let plain = limit.quota().map_err(|error| fields.fault("requests_per_unit", format!("{limit}: {error}")))?;
+    let quota = with_start(shaped.unwrap_or(plain), fields)?;
+    let quota = if limit.count == 0 { quota.refuse_all() } else { quota };
+    Ok(Limit { calendar: Some(quota).filter(|quota| *quota != plain), ..limit })
+}
+
+/// Returns the quota for the field `window`.
+fn shape(limit: Limit, name: &str, fields: &Fields<'_>) -> Result<Quota, Fault> {
+    if fields.number("burst")?.is_some() {
+        return Err(fields.fault("window", "`window` cannot be combined with `burst`, which makes a token bucket"));
+    }
+    let quota = match &*name.to_ascii_lowercase() {
+        "fixed" if limit.units == 1 => Limit { burst: None, ..limit }.quota(),
+        "fixed" => limit.fixed(),
+        _ => return Err(fields.fault("window", format!("`window` is {}, must be fixed", quoted(name)))),
+    };
+    quota.map_err(|error| fields.fault("window", format!("`unit` and `unit_multiplier`: {error}")))
+}
+
+/// Applies the fields that move the windows of a quota.
+fn with_start(mut quota: Quota, fields: &Fields<'_>) -> Result<Quota, Fault> {
+    let is_bucket = quota.is_token_bucket();
+    let fault = |field, error: &dyn Display| {
+        let bucket = "`burst`, `unit_multiplier` and --token-buckets make a token bucket, which has no calendar; \
+                      `window: fixed` makes a window";
+        fields.fault(field, format!("`{field}`: {}", if is_bucket { &bucket } else { error }))
+    };
+    if let Some(text) = fields.text("start_day")? {
+        let day = text.parse().ok().filter(|day| (1..=31).contains(day));
+        let day = day.ok_or_else(|| {
+            fields.fault("start_day", format!("`start_day` is {}, must be from 1 to 31", quoted(text)))
+        })?;
+        let cause = "it needs `unit: month`, and a calendar window of one unit; other fixed windows have `start`";
+        quota = quota.with_start_day(day).map_err(|_| fault("start_day", &cause))?;
+    }
+    if let Some(zone) = fields.text("time_zone")? {
+        quota = quota.in_time_zone(zone).map_err(|error| fault("time_zone", &error))?;
+    }
+    let Some(text) = fields.text("start")? else { return Ok(quota) };
+    if fields.text("start_day")?.is_some() {
+        return Err(fields.fault("start", "`start` cannot be combined with `start_day`"));
+    }
+    // The library's parser reads the instant, so both accept the same forms.
+    let parsed = format!("1 per fixed day from {text}").parse::<Quota>().ok().filter(|parsed| !parsed.refuses_all());
+    let start = parsed.and_then(|parsed| parsed.start()).ok_or_else(|| {
+        let form = "a date, or a time with Z or an offset such as 2027-01-31T12:00:00Z, in the years 1970 to 2105";
+        fields.fault("start", format!("`start` is {}, must be {form}", quoted(text)))
+    })?;
+    quota.starting_at(start).map_err(|error| fault("start", &error))
+}

@@ -1,0 +1,47 @@
+//! Rules whose windows are not those of the calendar.
+
+use std::{fs, time::SystemTime};
+
+use peerlimit::Quota;
+
+use crate::support::{Folder, Server, program};
+
+fn rules(fields: &str) -> String {
+    format!("domain: d\ndescriptors:\n- {{key: k, rate_limit: {{{fields}}}}}\n")
+}
+
+#[test]
+fn explain_names_the_windows() {
+    let folder = Folder::new();
+    for (fields, expected) in [
+        ("unit: minute, unit_multiplier: 15", "5 per 15 minutes, token bucket of 5"),
+        ("unit: minute, unit_multiplier: 15, window: fixed", "5 per fixed 15m"),
+        ("unit: month, unit_multiplier: 3, window: FIXED", "5 per fixed 3 months"),
+        ("unit: week, window: fixed", "5 per week"),
+        ("unit: year, start: 2027-06-03T17:00:00.5+02:00", "5 per fixed year from 2027-06-03T15:00:00Z"),
+    ] {
+        let file = folder.write("a.yaml", rules(&format!("requests_per_unit: 5, {fields}")));
+        let output = program().arg("explain").arg(file).args(["d", "k=v"]).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains(expected), "{output:?}");
+    }
+}
+
+#[test]
+fn count_survives_a_new_number_but_no_new_length() {
+    // The windows begin now, so none ends during the test.
+    let quota = Quota::per_fixed_months(1, 1).starting_at(SystemTime::now()).unwrap().to_string();
+    let fixed = format!("window: fixed, start: {}", quota.rsplit(' ').next().unwrap());
+    for window in [&*fixed, &format!("{fixed}, exact: true")] {
+        let folder = Folder::new();
+        let file = |count, units| {
+            rules(&format!("unit: minute, unit_multiplier: {units}, requests_per_unit: {count}, {window}"))
+        };
+        let server = Server::start(&folder.write("a.yaml", file(5, 15)), &["--token-buckets"]);
+        assert_eq!([4, 1, 1].map(|hits| server.ask("k", "v", hits)), [(200, 1), (200, 0), (429, 0)]);
+        for (loads, count, units, expected) in [(2, 9, 15, (200, 3)), (3, 9, 20, (200, 8)), (4, 0, 20, (429, 0))] {
+            fs::rename(folder.write(".new", file(count, units)), folder.path().join("a.yaml")).unwrap();
+            server.wait_for_log("rule files loaded", loads);
+            assert_eq!(server.ask("k", "v", 1), expected, "{window}");
+        }
+    }
+}

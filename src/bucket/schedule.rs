@@ -1,0 +1,116 @@
+//! The windows of a quota, and the word in which a quota stores them.
+
+use std::{num::NonZeroU32, ops::Range, time::Duration};
+
+use crate::time_zones::ZoneId;
+
+use super::{Anchor, Fixed, Window, WindowId};
+
+/// When the windows of a quota begin and end.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Schedule {
+    Calendar(Window, Anchor),
+    Fixed(Fixed),
+}
+
+/// The shapes in a [word](Schedule::word).
+const CALENDAR: u64 = 0;
+const SECONDS: u64 = 1;
+const MONTHS: u64 = 2;
+
+impl Schedule {
+    /// The bits of a [word](Self::word) that hold the carrier.
+    pub(super) const CARRIER: u64 = 7 << 1;
+
+    /// Returns a number that is even and never 0. Snapshots contain it for calendar windows.
+    ///
+    /// | bits | calendar window | other windows |
+    /// |---|---|---|
+    /// | 1 to 3 | the [code](Window::code) of the kind | that of the [carrier](WindowId) |
+    /// | 4 to 28 | [`Anchor::late_days`] | the length in seconds |
+    /// | 29 and 30 | 0 | the shape |
+    /// | 32 to 63 | the zone | the start |
+    #[inline]
+    pub(super) const fn word(self) -> u64 {
+        let (carrier, low, shape, high) = match self {
+            Self::Calendar(kind, Anchor { zone, late_days }) => {
+                (kind, late_days as u32, CALENDAR, if let Some(zone) = zone { zone.0.get() } else { 0 })
+            }
+            Self::Fixed(Fixed { seconds, is_months, start }) => {
+                (Window::covering(seconds), seconds, if is_months { MONTHS } else { SECONDS }, start)
+            }
+        };
+        (high as u64) << 32 | shape << 29 | (low as u64) << 4 | carrier.code() << 1
+    }
+
+    /// The inverse of [`Schedule::word`]. Ignores bit 0.
+    #[inline]
+    pub(super) const fn from_word(word: u64) -> Option<Self> {
+        let Some(carrier) = Window::from_code(word >> 1 & 7) else { return None };
+        let (low, high) = (word as u32 >> 4 & ((1 << 25) - 1), (word >> 32) as u32);
+        Some(match word >> 29 & 3 {
+            CALENDAR => {
+                let zone = if let Some(id) = NonZeroU32::new(high) { Some(ZoneId(id)) } else { None };
+                Self::Calendar(carrier, Anchor { zone, late_days: low as u8 })
+            }
+            shape => Self::Fixed(Fixed { seconds: low, is_months: shape == MONTHS, start: high }),
+        })
+    }
+
+    /// Returns the usual length of a window. A month counts as 30 days, and a year as 365.
+    #[inline]
+    pub(super) const fn period(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Calendar(kind, _) => kind.seconds().unsigned_abs(),
+            Self::Fixed(fixed) => fixed.seconds as u64,
+        })
+    }
+
+    /// Returns the window that contains the Unix time `second`.
+    pub(crate) fn around(self, second: i64) -> Range<i64> {
+        match self {
+            Self::Calendar(kind, anchor) => kind.around(second, anchor),
+            Self::Fixed(fixed) => fixed.around(second),
+        }
+    }
+
+    /// Returns the id of one of the windows, and its *tag*: the number by which a decision names it, which is never 0.
+    pub(crate) fn identify(self, window: &Range<i64>) -> (WindowId, u32) {
+        let kind = match self {
+            Self::Calendar(kind, _) => Some(kind),
+            Self::Fixed(fixed) => fixed.calendar_kind_of(window),
+        };
+        match kind {
+            Some(kind) => (WindowId::new(kind, window.end), (window.end as u32) << 3 | kind.code() as u32),
+            None => (WindowId::of_fixed(window), ((window.end as u32 ^ self.tag_mask()) << 3).max(8)),
+        }
+    }
+
+    /// Gives different tags to windows with one end and different lengths.
+    const fn tag_mask(self) -> u32 {
+        (self.period().as_secs() as u32).wrapping_mul(0x9e37_79b9) >> 3
+    }
+
+    /// Returns the window with this id.
+    pub(crate) fn window_of(self, id: WindowId) -> Range<i64> {
+        let grain = if let Self::Fixed(fixed) = self { WindowId::grain(fixed.seconds.into()) } else { 1 };
+        self.around(id.expiry() - grain)
+    }
+
+    /// Returns the length in seconds of the window with this tag, or the usual one if it is no such tag.
+    #[cfg(feature = "tower")]
+    pub(crate) fn seconds_of(self, tag: u32) -> u64 {
+        let start = match self {
+            Self::Calendar(kind, _) if kind >= Window::Day => 0,
+            Self::Fixed(Fixed { is_months: true, start, .. }) => i64::from(start),
+            _ => return self.period().as_secs(),
+        };
+        // A tag has the low 29 bits of the end. With only one choice of the other bits, the end is a multiple of 15
+        // minutes after the start.
+        let low = if tag & 7 == 0 { tag >> 3 ^ self.tag_mask() } else { tag >> 3 };
+        let mut ends = (0..1 << (WindowId::EXPIRY_BITS - 29)).map(|high| high << 29 | i64::from(low));
+        let window = ends.find(|end| (end - start) % (15 * 60) == 0).map(|end| self.around(end - 1));
+        let window = window.filter(|window| self.identify(window).1 == tag);
+        window.map_or(self.period().as_secs(), |window| window.end.abs_diff(window.start))
+    }
+}

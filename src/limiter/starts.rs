@@ -1,0 +1,102 @@
+//! Handles that name the start of their windows with their requests.
+
+use std::time::SystemTime;
+
+use crate::bucket::{Quota, QuotaError, Start, Window};
+
+use super::{Exact, Scope, ScopeError};
+
+impl Scope {
+    /// Returns a handle whose calendar months start on `day`, from 1 to 31. Use it if the caller knows the customer's
+    /// billing day. The call is cheap enough for each request.
+    ///
+    /// The day replaces that of the key's monthly quota, whether the quota is from the scope, a plan or a rule. Other
+    /// quotas ignore it. Another day has another window, and so [another count](crate::guide::quotas#changing-a-window).
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota, Window};
+    ///
+    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_calendar(1_000, Window::Month));
+    /// let acme = api.starting_on(17)?;
+    /// assert!(acme.allow("acme"));
+    /// assert_eq!(acme.quota().to_string(), "1000 per calendar month from day 17");
+    /// # Ok::<(), peerlimit::ScopeError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ScopeError::Quota`] if the day is out of range.
+    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
+        Quota::per_calendar(1, Window::Month).with_start_day(day).map_err(|source| self.invalid(source))?;
+        Ok(self.choosing(|choice| choice.start = Some(Start::Day(day))))
+    }
+
+    /// Returns a handle one of whose windows begins at `start`; see [`Quota::starting_at`]. Use it if the caller knows
+    /// when the customer has subscribed. Every key may have another start.
+    ///
+    /// The instant replaces the start and the time zone of the key's fixed or calendar quota, whether that is from the
+    /// scope, a plan, a rule or the caller. Other quotas ignore it. **Name it in every call for the key:** a call without
+    /// it has another window, and so [another count](crate::guide::quotas#changing-a-window).
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    /// use std::time::{Duration, UNIX_EPOCH};
+    ///
+    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_fixed_months(1_000, 12));
+    /// let acme = api.starting_at(UNIX_EPOCH + Duration::from_secs(1_801_396_800))?;
+    /// assert!(acme.allow("acme"));
+    /// assert_eq!(acme.quota().to_string(), "1000 per fixed year from 2027-01-31T12:00:00Z");
+    /// # Ok::<(), peerlimit::ScopeError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ScopeError::Quota`] unless `start` is from 1970 to 2105, or if this handle's quota has a time zone.
+    pub fn starting_at(&self, start: impl Into<SystemTime>) -> Result<Self, ScopeError> {
+        let start =
+            if self.quota().zone().is_some() { Err(QuotaError::StartInTimeZone) } else { Start::at(start.into()) };
+        let start = start.map_err(|source| self.invalid(source))?;
+        Ok(self.choosing(|choice| choice.start = Some(start)))
+    }
+}
+
+impl Exact {
+    /// Returns a handle with the same settings whose calendar months start on `day`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::starting_on`].
+    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.starting_on(day)?))
+    }
+
+    /// Returns a handle with the same settings, one of whose windows begins at `start`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::starting_at`].
+    pub fn starting_at(&self, start: impl Into<SystemTime>) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.starting_at(start)?))
+    }
+}
+
+#[cfg(feature = "config")]
+impl super::Configured {
+    /// Returns a handle whose calendar months start on `day`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::starting_on`].
+    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.starting_on(day)?))
+    }
+
+    /// Returns a handle with the same settings, one of whose windows begins at `start`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::starting_at`].
+    pub fn starting_at(&self, start: impl Into<SystemTime>) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.starting_at(start)?))
+    }
+}
