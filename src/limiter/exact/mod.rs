@@ -1,0 +1,240 @@
+//! Exact scopes: for each key, one member decides on all requests.
+
+mod calls;
+
+use std::{ops::RangeInclusive, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+
+use crate::{
+    bucket::{Decision, Timestamp},
+    gossip::Refusals,
+    rate_limiter::RateLimiter as _,
+    setting::InvalidSetting,
+};
+
+use super::{
+    Scope, Wait, WaitError,
+    wait::{Need, wait_for},
+};
+
+pub(super) use calls::owner_request;
+
+/// A scope whose limit is exact, even in a burst of traffic. Created by [`Scope::exact`].
+///
+/// Each key has an *owner*: the member that decides all requests for that key. A decision costs a round trip to the
+/// owner, but needs no central server. This handle and its clones cache the owner's refusals, and do not ask again until
+/// the bucket may have enough permits.
+///
+/// By default, a key may briefly have two owners while members join, leave or fail. The limit is then approximate, as in
+/// an ordinary scope. With [`OnTimeout::Refuse`] or `Fail`, it stays exact; see [the guide](crate::guide::exact).
+///
+/// A local limiter decides immediately. In a cluster, decisions must be awaited on a tokio runtime with timers enabled.
+/// A request may still consume permits if its future is dropped.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use peerlimit::{Limiter, OnTimeout, Quota};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let limiter = Limiter::local(Quota::per_second(100));
+/// let payments = limiter.scope("payments", Quota::per_day(1_000)).exact();
+/// assert!(payments.check("acme").await?.allowed);
+///
+/// // One voucher per day: rather refuse a request than admit it twice.
+/// let vouchers = limiter.scope("vouchers", Quota::per_day(1)).exact();
+/// let vouchers = vouchers.timeout(Duration::from_millis(200))?.on_timeout(OnTimeout::Refuse);
+/// assert!(vouchers.check("voucher-17").await?.allowed);
+/// assert!(!vouchers.check("voucher-17").await?.allowed);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Exact {
+    pub(super) scope: Scope,
+    pub(super) timeout: Duration,
+    on_timeout: OnTimeout,
+    refusals: Arc<Mutex<Refusals>>,
+    caller: Caller,
+}
+
+/// What the caller does after a decision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Caller {
+    /// The decision is final.
+    Accepts,
+    /// The caller tries again after a refusal. The refusal is then not counted, and starts no lockout.
+    Waits,
+    /// The caller may refund an admitted request; see [`crate::RateLimiter::decide_refundable`].
+    MayRefund,
+}
+
+/// What an [`Exact`] scope does if the owner of a key does not answer in time.
+///
+/// In a configuration file, the values are `decide`, `refuse` and `fail`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnTimeout {
+    /// This node decides on the request. This is the default. Requests also go to the next member as soon as an owner is
+    /// silent, so a failure causes no refusals.
+    #[default]
+    Decide,
+    /// The request is refused, with [`Reason::OwnerTimeout`](crate::Reason::OwnerTimeout).
+    ///
+    /// A node takes over a key only when it has the previous owner's admissions. So the quota holds in deploys, pauses
+    /// and crashes; for partitions, see [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority). In return, the
+    /// keys of a silent owner are refused until it answers or is declared down. A closed node refuses all requests.
+    Refuse,
+    /// Like `Refuse`, but the caller gets an [`OwnerTimeout`].
+    Fail,
+}
+
+/// No owner of the key answered in time, or this node is closed.
+///
+/// This node withdraws the request. If the withdrawal arrives, the owner refunds the permits that the request consumed.
+/// A [`charge`](crate::RateLimiter::charge) that hit the key's debt limit is not refunded, because the owner does not record
+/// how much of it was applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the owner of the key did not answer within {timeout:?}")]
+pub struct OwnerTimeout {
+    /// The timeout of the scope.
+    pub timeout: Duration,
+}
+
+impl Scope {
+    /// Returns a limiter that uses the buckets of this scope, but makes exact decisions: for each key, one member
+    /// decides on all requests. Call `exact` on all members. The methods of this [`Scope`], such as
+    /// [`check`](Self::check), do not ask the owner.
+    ///
+    /// Each call creates a new cache of refusals, so call it once and clone the result.
+    pub fn exact(&self) -> Exact {
+        Exact {
+            scope: Self { is_in_exact: true, ..self.clone() },
+            timeout: Exact::DEFAULT_TIMEOUT,
+            on_timeout: OnTimeout::default(),
+            refusals: Arc::default(),
+            caller: Caller::Accepts,
+        }
+    }
+}
+
+impl Exact {
+    pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_millis(50);
+    pub(crate) const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
+
+    /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms.
+    ///
+    /// Choose at least five times the usual round trip between members. The request is sent up to eight times within
+    /// the timeout, in case datagrams are lost. With a shorter timeout, callers wait less while an owner is down. If
+    /// the timeout is too short, requests to healthy owners time out, and the limit is no longer exact. With a timeout
+    /// above one second, an owner under full load may count a resent request twice.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the timeout is out of range.
+    pub fn timeout(self, timeout: Duration) -> Result<Self, InvalidSetting> {
+        InvalidSetting::check_range("timeout", timeout, Self::TIMEOUTS)?;
+        Ok(Self { timeout, ..self })
+    }
+
+    /// Sets what happens if the owner does not answer in time. Default: [`OnTimeout::Decide`].
+    ///
+    /// Choose [`OnTimeout::Refuse`] or `Fail` on all members, when the service starts. The members then agree on the
+    /// owners before the first request, which would otherwise wait for several round trips.
+    ///
+    /// In [shadow mode](Scope::set_shadow), this setting is ignored: after a timeout, this node always decides itself.
+    pub fn on_timeout(self, on_timeout: OnTimeout) -> Self {
+        if let Some(node) = self.scope.shared.node.as_ref().filter(|_| on_timeout != OnTimeout::Decide) {
+            node.strict_callers.announce();
+        }
+        Self { on_timeout, ..self }
+    }
+
+    /// Returns a handle with the same cache of refusals, and other settings.
+    #[cfg(feature = "config")]
+    pub(super) fn with(&self, settings: super::ExactSettings) -> Self {
+        Self { timeout: settings.timeout, ..self.clone() }.on_timeout(settings.on_timeout)
+    }
+
+    /// Returns a handle with the same settings and cache, for another handle of this scope.
+    pub(super) fn for_scope(&self, scope: Scope) -> Self {
+        Self { scope: Scope { is_in_exact: true, ..scope }, refusals: Arc::clone(&self.refusals), ..*self }
+    }
+
+    /// Requests one permit for `key`; see [`check_n`](Self::check_n).
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of `check_n`.
+    pub async fn check(&self, key: impl AsRef<[u8]>) -> Result<Decision, OwnerTimeout> {
+        self.check_n(key, 1).await
+    }
+
+    /// Requests `cost` permits for `key`, like [`Scope::check_n`]. The key's owner decides.
+    ///
+    /// # Errors
+    ///
+    /// With [`OnTimeout::Fail`], returns an error if no owner answers in time.
+    pub async fn check_n(&self, key: impl AsRef<[u8]>, cost: u64) -> Result<Decision, OwnerTimeout> {
+        self.decide(key.as_ref(), cost).await
+    }
+
+    /// Waits until the key's owner admits a request for one permit; see [`until_ready_n`](Self::until_ready_n).
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the request can never be admitted, or if no owner answers.
+    pub async fn until_ready(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
+        self.until_ready_n(key, 1, Wait::FOREVER).await
+    }
+
+    /// Waits until the key's owner admits a request for `cost` permits, like
+    /// [`Limiter::until_ready_n`](super::Limiter::until_ready_n).
+    ///
+    /// The callers of one node are served in order, and nodes take turns. The last attempt may take up to
+    /// one [`timeout`](Self::timeout) longer than `wait`. With [`OnTimeout::Refuse`], a caller keeps waiting while no
+    /// owner answers. A future that is dropped while the owner decides may consume its permits.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), peerlimit::WaitError> {
+    /// # let limiter = Limiter::local(Quota::per_second(100));
+    /// let partner = limiter.scope("partner", Quota::per_second(50)).exact();
+    /// partner.until_ready_n("api", 1, Duration::from_secs(5)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of a local scope. Returns [`WaitError::OwnerTimeout`] after a timeout with
+    /// [`OnTimeout::Fail`], and on a closed node unless the policy is [`OnTimeout::Decide`].
+    pub async fn until_ready_n(
+        &self,
+        key: impl AsRef<[u8]>,
+        cost: u64,
+        wait: impl Into<Wait>,
+    ) -> Result<(), WaitError> {
+        wait_for(&[Need { scope: &self.scope, key: key.as_ref(), cost }], wait.into(), Some(self)).await
+    }
+
+    /// Returns whether a request must rather be refused than be decided by a node that does not hold its key.
+    pub(super) fn is_strict(&self) -> bool {
+        self.on_timeout != OnTimeout::Decide && !self.scope.is_shadow()
+    }
+
+    pub(super) fn timed_out(&self) -> OwnerTimeout {
+        OwnerTimeout { timeout: self.timeout }
+    }
+
+    fn now(&self) -> Timestamp {
+        self.scope.shared.clock.now()
+    }
+}
