@@ -100,4 +100,6 @@ kinds! {
     QuotasFull = "quotas_full",
     /// The last save of the snapshot file has failed.
     SnapshotFailing = "snapshot_failing",
+    /// A call of a scope that is [stored in Redis](crate::guide::stores) has failed within the last ten seconds.
+    StoreFailing = "store_failing",
 }

@@ -43,7 +43,7 @@ pub struct Stats {
     pub overload: Option<Overload>,
     /// Whether this node sends the permits of quiet keys to one member instead of all; see [`Summing`](crate::Summing).
     pub is_summing: bool,
-    /// Requests in [exact scopes](crate::Exact) whose owner did not answer in time.
+    /// Requests in [exact scopes](crate::Exact) whose owner did not answer in time, or whose store failed.
     pub owner_timeouts: u64,
     /// Whether exact scopes keep their promise at the moment.
     pub exact: ExactStatus,

@@ -167,7 +167,7 @@ fn check_all<'a>(
     let clock = || shared.clock.now();
     let look_up = |ScopeLimit { scope, key, cost, keep, is_refundable }| {
         assert!(Arc::ptr_eq(&scope.shared, shared), "scope {:?} belongs to another limiter", scope.name());
-        scope.warn_if_configured_exact();
+        scope.warn_if_owner_is_bypassed();
         let mut terms = scope.terms(key, keep);
         terms.is_refundable = is_refundable;
         (terms, cost)

@@ -17,7 +17,7 @@ use crate::{
     bucket::{Decision, Quota},
     crdt::DigestKey,
     rate_limiter::{Answer, Ask, Op, Policy, RateLimiter},
-    table::{Rules, RulesError, ScopeSettings},
+    table::{BanError, Owner, Rules, RulesError, ScopeSettings},
 };
 
 use super::{Exact, InFlightSettings, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError, Usage};
@@ -151,7 +151,7 @@ impl Limiter {
             let mode = modes.of(scope);
             *mode.exact.write() = exact;
             if mode.is_exact.swap(exact.is_some(), Relaxed) != exact.is_some() {
-                scope.spec.controls().replace_expects_exact(exact.is_some());
+                scope.spec.controls().replace_expects(Owner::Member, exact.is_some());
             }
             if let Some(ExactSettings { timeout, on_timeout }) = exact {
                 // This call starts the hand-over of keys, which would otherwise delay the first request.
@@ -204,17 +204,29 @@ impl Configured {
         &self.scope
     }
 
-    /// Returns whether the scope is exact under the current settings.
+    /// Returns a handle whose counts are in Redis; see [`Exact::stored_in`]. Needs the feature `redis`.
+    ///
+    /// The setting `exact` then only chooses the timeout and [`OnTimeout`]. Without it, the counts stay in Redis, with
+    /// the timeout of `redis` and [`OnTimeout::Decide`].
+    #[cfg(feature = "redis")]
+    #[must_use = "only the returned handle uses Redis"]
+    pub fn stored_in(self, redis: &crate::stores::redis::Redis) -> Self {
+        Self { exact: self.exact.stored_in(redis), ..self }
+    }
+
+    /// Returns whether the scope is exact under the current settings, or this handle's counts are in Redis.
     #[must_use]
     pub fn is_exact(&self) -> bool {
-        self.mode.is_exact.load(Relaxed)
+        self.mode.is_exact.load(Relaxed) || self.exact.is_stored()
     }
 
     /// Returns the exact scope with its current settings, or `None` if the scope is ordinary.
     #[inline]
     fn current_exact(&self) -> Option<Exact> {
-        let settings = self.is_exact().then(|| *self.mode.exact.read())??;
-        Some(self.exact.with(settings))
+        match self.is_exact().then(|| *self.mode.exact.read())? {
+            Some(settings) => Some(self.exact.with(settings)),
+            None => self.exact.is_stored().then(|| self.exact.clone()),
+        }
     }
 
     /// Returns a handle that decides with the quota of a plan; see [`Scope::plan`].
@@ -283,6 +295,16 @@ impl Configured {
             None => self.scope.reset(key),
         }
         Ok(())
+    }
+
+    /// Ends a key's ban on all members; see [`Exact::unban`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of `Exact::unban`.
+    pub async fn unban(&self, key: impl AsRef<[u8]>) -> Result<(), BanError> {
+        let Some(exact) = self.current_exact() else { return self.scope.unban(key) };
+        exact.unban(key).await
     }
 
     pub(super) fn for_scope(&self, scope: Scope) -> Self {

@@ -157,7 +157,10 @@ impl fmt::Display for Health {
         }
         for problem in &self.problems {
             let is_shown_above = match problem.kind {
-                ProblemKind::NotRunning | ProblemKind::AddressLost | ProblemKind::MembersMissing => false,
+                ProblemKind::NotRunning
+                | ProblemKind::AddressLost
+                | ProblemKind::MembersMissing
+                | ProblemKind::StoreFailing => false,
                 ProblemKind::NoCounts => !self.ready,
                 ProblemKind::SilentAddresses => self.is_isolated(),
                 _ => true,
@@ -206,9 +209,12 @@ impl Limiter {
     pub fn health(&self) -> Health {
         let stats = self.stats();
         let node = self.shared.node.as_ref();
+        let problems = node.map_or_else(|| Vec::from_iter(self.shared.snapshots.fork_problem()), Node::problems);
+        #[cfg(feature = "redis")]
+        let problems = problems.into_iter().chain(self.shared.stored.problem(self.shared.clock.now())).collect();
         Health {
             ready: self.is_ready(),
-            problems: node.map_or_else(|| Vec::from_iter(self.shared.snapshots.fork_problem()), Node::problems),
+            problems,
             peers: node.map(|node| node.members(self.shared.clock.now()).peers).unwrap_or_default(),
             found: usize::try_from(stats.found).unwrap_or(usize::MAX),
             discovery_failing: stats.failing_discoverers != 0,

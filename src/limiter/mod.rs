@@ -93,6 +93,8 @@ pub(crate) struct Shared {
     #[cfg(feature = "metrics")]
     reported: Arc<metrics::Reported>,
     snapshots: Arc<Snapshots>,
+    #[cfg(feature = "redis")]
+    stored: Arc<exact::StoredScopes>,
     /// `None` for a local limiter.
     node: Option<Node>,
     /// `None` for a local limiter, and in the handle of the thread that watches a node.
@@ -146,6 +148,8 @@ impl Limiter {
             #[cfg(feature = "metrics")]
             reported: Arc::default(),
             snapshots: Arc::new(snapshots),
+            #[cfg(feature = "redis")]
+            stored: Arc::default(),
             node,
             _stop: None,
         });
@@ -327,6 +331,8 @@ impl Limiter {
         let [partial_merges, partially_merged_keys] = self.shared.snapshots.partial_merges;
         let without_node = || Stats { partial_merges, partially_merged_keys, ..Stats::default() };
         let of_node = self.shared.node.as_ref().map_or_else(without_node, Node::stats);
+        #[cfg(feature = "redis")]
+        let of_node = Stats { owner_timeouts: of_node.owner_timeouts + self.shared.stored.failures(), ..of_node };
         of_node.with_table(self.shared.table.stats())
     }
 

@@ -19,7 +19,7 @@ impl Scope {
         if !self.has_lockout() {
             return self.perform(Op::Decide { keep: 0 }, key, cost);
         }
-        self.warn_if_configured_exact();
+        self.warn_if_owner_is_bypassed();
         let mut terms = self.terms(key, 0);
         terms.is_refundable = true;
         terms.decide(cost, self.clock())
@@ -27,6 +27,7 @@ impl Scope {
 
     /// Refunds permits of an admission, unless the key now counts in another bucket or window.
     pub(super) fn take_back(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Decision {
+        self.warn_if_stored();
         let (terms, clock) = (self.terms(key, 0), self.clock());
         terms.refund(if terms.takes_refund(&admission, age, clock) { permits } else { 0 }, clock)
     }
@@ -74,6 +75,7 @@ impl RateLimiter for Scope {
 
     fn apply_quota(&self, key: &[u8]) {
         if self.shared.table.has_tiers() {
+            self.warn_if_stored();
             self.terms(key, 0).apply_quota(self.clock());
         }
     }

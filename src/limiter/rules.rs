@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::table::{BanError, Rules, RulesError};
 
-use super::Scope;
+use super::{Exact, Scope};
 
 impl Scope {
     /// Replaces the scope's rules on this node. Call it with the same rules on all members; see [`Rules`] for an
@@ -69,13 +69,36 @@ impl Scope {
     ///
     /// If the scope's [lockout](Rules::lockout) has started the ban, this also [resets](Self::reset) the key, or its
     /// next request would start another one. After a call of [`ban`](Self::ban), consumed permits stay consumed. If the
-    /// key has both kinds of ban, the one that ends last counts.
+    /// key has both kinds of ban, the one that ends last counts. For counts in Redis, use [`Exact::unban`].
     ///
     /// # Errors
     ///
     /// Returns an error if the scope has no bans. It also does if this node knows no ban of the key, and has no room to
     /// record the call for its peers.
     pub fn unban(&self, key: impl AsRef<[u8]>) -> Result<(), BanError> {
-        self.terms(key.as_ref(), 0).unban(self.clock())
+        let terms = self.terms(key.as_ref(), 0);
+        if terms.is_locked_out() {
+            self.warn_if_stored();
+        }
+        terms.unban(self.clock())
+    }
+}
+
+impl Exact {
+    /// Ends a key's ban on all members, like [`Scope::unban`]. After a lockout, it also resets a count in Redis.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of `Scope::unban`, and [`BanError::OwnerTimeout`] if Redis fails.
+    pub async fn unban(&self, key: impl AsRef<[u8]>) -> Result<(), BanError> {
+        let (scope, key) = (&self.scope, key.as_ref());
+        if !self.is_stored() {
+            return scope.unban(key);
+        }
+        // Reset the key first, so that no request between the two steps starts another lockout.
+        if scope.terms(key, 0).is_locked_out() {
+            self.reset(key).await.map_err(|error| BanError::OwnerTimeout { timeout: error.timeout })?;
+        }
+        scope.shared.table.unban(&scope.spec, scope.spec.digest(key), scope.shared.clock.now())
     }
 }

@@ -330,26 +330,16 @@ impl Scope {
     fn perform_on_terms(&self, op: Op, key: &[u8], digest: Digest, permits: u64) -> Decision {
         let clock = self.clock();
         let terms = self.shared.table.terms(&self.spec, self.named(), key, digest, op.keep(), clock);
+        if matches!(op, Op::Decide { .. }) {
+            self.warn_if_owner_is_bypassed();
+        } else {
+            self.warn_if_stored();
+        }
         match op {
-            Op::Decide { .. } => {
-                self.warn_if_configured_exact();
-                terms.decide(permits, clock)
-            }
+            Op::Decide { .. } => terms.decide(permits, clock),
             Op::Peek => terms.peek(permits, clock),
             Op::Charge => terms.charge(permits, clock),
             Op::Refund => terms.refund(permits, clock),
-        }
-    }
-
-    /// Warns once if the settings make this scope exact, although this handle never asks the owner of a key.
-    #[inline]
-    pub(super) fn warn_if_configured_exact(&self) {
-        let controls = self.spec.controls();
-        if controls.expects_exact() && !self.is_in_exact && controls.replace_expects_exact(false) {
-            tracing::warn!(
-                scope = self.name(),
-                "scope is configured as exact, but only Limiter::configured makes exact decisions"
-            );
         }
     }
 

@@ -93,6 +93,7 @@ impl Scope {
     /// ```
     #[must_use]
     pub fn usage(&self, key: impl AsRef<[u8]>) -> Usage {
+        self.warn_if_stored();
         let terms = self.terms(key.as_ref(), 0);
         let usage = Usage::new(&terms, terms.used(self.clock()));
         Usage { may_lack: terms.may_lack(usage.used, self.clock()()), ..usage }
@@ -108,9 +109,13 @@ impl Exact {
     /// # Errors
     ///
     /// Returns an error if no owner answers in time. With [`OnTimeout::Decide`](crate::OnTimeout::Decide), it returns
-    /// the usage that this node knows instead.
+    /// the usage that this node knows instead, unless the counts are in Redis.
     pub async fn usage(&self, key: impl AsRef<[u8]>) -> Result<Usage, OwnerTimeout> {
         let (terms, clock) = (self.scope.terms(key.as_ref(), 0), self.scope.clock());
+        #[cfg(feature = "redis")]
+        if let Some(stored) = self.stored(key.as_ref()) {
+            return Ok(Usage::new(&terms, stored.used(&terms).await?));
+        }
         let used = match self.ask_owner(&terms, Op::Peek, 1).await {
             Some(Reply::Decided(by_owner)) => terms.used_at_owner(by_owner, clock),
             Some(_) if self.is_strict() => return Err(self.timed_out()),
@@ -128,6 +133,10 @@ impl Exact {
     /// reset all the same.
     pub async fn reset(&self, key: impl AsRef<[u8]>) -> Result<(), OwnerTimeout> {
         let terms = self.scope.terms(key.as_ref(), 0);
+        #[cfg(feature = "redis")]
+        if let Some(stored) = self.stored(key.as_ref()) {
+            return stored.reset(&terms).await;
+        }
         match self.ask_owner(&terms, Op::Refund, u64::MAX).await {
             Some(Reply::Decided(_)) => terms.reset_confirmed(u64::MAX, self.scope.clock()),
             Some(_) => return Err(self.timed_out()),

@@ -35,6 +35,8 @@ impl Limiter {
             #[cfg(feature = "metrics")]
             reported: Arc::clone(&of.reported),
             snapshots: Arc::clone(&of.snapshots),
+            #[cfg(feature = "redis")]
+            stored: Arc::clone(&of.stored),
             node: Some(node.clone()),
             _stop: Some(StopGuard {
                 node: node.clone(),

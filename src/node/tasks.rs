@@ -53,6 +53,14 @@ pub(crate) fn is_in_runtime() -> bool {
     tokio::runtime::Handle::try_current().is_ok()
 }
 
+/// Runs a task on the caller's runtime. Without one, it drops the task, which therefore has to be dispensable.
+#[cfg(feature = "redis")]
+pub(crate) fn spawn_detached(task: impl Future<Output = ()> + Send + 'static) {
+    if is_in_runtime() {
+        tokio::spawn(task);
+    }
+}
+
 /// Returns whether the caller is on a tokio runtime with I/O and timers enabled. tokio has no API for this, so the
 /// function creates a timer and a socket, and checks whether tokio panics.
 pub(crate) fn has_complete_runtime() -> bool {

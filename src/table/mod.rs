@@ -90,7 +90,7 @@ use crate::{
 pub use bans::{Ban, BanChecks, BanError, BanStats, Bans};
 pub use calendar::{Calendar, Current, WallOffset};
 pub use charge::{Charge, Merge};
-pub use controls::{Controls, Outcome, Override, Tally, TopKey};
+pub use controls::{Controls, Outcome, Override, Owner, Tally, TopKey};
 pub use decide::{Decisions, Request, strictest};
 pub use eviction::SweepPosition;
 pub use index::Place;

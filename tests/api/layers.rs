@@ -5,8 +5,9 @@
 //! random numbers from the operating system. The other layers get times and random seeds as arguments.
 //!
 //! Some modules are outside this order. `rate_limiter` defines the limiter trait, and uses only `bucket` and
-//! `reservation`. `stores` contains the limiters backed by a server such as Redis. `http` contains the middleware,
-//! which works with any limiter. `compat` holds deprecated names; it may use the public modules, which re-export them.
+//! `reservation`. `stores` contains the limiters backed by a server such as Redis, and `limiter` may use it. `http`
+//! contains the middleware, which works with any limiter. `compat` holds deprecated names; it may use the public
+//! modules, which re-export them.
 
 use std::{
     fmt::Write as _,
@@ -109,6 +110,7 @@ const LAYERS: &[Layer] = &[
             "snapshot",
             "discovery",
             "node",
+            "stores",
         ],
         never: &["OUTSIDE"],
     },

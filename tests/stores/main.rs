@@ -1,5 +1,6 @@
 //! Tests of the stores with real servers, which the tests start and stop themselves.
-//! They need `redis-server`, `memcached` and `openssl`, so only `.ci/slow-tests` and `cargo test --test stores` run them.
+//! They need `redis-server`, `memcached`, `nutcracker` and `openssl`, so only `.ci/slow-tests` and
+//! `cargo test --test stores` run them.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -15,3 +16,4 @@ mod headers;
 mod memcached;
 mod punctual;
 mod redis;
+mod stored;

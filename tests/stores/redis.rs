@@ -1,7 +1,7 @@
 //! Tests of the two Redis limiters with real servers.
 
 mod bucket;
-mod cluster;
+pub mod cluster;
 mod connecting;
 mod expiry;
 mod failures;

@@ -27,7 +27,7 @@ impl Exact {
     }
 
     /// Looks up all that applies to an operation of this handle's caller.
-    fn terms<'a>(&'a self, op: Op, key: &'a [u8]) -> Terms<'a> {
+    pub(super) fn terms<'a>(&'a self, op: Op, key: &'a [u8]) -> Terms<'a> {
         let mut terms = self.scope.terms(key, op.keep());
         terms.is_refundable = self.caller == Caller::MayRefund;
         terms
@@ -55,6 +55,10 @@ impl Exact {
 
     /// Refunds permits of an admission, or drops a refund that comes too late. Returns `None` if it needs the owner.
     fn take_back_alone(&self, terms: &Terms<'_>, permits: u64, admission: Decision, age: Duration) -> Option<Decision> {
+        if self.is_stored() {
+            return None;
+        }
+        self.scope.warn_if_stored();
         let clock = self.scope.clock();
         if !terms.takes_refund(&admission, age, clock) {
             return Some(terms.peek(0, clock));
@@ -65,8 +69,8 @@ impl Exact {
     /// Asks the owner on behalf of a caller that waits for permits.
     pub(in crate::limiter) async fn try_admit(&self, key: &[u8], cost: u64) -> Result<Decision, OwnerTimeout> {
         let decision = Self { caller: Caller::Waits, ..self.clone() }.decide(key, cost).await?;
-        // A closed node never reaches an owner again.
-        let has_ended = self.scope.shared.node.as_ref().is_some_and(Node::has_ended);
+        // A closed node never reaches a member again.
+        let has_ended = !self.is_stored() && self.scope.shared.node.as_ref().is_some_and(Node::has_ended);
         if has_ended && self.is_strict() && decision.retry_after.is_some() {
             return Err(self.timed_out());
         }
@@ -74,7 +78,7 @@ impl Exact {
     }
 
     /// Completes the decision of the key's owner.
-    fn conclude(&self, terms: &Terms<'_>, op: Op, permits: u64, by_owner: Decision) -> Decision {
+    pub(super) fn conclude(&self, terms: &Terms<'_>, op: Op, permits: u64, by_owner: Decision) -> Decision {
         let by_owner = terms.describe(by_owner, self.scope.clock());
         match op {
             Op::Decide { .. } if self.caller == Caller::Waits && !terms.softened(by_owner).allowed => by_owner,
@@ -94,6 +98,7 @@ impl Exact {
     /// Passes an operation to the key's owner, even if the key is exempt, blocked or banned. Returns `None` if this node
     /// has no peers, and may perform it alone.
     pub(in crate::limiter) async fn ask_owner(&self, terms: &Terms<'_>, op: Op, permits: u64) -> Option<Reply> {
+        self.scope.warn_if_stored();
         let node = self.scope.shared.node.as_ref().filter(|_| terms.meter.has_peers() || self.is_strict())?;
         Some(node.request(owner_request(terms, op, permits), self.timeout, self.is_strict()).await)
     }
@@ -166,6 +171,10 @@ impl RateLimiter for Exact {
     type Deciding = Answer<OwnerTimeout>;
 
     fn call(&self, op: Op, key: &[u8], permits: u64) -> Self::Deciding {
+        #[cfg(feature = "redis")]
+        if let Some(stored) = self.stored(key) {
+            return stored.call(op, permits, None);
+        }
         if let Some(answer) = self.call_now(op, key, permits) {
             return Box::pin(ready(answer));
         }
@@ -173,6 +182,10 @@ impl RateLimiter for Exact {
     }
 
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {
+        #[cfg(feature = "redis")]
+        if let Some(stored) = self.stored(key) {
+            return stored.call(Op::Refund, permits, Some((admission, age)));
+        }
         // The check and the request share their terms, so that the refund cannot reach another window.
         let terms = self.scope.terms(key, 0);
         match self.take_back_alone(&terms, permits, admission, age) {
@@ -196,14 +209,19 @@ impl RateLimiter for Exact {
     }
 
     /// Answers immediately, without asking the member that owns the key. This is possible if the key is exempt or
-    /// blocked, if a refusal is certain, or if this node has no peers. Unless the policy is [`OnTimeout::Decide`], a
-    /// node without peers must also be ready and not closed.
+    /// blocked, if a refusal is certain, or if there is neither a peer nor a store. Unless the policy is
+    /// [`OnTimeout::Decide`], a node without peers must also be ready and not closed.
     fn call_now(&self, op: Op, key: &[u8], permits: u64) -> Option<Result<Decision, OwnerTimeout>> {
+        #[cfg(feature = "redis")]
+        if let Some(stored) = self.stored(key) {
+            return stored.call_now(op, permits).map(Ok);
+        }
         let scope = &self.scope;
         let terms = self.terms(op, key);
         if terms.imposed.is_some() || !terms.meter.has_peers() {
             return self.perform_alone(&terms, || self.perform(op, key, permits)).map(Ok);
         }
+        scope.warn_if_stored();
         if matches!(op, Op::Charge | Op::Refund) {
             return None;
         }
@@ -233,6 +251,11 @@ impl RateLimiter for Exact {
     }
 
     fn apply_quota(&self, key: &[u8]) {
+        #[cfg(feature = "redis")]
+        if let Some(stored) = self.stored(key) {
+            return stored.apply_quota();
+        }
+        self.scope.warn_if_stored();
         let (terms, shared, clock) = (self.scope.terms(key, 0), &self.scope.shared, self.scope.clock());
         let Some(node) = shared.node.as_ref().filter(|_| terms.meter.has_peers()) else {
             return terms.apply_quota(clock);

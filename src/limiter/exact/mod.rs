@@ -1,6 +1,9 @@
-//! Exact scopes: for each key, one member decides on all requests.
+//! Exact scopes: for each key, one member or a store decides on all requests.
 
+mod bypass;
 mod calls;
+#[cfg(feature = "redis")]
+mod stored;
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -19,6 +22,8 @@ use super::{
 };
 
 pub(super) use calls::owner_request;
+#[cfg(feature = "redis")]
+pub(super) use stored::StoredScopes;
 
 /// A scope whose limit is exact, even in a burst of traffic. Created by [`Scope::exact`].
 ///
@@ -29,8 +34,10 @@ pub(super) use calls::owner_request;
 /// By default, a key may briefly have two owners while members join, leave or fail. The limit is then approximate, as in
 /// an ordinary scope. With [`OnTimeout::Refuse`] or `Fail`, it stays exact; see [the guide](crate::guide::exact).
 ///
-/// A local limiter decides immediately. In a cluster, decisions must be awaited on a tokio runtime with timers enabled.
-/// A request may still consume permits if its future is dropped.
+/// With `stored_in`, [Redis](crate::guide::stores) is the owner of all keys.
+///
+/// A local limiter without a store decides immediately. In a cluster, decisions must be awaited on a tokio runtime with
+/// timers enabled. A request may still consume permits if its future is dropped.
 ///
 /// ```
 /// use std::time::Duration;
@@ -59,6 +66,11 @@ pub struct Exact {
     on_timeout: OnTimeout,
     refusals: Arc<Mutex<Refusals>>,
     caller: Caller,
+    /// Whether the caller has chosen `timeout`. Otherwise, that of a store replaces it.
+    #[cfg_attr(not(feature = "redis"), allow(dead_code))]
+    is_timeout_set: bool,
+    #[cfg(feature = "redis")]
+    store: Option<Arc<stored::Store>>,
 }
 
 /// What the caller does after a decision.
@@ -117,6 +129,9 @@ impl Scope {
             on_timeout: OnTimeout::default(),
             refusals: Arc::default(),
             caller: Caller::Accepts,
+            is_timeout_set: false,
+            #[cfg(feature = "redis")]
+            store: None,
         }
     }
 }
@@ -125,7 +140,7 @@ impl Exact {
     pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_millis(50);
     pub(crate) const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
 
-    /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms.
+    /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms, or the timeout of the store.
     ///
     /// Choose at least five times the usual round trip between members. The request is sent up to eight times within
     /// the timeout, in case datagrams are lost. With a shorter timeout, callers wait less while an owner is down. If
@@ -137,7 +152,7 @@ impl Exact {
     /// Returns an error if the timeout is out of range.
     pub fn timeout(self, timeout: Duration) -> Result<Self, InvalidSetting> {
         InvalidSetting::check_range("timeout", timeout, Self::TIMEOUTS)?;
-        Ok(Self { timeout, ..self })
+        Ok(Self { timeout, is_timeout_set: true, ..self })
     }
 
     /// Sets what happens if the owner does not answer in time. Default: [`OnTimeout::Decide`].
@@ -147,7 +162,9 @@ impl Exact {
     ///
     /// In [shadow mode](Scope::set_shadow), this setting is ignored: after a timeout, this node always decides itself.
     pub fn on_timeout(self, on_timeout: OnTimeout) -> Self {
-        if let Some(node) = self.scope.shared.node.as_ref().filter(|_| on_timeout != OnTimeout::Decide) {
+        if let Some(node) =
+            self.scope.shared.node.as_ref().filter(|_| on_timeout != OnTimeout::Decide && !self.is_stored())
+        {
             node.strict_callers.announce();
         }
         Self { on_timeout, ..self }
@@ -161,7 +178,13 @@ impl Exact {
 
     /// Returns a handle with the same settings and cache, for another handle of this scope.
     pub(super) fn for_scope(&self, scope: Scope) -> Self {
-        Self { scope: Scope { is_in_exact: true, ..scope }, refusals: Arc::clone(&self.refusals), ..*self }
+        Self {
+            scope: Scope { is_in_exact: true, ..scope },
+            refusals: Arc::clone(&self.refusals),
+            #[cfg(feature = "redis")]
+            store: self.store.clone(),
+            ..*self
+        }
     }
 
     /// Requests one permit for `key`; see [`check_n`](Self::check_n).
@@ -228,6 +251,15 @@ impl Exact {
     /// Returns whether a request must rather be refused than be decided by a node that does not hold its key.
     pub(super) fn is_strict(&self) -> bool {
         self.on_timeout != OnTimeout::Decide && !self.scope.is_shadow()
+    }
+
+    #[inline]
+    pub(super) fn is_stored(&self) -> bool {
+        #[cfg(feature = "redis")]
+        if self.store.is_some() {
+            return true;
+        }
+        false
     }
 
     pub(super) fn timed_out(&self) -> OwnerTimeout {

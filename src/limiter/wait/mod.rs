@@ -95,7 +95,7 @@ impl Scope {
     /// Tries to admit a request. A failed attempt neither counts as a refusal nor starts a lockout, because the caller
     /// may keep waiting.
     pub(super) fn try_admit(&self, key: &[u8], cost: u64) -> Decision {
-        self.warn_if_configured_exact();
+        self.warn_if_owner_is_bypassed();
         let terms = self.terms(key, 0);
         let attempt = terms.attempt(cost, self.clock());
         if terms.softened(attempt).allowed { terms.conclude(cost, attempt, self.clock()) } else { attempt }

@@ -104,9 +104,14 @@ impl Waiter<'_> {
         }
     }
 
+    fn is_stored(&self) -> bool {
+        self.exact.is_some_and(Exact::is_stored)
+    }
+
     /// Fails before the caller joins a queue, if its cost or the callers ahead leave it no chance.
     fn reject_if_hopeless(&mut self) -> Result<(), WaitError> {
-        let queued = self.wait.most.map(|_| self.ticket.queued_permits());
+        // Only the store knows how many permits the callers ahead will find.
+        let queued = self.wait.most.filter(|_| !self.is_stored()).map(|_| self.ticket.queued_permits());
         for (limit, need) in self.needs.iter().enumerate() {
             let ahead = queued.as_ref().map_or(0, |queued| queued[limit]);
             let predicted = need.peek_behind(ahead);
@@ -149,7 +154,7 @@ impl Waiter<'_> {
     /// Returns the time until this node's turn at the slowest limit, or `None` if the caller goes on without a turn.
     /// The line is only advice, so it never makes a wait fail before its deadline.
     async fn time_to_turn(&mut self) -> Option<Duration> {
-        let contested = self.needs.iter().position(|need| self.turn.is_needed(need));
+        let contested = self.needs.iter().position(|need| !self.is_stored() && self.turn.is_needed(need));
         let Some(contested) = contested else {
             self.turn.leave();
             return None;

@@ -36,7 +36,7 @@ impl State {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Change {
+pub(in crate::stores) struct Change {
     pub(super) from: State,
     pub(super) to: State,
 }
@@ -44,11 +44,11 @@ pub(super) struct Change {
 /// Permission for one call to the primary, handed back with the call's result. Tickets let the breaker ignore stale
 /// results: every state change and every new probe invalidates all earlier tickets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Ticket(u64);
+pub(in crate::stores) struct Ticket(u64);
 
 /// The state machine of the circuit breaker. It also works if the clock goes back.
 #[derive(Clone, Debug)]
-pub(super) struct Breaker {
+pub(in crate::stores) struct Breaker {
     cool_off: Duration,
     /// Time after which a probe without a result counts as lost. The next probe may then start.
     lease: Duration,
@@ -94,7 +94,7 @@ impl Breaker {
     const JITTER: u32 = 5;
 
     /// Creates a closed breaker. `timeout` is the timeout of a call to the primary.
-    pub(super) fn new(cool_off: Duration, timeout: Duration) -> Self {
+    pub(in crate::stores) fn new(cool_off: Duration, timeout: Duration) -> Self {
         Self {
             cool_off,
             // A probe normally ends within one timeout. After two timeouts, it counts as lost.
@@ -131,7 +131,7 @@ impl Breaker {
     }
 
     /// Returns a ticket if this request may be sent to the primary, or `None` if the fallback has to decide.
-    pub(super) fn ask(&mut self, now: Timestamp) -> (Option<Ticket>, Option<Change>) {
+    pub(in crate::stores) fn ask(&mut self, now: Timestamp) -> (Option<Ticket>, Option<Change>) {
         let successes = match self.phase {
             Phase::Closed { .. } => return (Some(self.current), None),
             Phase::Open { until } | Phase::HalfOpen { probe_until: Some(until), .. } if now < until => {
@@ -146,7 +146,7 @@ impl Breaker {
     }
 
     /// Records that the primary answered in time.
-    pub(super) fn succeeded(&mut self, ticket: Ticket, now: Timestamp) -> Option<Change> {
+    pub(in crate::stores) fn succeeded(&mut self, ticket: Ticket, now: Timestamp) -> Option<Change> {
         if ticket != self.current {
             return None;
         }
@@ -167,7 +167,7 @@ impl Breaker {
 
     /// Records that the primary returned an error or timed out. `random` provides the jitter for the cool-off, and must
     /// be uniformly distributed.
-    pub(super) fn failed(&mut self, ticket: Ticket, now: Timestamp, random: u64) -> Option<Change> {
+    pub(in crate::stores) fn failed(&mut self, ticket: Ticket, now: Timestamp, random: u64) -> Option<Change> {
         self.failed_at = Some(now);
         if ticket != self.current {
             return None;

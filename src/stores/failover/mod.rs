@@ -60,7 +60,7 @@
 //! | `peerlimit_failover_transitions_total` | state changes, with the new state in the label `to` |
 //! | `peerlimit_store_errors_total` | failures, with the labels `side` (`primary` or `fallback`) and `kind` (`error` or `timeout`) |
 
-mod breaker;
+pub(super) mod breaker;
 mod builder;
 mod decide;
 mod error;

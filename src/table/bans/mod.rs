@@ -50,6 +50,13 @@ pub enum BanError {
         /// The number of bans that the limiter can hold.
         most: usize,
     },
+    /// A store has not confirmed the reset that [ends a lockout](crate::Exact::unban), so the ban stays.
+    #[error("the store did not reset the key within {timeout:?}, so the lockout stays")]
+    #[non_exhaustive]
+    OwnerTimeout {
+        /// The timeout of the scope.
+        timeout: Duration,
+    },
 }
 
 /// What nodes send each other about the ban of one key.

@@ -9,7 +9,7 @@ use std::{
     sync::{
         Arc,
         atomic::{
-            AtomicBool, AtomicU32,
+            AtomicBool, AtomicU8, AtomicU32,
             Ordering::{Acquire, Relaxed, Release},
         },
     },
@@ -44,6 +44,15 @@ pub enum Override {
     Blocked,
 }
 
+/// What decides on the keys of an exact scope.
+#[derive(Clone, Copy, Debug)]
+pub enum Owner {
+    /// A member of the cluster.
+    Member = 1,
+    /// A store.
+    Store = 2,
+}
+
 /// A likely mistake of a caller, which is logged once for each scope.
 #[derive(Clone, Copy)]
 pub(super) enum Mistake {
@@ -60,7 +69,7 @@ pub struct Controls {
     /// Whether any of the controls below is in use. Relaxed ordering is enough for most atomics here: a change need not
     /// reach all threads immediately.
     in_use: AtomicBool,
-    /// Whether a control concerns every key: shadow mode, tracking, a lockout, or `expects_exact`.
+    /// Whether a control concerns every key: shadow mode, tracking, a lockout, or an expected owner.
     concerns_all: AtomicBool,
     /// Whether the scope's own quota is for a calendar window.
     window: AtomicBool,
@@ -68,8 +77,8 @@ pub struct Controls {
     tracks: AtomicBool,
     /// Whether a caller has ever named a whole quota.
     caller_quotas: AtomicBool,
-    /// Whether the settings make the scope exact, and no decision without the owner has been reported yet.
-    expects_exact: AtomicBool,
+    /// A bit for each [`Owner`] that calls should ask, until a call without it has been reported.
+    expected: AtomicU8,
     /// In milliseconds; 0 if the scope has no bans.
     longest_ban: AtomicU32,
     /// In milliseconds; 0 if the scope has no lockout.
@@ -133,18 +142,26 @@ impl Controls {
         self.update_flags(&keys);
     }
 
-    /// Returns whether the next decision that does not ask the key's owner has to be reported.
+    /// Returns whether the scope [expects](Self::expects) any owner.
     #[inline]
-    pub fn expects_exact(&self) -> bool {
-        self.expects_exact.load(Relaxed)
+    pub fn expects_owner(&self) -> bool {
+        self.expected.load(Relaxed) != 0
     }
 
-    /// Sets [`expects_exact`](Self::expects_exact), and returns its previous value.
-    pub fn replace_expects_exact(&self, expects: bool) -> bool {
+    /// Returns whether the next call that does not ask `owner` has to be reported.
+    #[inline]
+    pub fn expects(&self, owner: Owner) -> bool {
+        self.expected.load(Relaxed) & owner as u8 != 0
+    }
+
+    /// Sets [`expects`](Self::expects), and returns its previous value.
+    #[cold]
+    pub fn replace_expects(&self, owner: Owner, expects: bool) -> bool {
         let keys = self.keys.write();
-        let before = self.expects_exact.swap(expects, Relaxed);
+        let (before, bit) = (self.expected.load(Relaxed), owner as u8);
+        self.expected.store(if expects { before | bit } else { before & !bit }, Relaxed);
         self.update_flags(&keys);
-        before
+        before & bit != 0
     }
 
     /// Returns whether the scope's own quota is for a calendar window.
@@ -325,7 +342,7 @@ impl Controls {
 
     fn update_flags(&self, keys: &Keys) {
         let concerns_all =
-            self.is_shadow() || self.tracks.load(Relaxed) || self.lockout().is_some() || self.expects_exact();
+            self.is_shadow() || self.tracks.load(Relaxed) || self.lockout().is_some() || self.expects_owner();
         self.concerns_all.store(concerns_all, Relaxed);
         let has_rules = !keys.overrides.is_empty() || keys.book.count != 0;
         self.in_use.store(concerns_all || has_rules || self.has_window() || self.has_caller_quotas(), Relaxed);

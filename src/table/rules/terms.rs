@@ -320,13 +320,28 @@ impl Terms<'_> {
     ///
     /// Returns the errors of [`Table::unban`].
     pub fn unban(&self, clock: impl Fn() -> Timestamp + Copy) -> Result<(), BanError> {
-        let is_banned = self.imposed.is_some_and(|decision| decision.reason() == Some(Reason::Banned));
-        let key = ScopedDigest { scope: self.spec.id(), digest: self.key_digest };
         // Refill the bucket first, so that no request between the two steps starts another lockout.
-        if is_banned && self.lockout.is_some() && self.table.bans.is_lockout(key) {
+        if self.is_locked_out() {
             let _state = self.refund(u64::MAX, clock);
         }
         self.table.unban(self.spec, self.key_digest, clock())
+    }
+
+    /// Returns whether the key has a ban that the scope's lockout has started.
+    pub fn is_locked_out(&self) -> bool {
+        let is_banned = self.imposed.is_some_and(|decision| decision.reason() == Some(Reason::Banned));
+        let key = ScopedDigest { scope: self.spec.id(), digest: self.key_digest };
+        is_banned && self.lockout.is_some() && self.table.bans.is_lockout(key)
+    }
+
+    /// Returns whether the key has a bucket to itself. Otherwise, it has used nothing, or shares buckets with others.
+    pub fn has_bucket(&self, now: Timestamp) -> bool {
+        self.table.with_entry(&self.meter, self.digest, now, |entry| entry.has_bucket())
+    }
+
+    /// Returns whether a rule or the caller has named the quota.
+    pub fn is_named(&self) -> bool {
+        !matches!(self.chosen.source, Source::ScopeBucket | Source::ScopeWindow(_))
     }
 
     fn exemption(&self) -> Option<Decision> {

@@ -30,7 +30,7 @@ pub async fn assign_all_slots(raw: &mut Raw) {
     support::eventually("the cluster", async || raw.has("CLUSTER INFO", "cluster_state:ok").await).await;
 }
 
-async fn start() -> Vec<Server> {
+pub async fn start() -> Vec<Server> {
     start_with(&[]).await
 }
 
@@ -66,7 +66,7 @@ async fn start_with(more: &[&str]) -> Vec<Server> {
     servers
 }
 
-fn connect(servers: &[Server]) -> Redis {
+pub fn connect(servers: &[Server]) -> Redis {
     support::with_long_timeouts(Redis::cluster([support::url(&servers[0])]).or(support::url(&servers[1])))
         .build()
         .unwrap()

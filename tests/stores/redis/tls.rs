@@ -82,6 +82,7 @@ async fn assert_limits(builder: Builder) {
     let redis = support::with_long_timeouts(builder).build().unwrap();
     redis.ping().await.unwrap();
     assert_eq!(redis.token_bucket("a", Quota::per_hour(3)).passes(b"k").await, 3);
+    crate::stored::model::compare_windows(&redis, 100).await;
 }
 
 async fn assert_fails(builder: Builder, expected: &str) {

@@ -1,0 +1,82 @@
+//! The last answers of Redis for a scope's windows. They refuse floods, and an outage continues from them.
+//!
+//! They are counts, not decisions, so a higher limit applies at once.
+
+use std::{collections::HashMap, fmt, mem, time::Duration};
+
+use crate::{bucket::Timestamp, crdt::Digest};
+
+/// How long a count suffices to refuse requests.
+const FRESH: Duration = Duration::from_millis(200);
+/// The age up to which it still does so while one call fetches a newer count.
+const MAX_AGE: Duration = Duration::from_millis(900);
+/// The size of each generation. Both take less than 10 MiB, also while one grows.
+const GENERATION: usize = 50_000;
+
+/// The key space in Redis, and the digest of a key in its window.
+pub(super) type CountId = (u64, Digest);
+
+#[derive(Clone, Copy)]
+pub(super) struct LastCount {
+    used: u64,
+    /// The local count that `used` includes.
+    local: u64,
+    asked: Timestamp,
+    fresh_until: Timestamp,
+}
+
+/// Holds at least the last [`GENERATION`] counts.
+#[derive(Default)]
+pub(super) struct LastCounts {
+    newer: HashMap<CountId, LastCount>,
+    older: HashMap<CountId, LastCount>,
+}
+
+impl LastCount {
+    pub(super) fn new(used: u64, local: u64, asked: Timestamp, now: Timestamp) -> Self {
+        let mut count = Self { used, local, asked, fresh_until: now };
+        count.renew(now);
+        count
+    }
+
+    /// Returns the used permits, with what the nodes have counted since.
+    pub(super) fn used(&self, local: u64) -> u64 {
+        (self.used + local).saturating_sub(self.local)
+    }
+
+    pub(super) fn is_fresh(&self, now: Timestamp) -> bool {
+        now < self.fresh_until
+    }
+
+    /// Lets the count refuse further requests, so that only one caller of a flood asks Redis.
+    pub(super) fn renew(&mut self, now: Timestamp) {
+        self.fresh_until = now.saturating_add(FRESH).min(self.asked.saturating_add(MAX_AGE));
+    }
+}
+
+impl LastCounts {
+    pub(super) fn get(&mut self, id: CountId) -> Option<&mut LastCount> {
+        self.newer.get_mut(&id).or_else(|| self.older.get_mut(&id))
+    }
+
+    /// Keeps the answer to the later call. A refund takes two round trips, so it ends after calls that began later.
+    pub(super) fn record(&mut self, id: CountId, count: LastCount, is_refund: bool) {
+        let known = self.newer.entry(id).or_insert(count);
+        if is_refund || known.asked <= count.asked {
+            *known = count;
+        }
+        if self.newer.len() >= GENERATION {
+            mem::swap(&mut self.newer, &mut self.older);
+            self.newer.clear();
+        }
+    }
+}
+
+impl fmt::Debug for LastCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LastCounts").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests;
