@@ -6,7 +6,7 @@ use ::redis::{
     AsyncConnectionConfig, Client, Cmd, IntoConnectionInfo as _, aio::MultiplexedConnection, io::tcp::TcpSettings,
 };
 use peerlimit::{
-    Quota, RateLimiter,
+    Exact, Limiter, OnTimeout, Quota, RateLimiter, Window,
     stores::redis::{Redis, RedisLimiter},
 };
 use peerlimit_benches::{
@@ -31,6 +31,8 @@ pub const QUOTA: Quota = Quota::per_second(100_000).burst(10_000);
 pub struct Subject {
     pub log: RedisLimiter,
     pub bucket: RedisLimiter,
+    /// Scopes in Redis, with a monthly window and with a token bucket.
+    stored: [Exact; 2],
     /// A script that does nothing.
     pub bare: Bare,
     /// A script that does the minimum work of a decision; see [`LEAST`].
@@ -90,12 +92,15 @@ impl Subject {
         let timeout = Duration::from_secs(10);
         let redis = Redis::builder(&url).timeout(timeout).build().unwrap();
         let (log, bucket) = (redis.sliding_log("log", QUOTA), redis.token_bucket("bucket", QUOTA));
+        let stored = [Quota::per_calendar(1_000_000_000, Window::Month), QUOTA].map(|quota| {
+            Limiter::local(quota).scope("stored", quota).exact().stored_in(&redis).on_timeout(OnTimeout::Fail)
+        });
         let (bare, least) = runtime.block_on(async {
             pass(&log, "first").await;
             pass(&bucket, "first").await;
             (Bare::connect(&url, "return 1").await, Bare::connect(&url, LEAST).await)
         });
-        Some(Self { log, bucket, bare, least, keys: load::keys(), _server: server })
+        Some(Self { log, bucket, stored, bare, least, keys: load::keys(), _server: server })
     }
 
     /// Prints the throughput of each limiter, compared with an empty script and a minimal script ([`LEAST`]).
@@ -112,6 +117,8 @@ impl Subject {
                 Box::new(|| rate(self.called(&self.least, runtime, requests, width))),
                 Box::new(|| rate(self.decided(&self.log, runtime, requests, width))),
                 Box::new(|| rate(self.decided(&self.bucket, runtime, requests, width))),
+                Box::new(|| rate(self.decided(&self.stored[0], runtime, requests, width))),
+                Box::new(|| rate(self.decided(&self.stored[1], runtime, requests, width))),
             ];
             let measured = interleave(options.rounds(), &mut contestants);
             let per_second = |index| measured.median(index, |rate| *rate);
@@ -122,6 +129,10 @@ impl Subject {
                 println!(
                     "  {what:9} {rate:>8.0}/s: {of_empty:.1} % of the empty script, {of_minimum:.1} % of the minimum"
                 );
+            }
+            for (index, what) in [(4, "window"), (5, "bucket")] {
+                let share = measured.ratio(index, 3, |rate| *rate) * 100.0;
+                println!("  a scope's {what} {:>8.0}/s: {share:.1} % of the bucket", per_second(index));
             }
         }
     }
