@@ -1,6 +1,11 @@
 //! Settings of a [`Failover`].
 
-use std::{error::Error, fmt, sync::Arc, time::Duration};
+use std::{
+    error::Error,
+    fmt,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 
@@ -122,6 +127,7 @@ where
             on_error: self.on_error,
             observer: self.observer,
             clock: self.clock,
+            has_warned_of_rules: AtomicBool::new(false),
         };
         shared.measure_state(State::Closed);
         Failover(Arc::new(shared))

@@ -1,12 +1,18 @@
 //! Routes each call to the primary or the fallback.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::time::{self, Sleep};
 
 use crate::{
-    bucket::Decision,
+    bucket::{Decision, Reason},
     node::{Clock, unguessable_u64},
     rate_limiter::{Op, RateLimiter},
 };
@@ -61,6 +67,8 @@ pub(super) struct Shared<P, F> {
     pub(super) on_error: Option<Box<OnError>>,
     pub(super) observer: Option<Arc<dyn Observer>>,
     pub(super) clock: Clock,
+    /// It guards no data, so `Relaxed` is enough.
+    pub(super) has_warned_of_rules: AtomicBool,
 }
 
 /// A call, as it is passed to each of the two limiters.
@@ -180,7 +188,11 @@ where
         if is_request && !answer.allowed {
             return answer;
         }
-        let mirrored = match request.send_now(&self.fallback) {
+        let mirrored = request.send_now(&self.fallback);
+        if is_request && !self.has_warned_of_rules.load(Relaxed) {
+            self.warn_of_ignored_rules(&request.key, &answer, mirrored.as_ref().and_then(|known| known.as_ref().ok()));
+        }
+        let mirrored = match mirrored {
             Some(mirrored) => mirrored,
             // The deprecated `Hybrid` promises to mirror only to a fallback that answers immediately.
             None if self.observer.is_some() => return answer,
@@ -213,6 +225,25 @@ where
             }
         }
         answer
+    }
+
+    /// Warns once if only the fallback has a rule for a key that the primary has admitted. `known` is the fallback's
+    /// immediate decision, which every scope has for an exempt, blocked or banned key.
+    fn warn_of_ignored_rules(&self, key: &[u8], admission: &Decision, known: Option<&Decision>) {
+        let Self { primary, fallback, .. } = self;
+        let is_imposed = known.is_some_and(|known| {
+            (known.exempt && !admission.exempt) || matches!(known.reason(), Some(Reason::Banned | Reason::Blocked))
+        });
+        // Unlike its quota, the name of a policy does not change between two calls.
+        let of_key = fallback.policy_for(key);
+        let has_plan = of_key.name != fallback.policy().name && of_key.quota != primary.policy_for(key).quota;
+        let has_lockout = fallback.has_lockout() && !primary.has_lockout();
+        if (is_imposed || has_plan || has_lockout) && !self.has_warned_of_rules.swap(true, Relaxed) {
+            tracing::warn!(
+                policy = of_key.name,
+                "fallback has rules or bans, which the primary limiter ignores; use Exact::stored_in instead of Failover"
+            );
+        }
     }
 
     /// Returns whether the primary may still lack permits that the fallback granted.

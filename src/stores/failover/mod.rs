@@ -46,6 +46,9 @@
 //! count twice. A local fallback sees only its own instance's requests, so each instance can grant one extra burst
 //! after an outage.
 //!
+//! **The primary ignores the rules, bans and shadow mode of the fallback.** The first ignored rule or ban causes a
+//! warning. For these, and for long quotas, [store the scope in Redis](crate::guide::stores) instead.
+//!
 //! Both limiters should have the same quota. A `Failover` has to be used within a tokio runtime with time enabled.
 //!
 //! # Monitoring

@@ -6,4 +6,5 @@ mod callbacks;
 mod flapping;
 mod load;
 mod mirror;
+mod rules;
 mod scripted;
