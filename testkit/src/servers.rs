@@ -20,7 +20,7 @@ pub fn is_installed(program: &str) -> bool {
     let paths = env::var_os("PATH").unwrap_or_default();
     let found = env::split_paths(&paths).any(|dir| dir.join(program).is_file());
     if !found {
-        eprintln!("{program} is not installed; `apt-get install redis-server memcached`");
+        eprintln!("{program} is not installed; `apt-get install redis-server memcached nutcracker`");
     }
     found
 }

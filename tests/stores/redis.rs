@@ -8,6 +8,7 @@ mod failures;
 mod formats;
 mod load;
 mod log;
+mod proxy;
 mod refunds;
 mod replicas;
 mod sentinel;

@@ -37,7 +37,7 @@ impl Servers {
     /// Connects without a timeout. Successive values of `turn` rotate through the servers.
     pub(super) async fn connect(&self, turn: usize, clock: &Clock) -> RedisResult<Connection> {
         match self {
-            Self::Single(clients) => open(&clients[turn % clients.len()]).await.map(Connection::Single),
+            Self::Single(clients) => open_single(&clients[turn % clients.len()]).await.map(Connection::Single),
             Self::Cluster(cluster) => cluster.connect(turn, clock).await.map(Connection::Cluster),
             #[cfg(feature = "redis-sentinel")]
             Self::Sentinel(sentinels) => sentinels.connect(turn).await.map(Connection::Single),
@@ -67,6 +67,17 @@ pub(super) async fn open(client: &Client) -> RedisResult<MultiplexedConnection> 
         .set_response_timeout(None)
         .set_pipeline_buffer_size(QUEUE);
     client.get_multiplexed_async_connection_with_config(&config).await
+}
+
+/// Connects to a server that may be a proxy. twemproxy closes the connection after the client's usual `CLIENT SETINFO`.
+async fn open_single(client: &Client) -> RedisResult<MultiplexedConnection> {
+    let info = client.get_connection_info().clone();
+    let settings = info.redis_settings().clone().set_skip_set_lib_name();
+    let mut connection = open(&Client::open(info.set_redis_settings(settings))?).await?;
+    // A paused server accepts connections too, and would later count all requests that were sent to it. Any answer will
+    // do, even an error.
+    let _answer = connection.send_packed_command(&::redis::cmd("PING")).await?;
+    Ok(connection)
 }
 
 /// Returns a client for another address, with the credentials and TLS settings of `client`.
