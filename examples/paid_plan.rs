@@ -8,6 +8,8 @@
 //! ```
 //!
 //! Ann is on the free plan. Bob and Eve are on the plan pro, and share the tokens of their team.
+//!
+//! With `--redis redis://127.0.0.1/`, the monthly counts are in Redis, so they outlive the process.
 
 use std::{
     collections::HashMap,
@@ -26,7 +28,10 @@ use axum::{
 };
 use clap::Parser;
 use parking_lot::RwLock;
-use peerlimit::{Decision, InFlight, Limiter, Quota, RateLimiter as _, Rules, Scope, Usage};
+use peerlimit::{
+    Decision, Exact, InFlight, Limiter, OnTimeout, OwnerTimeout, Quota, RateLimiter as _, Reason, Rules, Scope, Usage,
+    stores::redis::Redis,
+};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
@@ -53,8 +58,8 @@ struct Team {
 
 struct Service {
     requests: Scope,
-    tokens: Scope,
-    team_tokens: Scope,
+    tokens: Exact,
+    team_tokens: Exact,
     answers: InFlight,
     accounts: RwLock<HashMap<&'static str, Account>>,
 }
@@ -64,24 +69,30 @@ struct Settings {
     /// Address at which clients connect.
     #[arg(long, default_value = "127.0.0.1:8080")]
     listen: SocketAddr,
+    /// URL of a Redis server for the monthly counts.
+    #[arg(long)]
+    redis: Option<String>,
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let settings = Settings::parse();
+    let redis = settings.redis.map(|url| Redis::builder(url).timeout(Duration::from_secs(2)).build()).transpose()?;
     // This limiter applies to one process. For replicas, create it with `Limiter::builder`, and add a snapshot.
-    let service = Service::new(&Limiter::local(Quota::per_second(100)))?;
+    let service = Service::new(&Limiter::local(Quota::per_second(100)), redis.as_ref())?;
     let router = Router::new()
         .route("/answer", get(answer))
         .route("/usage", get(usage))
         .route("/upgrade", post(upgrade))
         .with_state(Arc::new(service));
-    let listener = TcpListener::bind(Settings::parse().listen).await?;
+    let listener = TcpListener::bind(settings.listen).await?;
     println!("listening on {}", listener.local_addr()?);
     Ok(axum::serve(listener, router).await?)
 }
 
 impl Service {
-    fn new(limiter: &Limiter) -> Result<Self, Box<dyn Error>> {
+    fn new(limiter: &Limiter, redis: Option<&Redis>) -> Result<Self, Box<dyn Error>> {
         let monthly = |tokens| Quota::per_fixed_months(tokens, 1);
         let (mut request_rules, mut token_rules) = (Rules::new(), Rules::new());
         for (name, requests, tokens) in PLANS {
@@ -101,10 +112,15 @@ impl Service {
             ("bob", Account { plan: "pro", subscribed: january, team: acme }),
             ("eve", Account { plan: "pro", subscribed: january, team: acme }),
         ]);
+        // Tokens cost money, so a request that cannot be counted is refused.
+        let paid = |scope: Scope| match redis {
+            Some(redis) => scope.exact().stored_in(redis).on_timeout(OnTimeout::Refuse),
+            None => scope.exact().on_timeout(OnTimeout::Refuse),
+        };
         Ok(Self {
             requests,
-            tokens,
-            team_tokens: limiter.scope("team_tokens", monthly(1)),
+            tokens: paid(tokens),
+            team_tokens: paid(limiter.scope("team_tokens", monthly(1))),
             answers: limiter.in_flight("answers", 2),
             accounts: RwLock::new(accounts),
         })
@@ -119,7 +135,7 @@ impl Service {
     }
 
     /// Returns the monthly quotas of a user, each with its key: the user's own, and that of the team.
-    fn token_quotas(&self, user: &'static str, account: Account) -> Result<Vec<(Scope, &'static str)>, Rejection> {
+    fn token_quotas(&self, user: &'static str, account: Account) -> Result<Vec<(Exact, &'static str)>, Rejection> {
         let mut quotas = vec![(self.tokens.plan(account.plan)?.starting_at(account.subscribed)?, user)];
         if let Some(team) = account.team {
             quotas.push((self.team_tokens.with_limit(team.tokens)?.starting_at(team.subscribed)?, team.name));
@@ -135,7 +151,7 @@ async fn answer(service: State<Arc<Service>>, headers: HeaderMap, query: RawQuer
     let _slot = service.answers.acquire(user).await.map_err(|_| Rejection::TooManyAtATime)?;
     let mut reservations = Vec::new();
     for (quota, key) in service.token_quotas(user, account)? {
-        let Ok((decision, reservation)) = quota.reserve(key.as_bytes(), ESTIMATE).await;
+        let (decision, reservation) = quota.reserve(key.as_bytes(), ESTIMATE).await?;
         // If the team's quota refuses the request, the user's reservation is dropped, and costs nothing.
         reservation.set_cost_if_dropped(0);
         admit(decision)?;
@@ -156,8 +172,8 @@ async fn answer(service: State<Arc<Service>>, headers: HeaderMap, query: RawQuer
 async fn usage(service: State<Arc<Service>>, headers: HeaderMap) -> Result<String, Rejection> {
     let (user, account) = service.account(&headers)?;
     let mut shown = json!({ "requests": describe(&service.requests.plan(account.plan)?.usage(user)) });
-    for (quota, key) in service.token_quotas(user, account)? {
-        shown[quota.name()] = describe(&quota.usage(key));
+    for (name, (quota, key)) in ["tokens", "team_tokens"].into_iter().zip(service.token_quotas(user, account)?) {
+        shown[name] = describe(&quota.usage(key).await?);
     }
     Ok(format!("{shown:#}\n"))
 }
@@ -190,10 +206,22 @@ enum Rejection {
     TooManyAtATime,
     #[error("invalid account: {0}")]
     InvalidAccount(#[from] peerlimit::ScopeError),
+    #[error("the counts are unavailable")]
+    Unavailable,
 }
 
-fn admit(Decision { allowed, policy, retry_after, .. }: Decision) -> Result<(), Rejection> {
-    if allowed { Ok(()) } else { Err(Rejection::OverQuota { policy, retry_after }) }
+impl From<OwnerTimeout> for Rejection {
+    fn from(_: OwnerTimeout) -> Self {
+        Self::Unavailable
+    }
+}
+
+fn admit(decision: Decision) -> Result<(), Rejection> {
+    match decision.reason() {
+        None => Ok(()),
+        Some(Reason::OwnerTimeout) => Err(Rejection::Unavailable),
+        Some(_) => Err(Rejection::OverQuota { policy: decision.policy, retry_after: decision.retry_after }),
+    }
 }
 
 impl IntoResponse for Rejection {
@@ -203,6 +231,7 @@ impl IntoResponse for Rejection {
             Self::OverQuota { retry_after, .. } => (StatusCode::TOO_MANY_REQUESTS, retry_after),
             Self::TooManyAtATime => (StatusCode::TOO_MANY_REQUESTS, None),
             Self::InvalidAccount(_) => (StatusCode::INTERNAL_SERVER_ERROR, None),
+            Self::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, None),
         };
         let wait = wait.map(|wait| [(header::RETRY_AFTER, wait.as_secs_f64().ceil().to_string())]);
         (status, wait, format!("{self}\n")).into_response()

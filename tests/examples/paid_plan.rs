@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use peerlimit_testkit::{ports::free_port, servers::Server};
 use serde_json::Value;
 
 use crate::http::Replica;
@@ -53,5 +54,27 @@ async fn user_has_two_requests_at_a_time() {
     tokio::select! {
         answers = async { tokio::join!(long(), long()) } => panic!("{answers:?}"),
         answer = third => assert_eq!(answer, (429, "too many requests at a time\n".into())),
+    }
+}
+
+#[tokio::test]
+async fn tokens_in_redis_survive_a_sigkill_of_all_processes() {
+    let port = free_port();
+    let args = ["--bind", "127.0.0.1", "--port", &port.to_string(), "--appendonly", "yes", "--appendfsync", "always"];
+    let mut redis = Server::start("redis-server", args, port);
+    let url = format!("redis://{}/", redis.addr());
+    let start = || Replica::start("paid_plan", &["--redis", &url]);
+    let replicas = [start(), start()];
+    for replica in &replicas {
+        assert_eq!(send(replica, "ann", "GET", "/answer?tokens=700").await.0, 200);
+    }
+    redis.kill();
+    assert_eq!(send(&replicas[0], "ann", "GET", "/answer").await.0, 503);
+    drop(replicas);
+    redis.restart();
+    let replica = start();
+    assert_eq!(usage(&replica, "ann", "tokens").await, [1_400, 600]);
+    for status in [200, 429] {
+        assert_eq!(send(&replica, "ann", "GET", "/answer?tokens=400").await.0, status);
     }
 }
