@@ -5,7 +5,7 @@
 //!
 //! | module and feature | limiter |
 //! |---|---|
-//! | `redis` | a sliding log or a token bucket, on a Redis server or cluster |
+//! | `redis` | the counts of [a scope](crate::guide::stores), a sliding log or a token bucket, on a Redis server or cluster |
 //! | `memcached` | a fixed window, on memcached servers |
 //! | `failover` | any limiter, with a fallback that takes over during outages |
 
