@@ -69,6 +69,12 @@ impl WindowId {
         Window::from_code((self.0 >> (Self::VARIANT_BITS + Self::EXPIRY_BITS)) ^ (Self::MARK << 3))
     }
 
+    /// Returns the kind of a calendar window, or `None` for any other window.
+    #[cfg(feature = "redis")]
+    pub(crate) fn calendar_kind(self) -> Option<Window> {
+        self.kind().filter(|_| self.0.trailing_zeros() >= Self::VARIANT_BITS)
+    }
+
     /// Returns the Unix time from which the counts are no longer needed. It is less than an hour after the window's end.
     pub(crate) const fn expiry(self) -> i64 {
         (self.0 >> Self::VARIANT_BITS & ((1 << Self::EXPIRY_BITS) - 1)).cast_signed()

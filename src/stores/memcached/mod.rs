@@ -147,7 +147,8 @@ impl Builder {
 /// because memcached cannot store times after January 2038.
 fn check_limit(name: &str, quota: &Quota, wall_seconds: u64) -> Result<(), InvalidSetting> {
     let (burst, count, period) = (quota.burst_size(), quota.count(), quota.period());
-    let other = "a rate such as 100/m, because memcached's windows begin at a key's first request";
+    let other = "a rate such as 100/m, because memcached's windows begin at a key's first request; \
+                 for other windows, use Redis with Exact::stored_in";
     InvalidSetting::check("quota", quota.to_string(), quota.is_token_bucket(), other)?;
     let only = format!("equal to the quota's count ({count}), because a fixed window has no separate burst");
     InvalidSetting::check("quota burst", burst, burst == count, only)?;

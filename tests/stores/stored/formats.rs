@@ -7,14 +7,19 @@ use crate::redis::support::{self, Raw};
 use super::{admitted, clock, monthly, scope_with, stored, used};
 
 #[tokio::test]
-async fn window_is_a_decimal_count_under_its_length_and_end() {
+async fn window_is_a_decimal_count_under_its_kind_and_end() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     for (quota, window, minutes) in [
-        ("100 per calendar month", "2592000s-1801440000", 120),
-        ("100 per calendar month from day 2", "2592000s-1801526400", 1_560),
-        ("100 per calendar day", "86400s-1801440000", 120),
-        ("100 per calendar minute", "60s-1801436460", 3),
+        ("100 per calendar month", "month-1801440000", 120),
+        ("100 per calendar month from day 2", "month-1801526400", 1_560),
+        ("100 per calendar day", "day-1801440000", 120),
+        ("100 per calendar minute", "minute-1801436460", 3),
+        ("100 per calendar hour", "hour-1801440000", 120),
+        ("100 per calendar week", "week-1801440000", 120),
+        ("100 per calendar year", "year-1830297600", 481_080),
+        ("100 per fixed 15m", "900s-1801437300", 45),
+        ("100 per fixed month from 2026-03-01T00:10:00Z", "2678400s-1801440600", 130),
     ] {
         let (scope, name) =
             (scope_with(&clock(), quota.parse().unwrap()), format!("peerlimit:{{=ann}}:{window}:=tokens"));
@@ -65,7 +70,7 @@ async fn braces_and_colons_cause_no_collision() {
 async fn damaged_value_fails_only_its_key() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
-    for (quota, kind) in [(monthly(10), "2592000s-1801440000"), (Quota::per_day(10), "level")] {
+    for (quota, kind) in [(monthly(10), "month-1801440000"), (Quota::per_day(10), "level")] {
         raw.set(&format!("peerlimit:{{=ann}}:{kind}:="), &[0xff; 33], "KEEPTTL").await;
         let limiter = Limiter::local_with_clock(quota, clock());
         let handle = limiter.default_scope().exact().stored_in(&redis);

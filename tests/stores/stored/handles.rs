@@ -6,6 +6,7 @@ use peerlimit::{
     Limiter, Quota, RateLimiter as _, Reason, Rules, WaitError,
     config::Config,
     http::{Limit, RateLimitLayer, key},
+    stores::{memcached::FixedWindow, redis::Redis},
 };
 use peerlimit_testkit::{http, log::Log};
 
@@ -117,5 +118,17 @@ async fn middleware_answers_as_with_a_scope() {
         let request = || http::request(&[("x-user", "ann")]);
         let (answer, expected) = (http::send(&service, request()).await, http::send(&model, request()).await);
         assert_eq!((answer.status, answer.headers), (status, expected.headers));
+    }
+}
+
+#[test]
+fn limiters_without_windows_name_stored_in() {
+    let log = Log::default();
+    let (redis, _capture) = (Redis::builder("redis://127.0.0.1/").build().unwrap(), log.capture_thread());
+    for quota in [monthly(10), Quota::per_fixed(10, HOUR / 4)] {
+        let _limiters = (redis.token_bucket("a", quota), redis.sliding_log("a", quota));
+        assert_eq!(log.take().matches("stored_in").count(), 2);
+        let error = FixedWindow::builder("a", quota).server("127.0.0.1:11211").build().unwrap_err();
+        assert!(error.to_string().contains("stored_in"), "{error}");
     }
 }

@@ -1,6 +1,6 @@
 //! Compares random calls with those of an ordinary scope.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use peerlimit::{Decision, OnTimeout, Op, Quota, RateLimiter as _, Rules, Window, stores::redis::Redis};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -23,10 +23,11 @@ pub async fn compare_windows(redis: &Redis, calls: usize) {
     scopes.iter().for_each(|scope| scope.set_rules(rules.clone()).unwrap());
     let stored = scopes[1].exact().stored_in(redis).on_timeout(OnTimeout::Fail);
     let daily = Quota::per_calendar(15, Window::Day).in_time_zone("Europe/Berlin").unwrap();
+    let fixed_month = Quota::per_fixed_months(40, 1);
     let (mut open, mut outcomes) = (Vec::new(), [0, 0]);
     for step in 0..calls {
         let key = ["a", "a", "a", "{b} ", "c", "d", "e"][random.random_range(0..7)].as_bytes();
-        let choice = random.random_range(0..8);
+        let choice = random.random_range(0..12);
         let permits = if random.random_ratio(1, 200) { u64::MAX } else { random.random_range(0..25) };
         macro_rules! choose {
             ($handle:expr) => {
@@ -38,6 +39,10 @@ pub async fn compare_windows(redis: &Redis, calls: usize) {
                     4 => $handle.with_limit(37).unwrap().starting_on(30),
                     5 => $handle.with_quota(daily),
                     6 => $handle.with_quota(monthly(60).refuse_all()),
+                    7 => $handle.with_quota(Quota::per_fixed(25, HOUR / 4)),
+                    8 => $handle.with_quota(fixed_month),
+                    9 => $handle.with_quota(fixed_month).unwrap().starting_at(UNIX_EPOCH + 735 * HOUR),
+                    10 => $handle.with_quota(fixed_month).unwrap().starting_at(UNIX_EPOCH + 711 * HOUR),
                     _ => $handle.with_quota(Quota::per_calendar(30, Window::Week)),
                 }
                 .unwrap()

@@ -1,17 +1,17 @@
 //! Counts that gossiping nodes pass to Redis: after the move, and after an outage.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use peerlimit::{Limiter, Quota, RateLimiter as _, Scope, StaticDiscoverer};
 use peerlimit_testkit::log::Log;
 
 use crate::redis::support;
 
-use super::{admitted, clock, impatient, monthly, start_durable, used};
+use super::{HOUR, admitted, clock, impatient, monthly, start_durable, used};
 
 /// Returns 100 a month, in a window that does not end during the test.
 fn quota() -> Quota {
-    monthly(100)
+    Quota::per_fixed_months(100, 1).starting_at(SystemTime::now() - HOUR).unwrap()
 }
 
 async fn node(quota: Quota, peer: Option<&Limiter>) -> (Limiter, Scope) {

@@ -1,9 +1,9 @@
 //! The operations on a key whose count is in Redis.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use crate::{
-    bucket::Decision,
+    bucket::{Decision, WindowId},
     limiter::exact::{Caller, OwnerTimeout},
     node::spawn_detached,
     rate_limiter::{Answer, Op},
@@ -130,8 +130,8 @@ impl StoredKey<'_> {
         // A partition of the members does not concern Redis.
         let (scope, gcra) = (exact.scope.name(), terms.meter.gcra.whole());
         let call = Call { scope, key, op, permits, gcra, timeout: exact.timeout, has_fallback };
-        let answer = match terms.window_range() {
-            Some(window) => self.ask_in_window(terms, call, window.end).await,
+        let answer = match terms.window.map(|window| window.id).zip(terms.window_range()) {
+            Some(window) => self.ask_in_window(terms, call, window).await,
             None => store.redis.call_bucket(call, terms.is_named()).await,
         };
         let (used, decision) =
@@ -139,13 +139,17 @@ impl StoredKey<'_> {
         Ok((used, terms.describe(decision.by(terms.meter.name), exact.scope.clock())))
     }
 
-    async fn ask_in_window(&self, terms: &Terms<'_>, call: Call<'_>, end: i64) -> Result<(u64, Decision), RedisError> {
+    async fn ask_in_window(
+        &self,
+        terms: &Terms<'_>,
+        call: Call<'_>,
+        window: (WindowId, Range<i64>),
+    ) -> Result<(u64, Decision), RedisError> {
         let asked = self.exact.now();
         let (local, state) = terms.used(|| asked);
         // Shared buckets hold the permits of other keys, which Redis would keep until the window ends.
         let carried = if local > 0 && terms.has_bucket(asked) { local } else { 0 };
-        let (used, decision) =
-            self.store.redis.call_window(call, (terms.quota().period(), end), state.reset_after, carried).await?;
+        let (used, decision) = self.store.redis.call_window(call, window, state.reset_after, carried).await?;
         let count = LastCount::new(used, local, asked, self.exact.now());
         self.store.last_counts.lock().record(self.count_id(terms), count, call.op == Op::Refund);
         Ok((used, decision))

@@ -1,11 +1,11 @@
 //! The count of a scope's window.
 
-use std::{sync::LazyLock, time::Duration};
+use std::{ops::Range, sync::LazyLock, time::Duration};
 
 use ::redis::Value;
 
 use crate::{
-    bucket::{Decision, Gcra, Tat, Timestamp},
+    bucket::{Decision, Gcra, Tat, Timestamp, WindowId},
     rate_limiter::Op,
     stores::redis::{
         Redis, RedisError,
@@ -21,16 +21,21 @@ static SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("win
 const MAX_GRACE: Duration = Duration::from_secs(60 * 60);
 
 impl Redis {
-    /// Performs a call in the window with this usual `length`, which has the time `left` until the Unix time `end`.
-    /// `local` is what the nodes have counted without Redis. Returns the used permits afterwards, and the decision.
+    /// Performs a call in a window of Unix times, which ends after `left`. `local` is what the nodes have counted
+    /// without Redis. Returns the used permits afterwards, and the decision.
     pub(crate) async fn call_window(
         &self,
         call: Call<'_>,
-        (length, end): (Duration, i64),
+        (id, Range { start, end }): (WindowId, Range<i64>),
         left: Duration,
         local: u64,
     ) -> Result<(u64, Decision), RedisError> {
-        let name = self.name_of(&call, format_args!("{}s-{end}", length.as_secs()));
+        let length = Duration::from_secs(end.abs_diff(start));
+        // As in a scope, calendar windows of one unit that end together share a count.
+        let name = match id.calendar_kind() {
+            Some(kind) => self.name_of(&call, format_args!("{kind}-{end}")),
+            None => self.name_of(&call, format_args!("{}s-{end}", length.as_secs())),
+        };
         let mut cmd = SCRIPT.call(call.op, &doubles(&[call.gcra.burst(), local]), &name, call.permits);
         cmd.arg((left + MAX_GRACE.min(length * 2)).as_millis());
         let read = |answer: &Value| if let Value::Int(used) = answer { u64::try_from(*used).ok() } else { None };
