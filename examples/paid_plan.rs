@@ -76,7 +76,7 @@ struct Settings {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
     let settings = Settings::parse();
     let redis = settings.redis.map(|url| Redis::builder(url).timeout(Duration::from_secs(2)).build()).transpose()?;
     // This limiter applies to one process. For replicas, create it with `Limiter::builder`, and add a snapshot.

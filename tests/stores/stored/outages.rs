@@ -145,3 +145,13 @@ async fn no_voucher_passes_twice_with_refuse() {
     assert_eq!(redeem(&nodes, 3).await, 10);
     assert_eq!(redeem(&start_nodes(&server), 4).await, 10);
 }
+
+#[tokio::test]
+async fn reset_also_fills_the_bucket_that_decides_in_an_outage() {
+    let (mut server, scope) = (support::start(), scope_with(&clock(), Quota::per_day(10)));
+    scope.charge("ann", 10);
+    let handle = scope.exact().stored_in(&support::redis_at(&server));
+    handle.reset("ann").await.unwrap();
+    server.kill();
+    assert_eq!(admitted(&impatient(&handle), "ann", 20).await, 10);
+}

@@ -72,8 +72,12 @@ impl StoredKey<'_> {
 
     pub(in crate::limiter) async fn reset(&self, terms: &Terms<'_>) -> Result<(), OwnerTimeout> {
         let _state = self.ask(terms, Op::Refund, u64::MAX, false).await.map_err(|_reported| self.exact.timed_out())?;
-        // The local count stays, because Redis would ignore its growth up to the former value.
-        terms.reset_confirmed(u64::MAX, self.exact.scope.clock());
+        match terms.window {
+            // The local count stays, because Redis would ignore its growth up to the former value.
+            Some(_) => terms.reset_confirmed(u64::MAX, self.exact.scope.clock()),
+            // This node's bucket decides during an outage.
+            None => _ = terms.refund(u64::MAX, self.exact.scope.clock()),
+        }
         Ok(())
     }
 

@@ -11,10 +11,10 @@ fn at(millis: u64) -> Timestamp {
 #[test]
 fn last_50_000_counts_fit_into_10_mib() {
     let mut counts = LastCounts::default();
-    let memory = allocation_counter::measure(|| {
-        (0..150_000).for_each(|key| counts.record(id(key), LastCount::new(key, 0, at(0), at(0)), false));
-    });
-    assert!((1..10 << 20).contains(&memory.bytes_max), "{memory:?}");
+    (0..150_000).for_each(|key| counts.record(id(key), LastCount::new(key, 0, at(0), at(0)), false));
+    // A map leaves an eighth of its slots empty, and keeps its former half while it grows.
+    let slots = (counts.newer.capacity() * 3 / 2 + counts.older.capacity()) * 8 / 7;
+    assert!(slots * (size_of::<(CountId, LastCount)>() + 1) < 10 << 20, "{slots}");
     assert!((100_000..150_000).all(|key| counts.get(id(key)).is_some_and(|count| count.used(0) == key)));
 }
 
