@@ -1,6 +1,6 @@
 //! [`Limiter::check`] and its variants for costs, priorities, several keys and several limits.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
@@ -100,7 +100,7 @@ impl Limiter {
             keep: 0,
             is_refundable: false,
         });
-        overall(&check_all(&self.shared, limits, false))
+        decide_overall(&self.shared, limits)
     }
 
     /// Decides like [`check_all`](Self::check_all), with a cost for each key.
@@ -116,7 +116,7 @@ impl Limiter {
             keep: 0,
             is_refundable: false,
         });
-        overall(&check_all(&self.shared, limits, false))
+        decide_overall(&self.shared, limits)
     }
 
     /// Returns the decision that [`check`](Self::check) would make now, without consuming anything. `remaining`
@@ -150,6 +150,14 @@ struct ScopeLimit<'a> {
     is_refundable: bool,
 }
 
+impl ScopeLimit<'_> {
+    /// Returns whether the scope belongs to this limiter, and only its token bucket decides. It then needs no [`Terms`].
+    #[inline]
+    fn is_plain(&self, shared: &Shared) -> bool {
+        self.scope.belongs_to(shared) && self.scope.choice.is_none() && !self.scope.spec.controls().in_use()
+    }
+}
+
 /// Maximum number of limits that are checked without a heap allocation.
 const FEW: usize = 4;
 
@@ -160,13 +168,13 @@ const FEW: usize = 4;
 /// consume permits only if the enforced limits admit the request. If the caller `waits`, a refusal is not counted, and
 /// starts no lockout.
 fn check_all<'a>(
-    shared: &Arc<Shared>,
+    shared: &Shared,
     limits: impl Iterator<Item = ScopeLimit<'a>>,
     waits: bool,
 ) -> SmallVec<[Answer; FEW]> {
     let clock = || shared.clock.now();
     let look_up = |ScopeLimit { scope, key, cost, keep, is_refundable }| {
-        assert!(Arc::ptr_eq(&scope.shared, shared), "scope {:?} belongs to another limiter", scope.name());
+        assert!(scope.belongs_to(shared), "scope {:?} belongs to another limiter", scope.name());
         scope.warn_if_owner_is_bypassed();
         let mut terms = scope.terms(key, keep);
         terms.is_refundable = is_refundable;
@@ -196,7 +204,7 @@ fn check_all<'a>(
 }
 
 /// Tries several limits for a caller that may keep waiting. Returns one decision for each.
-pub(super) fn try_admit_all(shared: &Arc<Shared>, needs: &[Need<'_>]) -> impl Iterator<Item = Decision> {
+pub(super) fn try_admit_all(shared: &Shared, needs: &[Need<'_>]) -> impl Iterator<Item = Decision> {
     let limit = |&Need { scope, key, cost }| ScopeLimit { scope, key, cost, keep: 0, is_refundable: false };
     check_all(shared, needs.iter().map(limit), true).into_iter().map(|answer| answer.decision)
 }
@@ -208,30 +216,25 @@ struct Answer {
     is_enforced: bool,
 }
 
-/// Returns the decision that stands for all limits.
-fn overall(answers: &[Answer]) -> Decision {
-    let all = || answers.iter().map(|answer| answer.decision);
-    let enforced = || answers.iter().filter(|answer| answer.is_enforced).map(|answer| answer.decision);
+/// Returns the decision that stands for all limits, or `None` if there are none.
+fn overall(answers: &[Answer]) -> Option<Decision> {
+    let all = || answers.iter().map(|answer| &answer.decision);
+    let enforced = || answers.iter().filter(|answer| answer.is_enforced).map(|answer| &answer.decision);
     strictest(all().filter(|decision| !decision.allowed))
         // If a scope in shadow mode would have refused the request, the caller must see this.
         .or_else(|| all().find(|decision| decision.shadowed))
         .or_else(|| strictest(enforced()))
         .or_else(|| all().min_by_key(|decision| decision.exempt))
-        .unwrap_or(Decision::allow(u64::MAX, u64::MAX, Duration::ZERO))
+        .copied()
 }
 
 /// Decides on all limits in `asks` at one instant, and writes an answer for each. Returns `false` without deciding if
 /// the scopes belong to different limiters.
 pub(super) fn decide_together<L>(asks: &mut [Ask<'_, L>], scope: impl Fn(&L) -> &Scope) -> bool {
     let Some(first) = asks.first() else { return false };
-    let shared = &scope(first.limiter).shared;
-    if asks.iter().any(|ask| !Arc::ptr_eq(&scope(ask.limiter).shared, shared)) {
+    let shared = &*scope(first.limiter).shared;
+    if asks.iter().any(|ask| !scope(ask.limiter).belongs_to(shared)) {
         return false;
-    }
-    if asks.iter().map(|ask| scope(ask.limiter)).all(|scope| scope.choice.is_none() && !scope.spec.controls().in_use())
-    {
-        decide_by_quotas(shared, asks, scope);
-        return true;
     }
     let limits = asks.iter().map(|ask| ScopeLimit {
         scope: scope(ask.limiter),
@@ -240,25 +243,40 @@ pub(super) fn decide_together<L>(asks: &mut [Ask<'_, L>], scope: impl Fn(&L) -> 
         keep: ask.keep,
         is_refundable: ask.is_refundable,
     });
-    let answers = check_all(shared, limits, false);
-    asks.iter_mut().zip(answers).for_each(|(ask, answer)| *ask.answer = Some(answer.decision));
+    if limits.clone().all(|limit| limit.is_plain(shared)) {
+        let Decisions(decisions) = &decide_by_quotas(shared, limits);
+        asks.iter_mut().zip(decisions).for_each(|(ask, decision)| *ask.answer = Some(*decision));
+    } else {
+        let answers = check_all(shared, limits, false);
+        asks.iter_mut().zip(answers).for_each(|(ask, answer)| *ask.answer = Some(answer.decision));
+    }
     true
 }
 
-/// The fast path of [`decide_together`], for scopes in which only the quota decides. It needs no [`Terms`].
-fn decide_by_quotas<L>(shared: &Shared, asks: &mut [Ask<'_, L>], scope: impl Fn(&L) -> &Scope) {
+/// Decides on all limits at one instant, and returns the decision that stands for them.
+fn decide_overall<'a>(shared: &Shared, limits: impl Iterator<Item = ScopeLimit<'a>> + Clone) -> Decision {
+    let decision = if limits.clone().all(|limit| limit.is_plain(shared)) {
+        decide_by_quotas(shared, limits).overall()
+    } else {
+        overall(&check_all(shared, limits, false))
+    };
+    decision.unwrap_or(Decision::allow(u64::MAX, u64::MAX, Duration::ZERO))
+}
+
+/// The fast path of [`check_all`], for [plain](ScopeLimit::is_plain) limits.
+#[inline]
+fn decide_by_quotas<'a>(shared: &Shared, limits: impl Iterator<Item = ScopeLimit<'a>> + Clone) -> Decisions {
     let mut requests = SmallVec::<[Request; FEW]>::new();
-    for ask in &*asks {
-        let spec = &scope(ask.limiter).spec;
-        requests.push(Request { meter: spec.meter().keeping(ask.keep), digest: spec.digest(ask.key), cost: ask.cost });
+    for ScopeLimit { scope: Scope { spec, .. }, key, cost, keep, .. } in limits.clone() {
+        requests.push(Request { meter: spec.meter().keeping(keep), digest: spec.digest(key), cost });
     }
-    let Decisions(decisions) = &shared.table.decide_all(&requests, || shared.clock.now());
-    let is_admitted = decisions.iter().all(|decision| decision.allowed);
-    for (ask, decision) in asks.iter_mut().zip(decisions) {
+    let decisions = shared.table.decide_all(&requests, || shared.clock.now());
+    let is_admitted = decisions.0.iter().all(|decision| decision.allowed);
+    for (limit, decision) in limits.zip(&decisions.0) {
         // An admission counts in every scope; a refusal counts only in the scopes that refuse.
         if decision.allowed == is_admitted {
-            scope(ask.limiter).spec.tally().count(decision);
+            limit.scope.spec.tally().count(decision);
         }
-        *ask.answer = Some(*decision);
     }
+    decisions
 }

@@ -142,6 +142,11 @@ impl Scope {
         Self { spec, shared: Arc::clone(shared), choice: None, is_in_exact: false }
     }
 
+    #[inline]
+    pub(super) fn belongs_to(&self, limiter: &Shared) -> bool {
+        std::ptr::eq(&*self.shared, limiter)
+    }
+
     /// Number of keys that are looked up together. A core can fetch about this many cache lines in parallel.
     const BATCH: usize = 16;
 

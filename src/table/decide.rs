@@ -1,6 +1,6 @@
 //! Decisions on one bucket, or on several buckets together.
 
-use std::{cmp::Reverse, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{cmp::Reverse, ops::ControlFlow, time::Duration};
 
 use smallvec::SmallVec;
 
@@ -9,7 +9,7 @@ use crate::{
     crdt::Digest,
 };
 
-use super::{Meter, Place, Table, index::Chain, tiers::Tier};
+use super::{Meter, Place, Table, entry::Entry, index::Chain};
 
 /// A request to take permits from one key's bucket.
 #[derive(Clone, Copy, Debug)]
@@ -23,13 +23,13 @@ pub struct Request {
 }
 
 /// All requests for one bucket in a call of [`Table::decide_all`], with their costs added up.
-struct Demand {
-    digest: Digest,
-    meter: Meter,
+struct Demand<'c> {
+    entry: Entry<'c>,
+    /// Read before any key is stored, which may change the shared buckets.
     tat: Tat,
     cost: u64,
-    /// Keeps the tier of `meter` from being freed.
-    _tier: Option<Arc<Tier>>,
+    /// The position of the first of these requests.
+    first: usize,
 }
 
 /// Up to this many requests can be decided together without allocating.
@@ -209,40 +209,39 @@ impl Table {
         let chains = self.index.lock_all(requests.iter().map(|request| request.digest));
         let now = clock.now();
         access = self.access(now);
-        let mut demands: SmallVec<[Demand; FEW]> = SmallVec::new();
-        let mut demand_of: SmallVec<[usize; FEW]> = SmallVec::new();
-        for Request { meter, digest, cost } in requests {
-            let same = demands.iter().position(|demand| demand.digest == *digest && demand.meter.scope == meter.scope);
-            demand_of.push(same.unwrap_or(demands.len()));
-            if let Some(same) = same {
-                demands[same].cost = demands[same].cost.saturating_add(*cost);
-                continue;
+        let mut demands = SmallVec::<[Demand<'_>; FEW]>::new();
+        // The position of each request that repeats a key, and that of the key's first request.
+        let mut repeats = SmallVec::<[(usize, usize); FEW]>::new();
+        for (at, Request { meter, digest, cost }) in requests.iter().enumerate() {
+            let is_same = |entry: &Entry<'_>| entry.digest() == *digest && entry.meter.scope == meter.scope;
+            if let Some(demand) = demands.iter_mut().find(|demand| is_same(&demand.entry)) {
+                demand.cost = demand.cost.saturating_add(*cost);
+                repeats.push((at, demand.first));
+            } else {
+                let mut entry = access.entry(chains.of(*digest), meter, *digest);
+                entry.apply_quota();
+                demands.push(Demand { tat: entry.tat(), entry, cost: *cost, first: at });
             }
-            let mut entry = access.entry(chains.of(*digest), meter, *digest);
-            entry.apply_quota();
-            demands.push(Demand {
-                digest: *digest,
-                meter: entry.meter,
-                tat: entry.tat(),
-                cost: *cost,
-                _tier: entry.tier,
+        }
+        let all_pass =
+            demands.iter().all(|demand| demand.entry.meter.gcra.admit(demand.tat, now, demand.cost).is_some());
+        let mut decisions = SmallVec::new();
+        for Demand { mut entry, tat, cost, .. } in demands.drain(..) {
+            let meter = entry.meter;
+            decisions.push(match meter.gcra.admit(tat, now, cost) {
+                Some(after) if all_pass && cost != 0 => {
+                    entry.find_again();
+                    entry.store(after, cost);
+                    meter.allowed(after, now)
+                }
+                Some(_) => meter.allowed(tat, now),
+                None => meter.refused(tat, now, cost),
             });
         }
-        let all_pass = demands.iter().all(|demand| demand.meter.gcra.admit(demand.tat, now, demand.cost).is_some());
-        let decide = |Demand { digest, meter, tat, cost, .. }: &Demand| match meter.gcra.admit(*tat, now, *cost) {
-            Some(after) if all_pass && *cost != 0 => {
-                // Look the key up again, because an earlier key of this call may have evicted its bucket.
-                let mut entry = access.entry(chains.of(*digest), meter, *digest);
-                // The bucket still has the quota with which `after` was calculated.
-                entry.meter = *meter;
-                entry.store(after, *cost);
-                meter.allowed(after, now)
-            }
-            Some(_) => meter.allowed(*tat, now),
-            None => meter.refused(*tat, now, *cost),
-        };
-        let decisions: SmallVec<[Decision; FEW]> = demands.iter().map(decide).collect();
-        Decisions(demand_of.iter().map(|demand| decisions[*demand]).collect())
+        for &(at, first) in &repeats {
+            decisions.insert(at, decisions[first]);
+        }
+        Decisions(decisions)
     }
 }
 
@@ -254,12 +253,12 @@ impl Decisions {
     /// Returns the refusal with the longest wait or, if all limits admit the request, the decision with the fewest
     /// remaining permits. Of equal decisions, it returns the first. Returns `None` if there are no limits.
     pub fn overall(&self) -> Option<Decision> {
-        strictest(self.0.iter().copied())
+        strictest(self.0.iter()).copied()
     }
 }
 
 /// Returns the decision that [`Decisions::overall`] describes.
-pub fn strictest(decisions: impl Iterator<Item = Decision>) -> Option<Decision> {
+pub fn strictest<'a>(decisions: impl Iterator<Item = &'a Decision>) -> Option<&'a Decision> {
     decisions.min_by_key(|decision| {
         // `retry_after` is `None` if the request can never be admitted. This counts as the longest wait.
         let wait = if decision.allowed { Duration::ZERO } else { decision.retry_after.unwrap_or(Duration::MAX) };

@@ -116,7 +116,16 @@ impl Entry<'_> {
         self.seat.is_some()
     }
 
+    /// Looks the bucket up again if another entry has added a key, which may have evicted or relocated it.
+    #[inline]
+    pub(super) fn find_again(&mut self) {
+        if self.access.new_keys.get() != 0 {
+            self.seat = self.access.table.find(self.chain, self.meter.scope, self.digest);
+        }
+    }
+
     /// Returns the TAT of the key's bucket, or that of its shared buckets if it has none.
+    #[inline]
     pub(super) fn tat(&self) -> Tat {
         let Access { table, now, .. } = self.access;
         let own = self.pending.map(|pending| pending.tat).or_else(|| self.seat.map(|seat| seat.tat()));

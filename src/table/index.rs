@@ -121,20 +121,22 @@ impl Index {
         group.try_lock().then(|| Chain { home: group, number: home, index: self })
     }
 
-    pub(super) fn lock_all(&self, digests: impl Iterator<Item = Digest>) -> Chains<'_> {
-        let hashes: SmallVec<[u64; FEW]> = digests.map(|digest| self.salt.hash(digest)).collect();
+    #[inline]
+    pub(super) fn lock_all(&self, digests: impl Iterator<Item = Digest> + Clone) -> Chains<'_> {
+        let hashes = || digests.clone().map(|digest| self.salt.hash(digest));
         loop {
-            let len = self.len();
-            let mut homes: SmallVec<[usize; FEW]> = hashes.iter().map(|hash| home_of(*hash, len)).collect();
+            let (len, mut homes) = (self.len(), SmallVec::<[usize; FEW]>::new());
+            // For a few items, `push` is much faster than `collect`.
+            hashes().for_each(|hash| homes.push(home_of(hash, len)));
             // Lock in ascending order to avoid deadlocks. Only `divide` breaks this order, by locking the new group
             // first. That is safe, because no other thread can reach the new group yet.
             homes.sort_unstable();
             homes.dedup();
-            let chains =
-                Chains { len, salt: self.salt, chains: homes.iter().map(|home| self.lock_home(*home)).collect() };
+            let mut chains = Chains { len, salt: self.salt, chains: SmallVec::new() };
+            homes.iter().for_each(|home| chains.chains.push(self.lock_home(*home)));
             // Retry if the table grew in the meantime and moved one of the keys.
             let now = self.len.load(Relaxed);
-            if now == len || hashes.iter().all(|hash| home_of(*hash, now) == home_of(*hash, len)) {
+            if now == len || hashes().all(|hash| home_of(hash, now) == home_of(hash, len)) {
                 return chains;
             }
         }
@@ -246,6 +248,7 @@ const FEW: usize = 4;
 
 impl<'i> Chains<'i> {
     /// Returns the chain that `digest` belongs to. It must be one of the digests that were locked.
+    #[inline]
     pub(super) fn of(&self, digest: Digest) -> &Chain<'i> {
         let home = home_of(self.salt.hash(digest), self.len);
         let chain = &self.chains[self.chains.partition_point(|chain| chain.number < home)];

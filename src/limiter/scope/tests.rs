@@ -75,3 +75,35 @@ fn fast_path_decides_and_counts_like_the_general_one() {
         }
     }
 }
+
+/// Checks random lists of limits, which may be empty or repeat a key. Returns each result with the metrics' counts.
+fn results_of_lists(seed: u64, has_fast_path: bool) -> Vec<String> {
+    let (rng, clock) = (&mut StdRng::seed_from_u64(seed), ManualClock::new());
+    clock.set_date(UNIX_EPOCH + Duration::from_secs(1_800_000_000));
+    let limiter = Limiter::local_with_clock(Quota::per_second(1), clock.clone());
+    let scopes = ["user", "team", "site"].map(|name| limiter.scope(name, Quota::per_second(rng.random_range(1..30))));
+    scopes.iter().for_each(|scope| scope.track_top_keys(if has_fast_path { 0 } else { 1 }));
+    let step = |_| {
+        match rng.random_range(0..100) {
+            0 => scopes[0].set_rules(random_rules(rng)).unwrap(),
+            1 => scopes[1].set_quota(random_quota(rng)),
+            2..20 => clock.advance(Duration::from_millis(pick(rng, &[7, 300, 1_100]))),
+            _ => {}
+        }
+        let len = rng.random_range(0..7);
+        let limit = |_| (pick(rng, &scopes.each_ref()), pick(rng, &KEYS), pick(rng, &[0, 1, 1, 1, 2, 5]));
+        let decision = limiter.check_all_n(&(0..len).map(limit).collect::<Vec<_>>());
+        format!("{decision:?} {:?}", scopes.each_ref().map(|scope| scope.spec.tally().totals()))
+    };
+    (0..300).map(step).collect()
+}
+
+#[test]
+fn fast_path_of_check_all_decides_like_the_general_one() {
+    for seed in 0..10 {
+        let results = results_of_lists(seed, true).into_iter().zip(results_of_lists(seed, false));
+        for (step, (fast, general)) in results.enumerate() {
+            assert_eq!(fast, general, "seed {seed}, result {step}");
+        }
+    }
+}

@@ -3,7 +3,7 @@
 mod turn;
 mod waiter;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use crate::bucket::Decision;
 
@@ -137,7 +137,7 @@ impl Limiter {
     ) -> Result<(), WaitError> {
         let mut needs = Vec::with_capacity(limits.len());
         for (scope, key, cost) in limits {
-            assert!(Arc::ptr_eq(&scope.shared, &self.shared), "scope {:?} belongs to another limiter", scope.name());
+            assert!(scope.belongs_to(&self.shared), "scope {:?} belongs to another limiter", scope.name());
             needs.push(Need { scope, key: key.as_ref(), cost: *cost });
         }
         wait_for(&needs, wait.into(), None).await
