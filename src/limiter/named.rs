@@ -49,7 +49,7 @@ impl Scope {
     /// Returns [`ScopeError::UnknownPlan`] if the rules have no such plan.
     pub fn plan(&self, name: &str) -> Result<Self, ScopeError> {
         let controls = self.spec.controls();
-        let plan = controls.plan(self.spec.id().of_plan(name)).ok_or_else(|| {
+        let plan = controls.plan(name).ok_or_else(|| {
             let known = controls.plans().iter().filter(|plan| plan.id().is_some()).map(|plan| plan.name()).collect();
             ScopeError::UnknownPlan { scope: self.name(), name: name.chars().take(100).collect(), known }
         })?;

@@ -242,10 +242,11 @@ impl Controls {
         self.assignment_for(digest, plan, window).map(|assignment| assignment.tier)
     }
 
-    /// Returns the plan with the given id.
-    pub fn plan(&self, id: ScopeId) -> Option<Arc<Plan>> {
+    /// Returns the plan with the given name.
+    #[inline]
+    pub fn plan(&self, name: &str) -> Option<Arc<Plan>> {
         let book = &self.keys.read().book;
-        Some(Arc::clone(&book.quotas[*book.plans.get(&id)? as usize].plan))
+        Some(Arc::clone(&book.quotas[*book.plans_by_name.get(name)? as usize].plan))
     }
 
     /// Returns the plans of the rules, including the one that stands for all quotas of single keys.

@@ -1,7 +1,7 @@
 //! The rules in force, in the form in which decisions read them.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, Weak},
 };
 
@@ -22,6 +22,8 @@ pub(in crate::table) struct RuleBook {
     pub(in crate::table) quotas: Vec<Assignment>,
     /// The index of each plan in `quotas`.
     pub(in crate::table) plans: HashMap<ScopeId, u32>,
+    /// The same by name. Callers search it for each request, which is faster than calculating and hashing an id.
+    pub(in crate::table) plans_by_name: BTreeMap<&'static str, u32>,
     /// The time zones of the calendar quotas; `None` stands for UTC.
     pub(in crate::table) zones: BTreeSet<Option<ZoneId>>,
     /// Plans of earlier rules that callers still hold. They apply again if later rules have their names.

@@ -210,6 +210,7 @@ impl Table {
             if let Some(id) = quota.plan {
                 plan.set_tier(Some((&tier, *with_zone)));
                 book.plans.insert(id, book.quotas.len() as u32);
+                book.plans_by_name.insert(plan.name(), book.quotas.len() as u32);
             }
             book.quotas.push(Assignment { tier, plan, quota: *with_zone });
         }

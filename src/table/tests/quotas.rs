@@ -251,7 +251,7 @@ fn invented_quota_of_a_peer_does_not_prolong_a_refusal() {
 fn plans_keep_their_limits_in_a_full_table() {
     let (table, spec) = table_of(16, false, Quota::per_second(1));
     table.set_rules(&spec, crate::Rules::new().plan("daily", Quota::per_day(1)), || at(1)).expect("valid rules");
-    let plan = spec.controls().plan(spec.id().of_plan("daily"));
+    let plan = spec.controls().plan("daily");
     let passes = |plan: Option<&Plan>, key: u64| {
         let key = key.to_le_bytes();
         table.terms(&spec, plan, &key, spec.digest(&key), 0, || at(1)).decide(1, || at(1)).allowed

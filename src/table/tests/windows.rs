@@ -35,7 +35,7 @@ fn update_without_a_quota_counts_in_its_window() {
     let (table, spec) = table_of(256, true, Quota::per_second(1));
     let (now, later) = (Timestamp::from_millis(HOUR), Timestamp::from_millis(2 * HOUR));
     table.set_rules(&spec, Rules::new().plan("pro", Quota::per_calendar(10, Window::Month)), || now).unwrap();
-    let plan = spec.controls().plan(spec.id().of_plan("pro"));
+    let plan = spec.controls().plan("pro");
     let terms = table.terms(&spec, plan.as_deref(), b"ann", spec.digest(b"ann"), 0, || now);
     let meter = table.meter_for_update(&spec, terms.digest, None, Adopt::Always, now);
     table.charge(&meter, terms.digest, Charge::of(7, now), now);
@@ -54,7 +54,7 @@ fn reports(own: &str, of_peer: &str, plan: Option<&str>, limit: Option<u64>) -> 
         table.calendar().follow(wall);
         (table, spec)
     });
-    let plan = plan.and_then(|name| peer_spec.controls().plan(peer_spec.id().of_plan(name)));
+    let plan = plan.and_then(|name| peer_spec.controls().plan(name));
     let limit = limit.and_then(|limit| peer.caller_limit(&peer_spec, Quota::per_calendar(limit, Window::Month)));
     let named = crate::table::Named {
         plan: plan.as_deref(),

@@ -75,7 +75,7 @@ impl Cluster {
         let now = self.clocks[index].local(self.now);
         let node = self.nodes[index].node.as_mut().expect("the node is running");
         let (spec, date) = (&node.exact, node.wall.wall_at(now));
-        let plan = plan.map(|name| spec.controls().plan(spec.id().of_plan(name)).expect("a plan of the rules"));
+        let plan = plan.map(|name| spec.controls().plan(name).expect("a plan of the rules"));
         let (scope, meter, digest, keep) =
             (self.contract_of)(EXACT, key).on_terms((&node.table, spec, plan.as_deref()), key, now, |terms| {
                 (terms.request_id(), terms.meter, terms.digest, terms.request_keep(0))
