@@ -34,7 +34,7 @@ use crate::{
     crdt::DigestKey,
     gossip::{Member, Secrets, Stats},
     node::{Clock, Counts, Node, WaitQueues, unguessable_u64},
-    table::{Table, TableOptions},
+    table::{StripedArc, Table, TableOptions},
 };
 
 pub use builder::Builder;
@@ -76,7 +76,7 @@ use snapshots::Snapshots;
 #[derive(Clone, Debug)]
 pub struct Limiter {
     default: Scope,
-    shared: Arc<Shared>,
+    shared: StripedArc<Shared>,
 }
 
 /// The state that all handles of one limiter share.
@@ -136,7 +136,7 @@ impl Limiter {
     fn assemble(snapshots: Snapshots, quota: Quota, node: Option<Node>) -> Self {
         let Counts { table, clock, .. } = snapshots.counts.clone();
         let default = table.scopes().get_or_add("", quota);
-        let shared = Arc::new(Shared {
+        let shared = StripedArc::new(Shared {
             table,
             clock,
             wait_queues: WaitQueues::default(),

@@ -1,10 +1,8 @@
 //! Handles that name a plan, a limit or a quota with their requests.
 
-use std::sync::Arc;
-
 use crate::{
     bucket::{Quota, QuotaError, Start},
-    table::{CallerQuota, Named, Plan, Table},
+    table::{CallerQuota, Named, Plan, StripedArc, Table},
 };
 
 use super::{Exact, Scope, ScopeError};
@@ -12,7 +10,7 @@ use super::{Exact, Scope, ScopeError};
 /// What a handle names; the owned form of [`Named`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Choice {
-    pub(super) plan: Option<Arc<Plan>>,
+    pub(super) plan: Option<StripedArc<Plan>>,
     pub(super) quota: Option<CallerQuota>,
     pub(super) start: Option<Start>,
 }

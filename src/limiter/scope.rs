@@ -1,6 +1,6 @@
 //! A quota with its own key space.
 
-use std::{cell::Cell, ops::ControlFlow, sync::Arc};
+use std::{cell::Cell, ops::ControlFlow};
 
 use smallvec::SmallVec;
 
@@ -8,7 +8,7 @@ use crate::{
     bucket::{Decision, Quota, QuotaError, Timestamp},
     crdt::{Digest, ScopeId},
     rate_limiter::Op,
-    table::{Meter, Outcome, Plan, ScopeSpec, Scopes, Terms},
+    table::{Meter, Outcome, Plan, ScopeSpec, Scopes, StripedArc, Terms},
 };
 
 use super::{Shared, decision_times::Stopwatch, named::Choice};
@@ -24,8 +24,8 @@ thread_local! {
 /// Cloning is cheap. The node keeps running as long as a scope exists.
 #[derive(Clone, Debug)]
 pub struct Scope {
-    pub(super) spec: Arc<ScopeSpec>,
-    pub(super) shared: Arc<Shared>,
+    pub(super) spec: StripedArc<ScopeSpec>,
+    pub(super) shared: StripedArc<Shared>,
     /// `None` if this handle names nothing with its requests.
     pub(super) choice: Option<Choice>,
     /// Whether this handle belongs to an [`Exact`](super::Exact), which may decide locally in an exact scope.
@@ -117,7 +117,7 @@ fn listed(names: &[&str]) -> String {
 }
 
 impl Scope {
-    pub(super) fn new(shared: &Arc<Shared>, name: &str, quota: Quota) -> Result<Self, ScopeError> {
+    pub(super) fn new(shared: &StripedArc<Shared>, name: &str, quota: Quota) -> Result<Self, ScopeError> {
         let spec = shared.table.try_scope(name, quota, || shared.clock.now());
         let spec = spec.ok_or_else(|| ScopeError::TooMany { name: name.into() })?;
         if spec.quota() != quota {
@@ -129,7 +129,7 @@ impl Scope {
         Ok(Self::from_spec(spec, shared))
     }
 
-    pub(super) fn existing(shared: &Arc<Shared>, name: &str) -> Result<Self, ScopeError> {
+    pub(super) fn existing(shared: &StripedArc<Shared>, name: &str) -> Result<Self, ScopeError> {
         let scopes = shared.table.scopes();
         let spec = scopes.find(ScopeId::of(name)).filter(|spec| !spec.is_learned()).ok_or_else(|| {
             let known = scopes.all().iter().filter(|spec| !spec.is_learned()).map(|spec| spec.name()).collect();
@@ -138,8 +138,8 @@ impl Scope {
         Ok(Self::from_spec(spec, shared))
     }
 
-    pub(super) fn from_spec(spec: Arc<ScopeSpec>, shared: &Arc<Shared>) -> Self {
-        Self { spec, shared: Arc::clone(shared), choice: None, is_in_exact: false }
+    pub(super) fn from_spec(spec: impl Into<StripedArc<ScopeSpec>>, shared: &StripedArc<Shared>) -> Self {
+        Self { spec: spec.into(), shared: shared.clone(), choice: None, is_in_exact: false }
     }
 
     #[inline]
@@ -355,7 +355,8 @@ impl Scope {
 
     #[inline(always)]
     pub(super) fn clock(&self) -> impl Fn() -> Timestamp + Copy {
-        move || self.shared.clock.now()
+        let clock = &self.shared.clock;
+        move || clock.now()
     }
 
     /// Requests one permit for each key in this scope. See [`Limiter::check_many`](super::Limiter::check_many).

@@ -9,6 +9,7 @@ use std::{
 use crate::{
     gossip::{Problem, ProblemKind},
     node::{Node, WaitQueues, every},
+    table::StripedArc,
 };
 
 use super::{Limiter, Scope, Shared, life::StopGuard};
@@ -23,7 +24,7 @@ impl Limiter {
     /// before the last updates are sent.
     pub(super) fn watched(self, node: Node) -> io::Result<Self> {
         let ((watch, stop), of) = (mpsc::channel(), &self.shared);
-        let shared = Arc::new(Shared {
+        let shared = StripedArc::new(Shared {
             table: Arc::clone(&of.table),
             clock: of.clock.clone(),
             wait_queues: WaitQueues::default(),
@@ -45,7 +46,7 @@ impl Limiter {
                 _watch: watch,
             }),
         });
-        let handle = Self { default: Scope::from_spec(Arc::clone(&self.default.spec), &shared), shared };
+        let handle = Self { default: Scope::from_spec(self.default.spec.clone(), &shared), shared };
         let mut logged = Vec::new();
         #[cfg(feature = "metrics")]
         let mut is_recorder_failing = false;

@@ -1,6 +1,6 @@
 //! Access to one key's bucket, for every operation except the fast path of a decision.
 
-use std::{cell::Cell, sync::Arc};
+use std::cell::Cell;
 
 use crate::{
     bucket::{Now, Tat, Timestamp},
@@ -8,7 +8,7 @@ use crate::{
 };
 
 use super::{
-    Meter, ScopeIndex, Table,
+    Meter, ScopeIndex, StripedArc, Table,
     group::{NewMarks, Seat},
     index::Chain,
     rules::Cause,
@@ -28,7 +28,7 @@ pub(super) struct Entry<'c> {
     /// The move to `meter`, if the bucket still has another quota; see [`Entry::adopt_meter`].
     pending: Option<Move>,
     /// Keeps the tier of `meter` from being freed before a bucket refers to it.
-    pub(super) tier: Option<Arc<Tier>>,
+    pub(super) tier: Option<StripedArc<Tier>>,
 }
 
 /// Guard for the work that must follow a change once all locks are released: dropping it wakes the gossip task, and

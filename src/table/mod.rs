@@ -29,6 +29,7 @@
 //! | `meter` | a quota in the form in which decisions use it |
 //! | `filter` | the quick test for keys that have no rule and no ban |
 //! | `shared_words`, `shared_quota` | values that are read without a lock |
+//! | `striped` | a reference count and a lock that threads do not contend for |
 //! | `sync` | locks and atomics |
 //!
 //! The subfolders determine which meter applies to a request, and whether its bucket decides at all.
@@ -65,6 +66,7 @@ mod shared_buckets;
 mod shared_quota;
 mod shared_words;
 mod shortage;
+mod striped;
 // Locks and atomics. The loom models in the folder `models` use loom's versions instead.
 #[cfg_attr(peerlimit_models, path = "../../models/src/sync.rs")]
 mod sync;
@@ -101,6 +103,7 @@ pub use rules::{CallerQuota, Chosen, Named, Plan, Rules, RulesError, ScopeSettin
 pub use scopes::{ScopeSpec, Scopes};
 #[cfg(test)]
 pub(crate) use shared_words::interrupts;
+pub use striped::StripedArc;
 pub use tiers::{Adopt, KeyQuota};
 
 use index::Index;

@@ -70,7 +70,7 @@ impl LateScopes {
         Self {
             parked: VecDeque::new(),
             max_parked: limits.max_cells / 4,
-            // A scope takes up to 2 kB, as much as 36 buckets.
+            // A scope takes up to 3 kB, as much as 54 buckets.
             max_learned: (limits.max_keys / 512).clamp(16, Scopes::MAX),
             restored: BTreeSet::new(),
             lacks_room: false,

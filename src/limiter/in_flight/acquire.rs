@@ -12,6 +12,7 @@ use crate::{
     bucket::Timestamp,
     crdt::Digest,
     gossip::{SlotOutcome, SlotRequest, Slots, Ticket, WhenSilent},
+    table::StripedArc,
 };
 
 use super::{super::OwnerTimeout, InFlight, InFlightSettings, Named, OnTimeout, Shared};
@@ -26,7 +27,7 @@ use super::{super::OwnerTimeout, InFlight, InFlightSettings, Named, OnTimeout, S
 #[must_use = "the slot is released when it is dropped"]
 pub struct Slot {
     named: Arc<Named>,
-    shared: Arc<Shared>,
+    shared: StripedArc<Shared>,
     digest: Digest,
 }
 
@@ -175,7 +176,7 @@ impl InFlight {
             SlotOutcome::Granted | SlotOutcome::GrantedAlone => {
                 named.granted.fetch_add(1, Relaxed);
                 named.held.fetch_add(1, Relaxed);
-                return Ok(Slot { named: Arc::clone(named), shared: Arc::clone(&self.shared), digest });
+                return Ok(Slot { named: Arc::clone(named), shared: self.shared.clone(), digest });
             }
             SlotOutcome::Busy => SlotError::Busy { limit: self.limit() },
             SlotOutcome::QueueFull => SlotError::QueueFull { max_waiting },

@@ -13,7 +13,7 @@ use std::{
 
 use parking_lot::RwLock;
 
-use crate::{gossip::Slots, names::permanent, setting::InvalidSetting, table::Scopes};
+use crate::{gossip::Slots, names::permanent, setting::InvalidSetting, table::Scopes, table::StripedArc};
 
 use super::{Exact, Limiter, OnTimeout, ScopeError, Shared};
 
@@ -57,7 +57,7 @@ pub use acquire::{Acquiring, Slot, SlotError};
 #[must_use]
 pub struct InFlight {
     named: Arc<Named>,
-    shared: Arc<Shared>,
+    shared: StripedArc<Shared>,
     limit: Arc<AtomicU32>,
     replaced: Replaced,
 }
@@ -202,7 +202,7 @@ impl Limiter {
     }
 
     fn handle_of(&self, named: &Arc<Named>) -> InFlight {
-        let (limit, shared) = (Arc::clone(&named.limit), Arc::clone(&self.shared));
+        let (limit, shared) = (Arc::clone(&named.limit), self.shared.clone());
         InFlight { named: Arc::clone(named), shared, limit, replaced: Replaced::default() }
     }
 }

@@ -6,15 +6,14 @@
 //! A count is always in a tier, even if its quota is that of the scope. Its updates thus state that it is a count, and
 //! a node whose scope is still a token bucket keeps the two apart.
 
-use std::sync::Arc;
-
 use parking_lot::Mutex;
 
 use crate::{
     bucket::{Decision, Quota, Tat, Timestamp, Window},
     crdt::Digest,
     table::{
-        KeyQuota, Meter, Plan, ScopeSpec, Table, group::Seat, shared_quota::SharedQuota, sync::OnceLock, tiers::Tier,
+        KeyQuota, Meter, Plan, ScopeSpec, StripedArc, Table, group::Seat, shared_quota::SharedQuota, sync::OnceLock,
+        tiers::Tier,
     },
 };
 
@@ -23,7 +22,7 @@ use crate::{
 pub(in crate::table) struct ScopeWindow {
     /// Empty while there is no tier. Writers hold the lock of `tier`.
     quota: OnceLock<Box<SharedQuota>>,
-    tier: Mutex<Option<Arc<Tier>>>,
+    tier: Mutex<Option<StripedArc<Tier>>>,
 }
 
 impl ScopeWindow {

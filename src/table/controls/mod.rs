@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use crate::{
     bucket::{Decision, Window},
@@ -24,9 +24,10 @@ use crate::{
 };
 
 use super::{
-    Plan,
+    Plan, StripedArc,
     filter::Filter,
     rules::{Assignment, RuleBook},
+    striped::StripedLock,
     tiers::Tier,
 };
 
@@ -86,7 +87,7 @@ pub struct Controls {
     /// The digests of the keys in `keys`.
     filter: Filter,
     /// The write lock also guards changes of all fields above.
-    keys: RwLock<Keys>,
+    keys: StripedLock<Keys>,
     top_keys: Mutex<TopKeys>,
     /// One flag for each [`Mistake`].
     logged: [AtomicBool; 3],
@@ -238,19 +239,24 @@ impl Controls {
     }
 
     /// Returns the tier of [`Controls::assignment_for`].
-    pub(super) fn tier_for(&self, digest: Digest, plan: Option<ScopeId>, window: Option<Window>) -> Option<Arc<Tier>> {
+    pub(super) fn tier_for(
+        &self,
+        digest: Digest,
+        plan: Option<ScopeId>,
+        window: Option<Window>,
+    ) -> Option<StripedArc<Tier>> {
         self.assignment_for(digest, plan, window).map(|assignment| assignment.tier)
     }
 
     /// Returns the plan with the given name.
     #[inline]
-    pub fn plan(&self, name: &str) -> Option<Arc<Plan>> {
+    pub fn plan(&self, name: &str) -> Option<StripedArc<Plan>> {
         let book = &self.keys.read().book;
-        Some(Arc::clone(&book.quotas[*book.plans_by_name.get(name)? as usize].plan))
+        Some(book.quotas[*book.plans_by_name.get(name)? as usize].plan.clone())
     }
 
     /// Returns the plans of the rules, including the one that stands for all quotas of single keys.
-    pub fn plans(&self) -> Vec<Arc<Plan>> {
+    pub fn plans(&self) -> Vec<StripedArc<Plan>> {
         self.book().all_plans().cloned().collect()
     }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Arc, Weak},
+    sync::Weak,
 };
 
 use parking_lot::Mutex;
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::{
     bucket::Quota,
     crdt::{Digest, ScopeId},
-    table::{Meter, Outcome, Override, Tally, shared_quota::SharedQuota, tiers::Tier},
+    table::{Meter, Outcome, Override, StripedArc, Tally, shared_quota::SharedQuota, tiers::Tier},
     time_zones::ZoneId,
 };
 
@@ -45,8 +45,8 @@ pub(in crate::table) struct KeyRule {
 /// A quota of the rules, and the plan under whose name its requests appear.
 #[derive(Clone, Debug)]
 pub(in crate::table) struct Assignment {
-    pub(in crate::table) tier: Arc<Tier>,
-    pub(in crate::table) plan: Arc<Plan>,
+    pub(in crate::table) tier: StripedArc<Tier>,
+    pub(in crate::table) plan: StripedArc<Plan>,
     /// The quota, with its time zone and start day. The tier may be only its [step](super::steps).
     pub(in crate::table) quota: Quota,
 }
@@ -65,7 +65,7 @@ impl RuleBook {
     }
 
     /// Returns each plan once. All quotas of single keys have the same plan, which comes last.
-    pub(in crate::table) fn all_plans(&self) -> impl Iterator<Item = &Arc<Plan>> {
+    pub(in crate::table) fn all_plans(&self) -> impl Iterator<Item = &StripedArc<Plan>> {
         self.quotas.iter().take(self.plans.len() + 1).map(|assignment| &assignment.plan)
     }
 }

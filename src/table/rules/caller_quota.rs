@@ -5,23 +5,20 @@
 //! [step](super::steps).
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
 use crate::{
     bucket::{Quota, Tat, Timestamp, Window},
-    table::{KeyQuota, Meter, ScopeSpec, Table, controls::Mistake, shortage::Shortage, tiers::Tier},
+    table::{KeyQuota, Meter, ScopeSpec, StripedArc, Table, controls::Mistake, shortage::Shortage, tiers::Tier},
 };
 
 /// A quota, or a part of one, that a caller names.
 #[derive(Clone, Debug)]
 pub struct CallerQuota {
     /// For a calendar window, this is its step.
-    pub(super) tier: Arc<Tier>,
+    pub(super) tier: StripedArc<Tier>,
     pub(super) kind: Kind,
 }
 

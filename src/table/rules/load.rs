@@ -13,7 +13,7 @@ use crate::{
 
 use super::{
     super::{
-        KeyQuota, ScopeSpec, Scopes, Table,
+        KeyQuota, ScopeSpec, Scopes, StripedArc, Table,
         tiers::{Origin, Tier, Tiers},
     },
     Assignment, CUSTOM, Plan, RuleBook, Rules, RulesError,
@@ -44,7 +44,7 @@ struct Prepared {
     /// For each quota of `checked`: the form in which peers know it, and its name in decisions.
     quotas: Vec<(KeyQuota, &'static str)>,
     /// Keeps the tiers that need no room from being freed.
-    _existing: Vec<Arc<Tier>>,
+    _existing: Vec<StripedArc<Tier>>,
 }
 
 impl Table {
@@ -195,7 +195,7 @@ impl Table {
     /// Creates the tiers of new rules, and updates their plans, which callers may hold.
     fn bind(&self, spec: &ScopeSpec, former: &RuleBook, prepared: Prepared) -> RuleBook {
         let Prepared { checked, fingerprint, quotas, _existing } = prepared;
-        let known = former.all_plans().cloned().chain(former.retired.iter().filter_map(Weak::upgrade));
+        let known = former.all_plans().cloned().chain(former.retired.iter().filter_map(Weak::upgrade).map(Into::into));
         let mut known: HashMap<_, _> = known.map(|plan| (plan.id(), plan)).collect();
         let (mut book, mut plans) =
             (RuleBook { fingerprint, count: checked.count(), ..RuleBook::default() }, HashMap::new());
@@ -205,8 +205,8 @@ impl Table {
                 self.calendar.note_use();
                 book.zones.insert(with_zone.zone());
             }
-            let reuse = || known.remove(&quota.plan).unwrap_or_else(|| Arc::new(Plan::new(quota.plan, policy)));
-            let plan = Arc::clone(plans.entry(quota.plan).or_insert_with(reuse));
+            let reuse = || known.remove(&quota.plan).unwrap_or_else(|| StripedArc::new(Plan::new(quota.plan, policy)));
+            let plan = plans.entry(quota.plan).or_insert_with(reuse).clone();
             if let Some(id) = quota.plan {
                 plan.set_tier(Some((&tier, *with_zone)));
                 book.plans.insert(id, book.quotas.len() as u32);
@@ -214,7 +214,7 @@ impl Table {
             }
             book.quotas.push(Assignment { tier, plan, quota: *with_zone });
         }
-        book.retired.extend(known.values().map(Arc::downgrade));
+        book.retired.extend(known.values().map(StripedArc::downgrade));
         let Checked { keys, longest_ban_millis, lockout_millis, .. } = checked;
         RuleBook { keys, longest_ban_millis, lockout_millis, ..book }
     }

@@ -8,14 +8,14 @@
 //! permits has just had a request, so a small cache has its limit. Without it, the step makes the permits urgent early.
 
 use std::sync::{
-    Arc, OnceLock,
+    OnceLock,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
 use crate::{
     bucket::{Gcra, Quota},
     crdt::Digest,
-    table::{KeyQuota, Meter, ScopeSpec, Table, tiers::Tier},
+    table::{KeyQuota, Meter, ScopeSpec, StripedArc, Table, tiers::Tier},
 };
 
 /// The limits that callers have last named. Each word has 32 bits of a digest, and the limit. It is only a hint, so
@@ -51,7 +51,7 @@ impl KeyQuota {
 
 impl Table {
     /// Returns the step of a calendar quota, or `None` if there is no room for it.
-    pub(super) fn step(&self, spec: &ScopeSpec, quota: Quota) -> Option<Arc<Tier>> {
+    pub(super) fn step(&self, spec: &ScopeSpec, quota: Quota) -> Option<StripedArc<Tier>> {
         let step = KeyQuota::step_of(quota);
         // The quotas of peers must not keep this node from enforcing the limits of its callers.
         self.tiers.on_demand(spec, step).or_else(|| {

@@ -18,23 +18,21 @@ mod moves;
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
-    sync::{
-        Arc,
-        atomic::{
-            AtomicBool, AtomicU8, AtomicU16, AtomicU32,
-            Ordering::{Acquire, Relaxed, Release},
-        },
+    sync::atomic::{
+        AtomicBool, AtomicU8, AtomicU16, AtomicU32,
+        Ordering::{Acquire, Relaxed, Release},
     },
 };
-
-use parking_lot::RwLock;
 
 use crate::{
     bucket::{Gcra, Quota, Timestamp, Window},
     crdt::ScopeId,
 };
 
-use super::{Meter, QuotaId, ScopeIndex, ScopeSpec, Table, shared_buckets::SharedBuckets, sync::OnceLock};
+use super::{
+    Meter, QuotaId, ScopeIndex, ScopeSpec, StripedArc, Table, shared_buckets::SharedBuckets, striped::StripedLock,
+    sync::OnceLock,
+};
 
 pub use moves::Adopt;
 pub(super) use moves::Move;
@@ -128,20 +126,20 @@ impl Tier {
 pub(super) struct Tiers {
     /// One entry for each index, readable without a lock. Allocated with the first tier.
     uses: OnceLock<Box<[Use]>>,
-    registry: RwLock<Registry>,
+    registry: StripedLock<Registry>,
 }
 
 #[derive(Debug, Default)]
 struct Use {
     /// Written before any bucket refers to the tier. The bucket's lock makes the write visible.
     scope: AtomicU16,
-    /// Rises only while a thread holds the tier's `Arc`.
+    /// Rises only while a thread holds the tier.
     buckets: AtomicU32,
 }
 
 #[derive(Debug, Default)]
 struct Registry {
-    by_index: Vec<Option<Arc<Tier>>>,
+    by_index: Vec<Option<StripedArc<Tier>>>,
     /// A request with a limit searches this map, which is several times as fast as hashing a quota.
     by_quota: BTreeMap<TierKey, usize>,
     /// For each request id, the index of the tier that was last added or learned, or of any other once that is freed.
@@ -176,7 +174,7 @@ impl Tiers {
 
     /// Returns the tier with this id, or `None` if the id is that of a scope's quota.
     #[inline]
-    pub(super) fn get(&self, quota_id: QuotaId) -> Option<Arc<Tier>> {
+    pub(super) fn get(&self, quota_id: QuotaId) -> Option<StripedArc<Tier>> {
         quota_id.is_tier().then(|| self.registry.read().by_index.get(usize::from(quota_id.index()))?.clone())?
     }
 
@@ -205,26 +203,27 @@ impl Tiers {
         self.registry.read().lacks_room
     }
 
-    pub(super) fn of_request(&self, id: ScopeId) -> Option<Arc<Tier>> {
+    pub(super) fn of_request(&self, id: ScopeId) -> Option<StripedArc<Tier>> {
         let registry = self.registry.read();
         registry.by_index[*registry.by_request_id.get(&id)?].clone().inspect(|tier| tier.idle_secs.store(0, Relaxed))
     }
 
     /// Makes a tier the one that its request id stands for. All quotas that a plan has had share one id.
-    pub(super) fn prefer(&self, tier: &Arc<Tier>) {
-        if !self.of_request(tier.request_id).is_some_and(|current| Arc::ptr_eq(&current, tier)) {
+    pub(super) fn prefer(&self, tier: &Tier) {
+        if !self.of_request(tier.request_id).is_some_and(|current| std::ptr::eq(&*current, tier)) {
             self.registry.write().by_request_id.insert(tier.request_id, tier.meter.quota_id.index().into());
         }
     }
 
     /// Returns an existing tier.
-    pub(super) fn find(&self, scope: ScopeIndex, quota: KeyQuota) -> Option<Arc<Tier>> {
+    #[inline(always)]
+    pub(super) fn find(&self, scope: ScopeIndex, quota: KeyQuota) -> Option<StripedArc<Tier>> {
         let registry = self.registry.read();
         registry.by_index[*registry.by_quota.get(&quota.key_in(scope))?].clone()
     }
 
     /// Returns a tier for this node's rules. The caller has checked that there is [room](Self::room).
-    pub(super) fn for_rules(&self, spec: &ScopeSpec, quota: KeyQuota) -> Arc<Tier> {
+    pub(super) fn for_rules(&self, spec: &ScopeSpec, quota: KeyQuota) -> StripedArc<Tier> {
         let mut registry = self.registry.write();
         let tier = self.find_or_add(&mut registry, spec, quota);
         if tier.is_on_demand.swap(false, Relaxed) {
@@ -235,7 +234,8 @@ impl Tiers {
 
     /// Returns a tier for a quota that a peer has reported, for the calendar window of a scope, or for a limit that a caller
     /// names. Returns `None` if there is no room for it.
-    pub(super) fn on_demand(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
+    #[inline]
+    pub(super) fn on_demand(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<StripedArc<Tier>> {
         if let Some(tier) = self.find(spec.index(), quota) {
             // The caller may keep only the meter. The test saves a write to memory that all threads read.
             if tier.idle_secs.load(Relaxed) != 0 {
@@ -256,7 +256,8 @@ impl Tiers {
 
     /// Returns a tier for a token bucket that a caller names, or `None` if a new one would exceed
     /// [`Table::MAX_CALLER_QUOTAS`].
-    pub(super) fn for_caller(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
+    #[inline]
+    pub(super) fn for_caller(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<StripedArc<Tier>> {
         self.find(spec.index(), quota).or_else(|| {
             let mut registry = self.registry.write();
             (registry.on_demand < Table::MAX_CALLER_QUOTAS).then(|| self.find_or_add(&mut registry, spec, quota))
@@ -265,12 +266,12 @@ impl Tiers {
 
     /// Returns an on-demand tier from the room of this node's rules, unless they have less than a quarter of it left. The
     /// caller keeps rules from loading meanwhile.
-    pub(super) fn borrow(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<Arc<Tier>> {
+    pub(super) fn borrow(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<StripedArc<Tier>> {
         (self.room() > Self::MAX / 4).then(|| self.find_or_add(&mut self.registry.write(), spec, quota))
     }
 
     /// Returns a tier. A new one is on demand.
-    fn find_or_add(&self, registry: &mut Registry, spec: &ScopeSpec, quota: KeyQuota) -> Arc<Tier> {
+    fn find_or_add(&self, registry: &mut Registry, spec: &ScopeSpec, quota: KeyQuota) -> StripedArc<Tier> {
         let scope = spec.index();
         if let Some(tier) =
             registry.by_quota.get(&quota.key_in(scope)).and_then(|index| registry.by_index[*index].clone())
@@ -292,7 +293,7 @@ impl Tiers {
         uses[index].scope.store(scope.0, Relaxed);
         let meter = Meter::local(scope, QuotaId::of_tier(index), &quota.quota, "");
         let request_id = quota.request_id(spec.id());
-        let tier = Arc::new(Tier {
+        let tier = StripedArc::new(Tier {
             meter,
             quota,
             request_id,
@@ -300,7 +301,7 @@ impl Tiers {
             idle_secs: AtomicU8::new(0),
             shared_buckets: OnceLock::new(),
         });
-        registry.by_index[index] = Some(Arc::clone(&tier));
+        registry.by_index[index] = Some(tier.clone());
         registry.by_quota.insert(quota.key_in(scope), index);
         registry.on_demand += 1;
         registry.by_request_id.insert(request_id, index);
@@ -314,8 +315,9 @@ impl Tiers {
         let were_free = registry.free.len();
         for (index, (place, of)) in registry.by_index.iter_mut().zip(uses).enumerate() {
             let Some(tier) = place else { continue };
-            // `get_mut` synchronizes with the drop of the last other `Arc`, so the count includes that thread's bucket.
-            if Arc::get_mut(tier).is_none() || of.buckets.load(Acquire) != 0 {
+            // `is_unique` synchronizes with the drop of the last clone, so the second count includes that thread's bucket.
+            // The first one lets a tier in use keep its stripes.
+            if of.buckets.load(Relaxed) != 0 || !tier.is_unique() || of.buckets.load(Acquire) != 0 {
                 tier.idle_secs.store(0, Relaxed);
                 continue;
             }

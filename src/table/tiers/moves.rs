@@ -1,11 +1,9 @@
 //! Moves of buckets from one quota to another.
 
-use std::sync::Arc;
-
 use crate::{
     bucket::{Tat, Timestamp},
     crdt::Digest,
-    table::{Meter, QuotaId, ScopeSpec, Table, group::Seat, rules::Cause},
+    table::{Meter, QuotaId, ScopeSpec, StripedArc, Table, group::Seat, rules::Cause},
 };
 
 use super::{KeyQuota, Origin, Tier};
@@ -42,7 +40,7 @@ impl Table {
         spec: &ScopeSpec,
         meter: &Meter,
         digest: Digest,
-    ) -> (Meter, Option<Arc<Tier>>) {
+    ) -> (Meter, Option<StripedArc<Tier>>) {
         let tier = self.tiers.get(meter.quota_id).filter(|tier| tier.meter.scope == meter.scope).or_else(|| {
             let quota = meter.quota_id.is_tier().then(|| meter.gcra.quota(digest.window().kind()))??;
             self.tiers.on_demand(spec, KeyQuota::new(None, quota))
@@ -57,7 +55,7 @@ impl Table {
         seat: &Seat<'_>,
         spec: &ScopeSpec,
         now: Timestamp,
-    ) -> (Meter, Option<Arc<Tier>>) {
+    ) -> (Meter, Option<StripedArc<Tier>>) {
         let tier = self.tiers.get(seat.quota_id());
         (tier.as_ref().map_or_else(|| self.convert_tat(seat, spec, now), |tier| self.meter_of(tier)), tier)
     }
@@ -181,7 +179,8 @@ impl Table {
         let rule = rule.filter(|rule| window.is_some() || !rule.quota.refuses_all());
         let (ruled, of_rules) = rule.map(|rule| (rule.quota.count(), rule.tier)).unzip();
         // This node's rules apply, unless they could not hold all that the peer admits.
-        let holds = |tier: &Arc<Tier>, reported: KeyQuota| tier.quota.quota.burst_size() >= reported.quota.burst_size();
+        let holds =
+            |tier: &StripedArc<Tier>, reported: KeyQuota| tier.quota.quota.burst_size() >= reported.quota.burst_size();
         let tier = match reported {
             Some(reported) if !of_rules.as_ref().is_some_and(|tier| holds(tier, reported)) => {
                 self.tiers.on_demand(spec, reported).or(of_rules)

@@ -1,0 +1,125 @@
+//! A reference count and a lock for data that all threads use with each request.
+//!
+//! A clone of an `Arc` and a read lock each write one word. If all threads write the same word, its cache line moves
+//! between the cores, and two threads decide fewer requests than one. These types spread the threads over *stripes*.
+
+use std::{
+    fmt,
+    ops::Deref,
+    sync::{
+        Arc, OnceLock, PoisonError, Weak,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
+
+/// As many as a [`ShardedLock`] has. Further threads share them.
+const STRIPES: usize = 8;
+
+/// Guards no data, so `Relaxed` is enough.
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    /// It has no destructor, so a thread can still read it while it exits.
+    static STRIPE: usize = THREADS.fetch_add(1, Relaxed) % STRIPES;
+}
+
+/// An [`Arc`] with a reference count for each stripe. The value is dropped with the last clone.
+///
+/// The first clone in another stripe allocates that stripe's count.
+pub struct StripedArc<T>(Arc<Count<T>>);
+
+/// The alignment separates these fields, which other threads read, from the reference count before them.
+#[repr(align(64))]
+struct Count<T> {
+    value: Arc<T>,
+    stripe: usize,
+    /// The number of parents. A child does not refer to its parent, so there is no cycle.
+    depth: u8,
+    /// The counts for clones in other stripes.
+    children: OnceLock<Box<[OnceLock<Arc<Self>>; STRIPES]>>,
+}
+
+impl<T> Count<T> {
+    /// Enough for a clone that one thread keeps, and all others clone again. Without a bound, a handle that moves from
+    /// thread to thread would add a count each time.
+    const MAX_DEPTH: u8 = 2;
+
+    fn new(value: Arc<T>, depth: u8) -> Arc<Self> {
+        Arc::new(Self { value, stripe: STRIPE.with(|stripe| *stripe), depth, children: OnceLock::new() })
+    }
+
+    #[inline(never)]
+    fn child(&self, stripe: usize) -> &Arc<Self> {
+        self.children.get_or_init(Box::default)[stripe]
+            .get_or_init(|| Self::new(Arc::clone(&self.value), self.depth + 1))
+    }
+}
+
+impl<T> StripedArc<T> {
+    pub(crate) fn new(value: T) -> Self {
+        Arc::new(value).into()
+    }
+
+    pub(super) fn downgrade(&self) -> Weak<T> {
+        Arc::downgrade(&self.0.value)
+    }
+
+    /// Returns whether nothing else refers to the value. If so, it synchronizes with the drops of all clones.
+    pub(super) fn is_unique(&mut self) -> bool {
+        Arc::get_mut(&mut self.0).is_some_and(|count| {
+            // A child that still has clones survives this, and keeps its reference to the value.
+            count.children.take();
+            Arc::get_mut(&mut count.value).is_some()
+        })
+    }
+}
+
+impl<T> From<Arc<T>> for StripedArc<T> {
+    fn from(value: Arc<T>) -> Self {
+        Self(Count::new(value, 0))
+    }
+}
+
+impl<T> Clone for StripedArc<T> {
+    #[inline]
+    fn clone(&self) -> Self {
+        let (count, stripe) = (&self.0, STRIPE.with(|stripe| *stripe));
+        let stays = count.stripe == stripe || count.depth == Count::<T>::MAX_DEPTH;
+        Self(Arc::clone(if stays { count } else { count.child(stripe) }))
+    }
+}
+
+impl<T> Deref for StripedArc<T> {
+    type Target = T;
+
+    #[inline(always)]
+    fn deref(&self) -> &T {
+        &self.0.value
+    }
+}
+
+impl<T: fmt::Debug> fmt::Debug for StripedArc<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.value.fmt(f)
+    }
+}
+
+/// A lock of which a reader takes one stripe, and a writer all. Like the other locks, it stays usable after a panic.
+#[derive(Debug, Default)]
+pub(super) struct StripedLock<T>(ShardedLock<T>);
+
+impl<T> StripedLock<T> {
+    #[inline]
+    pub(super) fn read(&self) -> ShardedLockReadGuard<'_, T> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn write(&self) -> ShardedLockWriteGuard<'_, T> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests;
