@@ -22,6 +22,8 @@ pub struct Cost {
     pub micros: f64,
     /// Bytes that all processes sent per request.
     pub bytes: f64,
+    /// Frames of gossip that all nodes sent per request.
+    pub frames: f64,
     /// The share of the requests that were admitted.
     pub admitted: f64,
     /// Requests decided per second.
@@ -35,6 +37,7 @@ pub struct Cost {
 struct Totals {
     cpu_nanos: u64,
     bytes: u64,
+    frames: u64,
     admitted: u64,
     requests: u64,
     summing: u32,
@@ -87,6 +90,7 @@ impl Cluster {
         Cost {
             micros: (after.cpu_nanos - before.cpu_nanos) as f64 / 1e3 / requests,
             bytes: (after.bytes - before.bytes) as f64 / requests,
+            frames: (after.frames - before.frames) as f64 / requests,
             admitted: (after.admitted - before.admitted) as f64 / requests,
             rate: requests / elapsed.as_secs_f64(),
             summing: after.summing,
@@ -100,6 +104,7 @@ impl Cluster {
             assert_eq!(counters.failed, 0, "requests have failed");
             totals.cpu_nanos += cpu_nanos(node.child.id().into());
             totals.bytes += counters.gossip_bytes;
+            totals.frames += counters.frames;
             totals.admitted += counters.admitted;
             totals.requests += counters.admitted + counters.refused;
             totals.summing += u32::from(counters.is_summing);

@@ -67,6 +67,7 @@ fn main() {
             rows.push(row);
         }
     }
+    report::print_datagram_costs(&rows);
     report::print_break_even(&LOADS, &rows);
 }
 

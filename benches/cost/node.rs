@@ -63,6 +63,7 @@ pub struct Counters {
     pub refused: u64,
     pub failed: u64,
     pub gossip_bytes: u64,
+    pub frames: u64,
     pub members: u64,
     pub is_summing: bool,
 }
@@ -71,13 +72,20 @@ impl Counters {
     fn print(limiter: Option<&Limiter>) {
         let [admitted, refused, failed] = [&ADMITTED, &REFUSED, &FAILED].map(|count| count.load(Relaxed));
         let stats = limiter.map(Limiter::stats).unwrap_or_default();
-        println!("{admitted} {refused} {failed} {} {} {}", stats.bytes_out, stats.members, u8::from(stats.is_summing));
+        println!(
+            "{admitted} {refused} {failed} {} {} {} {}",
+            stats.bytes_out,
+            stats.frames_out,
+            stats.members,
+            u8::from(stats.is_summing)
+        );
     }
 
     pub fn parse(line: &str) -> Self {
         let numbers: Vec<u64> = line.split(' ').map(|word| word.parse().expect("a counter")).collect();
-        let [admitted, refused, failed, gossip_bytes, members, summing] = numbers.try_into().expect("six counters");
-        Self { admitted, refused, failed, gossip_bytes, members, is_summing: summing != 0 }
+        let [admitted, refused, failed, gossip_bytes, frames, members, summing] =
+            numbers.try_into().expect("seven counters");
+        Self { admitted, refused, failed, gossip_bytes, frames, members, is_summing: summing != 0 }
     }
 }
 

@@ -21,8 +21,8 @@ pub struct Row {
 }
 
 pub fn print_heading() {
-    println!("CPU time of all processes and bytes per request, and in brackets the time divided by that with Redis");
-    println!("{:13} | {:16} | {:23} | {:23} | subtracted", "row", "Redis", "default", "summing always");
+    println!("CPU time of all processes, bytes and frames per request, and in brackets the time divided by Redis's");
+    println!("{:13} | {:16} | {:30} | {:30} | subtracted", "row", "Redis", "default", "summing always");
 }
 
 impl Row {
@@ -37,7 +37,9 @@ impl Row {
 
     pub fn print(&self) {
         let cell = |cost: Cost| format!("{:6.1} µs {:4.0} B", self.added(cost), cost.bytes);
-        let compared = |cost| format!("{} ({:4.2})", cell(cost), self.added(cost) / self.added(self.redis));
+        let compared = |cost: Cost| {
+            format!("{} {:4.2} f ({:4.2})", cell(cost), cost.frames, self.added(cost) / self.added(self.redis))
+        };
         let (name, [default, always]) = (Self::name(self.nodes, self.load), self.gossip);
         let cells = [cell(self.redis), compared(default), compared(always)].join(" | ");
         println!("{name:13} | {cells} | {:5.1} µs", self.bare.micros);
@@ -52,6 +54,18 @@ impl Row {
         if default.summing != 0 {
             println!("  default: {} of {} nodes were summing", default.summing, self.nodes);
         }
+    }
+}
+
+/// Prints the CPU time of a pushed datagram: what spent keys add to a quiet load, divided by the frames that they add.
+pub fn print_datagram_costs(rows: &[Row]) {
+    for row in rows.iter().filter(|row| row.load.has_spent_keys) {
+        let Some(base) = rows.iter().find(|of| (of.nodes, of.load) == (row.nodes, Load::quiet(row.load.rate))) else {
+            continue;
+        };
+        let (spent, quiet) = (row.gossip[0], base.gossip[0]);
+        let micros = (spent.micros - quiet.micros) / (spent.frames - quiet.frames);
+        println!("{:13}: a pushed datagram takes {micros:.0} µs, with its receiver", Row::name(row.nodes, row.load));
     }
 }
 

@@ -7,6 +7,7 @@
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
 
 mod batch;
+mod calls;
 mod cluster;
 mod service;
 mod single;
@@ -21,4 +22,5 @@ fn main() {
     batch::run(&options);
     cluster::run(&options);
     service::run(&options);
+    calls::run(&options);
 }

@@ -22,7 +22,7 @@ use crate::{
 
 const RULES: usize = 10_000;
 /// Each round consists of this many short ones, because the speed of a shared machine changes within a second.
-const SLICES: usize = 8;
+pub const SLICES: usize = 8;
 
 pub fn run(options: &Options) {
     let cells = [Outcome::Allow, Outcome::Refuse].into_iter().flat_map(|outcome| {
@@ -65,7 +65,7 @@ pub fn run(options: &Options) {
 }
 
 /// Returns a node and its peer. Both have the rules.
-async fn cluster(quota: Quota, rules: Rules) -> [Limiter; 2] {
+pub async fn cluster(quota: Quota, rules: Rules) -> [Limiter; 2] {
     let node = start(quota, None).await;
     let peer = start(quota, node.local_addr()).await;
     let deadline = Instant::now() + Duration::from_secs(30);

@@ -24,7 +24,7 @@ const MONTH: Quota = Quota::per_calendar(Quota::MAX_BURST, Window::Month);
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 12] = [
+const CASES: [(&str, Case); 14] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
@@ -39,6 +39,11 @@ const CASES: [(&str, Case); 12] = [
     }),
     ("plan-each", |keys, decisions| with_new_handles(keys, decisions, |api| api.plan(black_box("pro")))),
     ("with-quota-each", |keys, decisions| with_new_handles(keys, decisions, |api| api.with_quota(black_box(BUCKET)))),
+    ("key-rule", |keys, decisions| {
+        let rules = keys.iter().fold(Rules::new().plan("pro", BUCKET), |rules, key| rules.assign(key, "pro"));
+        on_node(rules, |api| check(api, keys, decisions))
+    }),
+    ("check-all", check_all),
 ];
 
 fn main() {
@@ -58,14 +63,29 @@ fn local(quota: Quota, keys: &[String], decisions: usize) -> usize {
     check(Limiter::local_with_clock(quota, ManualClock::new()).default_scope(), keys, decisions)
 }
 
-/// Passes on a scope of a node with a secret and the system's clock. The node's tasks do not run meanwhile.
-fn on_node(rules: Rules, decide: impl FnOnce(&Scope) -> usize) -> usize {
+/// Passes on a node with a secret and the system's clock. The node's tasks do not run meanwhile.
+fn with_node(decide: impl FnOnce(&Limiter) -> usize) -> usize {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let secrets = Secrets::new([[7; 32]]).expect("a valid secret");
     let builder = Limiter::builder(BUCKET).bind(SocketAddr::from(([127, 0, 0, 1], 0))).secret(secrets);
-    let api = runtime.block_on(builder.start()).expect("a node on loopback").scope("api", BUCKET);
-    api.set_rules(rules).expect("valid rules");
-    decide(&api)
+    decide(&runtime.block_on(builder.start()).expect("a node on loopback"))
+}
+
+/// Passes on a scope of such a node.
+fn on_node(rules: Rules, decide: impl FnOnce(&Scope) -> usize) -> usize {
+    with_node(|node| {
+        let api = node.scope("api", BUCKET);
+        api.set_rules(rules).expect("valid rules");
+        decide(&api)
+    })
+}
+
+/// Checks three plain limits together.
+fn check_all(keys: &[String], decisions: usize) -> usize {
+    with_node(|node| {
+        let [user, team, site] = ["user", "team", "site"].map(|name| node.scope(name, BUCKET));
+        repeat(keys, decisions, |key| black_box(node.check_all(&[(&user, key), (&team, key), (&site, key)])).allowed)
+    })
 }
 
 fn under_plan(quota: Quota, decide: impl FnOnce(&Scope) -> usize) -> usize {

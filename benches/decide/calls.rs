@@ -1,0 +1,92 @@
+//! Measures the calls that the guide teaches, on one thread and on two. The node is that of [`service`](crate::service).
+
+use std::hint::black_box;
+
+use governor::middleware::StateInformationMiddleware;
+use peerlimit::Rules;
+use peerlimit_benches::{
+    keys::{Accesses, Spread, names},
+    options::Options,
+    rivals::governor,
+    rounds::{Contestant, interleave},
+};
+
+use crate::{
+    service::{SLICES, cluster},
+    single::{AMPLE, nanos},
+    threads::{Sample, sample},
+};
+
+const KEYS: usize = 1_000;
+
+pub fn run(options: &Options) {
+    if !options.selects("calls") {
+        return;
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.expect("a runtime");
+    let (nodes, names) = (runtime.block_on(cluster(AMPLE, Rules::new())), names(KEYS));
+    let scope = |name: &str, rules: &Rules| {
+        nodes.iter().for_each(|node| node.scope(name, AMPLE).set_rules(rules.clone()).expect("valid rules"));
+        nodes[0].scope(name, AMPLE)
+    };
+    let plans = Rules::new().plan("free", AMPLE).plan("plus", AMPLE).plan("pro", AMPLE);
+    let [user, team, site, custom] = ["user", "team", "site", "custom"].map(|name| scope(name, &Rules::new()));
+    let planned = scope("planned", &plans);
+    let ruled = scope("ruled", &names.iter().fold(plans, |rules, key| rules.assign(key, "pro")));
+    let governors = [AMPLE; 3].map(governor);
+    let reporting = governor(AMPLE).with_middleware::<StateInformationMiddleware>();
+    let one_governor = |key: &String| governors[0].check_key(key).is_ok();
+    let with_quota = || custom.with_quota(black_box(AMPLE)).expect("room for the quota");
+    let kept = with_quota();
+
+    println!("\nadmitted requests for {KEYS} keys in a cluster with a secret");
+    println!("call                     |     ns governor governor / ours | decisions of two threads / of one");
+    let rows = Rows { options, accesses: Accesses::new(&names, Spread::Uniform) };
+    rows.print("check", |key| user.check(key).allowed, one_governor);
+    rows.print(
+        "check, with what remains",
+        |key| black_box(user.check(key).remaining) != 0,
+        |key| reporting.check_key(key).is_ok_and(|state| black_box(state.remaining_burst_capacity()) != 0),
+    );
+    rows.print("with_quota, kept", |key| kept.allow(key), one_governor);
+    rows.print("with_quota each time", |key| with_quota().allow(key), one_governor);
+    rows.print("plan each time", |key| planned.plan(black_box("plus")).expect("a known plan").allow(key), one_governor);
+    rows.print("a rule for the key", |key| ruled.allow(key), one_governor);
+    rows.print(
+        "check_all of three",
+        |key| nodes[0].check_all(&[(&user, key), (&team, key), (&site, key)]).allowed,
+        |key| governors.iter().all(|governor| governor.check_key(key).is_ok()),
+    );
+    nodes.iter().for_each(|node| runtime.block_on(node.close()));
+}
+
+struct Rows<'a> {
+    options: &'a Options,
+    accesses: Accesses,
+}
+
+impl Rows<'_> {
+    fn print(&self, name: &str, ours: impl Fn(&String) -> bool + Sync, governor: impl Fn(&String) -> bool + Sync) {
+        let mut contestants = [self.contestant(1, &ours), self.contestant(1, &governor), self.contestant(2, &ours)];
+        let measured = interleave(self.options.rounds() * SLICES, &mut contestants);
+        let [ours, governor] = [0, 1].map(|of| measured.median(of, nanos));
+        let (ratio, gain) = (measured.ratio(1, 0, nanos), 2.0 * measured.ratio(0, 2, nanos));
+        println!("{name:24} | {ours:6.1} {governor:8.1} {ratio:15.2} | {gain:4.2}");
+    }
+
+    fn contestant<'a>(
+        &'a self,
+        threads: usize,
+        allow: &'a (impl Fn(&String) -> bool + Sync),
+    ) -> Contestant<'a, Sample> {
+        let mut turn = 0;
+        Box::new(move || {
+            turn += 1;
+            let work = |_, keys: &[String]| keys.iter().filter(|key| allow(key)).count();
+            let sample = sample(threads, &self.accesses, turn, self.options.size(1 << 16, 1 << 14), work);
+            assert_eq!(sample.passed, 1.0, "all requests are admitted");
+            sample
+        })
+    }
+}
