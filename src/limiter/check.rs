@@ -264,7 +264,7 @@ fn decide_overall<'a>(shared: &Shared, limits: impl Iterator<Item = ScopeLimit<'
 }
 
 /// The fast path of [`check_all`], for [plain](ScopeLimit::is_plain) limits.
-#[inline]
+#[inline(always)]
 fn decide_by_quotas<'a>(shared: &Shared, limits: impl Iterator<Item = ScopeLimit<'a>> + Clone) -> Decisions {
     let mut requests = SmallVec::<[Request; FEW]>::new();
     for ScopeLimit { scope: Scope { spec, .. }, key, cost, keep, .. } in limits.clone() {

@@ -1,6 +1,6 @@
 //! Decisions on one bucket, or on several buckets together.
 
-use std::{cmp::Reverse, ops::ControlFlow, time::Duration};
+use std::{ops::ControlFlow, time::Duration};
 
 use smallvec::SmallVec;
 
@@ -9,7 +9,7 @@ use crate::{
     crdt::Digest,
 };
 
-use super::{Meter, Place, Table, entry::Entry, index::Chain};
+use super::{Meter, Place, StripedArc, Table, entry::Access, group::Seat, index::Chain, tiers::Tier};
 
 /// A request to take permits from one key's bucket.
 #[derive(Clone, Copy, Debug)]
@@ -24,12 +24,42 @@ pub struct Request {
 
 /// All requests for one bucket in a call of [`Table::decide_all`], with their costs added up.
 struct Demand<'c> {
-    entry: Entry<'c>,
+    digest: Digest,
+    chain: &'c Chain<'c>,
+    /// The bucket, if it exists and already has the request's quota.
+    seat: Option<Seat<'c>>,
+    meter: Meter,
+    /// Keeps the tier of `meter` from being freed.
+    _tier: Option<StripedArc<Tier>>,
     /// Read before any key is stored, which may change the shared buckets.
     tat: Tat,
     cost: u64,
     /// The position of the first of these requests.
     first: usize,
+}
+
+impl Demand<'_> {
+    #[inline(always)]
+    fn admit(&self, now: Timestamp) -> Option<Tat> {
+        self.meter.gcra.admit(self.tat, now, self.cost)
+    }
+
+    /// Reads the state of a key that has no bucket, or moves its bucket from another quota.
+    #[cold]
+    fn read_entry(&mut self, access: &Access<'_>) {
+        let mut entry = access.entry(self.chain, &self.meter, self.digest);
+        entry.apply_quota();
+        (self.meter, self.tat, self._tier) = (entry.meter, entry.tat(), entry.tier);
+    }
+
+    /// Looks the key up again, and stores its new state.
+    #[cold]
+    fn store_entry(&self, access: &Access<'_>, after: Tat) {
+        let mut entry = access.entry(self.chain, &self.meter, self.digest);
+        // The bucket still has the quota with which `after` was calculated.
+        entry.meter = self.meter;
+        entry.store(after, self.cost);
+    }
 }
 
 /// Up to this many requests can be decided together without allocating.
@@ -212,30 +242,37 @@ impl Table {
         let mut demands = SmallVec::<[Demand<'_>; FEW]>::new();
         // The position of each request that repeats a key, and that of the key's first request.
         let mut repeats = SmallVec::<[(usize, usize); FEW]>::new();
-        for (at, Request { meter, digest, cost }) in requests.iter().enumerate() {
-            let is_same = |entry: &Entry<'_>| entry.digest() == *digest && entry.meter.scope == meter.scope;
-            if let Some(demand) = demands.iter_mut().find(|demand| is_same(&demand.entry)) {
-                demand.cost = demand.cost.saturating_add(*cost);
-                repeats.push((at, demand.first));
+        for (at, &Request { meter, digest, cost }) in requests.iter().enumerate() {
+            if let Some(same) = demands.iter_mut().find(|of| of.digest == digest && of.meter.scope == meter.scope) {
+                same.cost = same.cost.saturating_add(cost);
+                repeats.push((at, same.first));
             } else {
-                let mut entry = access.entry(chains.of(*digest), meter, *digest);
-                entry.apply_quota();
-                demands.push(Demand { tat: entry.tat(), entry, cost: *cost, first: at });
+                let chain = chains.of(digest);
+                let seat = chain.find_current(meter.quota_id, digest);
+                demands.push(Demand { digest, chain, seat, meter, _tier: None, tat: Tat::FULL, cost, first: at });
             }
         }
-        let all_pass =
-            demands.iter().all(|demand| demand.entry.meter.gcra.admit(demand.tat, now, demand.cost).is_some());
+        let mut all_pass = true;
+        for demand in &mut demands {
+            match demand.seat {
+                Some(seat) => demand.tat = seat.tat(),
+                None => demand.read_entry(&access),
+            }
+            all_pass &= demand.admit(now).is_some();
+        }
         let mut decisions = SmallVec::new();
-        for Demand { mut entry, tat, cost, .. } in demands.drain(..) {
-            let meter = entry.meter;
-            decisions.push(match meter.gcra.admit(tat, now, cost) {
-                Some(after) if all_pass && cost != 0 => {
-                    entry.find_again();
-                    entry.store(after, cost);
+        for demand @ Demand { chain, seat, meter, tat, cost, .. } in &demands {
+            decisions.push(match demand.admit(now) {
+                Some(after) if all_pass && *cost != 0 => {
+                    // A new key of this call may have evicted the bucket, or moved it to another seat.
+                    match seat.filter(|_| !access.has_new_keys()) {
+                        Some(seat) => access.mark(chain, self.consume(seat, after, *cost, meter, now)),
+                        None => demand.store_entry(&access, after),
+                    }
                     meter.allowed(after, now)
                 }
-                Some(_) => meter.allowed(tat, now),
-                None => meter.refused(tat, now, cost),
+                Some(_) => meter.allowed(*tat, now),
+                None => meter.refused(*tat, now, *cost),
             });
         }
         for &(at, first) in &repeats {
@@ -252,6 +289,7 @@ pub struct Decisions(pub SmallVec<[Decision; FEW]>);
 impl Decisions {
     /// Returns the refusal with the longest wait or, if all limits admit the request, the decision with the fewest
     /// remaining permits. Of equal decisions, it returns the first. Returns `None` if there are no limits.
+    #[inline]
     pub fn overall(&self) -> Option<Decision> {
         strictest(self.0.iter()).copied()
     }
@@ -259,9 +297,11 @@ impl Decisions {
 
 /// Returns the decision that [`Decisions::overall`] describes.
 pub fn strictest<'a>(decisions: impl Iterator<Item = &'a Decision>) -> Option<&'a Decision> {
-    decisions.min_by_key(|decision| {
-        // `retry_after` is `None` if the request can never be admitted. This counts as the longest wait.
-        let wait = if decision.allowed { Duration::ZERO } else { decision.retry_after.unwrap_or(Duration::MAX) };
-        (decision.allowed, Reverse(wait), if decision.allowed { decision.remaining } else { 0 })
+    // `retry_after` is `None` if the request can never be admitted. This counts as the longest wait.
+    let wait = |refusal: &Decision| refusal.retry_after.unwrap_or(Duration::MAX);
+    decisions.min_by(|one, other| match (one.allowed, other.allowed) {
+        (true, true) => one.remaining.cmp(&other.remaining),
+        (false, false) => wait(other).cmp(&wait(one)),
+        _ => one.allowed.cmp(&other.allowed),
     })
 }

@@ -83,6 +83,19 @@ impl Access<'_> {
         }
         entry
     }
+
+    /// Returns whether an entry has stored a key that had no bucket.
+    #[inline]
+    pub(super) fn has_new_keys(&self) -> bool {
+        self.new_keys.get() != 0
+    }
+
+    /// Marks a group as dirty or urgent, as requested.
+    #[inline]
+    pub(super) fn mark(&self, chain: &Chain<'_>, marks: NewMarks) {
+        self.table.set_marks(chain.number(), marks);
+        self.is_urgent.set(self.is_urgent.get() || marks.urgent);
+    }
 }
 
 impl Drop for Access<'_> {
@@ -116,16 +129,7 @@ impl Entry<'_> {
         self.seat.is_some()
     }
 
-    /// Looks the bucket up again if another entry has added a key, which may have evicted or relocated it.
-    #[inline]
-    pub(super) fn find_again(&mut self) {
-        if self.access.new_keys.get() != 0 {
-            self.seat = self.access.table.find(self.chain, self.meter.scope, self.digest);
-        }
-    }
-
     /// Returns the TAT of the key's bucket, or that of its shared buckets if it has none.
-    #[inline]
     pub(super) fn tat(&self) -> Tat {
         let Access { table, now, .. } = self.access;
         let own = self.pending.map(|pending| pending.tat).or_else(|| self.seat.map(|seat| seat.tat()));
@@ -203,7 +207,7 @@ impl Entry<'_> {
         if admitted == 0 && seat.unpublished() > 0 && table.publishes() {
             marks.urgent = seat.becomes_urgent(seat.unpublished().unsigned_abs(), tat, meter, *now);
         }
-        self.mark(marks);
+        self.access.mark(self.chain, marks);
     }
 
     /// Stores the TAT after a refund by this node, and publishes the refund. Does nothing without a bucket.
@@ -212,13 +216,8 @@ impl Entry<'_> {
         let Access { table, now, .. } = self.access;
         let Some(seat) = self.seat else { return };
         if refunded != 0 && table.publishes() {
-            self.mark(seat.take_back(refunded, &self.meter, *now));
+            self.access.mark(self.chain, seat.take_back(refunded, &self.meter, *now));
         }
         seat.set_tat(tat);
-    }
-
-    fn mark(&self, marks: NewMarks) {
-        self.access.table.set_marks(self.chain.number(), marks);
-        self.access.is_urgent.set(self.access.is_urgent.get() || marks.urgent);
     }
 }

@@ -122,3 +122,34 @@ fn costs_of_several_requests_for_one_key_add_up() {
     let refused = table.decide_all(&[request(2), request(3)], || now).overall().expect("two requests");
     assert_eq!((refused.remaining, refused.retry_after), (2, Some(Duration::from_secs(3 * 360))));
 }
+
+#[test]
+fn repeated_keys_get_their_decisions_in_order() {
+    let (table, user, _) = tables();
+    let requests = [1, 1, 2, 1, 5, 2, 9].map(|key| request(&user, key, key));
+    let decisions = table.decide_all(&requests, || NOW).0;
+    assert_eq!(decisions.iter().map(|of| 100 - of.remaining).collect::<Vec<_>>(), [3, 3, 4, 3, 5, 4, 9]);
+}
+
+#[test]
+fn new_key_may_take_the_seat_of_a_later_key_of_its_call() {
+    let (table, user) = table_of(1, false, Quota::per_hour(100));
+    for requests in [&[request(&user, 1, 1)][..], &[request(&user, 2, 100), request(&user, 1, 1)]] {
+        assert!(table.decide_all(requests, || NOW).0.iter().all(|decision| decision.allowed));
+    }
+    assert_eq!(table.stats().recycled, 1);
+    assert_eq!([1, 2].map(|key| remaining(&table, &user, key)), [98, 0]);
+}
+
+#[test]
+fn known_keys_are_published_and_become_urgent() {
+    let (table, user, all) = tables();
+    table.scopes().set_peers(1, 0);
+    for (cost, is_urgent) in [(1, false), (2, false), (90, true)] {
+        table.decide_all(&[request(&all, 0, cost), request(&user, 7, cost)], || NOW);
+        assert_eq!(table.is_urgent(), is_urgent);
+        let mut unpublished = Vec::new();
+        table.drain_dirty(NOW, &mut unpublished);
+        assert_eq!(unpublished.iter().map(|of| of.permits).collect::<Vec<_>>(), [cost; 2]);
+    }
+}
