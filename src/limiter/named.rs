@@ -134,10 +134,12 @@ impl Scope {
         })
     }
 
+    #[inline(always)]
     pub(super) fn choosing(&self, change: impl FnOnce(&mut Choice)) -> Self {
-        let mut scope = self.clone();
-        change(scope.choice.get_or_insert_default());
-        scope
+        let (spec, shared) = (self.spec.clone(), self.shared.clone());
+        let mut choice = self.choice.clone().unwrap_or_default();
+        change(&mut choice);
+        Self { spec, shared, choice: Some(choice), ..*self }
     }
 
     pub(super) fn invalid(&self, source: QuotaError) -> ScopeError {

@@ -197,9 +197,10 @@ impl Scope {
     /// Requests `cost` permits for `key` in this scope. See [`Limiter::check_n`](super::Limiter::check_n).
     #[inline]
     pub fn check_n(&self, key: impl AsRef<[u8]>, cost: u64) -> Decision {
-        let watch = Stopwatch::start(&self.shared.clock);
-        let decision = self.decide_fast(key.as_ref(), cost);
-        watch.stop(&self.shared.clock, &self.shared.decision_times);
+        let shared = &*self.shared;
+        let watch = Stopwatch::start(&shared.clock);
+        let decision = self.decide_fast(shared, key.as_ref(), cost);
+        watch.stop(&shared.clock, &shared.decision_times);
         decision
     }
 
@@ -211,14 +212,16 @@ impl Scope {
 
     /// The fast path: a decision on a key that has no terms of its own. Passes other keys on.
     #[inline(always)]
-    fn decide_fast(&self, key: &[u8], cost: u64) -> Decision {
-        let digest = self.spec.digest(key);
-        if self.spec.controls().in_use() {
-            let table = &self.shared.table;
+    fn decide_fast(&self, shared: &Shared, key: &[u8], cost: u64) -> Decision {
+        // The compiler would follow the pointers of `self` again after each atomic access.
+        let spec = &*self.spec;
+        let digest = spec.digest(key);
+        if spec.controls().in_use() {
+            let table = &*shared.table;
             // Only the terms warn of a quota that alternates or is missing.
             let may_warn =
-                || if self.choice.is_some() { table.has_history(digest) } else { self.spec.expects_caller_quota() };
-            if table.may_have_terms(&self.spec, digest) || may_warn() {
+                || if self.choice.is_some() { table.has_history(digest) } else { spec.expects_caller_quota() };
+            if table.may_have_terms(spec, digest) || may_warn() {
                 return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
             }
             match &self.choice {
@@ -229,20 +232,20 @@ impl Scope {
                     return self.decide_by_caller_quota(key, digest, cost);
                 }
                 Some(_) => return self.decide_by_precedence(key, digest, cost),
-                None if self.spec.controls().has_window() => return self.decide_by_plan_or_window(key, digest, cost),
+                None if spec.controls().has_window() => return self.decide_by_plan_or_window(key, digest, cost),
                 None => {}
             }
         }
-        let decision = self.decide_in_bucket(digest, || self.spec.meter(), cost);
-        self.count(None, decision.allowed);
+        let decision = Self::decide_in_bucket(shared, digest, || spec.meter(), cost);
+        Self::count(spec, None, decision.allowed);
         decision
     }
 
     #[inline(always)]
-    fn decide_in_bucket(&self, digest: Digest, meter: impl Fn() -> Meter, cost: u64) -> Decision {
+    fn decide_in_bucket(shared: &Shared, digest: Digest, meter: impl Fn() -> Meter, cost: u64) -> Decision {
+        let (table, clock) = (&*shared.table, move || shared.clock.now());
         // Locate the bucket first, so that the CPU prefetches it while the clock is read.
-        let place = self.shared.table.place(digest);
-        let (table, clock) = (&self.shared.table, self.clock());
+        let place = table.place(digest);
         let now = if WAS_REFUSED.get() {
             match table.refusal_at(place, &meter(), cost, clock) {
                 ControlFlow::Break(refusal) => return refusal,
@@ -264,56 +267,59 @@ impl Scope {
     /// The fast path of plans and of calendar windows. Not inlined, to keep that of other scopes small.
     #[inline(never)]
     fn decide_by_plan_or_window(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
-        let (table, named) = (&self.shared.table, self.named());
+        let (shared, spec) = (&*self.shared, &*self.spec);
+        let (table, named) = (&*shared.table, self.named());
         let decision = if let Some(meter) = named.plan.and_then(|plan| table.bucket_meter_of(plan)) {
-            self.decide_in_bucket(digest, || meter, cost)
-        } else if let Some(decision) = table.decide_in_window(&self.spec, named.plan, digest, cost, self.clock()) {
+            Self::decide_in_bucket(shared, digest, || meter, cost)
+        } else if let Some(decision) = table.decide_in_window(spec, named.plan, digest, cost, self.clock()) {
             decision
         } else {
             return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
         };
-        self.count(named.plan, decision.allowed);
+        Self::count(spec, named.plan, decision.allowed);
         decision
     }
 
     /// The fast path of a handle that names a token bucket and no plan. Passes other quotas on.
     #[inline(never)]
     fn decide_by_caller_quota(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
-        let (table, named) = (&self.shared.table, self.named());
-        let Some(meter) = named.quota.and_then(|quota| table.bucket_meter_with(quota, self.name())) else {
+        let (shared, spec) = (&*self.shared, &*self.spec);
+        let (table, named) = (&*shared.table, self.named());
+        let Some(meter) = named.quota.and_then(|quota| table.bucket_meter_with(quota, spec.name())) else {
             return self.decide_by_precedence(key, digest, cost);
         };
-        let decision = self.decide_in_bucket(digest, || meter, cost);
-        self.count(None, decision.allowed);
+        let decision = Self::decide_in_bucket(shared, digest, || meter, cost);
+        Self::count(spec, None, decision.allowed);
         decision
     }
 
     /// The fast path of all other handles.
     #[inline(never)]
     fn decide_by_precedence(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
-        let (table, clock) = (&self.shared.table, self.clock());
-        let chosen = table.choose_without_rule(&self.spec, self.named());
-        let meter = table.chosen_meter(&self.spec, &chosen, digest);
+        let (shared, spec) = (&*self.shared, &*self.spec);
+        let (table, clock) = (&*shared.table, self.clock());
+        let chosen = table.choose_without_rule(spec, self.named());
+        let meter = table.chosen_meter(spec, &chosen, digest);
         // The terms warn of a missing quota.
         if meter.gcra.refuses_all() {
             return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
         }
         let decision = if !meter.gcra.is_window() {
-            self.decide_in_bucket(digest, || meter, cost)
+            Self::decide_in_bucket(shared, digest, || meter, cost)
         } else if let Some(decision) = table.decide_in_chosen_window(&meter, &chosen.quota, digest, cost, clock) {
             decision
         } else {
             return self.perform_on_terms(Op::Decide { keep: 0 }, key, digest, cost);
         };
-        self.count(chosen.plan(), decision.allowed);
+        Self::count(spec, chosen.plan(), decision.allowed);
         decision
     }
 
     /// Counts a decision of the fast path in the metrics.
     #[inline(always)]
-    fn count(&self, plan: Option<&Plan>, is_allowed: bool) {
+    fn count(spec: &ScopeSpec, plan: Option<&Plan>, is_allowed: bool) {
         let outcome = if is_allowed { Outcome::Allowed } else { Outcome::Refused };
-        self.spec.tally().count(outcome);
+        spec.tally().count(outcome);
         if let Some(plan) = plan {
             plan.tally().count(outcome);
         }

@@ -102,10 +102,11 @@ impl Table {
         clock: impl Fn() -> Timestamp,
     ) -> ControlFlow<Decision, Timestamp> {
         let tat = self.index.lock(place).find_current(meter.quota_id, place.digest()).map(|seat| seat.tat());
+        let Some(tat) = tat else { return ControlFlow::Continue(clock()) };
         let now = clock();
-        match tat.filter(|tat| meter.gcra.admit(*tat, now, cost).is_none()) {
-            Some(tat) => ControlFlow::Break(meter.refused(tat, now, cost)),
-            None => ControlFlow::Continue(now),
+        match meter.gcra.admit(tat, now, cost) {
+            None => ControlFlow::Break(meter.refused(tat, now, cost)),
+            Some(_) => ControlFlow::Continue(now),
         }
     }
 

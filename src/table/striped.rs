@@ -4,6 +4,7 @@
 //! between the cores, and two threads decide fewer requests than one. These types spread the threads over *stripes*.
 
 use std::{
+    cell::Cell,
     fmt,
     ops::Deref,
     sync::{
@@ -17,12 +18,20 @@ use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteG
 /// As many as a [`ShardedLock`] has. Further threads share them.
 const STRIPES: usize = 8;
 
-/// Guards no data, so `Relaxed` is enough.
-static THREADS: AtomicUsize = AtomicUsize::new(0);
-
 thread_local! {
-    /// It has no destructor, so a thread can still read it while it exits.
-    static STRIPE: usize = THREADS.fetch_add(1, Relaxed) % STRIPES;
+    /// The result of [`stripe`]; before the first call, a number that no stripe has.
+    static STRIPE: Cell<usize> = const { Cell::new(STRIPES) };
+}
+
+/// Returns this thread's stripe. Threads get the stripes in turn.
+#[inline]
+fn stripe() -> usize {
+    /// Guards no data, so `Relaxed` is enough.
+    static THREADS: AtomicUsize = AtomicUsize::new(0);
+    if STRIPE.get() == STRIPES {
+        STRIPE.set(THREADS.fetch_add(1, Relaxed) % STRIPES);
+    }
+    STRIPE.get()
 }
 
 /// An [`Arc`] with a reference count for each stripe. The value is dropped with the last clone.
@@ -47,13 +56,18 @@ impl<T> Count<T> {
     const MAX_DEPTH: u8 = 2;
 
     fn new(value: Arc<T>, depth: u8) -> Arc<Self> {
-        Arc::new(Self { value, stripe: STRIPE.with(|stripe| *stripe), depth, children: OnceLock::new() })
+        Arc::new(Self { value, stripe: stripe(), depth, children: OnceLock::new() })
     }
 
+    /// Returns the count that this thread's clones use.
     #[inline(never)]
-    fn child(&self, stripe: usize) -> &Arc<Self> {
-        self.children.get_or_init(Box::default)[stripe]
-            .get_or_init(|| Self::new(Arc::clone(&self.value), self.depth + 1))
+    fn of_this_thread(self: &Arc<Self>) -> &Arc<Self> {
+        let stripe = stripe();
+        if self.stripe == stripe || self.depth == Self::MAX_DEPTH {
+            return self;
+        }
+        let children = self.children.get_or_init(Box::default);
+        children[stripe].get_or_init(|| Self::new(Arc::clone(&self.value), self.depth + 1))
     }
 }
 
@@ -85,9 +99,7 @@ impl<T> From<Arc<T>> for StripedArc<T> {
 impl<T> Clone for StripedArc<T> {
     #[inline]
     fn clone(&self) -> Self {
-        let (count, stripe) = (&self.0, STRIPE.with(|stripe| *stripe));
-        let stays = count.stripe == stripe || count.depth == Count::<T>::MAX_DEPTH;
-        Self(Arc::clone(if stays { count } else { count.child(stripe) }))
+        Self(Arc::clone(if self.0.stripe == STRIPE.get() { &self.0 } else { self.0.of_this_thread() }))
     }
 }
 

@@ -69,6 +69,7 @@ pub(in crate::table) struct CallerQuotas {
 
 impl Table {
     /// Returns the form in which requests name a quota, or `None` if there is no room for it.
+    #[inline(always)]
     pub fn caller_quota(&self, spec: &ScopeSpec, quota: Quota, clock: impl Fn() -> Timestamp) -> Option<CallerQuota> {
         spec.controls().note_caller_quotas();
         let refuses_all = quota.refuses_all();
@@ -81,18 +82,32 @@ impl Table {
             return Some(CallerQuota { tier: self.step(spec, quota)?, kind });
         }
         let [count, period, burst, _flags] = quota.words();
-        let tier = || self.tiers.for_caller(spec, KeyQuota::new(None, Quota::from_words([count, period, burst, 0])));
-        let Some(tier) = tier().or_else(|| self.search_for_room(&clock).then(tier)?) else {
-            self.note_rejected_quota(clock());
-            return None;
-        };
+        let bucket = move || KeyQuota::new(None, Quota::from_words([count, period, burst, 0]));
+        let tier = self.tiers.find(spec.index(), bucket()).or_else(|| self.add_caller_tier(spec, bucket(), clock))?;
         Some(CallerQuota { tier, kind: if refuses_all { Kind::RefusingBucket } else { Kind::Bucket } })
     }
 
     /// Returns the form in which requests name only the count of a calendar quota, or `None` if there is no room for it.
+    #[inline]
     pub fn caller_limit(&self, spec: &ScopeSpec, quota: Quota) -> Option<CallerQuota> {
         let kind = Kind::Limit { count: quota.count() as u32, seconds: quota.period().as_secs() };
         Some(CallerQuota { tier: self.step(spec, quota)?, kind })
+    }
+
+    /// Adds the tier of a token bucket, or records that there is no room for it.
+    #[cold]
+    fn add_caller_tier(
+        &self,
+        spec: &ScopeSpec,
+        quota: KeyQuota,
+        clock: impl Fn() -> Timestamp,
+    ) -> Option<StripedArc<Tier>> {
+        let add = || self.tiers.for_caller(spec, quota);
+        let tier = add().or_else(|| self.search_for_room(&clock).then(add)?);
+        if tier.is_none() {
+            self.note_rejected_quota(clock());
+        }
+        tier
     }
 
     /// Frees the tiers that no key needs, at most once a second. Returns whether it has tried.

@@ -4,7 +4,7 @@ use super::*;
 
 /// Clones on a thread whose stripe is not that of `original`.
 fn clone_elsewhere(original: &StripedArc<u8>) -> StripedArc<u8> {
-    let clone = || STRIPE.with(|stripe| *stripe != original.0.stripe).then(|| original.clone());
+    let clone = || (stripe() != original.0.stripe).then(|| original.clone());
     (0..100).find_map(|_| thread::scope(|scope| scope.spawn(clone).join().unwrap())).unwrap()
 }
 

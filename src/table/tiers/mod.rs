@@ -52,8 +52,12 @@ impl KeyQuota {
         Self { plan, quota: quota.as_carried() }
     }
 
+    #[inline]
     fn key_in(&self, scope: ScopeIndex) -> TierKey {
-        (scope, self.plan, self.quota.words())
+        let [count, period, burst, flags] = self.quota.words();
+        let pair = |high: u64, low: u64| u128::from(high) << 64 | u128::from(low);
+        let scope = u64::from(scope.0) << 1 | u64::from(self.plan.is_some());
+        (pair(count, scope), pair(period, burst), pair(flags, self.plan.map_or(0, ScopeId::raw)))
     }
 
     /// Returns the id under which a node forwards a request with this quota to the key's owner.
@@ -64,8 +68,8 @@ impl KeyQuota {
     }
 }
 
-/// The scope, the plan and the [words](Quota::words) of a tier.
-type TierKey = (ScopeIndex, Option<ScopeId>, [u64; 4]);
+/// The scope, the plan and the [words](Quota::words) of a tier, packed so that a search needs few comparisons.
+type TierKey = (u128, u128, u128);
 
 /// Whose quota a tier is, as far as this node can tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -234,7 +238,7 @@ impl Tiers {
 
     /// Returns a tier for a quota that a peer has reported, for the calendar window of a scope, or for a limit that a caller
     /// names. Returns `None` if there is no room for it.
-    #[inline]
+    #[inline(always)]
     pub(super) fn on_demand(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<StripedArc<Tier>> {
         if let Some(tier) = self.find(spec.index(), quota) {
             // The caller may keep only the meter. The test saves a write to memory that all threads read.
@@ -243,6 +247,11 @@ impl Tiers {
             }
             return Some(tier);
         }
+        self.add_on_demand(spec, quota)
+    }
+
+    #[cold]
+    fn add_on_demand(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<StripedArc<Tier>> {
         let mut registry = self.registry.write();
         let lacks_room = registry.on_demand >= Self::MAX;
         if !std::mem::replace(&mut registry.lacks_room, lacks_room) && lacks_room {
@@ -256,7 +265,6 @@ impl Tiers {
 
     /// Returns a tier for a token bucket that a caller names, or `None` if a new one would exceed
     /// [`Table::MAX_CALLER_QUOTAS`].
-    #[inline]
     pub(super) fn for_caller(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<StripedArc<Tier>> {
         self.find(spec.index(), quota).or_else(|| {
             let mut registry = self.registry.write();
