@@ -4,7 +4,11 @@
 //! the same in every run, because only the seeds of a few hash maps are random.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 
-use std::{hint::black_box, net::SocketAddr};
+use std::{
+    hint::black_box,
+    net::SocketAddr,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use peerlimit::{
     Limiter, ManualClock, Quota, Rules, Scope, ScopeError, Secrets, Window,
@@ -20,14 +24,16 @@ const RULES: usize = 10_000;
 /// Quotas that admit every request. The bucket refills too slowly to get full again.
 const BUCKET: Quota = Quota::per_second(1).burst(300_000_000);
 const MONTH: Quota = Quota::per_calendar(Quota::MAX_BURST, Window::Month);
+const FIXED: Quota = Quota::per_fixed(Quota::MAX_BURST, Duration::from_secs(15 * 60));
 
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 14] = [
+const CASES: [(&str, Case); 16] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
+    ("fixed", |keys, decisions| local(FIXED, keys, decisions)),
     ("publish", publish),
     ("secret", |keys, decisions| on_node(Rules::new(), |api| check(api, keys, decisions))),
     ("rules", rules),
@@ -39,6 +45,7 @@ const CASES: [(&str, Case); 14] = [
     }),
     ("plan-each", |keys, decisions| with_new_handles(keys, decisions, |api| api.plan(black_box("pro")))),
     ("with-quota-each", |keys, decisions| with_new_handles(keys, decisions, |api| api.with_quota(black_box(BUCKET)))),
+    ("start-each", start_each),
     ("key-rule", |keys, decisions| {
         let rules = keys.iter().fold(Rules::new().plan("pro", BUCKET), |rules, key| rules.assign(key, "pro"));
         on_node(rules, |api| check(api, keys, decisions))
@@ -101,6 +108,15 @@ fn rules(keys: &[String], decisions: usize) -> usize {
 fn own_limit(keys: &[String], decisions: usize) -> usize {
     under_plan(MONTH, |pro| {
         let handle = || pro.with_limit(black_box(1_000_000)).expect("a valid limit");
+        repeat(keys, decisions, |key| black_box(handle().check(key)).allowed)
+    })
+}
+
+/// Creates a handle with the start of a monthly subscription for each request.
+fn start_each(keys: &[String], decisions: usize) -> usize {
+    with_node(|node| {
+        let (api, start) = (node.scope("api", MONTH), UNIX_EPOCH + Duration::from_secs(1_700_000_000));
+        let handle = || api.starting_at(black_box(start)).expect("a valid start");
         repeat(keys, decisions, |key| black_box(handle().check(key)).allowed)
     })
 }
