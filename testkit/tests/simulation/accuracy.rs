@@ -73,3 +73,28 @@ fn repeated_pushes_keep_a_small_quota_despite_loss() {
         assert!((1.0..=1.01).contains(&ratio), "{ratio}");
     });
 }
+
+/// Without repetitions, each key would get about 0.5 extra permits at 1 % loss, and 2.3 at 10 %.
+#[test]
+fn repeated_pushes_keep_100_a_minute_despite_loss() {
+    const NODES: usize = 10;
+    const KEYS: usize = 50;
+    /// What a central bucket admits: the burst, and two permits that refill during a key's requests.
+    const CENTRAL: f64 = 102.0;
+    play_seeds("repeated_pushes_keep_100_a_minute", 5, |seed, _| {
+        for (loss, most) in [(0.01, 0.1), (0.1, 0.5)] {
+            let mut cluster = Cluster::new(seed, NODES, Quota::per_minute(100), Link::LAN, |_| {});
+            (0..NODES).for_each(|node| cluster.start(node));
+            cluster.run_for(Duration::from_secs(6));
+            cluster.link = Link::LAN.with_loss(loss);
+            let mut admitted = 0;
+            for (key, attempt) in (0..KEYS).flat_map(|key| (0..120).map(move |attempt| (key, attempt))) {
+                admitted += usize::from(cluster.spend((key + attempt) % NODES, "", &key.to_string(), 1));
+                cluster.run_for(Duration::from_millis(13));
+            }
+            let extra = admitted as f64 / KEYS as f64 - CENTRAL;
+            println!("with a loss of {loss}, a key gets {extra:.2} extra permits");
+            assert!((0.0..=most).contains(&extra), "{extra} with a loss of {loss}");
+        }
+    });
+}
