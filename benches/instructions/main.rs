@@ -29,11 +29,14 @@ const FIXED: Quota = Quota::per_fixed(Quota::MAX_BURST, Duration::from_secs(15 *
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 16] = [
+const CASES: [(&str, Case); 17] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
     ("fixed", |keys, decisions| local(FIXED, keys, decisions)),
+    ("sliding", |keys, decisions| {
+        local(Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(900)), keys, decisions)
+    }),
     ("publish", publish),
     ("secret", |keys, decisions| on_node(Rules::new(), |api| check(api, keys, decisions))),
     ("rules", rules),

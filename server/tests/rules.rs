@@ -158,6 +158,8 @@ fn errors_name_the_file_the_line_the_rule_and_the_cause() {
         (with_limit("unit: day, requests_per_unit: 1, start: 2027-01-31, unit_multiplier: 2"), "`window: fixed` makes"),
         (with_limit("unit: day, requests_per_unit: 1, start: 2027-01-31 12:00:00"), "with Z or an offset"),
         (with_limit("unit: month, requests_per_unit: 1, start: 2027-01-31, start_day: 3"), "combined with `start_day`"),
+        (with_limit("unit: second, requests_per_unit: 1, window: sliding"), "use a token bucket"),
+        (with_limit("unit: day, requests_per_unit: 1, window: sliding, start: 2027-01-31"), "only a fixed or"),
         (with_limit("unit: day, requests_per_unit: 1, burst: 0"), "burst is 0"),
         (with_limit("unit: year, requests_per_unit: 1, burst: 1"), "1 per year, token bucket of 1: quota rate"),
     ] {

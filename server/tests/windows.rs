@@ -17,6 +17,7 @@ fn explain_names_the_windows() {
         ("unit: minute, unit_multiplier: 15", "5 per 15 minutes, token bucket of 5"),
         ("unit: minute, unit_multiplier: 15, window: fixed", "5 per fixed 15m"),
         ("unit: month, unit_multiplier: 3, window: FIXED", "5 per fixed 3 months"),
+        ("unit: minute, unit_multiplier: 15, window: sliding", "5 per sliding 15m"),
         ("unit: week, window: fixed", "5 per week"),
         ("unit: year, start: 2027-06-03T17:00:00.5+02:00", "5 per fixed year from 2027-06-03T15:00:00Z"),
     ] {
@@ -31,7 +32,7 @@ fn count_survives_a_new_number_but_no_new_length() {
     // The windows begin now, so none ends during the test.
     let quota = Quota::per_fixed_months(1, 1).starting_at(SystemTime::now()).unwrap().to_string();
     let fixed = format!("window: fixed, start: {}", quota.rsplit(' ').next().unwrap());
-    for window in [&*fixed, &format!("{fixed}, exact: true")] {
+    for window in [&*fixed, &format!("{fixed}, exact: true"), "window: sliding", "window: sliding, exact: true"] {
         let folder = Folder::new();
         let file = |count, units| {
             rules(&format!("unit: minute, unit_multiplier: {units}, requests_per_unit: {count}, {window}"))

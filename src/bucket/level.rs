@@ -26,8 +26,8 @@ impl Tat {
     }
 
     /// Returns the TAT of a count.
-    pub(crate) const fn of_count(permits: u32) -> Self {
-        Self(Self::COUNTS + permits as u64 * Self::PER_COUNT)
+    pub(crate) const fn of_count(permits: u64) -> Self {
+        Self(Self::COUNTS.saturating_add(permits.saturating_mul(Self::PER_COUNT)))
     }
 
     /// Returns the permits of a count, rounded up.

@@ -10,7 +10,8 @@ const NANOS_PER_SECOND: u64 = 1_000_000_000;
 const DAY: u64 = 24 * 60 * 60;
 
 /// A rate and a burst: a bucket refills at `count` permits per `period`, and holds up to `burst` permits.
-/// A quota from [`per_calendar`](Self::per_calendar) or [`per_fixed`](Self::per_fixed) is a count for each window instead.
+/// A quota from [`per_calendar`](Self::per_calendar), [`per_fixed`](Self::per_fixed) or
+/// [`per_sliding`](Self::per_sliding) is a count for each window instead.
 ///
 /// A `Quota` is always valid, because its constructors reject values out of range. There are two kinds of constructor:
 ///

@@ -86,6 +86,16 @@ pub enum QuotaError {
         /// The requested number.
         months: u32,
     },
+    /// The period of a sliding window is out of range, or has a fraction of a second.
+    #[error(
+        "sliding window is {period:?} long, must be whole seconds, from 10s to 366 days; for a shorter period, use a \
+         token bucket whose count and burst add up to the limit, as in \"90/s burst 10\""
+    )]
+    #[non_exhaustive]
+    SlidingPeriod {
+        /// The requested period.
+        period: Duration,
+    },
     /// The start instant is out of range.
     #[error("start is the Unix time {second} in seconds, must be in the years 1970 to 2105")]
     #[non_exhaustive]
@@ -123,6 +133,9 @@ impl QuotaError {
             Self::LimitWithoutWindow => "a token bucket has no limit for a window",
             Self::FixedLength { .. } => "fixed window is not whole seconds, from 1s to 366 days",
             Self::FixedMonths { .. } => "fixed window is not from 1 to 12 months long",
+            Self::SlidingPeriod { .. } => {
+                "sliding window is not whole seconds, from 10s to 366 days; below that, use a token bucket"
+            }
             Self::Start { .. } | Self::StartWithoutWindow | Self::StartInTimeZone => "invalid start instant",
         }
     }

@@ -4,23 +4,28 @@ use std::{num::NonZeroU32, ops::Range, time::Duration};
 
 use crate::time_zones::ZoneId;
 
-use super::{Anchor, Fixed, Window, WindowId};
+use super::{Anchor, Fixed, Segment, Window, WindowId};
 
 /// When the windows of a quota begin and end.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Schedule {
     Calendar(Window, Anchor),
     Fixed(Fixed),
+    /// A window of this many seconds ends at each instant. Its [segments](Segment) have the counts, ids and tags.
+    Sliding(u32),
 }
 
 /// The shapes in a [word](Schedule::word).
 const CALENDAR: u64 = 0;
 const SECONDS: u64 = 1;
 const MONTHS: u64 = 2;
+const SLIDING: u64 = 3;
 
 impl Schedule {
     /// The bits of a [word](Self::word) that hold the carrier.
     pub(super) const CARRIER: u64 = 7 << 1;
+    /// The bits that are all set for a sliding window.
+    pub(super) const SLIDES: u64 = SLIDING << 29;
 
     /// Returns a number that is even and never 0. Snapshots contain it for calendar windows.
     ///
@@ -39,6 +44,7 @@ impl Schedule {
             Self::Fixed(Fixed { seconds, is_months, start }) => {
                 (Window::covering(seconds), seconds, if is_months { MONTHS } else { SECONDS }, start)
             }
+            Self::Sliding(seconds) => (Segment::carrier(seconds), seconds, SLIDING, 0),
         };
         (high as u64) << 32 | shape << 29 | (low as u64) << 4 | carrier.code() << 1
     }
@@ -53,6 +59,7 @@ impl Schedule {
                 let zone = if let Some(id) = NonZeroU32::new(high) { Some(ZoneId(id)) } else { None };
                 Self::Calendar(carrier, Anchor { zone, late_days: low as u8 })
             }
+            SLIDING => Self::Sliding(low),
             shape => Self::Fixed(Fixed { seconds: low, is_months: shape == MONTHS, start: high }),
         })
     }
@@ -62,7 +69,7 @@ impl Schedule {
     pub(super) const fn period(self) -> Duration {
         Duration::from_secs(match self {
             Self::Calendar(kind, _) => kind.seconds().unsigned_abs(),
-            Self::Fixed(fixed) => fixed.seconds as u64,
+            Self::Fixed(Fixed { seconds, .. }) | Self::Sliding(seconds) => seconds as u64,
         })
     }
 
@@ -71,6 +78,7 @@ impl Schedule {
         match self {
             Self::Calendar(kind, anchor) => kind.around(second, anchor),
             Self::Fixed(fixed) => fixed.around(second),
+            Self::Sliding(seconds) => second + 1 - i64::from(seconds)..second + 1,
         }
     }
 
@@ -79,11 +87,17 @@ impl Schedule {
         let kind = match self {
             Self::Calendar(kind, _) => Some(kind),
             Self::Fixed(fixed) => fixed.calendar_kind_of(window),
+            Self::Sliding(_) => None,
         };
         match kind {
             Some(kind) => (WindowId::new(kind, window.end), (window.end as u32) << 3 | kind.code() as u32),
-            None => (WindowId::of_fixed(window), ((window.end as u32 ^ self.tag_mask()) << 3).max(8)),
+            None => (WindowId::of_fixed(window), self.tag_of(window.end as u32)),
         }
+    }
+
+    /// Returns the tag for the end of a fixed window, or for the number of a segment.
+    pub(super) fn tag_of(self, number: u32) -> u32 {
+        ((number ^ self.tag_mask()) << 3).max(8)
     }
 
     /// Gives different tags to windows with one end and different lengths.

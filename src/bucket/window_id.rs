@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{Window, window::HOUR};
+use super::{Segment, Window, window::HOUR};
 
 const QUARTER_HOUR: i64 = 15 * 60;
 
@@ -14,6 +14,8 @@ const QUARTER_HOUR: i64 = 15 * 60;
 ///
 /// A fixed window has the kind that [covers](Window::covering) it, its *carrier*. So a node that knows only calendar
 /// windows holds its counts too. The variant separates fixed windows with the same carrier and expiry.
+///
+/// The id of a [`Segment`] has another layout.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WindowId(u64);
 
@@ -67,6 +69,7 @@ impl WindowId {
     /// Returns the kind, or `None` if no window has this id.
     pub(crate) fn kind(self) -> Option<Window> {
         Window::from_code((self.0 >> (Self::VARIANT_BITS + Self::EXPIRY_BITS)) ^ (Self::MARK << 3))
+            .or_else(|| Some(Segment::carrier(Segment::of(self)?.period)))
     }
 
     /// Returns the kind of a calendar window, or `None` for any other window.
@@ -77,17 +80,21 @@ impl WindowId {
 
     /// Returns the Unix time from which the counts are no longer needed. It is less than an hour after the window's end.
     pub(crate) const fn expiry(self) -> i64 {
+        if let Some(segment) = Segment::of(self) {
+            return segment.expiry().as_secs().cast_signed() + (segment.expiry().subsec_nanos() != 0) as i64;
+        }
         (self.0 >> Self::VARIANT_BITS & ((1 << Self::EXPIRY_BITS) - 1)).cast_signed()
     }
 
     /// Like [`WindowId::kind`], but also checks that a window of this kind can have the expiry.
     pub(crate) fn plausible_kind(self) -> Option<Window> {
         // The offset of every time zone is a multiple of 15 minutes, since 1980.
-        self.kind().filter(|kind| *kind <= Window::Hour || self.expiry() % QUARTER_HOUR == 0)
+        self.kind()
+            .filter(|kind| *kind <= Window::Hour || self.expiry() % QUARTER_HOUR == 0 || Segment::of(self).is_some())
     }
 
     /// Returns whether this is a day, week, month or year of the calendar, in any time zone.
     pub(crate) fn ends_at_a_midnight(self) -> bool {
-        self.kind() >= Some(Window::Day) && self.expiry() % HOUR != Self::FIXED_EXPIRY
+        self.kind() >= Some(Window::Day) && self.expiry() % HOUR != Self::FIXED_EXPIRY && Segment::of(self).is_none()
     }
 }

@@ -5,12 +5,13 @@ use smallvec::SmallVec;
 use std::fmt;
 use xxhash_rust::xxh3::xxh3_128_with_secret;
 
-use crate::bucket::{Window, WindowId};
+use crate::bucket::{Segment, Window, WindowId};
 
 /// The 128-bit digest of a key.
 ///
 /// The digest of a key is the same on every member and platform. Two keys of one scope have the same digest with a
-/// probability of 2^-128. Whether a client can construct such keys depends on the [`DigestKey`].
+/// probability of 2^-128. In a window, that is 2^-80, and in a sliding one 2^-64. Whether a client can construct such
+/// keys depends on the [`DigestKey`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest([u64; 2]);
 
@@ -48,6 +49,12 @@ impl Digest {
     #[inline]
     pub(crate) const fn in_window(self, id: WindowId) -> Self {
         Self([self.0[0], id.mixed_with(self.0[1])])
+    }
+
+    /// Like [`Digest::in_window`], for a segment of a sliding window. It also accepts the digest of another segment.
+    #[inline]
+    pub(crate) const fn in_segment(self, segment: Segment) -> Self {
+        Self([self.0[0], segment.id().raw()])
     }
 
     /// Returns the window of a count. For other digests, the result is arbitrary.

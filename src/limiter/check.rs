@@ -185,7 +185,7 @@ fn check_all<'a>(
     let is_barred = limits.iter().any(|(terms, _)| terms.imposed.is_some_and(|decision| !decision.allowed));
     let enforced = limits.iter().filter(|(terms, _)| !is_barred && is_enforced(terms));
     let requests: SmallVec<[Request; FEW]> = enforced.map(|(terms, cost)| terms.request(*cost)).collect();
-    let Decisions(attempts) = shared.table.decide_all(&requests, clock);
+    let Decisions(attempts) = shared.table.decide_all_sliding(&requests, clock);
     let is_admitted = !is_barred && attempts.iter().all(|attempt| attempt.allowed);
     let mut attempts = attempts.into_iter();
     let mut decide = |(terms, cost): &(Terms<'_>, u64)| {

@@ -28,8 +28,7 @@ impl Scope {
     /// Refunds permits of an admission, unless the key now counts in another bucket or window.
     pub(super) fn take_back(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Decision {
         self.warn_if_stored();
-        let (terms, clock) = (self.terms(key, 0), self.clock());
-        terms.refund(if terms.takes_refund(&admission, age, clock) { permits } else { 0 }, clock)
+        self.terms(key, 0).take_back(permits, &admission, age, self.clock())
     }
 }
 

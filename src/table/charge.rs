@@ -92,7 +92,7 @@ impl Table {
     ///
     /// Returns the refunded permits that did not fit into the bucket.
     pub fn charge(&self, meter: &Meter, digest: Digest, charge: Charge, now: Timestamp) -> u64 {
-        self.with_entry(meter, digest, now, |entry| {
+        let left_over = self.with_entry(meter, digest, now, |entry| {
             let (meter, before, (gcra, real)) = (entry.meter, entry.tat(), entry.reported());
             let (after, left_over) =
                 entry.change(|gcra, tat| charge.applied_to(gcra, tat, entry.unpublished(), now), |_left_over| 0);
@@ -108,7 +108,11 @@ impl Table {
                 entry.store(after, 0);
             }
             left_over
-        })
+        });
+        if let Some(segment) = meter.segment_of(digest) {
+            self.hurry_after_update(meter, digest, segment, now);
+        }
+        left_over
     }
 
     /// Returns how many of a report's permits the debt limit would cut off.
@@ -152,6 +156,11 @@ impl Table {
             }
             ((!keeps_quota).then(|| meter.state(after, now)), now)
         });
+        if let Some(segment) = meter.segment_of(digest) {
+            let slide = self.slide(meter, digest, segment, now);
+            slide.hurry(slide.tat());
+            return slide.peek(0);
+        }
         // The caller reads the times of the state at the rate of its meter.
         state.unwrap_or_else(|| self.peek(meter, digest, 0, now))
     }
@@ -192,8 +201,25 @@ impl Table {
     }
 
     /// Like [`Table::refund`], but the bucket keeps its quota if that is not the one of `meter`. So a refund or a reset
-    /// need not name the key's plan.
+    /// need not name the key's plan. In a sliding window, it also reaches earlier segments.
     pub fn refund_in(
+        &self,
+        spec: &ScopeSpec,
+        meter: &Meter,
+        digest: Digest,
+        permits: u64,
+        clock: impl Now + Copy,
+    ) -> Decision {
+        let Some(segment) = meter.segment_of(digest) else {
+            return self.refund_to_bucket(spec, meter, digest, permits, clock);
+        };
+        let now = clock.now();
+        self.slide(meter, digest, segment, now).refund(spec, permits);
+        self.slide(meter, digest, self.calendar.segment_at(segment.period, now), now).peek(0)
+    }
+
+    /// Like [`Table::refund_in`], for one bucket or segment.
+    pub(super) fn refund_to_bucket(
         &self,
         spec: &ScopeSpec,
         meter: &Meter,

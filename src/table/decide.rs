@@ -72,10 +72,13 @@ impl Table {
     /// Checks a request against the key's bucket, and consumes `cost` permits if it is admitted.
     #[inline]
     pub fn decide(&self, meter: &Meter, digest: Digest, cost: u64, now: Timestamp) -> Decision {
+        if let Some(segment) = meter.segment_of(digest) {
+            return self.decide_sliding(&Request { meter: *meter, digest, cost }, segment, now, |_, decision| decision);
+        }
         self.decide_at(self.place(digest), meter, cost, now, move || now)
     }
 
-    /// Like [`Table::decide`], for a key that was already looked up. `now` may be slightly stale: the clock is read
+    /// Like [`Table::decide`], for one bucket that was already looked up. `now` may be slightly stale: the clock is read
     /// again before refusing, in case the bucket has refilled enough in the meantime.
     #[inline(always)]
     pub fn decide_at<'t>(
@@ -206,6 +209,9 @@ impl Table {
 
     /// Returns what [`Table::decide`] would decide. Changes nothing.
     pub fn peek(&self, meter: &Meter, digest: Digest, cost: u64, clock: impl Now) -> Decision {
+        if let Some(segment) = meter.segment_of(digest) {
+            return self.slide(meter, digest, segment, clock.now()).peek(cost);
+        }
         self.with_entry(meter, digest, clock, |entry| {
             let (tat, meter, now) = (entry.tat(), entry.meter, entry.now());
             if meter.gcra.admit(tat, now, cost).is_some() {

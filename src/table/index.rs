@@ -121,6 +121,12 @@ impl Index {
         group.try_lock().then(|| Chain { home: group, number: home, index: self })
     }
 
+    /// Locks a key's home group. Returns `None` if the group is locked, or if the table has just grown.
+    pub(super) fn try_lock(&self, digest: Digest) -> Option<Chain<'_>> {
+        let place = self.place(digest);
+        self.try_lock_home(place.home).filter(|_| self.len.load(Relaxed) == place.len)
+    }
+
     #[inline]
     pub(super) fn lock_all(&self, digests: impl Iterator<Item = Digest> + Clone) -> Chains<'_> {
         let hashes = || digests.clone().map(|digest| self.salt.hash(digest));

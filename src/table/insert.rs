@@ -4,7 +4,10 @@ use std::sync::{Arc, atomic::AtomicU32};
 
 use smallvec::SmallVec;
 
-use crate::{bucket::Timestamp, crdt::Digest};
+use crate::{
+    bucket::{Segment, Timestamp},
+    crdt::Digest,
+};
 
 use super::{
     QuotaId, ScopeIndex, ScopeSpec, Scopes, Table, group::Seat, index::Chain, sync::atomic::Ordering::Relaxed,
@@ -65,6 +68,8 @@ struct Search<'t> {
     last_spec: Option<Arc<ScopeSpec>>,
     /// The size of the largest scope among the candidates, including those that are unpublished or spent.
     largest: u64,
+    /// The scope and the used part of the last sliding window that was a candidate.
+    last_sliding: Option<(ScopeIndex, u64)>,
 }
 
 /// A bucket that may be evicted.
@@ -139,7 +144,7 @@ impl Table {
     fn evict_for(&self, chain: &Chain<'_>, scope: ScopeIndex, groups: usize, now: Timestamp) -> Option<()> {
         let last_spec = self.scopes.get(scope);
         let is_shadow = last_spec.as_ref().is_some_and(|spec| spec.controls().is_shadow());
-        let mut search = Search { table: self, now, scope, is_shadow, last_spec, largest: 0 };
+        let mut search = Search { table: self, now, scope, is_shadow, last_spec, largest: 0, last_sliding: None };
         let (mut best, mut elsewhere) = (search.best_in(chain), None);
         let (len, hand) = (self.index.len(), self.hand.fetch_add(groups, Relaxed));
         for offset in 0..groups {
@@ -225,10 +230,19 @@ impl Search<'_> {
         }
         let gcra = table.tiers.get(seat.quota_id()).map_or_else(|| spec.gcra(), |tier| table.meter_of(&tier).gcra);
         let gives_way = self.gives_way(spec);
+        // A segment matters as much as its whole window. That takes a dozen look-ups, so skip hopeless candidates.
+        let segment = seat.is_count().then(|| Segment::of(seat.digest().window())).flatten();
+        let is_no_worse = |(of, used)| of == scope && used <= gcra.used_part(tat, self.now, 1_000);
+        let (tat, gcra) = match segment {
+            Some(_) if self.last_sliding.is_some_and(is_no_worse) => return None,
+            Some(segment) => table.try_sum(seat, segment, gcra, self.now)?,
+            None => (tat, gcra),
+        };
         if gcra.admit(tat, self.now, 1).is_none() {
             return (is_much_larger || gives_way).then_some(Loss::Precision);
         }
         let used = gcra.used_part(tat, self.now, 1_000);
+        self.last_sliding = segment.map(|_| (scope, used)).or(self.last_sliding);
         if gives_way {
             Some(Loss::InShadowScope(used))
         } else if scope == self.scope {

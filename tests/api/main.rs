@@ -23,6 +23,7 @@ mod lockouts;
 mod omitted_quotas;
 mod own_quotas;
 mod rules;
+mod sliding_windows;
 mod snapshots;
 mod time;
 mod usage;

@@ -26,7 +26,8 @@ fn shape(limit: Limit, name: &str, fields: &Fields<'_>) -> Result<Quota, Fault> 
     let quota = match &*name.to_ascii_lowercase() {
         "fixed" if limit.units == 1 => Limit { burst: None, ..limit }.quota(),
         "fixed" => limit.fixed(),
-        _ => return Err(fields.fault("window", format!("`window` is {}, must be fixed", quoted(name)))),
+        "sliding" => Quota::sliding(limit.count.max(1).into(), limit.period()),
+        _ => return Err(fields.fault("window", format!("`window` is {}, must be fixed or sliding", quoted(name)))),
     };
     quota.map_err(|error| fields.fault("window", format!("`unit` and `unit_multiplier`: {error}")))
 }
@@ -44,7 +45,7 @@ fn with_start(mut quota: Quota, fields: &Fields<'_>) -> Result<Quota, Fault> {
         let day = day.ok_or_else(|| {
             fields.fault("start_day", format!("`start_day` is {}, must be from 1 to 31", quoted(text)))
         })?;
-        let cause = "it needs `unit: month`, and a calendar window of one unit; other fixed windows have `start`";
+        let cause = "it needs `unit: month`, and a calendar window of one unit; fixed windows have `start`";
         quota = quota.with_start_day(day).map_err(|_| fault("start_day", &cause))?;
     }
     if let Some(zone) = fields.text("time_zone")? {

@@ -35,8 +35,8 @@ pub enum ParseQuotaError {
     /// The text does not have the form of a quota.
     #[error(
         "{text:?} is not a quota; expected COUNT/PERIOD, as in \"100/s\", \"5/10m\" or \"100/s burst 50\", or a \
-         window, as in \"100 per fixed 15m\", \"1000 per calendar day in Europe/Berlin\" or \
-         \"1000 per calendar month from day 15\""
+         window, as in \"100 per fixed 15m\", \"100 per sliding 15m\", \"1000 per calendar day in Europe/Berlin\" \
+         or \"1000 per calendar month from day 15\""
     )]
     Form {
         /// The text.
@@ -104,6 +104,7 @@ fn hint(error: &QuotaError) -> &'static str {
 /// | [start day](Quota::starting_on) of a month, before or after the zone | `from day 15`, `starting on the 15th` |
 /// | [fixed window](Quota::per_fixed) | `100 per fixed 15m`, `1000 per fixed 3 months`, `5/fixed year` |
 /// | its [start](Quota::starting_at) | `from 2027-01-31T12:00:00Z`, `starting at 2027-01-31 13:00:00.5+01`, `from 2027-01-31` (UTC) |
+/// | [sliding window](Quota::per_sliding) | `100 per sliding 15m`, `1000/rolling 24h`, `100 in any 15 minutes` |
 ///
 /// Ambiguous text is rejected: the unit `M` (minutes or months), months and years without `calendar` or `fixed` (their
 /// lengths vary), a time without an offset, `1.000` (one or a thousand), and a count that is not a whole number.
@@ -146,6 +147,10 @@ impl fmt::Display for Quota {
                 self.time_zone().map_or(Ok(()), |zone| write!(f, " in {zone}"))?;
             }
             Some(Schedule::Fixed(fixed)) => write!(f, "{} per fixed {fixed}", self.count())?,
+            Some(Schedule::Sliding(seconds)) => {
+                write!(f, "{} per sliding ", self.count())?;
+                windows::write_length(seconds, f)?;
+            }
             None => {
                 write!(f, "{}/", self.count())?;
                 write_period(self.period(), f)?;
@@ -184,6 +189,7 @@ enum Per<'a> {
     Window(Window, Option<u64>, &'a str),
     /// A fixed window, its start as a Unix time, and the name of its time zone.
     Fixed(windows::Length, i64, &'a str),
+    Sliding(Duration),
 }
 
 /// The text that remains to be parsed. Each method skips leading white space.
@@ -207,6 +213,7 @@ impl<'a> Reader<'a> {
         }
         let quota = match per {
             Per::Period(period) => Quota::new(count, period).map_err(Problem::Range)?,
+            Per::Sliding(period) => Quota::sliding(count, period).map_err(Problem::Range)?,
             Per::Fixed(length, start, zone) => {
                 let quota = length.quota(count).and_then(|quota| Ok(Start::at_second(start)?.applied_to(quota)));
                 quota.map_err(Problem::Range)?.with_zone(zone).map_err(Problem::TimeZone)?
@@ -269,6 +276,8 @@ impl<'a> Reader<'a> {
             self.calendar()
         } else if self.keyword(&["fixed"]) {
             self.fixed()
+        } else if self.keyword(&["sliding", "rolling", "any"]) {
+            self.sliding()
         } else {
             self.period().map(Per::Period)
         }

@@ -74,8 +74,18 @@ impl<'a> Reader<'a> {
         Ok(Per::Fixed(length, start, if zone == "UTC" { self.zone() } else { zone }))
     }
 
+    /// Reads the rest of a sliding window.
+    pub(super) fn sliding(&mut self) -> Result<Per<'a>, Problem> {
+        let cause = match self.length()? {
+            Length::Months(_) => "months and years differ in length; write days, as in \"1000 per sliding 30d\"",
+            _ if self.clause(&["from", "starting", "in"]) => "a sliding window has neither a start nor a time zone",
+            Length::Time(period) => return Ok(Per::Sliding(period)),
+        };
+        Err(Problem::Ambiguous(cause))
+    }
+
     /// Reads the length of a window, such as `15m`, `3 months` or `window of 1h`.
-    pub(super) fn length(&mut self) -> Result<Length, Problem> {
+    fn length(&mut self) -> Result<Length, Problem> {
         self.symbol(&['-', '_']);
         if self.keyword(&["window"]) {
             self.keyword(&["of"]);

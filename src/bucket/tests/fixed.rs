@@ -8,7 +8,7 @@ use std::{
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
-use crate::bucket::{Quota, Start, Window};
+use crate::bucket::{Quota, Segment, Start, Window};
 
 /// 31 January 2027, 12:00 UTC.
 const NOON: u32 = 1_801_396_800;
@@ -78,6 +78,7 @@ fn each_start_and_each_length_has_another_id() {
 #[test]
 fn ids_are_pinned() {
     let id = |text: &str| id_at(text.parse().unwrap(), NOON.into()).0;
+    assert_eq!(Segment::at(Duration::from_secs(NOON.into()), 900).id().raw(), 0x6800_0e10_0131_69a0);
     assert_eq!(id("1 per fixed 10s"), 0xb5d0_6b5f_224a_8ce7);
     assert_eq!(id("1 per fixed 15m"), 0xb5d8_6b5f_25c4_8bbc);
     assert_eq!(id("1 per fixed month from 2027-01-31T12:00:00Z"), 0xb5f0_6b84_16cc_8c02);
@@ -124,6 +125,9 @@ fn invalid_window_names_its_cause() {
         ("fixed month from 1969-12-31T23:59:59Z", "-1 in seconds, must be in the years 1970 to 2105"),
         ("fixed month from 2106-01-01", "1970 to 2105"),
         ("calendar month from 2027-01-31", "needs a fixed window"),
+        ("sliding 9s", "from 10s to 366 days; for a shorter period, use a token bucket"),
+        ("sliding month", "1000 per sliding 30d"),
+        ("sliding 1d in Europe/Berlin", "neither a start nor a time zone"),
         ("calendar 15m", "100 per fixed 15m"),
     ] {
         let error = format!("5 per {text}").parse::<Quota>().unwrap_err();

@@ -54,6 +54,7 @@ fn scopes_plans_and_keys_take_calendar_quotas() {
     assert_window_ends_after("10000 per calendar month", HOUR);
     assert_window_ends_after("10k / Calendar Day in UTC", HOUR);
     assert_window_ends_after("10000 per calendar month from day 3", 49 * HOUR);
+    assert_window_ends_after("10000 per sliding 1h", HOUR + HOUR / 10);
     assert_window_ends_after("10000 per fixed 15m", HOUR / 4);
     assert_window_ends_after("10000 per fixed 3 months from 2026-11-01T03:00:00+01:00", 3 * HOUR);
     let monthly = Quota::per_calendar(10_000, Window::Month);

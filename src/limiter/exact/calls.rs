@@ -63,7 +63,7 @@ impl Exact {
         if !terms.takes_refund(&admission, age, clock) {
             return Some(terms.peek(0, clock));
         }
-        self.perform_alone(terms, || terms.refund(permits, clock))
+        self.perform_alone(terms, || terms.take_back(permits, &admission, age, clock))
     }
 
     /// Asks the owner on behalf of a caller that waits for permits.
@@ -187,7 +187,8 @@ impl RateLimiter for Exact {
             return stored.call(Op::Refund, permits, Some((admission, age)));
         }
         // The check and the request share their terms, so that the refund cannot reach another window.
-        let terms = self.scope.terms(key, 0);
+        let mut terms = self.scope.terms(key, 0);
+        terms.digest = terms.bucket_of(&admission, age, self.scope.clock()).unwrap_or(terms.digest);
         match self.take_back_alone(&terms, permits, admission, age) {
             Some(state) => Box::pin(ready(Ok(state))),
             None => self.send(Op::Refund, key, permits, &terms),

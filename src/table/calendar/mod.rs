@@ -4,6 +4,8 @@
 //! ones that it had before its clock jumped, and those of its peers. Each runs on at the pace of the monotonic clock.
 //! A count stays while any of them is in its window.
 
+mod segments;
+mod sliding;
 mod windows;
 mod zone_check;
 
@@ -18,10 +20,11 @@ use std::{
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::bucket::{Decision, Quota, Schedule, Timestamp, Window, WindowId};
+use crate::bucket::{Decision, Quota, Schedule, Segment, Timestamp, Window, WindowId};
 
 use super::shared_words::SharedWords;
 
+pub(super) use sliding::SlidingLocks;
 pub(super) use windows::ScopeWindow;
 
 use zone_check::ZoneCheck;
@@ -76,6 +79,12 @@ impl Offset {
         Timestamp::from_nanos(nanos.clamp(0, u64::MAX.into()) as u64)
     }
 
+    /// Returns when this clock shows `wall`, counted from 1970.
+    fn shows(self, wall: Duration) -> Timestamp {
+        let nanos = i64::try_from(wall.as_nanos()).unwrap_or(i64::MAX).saturating_sub(self.0);
+        Timestamp::from_nanos(nanos.max(0).cast_unsigned())
+    }
+
     fn is_near(self, other: Self) -> bool {
         self.0.abs_diff(other.0) <= SECOND.cast_unsigned()
     }
@@ -111,7 +120,7 @@ struct Clocks {
     has_met_peer: bool,
 }
 
-/// The window in which requests count now.
+/// The window or the segment in which requests count now.
 #[derive(Clone, Copy, Debug)]
 pub struct Current {
     pub(crate) id: WindowId,
@@ -121,18 +130,10 @@ pub struct Current {
 }
 
 impl Current {
-    /// Adds the window's end to a decision by a count. Other decisions keep their times.
-    #[inline]
-    pub(super) fn describe(self, decision: Decision, now: Timestamp) -> Decision {
-        if decision.window != 0 || decision.exempt || decision.imposed.is_some() {
-            return Decision { window: self.tag, ..decision };
-        }
-        Decision { shadowed: decision.shadowed, ..self.describe_count(decision, now) }
-    }
-
+    /// Adds the window's end to a decision by a count.
     // Builds a new decision, because Rust 1.95 copies the flags of `..decision` bit by bit, with 150 instructions.
     #[inline(always)]
-    fn describe_count(self, decision: Decision, now: Timestamp) -> Decision {
+    pub(super) fn describe_count(self, decision: Decision, now: Timestamp) -> Decision {
         let (Decision { allowed, policy, limit, remaining, .. }, left) = (decision, self.end.saturating_since(now));
         let retry_after = decision.retry_after.map(|_| left);
         Decision { allowed, policy, retry_after, window: self.tag, ..Decision::allow(limit, remaining, left) }
@@ -283,7 +284,8 @@ impl Calendar {
 
     /// Returns the window in which a request with this quota counts, or `None` if the quota is a token bucket.
     pub(super) fn current(&self, quota: &Quota, now: Timestamp) -> Option<Current> {
-        let key = quota.calendar_word();
+        // The fast path must not find a segment, which it would take for a whole window.
+        let key = quota.calendar_word() | u64::from(quota.is_sliding());
         if let Some(window) = self.cached(key).and_then(|cached| self.if_current(cached, now)) {
             return Some(window);
         }
@@ -353,6 +355,11 @@ impl Clocks {
     /// If the clock was set back into a window whose counts may be gone, that window would grant its quota again. So
     /// the later window continues instead, until it ends on the former clock.
     fn current(&self, offset: Offset, schedule: Schedule, now: Timestamp) -> (Current, Timestamp) {
+        if let Schedule::Sliding(period) = schedule {
+            let segment = Segment::at(offset.wall_at(now), period);
+            let end = offset.shows(segment.end());
+            return (Current { id: segment.id(), tag: segment.tag(), end }, end);
+        }
         let shown = schedule.around(offset.second_at(now));
         let continued = self.former.iter().filter(|former| former.offset > offset).find_map(|former| {
             let (trusted, at) = (self.trusted_before(former, offset), former.until);

@@ -55,11 +55,14 @@ impl Table {
         let spec = self.scopes.get(scope)?;
         let chain = self.index.lock(self.place(digest));
         let seat = self.find(&chain, scope, digest)?;
-        let gcra = self.held_meter(&seat, &spec, now).0.gcra;
-        let [used, per_permit] = gcra.parts_of_burst(seat.tat(), now);
+        let (meter, tat, unpublished) = (self.held_meter(&seat, &spec, now).0, seat.tat(), seat.unpublished());
+        drop(chain);
+        let sum = meter.segment_of(digest).map(|segment| self.slide(&meter, digest, segment, now).tat());
+        let gcra = meter.gcra;
+        let [used, per_permit] = gcra.parts_of_burst(sum.unwrap_or(tat), now);
         let (is_window, is_short_lived) = (gcra.is_window(), self.is_short_lived(&gcra, digest, now));
         let is_slow_bucket = gcra.is_slow() && !is_window;
-        Some(BucketUse { used, per_permit, unpublished: seat.unpublished(), is_window, is_short_lived, is_slow_bucket })
+        Some(BucketUse { used, per_permit, unpublished, is_window, is_short_lived, is_slow_bucket })
     }
 
     /// Like [`Table::drain_urgent_from`], but only lists the keys. They stay urgent, and the caller passes each one to

@@ -19,6 +19,7 @@ mod caller_quota;
 mod check;
 mod forecast;
 mod forwarding;
+mod late_refunds;
 mod load;
 mod precedence;
 mod steps;

@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use crate::{
-    bucket::{Decision, Quota, Reason, Tat, Timestamp},
+    bucket::{Decision, Quota, Reason, Segment, Tat, Timestamp},
     crdt::{Digest, ScopedDigest},
     table::{
         BanError, Current, Meter, Named, Override, Plan, Request, ScopeSpec, Table,
@@ -78,12 +78,13 @@ impl Table {
             Some(Override::Blocked) => Some(Decision::refuse(limit, 0, Duration::ZERO, None).because(Reason::Blocked)),
             None => self.ban_left(spec, digest, clock).map(|left| banned(limit, left)),
         };
+        let in_window = |Current { id, .. }| Segment::of(id).map_or(digest.in_window(id), |of| digest.in_segment(of));
         Terms {
             table: self,
             spec,
             key,
             key_digest: digest,
-            digest: window.map_or(digest, |window| digest.in_window(window.id)),
+            digest: window.map_or(digest, in_window),
             window,
             meter,
             imposed: imposed.map(|decision| Decision { window: tag_of(window), ..decision.by(meter.name) }),
@@ -103,7 +104,10 @@ impl Table {
 
     /// Returns the TAT of a key's bucket under its [effective meter](Self::effective_meter).
     pub fn effective_tat(&self, meter: &Meter, digest: Digest, now: Timestamp) -> Tat {
-        self.with_entry(meter, digest, now, |entry| entry.tat())
+        match meter.segment_of(digest) {
+            Some(segment) => self.slide(meter, digest, segment, now).tat(),
+            None => self.with_entry(meter, digest, now, |entry| entry.tat()),
+        }
     }
 }
 
@@ -113,9 +117,15 @@ impl Terms<'_> {
         self.chosen.quota
     }
 
-    /// Returns the start and the end of the request's window as Unix times; `None` for a token bucket.
+    /// Returns the start and the end of the request's window as Unix times; `None` for a token bucket or a sliding window.
     pub fn window_range(&self) -> Option<Range<i64>> {
-        Some(self.quota().schedule()?.window_of(self.window?.id))
+        Some(self.quota().schedule().filter(|_| !self.quota().is_sliding())?.window_of(self.window?.id))
+    }
+
+    /// Returns the segment in which the request counts, if its window slides.
+    #[inline(always)]
+    pub(super) fn segment(&self) -> Option<Segment> {
+        Segment::of(self.window?.id)
     }
 
     /// Returns the name of the key's plan, or `None` if it has the scope's quota.
@@ -126,6 +136,12 @@ impl Terms<'_> {
     /// Returns the permits that the key has used, and the state of its bucket. Ignores what is imposed, and changes
     /// nothing.
     pub fn used(&self, clock: impl Fn() -> Timestamp) -> (u64, Decision) {
+        if let Some(segment) = self.segment() {
+            let (Self { table, meter, .. }, now) = (self, clock());
+            let slide = table.slide(meter, self.digest, segment, now);
+            let reported = slide.digests().map(|digest| table.with_entry(meter, digest, now, |entry| entry.reported()));
+            return (reported.map(|(gcra, real)| gcra.consumed(real, now)).sum(), slide.describe(slide.peek(0)));
+        }
         self.table.with_entry(&self.meter, self.digest, &clock, |entry| {
             let ((gcra, real), now) = (entry.reported(), entry.now());
             (gcra.consumed(real, now), self.describe(entry.meter.state(entry.tat(), now), || now))
@@ -138,26 +154,22 @@ impl Terms<'_> {
         if self.table.may_be_summed(gcra, self.digest, now) { gcra.burst().div_ceil(2).saturating_sub(used) } else { 0 }
     }
 
-    /// Completes a decision of the table or of the key's owner with the end of the calendar window, if there is one.
+    /// Completes a decision of the table or of the key's owner with the times of the window, if there is one.
     #[inline]
     pub fn describe(&self, decision: Decision, clock: impl Fn() -> Timestamp) -> Decision {
-        self.window.map_or(decision, |window| window.describe(decision, clock()))
+        let Some(window) = self.window else { return decision };
+        if decision.window != 0 || decision.exempt || decision.imposed.is_some() {
+            return Decision { window: window.tag, ..decision };
+        }
+        match self.segment() {
+            Some(segment) => self.describe_sum(segment, decision, clock()),
+            None => Decision { shadowed: decision.shadowed, ..window.describe_count(decision, clock()) },
+        }
     }
 
-    /// Returns whether a request counts in the bucket or window that the key has now, so that its refund belongs there.
-    /// The request received `admission` at least `age` ago.
-    pub fn takes_refund(&self, admission: &Decision, age: Duration, clock: impl Fn() -> Timestamp) -> bool {
-        let Some(window) = self.window else { return admission.window == 0 };
-        if admission.window != 0 {
-            return admission.window == window.tag;
-        }
-        // A token bucket of this scope has admitted the request, under whichever plan the key had then.
-        if admission.policy == self.spec.name() || self.spec.controls().has_had_policy(admission.policy) {
-            return false;
-        }
-        // Another limiter has admitted the request, such as the primary of a failover, and passed it on to this scope.
-        let admitted = self.table.calendar.wall_at(clock()).saturating_sub(age);
-        self.window_range().is_some_and(|window| admitted.as_secs().cast_signed() >= window.start)
+    #[inline(never)]
+    fn describe_sum(&self, segment: Segment, decision: Decision, now: Timestamp) -> Decision {
+        self.table.slide(&self.meter, self.digest, segment, now).describe(decision)
     }
 
     /// Returns whether the scope was in shadow mode when the terms were looked up.
@@ -182,6 +194,10 @@ impl Terms<'_> {
     pub fn attempt(&self, cost: u64, clock: impl Fn() -> Timestamp + Copy) -> Decision {
         let Self { table, meter, digest, .. } = self;
         self.imposed.unwrap_or_else(|| {
+            if let Some(segment) = self.segment() {
+                return table
+                    .decide_sliding(&self.request(cost), segment, clock, |slide, on_sum| slide.describe(on_sum));
+            }
             let now = clock();
             self.describe(table.decide_at(table.place(*digest), meter, cost, now, clock), || now)
         })
@@ -344,7 +360,7 @@ impl Terms<'_> {
         !matches!(self.chosen.source, Source::ScopeBucket | Source::ScopeWindow(_))
     }
 
-    fn exemption(&self) -> Option<Decision> {
+    pub(super) fn exemption(&self) -> Option<Decision> {
         self.imposed.filter(|decision| decision.exempt)
     }
 }

@@ -8,6 +8,7 @@
 //! | command | effect | answer |
 //! |---|---|---|
 //! | `decide SCOPE GROUP KEYS PERMITS` | requests permits for each key | the number of admitted requests |
+//! | `redeem SCOPE GROUP KEYS` | asks the owner of each key for a permit, under `Refuse` | the same |
 //! | `refund SCOPE GROUP KEYS PERMITS` | refunds permits to each key | `done` |
 //! | `wait SCOPE GROUP KEYS PERMITS` | waits for permits for each key | `done` |
 //! | `remaining SCOPE GROUP KEYS` | reads this node's buckets | the lowest and the highest number of permits left |
@@ -132,6 +133,13 @@ impl Node {
                 let scope = self.buckets(scope);
                 let left: Vec<_> = (0..number(keys)).map(|index| scope.peek(key(group, index)).remaining).collect();
                 return format!("{} {}", left.iter().min().unwrap(), left.iter().max().unwrap());
+            }
+            ["redeem", scope, group, keys] => {
+                let exact =
+                    self.buckets(scope).exact().timeout(Duration::from_secs(2)).unwrap().on_timeout(OnTimeout::Refuse);
+                let calls: JoinSet<_> =
+                    (0..number(keys)).map(|index| exact.decide(key(group, index).as_bytes(), 1)).collect();
+                return calls.join_all().await.into_iter().filter(|answer| answer.unwrap().allowed).count().to_string();
             }
             ["start-load", group] => {
                 let (stop, stopped) = oneshot::channel();

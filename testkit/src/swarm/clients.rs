@@ -47,6 +47,7 @@ impl World<'_> {
             self.cluster.create_scope(address, Scope::Flood.name(), self.setup.quota(Scope::Flood));
         }
         self.create_summed_scope(address);
+        self.create_sliding_scope(address);
         self.load_rules(address);
     }
 

@@ -18,6 +18,7 @@
 //! | `restarts` | snapshots, and stops of all nodes |
 //! | `vouchers`, `slots` | the clients of an exact scope, and those of an in-flight limit |
 //! | `sums` | the clients of quotas per minute, whose keys are summed |
+//! | `sliding` | the client of a sliding window |
 //! | `problems` | what nodes report in a healthy cluster, during a partition, and after the recovery |
 //! | `ledger` | the central counts, and the exceptions |
 //! | `spread` | which process has received which update |
@@ -33,6 +34,7 @@ mod restarts;
 mod script;
 mod setup;
 mod shrink;
+mod sliding;
 mod slots;
 mod spread;
 mod sums;

@@ -73,6 +73,7 @@ pub enum Feature {
     FixedWindows,
     /// Callers name a start instant for each key. At the month's end, the windows of half the keys end, one by one.
     StartInstants,
+    SlidingWindow,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -274,7 +275,9 @@ impl Setup {
         } else {
             setup.faults.extend([Scale, Surge].into_iter().filter(|_| rng.random_bool(0.5)));
         }
-        setup.features.extend([FixedWindows, StartInstants].into_iter().filter(|_| rng.random_bool(0.3)));
+        setup
+            .features
+            .extend([FixedWindows, StartInstants, SlidingWindow].into_iter().filter(|_| rng.random_bool(0.3)));
         setup
     }
 
@@ -333,7 +336,7 @@ impl Setup {
         let [slow, vouchers] = [Scope::Slow, Scope::Vouchers].map(|scope| self.quota(scope));
         let (monthly, has_instants, end) = (self.monthly(), self.has(Feature::StartInstants), self.end_of_month());
         Box::new(move |scope, key| {
-            if super::sums::SCOPES.contains(&scope) {
+            if super::sums::SCOPES.contains(&scope) || scope == super::sliding::SCOPE {
                 return Contract::default();
             }
             let hash = DigestKey::PUBLIC.digest(key.as_bytes()).word();

@@ -23,6 +23,7 @@ use super::{
     script::{Key, MAX_FAULTS, MAX_STOPS, Step},
     secs,
     setup::{BURST, Feature, Scope, Setup},
+    sliding::Admission,
     slots::Operations,
     spread::Update,
     sums::Sums,
@@ -65,6 +66,7 @@ pub struct World<'a> {
     pub operations: Operations,
     pub restarts: Restarts,
     pub sums: Sums,
+    pub sliding: Vec<Admission>,
     /// The number of secrets that have replaced the first one; `None` while another one is being rolled out.
     pub rotations: Option<u8>,
     /// The last time at which a link was cut, a process was paused or crashed, a clock jumped, or the cluster was split.
@@ -175,6 +177,7 @@ impl<'a> World<'a> {
             operations: Operations::default(),
             restarts: Restarts::default(),
             sums: Sums::default(),
+            sliding: Vec::new(),
             rotations: Some(0),
             last_disorder: Duration::ZERO,
             last_split: Duration::ZERO,
@@ -260,6 +263,7 @@ impl<'a> World<'a> {
                 self.follow_restarts();
                 self.check_health();
                 self.use_sums();
+                self.use_sliding_window();
                 self.trace_counts();
             } else if next_task <= self.cluster.now {
                 let (_, task) = self.agenda.pop_first().expect("a task is due");

@@ -52,7 +52,7 @@ pub(crate) fn exact_admissions(cluster: &Cluster) -> Vec<Duration> {
     cluster.requests.iter().filter(|request| request.allowed).map(|request| request.date).collect()
 }
 
-fn always_sum(config: &mut EngineConfig) {
+pub(crate) fn always_sum(config: &mut EngineConfig) {
     config.summing = Summing::Always;
 }
 

@@ -26,6 +26,7 @@ mod refunds;
 mod scale;
 mod secrets;
 mod sharing;
+mod sliding_windows;
 mod summing;
 mod swarm;
 mod vouchers;

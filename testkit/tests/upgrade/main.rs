@@ -166,6 +166,20 @@ fn released_nodes_hold_save_and_pass_on_fixed_windows() {
     fs::remove_file(file).unwrap();
 }
 
+/// A released owner cannot add up segments, so it must not decide.
+#[test]
+fn sliding_voucher_passes_once_beside_a_released_owner() {
+    let mut cluster = Cluster::start("sliding", Version::Released, false);
+    if !cluster.nodes[0].is_complete {
+        return println!("this release has no windows");
+    }
+    (1..SIZE).for_each(|step| cluster.replace_oldest(Version::Current, step));
+    let redeem = |node: usize| cluster.nodes[node].ask("redeem 1/sliding_40s voucher 400").parse::<u64>().unwrap();
+    // The refusals take two seconds each, so a segment ends meanwhile.
+    let passed = [1, 2, 1].map(redeem);
+    assert!((1..400).contains(&passed.iter().sum::<u64>()), "{passed:?}");
+}
+
 #[test]
 fn summing_nodes_share_a_quota_per_minute_with_a_released_node() {
     let mut cluster = Cluster::start("summing", Version::Released, false);

@@ -103,3 +103,23 @@ async fn health_shows_a_peer_with_another_time_zone() {
     eventually("the peer notices", || nodes[1].health().time_zones_differ).await;
     assert!(nodes[1].health().to_string().contains("peers have other time zone rules"));
 }
+
+#[tokio::test]
+async fn owner_refunds_and_resets_earlier_segments() {
+    let (_nodes, scopes) = pair(YEARLY, OnTimeout::Fail).await;
+    let [here, there] = scopes.map(|scope| scope.with_quota(Quota::per_sliding(100, HOUR / 90)).unwrap());
+    let mut reservations = Vec::new();
+    for key in (0..KEYS).map(u64::to_le_bytes) {
+        reservations.push((key, here.reserve(&key, 60).await.unwrap().1));
+    }
+    tokio::time::sleep(HOUR / 900).await;
+    for (key, reservation) in reservations {
+        assert_eq!(there.check_n(key, 30).await.unwrap().remaining, 10);
+        let refusal = there.check_n(key, 11).await.unwrap();
+        assert!(refusal.retry_after.is_some_and(|wait| wait <= refusal.reset_after), "{refusal:?}");
+        reservation.settle(20).await;
+        assert_eq!(there.refund(&key, 35).await.unwrap().remaining, 85);
+        here.reset(key).await.unwrap();
+        assert_eq!(there.usage(key).await.unwrap().used, 0);
+    }
+}

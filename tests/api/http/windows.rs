@@ -70,6 +70,7 @@ async fn policy_has_the_real_length_of_each_window() {
     for (kind, length) in [("second", 1), ("minute", 60), ("hour", HOUR), ("day", DAY), ("week", 7 * DAY)] {
         assert_window(FEBRUARY, &format!("5 per calendar {kind}"), length, length).await;
     }
+    assert_window(FEBRUARY + 60, "5 per sliding 15m", 900, 930).await;
     assert_window(FEBRUARY + 60, "5 per fixed 15m", 900, 840).await;
     assert_window(FEBRUARY + 60 * DAY, "5 per fixed 3 months", 91 * DAY, 90 * DAY).await;
     assert_window(FEBRUARY, "5 per fixed month from 2027-01-31T12:00:07Z", 28 * DAY, 27 * DAY + 12 * HOUR + 7).await;
@@ -136,8 +137,8 @@ async fn ban_that_outlasts_the_window_gives_its_own_end() {
 
 /// Sends a request that begins an hour before midnight with a cost of 30, and ends after `takes` with the cost `cost`.
 /// Other requests use 50 permits just before it ends. Returns what remains of 100.
-async fn remaining_after(mode: usize, reserves: bool, takes: u64, cost: u64) -> u64 {
-    let (limiter, clock) = limiter_at(FEBRUARY - HOUR, "100 per calendar day");
+async fn remaining_after(quota: &str, mode: usize, reserves: bool, takes: u64, cost: u64) -> u64 {
+    let (limiter, clock) = limiter_at(FEBRUARY - HOUR, quota);
     let limit = Limit::new(both_modes(&limiter)[mode].clone(), key::same());
     let layer = match reserves {
         true => RateLimitLayer::limits(limit.reserve(|_| 30)),
@@ -155,7 +156,7 @@ async fn remaining_after(mode: usize, reserves: bool, takes: u64, cost: u64) -> 
     }));
     let answer = send(&service, request(&[])).await;
     let remaining = limiter.peek("").remaining;
-    if !reserves {
+    if !reserves && quota.contains("calendar") {
         let end = DAY - (takes + 23 * HOUR) % DAY;
         assert_eq!(answer.field("ratelimit"), format!("\"default\";r={remaining};t={end}"));
     }
@@ -169,7 +170,10 @@ async fn late_refund_does_not_reach_into_the_next_window() {
             [(HOUR - 1, 10, 40), (HOUR, 10, 50), (DAY, 0, 50), (HOUR - 1, 35, 15), (HOUR, 35, 45)]
         {
             let case = format!("mode {mode}, reserves {reserves}, {takes} s, cost {cost}");
-            assert_eq!(remaining_after(mode, reserves, takes, cost).await, remaining, "{case}");
+            assert_eq!(remaining_after("100 per calendar day", mode, reserves, takes, cost).await, remaining, "{case}");
+        }
+        for (takes, remaining) in [(1, 40), (500, 40), (989, 40), (990, 50)] {
+            assert_eq!(remaining_after("100 per sliding 15m", mode, reserves, takes, 10).await, remaining, "{takes} s");
         }
     }
 }

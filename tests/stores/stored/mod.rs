@@ -6,6 +6,7 @@ mod handles;
 pub mod model;
 mod moves;
 mod outages;
+mod sliding;
 
 use std::time::{Duration, UNIX_EPOCH};
 

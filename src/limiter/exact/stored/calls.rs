@@ -37,6 +37,9 @@ impl StoredKey<'_> {
             let is_late =
                 reversed.is_some_and(|(admission, age)| !terms.takes_refund(&admission, age, exact.scope.clock()));
             let this = StoredKey { exact: &exact, store: &store, key: &key };
+            if let Some(reversed) = reversed.filter(|_| !is_late && terms.quota().is_sliding()) {
+                return this.take_back_from_log(&mut terms, permits, reversed).await;
+            }
             this.perform(&mut terms, op, if is_late { 0 } else { permits }).await
         })
     }
@@ -58,6 +61,23 @@ impl StoredKey<'_> {
         Ok(self.exact.conclude(terms, op, permits, exemption.unwrap_or(attempt)))
     }
 
+    /// Refunds the permits of one admission in a sliding window. Newer permits stay.
+    async fn take_back_from_log(
+        &self,
+        terms: &mut Terms<'_>,
+        permits: u64,
+        (admission, age): (Decision, Duration),
+    ) -> Result<Decision, OwnerTimeout> {
+        if let Some(exemption) = imposed(terms, Op::Refund, permits) {
+            return Ok(exemption);
+        }
+        let call = Call { age: Some(age), ..self.call_of(terms, Op::Refund, permits, !self.exact.is_strict()) };
+        self.send(terms, call).await.map(|(_, state)| state).or_else(|error| {
+            terms.digest = terms.bucket_of(&admission, age, self.exact.scope.clock()).unwrap_or(terms.digest);
+            self.after_failure(terms, Op::Refund, permits, &error)
+        })
+    }
+
     async fn attempt(&self, terms: &mut Terms<'_>, op: Op, permits: u64) -> Result<Decision, OwnerTimeout> {
         match self.ask(terms, op, permits, !self.exact.is_strict()).await {
             Ok((_, decision)) => Ok(decision),
@@ -72,7 +92,7 @@ impl StoredKey<'_> {
 
     pub(in crate::limiter) async fn reset(&self, terms: &Terms<'_>) -> Result<(), OwnerTimeout> {
         let _state = self.ask(terms, Op::Refund, u64::MAX, false).await.map_err(|_reported| self.exact.timed_out())?;
-        match terms.window {
+        match terms.window_range() {
             // The local count stays, because Redis would ignore its growth up to the former value.
             Some(_) => terms.reset_confirmed(u64::MAX, self.exact.scope.clock()),
             // This node's bucket decides during an outage.
@@ -100,7 +120,7 @@ impl StoredKey<'_> {
 
     /// Returns the refusal that a fresh count calls for. `asks_next` tells whether the caller otherwise asks Redis.
     fn known_refusal(&self, terms: &Terms<'_>, op: Op, permits: u64, asks_next: bool) -> Option<Decision> {
-        if terms.window.is_none() || matches!(op, Op::Charge | Op::Refund) {
+        if terms.window.is_none() || terms.quota().is_sliding() || matches!(op, Op::Charge | Op::Refund) {
             return None;
         }
         let now = self.exact.now();
@@ -130,13 +150,21 @@ impl StoredKey<'_> {
         permits: u64,
         has_fallback: bool,
     ) -> Result<(u64, Decision), RedisError> {
-        let Self { exact, store, key } = self;
+        self.send(terms, self.call_of(terms, op, permits, has_fallback)).await
+    }
+
+    fn call_of(&self, terms: &Terms<'_>, op: Op, permits: u64, has_fallback: bool) -> Call<'_> {
         // A partition of the members does not concern Redis.
-        let (scope, gcra) = (exact.scope.name(), terms.meter.gcra.whole());
-        let call = Call { scope, key, op, permits, gcra, timeout: exact.timeout, has_fallback };
-        let answer = match terms.window.map(|window| window.id).zip(terms.window_range()) {
-            Some(window) => self.ask_in_window(terms, call, window).await,
-            None => store.redis.call_bucket(call, terms.is_named()).await,
+        let (scope, gcra) = (self.exact.scope.name(), terms.meter.gcra.whole());
+        Call { scope, key: self.key, op, permits, gcra, age: None, timeout: self.exact.timeout, has_fallback }
+    }
+
+    async fn send(&self, terms: &Terms<'_>, call: Call<'_>) -> Result<(u64, Decision), RedisError> {
+        let (Self { exact, store, .. }, scope) = (self, self.exact.scope.name());
+        let answer = match (terms.window, terms.window_range()) {
+            (Some(window), Some(range)) => self.ask_in_window(terms, call, (window.id, range)).await,
+            (Some(segment), None) => store.redis.call_log(call, terms.quota(), segment.tag).await,
+            (None, _) => store.redis.call_bucket(call, terms.is_named()).await,
         };
         let (used, decision) =
             answer.inspect_err(|error| exact.scope.shared.stored.note_failure(scope, error, exact.now()))?;

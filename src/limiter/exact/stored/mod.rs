@@ -102,6 +102,9 @@ impl Exact {
     ///   after it is full. A key that alternates between two quotas causes no warning.
     /// - A window uses the node's clock, and a token bucket that of Redis. Neither shares its count with a
     ///   [`RedisLimiter`](crate::stores::redis::RedisLimiter).
+    /// - A sliding window is a [sliding log](Redis::sliding_log), which takes memory for each request, and returns each
+    ///   permit on time. Its debt is at most one more quota. Like a token bucket, it starts anew after the move, and gets
+    ///   no permits from an outage.
     pub fn stored_in(self, redis: &Redis) -> Self {
         let last_counts = self.scope.shared.stored.register(&self.scope);
         let store = Store { redis: redis.clone(), key_space: redis.key_space(), last_counts };

@@ -34,7 +34,7 @@ impl StoredKey<'_> {
             _ => permits,
         };
         Ok(match op {
-            _ if terms.window.is_some() => {
+            _ if terms.window_range().is_some() => {
                 let decision = self.count_locally(terms, op, permits);
                 terms.describe(decision.by(terms.meter.name), clock)
             }

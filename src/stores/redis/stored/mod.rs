@@ -1,6 +1,7 @@
 //! The calls of scopes that are [stored in Redis](crate::Exact::stored_in). Each call brings its quota.
 
 mod bucket;
+mod log;
 mod window;
 
 use std::{
@@ -37,6 +38,8 @@ pub(crate) struct Call<'a> {
     pub(crate) permits: u64,
     /// The quota, less the permits that a request must leave.
     pub(crate) gcra: Gcra,
+    /// The least age of the permits that a refund returns to a sliding log.
+    pub(crate) age: Option<Duration>,
     pub(crate) timeout: Duration,
     /// Whether the caller can do without an answer. Only such calls use the breaker: for the others, it would prolong
     /// a short pause, and spread the outage of one server to the keys of a whole cluster.

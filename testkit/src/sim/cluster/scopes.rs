@@ -26,6 +26,7 @@ pub type Contracts = Box<dyn Fn(&str, &str) -> Contract>;
 fn with_count(quota: Quota, count: u64) -> Option<Quota> {
     match quota.window() {
         Some(window) => Some(Quota::per_calendar(count, window)),
+        None if quota.is_sliding() => Some(Quota::per_sliding(count, quota.period())),
         None => (!quota.is_token_bucket()).then(|| Quota::per_fixed(count, quota.period())),
     }
 }

@@ -1,0 +1,318 @@
+//! Decisions in sliding windows.
+//!
+//! Each [`Segment`] is an ordinary count, which peers and snapshots exchange like any other. A request counts in one
+//! segment, and must leave as many permits in it as the others have used. The table's decisions encode the sum of all
+//! segments, so owners and their requesters treat a sliding window as one count.
+
+use std::{sync::OnceLock, time::Duration};
+
+use crossbeam_utils::CachePadded;
+use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
+use smallvec::SmallVec;
+
+use crate::{
+    bucket::{Decision, Gcra, Now, Segment, Tat, Timestamp},
+    crdt::Digest,
+    table::{
+        Decisions, Meter, Request, ScopeSpec, Table,
+        group::{NewMarks, Seat},
+    },
+};
+
+use super::segments::Counting;
+
+/// The segments of a key are in different groups. So a decision holds one of these locks from its first read to its
+/// write. They are taken in ascending order, before any group, and are reentrant because a log subscriber may decide.
+#[derive(Debug, Default)]
+pub(in crate::table) struct SlidingLocks(OnceLock<Box<[CachePadded<ReentrantMutex<()>>]>>);
+
+impl SlidingLocks {
+    const LEN: u64 = 256;
+
+    fn index_of(digest: Digest) -> usize {
+        (digest.word() % Self::LEN) as usize
+    }
+
+    fn lock(&self, index: usize) -> ReentrantMutexGuard<'_, ()> {
+        self.0.get_or_init(|| (0..Self::LEN).map(|_| CachePadded::default()).collect())[index].lock()
+    }
+}
+
+/// The counts of one key in its sliding window, at one instant.
+pub(in crate::table) struct Slide<'a> {
+    table: &'a Table,
+    meter: &'a Meter,
+    /// The digest of `chosen`.
+    digest: Digest,
+    /// The segment that the operation concerns.
+    chosen: Segment,
+    now: Timestamp,
+    counting: Counting,
+    /// The number and the permits of each segment that has any.
+    used: SmallVec<[(u64, u64); 12]>,
+    sum: u64,
+    /// The permits outside of `chosen`.
+    others: u64,
+    /// Whether another segment than `chosen` has permits or refunds to publish.
+    has_unpublished: bool,
+}
+
+impl Meter {
+    /// Returns the segment of a digest that this meter measures, or `None` unless its window slides.
+    #[inline(always)]
+    pub(in crate::table) fn segment_of(&self, digest: Digest) -> Option<Segment> {
+        if self.gcra.is_window() { Segment::of(digest.window()) } else { None }
+    }
+}
+
+impl Table {
+    /// Reads the counts of a key for an operation in the segment `chosen`. The caller holds the lock of no group.
+    pub(in crate::table) fn slide<'a>(
+        &'a self,
+        meter: &'a Meter,
+        key: Digest,
+        chosen: Segment,
+        now: Timestamp,
+    ) -> Slide<'a> {
+        let (counting, mut used) = (self.calendar.counting(chosen, now), SmallVec::new());
+        let (mut sum, mut others, mut has_unpublished, has_shared) = (0, 0, false, self.has_shared_buckets());
+        counting.for_each(|segment| {
+            let digest = key.in_segment(segment);
+            let chain = self.index.lock(self.place(digest));
+            let seat = chain.find(digest, |id| id == meter.quota_id || self.tiers.scope_of(id) == meter.scope);
+            let permits = match seat {
+                Some(seat) => seat.tat().count(),
+                None if has_shared => self.shared_tat(meter, digest, now).count(),
+                None => return,
+            };
+            if segment != chosen {
+                others += permits;
+                has_unpublished |= meter.has_peers() && seat.is_some_and(|seat| seat.unpublished() != 0);
+            }
+            if permits != 0 {
+                sum += permits;
+                used.push((segment.number, permits));
+            }
+        });
+        Slide {
+            table: self,
+            meter,
+            digest: key.in_segment(chosen),
+            chosen,
+            now,
+            counting,
+            used,
+            sum,
+            others,
+            has_unpublished,
+        }
+    }
+
+    /// Decides on a request in a segment, and returns what `finish` makes of the decision.
+    #[inline(never)]
+    pub(in crate::table) fn decide_sliding(
+        &self,
+        Request { meter, digest, cost }: &Request,
+        chosen: Segment,
+        clock: impl Now,
+        finish: impl FnOnce(&Slide<'_>, Decision) -> Decision,
+    ) -> Decision {
+        let _lock = self.sliding_locks.lock(SlidingLocks::index_of(*digest));
+        let now = clock.now();
+        let slide = self.slide(meter, *digest, chosen, now);
+        if !slide.fits(*cost) {
+            return finish(&slide, slide.peek(*cost));
+        }
+        let in_segment = self.decide_at(self.place(*digest), &meter.keeping(slide.others), *cost, now, move || now);
+        finish(&slide, slide.widen(&in_segment, *cost))
+    }
+
+    /// Like [`Table::decide_all`], but any of the requests may be in a sliding window.
+    pub fn decide_all_sliding(&self, requests: &[Request], clock: impl Now + Copy) -> Decisions {
+        let segment_of = |request: &Request| request.meter.segment_of(request.digest);
+        let sliding = || requests.iter().filter(|request| segment_of(request).is_some());
+        if sliding().next().is_none() {
+            return self.decide_all(requests, clock);
+        }
+        let mut locks: SmallVec<[_; 4]> = sliding().map(|request| SlidingLocks::index_of(request.digest)).collect();
+        locks.sort_unstable();
+        let _locks: SmallVec<[_; 4]> = locks.into_iter().map(|index| self.sliding_locks.lock(index)).collect();
+        let (now, mut narrowed) = (clock.now(), SmallVec::<[_; 4]>::from_slice(requests));
+        let mut slides = SmallVec::<[_; 2]>::new();
+        for (at, request) in requests.iter().enumerate().filter(|(_, request)| segment_of(request).is_some()) {
+            // A segment may have ended between two requests for one key. Both count in that of the first.
+            let window_of = |of: &Request| (of.meter.scope, of.digest.word(), segment_of(of).map(|it| it.period));
+            let same = || sliding().filter(|other| window_of(other) == window_of(request));
+            let Some((first, chosen)) = same().find_map(|first| Some((first, segment_of(first)?))) else { continue };
+            let slide = self.slide(&first.meter, first.digest, chosen, now);
+            let whole_cost = same().map(|other| other.cost).fold(0, u64::saturating_add);
+            let cost = if slide.fits(whole_cost) { request.cost } else { u64::MAX };
+            narrowed[at] = Request { meter: first.meter.keeping(slide.others), digest: first.digest, cost };
+            slides.push((at, slide, whole_cost));
+        }
+        let mut decisions = self.decide_all(&narrowed, clock);
+        for (at, slide, cost) in &slides {
+            decisions.0[*at] = slide.widen(&decisions.0[*at], *cost);
+        }
+        decisions
+    }
+
+    /// Makes this node's recent permits urgent if a peer's update of a segment has brought their key near its limit.
+    pub(in crate::table) fn hurry_after_update(&self, meter: &Meter, key: Digest, updated: Segment, now: Timestamp) {
+        let current = self.calendar.segment_at(updated.period, now);
+        let is_unpublished = |number| {
+            let digest = key.in_segment(Segment { number, ..current });
+            self.find(&self.index.lock(self.place(digest)), meter.scope, digest)
+                .is_some_and(|seat| seat.unpublished() > 0)
+        };
+        if meter.has_peers() && [current.number, current.number.saturating_sub(1)].into_iter().any(is_unpublished) {
+            let slide = self.slide(meter, key, current, now);
+            slide.hurry(slide.tat());
+        }
+    }
+
+    /// Returns the sum of the window to which a segment belongs, and the smallest quota among its segments.
+    ///
+    /// The caller holds locks, so this waits for none, and returns `None` if a group is locked.
+    pub(in crate::table) fn try_sum(
+        &self,
+        of: &Seat<'_>,
+        segment: Segment,
+        mut gcra: Gcra,
+        now: Timestamp,
+    ) -> Option<(Tat, Gcra)> {
+        let (scope, mut sum) = (self.tiers.scope_of(of.quota_id()), Some(of.tat().count()));
+        let meter = self.tiers.get(of.quota_id())?.meter;
+        let mut permits_in = |digest| {
+            let chain = self.index.try_lock(digest)?;
+            let Some(seat) = self.find(&chain, scope, digest) else {
+                return Some(self.shared_tat(&meter, digest, now).count());
+            };
+            let tier = (seat.quota_id() != of.quota_id()).then(|| self.tiers.get(seat.quota_id())).flatten();
+            gcra =
+                tier.map(|tier| self.meter_of(&tier).gcra).filter(|other| other.burst() < gcra.burst()).unwrap_or(gcra);
+            Some(seat.tat().count())
+        };
+        self.calendar.counting(self.calendar.segment_at(segment.period, now), now).for_each(|other| {
+            if other != segment {
+                sum = sum.and_then(|sum| Some(sum + permits_in(of.digest().in_segment(other))?));
+            }
+        });
+        Some((Tat::of_count(sum?), gcra))
+    }
+}
+
+impl Slide<'_> {
+    /// Returns the sum of all segments, as the TAT of one count.
+    pub(in crate::table) fn tat(&self) -> Tat {
+        Tat::of_count(self.sum)
+    }
+
+    /// Returns the digest of each segment that has permits.
+    pub(in crate::table) fn digests(&self) -> impl Iterator<Item = Digest> {
+        self.used.iter().map(|&(number, _)| self.digest.in_segment(Segment { number, ..self.chosen }))
+    }
+
+    fn fits(&self, cost: u64) -> bool {
+        self.meter.gcra.admit(self.tat(), self.now, cost).is_some()
+    }
+
+    /// See [`Table::peek`].
+    pub(in crate::table) fn peek(&self, cost: u64) -> Decision {
+        if self.fits(cost) {
+            self.meter.allowed(self.tat(), self.now)
+        } else {
+            self.meter.refused(self.tat(), self.now, cost)
+        }
+    }
+
+    /// Returns the permits that a time in a decision on a count encodes.
+    fn permits_in(&self, time: Duration) -> u64 {
+        self.meter.gcra.full_after(time, self.now).count()
+    }
+
+    /// Turns a decision on the chosen segment into one on the sum.
+    #[inline(always)]
+    fn widen(&self, in_segment: &Decision, cost: u64) -> Decision {
+        let sum = Tat::of_count(self.others + self.permits_in(in_segment.reset_after));
+        if self.has_unpublished {
+            self.hurry(sum);
+        }
+        if in_segment.allowed { self.meter.allowed(sum, self.now) } else { self.meter.refused(sum, self.now, cost) }
+    }
+
+    /// Makes the unpublished permits and refunds of each segment urgent, if they would be in a count of `sum`.
+    pub(in crate::table) fn hurry(&self, sum: Tat) {
+        let Self { table, meter, now, .. } = *self;
+        for digest in self.digests().filter(|_| meter.has_peers()) {
+            let chain = table.index.lock(table.place(digest));
+            let becomes_urgent =
+                |seat: Seat<'_>| seat.becomes_urgent(seat.unpublished().unsigned_abs(), sum, meter, now);
+            let urgent = table.find(&chain, meter.scope, digest).is_some_and(becomes_urgent);
+            table.mark(chain, NewMarks { dirty: false, urgent });
+        }
+    }
+
+    /// Returns when the permits of a segment return.
+    fn return_of(&self, number: u64) -> Timestamp {
+        self.counting.return_of(Segment { number, ..self.chosen })
+    }
+
+    /// Gives permits back to the chosen segment, and then to earlier ones, the newest first. A reset empties them all.
+    pub(in crate::table) fn refund(&self, spec: &ScopeSpec, permits: u64) {
+        let (is_reset, chosen) = (permits > self.meter.gcra.most_missing(), self.chosen.number);
+        // A request in the current segment names no admission, so it also reaches the segments of other clocks.
+        let is_current = chosen >= self.table.calendar.segment_at(self.chosen.period, self.now).number;
+        let mut others = self.used.clone();
+        others.retain(|&mut (number, _)| number < chosen || (number > chosen && (is_reset || is_current)));
+        others.sort_unstable_by_key(|&(number, _)| self.return_of(number));
+        let (mut beyond, mut left) = (permits.saturating_sub(self.sum - self.others), permits);
+        for (number, used) in others.into_iter().rev() {
+            let part = used.min(beyond);
+            self.refund_to(spec, number, if is_reset { permits } else { part });
+            (beyond, left) = (beyond - part, left - part);
+        }
+        self.refund_to(spec, chosen, if is_reset { permits } else { left });
+        self.hurry(self.tat());
+    }
+
+    /// Gives permits back to one segment.
+    pub(in crate::table) fn refund_to(&self, spec: &ScopeSpec, number: u64, permits: u64) {
+        if permits != 0 {
+            let digest = self.digest.in_segment(Segment { number, ..self.chosen });
+            let _state = self.table.refund_to_bucket(spec, self.meter, digest, permits, self.now);
+        }
+    }
+
+    /// Replaces the times of a decision on the sum, which encode permits, by those at which these permits return.
+    ///
+    /// The sum may be higher than this node's: by the request itself, by callers ahead, or by what only the key's owner
+    /// has. These permits count as part of the chosen segment.
+    #[inline]
+    pub(in crate::table) fn describe(&self, on_sum: Decision) -> Decision {
+        let Decision { allowed, shadowed, policy, limit, remaining, .. } = on_sum;
+        let further = Some((self.chosen.number, self.permits_in(on_sum.reset_after).saturating_sub(self.sum)));
+        let used = || self.used.iter().copied().chain(further.filter(|(_, permits)| *permits != 0));
+        let last = if self.counting.has_one_clock() {
+            used().max().map(|(number, _)| self.return_of(number))
+        } else {
+            used().map(|(number, _)| self.return_of(number)).max()
+        };
+        let left = |until: Option<Timestamp>| until.unwrap_or_default().saturating_since(self.now);
+        let retry_after = on_sum.retry_after.map(|lacking| {
+            let (mut lacking, mut used) = (self.permits_in(lacking), used().collect::<SmallVec<[_; 13]>>());
+            if self.counting.has_one_clock() {
+                used.sort_unstable();
+            } else {
+                used.sort_unstable_by_key(|&(number, _)| self.return_of(number));
+            }
+            let is_enough = |(_, permits): &(u64, u64)| {
+                lacking = lacking.saturating_sub(*permits);
+                lacking == 0
+            };
+            left(used.into_iter().find(is_enough).map(|(number, _)| self.return_of(number)).or(last))
+        });
+        let state = Decision::allow(limit, remaining, left(last));
+        Decision { allowed, shadowed, policy, retry_after, window: self.chosen.tag(), ..state }
+    }
+}
