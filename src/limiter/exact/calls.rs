@@ -68,6 +68,14 @@ impl Exact {
 
     /// Asks the owner on behalf of a caller that waits for permits.
     pub(in crate::limiter) async fn try_admit(&self, key: &[u8], cost: u64) -> Result<Decision, OwnerTimeout> {
+        // Redis performs all attempts that have timed out when its pause ends. So only peek until it answers.
+        #[cfg(feature = "redis")]
+        if self.is_stored() && self.is_strict() && self.scope.shared.stored.has_failed_lately(self.now()) {
+            let peek = self.call(Op::Peek, key, cost).await?;
+            if peek.reason() == Some(Reason::OwnerTimeout) {
+                return Ok(peek);
+            }
+        }
         let decision = Self { caller: Caller::Waits, ..self.clone() }.decide(key, cost).await?;
         // A closed node never reaches a member again.
         let has_ended = !self.is_stored() && self.scope.shared.node.as_ref().is_some_and(Node::has_ended);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use peerlimit::{Reason, Rules};
+use peerlimit::{Quota, Reason, Rules};
 use tokio::task::JoinSet;
 
 use crate::redis::support::{self, Raw};
@@ -21,9 +21,14 @@ async fn limiters_without_gossip_share_one_quota() {
 
 #[tokio::test]
 async fn flood_with_new_handles_costs_five_calls_a_second() {
+    flood(monthly(10)).await;
+    flood(Quota::per_sliding(10, HOUR)).await;
+}
+
+async fn flood(quota: Quota) {
     let (server, clock) = (support::start(), clock());
-    let (redis, scope) = (support::redis_at(&server), scope_with(&clock, monthly(10)));
-    assert_eq!(admitted(&scope.exact().stored_in(&redis), "ann", 10).await, 10);
+    let (redis, scope) = (support::redis_at(&server), scope_with(&clock, quota));
+    assert_eq!(admitted(&scope.exact().stored_in(&redis), "ann", 11).await, 10);
     let mut raw = Raw::connect(&server).await;
     let before = raw.calls("evalsha").await;
     for _ in 0..40 {

@@ -155,3 +155,29 @@ async fn reset_also_fills_the_bucket_that_decides_in_an_outage() {
     server.kill();
     assert_eq!(admitted(&impatient(&handle), "ann", 20).await, 10);
 }
+
+#[tokio::test]
+async fn waiter_leaves_one_attempt_in_a_paused_redis() {
+    let (server, limiter) = (support::start(), Limiter::local(Quota::per_sliding(1_000, HOUR)));
+    let handle = limiter.default_scope().exact().stored_in(&support::redis_at(&server)).on_timeout(OnTimeout::Refuse);
+    assert_eq!(used(&handle, "ann").await, 0);
+    server.stop();
+    assert!(impatient(&handle).until_ready_n("ann", 100, Duration::from_millis(200)).await.is_err());
+    server.resume();
+    assert!(used(&handle, "ann").await <= 100);
+}
+
+#[tokio::test]
+async fn refund_of_an_admission_in_an_outage_stays_on_the_node() {
+    for quota in [Quota::per_day(100), Quota::per_sliding(100, HOUR)] {
+        let server = support::start();
+        let handle = stored(&support::redis_at(&server), quota);
+        assert!(handle.check_n("ann", 100).await.unwrap().allowed);
+        server.stop();
+        let admission = impatient(&handle).check_n("ann", 100).await.unwrap();
+        assert_eq!(admission.reason(), None);
+        server.resume();
+        assert_eq!(handle.refund_after(b"ann", 100, admission, Duration::ZERO).await.unwrap().remaining, 100);
+        assert_eq!(used(&handle, "ann").await, 100);
+    }
+}

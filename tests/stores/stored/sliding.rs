@@ -17,7 +17,8 @@ async fn limiters_share_one_log_for_each_period() {
     assert!(here.check("ann").await.unwrap().retry_after.is_some_and(|wait| HOUR / 2 < wait && wait <= HOUR));
     assert_eq!(here.with_limit(100).unwrap().check_n("ann", 80).await.unwrap().remaining, 10);
     assert_eq!(used(&here.with_quota(Quota::per_sliding(10, HOUR * 2)).unwrap(), "ann").await, 0);
-    assert_eq!(used(&there, "ann").await, 90);
+    assert!(!here.charge(b"ann", 800).await.unwrap().allowed);
+    assert_eq!(used(&there, "ann").await, 890);
     here.reset("ann").await.unwrap();
     assert_eq!(used(&there, "ann").await, 0);
 }

@@ -3,7 +3,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use crate::{
-    bucket::{Decision, WindowId},
+    bucket::{Decision, Reason, WindowId},
     limiter::exact::{Caller, OwnerTimeout},
     node::spawn_detached,
     rate_limiter::{Answer, Op},
@@ -34,6 +34,10 @@ impl StoredKey<'_> {
         let (exact, store, key) = (self.exact.clone(), Arc::clone(self.store), Box::<[u8]>::from(self.key));
         Box::pin(async move {
             let mut terms = exact.terms(op, &key);
+            // This node has admitted the request during an outage. In Redis, the refund would free other permits.
+            if let Some((admission, age)) = reversed.filter(|(of, _)| of.imposed == Some(Reason::OwnerTimeout)) {
+                return Ok(terms.take_back(permits, &admission, age, exact.scope.clock()));
+            }
             let is_late =
                 reversed.is_some_and(|(admission, age)| !terms.takes_refund(&admission, age, exact.scope.clock()));
             let this = StoredKey { exact: &exact, store: &store, key: &key };
@@ -120,16 +124,22 @@ impl StoredKey<'_> {
 
     /// Returns the refusal that a fresh count calls for. `asks_next` tells whether the caller otherwise asks Redis.
     fn known_refusal(&self, terms: &Terms<'_>, op: Op, permits: u64, asks_next: bool) -> Option<Decision> {
-        if terms.window.is_none() || terms.quota().is_sliding() || matches!(op, Op::Charge | Op::Refund) {
+        if terms.window.is_none() || matches!(op, Op::Charge | Op::Refund) {
             return None;
         }
         let now = self.exact.now();
+        // An outdated count must not start a lockout. The ban then stops the flood.
+        let bans = terms.lockout.is_some() && op != Op::Peek && self.exact.caller == Caller::Accepts;
+        if terms.quota().is_sliding() {
+            let request = (!bans && !terms.is_shadow()).then_some([permits, terms.meter.gcra.burst()])?;
+            let refusal =
+                self.store.last_counts.lock().repeat_refusal(self.count_id(terms), request, asks_next, now)?;
+            return Some(refusal.by(terms.meter.name));
+        }
         let (local, _) = terms.used(|| now);
         let mut last_counts = self.store.last_counts.lock();
         let last = last_counts.get(self.count_id(terms))?;
         let (_, decision) = apply_to_count(&terms.meter.gcra.whole(), last.used(local), op, permits);
-        // An outdated count must not start a lockout. The ban then stops the flood.
-        let bans = terms.lockout.is_some() && op != Op::Peek && self.exact.caller == Caller::Accepts;
         if decision.allowed || terms.is_shadow() || (bans && !decision.is_impossible()) {
             return None;
         }
@@ -163,7 +173,16 @@ impl StoredKey<'_> {
         let (Self { exact, store, .. }, scope) = (self, self.exact.scope.name());
         let answer = match (terms.window, terms.window_range()) {
             (Some(window), Some(range)) => self.ask_in_window(terms, call, (window.id, range)).await,
-            (Some(segment), None) => store.redis.call_log(call, terms.quota(), segment.tag).await,
+            (Some(segment), None) => {
+                store.redis.call_log(call, terms.quota(), segment.tag).await.inspect(|(_, decision)| {
+                    store.last_counts.lock().record_of_log(
+                        self.count_id(terms),
+                        (call.op, call.permits),
+                        *decision,
+                        exact.now(),
+                    );
+                })
+            }
             (None, _) => store.redis.call_bucket(call, terms.is_named()).await,
         };
         let (used, decision) =

@@ -4,7 +4,11 @@
 
 use std::{collections::HashMap, fmt, mem, time::Duration};
 
-use crate::{bucket::Timestamp, crdt::Digest};
+use crate::{
+    bucket::{Decision, Timestamp},
+    crdt::Digest,
+    rate_limiter::Op,
+};
 
 /// How long a count suffices to refuse requests.
 const FRESH: Duration = Duration::from_millis(200);
@@ -12,6 +16,8 @@ const FRESH: Duration = Duration::from_millis(200);
 const MAX_AGE: Duration = Duration::from_millis(900);
 /// The size of each generation. Both take less than 10 MiB, also while one grows.
 const GENERATION: usize = 50_000;
+/// The most refusals of sliding logs. If a further one does not fit, all are dropped.
+const MAX_REFUSALS: usize = 1_024;
 
 /// The key space in Redis, and the digest of a key in its window.
 pub(super) type CountId = (u64, Digest);
@@ -30,6 +36,8 @@ pub(super) struct LastCount {
 pub(super) struct LastCounts {
     newer: HashMap<CountId, LastCount>,
     older: HashMap<CountId, LastCount>,
+    /// The wait in a sliding log does not follow from its count. So this has the last refusal, and its cost.
+    refusals: HashMap<CountId, (Decision, u64, LastCount)>,
 }
 
 impl LastCount {
@@ -57,6 +65,35 @@ impl LastCount {
 impl LastCounts {
     pub(super) fn get(&mut self, id: CountId) -> Option<&mut LastCount> {
         self.newer.get_mut(&id).or_else(|| self.older.get_mut(&id))
+    }
+
+    pub(super) fn record_of_log(&mut self, id: CountId, (op, cost): (Op, u64), decision: Decision, now: Timestamp) {
+        self.refusals.remove(&id);
+        if !decision.allowed && matches!(op, Op::Decide { .. } | Op::Peek) {
+            if self.refusals.len() >= MAX_REFUSALS {
+                self.refusals.clear();
+            }
+            self.refusals.insert(id, (decision, cost, LastCount::new(0, 0, now, now)));
+        }
+    }
+
+    /// Returns a sliding log's fresh refusal of a request with this cost and limit. `asks_next` tells whether the caller
+    /// otherwise asks Redis.
+    pub(super) fn repeat_refusal(
+        &mut self,
+        id: CountId,
+        request: [u64; 2],
+        asks_next: bool,
+        now: Timestamp,
+    ) -> Option<Decision> {
+        let (refusal, _, last) = self.refusals.get_mut(&id).filter(|(of, cost, _)| [*cost, of.limit] == request)?;
+        let (age, is_fresh) = (now.saturating_since(last.asked), last.is_fresh(now));
+        if !is_fresh && asks_next {
+            last.renew(now);
+        }
+        let (retry_after, reset_after) =
+            (refusal.retry_after.map(|wait| wait.saturating_sub(age)), refusal.reset_after.saturating_sub(age));
+        (is_fresh && retry_after != Some(Duration::ZERO)).then_some(Decision { retry_after, reset_after, ..*refusal })
     }
 
     /// Keeps the answer to the later call. A refund takes two round trips, so it ends after calls that began later.

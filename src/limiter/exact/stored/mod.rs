@@ -81,6 +81,7 @@ impl Exact {
     ///
     /// [`on_timeout`](Self::on_timeout) applies to every failure of Redis. [`timeout`](Self::timeout) replaces that of
     /// `redis`; for a Redis Cluster, it can only shorten it. Calls must be awaited on a tokio runtime with timers.
+    /// The key `exact` of a configuration file sets a timeout too, 50 ms by default.
     ///
     /// | without Redis | `Decide` | `Refuse` | `Fail` |
     /// |---|---|---|---|
@@ -103,8 +104,7 @@ impl Exact {
     /// - A window uses the node's clock, and a token bucket that of Redis. Neither shares its count with a
     ///   [`RedisLimiter`](crate::stores::redis::RedisLimiter).
     /// - A sliding window is a [sliding log](Redis::sliding_log), which takes memory for each request, and returns each
-    ///   permit on time. Its debt is at most one more quota. Like a token bucket, it starts anew after the move, and gets
-    ///   no permits from an outage.
+    ///   permit on time. Like a token bucket, it starts anew after the move, and gets no permits from an outage.
     pub fn stored_in(self, redis: &Redis) -> Self {
         let last_counts = self.scope.shared.stored.register(&self.scope);
         let store = Store { redis: redis.clone(), key_space: redis.key_space(), last_counts };
@@ -131,6 +131,10 @@ impl StoredScopes {
             scope.spec.controls().replace_expects(Owner::Store, true);
             Arc::default()
         }))
+    }
+
+    pub(in crate::limiter) fn has_failed_lately(&self, now: Timestamp) -> bool {
+        self.last_failure.lock().as_ref().is_some_and(|(at, ..)| now.saturating_since(*at) < Self::PROBLEM_LASTS)
     }
 
     fn note_failure(&self, scope: &'static str, error: &RedisError, now: Timestamp) {

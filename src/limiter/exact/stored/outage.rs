@@ -38,7 +38,11 @@ impl StoredKey<'_> {
                 let decision = self.count_locally(terms, op, permits);
                 terms.describe(decision.by(terms.meter.name), clock)
             }
-            Op::Decide { .. } => terms.attempt(permits, clock),
+            Op::Decide { .. } => {
+                // Redis never gets these permits. The reason marks the admission for its refund, and callers do not see it.
+                let attempt = terms.attempt(permits, clock);
+                if attempt.allowed { attempt.because(Reason::OwnerTimeout) } else { attempt }
+            }
             Op::Peek => exact.scope.shared.table.peek(&terms.meter, terms.digest, permits, clock),
             Op::Charge => terms.charge(permits, clock),
             Op::Refund => terms.refund(permits, clock),

@@ -17,10 +17,10 @@ impl Redis {
     pub(crate) async fn call_log(&self, call: Call<'_>, quota: Quota, tag: u32) -> Result<(u64, Decision), RedisError> {
         let name = self.name_of(&call, format_args!("log-{}s", quota.period().as_secs()));
         let (op, permits) = (SLIDING_LOG.request)(&quota, call.op, call.permits);
-        // A reset also returns what the key has used under a larger plan.
-        let permits = permits.min(2 * if op == Op::Refund { Quota::MAX_BURST } else { quota.count() });
+        // As in a scope, a debt counts in full, because the key may also have a larger plan.
+        let (most, permits) = (2 * Quota::MAX_BURST, permits.min(2 * Quota::MAX_BURST));
         let mut cmd = SLIDING_LOG.script.call(op, &doubles(&(SLIDING_LOG.terms)(&quota)), &name, permits);
-        cmd.arg(call.age.map(least_micros));
+        cmd.arg(if op == Op::Charge { Some(most.into()) } else { call.age.map(least_micros) });
         self.run(&call, (&SLIDING_LOG.script, &name, cmd), |answer| {
             let numbers = numbers(answer)?;
             let decision = (SLIDING_LOG.decision)(&quota, call.op, call.permits, &numbers)?;
