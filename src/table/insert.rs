@@ -209,7 +209,9 @@ impl Search<'_> {
     fn loss_of(&mut self, seat: &Seat<'_>) -> Option<Loss> {
         let (table, scope, tat) = (self.table, self.table.tiers.scope_of(seat.quota_id()), seat.tat());
         let is_published = seat.is_published(table.is_attached());
-        let is_full = table.full_again(tat, seat.digest()).is_full_since(self.now);
+        let segment = seat.is_count().then(|| Segment::of(seat.digest().window())).flatten();
+        // A segment still counts by a former clock.
+        let is_full = segment.is_none() && table.full_again(tat, seat.digest()).is_full_since(self.now);
         // The calendar is asked first, because it has to record that counts of a past window may be gone.
         if is_published && (table.has_expired(seat, self.now) || is_full) {
             return Some(Loss::Nothing);
@@ -231,7 +233,6 @@ impl Search<'_> {
         let gcra = table.tiers.get(seat.quota_id()).map_or_else(|| spec.gcra(), |tier| table.meter_of(&tier).gcra);
         let gives_way = self.gives_way(spec);
         // A segment matters as much as its whole window. That takes a dozen look-ups, so skip hopeless candidates.
-        let segment = seat.is_count().then(|| Segment::of(seat.digest().window())).flatten();
         let is_no_worse = |(of, used)| of == scope && used <= gcra.used_part(tat, self.now, 1_000);
         let (tat, gcra) = match segment {
             Some(_) if self.last_sliding.is_some_and(is_no_worse) => return None,

@@ -144,7 +144,14 @@ impl Table {
     pub(super) fn share(&self, quota_id: QuotaId, digest: Digest, tat: Tat, admitted: u64, now: Timestamp) {
         self.counters.untracked.fetch_add(1, Relaxed);
         self.shortage.note(self.full_again(tat, digest), now);
-        let create = || SharedBuckets::new(self.max_keys as usize, self.sketches.fetch_add(1, Relaxed));
+        let create = || {
+            let (max_keys, earlier) = (self.max_keys as usize, self.sketches.fetch_add(1, Relaxed));
+            // A segment uses only a sixteenth of a sketch. Together, these larger ones take at most an eighth of `max_memory`,
+            // or 1 MiB.
+            let is_larger = earlier < 2 && Segment::of(digest.window()).is_some();
+            let least = SharedBuckets::MIN_BUCKETS * SharedBuckets::KEYS_PER_BUCKET;
+            SharedBuckets::new(if is_larger { 16 * max_keys.max(least) } else { max_keys }, earlier)
+        };
         let (hash, second) = (self.salt().hash(digest), self.calendar.wall_at(now).as_secs() as u32);
         let end = self.tiers.window_of(quota_id).map(|_| digest.window().expiry() as u32);
         self.with_sketch(quota_id, |sketch| match end {

@@ -106,12 +106,13 @@ fn small_limiter(quota: Quota) -> (Limiter, ManualClock) {
 #[test]
 fn flood_frees_no_spent_key() {
     // With a cost of 5, the keys of the flood are spent too, so they end up in the shared buckets.
-    for cost in [2, 5] {
+    for (cost, jump) in [(2, Duration::ZERO), (5, HOUR * 2)] {
         let (limiter, clock) = small_limiter(Quota::per_sliding(5, PERIOD));
         for _ in 0..5 {
             assert!((0..100).all(|key| limiter.allow(key.to_string())));
             clock.advance(SEGMENT);
         }
+        clock.set_date(UNIX_EPOCH + MARCH + SEGMENT * 5 + jump);
         (0..25_000_u64).for_each(|key| _ = limiter.check_n(key.to_le_bytes(), cost));
         assert!(limiter.stats().keys < 22_000);
         assert_eq!((0..100).filter(|key| limiter.usage(key.to_string()).used < 5).count(), 0);
@@ -125,9 +126,11 @@ fn key_without_room_keeps_its_permits_for_a_period() {
     (0..22_000_u64).for_each(|key| _ = daily.allow(key.to_le_bytes()));
     assert!((0..500).all(|key| limiter.allow(format!("early {key}"))));
     clock.advance(PERIOD);
-    assert!((0..20).all(|key| limiter.check_n(key.to_string(), 60).allowed));
+    // Of these keys, fewer than one in a hundred shares all its buckets with others.
+    let passed: Vec<_> = (0..300).filter(|key| limiter.check_n(key.to_string(), 60).allowed).collect();
+    assert!(passed.len() > 280, "{}", passed.len());
     clock.advance(PERIOD);
-    assert!(!(0..20).any(|key| limiter.check_n(key.to_string(), 60).allowed));
+    assert!(!passed.iter().any(|key| limiter.check_n(key.to_string(), 60).allowed));
 }
 
 /// A key that runs a function when a limiter reads it for the `n`th time.

@@ -306,7 +306,9 @@ impl<'a> Reader<'a> {
             word.eq_ignore_ascii_case(symbol) || names.iter().any(|name| is_name(word, name))
         };
         if word == "M" {
-            Err(Problem::Ambiguous("M can mean minutes or months; write \"min\" or \"30d\""))
+            Err(Problem::Ambiguous(
+                "M can mean minutes or months; write \"min\" or \"30d\", or \"months\" in a fixed window",
+            ))
         } else if is("mo", &["mon", "month"]) {
             Err(Problem::Ambiguous(
                 "months differ in length; write \"1000 per calendar month\", or a number of days, as in \"1000/30d\"",
