@@ -81,22 +81,26 @@ impl Exact {
 }
 
 #[cfg(feature = "config")]
-impl super::Configured {
-    /// Returns a handle whose calendar months start on `day`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Scope::starting_on`].
-    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
-        Ok(self.for_scope(self.scope.starting_on(day)?))
-    }
+mod configured {
+    use super::{super::Configured, ScopeError, SystemTime};
 
-    /// Returns a handle with the same settings, one of whose windows begins at `start`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Scope::starting_at`].
-    pub fn starting_at(&self, start: impl Into<SystemTime>) -> Result<Self, ScopeError> {
-        Ok(self.for_scope(self.scope.starting_at(start)?))
+    impl Configured {
+        /// Returns a handle whose calendar months start on `day`.
+        ///
+        /// # Errors
+        ///
+        /// Returns the errors of [`Scope::starting_on`].
+        pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
+            Ok(self.for_scope(self.scope.starting_on(day)?))
+        }
+
+        /// Returns a handle with the same settings, one of whose windows begins at `start`.
+        ///
+        /// # Errors
+        ///
+        /// Returns the errors of [`Scope::starting_at`].
+        pub fn starting_at(&self, start: impl Into<SystemTime>) -> Result<Self, ScopeError> {
+            Ok(self.for_scope(self.scope.starting_at(start)?))
+        }
     }
 }
