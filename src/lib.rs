@@ -103,7 +103,7 @@ pub use gossip::{
 };
 pub use limiter::{
     Acquiring, Builder, Exact, Health, InFlight, InFlightStats, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError,
-    Slot, SlotError, SnapshotHealth, StartError, Usage, Wait, WaitError,
+    ScopeStats, Slot, SlotError, SnapshotHealth, StartError, Usage, Wait, WaitError,
 };
 pub use node::{Clock, ManualClock};
 pub use rate_limiter::{Answer, Ask, DynError, DynRateLimiter, Op, Policy, RateLimiter, Refill};

@@ -20,6 +20,7 @@ mod scope;
 mod secrets;
 mod snapshots;
 mod starts;
+mod stats;
 mod usage;
 mod wait;
 mod watch;
@@ -52,6 +53,7 @@ pub(crate) use in_flight::InFlightSettings;
 pub use in_flight::{Acquiring, InFlight, InFlightStats, Slot, SlotError};
 pub use scope::{Scope, ScopeError};
 pub use snapshots::SnapshotHealth;
+pub use stats::ScopeStats;
 pub use usage::Usage;
 pub use wait::{Wait, WaitError};
 
@@ -127,7 +129,7 @@ impl Limiter {
     }
 
     /// Creates a local limiter like [`Limiter::local`], with a clock of your choice, such as a
-    /// [`ManualClock`](crate::ManualClock) in tests.
+    /// [`ManualClock`](crate::ManualClock) or [`Clock::tokio`] in tests.
     pub fn local_with_clock(quota: Quota, clock: impl Into<Clock>) -> Self {
         let max_keys = DEFAULT_MEMORY / TableOptions::BYTES_PER_BUCKET;
         Self::assemble(Snapshots::unused(new_counts(max_keys, false, None, quota, clock.into())), quota, None)

@@ -171,6 +171,9 @@ impl Scope {
     /// milliseconds for a million keys. It changes the quota on this node only, so call it on all members. To refuse
     /// all requests, use [`Quota::refuse_all`]. Keys with a [plan](Self::plan) or a quota of their own keep that.
     ///
+    /// On the handle of a plan or of a caller's quota, this also changes the quota of the *scope*. To change a plan, use
+    /// [`set_rules`](Self::set_rules).
+    ///
     /// If peers already had a much higher quota, this node may hold only a part of what a key has consumed. It then
     /// fetches the counts again, which takes about as long as a join.
     ///

@@ -1,11 +1,13 @@
-//! The process's clock, and a manual one for tests.
+//! The process's clock, and the clocks that tests control.
 #![allow(clippy::disallowed_methods, reason = "this module wraps the system clock for the rest of the crate")]
+
+mod runtime;
 
 use std::{
     fmt,
     pin::pin,
     sync::{
-        Arc, OnceLock,
+        Arc, Once, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -18,6 +20,8 @@ use crate::{bucket::Timestamp, table::WallOffset};
 
 use super::fork::Process;
 
+use runtime::RuntimeClock;
+
 /// The source of a limiter's time.
 #[derive(Clone, Debug)]
 pub struct Clock(Source);
@@ -26,6 +30,7 @@ pub struct Clock(Source);
 enum Source {
     System(Arc<System>),
     Manual(ManualClock),
+    Runtime(Arc<RuntimeClock>),
 }
 
 /// A monotonic clock that combines the OS clock ([`uptime`]) with the CPU's counter.
@@ -60,6 +65,8 @@ impl Clock {
     /// The first reading of a system clock, in nanoseconds: more than the longest `key_ttl`. Peers report events that
     /// happened before this process started. If the clock began at zero, these events would seem too recent.
     const START: u64 = 366 * 24 * 60 * 60 * 1_000_000_000;
+    /// No timer of a running clock fires earlier than this.
+    const EARLIEST_TIMER: Duration = Duration::from_millis(100);
 
     /// Returns a clock that follows the operating system's monotonic clock. The first call in a process may take
     /// 200 ms, because it measures the rate of the processor's counter.
@@ -81,7 +88,11 @@ impl Clock {
                     return;
                 }
                 tokio::time::sleep(left).await;
+                if until.saturating_since(self.now()) > (left / 2).max(Self::EARLIEST_TIMER) {
+                    warn_of_paused_clock();
+                }
             },
+            Source::Runtime(runtime) => runtime.reaches(until).await,
             Source::Manual(manual) => manual.reaches(until).await,
         }
     }
@@ -103,6 +114,7 @@ impl Clock {
         match &self.0 {
             Source::System(system) => Timestamp::from_nanos(system.now()),
             Source::Manual(manual) => manual.now(),
+            Source::Runtime(runtime) => runtime.now(),
         }
     }
 
@@ -123,8 +135,19 @@ impl Clock {
         match &self.0 {
             Source::System(system) => &system.wall,
             Source::Manual(manual) => &manual.0.wall,
+            Source::Runtime(runtime) => &runtime.wall,
         }
     }
+}
+
+fn warn_of_paused_clock() {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
+        tracing::warn!(
+            remedy = "create a local limiter with Clock::tokio",
+            "tokio's clock is paused, but the limiter's is not; waiting in real time"
+        );
+    });
 }
 
 impl System {

@@ -165,3 +165,19 @@ fn repeated_failures_of_requests_are_logged_once() {
         assert_eq!(count([" ERROR ", "into_make_service_with_connect_info"]), 1);
     });
 }
+
+#[test]
+fn wait_on_the_wrong_clock_names_the_right_one_once() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let log = capture_log();
+        let limiter = Limiter::local(Quota::per_hour(1));
+        let brief = limiter.scope("brief", Quota::per_second(4).burst(1));
+        assert!(limiter.allow("ann") && brief.allow("ann"));
+        brief.until_ready("ann").await.unwrap();
+        assert!(!log.text().contains("Clock::tokio"));
+
+        tokio::time::pause();
+        tokio::time::timeout(Duration::from_secs(5 * 3_600), limiter.until_ready("ann")).await.unwrap_err();
+        assert_eq!(log.text().matches("Clock::tokio").count(), 1);
+    });
+}

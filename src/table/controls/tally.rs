@@ -1,4 +1,4 @@
-//! Counts of a scope's requests by outcome. Without the feature `metrics`, no request is counted.
+//! Counts of a scope's requests by outcome.
 
 use std::{
     cell::Cell,
@@ -54,7 +54,7 @@ impl From<&Decision> for Outcome {
 ///
 /// An atomic addition takes as long as the table's lock, even without contention. The owner of a stripe needs none.
 const OWNED: usize = 8;
-const STRIPES: usize = if cfg!(feature = "metrics") { 2 * OWNED } else { 0 };
+const STRIPES: usize = 2 * OWNED;
 
 /// One set of counters, on a cache line of its own.
 #[derive(Debug, Default)]
@@ -69,12 +69,8 @@ pub struct Tally {
 
 impl Tally {
     /// Counts one request.
-    // Always inlined, so that this function costs nothing if the feature `metrics` is off.
     #[inline(always)]
     pub fn count(&self, outcome: impl Into<Outcome>) {
-        if !cfg!(feature = "metrics") {
-            return;
-        }
         let (stripe, outcome) = (STRIPE.get(), outcome.into());
         match self.stripes.get(stripe).filter(|_| stripe < OWNED) {
             // Relaxed ordering is enough: no other memory depends on a count.
@@ -137,5 +133,5 @@ impl Drop for Claim {
     }
 }
 
-#[cfg(all(test, feature = "metrics"))]
+#[cfg(test)]
 mod tests;

@@ -1,0 +1,50 @@
+//! The numbers of a scope's decisions, for any library of metrics.
+
+use super::{Exact, Scope};
+
+/// The requests that this node has answered since it created a scope, by outcome; see [`Scope::stats`].
+///
+/// Each request counts in one field, whatever its cost. Peeks, charges and refunds are no requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScopeStats {
+    /// Requests that the quota admitted.
+    pub allowed: u64,
+    /// Requests that were refused, for any [reason](crate::Reason).
+    pub refused: u64,
+    /// Requests that were admitted only because the scope is in [shadow mode](Scope::set_shadow).
+    pub shadow_refused: u64,
+    /// Requests for [exempt](Scope::exempt) keys.
+    pub exempt: u64,
+}
+
+impl Scope {
+    /// Returns the numbers of this node's decisions in the scope. They equal `peerlimit_decisions_total`, but need no
+    /// feature and no recorder. Reading them resets nothing.
+    ///
+    /// The handle of a [plan](Self::plan) returns only the requests that had this plan. All other handles return those
+    /// of the whole scope, including its plans and its exact handles.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// let logins = Limiter::local(Quota::per_second(100)).scope("logins", Quota::per_day(1));
+    /// assert!(logins.allow("ann") && logins.allow("bob") && !logins.allow("ann"));
+    /// let stats = logins.stats();
+    /// assert_eq!((stats.allowed, stats.refused), (2, 1));
+    /// ```
+    #[must_use]
+    pub fn stats(&self) -> ScopeStats {
+        let tally = self.named().plan.map_or(self.spec.tally(), |plan| plan.tally());
+        let [allowed, refused, shadow_refused, exempt] = tally.totals();
+        ScopeStats { allowed, refused, shadow_refused, exempt }
+    }
+}
+
+impl Exact {
+    /// Returns [`Scope::stats`]. A request counts on the node of its caller, not on the owner.
+    #[must_use]
+    pub fn stats(&self) -> ScopeStats {
+        self.scope.stats()
+    }
+}
