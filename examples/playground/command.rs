@@ -37,7 +37,7 @@ pub(crate) enum Command {
 pub(crate) enum Limit {
     /// Each node decides from its own memory, and shares its admissions.
     #[default]
-    Local,
+    Shared,
     /// All requests are forwarded to a single node, which decides.
     Exact,
     /// Each node has a limit of its own, and shares nothing.

@@ -57,7 +57,7 @@ pub(crate) struct Limiters {
 impl Limiters {
     async fn allow(&self, limit: Limit) -> bool {
         match limit {
-            Limit::Local => self.shared.allow(KEY),
+            Limit::Shared => self.shared.allow(KEY),
             Limit::Exact => self.exact.decide(KEY.as_bytes(), 1).await.is_ok_and(|decision| decision.allowed),
             Limit::Separate => self.separate.allow(KEY),
         }

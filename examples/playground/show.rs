@@ -125,7 +125,7 @@ impl Show {
             Command::Limit { kind } => {
                 self.fleet.set_limit(kind);
                 self.record(match kind {
-                    Limit::Local => "local limit",
+                    Limit::Shared => "shared limit",
                     Limit::Exact => "exact limit",
                     Limit::Separate => "separate limits",
                 });

@@ -44,13 +44,13 @@ async fn page_works_with_the_keyboard_only() {
         reached.insert(page.focused().await);
     }
     for name in
-        ["local", "delay", "crowd", "loss", "load-all", "cut", "add", "load-1", "Kill node-1", "load-3", "Kill node-3"]
+        ["shared", "delay", "crowd", "loss", "load-all", "cut", "add", "load-1", "Kill node-1", "load-3", "Kill node-3"]
     {
         assert!(reached.contains(name), "{name} was not reached, only {reached:?}");
     }
 
     page.browser.run("document.activeElement.blur()", json!([])).await;
-    page.tab_to("local").await;
+    page.tab_to("shared").await;
     page.browser.press(&[key::DOWN, key::DOWN]).await;
     page.settles("#sum", 270.0, 320.0).await;
     page.browser.press(&[key::UP, key::UP]).await;

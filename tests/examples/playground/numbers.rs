@@ -31,7 +31,7 @@ async fn page_shows_when_the_quota_is_exceeded() {
     page.browser.click("label:has(input[value=separate])").await;
     page.settles("#sum", 4.5 * QUOTA, 5.3 * QUOTA).await;
     page.shows("#story", "the sum of separate limits", |text| text.contains("up to 5 × the quota")).await;
-    page.browser.click("label:has(input[value=local])").await;
+    page.browser.click("label:has(input[value=shared])").await;
     page.settles("#sum", 0.85 * QUOTA, 1.15 * QUOTA).await;
     page.has_no_warnings().await;
 }
@@ -120,7 +120,7 @@ impl Page {
 }
 
 #[tokio::test]
-async fn flash_crowd_exceeds_a_local_limit_but_not_an_exact_one() {
+async fn flash_crowd_exceeds_a_shared_limit_but_not_an_exact_one() {
     let page = Page::open(&["--burst", "20"]).await;
     page.settles("#sum", 0.85 * QUOTA, 1.15 * QUOTA).await;
     page.slide("#delay", 6).await;
