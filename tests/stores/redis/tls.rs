@@ -6,7 +6,7 @@ use peerlimit::{
     Quota, RateLimiter as _,
     stores::redis::{Builder, Redis},
 };
-use peerlimit_testkit::{ports::free_port, servers::Server};
+use peerlimit_testkit::{ports::free_port, process::in_own_process_on, servers::Server};
 
 use super::{
     cluster,
@@ -146,4 +146,20 @@ fn unusable_certificates_are_rejected_at_startup() {
         assert_eq!(error.field, field, "{error}");
         assert!(!error.to_string().contains("-----"), "{error}");
     }
+}
+
+#[test]
+fn client_uses_the_provider_that_the_service_has_installed() {
+    in_own_process_on(tokio::runtime::Builder::new_current_thread(), async {
+        #[allow(deprecated, reason = "another provider would need a second C library")]
+        let mut provider = rustls::crypto::ring::default_provider();
+        provider.cipher_suites.retain(|suite| suite.version() == &rustls::version::TLS12);
+        provider.install_default().unwrap();
+
+        let authority = Authority::new();
+        let (_server, port) = authority.start(&[]);
+        assert_limits(authority.mutual(Redis::builder(url(port)))).await;
+        let (_newer, port) = authority.start(&["--tls-protocols", "TLSv1.3"]);
+        assert_fails(authority.mutual(Redis::builder(url(port))), "ProtocolVersion").await;
+    });
 }
