@@ -3,15 +3,15 @@
 //! | page | |
 //! |---|---|
 //! | [`choosing`] | Which limit do I need? Start here. It also defines the terms. |
-//! | [`quotas`] | Token buckets, calendar windows, plans, bans and reservations. |
+//! | [`quotas`] | Token buckets, windows, plans, bans and reservations. |
 //! | [`exact`] | Limits that hold in a burst of traffic, and limits on operations in flight. |
 //! | [`middleware`] | Keys, several limits, costs, headers, refusals. With the feature `tower`. |
-//! | [`paid_plan`] | Billing days, teams, usage and prepaid credits in one service. |
+//! | [`paid_plan`] | Billing periods, teams, usage and prepaid credits in one service. |
 //! | [`waiting`] | Calling someone else's API: workers that wait for permits. |
 //! | [`deploying`] | Discovery, secrets, snapshots, Kubernetes and other platforms. |
 //! | [`operations`] | Configuration files, health, metrics, capacity and memory. |
 //! | [`stores`] | Redis, memcached and failover. With all three features of the same names. |
-//! | [`testing`] | A clock that a test controls; moving from governor and `tower_governor`. |
+//! | [`testing`] | Tests with a clock or with peers; moving from governor and `tower_governor`. |
 //! | [`guarantees`] | What holds in a deploy, a crash and a partition. |
 //!
 //! # In the repository

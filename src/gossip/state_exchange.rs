@@ -300,7 +300,7 @@ impl Exchange {
     ) -> SyncMessage {
         self.reported = Some(Reported { at: now, loads: replica.loads, had_nothing: replica.lineage.has_nothing() });
         let log = replica.log();
-        // A node of the release 6bbf910 sends only the levels of keys whose cells the peer lacks.
+        // A node of 0.1.1 sends only the levels of keys whose cells the peer lacks.
         let hides_versions = matches!(self.purpose, Purpose::Fetch(_))
             && self.peer_log().is_some_and(|peer| peer.report.summary().is_none());
         // Leave out an ended run that is only just arriving. The peer would conclude that this node has missed its start.

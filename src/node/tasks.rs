@@ -62,7 +62,8 @@ pub(crate) fn spawn_detached(task: impl Future<Output = ()> + Send + 'static) {
 }
 
 /// Returns whether the caller is on a tokio runtime with I/O and timers enabled. tokio has no API for this, so the
-/// function creates a timer and a socket, and checks whether tokio panics.
+/// function creates a timer and a socket, and checks whether tokio panics. The panic is printed, because another hook
+/// would affect the whole process.
 pub(crate) fn has_complete_runtime() -> bool {
     let uses_both = || {
         let _timer = tokio::time::sleep(Duration::ZERO);

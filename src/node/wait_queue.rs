@@ -8,6 +8,10 @@
 //! 2. If it has not renewed its place at the next look, the place lapses, and more callers are called at once.
 //!
 //! A caller that returns late still has its ticket, and so its rank.
+//!
+//! The price is that a caller that does not wait may overtake waiting ones. But if places reserved future permits, two
+//! callers would be due at once after a cancellation. Unpolled callers would resume in a bunch, and bans would miss
+//! them.
 
 use std::{
     collections::{BTreeMap, HashMap},

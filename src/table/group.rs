@@ -1,4 +1,6 @@
 //! Four buckets on two neighbouring cache lines, under one lock.
+//!
+//! A decision changes two fields. Without the lock, another thread could assign the seat to another key in between.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
 //! Assigns each digest to a group, by linear hashing.
+//!
+//! With hash maps behind mutexes, decisions would take longer, and each growth would rehash a whole map.
 
 use smallvec::SmallVec;
 

@@ -168,8 +168,7 @@ pub struct Table {
     histories: rules::Histories,
     /// Held from the check of new rules until they are in force.
     loading_rules: Mutex<()>,
-    /// Whether a gossip task collects admitted permits. `Relaxed` is enough: the flag only changes once, to `false`,
-    /// and any permits recorded after that are ignored.
+    /// See [`TableOptions::publish`].
     publishes: bool,
     /// Whether a gossip task collects the unpublished permits. Only then must their buckets stay.
     is_attached: AtomicBool,

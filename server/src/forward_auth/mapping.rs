@@ -1,4 +1,6 @@
 //! Mappings: the parts of a request that form its descriptors. A proxy names its mapping in the URL that it calls.
+//!
+//! A mapping belongs to a route of the proxy, as Envoy's actions do. In the URL, it needs no second file and no reload.
 
 use axum::http::HeaderName;
 use bytes::Bytes;

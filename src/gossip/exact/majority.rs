@@ -4,6 +4,9 @@
 //! stopped deciding, or by a round that has a majority without it. So of the parts of a cluster, at most one decides.
 //!
 //! Each admission needs most voters; see `receipts`. Regular polls let a node notice that it has lost them.
+//!
+//! A lease would not do: a minority would admit until it ends, and the majority would repeat these admissions. A
+//! minority never resumes on its own, because it cannot tell a crash from a long partition.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 

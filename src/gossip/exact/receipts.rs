@@ -8,6 +8,8 @@
 //! part that can decide later contains a node that has it.
 //!
 //! A node keeps receipts beside its log. It merges one only if the broadcast does not arrive.
+//!
+//! A broadcast before each answer would not do: it takes a datagram for each member, and all of them may be lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

@@ -62,7 +62,7 @@ impl Exchanges<'_> {
             self.continue_leaving(exchange, now);
             return None;
         };
-        // A node of the release 6bbf910 does not report whether it is still joining.
+        // A node of 0.1.1 does not report whether it is still joining.
         let history = exchange.peer_log().and_then(|peer| peer.report.summary()).map(|summary| summary.history_from);
         let had_state = exchange.purpose == Purpose::Join { is_established: true } && history != Some(None);
         // A silent address may be a node that is still reading its snapshot.

@@ -1,4 +1,4 @@
-//! The rules for snapshots without a log. Only files of version 1 and peers of the release 200577bd lead here.
+//! The rules for nodes that cannot compare their logs: peers of 0.1.2 or earlier, and levels from files without a log.
 //!
 //! Such a file does not show which updates it has, so timestamps decide. When two nodes meet, their
 //! [origins](Origin) choose between two cases:
@@ -133,7 +133,7 @@ impl Replica {
             || peer.report.summary().is_some_and(|summary| !summary.origin.includes(&self.lineage.origin()))
     }
 
-    /// Records the cells that a node of the release 6bbf910 has dropped. It does not report up to which version.
+    /// Records the cells that a node of 0.1.1 has dropped. It does not report up to which version.
     pub(super) fn note_unreported_drops(&mut self, report: &Report, covered: &[Covered]) {
         for of in covered.iter().filter(|of| of.from == Version::NONE && report.summary().is_none()) {
             let dropped = of.dropped.map(|epoch| Dropped { run: of.run, epoch, version: Version::from_raw(1) });
@@ -141,7 +141,7 @@ impl Replica {
         }
     }
 
-    /// Records that the levels have those of a release that does not report what it has forgotten. 6bbf910 does not even
+    /// Records that the levels have those of a release that does not report what it has forgotten. 0.1.1 does not even
     /// report its history.
     pub(super) fn inherit_unreported_runs(&mut self, report: &Report, now: Timestamp) {
         let first = report.summary().map_or(Some(0), |summary| summary.history_from);
@@ -176,7 +176,7 @@ impl Replica {
         if !is_joining && self.log.dropped_version(self.log.own()) != Version::NONE {
             return false;
         }
-        // A node of the release 6bbf910 reports no history.
+        // A node of 0.1.1 reports no history.
         let Some(summary) = peer.report.summary() else {
             return !own.snapshots().is_empty() && peer_started <= own.newest();
         };
@@ -230,7 +230,7 @@ impl Replica {
 
     /// Completes a transfer whose levels have replaced those of this node.
     pub(in super::super) fn finish_replacing(&mut self, peer: &mut PeerLog, now: Timestamp, stats: &mut Stats) {
-        // A node of the release 6bbf910 does not send all levels.
+        // A node of 0.1.1 does not send all levels.
         if peer.notes.sends_all_levels {
             self.clear_unsent_keys(peer, |_| true, now, stats);
         }

@@ -159,7 +159,7 @@ impl Replica {
     }
 
     /// Records the end of an exchange in which this node has asked for all levels. `describes_scopes` is `None` if the
-    /// exchange failed, and `Some(false)` if the peer runs the release 6bbf910.
+    /// exchange failed, and `Some(false)` if the peer runs 0.1.1.
     pub(in super::super) fn end_fetch(&mut self, describes_scopes: Option<bool>) {
         let late = &mut self.late_scopes;
         let arrived = mem::take(&mut late.arriving);

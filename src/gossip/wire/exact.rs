@@ -1,6 +1,6 @@
 //! All messages of exact scopes, including those of the hand-over.
 //!
-//! A node of the release 6bbf910 knows only [`RequestFrame`] and [`AnswerFrame`], and skips what follows them. So a
+//! A node of 0.1.1 knows only [`RequestFrame`] and [`AnswerFrame`], and skips what follows them. So a
 //! poll is a request frame without requests, followed by a [`Report`]. Such a node answers it with an empty answer
 //! frame, and reveals itself by the missing report. It is never sent a frame with [`Tag::Handover`].
 

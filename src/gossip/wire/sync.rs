@@ -30,7 +30,7 @@ pub const MAX_RUNS: usize = 1600;
 /// A newcomer sends `Join` instead of `Start`. The other node then sends `Members` before the records, and the levels
 /// of all its buckets after them. A member sends `Join` too if it needs these levels again.
 ///
-/// Nodes of the release 6bbf910 send no [`Summary`]. They get neither `Scopes` nor [`Notes`](super::Notes).
+/// Nodes of 0.1.1 send no [`Summary`]. They get neither `Scopes` nor [`Notes`](super::Notes).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "messages are handled one at a time, and never stored")]
 pub enum SyncMessage {
@@ -77,7 +77,7 @@ pub struct Summary {
     #[serde(skip)]
     pub origin: Origin,
     /// What the version vector leaves out. It follows, after the label `runs`, and ends with the
-    /// [starts](HeldRun::started) of the runs. Nodes of the release 200577bd do not send it.
+    /// [starts](HeldRun::started) of the runs. Nodes of 0.1.2 do not send it.
     #[serde(skip)]
     pub coverage: Option<Coverage>,
     /// Whether the version vector omits the ended runs of [`SyncMessage::StartWith`] that have not changed since. If so,
@@ -95,7 +95,7 @@ pub struct Summary {
 /// How far a node's version vector describes its levels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
-    /// Whether the node keeps runs after their end. A node of the release 1d521af6 does so once it or a peer sets this.
+    /// Whether the node keeps runs after their end. A node of 0.1.3 does so once it or a peer sets this.
     pub keeps_runs: bool,
     /// Whether the levels reflect all updates up to the listed versions. A full table or a late scope prevents that.
     pub has_all_counts: bool,

@@ -1,4 +1,7 @@
 //! Routes each call to the primary or the fallback.
+//!
+//! After an outage, requests must pass both limiters for two refill times. Raising the primary's count instead would
+//! need one more operation in every store, and windows have no level to raise.
 
 use std::{
     sync::{

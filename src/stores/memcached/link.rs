@@ -2,6 +2,10 @@
 //!
 //! Each tokio runtime has its own connection, which is served by a task on that runtime. If a runtime is shut down,
 //! callers on other runtimes are not affected.
+//!
+//! A pool would have to close the connection of each caller that times out, so a short pause of the server would cause
+//! a flood of new ones. async-memcached 0.9, memcache 0.21 and memcache-async 0.10 do not fit either. Some allow one
+//! exchange at a time, or drop the connection when a caller is cancelled. Others have no timeout, or do not reconnect.
 
 use std::{
     collections::HashMap,

@@ -1,4 +1,7 @@
 //! The fixed-window limiter.
+//!
+//! A window of N seconds expires after N, although memcached may end it up to a second early. With N + 1, a quota for
+//! one second would get only half of its rate. With N, the sustained rate still never exceeds the quota.
 
 use std::{sync::Arc, time::Duration};
 

@@ -15,7 +15,7 @@
 //! | `start-load GROUP` | requests one permit for each key, in the background | `done` |
 //! | `stop-load` | ends these requests | the number of keys used |
 //! | `hold GROUP KEYS` | acquires a slot of each key, with a limit of 1 | the number of slots |
-//! | `is-complete` | | `false` for 6bbf910, which lacks `hold`, the scope `calendar` and snapshots |
+//! | `is-complete` | | `false` for 0.1.1, which lacks `hold`, the scope `calendar` and snapshots |
 //! | `is-0.1.4` | | whether the node sums the scope `minute` and has the scope `caller`, as since 0.1.4 |
 //! | `stats` | | counters, as `name=value` |
 //! | `close` | leaves the cluster | `done` |

@@ -25,7 +25,7 @@ fn format_1_stays_readable() {
     assert_sample(&restored(DAILY, FORMAT_1, DATE + 6 * HOUR));
 }
 
-/// The sample as release 200577bd saved it, after one restart and with a `digest_secret`. It also has a debt, a lockout
+/// The sample as release 0.1.2 saved it, after one restart and with a `digest_secret`. It also has a debt, a lockout
 /// and a window in a time zone. These bytes never change.
 const OF_200577BD: &[u8] = include_bytes!("200577bd.snapshot");
 
@@ -50,7 +50,7 @@ fn snapshot_of_200577bd_stays_readable() {
     }
 }
 
-/// The files of two real nodes of release 1d521af6, with a `digest_secret`. Each has an admission that the other one
+/// The files of two real nodes of release 0.1.3, with a `digest_secret`. Each has an admission that the other one
 /// lacks. These bytes never change.
 const OF_1D521AF6: [&[u8]; 2] = [include_bytes!("1d521af6-a.snapshot"), include_bytes!("1d521af6-b.snapshot")];
 
@@ -77,7 +77,7 @@ fn snapshots_of_1d521af6_stay_readable_and_add_up() {
     assert_files_add_up(OF_1D521AF6, 1_798_371_667);
 }
 
-/// The same from release 2a6b6772. They also have quotas that callers named, a key from [`keys`], and a scope whose only
+/// The same from release 0.1.4. They also have quotas that callers named, a key from [`keys`], and a scope whose only
 /// bucket is full after a reset. These bytes never change.
 const OF_2A6B6772: [&[u8]; 2] = [include_bytes!("2a6b6772-a.snapshot"), include_bytes!("2a6b6772-b.snapshot")];
 

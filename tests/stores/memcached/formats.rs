@@ -3,7 +3,7 @@
 use super::*;
 use crate::conformance::Answers as _;
 
-/// Counters that 97e2896 wrote for the limiter `daily`, with a quota of 100 per day: the caller's key, the name on the
+/// Counters that 0.1.0 wrote for the limiter `daily`, with a quota of 100 per day: the caller's key, the name on the
 /// server, and the value. Never change an entry; add entries for a new format.
 const STORED: [(&str, &str, &str); 4] = [
     ("used", "peerlimit:daily:=used", "30"),

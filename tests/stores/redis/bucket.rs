@@ -8,7 +8,7 @@ use peerlimit::{Limiter, ManualClock, Op, Quota, RateLimiter as _};
 
 const KEY: &str = "peerlimit:{=k}:bucket:=a";
 
-/// Encodes a bucket as 6bbf910 stores it. Times are in microseconds.
+/// Encodes a bucket as 0.1.1 stores it. Times are in microseconds.
 fn stored(full_at: f64, written_at: f64, ticks: &[u8]) -> Vec<u8> {
     [&full_at.to_be_bytes(), &written_at.to_be_bytes(), ticks].concat()
 }

@@ -152,7 +152,7 @@ async fn buckets_are_written_with_their_interval() {
     }
 }
 
-/// Runs the script of 6bbf910 as that release does. Returns whether the request is admitted, and the time until the
+/// Runs the script of 0.1.1 as that release does. Returns whether the request is admitted, and the time until the
 /// bucket is full.
 async fn released_script(raw: &mut Raw, key: &str, quota: Quota, op: Op, permits: u64) -> (bool, Duration) {
     let doubles =

@@ -16,7 +16,7 @@ use super::Cluster;
 /// An earlier release of the library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
-    /// It knows no hand-over, like 6bbf910.
+    /// It knows no hand-over, like 0.1.1.
     WithoutHandover,
     /// It takes part in the hand-over, but knows no slots.
     WithoutSlots,
