@@ -405,6 +405,10 @@ impl Admission {
             Ok(decision) => {
                 // Copy field by field: this is faster than a bulk copy, because the struct was only just written.
                 check.answer = Some(Decision { allowed: decision.allowed, ..decision });
+                // The start of a lockout repeats the peek as a decision, which counts by itself.
+                if !self.is_charged_first(check) && !self.needs_lockout(check) {
+                    check.limiter.count_peek(check.key.as_bytes(), check.cost, &decision);
+                }
                 (!decision.allowed).then_some(Verdict::Refused)
             }
             Err(error) if self.on_error == OnError::Pass => {

@@ -238,7 +238,7 @@ impl Configured {
         Ok(self.for_scope(self.scope.plan(name)?))
     }
 
-    /// Returns a handle that admits `limit` permits in each calendar window.
+    /// Returns a handle that admits `limit` permits in each window.
     ///
     /// # Errors
     ///
@@ -366,6 +366,10 @@ impl RateLimiter for Configured {
             Some(exact) => exact.decide_refundable_now(key, cost),
             None => Some(Ok(self.exact.scope.check_refundable(key, cost))),
         }
+    }
+
+    fn count_peek(&self, key: &[u8], cost: u64, decision: &Decision) {
+        self.scope.count_peek(key, cost, decision);
     }
 
     fn apply_quota(&self, key: &[u8]) {

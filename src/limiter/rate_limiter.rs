@@ -72,6 +72,10 @@ impl RateLimiter for Scope {
         Some(Ok(self.check_refundable(key, cost)))
     }
 
+    fn count_peek(&self, key: &[u8], cost: u64, decision: &Decision) {
+        self.terms(key, 0).count(cost, decision);
+    }
+
     fn apply_quota(&self, key: &[u8]) {
         if self.shared.table.has_tiers() {
             self.warn_if_stored();
@@ -144,6 +148,10 @@ impl RateLimiter for Limiter {
     #[inline(always)]
     fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, Infallible>> {
         self.default.decide_refundable_now(key, cost)
+    }
+
+    fn count_peek(&self, key: &[u8], cost: u64, decision: &Decision) {
+        self.default.count_peek(key, cost, decision);
     }
 
     fn apply_quota(&self, key: &[u8]) {

@@ -4,7 +4,12 @@ use super::{Exact, Scope};
 
 /// The requests that this node has answered since it created a scope, by outcome; see [`Scope::stats`].
 ///
-/// Each request counts in one field, whatever its cost. Peeks, charges and refunds are no requests.
+/// Each request counts in one field, whatever its cost. Peeks, charges and refunds are no requests. These are left out:
+///
+/// - a request that this scope would admit, if another scope of the same [`check_all`](crate::Limiter::check_all) or
+///   layer refuses it. Limits that a layer asks in turn, such as exact ones, count it as allowed;
+/// - a check that ends with an error, which [`Stats::owner_timeouts`](crate::Stats::owner_timeouts) counts;
+/// - a dropped wait, and a request under `count_failures` through a `Failover`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScopeStats {
@@ -19,7 +24,7 @@ pub struct ScopeStats {
 }
 
 impl Scope {
-    /// Returns the numbers of this node's decisions in the scope. They equal `peerlimit_decisions_total`, but need no
+    /// Returns the numbers of this node's decisions in the scope. They equal those in the metrics, but need no
     /// feature and no recorder. Reading them resets nothing.
     ///
     /// The handle of a [plan](Self::plan) returns only the requests that had this plan. All other handles return those

@@ -74,6 +74,10 @@ impl RateLimiter for DynRateLimiter {
         self.0.decide_refundable_now(key, cost)
     }
 
+    fn count_peek(&self, key: &[u8], cost: u64, decision: &Decision) {
+        self.0.count_peek(key, cost, decision);
+    }
+
     fn apply_quota(&self, key: &[u8]) {
         self.0.apply_quota(key);
     }
@@ -110,6 +114,7 @@ trait Erased: Send + Sync {
     fn has_lockout(&self) -> bool;
     fn decide_refundable(&self, key: &[u8], cost: u64) -> Answer<DynError>;
     fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, DynError>>;
+    fn count_peek(&self, key: &[u8], cost: u64, decision: &Decision);
     fn apply_quota(&self, key: &[u8]);
     fn confirm(&self, key: &[u8], permits: u64);
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Answer<DynError>;
@@ -152,6 +157,10 @@ impl<L: RateLimiter + Send + Sync> Erased for L {
 
     fn decide_refundable_now(&self, key: &[u8], cost: u64) -> Option<Result<Decision, DynError>> {
         RateLimiter::decide_refundable_now(self, key, cost).map(|answer| answer.map_err(DynError::new))
+    }
+
+    fn count_peek(&self, key: &[u8], cost: u64, decision: &Decision) {
+        RateLimiter::count_peek(self, key, cost, decision);
     }
 
     fn apply_quota(&self, key: &[u8]) {

@@ -49,6 +49,7 @@ pub type Answer<E> = Pin<Box<dyn Future<Output = Result<Decision, E>> + Send>>;
 /// | `policy_for` | Header fields show the scope's quota instead of the key's. |
 /// | `has_lockout` | `ByResponse::count_failures` never starts a lockout. |
 /// | `apply_quota` | With `count_failures`, a key may keep the rate of its former quota. |
+/// | `count_peek` | With `count_failures`, the metrics lack the requests. |
 /// | `decide_refundable`, `decide_refundable_now` and `confirm` | An open reservation can start a lockout. |
 /// | `refund_after`, `refund_after_now` and `refund_clock` | A late refund can free permits in a later window. |
 /// | `decide_all_now` | Several limits are charged one after the other, and refunded if a later one refuses. |
@@ -108,6 +109,12 @@ pub trait RateLimiter {
     /// does. Otherwise, a key may keep the rate of its former quota. The default implementation does nothing.
     fn apply_quota(&self, key: &[u8]) {
         let _ = key;
+    }
+
+    /// Counts a request that the caller has answered with the `decision` of a peek in the [stats](crate::Scope::stats)
+    /// and metrics. Consumes nothing, and never waits. The default implementation does nothing.
+    fn count_peek(&self, key: &[u8], cost: u64, decision: &Decision) {
+        let _ = (key, cost, decision);
     }
 
     /// Tries to consume `cost` permits for `key`. The request gets all of them or is refused. A cost of 0 consumes
@@ -206,7 +213,7 @@ pub trait RateLimiter {
     /// [`call_now`](Self::call_now).
     ///
     /// The default implementation refunds with `call_now`, unless a peek shows that the key now counts in another
-    /// calendar window than the request, or that only one of the two counts in a window.
+    /// window than the request, or that only one of the two counts in a window.
     fn refund_after_now(
         &self,
         key: &[u8],

@@ -259,6 +259,10 @@ impl RateLimiter for Exact {
         self.for_refundable().call_now(Op::Decide { keep: 0 }, key, cost)
     }
 
+    fn count_peek(&self, key: &[u8], cost: u64, decision: &Decision) {
+        self.scope.count_peek(key, cost, decision);
+    }
+
     fn apply_quota(&self, key: &[u8]) {
         #[cfg(feature = "redis")]
         if let Some(stored) = self.stored(key) {

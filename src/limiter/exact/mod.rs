@@ -36,8 +36,8 @@ pub(super) use stored::StoredScopes;
 ///
 /// With `stored_in`, [Redis](crate::guide::stores) is the owner of all keys.
 ///
-/// A local limiter without a store decides immediately. In a cluster, decisions must be awaited on a tokio runtime with
-/// timers enabled. A request may still consume permits if its future is dropped.
+/// A local limiter without a store decides immediately. With peers or a store, a decision panics unless it is awaited
+/// on a tokio runtime with timers. A request may still consume permits if its future is dropped.
 ///
 /// ```
 /// use std::time::Duration;

@@ -77,3 +77,20 @@ async fn reservation_of_a_handler_starts_no_ban() {
     assert_eq!([second.await.unwrap().status(), first.await.unwrap().status()], [429, 200]);
     assert_eq!((logins.peek("").reason(), logins.peek("").remaining), (None, 5));
 }
+
+#[tokio::test]
+async fn requests_under_count_failures_are_counted_once() {
+    for (has_lockout, is_exact) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (logins, _) = scopes();
+        if !has_lockout {
+            logins.set_rules(Rules::new()).unwrap();
+        }
+        let limiter = if is_exact { DynRateLimiter::new(logins.exact()) } else { DynRateLimiter::new(logins.clone()) };
+        let (service, _) = behind(&RateLimitLayer::new(limiter, key::same()).by_response(ByResponse::count_failures()));
+        for status in ["200"].into_iter().chain(["401"; 8]) {
+            send(&service, request(&[("x-status", status)])).await;
+        }
+        let stats = logins.stats();
+        assert_eq!((stats.allowed, stats.refused), (6, 3), "lockout: {has_lockout}, exact: {is_exact}");
+    }
+}
