@@ -118,7 +118,7 @@ impl Clock {
         }
     }
 
-    /// Returns the time of the wall clock, which determines calendar windows. Unlike other times, it may jump.
+    /// Returns the time of the wall clock, which determines windows. Unlike other times, it may jump.
     pub fn wall(&self) -> SystemTime {
         UNIX_EPOCH + self.wall_offset().wall_at(self.now())
     }

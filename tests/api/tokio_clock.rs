@@ -1,6 +1,10 @@
 //! Local limiters on tokio's paused clock.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    future::poll_fn,
+    pin::pin,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use peerlimit::{Clock, Limiter, Quota, Rules, Window};
 use tokio::time::{Instant, advance};
@@ -67,4 +71,19 @@ async fn threads_outside_the_runtime_read_its_time() {
     assert!(limiter.allow("ann"));
     advance(60 * MINUTE).await;
     assert!(std::thread::spawn(move || limiter.allow("ann") && !limiter.allow("ann")).join().unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waits_of_months_take_few_steps() {
+    let (limiter, start) = (limiter(Quota::per_calendar(1, Window::Month)), Instant::now());
+    assert!(limiter.allow("ann"));
+    let wait = || limiter.until_ready("ann");
+    let (mut waits, mut polls) = (pin!(async { tokio::try_join!(wait(), wait(), wait()) }), 0);
+    let counted = poll_fn(|context| {
+        polls += 1;
+        assert!(polls < 20_000, "still waiting after {:?}", start.elapsed());
+        waits.as_mut().poll(context)
+    });
+    counted.await.unwrap();
+    assert_eq!(start.elapsed(), (1 + (28 + 31) * 24) * 60 * MINUTE);
 }

@@ -109,7 +109,7 @@ impl<'a> Turn<'a> {
         turns.0.lock().measure(asked, now);
         let Some(Ok(Reply::Decided(advice))) = reply else { return None };
         let terms = need.scope.terms(need.key, 0);
-        // A new calendar window may have begun meanwhile.
+        // A new window may have begun meanwhile.
         let advice = (terms.digest == request.digest).then(|| terms.peek_at(advice.reset_after, 0, need.cost, now))?;
         // An owner that does not know the limit keeps a cost in line that does not fit, ahead of cheaper calls.
         if !advice.allowed && terms.request_keep(0) != 0 {

@@ -38,6 +38,7 @@ struct Waiter<'a> {
     needs: &'a [Need<'a>],
     exact: Option<&'a Exact>,
     wait: Wait,
+    began: Timestamp,
     deadline: Timestamp,
     /// The index of the limit that has last delayed the caller most.
     slowest: usize,
@@ -80,8 +81,9 @@ pub(in crate::limiter) async fn wait_for(
             return Ok(());
         }
         let ticket = shared.wait_queues.ticket(&shared.clock, &keys, needs.iter().map(|need| need.cost).collect());
-        let deadline = wait.most.map_or(Timestamp::MAX, |most| shared.clock.now().saturating_add(most));
-        Waiter { shared, needs, exact, wait, deadline, slowest: 0, ticket, turn }
+        let began = shared.clock.now();
+        let deadline = wait.most.map_or(Timestamp::MAX, |most| began.saturating_add(most));
+        Waiter { shared, needs, exact, wait, began, deadline, slowest: 0, ticket, turn }
     };
     let waited = waiter.run().await;
     if waited.is_err() {
@@ -148,7 +150,16 @@ impl Waiter<'_> {
             return Ok(None);
         }
         let left = self.wait_for_slowest(&decisions)?;
-        Ok(Some(if left > RECHECK_INTERVAL { RECHECK_INTERVAL.min(left / 2) } else { self.with_jitter(left) }))
+        Ok(Some(if left > RECHECK_INTERVAL { self.recheck_interval().min(left / 2) } else { self.with_jitter(left) }))
+    }
+
+    fn recheck_interval(&self) -> Duration {
+        let clock = &self.shared.clock;
+        if !clock.is_tokio() {
+            return RECHECK_INTERVAL;
+        }
+        // A paused clock stops at each timer, so a month in fixed steps would take minutes of CPU time.
+        RECHECK_INTERVAL.max(clock.now().saturating_since(self.began) / 100)
     }
 
     /// Returns the time until this node's turn at the slowest limit, or `None` if the caller goes on without a turn.

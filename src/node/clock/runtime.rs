@@ -20,9 +20,10 @@ impl Clock {
     /// Returns the clock of the current tokio runtime, for tests that pause or advance it. All threads read the same
     /// time from it. Create a limiter in each test, because each has its own runtime.
     ///
-    /// Its wall clock starts at `date`, from 1970 to 2262, which determines the windows. With a fixed date, no window
+    /// Its wall clock starts at `date`, from 1970 to 2261, which determines the windows. With a fixed date, no window
     /// ends by chance during a test. In production, use [`Clock::system`], which also follows changes of the date.
     ///
+    /// So that even a wait of a year takes few steps, a caller may notice a refund late, by 1 % of its wait.
     /// The [guide](crate::guide::testing#with-tokios-paused-clock) has an example.
     ///
     /// # Panics
@@ -33,6 +34,10 @@ impl Clock {
         let clock = RuntimeClock { handle: Handle::current(), start: Instant::now(), wall: WallOffset::default() };
         clock.wall.set(since_1970(date), RuntimeClock::START);
         Self(Source::Runtime(Arc::new(clock)))
+    }
+
+    pub(crate) fn is_tokio(&self) -> bool {
+        matches!(self.0, Source::Runtime(_))
     }
 }
 
