@@ -114,7 +114,8 @@ pub enum Preset {
 /// [`Builder::summing`](crate::Builder::summing).
 ///
 /// That member adds them up, and informs all members once half of the key's burst is used. This applies to token
-/// buckets that refill within a minute, and to calendar windows of up to a minute, outside of exact scopes. Refunds
+/// buckets that refill within a minute, and to fixed and calendar windows of up to a minute, outside of exact
+/// scopes. Refunds
 /// go to all members. [`Usage::may_lack`](crate::Usage::may_lack) shows how incomplete a count may be.
 ///
 /// The serialized form is `under_pressure`, `always` or `off`.

@@ -133,7 +133,7 @@ pub struct PeerHealth {
     /// secret is rotated.
     pub shares_limits: bool,
     /// How far the peer's wall clock was from this node's at their last exchange, including the network delay. Around
-    /// the end of a calendar window, the two nodes count in different windows for this long. Zero if no quota has a
+    /// the end of a window, the two nodes count in different windows for this long. Zero if no quota has a
     /// window.
     pub clock_skew: Duration,
     #[deprecated(note = "renamed to `sync_age`")]

@@ -235,7 +235,7 @@ impl Limiter {
     /// does not fit into the bucket waits briefly, in case its admission is still on the way from another node. It can
     /// then cancel other requests that any node admits at that time, or that peers admit during a partition.
     ///
-    /// In a [calendar window](Quota::per_calendar), this lowers the count of the current window. If the request may
+    /// In a fixed or [calendar window](Quota::per_calendar), this lowers the count of the current window. If the request may
     /// belong to an earlier one, use [`reserve`](crate::RateLimiter::reserve) instead.
     ///
     /// ```

@@ -165,7 +165,7 @@ impl Scope {
 
     /// Changes the quota. Permits that were already consumed stay consumed. For example, if 70 permits of a burst of
     /// 100 are consumed, 30 are left. If the burst is raised to 200, 130 are left. If it is lowered to 50, none is
-    /// left, and the key owes 20. A key never owes more than one burst, except in a calendar window.
+    /// left, and the key owes 20. A key never owes more than one burst, except in a window.
     ///
     /// Concurrent decisions use either the old or the new quota. The call visits each key once, which takes tens of
     /// milliseconds for a million keys. It changes the quota on this node only, so call it on all members. To refuse
@@ -267,7 +267,7 @@ impl Scope {
         decision
     }
 
-    /// The fast path of plans and of calendar windows. Not inlined, to keep that of other scopes small.
+    /// The fast path of plans and of windows. Not inlined, to keep that of other scopes small.
     #[inline(never)]
     fn decide_by_plan_or_window(&self, key: &[u8], digest: Digest, cost: u64) -> Decision {
         let (shared, spec) = (&*self.shared, &*self.spec);

@@ -92,7 +92,7 @@ impl Builder {
     /// save lacks them, and the keys in shared buckets.
     ///
     /// The wall clock gives the age of the file; one from the future has the age 0. So buckets refill by as much as the
-    /// saving clock was behind. A clock that is far ahead drops the counts of calendar windows after an hour.
+    /// saving clock was behind. A clock that is far ahead drops the counts of windows after an hour.
     pub fn snapshot_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.snapshots.file = Some(path.into());
         self

@@ -89,7 +89,7 @@ mod configured {
         ///
         /// # Errors
         ///
-        /// Returns the errors of [`Scope::starting_on`].
+        /// Returns the errors of [`Scope::starting_on`](crate::Scope::starting_on).
         pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
             Ok(self.for_scope(self.scope.starting_on(day)?))
         }
@@ -98,7 +98,7 @@ mod configured {
         ///
         /// # Errors
         ///
-        /// Returns the errors of [`Scope::starting_at`].
+        /// Returns the errors of [`Scope::starting_at`](crate::Scope::starting_at).
         pub fn starting_at(&self, start: impl Into<SystemTime>) -> Result<Self, ScopeError> {
             Ok(self.for_scope(self.scope.starting_at(start)?))
         }
