@@ -32,3 +32,17 @@ fn refund_of_refilled_permits_of_a_minute_cancels_nothing() {
     net.run_until(net.now.saturating_add(Duration::from_millis(1_050)));
     assert_eq!(net.nodes[0].remaining(net.now, 1), 510);
 }
+
+#[test]
+fn flush_of_a_leaving_node_cancels_nothing() {
+    let mut net = Net::seeded(2);
+    refund(&mut net, 5);
+    assert!(net.nodes[0].check(net.now, 1, 5).allowed);
+    net.nodes[0].engine.leave(net.now);
+    // The next flush is due before the peer has answered.
+    net.now = net.now.saturating_add(Duration::from_millis(200));
+    net.nodes[0].engine.handle_timeout(net.now);
+    net.settle();
+    net.wait(5);
+    assert_eq!(net.nodes[1].remaining(net.now, 1), 45);
+}

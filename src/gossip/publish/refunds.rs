@@ -1,12 +1,16 @@
 //! Refunds that found their bucket too full, and cannot wait on this node for their admissions.
 
-use crate::{bucket::Timestamp, table::Unpublished};
+use crate::{bucket::Timestamp, gossip::phase::Phase, table::Unpublished};
 
 use super::Publisher;
 
 impl Publisher<'_> {
     /// Completes the refunds whose admissions a peer may never publish.
     pub(super) fn match_crossed_refunds(&mut self, now: Timestamp) {
+        // Otherwise, the last counts would depend on whether a flush happens to be due during the last exchange.
+        if matches!(self.core.phase, Phase::Leaving { .. }) {
+            return;
+        }
         // A node without peers has all admissions, and so has the owner of an exact key.
         let is_shared = |scope| !self.core.roster.peers.is_empty() && !self.state.exact_scopes.contains(&scope);
         self.core.replica.match_crossed_refunds(is_shared, now);
