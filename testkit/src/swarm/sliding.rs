@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use peerlimit::{PartitionPolicy, Quota};
+use peerlimit::{PartitionPolicy, Quota, bucket::Timestamp};
 
 use super::{
     millis, secs,
@@ -22,6 +22,8 @@ const DRIFT: Duration = millis(50);
 #[derive(Debug)]
 pub struct Admission {
     at: Duration,
+    /// The same time by the monotonic clock of the process, which cannot tell a jump from time that has passed.
+    local: Timestamp,
     process: ProcessId,
     refunded: Option<Duration>,
 }
@@ -46,9 +48,9 @@ impl World<'_> {
         if !decision.allowed {
             return self.check_sliding_refusal();
         }
-        let index = self.sliding.len();
-        self.sliding.push(Admission { at: now, process, refunded: None });
-        self.check_sliding_admission(process);
+        let (index, local) = (self.sliding.len(), self.cluster.local(address));
+        self.sliding.push(Admission { at: now, local, process, refunded: None });
+        self.check_sliding_admission(process, local);
         if index.is_multiple_of(7) {
             self.after(secs(2), move |world| {
                 if world.processes[process].stage == Stage::Ready && !world.cluster.is_frozen(address) {
@@ -61,18 +63,19 @@ impl World<'_> {
         }
     }
 
-    /// Returns whether no fault can have delayed or lost an update of the permits that count now.
+    /// Returns whether no fault can have delayed, misdated or lost an update of the permits that count now.
     fn is_sliding_calm(&self) -> bool {
         let since = self.cluster.now.saturating_sub(PERIOD * 3 / 2).max(secs(3));
         let has_outdated_file = self.sums.last_unclean_stop >= since;
-        let last_fault = self.last_disorder.max(self.last_bad_link);
+        let last_fault = self.last_disorder.max(self.last_bad_link).max(self.last_wrong_clock);
         (last_fault.is_zero() || last_fault + secs(2) < since) && self.last_split < since && !has_outdated_file
     }
 
-    fn check_sliding_admission(&mut self, process: ProcessId) {
+    fn check_sliding_admission(&mut self, process: ProcessId, local: Timestamp) {
         let now = self.cluster.now;
         let counted = || self.sliding.iter().filter(|of| of.refunded.is_none() && now + DRIFT < of.at + PERIOD);
-        let (by_all, by_node) = (counted().count(), counted().filter(|of| of.process == process).count());
+        let counts_here = |of: &&Admission| of.process == process && local.saturating_since(of.local) < PERIOD;
+        let (by_all, by_node) = (counted().count(), counted().filter(counts_here).count());
         // A flood evicts the counts of a key that is not spent.
         let keeps_counts = !self.setup.faults.contains(&Fault::Flood);
         if keeps_counts && (by_node > LIMIT || (self.is_sliding_calm() && by_all > LIMIT + 1)) {
@@ -82,8 +85,8 @@ impl World<'_> {
 
     fn check_sliding_refusal(&mut self) {
         let (now, is_calm) = (self.cluster.now, self.is_sliding_calm());
-        // A clock that is set ahead dates permits to a later segment.
-        let has_steps = self.setup.faults.contains(&Fault::ClockStep) && !self.last_disorder.is_zero();
+        // A clock that is set ahead dates permits to a later segment. One that is set back counts past segments again.
+        let has_steps = !self.last_wrong_clock.is_zero();
         let may_count = |of: &&Admission| {
             let is_refunded = is_calm && of.refunded.is_some_and(|at| at + secs(1) < now);
             !is_refunded && (has_steps || now < of.at + PERIOD + PERIOD / 10 + DRIFT)

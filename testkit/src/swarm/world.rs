@@ -75,6 +75,8 @@ pub struct World<'a> {
     pub last_split: Duration,
     /// The last time at which the network was slow or lost datagrams.
     pub last_bad_link: Duration,
+    /// The last time at which a node's wall clock was wrong.
+    pub last_wrong_clock: Duration,
     pub failure: Option<Failure>,
     agenda: BTreeMap<(Duration, u64), Task<'a>>,
     next_tick: Duration,
@@ -182,6 +184,7 @@ impl<'a> World<'a> {
             last_disorder: Duration::ZERO,
             last_split: Duration::ZERO,
             last_bad_link: Duration::ZERO,
+            last_wrong_clock: Duration::ZERO,
             failure: None,
             agenda: BTreeMap::new(),
             next_tick: TICK,
