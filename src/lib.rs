@@ -34,6 +34,7 @@
 //! | [`Builder`] | the settings of a node: peers, secrets, snapshots and memory |
 //! | [`Limiter`] | a running node; [`Limiter::local`] limits one process, without a network |
 //! | [`Scope`] | a named limit on that node, with its own quota and [keys] |
+//! | [`Configured`] | the handle of a scope that may later become exact or move to Redis |
 //! | [`Decision`] | whether a request is admitted, what remains, and how long to wait |
 //! | [`Rules`] | a scope's plans, exemptions, blocks and lockout |
 //!
@@ -102,8 +103,8 @@ pub use gossip::{
     PeerHealth, Preset, Problem, ProblemKind, Sealing, SecretError, Secrets, Stats, Summing,
 };
 pub use limiter::{
-    Acquiring, Builder, Exact, Health, InFlight, InFlightStats, Limiter, OnTimeout, OwnerTimeout, Scope, ScopeError,
-    ScopeStats, Slot, SlotError, SnapshotHealth, StartError, Usage, Wait, WaitError,
+    Acquiring, Builder, Configured, Exact, Health, InFlight, InFlightStats, Limiter, OnTimeout, OwnerTimeout, Scope,
+    ScopeError, ScopeStats, Slot, SlotError, SnapshotHealth, StartError, Usage, Wait, WaitError,
 };
 pub use node::{Clock, ManualClock};
 pub use rate_limiter::{Answer, Ask, DynError, DynRateLimiter, Op, Policy, RateLimiter, Refill};

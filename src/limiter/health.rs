@@ -197,7 +197,7 @@ impl Limiter {
     fn rules_fingerprint(&self) -> u64 {
         let fingerprint = self.shared.table.rules_fingerprint();
         #[cfg(feature = "config")]
-        let fingerprint = fingerprint ^ self.shared.modes.fingerprint();
+        let fingerprint = fingerprint ^ self.shared.applied.fingerprint();
         fingerprint
     }
 

@@ -1,8 +1,9 @@
 //! The public handles: [`Limiter`] and [`Scope`], and the types that they return.
 
+#[cfg(feature = "config")]
+mod apply;
 mod builder;
 mod check;
-#[cfg(feature = "config")]
 mod configured;
 mod controls;
 mod decision_times;
@@ -13,6 +14,7 @@ mod in_flight;
 mod life;
 #[cfg(feature = "metrics")]
 mod metrics;
+mod modes;
 mod named;
 mod rate_limiter;
 mod rules;
@@ -38,11 +40,10 @@ use crate::{
     table::{StripedArc, Table, TableOptions},
 };
 
+#[cfg(feature = "config")]
+pub(crate) use apply::InFlightEntries;
 pub use builder::Builder;
-#[cfg(feature = "config")]
 pub use configured::Configured;
-#[cfg(feature = "config")]
-pub(crate) use configured::{ExactSettings, InFlightEntries};
 pub use error::StartError;
 #[cfg(feature = "config")]
 pub(crate) use error::write_with_sources;
@@ -51,6 +52,8 @@ pub use health::Health;
 #[cfg(feature = "config")]
 pub(crate) use in_flight::InFlightSettings;
 pub use in_flight::{Acquiring, InFlight, InFlightStats, Slot, SlotError};
+#[cfg(feature = "config")]
+pub(crate) use modes::ExactSettings;
 pub use scope::{Scope, ScopeError};
 pub use snapshots::SnapshotHealth;
 pub use stats::ScopeStats;
@@ -91,7 +94,8 @@ pub(crate) struct Shared {
     in_flight: Arc<in_flight::InFlightLimits>,
     decision_times: Arc<Samples>,
     #[cfg(feature = "config")]
-    modes: Arc<configured::Modes>,
+    applied: Arc<apply::Applied>,
+    modes: Arc<modes::Modes>,
     #[cfg(feature = "metrics")]
     reported: Arc<metrics::Reported>,
     snapshots: Arc<Snapshots>,
@@ -146,6 +150,7 @@ impl Limiter {
             in_flight: in_flight::InFlightLimits::new(node.as_ref().map(|node| Arc::clone(&node.slots))).into(),
             decision_times: Arc::default(),
             #[cfg(feature = "config")]
+            applied: Arc::default(),
             modes: Arc::default(),
             #[cfg(feature = "metrics")]
             reported: Arc::default(),
@@ -295,7 +300,6 @@ impl Limiter {
     /// Returns [`ScopeError::Unknown`], which lists the existing names, if there is no such scope.
     pub fn existing_scope(&self, name: &str) -> Result<Scope, ScopeError> {
         let scope = Scope::existing(&self.shared, name)?;
-        #[cfg(feature = "config")]
         self.shared.modes.warn_if_bypassed(&scope);
         Ok(scope)
     }

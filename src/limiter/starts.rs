@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use crate::bucket::{Quota, QuotaError, Start, Window};
 
-use super::{Exact, Scope, ScopeError};
+use super::{Configured, Exact, Scope, ScopeError};
 
 impl Scope {
     /// Returns a handle whose calendar months start on `day`, from 1 to 31. Use it if the caller knows the customer's
@@ -31,7 +31,7 @@ impl Scope {
         Ok(self.choosing(|choice| choice.start = Some(Start::Day(day))))
     }
 
-    /// Returns a handle one of whose windows begins at `start`; see [`Quota::starting_at`]. Use it if the caller knows
+    /// Returns a handle whose windows are aligned to `start`; see [`Quota::starting_at`]. Use it if the caller knows
     /// when the customer has subscribed. Every key may have another start.
     ///
     /// The instant replaces the start and the time zone of the key's fixed or calendar quota, whether that is from the
@@ -70,7 +70,7 @@ impl Exact {
         Ok(self.for_scope(self.scope.starting_on(day)?))
     }
 
-    /// Returns a handle with the same settings, one of whose windows begins at `start`.
+    /// Returns a handle with the same settings whose windows are aligned to `start`.
     ///
     /// # Errors
     ///
@@ -80,27 +80,22 @@ impl Exact {
     }
 }
 
-#[cfg(feature = "config")]
-mod configured {
-    use super::{super::Configured, ScopeError, SystemTime};
+impl Configured {
+    /// Returns a handle whose calendar months start on `day`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::starting_on`].
+    pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.starting_on(day)?))
+    }
 
-    impl Configured {
-        /// Returns a handle whose calendar months start on `day`.
-        ///
-        /// # Errors
-        ///
-        /// Returns the errors of [`Scope::starting_on`](crate::Scope::starting_on).
-        pub fn starting_on(&self, day: u8) -> Result<Self, ScopeError> {
-            Ok(self.for_scope(self.scope.starting_on(day)?))
-        }
-
-        /// Returns a handle with the same settings, one of whose windows begins at `start`.
-        ///
-        /// # Errors
-        ///
-        /// Returns the errors of [`Scope::starting_at`](crate::Scope::starting_at).
-        pub fn starting_at(&self, start: impl Into<SystemTime>) -> Result<Self, ScopeError> {
-            Ok(self.for_scope(self.scope.starting_at(start)?))
-        }
+    /// Returns a handle with the same settings whose windows are aligned to `start`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Scope::starting_at`].
+    pub fn starting_at(&self, start: impl Into<SystemTime>) -> Result<Self, ScopeError> {
+        Ok(self.for_scope(self.scope.starting_at(start)?))
     }
 }

@@ -32,6 +32,7 @@ impl Limiter {
             in_flight: Arc::clone(&of.in_flight),
             decision_times: Arc::clone(&of.decision_times),
             #[cfg(feature = "config")]
+            applied: Arc::clone(&of.applied),
             modes: Arc::clone(&of.modes),
             #[cfg(feature = "metrics")]
             reported: Arc::clone(&of.reported),

@@ -53,8 +53,7 @@ pub(crate) fn is_in_runtime() -> bool {
     tokio::runtime::Handle::try_current().is_ok()
 }
 
-/// Runs a task on the caller's runtime. Without one, it drops the task, which therefore has to be dispensable.
-#[cfg(feature = "redis")]
+/// Runs a task on the caller's runtime. Without one, it drops the task.
 pub(crate) fn spawn_detached(task: impl Future<Output = ()> + Send + 'static) {
     if is_in_runtime() {
         tokio::spawn(task);

@@ -4,6 +4,7 @@ mod bypass;
 mod calls;
 #[cfg(feature = "redis")]
 mod stored;
+mod unawaited;
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -18,6 +19,7 @@ use crate::{
 
 use super::{
     Scope, Wait, WaitError,
+    modes::ExactSettings,
     wait::{Need, wait_for},
 };
 
@@ -58,6 +60,12 @@ pub(super) use stored::StoredScopes;
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Calls that are not awaited
+///
+/// A `charge`, `refund` or `refund_after` counts even if its future is dropped before the first poll. A task on the
+/// caller's tokio runtime then performs it, so the caller's next request may overtake it. If there is no runtime, or if
+/// the task fails, the process logs a warning, once. A future that is dropped after a poll may or may not count.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Exact {
@@ -171,9 +179,8 @@ impl Exact {
     }
 
     /// Returns a handle with the same cache of refusals, and other settings.
-    #[cfg(feature = "config")]
-    pub(super) fn with(&self, settings: super::ExactSettings) -> Self {
-        Self { timeout: settings.timeout, ..self.clone() }.on_timeout(settings.on_timeout)
+    pub(super) fn with(self, settings: ExactSettings) -> Self {
+        Self { timeout: settings.timeout, ..self }.on_timeout(settings.on_timeout)
     }
 
     /// Returns a handle with the same settings and cache, for another handle of this scope.

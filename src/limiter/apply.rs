@@ -1,0 +1,110 @@
+//! The settings of a file on a running limiter.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use parking_lot::Mutex;
+
+use crate::{
+    crdt::DigestKey,
+    table::{Owner, Rules, RulesError, ScopeSettings},
+};
+
+use super::{ExactSettings, InFlightSettings, Limiter, Scope};
+
+/// The limit and the other settings of in-flight limits, by name.
+pub(crate) type InFlightEntries = BTreeMap<String, (u32, InFlightSettings)>;
+
+/// The names that the last settings have listed.
+#[derive(Debug, Default)]
+struct Names {
+    scopes: Vec<&'static str>,
+    in_flight: Vec<String>,
+}
+
+/// What a limiter keeps of the last settings.
+#[derive(Debug, Default)]
+pub(super) struct Applied {
+    /// Locked while settings are applied, so that two calls cannot mix theirs.
+    names: Mutex<Names>,
+    fingerprint: AtomicU64,
+}
+
+impl Applied {
+    /// Returns a 48-bit hash of the settings of exact scopes and in-flight limits; 0 if there are none.
+    pub(super) fn fingerprint(&self) -> u64 {
+        self.fingerprint.load(Relaxed)
+    }
+}
+
+impl Limiter {
+    /// Puts the settings of scopes in force, all or none. A scope that only the previous call has listed keeps its
+    /// quota, and loses its other settings. The same holds for in-flight limits, for which the limiter must have room.
+    pub(crate) fn configure(
+        &self,
+        scopes: Vec<(ScopeSettings, Option<ExactSettings>)>,
+        in_flight: &InFlightEntries,
+    ) -> Result<(), RulesError> {
+        let mut applied = self.shared.applied.names.lock();
+        let (mut settings, mut exact): (Vec<_>, Vec<_>) = scopes.into_iter().unzip();
+        let listed = settings.len();
+        let names: BTreeSet<_> = settings.iter().map(|scope| scope.name.as_str()).collect();
+        let removed = applied.scopes.iter().filter(|name| !names.contains(**name));
+        let removed: Vec<_> = removed.filter_map(|name| Scope::existing(&self.shared, name).ok()).collect();
+        for scope in &removed {
+            let (name, quota) = (scope.name().to_owned(), scope.quota());
+            settings.push(ScopeSettings { name, quota, shadow: false, rules: Rules::new() });
+            exact.push(None);
+        }
+        let specs = self.shared.table.configure(settings, self.default.clock())?;
+        let scopes: Vec<_> = specs.into_iter().map(|spec| Scope::from_spec(spec, &self.shared)).collect();
+        let mut fingerprint = self.configure_in_flight(in_flight, &mut applied.in_flight);
+        for (scope, exact) in scopes.iter().zip(exact) {
+            if self.shared.modes.of(scope).set(exact) {
+                scope.spec.controls().replace_expects(Owner::Member, exact.is_some());
+            }
+            if let Some(ExactSettings { timeout, on_timeout }) = exact {
+                // This call starts the hand-over of keys, which would otherwise delay the first request.
+                let _handle = scope.exact().on_timeout(on_timeout);
+                let words = [scope.spec.id().raw(), timeout.as_nanos() as u64, on_timeout as u64];
+                let hash = DigestKey::PUBLIC.digest(words.map(u64::to_le_bytes).as_flattened()).word();
+                fingerprint = fingerprint.wrapping_add(hash);
+            }
+        }
+        self.shared.applied.fingerprint.store(fingerprint >> 16, Relaxed);
+        applied.scopes = scopes.iter().take(listed).map(Scope::name).collect();
+        for scope in removed {
+            tracing::warn!(
+                scope = scope.name(),
+                "scope was removed from the settings; keeping its quota, without rules"
+            );
+        }
+        Ok(())
+    }
+
+    /// Puts in-flight limits in force, and replaces the names in `applied`. Returns a hash of the settings.
+    fn configure_in_flight(&self, entries: &InFlightEntries, applied: &mut Vec<String>) -> u64 {
+        let removed = applied.iter().filter(|name| !entries.contains_key(*name));
+        for limit in removed.filter_map(|name| self.existing_in_flight(name).ok()) {
+            limit.configure(limit.limit(), InFlightSettings::default());
+            tracing::warn!(name = limit.name(), "in-flight limit was removed from the settings; keeping its limit");
+        }
+        *applied = entries.keys().cloned().collect();
+        let mut fingerprint = 0_u64;
+        for (name, &(limit, settings)) in entries {
+            match self.existing_in_flight(name).or_else(|_| self.try_in_flight(name, limit)) {
+                Ok(handle) => handle.configure(limit, settings),
+                // Another thread has used up the room since the caller checked it.
+                Err(error) => tracing::error!(%error, "cannot create in-flight limit; skipping it"),
+            }
+            let InFlightSettings { max_wait, max_waiting, timeout, on_timeout } = settings;
+            let [max_wait, timeout] = [max_wait, timeout].map(|time| time.as_nanos() as u64);
+            let words = [limit.into(), max_wait, max_waiting.into(), timeout, on_timeout as u64];
+            let hash = DigestKey::PUBLIC.of_scope(name).digest(words.map(u64::to_le_bytes).as_flattened()).word();
+            fingerprint = fingerprint.wrapping_add(hash);
+        }
+        fingerprint
+    }
+}

@@ -1,0 +1,76 @@
+//! Which scopes the settings of a file make exact.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use parking_lot::RwLock;
+
+use super::{Exact, OnTimeout, Scope};
+
+/// The settings of an exact scope.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ExactSettings {
+    /// Within [`Exact::TIMEOUTS`].
+    pub(crate) timeout: Duration,
+    pub(crate) on_timeout: OnTimeout,
+}
+
+impl Default for ExactSettings {
+    fn default() -> Self {
+        Self { timeout: Exact::DEFAULT_TIMEOUT, on_timeout: OnTimeout::default() }
+    }
+}
+
+/// The modes of a limiter's scopes.
+#[derive(Debug, Default)]
+pub(super) struct Modes {
+    /// The scopes that have been configured, or have had a [`Configured`](super::Configured) handle.
+    by_name: RwLock<BTreeMap<&'static str, Arc<Mode>>>,
+}
+
+impl Modes {
+    pub(super) fn of(&self, scope: &Scope) -> Arc<Mode> {
+        Arc::clone(self.by_name.write().entry(scope.name()).or_default())
+    }
+
+    /// Warns before the first decision if a scope is meant to be exact, but the program has no `Configured` handle.
+    pub(super) fn warn_if_bypassed(&self, scope: &Scope) {
+        if self.by_name.read().get(scope.name()).is_some_and(|mode| Arc::strong_count(mode) == 1) {
+            scope.warn_if_configured_exact();
+        }
+    }
+}
+
+/// Whether one scope is exact. It holds no [`Scope`], which would keep the limiter alive for ever.
+#[derive(Debug, Default)]
+pub(super) struct Mode {
+    /// Whether `exact` is set, so that decisions in an ordinary scope take no lock. Relaxed ordering is enough: a change
+    /// need not reach all threads immediately.
+    is_exact: AtomicBool,
+    exact: RwLock<Option<ExactSettings>>,
+}
+
+impl Mode {
+    #[inline]
+    pub(super) fn is_exact(&self) -> bool {
+        self.is_exact.load(Relaxed)
+    }
+
+    /// Returns `None` if the scope is ordinary.
+    pub(super) fn settings(&self) -> Option<ExactSettings> {
+        *self.exact.read()
+    }
+
+    /// Replaces the settings, and returns whether the scope has changed between exact and ordinary.
+    #[cfg(feature = "config")]
+    pub(super) fn set(&self, exact: Option<ExactSettings>) -> bool {
+        *self.exact.write() = exact;
+        self.is_exact.swap(exact.is_some(), Relaxed) != exact.is_some()
+    }
+}
