@@ -1,10 +1,14 @@
 //! Measures the calls that the guide teaches, on one thread and on two. The node is that of [`service`](crate::service).
 
-use std::hint::black_box;
+use std::{
+    hint::black_box,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use governor::middleware::StateInformationMiddleware;
-use peerlimit::Rules;
+use peerlimit::{Configured, Quota, Rules};
 use peerlimit_benches::{
+    futures::now,
     keys::{Accesses, Spread, names},
     options::Options,
     rivals::governor,
@@ -18,6 +22,7 @@ use crate::{
 };
 
 const KEYS: usize = 1_000;
+const MONTHLY: Quota = Quota::per_fixed_months(Quota::MAX_BURST, 1);
 
 pub fn run(options: &Options) {
     if !options.selects("calls") {
@@ -34,6 +39,15 @@ pub fn run(options: &Options) {
     let [user, team, site, custom] = ["user", "team", "site", "custom"].map(|name| scope(name, &Rules::new()));
     let planned = scope("planned", &plans);
     let ruled = scope("ruled", &names.iter().fold(plans, |rules, key| rules.assign(key, "pro")));
+    let guarded = scope("guarded", &Rules::new().lockout(Duration::from_secs(900)));
+    let configured = Configured::from(scope("configured", &Rules::new()));
+    for node in &nodes {
+        let plans = Rules::new().plan("free", MONTHLY).plan("plus", MONTHLY).plan("pro", MONTHLY);
+        node.scope("paid", MONTHLY.refuse_all()).set_rules(plans).expect("valid rules");
+    }
+    let paid = nodes[0].configured("paid").expect("the scope exists");
+    let start = UNIX_EPOCH + Duration::from_secs(1_700_000_000);
+    let customer = || paid.plan(black_box("plus"))?.starting_at(black_box(start));
     let governors = [AMPLE; 3].map(governor);
     let reporting = governor(AMPLE).with_middleware::<StateInformationMiddleware>();
     let one_governor = |key: &String| governors[0].check_key(key).is_ok();
@@ -49,9 +63,16 @@ pub fn run(options: &Options) {
         |key| black_box(user.check(key).remaining) != 0,
         |key| reporting.check_key(key).is_ok_and(|state| black_box(state.remaining_burst_capacity()) != 0),
     );
+    rows.print("Configured::check", |key| now(configured.check(key)).expect("no owner").allowed, one_governor);
     rows.print("with_quota, kept", |key| kept.allow(key), one_governor);
     rows.print("with_quota each time", |key| with_quota().allow(key), one_governor);
     rows.print("plan each time", |key| planned.plan(black_box("plus")).expect("a known plan").allow(key), one_governor);
+    rows.print(
+        "plan and start each time",
+        |key| now(customer().expect("a valid handle").check(key)).expect("no owner").allowed,
+        one_governor,
+    );
+    rows.print("a scope with a lockout", |key| guarded.allow(key), one_governor);
     rows.print("a rule for the key", |key| ruled.allow(key), one_governor);
     rows.print(
         "check_all of three",

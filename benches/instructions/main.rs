@@ -11,10 +11,11 @@ use std::{
 };
 
 use peerlimit::{
-    Limiter, ManualClock, Quota, Rules, Scope, ScopeError, Secrets, Window,
+    Configured, Limiter, ManualClock, Quota, Rules, Scope, ScopeError, Secrets, Window,
     bucket::Timestamp,
     table::{Table, TableOptions},
 };
+use peerlimit_benches::futures::now;
 
 /// The number of keys: enough to spread requests across the table, while keeping the table small.
 const KEYS: usize = 1_000;
@@ -29,7 +30,7 @@ const FIXED: Quota = Quota::per_fixed(Quota::MAX_BURST, Duration::from_secs(15 *
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 17] = [
+const CASES: [(&str, Case); 20] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
@@ -54,6 +55,11 @@ const CASES: [(&str, Case); 17] = [
         on_node(rules, |api| check(api, keys, decisions))
     }),
     ("check-all", check_all),
+    ("lockout", |keys, decisions| {
+        on_node(Rules::new().lockout(Duration::from_secs(900)), |api| check(api, keys, decisions))
+    }),
+    ("configured", configured),
+    ("paid-plan", paid_plan),
 ];
 
 fn main() {
@@ -121,6 +127,29 @@ fn start_each(keys: &[String], decisions: usize) -> usize {
         let (api, start) = (node.scope("api", MONTH), UNIX_EPOCH + Duration::from_secs(1_700_000_000));
         let handle = || api.starting_at(black_box(start)).expect("a valid start");
         repeat(keys, decisions, |key| black_box(handle().check(key)).allowed)
+    })
+}
+
+/// Makes the decisions of the case `secret` through a [`Configured`].
+fn configured(keys: &[String], decisions: usize) -> usize {
+    on_node(Rules::new(), |api| {
+        let api = Configured::from(api.clone());
+        repeat(keys, decisions, |key| black_box(now(api.check(key)).expect("no owner")).allowed)
+    })
+}
+
+/// Names a plan and a start with each request, as the guide's paid plan does.
+fn paid_plan(keys: &[String], decisions: usize) -> usize {
+    with_node(|node| {
+        let monthly = Quota::per_fixed_months(Quota::MAX_BURST, 1);
+        let api = Configured::from(node.scope("api", monthly.refuse_all()));
+        api.scope().set_rules(Rules::new().plan("pro", monthly)).expect("valid rules");
+        let start = UNIX_EPOCH + Duration::from_secs(1_700_000_000);
+        repeat(keys, decisions, |key| {
+            let pro = api.plan(black_box("pro")).expect("the plan exists");
+            let customer = pro.starting_at(black_box(start)).expect("a valid start");
+            black_box(now(customer.check(key)).expect("no owner")).allowed
+        })
     })
 }
 
