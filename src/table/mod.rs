@@ -92,14 +92,14 @@ use crate::{
 pub use bans::{Ban, BanChecks, BanError, BanStats, Bans};
 pub use calendar::{Calendar, Current, WallOffset};
 pub use charge::{Charge, Merge};
-pub use controls::{Controls, Outcome, Override, Owner, Tally, TopKey};
+pub use controls::{Controls, Mistake, Outcome, Override, Owner, Tally, TopKey};
 pub use decide::{Decisions, Request, strictest};
 pub use eviction::SweepPosition;
 pub use index::Place;
 pub use levels::{BucketKind, Level};
 pub use meter::{Meter, QuotaId, ScopeIndex};
 pub use publish::BucketUse;
-pub use rules::{CallerQuota, Chosen, Named, Plan, Rules, RulesError, ScopeSettings, Terms};
+pub use rules::{AdmissionByPeek, CallerQuota, Chosen, Named, Plan, Rules, RulesError, ScopeSettings, Terms};
 pub use scopes::{ScopeSpec, Scopes};
 #[cfg(test)]
 pub(crate) use shared_words::interrupts;

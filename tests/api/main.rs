@@ -8,6 +8,7 @@
     reason = "tests may panic and use the real clock"
 )]
 
+mod admission_by_peek;
 mod bans;
 mod billing;
 mod cluster;

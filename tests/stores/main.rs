@@ -10,6 +10,7 @@
     reason = "tests"
 )]
 
+mod admission_by_peek;
 mod conformance;
 mod failover;
 mod headers;

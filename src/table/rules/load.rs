@@ -17,7 +17,7 @@ use super::{
         tiers::{Origin, Tier, Tiers},
     },
     Assignment, CUSTOM, Plan, RuleBook, Rules, RulesError,
-    caller_quota::{omits_anchor, warn_of_omitted_anchor},
+    caller_quota::omits_anchor,
     check::Checked,
 };
 
@@ -224,6 +224,6 @@ impl Table {
 fn check_anchors(spec: &ScopeSpec) {
     let (book, of_scope) = (spec.controls().book(), spec.quota());
     if let Some(rule) = book.quotas.iter().find(|rule| omits_anchor(&of_scope, &rule.quota)) {
-        warn_of_omitted_anchor(spec, rule.plan.name(), &rule.quota);
+        spec.warn_of_omitted_anchor(rule.plan.name(), &rule.quota);
     }
 }

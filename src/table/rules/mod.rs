@@ -8,11 +8,13 @@
 //! | `precedence` | the choice of a request's quota |
 //! | `caller_quota` | quotas and limits that callers name |
 //! | `alternation` | the warning about keys that alternate between quotas |
+//! | `admission_by_peek` | when a plain charge ends a former quota |
 //! | `steps` | the tiers that similar limits share |
 //! | `terms` | what applies to one request |
 //! | `forwarding` | the quota of a request to a key's owner |
 //! | `forecast` | how long a caller waits behind others |
 
+mod admission_by_peek;
 mod alternation;
 mod book;
 mod caller_quota;
@@ -29,6 +31,7 @@ use std::{fmt, time::Duration};
 
 use crate::bucket::Quota;
 
+pub use admission_by_peek::AdmissionByPeek;
 pub(super) use alternation::{Cause, Histories};
 pub use book::Plan;
 pub(super) use book::{Assignment, RuleBook};

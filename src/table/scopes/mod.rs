@@ -327,7 +327,7 @@ impl Scopes {
             buckets: former.map_or_else(Arc::default, |former| Arc::clone(&former.buckets)),
         });
         spec.intervals[quota_id.generation()].store(meter.gcra.interval(), Relaxed);
-        spec.controls.set_window(quota.carrier().is_some());
+        spec.controls.set_scope_quota(&quota);
         if let Some(former) = former {
             inner.by_id.remove(&former.id);
             inner.learned -= 1;
@@ -375,7 +375,7 @@ impl Scopes {
         }
         spec.quota.write(quota.words());
         spec.window.clear();
-        spec.controls.set_window(quota.carrier().is_some());
+        spec.controls.set_scope_quota(&quota);
         self.changes.fetch_add(1, Relaxed);
         true
     }

@@ -1,0 +1,82 @@
+//! Warnings about calls that probably lack a quota, a plan or a start.
+
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+
+use crate::{bucket::Quota, table::ScopeSpec};
+
+/// A likely mistake of a caller, which is logged once for each scope.
+#[derive(Clone, Copy, Debug)]
+pub enum Mistake<'a> {
+    /// A key keeps changing between two token buckets.
+    AlternatingQuotas,
+    /// A caller's quota lacks the time zone or the start of the scope's quota.
+    OmittedAnchor(&'a Quota),
+    /// A plain call meets a scope that refuses all.
+    OmittedQuota,
+    /// A plain peek and a plain charge meet another quota, in a scope that also has named requests.
+    PlainPeekAndCharge,
+    /// A plain charge meets the debt limit of another quota, while a plain peek would still find permits.
+    LostCharge,
+}
+
+/// The set of mistakes that a scope has logged. It guards no data, so `Relaxed` is enough.
+#[derive(Debug, Default)]
+pub(super) struct Logged(AtomicU8);
+
+impl Logged {
+    /// Returns whether the mistake is new. Mistakes with the same remedy count as one.
+    fn insert(&self, mistake: Mistake<'_>) -> bool {
+        let bit = match mistake {
+            Mistake::AlternatingQuotas => 1,
+            Mistake::OmittedAnchor(_) => 2,
+            Mistake::OmittedQuota | Mistake::PlainPeekAndCharge | Mistake::LostCharge => 4,
+        };
+        self.0.load(Relaxed) & bit == 0 && self.0.fetch_or(bit, Relaxed) & bit == 0
+    }
+}
+
+impl ScopeSpec {
+    /// Logs a mistake with its remedy. The caller holds no lock, because a log subscriber may use the limiter.
+    #[cold]
+    pub fn warn_once(&self, mistake: Mistake<'_>) {
+        let controls = self.controls();
+        if !controls.logged.insert(mistake) {
+            return;
+        }
+        let scope = self.name();
+        let call = match (!controls.book().plans.is_empty(), controls.has_caller_quotas()) {
+            (true, false) => "`plan`",
+            (false, true) => "`with_quota`",
+            (true, true) | (false, false) => "`plan` or `with_quota`",
+        };
+        match mistake {
+            Mistake::AlternatingQuotas => tracing::warn!(
+                scope,
+                "a key keeps alternating between two quotas, which share one bucket; use a scope for each limit, \
+                 and use {call} in every call, which `refuse_all` on the scope's quota enforces"
+            ),
+            Mistake::OmittedAnchor(quota) => self.warn_of_omitted_anchor("with_quota", quota),
+            Mistake::OmittedQuota => tracing::warn!(
+                scope,
+                "a request or charge names no quota, and the scope's quota refuses all; use {call} in every call"
+            ),
+            Mistake::PlainPeekAndCharge => tracing::warn!(
+                scope,
+                "a peek and a charge name no quota, so a key keeps its former quota; use {call} in both calls, \
+                 or call `apply_quota` before the peek if that quota has ended"
+            ),
+            Mistake::LostCharge => tracing::warn!(
+                scope,
+                "a charge names no quota, and is cut to the debt limit of the key's former quota; use {call} in \
+                 every call, or call `apply_quota` before the charge if that quota has ended"
+            ),
+        }
+    }
+
+    pub(in crate::table) fn warn_of_omitted_anchor(&self, plan: &str, quota: &Quota) {
+        tracing::warn!(
+            scope = self.name(), plan, %quota, scope_quota = %self.quota(),
+            "quota lacks the time zone or start of its scope; a key that changes between them starts at 0"
+        );
+    }
+}
