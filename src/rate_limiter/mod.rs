@@ -51,7 +51,7 @@ pub type Answer<E> = Pin<Box<dyn Future<Output = Result<Decision, E>> + Send>>;
 /// | `apply_quota` | With `count_failures`, a key may keep the rate of its former quota. |
 /// | `count_peek` | With `count_failures`, the metrics lack the requests. |
 /// | `decide_refundable`, `decide_refundable_now` and `confirm` | An open reservation can start a lockout. |
-/// | `refund_after`, `refund_after_now` and `refund_clock` | A late refund can free permits in a later window. |
+/// | `refund_after`, `refund_after_now` and `refund_clock` | A late refund can free permits in a later window, or be lost in a sliding window. |
 /// | `decide_all_now` | Several limits are charged one after the other, and refunded if a later one refuses. |
 pub trait RateLimiter {
     /// Why the limiter could not answer. A refusal is a [`Decision`], not an error.
@@ -189,11 +189,14 @@ pub trait RateLimiter {
     }
 
     /// Consumes permits for a request that was already admitted, even if fewer permits are available.
+    ///
+    /// Await the future. Only [`Limiter`](crate::Limiter) and the handles of its scopes count a charge or a refund
+    /// that is [never polled](crate::Exact#calls-that-are-not-awaited). `Failover` and the limiters of a store drop it.
     fn charge(&self, key: &[u8], permits: u64) -> Self::Deciding {
         self.call(Op::Charge, key, permits)
     }
 
-    /// Gives back permits that were consumed but not used.
+    /// Gives back permits that were consumed but not used. Await the future, as with [`charge`](Self::charge).
     fn refund(&self, key: &[u8], permits: u64) -> Self::Deciding {
         self.call(Op::Refund, key, permits)
     }
@@ -234,7 +237,7 @@ pub trait RateLimiter {
     /// Reads the clock that measures the `age` of [`refund_after`](Self::refund_after). Its origin is arbitrary.
     ///
     /// Returns `None`, the default, if the age of a refund does not matter. A limiter that wraps another one should
-    /// forward all three methods.
+    /// forward this method, `refund_after` and `refund_after_now` together.
     fn refund_clock(&self) -> Option<Duration> {
         None
     }
