@@ -103,7 +103,9 @@ fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<d
     // Five failed logins, then 15 minutes.
     let logins = limiter.scope("logins", Quota::every(Duration::from_secs(3 * 60)).burst(5));
     logins.set_rules(Rules::new().lockout(Duration::from_secs(15 * 60)))?;
-    let lockout = RateLimitLayer::new(logins, by_client).by_response(ByResponse::count_failures()).keep_body();
+    // Each attempt is charged before the handler runs, so parallel guesses count too.
+    let refund_successes = ByResponse::refund_if(|head| head.extensions().get::<LoggedIn>().is_some());
+    let lockout = RateLimitLayer::new(logins, by_client).by_response(refund_successes).keep_body();
 
     Ok(Router::new()
         .route("/search", get(search))
@@ -121,8 +123,12 @@ async fn search(Extension(decisions): Extension<Vec<Decision>>) -> String {
     format!("no results; {} searches left under {}\n", decision.remaining, decision.policy)
 }
 
-async fn login(password: String) -> StatusCode {
-    if password == "secret" { StatusCode::NO_CONTENT } else { StatusCode::UNAUTHORIZED }
+/// Marks the response to a successful login. In many services, a failure has the same status.
+#[derive(Clone)]
+struct LoggedIn;
+
+async fn login(password: String) -> Result<(StatusCode, Extension<LoggedIn>), StatusCode> {
+    if password == "secret" { Ok((StatusCode::NO_CONTENT, Extension(LoggedIn))) } else { Err(StatusCode::UNAUTHORIZED) }
 }
 
 /// Periodically clears old samples, which the Prometheus recorder does not do by itself.

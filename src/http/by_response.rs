@@ -27,17 +27,22 @@ pub(super) enum Outcome<'a> {
 /// ```
 /// use peerlimit::{Limiter, Quota, http::{ByResponse, RateLimitLayer, key}};
 ///
+/// // The handler adds this extension to the response of a successful login.
+/// #[derive(Clone)]
+/// struct LoggedIn;
+///
 /// // Five failed logins per minute and address. Successful logins are free.
 /// let attempts = Limiter::local(Quota::per_minute(5));
-/// let layer = RateLimitLayer::new(attempts, key::peer_addr()).by_response(ByResponse::count_failures());
+/// let refund_successes = ByResponse::refund_if(|head| head.extensions().get::<LoggedIn>().is_some());
+/// let layer = RateLimitLayer::new(attempts, key::peer_addr()).by_response(refund_successes);
 /// ```
 ///
 /// | to | use |
 /// |---|---|
-/// | charge only failed requests | [`count_failures`](Self::count_failures) |
-/// | charge only some responses | [`count_if`](Self::count_if) |
+/// | charge all requests with some exceptions, such as successful logins | [`refund_if`](Self::refund_if) |
+/// | charge only failed requests, and admit any number at once | [`count_failures`](Self::count_failures) |
+/// | charge only some responses, and admit any number at once | [`count_if`](Self::count_if) |
 /// | charge all requests except server errors | [`refund_server_errors`](Self::refund_server_errors) |
-/// | charge all requests with some exceptions | [`refund_if`](Self::refund_if) |
 /// | read the cost from the response | [`cost_in`](Self::cost_in), [`cost_of`](Self::cost_of) |
 ///
 /// If the cost is known only at the end of the response, use [`Limit::reserve`](super::Limit::reserve) instead.
@@ -81,8 +86,11 @@ impl ByResponse {
         Self { charges_first: false, reads_trailers: false, cost: Arc::new(cost) }
     }
 
-    /// Charges only requests that fail, such as wrong logins: those with a status of 400 or above, and gRPC calls with
+    /// Charges only requests that fail: those with a status of 400 or above, and gRPC calls with
     /// any status but `OK`. This includes gRPC streams that the client cancels.
+    ///
+    /// **Any number of parallel requests pass,** as with [`count_if`](Self::count_if). To limit guesses of a password,
+    /// use [`refund_if`](Self::refund_if).
     pub fn count_failures() -> Self {
         let has_failed = |head: &ResponseHead<'_>| {
             head.status().is_client_error()

@@ -34,8 +34,8 @@
 //! - **Choose the limit by request,** for example by plan: [`Limit::resolve`]. The [`Rules`](crate::Rules) of a scope
 //!   need no setting in the layer.
 //! - **Limit how many requests run at the same time:** [`InFlightLayer`].
-//! - **Lock a client out after failed logins:** [`ByResponse::count_failures`] on a scope with a
-//!   [lockout](crate::Rules::lockout).
+//! - **Lock a client out after failed logins:** [`ByResponse::refund_if`] on a scope with a
+//!   [lockout](crate::Rules::lockout); see [the guide](crate::guide::middleware#lockouts).
 //! - **Charge some requests more than others:** [`Limit::cost`]. Use [`ByResponse`] if the cost depends on the
 //!   response, and [`Limit::reserve`] if it is known only at the end of a stream.
 //! - **Give some requests a lower priority:** [`Limit::keep`].

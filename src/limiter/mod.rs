@@ -263,6 +263,9 @@ impl Limiter {
     ///
     /// You can create a scope at any time. It starts with the counts that the other members have for it.
     ///
+    /// A [`Scope`] always decides on this node. If a file sets `exact` for the scope, its first decision logs a warning;
+    /// use [`configured`](Self::configured) instead.
+    ///
     /// # Panics
     ///
     /// Panics if `name` is new and the limiter already has 8,192 scopes, including the default one. Use scopes for
@@ -285,6 +288,9 @@ impl Limiter {
     /// Returns a scope that this node has already created, for example from a configuration file. The empty name
     /// stands for the default scope.
     ///
+    /// **A [`Scope`] ignores the setting `exact` of a file;** [`configured`](Self::configured) obeys it. For a scope with
+    /// that setting, this call logs a warning, unless the program holds a handle from `configured`.
+    ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
     ///
@@ -305,6 +311,8 @@ impl Limiter {
     }
 
     /// Returns the default scope. Methods such as [`allow`](Self::allow) and [`check`](Self::check) use this scope.
+    ///
+    /// These methods ignore the setting `exact` of a file, and log a warning; `configured("")` obeys it.
     #[must_use]
     pub fn default_scope(&self) -> &Scope {
         &self.default

@@ -17,7 +17,13 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tonic_types::StatusExt as _;
 
 fn start(name: &str, args: &[&str]) -> Child {
-    Command::new(example(name)).args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap()
+    command(name, args).spawn().unwrap()
+}
+
+fn command(name: &str, args: &[&str]) -> Command {
+    let mut command = Command::new(example(name));
+    command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command
 }
 
 /// A running server example. Dropping it kills the process.
@@ -29,7 +35,11 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) fn start(name: &str, args: &[&str]) -> Self {
-        let mut process = start(name, &[&["--listen", "127.0.0.1:0"], args].concat());
+        Self::start_with_log(name, args, Stdio::inherit())
+    }
+
+    pub(crate) fn start_with_log(name: &str, args: &[&str], log: impl Into<Stdio>) -> Self {
+        let mut process = command(name, &[&["--listen", "127.0.0.1:0"], args].concat()).stderr(log).spawn().unwrap();
         let mut output = BufReader::new(process.stdout.take().unwrap());
         let mut line = String::new();
         output.read_line(&mut line).unwrap();
@@ -101,9 +111,15 @@ async fn axum_example_limits_by_plan_and_address() {
     assert_eq!((status, fields["ratelimit-policy"].to_str().unwrap()), (200, "\"users/paid\";q=50;w=60"));
     assert_eq!(search("Bearer leaked", "192.0.2.3").await.0, 403);
     let client = Client::builder(TokioExecutor::new()).build_http();
-    for attempt in 1..=6 {
+    let log_in = async |password: &str| {
         let login = Request::post(format!("http://{}/login", replica.listen)).header("x-forwarded-for", "192.0.2.4");
-        let response = client.request(login.body(Empty::<Bytes>::new()).unwrap()).await.expect("a response");
+        client.request(login.body(password.to_owned()).unwrap()).await.expect("a response")
+    };
+    for _ in 0..6 {
+        assert_eq!(log_in("secret").await.status(), 204, "a successful login is free");
+    }
+    for attempt in 1..=6 {
+        let response = log_in("wrong").await;
         let wait = response.headers().get("retry-after").map(|wait| wait.to_str().unwrap());
         assert_eq!((response.status().as_u16(), wait), if attempt <= 5 { (401, None) } else { (429, Some("900")) });
     }

@@ -85,9 +85,12 @@ pub fn same() -> impl KeyExtractor + Clone {
 /// Uses a function to determine the key. The function writes the key to its second argument, or returns an error if the
 /// request has no key.
 ///
+/// **Pass the same bytes to `usage`, `reset`, `ban` and the rules.** Another form of the same id has another count. So
+/// a running service must keep the form that it has, also if that is `id.to_le_bytes()`.
+///
 /// ```
 /// use http::StatusCode;
-/// use peerlimit::http::key::{self, KeyError};
+/// use peerlimit::{http::key::{self, KeyError}, keys};
 ///
 /// // An extension that the authentication layer adds.
 /// #[derive(Clone)]
@@ -95,7 +98,7 @@ pub fn same() -> impl KeyExtractor + Clone {
 /// const UNKNOWN: KeyError = KeyError::Other { status: StatusCode::FORBIDDEN, reason: "no tenant" };
 /// let by_tenant = key::from_fn(|head, key| {
 ///     let Tenant(id) = head.extensions().get().ok_or(UNKNOWN)?;
-///     key.write(id.to_le_bytes());
+///     key.write(keys::number(*id));
 ///     Ok(())
 /// });
 /// ```
