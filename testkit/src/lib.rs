@@ -25,5 +25,6 @@ pub mod scratch;
 pub mod servers;
 pub mod sim;
 pub mod swarm;
+pub mod unawaited;
 pub mod wait;
 pub mod wait_async;

@@ -18,6 +18,7 @@ mod logs;
 mod metrics;
 mod rules;
 mod shutdown;
+mod unawaited;
 
 #[test]
 #[should_panic(expected = "the child process failed")]
