@@ -9,7 +9,7 @@ use super::{Exact, Scope};
 /// - a request that this scope would admit, if another scope of the same [`check_all`](crate::Limiter::check_all) or
 ///   layer refuses it. Limits that a layer asks in turn, such as exact ones, count it as allowed;
 /// - a check that ends with an error, which [`Stats::owner_timeouts`](crate::Stats::owner_timeouts) counts;
-/// - a dropped wait, and a request under `count_failures` through a `Failover`.
+/// - a dropped wait.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScopeStats {

@@ -138,6 +138,10 @@ where
         Some(self.failover.decide_refundable_now(key, cost)?.or_else(|error| self.recover(error)))
     }
 
+    fn count_peek(&self, key: &[u8], cost: u64, decision: &Decision) {
+        self.failover.count_peek(key, cost, decision);
+    }
+
     fn apply_quota(&self, key: &[u8]) {
         self.failover.apply_quota(key);
     }

@@ -199,6 +199,17 @@ where
         self.0.call_now(|fallback| fallback.decide_refundable_now(key, cost))
     }
 
+    /// Counts the request in the active limiter. The fallback also counts the primary's admissions, as with `decide`.
+    fn count_peek(&self, key: &[u8], cost: u64, decision: &Decision) {
+        let is_by_primary = self.state() == State::Closed;
+        if is_by_primary {
+            self.0.primary.count_peek(key, cost, decision);
+        }
+        if !is_by_primary || decision.allowed {
+            self.0.fallback.count_peek(key, cost, decision);
+        }
+    }
+
     fn apply_quota(&self, key: &[u8]) {
         self.0.primary.apply_quota(key);
         self.0.fallback.apply_quota(key);

@@ -5,8 +5,9 @@ use std::time::Duration;
 use peerlimit::{
     DynRateLimiter, Limiter, ManualClock, Quota, Reason, Rules, Scope,
     http::{ByResponse, Limit, Limits, RateLimitLayer, key},
+    stores::failover::Failover,
 };
-use peerlimit_testkit::http::{behind, request, send};
+use peerlimit_testkit::http::{Store, behind, request, send};
 use tower::Service as _;
 
 /// Returns the scope of the guide's recipe, and a generous one of the same limiter.
@@ -52,6 +53,25 @@ async fn logins_in_progress_start_no_ban_and_failed_ones_do() {
 }
 
 #[tokio::test]
+async fn five_of_many_parallel_guesses_pass_with_each_kind_of_quota() {
+    for quota in ["5 per 15m", "5 per fixed 15m", "5 per sliding 15m"] {
+        let (logins, _) = scopes();
+        logins.set_quota(quota.parse().unwrap());
+        let (mut service, handler) = behind(&refund_successes(Limit::new(logins.clone(), key::same())));
+        for _ in 0..10 {
+            assert_eq!(send(&service, request(&[])).await.status, 200, "{quota}");
+        }
+        let guesses: Vec<_> = (0..200).map(|_| service.call(request(&[("x-status", "401")]))).collect();
+        for guess in guesses {
+            guess.await.unwrap();
+        }
+        assert_eq!(handler.calls(), 10 + 5, "{quota}");
+        assert_eq!(send(&service, request(&[])).await.status, 429, "{quota}");
+        assert_eq!(logins.peek("").reason(), Some(Reason::Banned), "{quota}");
+    }
+}
+
+#[tokio::test]
 async fn abandoned_requests_count_towards_a_lockout() {
     for reserves in [false, true] {
         let (logins, _) = scopes();
@@ -93,4 +113,24 @@ async fn requests_under_count_failures_are_counted_once() {
         let stats = logins.stats();
         assert_eq!((stats.allowed, stats.refused), (6, 3), "lockout: {has_lockout}, exact: {is_exact}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failover_counts_requests_under_count_failures() {
+    let local = || Limiter::local_with_clock(Quota::per_day(5), ManualClock::new());
+    let stats = |limiter: &Limiter| (limiter.default_scope().stats().allowed, limiter.default_scope().stats().refused);
+    let fail_nine_times = async |limiter: DynRateLimiter| {
+        let (service, _) = behind(&RateLimitLayer::new(limiter, key::same()).by_response(ByResponse::count_failures()));
+        for _ in 0..9 {
+            send(&service, request(&[("x-status", "401")])).await;
+        }
+    };
+    let healthy = Failover::new(local(), local());
+    fail_nine_times(DynRateLimiter::new(healthy.clone())).await;
+    assert_eq!([stats(healthy.primary()), stats(healthy.fallback())], [(5, 4), (5, 0)]);
+
+    let failing = Failover::new(Store::new(local()), local());
+    failing.primary().fail(true);
+    fail_nine_times(DynRateLimiter::new(failing.clone())).await;
+    assert_eq!(stats(failing.fallback()), (5, 4));
 }
