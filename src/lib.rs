@@ -50,7 +50,8 @@
 //! | `dns` | `DnsDiscoverer`: discovery by DNS, such as by a headless service in Kubernetes |
 //! | `tower` | the module `http`: middleware for axum, hyper, tonic |
 //! | `redis`, `memcached`, `failover` | the module `stores`: limits stored on a server, and failover |
-//! | `redis-tls`, `redis-sentinel` | Redis over TLS, and behind Sentinel |
+//! | `redis-tls-no-provider`, `redis-tls` | Redis over TLS, with the ciphers of your service's rustls, or with ring |
+//! | `redis-sentinel` | Redis behind Sentinel |
 //! | `time-zones` | `Quota::in_time_zone`: calendar windows in a named time zone |
 //! | `metrics` | `Limiter::record_metrics`: metrics through the crate `metrics` |
 //! | `config` | the module `config`: settings from TOML, YAML and environment variables |

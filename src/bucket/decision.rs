@@ -30,6 +30,17 @@ pub struct Decision {
     pub(crate) imposed: Option<Reason>,
     /// The [tag](super::Schedule::identify) of the window in which the request counts; 0 for a token bucket.
     pub(crate) window: u32,
+    pub(crate) basis: Basis,
+}
+
+/// The count on which a decision rests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Basis {
+    /// The count that the limiter normally uses.
+    UsualCount,
+    /// The node's count, because the store has failed.
+    #[cfg(feature = "redis")]
+    LocalCount,
 }
 
 /// Why a request was refused; see [`Decision::reason`].
@@ -67,6 +78,7 @@ impl Decision {
             retry_after: None,
             imposed: None,
             window: 0,
+            basis: Basis::UsualCount,
         }
     }
 

@@ -20,6 +20,8 @@ mod window_id;
 #[cfg(test)]
 mod tests;
 
+#[cfg(feature = "redis")]
+pub(crate) use decision::Basis;
 pub use decision::{Decision, Reason};
 pub(crate) use fixed::Fixed;
 pub use gcra::Gcra;

@@ -102,4 +102,6 @@ kinds! {
     SnapshotFailing = "snapshot_failing",
     /// A call of a scope that is [stored in Redis](crate::guide::stores) has failed within the last ten seconds.
     StoreFailing = "store_failing",
+    /// Within the last ten minutes, the node has found that [Redis](crate::guide::stores) has lost the count of a window.
+    StoreLostCounts = "store_lost_counts",
 }

@@ -160,7 +160,8 @@ impl fmt::Display for Health {
                 ProblemKind::NotRunning
                 | ProblemKind::AddressLost
                 | ProblemKind::MembersMissing
-                | ProblemKind::StoreFailing => false,
+                | ProblemKind::StoreFailing
+                | ProblemKind::StoreLostCounts => false,
                 ProblemKind::NoCounts => !self.ready,
                 ProblemKind::SilentAddresses => self.is_isolated(),
                 _ => true,
@@ -211,7 +212,7 @@ impl Limiter {
         let node = self.shared.node.as_ref();
         let problems = node.map_or_else(|| Vec::from_iter(self.shared.snapshots.fork_problem()), Node::problems);
         #[cfg(feature = "redis")]
-        let problems = problems.into_iter().chain(self.shared.stored.problem(self.shared.clock.now())).collect();
+        let problems = problems.into_iter().chain(self.shared.stored.problems(self.shared.clock.now())).collect();
         Health {
             ready: self.is_ready(),
             problems,

@@ -2,6 +2,8 @@
 //! combinators are generic over this trait.
 
 mod dynamic;
+#[cfg(feature = "redis")]
+mod purpose;
 mod reservation;
 
 use std::{error::Error, future::Future, pin::Pin, time::Duration};
@@ -12,6 +14,8 @@ use crate::{
 };
 
 pub use dynamic::{DynError, DynRateLimiter};
+#[cfg(feature = "redis")]
+pub(crate) use purpose::Purpose;
 pub(crate) use reservation::{Admitted, Consumed, reservation};
 #[cfg(feature = "tower")]
 pub(crate) use reservation::{correct, correct_now};

@@ -70,11 +70,12 @@ pub(super) use stored::StoredScopes;
 #[must_use]
 pub struct Exact {
     pub(super) scope: Scope,
+    /// How long a call waits for a member. For a store, see [`Exact::effective_timeout`].
     pub(super) timeout: Duration,
     on_timeout: OnTimeout,
     refusals: Arc<Mutex<Refusals>>,
     caller: Caller,
-    /// Whether the caller has chosen `timeout`. Otherwise, that of a store replaces it.
+    /// Whether the caller or a file has chosen `timeout`. Otherwise, that of a store replaces it.
     #[cfg_attr(not(feature = "redis"), allow(dead_code))]
     is_timeout_set: bool,
     #[cfg(feature = "redis")]
@@ -116,7 +117,7 @@ pub enum OnTimeout {
 ///
 /// This node withdraws the request. If the withdrawal arrives, the owner refunds the permits that the request consumed.
 /// A [`charge`](crate::RateLimiter::charge) that hit the key's debt limit is not refunded, because the owner does not record
-/// how much of it was applied.
+/// how much of it was applied. In Redis, no charge is refunded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the owner of the key did not answer within {timeout:?}")]
 pub struct OwnerTimeout {
@@ -148,7 +149,8 @@ impl Exact {
     pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_millis(50);
     pub(crate) const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
 
-    /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms, or the timeout of the store.
+    /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms. With a store, the default is the
+    /// timeout that the store names, or else one second under [`OnTimeout::Refuse`] and `Fail`.
     ///
     /// Choose at least five times the usual round trip between members. The request is sent up to eight times within
     /// the timeout, in case datagrams are lost. With a shorter timeout, callers wait less while an owner is down. If
@@ -180,7 +182,7 @@ impl Exact {
 
     /// Returns a handle with the same cache of refusals, and other settings.
     pub(super) fn with(self, settings: ExactSettings) -> Self {
-        Self { timeout: settings.timeout, ..self }.on_timeout(settings.on_timeout)
+        Self { timeout: settings.timeout, is_timeout_set: true, ..self }.on_timeout(settings.on_timeout)
     }
 
     /// Returns a handle with the same settings and cache, for another handle of this scope.
@@ -269,8 +271,19 @@ impl Exact {
         false
     }
 
+    /// Returns how long a call waits for the owner.
+    fn effective_timeout(&self) -> Duration {
+        #[cfg(feature = "redis")]
+        if !self.is_timeout_set
+            && let Some(of_store) = self.timeout_of_store()
+        {
+            return of_store;
+        }
+        self.timeout
+    }
+
     pub(super) fn timed_out(&self) -> OwnerTimeout {
-        OwnerTimeout { timeout: self.timeout }
+        OwnerTimeout { timeout: self.effective_timeout() }
     }
 
     fn now(&self) -> Timestamp {

@@ -5,14 +5,16 @@ use std::time::Duration;
 use ::redis::{
     Client, ErrorKind, RedisResult, Value,
     cluster::{ClusterClient, ClusterClientBuilder},
-    cluster_async::ClusterConnection,
     from_redis_value_ref,
 };
 use parking_lot::Mutex;
 
 use crate::{node::Clock, stores::outage::connect_timeout};
 
-use super::servers::{at_address, first_success, open};
+use super::{
+    cluster_server::ClusterConnection,
+    servers::{at_address, first_success, open},
+};
 
 /// Maximum number of servers that the client remembers, besides those of its URLs.
 const MAX_KNOWN: usize = 16;
@@ -26,7 +28,7 @@ pub(super) struct Cluster {
     known: Mutex<Vec<Member>>,
     /// See [`Builder::timeout`](super::Builder::timeout).
     timeout: Duration,
-    #[cfg(feature = "redis-tls")]
+    #[cfg(feature = "redis-tls-no-provider")]
     certificates: Option<::redis::TlsCertificates>,
 }
 
@@ -46,12 +48,12 @@ impl Cluster {
             seeds,
             known: Mutex::default(),
             timeout,
-            #[cfg(feature = "redis-tls")]
+            #[cfg(feature = "redis-tls-no-provider")]
             certificates: None,
         })
     }
 
-    #[cfg(feature = "redis-tls")]
+    #[cfg(feature = "redis-tls-no-provider")]
     pub(super) fn with_certificates(self, certificates: Option<::redis::TlsCertificates>) -> Self {
         Self { certificates, ..self }
     }
@@ -79,17 +81,17 @@ impl Cluster {
         let (entry, members, took) = first_success(asking).await?;
         *self.known.lock() = members;
         let within = connect_timeout(self.timeout).max(took * SLOWER_BY);
-        self.builder(&entry).connection_timeout(within).build()?.get_async_connection().await
+        self.builder(&entry).connection_timeout(within).build()?.get_async_generic_connection().await
     }
 
     fn builder(&self, entry: &Client) -> ClusterClientBuilder {
         let info = entry.get_connection_info();
         let builder = ClusterClient::builder([info.clone()])
-            // Timeout of the Redis client's own requests, such as `CLUSTER SLOTS`. Decisions have a shorter one.
+            // Timeout of the Redis client's own requests, such as `CLUSTER SLOTS`. It does not apply to scripts.
             .response_timeout(self.timeout * 2)
             .overall_response_timeout(None)
             .tcp_settings(info.tcp_settings().clone());
-        #[cfg(feature = "redis-tls")]
+        #[cfg(feature = "redis-tls-no-provider")]
         if let Some(certificates) = self.certificates.clone() {
             return builder.certs(certificates);
         }

@@ -5,13 +5,12 @@ use std::time::Duration;
 use ::redis::{
     AsyncConnectionConfig, Client, Cmd, ConnectionAddr, ErrorKind, RedisResult, Value,
     aio::{ConnectionLike as _, MultiplexedConnection},
-    cluster_async::ClusterConnection,
 };
 use tokio::{task::JoinSet, time::sleep};
 
 use crate::node::Clock;
 
-use super::cluster::Cluster;
+use super::{cluster::Cluster, cluster_server::ClusterConnection};
 
 /// Maximum number of requests in the client's queue for the socket. If the queue is full, callers wait.
 const QUEUE: usize = 512;

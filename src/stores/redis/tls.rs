@@ -3,7 +3,7 @@
 use ::redis::{ClientTlsConfig, ConnectionAddr, ConnectionInfo, TlsCertificates};
 use rustls::{
     RootCertStore,
-    crypto::{CryptoProvider, ring},
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
 };
@@ -14,7 +14,7 @@ use super::Builder;
 
 impl Builder {
     /// Trusts only these certificate authorities, instead of those of the operating system. `pem` is the content of a
-    /// PEM file with one or more certificates. Needs the feature `redis-tls`, and `rediss://` URLs.
+    /// PEM file with one or more certificates. Needs a [feature for TLS](super::Redis::builder), and `rediss://` URLs.
     ///
     /// The client still reads the authorities of the operating system, and cannot connect if that fails. Set the
     /// variable `SSL_CERT_FILE` to a readable file of certificates in that case, and unset `SSL_CERT_DIR`.
@@ -24,7 +24,7 @@ impl Builder {
     }
 
     /// Sets the certificate that identifies this client, for a server with `tls-auth-clients yes`. `chain` and `key`
-    /// are the contents of PEM files. Needs the feature `redis-tls`, and `rediss://` URLs.
+    /// are the contents of PEM files. Needs a [feature for TLS](super::Redis::builder), and `rediss://` URLs.
     ///
     /// The certificate cannot be replaced later. After a renewal, build a new [`Redis`](super::Redis), and new
     /// limiters from it. They share the same counts.
@@ -43,6 +43,7 @@ pub(super) fn is_used(info: &ConnectionInfo) -> bool {
 
 /// Makes ring the process's provider of ciphers, unless it has one. Otherwise rustls would choose by its Cargo
 /// features, and panic if another dependency enables a second provider.
+#[cfg(feature = "redis-tls")]
 pub(super) fn choose_provider() {
     if CryptoProvider::get_default().is_none() {
         // This fails only if another thread has just installed a provider.
@@ -50,9 +51,10 @@ pub(super) fn choose_provider() {
     }
 }
 
+#[cfg(feature = "redis-tls")]
 #[allow(deprecated, reason = "ring has no post-quantum key exchange, but the library needs no second C library for it")]
 fn ring_provider() -> CryptoProvider {
-    ring::default_provider()
+    rustls::crypto::ring::default_provider()
 }
 
 /// Checks the certificates at startup. The Redis client would accept some unusable ones, and then fail to connect.
@@ -70,8 +72,13 @@ pub(super) fn check(certificates: &TlsCertificates) -> Result<(), InvalidSetting
         let invalid = |what: &str| InvalidSetting::new("client_certificate", what, bounds);
         let chain = parse(client_cert).ok_or_else(|| invalid("without a certificate"))?;
         let key = PrivateKeyDer::from_pem_slice(client_key).map_err(|_| invalid("without a private key"))?;
-        let provider = CryptoProvider::get_default().cloned().unwrap_or_else(|| ring_provider().into());
-        CertifiedKey::from_der(chain, key, &provider).map_err(|error| invalid(&format!("invalid ({error})")))?;
+        let provider = CryptoProvider::get_default().cloned();
+        #[cfg(feature = "redis-tls")]
+        let provider = provider.or_else(|| Some(ring_provider().into()));
+        // Letting rustls choose a provider here would break a later `install_default`. Connecting checks the key too.
+        if let Some(provider) = provider {
+            CertifiedKey::from_der(chain, key, &provider).map_err(|error| invalid(&format!("invalid ({error})")))?;
+        }
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use peerlimit::{Quota, RateLimiter as _, stores::redis::Redis};
+use peerlimit::{Limiter, OnTimeout, Quota, RateLimiter as _, stores::redis::Redis};
 use peerlimit_testkit::{ports::free_port, servers::Server};
 
 use super::{
@@ -35,7 +35,7 @@ pub async fn start() -> Vec<Server> {
 }
 
 /// Starts the cluster with these additional arguments, and waits until it works.
-async fn start_with(more: &[&str]) -> Vec<Server> {
+pub async fn start_with(more: &[&str]) -> Vec<Server> {
     let servers: Vec<_> = (0..3).map(|_| start_one(more)).collect();
     let count = u32::try_from(servers.len()).unwrap();
     let mut raws = Vec::new();
@@ -211,14 +211,14 @@ async fn search_for_a_successor_does_not_stall_the_other_masters() {
     assert!(decided >= 15, "{decided} of 20");
 }
 
-/// Suspends the only master that the client's URLs name, and waits until the client uses its replica.
-async fn fail_over(full_coverage: &str) {
+/// Ends the only master that the client's URLs name, and waits until the client uses its replica.
+async fn fail_over(full_coverage: &str, end: fn(&mut Server)) {
     let options = [
         ["--cluster-require-full-coverage", full_coverage],
         ["--repl-diskless-sync-delay", "0"],
         ["--repl-ping-replica-period", "1"],
     ];
-    let (servers, replica) = (start_with(options.as_flattened()).await, start_one(options.as_flattened()));
+    let (mut servers, replica) = (start_with(options.as_flattened()).await, start_one(options.as_flattened()));
     let mut promoted = Raw::connect(&replica).await;
     let bus: Vec<String> = promoted.ask("CONFIG GET cluster-port").await;
     let mut masters = Vec::new();
@@ -239,19 +239,41 @@ async fn fail_over(full_coverage: &str) {
     }
     let redis = Redis::cluster([support::url(&servers[0])]).build().unwrap();
     let recovery = Recovery::start(&redis).await;
-    servers[0].stop();
+    let limiter = Limiter::local(Quota::per_sliding(1_000, Duration::from_secs(3_600)));
+    let stored = limiter.default_scope().exact().stored_in(&redis).on_timeout(OnTimeout::Fail);
+    let mut open = Vec::new();
+    for key in 0..12 {
+        open.push(stored.reserve(&[key], 500).await.unwrap().1);
+    }
+    let logs = async |raw: &mut Raw| raw.ask::<Vec<String>>("KEYS *:log-*").await.len();
+    let written = logs(&mut masters[0]).await;
+    support::eventually("replicated reservations", async || written > 0 && logs(&mut promoted).await == written).await;
+    end(&mut servers[0]);
+    for reservation in open {
+        drop(reservation.settle(100));
+    }
     recovery.after_promotion_of(&replica).await;
+    for key in 0..12 {
+        let is_settled = async || stored.usage([key]).await.is_ok_and(|usage| usage.used == 100);
+        support::eventually("the settlement", is_settled).await;
+    }
     support::eventually("ping succeeds", async || redis.ping().await.is_ok()).await;
 }
 
 /// The other masters keep answering, so the connection as a whole is never silent.
 #[tokio::test]
 async fn client_follows_the_failover_of_a_silent_master() {
-    fail_over("no").await;
+    fail_over("no", |master| master.stop()).await;
 }
 
 #[tokio::test]
 #[ignore = "takes several seconds"]
 async fn client_follows_a_failover_that_takes_the_cluster_down() {
-    fail_over("yes").await;
+    fail_over("yes", |master| master.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "takes several seconds"]
+async fn client_follows_the_failover_of_a_killed_master() {
+    fail_over("yes", Server::kill).await;
 }

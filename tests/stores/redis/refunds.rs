@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use peerlimit::{DynRateLimiter, Limiter, Quota, RateLimiter as _, stores::failover::Failover};
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use super::{
     log::{Entry, Form, entries, put},
@@ -113,6 +113,27 @@ async fn refund_merges_many_newer_entries_and_returns_none_early() {
     assert_eq!(times.len(), newer.len());
     for (at, (before, _)) in times.into_iter().zip(newer) {
         assert!((0.0..60.0 * MINUTE / 256.0).contains(&(at - before)), "{before} became {at}");
+    }
+}
+
+#[tokio::test]
+async fn refunds_in_any_order_find_their_merged_permits() {
+    let server = support::start();
+    let mut raw = Raw::connect(&server).await;
+    let log = support::redis_at(&server).sliding_log("a", Quota::per_day(1_000_000));
+    let admission = log.decided(b"k", 1).await;
+    let now = server_time(&mut raw).await;
+    let began = std::time::Instant::now();
+    // The requests span a dozen steps of the window.
+    let mut ages: Vec<_> = (1..=400).rev().map(|rank| Duration::from_secs(10 * rank)).collect();
+    let admitted: Vec<_> = ages.iter().map(|age| (now - age.as_micros() as f64, 1_000)).collect();
+    for seed in 0..3 {
+        put(&mut raw, Form::List, &log_of(&admitted)).await;
+        ages.shuffle(&mut StdRng::seed_from_u64(seed));
+        for age in &ages {
+            assert!(log.refund_after(b"k", 900, admission, *age + began.elapsed()).await.unwrap().allowed);
+        }
+        assert_eq!(log.peeked(b"k", 0).await.remaining, 960_000, "seed {seed}");
     }
 }
 

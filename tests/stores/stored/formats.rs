@@ -1,6 +1,8 @@
 //! Pins the names and values of the keys, which later releases must still read.
 
-use peerlimit::{Limiter, OnTimeout, Quota};
+use std::time::{Duration, UNIX_EPOCH};
+
+use peerlimit::{Exact, Limiter, OnTimeout, Quota, stores::redis::Redis};
 
 use crate::redis::support::{self, Raw};
 
@@ -79,4 +81,75 @@ async fn damaged_value_fails_only_its_key() {
         assert!(limiter.health().to_string().contains("the stored value is not a"));
         assert!(handle.on_timeout(OnTimeout::Fail).check("ann").await.is_err());
     }
+}
+
+/// Returns the handle, the key and the count of each value in `formats_0_1_5.txt`, 61 minutes after it was written.
+fn recorded_counts(redis: &Redis) -> Vec<(Exact, &'static str, u64)> {
+    let clock = clock();
+    clock.set_date(UNIX_EPOCH + Duration::from_secs(1_805_112_000));
+    let quota = |text: &str| text.parse::<Quota>().unwrap();
+    let handle = |quota| scope_with(&clock, quota).exact().stored_in(redis);
+    let windows = [
+        "calendar minute",
+        "calendar hour",
+        "calendar day",
+        "calendar week",
+        "calendar month",
+        "calendar month from day 17",
+        "calendar year",
+        "fixed 15m",
+        "fixed month from 2026-01-31T09:30:00Z",
+        "fixed 3 months from 2026-11-30T17:45:10Z",
+    ];
+    let windows = windows.map(|window| handle(quota(&format!("1000 per {window}"))));
+    let mut counts: Vec<_> = windows.into_iter().zip(3..).map(|(handle, count)| (handle, "ann", count)).collect();
+    let moved = scope_with(&clock, monthly(1_000));
+    moved.charge("moved", 30);
+    let hashed = Limiter::local_with_clock(monthly(1), clock.clone()).scope("my tokens", monthly(1_000));
+    counts.extend([
+        (handle(quota("1000 per calendar day").in_time_zone("Asia/Kolkata").unwrap()), "ann", 13),
+        (handle(Quota::per_day(48)), "ann", 14 - 2),
+        (handle(Quota::per_day(48)).with_quota(Quota::per_day(96)).unwrap(), "named", 50 - 4),
+        (handle(quota("1000 per sliding 2h")), "ann", 15),
+        (handle(quota("1000 per sliding 2h")), "list", 34),
+        (moved.exact().stored_in(redis), "moved", 37),
+        (hashed.exact().stored_in(&redis.with_prefix("shop").unwrap()), "hashed {key}", 21),
+    ]);
+    counts
+}
+
+/// Commit 35f8215e wrote these keys. Each line has a command, a name, and the value in hexadecimal.
+#[tokio::test]
+async fn keys_of_0_1_5_keep_their_counts() {
+    const RECORDED_AT_MICROS: f64 = 1_798_594_093_633_981.0;
+    let server = support::start();
+    let mut raw = Raw::connect(&server).await;
+    let shift = UNIX_EPOCH.elapsed().unwrap().as_micros() as f64 - 61.0 * 60e6 - RECORDED_AT_MICROS;
+    for line in include_str!("formats_0_1_5.txt").lines() {
+        let [command, name, hex] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
+        let mut value: Vec<_> =
+            (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
+        let times = match name.split(':').nth(2).unwrap() {
+            "level" => 8..9,
+            "log-7200s" => 16..value.len(),
+            _ => 0..0,
+        };
+        for at in times.step_by(16) {
+            let time = value[at..].first_chunk_mut().unwrap();
+            *time = (f64::from_be_bytes(*time) + shift).to_be_bytes();
+        }
+        let parts: Vec<_> = value.chunks(if command == "RPUSH" { 16 } else { value.len() }).collect();
+        ::redis::cmd(command).arg(name).arg(parts).exec_async(raw.connection()).await.unwrap();
+    }
+    let counts = recorded_counts(&support::redis_at(&server));
+    for (handle, key, count) in &counts {
+        let usage = handle.usage(key).await.unwrap();
+        assert_eq!(usage.used, *count, "{key}");
+        if usage.window.is_none() && usage.limit == 1_000 {
+            assert!((57..60).contains(&(usage.reset_after.as_secs() / 60)), "{usage:?}");
+        }
+        assert!(handle.check_n(key, usage.limit - count).await.unwrap().allowed, "{usage:?}");
+        assert_eq!(admitted(handle, key, 1).await, 0, "{usage:?}");
+    }
+    assert_eq!(raw.ask::<usize>("DBSIZE").await, counts.len());
 }

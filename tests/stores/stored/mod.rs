@@ -1,12 +1,17 @@
 //! Tests of scopes that are stored in Redis.
 
+mod backlog;
 mod floods;
 mod formats;
 mod handles;
+mod losses;
 pub mod model;
 mod moves;
+mod network;
 mod outages;
 mod sliding;
+mod stalls;
+mod timeouts;
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -57,4 +62,9 @@ async fn admitted(limiter: &impl RateLimiter, key: &str, tries: u64) -> u64 {
 
 async fn used(handle: &Exact, key: &str) -> u64 {
     handle.usage(key).await.unwrap().used
+}
+
+/// Returns the number of tasks on the test's runtime.
+fn tasks() -> usize {
+    tokio::runtime::Handle::current().metrics().num_alive_tasks()
 }

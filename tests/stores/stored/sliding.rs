@@ -1,6 +1,6 @@
 //! Sliding windows, which Redis keeps as logs.
 
-use peerlimit::{Quota, RateLimiter as _};
+use peerlimit::{DynRateLimiter, Limiter, Quota, RateLimiter as _};
 
 use crate::redis::support;
 
@@ -42,5 +42,23 @@ async fn node_keeps_the_window_during_an_outage() {
     for expected in [10, 0, 0, 10] {
         assert_eq!(admitted(&handle, "ann", 12).await, expected);
         clock.advance(HOUR / 2);
+    }
+}
+
+#[tokio::test]
+async fn batch_of_open_reservations_settles_in_full() {
+    let server = support::start();
+    let redis = support::redis_at(&server);
+    let quota = Quota::per_sliding(1_000_000, 24 * HOUR);
+    let stored = Limiter::local(quota).default_scope().exact().stored_in(&redis);
+    for limiter in [DynRateLimiter::new(stored), DynRateLimiter::new(redis.sliding_log("a", quota))] {
+        let mut open = Vec::new();
+        for _ in 0..300 {
+            open.push(limiter.reserve(b"ann", 1_000).await.unwrap().1);
+        }
+        for reservation in open {
+            reservation.settle(100).await;
+        }
+        assert_eq!(limiter.peek(b"ann").await.unwrap().remaining, 970_000);
     }
 }

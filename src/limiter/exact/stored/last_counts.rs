@@ -31,6 +31,14 @@ pub(super) struct LastCount {
     fresh_until: Timestamp,
 }
 
+/// What a caller does if no fresh count refuses its request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Otherwise {
+    /// The count is renewed for the other callers meanwhile.
+    AsksRedis,
+    Returns,
+}
+
 /// Holds at least the last [`GENERATION`] counts.
 #[derive(Default)]
 pub(super) struct LastCounts {
@@ -50,6 +58,11 @@ impl LastCount {
     /// Returns the used permits, with what the nodes have counted since.
     pub(super) fn used(&self, local: u64) -> u64 {
         (self.used + local).saturating_sub(self.local)
+    }
+
+    /// Returns whether Redis had a key for this count. No call deletes that key, not even a reset.
+    pub(super) fn was_stored(&self) -> bool {
+        self.used > 0
     }
 
     pub(super) fn is_fresh(&self, now: Timestamp) -> bool {
@@ -77,22 +90,23 @@ impl LastCounts {
         }
     }
 
-    /// Returns a sliding log's fresh refusal of a request with this cost and limit. `asks_next` tells whether the caller
-    /// otherwise asks Redis.
+    /// Returns a sliding log's fresh refusal of a request with this cost and limit.
     pub(super) fn repeat_refusal(
         &mut self,
         id: CountId,
         request: [u64; 2],
-        asks_next: bool,
+        otherwise: Otherwise,
         now: Timestamp,
     ) -> Option<Decision> {
-        let (refusal, _, last) = self.refusals.get_mut(&id).filter(|(of, cost, _)| [*cost, of.limit] == request)?;
-        let (age, is_fresh) = (now.saturating_since(last.asked), last.is_fresh(now));
-        if !is_fresh && asks_next {
+        let (refusal, _, last) =
+            self.refusals.get_mut(&id).filter(|(refusal, cost, _)| [*cost, refusal.limit] == request)?;
+        let age = now.saturating_since(last.asked);
+        let is_fresh = last.is_fresh(now);
+        if !is_fresh && otherwise == Otherwise::AsksRedis {
             last.renew(now);
         }
-        let (retry_after, reset_after) =
-            (refusal.retry_after.map(|wait| wait.saturating_sub(age)), refusal.reset_after.saturating_sub(age));
+        let retry_after = refusal.retry_after.map(|wait| wait.saturating_sub(age));
+        let reset_after = refusal.reset_after.saturating_sub(age);
         (is_fresh && retry_after != Some(Duration::ZERO)).then_some(Decision { retry_after, reset_after, ..*refusal })
     }
 

@@ -22,7 +22,7 @@ use crate::{
     bucket::Timestamp,
     gossip::{Problem, ProblemKind},
     limiter::Scope,
-    stores::redis::{Redis, RedisError},
+    stores::redis::{Fallback, Redis, RedisError},
     table::Owner,
 };
 
@@ -54,6 +54,8 @@ pub(in crate::limiter) struct StoredScopes {
     failures: AtomicU64,
     /// The time, the scope and the cause.
     last_failure: Mutex<Option<(Timestamp, &'static str, RedisError)>>,
+    /// The time at which a count was last found missing, and its scope.
+    last_loss: Mutex<Option<(Timestamp, &'static str)>>,
 }
 
 impl Exact {
@@ -79,16 +81,24 @@ impl Exact {
     ///
     /// # Failures
     ///
-    /// [`on_timeout`](Self::on_timeout) applies to every failure of Redis. [`timeout`](Self::timeout) replaces that of
-    /// `redis`; for a Redis Cluster, it can only shorten it. Calls must be awaited on a tokio runtime with timers.
-    /// The key `exact` of a configuration file sets a timeout too, 50 ms by default.
+    /// [`on_timeout`](Self::on_timeout) applies to every failure of Redis. Calls must be awaited on a tokio runtime with
+    /// timers. They wait for the first timeout that is set: that of a configuration file's key `exact`, the handle's
+    /// [`timeout`](Self::timeout), or that of `redis`. The default is one second with `Refuse` or `Fail`, and 50 ms with
+    /// `Decide` or in shadow mode.
     ///
     /// | without Redis | `Decide` | `Refuse` | `Fail` |
     /// |---|---|---|---|
     /// | a request or a peek | the node decides | refused | an error |
-    /// | a charge | the node counts it | the node counts it | an error |
-    /// | a refund | lowers the node's count, unless it has timed out | dropped | an error |
+    /// | a settlement by a reservation or the middleware | sent later; on the node, if the node has admitted the request | sent later | sent later |
+    /// | `charge` | the node counts it | sent later, or with the node's count of a window | an error |
+    /// | `refund` | lowers the node's count; sent later after a timeout, or if that count is 0 | sent later | an error |
     /// | `usage`, `reset` | an error | an error | an error |
+    ///
+    /// If Redis admits a request after its caller got a refusal or an error, the node refunds the permits. A `charge`,
+    /// `refund` or `reset` that returns an error is never sent later, but Redis may have received it already.
+    ///
+    /// A wrapper must forward a settlement before it returns its future. Otherwise, the settlement acts like a `charge`
+    /// or a `refund`.
     ///
     /// With `Decide`, calls skip Redis for half a second after five failures, and for up to six seconds if it flaps.
     ///
@@ -108,8 +118,15 @@ impl Exact {
     pub fn stored_in(self, redis: &Redis) -> Self {
         let last_counts = self.scope.shared.stored.register(&self.scope);
         let store = Store { redis: redis.clone(), key_space: redis.key_space(), last_counts };
-        let timeout = if self.is_timeout_set { self.timeout } else { redis.timeout() };
-        Self { store: Some(Arc::new(store)), timeout, ..self }
+        Self { store: Some(Arc::new(store)), ..self }
+    }
+
+    pub(super) fn timeout_of_store(&self) -> Option<Duration> {
+        self.store.as_ref().map(|store| store.redis.timeout(self.fallback()))
+    }
+
+    fn fallback(&self) -> Fallback {
+        if self.is_strict() { Fallback::None } else { Fallback::Node }
     }
 
     #[inline]
@@ -120,7 +137,10 @@ impl Exact {
 
 impl StoredScopes {
     /// How long a failure is reported. It needs no success to end, because an unhealthy node may get no requests.
-    const PROBLEM_LASTS: Duration = Duration::from_secs(10);
+    const FAILURE_LASTS: Duration = Duration::from_secs(10);
+    /// How long a lost count is reported. A single loss must outlast the delay of an alert.
+    const LOSS_LASTS: Duration = Duration::from_secs(10 * 60);
+    const LOSS_ADVICE: &str = "set maxmemory-policy to noeviction, and use appendonly or a replica";
 
     /// Marks a scope as stored, and returns what its handles share.
     fn register(&self, scope: &Scope) -> Arc<Mutex<LastCounts>> {
@@ -134,7 +154,7 @@ impl StoredScopes {
     }
 
     pub(in crate::limiter) fn has_failed_lately(&self, now: Timestamp) -> bool {
-        self.last_failure.lock().as_ref().is_some_and(|(at, ..)| now.saturating_since(*at) < Self::PROBLEM_LASTS)
+        self.last_failure.lock().as_ref().is_some_and(|(at, ..)| now.saturating_since(*at) < Self::FAILURE_LASTS)
     }
 
     fn note_failure(&self, scope: &'static str, error: &RedisError, now: Timestamp) {
@@ -142,14 +162,38 @@ impl StoredScopes {
         *self.last_failure.lock() = Some((now, scope, error.clone()));
     }
 
+    fn note_loss(&self, scope: &'static str, now: Timestamp) {
+        let previous = self.last_loss.lock().replace((now, scope));
+        if previous.is_none_or(|(at, _)| now.saturating_since(at) >= Self::LOSS_LASTS) {
+            tracing::warn!(
+                scope,
+                problem = ProblemKind::StoreLostCounts.as_str(),
+                advice = Self::LOSS_ADVICE,
+                "the store has lost a count, so its key gets a new quota; logging no further losses while they continue"
+            );
+        }
+    }
+
     /// Returns the number of calls that have failed, or have skipped Redis.
     pub(in crate::limiter) fn failures(&self) -> u64 {
         self.failures.load(Relaxed)
     }
 
-    pub(in crate::limiter) fn problem(&self, now: Timestamp) -> Option<Problem> {
+    pub(in crate::limiter) fn problems(&self, now: Timestamp) -> impl Iterator<Item = Problem> {
+        self.failure_problem(now).into_iter().chain(self.loss_problem(now))
+    }
+
+    fn loss_problem(&self, now: Timestamp) -> Option<Problem> {
+        let (at, scope) = (*self.last_loss.lock())?;
+        (now.saturating_since(at) < Self::LOSS_LASTS).then(|| {
+            let description = format!("the store of scope {scope:?} has lost counts, so their keys get a new quota");
+            Problem::new(ProblemKind::StoreLostCounts, description, Self::LOSS_ADVICE)
+        })
+    }
+
+    fn failure_problem(&self, now: Timestamp) -> Option<Problem> {
         let (at, scope, error) = self.last_failure.lock().clone()?;
-        (now.saturating_since(at) < Self::PROBLEM_LASTS).then(|| {
+        (now.saturating_since(at) < Self::FAILURE_LASTS).then(|| {
             let description = format!("the store of scope {scope:?} fails, so on_timeout applies ({error})");
             Problem::new(ProblemKind::StoreFailing, description, "check Redis and the network, or raise the timeout")
         })

@@ -3,50 +3,102 @@
 use std::mem;
 
 use crate::{
-    bucket::{Decision, Gcra, Quota, Reason},
-    limiter::exact::{OnTimeout, OwnerTimeout},
-    rate_limiter::Op,
-    stores::redis::{RedisError, apply_to_count},
+    bucket::{Basis, Decision, Gcra, Quota, Reason},
+    limiter::exact::{Caller, OnTimeout, OwnerTimeout},
+    rate_limiter::{Op, Purpose},
+    stores::redis::{FailedCall, RedisError, apply_to_count},
     table::Terms,
 };
 
-use super::StoredKey;
+use super::{StoredKey, calls::Operation};
 
 impl StoredKey<'_> {
-    /// Applies the handle's [`OnTimeout`]. The result still has to be concluded.
+    /// Applies the handle's [`OnTimeout`], and chooses what becomes of the call. The result still has to be concluded.
     pub(super) fn after_failure(
         &self,
         terms: &mut Terms<'_>,
-        op: Op,
-        permits: u64,
-        error: &RedisError,
+        operation: Operation,
+        failed: Box<FailedCall>,
     ) -> Result<Decision, OwnerTimeout> {
-        let (exact, clock) = (self.exact, self.exact.scope.clock());
-        let on_timeout = if terms.is_shadow() { OnTimeout::Decide } else { exact.on_timeout };
-        let permits = match (on_timeout, op, error) {
-            (OnTimeout::Fail, ..) => return Err(exact.timed_out()),
-            (OnTimeout::Refuse, Op::Decide { .. } | Op::Peek | Op::Refund, _) => {
-                let refusal = Decision::refuse(terms.meter.gcra.burst(), 0, exact.timeout, Some(exact.timeout));
-                return Ok(refusal.because(Reason::OwnerTimeout).by(terms.meter.name));
+        let Operation { op, permits, purpose, .. } = operation;
+        let on_timeout = if terms.is_shadow() { OnTimeout::Decide } else { self.exact.on_timeout };
+        match (on_timeout, op) {
+            (OnTimeout::Decide, Op::Decide { .. }) => return Ok(self.decide_in_outage(terms, operation, failed)),
+            (OnTimeout::Decide, Op::Peek) => return Ok(self.perform_locally(terms, op, permits)),
+            (OnTimeout::Decide, Op::Refund) => return Ok(self.refund_in_outage(terms, operation, failed)),
+            (OnTimeout::Decide | OnTimeout::Refuse, Op::Charge) => {
+                return Ok(self.charge_in_outage(terms, operation, failed));
             }
-            // Redis may still apply the refund, and the permits would then be given back twice.
-            (_, Op::Refund, RedisError::Timeout { .. }) => 0,
-            _ => permits,
+            (_, Op::Peek) => {}
+            (_, Op::Decide { .. }) => failed.withdraw(),
+            // The caller gets an error, and may repeat the call.
+            (OnTimeout::Fail, _) if purpose == Purpose::Direct => {}
+            // A late reset would erase the requests since.
+            _ if operation.is_reset() => {}
+            (_, Op::Charge | Op::Refund) => failed.deliver(),
+        }
+        let error = self.exact.timed_out();
+        if on_timeout == OnTimeout::Fail {
+            return Err(error);
+        }
+        let refusal = Decision::refuse(terms.meter.gcra.burst(), 0, error.timeout, Some(error.timeout));
+        Ok(refusal.because(Reason::OwnerTimeout).by(terms.meter.name))
+    }
+
+    fn decide_in_outage(&self, terms: &mut Terms<'_>, request: Operation, failed: Box<FailedCall>) -> Decision {
+        let decision = self.perform_locally(terms, request.op, request.permits);
+        // A refund of this admission stays on the node, so Redis would keep the whole estimate.
+        let is_estimate = self.exact.caller == Caller::MayRefund;
+        if !decision.allowed || is_carried(terms) || is_estimate {
+            failed.withdraw();
+        }
+        decision
+    }
+
+    fn charge_in_outage(&self, terms: &mut Terms<'_>, charge: Operation, failed: Box<FailedCall>) -> Decision {
+        let is_carried = is_carried(terms);
+        let is_delivered = match charge.purpose {
+            // A full or read-only Redis still admits peeks. Only a local count makes them fail.
+            _ if is_carried && failed.is_rejected() => false,
+            Purpose::Settlement(basis) => basis != Basis::LocalCount,
+            // Direct charges go on through an outage of any length, which only the local count outlasts.
+            Purpose::Direct => self.exact.is_strict() && (failed.may_count() || !is_carried),
         };
-        Ok(match op {
-            _ if terms.window_range().is_some() => {
-                let decision = self.count_locally(terms, op, permits);
-                terms.describe(decision.by(terms.meter.name), clock)
-            }
-            Op::Decide { .. } => {
-                // Redis never gets these permits. The reason marks the admission for its refund, and callers do not see it.
-                let attempt = terms.attempt(permits, clock);
-                if attempt.allowed { attempt.because(Reason::OwnerTimeout) } else { attempt }
-            }
-            Op::Peek => exact.scope.shared.table.peek(&terms.meter, terms.digest, permits, clock),
+        if is_delivered {
+            failed.deliver();
+        } else if is_carried {
+            failed.withdraw();
+        }
+        self.perform_locally(terms, Op::Charge, if is_delivered && is_carried { 0 } else { charge.permits })
+    }
+
+    /// Gives permits back on the node or in Redis, but never in both places.
+    fn refund_in_outage(&self, terms: &mut Terms<'_>, refund: Operation, failed: Box<FailedCall>) -> Decision {
+        let are_permits_local = match refund.purpose {
+            Purpose::Settlement(basis) => basis == Basis::LocalCount,
+            Purpose::Direct => terms.used(self.exact.scope.clock()).0 > 0,
+        };
+        // A stalled Redis holds calls with the present local count, and would ignore a lower count afterwards.
+        let is_stalled = matches!(failed.error, RedisError::Timeout { .. });
+        if are_permits_local && !is_stalled && !failed.may_count() {
+            return self.perform_locally(terms, Op::Refund, refund.permits);
+        }
+        if !refund.is_reset() {
+            failed.deliver();
+        }
+        self.perform_locally(terms, Op::Refund, 0)
+    }
+
+    fn perform_locally(&self, terms: &mut Terms<'_>, op: Op, permits: u64) -> Decision {
+        let clock = self.exact.scope.clock();
+        let decision = match op {
+            _ if is_carried(terms) => self.count_locally(terms, op, permits).by(terms.meter.name),
+            Op::Decide { .. } => terms.attempt(permits, clock),
+            Op::Peek => self.exact.scope.shared.table.peek(&terms.meter, terms.digest, permits, clock),
             Op::Charge => terms.charge(permits, clock),
             Op::Refund => terms.refund(permits, clock),
-        })
+        };
+        Decision { basis: Basis::LocalCount, ..terms.describe(decision, clock) }
     }
 
     /// Changes the local count of a window. Decides from the last answer of Redis, and what the nodes have counted since.
@@ -74,4 +126,9 @@ impl StoredKey<'_> {
         }
         decision
     }
+}
+
+/// Returns whether later calls carry the local count to Redis. They do so in calendar windows and fixed windows.
+pub(super) fn is_carried(terms: &Terms<'_>) -> bool {
+    terms.window_range().is_some()
 }

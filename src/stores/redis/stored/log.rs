@@ -1,31 +1,45 @@
 //! Sliding windows, which use the script and the format of the sliding log. Each period has a separate key.
 
+use std::time::Duration;
+
+use ::redis::Value;
+
 use crate::{
     bucket::{Decision, Quota},
     rate_limiter::Op,
     stores::redis::{
-        Redis, RedisError,
         limiter::{doubles, least_micros, numbers},
+        request::Request,
         sliding_log::SLIDING_LOG,
     },
 };
 
-use super::Call;
+use super::{Call, Reply};
 
-impl Redis {
-    /// Returns the used permits after the call, and a decision with real times that names the segment `tag`.
-    pub(crate) async fn call_log(&self, call: Call<'_>, quota: Quota, tag: u32) -> Result<(u64, Decision), RedisError> {
-        let name = self.name_of(&call, format_args!("log-{}s", quota.period().as_secs()));
-        let (op, permits) = (SLIDING_LOG.request)(&quota, call.op, call.permits);
-        // As in a scope, a debt counts in full, because the key may also have a larger plan.
-        let (most, permits) = (2 * Quota::MAX_BURST, permits.min(2 * Quota::MAX_BURST));
-        let mut cmd = SLIDING_LOG.script.call(op, &doubles(&(SLIDING_LOG.terms)(&quota)), &name, permits);
-        cmd.arg(if op == Op::Charge { Some(most.into()) } else { call.age.map(least_micros) });
-        self.run(&call, (&SLIDING_LOG.script, &name, cmd), |answer| {
-            let numbers = numbers(answer)?;
-            let decision = (SLIDING_LOG.decision)(&quota, call.op, call.permits, &numbers)?;
-            Some((*numbers.first()?, Decision { window: tag, ..decision }))
-        })
-        .await
+#[derive(Clone, Copy)]
+pub(crate) struct Log {
+    pub(crate) quota: Quota,
+    /// The tag of the node's current segment, which the decision names.
+    pub(crate) tag: u32,
+    /// The least age of the permits that a refund returns.
+    pub(crate) age: Option<Duration>,
+}
+
+impl Log {
+    /// As in a scope, a debt counts in full, because the key may also have a larger plan.
+    const MAX_COUNT: u64 = 2 * Quota::MAX_BURST;
+
+    pub(super) fn request(&self, call: &Call, name: String) -> Request {
+        let (op, permits) = (SLIDING_LOG.request)(&self.quota, call.op, call.permits);
+        let quota = doubles(&(SLIDING_LOG.terms)(&self.quota));
+        let mut cmd = SLIDING_LOG.script.call(op, &quota, &name, permits.min(Self::MAX_COUNT));
+        cmd.arg(if op == Op::Charge { Some(Self::MAX_COUNT.into()) } else { self.age.map(least_micros) });
+        Request::of_script(&SLIDING_LOG.script, cmd, name)
+    }
+
+    pub(super) fn read(&self, call: &Call, answer: &Value) -> Option<Reply> {
+        let numbers = numbers(answer)?;
+        let decision = (SLIDING_LOG.decision)(&self.quota, call.op, call.permits, &numbers)?;
+        Some(Reply::new(*numbers.first()?, Decision { window: self.tag, ..decision }))
     }
 }

@@ -1,49 +1,98 @@
 //! The calls of scopes that are [stored in Redis](crate::Exact::stored_in). Each call brings its quota.
 
+mod backlog;
 mod bucket;
+mod failed;
 mod log;
 mod window;
 
-use std::{
-    fmt::{Display, Write as _},
-    sync::Arc,
-    time::Duration,
-};
+use std::{fmt::Write as _, sync::Arc, time::Duration};
 
-use ::redis::{Cmd, Value};
+use ::redis::Value;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    bucket::Gcra,
+    bucket::{Decision, Gcra},
     node::unguessable_u64,
     rate_limiter::Op,
     stores::{failover::breaker::Breaker, key},
 };
 
-use super::{
-    Redis, RedisError,
-    limiter::{Script, malformed},
-    link::Request,
-};
+use super::{Redis, RedisError, limiter::malformed, request::Request};
 
-pub(crate) use window::apply_to_count;
+pub(super) use backlog::Backlog;
+pub(crate) use bucket::Bucket;
+pub(crate) use failed::FailedCall;
+pub(crate) use log::Log;
+pub(crate) use window::{Window, apply_to_count};
 
-/// One operation on a key of a scope.
+/// One operation in a scope.
 #[derive(Clone, Copy)]
-pub(crate) struct Call<'a> {
-    pub(crate) scope: &'a str,
-    pub(crate) key: &'a [u8],
+pub(crate) struct Call {
+    pub(crate) scope: &'static str,
+    pub(crate) count: Count,
     pub(crate) op: Op,
     pub(crate) permits: u64,
     /// The quota, less the permits that a request must leave.
     pub(crate) gcra: Gcra,
-    /// The least age of the permits that a refund returns to a sliding log.
-    pub(crate) age: Option<Duration>,
     pub(crate) timeout: Duration,
-    /// Whether the caller can do without an answer. Only such calls use the breaker: for the others, it would prolong
-    /// a short pause, and spread the outage of one server to the keys of a whole cluster.
-    pub(crate) has_fallback: bool,
+    pub(crate) fallback: Fallback,
+}
+
+/// Where the permits of a call count.
+#[derive(Clone, Copy)]
+pub(crate) enum Count {
+    Bucket(Bucket),
+    Window(Window),
+    Log(Log),
+}
+
+/// What replaces an answer of Redis.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fallback {
+    /// The node decides, so the breaker may skip Redis.
+    Node,
+    /// The caller needs Redis. The breaker would prolong a short pause, and spread the outage of one server to the keys
+    /// of a whole cluster.
+    None,
+}
+
+/// The result of a call.
+pub(crate) struct Reply {
+    /// The used permits after the call.
+    pub(crate) used: u64,
+    pub(crate) decision: Decision,
+    /// The burst of a bucket's named quota, if the call is plain, and a plain request would end that quota.
+    pub(crate) omitted_burst: Option<u64>,
+    /// Whether the call was for a window, and Redis had no count for it.
+    pub(crate) was_missing: bool,
+}
+
+impl Reply {
+    fn new(used: u64, decision: Decision) -> Self {
+        Self { used, decision, omitted_burst: None, was_missing: false }
+    }
+}
+
+impl Call {
+    /// Returns the request for the Redis key `name`.
+    fn request(&self, name: String) -> Request {
+        match &self.count {
+            Count::Bucket(bucket) => bucket.request(self, name),
+            Count::Window(window) => window.request(self, name),
+            Count::Log(log) => log.request(self, name),
+        }
+    }
+
+    fn read(&self, answer: &Value) -> Result<Reply, RedisError> {
+        let reply = match &self.count {
+            Count::Bucket(_) => bucket::read(self, answer),
+            Count::Window(_) => window::read(self, answer),
+            Count::Log(log) => log.read(self, answer),
+        };
+        reply.ok_or_else(|| malformed(answer))
+    }
 }
 
 /// The circuit breaker that all scopes on one connection share.
@@ -66,8 +115,14 @@ impl Circuit {
 }
 
 impl Redis {
-    pub(crate) fn timeout(&self) -> Duration {
-        self.link.timeout
+    /// Returns the timeout of a scope that names none.
+    pub(crate) fn timeout(&self, fallback: Fallback) -> Duration {
+        /// Covers connecting with TLS, and the usual stalls of a healthy server.
+        const WITHOUT_FALLBACK: Duration = Duration::from_secs(1);
+        match fallback {
+            Fallback::Node => self.link.timeout,
+            Fallback::None => self.chosen_timeout.unwrap_or(WITHOUT_FALLBACK),
+        }
     }
 
     /// Returns a number that stands for the connection and the prefix.
@@ -75,35 +130,46 @@ impl Redis {
         xxh3_64_with_seed(self.prefix.as_bytes(), self.circuit.id)
     }
 
-    /// Returns the name of a call's state on the server. `kind` has no colon, and no other part has a brace.
-    fn name_of(&self, call: &Call<'_>, kind: impl Display) -> String {
+    /// Returns the name of a call's state on the server. The kind has no colon, and no other part has a brace.
+    fn name_of(&self, call: &Call, key: &[u8]) -> String {
         let mut name = String::with_capacity(128);
         name.push_str(&self.prefix);
         name.push_str(":{");
-        key::write(call.key, &mut name);
-        let _infallible = write!(name, "}}:{kind}:");
+        key::write(key, &mut name);
+        let _infallible = match &call.count {
+            Count::Bucket(_) => write!(name, "}}:level:"),
+            Count::Window(window) => write!(name, "}}:{window}:"),
+            Count::Log(log) => write!(name, "}}:log-{}s:", log.quota.period().as_secs()),
+        };
         key::write(call.scope.as_bytes(), &mut name);
         name
     }
 
-    /// Sends `cmd`, which runs `script` for the key `name`. `read` returns `None` for a malformed answer.
-    async fn run<T>(
-        &self,
-        call: &Call<'_>,
-        (script, name, cmd): (&Script, &str, Cmd),
-        read: impl FnOnce(&Value) -> Option<T>,
-    ) -> Result<T, RedisError> {
+    /// Performs a call on `key`. After a failure, the caller chooses what becomes of the call.
+    pub(crate) async fn call(&self, call: &Call, key: &[u8]) -> Result<Reply, Box<FailedCall>> {
+        let began = self.link.clock.now();
+        let mut request = call.request(self.name_of(call, key));
+        let reply = self.run(call, &mut request).await;
+        reply.map_err(|error| {
+            Box::new(FailedCall {
+                error,
+                redis: self.clone(),
+                call: *call,
+                name: self.name_of(call, key),
+                began,
+                request,
+            })
+        })
+    }
+
+    async fn run(&self, call: &Call, request: &mut Request) -> Result<Reply, RedisError> {
         let Self { link, circuit, .. } = self;
-        let ticket = call.has_fallback.then(|| {
+        let ticket = (call.fallback == Fallback::Node).then(|| {
             let (breaker, last) = &mut *circuit.state.lock();
             breaker.ask(link.clock.now()).0.ok_or_else(|| RedisError::Unavailable { cause: last.clone() })
         });
         let ticket = ticket.transpose()?;
-        // The cluster client repeats a request that takes much longer than its timeout, and each copy would count.
-        let timeout = if link.is_cluster() { call.timeout.min(link.timeout) } else { call.timeout };
-        let request = Request { cmd, key: Some(name), script: Some(script), is_repeatable: call.op != Op::Refund };
-        let answer = link.answer(request, timeout).await;
-        let answer = answer.and_then(|answer| read(&answer).ok_or_else(|| malformed(&answer)));
+        let answer = link.answer(request, call.timeout).await.and_then(|answer| call.read(&answer));
         link.outages.note(&answer);
         if let Some(ticket) = ticket {
             let (breaker, last) = &mut *circuit.state.lock();

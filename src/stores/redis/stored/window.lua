@@ -7,7 +7,7 @@
 -- ARGV[3]  begins with a double: the permits of this call
 -- ARGV[4]  the milliseconds until the key expires
 --
--- Returns the count before the operation.
+-- Returns the count before the operation. If the key was missing, returns -1 minus that count.
 
 -- The debt limit of a window in a scope.
 local MAX_COUNT = 2 * (2 ^ 32 - 1)
@@ -15,7 +15,8 @@ local MAX_COUNT = 2 * (2 ^ 32 - 1)
 local op, permits = ARGV[1], struct.unpack('>d', ARGV[3])
 local limit, local_count = struct.unpack('>dd', ARGV[2])
 
-local stored, carried = string.match(redis.call('GET', KEYS[1]) or '0', '^(%d+) ?(%d*)$')
+local value = redis.call('GET', KEYS[1])
+local stored, carried = string.match(value or '0', '^(%d+) ?(%d*)$')
 if not stored then
     return redis.error_reply('ERR the stored value is not a count')
 end
@@ -34,4 +35,4 @@ if after ~= before or growth > 0 then
     carried = carried + growth
     redis.call('SET', KEYS[1], string.format(carried > 0 and '%.0f %.0f' or '%.0f', after, carried), 'PX', ARGV[4])
 end
-return before
+return value and before or -1 - before

@@ -1,6 +1,6 @@
 //! The count of a scope's window.
 
-use std::{ops::Range, sync::LazyLock, time::Duration};
+use std::{fmt, sync::LazyLock, time::Duration};
 
 use ::redis::Value;
 
@@ -8,40 +8,55 @@ use crate::{
     bucket::{Decision, Gcra, Tat, Timestamp, WindowId},
     rate_limiter::Op,
     stores::redis::{
-        Redis, RedisError,
         limiter::{Script, doubles},
+        request::Request,
     },
 };
 
-use super::Call;
+use super::{Call, Reply};
 
 static SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("window.lua")));
 
 /// A count outlives its window by two lengths, but at most by this time. Nodes whose clocks are behind still need it.
 const MAX_GRACE: Duration = Duration::from_secs(60 * 60);
 
-impl Redis {
-    /// Performs a call in a window of Unix times, which ends after `left`. `local` is what the nodes have counted
-    /// without Redis. Returns the used permits afterwards, and the decision.
-    pub(crate) async fn call_window(
-        &self,
-        call: Call<'_>,
-        (id, Range { start, end }): (WindowId, Range<i64>),
-        left: Duration,
-        local: u64,
-    ) -> Result<(u64, Decision), RedisError> {
-        let length = Duration::from_secs(end.abs_diff(start));
-        // As in a scope, calendar windows of one unit that end together share a count.
-        let name = match id.calendar_kind() {
-            Some(kind) => self.name_of(&call, format_args!("{kind}-{end}")),
-            None => self.name_of(&call, format_args!("{}s-{end}", length.as_secs())),
-        };
-        let mut cmd = SCRIPT.call(call.op, &doubles(&[call.gcra.burst(), local]), &name, call.permits);
-        cmd.arg((left + MAX_GRACE.min(length * 2)).as_millis());
-        let read = |answer: &Value| if let Value::Int(used) = answer { u64::try_from(*used).ok() } else { None };
-        let used = self.run(&call, (&SCRIPT, &name, cmd), read).await?;
-        Ok(apply_to_count(&call.gcra, used, call.op, call.permits))
+/// A calendar window or a fixed window. It is displayed as its part of the key's name.
+#[derive(Clone, Copy)]
+pub(crate) struct Window {
+    pub(crate) id: WindowId,
+    pub(crate) length: Duration,
+    /// A Unix time.
+    pub(crate) end: i64,
+    /// The time until the end.
+    pub(crate) left: Duration,
+    /// What the nodes have counted without Redis.
+    pub(crate) local: u64,
+}
+
+impl Window {
+    pub(super) fn request(&self, call: &Call, name: String) -> Request {
+        let mut cmd = SCRIPT.call(call.op, &doubles(&[call.gcra.burst(), self.local]), &name, call.permits);
+        cmd.arg((self.left + MAX_GRACE.min(self.length * 2)).as_millis());
+        Request::of_script(&SCRIPT, cmd, name)
     }
+}
+
+impl fmt::Display for Window {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // As in a scope, calendar windows of one unit that end together share a count.
+        match self.id.calendar_kind() {
+            Some(kind) => write!(f, "{kind}-{}", self.end),
+            None => write!(f, "{}s-{}", self.length.as_secs(), self.end),
+        }
+    }
+}
+
+pub(super) fn read(call: &Call, answer: &Value) -> Option<Reply> {
+    let Value::Int(number) = *answer else { return None };
+    let was_missing = number < 0;
+    let before = if was_missing { -1 - number } else { number };
+    let (used, decision) = apply_to_count(&call.gcra, before.unsigned_abs(), call.op, call.permits);
+    Some(Reply { was_missing, ..Reply::new(used, decision) })
 }
 
 /// Does to a count what the script does. Returns the new count, and a decision that lacks the window's times.

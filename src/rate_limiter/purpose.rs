@@ -1,0 +1,42 @@
+//! Lets a limiter distinguish a settlement from a direct call.
+//!
+//! A direct caller sees an error, and may repeat the call. A reservation or the middleware never does, so a store has
+//! to send their calls later. Both kinds arrive through the same methods of [`RateLimiter`](super::RateLimiter), which
+//! users' wrappers forward. So the thread holds the purpose while the future of a call is created.
+
+use std::cell::Cell;
+
+use crate::bucket::Basis;
+
+/// Why a charge or a refund is made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// The caller gets the result. This includes a wrapper that calls later, from its future.
+    Direct,
+    /// Corrects the cost of a request that was admitted on this basis.
+    Settlement(Basis),
+}
+
+thread_local! {
+    static CURRENT: Cell<Purpose> = const { Cell::new(Purpose::Direct) };
+}
+
+impl Purpose {
+    /// Returns the purpose of the call whose future this thread is creating.
+    pub(crate) fn current() -> Self {
+        CURRENT.get()
+    }
+
+    /// Makes this the current purpose, until the guard is dropped.
+    pub(super) fn enter(self) -> impl Drop {
+        struct Restore(Purpose);
+
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                CURRENT.set(self.0);
+            }
+        }
+
+        Restore(CURRENT.replace(self))
+    }
+}

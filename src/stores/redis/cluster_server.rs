@@ -1,0 +1,68 @@
+//! The cluster client's connection to one server.
+//!
+//! The client repeats each request that times out or loses its connection. That suits its requests for the list of
+//! servers. But a stalled server would run every copy of a script, so this connection hides these failures of scripts.
+
+use std::{io, pin::pin, time::Duration};
+
+use ::redis::{
+    AsyncConnectionConfig, Cmd, IntoConnectionInfo, Pipeline, RedisFuture, RedisResult, Value,
+    aio::{ConnectionLike, MultiplexedConnection},
+    cluster_async::{self, Connect},
+};
+use tokio::time::timeout;
+
+use super::{error::is_connection_lost, limiter::Script};
+
+/// The client frees a request whose caller has left only when that request wakes up.
+const WAKE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) type ClusterConnection = cluster_async::ClusterConnection<ClusterServer>;
+
+#[derive(Clone)]
+pub(super) struct ClusterServer(MultiplexedConnection);
+
+impl ClusterServer {
+    async fn run_script(mut self, call: &Cmd) -> RedisResult<Value> {
+        self.0.set_response_timeout(Duration::MAX);
+        let mut answer = pin!(self.0.send_packed_command(call));
+        loop {
+            match timeout(WAKE_INTERVAL, &mut answer).await {
+                Ok(Err(error)) if Script::is_refund(call) && is_connection_lost(&error) => {
+                    // The client passes this kind of I/O error on, instead of repeating the request.
+                    return Err(io::Error::new(io::ErrorKind::Unsupported, error).into());
+                }
+                Ok(answer) => return answer,
+                Err(_elapsed) => {}
+            }
+        }
+    }
+}
+
+impl Connect for ClusterServer {
+    fn connect_with_config<'a, T>(info: T, config: AsyncConnectionConfig) -> RedisFuture<'a, Self>
+    where
+        T: IntoConnectionInfo + Send + 'a,
+    {
+        Box::pin(async move { MultiplexedConnection::connect_with_config(info, config).await.map(Self) })
+    }
+}
+
+impl ConnectionLike for ClusterServer {
+    fn req_packed_command<'a>(&'a mut self, cmd: &'a Cmd) -> RedisFuture<'a, Value> {
+        if Script::is_call(cmd) { Box::pin(self.clone().run_script(cmd)) } else { self.0.req_packed_command(cmd) }
+    }
+
+    fn req_packed_commands<'a>(
+        &'a mut self,
+        pipeline: &'a Pipeline,
+        offset: usize,
+        count: usize,
+    ) -> RedisFuture<'a, Vec<Value>> {
+        self.0.req_packed_commands(pipeline, offset, count)
+    }
+
+    fn get_db(&self) -> i64 {
+        self.0.get_db()
+    }
+}

@@ -1,0 +1,67 @@
+//! A command on its way to the server. It outlives a timeout, so its sender can still learn what became of it.
+
+use std::{pin::Pin, sync::Arc};
+
+use ::redis::{Cmd, RedisResult, Value};
+
+use super::{
+    error::{is_connection_lost, is_rejection},
+    limiter::Script,
+    servers::Connection,
+};
+
+pub(super) struct Request {
+    pub(super) cmd: Arc<Cmd>,
+    /// The key that routes the command in a cluster. `None` for a command without a key.
+    pub(super) key: Option<String>,
+    /// The script that the command calls. If the server does not know it, the request is sent again with its text.
+    pub(super) script: Option<&'static Script>,
+    /// Whether the request is sent again after a lost connection, although the server may have executed it.
+    pub(super) is_repeatable: bool,
+    pub(super) progress: Progress,
+}
+
+pub(super) enum Progress {
+    /// The request has not left, or is repeatable and has lost its connection.
+    Unsent,
+    /// The answer is outstanding. This future keeps the connection open, even if the link has replaced it.
+    Sent(Pin<Box<dyn Future<Output = RedisResult<Value>> + Send>>),
+    /// The server could not execute the request at that time. It may be sent again.
+    Rejected,
+    /// The server may have executed the request, and no answer will come.
+    Lost,
+    /// The server has sent a result, or a final error.
+    Answered,
+}
+
+impl Request {
+    /// Returns a repeatable request that calls no script.
+    pub(super) fn new(cmd: Cmd, key: Option<String>) -> Self {
+        Self { cmd: Arc::new(cmd), key, script: None, is_repeatable: true, progress: Progress::Unsent }
+    }
+
+    /// Returns a request for a [`Script::call`].
+    pub(super) fn of_script(script: &'static Script, cmd: Cmd, key: String) -> Self {
+        // Charging twice is acceptable, refunding twice is not.
+        Self { script: Some(script), is_repeatable: !Script::is_refund(&cmd), ..Self::new(cmd, Some(key)) }
+    }
+
+    /// Hands the request to a connection. It leaves when [`answer`](Self::answer) is polled.
+    pub(super) fn send(&mut self, mut connection: Connection) {
+        let cmd = Arc::clone(&self.cmd);
+        self.progress = Progress::Sent(Box::pin(async move { connection.ask(&cmd).await }));
+    }
+
+    /// Waits for the outstanding answer, if there is one. A cancelled wait can be resumed.
+    pub(super) async fn answer(&mut self) -> Option<RedisResult<Value>> {
+        let Progress::Sent(answer) = &mut self.progress else { return None };
+        let answer = answer.await;
+        self.progress = match &answer {
+            Err(error) if is_rejection(error) => Progress::Rejected,
+            Err(error) if is_connection_lost(error) && self.is_repeatable => Progress::Unsent,
+            Err(error) if is_connection_lost(error) => Progress::Lost,
+            _ => Progress::Answered,
+        };
+        Some(answer)
+    }
+}

@@ -1,0 +1,117 @@
+//! Bounds the tasks that complete failed calls, and logs the calls that they give up.
+
+use std::{
+    collections::BTreeMap,
+    mem,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{sync::Semaphore, time::sleep};
+
+use crate::{node::spawn_detached, rate_limiter::Op};
+
+use super::failed::Outcome;
+
+/// The most tasks for one connection.
+const MAX_TASKS: usize = 10_000;
+/// One warning for each scope sums up the calls of this period, so that an outage cannot flood the log.
+const WARNING_PERIOD: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(in crate::stores::redis) struct Backlog {
+    room: Arc<Semaphore>,
+    /// By scope, since the last warning.
+    given_up: Mutex<BTreeMap<&'static str, GivenUp>>,
+    last_warning: Mutex<Weak<LastWarning>>,
+}
+
+#[derive(Debug, Default)]
+struct GivenUp {
+    calls: u64,
+    unrefunded_permits: u64,
+    uncharged_permits: u64,
+}
+
+/// A charge or a refund that Redis should get. Dropping it records the outcome, also if its runtime ends.
+pub(super) struct Entry {
+    backlog: Arc<Backlog>,
+    last_warning: Arc<LastWarning>,
+    scope: &'static str,
+    op: Op,
+    permits: u64,
+    outcome: Outcome,
+}
+
+/// Logs the calls that were given up so far, when it is dropped. All entries and the timer of the next warning share
+/// one value, so a runtime that ends causes a single warning.
+#[derive(Debug)]
+struct LastWarning(Arc<Backlog>);
+
+impl Default for Backlog {
+    fn default() -> Self {
+        Self { room: Arc::new(Semaphore::new(MAX_TASKS)), given_up: Mutex::default(), last_warning: Mutex::default() }
+    }
+}
+
+impl Backlog {
+    pub(super) fn entry(self: &Arc<Self>, scope: &'static str, op: Op, permits: u64) -> Entry {
+        let mut shared = self.last_warning.lock();
+        let last_warning = shared.upgrade().unwrap_or_else(|| Arc::new(LastWarning(Arc::clone(self))));
+        *shared = Arc::downgrade(&last_warning);
+        Entry { backlog: Arc::clone(self), last_warning, scope, op, permits, outcome: Outcome::GivenUp }
+    }
+
+    fn warn(&self) {
+        let given_up = mem::take(&mut *self.given_up.lock());
+        for (scope, GivenUp { calls, unrefunded_permits, uncharged_permits }) in given_up {
+            tracing::warn!(
+                scope,
+                calls,
+                unrefunded_permits,
+                uncharged_permits,
+                "gave up on calls to Redis; its counts may be wrong by up to these permits"
+            );
+        }
+    }
+}
+
+impl Entry {
+    /// Runs `work` in a task, or gives it up if the backlog is full.
+    pub(super) fn run(mut self, work: impl Future<Output = Outcome> + Send + 'static) {
+        let Ok(room) = Arc::clone(&self.backlog.room).try_acquire_owned() else { return };
+        spawn_detached(async move {
+            self.outcome = work.await;
+            drop((self, room));
+        });
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        if matches!(self.outcome, Outcome::Completed) {
+            return;
+        }
+        let mut given_up = self.backlog.given_up.lock();
+        let is_first = given_up.is_empty();
+        let sum = given_up.entry(self.scope).or_default();
+        sum.calls += 1;
+        let permits = if self.op == Op::Refund { &mut sum.unrefunded_permits } else { &mut sum.uncharged_permits };
+        *permits = permits.saturating_add(self.permits);
+        drop(given_up);
+        if is_first {
+            let last_warning = Arc::clone(&self.last_warning);
+            spawn_detached(async move {
+                sleep(WARNING_PERIOD).await;
+                last_warning.0.warn();
+            });
+        }
+    }
+}
+
+impl Drop for LastWarning {
+    fn drop(&mut self) {
+        self.0.warn();
+    }
+}

@@ -1,0 +1,121 @@
+//! A timeout ends the caller's wait, but not the call. A task completes the call, so that Redis counts what was served.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    bucket::Timestamp,
+    rate_limiter::Op,
+    stores::redis::{
+        Redis, RedisError,
+        request::{Progress, Request},
+    },
+};
+
+use super::{Call, Count, Log};
+
+/// A task counts its time in steps, so that a frozen process loses only one step.
+const STEP: Duration = Duration::from_secs(1);
+/// Enough for a restart or a failover.
+const MAX_STEPS: u32 = 120;
+
+/// A call without an answer. If it is dropped, it counts only if Redis has received it.
+pub(crate) struct FailedCall {
+    pub(crate) error: RedisError,
+    pub(super) redis: Redis,
+    pub(super) call: Call,
+    /// The name of the key in Redis.
+    pub(super) name: String,
+    /// The time at which the [age](Log::age) of a refund was measured.
+    pub(super) began: Timestamp,
+    pub(super) request: Request,
+}
+
+/// How the task of a failed call ends.
+pub(super) enum Outcome {
+    Completed,
+    GivenUp,
+}
+
+impl FailedCall {
+    /// Returns whether Redis may have performed the call, or may still do so.
+    pub(crate) fn may_count(&self) -> bool {
+        matches!(self.request.progress, Progress::Sent(_) | Progress::Lost)
+    }
+
+    /// Returns whether Redis has answered, but with an error.
+    pub(crate) fn is_rejected(&self) -> bool {
+        matches!(self.request.progress, Progress::Rejected | Progress::Answered)
+    }
+
+    /// Refunds the permits of a request or a charge, if a late answer shows that Redis has consumed them.
+    pub(crate) fn withdraw(self: Box<Self>) {
+        if self.call.permits > 0 && self.may_count() {
+            self.redis.backlog.entry(self.call.scope, Op::Refund, self.call.permits).run(self.refund_if_consumed());
+        }
+    }
+
+    /// Sends a charge or a refund once Redis works again. A refund that may have arrived is not sent again.
+    pub(crate) fn deliver(self: Box<Self>) {
+        if self.call.permits > 0 {
+            self.redis.backlog.entry(self.call.scope, self.call.op, self.call.permits).run(self.complete(MAX_STEPS));
+        }
+    }
+
+    async fn refund_if_consumed(mut self: Box<Self>) -> Outcome {
+        for step in 0..MAX_STEPS {
+            let reply = match timeout(STEP, self.request.answer()).await {
+                Err(_elapsed) => continue,
+                Ok(Some(Ok(answer))) => self.call.read(&answer),
+                Ok(_) if matches!(self.request.progress, Progress::Rejected) => return Outcome::Completed,
+                // Without an answer, a refund could free the permits of another request.
+                Ok(_) => break,
+            };
+            let Ok(reply) = reply else { break };
+            if self.call.op != Op::Charge && !reply.decision.allowed {
+                return Outcome::Completed;
+            }
+            self.call.op = Op::Refund;
+            if let Count::Log(log) = &mut self.call.count {
+                log.age = Some(Duration::ZERO);
+            }
+            self.began = self.redis.link.clock.now();
+            self.request.progress = Progress::Unsent;
+            return self.complete(MAX_STEPS - step).await;
+        }
+        Outcome::GivenUp
+    }
+
+    async fn complete(mut self: Box<Self>, steps: u32) -> Outcome {
+        for _ in 0..steps {
+            let has_succeeded = match self.request.progress {
+                Progress::Unsent | Progress::Rejected => Box::pin(self.send()).await,
+                Progress::Sent(_) => matches!(timeout(STEP, self.request.answer()).await, Ok(Some(Ok(_)))),
+                Progress::Lost | Progress::Answered => break,
+            };
+            if has_succeeded {
+                return Outcome::Completed;
+            }
+        }
+        Outcome::GivenUp
+    }
+
+    /// Sends the call, and returns whether it has succeeded. A failure takes a whole step.
+    async fn send(&mut self) -> bool {
+        let link = &self.redis.link;
+        let step = sleep(STEP);
+        self.request = {
+            let mut call = self.call;
+            if let Count::Log(Log { age: Some(age), .. }) = &mut call.count {
+                *age = age.saturating_add(link.clock.now().saturating_since(self.began));
+            }
+            call.request(self.name.clone())
+        };
+        if link.answer(&mut self.request, STEP).await.is_ok() {
+            return true;
+        }
+        step.await;
+        false
+    }
+}

@@ -1,0 +1,114 @@
+//! A faulty network between a client and its Redis. It has threads, so it adds no tasks to a test's runtime.
+
+use std::{
+    io::{Read as _, Write as _},
+    net::{Shutdown, TcpListener, TcpStream},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+        mpsc,
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use peerlimit_testkit::{ports::free_port, servers::Server};
+
+pub struct Network {
+    pub port: u16,
+    faults: Arc<Faults>,
+}
+
+#[derive(Default)]
+struct Faults {
+    /// All connections so far.
+    clients: Mutex<Vec<TcpStream>>,
+    /// This many of the first connections lose all data.
+    silent: AtomicUsize,
+    cuts_at_refund: AtomicBool,
+    has_ended: AtomicBool,
+}
+
+impl Network {
+    /// A new connection first takes two round trips, as with TCP and TLS.
+    pub fn to(server: &Server, round_trip: Duration) -> Self {
+        let network = Self { port: free_port(), faults: Arc::default() };
+        let listener = TcpListener::bind(("127.0.0.1", network.port)).unwrap();
+        let faults = Arc::clone(&network.faults);
+        let addr = server.addr();
+        thread::spawn(move || {
+            for (number, client) in listener.incoming().flatten().enumerate() {
+                if faults.has_ended.load(SeqCst) {
+                    return;
+                }
+                let Ok(server) = TcpStream::connect(&addr) else { return };
+                faults.clients.lock().unwrap().push(client.try_clone().unwrap());
+                Arc::clone(&faults).forward(number, &client, &server, round_trip);
+                Arc::clone(&faults).forward(number, &server, &client, round_trip);
+            }
+        });
+        network
+    }
+
+    pub fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}/", self.port)
+    }
+
+    /// Closes the open connections.
+    pub fn cut(&self) {
+        self.faults.cut();
+    }
+
+    /// Lets the open connections lose all data, as after the idle timeout of a gateway.
+    pub fn silence(&self) {
+        self.faults.silent.store(self.faults.clients.lock().unwrap().len(), SeqCst);
+    }
+
+    /// Lets the next refund reach Redis, but closes the connection before its answer.
+    pub fn cut_at_refund(&self) {
+        self.faults.cuts_at_refund.store(true, SeqCst);
+    }
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        self.faults.has_ended.store(true, SeqCst);
+        let _wakes_the_listener = TcpStream::connect(("127.0.0.1", self.port));
+        self.cut();
+    }
+}
+
+impl Faults {
+    fn cut(&self) {
+        for client in &*self.clients.lock().unwrap() {
+            let _may_be_closed = client.shutdown(Shutdown::Both);
+        }
+    }
+
+    fn forward(self: Arc<Self>, number: usize, from: &TcpStream, to: &TcpStream, round_trip: Duration) {
+        let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().unwrap());
+        let ready = Instant::now() + 2 * round_trip;
+        let (queue, queued) = mpsc::channel();
+        thread::spawn(move || {
+            let mut buffer = [0; 16_384];
+            while let Ok(length @ 1..) = from.read(&mut buffer) {
+                let bytes = buffer[..length].to_vec();
+                if bytes.windows(8).any(|part| part == b"\nrefund\r") && self.cuts_at_refund.swap(false, SeqCst) {
+                    self.cut();
+                }
+                let due = Instant::now().max(ready) + round_trip / 2;
+                if number >= self.silent.load(SeqCst) && queue.send((due, bytes)).is_err() {
+                    return;
+                }
+            }
+        });
+        thread::spawn(move || {
+            to.set_nodelay(true)?;
+            for (due, bytes) in queued {
+                thread::sleep(due.saturating_duration_since(Instant::now()));
+                to.write_all(&bytes)?;
+            }
+            to.shutdown(Shutdown::Write)
+        });
+    }
+}
