@@ -8,7 +8,7 @@ use serde::{
 };
 
 use crate::{
-    bucket::Quota,
+    bucket::{ParseQuotaError, Quota},
     limiter::{Exact, ExactSettings, OnTimeout},
     setting::InvalidSetting,
     table::{Rules, RulesError},
@@ -154,7 +154,10 @@ impl Item {
 
     fn quota(&self) -> Result<Quota, String> {
         let text = self.text()?;
-        Quota::from_text(text).map_err(|reason| reason.replace(&format!("{text:?}"), "the value"))
+        // The value may be a key in the wrong place, so the error quotes no part of it.
+        Quota::from_text(text).map_err(|reason| {
+            reason.replace(&format!("{text:?}"), "the value").replace(&ParseQuotaError::unread_note(text), "")
+        })
     }
 }
 

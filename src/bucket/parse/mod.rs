@@ -34,9 +34,10 @@ const NOUNS: [&str; 9] = ["r", "req", "request", "permit", "call", "hit", "op", 
 pub enum ParseQuotaError {
     /// The text does not have the form of a quota.
     #[error(
-        "{text:?} is not a quota; expected COUNT/PERIOD, as in \"100/s\", \"5/10m\" or \"100/s burst 50\", or a \
+        "{text:?} is not a quota{}; expected COUNT/PERIOD, as in \"100/s\", \"5/10m\" or \"100/s burst 50\", or a \
          window, as in \"100 per fixed 15m\", \"100 per sliding 15m\", \"1000 per calendar day in Europe/Berlin\" \
-         or \"1000 per calendar month from day 15\""
+         or \"1000 per calendar month from day 15\"",
+        Self::unread_note(.text)
     )]
     Form {
         /// The text.
@@ -51,7 +52,7 @@ pub enum ParseQuotaError {
         source: QuotaError,
     },
     /// The text can be read in more than one way.
-    #[error("{text:?} is ambiguous: {cause}")]
+    #[error("{text:?} is ambiguous{}: {cause}", Self::unread_note(.text))]
     #[non_exhaustive]
     Ambiguous {
         /// The text.
@@ -77,6 +78,18 @@ pub enum ParseQuotaError {
     },
 }
 
+impl ParseQuotaError {
+    /// Returns the words of an error that quote the part of `text` at which reading stops, unless that is all or
+    /// nothing. The text is parsed again, because [`Self::Form`] is exhaustive and cannot get a field.
+    pub(crate) fn unread_note(text: &str) -> String {
+        let reader = Reader::new(text);
+        let all = reader.0.trim();
+        let Err(Problem::Form(unread) | Problem::Start(unread)) = reader.quota() else { return String::new() };
+        let unread = unread.trim();
+        if unread.is_empty() || unread == all { String::new() } else { format!(" (cannot read {unread:?})") }
+    }
+}
+
 fn hint(error: &QuotaError) -> &'static str {
     match error {
         QuotaError::TooSlow { count: 0, .. }
@@ -95,7 +108,7 @@ fn hint(error: &QuotaError) -> &'static str {
 ///
 /// | part | examples |
 /// |---|---|
-/// | count, burst | `1000`, `1,000`, `1_000`, `1 000`, `1k`, `2.5M`, `1e6` |
+/// | count, burst | `1000`, `1,000`, `1_000`, `1 000`, `1k`, `2.5M`, `1e6`, `1.5e+06` |
 /// | rate | `100/s`, `100 per minute`, `100 requests a day`, `100r/s`, `100 rps`, `100 rpm` |
 /// | period | `s`, `10m`, `1.5h`, `1h 30m`, `2 weeks` |
 /// | units | `w`, `d`, `h`, `m`, `s`, `ms`, `us`, `ns`, and names such as `sec`, `min` or `hours` |
@@ -125,10 +138,11 @@ impl FromStr for Quota {
         if text.len() > MAX_TEXT {
             return Err(ParseQuotaError::TooLong { length: text.len() });
         }
-        Reader(text.trim_start_matches('\u{feff}')).quota().map_err(|problem| {
+        Reader::new(text).quota().map_err(|problem| {
             let text = text.to_owned();
             match problem {
-                Problem::Form => ParseQuotaError::Form { text },
+                Problem::Form(_) => ParseQuotaError::Form { text },
+                Problem::Start(_) => ParseQuotaError::Ambiguous { text, cause: windows::FORM_OF_START },
                 Problem::Ambiguous(cause) => ParseQuotaError::Ambiguous { text, cause },
                 Problem::Range(source) => ParseQuotaError::Quota { text, source },
                 Problem::TimeZone(source) => ParseQuotaError::TimeZone { text, source },
@@ -175,8 +189,11 @@ fn write_period(period: Duration, f: &mut fmt::Formatter<'_>) -> fmt::Result {
 }
 
 /// A [`ParseQuotaError`] without the text.
-enum Problem {
-    Form,
+enum Problem<'a> {
+    /// This rest of the text cannot be read.
+    Form(&'a str),
+    /// This rest of the text cannot be read as the end of a start instant.
+    Start(&'a str),
     Ambiguous(&'static str),
     Range(QuotaError),
     TimeZone(TimeZoneError),
@@ -196,7 +213,11 @@ enum Per<'a> {
 struct Reader<'a>(&'a str);
 
 impl<'a> Reader<'a> {
-    fn quota(mut self) -> Result<Quota, Problem> {
+    fn new(text: &'a str) -> Self {
+        Self(text.trim_start_matches('\u{feff}'))
+    }
+
+    fn quota(mut self) -> Result<Quota, Problem<'a>> {
         let count = self.count()?;
         let per = self.per()?;
         self.symbol(&[',', ';']);
@@ -209,7 +230,7 @@ impl<'a> Reader<'a> {
             self.symbol(&['-', '_']);
         }
         if !is_closed || (refuses_all && !self.keyword(&["all"])) || !self.0.trim().is_empty() {
-            return Err(Problem::Form);
+            return Err(Problem::Form(self.0));
         }
         let quota = match per {
             Per::Period(period) => Quota::new(count, period).map_err(Problem::Range)?,
@@ -228,11 +249,11 @@ impl<'a> Reader<'a> {
         Ok(if refuses_all { quota.refuse_all() } else { quota })
     }
 
-    fn burst(&mut self) -> Result<Option<u64>, Problem> {
+    fn burst(&mut self) -> Result<Option<u64>, Problem<'a>> {
         if self.keyword(&["with"]) {
             self.keyword(&["a"]);
             if !self.keyword(&["burst"]) {
-                return Err(Problem::Form);
+                return Err(Problem::Form(self.0));
             }
         } else if !self.keyword(&["burst"]) {
             return Ok(None);
@@ -244,23 +265,27 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a whole number, which may end in `k`, `M` or an exponent.
-    fn count(&mut self) -> Result<u64, Problem> {
-        let number = self.number()?.ok_or(Problem::Form)?;
+    fn count(&mut self) -> Result<u64, Problem<'a>> {
+        let text = self.0;
+        let number = self.number()?.ok_or(Problem::Form(text))?;
         let factor = if self.keyword(&["k", "thousand"]) {
             1_000
         } else if self.keyword(&["m", "million"]) {
             1_000_000
         } else if self.keyword(&["e"]) {
-            self.digits().parse().ok().and_then(|exponent| 10_u64.checked_pow(exponent)).ok_or(Problem::Form)?
+            // Helm writes a million as `1e+06`.
+            self.symbol(&['+']);
+            let exponent = self.digits().parse().map_err(|_| Problem::Form(text))?;
+            10_u64.checked_pow(exponent).ok_or(Problem::Form(text))?
         } else {
             1
         };
         let cause = "permits are whole numbers; for half a permit per second, write \"1/2s\"";
-        u64::try_from(number.times(factor).ok_or(Problem::Ambiguous(cause))?).map_err(|_| Problem::Form)
+        u64::try_from(number.times(factor).ok_or(Problem::Ambiguous(cause))?).map_err(|_| Problem::Form(text))
     }
 
     /// Reads the rest of the rate after the count, such as `/10m`, `requests per day` or `rps`.
-    fn per(&mut self) -> Result<Per<'a>, Problem> {
+    fn per(&mut self) -> Result<Per<'a>, Problem<'a>> {
         for (names, seconds) in
             [(["rps", "qps"], 1), (["rpm", "qpm"], 60), (["rph", "qph"], 3_600), (["rpd", "qpd"], 86_400)]
         {
@@ -270,7 +295,7 @@ impl<'a> Reader<'a> {
         }
         self.word_if(|word| NOUNS.iter().any(|noun| is_name(word, noun)));
         if !self.symbol(&['/']) && !self.keyword(&["per", "a", "an", "every", "in"]) {
-            return Err(Problem::Form);
+            return Err(Problem::Form(self.0));
         }
         if self.keyword(&["calendar"]) {
             self.calendar()
@@ -284,15 +309,16 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a period, such as `10m` or `day`.
-    fn period(&mut self) -> Result<Duration, Problem> {
+    fn period(&mut self) -> Result<Duration, Problem<'a>> {
+        let text = self.0;
         let Some(first) = self.number()? else { return self.unit().map(Duration::from_nanos) };
         let (mut next, mut nanos, mut previous) = (Some(first), 0_u128, u64::MAX);
         while let Some(number) = next {
             let unit = self.unit()?;
             if unit >= previous {
-                return Err(Problem::Form);
+                return Err(Problem::Form(text));
             }
-            nanos = nanos.saturating_add(number.times(unit).ok_or(Problem::Form)?);
+            nanos = nanos.saturating_add(number.times(unit).ok_or(Problem::Form(text))?);
             (next, previous) = (self.number()?, unit);
         }
         // A period that overflows is replaced by `u64::MAX` nanoseconds, which `Quota::new` rejects.
@@ -300,7 +326,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a unit of time. Returns its length in nanoseconds.
-    fn unit(&mut self) -> Result<u64, Problem> {
+    fn unit(&mut self) -> Result<u64, Problem<'a>> {
+        let text = self.0;
         let word = self.word_if(|_| true).unwrap_or_default();
         let is = |symbol: &str, names: &[&str]| {
             word.eq_ignore_ascii_case(symbol) || names.iter().any(|name| is_name(word, name))
@@ -320,12 +347,14 @@ impl<'a> Reader<'a> {
         } else if is("w", &["wk", "week"]) {
             Ok(7 * DAY)
         } else {
-            UNITS.iter().find(|(symbol, _, names)| is(symbol, names)).map(|(_, nanos, _)| *nanos).ok_or(Problem::Form)
+            let unit = UNITS.iter().find(|(symbol, _, names)| is(symbol, names));
+            unit.map(|(_, nanos, _)| *nanos).ok_or(Problem::Form(text))
         }
     }
 
     /// Reads a number with optional thousands separators and decimals. Returns `None` if no digit follows.
-    fn number(&mut self) -> Result<Option<Decimal>, Problem> {
+    fn number(&mut self) -> Result<Option<Decimal>, Problem<'a>> {
+        let text = self.0;
         let first = self.digits();
         if first.is_empty() {
             return Ok(None);
@@ -343,7 +372,8 @@ impl<'a> Reader<'a> {
         let has_one_point = groups.iter().filter(|(separator, _)| *separator == '.').count() == 1;
         let decimals =
             groups.pop_if(|(separator, _)| has_one_point && *separator == '.').map_or(0, |(_, digits)| digits.len());
-        if may_be_thousands && groups.is_empty() && decimals == 3 {
+        let has_exponent = Self(self.0).keyword(&["e"]);
+        if may_be_thousands && groups.is_empty() && decimals == 3 && !has_exponent {
             return Err(Problem::Ambiguous(
                 "the point can separate decimals or thousands; write the number without it",
             ));
@@ -355,8 +385,8 @@ impl<'a> Reader<'a> {
             let cause = "a separator in a number must stand between groups of three digits; decimals need a point";
             return Err(Problem::Ambiguous(cause));
         }
-        let scale = 10_u64.checked_pow(decimals as u32).ok_or(Problem::Form)?;
-        Ok(Some(Decimal { digits: digits.parse().map_err(|_| Problem::Form)?, scale }))
+        let scale = 10_u64.checked_pow(decimals as u32).ok_or(Problem::Form(text))?;
+        Ok(Some(Decimal { digits: digits.parse().map_err(|_| Problem::Form(text))?, scale }))
     }
 
     fn digits(&mut self) -> &'a str {

@@ -9,6 +9,9 @@ use crate::bucket::{
 
 use super::{Per, Problem, Reader, is_name, write_period};
 
+pub(super) const FORM_OF_START: &str =
+    "the start must be a valid date, or a time with Z or an offset, as in 2027-01-31T12:00:00Z";
+
 /// The length of a fixed window.
 pub(super) enum Length {
     Time(Duration),
@@ -51,7 +54,7 @@ pub(super) fn write_length(seconds: u32, f: &mut fmt::Formatter<'_>) -> fmt::Res
 
 impl<'a> Reader<'a> {
     /// Reads the rest of a calendar window, such as `month` or `day in Europe/Berlin`.
-    pub(super) fn calendar(&mut self) -> Result<Per<'a>, Problem> {
+    pub(super) fn calendar(&mut self) -> Result<Per<'a>, Problem<'a>> {
         self.symbol(&['-', '_']);
         let word = self.word_if(|_| true).unwrap_or_default();
         let cause = "a calendar window is one second, minute, hour, day, week, month or year; for other lengths, write \
@@ -63,19 +66,18 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the rest of a fixed window, such as `15m` or `3 months from 2027-01-31T12:00:00Z`.
-    pub(super) fn fixed(&mut self) -> Result<Per<'a>, Problem> {
+    pub(super) fn fixed(&mut self) -> Result<Per<'a>, Problem<'a>> {
         let (length, zone) = (self.length()?, self.zone());
         if !self.clause(&["from", "starting", "starts", "start", "beginning", "since"]) {
             return Ok(Per::Fixed(length, 0, zone));
         }
         self.keyword(&["at", "on", "from"]);
-        let cause = "the start must be a valid date, or a time with Z or an offset, as in 2027-01-31T12:00:00Z";
-        let start = self.instant().ok_or(Problem::Ambiguous(cause))?;
+        let start = self.instant().ok_or(Problem::Start(self.0))?;
         Ok(Per::Fixed(length, start, if zone == "UTC" { self.zone() } else { zone }))
     }
 
     /// Reads the rest of a sliding window.
-    pub(super) fn sliding(&mut self) -> Result<Per<'a>, Problem> {
+    pub(super) fn sliding(&mut self) -> Result<Per<'a>, Problem<'a>> {
         let cause = match self.length()? {
             Length::Months(_) => "months and years differ in length; write days, as in \"1000 per sliding 30d\"",
             _ if self.clause(&["from", "starting", "in"]) => "a sliding window has neither a start nor a time zone",
@@ -85,7 +87,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the length of a window, such as `15m`, `3 months` or `window of 1h`.
-    fn length(&mut self) -> Result<Length, Problem> {
+    fn length(&mut self) -> Result<Length, Problem<'a>> {
         self.symbol(&['-', '_']);
         if self.keyword(&["window"]) {
             self.keyword(&["of"]);
@@ -95,8 +97,9 @@ impl<'a> Reader<'a> {
         let units = [("mo", 1), ("mon", 1), ("month", 1), ("quarter", 3), ("y", 12), ("yr", 12), ("year", 12)];
         let length = match units.into_iter().find(|(name, _)| is_name(word, name)) {
             Some((_, months)) => {
+                let number: u32 =
+                    if digits.is_empty() { 1 } else { digits.parse().map_err(|_| Problem::Form(self.0))? };
                 *self = ahead;
-                let number: u32 = if digits.is_empty() { 1 } else { digits.parse().map_err(|_| Problem::Form)? };
                 Length::Months(number.saturating_mul(months))
             }
             None => Length::Time(self.period()?),
@@ -157,20 +160,21 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a start day, such as `from day 15` or `starting on the 15th`, if one follows.
-    fn start_day(&mut self) -> Result<Option<u64>, Problem> {
+    fn start_day(&mut self) -> Result<Option<u64>, Problem<'a>> {
         if !self.clause(&["from", "starting", "starts", "start", "beginning", "on"]) {
             return Ok(None);
         }
         for words in [&["on", "from"][..], &["the"], &["day"]] {
             self.keyword(words);
         }
+        let text = self.0;
         let digits = self.digits();
         if self.keyword(&["at"]) || (digits.len() == 4 && self.symbol(&['-'])) {
             let cause =
                 "a start instant needs a fixed window, as in \"1000 per fixed month from 2027-01-31T12:00:00Z\"";
             return Err(Problem::Ambiguous(cause));
         }
-        let day = digits.parse().map_err(|_| Problem::Form)?;
+        let day = digits.parse().map_err(|_| Problem::Form(text))?;
         self.keyword(&["st", "nd", "rd", "th"]);
         Ok(Some(day))
     }

@@ -32,6 +32,8 @@ fn spellings_of_other_tools_are_parsed() {
         ("1/7d", &["1/week", "1/w", "1 every 7 days"]),
         ("10000/d", &["10k/day", "10 K/d", "10,000/d", "10_000/d", "10 000/d", "10'000/d", "1e4/d", "10,000.00/d"]),
         ("2500000/d", &["2.5M/d", "2.5 million per day", "2.500.000/d", "2,500k/d", "2\u{202f}500\u{202f}000/d"]),
+        ("1000000 per fixed month", &["1e+06 per fixed month", "1.00E+6 per fixed month"]),
+        ("1234000/d burst 2500000", &["1.234e+06/d burst 2.5e+06"]),
         ("7/90m", &["7/1.5h", "7/1h30m", "7 in 1 hour 30 mins", "7 per 5,400 seconds"]),
         ("1/125ms", &["1/0.125s", "1/125000µs"]),
         ("100/s burst 50", &["100/s, burst 50", "100r/s burst=50", "100/s (Burst: 50)", "100/s with a burst of 50"]),
@@ -57,6 +59,28 @@ fn error_for_ambiguous_text_names_the_cause() {
             let error = text.parse::<Quota>().unwrap_err();
             assert!(matches!(error, ParseQuotaError::Ambiguous { .. }) && error.to_string().contains(cause), "{error}");
         }
+    }
+}
+
+#[test]
+fn error_quotes_the_part_that_cannot_be_read() {
+    for (text, unread) in [
+        ("3 tries per sliding 10m", "tries per sliding 10m"),
+        ("\u{feff}3 per glidng 10m\n", "glidng 10m"),
+        ("3 per sliding 10 moons", "moons"),
+        ("5 per fixed month from 2027-01-31T12:00:00 CET", "CET"),
+        ("5 per fixed month from 2027-01-31 12:00:00 +0100 CET", "CET"),
+        ("5 per fixed month from 2027-02-29", "29"),
+        ("5 per calendar month from day one", "one"),
+        ("1/1m 1h burst 5", "1m 1h burst 5"),
+        ("1/s burst 1e-06", "1e-06"),
+    ] {
+        let error = text.parse::<Quota>().unwrap_err().to_string();
+        assert!(error.contains(&format!("(cannot read {unread:?})")), "{error}");
+    }
+    for text in ["fast", "100", "1e+99/s", "100/M burst 5"] {
+        let error = text.parse::<Quota>().unwrap_err().to_string();
+        assert!(!error.contains("cannot read"), "{error}");
     }
 }
 

@@ -94,6 +94,7 @@ fn errors_name_the_rule_and_never_show_a_key() {
         ("assign = { TOKEN.x = 'pro' }", "assign: entry 1: expected text; put a key in quotes"),
         ("assign = 'TOKEN'", "assign: expected a table"),
         ("quotas = { TOKEN = '5/M' }", "quotas: entry 1: the value is ambiguous"),
+        ("quotas = { '5/m' = '7TOKEN' }", "quotas: entry 1: the value is not a quota; expected"),
         ("quotas = { '5/m' = 'TOKEN' }", "quotas: entry 1: the value is not a quota"),
         ("assign = { TOKEN = 'pro' }\nquotas = { z = '1/s', TOKEN = '1/s' }", "quotas: entry 2: an earlier rule"),
         ("exempt = ['TOKEN']\nblock = ['a', 'b', 'TOKEN']", "block: entry 3: the key is both exempt and blocked"),
