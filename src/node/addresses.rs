@@ -54,13 +54,14 @@ impl fmt::Display for Network {
 
 impl Sockets {
     /// Returns the bound address. If the node is bound to all addresses, returns the address of its outgoing traffic
-    /// instead. In that case, the result is `None` if there is no route to the outside.
+    /// instead. Without a route to the outside, as on an internal network of Docker, returns the host's only address.
     pub(crate) fn default_advertise(&self) -> Option<SocketAddr> {
         let local = self.local_addr();
         if !local.ip().is_unspecified() {
             return Some(local);
         }
-        Some(SocketAddr::new(outgoing_addresses(local).next()?, local.port()))
+        let ip = outgoing_addresses(local).next().or_else(|| only_address(local))?;
+        Some(SocketAddr::new(ip, local.port()))
     }
 
     /// Returns an address in `network` at which these sockets receive. Prefers the one that the system routes from.
@@ -129,6 +130,13 @@ fn outgoing_addresses(local: SocketAddr) -> impl Iterator<Item = IpAddr> {
     // The two destinations are reserved for documentation (RFC 3849, RFC 5737).
     let v6 = local.is_ipv6().then_some(IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1]));
     v6.into_iter().chain([IpAddr::from([192, 0, 2, 1])]).filter_map(|to| source_address(to).ok())
+}
+
+/// Returns the address at which other hosts can reach a socket bound to `local`, if there is exactly one.
+fn only_address(local: SocketAddr) -> Option<IpAddr> {
+    let mut addrs = interface_addresses();
+    addrs.retain(|ip| is_usable(*ip) && !ip.is_loopback() && (ip.is_ipv4() || local.is_ipv6()));
+    if let [only] = addrs[..] { Some(only) } else { None }
 }
 
 /// Asks the system from which address it would reach `to`. Connecting a UDP socket sends no packets.

@@ -135,7 +135,7 @@ impl Builder {
 
     /// Sets the address at which peers reach this node, by UDP and TCP. Port 0 means the bound port. Default: the bound
     /// address. A node bound to `0.0.0.0` or `[::]` defaults to the address that the system uses for outgoing traffic.
-    /// With `[::]`, it tries IPv6 first.
+    /// With `[::]`, it tries IPv6 first. A Linux host without a default route uses its address, if it has only one.
     ///
     /// Set this address if the default is wrong. On a host with several networks,
     /// [`advertise_network`](Self::advertise_network) may be easier. Behind NAT, use the external address and a fixed

@@ -110,6 +110,20 @@ fn node_bound_to_all_addresses_advertises_its_source_address() {
 }
 
 #[test]
+fn host_without_a_default_route_advertises_its_only_address() {
+    let switch = required(Switch::start());
+    for (number, has, bind, expected) in [
+        (1, Families::V4, "0.0.0.0:7946", Families::V4),
+        (2, Families::V4, "[::]:7946", Families::V4),
+        (3, Families::V6, "[::]:7946", Families::V6),
+        (4, Families::Both, "0.0.0.0:7946", Families::V4),
+    ] {
+        let host = switch.plug(number, has).unwrap();
+        assert_eq!(advertised(&host, bind), Ok(expected.addrs(number)[0].0), "bound to {bind}, with {has:?}");
+    }
+}
+
+#[test]
 fn link_local_address_is_not_advertised() {
     let switch = required(Switch::start());
     let host = switch.plug(1, Families::V4).unwrap();
@@ -117,6 +131,8 @@ fn link_local_address_is_not_advertised() {
     // advertises no prefix.
     host.run(["ip", "addr", "add", "fe80::1:1/64", "dev", CABLE, "nodad"]).unwrap();
     host.run(["ip", "route", "add", "default", "via", "fe80::1", "dev", CABLE]).unwrap();
+    // With two other addresses, the node cannot fall back to its only one.
+    host.run(["ip", "addr", "add", "10.79.0.1/24", "dev", CABLE]).unwrap();
     let problem = advertised(&host, "[::]:7946").unwrap_err();
     assert!(problem.contains("set `advertise`"), "{problem}");
     switch.route(&host, Families::V4).unwrap();
@@ -127,8 +143,9 @@ fn link_local_address_is_not_advertised() {
 fn node_that_finds_no_address_to_advertise_fails_with_a_hint() {
     let switch = required(Switch::start());
     let (one, other) = (switch.plug(1, Families::Both).unwrap(), switch.plug(2, Families::V6).unwrap());
-    // Neither node has a usable default route. The first host has none. The second has only an IPv6 route, but its node
-    // binds to IPv4.
+    // Neither node has a usable default route. The first host has none, and several addresses. The second has only an
+    // IPv6 route, but its node binds to IPv4.
+    one.run(["ip", "addr", "add", "10.79.0.1/24", "dev", CABLE]).unwrap();
     switch.route(&other, Families::V6).unwrap();
     for (host, bind) in [(&one, "0.0.0.0:7946"), (&one, "[::]:7946"), (&other, "0.0.0.0:7946")] {
         let problem = advertised(host, bind).unwrap_err();
