@@ -124,6 +124,11 @@ impl Limit {
         self.calendar?.start_day().filter(|day| *day != 1)
     }
 
+    /// Returns whether the limit has a sliding window.
+    pub(crate) fn is_sliding(self) -> bool {
+        self.calendar.is_some_and(|quota| quota.is_sliding())
+    }
+
     /// Returns the quota if its windows are not those of the calendar. Each request names it, so it needs no plan.
     pub(crate) fn named_quota(self) -> Option<Quota> {
         self.calendar.filter(|quota| quota.window().is_none() && self.count != 0)

@@ -111,6 +111,38 @@ fn a_bucket_that_loses_late_costs_is_logged_once() {
     assert!(log.contains("rule=\"late\"") && log.matches(WARNING).count() == 2, "{log}");
 }
 
+#[test]
+fn each_rule_that_loses_a_late_cost_is_logged() {
+    let limits = [
+        ("roomy", "requests_per_unit: 99"),
+        ("roomy-owing", "requests_per_unit: 99, debt: true"),
+        ("fixed", "requests_per_unit: 9"),
+        ("sliding-owing", "requests_per_unit: 9, window: sliding, debt: true"),
+        ("sliding", "requests_per_unit: 9, window: sliding"),
+        ("bucket", "requests_per_unit: 99, burst: 9"),
+    ];
+    let keys = limits.map(|(key, _)| key);
+    let items = limits.map(|(key, fields)| format!("- {{key: {key}, rate_limit: {{unit: year, {fields}}}}}\n"));
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", format!("domain: d\ndescriptors:\n{}", items.concat()));
+    for (args, expected) in [
+        (&[][..], &["sliding", "bucket"][..]),
+        (&["--stop-increment"], &["roomy", "sliding", "bucket"]),
+        (&["--all-or-nothing"], &keys),
+    ] {
+        let server = Server::start(&rules, args);
+        for (cost, status) in [(0, 200), (6, 200), (0, 200), (6, 429)] {
+            let descriptors = keys.map(|key| json!({ "entries": [{ "key": key, "value": "v" }], "hitsAddend": cost }));
+            let request = json!({ "domain": "d", "descriptors": descriptors });
+            assert_eq!(server.post("/json", &request.to_string()).0, status);
+        }
+        server.wait_for_log("rule=\"bucket\"", 1);
+        let log = server.log();
+        let logged: Vec<_> = keys.into_iter().filter(|key| log.contains(&format!("rule={key:?}"))).collect();
+        assert_eq!(logged, expected, "{args:?}");
+    }
+}
+
 #[tokio::test]
 async fn a_refund_above_the_limit_pays_off_a_debt() {
     for (charged, refunded, left) in [(250, 180, 30), (250, 1_000, 100), (5_000, 4_990, 90), (30, 1_000, 100)] {

@@ -26,7 +26,12 @@ impl Site {
         avoid_the_end_of(DAY);
         let (folder, port, service) = (Folder::new(), Port::reserve(), Service::start());
         let option = if kind == Kind::Envoy { "--grpc-port" } else { "--port" };
-        let server = Server::start(&folder.write("rules.yaml", rules), &[option, &port.number(), "--admin=:0"]);
+        let number = port.number();
+        let mut args = vec![option, &number, "--admin=:0"];
+        if kind == Kind::Envoy {
+            args.extend(printed("envoy-server.sh").split_whitespace().filter(|word| word.starts_with("--")));
+        }
+        let server = Server::start(&folder.write("rules.yaml", rules), &args);
         Self { proxy: Proxy::start_edited(kind, &port, &service, edit), server, _rest: (folder, port, service) }
     }
 

@@ -46,3 +46,25 @@ fn count_survives_a_new_number_but_no_new_length() {
         }
     }
 }
+
+#[test]
+fn check_warns_if_an_offset_shifts_the_renewal_of_months() {
+    let folder = Folder::new();
+    for (unit, start, warns) in [
+        ("month", "2027-03-01T00:00:00+09:00", true),
+        ("month", "2027-01-31 20:00-08", true),
+        ("month", "2027-01-27T20:00:00-08:00", true),
+        ("month", "2027-01-28T00:00:00+09:00", true),
+        ("month", "2027-01-27T00:00:00+09:00", false),
+        ("month", "2027-01-31T12:00:00+09:00", false),
+        ("month", "2027-02-28T15:00:00Z", false),
+        ("month", "2027-01-31", false),
+        ("week", "2027-03-01T00:00:00+09:00", false),
+    ] {
+        let file = folder.write("a.yaml", rules(&format!("requests_per_unit: 5, unit: {unit}, start: {start}")));
+        let output = program().arg("check").arg(file).output().unwrap();
+        let warnings = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(warnings.contains("`time_zone` and `start_day`"), warns, "{start}: {warnings}");
+    }
+}

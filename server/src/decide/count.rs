@@ -172,9 +172,17 @@ impl Check<'_> {
         decision
     }
 
-    /// Returns whether a cost that does not fit is forgotten, so that the key gets more than its limit.
-    pub(super) fn loses_late_costs(&self, counting: Counting) -> bool {
-        !self.is_refund && (counting == Counting::Admitted || (self.plan.limit.burst.is_some() && !self.allows_debt))
+    /// Returns whether a part of the cost was forgotten. If the response has been sent already, the key then gets more
+    /// than its limit. `is_refused` describes the whole request.
+    pub(super) fn has_lost_cost(&self, counting: Counting, is_refused: bool) -> bool {
+        let fits = self.decision.is_some_and(|decision| decision.allowed);
+        match counting {
+            Counting::Admitted => is_refused || !fits,
+            _ if self.allows_debt => false,
+            Counting::AdmittedOrOver if fits => is_refused,
+            // Other windows stay spent until their end, where a debt would end too.
+            _ => !fits && (self.plan.limit.burst.is_some() || self.plan.limit.is_sliding()),
+        }
     }
 
     /// Charges a cost that did not fit: all of it if the rule allows debt, and else the permits that are left.

@@ -217,15 +217,20 @@ impl Decider {
             let (status, rule) = (&mut statuses[check.position], rules[check.position]);
             status.outcome = if check.decision.is_some_and(|it| it.allowed) { Outcome::Allowed } else { over };
             status.decision = check.decision;
-            if check.cost != 1 && check.loses_late_costs(counting) {
-                self.tally_of(&loaded, rule).watch_costs(rule, check.cost, status.outcome);
-            }
             if self.is_near_limit(check) {
                 self.tally_of(&loaded, rule).series.count_near_limit();
             }
         }
         if checks.iter().any(|check| check.group.is_some()) {
             quota_mode::conclude(&checks, &mut statuses);
+        }
+        for check in checks.iter().filter(|check| check.cost != 1 && !check.is_refund) {
+            let rule = rules[check.position];
+            if check.cost == 0 {
+                self.tally_of(&loaded, rule).note_check();
+            } else if check.has_lost_cost(counting, statuses.iter().any(|status| status.outcome.refuses())) {
+                self.tally_of(&loaded, rule).note_lost_cost(rule);
+            }
         }
         if loaded.is_tracking || LevelFilter::current() >= LevelFilter::DEBUG {
             self.observe(domain, descriptors, hits, &rules, &statuses);

@@ -12,7 +12,7 @@ use metrics::{Counter, counter, describe_counter};
 
 use crate::{abbreviated, quoted, rules::Rule};
 
-use super::{Outcome, series::Series};
+use super::series::Series;
 
 const REQUESTS: &str = "peerlimit_server_requests_total";
 
@@ -30,18 +30,21 @@ impl RuleTally {
         Self { series, has_checks: AtomicBool::new(false), has_warned: AtomicBool::new(false) }
     }
 
-    /// Warns once if a limit gets both checks without a cost and costs that do not fit. A proxy that reports costs
-    /// after the response sends such traffic.
-    pub(super) fn watch_costs(&self, rule: Option<&Rule>, cost: u64, outcome: Outcome) {
-        if cost == 0 {
-            self.has_checks.store(true, Relaxed);
-        } else if outcome != Outcome::Allowed && self.has_checks.load(Relaxed) && !self.has_warned.swap(true, Relaxed) {
+    /// Notes a descriptor with a cost of 0.
+    pub(super) fn note_check(&self) {
+        self.has_checks.store(true, Relaxed);
+    }
+
+    /// Notes a cost that was not charged in full, and warns once if the rule also gets checks without a cost. A proxy
+    /// that reports costs after the response sends such traffic.
+    pub(super) fn note_lost_cost(&self, rule: Option<&Rule>) {
+        if self.has_checks.load(Relaxed) && !self.has_warned.swap(true, Relaxed) {
             let (domain, rule) = rule.map(|rule| (&*rule.domain, &*rule.path)).unwrap_or_default();
             tracing::warn!(
                 ?domain,
                 ?rule,
-                "a cost above the remaining count was not charged in full; for costs that arrive after the response, \
-                 set `debt: true` in the rule, and leave --all-or-nothing off"
+                "a cost was not charged in full, because this limit or another one refused it; for costs that arrive \
+                 after the response, set `debt: true` in the rule, and leave --all-or-nothing off"
             );
         }
     }

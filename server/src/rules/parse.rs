@@ -310,6 +310,9 @@ impl Parser {
         let mut limit = Limit::new(count, unit, units, self.dialect.token_buckets);
         limit.burst = fields.number("burst")?.filter(|_| count != 0).or(limit.burst);
         let mut limit = super::windows::apply(limit, fields)?;
+        if let Some(warning) = super::windows::shifted_start(limit, fields) {
+            self.warn(warning);
+        }
         limit.scope = fields.text("scope")?.map(|name| self.scope(name, fields)).transpose()?;
         if let Some(index) = self.positions.get(&limit) {
             return Ok(*index);

@@ -4,7 +4,10 @@ use std::fmt::Display;
 
 use peerlimit::Quota;
 
-use crate::{limit::Limit, quoted};
+use crate::{
+    limit::{Limit, Unit},
+    quoted,
+};
 
 use super::{fields::Fields, yaml::Fault};
 
@@ -62,4 +65,31 @@ fn with_start(mut quota: Quota, fields: &Fields<'_>) -> Result<Quota, Fault> {
         fields.fault("start", format!("`start` is {}, must be {form}", quoted(text)))
     })?;
     quota.starting_at(start).map_err(|error| fault("start", &error))
+}
+
+/// Returns a warning if the months of a limit renew on other days than its `start` suggests.
+///
+/// Months follow the date in UTC. The 1st of March in Tokyo is the 28th of February there, so later months begin on the
+/// 29th in Tokyo. Up to the 27th, all months have both days, and the shift is harmless.
+pub(super) fn shifted_start(limit: Limit, fields: &Fields<'_>) -> Option<Fault> {
+    if limit.unit != Unit::Month {
+        return None;
+    }
+    let written = fields.text("start").ok()??;
+    let in_utc = humantime::format_rfc3339_seconds(limit.calendar?.start()?).to_string();
+    let written_day = day_of(written)?;
+    let utc_day = day_of(&in_utc)?;
+    if written_day == utc_day || written_day.max(utc_day) <= 27 {
+        return None;
+    }
+    let cause = format!(
+        "`start` is {in_utc}, so windows begin on day {utc_day} in UTC, which is not always day {written_day} at your \
+         offset; for local months, use `time_zone` and `start_day` instead; to keep these windows, write `start` in UTC"
+    );
+    Some(fields.fault("start", cause))
+}
+
+/// Returns the day of the month in a valid instant, such as `2027-03-01T00:00:00+09:00`.
+fn day_of(instant: &str) -> Option<u8> {
+    instant.split('-').nth(2)?.trim_start().get(..2)?.parse().ok()
 }

@@ -115,6 +115,16 @@ fn costs_after_the_response_leave_a_debt() {
 
 #[test]
 #[ignore = "needs envoy"]
+fn refused_requests_do_not_spend_another_limit() {
+    let rules = daily(KEY, 2) + "- {key: k, rate_limit: {unit: month, requests_per_unit: 100}}\n";
+    let limits = format!("rate_limits: [{ADDRESS}, {}]", of_field("x-user"));
+    let site = Site::start(Kind::Envoy, &rules, |text| with_settings(text, &limits));
+    assert_eq!(site.statuses("/", &["--header", "X-User: ann"]), [200, 200, 429, 429]);
+    assert_eq!(site.server.admin("/counts/web/k=ann")["usage"]["used"], 2);
+}
+
+#[test]
+#[ignore = "needs envoy"]
 fn retry_after_has_the_longest_wait() {
     let bucket =
         |key, unit| format!("- {{key: {key}, rate_limit: {{unit: {unit}, requests_per_unit: 1, burst: 1}}}}\n");
