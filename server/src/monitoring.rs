@@ -164,7 +164,7 @@ impl Monitor {
     }
 
     /// Ignores the rules, because the cluster may also hold bans, or long limits from descriptors.
-    fn probe_counts(&self) -> (StatusCode, String) {
+    pub(crate) fn probe_counts(&self) -> (StatusCode, String) {
         let failure = StatusCode::SERVICE_UNAVAILABLE;
         match self.probe(failure) {
             (StatusCode::OK, _) if self.decider.limiter().counts_status() == CountsStatus::Awaited => {

@@ -25,9 +25,13 @@ async fn an_instance_with_a_new_secret_waits_for_the_operator() {
     assert_eq!(new.admin("/status")["problems"][0]["kind"], "no_counts");
     assert!(new.command(&["status"]).lines().any(|line| line.starts_with("remedy")));
     assert!(new.get("/metrics").1.contains("problem=\"no_counts\"} 1"));
+    let check = program().arg("ready").arg(format!("--admin={}", new.address("admin"))).output().unwrap();
+    assert_eq!(check.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&check.stderr).contains("compare the secrets"), "{check:?}");
 
     assert!(new.command(&["waive-counts"]).contains("no longer waits"));
     new.wait_for_log("may replace older ones", 1);
+    assert_eq!(new.command(&["ready"]), "ready\n");
     assert_eq!((new.get("/ready/counts").0, health(&new, "counts").await), (200, ServingStatus::Serving));
 }
 

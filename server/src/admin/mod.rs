@@ -34,6 +34,7 @@ pub(crate) fn router(monitor: &Arc<Monitor>) -> Router {
         .route("/counts/{*descriptor}", get(counts::show).delete(counts::reset))
         .route("/top/{*domain}", get(counts::top))
         .route("/status", get(status::show))
+        .route("/ready/counts", get(status::ready))
         .route("/waive-counts", put(status::waive_counts))
         .with_state(Arc::clone(monitor))
 }

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use axum::extract::State;
+use axum::{extract::State, http::StatusCode};
 use peerlimit::{CountsStatus, Health, MemberState, PeerHealth};
 use serde::{Deserialize, Serialize};
 
@@ -150,4 +150,9 @@ pub(super) fn unreached(monitor: &Monitor) -> usize {
 pub(super) fn warn_of_unreached(monitor: &Monitor, consequence: &str) -> Option<String> {
     let count = unreached(monitor);
     (count != 0).then(|| format!("members are missing ({count}, see `status`); {consequence}"))
+}
+
+/// Answers like the probe of the HTTP port, for the subcommand `ready`.
+pub(super) async fn ready(State(monitor): State<Arc<Monitor>>) -> (StatusCode, String) {
+    monitor.probe_counts()
 }

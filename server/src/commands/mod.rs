@@ -129,6 +129,10 @@ pub(crate) enum Command {
     /// - no answer: --peers or --dns lists more addresses than there are peers
     #[command(verbatim_doc_comment)]
     Status(client::Options),
+    /// Exit with status 0 if an instance passes /ready/counts, and else with status 1 and the reason
+    ///
+    /// This is the health check for the image, which has no shell and no HTTP client.
+    Ready(client::Options),
     /// Let an instance pass /ready/counts without the counts of the cluster. The rollout may then lose them
     WaiveCounts(client::Options),
 }
@@ -184,6 +188,10 @@ impl Command {
             }
             Self::Top(top) => top.run(ports),
             Self::Status(client) => client.show(ports, Method::GET, "/status", text::status),
+            Self::Ready(client) => {
+                client.call(ports, &Method::GET, "/ready/counts")?;
+                print(if client.json { r#"{"ready":true}"# } else { "ready" })
+            }
             Self::WaiveCounts(client) => client.show(ports, Method::PUT, "/waive-counts", text::waiver),
         }
     }
