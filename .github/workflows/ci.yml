@@ -34,6 +34,14 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
       - run: .ci/run --all
 
+  # Builds both Dockerfiles on their real bases, and runs the example for Docker Compose. The job above has no `docker`.
+  images:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7
+      - run: .ci/compose --real
+
   macos:
     runs-on: macos-latest
     timeout-minutes: 45

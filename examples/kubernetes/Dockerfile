@@ -9,10 +9,13 @@ WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     cargo build --release --locked --example kubernetes \
-    && cp target/release/examples/kubernetes /hello
+    && cp target/release/examples/kubernetes /hello \
+    && mkdir /empty
 
 FROM gcr.io/distroless/cc-debian13:nonroot
 COPY --from=build /hello /hello
+# The folder for a snapshot. Docker gives a new volume the owner of the folder at which it is mounted.
+COPY --from=build --chown=65532:65532 /empty /var/lib/hello
 # The user is given by number because `runAsNonRoot` cannot check a name.
 USER 65532:65532
 EXPOSE 8080/tcp 9090/tcp 7946/udp 7946/tcp

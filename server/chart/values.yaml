@@ -115,9 +115,8 @@ dashboard:
 
 # Further variables of the server, such as `SHADOW_MODE: "true"`.
 #
-# PEERLIMIT_COUNTS_TIMEOUT (default: 15m) bounds a new pod's wait for the counts, whatever the rules are. If all pods start
-# while DNS fails, the Service has no pod for that time. Set `10s` if no ban or count needs to outlast a rollout.
-# With `365d`, the maximum, a stalled rollout stays stalled, but so does such a start.
+# docs/kubernetes.md explains two that you should choose: STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT, which keeps refused
+# requests from spending other limits, and PEERLIMIT_COUNTS_TIMEOUT, which bounds a new pod's wait for the counts.
 env: {}
 
 podLabels: {}
