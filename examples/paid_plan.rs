@@ -2,34 +2,53 @@
 //!
 //! ```sh
 //! cargo run --example paid_plan
-//! curl -H 'Authorization: Bearer ann' 'localhost:8080/answer?tokens=400'  # pays for 400 tokens
+//! curl -H 'Authorization: Bearer ann' 'localhost:8080/answer?tokens=400'    # pays for 400 tokens
 //! curl -H 'Authorization: Bearer ann' localhost:8080/usage
-//! curl -H 'Authorization: Bearer ann' -X POST localhost:8080/upgrade      # from free to pro
+//! curl -H 'Authorization: Bearer ann' -X POST localhost:8080/upgrade        # from free to pro
+//! curl -H 'Authorization: Bearer support' -X POST localhost:8080/reset/ann  # a fresh month
 //! ```
 //!
 //! Ann is on the free plan. Bob and Eve are on the plan pro, and share the tokens of their team.
 //!
-//! With `--redis redis://127.0.0.1/`, the monthly counts are in Redis, so they outlive the process.
+//! Only `main` and `Settings` depend on where the monthly counts are:
+//!
+//! | options | the monthly counts are |
+//! |---|---|
+//! | none | in this process |
+//! | `--gossip 127.0.0.1:7947 --peer 127.0.0.1:7946 --secret-file FILE` | on each replica; the first replica needs no `--peer` |
+//! | `--gossip`, `--peer`, `--secret-file` and `--exact` | on each replica, but the owner of a key decides |
+//! | `--redis redis://127.0.0.1/` | in Redis, so they outlive all processes |
+//!
+//! The accounts stand for a database, but each process has a copy. So send an upgrade to each replica.
 
 use std::{
     collections::HashMap,
     error::Error,
     net::SocketAddr,
+    path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use axum::{
-    Router,
-    extract::{RawQuery, State},
+    Extension, Router,
+    body::Bytes,
+    extract::{Path, RawQuery, Request, State},
     http::{HeaderMap, StatusCode, header},
+    middleware::map_request_with_state,
     response::{IntoResponse, Response},
     routing::{get, post},
 };
 use clap::Parser;
 use parking_lot::RwLock;
 use peerlimit::{
-    Decision, Exact, InFlight, Limiter, OnTimeout, OwnerTimeout, Quota, RateLimiter as _, Reason, Rules, Scope, Usage,
+    Configured, InFlight, InvalidSetting, Limiter, OnTimeout, OwnerTimeout, Quota, Reason, Reservation, Rules, Scope,
+    ScopeError, Secrets, StaticDiscoverer, Usage,
+    http::{
+        InFlightLayer, Limit, OnError, RateLimitLayer, Refusal, RequestHead,
+        key::{self, KeyError, KeyExtractor},
+    },
+    keys,
     stores::redis::Redis,
 };
 use serde_json::{Value, json};
@@ -39,62 +58,121 @@ use tokio::net::TcpListener;
 const PLANS: [(&str, u64, u64); 3] = [("free", 10, 2_000), ("pro", 600, 1_000_000), ("max", 6_000, 20_000_000)];
 /// The tokens that a request reserves.
 const ESTIMATE: u64 = 500;
-
-/// What the service's database knows about a user.
-#[derive(Clone, Copy)]
-struct Account {
-    plan: &'static str,
-    subscribed: SystemTime,
-    team: Option<Team>,
-}
-
-/// Each team has a contract of its own.
-#[derive(Clone, Copy)]
-struct Team {
-    name: &'static str,
-    tokens: u64,
-    subscribed: SystemTime,
-}
-
-struct Service {
-    requests: Scope,
-    tokens: Exact,
-    team_tokens: Exact,
-    answers: InFlight,
-    accounts: RwLock<HashMap<&'static str, Account>>,
-}
+/// How long a request waits for the owner of its key, or for Redis.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest `Retry-After` of a spent quota.
+const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
 #[derive(Parser)]
 struct Settings {
     /// Address at which clients connect.
     #[arg(long, default_value = "127.0.0.1:8080")]
     listen: SocketAddr,
+    /// Address at which peers reach this replica.
+    #[arg(long, requires = "secret_file")]
+    gossip: Option<SocketAddr>,
+    /// File with the secret of all replicas, such as the output of `openssl rand -hex 32`.
+    #[arg(long, requires = "gossip")]
+    secret_file: Option<PathBuf>,
+    /// Gossip address of another replica. Repeat the option for each replica.
+    #[arg(long = "peer", requires = "gossip")]
+    peers: Vec<String>,
+    /// Lets the owner of each key decide on its monthly count.
+    #[arg(long)]
+    exact: bool,
     /// URL of a Redis server for the monthly counts.
     #[arg(long)]
     redis: Option<String>,
+}
+
+impl Settings {
+    /// Starts the limiter. In production, a node also needs a digest secret and a snapshot file.
+    async fn limiter(&self) -> Result<Limiter, Box<dyn Error>> {
+        let quota = Quota::per_second(100);
+        let (Some(gossip), Some(secret_file)) = (self.gossip, &self.secret_file) else {
+            return Ok(Limiter::local(quota));
+        };
+        let builder = Limiter::builder(quota).bind(gossip).secret(Secrets::from_file(secret_file)?);
+        Ok(builder.discover(StaticDiscoverer::new(self.peers.clone())).start().await?)
+    }
+
+    /// Chooses where a monthly scope counts.
+    fn place(&self, scope: Scope, redis: Option<&Redis>) -> Result<Configured, InvalidSetting> {
+        let exact = match redis {
+            Some(redis) => scope.exact().stored_in(redis),
+            None if self.exact => scope.exact(),
+            None => return Ok(scope.into()),
+        };
+        // Tokens cost money, so a request that cannot be counted must fail. `Configured::stored_in` alone has the
+        // policy `Decide`, with which each replica admits by itself during an outage.
+        Ok(exact.timeout(TIMEOUT)?.on_timeout(OnTimeout::Fail).into())
+    }
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
     let settings = Settings::parse();
-    let redis = settings.redis.map(|url| Redis::builder(url).timeout(Duration::from_secs(2)).build()).transpose()?;
-    // This limiter applies to one process. For replicas, create it with `Limiter::builder`, and add a snapshot.
-    let service = Service::new(&Limiter::local(Quota::per_second(100)), redis.as_ref())?;
-    let router = Router::new()
-        .route("/answer", get(answer))
-        .route("/usage", get(usage))
-        .route("/upgrade", post(upgrade))
-        .with_state(Arc::new(service));
+    let redis = settings.redis.clone().map(|url| Redis::builder(url).timeout(TIMEOUT).build()).transpose()?;
+    let limiter = settings.limiter().await?;
+    let service = Service::new(&limiter, |scope| settings.place(scope, redis.as_ref()))?;
+    limiter.wait_for_counts().await;
     let listener = TcpListener::bind(settings.listen).await?;
     println!("listening on {}", listener.local_addr()?);
-    Ok(axum::serve(listener, router).await?)
+    let interrupted = async { _ = tokio::signal::ctrl_c().await };
+    axum::serve(listener, router(Arc::new(service))).with_graceful_shutdown(interrupted).await?;
+    limiter.close().await;
+    Ok(())
+}
+
+/// A user's row in the database.
+#[derive(Clone, Copy)]
+struct Account {
+    id: u64,
+    plan: &'static str,
+    subscribed: SystemTime,
+    team: Option<Team>,
+}
+
+/// A team's row in the database. Its contract may have any number of tokens.
+#[derive(Clone, Copy)]
+struct Team {
+    id: u64,
+    tokens: u64,
+    subscribed: SystemTime,
+}
+
+/// A handle and a key. Together they name one count, for the middleware, `usage` and `reset` alike.
+#[derive(Clone)]
+struct Count {
+    handle: Configured,
+    key: Vec<u8>,
+}
+
+/// The counts of one user.
+#[derive(Clone)]
+struct Customer {
+    requests: Count,
+    tokens: Count,
+    team_tokens: Option<Count>,
+}
+
+struct Service {
+    requests: Configured,
+    tokens: Configured,
+    team_tokens: Configured,
+    answers: InFlight,
+    accounts: RwLock<HashMap<&'static str, Account>>,
 }
 
 impl Service {
-    fn new(limiter: &Limiter, redis: Option<&Redis>) -> Result<Self, Box<dyn Error>> {
+    fn new(
+        limiter: &Limiter,
+        place: impl Fn(Scope) -> Result<Configured, InvalidSetting>,
+    ) -> Result<Self, Box<dyn Error>> {
         let monthly = |tokens| Quota::per_fixed_months(tokens, 1);
-        let (mut request_rules, mut token_rules) = (Rules::new(), Rules::new());
+        let mut request_rules = Rules::new();
+        let mut token_rules = Rules::new();
         for (name, requests, tokens) in PLANS {
             request_rules = request_rules.plan(name, Quota::per_minute(requests));
             token_rules = token_rules.plan(name, monthly(tokens));
@@ -106,74 +184,117 @@ impl Service {
         tokens.set_rules(token_rules)?;
         // 17 March 2026 at 15:00, and 31 January 2026 at 09:30, in UTC.
         let [march, january] = [1_773_759_600, 1_769_851_800].map(|second| UNIX_EPOCH + Duration::from_secs(second));
-        let acme = Some(Team { name: "acme", tokens: 1_500_000, subscribed: january });
+        let acme = Some(Team { id: 1, tokens: 1_500_000, subscribed: january });
         let accounts = HashMap::from([
-            ("ann", Account { plan: "free", subscribed: march, team: None }),
-            ("bob", Account { plan: "pro", subscribed: january, team: acme }),
-            ("eve", Account { plan: "pro", subscribed: january, team: acme }),
+            ("ann", Account { id: 1, plan: "free", subscribed: march, team: None }),
+            ("bob", Account { id: 2, plan: "pro", subscribed: january, team: acme }),
+            ("eve", Account { id: 3, plan: "pro", subscribed: january, team: acme }),
         ]);
-        // Tokens cost money, so a request that cannot be counted is refused.
-        let paid = |scope: Scope| match redis {
-            Some(redis) => scope.exact().stored_in(redis).on_timeout(OnTimeout::Refuse),
-            None => scope.exact().on_timeout(OnTimeout::Refuse),
-        };
         Ok(Self {
-            requests,
-            tokens: paid(tokens),
-            team_tokens: paid(limiter.scope("team_tokens", monthly(1))),
-            answers: limiter.in_flight("answers", 2),
+            requests: requests.into(),
+            tokens: place(tokens)?,
+            team_tokens: place(limiter.scope("team_tokens", monthly(1)))?,
+            answers: limiter.in_flight("answers", 2).timeout(TIMEOUT)?,
             accounts: RwLock::new(accounts),
         })
     }
 
-    /// Stands for authentication: the bearer token is the user's name.
-    fn account(&self, headers: &HeaderMap) -> Result<(&'static str, Account), Rejection> {
-        let user = headers.get(header::AUTHORIZATION).and_then(|field| field.to_str().ok()?.strip_prefix("Bearer "));
-        let accounts = self.accounts.read();
-        let (user, account) = user.and_then(|user| accounts.get_key_value(user)).ok_or(Rejection::UnknownUser)?;
-        Ok((*user, *account))
-    }
-
-    /// Returns the monthly quotas of a user, each with its key: the user's own, and that of the team.
-    fn token_quotas(&self, user: &'static str, account: Account) -> Result<Vec<(Exact, &'static str)>, Rejection> {
-        let mut quotas = vec![(self.tokens.plan(account.plan)?.starting_at(account.subscribed)?, user)];
-        if let Some(team) = account.team {
-            quotas.push((self.team_tokens.with_limit(team.tokens)?.starting_at(team.subscribed)?, team.name));
-        }
-        Ok(quotas)
+    /// Reads a user's row. No other function names a plan, a limit, a start or a key, so no call can forget them.
+    fn customer(&self, user: &str) -> Result<Customer, Rejection> {
+        let account = *self.accounts.read().get(user).ok_or(Rejection::UnknownUser)?;
+        let count = |handle, id: u64| Count { handle, key: keys::number(id) };
+        Ok(Customer {
+            requests: count(self.requests.plan(account.plan)?, account.id),
+            tokens: count(self.tokens.plan(account.plan)?.starting_at(account.subscribed)?, account.id),
+            team_tokens: match account.team {
+                Some(team) => {
+                    Some(count(self.team_tokens.with_limit(team.tokens)?.starting_at(team.subscribed)?, team.id))
+                }
+                None => None,
+            },
+        })
     }
 }
 
-/// Generates an answer of `n` tokens for the query `tokens=n`.
-async fn answer(service: State<Arc<Service>>, headers: HeaderMap, query: RawQuery) -> Result<String, Rejection> {
-    let (user, account) = service.account(&headers)?;
-    admit(service.requests.plan(account.plan)?.check(user))?;
-    let _slot = service.answers.acquire(user).await.map_err(|_| Rejection::TooManyAtATime)?;
-    let mut reservations = Vec::new();
-    for (quota, key) in service.token_quotas(user, account)? {
-        let (decision, reservation) = quota.reserve(key.as_bytes(), ESTIMATE).await?;
-        // If the team's quota refuses the request, the user's reservation is dropped, and costs nothing.
-        reservation.set_cost_if_dropped(0);
-        admit(decision)?;
-        reservations.push(reservation);
-    }
-    // From here on, a client that disconnects pays the estimate.
-    reservations.iter().for_each(|reservation| reservation.set_cost_if_dropped(ESTIMATE));
+fn router(service: Arc<Service>) -> Router {
+    // If one limit refuses a request, the others charge nothing.
+    let limits = limit(&service.requests, |customer| Some(&customer.requests))
+        .and(limit(&service.tokens, |customer| Some(&customer.tokens)).reserve(|_| ESTIMATE))
+        .and(limit(&service.team_tokens, |customer| customer.team_tokens.as_ref()).reserve(|_| ESTIMATE));
+    // Without `OnError::Refuse`, the layer would admit a request that has failed to count.
+    let quotas = RateLimitLayer::limits(limits).on_error(OnError::Refuse).cost_if_untaken(0).refuse_with(cap_wait);
+    let in_flight = InFlightLayer::new(service.answers.clone(), key_of(|customer| Some(&customer.requests)));
+    Router::new()
+        .route("/answer", get(answer).layer((quotas, in_flight)))
+        .route("/usage", get(usage))
+        .route_layer(map_request_with_state(Arc::clone(&service), authenticate))
+        .route("/upgrade", post(upgrade))
+        .route("/reset/{user}", post(reset))
+        .with_state(service)
+}
 
+/// Selects one of a customer's counts. Returns `None` if the customer has no such limit.
+type Select = fn(&Customer) -> Option<&Count>;
+
+fn limit(scope: &Configured, select: Select) -> Limit<Configured, impl KeyExtractor + use<>> {
+    let scope = scope.clone();
+    let choose = move |head: &RequestHead<'_>| match head.extensions().get() {
+        Some(customer) => Some((select(customer)?.handle.clone(), 1)),
+        // `None` would lift the limit on a route without authentication. This request is refused for lack of a key.
+        None => Some((scope.clone(), 1)),
+    };
+    Limit::resolve(choose, key_of(select))
+}
+
+fn key_of(select: Select) -> impl KeyExtractor {
+    const UNKNOWN: KeyError = KeyError::Other { status: StatusCode::UNAUTHORIZED, reason: "no customer" };
+    key::from_fn(move |head, key| {
+        key.write(&head.extensions().get().and_then(select).ok_or(UNKNOWN)?.key);
+        Ok(())
+    })
+}
+
+/// Shortens a wait for the end of the month, because a settlement or an upgrade can free tokens much sooner.
+fn cap_wait(head: &RequestHead<'_>, refusal: &Refusal<'_>) -> Response<Bytes> {
+    let mut capped = *refusal;
+    if let Refusal::Limited { decision, .. } = &mut capped
+        && decision.reason() == Some(Reason::OverQuota)
+        && decision.retry_after > Some(LONGEST_WAIT)
+    {
+        decision.retry_after = Some(LONGEST_WAIT);
+        let mut response = capped.response(head);
+        response.headers_mut().insert(header::RETRY_AFTER, LONGEST_WAIT.as_secs().into());
+        return response;
+    }
+    refusal.response(head)
+}
+
+/// Stands for the verification of a token: here, the bearer token is the user's name.
+fn user_of(headers: &HeaderMap) -> Result<&str, Rejection> {
+    let field = headers.get(header::AUTHORIZATION);
+    field.and_then(|field| field.to_str().ok()?.strip_prefix("Bearer ")).ok_or(Rejection::UnknownUser)
+}
+
+async fn authenticate(service: State<Arc<Service>>, mut request: Request) -> Result<Request, Rejection> {
+    let customer = service.customer(user_of(request.headers())?)?;
+    request.extensions_mut().insert(customer);
+    Ok(request)
+}
+
+/// Generates an answer of `n` tokens for the query `tokens=n`. A client that disconnects pays the estimate.
+async fn answer(reservation: Extension<Reservation>, query: RawQuery) -> String {
     let length = query.0.and_then(|query| query.strip_prefix("tokens=")?.parse().ok()).unwrap_or(100_u64);
     // Stands for the work of a language model.
     tokio::time::sleep(Duration::from_micros(length)).await;
-    for reservation in reservations {
-        reservation.settle(length).await;
-    }
-    Ok(format!("an answer of {length} tokens\n"))
+    reservation.settle(length).await;
+    format!("an answer of {length} tokens\n")
 }
 
-async fn usage(service: State<Arc<Service>>, headers: HeaderMap) -> Result<String, Rejection> {
-    let (user, account) = service.account(&headers)?;
-    let mut shown = json!({ "requests": describe(&service.requests.plan(account.plan)?.usage(user)) });
-    for (name, (quota, key)) in ["tokens", "team_tokens"].into_iter().zip(service.token_quotas(user, account)?) {
-        shown[name] = describe(&quota.usage(key).await?);
+async fn usage(Extension(customer): Extension<Customer>) -> Result<String, Rejection> {
+    let team = customer.team_tokens.map(|count| ("team_tokens", count));
+    let mut shown = json!({});
+    for (name, count) in [("requests", customer.requests), ("tokens", customer.tokens)].into_iter().chain(team) {
+        shown[name] = describe(&count.handle.usage(&count.key).await?);
     }
     Ok(format!("{shown:#}\n"))
 }
@@ -190,50 +311,47 @@ fn describe(usage: &Usage) -> Value {
 
 /// Moves a user to the next plan. Only the account changes: what the user has consumed stays consumed.
 async fn upgrade(service: State<Arc<Service>>, headers: HeaderMap) -> Result<String, Rejection> {
-    let (user, account) = service.account(&headers)?;
-    let plan = if account.plan == "free" { "pro" } else { "max" };
-    service.accounts.write().insert(user, Account { plan, ..account });
-    Ok(format!("{user} is on the plan {plan}\n"))
+    let user = user_of(&headers)?;
+    let mut accounts = service.accounts.write();
+    let account = accounts.get_mut(user).ok_or(Rejection::UnknownUser)?;
+    account.plan = if account.plan == "free" { "pro" } else { "max" };
+    Ok(format!("{user} is on the plan {}\n", account.plan))
+}
+
+/// Lets the support give a user a fresh month. The count of the user's team stays.
+async fn reset(
+    service: State<Arc<Service>>,
+    Path(user): Path<String>,
+    headers: HeaderMap,
+) -> Result<String, Rejection> {
+    if user_of(&headers)? != "support" {
+        return Err(Rejection::Forbidden);
+    }
+    let Count { handle, key } = service.customer(&user)?.tokens;
+    handle.reset(key).await?;
+    Ok(format!("{user} has a fresh month\n"))
 }
 
 #[derive(Debug, thiserror::Error)]
 enum Rejection {
     #[error("unknown user")]
     UnknownUser,
-    #[error("over the limit {policy}")]
-    OverQuota { policy: &'static str, retry_after: Option<Duration> },
-    #[error("too many requests at a time")]
-    TooManyAtATime,
+    #[error("only the support may do this")]
+    Forbidden,
     #[error("invalid account: {0}")]
-    InvalidAccount(#[from] peerlimit::ScopeError),
+    InvalidAccount(#[from] ScopeError),
     #[error("the counts are unavailable")]
-    Unavailable,
-}
-
-impl From<OwnerTimeout> for Rejection {
-    fn from(_: OwnerTimeout) -> Self {
-        Self::Unavailable
-    }
-}
-
-fn admit(decision: Decision) -> Result<(), Rejection> {
-    match decision.reason() {
-        None => Ok(()),
-        Some(Reason::OwnerTimeout) => Err(Rejection::Unavailable),
-        Some(_) => Err(Rejection::OverQuota { policy: decision.policy, retry_after: decision.retry_after }),
-    }
+    Unavailable(#[from] OwnerTimeout),
 }
 
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
-        let (status, wait) = match self {
-            Self::UnknownUser => (StatusCode::UNAUTHORIZED, None),
-            Self::OverQuota { retry_after, .. } => (StatusCode::TOO_MANY_REQUESTS, retry_after),
-            Self::TooManyAtATime => (StatusCode::TOO_MANY_REQUESTS, None),
-            Self::InvalidAccount(_) => (StatusCode::INTERNAL_SERVER_ERROR, None),
-            Self::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, None),
+        let status = match self {
+            Self::UnknownUser => StatusCode::UNAUTHORIZED,
+            Self::Forbidden => StatusCode::FORBIDDEN,
+            Self::InvalidAccount(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
-        let wait = wait.map(|wait| [(header::RETRY_AFTER, wait.as_secs_f64().ceil().to_string())]);
-        (status, wait, format!("{self}\n")).into_response()
+        (status, format!("{self}\n")).into_response()
     }
 }
