@@ -16,12 +16,15 @@ use super::failed::Outcome;
 
 /// The most tasks for one connection.
 const MAX_TASKS: usize = 10_000;
+/// The most tasks that send at a time. More would crowd out the requests when Redis returns.
+const MAX_SENDERS: usize = 64;
 /// One warning for each scope sums up the calls of this period, so that an outage cannot flood the log.
 const WARNING_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(in crate::stores::redis) struct Backlog {
     room: Arc<Semaphore>,
+    pub(super) senders: Semaphore,
     /// By scope, since the last warning.
     given_up: Mutex<BTreeMap<&'static str, GivenUp>>,
     last_warning: Mutex<Weak<LastWarning>>,
@@ -51,7 +54,12 @@ struct LastWarning(Arc<Backlog>);
 
 impl Default for Backlog {
     fn default() -> Self {
-        Self { room: Arc::new(Semaphore::new(MAX_TASKS)), given_up: Mutex::default(), last_warning: Mutex::default() }
+        Self {
+            room: Arc::new(Semaphore::new(MAX_TASKS)),
+            senders: Semaphore::new(MAX_SENDERS),
+            given_up: Mutex::default(),
+            last_warning: Mutex::default(),
+        }
     }
 }
 

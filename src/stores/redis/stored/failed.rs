@@ -1,6 +1,6 @@
 //! A timeout ends the caller's wait, but not the call. A task completes the call, so that Redis counts what was served.
 
-use std::time::Duration;
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 
@@ -88,9 +88,16 @@ impl FailedCall {
     }
 
     async fn complete(mut self: Box<Self>, steps: u32) -> Outcome {
+        let backlog = Arc::clone(&self.redis.backlog);
+        // The task keeps its place in the queue from step to step.
+        let mut turn = pin!(backlog.senders.acquire());
         for _ in 0..steps {
             let has_succeeded = match self.request.progress {
-                Progress::Unsent | Progress::Rejected => Box::pin(self.send()).await,
+                Progress::Unsent | Progress::Rejected => {
+                    let Ok(_sender) = timeout(STEP, &mut turn).await else { continue };
+                    turn.set(backlog.senders.acquire());
+                    Box::pin(self.send()).await
+                }
                 Progress::Sent(_) => matches!(timeout(STEP, self.request.answer()).await, Ok(Some(Ok(_)))),
                 Progress::Lost | Progress::Answered => break,
             };
