@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use peerlimit::{Limiter, Quota, RateLimiter as _, Scope, StaticDiscoverer};
-use peerlimit_testkit::log::Log;
+use peerlimit::{Limiter, PartitionPolicy, Quota, RateLimiter as _, Scope, StaticDiscoverer};
+use peerlimit_testkit::{log::Log, quick_nodes};
 
 use crate::redis::support;
 
@@ -85,4 +85,22 @@ async fn node_short_of_memory_passes_on_no_permits_of_other_keys() {
     (0..60_000_u32).for_each(|key| limiter.charge(key.to_be_bytes(), 10));
     let unused = (0..10_000).map(|user| format!("user-{user}")).find(|key| limiter.usage(key).used > 0).unwrap();
     assert_eq!(used(&limiter.default_scope().exact().stored_in(&support::redis_at(&server)), &unused).await, 0);
+}
+
+#[tokio::test]
+async fn partition_of_the_members_leaves_the_whole_quota_in_redis() {
+    let server = support::start();
+    let builder = |name| quick_nodes::builder(name).on_partition(PartitionPolicy::Conservative);
+    let peer = builder("peer").start().await.unwrap();
+    let peers = StaticDiscoverer::new([peer.advertised_addr().unwrap().to_string()]);
+    let limiter = builder("node").discover(peers).start().await.unwrap();
+    support::eventually("the join", async || limiter.health().peers.len() == 1).await;
+    peer.simulate_crash();
+    support::eventually("half a burst", async || limiter.usage("ann").limit == 25).await;
+    for quota in [quota(), Quota::per_day(100), Quota::per_sliding(100, HOUR)] {
+        let handle = limiter.default_scope().with_quota(quota).unwrap().exact().stored_in(&support::redis_at(&server));
+        assert_eq!(handle.check_n("ann", 10).await.unwrap().remaining, 90, "{quota}");
+        assert_eq!(admitted(&handle, "ann", 100).await, 90, "{quota}");
+        assert_eq!(used(&handle, "ann").await, 100, "{quota}");
+    }
 }
