@@ -222,7 +222,7 @@ struct ExactTable {
 
 impl From<ExactTable> for ExactSettings {
     fn from(ExactTable { timeout, on_timeout }: ExactTable) -> Self {
-        Self { timeout: timeout.unwrap_or(Exact::DEFAULT_TIMEOUT), on_timeout: on_timeout.unwrap_or_default() }
+        Self { timeout, on_timeout: on_timeout.unwrap_or_default() }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::{
     table::{Owner, Rules, RulesError, ScopeSettings},
 };
 
-use super::{ExactSettings, InFlightSettings, Limiter, Scope};
+use super::{Exact, ExactSettings, InFlightSettings, Limiter, Scope};
 
 /// The limit and the other settings of in-flight limits, by name.
 pub(crate) type InFlightEntries = BTreeMap<String, (u32, InFlightSettings)>;
@@ -68,6 +68,7 @@ impl Limiter {
             if let Some(ExactSettings { timeout, on_timeout }) = exact {
                 // This call starts the hand-over of keys, which would otherwise delay the first request.
                 let _handle = scope.exact().on_timeout(on_timeout);
+                let timeout = timeout.unwrap_or(Exact::DEFAULT_TIMEOUT);
                 let words = [scope.spec.id().raw(), timeout.as_nanos() as u64, on_timeout as u64];
                 let hash = DigestKey::PUBLIC.digest(words.map(u64::to_le_bytes).as_flattened()).word();
                 fingerprint = fingerprint.wrapping_add(hash);

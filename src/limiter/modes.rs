@@ -11,20 +11,14 @@ use std::{
 
 use parking_lot::RwLock;
 
-use super::{Exact, OnTimeout, Scope};
+use super::{OnTimeout, Scope};
 
 /// The settings of an exact scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExactSettings {
-    /// Within [`Exact::TIMEOUTS`].
-    pub(crate) timeout: Duration,
+    /// Within [`Exact::TIMEOUTS`](super::Exact::TIMEOUTS). `None` leaves the timeout to the store, or to the default.
+    pub(crate) timeout: Option<Duration>,
     pub(crate) on_timeout: OnTimeout,
-}
-
-impl Default for ExactSettings {
-    fn default() -> Self {
-        Self { timeout: Exact::DEFAULT_TIMEOUT, on_timeout: OnTimeout::default() }
-    }
 }
 
 /// The modes of a limiter's scopes.

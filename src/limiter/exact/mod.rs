@@ -182,7 +182,11 @@ impl Exact {
 
     /// Returns a handle with the same cache of refusals, and other settings.
     pub(super) fn with(self, settings: ExactSettings) -> Self {
-        Self { timeout: settings.timeout, is_timeout_set: true, ..self }.on_timeout(settings.on_timeout)
+        let handle = match settings.timeout {
+            Some(timeout) => Self { timeout, is_timeout_set: true, ..self },
+            None => self,
+        };
+        handle.on_timeout(settings.on_timeout)
     }
 
     /// Returns a handle with the same settings and cache, for another handle of this scope.
