@@ -94,9 +94,9 @@ async fn partition_of_the_members_leaves_the_whole_quota_in_redis() {
     let peer = builder("peer").start().await.unwrap();
     let peers = StaticDiscoverer::new([peer.advertised_addr().unwrap().to_string()]);
     let limiter = builder("node").discover(peers).start().await.unwrap();
-    support::eventually("the join", async || limiter.health().peers.len() == 1).await;
+    support::eventually("the join", async || limiter.health().peers.iter().any(|peer| peer.sync_age.is_some())).await;
     peer.simulate_crash();
-    support::eventually("half a burst", async || limiter.usage("ann").limit == 25).await;
+    support::eventually("half a burst", async || limiter.usage("ann").remaining == 25).await;
     for quota in [quota(), Quota::per_day(100), Quota::per_sliding(100, HOUR)] {
         let handle = limiter.default_scope().with_quota(quota).unwrap().exact().stored_in(&support::redis_at(&server));
         assert_eq!(handle.check_n("ann", 10).await.unwrap().remaining, 90, "{quota}");
