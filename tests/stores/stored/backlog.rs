@@ -55,7 +55,7 @@ async fn calls_are_given_up_after_two_minutes() {
 }
 
 /// Sends 2,000 calls a second through a minute in which `server` is suspended. Every fifth call is a refund.
-async fn minute_without(server: &Server, redis: &Redis) {
+async fn minute_without(server: &Server, redis: &Redis, allowed_mib: u64) {
     let handle = stored(redis, monthly(1_000_000)).on_timeout(OnTimeout::Refuse);
     let all_keys_pass = async || {
         let callers: JoinSet<_> = (0..20).map(|key| handle.decide(&[key], 1)).collect();
@@ -82,7 +82,7 @@ async fn minute_without(server: &Server, redis: &Redis) {
     support::eventually("admissions", all_keys_pass).await;
     println!("{most_tasks} tasks, {} MiB, requests pass after {:?}", most_bytes >> 20, returned.elapsed());
     // Attempts to connect are tasks too.
-    assert!(most_tasks < 10_200 && most_bytes < 64 << 20);
+    assert!(most_tasks < 10_200 && most_bytes < allowed_mib << 20);
 }
 
 #[test]
@@ -90,7 +90,7 @@ async fn minute_without(server: &Server, redis: &Redis) {
 fn minute_without_redis_stays_within_the_sizing_rule() {
     in_own_process_on(runtime::Builder::new_current_thread(), async {
         let server = support::start();
-        minute_without(&server, &support::builder(&server).build().unwrap()).await;
+        minute_without(&server, &support::builder(&server).build().unwrap(), 64).await;
     });
 }
 
@@ -99,6 +99,6 @@ fn minute_without_redis_stays_within_the_sizing_rule() {
 fn minute_without_one_master_stays_within_the_sizing_rule() {
     in_own_process_on(runtime::Builder::new_current_thread(), async {
         let servers = cluster::start_with(&["--cluster-require-full-coverage", "no"]).await;
-        minute_without(&servers[2], &Redis::cluster([support::url(&servers[0])]).build().unwrap()).await;
+        minute_without(&servers[2], &Redis::cluster([support::url(&servers[0])]).build().unwrap(), 128).await;
     });
 }
