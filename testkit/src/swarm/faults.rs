@@ -133,7 +133,7 @@ impl World<'_> {
 
     fn step_clock(&mut self, seat: usize, fault: ClockStep, length: Duration) {
         let Some((_, address)) = self.serving(seat) else { return };
-        self.last_wrong_clock = self.last_wrong_clock.max(self.cluster.now + length);
+        self.wrong_clocks.add(fault, self.cluster.now + length);
         match fault {
             ClockStep::Jump(by) => {
                 self.cluster.clock_jumps(address, by);

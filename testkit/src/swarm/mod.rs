@@ -46,7 +46,9 @@ use std::{
     time::Duration,
 };
 
+pub use script::ClockStep;
 pub use setup::Setup;
+pub use sliding::WrongClocks;
 pub use world::Report;
 use world::World;
 

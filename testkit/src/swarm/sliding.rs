@@ -5,7 +5,9 @@ use std::time::Duration;
 use peerlimit::{PartitionPolicy, Quota, bucket::Timestamp};
 
 use super::{
-    millis, secs,
+    millis,
+    script::ClockStep,
+    secs,
     setup::{Fault, Feature},
     world::{ProcessId, Stage, World},
 };
@@ -14,6 +16,7 @@ pub const SCOPE: &str = "sliding";
 const TARGET: (&str, Option<&str>, &str) = (SCOPE, None, "ann");
 const LIMIT: usize = 30;
 const PERIOD: Duration = secs(10);
+const SEGMENT: Duration = secs(1);
 /// The time between two requests. An urgent update takes less.
 const GAP: Duration = millis(100);
 /// The most by which two clocks drift apart in a run.
@@ -26,6 +29,41 @@ pub struct Admission {
     local: Timestamp,
     process: ProcessId,
     refunded: Option<Duration>,
+}
+
+/// The steps of clocks so far.
+#[derive(Debug, Default)]
+pub struct WrongClocks(Vec<WrongClock>);
+
+#[derive(Debug)]
+struct WrongClock {
+    error: Duration,
+    corrected: Duration,
+}
+
+impl WrongClocks {
+    /// During a run, no other clock reaches the segments of a clock that is wrong by this much.
+    const OUT_OF_REACH: Duration = secs(24 * 60 * 60);
+
+    pub fn add(&mut self, step: ClockStep, corrected: Duration) {
+        let (ClockStep::Jump(error) | ClockStep::WallAhead(error) | ClockStep::WallBack(error)) = step;
+        self.0.push(WrongClock { error, corrected });
+    }
+
+    fn last_correction(&self) -> Duration {
+        self.0.iter().map(|clock| clock.corrected).max().unwrap_or_default()
+    }
+
+    /// Returns the time by which a permit is back on all nodes.
+    ///
+    /// A clock that is ahead dates permits to a later segment, and a clock that is behind counts past segments again.
+    /// Each delays the return by at most its error.
+    pub fn latest_return(&self, admitted: Duration) -> Duration {
+        // A node still counts by its former clock in the segment of the correction, and in the next one.
+        let delays = |clock: &&WrongClock| clock.error < Self::OUT_OF_REACH && admitted < clock.corrected + SEGMENT * 2;
+        let delay: Duration = self.0.iter().filter(delays).map(|clock| clock.error).sum();
+        admitted + SEGMENT + PERIOD + DRIFT + delay
+    }
 }
 
 impl World<'_> {
@@ -63,11 +101,25 @@ impl World<'_> {
         }
     }
 
+    /// Checks that each node admits again once no wrong clock can delay a permit. Most scripts end before that time.
+    pub fn check_sliding_recovery(&mut self) {
+        if !self.setup.has(Feature::SlidingWindow) || self.wrong_clocks.0.is_empty() {
+            return;
+        }
+        let returns = self.sliding.iter().map(|admission| self.wrong_clocks.latest_return(admission.at));
+        self.cluster.run_until(returns.fold(self.cluster.now, Duration::max));
+        for node in self.cluster.running_nodes() {
+            if !self.cluster.decide_on(node, TARGET, 1).allowed {
+                self.fail(None, format!("the sliding window of node {node} still refuses at {:?}", self.cluster.now));
+            }
+        }
+    }
+
     /// Returns whether no fault can have delayed, misdated or lost an update of the permits that count now.
     fn is_sliding_calm(&self) -> bool {
         let since = self.cluster.now.saturating_sub(PERIOD * 3 / 2).max(secs(3));
         let has_outdated_file = self.sums.last_unclean_stop >= since;
-        let last_fault = self.last_disorder.max(self.last_bad_link).max(self.last_wrong_clock);
+        let last_fault = self.last_disorder.max(self.last_bad_link).max(self.wrong_clocks.last_correction());
         (last_fault.is_zero() || last_fault + secs(2) < since) && self.last_split < since && !has_outdated_file
     }
 
@@ -85,11 +137,9 @@ impl World<'_> {
 
     fn check_sliding_refusal(&mut self) {
         let (now, is_calm) = (self.cluster.now, self.is_sliding_calm());
-        // A clock that is set ahead dates permits to a later segment. One that is set back counts past segments again.
-        let has_steps = !self.last_wrong_clock.is_zero();
         let may_count = |of: &&Admission| {
             let is_refunded = is_calm && of.refunded.is_some_and(|at| at + secs(1) < now);
-            !is_refunded && (has_steps || now < of.at + PERIOD + PERIOD / 10 + DRIFT)
+            !is_refunded && now < self.wrong_clocks.latest_return(of.at)
         };
         let used = self.sliding.iter().filter(may_count).count();
         let may_be_reduced = self.setup.policy == PartitionPolicy::Conservative && !self.last_disorder.is_zero();

@@ -23,7 +23,7 @@ use super::{
     script::{Key, MAX_FAULTS, MAX_STOPS, Step},
     secs,
     setup::{BURST, Feature, Scope, Setup},
-    sliding::Admission,
+    sliding::{Admission, WrongClocks},
     slots::Operations,
     spread::Update,
     sums::Sums,
@@ -75,8 +75,7 @@ pub struct World<'a> {
     pub last_split: Duration,
     /// The last time at which the network was slow or lost datagrams.
     pub last_bad_link: Duration,
-    /// The last time at which a node's wall clock was wrong.
-    pub last_wrong_clock: Duration,
+    pub wrong_clocks: WrongClocks,
     pub failure: Option<Failure>,
     agenda: BTreeMap<(Duration, u64), Task<'a>>,
     next_tick: Duration,
@@ -150,6 +149,7 @@ impl<'a> World<'a> {
             world.check_bans();
             world.check_slots();
             world.check_problems();
+            world.check_sliding_recovery();
             world.check_log(&log);
             world.failure.map_or(Ok(report), Err)
         }));
@@ -184,7 +184,7 @@ impl<'a> World<'a> {
             last_disorder: Duration::ZERO,
             last_split: Duration::ZERO,
             last_bad_link: Duration::ZERO,
-            last_wrong_clock: Duration::ZERO,
+            wrong_clocks: WrongClocks::default(),
             failure: None,
             agenda: BTreeMap::new(),
             next_tick: TICK,

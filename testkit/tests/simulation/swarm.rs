@@ -1,11 +1,11 @@
 //! Runs the swarm, which `peerlimit_testkit::swarm` describes.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use peerlimit::gossip::RarePath;
 use peerlimit_testkit::{
     sim::play_some_or_all,
-    swarm::{Report, Setup, play},
+    swarm::{ClockStep, Report, Setup, WrongClocks, play},
 };
 
 /// Plays the first number of seeds, or the second one with `PEERLIMIT_ALL_SEEDS`, and prints their figures.
@@ -58,6 +58,21 @@ fn judge_accepts_rare_exceptions() {
         println!("{situation}");
         play(Setup::extreme(seed), false);
     }
+}
+
+#[test]
+fn judge_lets_a_wrong_clock_delay_earlier_permits_by_its_error() {
+    let secs = Duration::from_secs;
+    let delay = |step, admitted| {
+        let mut clocks = WrongClocks::default();
+        clocks.add(step, secs(20));
+        clocks.latest_return(admitted).abs_diff(WrongClocks::default().latest_return(admitted))
+    };
+    for step in [ClockStep::Jump, ClockStep::WallAhead, ClockStep::WallBack] {
+        assert_eq!(delay(step(secs(4)), secs(19)), secs(4));
+        assert_eq!(delay(step(secs(4)), secs(22)), Duration::ZERO);
+    }
+    assert_eq!(delay(ClockStep::WallAhead(secs(40 * 24 * 60 * 60)), secs(19)), Duration::ZERO);
 }
 
 /// Without this, a printed seed would not repeat its failure, and equal fingerprints would prove nothing.
