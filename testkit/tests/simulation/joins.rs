@@ -125,3 +125,25 @@ fn newcomers_get_the_counts_when_all_members_are_new() {
         }
     });
 }
+
+#[test]
+fn newcomers_that_have_the_counts_of_a_young_member_do_not_warn() {
+    play_seeds("newcomers_that_have_the_counts_of_a_young_member_do_not_warn", 20, |seed, _| {
+        let mut cluster = Cluster::new(seed, 5, QUOTA, Link::LAN, |_| {});
+        let key = cluster.digest("ann");
+        cluster.seeds = vec![0];
+        cluster.start(0);
+        assert!((0..30).all(|_| cluster.check(0, key)));
+        cluster.run_for(Duration::from_secs(6));
+        cluster.start(1);
+        cluster.run_for(Duration::from_secs(1));
+        cluster.leave(0);
+        cluster.run_for(Duration::from_secs(1));
+        // Discovery still lists the node that has left. A newcomer asks node 1 first, and may ask another newcomer last.
+        cluster.seeds = (0..5).collect();
+        (2..5).for_each(|node| cluster.start(node));
+        cluster.run_until_true("all are ready", Duration::from_secs(5), |cluster| cluster.serving().len() == 4);
+        assert_eq!([2, 3, 4].map(|node| cluster.remaining(node, key)), [70; 3], "seed {seed}");
+        assert_eq!(cluster.blind_starts, 0, "seed {seed}");
+    });
+}
