@@ -116,7 +116,10 @@ impl LateScopes {
 
     /// Returns the scopes whose buckets lack updates that are in the log.
     pub(super) fn lagging(&self) -> BTreeSet<ScopeId> {
-        self.parked.iter().map(|(update, _)| update.key.scope).chain(self.incomplete.keys().copied()).collect()
+        // A snapshot has one mark for all lacks, which is restored as missed updates. A suspicion must not become that:
+        // after a stop of all nodes, each node would inherit the mark, and no peer could settle it.
+        let known = self.incomplete.iter().filter(|(_, lack)| **lack != Lack::SuspectedCut).map(|(id, _)| *id);
+        self.parked.iter().map(|(update, _)| update.key.scope).chain(known).collect()
     }
 
     pub(super) fn is_incomplete(&self, id: ScopeId) -> bool {

@@ -1,10 +1,10 @@
 //! Nodes that start from snapshots of either version: after a stop of all nodes, and in a cluster that is still running.
 
-use peerlimit::{PartitionPolicy, Reason, Rules, gossip::EngineConfig};
-use peerlimit_testkit::sim::play_seeds;
+use peerlimit::{PartitionPolicy, Quota, Reason, Rules, gossip::EngineConfig};
+use peerlimit_testkit::{log::Log, sim::play_seeds};
 use rand::{RngExt, seq::SliceRandom};
 
-use super::{DAILY, PAID, Service, millis, secs};
+use super::{DAILY, PAID, Service, millis, play, secs};
 
 pub(super) const KEYS: u64 = 200;
 
@@ -381,5 +381,66 @@ fn snapshot_has_no_surcharge_of_a_reduced_share() {
         assert_eq!(service.cluster.remaining_in(0, PAID, "1"), 40);
         let file = service.stop_all().remove(0);
         service.restart(&[Some(&file)], Service::check);
+    });
+}
+
+/// Starts two nodes, of which only node 0 has the returned rules. They give key 0 a quota of 1,000. Node 0 admits `used`
+/// permits, and a request to node 1 cuts that count to the debt limit of the scope's quota.
+fn with_lagging_rules(seed: u64, used: u64) -> (Service, Rules) {
+    let mut service = Service::new(seed, 2, DAILY, |_| {});
+    let rules = Rules::new().quota_for("0", Quota::per_day(1_000));
+    service.cluster.set_rules(0, PAID, &rules);
+    assert!(service.cluster.decide_on(0, (PAID, None, "0"), used).allowed);
+    service.run(secs(1));
+    assert!(!service.cluster.decide_on(1, (PAID, None, "0"), 100).allowed);
+    (service, rules)
+}
+
+#[test]
+fn new_rules_during_a_stop_of_all_cause_no_warning_about_counts() {
+    play("new_rules_during_a_stop_of_all_cause_no_warning_about_counts", |seed| {
+        let log = Log::default();
+        let _capture = log.capture_thread();
+        let (mut service, rules) = with_lagging_rules(seed, 60);
+        assert!(service.cluster.decide_on(1, (PAID, None, "0"), 1).allowed);
+        service.remove_oldest();
+        service.run(secs(2));
+        // The last node suspects that its former rules have cut the count, and has no peer to ask.
+        service.cluster.set_rules(1, PAID, &rules);
+        service.run(secs(1));
+        let file = service.cluster.save(1);
+        service.remove_oldest();
+        service.run(secs(2));
+        service.cluster.seeds = vec![2, 3];
+        for node in [2, 3] {
+            service.cluster.start_with(node, [&*file]);
+            service.create_scope(node);
+            service.cluster.set_rules(node, PAID, &rules);
+        }
+        service.run(secs(10));
+        for node in [2, 3] {
+            assert_eq!(service.cluster.peek_on(node, (PAID, None, "0")).remaining, 939, "seed {seed}");
+        }
+        assert!(!log.text().contains(" WARN "), "seed {seed}: {}", log.text());
+    });
+}
+
+#[test]
+fn count_that_former_rules_have_cut_in_a_file_returns_from_a_peer() {
+    play("count_that_former_rules_have_cut_in_a_file_returns_from_a_peer", |seed| {
+        let (mut service, rules) = with_lagging_rules(seed, 900);
+        // The node saves before its fetch of the levels has ended.
+        service.cluster.set_rules(1, PAID, &rules);
+        service.run(millis(1));
+        let file = service.cluster.save(1);
+        assert!(service.cluster.peek_on(1, (PAID, None, "0")).remaining > 100, "seed {seed}: the count is not cut");
+        service.cluster.crash(1);
+        service.cluster.start_with(1, [&*file]);
+        service.cluster.create_scope(1, PAID, DAILY);
+        service.cluster.set_rules(1, PAID, &rules);
+        service.run(secs(10));
+        for node in [0, 1] {
+            assert_eq!(service.cluster.peek_on(node, (PAID, None, "0")).remaining, 100, "seed {seed}, node {node}");
+        }
     });
 }
