@@ -1,8 +1,8 @@
 //! Refunds of permits.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use peerlimit::Quota;
+use peerlimit::{Quota, Window};
 use peerlimit_testkit::sim::{cluster::Cluster, network::Link, play_seeds};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
@@ -91,4 +91,55 @@ fn lost_refund_is_recovered_by_anti_entropy() {
             assert_eq!(cluster.remaining(node, key), 700, "seed {seed}: node {node}");
         }
     });
+}
+
+/// Makes 100 reservations a second on one key for 40 s, and resets the key twice at once after 4 s, on the first and on
+/// the last node. Returns each node's count.
+fn counts_after_a_double_reset(seed: u64, nodes: usize) -> Vec<u64> {
+    const MONTHLY: Quota = Quota::per_calendar(10_000_000, Window::Month);
+    const TARGET: (&str, Option<&str>, &str) = ("paid", None, "ann");
+    let mut cluster = Cluster::new(seed, nodes, MONTHLY, Link::LAN, |_| {});
+    for node in 0..nodes {
+        cluster.set_date(node, Duration::from_secs(1_800_000_000));
+        cluster.start(node);
+        cluster.create_scope(node, "paid", MONTHLY);
+    }
+    cluster.run_for(Duration::from_secs(6));
+    assert!(cluster.decide_on(0, TARGET, 200_000).allowed);
+    cluster.run_for(Duration::from_secs(3));
+
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let mut settlements = BTreeMap::<u64, Vec<_>>::new();
+    for millis in (0..43_000).step_by(10) {
+        if millis == 4_000 {
+            for node in [0, nodes - 1] {
+                cluster.on_terms(node, TARGET, |terms, now| _ = terms.refund(u64::MAX, || now));
+            }
+        }
+        if millis < 40_000 {
+            let node = usize::from(rng.random::<u16>()) % nodes;
+            let admission = cluster.decide_on(node, TARGET, 500);
+            assert!(admission.allowed, "seed {seed}");
+            settlements.entry(millis + 10 * rng.random_range(50..300_u64)).or_default().push((node, admission));
+        }
+        for (node, admission) in settlements.remove(&millis).unwrap_or_default() {
+            cluster.on_terms(node, TARGET, |terms, now| _ = terms.take_back(400, &admission, Duration::ZERO, || now));
+        }
+        cluster.run_for(Duration::from_millis(10));
+    }
+    cluster.run_for(Duration::from_secs(8));
+    (0..nodes).map(|node| cluster.level_of(node, "paid", "ann").1.permits()).collect()
+}
+
+#[test]
+fn double_reset_does_not_erase_later_requests() {
+    // The second reset cancels the requests of a moment. Their number is random and has no bound, so the seeds are fixed.
+    for seed in 0..3 {
+        let alone = counts_after_a_double_reset(seed, 1)[0];
+        // 3,600 later requests cost 100 each. The settlements of at most 300 earlier ones return 400 each.
+        assert!((240_000..=360_000).contains(&alone), "seed {seed}: {alone}");
+        for count in counts_after_a_double_reset(seed, 10) {
+            assert!(count.abs_diff(alone) <= alone / 20, "seed {seed}: {count} instead of {alone}");
+        }
+    }
 }
