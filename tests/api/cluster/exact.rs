@@ -1,14 +1,6 @@
 //! Exact scopes on real nodes, with and without a secret, and with an owner that hangs.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-        mpsc,
-    },
-    thread,
-    time::Duration,
-};
+use std::{sync::mpsc, thread, time::Duration};
 
 use peerlimit::{Exact, Limiter, OnTimeout, Op, Quota, RateLimiter as _, Reason, Secrets, StaticDiscoverer, WaitError};
 use peerlimit_testkit::{ports::free_port, wait_async::eventually};
@@ -126,15 +118,16 @@ async fn caller_chooses_what_happens_when_the_owner_hangs() {
     }
     // The node that will hang gets its own thread. Once all nodes are ready, the thread blocks until `resume` is
     // dropped.
-    let (seed, all_ready) = (nodes[0].clone(), Arc::new(AtomicBool::new(false)));
+    let seed = nodes[0].clone();
+    let (all_ready, may_hang) = oneshot::channel();
     let (resume, resumed) = mpsc::channel::<()>();
     let (hang, hangs) = oneshot::channel();
-    let may_hang = Arc::clone(&all_ready);
     let thread = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let other = node(Some(&seed), None).await;
-            eventually("all nodes are ready", || other.is_ready() && may_hang.load(Ordering::Relaxed)).await;
+            other.ready().await;
+            may_hang.await.unwrap();
             hang.send(()).unwrap();
             let _dropped = resumed.recv();
         });
@@ -143,11 +136,14 @@ async fn caller_chooses_what_happens_when_the_owner_hangs() {
         .await;
     // The first hand-over needs all members. It is over once the keys of every owner are decided.
     for node in &nodes {
+        let mut requests = JoinSet::new();
         for key in 100..200_u32 {
-            assert!(exact(node).decide(&key.to_le_bytes(), 1).await.unwrap().allowed);
+            let exact = exact(node);
+            requests.spawn(async move { exact.check(key.to_le_bytes()).await.unwrap() });
         }
+        assert!(requests.join_all().await.iter().all(|decision| decision.allowed));
     }
-    all_ready.store(true, Ordering::Relaxed);
+    all_ready.send(()).unwrap();
     hangs.await.unwrap();
     for (node, (choice, shadow)) in nodes.iter().zip(choices) {
         let scope = node.scope("exact", SLOW);
