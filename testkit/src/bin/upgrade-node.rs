@@ -13,10 +13,13 @@
 //! | `wait SCOPE GROUP KEYS PERMITS` | waits for permits for each key | `done` |
 //! | `remaining SCOPE GROUP KEYS` | reads this node's buckets | the lowest and the highest number of permits left |
 //! | `start-load GROUP` | requests one permit for each key, in the background | `done` |
-//! | `stop-load` | ends these requests | the number of keys used |
+//! | `start-waiting SCOPE GROUP KEYS` | keeps waiting for a permit of each key, in the background | `done` |
+//! | `waited` | | the fewest permits that these waits have got for a key |
+//! | `stop-load` | ends the requests of `start-load` | the number of keys used |
 //! | `hold GROUP KEYS` | acquires a slot of each key, with a limit of 1 | the number of slots |
 //! | `is-complete` | | `false` for 0.1.1, which lacks `hold`, the scope `calendar` and snapshots |
 //! | `is-0.1.4` | | whether the node sums the scope `minute` and has the scope `caller`, as since 0.1.4 |
+//! | `is-0.1.5` | | whether the node has fixed and sliding windows |
 //! | `stats` | | counters, as `name=value` |
 //! | `close` | leaves the cluster | `done` |
 //!
@@ -33,7 +36,10 @@
 use std::{
     env, io,
     net::{Ipv4Addr, SocketAddr},
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -67,6 +73,8 @@ struct Node {
     exact: Exact,
     /// The background load: the sender that stops it, and its task.
     load: Option<(oneshot::Sender<()>, JoinHandle<u64>)>,
+    /// The permits that each background wait has got.
+    waited: Vec<Arc<AtomicU64>>,
     #[cfg(not(release = "0.1.1"))]
     slots: Vec<peerlimit::Slot>,
 }
@@ -107,6 +115,7 @@ impl Node {
             exact_buckets,
             exact,
             load: None,
+            waited: Vec::new(),
             #[cfg(not(release = "0.1.1"))]
             slots: Vec::new(),
         }
@@ -154,6 +163,18 @@ impl Node {
             ["hold", group, keys] => return self.hold(group, number(keys)).await.to_string(),
             ["is-complete"] => return cfg!(not(release = "0.1.1")).to_string(),
             ["is-0.1.4"] => return cfg!(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3"))).to_string(),
+            ["is-0.1.5"] => {
+                return cfg!(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3", release = "0.1.4")))
+                    .to_string();
+            }
+            ["start-waiting", scope, group, keys] => {
+                for index in 0..number(keys) {
+                    let permits = Arc::default();
+                    self.waited.push(Arc::clone(&permits));
+                    tokio::spawn(keep_waiting(self.buckets(scope), key(group, index), permits));
+                }
+            }
+            ["waited"] => return self.waited.iter().map(|permits| permits.load(Relaxed)).min().unwrap().to_string(),
             ["stats"] => return self.stats(),
             ["close"] => self.limiter.close().await,
             _ => panic!("unknown command: {command}"),
@@ -230,6 +251,13 @@ async fn load(limiter: Limiter, group: String, mut stopped: oneshot::Receiver<()
         }
     }
     MAX_LOAD
+}
+
+async fn keep_waiting(scope: Scope, key: String, permits: Arc<AtomicU64>) {
+    loop {
+        scope.until_ready(&key).await.unwrap();
+        permits.fetch_add(1, Relaxed);
+    }
 }
 
 async fn count_stalls() {

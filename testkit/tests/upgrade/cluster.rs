@@ -50,6 +50,8 @@ pub struct Cluster {
     cut_by_newcomers: u64,
     /// Whether current nodes send frames that the released ones must skip.
     pub has_new_frames: bool,
+    /// Whether the first nodes have fixed and sliding windows.
+    pub release_has_sliding_windows: bool,
 }
 
 impl Cluster {
@@ -64,8 +66,10 @@ impl Cluster {
             rejected_during_joins: 0,
             cut_by_newcomers: 0,
             has_new_frames: false,
+            release_has_sliding_windows: false,
         };
         (0..SIZE).for_each(|_| cluster.join(version, None));
+        cluster.release_has_sliding_windows = cluster.nodes[0].ask("is-0.1.5") == "true";
         cluster
     }
 

@@ -9,7 +9,7 @@
 mod cluster;
 mod process;
 
-use std::{array, env, fs};
+use std::{array, env, fs, thread, time::Duration};
 
 use cluster::{Cluster, Group, SIZE};
 use process::Version;
@@ -107,7 +107,7 @@ fn snapshots_survive_an_upgrade_and_a_rollback() {
     }
     for &version in &versions[1..] {
         admissions_and_refunds_add_up(&mut cluster);
-        calendar_counts_add_up(&mut cluster);
+        counts_of_windows_add_up(&mut cluster);
         (0..SIZE).for_each(|_| cluster.stop(0));
         files.iter().for_each(|file| cluster.join(version, Some(file)));
         cluster.await_exchanges();
@@ -166,7 +166,7 @@ fn released_nodes_hold_save_and_pass_on_fixed_windows() {
     fs::remove_file(file).unwrap();
 }
 
-/// A released owner cannot add up segments, so it must not decide.
+/// An owner before 0.1.5 cannot add up segments, so it must not decide.
 #[test]
 fn sliding_voucher_passes_once_beside_a_released_owner() {
     let mut cluster = Cluster::start("sliding", Version::Released, false);
@@ -177,7 +177,29 @@ fn sliding_voucher_passes_once_beside_a_released_owner() {
     let redeem = |node: usize| cluster.nodes[node].ask("redeem 1/sliding_40s voucher 400").parse::<u64>().unwrap();
     // The refusals take two seconds each, so a segment ends meanwhile.
     let passed = [1, 2, 1].map(redeem);
-    assert!((1..400).contains(&passed.iter().sum::<u64>()), "{passed:?}");
+    let expected = if cluster.release_has_sliding_windows { 400..401 } else { 1..400 };
+    assert!(expected.contains(&passed.iter().sum::<u64>()), "{passed:?}");
+}
+
+/// A node of 0.1.5 leaves the line while it has no permit, so a node that stayed in line would take every permit.
+#[test]
+fn waiting_nodes_of_both_versions_share_a_sliding_window() {
+    let mut cluster = Cluster::start("turns", Version::Released, false);
+    if !cluster.release_has_sliding_windows {
+        return println!("this release has no sliding windows");
+    }
+    cluster.replace_oldest(Version::Current, 1);
+    cluster.stop(0);
+    let group = Group { scope: "10/sliding_10s", name: "partner".to_owned(), keys: 8 };
+    // Each segment gets one permit, so the permits return one by one.
+    for _ in 0..10 {
+        thread::sleep(Duration::from_secs(1));
+        cluster.nodes[0].ask(&format!("decide {group} 1"));
+    }
+    ask_all(&cluster, &format!("start-waiting {group}"));
+    peerlimit_testkit::wait::eventually("both nodes get permits of each key", || {
+        ask_all(&cluster, "waited").iter().all(|permits| permits.parse::<u64>().unwrap() >= 3)
+    });
 }
 
 #[test]
@@ -219,7 +241,7 @@ fn upgrade_and_roll_back(sealed: bool) {
         slots_last_as_long_as_their_node(cluster, step, &mut slot_holders);
         waiting_nodes_get_their_permits(cluster, if callers_name_quotas { "caller" } else { "named" }, step);
         if release_is_complete {
-            calendar_counts_add_up(cluster);
+            counts_of_windows_add_up(cluster);
         }
     };
     use_cluster(&mut cluster, 0);
@@ -246,12 +268,18 @@ fn admissions_and_refunds_add_up(cluster: &mut Cluster) {
     refund_on_all(cluster, &teams, 1);
 }
 
-fn calendar_counts_add_up(cluster: &mut Cluster) {
-    let group = Group { scope: "calendar", name: "plan".to_owned(), keys: 200 };
-    assert_eq!(decide_on_all(cluster, &group, 4), SIZE as u64 * group.keys);
-    cluster.record(&group, SIZE as i64 * 4);
-    cluster.await_counts();
-    refund_on_all(cluster, &group, 1);
+fn counts_of_windows_add_up(cluster: &mut Cluster) {
+    let scopes: &[_] = match cluster.release_has_sliding_windows {
+        true => &["calendar", "100/fixed_366d", "100/sliding_366d"],
+        false => &["calendar"],
+    };
+    for scope in scopes {
+        let group = Group { scope, name: "plan".to_owned(), keys: 200 };
+        assert_eq!(decide_on_all(cluster, &group, 4), SIZE as u64 * group.keys);
+        cluster.record(&group, SIZE as i64 * 4);
+        cluster.await_counts();
+        refund_on_all(cluster, &group, 1);
+    }
 }
 
 /// The nodes take turns to request 40 of 100 permits, so the third node must refuse.

@@ -1,6 +1,9 @@
 //! The stored format of snapshots.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use peerlimit::{
     Builder, Limiter, Quota, Reason, Rules, Secrets, Window,
@@ -90,6 +93,30 @@ fn snapshots_of_2a6b6772_stay_readable_and_add_up() {
     let key = keys::parts([keys::number(42), keys::addr("2001:db8::1".parse().unwrap())]);
     assert_eq!(month.peek_n(key, 0).remaining, 10_000 - 7);
     assert_eq!(left(&limiter.scope("full", DAILY), "alice"), 100);
+}
+
+/// The file of a real node of release 0.1.5, with fixed and sliding windows, and the counts of a peer. Each scope is
+/// named after its quota. These bytes never change.
+const OF_35F8215E: &[u8] = include_bytes!("35f8215e.snapshot");
+
+#[test]
+fn snapshot_of_35f8215e_stays_readable() {
+    let builder = Limiter::builder(DAILY).digest_secret("a secret for the digests").restore(OF_35F8215E);
+    let limiter = builder.start_local_with_clock(clock_at(1_798_602_267)).unwrap();
+    let windows = [
+        "fixed 15m",
+        "fixed 899s",
+        "fixed 3 months",
+        "fixed month from 2026-01-31T12:00:00Z",
+        "sliding 20s",
+        "sliding 30d",
+    ];
+    for quota in windows.map(|window| format!("100 per {window}")) {
+        let scope = limiter.scope(&quota, quota.parse().unwrap());
+        assert_eq!(left(&scope, "alice"), 100 - (40 - 10) - 5, "{quota}");
+        let with_start = scope.starting_at(UNIX_EPOCH + Duration::from_secs(1_700_000_123)).unwrap();
+        assert_eq!(left(&with_start.with_limit(700).unwrap(), "bob"), 200, "{quota}");
+    }
 }
 
 /// What the [`engine`] saves in each version. These bytes never change.
