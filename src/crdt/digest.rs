@@ -57,6 +57,11 @@ impl Digest {
         Self([self.0[0], segment.id().raw()])
     }
 
+    /// Returns the digest under which nodes stand in line. All segments of a sliding window have the same.
+    pub(crate) fn of_line(self) -> Self {
+        Segment::of(self.window()).map_or(self, |segment| self.in_segment(Segment { number: 0, ..segment }))
+    }
+
     /// Returns the window of a count. For other digests, the result is arbitrary.
     pub(crate) const fn window(self) -> WindowId {
         WindowId::from_raw(self.0[1])

@@ -50,7 +50,11 @@ impl Core {
             addr: config.advertise,
             run: config.run,
             started: config.started,
-            renewals: if config.summing == Summing::Off { 0 } else { Identity::CAN_SUM | Identity::CAN_SUM_MINUTES },
+            renewals: if config.summing == Summing::Off {
+                Identity::TAKES_SLIDING_TURNS
+            } else {
+                Identity::DEFAULT_FLAGS
+            },
             name: config.name.clone(),
         };
         let foca_rng = Xoshiro256PlusPlus::from_rng(&mut rng);

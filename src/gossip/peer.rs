@@ -23,6 +23,8 @@ pub(super) struct Peer {
     pub(super) can_sum: bool,
     /// See [`Identity::CAN_SUM_MINUTES`].
     pub(super) can_sum_minutes: bool,
+    /// See [`Identity::TAKES_SLIDING_TURNS`].
+    pub(super) takes_sliding_turns: bool,
     /// The version of this node's own run that the peer is known to have.
     pub(super) acknowledged: Version,
     /// See [`PeerHealth::shares_limits`].
@@ -70,6 +72,7 @@ impl Peer {
             started: id.started,
             can_sum: id.can_sum(),
             can_sum_minutes: id.renewals & Identity::CAN_SUM_MINUTES != 0,
+            takes_sliding_turns: id.renewals & Identity::TAKES_SLIDING_TURNS != 0,
             acknowledged,
             shares_limits: true,
             clock_skew: Duration::ZERO,
@@ -136,6 +139,8 @@ pub struct PeerHealth {
     /// the end of a window, the two nodes count in different windows for this long. Zero if no quota has a
     /// window.
     pub clock_skew: Duration,
+    /// See [`Identity::TAKES_SLIDING_TURNS`].
+    pub(crate) takes_sliding_turns: bool,
     #[deprecated(note = "renamed to `sync_age`")]
     #[doc(hidden)]
     pub news_age: Option<Duration>,
@@ -147,7 +152,15 @@ impl PeerHealth {
 
     #[allow(deprecated, reason = "every field needs a value")]
     pub(crate) fn new(member: Member, sync_age: Option<Duration>, merge_lag: Duration) -> Self {
-        Self { member, sync_age, merge_lag, shares_limits: true, clock_skew: Duration::ZERO, news_age: sync_age }
+        Self {
+            member,
+            sync_age,
+            merge_lag,
+            shares_limits: true,
+            clock_skew: Duration::ZERO,
+            takes_sliding_turns: true,
+            news_age: sync_age,
+        }
     }
 }
 

@@ -103,7 +103,7 @@ fn indirect_probes_to_non_members_are_limited() {
         addr: node.addr,
         run: node.run(),
         started: 0,
-        renewals: Identity::CAN_SUM | Identity::CAN_SUM_MINUTES,
+        renewals: Identity::DEFAULT_FLAGS,
         name: NodeName::try_from(node.engine.identity().name).expect("valid node name"),
     };
     let (src, dst) = (identity(&net.nodes[1]), identity(&net.nodes[0]));

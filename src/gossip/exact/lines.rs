@@ -96,6 +96,7 @@ impl ExactScopes<'_> {
         let (gcra, tat) = (table.effective_meter(&meter, digest, now).gcra, table.effective_tat(&meter, digest, now));
         // A turn moves no bucket, so one with another quota would not refill as predicted. Only the line counts then.
         let until_full = if table.would_move(&meter, digest, now) { Duration::ZERO } else { gcra.until_full(tat, now) };
+        let digest = digest.of_line();
         let advice = gcra.peek_behind(until_full, lines.ahead_of(node, digest, now), cost, now);
         if is_repeated {
             return Some(advice);

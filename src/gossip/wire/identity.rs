@@ -68,6 +68,10 @@ impl Identity {
     pub const CAN_SUM: u32 = 1 << 15;
     /// The flag of a member that also sums slow token buckets that refill within a minute.
     pub const CAN_SUM_MINUTES: u32 = 1 << 16;
+    /// The flag of a member that stays in the line of a sliding window until its permits return.
+    pub const TAKES_SLIDING_TURNS: u32 = 1 << 17;
+    /// The flags of a member with default settings.
+    pub const DEFAULT_FLAGS: u32 = Self::CAN_SUM | Self::CAN_SUM_MINUTES | Self::TAKES_SLIDING_TURNS;
 
     /// Returns whether the member takes part in summing.
     pub fn can_sum(&self) -> bool {

@@ -79,7 +79,7 @@ impl<'a> Turn<'a> {
             return false;
         }
         // A caller stays in line while the bucket fills, or it would starve a call that needs most of the burst.
-        if self.place.is_some_and(|(_, request)| request.digest == terms.digest) {
+        if self.place.is_some_and(|(_, request)| request.digest.of_line() == terms.digest.of_line()) {
             return true;
         }
         let state = terms.peek(0, || now);
@@ -96,7 +96,7 @@ impl<'a> Turn<'a> {
         let request = owner_request(&need.scope.terms(need.key, 0), Op::Peek, need.cost);
         let (request, is_needed, asked) =
             (OwnerRequest { is_turn: true, ..request }, self.is_needed(need), clock.now());
-        if !is_needed || self.place.is_some_and(|(_, former)| former.digest != request.digest) {
+        if !is_needed || self.place.is_some_and(|(_, former)| former.digest.of_line() != request.digest.of_line()) {
             self.leave();
         }
         let node = node.as_ref().filter(|_| is_needed && asked < deadline)?;
@@ -110,9 +110,12 @@ impl<'a> Turn<'a> {
         let Some(Ok(Reply::Decided(advice))) = reply else { return None };
         let terms = need.scope.terms(need.key, 0);
         // A new window may have begun meanwhile.
-        let advice = (terms.digest == request.digest).then(|| terms.peek_at(advice.reset_after, 0, need.cost, now))?;
-        // An owner that does not know the limit keeps a cost in line that does not fit, ahead of cheaper calls.
-        if !advice.allowed && terms.request_keep(0) != 0 {
+        let is_same = terms.digest.of_line() == request.digest.of_line();
+        let advice = is_same.then(|| terms.peek_at(advice.reset_after, 0, need.cost, now))?;
+        // An owner that does not know the limit keeps a cost in line that does not fit, ahead of cheaper calls. That is
+        // right in a sliding window, which refills. But a peer that leaves such a line would never reach its front.
+        let stays = || terms.quota().is_sliding() && node.all_peers_take_sliding_turns();
+        if !advice.allowed && terms.request_keep(0) != 0 && !stays() {
             self.leave();
         }
         if advice.allowed { Some(Duration::ZERO) } else { advice.retry_after }

@@ -346,7 +346,7 @@ fn reports(to: &Node, members: impl IntoIterator<Item = (u16, bool)>) -> bytes::
         addr,
         run: RunId::from_raw(u64::from(number)),
         started: 0,
-        renewals: Identity::CAN_SUM | Identity::CAN_SUM_MINUTES,
+        renewals: Identity::DEFAULT_FLAGS,
         name: NodeName::try_from(format!("node-{number}")).expect("a short name"),
     };
     let src = identity(2, SocketAddr::from(([127, 0, 0, 1], 7_002)));

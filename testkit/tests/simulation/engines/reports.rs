@@ -17,7 +17,7 @@ fn identity(node: &Node) -> Identity {
         addr,
         run,
         started: 0,
-        renewals: Identity::CAN_SUM | Identity::CAN_SUM_MINUTES,
+        renewals: Identity::DEFAULT_FLAGS,
         name: NodeName::try_from(name).expect("valid node name"),
     }
 }
