@@ -46,8 +46,12 @@ pub fn run(options: &Options) {
         node.scope("paid", MONTHLY.refuse_all()).set_rules(plans).expect("valid rules");
     }
     let paid = nodes[0].configured("paid").expect("the scope exists");
-    let start = UNIX_EPOCH + Duration::from_secs(1_700_000_000);
-    let customer = || paid.plan(black_box("plus"))?.starting_at(black_box(start));
+    // Each customer has another start, as in a real service.
+    let start = |key: &String| {
+        let late = key.bytes().rev().take(3).fold(0, |late, byte| late * 97 + u64::from(byte));
+        UNIX_EPOCH + Duration::from_secs(1_700_000_000 + late)
+    };
+    let customer = |key: &String| paid.plan(black_box("plus"))?.starting_at(start(key));
     let governors = [AMPLE; 3].map(governor);
     let reporting = governor(AMPLE).with_middleware::<StateInformationMiddleware>();
     let one_governor = |key: &String| governors[0].check_key(key).is_ok();
@@ -69,7 +73,7 @@ pub fn run(options: &Options) {
     rows.print("plan each time", |key| planned.plan(black_box("plus")).expect("a known plan").allow(key), one_governor);
     rows.print(
         "plan and start each time",
-        |key| now(customer().expect("a valid handle").check(key)).expect("no owner").allowed,
+        |key| now(customer(key).expect("a valid handle").check(key)).expect("no owner").allowed,
         one_governor,
     );
     rows.print("a scope with a lockout", |key| guarded.allow(key), one_governor);

@@ -1,6 +1,6 @@
 //! The decision on one request.
 
-use std::time::Duration;
+use std::{num::NonZeroU32, time::Duration};
 
 /// A limiter's decision on one request, and the state of the bucket after the decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +31,8 @@ pub struct Decision {
     /// The [tag](super::Schedule::identify) of the window in which the request counts; 0 for a token bucket.
     pub(crate) window: u32,
     pub(crate) basis: Basis,
+    /// In a sliding window: the seconds until the oldest permit returns, rounded up, if that is before `reset_after`.
+    pub(crate) first_return: Option<NonZeroU32>,
 }
 
 /// The count on which a decision rests.
@@ -56,7 +58,8 @@ pub enum Reason {
     RefusesAll,
     /// The key is [blocked](crate::Scope::block).
     Blocked,
-    /// The key is banned. The ban ends after [`Decision::retry_after`].
+    /// The key is banned. The ban is over after [`Decision::retry_after`]. After a [lockout](crate::Rules::lockout),
+    /// that time also covers the wait for permits.
     Banned,
     /// In an [exact scope](crate::Exact), no owner of the key answered in time. The key may well have permits.
     OwnerTimeout,
@@ -78,6 +81,7 @@ impl Decision {
             retry_after: None,
             imposed: None,
             window: 0,
+            first_return: None,
             basis: Basis::UsualCount,
         }
     }
@@ -95,6 +99,14 @@ impl Decision {
     /// Returns the same decision, with `reason` as the [reason](Self::reason) if it is a refusal.
     pub const fn because(self, reason: Reason) -> Self {
         Self { imposed: Some(reason), ..self }
+    }
+
+    /// Returns the same decision, for a sliding window whose oldest permit returns after `time`.
+    #[inline]
+    pub(crate) fn with_first_return(self, time: Duration) -> Self {
+        let seconds = time.as_secs() + u64::from(time.subsec_nanos() != 0);
+        let earlier = u32::try_from(seconds).ok().filter(|_| Duration::from_secs(seconds) < self.reset_after);
+        Self { first_return: earlier.and_then(NonZeroU32::new), ..self }
     }
 
     /// Returns why the request was refused, or `None` if it may pass.

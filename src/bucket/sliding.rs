@@ -50,6 +50,10 @@ impl Segment {
         Schedule::Sliding(self.period).tag_of(self.number as u32)
     }
 
+    pub(crate) const fn length(self) -> Duration {
+        Self { number: 0, ..self }.end()
+    }
+
     /// Returns the end, counted from 1970.
     pub(crate) const fn end(self) -> Duration {
         Duration::from_millis((self.number + 1) * self.period as u64 * (1_000 / Self::PER_PERIOD))

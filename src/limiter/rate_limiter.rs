@@ -55,12 +55,12 @@ impl RateLimiter for Scope {
     }
 
     fn policy_for(&self, key: &[u8]) -> Policy {
-        let terms = self.terms(key, 0);
+        let terms = self.terms_with_any_start(key);
         policy(terms.meter.name, terms.quota())
     }
 
     fn has_lockout(&self) -> bool {
-        self.spec.controls().lockout().is_some()
+        self.spec.controls().has_lockout()
     }
 
     fn decide_refundable(&self, key: &[u8], cost: u64) -> Self::Deciding {

@@ -76,7 +76,7 @@ impl Scope {
     /// Returns an error if the scope has no bans. It also does if this node knows no ban of the key, and has no room to
     /// record the call for its peers.
     pub fn unban(&self, key: impl AsRef<[u8]>) -> Result<(), BanError> {
-        let terms = self.terms(key.as_ref(), 0);
+        let terms = self.terms_with_any_start(key.as_ref());
         if terms.is_locked_out() {
             self.warn_if_stored();
         }
@@ -96,8 +96,12 @@ impl Exact {
             return scope.unban(key);
         }
         // Reset the key first, so that no request between the two steps starts another lockout.
-        if scope.terms(key, 0).is_locked_out() {
-            self.reset(key).await.map_err(|error| BanError::OwnerTimeout { timeout: error.timeout })?;
+        #[cfg(feature = "redis")]
+        if let Some(stored) = self.stored(key) {
+            let terms = scope.terms_with_any_start(key);
+            if terms.is_locked_out() {
+                stored.reset(&terms).await.map_err(|error| BanError::OwnerTimeout { timeout: error.timeout })?;
+            }
         }
         scope.shared.table.unban(&scope.spec, scope.spec.digest(key), scope.shared.clock.now())
     }

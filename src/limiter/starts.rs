@@ -36,7 +36,11 @@ impl Scope {
     ///
     /// The instant replaces the start and the time zone of the key's fixed or calendar quota, whether that is from the
     /// scope, a plan, a rule or the caller. Other quotas ignore it. **Name it in every call for the key:** a call without
-    /// it has another window, and so [another count](crate::guide::quotas#changing-a-window).
+    /// it has another window, and so [another count](crate::guide::quotas#changing-a-window). The scope warns once of
+    /// such a call.
+    ///
+    /// **Pass a stored instant, never the current time.** With `starting_at(SystemTime::now())` in each call, a new
+    /// window begins every second, which lifts the limit.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -53,8 +57,9 @@ impl Scope {
     ///
     /// Returns [`ScopeError::Quota`] unless `start` is from 1970 to 2105, or if this handle's quota has a time zone.
     pub fn starting_at(&self, start: impl Into<SystemTime>) -> Result<Self, ScopeError> {
-        let start =
-            if self.quota().zone().is_some() { Err(QuotaError::StartInTimeZone) } else { Start::at(start.into()) };
+        // Unlike `quota`, this is inlined, so only the zone is calculated.
+        let quota = self.shared.table.choose_without_rule(&self.spec, self.named()).quota;
+        let start = if quota.zone().is_some() { Err(QuotaError::StartInTimeZone) } else { Start::at(start.into()) };
         let start = start.map_err(|source| self.invalid(source))?;
         Ok(self.choosing(|choice| choice.start = Some(start)))
     }

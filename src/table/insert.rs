@@ -210,8 +210,9 @@ impl Search<'_> {
         let (table, scope, tat) = (self.table, self.table.tiers.scope_of(seat.quota_id()), seat.tat());
         let is_published = seat.is_published(table.is_attached());
         let segment = seat.is_count().then(|| Segment::of(seat.digest().window())).flatten();
-        // A segment still counts by a former clock.
-        let is_full = segment.is_none() && table.full_again(tat, seat.digest()).is_full_since(self.now);
+        // An ended segment may still count by a former clock.
+        let is_full = table.full_again(tat, seat.digest()).is_full_since(self.now)
+            && segment.is_none_or(|segment| !table.calendar.still_counts(segment, self.now));
         // The calendar is asked first, because it has to record that counts of a past window may be gone.
         if is_published && (table.has_expired(seat, self.now) || is_full) {
             return Some(Loss::Nothing);

@@ -62,8 +62,9 @@ pub enum HeaderStyle {
     ///   per period. `r` may then exceed `q`.
     /// - `r` is the number of remaining permits.
     /// - `t` is the time until more permits are available, or 0 if the bucket is full. For a steadily refilling bucket,
-    ///   this is the time until the next permit. For a fixed or calendar window, it is the time until the window resets. `t` is
-    ///   capped at `Retry-After`, as section 6 of the draft requires. During a ban, it is the time left.
+    ///   this is the time until the next permit. For a fixed or calendar window, it is the time until the window
+    ///   resets. For a sliding window, it is the time until the oldest permit returns. `t` is capped at `Retry-After`,
+    ///   as section 6 of the draft requires. During a ban, it equals `Retry-After`.
     /// - The string is the name of the scope, or `"default"` for a limiter's default scope. Under a plan, it is
     ///   [`Decision::policy`], such as `"api/pro"`, and the other values are those of the plan. Names are cut after 64
     ///   characters, and characters that a structured field cannot contain are replaced by `_`.
@@ -236,11 +237,12 @@ fn write_numbers(headers: &mut HeaderMap, fields: &[HeaderName; 3], burst: u64, 
 ///
 /// With `Refill::Steady`, the bucket gains one permit per interval and is full after `reset_after`. If it is `n`
 /// permits short, the next one arrives after `reset_after - (n - 1) * interval`. With `Refill::Window`, the result is
-/// the smaller of `retry_after` and `reset_after`. A banned key gets no permit before the ban ends.
+/// `retry_after`, or else the return of the oldest permit. A banned key gets no permit before the ban ends.
 fn until_more(decision: &Decision, policy: &Policy) -> Duration {
     let Decision { limit, remaining, reset_after, retry_after, .. } = *decision;
     if policy.refill == Refill::Window {
-        return retry_after.map_or(reset_after, |retry| retry.min(reset_after));
+        let first_return = decision.first_return.map(|seconds| Duration::from_secs(seconds.get().into()));
+        return retry_after.or(first_return).map_or(reset_after, |time| time.min(reset_after));
     }
     let Some(beyond) = limit.saturating_sub(remaining).checked_sub(1) else { return reset_after };
     // The number of missing permits and the number of permits per period always fit into 32 bits.

@@ -40,8 +40,7 @@ fn request(quota: &Quota, op: Op, permits: u64) -> (Op, u64) {
 
 fn decision(quota: &Quota, op: Op, permits: u64, answer: &[u64]) -> Option<Decision> {
     let (used, reset, wait) = match *answer {
-        [used] => (used, window(quota), None),
-        [used, reset] => (used, reset, None),
+        [used, reset] | [used, reset, 0, _] => (used, reset, None),
         [used, reset, wait] => (used, reset, Some(Duration::from_micros(wait))),
         _ => return None,
     };
@@ -53,6 +52,7 @@ fn decision(quota: &Quota, op: Op, permits: u64, answer: &[u64]) -> Option<Decis
     } else if wait.is_some() {
         Decision::refuse(most, remaining, reset_after, wait)
     } else {
-        Decision::allow(most, remaining, reset_after)
+        let first_return = answer.get(3).map_or(reset_after, |micros| Duration::from_micros(*micros));
+        Decision::allow(most, remaining, reset_after).with_first_return(first_return)
     })
 }

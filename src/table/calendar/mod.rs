@@ -252,7 +252,16 @@ impl Calendar {
         let Some(kind) = id.kind() else { return false };
         self.offset().holds(kind, id.expiry(), now) || {
             let clocks = self.clocks(now);
-            clocks.former.iter().chain(clocks.recent_peers(now)).any(|clock| clock.offset.holds(kind, id.expiry(), now))
+            // A clock holds two carriers ahead, which can be hundreds of periods. So a clock that is behind keeps an
+            // ended segment only if it may have counted in that segment by the time `at`.
+            let ended = Segment::of(id).filter(|_| self.end_of(id) <= now);
+            let needs = |clock: &Known, at| {
+                let is_reached =
+                    |ended: Segment| Segment::at(clock.offset.wall_at(at), ended.period).number + 1 >= ended.number;
+                clock.offset.holds(kind, id.expiry(), now) && ended.is_none_or(is_reached)
+            };
+            clocks.former.iter().any(|former| needs(former, former.until))
+                || clocks.recent_peers(now).any(|peer| needs(peer, now))
         }
     }
 

@@ -21,6 +21,12 @@ impl Calendar {
         Segment::at(self.wall_at(now), period)
     }
 
+    /// Returns whether a request would add up this segment now.
+    pub(in crate::table) fn still_counts(&self, segment: Segment, now: Timestamp) -> bool {
+        let counting = self.counting(self.segment_at(segment.period, now), now);
+        counting.by_clock.iter().any(|(numbers, _)| numbers.contains(&segment.number))
+    }
+
     /// Returns the segments that count for a request in `chosen`. That need not be the current segment: the request may
     /// be from a peer, or its thread may have been stalled.
     pub(in crate::table) fn counting(&self, chosen: Segment, now: Timestamp) -> Counting {

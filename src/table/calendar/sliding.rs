@@ -312,7 +312,15 @@ impl Slide<'_> {
             };
             left(used.into_iter().find(is_enough).map(|(number, _)| self.return_of(number)).or(last))
         });
-        let state = Decision::allow(limit, remaining, left(last));
+        let mut state = Decision::allow(limit, remaining, left(last));
+        if retry_after.is_none() && self.others != 0 {
+            let first = if self.counting.has_one_clock() {
+                used().min().map(|(number, _)| self.return_of(number))
+            } else {
+                used().map(|(number, _)| self.return_of(number)).min()
+            };
+            state = state.with_first_return(left(first));
+        }
         Decision { allowed, shadowed, policy, retry_after, window: self.chosen.tag(), ..state }
     }
 }

@@ -17,6 +17,8 @@ pub enum Mistake<'a> {
     PlainPeekAndCharge,
     /// A plain charge meets the debt limit of another quota, while a plain peek would still find permits.
     LostCharge,
+    /// A call lacks the start that other calls of this plan name.
+    OmittedStart(Option<&'a str>),
 }
 
 /// The set of mistakes that a scope has logged. It guards no data, so `Relaxed` is enough.
@@ -30,6 +32,7 @@ impl Logged {
             Mistake::AlternatingQuotas => 1,
             Mistake::OmittedAnchor(_) => 2,
             Mistake::OmittedQuota | Mistake::PlainPeekAndCharge | Mistake::LostCharge => 4,
+            Mistake::OmittedStart(_) => 8,
         };
         self.0.load(Relaxed) & bit == 0 && self.0.fetch_or(bit, Relaxed) & bit == 0
     }
@@ -64,6 +67,12 @@ impl ScopeSpec {
                 scope,
                 "a peek and a charge name no quota, so a key keeps its former quota; use {call} in both calls, \
                  or call `apply_quota` before the peek if that quota has ended"
+            ),
+            Mistake::OmittedStart(plan) => tracing::warn!(
+                scope,
+                plan,
+                "a call names no start, unlike other calls, and reaches another count; use `starting_at` or \
+                 `starting_on` in every call for a key; harmless if this key has no start, or while you move its count"
             ),
             Mistake::LostCharge => tracing::warn!(
                 scope,

@@ -14,6 +14,8 @@ use crate::{
     time_zones::ZoneId,
 };
 
+use super::NamedStarts;
+
 /// The rules of one scope. A new set of rules is a new book.
 #[derive(Default)]
 pub(in crate::table) struct RuleBook {
@@ -53,6 +55,7 @@ pub(in crate::table) struct Assignment {
 
 impl Assignment {
     /// Returns the meter for a node without peers.
+    #[inline(always)]
     pub(super) fn meter(&self) -> Meter {
         Meter { name: self.plan.policy(), ..self.tier.meter_for(&self.quota) }
     }
@@ -79,6 +82,7 @@ pub struct Plan {
     policy: &'static str,
     /// Empty while the rules lack the plan. Writers hold `Table::loading_rules`.
     quota: SharedQuota,
+    pub(super) named_starts: NamedStarts,
     tally: Tally,
     /// The totals that [`Plan::take_outcomes`] has last seen.
     reported: Mutex<[u64; Outcome::ALL.len()]>,
@@ -86,7 +90,14 @@ pub struct Plan {
 
 impl Plan {
     pub(super) fn new(id: Option<ScopeId>, policy: &'static str) -> Self {
-        Self { id, policy, quota: SharedQuota::default(), tally: Tally::default(), reported: Mutex::default() }
+        Self {
+            id,
+            policy,
+            quota: SharedQuota::default(),
+            named_starts: NamedStarts::default(),
+            tally: Tally::default(),
+            reported: Mutex::default(),
+        }
     }
 
     pub(super) fn set_tier(&self, tier: Option<(&Tier, Quota)>) {

@@ -9,6 +9,8 @@
 //! | `caller_quota` | quotas and limits that callers name |
 //! | `alternation` | the warning about keys that alternate between quotas |
 //! | `admission_by_peek` | when a plain charge ends a former quota |
+//! | `starts` | the warning about calls that lack a start |
+//! | `lockout` | which refusal bans a key |
 //! | `steps` | the tiers that similar limits share |
 //! | `terms` | what applies to one request |
 //! | `forwarding` | the quota of a request to a key's owner |
@@ -23,7 +25,9 @@ mod forecast;
 mod forwarding;
 mod late_refunds;
 mod load;
+mod lockout;
 mod precedence;
+mod starts;
 mod steps;
 mod terms;
 
@@ -39,6 +43,7 @@ pub use caller_quota::CallerQuota;
 pub(super) use caller_quota::CallerQuotas;
 pub use load::ScopeSettings;
 pub use precedence::{Chosen, Named};
+pub(super) use starts::NamedStarts;
 pub(super) use steps::RecentLimits;
 pub use terms::Terms;
 
@@ -144,8 +149,11 @@ impl Rules {
     /// Bans a key for this time when its quota refuses a request. From 1 s to the [longest ban](Self::longest_ban);
     /// default: no lockout.
     ///
-    /// A ban does not refill the bucket. Choose a quota that regains a permit within the lockout, or the next request
-    /// after it starts another one. Peeks, waiting callers, low-priority requests, impossible costs and shadow mode
+    /// A ban does not refill the bucket. If the quota has no permit when the ban ends, `retry_after` is the quota's
+    /// longer wait, and a request between the two times starts another ban. In a sliding window without a store, a
+    /// refusal that ends within a tenth of the period starts no ban.
+    ///
+    /// Peeks, waiting callers, low-priority requests, impossible costs and shadow mode
     /// never start a ban. A [refundable](crate::RateLimiter::decide_refundable) request, such as a reservation, starts
     /// one only if the settled requests have used up the quota.
     pub fn lockout(self, lockout: Duration) -> Self {
