@@ -68,8 +68,27 @@ struct Search<'t> {
     last_spec: Option<Arc<ScopeSpec>>,
     /// The size of the largest scope among the candidates, including those that are unpublished or spent.
     largest: u64,
-    /// The scope and the used part of the last sliding window that was a candidate.
-    last_sliding: Option<(ScopeIndex, u64)>,
+    summed: Option<SummedWindows>,
+}
+
+/// The sliding windows of one scope that a search has added up. Each takes a dozen look-ups.
+#[derive(Clone, Copy)]
+struct SummedWindows {
+    scope: ScopeIndex,
+    count: u32,
+    /// The smallest used part, in millionths.
+    least_used: u64,
+}
+
+impl SummedWindows {
+    /// After this many windows, the search is content with one that is [little used](Self::LITTLE_USED).
+    const ENOUGH: u32 = 3;
+    const LITTLE_USED: u64 = 250_000;
+
+    /// Returns whether the search can skip a window, one of whose segments has this used part.
+    fn can_skip(&self, used: u64) -> bool {
+        self.least_used <= used || (self.count >= Self::ENOUGH && self.least_used <= Self::LITTLE_USED)
+    }
 }
 
 /// A bucket that may be evicted.
@@ -144,7 +163,7 @@ impl Table {
     fn evict_for(&self, chain: &Chain<'_>, scope: ScopeIndex, groups: usize, now: Timestamp) -> Option<()> {
         let last_spec = self.scopes.get(scope);
         let is_shadow = last_spec.as_ref().is_some_and(|spec| spec.controls().is_shadow());
-        let mut search = Search { table: self, now, scope, is_shadow, last_spec, largest: 0, last_sliding: None };
+        let mut search = Search { table: self, now, scope, is_shadow, last_spec, largest: 0, summed: None };
         let (mut best, mut elsewhere) = (search.best_in(chain), None);
         let (len, hand) = (self.index.len(), self.hand.fetch_add(groups, Relaxed));
         for offset in 0..groups {
@@ -233,10 +252,12 @@ impl Search<'_> {
         }
         let gcra = table.tiers.get(seat.quota_id()).map_or_else(|| spec.gcra(), |tier| table.meter_of(&tier).gcra);
         let gives_way = self.gives_way(spec);
-        // A segment matters as much as its whole window. That takes a dozen look-ups, so skip hopeless candidates.
-        let is_no_worse = |(of, used)| of == scope && used <= gcra.used_part(tat, self.now, 1_000);
+        // A segment matters as much as its whole window.
+        let summed = self.summed.filter(|summed| summed.scope == scope);
         let (tat, gcra) = match segment {
-            Some(_) if self.last_sliding.is_some_and(is_no_worse) => return None,
+            Some(_) if summed.is_some_and(|summed| summed.can_skip(gcra.used_part(tat, self.now, 1_000))) => {
+                return None;
+            }
             Some(segment) => table.try_sum(seat, segment, gcra, self.now)?,
             None => (tat, gcra),
         };
@@ -244,7 +265,11 @@ impl Search<'_> {
             return (is_much_larger || gives_way).then_some(Loss::Precision);
         }
         let used = gcra.used_part(tat, self.now, 1_000);
-        self.last_sliding = segment.map(|_| (scope, used)).or(self.last_sliding);
+        if segment.is_some() {
+            let before = summed.unwrap_or(SummedWindows { scope, count: 0, least_used: used });
+            self.summed =
+                Some(SummedWindows { scope, count: before.count + 1, least_used: before.least_used.min(used) });
+        }
         if gives_way {
             Some(Loss::InShadowScope(used))
         } else if scope == self.scope {
