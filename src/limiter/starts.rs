@@ -57,9 +57,8 @@ impl Scope {
     ///
     /// Returns [`ScopeError::Quota`] unless `start` is from 1970 to 2105, or if this handle's quota has a time zone.
     pub fn starting_at(&self, start: impl Into<SystemTime>) -> Result<Self, ScopeError> {
-        // Unlike `quota`, this is inlined, so only the zone is calculated.
-        let quota = self.shared.table.choose_without_rule(&self.spec, self.named()).quota;
-        let start = if quota.zone().is_some() { Err(QuotaError::StartInTimeZone) } else { Start::at(start.into()) };
+        let start =
+            if self.quota().zone().is_some() { Err(QuotaError::StartInTimeZone) } else { Start::at(start.into()) };
         let start = start.map_err(|source| self.invalid(source))?;
         Ok(self.choosing(|choice| choice.start = Some(start)))
     }

@@ -137,20 +137,29 @@ impl Cell {
     async fn pace(&self, client: Client) {
         self.spend().await;
         let mut time = Duration::ZERO;
+        let mut asked = Instant::now();
         let mut last = self.admit(0).await;
         // Without any gap, even a client that pauses for a whole period would catch up at once.
         let gap = if self.quota.is_sliding() { self.quota.period() / (2 * LIMIT) } else { Duration::ZERO };
         for request in 1..=self.permits() {
             let pause = match self.header(last) {
-                (0, until_more) => until_more,
+                (0, until_more) => {
+                    let wait = self.node(request - 1).peek(b"key").await.unwrap().retry_after.unwrap_or_default();
+                    assert!(until_more <= asked.elapsed() + wait + Duration::from_secs(1), "{}: {last:?}", self.name);
+                    until_more
+                }
                 (remaining, until_more) if client == Client::Spreads => gap.max(until_more / remaining),
                 _ => gap,
             };
             time += pause;
             sleep(pause).await;
+            asked = Instant::now();
             last = self.admit(request).await;
         }
-        self.assert_share(time, SHARE);
+        // In real time, a header's whole second is a tenth of the period. There, it only has to agree with `retry_after`.
+        if self.place == Place::Process {
+            self.assert_share(time, SHARE);
+        }
     }
 
     async fn return_after_a_lockout(&self) {

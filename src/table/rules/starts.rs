@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use crate::{
-    bucket::Start,
+    bucket::{Quota, Start},
     table::{Mistake, Plan, ScopeSpec},
 };
 
@@ -29,26 +29,26 @@ impl ScopeSpec {
     #[inline(always)]
     pub fn watch_start(&self, start: Option<Start>, chosen: &Chosen<'_>) {
         if start.is_some() != self.expects_start(chosen.plan()) {
-            self.note_other_start(start, chosen);
+            // A reference to `chosen` would force the fast path to keep it in memory.
+            self.note_other_start(start, chosen.plan(), chosen.quota);
         }
     }
 
     #[cold]
-    fn note_other_start(&self, start: Option<Start>, chosen: &Chosen<'_>) {
-        let quota = &chosen.quota;
+    fn note_other_start(&self, start: Option<Start>, plan: Option<&Plan>, quota: Quota) {
         if quota.is_token_bucket() || quota.is_sliding() {
             return;
         }
         let has_start = quota.has_start() || quota.start_day() > Some(1);
         match start {
             Some(_) if has_start => {
-                self.named_starts(chosen.plan()).store(true, Relaxed);
+                self.named_starts(plan).store(true, Relaxed);
                 // In such a scope, a call without a plan cannot be meant for other customers.
                 if self.quota().refuses_all() {
                     self.named_starts(None).store(true, Relaxed);
                 }
             }
-            None if !has_start => self.warn_once(Mistake::OmittedStart(chosen.plan().map(Plan::name))),
+            None if !has_start => self.warn_once(Mistake::OmittedStart(plan.map(Plan::name))),
             _ => {}
         }
     }
