@@ -66,7 +66,7 @@ fn descriptor_status(status: &Status) -> DescriptorStatus {
         (Outcome::Allowed, Some(decision)) => decision.remaining.try_into().unwrap_or(u32::MAX),
         _ => 0,
     };
-    let reset = status.decision.map(|decision| decision.retry_after.unwrap_or(decision.reset_after));
+    let reset = status.until_reset();
     DescriptorStatus {
         code: code(!status.outcome.refuses() && status.outcome != Outcome::QuotaSpent),
         current_limit: status.limit.map(|limit| CurrentLimit {

@@ -1,10 +1,16 @@
 //! Rules whose windows are not those of the calendar.
 
-use std::{fs, time::SystemTime};
+use std::{
+    fs,
+    time::{Duration, SystemTime},
+};
 
 use peerlimit::Quota;
 
-use crate::support::{Folder, Server, program};
+use crate::{
+    decisions::Rig,
+    support::{Folder, Server, program},
+};
 
 fn rules(fields: &str) -> String {
     format!("domain: d\ndescriptors:\n- {{key: k, rate_limit: {{{fields}}}}}\n")
@@ -66,5 +72,64 @@ fn check_warns_if_an_offset_shifts_the_renewal_of_months() {
         let warnings = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{output:?}");
         assert_eq!(warnings.contains("`time_zone` and `start_day`"), warns, "{start}: {warnings}");
+    }
+}
+
+#[tokio::test]
+async fn client_that_obeys_envoys_fields_gets_its_sliding_quota() {
+    const PERIOD: Duration = Duration::from_secs(15 * 60);
+    for is_exact in [false, true] {
+        let limit =
+            format!("unit: minute, unit_multiplier: 15, requests_per_unit: 100, window: sliding, exact: {is_exact}");
+        let rig = Rig::new(&[format!("{{key: k, rate_limit: {{{limit}}}}}")]);
+        let mut elapsed = Duration::ZERO;
+        let mut admitted = 0;
+        while elapsed < 20 * PERIOD {
+            let verdict = rig.decide("k=v", 1).await;
+            assert!(verdict.allowed, "after {elapsed:?}");
+            admitted += 1;
+            let status = &verdict.statuses[0];
+            let is_spent = status.decision.unwrap().remaining == 0;
+            let pause = if is_spent { status.until_reset().unwrap() } else { PERIOD / 110 };
+            rig.clock.advance(pause);
+            elapsed += pause;
+        }
+        assert!((85..=100).contains(&(admitted / 20)), "{admitted} in 20 periods");
+    }
+}
+
+/// The library warns of calls that seem to lack a start or a plan. The rule files leave no such doubt.
+#[cfg(unix)]
+#[test]
+fn rules_with_and_without_a_start_cause_no_warning() {
+    let limits = [
+        "requests_per_unit: 5, start_day: 15",
+        "requests_per_unit: 5",
+        "requests_per_unit: 7, start_day: 15",
+        "requests_per_unit: 5, start_day: 15, time_zone: Asia/Tokyo",
+        "requests_per_unit: 5, time_zone: Asia/Tokyo",
+        "requests_per_unit: 5, window: fixed, unit_multiplier: 3, start: 2026-01-17",
+        "requests_per_unit: 5, window: fixed, unit_multiplier: 3",
+        "requests_per_unit: 5, window: sliding, debt: true",
+        "requests_per_unit: 5, burst: 5, debt: true",
+        "requests_per_unit: 0, start_day: 15",
+        "requests_per_unit: 0",
+    ];
+    let item = |(value, limit)| format!("- {{key: k, value: {value}, rate_limit: {{unit: month, {limit}}}}}\n");
+    let items: Vec<_> = limits.iter().enumerate().map(item).collect();
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", format!("domain: d\ndescriptors:\n{}", items.concat()));
+    for exact in ["--exact=false", "--exact"] {
+        let mut server = Server::start(&rules, &["--admin=:0", exact]);
+        for value in 0..limits.len() {
+            for cost in [0, 1, 0, 20] {
+                server.ask("k", &value.to_string(), cost);
+            }
+            server.command(&["reset", "d", &format!("k={value}")]);
+        }
+        server.command(&["usage", "d", "k=0", "--limit=9/month"]);
+        server.signal("TERM");
+        assert!(server.wait_for_exit().success());
+        assert!(!server.log().contains("WARN peerlimit::table"));
     }
 }

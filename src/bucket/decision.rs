@@ -109,6 +109,13 @@ impl Decision {
         Self { first_return: earlier.and_then(NonZeroU32::new), ..self }
     }
 
+    /// Returns the time until the oldest permit of a sliding window returns, rounded up to whole seconds.
+    ///
+    /// Returns `None` if that is no earlier than [`reset_after`](Self::reset_after), and for other kinds of quotas.
+    pub fn first_return(&self) -> Option<Duration> {
+        self.first_return.map(|seconds| Duration::from_secs(seconds.get().into()))
+    }
+
     /// Returns why the request was refused, or `None` if it may pass.
     ///
     /// ```

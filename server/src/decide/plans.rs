@@ -17,7 +17,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use parking_lot::{Mutex, RwLock};
@@ -214,10 +214,18 @@ impl Plans {
     }
 
     /// Returns the handles for a limit. `is_named` tells whether the scope has the limit's [own plan](Limit::own_plan).
+    ///
+    /// Months also name their default start. Other rules may name a start day in the same scope, and the library would
+    /// then warn of a call without a start.
     fn plan(&self, limit: Limit, is_named: bool) -> anyhow::Result<Arc<Plan>> {
         let (scope, exact) = self.scope(limit)?;
         if let Some(quota) = limit.named_quota() {
-            return Ok(Arc::new(Plan { limit, local: scope.with_quota(quota)?, exact: exact.with_quota(quota)? }));
+            let mut plan = Plan { limit, local: scope.with_quota(quota)?, exact: exact.with_quota(quota)? };
+            if limit.unit == Unit::Month && quota.start() == Some(UNIX_EPOCH) {
+                plan.local = plan.local.starting_at(UNIX_EPOCH)?;
+                plan.exact = plan.exact.starting_at(UNIX_EPOCH)?;
+            }
+            return Ok(Arc::new(plan));
         }
         let named = if is_named { Some(limit.own_plan()?) } else { limit.required_plan()? };
         let (mut local, mut exact) = match named.map(plan_name) {
@@ -227,7 +235,7 @@ impl Plans {
         if named.is_none_or(|named| named.count != limit.count) {
             (local, exact) = (local.with_limit(limit.count.into())?, exact.with_limit(limit.count.into())?);
         }
-        if let Some(day) = limit.start_day() {
+        if let Some(day) = limit.quota()?.start_day() {
             (local, exact) = (local.starting_on(day)?, exact.starting_on(day)?);
         }
         Ok(Arc::new(Plan { limit, local, exact }))

@@ -51,6 +51,15 @@ pub struct Status {
     pub quota_group: Option<u8>,
 }
 
+impl Status {
+    /// Returns the time that Envoy passes on as the reset of the limit. A client without permits waits that long.
+    pub fn until_reset(&self) -> Option<Duration> {
+        let decision = self.decision?;
+        let earlier = if decision.allowed { decision.first_return() } else { decision.retry_after };
+        Some(earlier.unwrap_or(decision.reset_after))
+    }
+}
+
 /// What a descriptor means for its request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Outcome {
