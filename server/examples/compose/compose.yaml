@@ -16,6 +16,7 @@ services:
     volumes: ["./backend.conf:/etc/nginx/conf.d/default.conf:ro"]
 
   peerlimit:
+    # In a copy outside of the repository, replace this line with `image:` and the image that you have built.
     build: { context: ../../.., dockerfile: server/Dockerfile }
     deploy: { replicas: 3 }
     restart: unless-stopped
