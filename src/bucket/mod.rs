@@ -20,7 +20,6 @@ mod window_id;
 #[cfg(test)]
 mod tests;
 
-#[cfg(feature = "redis")]
 pub(crate) use decision::Basis;
 pub use decision::{Decision, Reason};
 pub(crate) use fixed::Fixed;

@@ -311,9 +311,11 @@ impl Admission {
         for at in next..checks.len() {
             if verdict.is_none() {
                 let refund_if_dropped = self.refund_if_dropped(&checks[..at]);
+                let is_provisional = at + 1 < checks.len() || self.may_refund || checks[at].reserves;
                 let check = &mut checks[at];
                 let answer = match self.ask_now(check) {
                     Some(answer) => answer,
+                    None if is_provisional => self.ask_provisionally(check).await,
                     None => self.ask(check).await,
                 };
                 refund_if_dropped.iter().for_each(Reservation::keep_estimate_if_dropped);
@@ -385,6 +387,13 @@ impl Admission {
         }
         let (op, permits) = self.operation(check);
         check.limiter.call(op, check.key.as_bytes(), permits)
+    }
+
+    /// Like [`Admission::ask`], for a request that may be refunded. A store then keeps no admission that has timed out.
+    fn ask_provisionally<L: RateLimiter + Clone>(self, check: &Check<'_, L>) -> L::Deciding {
+        #[cfg(feature = "redis")]
+        let _purpose = crate::rate_limiter::Purpose::Provisional.enter();
+        self.ask(check)
     }
 
     fn operation<L: Clone>(self, check: &Check<'_, L>) -> (Op, u64) {

@@ -71,6 +71,8 @@ impl Scope {
     /// next request would start another one. After a call of [`ban`](Self::ban), consumed permits stay consumed. If the
     /// key has both kinds of ban, the one that ends last counts. For counts in Redis, use [`Exact::unban`].
     ///
+    /// The reset reaches only this handle's count, so name the key's plan and start.
+    ///
     /// # Errors
     ///
     /// Returns an error if the scope has no bans. It also does if this node knows no ban of the key, and has no room to

@@ -8,11 +8,14 @@ use std::cell::Cell;
 
 use crate::bucket::Basis;
 
-/// Why a charge or a refund is made.
+/// Why a call is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// The caller gets the result. This includes a wrapper that calls later, from its future.
     Direct,
+    /// A request of the middleware that a later limit or the response may cancel.
+    #[cfg_attr(not(feature = "tower"), allow(dead_code))]
+    Provisional,
     /// Corrects the cost of a request that was admitted on this basis.
     Settlement(Basis),
 }
@@ -28,7 +31,7 @@ impl Purpose {
     }
 
     /// Makes this the current purpose, until the guard is dropped.
-    pub(super) fn enter(self) -> impl Drop {
+    pub(crate) fn enter(self) -> impl Drop {
         struct Restore(Purpose);
 
         impl Drop for Restore {

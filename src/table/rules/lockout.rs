@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::{
-    bucket::{Decision, Reason, Segment, Timestamp},
+    bucket::{Basis, Decision, Reason, Segment, Timestamp},
     crdt::{Digest, ScopedDigest},
     table::BanError,
 };
@@ -27,7 +27,10 @@ impl Terms<'_> {
         if self.imposed.is_some() {
             return self.with_wait_of_quota(refusal, cost, clock);
         }
-        if self.proves_excess(&refusal)
+        // A store knows the age of each permit, so its refusals have no lag.
+        let is_by_store = self.is_stored && refusal.basis == Basis::UsualCount;
+        if refusal.reason() == Some(Reason::OverQuota)
+            && (is_by_store || self.outlasts_lag(&refusal))
             && (!self.is_refundable || self.exceeds_confirmed(cost, &clock))
             && let Some(left) = self.table.lock_out(self.spec, self.key_digest, lockout, clock())
         {
@@ -37,11 +40,11 @@ impl Terms<'_> {
         refusal
     }
 
-    /// Returns whether a decision proves that the key has exceeded its quota.
-    fn proves_excess(&self, decision: &Decision) -> bool {
-        // The permits of the oldest segment may be older than the period. A store knows the age of each permit.
-        let lag = self.segment().filter(|_| !self.is_stored).map(Segment::length);
-        decision.reason() == Some(Reason::OverQuota) && decision.retry_after > lag
+    /// Returns whether a decision by the table is a refusal that the lag of a segment cannot explain.
+    fn outlasts_lag(&self, decision: &Decision) -> bool {
+        // The permits of the oldest segment may be older than the period.
+        let lag = self.segment().map(Segment::length);
+        decision.retry_after > lag
     }
 
     /// Adds the quota's wait to an imposed decision, if a lockout has caused it.
@@ -86,7 +89,7 @@ impl Terms<'_> {
             return !self.table.peek(&self.meter, self.confirmed_digest(), cost, clock).allowed;
         };
         let confirmed = self.table.slide(&self.meter, self.confirmed_digest(), segment, clock());
-        self.proves_excess(&confirmed.describe(confirmed.peek(cost)))
+        self.outlasts_lag(&confirmed.describe(confirmed.peek(cost)))
     }
 
     /// Returns the digest of the bucket of confirmed permits. It keeps the bits that name a calendar window. All nodes

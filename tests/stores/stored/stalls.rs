@@ -4,9 +4,9 @@ use std::{convert::Infallible, thread, time::Duration};
 
 use http::{Request, Response, StatusCode};
 use peerlimit::{
-    Decision, DynRateLimiter, Exact, Limiter, OnTimeout, RateLimiter as _, Reservation,
+    Decision, DynRateLimiter, Exact, Limiter, OnTimeout, RateLimiter as _, Reason, Reservation, Rules,
     config::{Config, Configured},
-    http::{ByResponse, OnError, RateLimitLayer, key},
+    http::{ByResponse, Limit, OnError, RateLimitLayer, key},
     stores::redis::Redis,
 };
 use peerlimit_testkit::{log::Log, ports::free_port, servers::Server};
@@ -19,7 +19,7 @@ use crate::redis::{
     support::{self, Raw},
 };
 
-use super::{clock, monthly, network::Network, start_durable, stored, tasks, used};
+use super::{HOUR, clock, impatient, monthly, network::Network, scope_with, start_durable, stored, tasks, used};
 
 /// No permit returns during a test.
 const QUOTAS: [&str; 4] = [MONTH, "10000 per fixed 30d", "10000 per 365d", "10000 per sliding 30d"];
@@ -133,6 +133,72 @@ async fn redis_keeps_neither_a_refusal_nor_an_estimate_of_the_node() {
         server.resume();
         service.assert_pays(0).await;
     }
+}
+
+#[tokio::test]
+async fn permits_that_await_their_refund_cause_neither_a_ban_nor_a_long_wait() {
+    for quota in QUOTAS {
+        let server = support::start();
+        let scope = scope_with(&clock(), quota.parse().unwrap());
+        scope.set_rules(Rules::new().lockout(HOUR)).unwrap();
+        let handle = scope.exact().stored_in(&support::redis_at(&server)).on_timeout(OnTimeout::Refuse);
+        assert!(is_served(handle.check_n("ann", 1_000).await));
+        let idle_tasks = tasks();
+        server.stop();
+        assert!(!is_served(impatient(&handle).check_n("ann", 9_000).await));
+        let (behind, ()) = tokio::join!(biased; handle.check("ann"), async { server.resume() });
+        assert_eq!(behind.unwrap().reason(), Some(Reason::OwnerTimeout), "{quota}");
+        assert!(behind.unwrap().retry_after <= Some(Duration::from_secs(60)), "{quota}");
+        support::eventually("the refund", async || tasks() <= idle_tasks).await;
+        assert!(is_served(handle.peek(b"ann").await) && is_served(handle.check_n("ann", 9_000).await), "{quota}");
+        assert_eq!(handle.check("ann").await.unwrap().reason(), Some(Reason::Banned), "{quota}");
+    }
+}
+
+#[tokio::test]
+async fn request_that_a_second_limit_refuses_in_a_stall_costs_nothing() {
+    for quota in QUOTAS {
+        let server = support::start();
+        let service = Service::new(&support::redis_at(&server), quota, "decide").await;
+        let closed = Configured::from(service.limiter.scope("closed", monthly(1).refuse_all()));
+        let by_user = |handle| Limit::new(handle, key::header("user".parse().unwrap()));
+        let layer = RateLimitLayer::limits(by_user(service.handle.clone()).and(by_user(closed)));
+        let app = layer.layer(service_fn(async |_| Ok::<_, Infallible>(Response::new(String::new()))));
+        service.set_timeout("2ms");
+        server.stop();
+        let response = app.oneshot(Request::builder().header("user", "ann").body(()).unwrap()).await.unwrap();
+        assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
+        server.resume();
+        service.assert_pays(0).await;
+    }
+}
+
+#[tokio::test]
+async fn late_settlement_carries_no_outdated_local_count() {
+    let mut server = start_durable();
+    let service = Service::new(&support::redis_at(&server), MONTH, "decide").await;
+    let in_redis = service.reserve(500).await;
+    server.kill();
+    service.handle.usage("ann").await.unwrap_err();
+    let on_node = service.reserve(500).await;
+    in_redis.settle(100).await;
+    on_node.settle(100).await;
+    server.restart();
+    support::eventually("Redis", async || service.handle.usage("bob").await.is_ok()).await;
+    service.assert_pays(200).await;
+}
+
+#[tokio::test]
+async fn lag_of_a_segment_bans_no_client_in_an_outage() {
+    let clock = clock();
+    let scope = scope_with(&clock, "1 per sliding 1h".parse().unwrap());
+    scope.set_rules(Rules::new().lockout(HOUR)).unwrap();
+    let mut server = support::start();
+    let handle = scope.exact().stored_in(&support::redis_at(&server));
+    server.kill();
+    assert!(is_served(handle.check("ann").await));
+    clock.advance(HOUR + Duration::from_secs(1));
+    assert_eq!(handle.check("ann").await.unwrap().reason(), Some(Reason::OverQuota));
 }
 
 /// Settles ten reservations of 500 at each cost, between the two calls.

@@ -18,9 +18,12 @@ impl StoredKey<'_> {
         &self,
         terms: &mut Terms<'_>,
         operation: Operation,
-        failed: Box<FailedCall>,
+        mut failed: Box<FailedCall>,
     ) -> Result<Decision, OwnerTimeout> {
         let Operation { op, permits, purpose, .. } = operation;
+        if purpose == Purpose::Settlement(Basis::UsualCount) {
+            failed.drop_local_count();
+        }
         let on_timeout = if terms.is_shadow() { OnTimeout::Decide } else { self.exact.on_timeout };
         match (on_timeout, op) {
             (OnTimeout::Decide, Op::Decide { .. }) => return Ok(self.decide_in_outage(terms, operation, failed)),
@@ -48,7 +51,7 @@ impl StoredKey<'_> {
     fn decide_in_outage(&self, terms: &mut Terms<'_>, request: Operation, failed: Box<FailedCall>) -> Decision {
         let decision = self.perform_locally(terms, request.op, request.permits);
         // A refund of this admission stays on the node, so Redis would keep the whole estimate.
-        let is_estimate = self.exact.caller == Caller::MayRefund;
+        let is_estimate = self.exact.caller == Caller::MayRefund || request.purpose == Purpose::Provisional;
         if !decision.allowed || is_carried(terms) || is_estimate {
             failed.withdraw();
         }
@@ -62,7 +65,7 @@ impl StoredKey<'_> {
             _ if is_carried && failed.is_rejected() => false,
             Purpose::Settlement(basis) => basis != Basis::LocalCount,
             // Direct charges go on through an outage of any length, which only the local count outlasts.
-            Purpose::Direct => self.exact.is_strict() && (failed.may_count() || !is_carried),
+            Purpose::Direct | Purpose::Provisional => self.exact.is_strict() && (failed.may_count() || !is_carried),
         };
         if is_delivered {
             failed.deliver();
@@ -76,7 +79,7 @@ impl StoredKey<'_> {
     fn refund_in_outage(&self, terms: &mut Terms<'_>, refund: Operation, failed: Box<FailedCall>) -> Decision {
         let are_permits_local = match refund.purpose {
             Purpose::Settlement(basis) => basis == Basis::LocalCount,
-            Purpose::Direct => terms.used(self.exact.scope.clock()).0 > 0,
+            Purpose::Direct | Purpose::Provisional => terms.used(self.exact.scope.clock()).0 > 0,
         };
         // A stalled Redis holds calls with the present local count, and would ignore a lower count afterwards.
         let is_stalled = matches!(failed.error, RedisError::Timeout { .. });

@@ -1,7 +1,7 @@
 //! Bounds the tasks that complete failed calls, and logs the calls that they give up.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap, hash_map},
     mem,
     sync::{Arc, Weak},
     time::Duration,
@@ -9,6 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::sleep};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{node::spawn_detached, rate_limiter::Op};
 
@@ -27,6 +28,8 @@ pub(in crate::stores::redis) struct Backlog {
     pub(super) senders: Semaphore,
     /// By scope, since the last warning.
     given_up: Mutex<BTreeMap<&'static str, GivenUp>>,
+    /// The permits that the entries may yet refund, by a hash of the key's name.
+    refunds: Mutex<HashMap<u64, u128>>,
     last_warning: Mutex<Weak<LastWarning>>,
 }
 
@@ -42,6 +45,8 @@ pub(super) struct Entry {
     backlog: Arc<Backlog>,
     last_warning: Arc<LastWarning>,
     scope: &'static str,
+    /// A hash of the key's name.
+    key: u64,
     op: Op,
     permits: u64,
     outcome: Outcome,
@@ -58,17 +63,40 @@ impl Default for Backlog {
             room: Arc::new(Semaphore::new(MAX_TASKS)),
             senders: Semaphore::new(MAX_SENDERS),
             given_up: Mutex::default(),
+            refunds: Mutex::default(),
             last_warning: Mutex::default(),
         }
     }
 }
 
 impl Backlog {
-    pub(super) fn entry(self: &Arc<Self>, scope: &'static str, op: Op, permits: u64) -> Entry {
+    pub(super) fn entry(self: &Arc<Self>, scope: &'static str, name: &str, op: Op, permits: u64) -> Entry {
+        let key = xxh3_64(name.as_bytes());
+        if op == Op::Refund {
+            *self.refunds.lock().entry(key).or_default() += u128::from(permits);
+        }
         let mut shared = self.last_warning.lock();
         let last_warning = shared.upgrade().unwrap_or_else(|| Arc::new(LastWarning(Arc::clone(self))));
         *shared = Arc::downgrade(&last_warning);
-        Entry { backlog: Arc::clone(self), last_warning, scope, op, permits, outcome: Outcome::GivenUp }
+        Entry { backlog: Arc::clone(self), last_warning, scope, key, op, permits, outcome: Outcome::GivenUp }
+    }
+
+    /// Returns the permits that the tasks may yet refund to a key.
+    pub(super) fn pending_refunds(&self, name: impl FnOnce() -> String) -> u64 {
+        if self.room.available_permits() == MAX_TASKS {
+            return 0;
+        }
+        let key = xxh3_64(name().as_bytes());
+        self.refunds.lock().get(&key).map_or(0, |permits| u64::try_from(*permits).unwrap_or(u64::MAX))
+    }
+
+    fn end_refund(&self, key: u64, permits: u64) {
+        if let hash_map::Entry::Occupied(mut pending) = self.refunds.lock().entry(key) {
+            *pending.get_mut() -= u128::from(permits);
+            if *pending.get() == 0 {
+                pending.remove();
+            }
+        }
     }
 
     fn warn(&self) {
@@ -98,6 +126,9 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
+        if self.op == Op::Refund {
+            self.backlog.end_refund(self.key, self.permits);
+        }
         if matches!(self.outcome, Outcome::Completed) {
             return;
         }

@@ -49,17 +49,30 @@ impl FailedCall {
         matches!(self.request.progress, Progress::Rejected | Progress::Answered)
     }
 
+    /// Keeps a later attempt from carrying the local count of a window, which refunds may have lowered by then.
+    pub(crate) fn drop_local_count(&mut self) {
+        if let Count::Window(window) = &mut self.call.count {
+            window.local = 0;
+        }
+    }
+
     /// Refunds the permits of a request or a charge, if a late answer shows that Redis has consumed them.
     pub(crate) fn withdraw(self: Box<Self>) {
         if self.call.permits > 0 && self.may_count() {
-            self.redis.backlog.entry(self.call.scope, Op::Refund, self.call.permits).run(self.refund_if_consumed());
+            self.redis
+                .backlog
+                .entry(self.call.scope, &self.name, Op::Refund, self.call.permits)
+                .run(self.refund_if_consumed());
         }
     }
 
     /// Sends a charge or a refund once Redis works again. A refund that may have arrived is not sent again.
     pub(crate) fn deliver(self: Box<Self>) {
         if self.call.permits > 0 {
-            self.redis.backlog.entry(self.call.scope, self.call.op, self.call.permits).run(self.complete(MAX_STEPS));
+            self.redis
+                .backlog
+                .entry(self.call.scope, &self.name, self.call.op, self.call.permits)
+                .run(self.complete(MAX_STEPS));
         }
     }
 

@@ -67,11 +67,13 @@ pub(crate) struct Reply {
     pub(crate) omitted_burst: Option<u64>,
     /// Whether the call was for a window, and Redis had no count for it.
     pub(crate) was_missing: bool,
+    /// The permits in `used` that this node may be about to refund, for calls that have failed.
+    pub(crate) pending_refunds: u64,
 }
 
 impl Reply {
     fn new(used: u64, decision: Decision) -> Self {
-        Self { used, decision, omitted_burst: None, was_missing: false }
+        Self { used, decision, omitted_burst: None, was_missing: false, pending_refunds: 0 }
     }
 }
 
@@ -149,7 +151,11 @@ impl Redis {
     pub(crate) async fn call(&self, call: &Call, key: &[u8]) -> Result<Reply, Box<FailedCall>> {
         let began = self.link.clock.now();
         let mut request = call.request(self.name_of(call, key));
+        let pending_refunds = || self.backlog.pending_refunds(|| self.name_of(call, key));
+        // A refund can begin or end during the call.
+        let pending_before = pending_refunds();
         let reply = self.run(call, &mut request).await;
+        let reply = reply.map(|reply| Reply { pending_refunds: pending_before.max(pending_refunds()), ..reply });
         reply.map_err(|error| {
             Box::new(FailedCall {
                 error,
