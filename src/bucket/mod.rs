@@ -3,6 +3,7 @@
 //! All functions in this module are integer arithmetic on their arguments. They never read a clock, take a lock, or
 //! perform I/O.
 
+mod count_kind;
 mod decision;
 mod fixed;
 mod gcra;
@@ -20,6 +21,7 @@ mod window_id;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use count_kind::CountKind;
 pub(crate) use decision::Basis;
 pub use decision::{Decision, Reason};
 pub(crate) use fixed::Fixed;

@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 use std::fmt;
 use xxhash_rust::xxh3::xxh3_128_with_secret;
 
-use crate::bucket::{Segment, Window, WindowId};
+use crate::bucket::{CountKind, Segment, Window, WindowId};
 
 /// The 128-bit digest of a key.
 ///
@@ -59,7 +59,10 @@ impl Digest {
 
     /// Returns the digest under which nodes stand in line. All segments of a sliding window have the same.
     pub(crate) fn of_line(self) -> Self {
-        Segment::of(self.window()).map_or(self, |segment| self.in_segment(Segment { number: 0, ..segment }))
+        match CountKind::of(self.window()) {
+            CountKind::Bucket | CountKind::Window(_) => self,
+            CountKind::Segment(segment) => self.in_segment(Segment { number: 0, ..segment }),
+        }
     }
 
     /// Returns the window of a count. For other digests, the result is arbitrary.

@@ -5,7 +5,7 @@ use std::{ops::ControlFlow, time::Duration};
 use smallvec::SmallVec;
 
 use crate::{
-    bucket::{Decision, Now, Tat, Timestamp},
+    bucket::{CountKind, Decision, Now, Tat, Timestamp},
     crdt::Digest,
 };
 
@@ -72,7 +72,7 @@ impl Table {
     /// Checks a request against the key's bucket, and consumes `cost` permits if it is admitted.
     #[inline]
     pub fn decide(&self, meter: &Meter, digest: Digest, cost: u64, now: Timestamp) -> Decision {
-        if let Some(segment) = meter.segment_of(digest) {
+        if let CountKind::Segment(segment) = meter.kind_of(digest) {
             return self.decide_sliding(&Request { meter: *meter, digest, cost }, segment, now, |_, decision| decision);
         }
         self.decide_at(self.place(digest), meter, cost, now, move || now)
@@ -209,8 +209,9 @@ impl Table {
 
     /// Returns what [`Table::decide`] would decide. Changes nothing.
     pub fn peek(&self, meter: &Meter, digest: Digest, cost: u64, clock: impl Now) -> Decision {
-        if let Some(segment) = meter.segment_of(digest) {
-            return self.slide(meter, digest, segment, clock.now()).peek(cost);
+        match meter.kind_of(digest) {
+            CountKind::Bucket | CountKind::Window(_) => {}
+            CountKind::Segment(segment) => return self.slide(meter, digest, segment, clock.now()).peek(cost),
         }
         self.with_entry(meter, digest, clock, |entry| {
             let (tat, meter, now) = (entry.tat(), entry.meter, entry.now());

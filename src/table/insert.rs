@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::AtomicU32};
 use smallvec::SmallVec;
 
 use crate::{
-    bucket::{Segment, Timestamp},
+    bucket::{CountKind, Timestamp},
     crdt::Digest,
 };
 
@@ -228,7 +228,10 @@ impl Search<'_> {
     fn loss_of(&mut self, seat: &Seat<'_>) -> Option<Loss> {
         let (table, scope, tat) = (self.table, self.table.tiers.scope_of(seat.quota_id()), seat.tat());
         let is_published = seat.is_published(table.is_attached());
-        let segment = seat.is_count().then(|| Segment::of(seat.digest().window())).flatten();
+        let segment = match seat.kind() {
+            CountKind::Bucket | CountKind::Window(_) => None,
+            CountKind::Segment(segment) => Some(segment),
+        };
         // An ended segment may still count by a former clock.
         let is_full = table.full_again(tat, seat.digest()).is_full_since(self.now)
             && segment.is_none_or(|segment| !table.calendar.still_counts(segment, self.now));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::{
-    bucket::{Segment, Tat, Timestamp},
+    bucket::{CountKind, Tat, Timestamp},
     crdt::Digest,
 };
 
@@ -56,21 +56,21 @@ impl SharedBuckets {
             let reset = bucket.compare_exchange(tat.raw(), Tat::FULL.raw(), Relaxed, Relaxed);
             reset.map_or_else(Tat::from_raw, |_| Tat::FULL)
         };
-        self.buckets_of(hash, None).map(present).min().unwrap_or_default()
+        self.buckets_of(hash, CountKind::Bucket).map(present).min().unwrap_or_default()
     }
 
     /// Raises each of the key's buckets to at least the given TAT. `hash` is the key's salted hash.
     pub(super) fn raise(&self, hash: u64, tat: Tat) {
-        self.buckets_of(hash, None).for_each(|bucket| {
+        self.buckets_of(hash, CountKind::Bucket).for_each(|bucket| {
             bucket.fetch_max(tat.raw(), Relaxed);
         });
     }
 
     /// Like [`SharedBuckets::tat`], for counts in calendar windows. Each bucket then holds the end of a window and a
     /// count, in 32 bits each. `second` is the current Unix time.
-    fn count(&self, hash: u64, segment: Option<Segment>, second: u32) -> Tat {
+    fn count(&self, hash: u64, kind: CountKind, second: u32) -> Tat {
         let count = |bucket: &AtomicU64| live_count(bucket.load(Relaxed), second).map_or(0, |(_, count)| count);
-        self.buckets_of(hash, segment)
+        self.buckets_of(hash, kind)
             .map(count)
             .min()
             .filter(|count| *count != 0)
@@ -80,21 +80,21 @@ impl SharedBuckets {
 
     /// Like [`SharedBuckets::raise`], for the count of a window that ends at the Unix time `end`. If two windows meet in
     /// a bucket, it resets at the earlier end, so that no count lasts into a later window.
-    fn raise_count(&self, hash: u64, segment: Option<Segment>, tat: Tat, end: u32, second: u32) {
+    fn raise_count(&self, hash: u64, kind: CountKind, tat: Tat, end: u32, second: u32) {
         let count = u32::try_from(tat.count()).unwrap_or(u32::MAX);
         let raised = |word| {
             let (end, count) = live_count(word, second).map_or((end, count), |old| (end.min(old.0), count.max(old.1)));
             (end > second).then_some(u64::from(end) << 32 | u64::from(count))
         };
         // `Err` means that the window has ended.
-        self.buckets_of(hash, segment).for_each(|bucket| _ = bucket.fetch_update(Relaxed, Relaxed, raised));
+        self.buckets_of(hash, kind).for_each(|bucket| _ = bucket.fetch_update(Relaxed, Relaxed, raised));
     }
 
     /// Returns the key's bucket in each row. The hash is remixed first, because keys that overflow from the same group
     /// all have the same low bits.
     ///
     /// The segments that count together use different buckets, or the expiry of one would reset the others.
-    fn buckets_of(&self, hash: u64, segment: Option<Segment>) -> impl Iterator<Item = &AtomicU64> {
+    fn buckets_of(&self, hash: u64, kind: CountKind) -> impl Iterator<Item = &AtomicU64> {
         // Each row uses its own odd multiplier, so that keys collide differently in each row. The constants come from
         // SplitMix64 and similar hash functions.
         const MULTIPLIERS: [u64; SharedBuckets::ROWS] =
@@ -102,8 +102,11 @@ impl SharedBuckets {
         let row_length = self.buckets.len() / Self::ROWS;
         MULTIPLIERS.iter().enumerate().filter_map(move |(row, multiplier)| {
             let mixed = hash.wrapping_mul(*multiplier) >> 32;
-            let place = segment.map_or(mixed, |segment| (mixed << 4) + segment.number % 16) as usize % row_length;
-            self.buckets.get(row * row_length + place)
+            let place = match kind {
+                CountKind::Bucket | CountKind::Window(_) => mixed,
+                CountKind::Segment(segment) => (mixed << 4) + segment.number % 16,
+            };
+            self.buckets.get(row * row_length + place as usize % row_length)
         })
     }
 }
@@ -129,12 +132,9 @@ impl Table {
         }
         let limit = meter.gcra.latest(now.saturating_add(Self::CLOCK_TOLERANCE));
         let (hash, second) = (self.salt().hash(digest), self.calendar.wall_at(now).as_secs() as u32);
-        let read = |sketch: &SharedBuckets| {
-            if meter.gcra.is_window() {
-                sketch.count(hash, meter.segment_of(digest), second)
-            } else {
-                sketch.tat(hash, limit)
-            }
+        let read = |sketch: &SharedBuckets| match meter.kind_of(digest) {
+            CountKind::Bucket => sketch.tat(hash, limit),
+            kind @ (CountKind::Window(_) | CountKind::Segment(_)) => sketch.count(hash, kind, second),
         };
         let tat = self.with_sketch(meter.quota_id, |sketch| sketch.get().map(read));
         tat.flatten().unwrap_or(Tat::FULL)
@@ -148,14 +148,17 @@ impl Table {
             let (max_keys, earlier) = (self.max_keys as usize, self.sketches.fetch_add(1, Relaxed));
             // A segment uses only a sixteenth of a sketch. Together, these larger ones take at most an eighth of `max_memory`,
             // or 1 MiB.
-            let is_larger = earlier < 2 && Segment::of(digest.window()).is_some();
+            let is_larger = match CountKind::of(digest.window()) {
+                CountKind::Bucket | CountKind::Window(_) => false,
+                CountKind::Segment(_) => earlier < 2,
+            };
             let least = SharedBuckets::MIN_BUCKETS * SharedBuckets::KEYS_PER_BUCKET;
             SharedBuckets::new(if is_larger { 16 * max_keys.max(least) } else { max_keys }, earlier)
         };
         let (hash, second) = (self.salt().hash(digest), self.calendar.wall_at(now).as_secs() as u32);
         let end = self.tiers.window_of(quota_id).map(|_| digest.window().expiry() as u32);
         self.with_sketch(quota_id, |sketch| match end {
-            Some(end) => sketch.get_or_init(create).raise_count(hash, Segment::of(digest.window()), tat, end, second),
+            Some(end) => sketch.get_or_init(create).raise_count(hash, CountKind::of(digest.window()), tat, end, second),
             None => sketch.get_or_init(create).raise(hash, tat),
         });
         if admitted != 0 && self.publishes() {

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
-    bucket::{Decision, Timestamp},
+    bucket::{CountKind, Decision, Timestamp},
     crdt::{Digest, RunId},
     gossip::wire::OwnerRequest,
 };
@@ -96,6 +96,7 @@ impl ExactScopes<'_> {
         let (gcra, tat) = (table.effective_meter(&meter, digest, now).gcra, table.effective_tat(&meter, digest, now));
         // A turn moves no bucket, so one with another quota would not refill as predicted. Only the line counts then.
         let until_full = if table.would_move(&meter, digest, now) { Duration::ZERO } else { gcra.until_full(tat, now) };
+        let kind = meter.kind_of(digest);
         let digest = digest.of_line();
         let advice = gcra.peek_behind(until_full, lines.ahead_of(node, digest, now), cost, now);
         if is_repeated {
@@ -106,7 +107,10 @@ impl ExactScopes<'_> {
             lines.leave(node, digest);
         } else {
             // The times of a calendar window only encode its count.
-            let wait = if gcra.is_window() { TURN_RENEWAL } else { advice.retry_after.unwrap_or_default() };
+            let wait = match kind {
+                CountKind::Bucket => advice.retry_after.unwrap_or_default(),
+                CountKind::Window(_) | CountKind::Segment(_) => TURN_RENEWAL,
+            };
             let lapses = now.saturating_add(wait.min(TURN_RENEWAL) + Lines::GRACE);
             lines.stand(digest, Place { node, cost, lapses });
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::{
-    bucket::Timestamp,
+    bucket::{CountKind, Timestamp},
     crdt::Digest,
     gossip::{Reply, TURN_RENEWAL, wire::OwnerRequest},
     limiter::{Exact, Shared, exact::owner_request},
@@ -86,7 +86,10 @@ impl<'a> Turn<'a> {
         let round = need.cost.saturating_mul(nodes);
         let is_scarce =
             state.remaining < round.saturating_add(round.saturating_mul(SCARCE_ROUNDS).min(state.limit / 2));
-        let slack = if terms.window.is_some() { gap } else { gap.max(state.reset_after) };
+        let slack = match terms.kind() {
+            CountKind::Bucket => gap.max(state.reset_after),
+            CountKind::Window(_) | CountKind::Segment(_) => gap,
+        };
         is_scarce && self.shared.turns.0.lock().affords(slack, now)
     }
 
@@ -114,7 +117,10 @@ impl<'a> Turn<'a> {
         let advice = is_same.then(|| terms.peek_at(advice.reset_after, 0, need.cost, now))?;
         // An owner that does not know the limit keeps a cost in line that does not fit, ahead of cheaper calls. That is
         // right in a sliding window, which refills. But a peer that leaves such a line would never reach its front.
-        let stays = || terms.quota().is_sliding() && node.all_peers_take_sliding_turns();
+        let stays = || match terms.kind() {
+            CountKind::Bucket | CountKind::Window(_) => false,
+            CountKind::Segment(_) => node.all_peers_take_sliding_turns(),
+        };
         if !advice.allowed && terms.request_keep(0) != 0 && !stays() {
             self.leave();
         }

@@ -20,7 +20,7 @@ use std::{
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::bucket::{Decision, Quota, Schedule, Segment, Timestamp, Window, WindowId};
+use crate::bucket::{CountKind, Decision, Quota, Schedule, Segment, Timestamp, Window, WindowId};
 
 use super::shared_words::SharedWords;
 
@@ -254,7 +254,10 @@ impl Calendar {
             let clocks = self.clocks(now);
             // A clock holds two carriers ahead, which can be hundreds of periods. So a clock that is behind keeps an
             // ended segment only if it may have counted in that segment by the time `at`.
-            let ended = Segment::of(id).filter(|_| self.end_of(id) <= now);
+            let ended = match CountKind::of(id) {
+                CountKind::Bucket | CountKind::Window(_) => None,
+                CountKind::Segment(segment) => (self.end_of(id) <= now).then_some(segment),
+            };
             let needs = |clock: &Known, at| {
                 let is_reached =
                     |ended: Segment| Segment::at(clock.offset.wall_at(at), ended.period).number + 1 >= ended.number;

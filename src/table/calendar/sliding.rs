@@ -11,7 +11,7 @@ use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use smallvec::SmallVec;
 
 use crate::{
-    bucket::{Decision, Gcra, Now, Segment, Tat, Timestamp},
+    bucket::{CountKind, Decision, Gcra, Now, Segment, Tat, Timestamp},
     crdt::Digest,
     table::{
         Decisions, Meter, Request, ScopeSpec, Table,
@@ -58,10 +58,19 @@ pub(in crate::table) struct Slide<'a> {
 }
 
 impl Meter {
+    /// Returns the kind of a digest that this meter measures.
+    #[inline(always)]
+    pub(crate) fn kind_of(&self, digest: Digest) -> CountKind {
+        if self.gcra.is_window() { CountKind::of(digest.window()) } else { CountKind::Bucket }
+    }
+
     /// Returns the segment of a digest that this meter measures, or `None` unless its window slides.
     #[inline(always)]
-    pub(in crate::table) fn segment_of(&self, digest: Digest) -> Option<Segment> {
-        if self.gcra.is_window() { Segment::of(digest.window()) } else { None }
+    fn segment_of(&self, digest: Digest) -> Option<Segment> {
+        match self.kind_of(digest) {
+            CountKind::Bucket | CountKind::Window(_) => None,
+            CountKind::Segment(segment) => Some(segment),
+        }
     }
 }
 
@@ -158,7 +167,13 @@ impl Table {
     }
 
     /// Makes this node's recent permits urgent if a peer's update of a segment has brought their key near its limit.
-    pub(in crate::table) fn hurry_after_update(&self, meter: &Meter, key: Digest, updated: Segment, now: Timestamp) {
+    pub(in crate::table) fn mark_urgent_after_update(
+        &self,
+        meter: &Meter,
+        key: Digest,
+        updated: Segment,
+        now: Timestamp,
+    ) {
         let current = self.calendar.segment_at(updated.period, now);
         let is_unpublished = |number| {
             let digest = key.in_segment(Segment { number, ..current });
@@ -167,7 +182,7 @@ impl Table {
         };
         if meter.has_peers() && [current.number, current.number.saturating_sub(1)].into_iter().any(is_unpublished) {
             let slide = self.slide(meter, key, current, now);
-            slide.hurry(slide.tat());
+            slide.mark_urgent(slide.tat());
         }
     }
 
@@ -236,13 +251,13 @@ impl Slide<'_> {
     fn widen(&self, in_segment: &Decision, cost: u64) -> Decision {
         let sum = Tat::of_count(self.others + self.permits_in(in_segment.reset_after));
         if self.has_unpublished {
-            self.hurry(sum);
+            self.mark_urgent(sum);
         }
         if in_segment.allowed { self.meter.allowed(sum, self.now) } else { self.meter.refused(sum, self.now, cost) }
     }
 
     /// Makes the unpublished permits and refunds of each segment urgent, if they would be in a count of `sum`.
-    pub(in crate::table) fn hurry(&self, sum: Tat) {
+    pub(in crate::table) fn mark_urgent(&self, sum: Tat) {
         let Self { table, meter, now, .. } = *self;
         for digest in self.digests().filter(|_| meter.has_peers()) {
             let chain = table.index.lock(table.place(digest));
@@ -273,7 +288,7 @@ impl Slide<'_> {
             (beyond, left) = (beyond - part, left - part);
         }
         self.refund_to(spec, chosen, if is_reset { permits } else { left });
-        self.hurry(self.tat());
+        self.mark_urgent(self.tat());
     }
 
     /// Gives permits back to one segment.

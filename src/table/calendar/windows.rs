@@ -9,7 +9,7 @@
 use parking_lot::Mutex;
 
 use crate::{
-    bucket::{Decision, Quota, Tat, Timestamp, Window},
+    bucket::{CountKind, Decision, Quota, Tat, Timestamp, Window},
     crdt::Digest,
     table::{
         KeyQuota, Meter, Plan, ScopeSpec, StripedArc, Table, group::Seat, shared_quota::SharedQuota, sync::OnceLock,
@@ -139,6 +139,10 @@ impl Table {
 }
 
 impl Seat<'_> {
+    pub(in crate::table) fn kind(&self) -> CountKind {
+        if self.is_count() { CountKind::of(self.digest().window()) } else { CountKind::Bucket }
+    }
+
     /// Returns whether the bucket is the count of a calendar window.
     #[inline]
     pub(in crate::table) fn is_count(&self) -> bool {

@@ -1,7 +1,7 @@
 //! How much of a bucket is used. Under pressure, the gossip task decides by this where a key's permits go, and when.
 
 use crate::{
-    bucket::{Gcra, Timestamp, Window},
+    bucket::{CountKind, Gcra, Timestamp, Window},
     crdt::Digest,
     table::{ScopeIndex, Table, Unpublished, sync::atomic::Ordering::Relaxed},
 };
@@ -57,9 +57,12 @@ impl Table {
         let seat = self.find(&chain, scope, digest)?;
         let (meter, tat, unpublished) = (self.held_meter(&seat, &spec, now).0, seat.tat(), seat.unpublished());
         drop(chain);
-        let sum = meter.segment_of(digest).map(|segment| self.slide(&meter, digest, segment, now).tat());
+        let sum = match meter.kind_of(digest) {
+            CountKind::Bucket | CountKind::Window(_) => tat,
+            CountKind::Segment(segment) => self.slide(&meter, digest, segment, now).tat(),
+        };
         let gcra = meter.gcra;
-        let [used, per_permit] = gcra.parts_of_burst(sum.unwrap_or(tat), now);
+        let [used, per_permit] = gcra.parts_of_burst(sum, now);
         let (is_window, is_short_lived) = (gcra.is_window(), self.is_short_lived(&gcra, digest, now));
         let is_slow_bucket = gcra.is_slow() && !is_window;
         Some(BucketUse { used, per_permit, unpublished, is_window, is_short_lived, is_slow_bucket })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::bucket::{Decision, Timestamp, Window};
+use crate::bucket::{CountKind, Decision, Timestamp, Window};
 
 use super::Terms;
 
@@ -22,9 +22,11 @@ impl Terms<'_> {
         let Some((window, wait)) = self.window.and_then(|window| window.id.kind()).zip(decision.retry_after) else {
             return decision;
         };
-        // The wait in a sliding window already covers one whole quota.
-        let remaining =
-            if self.quota().is_sliding() { decision.limit } else { gcra.peek_behind(reset_after, 0, 0, now).remaining };
+        let remaining = match self.kind() {
+            CountKind::Bucket | CountKind::Window(_) => gcra.peek_behind(reset_after, 0, 0, now).remaining,
+            // The wait in a sliding window already covers one whole quota.
+            CountKind::Segment(_) => decision.limit,
+        };
         let further = ahead.saturating_add(cost).saturating_sub(remaining + 1) / decision.limit.max(1);
         // Days and months differ in length, and the forecast must not be too long.
         let period = self.quota().period();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::{
-    bucket::{Decision, Quota, Timestamp},
+    bucket::{CountKind, Decision, Quota, Timestamp},
     crdt::{Digest, ScopeId},
     table::{KeyQuota, Meter, ScopeSpec, Table, tiers::Origin},
 };
@@ -16,7 +16,7 @@ impl Terms<'_> {
     pub fn request_id(&self) -> ScopeId {
         let (scope, window) = (self.spec.id(), self.window.and_then(|window| window.id.kind()));
         match &self.chosen.source {
-            _ if self.has_any_length() => scope.of_caller_limits(),
+            _ if self.is_fixed_or_sliding() => scope.of_caller_limits(),
             Source::Key(rule) => rule.tier.request_id,
             Source::Caller(named, _) => match named.kind {
                 Kind::Bucket | Kind::RefusingBucket => named.tier.request_id,
@@ -36,14 +36,18 @@ impl Terms<'_> {
 
     /// Returns whether the request counts in a window that is not of the calendar. No id states its length, and the
     /// owner's rule may be for another one. So the request states its limit, as if the caller had named it.
-    fn has_any_length(&self) -> bool {
-        self.window.is_some() && self.chosen.quota.window().is_none()
+    fn is_fixed_or_sliding(&self) -> bool {
+        match self.kind() {
+            CountKind::Bucket => false,
+            CountKind::Window(_) => self.chosen.quota.window().is_none(),
+            CountKind::Segment(_) => true,
+        }
     }
 
     /// Returns whether the [id](Terms::request_id) of the request gives the owner its limit.
     fn id_states_limit(&self) -> bool {
         match self.chosen.source {
-            _ if self.has_any_length() => false,
+            _ if self.is_fixed_or_sliding() => false,
             Source::Caller(named, _) => matches!(named.kind, Kind::Bucket),
             // An owner that knows the scope only from its peers cannot tell that it refuses all.
             Source::ScopeBucket | Source::ScopeWindow(_) => !self.chosen.quota.refuses_all(),
@@ -60,7 +64,7 @@ impl Terms<'_> {
     /// Applies a limit that the caller has named to the owner's answer. `peeked` is the cost of a peek, 0 for a
     /// correction, and `None` for a decision, to which the owner has applied the limit.
     pub fn under_caller_quota(&self, by_owner: Decision, peeked: Option<u64>, now: Timestamp) -> Decision {
-        if self.chosen.caller_kind().is_none() && !self.has_any_length() {
+        if self.chosen.caller_kind().is_none() && !self.is_fixed_or_sliding() {
             return by_owner;
         }
         let Some(cost) = peeked.filter(|_| !self.id_states_limit()) else { return by_owner.by(self.meter.name) };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::{
-    bucket::{Decision, Segment, Timestamp},
+    bucket::{CountKind, Decision, Segment, Timestamp},
     crdt::Digest,
 };
 
@@ -17,26 +17,30 @@ impl Terms<'_> {
 
     /// Returns the digest of the bucket, window or segment that [takes the refund](Terms::takes_refund) of a request.
     pub fn bucket_of(&self, admission: &Decision, age: Duration, clock: impl Fn() -> Timestamp) -> Option<Digest> {
-        let Some(window) = self.window else { return (admission.window == 0).then_some(self.digest) };
-        let tag = if admission.window != 0 {
-            admission.window
-        } else if admission.policy == self.spec.name() || self.spec.controls().has_had_policy(admission.policy) {
-            // A token bucket of this scope has admitted the request, under whichever plan the key had then.
-            return None;
-        } else {
-            // Another limiter has admitted it, such as the primary of a failover, and passed it on to this scope.
-            let admitted = self.table.calendar.wall_at(clock()).saturating_sub(age);
-            match self.segment() {
-                Some(current) => Segment::at(admitted, current.period).tag(),
-                None => (admitted.as_secs().cast_signed() >= self.window_range()?.start).then_some(window.tag)?,
-            }
+        let has_tag = admission.window != 0;
+        // Without a tag, another limiter may have admitted the request, such as the primary of a failover. But if the
+        // admission names this scope, a token bucket has admitted it, under whichever plan the key had then.
+        let admitted_elsewhere = || {
+            let is_of_scope =
+                admission.policy == self.spec.name() || self.spec.controls().has_had_policy(admission.policy);
+            (!is_of_scope).then(|| self.table.calendar.wall_at(clock()).saturating_sub(age))
         };
-        let Some(current) = self.segment() else { return (tag == window.tag).then_some(self.digest) };
-        let mut found = None;
-        self.table.calendar.counting(current, clock()).for_each(|segment| {
-            found = found.or((segment.tag() == tag).then(|| self.digest.in_segment(segment)));
-        });
-        found
+        match self.kind() {
+            CountKind::Bucket => (!has_tag).then_some(self.digest),
+            CountKind::Window(_) if has_tag => (admission.window == self.window?.tag).then_some(self.digest),
+            CountKind::Window(id) => {
+                (admitted_elsewhere()?.as_secs().cast_signed() >= self.range_of(id).start).then_some(self.digest)
+            }
+            CountKind::Segment(current) => {
+                let tag =
+                    if has_tag { admission.window } else { Segment::at(admitted_elsewhere()?, current.period).tag() };
+                let mut found = None;
+                self.table.calendar.counting(current, clock()).for_each(|segment| {
+                    found = found.or((segment.tag() == tag).then(|| self.digest.in_segment(segment)));
+                });
+                found
+            }
+        }
     }
 
     /// Refunds permits of an admission if they still count. Returns the new state of the bucket.
@@ -48,11 +52,14 @@ impl Terms<'_> {
         clock: impl Fn() -> Timestamp + Copy,
     ) -> Decision {
         let Some(digest) = self.bucket_of(admission, age, clock) else { return self.refund(0, clock) };
-        let segments = self.segment().zip(self.meter.segment_of(digest)).filter(|_| self.exemption().is_none());
-        let Some((current, admitted_in)) = segments else { return self.refund(permits, clock) };
-        let before = self.table.slide(&self.meter, digest, current, clock());
-        before.refund_to(self.spec, admitted_in.number, permits);
-        before.hurry(before.tat());
-        self.used(clock).1
+        match (self.kind(), self.meter.kind_of(digest)) {
+            (CountKind::Segment(current), CountKind::Segment(admitted_in)) if self.exemption().is_none() => {
+                let before = self.table.slide(&self.meter, digest, current, clock());
+                before.refund_to(self.spec, admitted_in.number, permits);
+                before.mark_urgent(before.tat());
+                self.used(clock).1
+            }
+            (CountKind::Bucket | CountKind::Window(_) | CountKind::Segment(_), _) => self.refund(permits, clock),
+        }
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::{
-    bucket::{Basis, Decision, Reason, Segment, Timestamp},
+    bucket::{Basis, CountKind, Decision, Reason, Timestamp},
     crdt::{Digest, ScopedDigest},
     table::BanError,
 };
@@ -43,7 +43,10 @@ impl Terms<'_> {
     /// Returns whether a decision by the table is a refusal that the lag of a segment cannot explain.
     fn outlasts_lag(&self, decision: &Decision) -> bool {
         // The permits of the oldest segment may be older than the period.
-        let lag = self.segment().map(Segment::length);
+        let lag = match self.kind() {
+            CountKind::Bucket | CountKind::Window(_) => None,
+            CountKind::Segment(segment) => Some(segment.length()),
+        };
         decision.retry_after > lag
     }
 
@@ -85,11 +88,15 @@ impl Terms<'_> {
     /// Returns whether the quota would refuse the request even if all requests in progress were refunded.
     fn exceeds_confirmed(&self, cost: u64, clock: impl Fn() -> Timestamp) -> bool {
         self.table.apply_quota(&self.meter, self.confirmed_digest(), &clock);
-        let Some(segment) = self.segment() else {
-            return !self.table.peek(&self.meter, self.confirmed_digest(), cost, clock).allowed;
-        };
-        let confirmed = self.table.slide(&self.meter, self.confirmed_digest(), segment, clock());
-        self.outlasts_lag(&confirmed.describe(confirmed.peek(cost)))
+        match self.kind() {
+            CountKind::Bucket | CountKind::Window(_) => {
+                !self.table.peek(&self.meter, self.confirmed_digest(), cost, clock).allowed
+            }
+            CountKind::Segment(segment) => {
+                let confirmed = self.table.slide(&self.meter, self.confirmed_digest(), segment, clock());
+                self.outlasts_lag(&confirmed.describe(confirmed.peek(cost)))
+            }
+        }
     }
 
     /// Returns the digest of the bucket of confirmed permits. It keeps the bits that name a calendar window. All nodes

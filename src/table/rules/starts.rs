@@ -25,7 +25,7 @@ impl ScopeSpec {
         self.named_starts(plan).load(Relaxed)
     }
 
-    /// Records the `start` of a call that uses a count, or warns once if the call lacks one.
+    /// Records the `start` of a call in a fixed or calendar window, or warns once if the call lacks one.
     #[inline(always)]
     pub fn watch_start(&self, start: Option<Start>, chosen: &Chosen<'_>) {
         if start.is_some() != self.expects_start(chosen.plan()) {
@@ -36,9 +36,6 @@ impl ScopeSpec {
 
     #[cold]
     fn note_other_start(&self, start: Option<Start>, plan: Option<&Plan>, quota: Quota) {
-        if quota.is_token_bucket() || quota.is_sliding() {
-            return;
-        }
         let has_start = quota.has_start() || quota.start_day() > Some(1);
         match start {
             Some(_) if has_start => {

@@ -3,7 +3,7 @@
 use std::mem;
 
 use crate::{
-    bucket::{Basis, Decision, Gcra, Quota, Reason},
+    bucket::{Basis, CountKind, Decision, Gcra, Quota, Reason},
     limiter::exact::{Caller, OnTimeout, OwnerTimeout},
     rate_limiter::{Op, Purpose},
     stores::redis::{FailedCall, RedisError, apply_to_count},
@@ -133,5 +133,8 @@ impl StoredKey<'_> {
 
 /// Returns whether later calls carry the local count to Redis. They do so in calendar windows and fixed windows.
 pub(super) fn is_carried(terms: &Terms<'_>) -> bool {
-    terms.window_range().is_some()
+    match terms.kind() {
+        CountKind::Window(_) => true,
+        CountKind::Bucket | CountKind::Segment(_) => false,
+    }
 }
