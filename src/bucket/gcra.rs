@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    Decision, Missing, Quota, Tat, Timestamp, Window,
+    Decision, Depletion, Missing, Quota, Tat, Timestamp, Window,
     level::{saturate, ticks_to_duration},
     timestamp::TICKS_PER_NANO,
 };
@@ -82,8 +82,12 @@ impl Gcra {
         ticks_to_duration(tat.0.saturating_sub(self.at(now)))
     }
 
-    /// The inverse of [`Gcra::until_full`].
-    pub(crate) fn full_after(&self, time: Duration, now: Timestamp) -> Tat {
+    pub(crate) const fn depletion(&self, tat: Tat, now: Timestamp) -> Depletion {
+        Depletion(self.until_full(tat, now))
+    }
+
+    /// The inverse of [`Gcra::depletion`].
+    pub(crate) fn full_after(&self, Depletion(time): Depletion, now: Timestamp) -> Tat {
         Tat::full_at(Timestamp::from_raw(self.at(now)).saturating_add(time))
     }
 
@@ -223,10 +227,10 @@ impl Gcra {
         Decision::refuse(self.burst, self.remaining(tat, now), self.until_full(tat, now), retry_after)
     }
 
-    /// Peeks at a bucket that is full after `reset_after`, as if it had first given `ahead` permits to other callers.
-    pub(crate) fn peek_behind(&self, reset_after: Duration, ahead: u64, cost: u64, now: Timestamp) -> Decision {
+    /// Peeks at a bucket with this depletion, as if it had first given `ahead` permits to other callers.
+    pub(crate) fn peek_behind(&self, depletion: Depletion, ahead: u64, cost: u64, now: Timestamp) -> Decision {
         // The time was rounded up to a nanosecond, which could hide a whole permit.
-        let tat = max(self.full_after(reset_after, now).0.saturating_sub(TICKS_PER_NANO - 1), self.at(now));
+        let tat = max(self.full_after(depletion, now).0.saturating_sub(TICKS_PER_NANO - 1), self.at(now));
         let tat = Tat(tat.saturating_add(ahead.saturating_mul(self.price)));
         if self.admit(tat, now, cost).is_some() { self.allowed(tat, now) } else { self.refused(tat, now, cost) }
     }

@@ -5,6 +5,7 @@
 
 mod count_kind;
 mod decision;
+mod depletion;
 mod fixed;
 mod gcra;
 mod level;
@@ -24,6 +25,7 @@ mod tests;
 pub(crate) use count_kind::CountKind;
 pub(crate) use decision::Basis;
 pub use decision::{Decision, Reason};
+pub use depletion::Depletion;
 pub(crate) use fixed::Fixed;
 pub use gcra::Gcra;
 pub use level::{Missing, Tat};

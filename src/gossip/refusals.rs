@@ -3,7 +3,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use crate::{
-    bucket::{Decision, Tat, Timestamp},
+    bucket::{Decision, Depletion, Tat, Timestamp},
     crdt::Digest,
     table::{Meter, Table},
 };
@@ -21,14 +21,14 @@ pub struct Refusals {
 struct OwnerRefusal {
     /// When the answer arrived.
     at: Timestamp,
-    /// The time from then until the owner's bucket is full again, overestimated by up to one round trip.
-    reset_after: Duration,
+    /// The depletion of the owner's bucket at that time, overestimated by up to one round trip.
+    depletion: Depletion,
     /// Round-trip time to the owner. This is a recent maximum, because a single sample may be unusually short.
     round_trip: Duration,
     /// When the local bucket will be full again: the latest such time seen since the refusal. Only a refund or a quota
     /// change can make the bucket refill earlier.
     own_tat: Tat,
-    /// The name of the scope or plan, and the refill interval. Under others, `reset_after` would stand for another
+    /// The name of the scope or plan, and the refill interval. Under others, `depletion` would stand for another
     /// number of permits.
     policy: (&'static str, u64),
 }
@@ -47,9 +47,9 @@ impl Refusals {
         if before.is_none() && self.by_key.len() >= Self::MAX_KEYS {
             self.by_key.clear();
         }
-        let (reset_after, policy) = (decision.reset_after, (decision.policy, meter.gcra.interval()));
+        let (depletion, policy) = (Depletion::of(decision), (decision.policy, meter.gcra.interval()));
         let round_trip = now.saturating_since(sent).max(before.unwrap_or_default() / 16 * 15);
-        self.by_key.insert(digest, OwnerRefusal { at: now, reset_after, round_trip, own_tat: Tat::FULL, policy });
+        self.by_key.insert(digest, OwnerRefusal { at: now, depletion, round_trip, own_tat: Tat::FULL, policy });
     }
 
     /// Returns a refusal if the owner would certainly refuse the request. Returns `None` if this node has to ask the
@@ -69,12 +69,12 @@ impl Refusals {
         cost: u64,
         now: Timestamp,
     ) -> Option<Decision> {
-        let OwnerRefusal { at, reset_after, round_trip, own_tat, .. } =
+        let OwnerRefusal { at, depletion, round_trip, own_tat, .. } =
             self.by_key.get_mut(&digest).filter(|refusal| refusal.policy == (meter.name, meter.gcra.interval()))?;
         let meter = &table.effective_meter(meter, digest, now);
         let own = table.peek(meter, digest, cost, now);
         let (tat, own_tat_now) =
-            (meter.gcra.full_after(*reset_after, *at), meter.gcra.full_after(own.reset_after, now));
+            (meter.gcra.full_after(*depletion, *at), meter.gcra.full_after(Depletion::of(&own), now));
         *own_tat = own_tat_now.max(*own_tat);
         // Look two round trips ahead: asking the owner takes up to one, and `tat` may be up to one too late.
         let latest = now.saturating_add(*round_trip * 2);

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
-    bucket::{CountKind, Decision, Timestamp},
+    bucket::{CountKind, Decision, Depletion, Timestamp},
     crdt::{Digest, RunId},
     gossip::wire::OwnerRequest,
 };
@@ -95,10 +95,11 @@ impl ExactScopes<'_> {
         let OwnerRequest { digest, permits: cost, .. } = *request;
         let (gcra, tat) = (table.effective_meter(&meter, digest, now).gcra, table.effective_tat(&meter, digest, now));
         // A turn moves no bucket, so one with another quota would not refill as predicted. Only the line counts then.
-        let until_full = if table.would_move(&meter, digest, now) { Duration::ZERO } else { gcra.until_full(tat, now) };
+        let depletion =
+            if table.would_move(&meter, digest, now) { Depletion::default() } else { gcra.depletion(tat, now) };
         let kind = meter.kind_of(digest);
         let digest = digest.of_line();
-        let advice = gcra.peek_behind(until_full, lines.ahead_of(node, digest, now), cost, now);
+        let advice = gcra.peek_behind(depletion, lines.ahead_of(node, digest, now), cost, now);
         if is_repeated {
             return Some(advice);
         }

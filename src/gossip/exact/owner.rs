@@ -12,7 +12,7 @@
 use std::collections::{HashMap, VecDeque};
 
 use crate::{
-    bucket::{Decision, Timestamp},
+    bucket::{Decision, Depletion, Timestamp},
     crdt::{RunId, ScopedDigest},
     gossip::wire::{
         AnswerFrame, ExactMessage, MAX_REQUESTS, MAX_STRICT, OwnerAnswer, OwnerRequest, Receipt, Receipts, RequestFrame,
@@ -99,7 +99,9 @@ impl ExactScopes<'_> {
             let consumes = decision.is_some_and(|decision| self.consumes(request, &decision, now));
             outcome.consumed |= u32::from(consumes) << place;
             outcome.declined |= u32::from(decision.is_none()) << place;
-            answers.push(decision.map(|Decision { allowed, reset_after, .. }| OwnerAnswer { allowed, reset_after }));
+            answers.push(
+                decision.map(|decision| OwnerAnswer { allowed: decision.allowed, depletion: Depletion::of(&decision) }),
+            );
         }
         let answers = AnswerFrame { number: frame.number, answers };
         let Some(expires) = expires else {

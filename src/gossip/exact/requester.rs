@@ -400,17 +400,15 @@ impl ExactScopes<'_> {
         let (_, meter) = self.terms_of(request)?;
         if request.is_turn {
             // A line may be longer than any debt.
-            let advice = meter.gcra.peek_behind(answer.reset_after, 0, request.permits, now);
-            return Some(Decision { reset_after: answer.reset_after, ..advice });
+            let advice = meter.gcra.peek_behind(answer.depletion, 0, request.permits, now);
+            return Some(answer.depletion.carried_by(advice));
         }
         // A key that has consumed more than its new quota can hold still refills at its former rate.
         let kept = meter.keeping(request.op.keep());
         let gcra =
             if answer.allowed { kept } else { self.core.replica.table.effective_meter(&kept, request.digest, now) }
                 .gcra;
-        // The owner has rounded the time up, which could hide a whole permit.
-        let reset_after = answer.reset_after.saturating_sub(Duration::from_nanos(1));
-        let (mut tat, latest) = (gcra.full_after(reset_after, now), gcra.latest(now));
+        let (mut tat, latest) = (gcra.full_after(answer.depletion.rounded_down(), now), gcra.latest(now));
         if tat > latest {
             tat = tat.min(latest.max(self.core.replica.table.effective_tat(&kept, request.digest, now)));
         }

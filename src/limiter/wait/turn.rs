@@ -5,7 +5,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::{
-    bucket::{CountKind, Timestamp},
+    bucket::{CountKind, Depletion, Timestamp},
     crdt::Digest,
     gossip::{Reply, TURN_RENEWAL, wire::OwnerRequest},
     limiter::{Exact, Shared, exact::owner_request},
@@ -114,7 +114,7 @@ impl<'a> Turn<'a> {
         let terms = need.scope.terms(need.key, 0);
         // A new window may have begun meanwhile.
         let is_same = terms.digest.of_line() == request.digest.of_line();
-        let advice = is_same.then(|| terms.peek_at(advice.reset_after, 0, need.cost, now))?;
+        let advice = is_same.then(|| terms.peek_at(Depletion::of(&advice), 0, need.cost, now))?;
         // An owner that does not know the limit keeps a cost in line that does not fit, ahead of cheaper calls. That is
         // right in a sliding window, which refills. But a peer that leaves such a line would never reach its front.
         let stays = || match terms.kind() {

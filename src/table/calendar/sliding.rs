@@ -4,14 +4,14 @@
 //! segment, and must leave as many permits in it as the others have used. The table's decisions encode the sum of all
 //! segments, so owners and their requesters treat a sliding window as one count.
 
-use std::{sync::OnceLock, time::Duration};
+use std::sync::OnceLock;
 
 use crossbeam_utils::CachePadded;
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use smallvec::SmallVec;
 
 use crate::{
-    bucket::{CountKind, Decision, Gcra, Now, Segment, Tat, Timestamp},
+    bucket::{CountKind, Decision, Depletion, Gcra, Now, Segment, Tat, Timestamp},
     crdt::Digest,
     table::{
         Decisions, Meter, Request, ScopeSpec, Table,
@@ -241,15 +241,14 @@ impl Slide<'_> {
         }
     }
 
-    /// Returns the permits that a time in a decision on a count encodes.
-    fn permits_in(&self, time: Duration) -> u64 {
-        self.meter.gcra.full_after(time, self.now).count()
+    fn permits_in(&self, depletion: Depletion) -> u64 {
+        self.meter.gcra.full_after(depletion, self.now).count()
     }
 
     /// Turns a decision on the chosen segment into one on the sum.
     #[inline(always)]
     fn widen(&self, in_segment: &Decision, cost: u64) -> Decision {
-        let sum = Tat::of_count(self.others + self.permits_in(in_segment.reset_after));
+        let sum = Tat::of_count(self.others + self.permits_in(Depletion::of(in_segment)));
         if self.has_unpublished {
             self.mark_urgent(sum);
         }
@@ -306,7 +305,7 @@ impl Slide<'_> {
     #[inline]
     pub(in crate::table) fn describe(&self, on_sum: Decision) -> Decision {
         let Decision { allowed, shadowed, policy, limit, remaining, .. } = on_sum;
-        let further = Some((self.chosen.number, self.permits_in(on_sum.reset_after).saturating_sub(self.sum)));
+        let further = Some((self.chosen.number, self.permits_in(Depletion::of(&on_sum)).saturating_sub(self.sum)));
         let used = || self.used.iter().copied().chain(further.filter(|(_, permits)| *permits != 0));
         let last = if self.counting.has_one_clock() {
             used().max().map(|(number, _)| self.return_of(number))
@@ -314,7 +313,7 @@ impl Slide<'_> {
             used().map(|(number, _)| self.return_of(number)).max()
         };
         let left = |until: Option<Timestamp>| until.unwrap_or_default().saturating_since(self.now);
-        let retry_after = on_sum.retry_after.map(|lacking| {
+        let retry_after = Depletion::lacking_in(&on_sum).map(|lacking| {
             let (mut lacking, mut used) = (self.permits_in(lacking), used().collect::<SmallVec<[_; 13]>>());
             if self.counting.has_one_clock() {
                 used.sort_unstable();

@@ -1,8 +1,6 @@
 //! Forecasts for a caller that waits behind others.
 
-use std::time::Duration;
-
-use crate::bucket::{CountKind, Decision, Timestamp, Window};
+use crate::bucket::{CountKind, Decision, Depletion, Timestamp, Window};
 
 use super::Terms;
 
@@ -12,18 +10,18 @@ impl Terms<'_> {
         if ahead == 0 || self.imposed.is_some() || self.is_shadow() {
             return self.peek(cost, || now);
         }
-        self.peek_at(self.table.peek(&self.meter, self.digest, cost, now).reset_after, ahead, cost, now)
+        self.peek_at(Depletion::of(&self.table.peek(&self.meter, self.digest, cost, now)), ahead, cost, now)
     }
 
-    /// Like [`Terms::peek_behind`], for a bucket that is full after `reset_after` on its own clock.
-    pub fn peek_at(&self, reset_after: Duration, ahead: u64, cost: u64, now: Timestamp) -> Decision {
+    /// Like [`Terms::peek_behind`], for a bucket with this depletion.
+    pub fn peek_at(&self, depletion: Depletion, ahead: u64, cost: u64, now: Timestamp) -> Decision {
         let gcra = self.table.effective_meter(&self.meter, self.digest, now).gcra;
-        let decision = self.describe(gcra.peek_behind(reset_after, ahead, cost, now), || now);
+        let decision = self.describe(gcra.peek_behind(depletion, ahead, cost, now), || now);
         let Some((window, wait)) = self.window.and_then(|window| window.id.kind()).zip(decision.retry_after) else {
             return decision;
         };
         let remaining = match self.kind() {
-            CountKind::Bucket | CountKind::Window(_) => gcra.peek_behind(reset_after, 0, 0, now).remaining,
+            CountKind::Bucket | CountKind::Window(_) => gcra.peek_behind(depletion, 0, 0, now).remaining,
             // The wait in a sliding window already covers one whole quota.
             CountKind::Segment(_) => decision.limit,
         };

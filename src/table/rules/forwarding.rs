@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::{
-    bucket::{CountKind, Decision, Quota, Timestamp},
+    bucket::{CountKind, Decision, Depletion, Quota, Timestamp},
     crdt::{Digest, ScopeId},
     table::{KeyQuota, Meter, ScopeSpec, Table, tiers::Origin},
 };
@@ -68,7 +68,7 @@ impl Terms<'_> {
             return by_owner;
         }
         let Some(cost) = peeked.filter(|_| !self.id_states_limit()) else { return by_owner.by(self.meter.name) };
-        let (meter, tat) = (&self.meter, self.meter.gcra.full_after(by_owner.reset_after, now));
+        let (meter, tat) = (&self.meter, self.meter.gcra.full_after(Depletion::of(&by_owner), now));
         if meter.gcra.admit(tat, now, cost).is_some() { meter.allowed(tat, now) } else { meter.refused(tat, now, cost) }
     }
 
@@ -78,7 +78,7 @@ impl Terms<'_> {
         // A key that has used more than its new quota can hold still refills at its former rate.
         let meter =
             if by_owner.allowed { self.meter } else { self.table.effective_meter(&self.meter, self.digest, now) };
-        let tat = meter.gcra.full_after(by_owner.reset_after, now);
+        let tat = meter.gcra.full_after(Depletion::of(&by_owner), now);
         // The owner's answer includes the surcharge of a reduced share.
         let used = if self.table.is_reduced() { self.used(|| now).0 } else { meter.gcra.consumed(tat, now) };
         (used, self.describe(meter.state(tat, now), || now))

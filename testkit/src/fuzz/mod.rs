@@ -10,7 +10,7 @@ use std::{collections::VecDeque, net::SocketAddr, sync::Arc, task::Waker, time::
 use foca::Codec;
 use peerlimit::{
     Op, Quota, Secrets,
-    bucket::Timestamp,
+    bucket::{Depletion, Timestamp},
     crdt::{Delta, Digest, Epoch, RunId, ScopedDigest, Version},
     gossip::{
         RequestId, SlotOutcome, SlotRequest, StreamCommand, StreamId, Ticket, WhenSilent,
@@ -191,8 +191,8 @@ impl Engine {
                 // The peer sends an arbitrary list of answers.
                 let number = number(program).into();
                 let answers = bytes(program).iter().map(|answer| {
-                    let reset_after = Duration::from_secs(u64::from(*answer) << 50);
-                    (answer % 3 != 0).then(|| OwnerAnswer { allowed: answer % 2 == 0, reset_after })
+                    let depletion = Depletion::from_raw(Duration::from_secs(u64::from(*answer) << 50));
+                    (answer % 3 != 0).then(|| OwnerAnswer { allowed: answer % 2 == 0, depletion })
                 });
                 self.receive(Tag::Answers, &AnswerFrame { number, answers: answers.take(26).collect() }.encode());
             }

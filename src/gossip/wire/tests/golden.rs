@@ -7,7 +7,7 @@ use std::time::Duration;
 use foca::Codec;
 
 use super::*;
-use crate::bucket::Timestamp;
+use crate::bucket::{Depletion, Timestamp};
 
 const RUN: RunId = RunId::from_raw(0x1122_3344_5566_7788);
 const OTHER: RunId = RunId::from_raw(0x99aa_bbcc_ddee_ff00);
@@ -182,8 +182,8 @@ fn messages_of_exact_scopes_match_their_golden_bytes() {
          53f7461f97af94bd6e2008d7e595164dea92e558c5cecaad0300fc70110100"
     );
     assert!(frame(Tag::Withdrawal, &requests.encode()).starts_with("08fb2c0104"));
-    let allowed = OwnerAnswer { allowed: true, reset_after: Duration::from_millis(10) };
-    let refused = OwnerAnswer { allowed: false, reset_after: Duration::from_secs(300) };
+    let allowed = OwnerAnswer { allowed: true, depletion: Depletion::from_raw(Duration::from_millis(10)) };
+    let refused = OwnerAnswer { allowed: false, depletion: Depletion::from_raw(Duration::from_secs(300)) };
     let answers = AnswerFrame { number: 300, answers: vec![None, Some(allowed), Some(refused)] };
     assert_eq!(frame(Tag::Answers, &answers.encode()), "07fb2c010300010100fc809698000100fb2c0100");
     assert_eq!(RequestFrame::decode(&requests.encode()), Ok(requests));
@@ -198,7 +198,8 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
     const QUOTA: &str = "01 00 0a fc00ca9a3b 0a";
     let (scope, digest, clock) = (scope("default"), digest("default", "user-42"), Timestamp::from_nanos(300));
     let requests = vec![OwnerRequest { scope, digest, op: Op::Decide { keep: 0 }, permits: 1, is_turn: false }];
-    let answers = vec![None, Some(OwnerAnswer { allowed: true, reset_after: Duration::from_secs(2) })];
+    let answers =
+        vec![None, Some(OwnerAnswer { allowed: true, depletion: Depletion::from_raw(Duration::from_secs(2)) })];
     let delta = Delta { scope, digest, epoch: Epoch::from_raw(2), from: 4, to: 5, version: Version::from_raw(6) };
     let quota = Some(crate::table::KeyQuota::new(None, crate::Quota::per_second(10)));
     let strict = |quota| {
