@@ -25,7 +25,7 @@ pub struct Gcra {
     /// Permits in a full bucket, which is also the largest possible cost of a request. 0 if the quota refuses every
     /// request.
     burst: u64,
-    /// Whether the bucket counts the permits of a calendar window. Its clock then stands still, so it never refills. The
+    /// Whether the bucket counts the permits of a window. Its clock then stands still, so it never refills. The
     /// times in its decisions only encode the count, until the caller replaces them with the end of the window.
     is_window: bool,
 }
@@ -346,7 +346,7 @@ impl Gcra {
         tat.0.saturating_sub(self.at(now)).div_ceil(self.price)
     }
 
-    /// Returns a level after it has refilled for the time `elapsed`. The count of a calendar window stays as it is.
+    /// Returns a level after it has refilled for the time `elapsed`. The count of a window stays as it is.
     pub(crate) fn refilled(&self, missing: Missing, elapsed: Duration) -> Missing {
         let ticks = if self.is_window { 0 } else { elapsed.as_nanos() * u128::from(TICKS_PER_NANO) };
         let refill = (ticks << Missing::FRACTION_BITS).div_ceil(self.interval.into());

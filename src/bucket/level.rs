@@ -14,12 +14,12 @@ pub struct Tat(pub(super) u64);
 impl Tat {
     /// The TAT of a bucket that was never used.
     pub const FULL: Self = Self(0);
-    /// The instant at which the clock of a calendar window stands still: a month before the last timestamp. The TAT of a
+    /// The instant at which the clock of a window stands still: a month before the last timestamp. The TAT of a
     /// count lies one [`Tat::PER_COUNT`] beyond it for each permit.
     pub(super) const COUNTS: u64 = u64::MAX - (1 << 55);
     pub(super) const PER_COUNT: u64 = 1 << Missing::FRACTION_BITS;
 
-    /// Returns whether this is the TAT of a count in a calendar window.
+    /// Returns whether this is the TAT of a count in a window.
     #[inline]
     pub(crate) const fn is_count(self) -> bool {
         self.0 >= Self::COUNTS

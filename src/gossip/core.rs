@@ -39,9 +39,15 @@ pub(super) struct Core {
     pub(super) stats: Stats,
 }
 
+/// When a new node first flushes, and when it first exchanges its state.
+pub(super) struct FirstTimers {
+    pub(super) flush: Timestamp,
+    pub(super) exchange: Timestamp,
+}
+
 impl Core {
     /// Returns the state of a node without peers, and the times of its first flush and its first exchange.
-    pub(super) fn new(mut config: EngineConfig, table: Arc<Table>, now: Timestamp) -> (Self, [Timestamp; 2]) {
+    pub(super) fn new(mut config: EngineConfig, table: Arc<Table>, now: Timestamp) -> (Self, FirstTimers) {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
         table.scopes().set_secret(config.digest_key.or_else(|| config.secrets.as_ref()?.digest_key()));
         config.snapshot_state.set_history_from(config.started);
@@ -77,7 +83,7 @@ impl Core {
             outbox: Outbox::default(),
             stats: Stats::default(),
         };
-        (core, [flush, exchange])
+        (core, FirstTimers { flush, exchange })
     }
 
     pub(super) fn emit(&mut self, event: Event) {

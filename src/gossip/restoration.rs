@@ -11,7 +11,7 @@ use crate::{
 use super::{
     EngineConfig, LogEntry, SnapshotState, Stats,
     lineage::Report,
-    replica::{PeerLog, Replica},
+    replica::{MergeTimes, PeerLog, Replica},
     transfer::Transfer,
     wire::{Summary, SyncMessage},
 };
@@ -81,7 +81,8 @@ impl Restoration {
                 SyncMessage::Records(batch) => {
                     batch.notes().into_iter().for_each(|notes| theirs.notes.clone_from(notes));
                     own.admit_batch(&mut theirs, &batch, false);
-                    partial_keys += own.merge_batch(&batch, &theirs, [now, now], &mut self.stats, |_, _| {});
+                    partial_keys +=
+                        own.merge_batch(&batch, &theirs, MergeTimes { as_of: now, now }, &mut self.stats, |_, _| {});
                 }
                 SyncMessage::Done(covered) => {
                     own.finish_receiving(&mut theirs, &covered, |_| false, |_| false, now, &mut self.stats);

@@ -59,7 +59,7 @@ pub struct Health {
     /// Whether a ban has found no room, and the number of bans has not fallen since. The remedy is a higher
     /// [`Builder::max_memory`](super::Builder::max_memory).
     pub bans_full: bool,
-    /// Whether a calendar scope, or a plan that only peers have, has found no room among the 4,096 such quotas of a
+    /// Whether a scope with windows, or a plan that only peers have, has found no room among the 4,096 such quotas of a
     /// limiter. Its keys then count in token buckets. It is also set for a minute after
     /// [`with_quota`](crate::Scope::with_quota) has rejected a token bucket on this node.
     pub quotas_full: bool,

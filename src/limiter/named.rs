@@ -19,7 +19,7 @@ impl Scope {
     /// The maximum number of different token buckets that [`with_quota`](Self::with_quota) accepts, in all scopes and
     /// on all nodes together: 3,072.
     ///
-    /// A quota counts while a handle or a key has it. Calendar scopes, sizes of [limits](Self::with_limit), and plans
+    /// A quota counts while a handle or a key has it. Scopes with windows, sizes of [limits](Self::with_limit), and plans
     /// that only peers have count too.
     pub const MAX_QUOTAS: usize = Table::MAX_CALLER_QUOTAS;
 
@@ -77,7 +77,7 @@ impl Scope {
     /// Returns [`ScopeError::Quota`] if the limit is out of range, or if this handle's quota is a token bucket. Returns
     /// [`ScopeError::TooManyQuotas`] if the limiter is out of room. Limits of similar size share one internal quota,
     /// so a scope needs at most 123 for each kind of window. They first use the room of
-    /// [calendar scopes](Quota::per_calendar), and then that of rules, until 1,024 of its 4,096 quotas are left.
+    /// [scopes with windows](Quota::per_calendar), and then that of rules, until 1,024 of its 4,096 quotas are left.
     pub fn with_limit(&self, limit: u64) -> Result<Self, ScopeError> {
         // Unlike `quota`, this is inlined, so only the windows are calculated.
         let quota = self.shared.table.choose_without_rule(&self.spec, self.named()).quota;

@@ -63,7 +63,7 @@
 //! A quota is four `u64`: count, period in nanoseconds, burst, and flags.
 //! Bit 0 of the flags is set if the quota refuses all requests.
 //! Bits 1 to 3 are 0 for a token bucket, or 1 to 7 for a calendar second, minute, hour, day, week, month or year.
-//! The digest of a count in a calendar window identifies that window.
+//! The digest of a count in a window identifies that window.
 
 mod blocks;
 mod entries;

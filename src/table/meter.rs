@@ -87,7 +87,7 @@ impl Meter {
         Self::assemble(words, false, name)
     }
 
-    /// Like [`Meter::from_words`], for a calendar window.
+    /// Like [`Meter::from_words`], for a window.
     #[inline(always)]
     pub(super) fn of_window(words: [u64; Self::WORDS], name: &'static str) -> Self {
         Self::assemble(words, true, name)

@@ -66,7 +66,7 @@ impl SharedBuckets {
         });
     }
 
-    /// Like [`SharedBuckets::tat`], for counts in calendar windows. Each bucket then holds the end of a window and a
+    /// Like [`SharedBuckets::tat`], for counts in windows. Each bucket then holds the end of a window and a
     /// count, in 32 bits each. `second` is the current Unix time.
     fn count(&self, hash: u64, kind: CountKind, second: u32) -> Tat {
         let count = |bucket: &AtomicU64| live_count(bucket.load(Relaxed), second).map_or(0, |(_, count)| count);

@@ -1,4 +1,4 @@
-//! The current quota of a plan or of a calendar scope, as requests read it without a lock.
+//! The current quota of a plan or of a scope with windows, as requests read it without a lock.
 
 use crate::bucket::Quota;
 
@@ -53,7 +53,7 @@ impl SharedQuota {
         Some(Meter::of_bucket(meter, name)).filter(|meter| meter.quota_id.is_tier() && calendar == 0)
     }
 
-    /// Returns the meter and the [`Quota::calendar_word`] if the quota is for a calendar window.
+    /// Returns the meter and the [`Quota::calendar_word`] if the quota is for a window.
     #[inline(always)]
     pub(super) fn window(&self, name: &'static str) -> Option<(Meter, u64)> {
         let [meter @ .., calendar] = self.0.read_from::<QUOTA>(0);

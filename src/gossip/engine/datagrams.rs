@@ -3,6 +3,7 @@
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
+    gossip::replica::MergeTimes,
     gossip::wire::{DeltaFrame, Frame, FrameError, MAX_DATAGRAM, SyncMessage, Tag, decode_bans, is_from},
 };
 
@@ -72,8 +73,8 @@ impl Engine {
             return;
         }
         let at = self.core.pauses.arrival(now);
-        if let Some(frame) = self.core.replica.hold_if_early(sender, frame, [at, now]) {
-            self.merge_frame(sender, &frame, at < now, [at, now]);
+        if let Some(frame) = self.core.replica.hold_if_early(sender, frame, MergeTimes { as_of: at, now }) {
+            self.merge_frame(sender, &frame, at < now, MergeTimes { as_of: at, now });
             self.release_frames(now);
         }
     }
@@ -81,12 +82,24 @@ impl Engine {
     /// Merges the frames that need not wait for an earlier one any longer.
     pub(super) fn release_frames(&mut self, now: Timestamp) {
         while let Some(early) = self.core.replica.release_frame(now) {
-            self.merge_frame(early.sender, &early.frame, false, [early.arrived, now]);
+            self.merge_frame(early.sender, &early.frame, false, MergeTimes { as_of: early.arrived, now });
         }
     }
 
-    fn merge_frame(&mut self, sender: RunId, frame: &DeltaFrame, is_backdated: bool, [at, now]: [Timestamp; 2]) {
-        if let Some(age) = self.core.replica.merge_frame(sender, frame, is_backdated, [at, now], &mut self.core.stats) {
+    fn merge_frame(
+        &mut self,
+        sender: RunId,
+        frame: &DeltaFrame,
+        is_backdated: bool,
+        MergeTimes { as_of: at, now }: MergeTimes,
+    ) {
+        if let Some(age) = self.core.replica.merge_frame(
+            sender,
+            frame,
+            is_backdated,
+            MergeTimes { as_of: at, now },
+            &mut self.core.stats,
+        ) {
             self.core.roster.note_lag(sender, age.saturating_add(now.saturating_since(at)), now);
             self.publisher().note_deltas(frame, now);
         }

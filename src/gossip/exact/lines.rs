@@ -107,7 +107,7 @@ impl ExactScopes<'_> {
         if cost == 0 || advice.is_impossible() || (gcra.is_window() && !advice.allowed) {
             lines.leave(node, digest);
         } else {
-            // The times of a calendar window only encode its count.
+            // The times of a window only encode its count.
             let wait = match kind {
                 CountKind::Bucket => advice.retry_after.unwrap_or_default(),
                 CountKind::Window(_) | CountKind::Segment(_) => TURN_RENEWAL,

@@ -125,7 +125,7 @@ impl ExactScopes<'_> {
             self.state.performed.replace(datagram, outcome);
         }
         if outcome.is_held {
-            self.answer_once_kept([now, expires], (sender, frame), answers, admitted.into_iter().flatten().collect());
+            self.answer_once_kept(now, expires, (sender, frame), answers, admitted.into_iter().flatten().collect());
         } else {
             self.send_exact(sender, &answers);
         }

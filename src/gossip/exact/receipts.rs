@@ -22,6 +22,7 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 use crate::{
     bucket::{Decision, Timestamp},
     crdt::{Delta, RunId, ScopedDigest},
+    gossip::replica::MergeTimes,
     gossip::wire::{ExactMessage, MAX_STRICT, OwnerRequest, RequestFrame},
     rate_limiter::Op,
     table::KeyQuota,
@@ -151,7 +152,8 @@ impl ExactScopes<'_> {
     /// Holds back the answers to a peer until enough other peers have confirmed the `receipts`.
     pub(super) fn answer_once_kept(
         &mut self,
-        [now, deadline]: [Timestamp; 2],
+        now: Timestamp,
+        deadline: Timestamp,
         (sender, frame): (RunId, RequestFrame),
         answers: ExactMessage,
         receipts: Vec<Admitted>,
@@ -307,7 +309,7 @@ impl ExactScopes<'_> {
             self.core.replica.merge_receipt(
                 (sender, &delta),
                 quota.map(|quota| *quota),
-                [at, now],
+                MergeTimes { as_of: at, now },
                 &mut self.core.stats,
             );
         }

@@ -9,7 +9,7 @@ use crate::{
     table::{Adopt, Charge, KeyQuota, Meter},
 };
 
-use super::{Replica, Subject, unmatched::Kind};
+use super::{MergeTimes, Replica, Subject, unmatched::Kind};
 
 /// The circumstances in which a delta has arrived.
 struct Arrival {
@@ -44,7 +44,7 @@ impl Replica {
         sender: RunId,
         frame: &DeltaFrame,
         is_backdated: bool,
-        [at, now]: [Timestamp; 2],
+        MergeTimes { as_of: at, now }: MergeTimes,
         stats: &mut Stats,
     ) -> Option<Duration> {
         // Either the sender has repeated the datagram, or the network has duplicated it.
@@ -81,7 +81,7 @@ impl Replica {
         &mut self,
         (sender, delta): (RunId, &Delta),
         quota: Option<KeyQuota>,
-        [as_of, now]: [Timestamp; 2],
+        MergeTimes { as_of, now }: MergeTimes,
         stats: &mut Stats,
     ) {
         let before = Version::from_raw(delta.version.raw().saturating_sub(1));
@@ -159,7 +159,7 @@ impl Replica {
         if self.table.may_be_summed(&meter.gcra, key.digest, now) {
             self.recent_refunds.add(key, refunded, 0, now);
         }
-        self.give_back(meter, key, refunded, [as_of, now], stats);
+        self.give_back(meter, key, refunded, MergeTimes { as_of, now }, stats);
     }
 
     fn apply_admissions(&mut self, meter: &Meter, update: Update, now: Timestamp, stats: &mut Stats) {

@@ -88,6 +88,14 @@ pub(super) struct Subject {
     pub(super) is_refund: bool,
 }
 
+/// The two times of a merge.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MergeTimes {
+    /// The time for which the peer's data holds. It is before `now` if the data has waited.
+    pub(super) as_of: Timestamp,
+    pub(super) now: Timestamp,
+}
+
 impl Replica {
     /// For how long admissions wait at most until they are published, unless the node is overloaded or paused.
     const PUBLISHING_DELAY: Duration = Duration::from_secs(1);

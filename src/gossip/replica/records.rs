@@ -15,7 +15,7 @@ use crate::{
 };
 
 use super::{
-    PeerLog, Replica, Subject, Update,
+    MergeTimes, PeerLog, Replica, Subject, Update,
     outcome::{AfterMerge, Facts, Lacked, Outcome, Sum, Treatment, classify, is_partial},
     peer_log::secs,
     unmatched::Kind,
@@ -79,7 +79,7 @@ impl Replica {
         &mut self,
         batch: &RecordBatch,
         peer: &PeerLog,
-        [as_of, now]: [Timestamp; 2],
+        MergeTimes { as_of, now }: MergeTimes,
         stats: &mut Stats,
         mut note_lag: impl FnMut(RunId, Duration),
     ) -> u64 {

@@ -9,7 +9,7 @@ use crate::{
     table::{Adopt, Charge, KeyQuota, Meter, ScopeIndex, Unpublished},
 };
 
-use super::{Replica, unmatched::Kind};
+use super::{MergeTimes, Replica, unmatched::Kind};
 
 impl Replica {
     /// Collects the refunds of this node that found their bucket too full. Call this before merging updates.
@@ -90,7 +90,7 @@ impl Replica {
     /// Applies an unmatched refund that this node is about to publish, as its peers will.
     pub(in crate::gossip) fn apply_own_refund(&mut self, refund: &Unpublished, now: Timestamp, stats: &mut Stats) {
         if let Some((key, meter, _)) = self.bucket_of(refund.scope, refund.digest, now) {
-            self.give_back(&meter, key, refund.permits, [now, now], stats);
+            self.give_back(&meter, key, refund.permits, MergeTimes { as_of: now, now }, stats);
         }
     }
 
@@ -100,7 +100,7 @@ impl Replica {
         meter: &Meter,
         key: ScopedDigest,
         refunded: u64,
-        [as_of, now]: [Timestamp; 2],
+        MergeTimes { as_of, now }: MergeTimes,
         stats: &mut Stats,
     ) {
         let left_over = self.charge(meter, key, Charge { refunded, as_of, ..Charge::default() }, now, stats);

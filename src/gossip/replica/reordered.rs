@@ -12,7 +12,7 @@ use crate::{
     gossip::{RarePath, wire::DeltaFrame},
 };
 
-use super::Replica;
+use super::{MergeTimes, Replica};
 
 /// The frames that wait, in the order of their arrival.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Replica {
         &mut self,
         sender: RunId,
         frame: DeltaFrame,
-        [at, now]: [Timestamp; 2],
+        MergeTimes { as_of: at, now }: MergeTimes,
     ) -> Option<DeltaFrame> {
         // Even a cell that the log has now may be dropped to make room for the frame's other cells.
         let needs_baseline =

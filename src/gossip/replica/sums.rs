@@ -12,7 +12,7 @@ use crate::{
     table::Charge,
 };
 
-use super::{Replica, Update};
+use super::{MergeTimes, Replica, Update};
 
 /// The permits by which the levels of summers have recently raised buckets.
 ///
@@ -81,7 +81,12 @@ impl Replica {
     }
 
     /// Applies an entry that has arrived at the time `at`, which is before `now` after a pause.
-    pub(in crate::gossip) fn merge_sum(&mut self, entry: &SumEntry, [at, now]: [Timestamp; 2], stats: &mut Stats) {
+    pub(in crate::gossip) fn merge_sum(
+        &mut self,
+        entry: &SumEntry,
+        MergeTimes { as_of: at, now }: MergeTimes,
+        stats: &mut Stats,
+    ) {
         let (SumEntry { key, quota, kind, amount, .. }, as_of) = (*entry, at.saturating_sub(entry.age));
         let update =
             Update { key, new: NewPermits::default(), unsure: 0, missing: None, as_of, is_backdated: at < now };

@@ -73,7 +73,17 @@ impl Node {
     }
 
     fn receive(&mut self, Push(sender, frame, now): &Push) {
-        assert!(self.replica.merge_frame(*sender, frame, false, [at(*now); 2], &mut Stats::default()).is_some());
+        assert!(
+            self.replica
+                .merge_frame(
+                    *sender,
+                    frame,
+                    false,
+                    MergeTimes { as_of: at(*now), now: at(*now) },
+                    &mut Stats::default()
+                )
+                .is_some()
+        );
     }
 
     /// Runs the half of an exchange in which the peer sends its records.
@@ -89,7 +99,11 @@ impl Node {
                 SyncMessage::Records(batch) => {
                     batch.notes().into_iter().for_each(|notes| theirs.notes.clone_from(notes));
                     receiver.admit_batch(&mut theirs, &batch, false);
-                    assert_eq!(receiver.merge_batch(&batch, &theirs, [now; 2], stats, |_, _| {}), 0, "partial merges");
+                    assert_eq!(
+                        receiver.merge_batch(&batch, &theirs, MergeTimes { as_of: now, now }, stats, |_, _| {}),
+                        0,
+                        "partial merges"
+                    );
                 }
                 SyncMessage::Done(covered) => {
                     return receiver.finish_receiving(&mut theirs, &covered, |_| true, |_| true, now, stats);
@@ -154,7 +168,7 @@ fn sum_keeps_its_quota_when_a_peer_is_ahead() {
     let key = ScopedDigest { scope: node.scope.id(), digest: node.digest(KEY) };
     let quota = Some(KeyQuota::new(None, Quota::per_minute(60)));
     let report = SumEntry { key, quota, kind: SumKind::Admitted, amount: 20, age: Duration::ZERO };
-    node.replica.merge_sum(&report, [at(3_000); 2], &mut Stats::default());
+    node.replica.merge_sum(&report, MergeTimes { as_of: at(3_000), now: at(3_000) }, &mut Stats::default());
     node.sync_from(&mut peer, 3_000);
     assert_eq!([node.count(3_000), node.count(13_000)], [20, 10]);
 }
@@ -176,7 +190,7 @@ fn cells_that_follow_the_level_of_a_summer_count_once() {
     let key = ScopedDigest { scope: node.scope.id(), digest: node.digest(KEY) };
     let amount = summer.replica.table.missing(&summer.scope.meter(), key.digest, at(2_000)).raw();
     let level = SumEntry { key, quota: None, kind: SumKind::Level, amount, age: Duration::ZERO };
-    node.replica.merge_sum(&level, [at(2_000); 2], &mut Stats::default());
+    node.replica.merge_sum(&level, MergeTimes { as_of: at(2_000), now: at(2_000) }, &mut Stats::default());
     node.sync_from(&mut summer, 3_000);
     assert_eq!(node.count(3_000), 60);
 }

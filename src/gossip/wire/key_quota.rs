@@ -12,7 +12,7 @@ use crate::{
 
 use super::FrameError;
 
-/// A calendar window is written as the closest token bucket, so that a node without windows can decode the frame. That
+/// A window is written as the closest token bucket, so that a node without windows can decode the frame. That
 /// bucket's period is in whole seconds. [`KeyQuotaWire::WINDOW`] plus the kind's code are added to it, in nanoseconds.
 #[derive(Serialize, Deserialize)]
 pub(super) struct KeyQuotaWire {

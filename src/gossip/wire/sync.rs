@@ -70,7 +70,7 @@ pub struct Summary {
     #[serde(skip)]
     pub ban_checks: BanChecks,
     /// The sender's wall clock, in milliseconds since the Unix epoch. It follows, after the label `wall`. Only nodes
-    /// that know of a calendar window send it.
+    /// that know of a window send it.
     #[serde(skip)]
     pub wall_millis: Option<u64>,
     /// The snapshots that the sender's levels include. It follows, after the label `snap`, unless it is empty.

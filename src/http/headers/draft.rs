@@ -38,7 +38,7 @@ impl Parameters {
 struct Written {
     policy: &'static str,
     quota: Quota,
-    /// The tag of the calendar window, whose length is part of `member`.
+    /// The tag of the window, whose length is part of `member`.
     window: u32,
     /// The name of the policy, in quotes and with escapes.
     name: String,

@@ -1,4 +1,4 @@
-//! Counts in calendar windows.
+//! Counts in windows.
 //!
 //! A count is a bucket that never refills, under a digest that names its window. So a new window has new keys, both
 //! laws apply unchanged, and nodes need no message to reset a count.
@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// The tier of a scope whose own quota is for a calendar window.
+/// The tier of a scope whose own quota is for a window.
 #[derive(Debug, Default)]
 pub(in crate::table) struct ScopeWindow {
     /// Empty while there is no tier. Writers hold the lock of `tier`.
@@ -44,7 +44,7 @@ impl Table {
         }
     }
 
-    /// Returns a scope's own quota and its local meter, if it is for a calendar window. Creates its tier if necessary.
+    /// Returns a scope's own quota and its local meter, if it is for a window. Creates its tier if necessary.
     ///
     /// If there is no room for the tier, returns `None`, and the scope decides with its token bucket.
     pub(in crate::table) fn window_meter(&self, spec: &ScopeSpec) -> Option<(Meter, Quota)> {
@@ -143,7 +143,7 @@ impl Seat<'_> {
         if self.is_count() { CountKind::of(self.digest().window()) } else { CountKind::Bucket }
     }
 
-    /// Returns whether the bucket is the count of a calendar window.
+    /// Returns whether the bucket is the count of a window.
     #[inline]
     pub(in crate::table) fn is_count(&self) -> bool {
         self.tat().is_count() && self.quota_id().is_tier()

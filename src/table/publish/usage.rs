@@ -15,7 +15,7 @@ pub struct BucketUse {
     pub per_permit: f64,
     /// The unpublished admissions minus the unpublished refunds.
     pub unpublished: i64,
-    /// Whether the bucket is the count of a calendar window.
+    /// Whether the bucket is the count of a window.
     pub is_window: bool,
     /// Whether an error in the bucket ends soon: its refill time or its window is at most a minute.
     pub is_short_lived: bool,
@@ -38,12 +38,12 @@ impl Table {
         self.is_summing.load(Relaxed) && self.is_short_lived(gcra, digest, now)
     }
 
-    /// Returns whether a digest is that of a count in a current calendar window.
+    /// Returns whether a digest is that of a count in a current window.
     fn is_count(&self, digest: Digest, now: Timestamp) -> bool {
         self.assumed_quota(digest, now).is_some()
     }
 
-    /// Returns whether a digest is that of a count whose calendar window has ended within the last day.
+    /// Returns whether a digest is that of a count whose window has ended within the last day.
     pub fn is_past_count(&self, digest: Digest, now: Timestamp) -> bool {
         const DAY: i64 = 24 * 60 * 60;
         let (window, wall) = (digest.window(), self.calendar.wall_at(now).as_secs().cast_signed());

@@ -136,7 +136,7 @@ impl Plan {
         self.quota.bucket(self.policy)
     }
 
-    /// Returns the [meter](Plan::meter) of a calendar window, and the [`Quota::calendar_word`].
+    /// Returns the [meter](Plan::meter) of a window, and the [`Quota::calendar_word`].
     #[inline(always)]
     pub(in crate::table) fn window(&self) -> Option<(Meter, u64)> {
         self.quota.window(self.policy)

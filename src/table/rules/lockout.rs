@@ -99,7 +99,7 @@ impl Terms<'_> {
         }
     }
 
-    /// Returns the digest of the bucket of confirmed permits. It keeps the bits that name a calendar window. All nodes
+    /// Returns the digest of the bucket of confirmed permits. It keeps the bits that name a window. All nodes
     /// and snapshots must agree on it.
     fn confirmed_digest(&self) -> Digest {
         Digest::from_words(!self.digest.word(), self.digest.other_word())

@@ -97,7 +97,7 @@ impl Rules {
     /// The maximum number of plans plus different token buckets for single keys in one scope. All scopes together may
     /// have twice as many quotas, counting those that are being replaced.
     ///
-    /// Every key may have another calendar quota. If a scope has more quotas than this number, those of its keys count
+    /// Every key may have another window quota. If a scope has more quotas than this number, those of its keys count
     /// as at most 123 for each kind of window.
     pub const MAX_QUOTAS: usize = 2_048;
     /// The maximum of [`longest_ban`](Self::longest_ban) and [`lockout`](Self::lockout): 30 days.

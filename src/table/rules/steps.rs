@@ -1,4 +1,4 @@
-//! Steps: the tiers that calendar quotas with similar limits share.
+//! Steps: the tiers that window quotas with similar limits share.
 //!
 //! There may be as many limits as keys, but there is room for only a few thousand tiers. A count does not depend on its
 //! limit, so similar limits share a tier, a *step*. Decisions use the exact limit. An eviction sees only the step,
@@ -41,7 +41,7 @@ impl RecentLimits {
 }
 
 impl KeyQuota {
-    /// Returns the step of a calendar quota: its count is cut to three binary digits, and so by less than a fifth. There
+    /// Returns the step of a window quota: its count is cut to three binary digits, and so by less than a fifth. There
     /// are 123 steps for each kind of window.
     pub(super) fn step_of(quota: Quota) -> Self {
         let dropped = quota.count().ilog2().saturating_sub(2);
@@ -50,7 +50,7 @@ impl KeyQuota {
 }
 
 impl Table {
-    /// Returns the step of a calendar quota, or `None` if there is no room for it.
+    /// Returns the step of a window quota, or `None` if there is no room for it.
     pub(super) fn step(&self, spec: &ScopeSpec, quota: Quota) -> Option<StripedArc<Tier>> {
         let step = KeyQuota::step_of(quota);
         // The quotas of peers must not keep this node from enforcing the limits of its callers.
@@ -60,7 +60,7 @@ impl Table {
         })
     }
 
-    /// Returns the meter for a request with a calendar quota that belongs to `step`. The meter has no name.
+    /// Returns the meter for a request with a window quota that belongs to `step`. The meter has no name.
     #[inline(always)]
     pub(super) fn meter_in_step(&self, step: &Tier, quota: &Quota, digest: Digest) -> Meter {
         let meter = self.scopes.in_cluster(step.meter_for(quota));

@@ -44,7 +44,7 @@ pub struct ScopeSpec {
     /// The quota as the caller specified it. Reads are lock-free, because the middleware reads it on every request.
     /// Writers must hold the write lock on `Scopes::inner`.
     quota: SharedWords<4>,
-    /// The quota of `meter`. If `quota` becomes a calendar quota or refuses all, the token buckets keep their rate.
+    /// The quota of `meter`. If `quota` becomes a window quota or refuses all, the token buckets keep their rate.
     bucket_quota: SharedWords<4>,
     pub(super) window: ScopeWindow,
     controls: Controls,

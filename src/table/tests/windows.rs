@@ -1,4 +1,4 @@
-//! Tests of calendar windows in a table that is too small, and of updates that name no quota.
+//! Tests of windows in a table that is too small, and of updates that name no quota.
 
 use super::*;
 use crate::{

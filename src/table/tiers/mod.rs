@@ -74,7 +74,7 @@ type TierKey = (u128, u128, u128);
 /// Whose quota a tier is, as far as this node can tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// The scope's calendar window.
+    /// The scope's window.
     Scope,
     /// A plan's or a key's, from this node's rules.
     Rules,
@@ -236,7 +236,7 @@ impl Tiers {
         tier
     }
 
-    /// Returns a tier for a quota that a peer has reported, for the calendar window of a scope, or for a limit that a caller
+    /// Returns a tier for a quota that a peer has reported, for the window of a scope, or for a limit that a caller
     /// names. Returns `None` if there is no room for it.
     #[inline(always)]
     pub(super) fn on_demand(&self, spec: &ScopeSpec, quota: KeyQuota) -> Option<StripedArc<Tier>> {

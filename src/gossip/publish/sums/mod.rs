@@ -24,6 +24,7 @@ use crate::{
         Summing,
         outbox::{Event, Transmit},
         phase::Phase,
+        replica::MergeTimes,
         wire::{Frame, FrameError, SumMessage, Tag},
     },
     table::BucketUse,
@@ -99,7 +100,7 @@ impl Sums {
     }
 }
 
-/// Returns the summer of a key, by rendezvous hashing. It is the same in each calendar window.
+/// Returns the summer of a key, by rendezvous hashing. It is the same in each window.
 fn summer_among(summers: &[RunId], digest: Digest) -> Option<RunId> {
     summers.iter().copied().max_by_key(|run| {
         let product = u128::from(run.raw() ^ digest.word()) * 0x9e37_79b9_7f4a_7c15;
@@ -165,7 +166,9 @@ impl Publisher<'_> {
             SumMessage::Levels(entries) => {
                 let at = self.core.pauses.arrival(now);
                 self.core.replica.note_summing(now);
-                entries.iter().for_each(|entry| self.core.replica.merge_sum(entry, [at, now], &mut self.core.stats));
+                for entry in &entries {
+                    self.core.replica.merge_sum(entry, MergeTimes { as_of: at, now }, &mut self.core.stats);
+                }
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ use crate::{
     crdt::{RunId, ScopedDigest},
     gossip::{
         RarePath,
-        replica::Replica,
+        replica::{MergeTimes, Replica},
         wire::{DeltaFrame, ReceivedReports, SumEntry, SumKind, SumMessage},
     },
     table::BucketUse,
@@ -111,7 +111,7 @@ impl Publisher<'_> {
         // Prefetch the buckets.
         entries.iter().for_each(|entry| _ = self.core.replica.table.place(entry.key.digest));
         for entry in entries {
-            self.core.replica.merge_sum(entry, [at, now], &mut self.core.stats);
+            self.core.replica.merge_sum(entry, MergeTimes { as_of: at, now }, &mut self.core.stats);
             match self.usage_of(entry.key, now) {
                 Some(usage) => self.note_sum(entry, usage, now),
                 // The level of shared buckets includes other keys, so it must not spread.
