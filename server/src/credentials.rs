@@ -108,7 +108,8 @@ impl<T: Credentials, P: Fn(&[Text]) -> anyhow::Result<T>> Follower<T, P> {
             return;
         }
         let parse = |texts: Vec<Text>| Ok(((self.parse)(&texts).map_err(|error| format!("{error:#}"))?, texts));
-        let (port, kind) = (self.port, T::KIND);
+        let port = self.port;
+        let kind = T::KIND;
         match texts.and_then(parse) {
             Ok((value, texts)) => {
                 *self.current.0.write() = Arc::new(value);

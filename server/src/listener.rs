@@ -80,7 +80,8 @@ impl Listener {
         let socket = result?;
         tracing::info!(port = name, address = %socket.local_addr()?, "listening");
         describe_counter!(ACCEPT_ERRORS, "Failed attempts to accept a connection, by port");
-        let (max_connections, errors) = (MAX_CONNECTIONS as usize, counter!(ACCEPT_ERRORS, "port" => name));
+        let max_connections = MAX_CONNECTIONS as usize;
+        let errors = counter!(ACCEPT_ERRORS, "port" => name);
         Ok(Self { name, socket, tls: None, max_connections, errors, is_failing: false, is_full: false })
     }
 
@@ -109,10 +110,13 @@ impl Listener {
         mut stop: watch::Receiver<()>,
         connect: impl FnOnce(Stream, watch::Receiver<()>) -> F + Clone + Send + 'static,
     ) {
-        let (mut connections, unchanged) = (JoinSet::new(), stop.clone());
+        let mut connections = JoinSet::new();
+        let unchanged = stop.clone();
         let tls = self.tls.take();
         let connection = move |stream: TcpStream| {
-            let (tls, connect, mut stop) = (tls.clone(), connect.clone(), unchanged.clone());
+            let tls = tls.clone();
+            let connect = connect.clone();
+            let mut stop = unchanged.clone();
             async move {
                 let Some(tls) = tls else { return connect(Box::new(stream), stop).await };
                 let stream = tokio::select! {
@@ -169,7 +173,8 @@ impl Listener {
     fn note_full(&mut self) {
         self.errors.increment(1);
         if !mem::replace(&mut self.is_full, true) {
-            let (port, most) = (self.name, self.max_connections);
+            let port = self.name;
+            let most = self.max_connections;
             tracing::error!(port, most, "too many connections; closing new ones, see --max-connections");
         }
     }

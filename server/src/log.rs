@@ -101,7 +101,8 @@ fn write_lines() {
             queue.is_writing = true;
             mem::take(&mut queue.waiting)
         };
-        let (is_written, dropped) = (write(&lines), DROPPED.load(Relaxed));
+        let is_written = write(&lines);
+        let dropped = DROPPED.load(Relaxed);
         if is_written && dropped != reported {
             tracing::warn!(lines = dropped - reported, "lines of the log were dropped");
             reported = dropped;

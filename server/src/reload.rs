@@ -129,7 +129,8 @@ impl Reloader {
         for warning in set.warnings() {
             tracing::warn!(%warning, "rule is probably a mistake; loading it as written");
         }
-        let (domains, rules) = (set.domain_count(), set.rules().len());
+        let domains = set.domain_count();
+        let rules = set.rules().len();
         if rules > MANY_RULES && !decider.settings().hide_rule_values {
             tracing::warn!(rules, "each rule in use adds series to the metrics; to merge them, set --hide-rule-values");
         }

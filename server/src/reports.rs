@@ -91,11 +91,13 @@ impl Reporter {
     /// Call this about once a second. An instance without peers publishes nothing.
     #[allow(clippy::disallowed_methods, reason = "the time is only shown")]
     pub(crate) fn update(&self, limiter: &Limiter, rules: &str, own: Report) -> Result<(), ScopeError> {
-        let (members, mut known) = (limiter.members(), self.0.lock());
+        let members = limiter.members();
+        let mut known = self.0.lock();
         if members.len() < 2 && known.reporting.is_empty() && known.missing.is_empty() {
             return Ok(());
         }
-        let (hourly, mut former) = (Hourly::of(limiter)?, std::mem::take(&mut known.reporting));
+        let hourly = Hourly::of(limiter)?;
+        let mut former = std::mem::take(&mut known.reporting);
         for member in &members {
             let facts = Facts { hourly: &hourly, run: member.run, rules };
             if member.is_self {

@@ -49,15 +49,19 @@ pub(crate) async fn run(options: Serve) -> anyhow::Result<()> {
     let is_admin_open = token_file.is_none() && !admin_tls.as_ref().is_some_and(tls::Settings::checks_clients);
     // Before the node starts, so that an instance with bad files never joins the cluster.
     let start = |tls: Option<tls::Settings>| tls.map(Acceptor::start).transpose();
-    let (grpc_tls, http_tls, admin_tls) = (start(grpc_tls)?, start(http_tls)?, start(admin_tls)?);
+    let grpc_tls = start(grpc_tls)?;
+    let http_tls = start(http_tls)?;
+    let admin_tls = start(admin_tls)?;
     let token = token_file.map(token::Guard::start).transpose()?;
     let limiter = options.cluster.start().await?;
     limiter.local_addr().inspect(|address| tracing::info!(port = "gossip", %address, "listening"));
 
     // Up to the last port, an error drops the limiter. It then leaves the cluster, and does not touch its snapshot file.
     let on_timeout = if options.refuse_on_timeout { OnTimeout::Refuse } else { OnTimeout::Decide };
-    let (shadow_mode, exact_timeout) = (options.shadow_mode, options.exact_timeout);
-    let (quota_mode, near_limit_millionths) = (options.quota_mode, options.near_limit_ratio);
+    let shadow_mode = options.shadow_mode;
+    let exact_timeout = options.exact_timeout;
+    let quota_mode = options.quota_mode;
+    let near_limit_millionths = options.near_limit_ratio;
     let settings = Settings {
         dialect,
         shadow_mode,

@@ -32,7 +32,8 @@ impl Credentials for Token {
 
 impl Token {
     pub(crate) fn parse(Text { path, content }: &Text) -> anyhow::Result<Self> {
-        let (lines, length) = (content.lines().count(), content.len());
+        let lines = content.lines().count();
+        let length = content.len();
         ensure!(lines == 1, "{path:?} must have one line with a token, got {lines}");
         // These are the characters of RFC 6750.
         let is_plain = content.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte));

@@ -24,7 +24,8 @@ impl Fixed {
 
     /// Returns the window that contains the Unix time `second`.
     pub(super) fn around(self, second: i64) -> Range<i64> {
-        let (start, length) = (i64::from(self.start), i64::from(self.seconds));
+        let start = i64::from(self.start);
+        let length = i64::from(self.seconds);
         if let Some(months) = self.months() {
             return months_around(second, months, start);
         }

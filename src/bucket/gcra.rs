@@ -56,7 +56,8 @@ impl Gcra {
     /// `window`; the result is `None` without one.
     pub(crate) fn quota(&self, window: Option<Window>) -> Option<Quota> {
         let capacity = self.debt_limit / 2;
-        let (burst, refill) = (capacity / self.interval, ticks_to_duration(capacity).min(Quota::MAX_REFILL_TIME));
+        let burst = capacity / self.interval;
+        let refill = ticks_to_duration(capacity).min(Quota::MAX_REFILL_TIME);
         let quota = if self.is_window { Quota::calendar(burst, window?) } else { Quota::new(burst, refill) }.ok()?;
         Some(if self.burst + self.kept() < burst { quota.refuse_all() } else { quota })
     }
@@ -267,7 +268,8 @@ impl Gcra {
     /// Like [`Gcra::convert_tat`], for a bucket with the quota `from`.
     #[must_use]
     pub(crate) const fn convert_from(&self, tat: Tat, now: Timestamp, from: &Self) -> Tat {
-        let (missing, interval) = (tat.0.saturating_sub(from.at(now)), from.interval);
+        let missing = tat.0.saturating_sub(from.at(now));
+        let interval = from.interval;
         if missing == 0 && self.is_window == from.is_window {
             return tat;
         }
@@ -295,7 +297,8 @@ impl Gcra {
     /// Returns a quota with the burst of this one, and the rate of `faster`.
     pub(crate) fn at_rate_of(self, faster: &Self) -> Self {
         let scaled = |ticks: u64| ticks / self.interval * faster.interval;
-        let (tolerance, debt_limit) = (scaled(self.tolerance), scaled(self.debt_limit));
+        let tolerance = scaled(self.tolerance);
+        let debt_limit = scaled(self.debt_limit);
         Self { interval: faster.interval, price: faster.price, tolerance, debt_limit, ..self }
     }
 
@@ -356,7 +359,8 @@ impl Gcra {
     /// Like [`Gcra::missing`], but does not count this node's `unpublished` permits, which are negative for refunds.
     /// Assumes that the node's share of the quota has not changed since these permits were admitted.
     pub(crate) const fn missing_without(&self, tat: Tat, now: Timestamp, unpublished: i64) -> Missing {
-        let (ahead, own) = (tat.0.saturating_sub(self.at(now)), unpublished.unsigned_abs().saturating_mul(self.price));
+        let ahead = tat.0.saturating_sub(self.at(now));
+        let own = unpublished.unsigned_abs().saturating_mul(self.price);
         let ahead = if unpublished < 0 { ahead.saturating_add(own) } else { ahead.saturating_sub(own) };
         let raw = ((ahead as u128) << Missing::FRACTION_BITS) / self.interval as u128;
         Missing(saturate(raw))

@@ -89,7 +89,8 @@ impl Missing {
     /// second value is the number of permits that are left over.
     pub(crate) fn adjusted(self, admitted: u64, refunded: u64) -> (Self, u64) {
         let raw = |permits: u64| u128::from(permits) << Self::FRACTION_BITS;
-        let (used, refunded) = (u128::from(self.0) + raw(admitted), raw(refunded));
+        let used = u128::from(self.0) + raw(admitted);
+        let refunded = raw(refunded);
         let left_over = refunded.saturating_sub(used) >> Self::FRACTION_BITS;
         (Self(saturate(used.saturating_sub(refunded))), saturate(left_over))
     }

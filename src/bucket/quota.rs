@@ -281,8 +281,9 @@ impl Quota {
         if self.is_token_bucket() {
             return self;
         }
-        let (seconds, least, most) =
-            (self.period.as_secs(), self.count.div_ceil(Self::MAX_RATE_PER_SECOND), self.count * 29 * DAY);
+        let seconds = self.period.as_secs();
+        let least = self.count.div_ceil(Self::MAX_RATE_PER_SECOND);
+        let most = self.count * 29 * DAY;
         let seconds = if seconds < least { least } else { seconds };
         let period = Duration::from_secs(if seconds > most { most } else { seconds });
         Self { period, flags: self.flags & 1, ..self }

@@ -53,7 +53,8 @@ impl Schedule {
     #[inline]
     pub(super) const fn from_word(word: u64) -> Option<Self> {
         let Some(carrier) = Window::from_code(word >> 1 & 7) else { return None };
-        let (low, high) = (word as u32 >> 4 & ((1 << 25) - 1), (word >> 32) as u32);
+        let low = word as u32 >> 4 & ((1 << 25) - 1);
+        let high = (word >> 32) as u32;
         Some(match word >> 29 & 3 {
             CALENDAR => {
                 let zone = if let Some(id) = NonZeroU32::new(high) { Some(ZoneId(id)) } else { None };

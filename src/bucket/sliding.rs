@@ -32,7 +32,8 @@ impl Segment {
     /// Returns the segment with this id, or `None` if the id is of another window.
     #[inline]
     pub(crate) const fn of(id: WindowId) -> Option<Self> {
-        let (high, number) = (id.raw() >> Self::NUMBER_BITS, id.raw() & ((1 << Self::NUMBER_BITS) - 1));
+        let high = id.raw() >> Self::NUMBER_BITS;
+        let number = id.raw() & ((1 << Self::NUMBER_BITS) - 1);
         let period = high ^ Self::MARK << Self::PERIOD_BITS;
         let is_valid = period >= Quota::MIN_SLIDING.as_secs()
             && period <= Quota::MAX_WINDOW.as_secs()

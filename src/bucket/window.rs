@@ -96,7 +96,8 @@ impl Window {
         if self < Self::Day {
             return Some(local.start - offset..local.end - offset);
         }
-        let (start, end) = (zone.instant_of(local.start)?, zone.instant_of(local.end)?);
+        let start = zone.instant_of(local.start)?;
+        let end = zone.instant_of(local.end)?;
         // Clocks that go back across midnight do not begin the past day again.
         Some(if second < end { start..end } else { end..zone.instant_of(self.in_utc(local.end, late_days).end)? })
     }
@@ -123,7 +124,8 @@ pub(super) fn month_of(second: i64) -> i64 {
 
 /// Returns the window of `months` months that contains the Unix time `second`. One such window begins at `start`.
 pub(super) fn months_around(second: i64, months: i64, start: i64) -> Range<i64> {
-    let (first, month) = (month_of(start), month_of(second));
+    let first = month_of(start);
+    let month = month_of(second);
     let late = start - start_of_month(first);
     // A month that lacks the day of the start uses its last day.
     let start_in = |month| (start_of_month(month) + late).min(start_of_month(month + 1) - DAY + late % DAY);
@@ -136,7 +138,8 @@ pub(super) fn months_around(second: i64, months: i64, start: i64) -> Range<i64> 
 pub(super) fn start_of_month(month: i64) -> i64 {
     // Count from 1 March of the year 0, so that a leap day ends its year (Hinnant, "Low-Level Date Algorithms").
     let months = month + 1970 * 12 - 2;
-    let (year, month) = (months.div_euclid(12), months.rem_euclid(12));
+    let year = months.div_euclid(12);
+    let month = months.rem_euclid(12);
     (365 * year + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 - 719_468) * DAY
 }
 

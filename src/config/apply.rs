@@ -40,7 +40,8 @@ impl Limiter {
     /// Invalid rules were already rejected when `config` was read.
     pub fn apply(&self, config: &Config) -> Result<(), ConfigError> {
         let others = self.in_flight_limits().into_iter().filter(|limit| !config.in_flight.contains_key(limit.name()));
-        let (total, most) = (config.in_flight.len() + others.count(), InFlight::MAX_NAMES);
+        let total = config.in_flight.len() + others.count();
+        let most = InFlight::MAX_NAMES;
         if total > most {
             let reason = format!("{total} limits with those of the limiter, must be at most {most}");
             return Err(ConfigError::field("in_flight", &reason));

@@ -101,7 +101,8 @@ pub(super) fn printable(text: &str) -> String {
         return shown;
     }
     // Cut the middle, because the reason follows the value.
-    let (start, end) = (shown.chars().take(MAX_MESSAGE / 2), shown.chars().skip(MAX_MESSAGE / 2 + excess));
+    let start = shown.chars().take(MAX_MESSAGE / 2);
+    let end = shown.chars().skip(MAX_MESSAGE / 2 + excess);
     start.chain("...".chars()).chain(end).collect()
 }
 

@@ -177,7 +177,8 @@ fn read_scopes(entries: ByScope<ScopeEntry>) -> Result<(ByScope<Quota>, ByScope<
     if entries.len() > MAX_SCOPES {
         return Err(ConfigError::field("scopes", &format!("{} scopes, must be at most {MAX_SCOPES}", entries.len())));
     }
-    let (mut quotas, mut details) = (ByScope::new(), ByScope::new());
+    let mut quotas = ByScope::new();
+    let mut details = ByScope::new();
     for (name, entry) in entries {
         let quota = match entry {
             ScopeEntry::Quota(quota) => quota,

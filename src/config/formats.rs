@@ -131,7 +131,8 @@ impl Toml<'_> {
     }
 
     fn error(&self, offset: usize, reason: &str) -> String {
-        let (mut line, mut column) = (1, 1);
+        let mut line = 1;
+        let mut column = 1;
         for (_, char) in self.0.char_indices().take_while(|(at, _)| *at < offset) {
             (line, column) = if char == '\n' { (line + 1, 1) } else { (line, column + 1) };
         }

@@ -82,7 +82,8 @@ impl ScopeTable {
             let quota = quota.quota().map_err(|reason| invalid_entry("quotas", at, &reason))?;
             rules = rules.quota_for(key("quotas", at, text)?, quota);
         }
-        let (exempt, block) = (self.exempt.as_deref().unwrap_or_default(), self.block.as_deref().unwrap_or_default());
+        let exempt = self.exempt.as_deref().unwrap_or_default();
+        let block = self.block.as_deref().unwrap_or_default();
         let listed = |field, at, item: &Item| {
             let text = item.text().map_err(|reason| invalid_entry(field, at, reason))?;
             keys::parse(self.keys, text).map_err(|reason| invalid_entry(field, at, reason))

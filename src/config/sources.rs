@@ -136,7 +136,8 @@ pub(super) fn read_with_variables(
 fn read(root: Node, origins: &Origins) -> Result<Config, ConfigError> {
     let variable = |path: &str| origins.get(path).map(String::as_str);
     let fields: Fields = serde_path_to_error::deserialize(root).map_err(|error| {
-        let (path, reason) = (error.path().to_string(), error.inner().to_string());
+        let path = error.path().to_string();
+        let reason = error.inner().to_string();
         let names = error.path().iter().filter(|part| !matches!(part, Segment::Seq { .. }));
         let mut shown: Vec<_> = names.map(|part| shown_name(&part.to_string())).collect();
         let variable = match error.inner() {

@@ -67,7 +67,8 @@ fn find<'a>(root: &'a mut Node, setting: &str) -> Result<(String, &'a mut Node),
         "secret_sealing" => "secret.sealing".to_owned(),
         _ => setting.replace("__", "."),
     };
-    let (mut path, mut node) = (Vec::<String>::new(), root);
+    let mut path = Vec::<String>::new();
+    let mut node = root;
     for part in setting.splitn(MAX_DEPTH, '.') {
         if path == ["secret"] {
             node.expand("value");

@@ -114,7 +114,8 @@ impl Cells {
 
     /// Adds a cell and returns its index, or `None` if there is no room. The `(key, run)` pair must be new.
     pub(super) fn insert(&mut self, node: StoredCell) -> Option<u32> {
-        let (arena, salt) = (&mut self.arena, self.salt);
+        let arena = &mut self.arena;
+        let salt = self.salt;
         let hash = salt.hash(node.key.digest);
         let part = self.parts.get_mut(part_of(hash))?;
         let at = arena.insert(node)?;

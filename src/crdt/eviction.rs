@@ -193,7 +193,8 @@ impl ReplicaLog {
     pub fn forget_runs(&mut self, now: Timestamp, kept: usize, may_be_alive: impl Fn(RunId) -> bool) -> Vec<RunId> {
         /// Entries that are kept free for members that join before the next call.
         const SPARE: usize = 64;
-        let (mut ended, mut idle) = (Vec::new(), Vec::new());
+        let mut ended = Vec::new();
+        let mut idle = Vec::new();
         for (id, run) in self.runs.iter().filter(|(id, _)| *id != self.own && !may_be_alive(*id)) {
             // A newcomer gets no cell of a run whose cells its host has dropped.
             let updated = run.updated.or(run.in_sync);

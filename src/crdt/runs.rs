@@ -56,7 +56,8 @@ pub(super) struct Run {
 
 impl Run {
     fn new(slot: RunSlot) -> Self {
-        let (order, held) = (VersionIndex::default(), Received::default());
+        let order = VersionIndex::default();
+        let held = Received::default();
         Self {
             slot,
             order,

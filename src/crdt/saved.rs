@@ -61,7 +61,8 @@ impl ReplicaLog {
     /// Returns all runs, sorted by id. This node's own run looks like one that has ended at the time `now`.
     pub fn saved_runs(&self, now: Timestamp) -> impl Iterator<Item = SavedRun> + '_ {
         self.runs.iter().map(move |(id, run)| {
-            let (version, is_own) = (run.held.upto(), id == self.own);
+            let version = run.held.upto();
+            let is_own = id == self.own;
             SavedRun {
                 run: id,
                 version,

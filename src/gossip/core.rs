@@ -66,7 +66,8 @@ impl Core {
         let foca_rng = Xoshiro256PlusPlus::from_rng(&mut rng);
         // Nodes of one roll-out start at the same time. Random delays spread their first flushes, exchanges and sweeps.
         let mut spread = |interval: Duration| now.saturating_add(interval.mul_f64(rng.random_range(0.5..1.0)));
-        let (pace, sweep_interval) = (config.pace, config.sweep_interval());
+        let pace = config.pace;
+        let sweep_interval = config.sweep_interval();
         let [flush, exchange, sweep] =
             [pace.sync_interval, pace.anti_entropy_interval, sweep_interval].map(&mut spread);
         let core = Self {

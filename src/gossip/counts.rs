@@ -145,7 +145,8 @@ impl Core {
             return;
         }
         let doubt = self.doubt(now);
-        let (is_bounded, wait) = (doubt.is_none_or(|doubt| self.is_bounded(doubt)), &mut self.counts);
+        let is_bounded = doubt.is_none_or(|doubt| self.is_bounded(doubt));
+        let wait = &mut self.counts;
         wait.has_met_holder |= self.roster.peers.values().any(|peer| peer.is_established);
         match doubt {
             Some(_) if !is_bounded => wait.since = now,

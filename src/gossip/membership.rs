@@ -189,7 +189,8 @@ impl Membership {
         if !is_for_any || header.dst.addr == own {
             return None;
         }
-        let (mut rest, mut readdressed) = (body, Vec::new());
+        let mut rest = body;
+        let mut readdressed = Vec::new();
         let header = foca::Header { dst: Identity::unknown(own), ..SwimCodec.decode_header(&mut rest).ok()? };
         SwimCodec.encode_header(&header, &mut readdressed).ok()?;
         // Keep any further bytes, so that foca still rejects the message as malformed.
@@ -203,7 +204,9 @@ impl Membership {
     /// for another identity, and so do earlier releases.
     pub(super) fn confirm_alias(&mut self, now: Timestamp, to: SocketAddr, alias: SocketAddr) {
         self.run(now, "confirm an alias", |foca, io| {
-            let (src, dst, mut body) = (foca.identity().clone(), Identity::unknown(alias), Vec::new());
+            let src = foca.identity().clone();
+            let dst = Identity::unknown(alias);
+            let mut body = Vec::new();
             let header = foca::Header { src, src_incarnation: 0, dst, message: foca::Message::Gossip };
             SwimCodec.encode_header(&header, &mut body).map_err(|error| foca::Error::Encode(error.into()))?;
             io.sends.push((to, body));
@@ -293,7 +296,8 @@ impl Membership {
 const TRANSMISSIONS: NonZeroU8 = NonZeroU8::MIN.saturating_add(11);
 
 fn foca_config(config: &EngineConfig) -> foca::Config {
-    let (pace, one) = (&config.pace, NonZeroUsize::MIN);
+    let pace = &config.pace;
+    let one = NonZeroUsize::MIN;
     foca::Config {
         probe_period: pace.probe_interval,
         // Timeout of a direct probe. The rest of the interval is left for indirect probes through other members.

@@ -47,7 +47,8 @@ impl Refusals {
         if before.is_none() && self.by_key.len() >= Self::MAX_KEYS {
             self.by_key.clear();
         }
-        let (depletion, policy) = (Depletion::of(decision), (decision.policy, meter.gcra.interval()));
+        let depletion = Depletion::of(decision);
+        let policy = (decision.policy, meter.gcra.interval());
         let round_trip = now.saturating_since(sent).max(before.unwrap_or_default() / 16 * 15);
         self.by_key.insert(digest, OwnerRefusal { at: now, depletion, round_trip, own_tat: Tat::FULL, policy });
     }
@@ -73,8 +74,8 @@ impl Refusals {
             self.by_key.get_mut(&digest).filter(|refusal| refusal.policy == (meter.name, meter.gcra.interval()))?;
         let meter = &table.effective_meter(meter, digest, now);
         let own = table.peek(meter, digest, cost, now);
-        let (tat, own_tat_now) =
-            (meter.gcra.full_after(*depletion, *at), meter.gcra.full_after(Depletion::of(&own), now));
+        let tat = meter.gcra.full_after(*depletion, *at);
+        let own_tat_now = meter.gcra.full_after(Depletion::of(&own), now);
         *own_tat = own_tat_now.max(*own_tat);
         // Look two round trips ahead: asking the owner takes up to one, and `tat` may be up to one too late.
         let latest = now.saturating_add(*round_trip * 2);

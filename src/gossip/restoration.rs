@@ -66,16 +66,19 @@ impl Restoration {
     /// be added up. The two snapshots must have the same digest key, and the same origin.
     pub fn merge(&mut self, mut other: Self, now: Timestamp) -> u64 {
         copy_scopes(other.table(), self.table());
-        let (own, other) = (&mut self.replica, &mut other.replica);
+        let own = &mut self.replica;
+        let other = &mut other.replica;
         let describe = |of: &Replica, to: &Replica| {
             let summary = Summary { digest_check: to.table.scopes().digest_check(), ..of.summary(false, now) };
             PeerLog::new(Report::new(of.held_runs(now).collect(), Some(summary)), now)
         };
-        let (mut theirs, mut ours) = (describe(other, own), describe(own, other));
+        let mut theirs = describe(other, own);
+        let mut ours = describe(own, other);
         own.compare(&mut theirs, |_| false, now);
         other.compare(&mut ours, |_| false, now);
         let runs: Vec<RunId> = other.log().versions().map(|(run, _)| run).collect();
-        let (mut transfer, mut partial_keys) = (Transfer::new(other, &ours, Some(Vec::new()), now, &runs), 0);
+        let mut transfer = Transfer::new(other, &ours, Some(Vec::new()), now, &runs);
+        let mut partial_keys = 0;
         loop {
             match transfer.next(other, Duration::ZERO, now) {
                 SyncMessage::Records(batch) => {

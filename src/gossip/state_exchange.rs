@@ -176,7 +176,8 @@ impl Exchange {
     }
 
     pub(super) fn log_end(&self, now: Timestamp) {
-        let (completed, took) = (self.is_over(), now.saturating_since(self.began));
+        let completed = self.is_over();
+        let took = now.saturating_since(self.began);
         tracing::debug!(parent: &self.span, completed, ?took, records = self.records, "exchange ended");
     }
 
@@ -223,7 +224,8 @@ impl Exchange {
         now: Timestamp,
     ) -> Option<Step> {
         self.active = now;
-        let (opened_here, is_receiving) = (self.is_opened_here(), self.theirs.is_some() && !self.received_all);
+        let opened_here = self.is_opened_here();
+        let is_receiving = self.theirs.is_some() && !self.received_all;
         let step = match (message, self.reported.map(|reported| reported.at)) {
             (SyncMessage::Start, None) if !opened_here => Step::SendVersions(None),
             (SyncMessage::StartWith(check), None) if !opened_here => Step::SendVersions(Some(check)),

@@ -74,7 +74,8 @@ impl Parts {
 
     /// Consumes permits of the test's only key, and returns how many are left.
     pub(super) fn consume(&self, permits: u64) -> u64 {
-        let (table, meter) = (&self.core.replica.table, self.scope.meter());
+        let table = &self.core.replica.table;
+        let meter = self.scope.meter();
         table.decide(&meter, self.scope.digest(b"key"), permits, at(0)).remaining
     }
 

@@ -72,7 +72,8 @@ impl Transfer {
         hot_since: Timestamp,
         ended: &[RunId],
     ) -> Self {
-        let (reads_notes, is_compared) = (peer.report.summary().is_some(), peer.comparison.is_some());
+        let reads_notes = peer.report.summary().is_some();
+        let is_compared = peer.comparison.is_some();
         let recipient = Recipient { is_newcomer: members.is_some(), reads_notes, is_compared };
         let theirs: BTreeMap<_, _> = peer.versions().collect();
         let needs_levels = recipient.is_newcomer || peer.was_ahead().unwrap_or_else(|| replica.may_be_ahead_of(peer));
@@ -133,7 +134,8 @@ impl Transfer {
     }
 
     fn next_bans(&mut self, replica: &Replica, now: Timestamp) -> Vec<Ban> {
-        let (mut bans, (shards, after)) = (Vec::new(), &mut self.ban_shards);
+        let mut bans = Vec::new();
+        let (shards, after) = &mut self.ban_shards;
         while let Some(shard) = shards.last() {
             bans.extend(replica.table.bans().of_shard(*shard, after.take(), BANS_PER_MESSAGE - bans.len(), now));
             if bans.len() == BANS_PER_MESSAGE {
@@ -150,7 +152,8 @@ impl Transfer {
             // A peer can catch up only to this node's version. It must not wait for dropped cells beyond a gap.
             let dropped = replica.log().all_dropped();
             let dropped = dropped.map(|of| Dropped { version: of.version.min(replica.log().version_of(of.run)), ..of });
-            let (sends_all_levels, lacks_replaced) = (self.levels != Levels::NotNeeded, self.lacks_replaced(replica));
+            let sends_all_levels = self.levels != Levels::NotNeeded;
+            let lacks_replaced = self.lacks_replaced(replica);
             let notes = Notes { sends_all_levels, dropped: dropped.collect(), lacks_replaced };
             RecordBatch::with_notes(elapsed, notes)
         } else {

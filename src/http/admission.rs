@@ -102,7 +102,8 @@ impl<L: RateLimiter + Clone> Check<'_, L> {
 
     /// Copies the limiter, key and permit count, so that the charge can be adjusted after this `Check` is dropped.
     fn to_consumed(&self, confirms: bool) -> Consumed<L> {
-        let (limiter, key) = (self.limiter.clone().into_owned(), self.key.as_bytes().into());
+        let limiter = self.limiter.clone().into_owned();
+        let key = self.key.as_bytes().into();
         let admitted = self.answer.map(|answer| Admitted::new(&limiter, answer));
         Consumed { limiter, key, permits: self.consumed(), admitted, confirms }
     }

@@ -218,7 +218,8 @@ pub(super) fn admit<ReqBody, L: RateLimiter + Clone + Send + Sync + 'static>(
     }
     let styles = options.styles;
     if options.by_response.is_some() || untaken.is_some() || refused_by::is_needed() {
-        let (by_response, checks) = (options.by_response.clone(), mem::take(checks).into_owned());
+        let by_response = options.by_response.clone();
+        let checks = mem::take(checks).into_owned();
         After::Settle(Box::new(Settlement { by_response, untaken, checks, styles }))
     } else if styles == Styles::NONE {
         After::Nothing

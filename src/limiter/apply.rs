@@ -54,7 +54,8 @@ impl Limiter {
         let removed = applied.scopes.iter().filter(|name| !names.contains(**name));
         let removed: Vec<_> = removed.filter_map(|name| Scope::existing(&self.shared, name).ok()).collect();
         for scope in &removed {
-            let (name, quota) = (scope.name().to_owned(), scope.quota());
+            let name = scope.name().to_owned();
+            let quota = scope.quota();
             settings.push(ScopeSettings { name, quota, shadow: false, rules: Rules::new() });
             exact.push(None);
         }

@@ -30,7 +30,8 @@ impl StopGuard {
     fn has_changes(&mut self) -> bool {
         let now = self.snapshots.counts.clock.now();
         self.node.engine.with(|engine| {
-            let (stats, table) = (engine.stats(), engine.table());
+            let stats = engine.stats();
+            let table = engine.table();
             // The log lacks summed permits, and the counters lack refunds.
             let has_counted =
                 engine.log().own_version() != Version::NONE || stats.published != 0 || table.unpublished() != 0;

@@ -96,7 +96,8 @@ impl Limiter {
     /// Gauges of former peers keep their last value. To remove them, configure the recorder to drop idle metrics.
     pub fn record_metrics(&self) {
         describe();
-        let (this, stats) = (self.members().into_iter().next(), self.stats());
+        let this = self.members().into_iter().next();
+        let stats = self.stats();
         let node = this.as_ref().map_or("local", |this| this.name.as_str());
         let bans = self.shared.table.bans().stats(self.shared.clock.now());
         self.record_counters(node, stats, bans);

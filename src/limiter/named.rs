@@ -136,7 +136,8 @@ impl Scope {
 
     #[inline(always)]
     pub(super) fn choosing(&self, change: impl FnOnce(&mut Choice)) -> Self {
-        let (spec, shared) = (self.spec.clone(), self.shared.clone());
+        let spec = self.spec.clone();
+        let shared = self.shared.clone();
         let mut choice = self.choice.clone().unwrap_or_default();
         change(&mut choice);
         Self { spec, shared, choice: Some(choice), ..*self }

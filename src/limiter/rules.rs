@@ -93,7 +93,8 @@ impl Exact {
     ///
     /// Returns the errors of `Scope::unban`, and [`BanError::OwnerTimeout`] if Redis fails.
     pub async fn unban(&self, key: impl AsRef<[u8]>) -> Result<(), BanError> {
-        let (scope, key) = (&self.scope, key.as_ref());
+        let scope = &self.scope;
+        let key = key.as_ref();
         if !self.is_stored() {
             return scope.unban(key);
         }

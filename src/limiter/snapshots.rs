@@ -199,7 +199,8 @@ impl SnapshotSettings {
         sources.sort_by_key(|source| !source.checked.as_ref().is_ok_and(Checked::has_log));
         let counts = Counts { state: config.snapshot_state.clone(), ..create(private_key) };
         let restoration = Restoration::new(config, Arc::clone(&counts.table), counts.clock.now());
-        let (mut restorer, mut was_rejected) = (Restorer::new(restoration), false);
+        let mut restorer = Restorer::new(restoration);
+        let mut was_rejected = false;
         for source in sources {
             let file = source.file.and(self.file.clone());
             let restored = source.restore(&mut restorer, &counts, self.on_bad);

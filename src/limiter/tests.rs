@@ -64,7 +64,8 @@ fn outdated_clock_reading_does_not_cause_a_refusal() {
         assert!(limiter.allow("key"));
         clock.advance(Duration::from_millis(20));
     }
-    let (table, meter) = (&limiter.shared.table, scope.spec.meter());
+    let table = &limiter.shared.table;
+    let meter = scope.spec.meter();
     let stale = table.decide(&meter, digest, 1, read);
     assert_eq!(stale.retry_after, Some(Duration::from_millis(60)));
     let decide = || table.decide_at(table.place(digest), &meter, 1, read, || limiter.shared.clock.now());

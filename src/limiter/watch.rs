@@ -23,7 +23,8 @@ impl Limiter {
     /// Only the latter keeps the node running. If the thread could hold the last such handle, `main` might return
     /// before the last updates are sent.
     pub(super) fn watched(self, node: Node) -> io::Result<Self> {
-        let ((watch, stop), of) = (mpsc::channel(), &self.shared);
+        let (watch, stop) = mpsc::channel();
+        let of = &self.shared;
         let shared = StripedArc::new(Shared {
             table: Arc::clone(&of.table),
             clock: of.clock.clone(),
@@ -57,7 +58,8 @@ impl Limiter {
             #[cfg(feature = "metrics")]
             self.record_metrics_despite_panics(&mut is_recorder_failing);
             // A join and a close are no faults. In this order, neither can end or begin unnoticed in between.
-            let (is_ready, mut problems) = (node.is_ready(), node.problems());
+            let is_ready = node.is_ready();
+            let mut problems = node.problems();
             problems.retain(|problem| is_ready || problem.kind != ProblemKind::NoCounts);
             if !node.is_closed() {
                 log_changes(&mem::replace(&mut logged, problems), &logged);

@@ -19,7 +19,8 @@ impl Network {
     /// Parses CIDR notation. The bits after the prefix are ignored.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (ip, prefix) = text.split_once('/')?;
-        let (ip, prefix): (IpAddr, u32) = (ip.parse().ok()?, prefix.parse().ok()?);
+        let ip: IpAddr = ip.parse().ok()?;
+        let prefix: u32 = prefix.parse().ok()?;
         (prefix <= if ip.is_ipv4() { Ipv4Addr::BITS } else { Ipv6Addr::BITS }).then_some(Self { ip, prefix })
     }
 

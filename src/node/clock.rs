@@ -157,7 +157,9 @@ impl System {
     fn new() -> Self {
         // `behind` is not known yet. With `latest` at zero, the first reading seems far ahead, and determines it.
         let shared = CachePadded::new(Shared { behind: Clock::START.into(), latest: 0.into() });
-        let (counter, start, wall) = (quanta::Clock::new(), uptime(), WallOffset::default());
+        let counter = quanta::Clock::new();
+        let start = uptime();
+        let wall = WallOffset::default();
         wall.set(since_1970(SystemTime::now()), Timestamp::from_nanos(Clock::START));
         Self { counter, start, shared, wall, process: OnceLock::new() }
     }
@@ -201,7 +203,8 @@ impl System {
 
     /// Notices whether the wall clock was set. The monotonic clock has just shown `now`.
     fn resync_wall(&self, now: Timestamp) {
-        let (wall, step) = (since_1970(SystemTime::now()), Duration::from_nanos(Clock::LATEST_STEP));
+        let wall = since_1970(SystemTime::now());
+        let step = Duration::from_nanos(Clock::LATEST_STEP);
         if wall.abs_diff(self.wall.wall_at(now)) > step {
             // If this thread was interrupted between the two readings, the next resynchronization tries again.
             let again = Timestamp::from_nanos(Clock::START).saturating_add(uptime().saturating_sub(self.start));

@@ -67,7 +67,8 @@ pub(super) async fn find(
         asking.spawn(ask(index, discoverer, interval, answers.clone(), Arc::clone(&shared)));
     }
     let advertise = shared.members.lock().this.addr;
-    let (mut was_wrong_family, mut was_skipping) = (false, false);
+    let mut was_wrong_family = false;
+    let mut was_skipping = false;
     loop {
         let answer = tokio::select! {
             answer = answered.recv() => answer,
@@ -124,7 +125,9 @@ async fn ask(
     answers: mpsc::Sender<(usize, Listed)>,
     shared: Arc<Status>,
 ) {
-    let (mut is_failing, mut has_answered, mut pause) = (false, false, FIRST_PAUSE.min(interval));
+    let mut is_failing = false;
+    let mut has_answered = false;
+    let mut pause = FIRST_PAUSE.min(interval);
     loop {
         let mut round = pin!(catch_panic(timeout(ROUND_TIMEOUT, async { discoverer.discover_dyn().await })));
         let answer = match timeout(SLOW_ROUND, &mut round).await {

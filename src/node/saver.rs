@@ -69,7 +69,8 @@ impl Counts {
     }
 
     pub(crate) fn write(&self, out: impl Write) -> io::Result<Fingerprint> {
-        let (wall, clock) = (self.unix_time(), || self.clock.now());
+        let wall = self.unix_time();
+        let clock = || self.clock.now();
         match self.engine() {
             Some(mut engine) => snapshot::write(&mut engine, wall, clock, out),
             None => snapshot::write_without_log(&self.table, &self.state, wall, clock, out),
@@ -129,7 +130,8 @@ impl Saver {
         let seen = Mutex::new(Seen { modified: file.modified(), ..Seen::default() });
         let shared =
             Arc::new(Shared { counts, file: Mutex::new(file), saves, seen, is_abandoned: AtomicBool::new(false) });
-        let ((close, closing), (alive, ended)) = (mpsc::channel(), watch::channel(()));
+        let (close, closing) = mpsc::channel();
+        let (alive, ended) = watch::channel(());
         let own = Arc::clone(&shared);
         let thread = thread::Builder::new().name("peerlimit-saver".into()).spawn(with_callers_log(move || {
             own.run(&closing, interval);
@@ -213,9 +215,11 @@ impl Shared {
     /// A regular save keeps a file that is current. Under pressure, it leaves out the unpublished permits, so that it
     /// does not disturb the pace of gossip.
     fn save(&self, is_requested: bool) -> io::Result<()> {
-        let (file, clock) = (self.file.lock(), &self.counts.clock);
+        let file = self.file.lock();
+        let clock = &self.counts.clock;
         let began = clock.now();
-        let (modified, mut seen) = (file.modified(), self.seen.lock());
+        let modified = file.modified();
+        let mut seen = self.seen.lock();
         let is_shared = modified.is_some() && modified != seen.modified;
         if is_shared && !seen.was_shared {
             log!(warn, path = ?file.path(), "another process has written the snapshot file; overwriting its counts");

@@ -73,7 +73,8 @@ impl SnapshotFile {
             return replaced;
         };
         // The start may still fail, and the former user must then be able to read the file.
-        let (modified, has_same_access) = (self.modified(), Cell::new(false));
+        let modified = self.modified();
+        let has_same_access = Cell::new(false);
         let copy = |out: &mut File| {
             io::copy(&mut original, out)?;
             // Only people read this time, and some file systems cannot set it.

@@ -67,7 +67,8 @@ impl Wake for Unpark {
 pub(crate) fn block_on(work: impl Future<Output = ()>, longest: Duration, clock: &Clock) -> bool {
     // Inside a task, tokio's channels would otherwise wait for that task to yield.
     let mut work = pin!(unconstrained(work));
-    let (waker, deadline) = (Waker::from(Arc::new(Unpark(thread::current()))), clock.now().saturating_add(longest));
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let deadline = clock.now().saturating_add(longest);
     while work.as_mut().poll(&mut Context::from_waker(&waker)) == Poll::Pending {
         let left = deadline.saturating_since(clock.now());
         if left.is_zero() {

@@ -256,7 +256,8 @@ impl Locked<'_> {
 
     /// Removes the places that have lapsed. Returns when to look again, or `None` if no caller is ahead of `ticket`.
     fn look_ahead(&mut self, key: Digest, ticket: u64, last: Option<Look>) -> Option<Timestamp> {
-        let (now, mut lapsed) = (self.now, 0);
+        let now = self.now;
+        let mut lapsed = 0;
         // If this caller has yielded since the call, even an overloaded runtime has had the chance to poll the other.
         let grace = |called| if last.is_some_and(|last| called <= last.at) { GRACE } else { ABANDONED_AFTER };
         loop {

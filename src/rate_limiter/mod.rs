@@ -72,7 +72,9 @@ pub trait RateLimiter {
     /// implementation always returns `None`. Limiters that answer immediately override it, so that callers need no
     /// future.
     fn call_now(&self, op: Op, key: &[u8], permits: u64) -> Option<Result<Decision, Self::Error>> {
-        let (_, _, _) = (op, key, permits);
+        let _ = op;
+        let _ = key;
+        let _ = permits;
         None
     }
 
@@ -149,7 +151,8 @@ pub trait RateLimiter {
     /// The default implementation does nothing. A limiter that wraps another one should forward this method,
     /// `decide_refundable` and `decide_refundable_now` together.
     fn confirm(&self, key: &[u8], permits: u64) {
-        let (_, _) = (key, permits);
+        let _ = key;
+        let _ = permits;
     }
 
     /// Like [`decide`](Self::decide), but for a request whose cost is only an estimate. Once the real cost is known,
@@ -178,7 +181,9 @@ pub trait RateLimiter {
     where
         Self: Clone + Send + Sync + 'static,
     {
-        let (deciding, limiter, key) = (self.decide_refundable(key, estimate), self.clone(), Box::from(key));
+        let deciding = self.decide_refundable(key, estimate);
+        let limiter = self.clone();
+        let key = Box::from(key);
         async move {
             let decision = deciding.await?;
             let admitted = Some(Admitted::new(&limiter, decision));
@@ -212,7 +217,8 @@ pub trait RateLimiter {
     /// late refund frees no permits of newer requests. The default implementation does the same as
     /// [`refund`](Self::refund).
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Self::Deciding {
-        let (_, _) = (admission, age);
+        let _ = admission;
+        let _ = age;
         self.call(Op::Refund, key, permits)
     }
 

@@ -124,7 +124,8 @@ async fn dropped_reservation_stays_charged_by_default() {
 #[test]
 fn reservation_can_be_dropped_outside_of_a_runtime() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().expect("a runtime");
-    let (immediate, store) = (local(), local());
+    let immediate = local();
+    let store = local();
     let reserve = || {
         let (_, now) = runtime.block_on(RateLimiter::reserve(&immediate, b"a", 5)).expect("a decision");
         let (_, later) = runtime.block_on(Store(store.clone()).reserve(b"a", 5)).expect("a decision");

@@ -119,7 +119,9 @@ impl EntryReader {
                 let [version, dropped_version, replaced] = versions.map(Version::from_raw);
                 let dropped = optional(block, |block| Ok(Epoch::from_raw(block.try_get_u32_le()?)))?;
                 let started = optional(block, |block| Ok(block.try_get_u64_le()?))?;
-                let (run, in_sync, updated) = (RunId::from_raw(run), optional(block, time)?, optional(block, time)?);
+                let run = RunId::from_raw(run);
+                let in_sync = optional(block, time)?;
+                let updated = optional(block, time)?;
                 LogEntry::Run(SavedRun { run, version, in_sync, updated, dropped, dropped_version, replaced }, started)
             }
             FORGOTTEN => words(block).map(|[first, last]| LogEntry::Forgotten(Starts { first, last }))?,
@@ -132,7 +134,8 @@ impl EntryReader {
 
     fn decode_cell(&self, block: &mut &[u8]) -> Result<Cell, Invalid> {
         let run = *self.runs.get(usize::from(block.try_get_u16_le()?)).ok_or(Invalid("cell of an undefined run"))?;
-        let (epoch, [permits, version]) = (Epoch::from_raw(block.try_get_u32_le()?), words(block)?);
+        let epoch = Epoch::from_raw(block.try_get_u32_le()?);
+        let [permits, version] = words(block)?;
         let published_at = self.saved_at.saturating_sub(Duration::from_secs(block.try_get_u32_le()?.into()));
         Ok(Cell { run, count: Count { epoch, permits }, version: Version::from_raw(version), published_at })
     }

@@ -83,7 +83,9 @@ impl Fingerprint {
             return false;
         }
         // As of the same instant, the level of an idle bucket stays the same while it refills.
-        let (mut levels, mut home, mut sum) = (Vec::new(), 0, 0_u64);
+        let mut levels = Vec::new();
+        let mut home = 0;
+        let mut sum = 0_u64;
         while table.levels_of(home, self.as_of, clock, &mut levels) {
             home += 1;
             sum = levels.drain(..).fold(sum, |sum, level| sum.wrapping_add(hash(&level, level.missing)));
@@ -93,7 +95,8 @@ impl Fingerprint {
 }
 
 fn hash(level: &Level, missing: Missing) -> u64 {
-    let (BucketKind { scope, quota, is_shadow, own }, mut hasher) = (level.kind, DefaultHasher::new());
+    let BucketKind { scope, quota, is_shadow, own } = level.kind;
+    let mut hasher = DefaultHasher::new();
     [scope.raw(), level.digest.word(), level.digest.other_word(), missing.raw(), is_shadow.into()].hash(&mut hasher);
     (quota.words(), own.map(|own| (own.quota.words(), own.plan.map(|plan| plan.raw())))).hash(&mut hasher);
     hasher.finish()

@@ -103,11 +103,13 @@ impl Restorer {
         wall: Duration,
         now: Timestamp,
     ) -> Result<(), SnapshotError> {
-        let (header, state) = (&checked.header, self.restoration.snapshot_state().clone());
+        let header = &checked.header;
+        let state = self.restoration.snapshot_state().clone();
         if header.digest_check != self.restoration.table().scopes().digest_check() {
             return Err(SnapshotError::OtherDigestKey);
         }
-        let (age, without_log) = (wall.saturating_sub(header.saved_at), checked.origin_without_log(wall));
+        let age = wall.saturating_sub(header.saved_at);
+        let without_log = checked.origin_without_log(wall);
         if self.so_far == Restored::WithLog && !checked.has_log && self.outdates(header, &without_log) {
             tracing::warn!(?age, "skipping a snapshot of version 1, because later ones continue it");
             return Ok(());
@@ -199,7 +201,8 @@ fn read_levels(
     read(input, now.saturating_sub(age), |record| match record {
         Record::Ban(ban) => restore_ban(table, ban, age, now),
         Record::Level(kind, digest, missing) => {
-            let (key, missing) = (ScopedDigest { scope: kind.scope, digest }, kind.refilled(missing, age));
+            let key = ScopedDigest { scope: kind.scope, digest };
+            let missing = kind.refilled(missing, age);
             let own =
                 has_levels.then(|| table.level_of(key, now, now)).flatten().map(|own| own.missing).unwrap_or_default();
             let differs = own.permits() != missing.permits() && own.min(missing) != Missing::default();
@@ -252,7 +255,8 @@ impl Tally {
 
 /// Passes all records to `visit`. `saved_at` is the time of the save on this node's clock.
 fn read(input: impl Read, saved_at: Timestamp, mut visit: impl FnMut(Record<'_>)) -> Result<Checked, SnapshotError> {
-    let (mut blocks, mut kinds) = (BlockReader::new(input)?, Kinds::default());
+    let mut blocks = BlockReader::new(input)?;
+    let mut kinds = Kinds::default();
     let mut log = (blocks.version != UNLOGGED).then(|| EntryReader::new(saved_at));
     let header = blocks.next(Header::decode)?.ok_or_else(|| blocks.damaged("no header"))?;
     while blocks.next(|block| kinds.decode_all(block, &mut log, &mut visit))?.is_some() {}

@@ -66,7 +66,9 @@ pub fn write(
     let mut writer = Writer::new(out, VERSION, (&table, &state), state.origin(), wall, as_of)?;
     writer.add_levels(clock, |level| level.published, &mut fingerprint)?;
 
-    let (mut encoder, mut read, mut entries) = (EntryWriter::new(as_of), Vec::new(), Vec::new());
+    let mut encoder = EntryWriter::new(as_of);
+    let mut read = Vec::new();
+    let mut entries = Vec::new();
     for part in 0.. {
         let Some(keys) = engine.with(|engine| engine.keys_to_save(part)) else { break };
         for keys in distinct_keys(keys, &table).chunks(KEYS_AT_ONCE) {
@@ -136,7 +138,8 @@ fn distinct_keys(mut keys: Vec<ScopedDigest>, table: &Table) -> Vec<ScopedDigest
 
 /// Returns the outline that holds for every key: the versions from `before` the first, and all else from `after` the last.
 fn outline_of_all_keys(before: Vec<LogEntry>, after: Vec<LogEntry>) -> Vec<LogEntry> {
-    let (mut first, mut outline) = (BTreeMap::<RunId, SavedRun>::new(), Vec::new());
+    let mut first = BTreeMap::<RunId, SavedRun>::new();
+    let mut outline = Vec::new();
     for entry in before {
         match entry {
             LogEntry::Run(saved, _) => _ = first.insert(saved.run, saved),
@@ -201,7 +204,8 @@ impl<'t, W: Write> Writer<'t, W> {
         missing: impl Fn(&Level) -> Missing,
         fingerprint: &mut Fingerprint,
     ) -> io::Result<()> {
-        let (mut levels, mut home) = (Vec::new(), 0);
+        let mut levels = Vec::new();
+        let mut home = 0;
         while self.table.levels_of(home, self.as_of, clock, &mut levels) {
             home += 1;
             for level in levels.drain(..) {

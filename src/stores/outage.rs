@@ -54,7 +54,8 @@ impl OutageLog {
 
     /// Records the result of a request. Logs a message if an outage begins or ends with this result.
     pub(super) fn note<T>(&self, result: &Result<T, impl Display>) {
-        let (store, now) = (self.store, self.clock.now());
+        let store = self.store;
+        let now = self.clock.now();
         match result {
             Ok(_) => {
                 if let Some(failures) = self.succeeded(now) {

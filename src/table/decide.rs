@@ -173,7 +173,8 @@ impl Table {
         let chain = chain;
         let mut entry = access.entry(&chain, &meter, digest);
         entry.apply_quota();
-        let (meter, tat) = (entry.meter, entry.tat());
+        let meter = entry.meter;
+        let tat = entry.tat();
         let Some(admitted) = meter.gcra.admit(tat, now, cost) else {
             drop(entry);
             drop(chain);
@@ -214,7 +215,9 @@ impl Table {
             CountKind::Segment(segment) => return self.slide(meter, digest, segment, clock.now()).peek(cost),
         }
         self.with_entry(meter, digest, clock, |entry| {
-            let (tat, meter, now) = (entry.tat(), entry.meter, entry.now());
+            let tat = entry.tat();
+            let meter = entry.meter;
+            let now = entry.now();
             if meter.gcra.admit(tat, now, cost).is_some() {
                 // Describe the bucket as it is, not as it would be after the request: a peek consumes no permits.
                 return meter.allowed(tat, now);

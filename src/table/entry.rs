@@ -70,7 +70,8 @@ impl Table {
 impl Access<'_> {
     /// Returns the entry of a key that belongs to `chain`.
     pub(super) fn entry<'c>(&'c self, chain: &'c Chain<'c>, meter: &Meter, digest: Digest) -> Entry<'c> {
-        let (table, now) = (self.table, self.now);
+        let table = self.table;
+        let now = self.now;
         let seat = table.find(chain, meter.scope, digest);
         let mut entry = Entry { access: self, chain, seat, digest, meter: *meter, pending: None, tier: None };
         if seat.map_or(meter.quota_id.is_tier(), |seat| seat.quota_id() != meter.quota_id)
@@ -196,7 +197,8 @@ impl Entry<'_> {
     /// there is no room for a new bucket.
     pub(super) fn store(mut self, tat: Tat, admitted: u64) {
         self.adopt_meter();
-        let (Access { table, now, new_keys, .. }, meter) = (self.access, &self.meter);
+        let Access { table, now, new_keys, .. } = self.access;
+        let meter = &self.meter;
         let seat = self.seat.or_else(|| {
             new_keys.set(new_keys.get() + 1);
             table.insert(self.chain, meter.quota_id, self.digest, *now)

@@ -33,7 +33,8 @@ impl Table {
             return SweepPosition::default();
         }
         let len = self.index.len();
-        let (mut group, mut places) = (from.group, 0);
+        let mut group = from.group;
+        let mut places = 0;
         while group < len && places < count {
             let chain = self.index.lock_home(group);
             places += chain.places();

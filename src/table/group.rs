@@ -263,7 +263,8 @@ impl Seat<'_> {
 
     /// Overwrites this seat with a full bucket for `digest`.
     pub(super) fn fill(&self, quota_id: QuotaId, digest: Digest) {
-        let (group, at) = (self.group, self.at);
+        let group = self.group;
+        let at = self.at;
         group.digests[0][at].store(digest.word(), Relaxed);
         group.digests[1][at].store(digest.other_word(), Relaxed);
         group.tats[at].store(Tat::FULL.raw(), Relaxed);
@@ -329,7 +330,9 @@ impl Seat<'_> {
     /// Adds admissions, or subtracts refunds. Returns the new value of [`Seat::unpublished`].
     #[cold]
     fn change_unpublished(self, change: i64, now: Timestamp) -> i64 {
-        let (group, at, before) = (self.group, self.at, self.unpublished());
+        let group = self.group;
+        let at = self.at;
+        let before = self.unpublished();
         let after = before.saturating_add(change).clamp(-2 * SMALL, 2 * SMALL);
         let is_large = after.abs() > SMALL;
         group.unpublished[at].store((after.abs() - if is_large { SMALL } else { 0 }) as u32, Relaxed);
@@ -352,12 +355,15 @@ impl Seat<'_> {
         if net == 0 {
             return None;
         }
-        let (quota_id, permits, is_refund) = (self.quota_id(), net.unsigned_abs(), net < 0);
+        let quota_id = self.quota_id();
+        let permits = net.unsigned_abs();
+        let is_refund = net < 0;
         self.group.unpublished[self.at].store(0, Relaxed);
         self.group.quota_ids[self.at].store(quota_id.raw(), Relaxed);
         let since = CoarseTime::from_raw(self.group.since[self.at].load(Relaxed));
         let age = if self.has_mark() { Duration::ZERO } else { since.age(now) };
-        let (scope, quota) = (tiers.scope_of(quota_id), tiers.get(quota_id).map(|tier| tier.quota));
+        let scope = tiers.scope_of(quota_id);
+        let quota = tiers.get(quota_id).map(|tier| tier.quota);
         Some(Unpublished { scope, digest: self.digest(), quota, permits, is_refund, age })
     }
 }
@@ -387,7 +393,8 @@ impl CoarseTime {
     }
 
     fn age(self, now: Timestamp) -> Duration {
-        let (now, modulus) = (now.as_nanos() / Self::UNIT.as_nanos() as u64, u64::from(Self::MODULUS));
+        let now = now.as_nanos() / Self::UNIT.as_nanos() as u64;
+        let modulus = u64::from(Self::MODULUS);
         // Another thread may have stored a time later than `now`. Treat that as an age of 0.
         let units = ((now + modulus - u64::from(self.0)) % modulus) as u8;
         if units >= Self::FUTURE { Duration::ZERO } else { Self::UNIT * u32::from(units) }

@@ -81,7 +81,8 @@ impl Index {
     /// Returns the group to which `digest` belongs now, and prefetches it.
     #[inline]
     pub(super) fn place(&self, digest: Digest) -> Place<'_> {
-        let (hash, len) = (self.salt.hash(digest), self.len());
+        let hash = self.salt.hash(digest);
+        let len = self.len();
         let home = home_of(hash, len);
         let group = self.homes.at(home);
         group.prefetch();
@@ -133,7 +134,8 @@ impl Index {
     pub(super) fn lock_all(&self, digests: impl Iterator<Item = Digest> + Clone) -> Chains<'_> {
         let hashes = || digests.clone().map(|digest| self.salt.hash(digest));
         loop {
-            let (len, mut homes) = (self.len(), SmallVec::<[usize; FEW]>::new());
+            let len = self.len();
+            let mut homes = SmallVec::<[usize; FEW]>::new();
             // For a few items, `push` is much faster than `collect`.
             hashes().for_each(|hash| homes.push(home_of(hash, len)));
             // Lock in ascending order to avoid deadlocks. Only `divide` breaks this order, by locking the new group
@@ -157,7 +159,8 @@ impl Index {
     /// of `grow_for` must not hold a lock.
     pub(super) fn grow_for(&self, keys: usize, mut moved: impl FnMut(usize, Seat<'_>)) {
         for _ in 0..2 {
-            let (len, wanted) = (self.len.load(Relaxed), Self::homes_for(keys).min(self.most));
+            let len = self.len.load(Relaxed);
+            let wanted = Self::homes_for(keys).min(self.most);
             if len >= wanted {
                 return;
             }

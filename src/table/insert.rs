@@ -164,8 +164,10 @@ impl Table {
         let last_spec = self.scopes.get(scope);
         let is_shadow = last_spec.as_ref().is_some_and(|spec| spec.controls().is_shadow());
         let mut search = Search { table: self, now, scope, is_shadow, last_spec, largest: 0, summed: None };
-        let (mut best, mut elsewhere) = (search.best_in(chain), None);
-        let (len, hand) = (self.index.len(), self.hand.fetch_add(groups, Relaxed));
+        let mut best = search.best_in(chain);
+        let mut elsewhere = None;
+        let len = self.index.len();
+        let hand = self.hand.fetch_add(groups, Relaxed);
         for offset in 0..groups {
             // Skip locked groups: this thread already holds a lock, so waiting for another could deadlock.
             let Some(other) = self.index.try_lock_home(hand.wrapping_add(offset) % len) else { continue };
@@ -226,7 +228,9 @@ impl Search<'_> {
 
     /// Returns what the eviction of a bucket would lose, or `None` if the bucket must stay.
     fn loss_of(&mut self, seat: &Seat<'_>) -> Option<Loss> {
-        let (table, scope, tat) = (self.table, self.table.tiers.scope_of(seat.quota_id()), seat.tat());
+        let table = self.table;
+        let scope = self.table.tiers.scope_of(seat.quota_id());
+        let tat = seat.tat();
         let is_published = seat.is_published(table.is_attached());
         let segment = match seat.kind() {
             CountKind::Bucket | CountKind::Window(_) => None,
@@ -247,7 +251,8 @@ impl Search<'_> {
         if self.is_shadow && !spec.controls().is_shadow() {
             return None;
         }
-        let (size, own_size) = (table.sizes.of(scope), table.sizes.of(self.scope));
+        let size = table.sizes.of(scope);
+        let own_size = table.sizes.of(self.scope);
         let is_much_larger = scope != self.scope && size > 2 * own_size;
         self.largest = self.largest.max(size);
         if !is_published {

@@ -81,7 +81,8 @@ impl Table {
     /// Returns the level of a key whose bucket is full, or `None` if its scope is unknown.
     pub(crate) fn full_level_of(&self, key: ScopedDigest) -> Option<Level> {
         let spec = self.scopes.find(key.scope)?;
-        let (quota, is_shadow) = (spec.quota().as_carried(), spec.controls().is_shadow());
+        let quota = spec.quota().as_carried();
+        let is_shadow = spec.controls().is_shadow();
         Some(Level {
             kind: BucketKind { scope: spec.id(), quota, is_shadow, own: None },
             kind_number: spec.meter().quota_id.raw(),
@@ -97,7 +98,8 @@ impl Table {
             return None;
         }
         let (meter, tier) = self.held_meter(seat, spec, now);
-        let (quota, is_shadow) = (spec.quota().as_carried(), spec.controls().is_shadow());
+        let quota = spec.quota().as_carried();
+        let is_shadow = spec.controls().is_shadow();
         let missing = meter.gcra.missing(self.without_surcharge(seat, meter, now).unwrap_or(seat.tat()), as_of);
         let (published, _) = missing.adjusted(unpublished.min(0).unsigned_abs(), unpublished.max(0).unsigned_abs());
         (missing != Missing::default() || unpublished != 0).then(|| Level {

@@ -95,7 +95,8 @@ impl Meter {
 
     #[inline(always)]
     fn assemble([parts @ .., push_weight, ids]: [u64; Self::WORDS], is_window: bool, name: &'static str) -> Self {
-        let (scope, quota_id) = (ScopeIndex((ids >> 16) as u16), QuotaId::from_raw(ids as u16));
+        let scope = ScopeIndex((ids >> 16) as u16);
+        let quota_id = QuotaId::from_raw(ids as u16);
         Self { scope, quota_id, gcra: Gcra::from_parts(parts, is_window), push_weight, name }
     }
 

@@ -51,7 +51,8 @@ impl RealLevels {
         if !self.is_active.load(Relaxed) || !meter.gcra.is_slow() {
             return None;
         }
-        let (guard, whole) = (self.reduction.lock(), meter.gcra.whole());
+        let guard = self.reduction.lock();
+        let whole = meter.gcra.whole();
         // After a refill time, the updates of the other side are too old to be charged. Without its surcharge, the key
         // would then get another burst.
         let reduction = guard.as_ref().filter(|of| now.saturating_since(of.since) <= meter.gcra.refill_time())?;

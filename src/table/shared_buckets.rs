@@ -131,7 +131,8 @@ impl Table {
             return Tat::FULL;
         }
         let limit = meter.gcra.latest(now.saturating_add(Self::CLOCK_TOLERANCE));
-        let (hash, second) = (self.salt().hash(digest), self.calendar.wall_at(now).as_secs() as u32);
+        let hash = self.salt().hash(digest);
+        let second = self.calendar.wall_at(now).as_secs() as u32;
         let read = |sketch: &SharedBuckets| match meter.kind_of(digest) {
             CountKind::Bucket => sketch.tat(hash, limit),
             kind @ (CountKind::Window(_) | CountKind::Segment(_)) => sketch.count(hash, kind, second),
@@ -145,7 +146,8 @@ impl Table {
         self.counters.untracked.fetch_add(1, Relaxed);
         self.shortage.note(self.full_again(tat, digest), now);
         let create = || {
-            let (max_keys, earlier) = (self.max_keys as usize, self.sketches.fetch_add(1, Relaxed));
+            let max_keys = self.max_keys as usize;
+            let earlier = self.sketches.fetch_add(1, Relaxed);
             // A segment uses only a sixteenth of a sketch. Together, these larger ones take at most an eighth of `max_memory`,
             // or 1 MiB.
             let is_larger = match CountKind::of(digest.window()) {
@@ -155,7 +157,8 @@ impl Table {
             let least = SharedBuckets::MIN_BUCKETS * SharedBuckets::KEYS_PER_BUCKET;
             SharedBuckets::new(if is_larger { 16 * max_keys.max(least) } else { max_keys }, earlier)
         };
-        let (hash, second) = (self.salt().hash(digest), self.calendar.wall_at(now).as_secs() as u32);
+        let hash = self.salt().hash(digest);
+        let second = self.calendar.wall_at(now).as_secs() as u32;
         let end = self.tiers.window_of(quota_id).map(|_| digest.window().expiry() as u32);
         self.with_sketch(quota_id, |sketch| match end {
             Some(end) => sketch.get_or_init(create).raise_count(hash, CountKind::of(digest.window()), tat, end, second),

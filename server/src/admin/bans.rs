@@ -55,7 +55,8 @@ pub(super) async fn show(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answe
 
 pub(super) async fn ban(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answer {
     let decider = &monitor.decider;
-    let (target, duration) = (Target::of(&uri, ROUTE, decider).await?, duration(&uri)?);
+    let target = Target::of(&uri, ROUTE, decider).await?;
+    let duration = duration(&uri)?;
     let mut ranges = target.entries.iter().filter(|it| it.key != MASKED).filter_map(|it| parse_range(&it.value));
     if let Some(range) = ranges.find(|range| !is_address(*range) && range.prefix_len() != 64) {
         return Err(AdminError::Range(range));
@@ -63,7 +64,8 @@ pub(super) async fn ban(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answer
     target.spellings.iter().try_for_each(|entries| decider.ban(&target.domain, entries, duration))?;
     tracing::info!(domain = ?target.domain, keys = ?target.keys(), ?duration, "descriptor banned");
     // An earlier ban may end later than this one. A very short ban may have ended already.
-    let (left, mut warnings) = (target.ban_left(decider).unwrap_or_default(), doubts(&target, decider));
+    let left = target.ban_left(decider).unwrap_or_default();
+    let mut warnings = doubts(&target, decider);
     let doubtful = !warnings.is_empty();
     warnings.extend(warn_of_unreached(&monitor, "they admit the client until they are back"));
     Ban { banned_for_seconds: Some(seconds(left)), doubtful, warnings }.answer(&uri)
@@ -99,7 +101,8 @@ fn doubts(target: &Target, decider: &Decider) -> Vec<String> {
 /// Returns whether the rules expect a descriptor with exactly the target's keys, whatever the values are.
 fn has_known_keys(target: &Target, decider: &Decider) -> bool {
     let rules = decider.rules();
-    let (mut levels, mut items) = (Vec::from_iter(rules.domain(&target.domain)), Vec::new());
+    let mut levels = Vec::from_iter(rules.domain(&target.domain));
+    let mut items = Vec::new();
     for entry in &target.entries {
         items = levels.iter().flat_map(|level| level.items(&entry.key)).map(|(_, item)| item).collect();
         levels = items.iter().map(|item| &item.next).collect();

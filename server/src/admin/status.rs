@@ -81,8 +81,11 @@ pub(crate) struct Missing {
 }
 
 pub(super) async fn show(State(monitor): State<Arc<Monitor>>) -> Answer {
-    let (limiter, set) = (monitor.decider.limiter(), monitor.decider.rules());
-    let (hourly, health, rules) = (Hourly::of(limiter)?, monitor.health(), monitor.rules_id());
+    let limiter = monitor.decider.limiter();
+    let set = monitor.decider.rules();
+    let hourly = Hourly::of(limiter)?;
+    let health = monitor.health();
+    let rules = monitor.rules_id();
     let own = limiter.members().into_iter().filter(|member| member.is_self).map(|member| Member {
         name: member.name,
         address: member.addr,

@@ -78,7 +78,8 @@ impl Options {
         method: &Method,
         path: &str,
     ) -> anyhow::Result<Vec<anyhow::Result<String>>> {
-        let (mut targets, mut unknown) = (Vec::new(), Vec::new());
+        let mut targets = Vec::new();
+        let mut unknown = Vec::new();
         for (host, port) in [ports.admin.as_ref().context(NO_PORT)?].into_iter().chain(further) {
             let host = reachable(host);
             match block_on(async { Ok(lookup_host((host, *port)).await?.collect::<Vec<_>>()) }) {

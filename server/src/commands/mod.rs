@@ -169,7 +169,8 @@ impl Command {
             Self::Check { rules } => {
                 let rules = load(&Source { rules, ..options.source })?;
                 rules.warnings().iter().try_for_each(warn)?;
-                let (domains, count) = (rules.domain_count(), rules.rules().len());
+                let domains = rules.domain_count();
+                let count = rules.rules().len();
                 print(format_args!("{rules}valid; domains: {domains}, rules: {count}"))
             }
             Self::Explain { rules, descriptor, json } => {
@@ -241,7 +242,8 @@ impl Named {
             let Some(at @ 1..) = memchr::memchr(b'=', bytes) else {
                 bail!("entry {number} must have the form KEY=VALUE")
             };
-            let (key, value) = (&bytes[..at], &bytes[at + 1..]);
+            let key = &bytes[..at];
+            let value = &bytes[at + 1..];
             if value.split(|byte| *byte == b',').skip(1).any(|part| part.contains(&b'=')) {
                 let key = quoted(&String::from_utf8_lossy(key));
                 warn(format_args!("the comma is a part of the value of {key}; separate entries with spaces"))?;

@@ -70,7 +70,8 @@ pub(super) fn top(top: &Top) -> String {
         });
         with_head(&[title, "USED", "LIMIT", "BANNED", "DESCRIPTOR"], rows)
     };
-    let (permits, refusals) = (list("PERMITS", &top.permits), list("REFUSALS", &top.refusals));
+    let permits = list("PERMITS", &top.permits);
+    let refusals = list("REFUSALS", &top.refusals);
     let coverage = top.members.map(|members| {
         let covered = top.instances.len();
         let advice = if covered < members { "; for the clients of the others, add --also" } else { "" };
@@ -96,7 +97,8 @@ pub(super) fn status(status: &Status) -> String {
     let unanswered = status.unanswered_addresses;
     rows.extend((unanswered != 0).then(|| row("no answer", format!("{unanswered} of the addresses of peers"))));
     let missing = status.missing.iter().map(|member| {
-        let (address, time) = (member.address.to_string(), time(member.missing_for_seconds));
+        let address = member.address.to_string();
+        let time = time(member.missing_for_seconds);
         vec![address, member.name.clone(), "missing".into(), "-".into(), "-".into(), format!("missing for {time}")]
     });
     let members = status.members.iter().map(member).chain(missing);
@@ -108,7 +110,8 @@ pub(super) fn waiver(waiver: &Waiver) -> String {
 }
 
 fn member(member: &Member) -> Row {
-    let (report, skew) = (member.report, member.clock_skew_seconds);
+    let report = member.report;
+    let skew = member.clock_skew_seconds;
     let problems = [
         (report.is_some_and(|it| it.stale_rules), "stale rules".to_owned()),
         (report.is_some_and(|it| it.snapshot_failing), "snapshot failing".to_owned()),

@@ -33,7 +33,8 @@ pub(crate) struct Options {
 impl Options {
     pub(super) fn run(self, ports: &Ports) -> anyhow::Result<()> {
         let path = format!("/top/{}?count={}", encoded(&self.domain), self.count);
-        let (mut tops, mut errors) = (Vec::new(), Vec::new());
+        let mut tops = Vec::new();
+        let mut errors = Vec::new();
         for answer in self.client.call_all(ports, &self.also, &Method::GET, &path)? {
             match answer.and_then(|body| parse(&body)) {
                 Ok(top) => tops.push(top),

@@ -62,7 +62,8 @@ pub(super) async fn count(checks: &mut [Check<'_>], counting: Counting, is_banne
 
 async fn count_if_admitted(checks: &mut [Check<'_>], is_banned: bool) {
     let mut is_refused = is_banned || checks.iter().any(Check::refuses);
-    let (mut reservations, mut reserved_at) = (Vec::new(), Vec::new());
+    let mut reservations = Vec::new();
+    let mut reserved_at = Vec::new();
     if checks.iter().any(Check::reserves) {
         checks.iter().filter(|check| check.is_open() && !check.is_exact).for_each(Check::apply_quota);
         // A request that this node can refuse needs no round trip, and no refund.

@@ -34,7 +34,8 @@ pub(super) fn decided(
 #[cold]
 pub(super) fn unknown_domain(domain: &str, descriptors: &[Descriptor]) {
     for descriptor in descriptors {
-        let (rule, outcome) = ("no rule", "unknown_domain");
+        let rule = "no rule";
+        let outcome = "unknown_domain";
         tracing::debug!(domain = %quoted(domain), descriptor = %text(descriptor), rule, outcome, "descriptor decided");
     }
 }

@@ -111,7 +111,8 @@ impl Decider {
     /// Returns an error if the limiter has no room for the limits. The previous rules then stay in force.
     pub fn load(&self, rules: RuleSet) -> anyhow::Result<()> {
         let plans = self.plans.load(rules.limits())?;
-        let (previous, mut series) = (Arc::clone(&self.loaded.read()), AllSeries::default());
+        let previous = Arc::clone(&self.loaded.read());
+        let mut series = AllSeries::default();
         let tally =
             |rule: &Arc<Rule>| RuleTally::new(series.add(rule, self.settings.hide_rule_values, &previous.series));
         let tallies = rules.rules().iter().map(tally).collect();
@@ -174,7 +175,8 @@ impl Decider {
         let fault = fault.or_else(|| unusable.inspect(|error| self.note_invalid(error)));
         let rules = find_rules(level, descriptors);
 
-        let (mut checks, mut overrides) = (SmallVec::<[Check<'_>; FEW]>::new(), overrides.iter());
+        let mut checks = SmallVec::<[Check<'_>; FEW]>::new();
+        let mut overrides = overrides.iter();
         for (position, ((descriptor, rule), status)) in descriptors.iter().zip(&rules).zip(&mut statuses).enumerate() {
             let own = descriptor.limit.and_then(|_| overrides.next()?.as_ref());
             let plan = own.or_else(|| Some(&loaded.plans[rule.as_ref()?.limit?]));
@@ -214,7 +216,8 @@ impl Decider {
         count::count(&mut checks, counting, is_banned).await;
         for check in &checks {
             let over = if check.is_shadow { Outcome::Shadowed } else { Outcome::Refused };
-            let (status, rule) = (&mut statuses[check.position], rules[check.position]);
+            let status = &mut statuses[check.position];
+            let rule = rules[check.position];
             status.outcome = if check.decision.is_some_and(|it| it.allowed) { Outcome::Allowed } else { over };
             status.decision = check.decision;
             if self.is_near_limit(check) {
@@ -256,7 +259,8 @@ impl Decider {
         statuses: &[Status],
     ) {
         for ((descriptor, rule), status) in descriptors.iter().zip(rules).zip(statuses) {
-            let (cost, outcome) = (descriptor.cost(hits), self.outcome_of(status));
+            let cost = descriptor.cost(hits);
+            let outcome = self.outcome_of(status);
             debug_log::decided(domain, descriptor, cost, *rule, status, outcome);
             if self.tracks(*rule) && !descriptor.is_negative_hits && !descriptor.entries.is_empty() {
                 self.top.note(domain, descriptor, cost, outcome.refuses() || outcome == Outcome::Shadowed);

@@ -197,7 +197,8 @@ impl Plans {
         if self.settings.dialect.exact {
             limits.extend(self.windows.read().keys());
         }
-        let (mut rules, mut known) = (HashMap::<_, Rules>::new(), HashSet::new());
+        let mut rules = HashMap::<_, Rules>::new();
+        let mut known = HashSet::new();
         for limit in limits {
             let named = limit.own_plan()?;
             if known.insert(named) {

@@ -29,7 +29,8 @@ fn model(entries: &[Entry]) -> [&[u8]; 2] {
 
 /// Returns whether the request has groups, and each of them has a check that `is_over`.
 pub(super) fn are_all_spent<'a>(checks: &[Check<'a>], is_over: impl Fn(&Check<'a>) -> bool) -> bool {
-    let (mut all, mut spent) = (0_u128, 0_u128);
+    let mut all = 0_u128;
+    let mut spent = 0_u128;
     for (check, group) in checks.iter().filter_map(|check| Some((check, check.group?))) {
         all |= 1 << group;
         spent |= u128::from(is_over(check)) << group;

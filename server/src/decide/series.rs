@@ -73,7 +73,8 @@ pub(super) struct AllSeries(HashSet<Arc<Series>>);
 impl AllSeries {
     /// Adds the series of a rule, and returns them. They continue those with the same labels in `previous`.
     pub(super) fn add(&mut self, rule: &Rule, hides_values: bool, previous: &Self) -> Arc<Series> {
-        let (domain, rule) = (Arc::clone(&rule.domain), Arc::clone(rule.label(hides_values)));
+        let domain = Arc::clone(&rule.domain);
+        let rule = Arc::clone(rule.label(hides_values));
         let new = Series { domain, rule, ..Series::default() };
         let series = self.0.get(&new).or_else(|| previous.0.get(&new)).cloned().unwrap_or_else(|| Arc::new(new));
         self.0.insert(Arc::clone(&series));

@@ -105,7 +105,8 @@ impl Top {
         let hourly = self.hourly.get_or_init(|| hourly);
         // Decisions wait for only one domain at a time.
         for domain in domains {
-            let (mut state, hour) = (self.state.lock(), hourly.since());
+            let mut state = self.state.lock();
+            let hour = hourly.since();
             if let Some(_ended) = state.enter(hour) {
                 // The names are freed without the lock.
                 drop(state);

@@ -193,12 +193,14 @@ fn may_be_api_key(source: &Source, value: &[u8]) -> bool {
 
 /// Logs a warning if a descriptor can match no rule, or if a rule on its way has a value that no request can have.
 fn warn_of_mismatches(mapping: &str, parts: &[Part], top: &Level) {
-    let (mut levels, mut has_rule) = (vec![top], false);
+    let mut levels = vec![top];
+    let mut has_rule = false;
     for part in parts {
         let items: Vec<_> = levels.iter().flat_map(|level| level.items(&part.key)).collect();
         let mut misspelt = items.iter().filter_map(|(value, _)| *value).filter(|value| !part.source.can_match(value));
         if let Some(value) = misspelt.next() {
-            let (value, others) = (quoted(&String::from_utf8_lossy(value)), misspelt.count());
+            let value = quoted(&String::from_utf8_lossy(value));
+            let others = misspelt.count();
             tracing::warn!(?mapping, %value, others, "rule never applies; write its value in the normal form");
         }
         has_rule = items.iter().any(|(_, node)| node.rule.is_some());

@@ -168,7 +168,9 @@ fn into_trailers(status: Status) -> HeaderMap {
 async fn read(mut body: RecvStream, most: usize) -> Result<(Bytes, Room), Status> {
     let reading = async {
         let cancelled = |error: h2::Error| Status::cancelled(error.to_string());
-        let (mut all, mut expected, mut room) = (Vec::new(), None, None);
+        let mut all = Vec::new();
+        let mut expected = None;
+        let mut room = None;
         while let Some(chunk) = body.data().await {
             let chunk = match chunk {
                 Ok(chunk) => chunk,

@@ -73,7 +73,8 @@ fn failure(error: &dyn std::error::Error) -> Response {
 
 async fn read(mut body: Incoming) -> Result<(Vec<u8>, Room), Rejection> {
     let most = body.size_hint().upper().map_or(MAX_BODY, |length| length.min(MAX_BODY as u64) as usize);
-    let (mut all, mut room) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut room = None;
     while !body.is_end_stream() {
         // A body in chunks states no length, so it reserves room only when it turns out to be large.
         if room.is_none() && body.size_hint().lower().saturating_add(all.len() as u64) > uploads::SMALL as u64 {

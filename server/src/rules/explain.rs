@@ -46,17 +46,23 @@ impl RuleSet {
             let no_rule = format!("no rule file has the domain {}; the domains are {known}", quoted(domain));
             return Explanation { no_rule: Some(no_rule), ..Explanation::default() };
         };
-        let (mut items, mut level, mut last, mut passed_over) = (Vec::new(), top, None, None);
+        let mut items = Vec::new();
+        let mut level = top;
+        let mut last = None;
+        let mut passed_over = None;
         for (depth, entry) in entries.iter().enumerate() {
             let Some(node) = level.step(entry) else { break };
             let value = level.items(&entry.key).find(|(_, other)| ptr::eq(*other, node)).and_then(|(value, _)| value);
-            let (file, line) = (node.place.file.to_string(), node.place.line);
+            let file = node.place.file.to_string();
+            let line = node.place.line;
             items.push(Item { key: text(&entry.key), value: value.map(text), file, line });
             passed_over = general_rule(level, &entries[depth..], value, node).or(passed_over);
             (level, last) = (&node.next, Some(node));
         }
         if let Some(rule) = top.find(entries) {
-            let (path, file, line) = (rule.path.to_string(), rule.place.file.to_string(), rule.place.line);
+            let path = rule.path.to_string();
+            let file = rule.place.file.to_string();
+            let line = rule.place.line;
             let rule = RuleInfo { path, file, line, description: self.describe(rule) };
             return Explanation { items, rule: Some(rule), no_rule: None };
         }
@@ -70,7 +76,8 @@ impl RuleSet {
     /// Lists the rules with a limit for longer descriptors that start with `entries`, if there are any.
     pub(crate) fn nested_limits(&self, domain: &str, entries: &[Entry]) -> Option<String> {
         let below = entries.iter().try_fold(self.domain(domain)?, |level, entry| Some(&level.step(entry)?.next))?;
-        let (mut levels, mut paths) = (vec![below], Vec::new());
+        let mut levels = vec![below];
+        let mut paths = Vec::new();
         while let Some(level) = levels.pop() {
             for (_, node) in level.0.values().flat_map(Values::items) {
                 paths.extend(node.rule.iter().filter(|rule| rule.limit.is_some()).map(|rule| rule.path.as_bytes()));

@@ -80,7 +80,8 @@ impl Parser {
             Err(cause) => return self.errors.push(format!("{file}: {cause}")),
         };
         self.file = file.into();
-        let (first, result) = (self.errors.len(), self.document(&text));
+        let first = self.errors.len();
+        let result = self.document(&text);
         self.report(result);
         if let Some(error) = self.errors.get_mut(first) {
             *error += &yaml::hint(&text).unwrap_or_default();
@@ -88,7 +89,8 @@ impl Parser {
     }
 
     pub(super) fn finish(mut self) -> Result<RuleSet, LoadError> {
-        let (is_valid, mut errors) = (self.errors.is_empty(), mem::take(&mut self.errors));
+        let is_valid = self.errors.is_empty();
+        let mut errors = mem::take(&mut self.errors);
         if is_valid {
             lint::check(&mut self.set);
         }

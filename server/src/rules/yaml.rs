@@ -169,7 +169,9 @@ impl Tree<'_> {
     }
 
     fn map(&mut self, depth: usize) -> Result<Vec<Field>, Fault> {
-        let (mut fields, mut names, mut merged) = (Vec::new(), HashSet::new(), Vec::new());
+        let mut fields = Vec::new();
+        let mut names = HashSet::new();
+        let mut merged = Vec::new();
         while let Some(name) = self.item(depth)? {
             let line = name.line;
             let (Value::Text(name), Some(node)) = (&name.value, self.item(depth)?) else {

@@ -48,7 +48,8 @@ impl Identity {
         let clients = client_ca.map(certificates).transpose()?.unwrap_or_default();
         let of_clients = client_ca.and_then(|text| first_expiry(&clients, &text.path));
         let authorities = [("chain", first_expiry(&chain[1..], &cert.path)), ("clients", of_clients)];
-        let (private, provider) = (private_key(key)?, provider());
+        let private = private_key(key)?;
+        let provider = provider();
         let verifier = match client_ca {
             Some(text) => {
                 WebPkiClientVerifier::builder_with_provider(roots(text)?.into(), Arc::clone(&provider)).build()?

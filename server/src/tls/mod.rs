@@ -66,7 +66,8 @@ impl Acceptor {
         let is_rejected = error.kind() == ErrorKind::InvalidData;
         self.errors.increment(is_rejected.into());
         // The error may list the names in the client's certificate.
-        let (port, error) = (self.port, abbreviated(&with_remedy(error).to_string(), 300));
+        let port = self.port;
+        let error = abbreviated(&with_remedy(error).to_string(), 300);
         if is_rejected && self.is_warning_due() {
             tracing::warn!(port, client, ?error, "TLS handshake failed; closing the connection");
         } else {

@@ -23,7 +23,8 @@ fn encoded_dates(certificate: &[u8]) -> der::Result<[&[u8]; 2]> {
     if AnyRef::decode(&mut fields)?.tag().is_context_specific() {
         let _serial_number = fields.tlv_bytes()?;
     }
-    let (_algorithm, _issuer) = (fields.tlv_bytes()?, fields.tlv_bytes()?);
+    let _algorithm = fields.tlv_bytes()?;
+    let _issuer = fields.tlv_bytes()?;
     let mut validity = enter(&mut fields)?;
     Ok([validity.tlv_bytes()?, validity.tlv_bytes()?])
 }

@@ -312,7 +312,9 @@ impl<'a> Reader<'a> {
     fn period(&mut self) -> Result<Duration, Problem<'a>> {
         let text = self.0;
         let Some(first) = self.number()? else { return self.unit().map(Duration::from_nanos) };
-        let (mut next, mut nanos, mut previous) = (Some(first), 0_u128, u64::MAX);
+        let mut next = Some(first);
+        let mut nanos = 0_u128;
+        let mut previous = u64::MAX;
         while let Some(number) = next {
             let unit = self.unit()?;
             if unit >= previous {
@@ -434,7 +436,8 @@ struct Decimal {
 impl Decimal {
     /// Returns the product, or `None` if it is not a whole number.
     fn times(self, factor: u64) -> Option<u128> {
-        let (product, scale) = (u128::from(self.digits) * u128::from(factor), u128::from(self.scale));
+        let product = u128::from(self.digits) * u128::from(factor);
+        let scale = u128::from(self.scale);
         product.is_multiple_of(scale).then(|| product / scale)
     }
 }

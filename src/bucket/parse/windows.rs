@@ -38,8 +38,12 @@ impl fmt::Display for Fixed {
         }
         let start @ 1.. = i64::from(self.start) else { return Ok(()) };
         let month = month_of(start);
-        let (year, day) = (1970 + month / 12, (start - start_of_month(month)) / DAY + 1);
-        let (month, hour, minute, second) = (month % 12 + 1, start / HOUR % 24, start / 60 % 60, start % 60);
+        let year = 1970 + month / 12;
+        let day = (start - start_of_month(month)) / DAY + 1;
+        let month = month % 12 + 1;
+        let hour = start / HOUR % 24;
+        let minute = start / 60 % 60;
+        let second = start % 60;
         write!(f, " from {year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
     }
 }
@@ -61,13 +65,15 @@ impl<'a> Reader<'a> {
                      \"100 per fixed 15m\"";
         let window = Window::ALL.into_iter().find(|window| is_name(word, window.name()));
         let window = window.ok_or(Problem::Ambiguous(cause))?;
-        let (day, zone) = (self.start_day()?, self.zone());
+        let day = self.start_day()?;
+        let zone = self.zone();
         Ok(Per::Window(window, if day.is_some() { day } else { self.start_day()? }, zone))
     }
 
     /// Reads the rest of a fixed window, such as `15m` or `3 months from 2027-01-31T12:00:00Z`.
     pub(super) fn fixed(&mut self) -> Result<Per<'a>, Problem<'a>> {
-        let (length, zone) = (self.length()?, self.zone());
+        let length = self.length()?;
+        let zone = self.zone();
         if !self.clause(&["from", "starting", "starts", "start", "beginning", "since"]) {
             return Ok(Per::Fixed(length, 0, zone));
         }
@@ -93,7 +99,8 @@ impl<'a> Reader<'a> {
             self.keyword(&["of"]);
         }
         let mut ahead = Self(self.0);
-        let (digits, word) = (ahead.digits(), ahead.word_if(|_| true).unwrap_or_default());
+        let digits = ahead.digits();
+        let word = ahead.word_if(|_| true).unwrap_or_default();
         let units = [("mo", 1), ("mon", 1), ("month", 1), ("quarter", 3), ("y", 12), ("yr", 12), ("year", 12)];
         let length = match units.into_iter().find(|(name, _)| is_name(word, name)) {
             Some((_, months)) => {

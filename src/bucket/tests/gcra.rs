@@ -218,7 +218,8 @@ fn idle_time_refills_at_most_one_burst() {
 fn remaining_never_exceeds_the_burst_if_the_clock_goes_back() {
     let gcra = Gcra::new(&Quota::per_second(10));
     let mut tat = Tat::FULL;
-    let (before, after) = (Timestamp::from_millis(10_000), Timestamp::from_millis(8_400));
+    let before = Timestamp::from_millis(10_000);
+    let after = Timestamp::from_millis(8_400);
     assert!(decide(&gcra, &mut tat, before, 1).allowed);
     let decision = gcra.refused(tat, after, 1);
     assert!(decision.remaining <= 10);

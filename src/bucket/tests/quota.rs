@@ -151,7 +151,9 @@ fn panic_for_too_high_a_rate_names_the_maximum() {
 /// Returns how many permits a greedy client gets in the given time, starting with a full bucket.
 fn admitted(quota: Quota, span: Duration) -> u64 {
     let gcra = Gcra::new(&quota);
-    let (mut tat, mut now, mut admitted) = (Tat::FULL, Timestamp::from_millis(1), 0);
+    let mut tat = Tat::FULL;
+    let mut now = Timestamp::from_millis(1);
+    let mut admitted = 0;
     let end = now.saturating_add(span);
     loop {
         let decision = decide(&gcra, &mut tat, now, 1);
@@ -170,7 +172,9 @@ fn admitted(quota: Quota, span: Duration) -> u64 {
 
 #[test]
 fn full_bucket_admits_burst_plus_rate_times_time() {
-    let (second, minute, hour) = (Duration::from_secs(1), Duration::from_secs(60), Duration::from_secs(3_600));
+    let second = Duration::from_secs(1);
+    let minute = Duration::from_secs(60);
+    let hour = Duration::from_secs(3_600);
     // Each case is a quota and a time span. The number of permits admitted in that span must be exact to one permit.
     let cases = [
         (Quota::per_second(999), minute),

@@ -55,7 +55,8 @@ fn node_with_a_share_of_the_quota_can_admit_a_whole_burst() {
 
 #[test]
 fn missing_permits_do_not_depend_on_the_share() {
-    let (whole, half) = (Gcra::new(&QUOTA), Gcra::new(&QUOTA).with_share(1, 2));
+    let whole = Gcra::new(&QUOTA);
+    let half = Gcra::new(&QUOTA).with_share(1, 2);
     let now = Timestamp::from_millis(1_000);
     let tat = whole.admit(Tat::FULL, now, 30).expect("a full bucket");
     assert_eq!(whole.missing(tat, now), half.missing(tat, now));

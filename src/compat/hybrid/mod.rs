@@ -130,7 +130,8 @@ where
     }
 
     fn decide_refundable(&self, key: &[u8], cost: u64) -> Self::Deciding {
-        let (hybrid, deciding) = (self.clone(), self.failover.decide_refundable(key, cost));
+        let hybrid = self.clone();
+        let deciding = self.failover.decide_refundable(key, cost);
         Box::pin(async move { deciding.await.or_else(|error| hybrid.recover(error)) })
     }
 
@@ -151,7 +152,8 @@ where
     }
 
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: std::time::Duration) -> Self::Deciding {
-        let (hybrid, deciding) = (self.clone(), self.failover.refund_after(key, permits, admission, age));
+        let hybrid = self.clone();
+        let deciding = self.failover.refund_after(key, permits, admission, age);
         Box::pin(async move { deciding.await.or_else(|error| hybrid.recover(error)) })
     }
 

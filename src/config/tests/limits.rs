@@ -36,7 +36,8 @@ fn long_lists_are_refused() {
 #[test]
 fn deep_nesting_is_refused() {
     for depth in [17, 100_000] {
-        let (open, close) = ("[".repeat(depth), "]".repeat(depth));
+        let open = "[".repeat(depth);
+        let close = "]".repeat(depth);
         assert_refused(Config::from_toml(&format!("peers = {open}{close}")), "parse error at line 1");
         assert_refused(Config::from_yaml(&format!("peers: {open}{close}")), "parse error at line 1");
         assert_refused(Config::from_yaml(&format!("peers:\n{}a", "- ".repeat(depth))), "more than 16 levels");

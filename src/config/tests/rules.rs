@@ -53,7 +53,8 @@ fn file_of_the_guide_has_its_documented_effect() {
 #[test]
 fn keys_keep_every_character() {
     let keys = ["Acme", "acme", "a.b@c.io", " x ", "007", "1.10", "true", "null", "a__b", "a[0]", "a,b #c", "客户", ""];
-    let (mut toml, mut yaml) = ("quota = '99/d'\n[quotas]\n".to_owned(), "quota: 99/d\nquotas:\n".to_owned());
+    let mut toml = "quota = '99/d'\n[quotas]\n".to_owned();
+    let mut yaml = "quota: 99/d\nquotas:\n".to_owned();
     for (count, key) in (1..).zip(keys) {
         writeln!(toml, "'{key}' = '{count}/d'").unwrap();
         let quote = if matches!(key, " x " | "null" | "a,b #c" | "") { "'" } else { "" };
@@ -171,7 +172,8 @@ fn fingerprint_covers_every_setting() {
 #[test]
 fn removed_scope_keeps_only_its_quota() {
     let limiter = limiter("quota = '1/s'\n[scopes.a]\nquota = '5/d'\nshadow = true\nexact = true\nexempt = ['x']");
-    let (removed, own) = (limiter.configured("a").unwrap(), limiter.scope("own", Quota::per_day(1)));
+    let removed = limiter.configured("a").unwrap();
+    let own = limiter.scope("own", Quota::per_day(1));
     own.set_shadow(true);
     apply(&limiter, "quota = '1/s'");
     assert_eq!(

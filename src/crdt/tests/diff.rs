@@ -8,7 +8,8 @@ fn mixed(seed: &[(u64, u64)]) -> ReplicaLog {
     let mut versions = BTreeMap::from([(2, 0), (3, 0)]);
     let mut counts: BTreeMap<(u64, u64), u64> = BTreeMap::new();
     for (of, number) in seed {
-        let (of, number) = (of % 3 + 1, *number);
+        let of = of % 3 + 1;
+        let number = *number;
         if of == 1 {
             log.publish(key(number), 1, at(1));
             continue;

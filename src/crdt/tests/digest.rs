@@ -68,9 +68,11 @@ fn scope_ids_never_change() {
 
 #[test]
 fn equal_keys_of_two_scopes_have_different_digests() {
-    let (one, two) = (DigestKey::PUBLIC.hasher("one"), DigestKey::PUBLIC.hasher("two"));
+    let one = DigestKey::PUBLIC.hasher("one");
+    let two = DigestKey::PUBLIC.hasher("two");
     for number in 0..1_000_u64 {
-        let (a, b) = (one.digest(&number.to_le_bytes()), two.digest(&number.to_le_bytes()));
+        let a = one.digest(&number.to_le_bytes());
+        let b = two.digest(&number.to_le_bytes());
         assert!(a.word() != b.word() && a.other_word() != b.other_word());
     }
 }

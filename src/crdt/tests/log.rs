@@ -143,7 +143,8 @@ fn counts_saturate_instead_of_overflowing() {
 
 #[test]
 fn peers_accept_a_permit_count_that_restarts_at_0() {
-    let (mut ours, mut theirs) = (log(1), log(2));
+    let mut ours = log(1);
+    let mut theirs = log(2);
     let update = ours.publish(key(1), 1_000, at(1));
     let _new_permits = theirs.apply_delta(run(1), &update, at(1));
     let swept = ours.sweep(at(700), 100);
@@ -391,7 +392,8 @@ fn cell_is_no_baseline_once_a_level_has_overtaken_it() {
 fn sweep_continues_where_its_last_step_ended() {
     for budget in 1..20 {
         let mut log = aged();
-        let (mut calls, mut dropped) = (0, 0);
+        let mut calls = 0;
+        let mut dropped = 0;
         loop {
             let swept = log.sweep(at(109), budget);
             assert!(swept.dropped <= budget);
@@ -489,7 +491,8 @@ fn full_log_replaces_the_oldest_cell_of_this_node() {
 
 #[test]
 fn only_permits_that_are_certainly_new_are_charged() {
-    let (mut log, origin) = (log(1), run(2));
+    let mut log = log(1);
+    let origin = run(2);
     // This node syncs with a peer that has dropped some cells. Then a delta raises an unknown key's count from 40 to
     // 42. Only 2 permits count as new, because the first 40 may belong to a dropped cell.
     log.fill(origin, version(0), version(100), Some(Epoch::default()));

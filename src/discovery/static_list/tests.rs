@@ -122,7 +122,8 @@ async fn slow_lookup_is_not_started_again_after_a_timeout() {
         END.wait();
         scripted("good")
     }
-    let (list, mut found) = (StaticDiscoverer::new(["slow:1"]), Vec::new());
+    let list = StaticDiscoverer::new(["slow:1"]);
+    let mut found = Vec::new();
     for _ in 0..3 {
         assert!(list.round(slow, Duration::ZERO, &mut found).await.is_err());
     }

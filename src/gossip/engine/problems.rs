@@ -10,7 +10,8 @@ use super::{Engine, Phase};
 impl Engine {
     /// Returns what keeps this node from exchanging its counts with all other nodes.
     pub fn problems(&self, now: Timestamp) -> Vec<Problem> {
-        let (roster, stats) = (&self.core.roster, self.stats());
+        let roster = &self.core.roster;
+        let stats = self.stats();
         let mut missing = roster.missing(now);
         missing.retain(|addr| !roster.unreachable.may_have_left(*addr, now));
         // Peers have declared this node down because of its pause, and need a moment to answer it again.
@@ -59,7 +60,8 @@ impl Engine {
         let is_overdue = now.saturating_since(self.created) >= Phase::ANNOUNCE_TIMEOUT;
         let is_worth_a_report =
             |doubt: &Doubt| is_overdue || matches!(doubt, Doubt::Transfer(_) | Doubt::OtherDigests(_));
-        let (doubt, drops) = (self.core.doubt(now).filter(is_worth_a_report)?, &self.core.stats.drops);
+        let doubt = self.core.doubt(now).filter(is_worth_a_report)?;
+        let drops = &self.core.stats.drops;
         let (reason, remedy) = match doubt {
             Doubt::Transfer(addr)
                 if self.core.roster.peers.values().any(|peer| peer.addr == addr && peer.has_synced) =>

@@ -13,7 +13,8 @@ use super::{Engine, Phase, Publisher};
 impl Engine {
     /// Like [`Engine::new`], for a node that has restored snapshots. The restoration must have the same run.
     pub fn restored(config: EngineConfig, restoration: Restoration, now: Timestamp) -> Self {
-        let ([merges, keys], Restoration { replica, .. }) = (restoration.partial_merges(), restoration);
+        let [merges, keys] = restoration.partial_merges();
+        let Restoration { replica, .. } = restoration;
         let mut engine = Self::new(config, Arc::clone(&replica.table), now);
         engine.core.replica.continue_from(replica);
         engine.core.replica.set_horizon(now, now);

@@ -129,7 +129,8 @@ impl ExactScopes<'_> {
     }
 
     pub(super) fn has_caught_up(&self, now: Timestamp) -> bool {
-        let (handover, pace) = (&self.state.handover, &self.core.config.pace);
+        let handover = &self.state.handover;
+        let pace = &self.core.config.pace;
         // Timers that expired during a pause can make a node declare live peers down. These need time to reconnect.
         let detection = pace.probe_interval + pace.suspicion_timeout;
         if handover.catch_up.returned.is_some_and(|at| now.saturating_since(at) < detection) {
@@ -149,7 +150,8 @@ impl ExactScopes<'_> {
             return;
         }
         // After an absence, each peer would send the same large backlog.
-        let (catch_up, members) = (&handover.catch_up, handover.members.iter());
+        let catch_up = &handover.catch_up;
+        let members = handover.members.iter();
         let most = if catch_up.returned.is_some() { 1 } else { CatchUp::MAX_FETCHES };
         let is_free = |run: &RunId| !catch_up.fetches.values().any(|peer| peer == run);
         let ahead = members.filter(|(run, member)| is_free(run) && self.lags_behind(member, now));

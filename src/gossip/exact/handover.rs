@@ -268,7 +268,8 @@ impl ExactScopes<'_> {
 
     /// Catches up after peers were added or removed, or have sent a leave message. Returns the exchanges to abort.
     pub(in super::super) fn follow_peers(&mut self, now: Timestamp) -> Vec<StreamId> {
-        let (handover, peers) = (&mut self.state.handover, &self.core.roster.peers);
+        let handover = &mut self.state.handover;
+        let peers = &self.core.roster.peers;
         let was_alone = handover.members.is_empty();
         let removed: Vec<RunId> = handover.members.keys().copied().filter(|run| !peers.contains_key(run)).collect();
         let mut has_changed = !removed.is_empty();
@@ -284,7 +285,9 @@ impl ExactScopes<'_> {
                 flushes |= was_alone;
                 handover.catch_up.note_up(*run);
                 handover.majority.iter_mut().for_each(|majority| majority.note_up(*run, peer.addr));
-                let (role, backing, contact) = (Role::Candidate, Backing::Unknown, Contact::Pending(now));
+                let role = Role::Candidate;
+                let backing = Backing::Unknown;
+                let contact = Contact::Pending(now);
                 Member {
                     addr: peer.addr,
                     role,

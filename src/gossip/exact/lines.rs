@@ -91,9 +91,11 @@ impl ExactScopes<'_> {
         now: Timestamp,
     ) -> Option<Decision> {
         let (_, meter) = self.terms_of(request).filter(|_| self.keeps_lines())?;
-        let (table, lines) = (&self.core.replica.table, &mut self.state.lines);
+        let table = &self.core.replica.table;
+        let lines = &mut self.state.lines;
         let OwnerRequest { digest, permits: cost, .. } = *request;
-        let (gcra, tat) = (table.effective_meter(&meter, digest, now).gcra, table.effective_tat(&meter, digest, now));
+        let gcra = table.effective_meter(&meter, digest, now).gcra;
+        let tat = table.effective_tat(&meter, digest, now);
         // A turn moves no bucket, so one with another quota would not refill as predicted. Only the line counts then.
         let depletion =
             if table.would_move(&meter, digest, now) { Depletion::default() } else { gcra.depletion(tat, now) };

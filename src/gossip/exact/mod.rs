@@ -260,7 +260,8 @@ impl ExactScopes<'_> {
 
     /// Returns the scope and the meter of a request. The scope may be one that only peers have created.
     fn terms_of(&self, request: &OwnerRequest) -> Option<(Arc<ScopeSpec>, Meter)> {
-        let (table, OwnerRequest { scope, digest, op, .. }) = (&self.core.replica.table, *request);
+        let table = &self.core.replica.table;
+        let OwnerRequest { scope, digest, op, .. } = *request;
         table.meter_for_request(scope, digest).or_else(|| table.meter_for_caller_limit(scope, digest, op.keep()))
     }
 }

@@ -80,7 +80,8 @@ impl ExactScopes<'_> {
         if before.is_some_and(|before| before.is_held) {
             return;
         }
-        let (mut outcome, mut answers) = (Outcome::default(), Vec::with_capacity(frame.requests.len()));
+        let mut outcome = Outcome::default();
+        let mut answers = Vec::with_capacity(frame.requests.len());
         for (place, request) in frame.requests.iter().enumerate() {
             let decision = match (before, expires) {
                 (Some(before), _) if before.declined & 1 << place != 0 => None,
@@ -224,7 +225,8 @@ impl ExactScopes<'_> {
     }
 
     fn apply(&self, spec: &ScopeSpec, meter: &Meter, request: &OwnerRequest, now: Timestamp) -> Decision {
-        let (table, OwnerRequest { digest, op, permits, .. }) = (&self.core.replica.table, *request);
+        let table = &self.core.replica.table;
+        let OwnerRequest { digest, op, permits, .. } = *request;
         match op {
             Op::Decide { keep } => table.decide(&meter.keeping(keep), digest, permits, now),
             Op::Peek => table.peek(meter, digest, permits, now),

@@ -70,7 +70,8 @@ impl ExactScopes<'_> {
         // The report names this node's latest version, which the peer then waits for.
         self.send_unconfirmed(now);
         self.publisher().send_queued(now);
-        let (handover, requester) = (&self.state.handover, &self.state.requester);
+        let handover = &self.state.handover;
+        let requester = &self.state.requester;
         let mut others = handover.members.keys().filter(|run| !handover.is_owner(**run));
         let is_complete = others.all(|run| requester.awaited_from(*run).next().is_none()) && !handover.has_older_peer();
         let (owners, members) = handover.hashes();

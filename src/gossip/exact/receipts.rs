@@ -112,7 +112,8 @@ impl ExactScopes<'_> {
     /// Returns a receipt that covers an admitted request. There is none if the key uses shared buckets.
     pub(super) fn publish_admission(&mut self, request: &OwnerRequest, now: Timestamp) -> Option<Admitted> {
         let (spec, _) = self.terms_of(request)?;
-        let (scope, digest) = (spec.id(), request.digest);
+        let scope = spec.id();
+        let digest = request.digest;
         let delta = self.publish_key(request, now).or_else(|| {
             // The permits were published together with those of another request.
             let cell = self
@@ -121,7 +122,8 @@ impl ExactScopes<'_> {
                 .log()
                 .cells_of(ScopedDigest { scope, digest })
                 .find(|of| of.run == self.core.config.run)?;
-            let (epoch, to) = (cell.count.epoch, cell.count.permits);
+            let epoch = cell.count.epoch;
+            let to = cell.count.permits;
             Some(Delta { scope, digest, epoch, from: to.saturating_sub(request.permits), to, version: cell.version })
         })?;
         Some((delta, self.core.replica.table.meter_of_bucket(&spec, digest).1))
@@ -135,11 +137,13 @@ impl ExactScopes<'_> {
             }
             return self.state.replies.push_back((call.id, Reply::Decided(decision)));
         }
-        let (unconfirmed, numbers) = (&mut self.state.unconfirmed, &mut self.state.numbers);
+        let unconfirmed = &mut self.state.unconfirmed;
+        let numbers = &mut self.state.numbers;
         let number = *unconfirmed.open.get_or_insert_with(|| numbers.random());
         let batch = unconfirmed.batches.entry(number).or_insert_with(|| {
             unconfirmed.due.insert((now, number));
-            let (recipient, deadline) = (Recipient::Callers(Vec::new()), call.deadline);
+            let recipient = Recipient::Callers(Vec::new());
+            let deadline = call.deadline;
             Admissions { recipient, receipts: Vec::new(), keepers: Vec::new(), deadline, sends: 0 }
         });
         batch.deadline = batch.deadline.min(call.deadline);
@@ -158,7 +162,8 @@ impl ExactScopes<'_> {
         answers: ExactMessage,
         receipts: Vec<Admitted>,
     ) {
-        let (recipient, number) = (Recipient::Peer(sender, frame, answers), self.state.numbers.random());
+        let recipient = Recipient::Peer(sender, frame, answers);
+        let number = self.state.numbers.random();
         let unconfirmed = &mut self.state.unconfirmed;
         unconfirmed
             .batches

@@ -191,7 +191,8 @@ impl ExactScopes<'_> {
 
     fn enqueue(&mut self, now: Timestamp, owner: RunId, call: Call, timeout: Duration, is_strict: bool) {
         let kind = BatchKind { scope: call.request.scope, timeout, is_strict };
-        let (requester, numbers) = (&mut self.state.requester, &mut self.state.numbers);
+        let requester = &mut self.state.requester;
+        let numbers = &mut self.state.numbers;
         let id = *requester.open.entry((owner, kind)).or_insert_with(|| (owner, numbers.random()));
         let batch = requester.batches.entry(id).or_insert_with(|| {
             requester.due.insert((now, id));
@@ -342,7 +343,8 @@ impl ExactScopes<'_> {
         let id = (sender, frame.number);
         let batch = self.state.requester.batches.get_mut(&id).filter(|batch| batch.calls.len() == frame.answers.len());
         let Some(batch) = batch else { return };
-        let (kind, is_declined) = (batch.kind, frame.answers.contains(&None));
+        let kind = batch.kind;
+        let is_declined = frame.answers.contains(&None);
         if is_declined && !kind.is_strict {
             self.state.requester.introduced.remove(&(sender, kind.scope));
             peer.avoided.insert(kind.scope, now.saturating_add(Self::AVOID_FOR));
@@ -408,7 +410,8 @@ impl ExactScopes<'_> {
         let gcra =
             if answer.allowed { kept } else { self.core.replica.table.effective_meter(&kept, request.digest, now) }
                 .gcra;
-        let (mut tat, latest) = (gcra.full_after(answer.depletion.rounded_down(), now), gcra.latest(now));
+        let mut tat = gcra.full_after(answer.depletion.rounded_down(), now);
+        let latest = gcra.latest(now);
         if tat > latest {
             tat = tat.min(latest.max(self.core.replica.table.effective_tat(&kept, request.digest, now)));
         }

@@ -75,7 +75,8 @@ impl ExactScopes<'_> {
 
     /// Updates [`Stats::exact`](crate::Stats::exact), and logs a change.
     pub(super) fn log_status(&mut self, now: Timestamp) {
-        let (handover, pace) = (&self.state.handover, self.core.config.pace);
+        let handover = &self.state.handover;
+        let pace = self.core.config.pace;
         let is_waiting = handover.round.is_some() && self.core.phase == Phase::Ready;
         let unblocked = handover.status.unblocked.filter(|_| is_waiting && !self.has_mandate(now)).unwrap_or(now);
         let waited = handover.round.map(|began| now.saturating_since(began)).unwrap_or_default();

@@ -24,7 +24,8 @@ fn request(node: &Parts) -> OwnerRequest {
 
 /// Returns a node that has requested ten permits, and the owner of their key.
 fn requester_and_owner() -> (Parts, Parts) {
-    let (one, other) = (Parts::new(1, &[2]), Parts::new(2, &[1]));
+    let one = Parts::new(1, &[2]);
+    let other = Parts::new(2, &[1]);
     let request = request(&one);
     let is_first_owner = owner_among([run(1), run(2)], request.digest) == Some(run(1));
     let (mut requester, owner) = if is_first_owner { (other, one) } else { (one, other) };
@@ -73,7 +74,8 @@ fn request_without_an_answer_is_withdrawn_and_refunded() {
 #[test]
 fn lone_node_decides_strict_requests_until_it_resigns() {
     let mut node = Parts::new(1, &[]);
-    let (request, callers) = (request(&node), node.exact.strict_callers());
+    let request = request(&node);
+    let callers = node.exact.strict_callers();
     node.exact().handle_strict_request(at(0), ID, request, TIMEOUT);
     assert!(matches!(node.exact.replies.pop_front(), Some((ID, Reply::Decided(Decision { allowed: true, .. })))));
     assert_eq!(callers.decide_alone(|| ()), Some(()));

@@ -11,7 +11,8 @@ use super::{Exchanges, StreamId};
 impl Exchanges<'_> {
     /// Compares this node with a peer whose versions have arrived.
     pub(super) fn compare_logs(&mut self, now: Timestamp, id: StreamId, sender: RunId) {
-        let (is_joining, is_cluster_new) = (self.core.phase.is_joining(), self.is_cluster_new(now));
+        let is_joining = self.core.phase.is_joining();
+        let is_cluster_new = self.is_cluster_new(now);
         let Some(exchange) = self.state.open.get_mut(&id) else { return };
         let Some(log) = exchange.peer_log_mut() else { return };
         let may_be_alive = |run| self.core.roster.may_be_alive(run);

@@ -20,7 +20,9 @@ impl Exchanges<'_> {
     ///
     /// Exchanges with a crashed peer fail too. So failures count only once SWIM has had time to remove their peer.
     pub(super) fn note_sync_outcome(&mut self, completed: bool, now: Timestamp) {
-        let (failures, peers, pace) = (&mut self.state.failures, &self.core.roster.peers, &self.core.config.pace);
+        let failures = &mut self.state.failures;
+        let peers = &self.core.roster.peers;
+        let pace = &self.core.config.pace;
         if completed {
             failures.since.clear();
             if std::mem::take(&mut self.core.stats.sync_failing) {

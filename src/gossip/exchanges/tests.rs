@@ -30,7 +30,8 @@ fn exchange(mut nodes: [&mut Parts; 2], now: Timestamp) -> Vec<Outcome> {
 
 #[test]
 fn exchange_delivers_the_updates_of_lost_datagrams() {
-    let (mut one, mut other) = (Parts::new(1, &[2]), Parts::new(2, &[1]));
+    let mut one = Parts::new(1, &[2]);
+    let mut other = Parts::new(2, &[1]);
     other.consume(30);
     other.publisher().flush_now(at(0));
     let outcomes = exchange([&mut one, &mut other], at(0));
@@ -40,7 +41,8 @@ fn exchange_delivers_the_updates_of_lost_datagrams() {
 
 #[test]
 fn join_gets_pending_permits_and_reports_its_end() {
-    let (mut newcomer, mut host) = (Parts::new(1, &[2]), Parts::new(2, &[1]));
+    let mut newcomer = Parts::new(1, &[2]);
+    let mut host = Parts::new(2, &[1]);
     newcomer.core.phase = Phase::Searching { since: at(0) };
     newcomer.core.roster.peers.values_mut().for_each(|peer| peer.is_established = true);
     host.consume(30);

@@ -65,7 +65,8 @@ impl PublishState {
     }
 
     pub(super) fn next_timeout(&self, core: &Core) -> Timestamp {
-        let (push, is_urgent) = (&self.push, core.replica.table.is_urgent());
+        let push = &self.push;
+        let is_urgent = core.replica.table.is_urgent();
         let step = if self.is_rationing(core) {
             self.rationing.next_timeout(push, is_urgent)
         } else {

@@ -295,7 +295,8 @@ impl Publisher<'_> {
     /// Adds a key's permits to the log now, and sends them within one round. Returns their delta.
     pub(in super::super) fn publish_soon(&mut self, unpublished: &Unpublished, now: Timestamp) -> Option<Delta> {
         self.core.stats.published += if unpublished.is_refund { 0 } else { unpublished.permits };
-        let (queue, mut last) = (&mut self.state.push.queue, None);
+        let queue = &mut self.state.push.queue;
+        let mut last = None;
         queue.next_send = queue.next_send.max(now);
         self.core.replica.publish(unpublished, now, |delta| {
             queue.writer.push_with_quota(&delta, unpublished.quota, unpublished.age);

@@ -62,7 +62,8 @@ impl Publisher<'_> {
         }
         self.state.rationing.next_look = now.saturating_add(self.core.config.pace.push_gap / 4);
         if self.state.rationing.has_room() {
-            let (mut keys, from) = (Vec::new(), self.state.push.urgent_position);
+            let mut keys = Vec::new();
+            let from = self.state.push.urgent_position;
             self.state.push.urgent_position =
                 self.core.replica.table.list_urgent_from(from, Self::FLUSH_STEP, &mut keys);
             keys.retain(|(scope, digest)| !self.report_if_quiet(*scope, *digest, now));
@@ -76,7 +77,8 @@ impl Publisher<'_> {
     }
 
     fn send_round(&mut self, now: Timestamp) {
-        let (is_overdue, room) = (self.state.push.is_flush_overdue(now), self.state.push.room(now));
+        let is_overdue = self.state.push.is_flush_overdue(now);
+        let room = self.state.push.room(now);
         let mut batch = Vec::new();
         let has_passed_over =
             self.take_neediest(room - if is_overdue { room / Rationing::FLUSH_PART } else { 0 }, &mut batch, now);
@@ -114,7 +116,8 @@ impl Publisher<'_> {
 
     /// Takes the permits of up to `most` candidates. Returns whether there were more.
     fn take_neediest(&mut self, most: usize, into: &mut Vec<Unpublished>, now: Timestamp) -> bool {
-        let (table, keys) = (&self.core.replica.table, &mut self.state.rationing.candidates);
+        let table = &self.core.replica.table;
+        let keys = &mut self.state.rationing.candidates;
         keys.sort_unstable();
         keys.dedup();
         let ranked = keys.drain(..).filter_map(|(scope, digest)| {

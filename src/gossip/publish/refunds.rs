@@ -18,7 +18,8 @@ impl Publisher<'_> {
 
     /// Sends the refunds whose admissions may have gone only to a summer.
     pub(super) fn publish_surplus_refunds(&mut self, now: Timestamp) {
-        let (room, mut for_all) = (self.state.push.room(now), Vec::new());
+        let room = self.state.push.room(now);
+        let mut for_all = Vec::new();
         for refund in self.core.replica.table.take_surplus_refunds(now) {
             // The owner of an exact key has all its admissions.
             if self.state.exact_scopes.contains(&refund.scope) {

@@ -130,7 +130,8 @@ impl Replica {
                 },
             )
         };
-        let (forgotten, origin) = (self.lineage.forgotten(), self.lineage.origin());
+        let forgotten = self.lineage.forgotten();
+        let origin = self.lineage.origin();
         Contents { runs: self.log.versions().map(run).collect(), forgotten, origin }
     }
 
@@ -142,7 +143,8 @@ impl Replica {
         floor_of: impl Fn(RunId) -> Version,
         assumes_members: bool,
     ) -> Relation {
-        let (mut ours, mut theirs) = (Contents::default(), Contents::default());
+        let mut ours = Contents::default();
+        let mut theirs = Contents::default();
         for (run, version) in self.log.versions() {
             // This node has either forgotten a run with which it was never in sync, or has its permits in its levels.
             let version = self.log.in_sync(run).map(|_| version);
@@ -204,7 +206,8 @@ impl Replica {
 
     /// Returns the version that the peer needs of a run, so that it has all cells that this node has dropped.
     fn dropped_floor(&self, run: RunId, peer: &PeerLog) -> Version {
-        let (dropped, version) = (self.log.dropped_version(run), self.log.version_of(run));
+        let dropped = self.log.dropped_version(run);
+        let version = self.log.version_of(run);
         // A run that crashes can leave a gap that no node ever closes. The cells after it must not put each node ahead
         // of all others for good.
         let is_final = version == peer.version_of(run) && !self.log.is_recent(run, peer.received);
@@ -242,7 +245,8 @@ impl Replica {
         self.lineage.knows_refunds |= batch.keys().any(|(.., fidelity)| fidelity == Fidelity::Authoritative);
         // An empty node lists the keys too, because another exchange may give it levels before this one ends.
         if peer.replaces || (peer.comparison.is_some() && peer.notes.sends_all_levels) {
-            let (salt, room) = (self.table.salt(), self.max_records.saturating_sub(peer.sent_keys.len()));
+            let salt = self.table.salt();
+            let room = self.max_records.saturating_sub(peer.sent_keys.len());
             peer.sent_keys.extend(batch.keys().map(|(first, ..)| salt.hash(first.digest)).take(room));
         }
         let Some(comparison) = peer.comparison.filter(|comparison| !comparison.is_load) else { return };
@@ -282,7 +286,8 @@ impl Replica {
             return;
         }
         sent.sort_unstable();
-        let (table, salt) = (self.table.clone(), self.table.salt());
+        let table = self.table.clone();
+        let salt = self.table.salt();
         let keys = (0..).map_while(|home| table.keys_of(home)).flatten();
         for key in keys.filter(|key| sent.binary_search(&salt.hash(key.digest)).is_err()) {
             let Some(spec) = table.scopes().find(key.scope) else { continue };

@@ -149,7 +149,8 @@ impl Replica {
     }
 
     fn apply_refunds(&mut self, meter: &Meter, update: Update, now: Timestamp, stats: &mut Stats) {
-        let (Update { key, new, as_of, .. }, refill_time) = (update, meter.gcra.refill_time());
+        let Update { key, new, as_of, .. } = update;
+        let refill_time = meter.gcra.refill_time();
         self.lineage.note_refund(now);
         self.unmatched.add(key, Kind::DoubtfulRefunds, update.unsure, now);
         // The bucket has never charged the admissions that its debt limit cut off, so it must not get them back.
@@ -163,7 +164,8 @@ impl Replica {
     }
 
     fn apply_admissions(&mut self, meter: &Meter, update: Update, now: Timestamp, stats: &mut Stats) {
-        let (Update { key, new, missing, as_of, .. }, refill_time) = (update, meter.gcra.refill_time());
+        let Update { key, new, missing, as_of, .. } = update;
+        let refill_time = meter.gcra.refill_time();
         // A credit cancels only admissions from before its refund, or a key could exceed its burst.
         let cancellable = self.permits_before(Kind::PeerRefunds, &update, refill_time);
         let cancelled = self.unmatched.take(key, Kind::PeerRefunds, cancellable, refill_time, now);

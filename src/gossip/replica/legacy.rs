@@ -74,7 +74,8 @@ impl Replica {
     pub(super) fn meet_unknown(&mut self, peer: &mut PeerLog, may_be_alive: impl Fn(RunId) -> bool, now: Timestamp) {
         RarePath::LogsNotComparable.mark();
         self.give_up_restored_logs(peer, may_be_alive, now);
-        let (own, theirs) = (self.lineage.origin(), peer.report.origin());
+        let own = self.lineage.origin();
+        let theirs = peer.report.origin();
         peer.unknown_overlap = (!own.includes(&theirs) && !theirs.includes(&own)).then_some(UnknownOverlap::Snapshots);
         self.meet_other_history(peer, now);
     }
@@ -171,7 +172,8 @@ impl Replica {
 
     /// Returns whether the peer's levels must replace those of this node. `peer_started` is the start of the peer's run.
     pub(in super::super) fn is_outdated_by(&self, peer: &PeerLog, peer_started: u64) -> bool {
-        let (own, is_joining) = (self.lineage.origin(), self.lineage.history_from().is_none());
+        let own = self.lineage.origin();
+        let is_joining = self.lineage.history_from().is_none();
         // The permits of dropped cells exist only in this node's levels.
         if !is_joining && self.log.dropped_version(self.log.own()) != Version::NONE {
             return false;
@@ -195,7 +197,8 @@ impl Replica {
 
     /// Prepares an exchange in which both nodes merge their levels. Call this before records arrive.
     pub(in super::super) fn prepare_merge(&mut self, peer: &PeerLog, now: Timestamp) {
-        let (Some(summary), own) = (peer.report.summary(), self.lineage.origin()) else { return };
+        let Some(summary) = peer.report.summary() else { return };
+        let own = self.lineage.origin();
         let follows_snapshot = summary.history_from.filter(|history| {
             self.lineage.history_from().is_none_or(|own| *history < own)
                 && !summary.origin.includes(&own)
@@ -210,11 +213,9 @@ impl Replica {
 
     /// Returns whether the peer's levels may reflect cells that the peer does not have, through a snapshot.
     pub(super) fn may_overlap(&self, peer: &PeerLog) -> bool {
-        let (Some(summary), Some(history), own) =
-            (peer.report.summary(), self.lineage.history_from(), self.lineage.origin())
-        else {
-            return false;
-        };
+        let Some(summary) = peer.report.summary() else { return false };
+        let Some(history) = self.lineage.history_from() else { return false };
+        let own = self.lineage.origin();
         summary.history_from.is_none_or(|theirs| history < theirs)
             && !own.includes(&summary.origin)
             && !summary.origin.precedes(&own, history)

@@ -152,14 +152,16 @@ impl Facts {
     fn may_undo_refunds(&self, outcome: Outcome) -> bool {
         let (Outcome::Raise(sum) | Outcome::Add(sum), Some(ours)) = (outcome, self.local_sum) else { return false };
         // The levels were read at different times, so their fractions differ.
-        let (ours, theirs) = (ours.permits(), sum.missing.permits());
+        let ours = ours.permits();
+        let theirs = sum.missing.permits();
         self.knows_refunds && ((self.is_behind && theirs < ours) || (self.is_ahead && ours < theirs))
     }
 
     /// Returns whether the peer's level differs from this node's sum, and no log tells which updates are in both.
     fn differs_without_a_log(&self) -> bool {
         let Some((ours, theirs)) = self.local_sum.zip(self.level) else { return false };
-        let (ours, theirs) = (ours.permits(), theirs.permits());
+        let ours = ours.permits();
+        let theirs = theirs.permits();
         self.unknown_overlap.is_some_and(|overlap| match overlap {
             UnknownOverlap::Snapshots => {
                 self.treatment != Treatment::TakeInsteadOfSnapshot && ours != 0 && theirs != 0 && ours != theirs

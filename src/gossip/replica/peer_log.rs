@@ -193,7 +193,8 @@ impl Replica {
         let kept = peer.runs.iter().filter(|(_, run)| peer.comparison.is_some() && self.is_kept(run.started));
         let kept: BTreeSet<RunId> = kept.map(|(run, _)| *run).collect();
         let may_be_alive = |run| may_be_alive(run) || kept.contains(&run);
-        let (log, has_all_levels) = (&mut self.log, peer.notes.sends_all_levels);
+        let log = &mut self.log;
+        let has_all_levels = peer.notes.sends_all_levels;
         for &Covered { run, from, to, dropped, replaced } in covered {
             // The peer took an unlisted member for a forgotten run, and sent no levels for its dropped cells. It will
             // in the next exchange, where the run is listed.

@@ -165,7 +165,8 @@ impl Replica {
         context: &Context<'_>,
         stats: &mut Stats,
     ) -> bool {
-        let (key, now) = (sent.key, context.now);
+        let key = sent.key;
+        let now = context.now;
         let facts = self.facts(meter, sent, gained, context);
         let outcome = classify(&facts);
         self.apply_outcome(key, meter, outcome, gained, context, stats);
@@ -208,7 +209,8 @@ impl Replica {
         stats: &mut Stats,
         note_lag: &mut impl FnMut(RunId, Duration),
     ) -> Gained {
-        let (mut gained, refill_time) = (Gained::default(), meter.gcra.refill_time());
+        let mut gained = Gained::default();
+        let refill_time = meter.gcra.refill_time();
         for cell in &record.cells {
             let Some(MergedCell { new, has_baseline }) = self.merge_cell(record.key(), cell, now, stats) else {
                 continue;
@@ -274,7 +276,9 @@ impl Replica {
 
     /// Collects the facts about a key, after its cells were merged.
     fn facts(&self, meter: &Meter, sent: Sent<'_>, [admitted, refunded]: [Gained; 2], context: &Context<'_>) -> Facts {
-        let (Sent { key, level, fidelity, .. }, now, is_slow) = (sent, context.now, meter.gcra.is_slow());
+        let Sent { key, level, fidelity, .. } = sent;
+        let now = context.now;
+        let is_slow = meter.gcra.is_slow();
         let lacked = |key, record| self.lacked(key, record, meter.gcra.refill_time(), context.peer);
         let local_sum = || self.table.missing(meter, key.digest, now).adjusted(admitted.permits, refunded.permits).0;
         Facts {
@@ -310,7 +314,8 @@ impl Replica {
         context: &Context<'_>,
         stats: &mut Stats,
     ) {
-        let (now, refill_time) = (context.now, meter.gcra.refill_time());
+        let now = context.now;
+        let refill_time = meter.gcra.refill_time();
         // New permits first cancel the unmatched ones that have been waiting for them.
         let mut take = |kind, most| self.unmatched.take(key, kind, most, refill_time, now);
         let used_credit = take(Kind::PeerRefunds, admitted.before_credit);

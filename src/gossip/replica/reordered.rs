@@ -64,7 +64,8 @@ impl Replica {
 
     /// Returns a frame whose gap has closed, or that has waited long enough.
     pub(in crate::gossip) fn release_frame(&mut self, now: Timestamp) -> Option<Early> {
-        let (deadline, frames) = (self.next_release(), &mut self.reordered.frames);
+        let deadline = self.next_release();
+        let frames = &mut self.reordered.frames;
         let closed = frames.iter().position(|early| early.frame.from <= self.log.version_of(early.sender));
         let overdue = || {
             let sender = frames.first().filter(|_| deadline <= now)?.sender;

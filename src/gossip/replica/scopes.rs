@@ -182,7 +182,8 @@ impl Replica {
 
     /// Adds the scopes that a peer has described. `inherits` is set if this node is about to copy the peer's levels.
     pub(in super::super) fn learn_scopes(&mut self, described: &[ScopeInfo], inherits: bool, now: Timestamp) {
-        let (scopes, late) = (self.table.scopes(), &mut self.late_scopes);
+        let scopes = self.table.scopes();
+        let late = &mut self.late_scopes;
         let mut new_quotas = Vec::new();
         for info in described {
             let Some(quota) = info.quota() else { continue };

@@ -87,7 +87,8 @@ impl Replica {
         MergeTimes { as_of: at, now }: MergeTimes,
         stats: &mut Stats,
     ) {
-        let (SumEntry { key, quota, kind, amount, .. }, as_of) = (*entry, at.saturating_sub(entry.age));
+        let SumEntry { key, quota, kind, amount, .. } = *entry;
+        let as_of = at.saturating_sub(entry.age);
         let update =
             Update { key, new: NewPermits::default(), unsure: 0, missing: None, as_of, is_backdated: at < now };
         self.note_summing(now);

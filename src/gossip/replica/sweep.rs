@@ -67,7 +67,8 @@ impl Replica {
     /// Runs one step of the sweep. Returns whether the pass is complete. `horizon` is as in [`Replica::tick`].
     pub(in super::super) fn sweep(&mut self, horizon: Timestamp, now: Timestamp, stats: &mut Stats) -> bool {
         self.set_horizon(horizon, now);
-        let (sweep, table) = (&mut self.sweep, &self.table);
+        let sweep = &mut self.sweep;
+        let table = &self.table;
         if !sweep.buckets_done {
             sweep.at = table.sweep(sweep.at, Sweep::STEP, self.key_ttl, now);
             sweep.buckets_done = sweep.at.is_start();

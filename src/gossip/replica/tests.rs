@@ -57,11 +57,14 @@ impl Node {
 
     /// Admits permits, or refunds them if they are negative, and publishes that.
     fn change(&mut self, key: u8, permits: i64, now: u64) -> Push {
-        let (table, meter, digest) = (&self.replica.table, self.scope.meter(), self.digest(key));
+        let table = &self.replica.table;
+        let meter = self.scope.meter();
+        let digest = self.digest(key);
         let change = if permits < 0 { Table::refund } else { Table::spend };
         let _state = change(table, &meter, digest, permits.unsigned_abs(), at(now));
         let unpublished = table.take_key(self.scope.index(), digest, at(now)).unwrap();
-        let (from, mut deltas) = (self.replica.log.own_version(), Vec::new());
+        let from = self.replica.log.own_version();
+        let mut deltas = Vec::new();
         self.replica.publish(&unpublished, at(now), |delta| deltas.push(delta));
         let to = self.replica.log.own_version();
         Push(self.replica.log.own(), DeltaFrame { from, to, age: Duration::ZERO, deltas, quotas: Vec::new() }, now)
@@ -88,9 +91,13 @@ impl Node {
 
     /// Runs the half of an exchange in which the peer sends its records.
     fn sync_from(&mut self, peer: &mut Self, now: u64) {
-        let (receiver, sender, now, stats) = (&mut self.replica, &mut peer.replica, at(now), &mut Stats::default());
+        let receiver = &mut self.replica;
+        let sender = &mut peer.replica;
+        let now = at(now);
+        let stats = &mut Stats::default();
         let report = |of: &Replica| Report::new(of.held_runs(now).collect(), Some(of.summary(false, now)));
-        let (mut theirs, mut ours) = (PeerLog::new(report(sender), now), PeerLog::new(report(receiver), now));
+        let mut theirs = PeerLog::new(report(sender), now);
+        let mut ours = PeerLog::new(report(receiver), now);
         receiver.compare(&mut theirs, |_| true, now);
         sender.compare(&mut ours, |_| true, now);
         let mut transfer = Transfer::new(sender, &ours, None, now, &[]);
@@ -114,7 +121,8 @@ impl Node {
     }
 
     fn count(&self, now: u64) -> u64 {
-        let (table, digest) = (&self.replica.table, self.digest(KEY));
+        let table = &self.replica.table;
+        let digest = self.digest(KEY);
         table.missing(&table.meter_of_bucket(&self.scope, digest).0, digest, at(now)).permits()
     }
 }
@@ -136,7 +144,8 @@ fn credit_outlasts_a_record_with_later_admissions() {
 
 #[test]
 fn record_settles_a_refund_that_a_delta_has_hidden() {
-    let (mut peer, mut node) = (Node::with_log(0, 1_000), Node::new(1));
+    let mut peer = Node::with_log(0, 1_000);
+    let mut node = Node::new(1);
     node.receive(&peer.change(KEY, 50, 1_000));
     node.receive(&peer.change(KEY, -1, 3_000));
     // Only the node drops the cell of the refunds, so it has no baseline for the last delta.

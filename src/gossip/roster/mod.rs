@@ -166,7 +166,8 @@ impl Roster {
         }
         // A node that has joined during a partition knows the other side only from the log of its host.
         if is_missing || (!peer.is_leaving && log.in_sync(id.run).is_some()) {
-            let (acknowledged, sent) = (peer.acknowledged, log.own_version());
+            let acknowledged = peer.acknowledged;
+            let sent = log.own_version();
             let may_have_left = peer.missing_since.is_none();
             self.unreachable.add(Absent { id: id.clone(), since: now, is_missing, may_have_left, acknowledged, sent });
         }
@@ -184,12 +185,14 @@ impl Roster {
 
     /// Adds a member that the host of this node's join has listed as down.
     pub(super) fn inherit_unreachable(&mut self, down: &MemberUpdate, since: Timestamp, now: Timestamp) {
-        let (id, is_missing) = (down.id().clone(), down.incarnation() != 0);
+        let id = down.id().clone();
+        let is_missing = down.incarnation() != 0;
         if is_missing && now.saturating_since(since) < Partition::MISSING_TTL {
             self.partition.note_missing(id.run, id.addr, since);
         }
         self.listing.note_inherited(id.addr);
-        let (acknowledged, sent) = (Version::NONE, Version::NONE);
+        let acknowledged = Version::NONE;
+        let sent = Version::NONE;
         self.unreachable.add(Absent { id, since, is_missing, may_have_left: false, acknowledged, sent });
     }
 

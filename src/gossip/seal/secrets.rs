@@ -250,7 +250,9 @@ fn unpack<const BITS: u32>(
 ) -> Result<Secret, SecretError> {
     let mut secret = Zeroizing::new([0; SECRET_LEN]);
     let mut bytes = secret.iter_mut();
-    let (mut bits, mut held, mut column) = (Zeroizing::new(0_u32), 0, 0);
+    let mut bits = Zeroizing::new(0_u32);
+    let mut held = 0;
+    let mut column = 0;
     for char in text.chars() {
         column += 1;
         *bits = *bits << BITS | value(char).ok_or(SecretError::Character { line, column })?;

@@ -37,7 +37,8 @@ struct BanWire {
 /// Encodes a list of bans: their number, then the scope, the digest and the other fields of each [`Ban`] as varints.
 pub fn encode_bans(bans: &[Ban]) -> Vec<u8> {
     let to_wire = |&Ban { key, stamp, lifted, length, left, kept }: &Ban| {
-        let (scope, digest) = (key.scope.raw().to_le_bytes(), key.digest.to_bytes());
+        let scope = key.scope.raw().to_le_bytes();
+        let digest = key.digest.to_bytes();
         BanWire { scope, digest, stamp: stamp.min(MAX_STAMP), lifted: lifted.min(MAX_STAMP), length, left, kept }
     };
     let mut body = Vec::new();

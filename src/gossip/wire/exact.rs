@@ -205,7 +205,8 @@ impl Report {
     fn take(body: &mut &[u8]) -> Result<Self, FrameError> {
         let (clock, role, term, owners, members, is_complete, backing, history_from, version, former): ReportWire =
             decode(body)?;
-        let (clock, knows_slots) = (time_of(clock), trailing(body)?.unwrap_or(false));
+        let clock = time_of(clock);
+        let knows_slots = trailing(body)?.unwrap_or(false);
         let report = Self {
             clock,
             role,
@@ -266,7 +267,8 @@ impl ExactMessage {
             Tag::Requests => match RequestFrame::take(body)? {
                 frame if frame.requests.is_empty() && !body.is_empty() => Self::Poll(Report::take(body)?),
                 frame => {
-                    let (expires, quota) = (trailing(body)?, trailing(body)?.map(check_scoped_quota).transpose()?);
+                    let expires = trailing(body)?;
+                    let quota = trailing(body)?.map(check_scoped_quota).transpose()?;
                     Self::Requests(frame, expires.map(|expires| Strict { expires: time_of(expires), quota }))
                 }
             },
@@ -276,7 +278,8 @@ impl ExactMessage {
                     Self::Report(time_of(number), (!body.is_empty()).then(|| Report::take(body)).transpose()?)
                 }
                 frame => {
-                    let (receipts, quotas) = (trailing(body)?, take_quotas(body)?);
+                    let receipts = trailing(body)?;
+                    let quotas = take_quotas(body)?;
                     let of = |(clock, receipts)| Receipts { clock: time_of(clock), receipts, quotas };
                     Self::Answers(frame, receipts.map(of))
                 }

@@ -230,7 +230,8 @@ impl RecordBatch {
     }
 
     fn to_wire(&self) -> BatchWire {
-        let (mut runs, mut scopes) = (Vec::new(), Vec::new());
+        let mut runs = Vec::new();
+        let mut scopes = Vec::new();
         let records = self.records.iter().map(|record| RecordWire {
             scope: position(&mut scopes, record.scope.raw().to_le_bytes()),
             digest: record.digest.to_bytes(),

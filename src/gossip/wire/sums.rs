@@ -100,7 +100,8 @@ impl ReceivedReports {
 impl SumEntry {
     /// Returns how many of the first entries fit into one frame, whatever their ages. This is at least one, if there is any.
     pub fn fitting(entries: impl IntoIterator<Item = Self>) -> usize {
-        let (mut room, mut group) = (MAX_DATAGRAM - HEADER_LEN - SEAL_ROOM - 9, None);
+        let mut room = MAX_DATAGRAM - HEADER_LEN - SEAL_ROOM - 9;
+        let mut group = None;
         let fits = |entry: &Self| {
             let is_first = group.replace(entry.group()) != Some(entry.group());
             let header = if is_first { 11 + entry.quota.map_or(0, |_| KeyQuotaWire::LEN) } else { 0 };

@@ -142,7 +142,9 @@ impl Summary {
     fn decode(held: &mut [HeldRun], body: &mut &[u8]) -> Result<Option<Self>, FrameError> {
         let Some(summary) = appended(body)? else { return Ok(None) };
         let ban_checks = labelled(BAN_CHECKS, body)?.unwrap_or_default();
-        let (wall_millis, mut origin, snapshots) = (labelled(WALL_CLOCK, body)?, Origin::default(), &mut Vec::new());
+        let wall_millis = labelled(WALL_CLOCK, body)?;
+        let mut origin = Origin::default();
+        let snapshots = &mut Vec::new();
         (origin.refunded_at, origin.forgotten_refund_at, *snapshots) = labelled(ORIGIN, body)?.unwrap_or_default();
         snapshots.iter().for_each(|id: &SnapshotId| origin.add(*id));
         let (coverage, starts) = labelled::<(Coverage, Vec<Option<u64>>)>(COVERAGE, body)?.unzip();

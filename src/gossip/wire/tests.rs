@@ -160,7 +160,8 @@ fn some_deltas(most: usize) -> impl Strategy<Value = Vec<Delta>> {
         let mut deltas = Vec::new();
         for (scope, digest, epoch, a, b, gap) in ones {
             version = version.checked_add(1 + gap).expect("version does not overflow");
-            let (from, to) = (a.min(b), a.max(b));
+            let from = a.min(b);
+            let to = a.max(b);
             let scope = ScopeId::from_raw(scope);
             deltas.push(Delta { scope, digest, epoch: Epoch::from_raw(epoch), from, to, version });
         }

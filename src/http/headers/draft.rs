@@ -72,7 +72,8 @@ pub(super) fn write(headers: &mut HeaderMap, parameters: &Parameters, limits: &[
 impl Written {
     fn new(&Decision { policy, window: tag, .. }: &Decision, quota: Quota) -> Self {
         let mut name = format!("\"{}\"", name(policy).replace('\\', r"\\").replace('"', r#"\""#));
-        let (mut window, burst) = (Window::of(&quota), quota.burst_size());
+        let mut window = Window::of(&quota);
+        let burst = quota.burst_size();
         if let Some(schedule) = quota.schedule() {
             window.seconds = schedule.seconds_of(tag);
         }
@@ -109,7 +110,8 @@ impl Window {
     /// Expresses a quota's rate in whole permits and whole seconds: 1 per 1.5 s becomes 2 per 3 s. Rounds the rate
     /// slightly if the exact numbers would be very large.
     fn of(quota: &Quota) -> Self {
-        let (count, period) = (u128::from(quota.count()), quota.period());
+        let count = u128::from(quota.count());
+        let period = quota.period();
         let window = match period.subsec_nanos() {
             0 => (count, u128::from(period.as_secs())),
             _ => fraction(count * Duration::from_secs(1).as_nanos(), period.as_nanos()),
@@ -127,8 +129,10 @@ impl Window {
 /// would be 10^9 permits per ten years, but rounds to 3 per second. The algorithm expands the continued fraction until
 /// the result is precise enough.
 fn fraction(numerator: u128, denominator: u128) -> (u128, u128) {
-    let (mut before, mut now) = ((0, 1), (1, 0));
-    let (mut dividend, mut divisor) = (numerator, denominator);
+    let mut before = (0, 1);
+    let mut now = (1, 0);
+    let mut dividend = numerator;
+    let mut divisor = denominator;
     while divisor > 0 {
         let term = dividend / divisor;
         (dividend, divisor) = (divisor, dividend % divisor);

@@ -81,7 +81,9 @@ where
     }
 
     fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
-        let (settings, head, mut key) = (&self.settings, RequestHead::of(&request), KeyWriter::new());
+        let settings = &self.settings;
+        let head = RequestHead::of(&request);
+        let mut key = KeyWriter::new();
         let limit = (settings.counts_preflight || !head.is_preflight()).then(|| (settings.choose)(&head)).flatten();
         let limit = limit.map_or(Ok(None), |limit| {
             settings.missing.write_key(&*settings.key, &head, &mut key).map(|applies| applies.then_some(limit))
@@ -95,7 +97,8 @@ where
                 None => {
                     // Dropping the ready service frees the capacity that it has reserved.
                     self.inner = self.inner.clone();
-                    let (acquiring, service) = (limit.acquire(key.as_bytes()), self.inner.clone());
+                    let acquiring = limit.acquire(key.as_bytes());
+                    let service = self.inner.clone();
                     let settings = Arc::clone(settings);
                     let waiting = Waiting { limit, acquiring, slot: None, service, request, settings };
                     State::Waiting { waiting: Some(Box::new(waiting)) }

@@ -86,7 +86,8 @@ impl AddrHeader {
 
 /// Splits a list at `separator`, and returns the last item first. If `quotes` is set, ignores separators inside quotes.
 fn split(list: &[u8], separator: u8, quotes: bool) -> impl Iterator<Item = &[u8]> {
-    let (mut positions, mut quoted) = ((0..list.len()).rev(), false);
+    let mut positions = (0..list.len()).rev();
+    let mut quoted = false;
     // Tracking the position works because `rsplit` calls the closure once per byte, from right to left.
     let is_separator = move |byte: &u8| {
         let at = positions.next().unwrap_or_default();

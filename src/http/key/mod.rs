@@ -101,7 +101,8 @@ impl KeyWriter {
     /// `"a" + "bc"` and `"ab" + "c"` produce the same key.
     #[inline(always)]
     pub fn write(&mut self, bytes: impl AsRef<[u8]>) {
-        let (bytes, short) = (bytes.as_ref(), self.short.as_flattened_mut());
+        let bytes = bytes.as_ref();
+        let short = self.short.as_flattened_mut();
         match short.get_mut(self.len..self.len + bytes.len()) {
             Some(room) => room.copy_from_slice(bytes),
             None if self.long.is_empty() => self.long = [&short[..self.len], bytes].concat(),

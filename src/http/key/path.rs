@@ -84,7 +84,8 @@ pub(super) fn write_method(method: &Method, key: &mut KeyWriter) {
 /// For each byte, whether a path may contain it without an escape (RFC 3986, section 3.3).
 static IS_PLAIN: [bool; 256] = {
     let allowed = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~!$&'()*+,;=:@/";
-    let (mut table, mut at) = ([false; 256], 0);
+    let mut table = [false; 256];
+    let mut at = 0;
     while at < allowed.len() {
         table[allowed[at] as usize] = true;
         at += 1;

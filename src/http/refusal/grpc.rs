@@ -18,7 +18,8 @@ pub(super) fn response(refusal: &Refusal<'_>, status: StatusCode, content_type: 
     let mut response = Response::new(Bytes::new());
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, content_type);
-    let (code, message) = (closest_code(status), refusal.detail());
+    let code = closest_code(status);
+    let message = refusal.detail();
     headers.insert(&STATUS, HeaderValue::from(u16::from(code)));
     if let Ok(message) = HeaderValue::try_from(percent_encoded(&message)) {
         headers.insert(MESSAGE, message);

@@ -47,7 +47,8 @@ impl Builder {
         }
         self.validate()?;
         let name = self.name()?;
-        let (hash_key, expects_snapshots) = (self.hash_key()?, self.snapshots.are_used());
+        let hash_key = self.hash_key()?;
+        let expects_snapshots = self.snapshots.are_used();
         let sockets = Sockets::bind(self.bind).map_err(|source| StartError::Bind { addr: self.bind, source })?;
         let advertise = advertised(self.advertise, self.advertise_network.transpose()?, &sockets)?;
         let run = RunId::from_raw(random_u64().map_err(StartError::Randomness)?);
@@ -68,7 +69,9 @@ impl Builder {
             limits,
             ..EngineConfig::new(name.clone(), advertise, run)
         };
-        let (settings, quota, of_engine) = (self.snapshots, self.quota, config.clone());
+        let settings = self.snapshots;
+        let quota = self.quota;
+        let of_engine = config.clone();
         let restore = move || {
             settings.restore(&of_engine, |_| {
                 let counts = new_counts(limits.max_keys, true, None, quota, Clock::system());
@@ -148,9 +151,11 @@ impl Builder {
     /// Returns the errors of [`start_local`](Self::start_local).
     pub fn start_local_with_clock(self, clock: impl Into<Clock>) -> Result<Limiter, StartError> {
         self.validate()?;
-        let (hash_key, max_keys) = (self.hash_key()?, self.max_memory / TableOptions::BYTES_PER_BUCKET);
+        let hash_key = self.hash_key()?;
+        let max_keys = self.max_memory / TableOptions::BYTES_PER_BUCKET;
         // No engine runs, but the logs of several snapshots are merged with its settings.
-        let (clock, nowhere): (Clock, _) = (clock.into(), SocketAddr::from(([0, 0, 0, 0], 0)));
+        let clock: Clock = clock.into();
+        let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
         let config = EngineConfig {
             started: clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
             key_ttl: self.key_ttl,

@@ -139,7 +139,8 @@ impl InFlight {
     /// assert!(matches!(exports.acquire_now("acme"), Some(Err(_))));
     /// ```
     pub fn acquire_now(&self, key: impl AsRef<[u8]>) -> Option<Result<Slot, SlotError>> {
-        let (digest, settings) = (self.digest(key.as_ref()), self.settings());
+        let digest = self.digest(key.as_ref());
+        let settings = self.settings();
         let outcome = self.slots().decide_now(self.shared.clock.now(), &self.request(digest, settings))?;
         Some(self.conclude(digest, settings, outcome))
     }
@@ -168,7 +169,8 @@ impl InFlight {
 
     /// Counts an outcome, and converts it for the caller.
     fn conclude(&self, digest: Digest, settings: InFlightSettings, outcome: SlotOutcome) -> Result<Slot, SlotError> {
-        let (named, InFlightSettings { max_waiting, timeout, on_timeout, .. }) = (&self.named, settings);
+        let named = &self.named;
+        let InFlightSettings { max_waiting, timeout, on_timeout, .. } = settings;
         if matches!(outcome, SlotOutcome::GrantedAlone | SlotOutcome::TimedOut) {
             named.owner_timeouts.fetch_add(1, Relaxed);
         }
@@ -194,7 +196,8 @@ impl Future for Acquiring {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { limit, settings, digest, ticket: queued, timer, sweep_gap } = self.get_mut();
-        let (slots, clock) = (limit.slots(), &limit.shared.clock);
+        let slots = limit.slots();
+        let clock = &limit.shared.clock;
         let ticket = match *queued {
             Some(ticket) => ticket,
             None => match slots.enter(clock.now(), limit.request(*digest, *settings)) {
@@ -214,7 +217,8 @@ impl Future for Acquiring {
             };
             timer.take_if(|(due, _)| *due != until);
             let (_, sleep) = timer.get_or_insert_with(|| {
-                let (clock, due) = (clock.clone(), until.min(clock.now().saturating_add(*sweep_gap)));
+                let due = until.min(clock.now().saturating_add(*sweep_gap));
+                let clock = clock.clone();
                 (until, Box::pin(async move { clock.sleep_until(due).await }))
             });
             std::task::ready!(sleep.as_mut().poll(context));

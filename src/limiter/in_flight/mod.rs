@@ -202,7 +202,8 @@ impl Limiter {
     }
 
     fn handle_of(&self, named: &Arc<Named>) -> InFlight {
-        let (limit, shared) = (Arc::clone(&named.limit), self.shared.clone());
+        let limit = Arc::clone(&named.limit);
+        let shared = self.shared.clone();
         InFlight { named: Arc::clone(named), shared, limit, replaced: Replaced::default() }
     }
 }
@@ -316,7 +317,8 @@ impl InFlight {
 
     /// Returns the settings of this handle.
     pub(crate) fn settings(&self) -> InFlightSettings {
-        let (common, own) = (*self.named.settings.read(), self.replaced);
+        let common = *self.named.settings.read();
+        let own = self.replaced;
         InFlightSettings {
             max_wait: own.max_wait.unwrap_or(common.max_wait),
             max_waiting: own.max_waiting.unwrap_or(common.max_waiting),

@@ -58,8 +58,10 @@ fn assert_old_or_new(case: &str, start: impl Fn() -> (Limiter, Scope), change: i
             result(request(&limiter, &scope))
         });
         for at in 1.. {
-            let ((limiter, scope), reads) = (start(), Rc::new(Cell::new(0)));
-            let (changed, counted) = (limiter.clone(), Rc::clone(&reads));
+            let (limiter, scope) = start();
+            let reads = Rc::new(Cell::new(0));
+            let changed = limiter.clone();
+            let counted = Rc::clone(&reads);
             let interrupt = move || {
                 if !interrupts::has_locked_key(&changed.shared.table) && counted.replace(counted.get() + 1) + 1 == at {
                     change(&changed);
@@ -136,7 +138,8 @@ fn key_between_a_plan_and_a_rule_never_has_the_scope_quota() {
     };
     assert_old_or_new("rule to plan", with_rule, |limiter| limiter.default.set_rules(plans(1, BUCKET)).unwrap());
 
-    let ((limiter, pro), writes) = (start(), Rc::new(Cell::new(0)));
+    let (limiter, pro) = start();
+    let writes = Rc::new(Cell::new(0));
     let counted = Rc::clone(&writes);
     let peek = move || {
         counted.set(counted.get() + 1);

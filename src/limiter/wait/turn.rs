@@ -73,7 +73,8 @@ impl<'a> Turn<'a> {
         if nodes == 1 || !is_in_runtime() {
             return false;
         }
-        let (terms, now) = (need.scope.terms(need.key, 0), self.shared.clock.now());
+        let terms = need.scope.terms(need.key, 0);
+        let now = self.shared.clock.now();
         let gap = need.refill_time(terms.quota());
         if gap < MIN_GAP || terms.imposed.is_some() || terms.is_shadow() {
             return false;
@@ -97,8 +98,9 @@ impl<'a> Turn<'a> {
     pub(super) async fn ask(&mut self, need: &Need<'_>, deadline: Timestamp) -> Option<Duration> {
         let Shared { clock, node, turns, .. } = self.shared;
         let request = owner_request(&need.scope.terms(need.key, 0), Op::Peek, need.cost);
-        let (request, is_needed, asked) =
-            (OwnerRequest { is_turn: true, ..request }, self.is_needed(need), clock.now());
+        let request = OwnerRequest { is_turn: true, ..request };
+        let is_needed = self.is_needed(need);
+        let asked = clock.now();
         if !is_needed || self.place.is_some_and(|(_, former)| former.digest.of_line() != request.digest.of_line()) {
             self.leave();
         }

@@ -71,7 +71,8 @@ pub(in crate::limiter) async fn wait_for(
     let Some(first) = needs.first() else { return Ok(()) };
     let shared = &*first.scope.shared;
     let mut waiter = {
-        let (keys, turn) = (needs.iter().map(Need::digest).collect::<Each<_>>(), Turn::new(shared, exact));
+        let keys = needs.iter().map(Need::digest).collect::<Each<_>>();
+        let turn = Turn::new(shared, exact);
         // An owner is asked only from the front of the queue, because each attempt can take a whole timeout.
         if let ([key], None) = (&keys[..], exact)
             && !shared.wait_queues.is_awaited(*key)

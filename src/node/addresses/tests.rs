@@ -43,7 +43,8 @@ Local:
 #[test]
 fn discovered_addresses_are_sorted_by_family_and_owner() {
     let addrs = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<SocketAddr>>();
-    let (local, own) = ("0.0.0.0:1".parse().unwrap(), "127.0.0.9:1");
+    let local = "0.0.0.0:1".parse().unwrap();
+    let own = "127.0.0.9:1";
     // The first two are what `localhost:1` resolves to.
     let found = addrs(&["127.0.0.1:1", "[::1]:1", "[::ffff:127.0.0.1]:2", "[::1]:2"]);
     assert_eq!(

@@ -4,7 +4,8 @@ use super::*;
 
 #[test]
 fn clock_matches_std_instant_while_the_host_is_awake() {
-    let (before, start) = (Instant::now(), uptime());
+    let before = Instant::now();
+    let start = uptime();
     std::thread::sleep(Duration::from_millis(20));
     let measured = uptime() - start;
     assert!(measured <= before.elapsed(), "{measured:?}");
@@ -14,7 +15,8 @@ fn clock_matches_std_instant_while_the_host_is_awake() {
 
 #[test]
 fn new_clock_can_represent_times_before_its_creation() {
-    let (now, year) = (Clock::system().now(), Duration::from_secs(365 * 24 * 60 * 60));
+    let now = Clock::system().now();
+    let year = Duration::from_secs(365 * 24 * 60 * 60);
     assert_eq!(now.saturating_since(now.saturating_sub(year)), year);
 }
 

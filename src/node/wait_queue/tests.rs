@@ -5,7 +5,8 @@ const KEY: Digest = Digest::from_words(1, 2);
 
 #[test]
 fn queue_is_removed_when_its_last_caller_leaves() {
-    let (queues, clock) = (WaitQueues::default(), ManualClock::new().into());
+    let queues = WaitQueues::default();
+    let clock = ManualClock::new().into();
     let mut first = queues.ticket(&clock, &[KEY], smallvec![3]);
     let mut second = queues.ticket(&clock, &[Digest::from_words(3, 4), KEY], smallvec![1, 2]);
     assert!(first.follow(None).is_none());
@@ -19,7 +20,8 @@ fn queue_is_removed_when_its_last_caller_leaves() {
 
 #[test]
 fn backlog_of_new_callers_removes_no_place() {
-    let (queues, time) = (WaitQueues::default(), ManualClock::new());
+    let queues = WaitQueues::default();
+    let time = ManualClock::new();
     let clock = time.clone().into();
     let mut callers: Vec<_> = (0..20).map(|_| queues.ticket(&clock, &[KEY], smallvec![1])).collect();
     for (rank, caller) in callers.iter_mut().enumerate() {

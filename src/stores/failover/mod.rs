@@ -191,7 +191,8 @@ where
     }
 
     fn decide_refundable(&self, key: &[u8], cost: u64) -> Self::Deciding {
-        let (op, method) = (Op::Decide { keep: 0 }, Method::DecideRefundable);
+        let op = Op::Decide { keep: 0 };
+        let method = Method::DecideRefundable;
         Box::pin(Arc::clone(&self.0).call(Request { op, key: key.into(), permits: cost, method }))
     }
 

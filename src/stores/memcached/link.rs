@@ -171,7 +171,8 @@ impl Connection {
         // caller must stay queued until its answer arrives. The request numbers are only a sanity check.
         let (sent, mut owed) = mpsc::channel::<(u64, oneshot::Sender<CommandResult>)>(MAX_WAITING);
         let write = async move {
-            let (mut first, mut number) = (Some(first), 0);
+            let mut first = Some(first);
+            let mut number = 0;
             // Reserve the slot before dequeuing a request. Otherwise, the request would be lost if the connection
             // closed during the wait for a slot.
             while let Ok(entry) = sent.reserve().await

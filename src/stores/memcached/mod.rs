@@ -146,7 +146,9 @@ impl Builder {
 /// Checks the name and quota of a limiter. `wall_seconds` is the current Unix time. The maximum period depends on it,
 /// because memcached cannot store times after January 2038.
 fn check_limit(name: &str, quota: &Quota, wall_seconds: u64) -> Result<(), InvalidSetting> {
-    let (burst, count, period) = (quota.burst_size(), quota.count(), quota.period());
+    let burst = quota.burst_size();
+    let count = quota.count();
+    let period = quota.period();
     let other = "a rate such as 100/m, because memcached's windows begin at a key's first request; \
                  for other windows, use Redis with Exact::stored_in";
     InvalidSetting::check("quota", quota.to_string(), quota.is_token_bucket(), other)?;

@@ -55,7 +55,8 @@ impl FixedWindow {
     /// The name appears in [`Decision::policy`] and in each memcached key, so limiters with different names have
     /// separate counters. The name is never freed, so do not build it from request data.
     pub fn builder(name: impl Into<String>, quota: Quota) -> Builder {
-        let (name, prefix) = (name.into(), "peerlimit".to_owned());
+        let name = name.into();
+        let prefix = "peerlimit".to_owned();
         Builder { name, quota, prefix, servers: Vec::new(), timeout: Duration::from_millis(50) }
     }
 
@@ -202,7 +203,8 @@ impl RateLimiter for FixedWindow {
     type Deciding = Answer<MemcachedError>;
 
     fn call(&self, op: Op, key: &[u8], permits: u64) -> Answer<MemcachedError> {
-        let (window, key) = (self.clone(), self.key(key));
+        let window = self.clone();
+        let key = self.key(key);
         Box::pin(async move {
             let link = window.link(&key);
             let answer = link.in_time(window.ask(link, op, &key, permits)).await;
@@ -212,7 +214,8 @@ impl RateLimiter for FixedWindow {
     }
 
     fn refund_after(&self, key: &[u8], permits: u64, admission: Decision, age: Duration) -> Answer<MemcachedError> {
-        let (window, key) = (self.clone(), self.key(key));
+        let window = self.clone();
+        let key = self.key(key);
         Box::pin(async move {
             let link = window.link(&key);
             let answer = link.in_time(window.refund_in_window(link, &key, permits, admission, age)).await;

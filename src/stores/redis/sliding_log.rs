@@ -46,7 +46,8 @@ fn decision(quota: &Quota, op: Op, permits: u64, answer: &[u64]) -> Option<Decis
     };
     let most = most(quota, op);
     let limit = quota.burst_size().saturating_sub(op.keep());
-    let (remaining, reset_after) = (most.min(limit.saturating_sub(used)), Duration::from_micros(reset));
+    let remaining = most.min(limit.saturating_sub(used));
+    let reset_after = Duration::from_micros(reset);
     Some(if is_impossible(quota, op, permits) {
         Decision::refuse(most, remaining, reset_after, None)
     } else if wait.is_some() {

@@ -59,7 +59,8 @@ impl Table {
         now: Timestamp,
     ) -> Result<Option<Duration>, BanError> {
         let longest = spec.controls().longest_ban().ok_or(BanError::NotEnabled)?;
-        let (bans, key) = (&self.bans, (digest, spec.id()));
+        let bans = &self.bans;
+        let key = (digest, spec.id());
         let mut list = bans.list.write();
         let former = list.entries.get(&key).copied();
         let before = former.and_then(|former| former.time_left(longest, now));

@@ -134,7 +134,8 @@ impl Current {
     // Builds a new decision, because Rust 1.95 copies the flags of `..decision` bit by bit, with 150 instructions.
     #[inline(always)]
     pub(super) fn describe_count(self, decision: Decision, now: Timestamp) -> Decision {
-        let (Decision { allowed, policy, limit, remaining, .. }, left) = (decision, self.end.saturating_since(now));
+        let Decision { allowed, policy, limit, remaining, .. } = decision;
+        let left = self.end.saturating_since(now);
         let retry_after = decision.retry_after.map(|_| left);
         Decision { allowed, policy, retry_after, window: self.tag, ..Decision::allow(limit, remaining, left) }
     }
@@ -214,7 +215,8 @@ impl Calendar {
     /// Takes note of a snapshot that was saved at the time `wall`, and keeps the counts of its windows for an hour. If
     /// that time is up to a day ahead, the clock counts as set back. Beyond that, the saving node's clock counts as wrong.
     pub fn hold_windows_at(&self, wall: Duration, now: Timestamp) {
-        let (saved, own) = (Offset::of(wall, now), self.offset());
+        let saved = Offset::of(wall, now);
+        let own = self.offset();
         let mut clocks = self.clocks.write();
         clocks.note(Known { offset: saved, from: now, until: now, order: 1 });
         if clocks.own.is_none()
@@ -278,7 +280,8 @@ impl Calendar {
     fn cached(&self, key: u64) -> Option<Cached> {
         let [of, offset, valid_until, id, tag, end] = self.cache.get()?.get(Self::place_of(key))?.read();
         let window = Current { id: WindowId::from_raw(id), tag: tag as u32, end: Timestamp::from_raw(end) };
-        let (offset, valid_until) = (Offset(offset.cast_signed()), Timestamp::from_raw(valid_until));
+        let offset = Offset(offset.cast_signed());
+        let valid_until = Timestamp::from_raw(valid_until);
         (of == key).then_some(Cached { window, offset, valid_until })
     }
 
@@ -308,9 +311,11 @@ impl Calendar {
         if quota.has_start() && holder != key && now.raw() < taken_until {
             return Some(self.clocks(now).current(self.offset(), schedule, now).0);
         }
-        let (mut clocks, offset) = (self.clocks.write(), self.offset());
+        let mut clocks = self.clocks.write();
+        let offset = self.offset();
         clocks.observe(offset, now);
-        let ((window, changes), jumps) = (clocks.current(offset, schedule, now), clocks.jumps);
+        let (window, changes) = clocks.current(offset, schedule, now);
+        let jumps = clocks.jumps;
         // A peer's report may change the result, so calculate it again each second.
         let valid_until = changes.min(now.saturating_add(Self::OBSERVATION_GAP));
         let words =
@@ -374,7 +379,8 @@ impl Clocks {
         }
         let shown = schedule.around(offset.second_at(now));
         let continued = self.former.iter().filter(|former| former.offset > offset).find_map(|former| {
-            let (trusted, at) = (self.trusted_before(former, offset), former.until);
+            let trusted = self.trusted_before(former, offset);
+            let at = former.until;
             let [window, landed] = [trusted.offset, offset].map(|clock| schedule.around(clock.second_at(at)));
             let is_in = |clock: &Known| (landed.start..landed.end + GRACE).contains(&clock.offset.second_at(at));
             // Later clocks of peers prove nothing: they may have been set back too, after they had dropped the counts.

@@ -30,7 +30,9 @@ impl Calendar {
     /// Returns the segments that count for a request in `chosen`. That need not be the current segment: the request may
     /// be from a peer, or its thread may have been stalled.
     pub(in crate::table) fn counting(&self, chosen: Segment, now: Timestamp) -> Counting {
-        let (clocks, offset, period) = (self.clocks(now), self.offset(), chosen.period);
+        let clocks = self.clocks(now);
+        let offset = self.offset();
+        let period = chosen.period;
         let number = |clock: Offset, at| Segment::at(clock.wall_at(at), period).number;
         // A peer whose clock is slightly ahead already counts in the next segment.
         let range = |first: u64, last: u64| first.saturating_sub(Segment::PER_PERIOD)..last + 2;

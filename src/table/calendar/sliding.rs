@@ -83,8 +83,12 @@ impl Table {
         chosen: Segment,
         now: Timestamp,
     ) -> Slide<'a> {
-        let (counting, mut used) = (self.calendar.counting(chosen, now), SmallVec::new());
-        let (mut sum, mut others, mut has_unpublished, has_shared) = (0, 0, false, self.has_shared_buckets());
+        let counting = self.calendar.counting(chosen, now);
+        let mut used = SmallVec::new();
+        let mut sum = 0;
+        let mut others = 0;
+        let mut has_unpublished = false;
+        let has_shared = self.has_shared_buckets();
         counting.for_each(|segment| {
             let digest = key.in_segment(segment);
             let chain = self.index.lock(self.place(digest));
@@ -146,7 +150,8 @@ impl Table {
         let mut locks: SmallVec<[_; 4]> = sliding().map(|request| SlidingLocks::index_of(request.digest)).collect();
         locks.sort_unstable();
         let _locks: SmallVec<[_; 4]> = locks.into_iter().map(|index| self.sliding_locks.lock(index)).collect();
-        let (now, mut narrowed) = (clock.now(), SmallVec::<[_; 4]>::from_slice(requests));
+        let now = clock.now();
+        let mut narrowed = SmallVec::<[_; 4]>::from_slice(requests);
         let mut slides = SmallVec::<[_; 2]>::new();
         for (at, request) in requests.iter().enumerate().filter(|(_, request)| segment_of(request).is_some()) {
             // A segment may have ended between two requests for one key. Both count in that of the first.
@@ -196,7 +201,8 @@ impl Table {
         mut gcra: Gcra,
         now: Timestamp,
     ) -> Option<(Tat, Gcra)> {
-        let (scope, mut sum) = (self.tiers.scope_of(of.quota_id()), Some(of.tat().count()));
+        let scope = self.tiers.scope_of(of.quota_id());
+        let mut sum = Some(of.tat().count());
         let meter = self.tiers.get(of.quota_id())?.meter;
         let mut permits_in = |digest| {
             let chain = self.index.try_lock(digest)?;
@@ -274,13 +280,15 @@ impl Slide<'_> {
 
     /// Gives permits back to the chosen segment, and then to earlier ones, the newest first. A reset empties them all.
     pub(in crate::table) fn refund(&self, spec: &ScopeSpec, permits: u64) {
-        let (is_reset, chosen) = (permits > self.meter.gcra.most_missing(), self.chosen.number);
+        let is_reset = permits > self.meter.gcra.most_missing();
+        let chosen = self.chosen.number;
         // A request in the current segment names no admission, so it also reaches the segments of other clocks.
         let is_current = chosen >= self.table.calendar.segment_at(self.chosen.period, self.now).number;
         let mut others = self.used.clone();
         others.retain(|&mut (number, _)| number < chosen || (number > chosen && (is_reset || is_current)));
         others.sort_unstable_by_key(|&(number, _)| self.return_of(number));
-        let (mut beyond, mut left) = (permits.saturating_sub(self.sum - self.others), permits);
+        let mut beyond = permits.saturating_sub(self.sum - self.others);
+        let mut left = permits;
         for (number, used) in others.into_iter().rev() {
             let part = used.min(beyond);
             self.refund_to(spec, number, if is_reset { permits } else { part });
@@ -314,7 +322,8 @@ impl Slide<'_> {
         };
         let left = |until: Option<Timestamp>| until.unwrap_or_default().saturating_since(self.now);
         let retry_after = Depletion::lacking_in(&on_sum).map(|lacking| {
-            let (mut lacking, mut used) = (self.permits_in(lacking), used().collect::<SmallVec<[_; 13]>>());
+            let mut lacking = self.permits_in(lacking);
+            let mut used = used().collect::<SmallVec<[_; 13]>>();
             if self.counting.has_one_clock() {
                 used.sort_unstable();
             } else {

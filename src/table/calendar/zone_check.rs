@@ -46,7 +46,8 @@ impl Table {
         (plan, own): (Option<ScopeId>, Option<&Assignment>),
         now: Timestamp,
     ) {
-        let (end, quota) = (digest.window().expiry(), own.map_or_else(|| spec.quota(), |own| own.quota));
+        let end = digest.window().expiry();
+        let quota = own.map_or_else(|| spec.quota(), |own| own.quota);
         let is_midnight = |zone| Window::Day.around(end - 1, Anchor::in_zone(zone)).end == end;
         let has_window = quota.window().is_some();
         if !digest.window().ends_at_a_midnight() || (has_window && is_midnight(quota.zone())) {

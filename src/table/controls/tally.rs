@@ -71,7 +71,8 @@ impl Tally {
     /// Counts one request.
     #[inline(always)]
     pub fn count(&self, outcome: impl Into<Outcome>) {
-        let (stripe, outcome) = (STRIPE.get(), outcome.into());
+        let stripe = STRIPE.get();
+        let outcome = outcome.into();
         match self.stripes.get(stripe).filter(|_| stripe < OWNED) {
             // Relaxed ordering is enough: no other memory depends on a count.
             Some(Stripe(counts)) => counts[outcome as usize].store(counts[outcome as usize].load(Relaxed) + 1, Relaxed),

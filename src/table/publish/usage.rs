@@ -46,7 +46,8 @@ impl Table {
     /// Returns whether a digest is that of a count whose window has ended within the last day.
     pub fn is_past_count(&self, digest: Digest, now: Timestamp) -> bool {
         const DAY: i64 = 24 * 60 * 60;
-        let (window, wall) = (digest.window(), self.calendar.wall_at(now).as_secs().cast_signed());
+        let window = digest.window();
+        let wall = self.calendar.wall_at(now).as_secs().cast_signed();
         window.kind().is_some() && (0..DAY).contains(&(wall - window.expiry()))
     }
 
@@ -55,7 +56,9 @@ impl Table {
         let spec = self.scopes.get(scope)?;
         let chain = self.index.lock(self.place(digest));
         let seat = self.find(&chain, scope, digest)?;
-        let (meter, tat, unpublished) = (self.held_meter(&seat, &spec, now).0, seat.tat(), seat.unpublished());
+        let meter = self.held_meter(&seat, &spec, now).0;
+        let tat = seat.tat();
+        let unpublished = seat.unpublished();
         drop(chain);
         let sum = match meter.kind_of(digest) {
             CountKind::Bucket | CountKind::Window(_) => tat,
@@ -63,7 +66,8 @@ impl Table {
         };
         let gcra = meter.gcra;
         let [used, per_permit] = gcra.parts_of_burst(sum, now);
-        let (is_window, is_short_lived) = (gcra.is_window(), self.is_short_lived(&gcra, digest, now));
+        let is_window = gcra.is_window();
+        let is_short_lived = self.is_short_lived(&gcra, digest, now);
         let is_slow_bucket = gcra.is_slow() && !is_window;
         Some(BucketUse { used, per_permit, unpublished, is_window, is_short_lived, is_slow_bucket })
     }

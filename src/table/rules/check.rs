@@ -63,7 +63,8 @@ impl Checked {
     }
 
     fn add_keys(&mut self, keys: Vec<(Box<[u8]>, Kind)>, plans: &HashMap<Box<str>, u32>) -> Result<(), RulesError> {
-        let (mut customs, mut numbers) = (HashMap::new(), HashMap::<_, usize>::new());
+        let mut customs = HashMap::new();
+        let mut numbers = HashMap::<_, usize>::new();
         for (position, (key, kind)) in keys.into_iter().enumerate() {
             let number = *numbers.entry(mem::discriminant(&kind)).and_modify(|number| *number += 1).or_insert(1);
             let error = |problem: String| RulesError {

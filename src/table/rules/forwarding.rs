@@ -14,7 +14,8 @@ impl Terms<'_> {
     /// Returns the id under which this node forwards the request to the key's owner. It stands for the scope and the
     /// quota, except for a limit that the caller has named; see [`Terms::request_keep`].
     pub fn request_id(&self) -> ScopeId {
-        let (scope, window) = (self.spec.id(), self.window.and_then(|window| window.id.kind()));
+        let scope = self.spec.id();
+        let window = self.window.and_then(|window| window.id.kind());
         match &self.chosen.source {
             _ if self.is_fixed_or_sliding() => scope.of_caller_limits(),
             Source::Key(rule) => rule.tier.request_id,
@@ -68,7 +69,8 @@ impl Terms<'_> {
             return by_owner;
         }
         let Some(cost) = peeked.filter(|_| !self.id_states_limit()) else { return by_owner.by(self.meter.name) };
-        let (meter, tat) = (&self.meter, self.meter.gcra.full_after(Depletion::of(&by_owner), now));
+        let meter = &self.meter;
+        let tat = self.meter.gcra.full_after(Depletion::of(&by_owner), now);
         if meter.gcra.admit(tat, now, cost).is_some() { meter.allowed(tat, now) } else { meter.refused(tat, now, cost) }
     }
 

@@ -78,7 +78,9 @@ impl Table {
         let too_many = |name: &str| {
             RulesError::new("scopes", format!("a limiter has at most {} scopes", Scopes::MAX)).in_scope(name)
         };
-        let (mut tiers, mut scopes, mut prepared) = (self.tiers.room(), self.scopes.room(), Vec::new());
+        let mut tiers = self.tiers.room();
+        let mut scopes = self.scopes.room();
+        let mut prepared = Vec::new();
         for ScopeSettings { name, quota, shadow, rules } in settings {
             if self.scopes.find(ScopeId::of(&name)).is_none_or(|spec| spec.is_learned()) {
                 scopes = scopes.checked_sub(1).ok_or_else(|| too_many(&name))?;
@@ -107,7 +109,8 @@ impl Table {
     pub fn rules_fingerprint(&self) -> u64 {
         let hash = |spec: &Arc<ScopeSpec>| {
             let [count, period, burst, flags] = spec.quota().words();
-            let (shadow, rules) = (spec.controls().is_shadow(), spec.controls().book().fingerprint);
+            let shadow = spec.controls().is_shadow();
+            let rules = spec.controls().book().fingerprint;
             let words = [spec.id().raw(), count, period, burst, flags, shadow.into(), rules as u64];
             DigestKey::PUBLIC.digest(words.map(u64::to_le_bytes).as_flattened()).word()
         };
@@ -116,9 +119,12 @@ impl Table {
 
     /// Checks rules for the scope called `scope`, and subtracts their new tiers from `room`.
     fn prepare(&self, scope: &str, rules: Rules, room: &mut usize) -> Result<Prepared, RulesError> {
-        let (checked, id) = (Checked::new(rules)?, ScopeId::of(scope));
+        let checked = Checked::new(rules)?;
+        let id = ScopeId::of(scope);
         let index = self.scopes.find(id).map(|spec| spec.index());
-        let (mut quotas, mut existing, mut counted) = (Vec::new(), Vec::new(), HashSet::new());
+        let mut quotas = Vec::new();
+        let mut existing = Vec::new();
+        let mut counted = HashSet::new();
         // Earlier releases know no steps, and have no such rules. With fewer quotas, all nodes have the same tiers.
         let needs_steps = checked.quotas.len() > Rules::MAX_QUOTAS;
         for (plan, quota) in &checked.quotas {
@@ -197,8 +203,8 @@ impl Table {
         let Prepared { checked, fingerprint, quotas, _existing } = prepared;
         let known = former.all_plans().cloned().chain(former.retired.iter().filter_map(Weak::upgrade).map(Into::into));
         let mut known: HashMap<_, _> = known.map(|plan| (plan.id(), plan)).collect();
-        let (mut book, mut plans) =
-            (RuleBook { fingerprint, count: checked.count(), ..RuleBook::default() }, HashMap::new());
+        let mut book = RuleBook { fingerprint, count: checked.count(), ..RuleBook::default() };
+        let mut plans = HashMap::new();
         for ((quota, policy), (_, with_zone)) in quotas.into_iter().zip(&checked.quotas) {
             let tier = self.tiers.for_rules(spec, quota);
             if quota.quota.carrier().is_some() {
@@ -222,7 +228,8 @@ impl Table {
 
 /// Warns of the first quota of the rules that seems to count in other windows than its scope by mistake.
 fn check_anchors(spec: &ScopeSpec) {
-    let (book, of_scope) = (spec.controls().book(), spec.quota());
+    let book = spec.controls().book();
+    let of_scope = spec.quota();
     if let Some(rule) = book.quotas.iter().find(|rule| omits_anchor(&of_scope, &rule.quota)) {
         spec.warn_of_omitted_anchor(rule.plan.name(), &rule.quota);
     }

@@ -28,7 +28,8 @@ impl RecentLimits {
 
     fn note(&self, digest: Digest, limit: u64) {
         let places = self.0.get_or_init(|| (0..Self::PLACES).map(|_| AtomicU64::new(0)).collect());
-        let (place, word) = (&places[(digest.word() % Self::PLACES) as usize], digest.word() >> 32 << 32 | limit);
+        let place = &places[(digest.word() % Self::PLACES) as usize];
+        let word = digest.word() >> 32 << 32 | limit;
         if place.load(Relaxed) != word {
             place.store(word, Relaxed);
         }

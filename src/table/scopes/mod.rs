@@ -165,7 +165,8 @@ impl ScopeSpec {
     /// A preempted thread may still decide with an earlier identifier. That is harmless while the identifier keeps its
     /// refill interval. So this takes one that already has the new interval, or else the one that was replaced first.
     fn next_quota_id(&self, quota: &Quota) -> QuotaId {
-        let (current, interval) = (self.meter().quota_id, Gcra::new(&quota.as_bucket()).interval());
+        let current = self.meter().quota_id;
+        let interval = Gcra::new(&quota.as_bucket()).interval();
         let previous = self.buckets.previous_generation.swap(current.generation() as u64, Relaxed);
         let [one, other] = [1, 2].map(|step| current.with_generation(current.generation() + step));
         let rank = |id: QuotaId| (self.interval_of(id) != interval, id.generation() as u64 == previous);
@@ -307,7 +308,8 @@ impl Scopes {
             Some(former) => former.next_quota_id(&quota),
             None => QuotaId::first(ScopeIndex(inner.specs.len() as u16)),
         };
-        let (is_learned, name) = (name.is_none(), name.unwrap_or_default());
+        let is_learned = name.is_none();
+        let name = name.unwrap_or_default();
         let index = ScopeIndex(quota_id.index());
         let meter = self.in_cluster(Meter::local(index, quota_id, &quota.as_bucket(), name));
         let interval = |generation: usize| former.map_or(0, |former| former.intervals[generation].load(Relaxed));

@@ -22,7 +22,8 @@ fn value_is_dropped_with_the_last_clone() {
     for last in 0..4 {
         let mut clones: Vec<_> =
             iter::successors(Some(StripedArc::new(7)), |of| Some(clone_elsewhere(of))).take(4).collect();
-        let (value, last) = (clones[0].downgrade(), clones.remove(last));
+        let value = clones[0].downgrade();
+        let last = clones.remove(last);
         drop(clones);
         assert!(value.upgrade().is_some());
         drop(last);

@@ -65,7 +65,8 @@ fn spent_keys_stay_refused_during_a_flood_of_keys() {
 fn full_buckets_are_evicted_before_those_in_use() {
     let cap = 1 << 12;
     let (table, spec) = table_of(cap, false, Quota::per_second(1).burst(10));
-    let (start, later) = (Timestamp::from_millis(1_000), Timestamp::from_millis(100_000));
+    let start = Timestamp::from_millis(1_000);
+    let later = Timestamp::from_millis(100_000);
     // Fill the table with keys, wait until all buckets are full again, and then use one key.
     for key in 0..4 * cap as u64 {
         let _admitted = table.decide(&spec.meter(), digest(&spec, key), 1, start);
@@ -99,7 +100,9 @@ fn quota_applies_to_new_keys_even_if_no_bucket_is_free() {
     let login = Quota::per_minute(5);
     let (table, spec) = full_of_spent_buckets(1 << 16, login);
     let attacked = digest(&spec, u64::MAX);
-    let (mut passed, mut asked, mut refused) = (0, 0, 0);
+    let mut passed = 0;
+    let mut asked = 0;
+    let mut refused = 0;
     for tenth in 0..MINUTES * 600 {
         let now = Timestamp::from_millis(1_000 + tenth * 100);
         passed += u64::from(table.decide(&spec.meter(), attacked, 1, now).allowed);
@@ -118,8 +121,10 @@ fn quota_applies_to_new_keys_even_if_no_bucket_is_free() {
 #[test]
 fn updates_are_sent_and_applied_for_keys_in_shared_buckets() {
     let (table, spec) = full_of_spent_buckets(1 << 10, Quota::per_minute(60));
-    let (meter, now) = (spec.meter(), Timestamp::from_millis(1_000));
-    let (here, there) = (digest(&spec, 1), digest(&spec, 2));
+    let meter = spec.meter();
+    let now = Timestamp::from_millis(1_000);
+    let here = digest(&spec, 1);
+    let there = digest(&spec, 2);
     for _ in 0..3 {
         assert!(table.decide(&meter, here, 2, now).allowed);
     }
@@ -203,7 +208,8 @@ fn detached_table_evicts_buckets_with_unpublished_permits() {
     }
     assert!(table.stats().untracked > 0, "buckets with unpublished permits are not recycled");
     table.detach(now);
-    let (later, before) = (Timestamp::from_millis(2_000), table.stats().untracked);
+    let later = Timestamp::from_millis(2_000);
+    let before = table.stats().untracked;
     for key in 0..4 * cap as u64 {
         assert!(table.decide(&spec.meter(), digest(&spec, u64::MAX - key), 1, later).allowed);
     }

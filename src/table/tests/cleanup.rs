@@ -38,11 +38,17 @@ fn turns(publish: bool, seed: u64) {
     let turn = Barrier::new(DECIDERS as usize + 2);
     let time = || Timestamp::from_nanos(now.load(Ordering::SeqCst));
     let mut drained = Vec::new();
-    let (sweeps, mut wrong) = (AtomicU64::new(0), Vec::new());
+    let sweeps = AtomicU64::new(0);
+    let mut wrong = Vec::new();
     thread::scope(|scope| {
         let mut deciders = Vec::new();
         for decider in 0..DECIDERS {
-            let (table, spec, digests, admitted, turn, time) = (&table, &spec, &digests, &admitted, &turn, &time);
+            let table = &table;
+            let spec = &spec;
+            let digests = &digests;
+            let admitted = &admitted;
+            let turn = &turn;
+            let time = &time;
             deciders.push(scope.spawn(move || {
                 let mut drained = Vec::new();
                 let mut rng = TestRng(seed.wrapping_mul(1_000).wrapping_add(decider));
@@ -191,7 +197,9 @@ fn waiting_for_a_locked_group_blocks_no_other_group() {
         let inside = held.seats().next().expect("the group has a key").digest();
         let outside: Vec<Digest> = keys.iter().copied().filter(|key| held.find(*key, |_| true).is_none()).collect();
         assert!(outside.len() > 950, "{} keys are in other groups", outside.len());
-        let (table, spec, outside) = (&table, &spec, &outside);
+        let table = &table;
+        let spec = &spec;
+        let outside = &outside;
         thread::scope(|scope| {
             let (done, is_done) = mpsc::channel();
             scope.spawn(move || {

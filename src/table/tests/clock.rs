@@ -14,7 +14,9 @@ fn decisions_stay_within_quota_while_time_goes_back() {
         let (table, spec) = table_of(1 << 10, publish, quota);
         table.scopes().set_peers(3, 0);
         let mut rng = TestRng(seed);
-        let (mut time, mut admitted, mut charged) = (Timestamp::from_millis(100), 0, 0);
+        let mut time = Timestamp::from_millis(100);
+        let mut admitted = 0;
+        let mut charged = 0;
         let mut drained = Vec::new();
         for step in 0..50_000 {
             // Simulate running on one of four cores, chosen at random. Each core's clock lags by a fixed amount.
@@ -68,7 +70,8 @@ fn spent_buckets_survive_a_sweep_whose_clock_is_behind() {
     let quota = Quota::per_second(1_000_000).burst(1);
     for behind in [Duration::from_nanos(1), Duration::from_millis(1), BACK] {
         let (table, spec) = table_of(1 << 12, false, quota);
-        let (now, idle) = (Timestamp::from_millis(10_000), Duration::from_millis(100));
+        let now = Timestamp::from_millis(10_000);
+        let idle = Duration::from_millis(100);
         assert!(table.decide(&spec.meter(), digest(&spec, 1), 1, now).allowed);
         table.charge(&spec.meter(), digest(&spec, 2), Charge::of(1, now), now);
         for idle in [Duration::ZERO, idle] {
@@ -88,7 +91,8 @@ fn spent_buckets_survive_a_sweep_whose_clock_is_behind() {
 #[test]
 fn peeks_and_corrections_read_the_clock_under_the_lock() {
     let (table, spec) = table_of(1 << 10, false, Quota::per_second(50).burst(1));
-    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    let meter = spec.meter();
+    let key = digest(&spec, 1);
     let clock = || {
         let unlocked = (0..table.index.len()).filter_map(|home| table.index.try_lock_home(home)).count();
         assert_eq!(unlocked, table.index.len() - 1);

@@ -41,7 +41,11 @@ fn storm(quota: Quota, keys: u64, calls: u64, cost: u64) -> Outcome {
     thread::scope(|scope| {
         let deciders: Vec<_> = (0..THREADS)
             .map(|thread| {
-                let (table, spec, admitted, digests, start) = (&table, &spec, &admitted, &digests, &start);
+                let table = &table;
+                let spec = &spec;
+                let admitted = &admitted;
+                let digests = &digests;
+                let start = &start;
                 scope.spawn(move || {
                     let mut rng = TestRng(thread);
                     let meter = spec.meter();
@@ -166,9 +170,12 @@ fn key_stays_urgent_while_it_has_unpublished_permits() {
     let (table, spec) = table_of(1 << 12, true, Quota::per_day(1_000_000));
     // With 2^30 peers, every permit must be published immediately: the threshold is `remaining / (2 * peers)`.
     table.scopes().set_peers(1 << 30, 0);
-    let (meter, key, now) = (spec.meter(), digest(&spec, 1), Timestamp::from_millis(1_000));
+    let meter = spec.meter();
+    let key = digest(&spec, 1);
+    let now = Timestamp::from_millis(1_000);
     let rounds = 50_000;
-    let (started, decided) = (AtomicU64::new(0), AtomicU64::new(0));
+    let started = AtomicU64::new(0);
+    let decided = AtomicU64::new(0);
     let wait_for = |reached: &AtomicU64, round| {
         let backoff = Backoff::new();
         while reached.load(Ordering::Acquire) < round {
@@ -178,7 +185,9 @@ fn key_stays_urgent_while_it_has_unpublished_permits() {
     // Slow writes to this large array encourage the CPU to reorder memory accesses in `drain_dirty`. Without them, the
     // test would rarely catch an ordering bug.
     let distant: Vec<AtomicU64> = (0..1 << 20).map(AtomicU64::new).collect();
-    let (mut rng, mut missed, mut drained) = (TestRng(1), 0, Vec::new());
+    let mut rng = TestRng(1);
+    let mut missed = 0;
+    let mut drained = Vec::new();
     thread::scope(|scope| {
         // In each round, this thread admits one permit while the other thread drains the table.
         scope.spawn(|| {

@@ -23,7 +23,8 @@ fn drain_all(table: &Table, now: Timestamp) -> (u64, u64) {
 #[test]
 fn charge_creates_debt_up_to_the_debt_limit() {
     let (table, spec) = table_of(1000, true, QUOTA);
-    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    let meter = spec.meter();
+    let key = digest(&spec, 1);
     let state = table.spend(&meter, key, 30, at(1));
     assert_eq!((state.allowed, state.remaining), (true, 70));
     let state = table.spend(&meter, key, 100, at(1));
@@ -46,7 +47,8 @@ fn charge_is_published() {
 #[test]
 fn refund_never_overfills_a_bucket() {
     let (table, spec) = table_of(1000, false, QUOTA);
-    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    let meter = spec.meter();
+    let key = digest(&spec, 1);
     let _state = table.spend(&meter, key, 130, at(1));
     assert_eq!(table.refund(&meter, key, 40, at(1)).remaining, 10);
     assert!(table.decide(&meter, key, 10, at(1)).allowed);
@@ -68,7 +70,8 @@ fn refund_for_a_key_without_a_bucket_does_nothing() {
 #[test]
 fn refund_of_unpublished_permits_is_not_published() {
     let (table, spec) = table_of(1000, true, QUOTA);
-    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    let meter = spec.meter();
+    let key = digest(&spec, 1);
     assert!(table.decide(&meter, key, 10, at(1)).allowed);
     assert_eq!(drain_all(&table, at(1)), (10, 0));
     assert!(table.decide(&meter, key, 5, at(1)).allowed);
@@ -82,7 +85,8 @@ fn refund_of_unpublished_permits_is_not_published() {
 fn admission_after_a_refund_publishes_the_difference() {
     for (cost, published) in [(4, (0, 6)), (10, (0, 0)), (25, (15, 0))] {
         let (table, spec) = table_of(1000, true, QUOTA);
-        let (meter, key) = (spec.meter(), digest(&spec, 1));
+        let meter = spec.meter();
+        let key = digest(&spec, 1);
         assert!(table.decide(&meter, key, 50, at(1)).allowed);
         drain_all(&table, at(1));
         let _state = table.refund(&meter, key, 10, at(1));
@@ -95,7 +99,8 @@ fn admission_after_a_refund_publishes_the_difference() {
 fn largest_burst_is_published_and_refunded_whole() {
     const MOST: u64 = Quota::MAX_BURST;
     let (table, spec) = table_of(1000, true, Quota::per_day(MOST));
-    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    let meter = spec.meter();
+    let key = digest(&spec, 1);
     assert!(table.decide(&meter, key, MOST, at(1)).allowed);
     assert_eq!(drain_all(&table, at(1)), (MOST, 0));
     let _state = table.refund(&meter, key, u64::MAX, at(1));
@@ -117,7 +122,8 @@ fn large_refund_is_urgent_and_a_small_one_is_not() {
     for (permits, is_urgent) in [(39, true), (2, false)] {
         let (table, spec) = table_of(1000, true, QUOTA);
         table.scopes().set_peers(2, 0);
-        let (meter, key) = (spec.meter(), digest(&spec, 1));
+        let meter = spec.meter();
+        let key = digest(&spec, 1);
         assert!(table.decide(&meter, key, 40, at(1)).allowed);
         drain_all(&table, at(1));
         let _state = table.refund(&meter, key, permits, at(1));
@@ -128,7 +134,8 @@ fn large_refund_is_urgent_and_a_small_one_is_not() {
 #[test]
 fn published_refunds_are_rounded_up_to_whole_permits() {
     let (table, spec) = table_of(1000, true, QUOTA);
-    let (meter, key) = (spec.meter(), digest(&spec, 1));
+    let meter = spec.meter();
+    let key = digest(&spec, 1);
     assert!(table.decide(&meter, key, 1, at(1)).allowed);
     assert_eq!(drain_all(&table, at(1)), (1, 0));
     let half = Timestamp::from_nanos(1_500_000_000);

@@ -84,7 +84,9 @@ fn all_buckets_or_none_are_charged_while_the_table_grows() {
     let passed: u64 = thread::scope(|scope| {
         let workers: Vec<_> = (0..4)
             .map(|worker: u64| {
-                let (table, user, all) = (&table, &user, &all);
+                let table = &table;
+                let user = &user;
+                let all = &all;
                 scope.spawn(move || {
                     let mut rng = TestRng(worker);
                     let mut passed = 0;

@@ -161,7 +161,8 @@ fn table_behaves_like_a_map_under_concurrent_calls() {
     let (admitted, mut drained) = thread::scope(|scope| {
         let deciders: Vec<_> = (1..=6)
             .map(|seed| {
-                let (table, spec) = (&table, &spec);
+                let table = &table;
+                let spec = &spec;
                 scope.spawn(move || compare_with_a_map(table, spec, seed))
             })
             .collect();

@@ -134,7 +134,8 @@ fn run(steps: &[Step], publish: bool) -> Result<(), TestCaseError> {
                     }
                     None => gcra.refused(tat, now, cost).by(specs[scope].name()),
                 };
-                let (meter, digest) = (specs[scope].meter(), digest(&specs[scope], key));
+                let meter = specs[scope].meter();
+                let digest = digest(&specs[scope], key);
                 let answer = if consumes {
                     table.decide(&meter, digest, cost, now)
                 } else {
@@ -218,7 +219,8 @@ fn equal_keys_of_two_scopes_have_separate_buckets() {
     let slow = table.scopes().get_or_add("slow", Quota::per_day(1));
     let fast = table.scopes().get_or_add("fast", Quota::per_second(5));
     let now = Timestamp::from_millis(1_000);
-    let (a, b) = (slow.digest(b"key"), fast.digest(b"key"));
+    let a = slow.digest(b"key");
+    let b = fast.digest(b"key");
     assert_ne!(a, b);
     assert!(table.decide(&slow.meter(), a, 1, now).allowed);
     assert!(!table.decide(&slow.meter(), a, 1, now).allowed);

@@ -5,7 +5,8 @@ use super::{super::outbox::Outbox, *};
 #[test]
 fn new_keys_do_not_delay_older_keys_in_the_outbox() {
     let (_, spec) = table_of(1, true, Quota::per_second(1));
-    let (scope, at) = (spec.index(), Timestamp::from_millis);
+    let scope = spec.index();
+    let at = Timestamp::from_millis;
     let outbox = Outbox::new(1);
     let most = 1 << 12;
     (0..2 * most).for_each(|key| outbox.add(scope, digest(&spec, key), 1, at(key)));

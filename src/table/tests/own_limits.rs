@@ -19,7 +19,8 @@ fn terms<'a>(table: &'a Table, spec: &'a ScopeSpec, named: Named<'a>, key: &'a [
 /// Asserts that the key "ann" becomes urgent near `limit`: by this node's admissions, and by those of a peer.
 fn assert_urgency(table: &Table, spec: &ScopeSpec, named: Named<'_>, limit: u64) {
     table.scopes().set_peers(2, 0);
-    let (terms, mut sent) = (terms(table, spec, named, b"ann"), Vec::new());
+    let terms = terms(table, spec, named, b"ann");
+    let mut sent = Vec::new();
     table.drain_dirty(NOW, &mut sent);
     // A key is urgent once `4 * unpublished > remaining`.
     assert!(terms.decide(limit / 5, || NOW).allowed && !table.is_urgent());

@@ -121,7 +121,8 @@ fn no_permit_is_lost_while_quota_changes_and_table_grows() {
     thread::scope(|scope| {
         let workers: Vec<_> = (0..3)
             .map(|worker: u64| {
-                let (table, spec) = (&table, &spec);
+                let table = &table;
+                let spec = &spec;
                 scope.spawn(move || {
                     for step in 0..KEYS * EACH / 3 {
                         // Together, the workers request every key equally often. Each worker uses a different order.
@@ -154,10 +155,16 @@ fn delayed_quota_change_uses_the_current_time() {
     let many = table.scopes().get_or_add("many", SLOW);
     let now = AtomicU64::new(1_000);
     let time = || Timestamp::from_millis(now.load(Relaxed));
-    let (begun, may_go_on) = (Barrier::new(2), Barrier::new(2));
+    let begun = Barrier::new(2);
+    let may_go_on = Barrier::new(2);
     thread::scope(|scope| {
         let first = Once::new();
-        let (table, few, many, time, begun, may_go_on) = (&table, &few, &many, &time, &begun, &may_go_on);
+        let table = &table;
+        let few = &few;
+        let many = &many;
+        let time = &time;
+        let begun = &begun;
+        let may_go_on = &may_go_on;
         scope.spawn(move || {
             table.set_quota(many, FAST, || {
                 first.call_once(|| {
@@ -198,7 +205,8 @@ fn equal_digests_in_two_scopes_have_separate_buckets() {
 #[test]
 fn created_scope_takes_over_the_buckets_of_a_learned_one() {
     let (table, other) = table_of(1000, true, SLOW);
-    let (id, key) = (crate::crdt::ScopeId::of("late"), digest(&other, 1));
+    let id = crate::crdt::ScopeId::of("late");
+    let key = digest(&other, 1);
     table.scopes().learn(id, SLOW, 1);
     let learned = table.scopes().find(id).expect("there is room");
     table.charge(&learned.meter(), key, Charge::of(60, at(1)), at(1));
@@ -239,7 +247,8 @@ fn rules_still_apply_after_a_change_of_the_secret() {
 fn invented_quota_of_a_peer_does_not_prolong_a_refusal() {
     for invented in [Quota::per_day(1).burst(3_000), Quota::per_second(1_000).burst(Quota::MAX_BURST)] {
         let (table, spec) = table_of(1 << 10, true, Quota::per_second(10));
-        let (key, reported) = (digest(&spec, 1), KeyQuota { plan: None, quota: invented });
+        let key = digest(&spec, 1);
+        let reported = KeyQuota { plan: None, quota: invented };
         let meter = table.meter_for_update(&spec, key, Some(reported), Adopt::Always, at(1));
         table.charge(&meter, key, Charge::of(u64::MAX, at(1)), at(1));
         assert_eq!(table.decide(&spec.meter(), key, 1, at(1)).reset_after, Duration::from_secs(2));

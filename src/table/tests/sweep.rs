@@ -84,7 +84,8 @@ fn one_sweep_call_drops_a_bounded_number_of_buckets() {
         assert!(table.decide(&spec.meter(), digest(&spec, key), 1, Timestamp::from_millis(1_000)).allowed);
     }
     let now = Timestamp::from_millis(100_000);
-    let (mut at, mut calls) = (SweepPosition::default(), 0);
+    let mut at = SweepPosition::default();
+    let mut calls = 0;
     loop {
         let before = table.stats().idle;
         at = table.sweep(at, 16, Duration::from_secs(1), now);
@@ -132,7 +133,8 @@ fn new_key_finds_room_during_a_sweep() {
     for key in 0..cap as u64 {
         assert!(table.decide(&spec.meter(), digest(&spec, key), 1, Timestamp::from_millis(1_000)).allowed);
     }
-    let (last, later) = (table.index.len() - 1, Timestamp::from_millis(100_000));
+    let last = table.index.len() - 1;
+    let later = Timestamp::from_millis(100_000);
     let new_key = (cap as u64..)
         .map(|key| digest(&spec, key))
         .find(|key| table.index.lock(table.place(*key)).number() != last)

@@ -34,7 +34,10 @@ fn too_many_unpublished_permits_trigger_an_early_flush() {
     for (burst, peers) in [(100, 5_u64), (100, 1), (10, 50), (1_000, 3), (1, 1)] {
         let (table, spec) = table_of(1 << 12, true, Quota::per_day(1_000).burst(burst));
         table.scopes().set_peers(peers as usize, 0);
-        let (key, mut unpublished, mut remaining, mut drained) = (digest(&spec, 1), 0, burst, Vec::new());
+        let key = digest(&spec, 1);
+        let mut unpublished = 0;
+        let mut remaining = burst;
+        let mut drained = Vec::new();
         while remaining > 0 {
             assert!(table.decide(&spec.meter(), key, 1, now).allowed);
             unpublished += 1;
@@ -128,7 +131,8 @@ fn table_without_gossip_does_not_track_unpublished_permits() {
 #[test]
 fn usage_reported_to_peers_excludes_unpublished_permits() {
     let (table, spec) = table_of(1 << 12, true, Quota::per_second(10));
-    let (key, now) = (digest(&spec, 1), Timestamp::from_millis(1_000));
+    let key = digest(&spec, 1);
+    let now = Timestamp::from_millis(1_000);
     table.charge(&spec.meter(), key, Charge::of(3, now), now);
     assert!(table.decide(&spec.meter(), key, 4, now).allowed);
     assert_eq!(table.missing(&spec.meter(), key, now).raw(), 3 << 16);
@@ -142,7 +146,9 @@ fn key_becomes_urgent_again_after_a_refund() {
     let (table, spec) = table_of(1 << 12, true, Quota::per_day(10));
     // With this many peers, every permit must be published immediately.
     table.scopes().set_peers(100, 0);
-    let (meter, key, now) = (spec.meter(), digest(&spec, 1), Timestamp::from_millis(1_000));
+    let meter = spec.meter();
+    let key = digest(&spec, 1);
+    let now = Timestamp::from_millis(1_000);
     let mut drained = Vec::new();
     assert!(table.decide(&meter, key, 1, now).allowed);
     let _state = table.refund(&meter, key, 1, now);

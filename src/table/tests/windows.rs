@@ -33,7 +33,8 @@ fn keys_without_room_keep_their_quota_and_reset() {
 #[test]
 fn update_without_a_quota_counts_in_its_window() {
     let (table, spec) = table_of(256, true, Quota::per_second(1));
-    let (now, later) = (Timestamp::from_millis(HOUR), Timestamp::from_millis(2 * HOUR));
+    let now = Timestamp::from_millis(HOUR);
+    let later = Timestamp::from_millis(2 * HOUR);
     table.set_rules(&spec, Rules::new().plan("pro", Quota::per_calendar(10, Window::Month)), || now).unwrap();
     let plan = spec.controls().plan("pro");
     let terms = table.terms(&spec, plan.as_deref(), b"ann", spec.digest(b"ann"), 0, || now);
@@ -47,7 +48,8 @@ fn update_without_a_quota_counts_in_its_window() {
 fn reports(own: &str, of_peer: &str, plan: Option<&str>, limit: Option<u64>) -> bool {
     let now = Timestamp::from_millis(HOUR);
     let [(table, spec), (peer, peer_spec)] = [own, of_peer].map(|quota| {
-        let (quota, wall) = (quota.parse().unwrap(), crate::table::WallOffset::default());
+        let quota = quota.parse().unwrap();
+        let wall = crate::table::WallOffset::default();
         let (table, spec) = table_of(256, true, if plan.is_some() { Quota::per_second(1) } else { quota });
         table.set_rules(&spec, plan.iter().fold(Rules::new(), |rules, name| rules.plan(name, quota)), || now).unwrap();
         wall.set(Duration::from_secs(1_797_000_000), now);

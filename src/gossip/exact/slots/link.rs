@@ -219,12 +219,14 @@ impl Link {
 
     /// Returns the next new datagram. Unless `may_ask`, its claims request no slots.
     pub(super) fn poll_claims(&mut self, now: Timestamp, slots: &Slots, view: u64, may_ask: bool) -> Option<Claims> {
-        let (number, base) = (self.next, self.base());
+        let number = self.next;
+        let base = self.base();
         let most = if self.queue.is_empty() { Self::MAX_FOR_INVENTORY } else { Self::MAX_UNACKNOWLEDGED };
         if self.unacknowledged.len() >= most || number - base >= CLAIMS_WINDOW {
             return None;
         }
-        let (mut claims, mut asks) = (Vec::new(), Vec::new());
+        let mut claims = Vec::new();
+        let mut asks = Vec::new();
         while claims.len() < MAX_CLAIMS
             && let Some(digest) = self.queue.values().next().copied().or_else(|| self.next_to_list())
         {

@@ -160,7 +160,8 @@ impl InFlight<'_> {
 
     /// Applies the claims of a holder, which may be this node. Returns the answers, if it needs any.
     fn handle_claims(&mut self, now: Timestamp, holder: RunId, claims: &Claims) -> Option<Vec<Option<u32>>> {
-        let (may_decide, own) = (self.may_grant_slots(now), self.core.config.run);
+        let may_decide = self.may_grant_slots(now);
+        let own = self.core.config.run;
         let SlotState { registry, round, view, ledger, .. } = &mut *self.state;
         let decides = |digest| may_decide && round.owner_of(digest) == Some(own);
         let handled = registry.handle_claims(now, holder, claims, view.hash, decides);

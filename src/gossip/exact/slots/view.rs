@@ -77,7 +77,8 @@ impl SlotState {
         let mut moved = if links.is_empty() { ledger.keys() } else { Vec::new() };
         links.retain(|owner, link| {
             *first_number = link.next.max(*first_number);
-            let (first, stays) = (moved.len(), view.owners.contains(owner));
+            let first = moved.len();
+            let stays = view.owners.contains(owner);
             moved.extend(link.keys().filter(|digest| owner_of(*digest) != Some(*owner)));
             moved[first..].iter().filter(|_| stays).for_each(|digest| link.remove(*digest));
             stays
@@ -94,7 +95,8 @@ impl SlotState {
 impl InFlight<'_> {
     /// Catches up after the members, their roles or their known releases have changed.
     pub(in super::super) fn follow_view(&mut self, now: Timestamp) {
-        let (slots, handover) = (&mut *self.state, self.handover);
+        let slots = &mut *self.state;
+        let handover = self.handover;
         if !slots.is_active {
             return;
         }
@@ -133,7 +135,8 @@ impl InFlight<'_> {
 
     /// Asks the peers whose inventories are missing.
     pub(super) fn send_inquiries(&mut self, now: Timestamp) {
-        let (slots, handover) = (&mut *self.state, self.handover);
+        let slots = &mut *self.state;
+        let handover = self.handover;
         let round = &mut slots.round;
         if round.missing.is_empty() {
             return;
@@ -177,7 +180,8 @@ impl InFlight<'_> {
     /// Returns whether enough members know this node. If only the owner of a key did, its successor would not wait for
     /// this node's inventory. Two members are enough, because a round needs the same view from all of them.
     pub(super) fn is_introduced(&mut self, now: Timestamp) -> bool {
-        let (slots, handover) = (&mut *self.state, self.handover);
+        let slots = &mut *self.state;
+        let handover = self.handover;
         if !slots.is_introduced && !self.core.phase.is_joining() {
             let peers = || handover.members.values().filter(|member| member.stays());
             let witnesses = peers().filter(|member| member.knows_slots == Some(true)).count();

@@ -25,7 +25,8 @@ fn check_covers_only_ended_runs_and_their_versions() {
 
 #[test]
 fn run_that_changes_during_the_exchange_is_sent() {
-    let (agreed, mut later) = (ended(&[(2, 7), (3, 1)]), held(&[(1, 5), (2, 7), (3, 2)]));
+    let agreed = ended(&[(2, 7), (3, 1)]);
+    let mut later = held(&[(1, 5), (2, 7), (3, 2)]);
     assert!(agreed.omit_from(&mut later));
     assert_eq!(later, held(&[(1, 5), (3, 2)]));
     let report = crate::gossip::lineage::Report::new(agreed.complete(later), None);

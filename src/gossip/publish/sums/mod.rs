@@ -115,7 +115,8 @@ impl Publisher<'_> {
     /// Chooses the `2 * sqrt(members)` members with the lowest run ids. More summers would need more datagrams, and fewer
     /// would have more work each.
     pub(in super::super) fn choose_summers(&mut self, now: Timestamp) {
-        let (peers, is_able) = (&self.core.roster.peers, self.core.config.summing != Summing::Off);
+        let peers = &self.core.roster.peers;
+        let is_able = self.core.config.summing != Summing::Off;
         let is_staying = !matches!(self.core.phase, Phase::Leaving { .. } | Phase::Left);
         let able = peers.iter().filter(|(_, peer)| peer.can_sum && !peer.is_leaving).map(|(run, _)| *run);
         let mut summers: Vec<RunId> = able.chain((is_able && is_staying).then_some(self.core.config.run)).collect();

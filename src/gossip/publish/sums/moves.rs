@@ -54,7 +54,8 @@ impl Moves {
 impl Publisher<'_> {
     /// Begins to hand over the sums whose keys have moved away from this node. `former` has the previous summers.
     pub(super) fn begin_moving_sums(&mut self, mut former: Vec<RunId>, now: Timestamp) {
-        let (sums, own) = (&mut self.state.sums, self.core.config.run);
+        let sums = &mut self.state.sums;
+        let own = self.core.config.run;
         if let Some(Scan { former: mut earlier, .. }) = sums.moves.scan.take() {
             earlier.retain(|run| *run == own || former.contains(run));
             former = earlier;

@@ -109,7 +109,9 @@ impl Publisher<'_> {
         let patience = if self.core.stats.overload == Some(Overload::Cpu) { 4 } else { 1 };
         let repeat = (self.acknowledgement_interval() + pace.sync_interval / 4).saturating_mul(patience);
         let timing = Timing { repeat, probe: pace.probe_interval };
-        let (mut links, mut returned, mut recipients) = (std::mem::take(&mut self.state.sums.links), Vec::new(), 0);
+        let mut links = std::mem::take(&mut self.state.sums.links);
+        let mut returned = Vec::new();
+        let mut recipients = 0;
         for link in links.values_mut() {
             let mut frames = Vec::new();
             link.poll(timing, now, &mut frames, &mut returned);

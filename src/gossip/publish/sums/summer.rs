@@ -203,7 +203,8 @@ impl Publisher<'_> {
         let due = std::mem::take(&mut summer.due).into_iter();
         let mut ranked: Vec<_> = due.filter_map(|key| Some((self.usage_of(key, now)?.used, key))).collect();
         // A level that overtook a delta would make a member count it twice. Only a loud key is worth that risk.
-        let (gap, soon) = (self.core.config.pace.push_gap, &mut self.state.sums.summer.soon);
+        let gap = self.core.config.pace.push_gap;
+        let soon = &mut self.state.sums.summer.soon;
         ranked.retain(|&(used, key)| {
             let is_fresh =
                 || self.core.replica.log().cells_of(key).any(|cell| now.saturating_since(cell.published_at) < gap);

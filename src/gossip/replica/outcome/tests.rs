@@ -83,7 +83,8 @@ fn each_case_has_its_outcome() {
 
 #[test]
 fn merge_is_partial_only_if_neither_sum_is_whole() {
-    let (usual, unknown) = (usual(), Lacked { least: 0, most: 8 });
+    let usual = usual();
+    let unknown = Lacked { least: 0, most: 8 };
     let unsure = Facts { has_unsure_cells: true, ..usual };
     let lacks_nothing = Facts { lacked_admissions: exactly(0), lacked_refunds: exactly(0), ..unsure };
     let cases = [

@@ -53,7 +53,8 @@ impl Pair {
         assert_eq!(self.read_far(&hello), Ok((RUN, b"hello".to_vec())));
         let answer = self.send_far(b"answer");
         assert_eq!(self.read_near(&answer), Ok((OTHER, b"answer".to_vec())));
-        let (ours, theirs) = (self.send_near(b"ours"), self.send_far(b"theirs"));
+        let ours = self.send_near(b"ours");
+        let theirs = self.send_far(b"theirs");
         assert_eq!(self.read_far(&ours), Ok((RUN, b"ours".to_vec())));
         assert_eq!(self.read_near(&theirs), Ok((OTHER, b"theirs".to_vec())));
         [hello, answer, ours, theirs]
@@ -136,7 +137,8 @@ fn stream_rejects_repeated_reordered_and_reflected_frames() {
         assert!(pair.read_far(frame).is_err());
         assert!(pair.read_near(frame).is_err());
     }
-    let (first, second) = (pair.send_near(b"first"), pair.send_near(b"second"));
+    let first = pair.send_near(b"first");
+    let second = pair.send_near(b"second");
     assert_eq!(pair.read_far(&second), Err(FrameError::Replayed));
     assert_eq!(pair.read_near(&first), Err(FrameError::Replayed), "reflected");
     // Reflect the frame back to its sender again, this time with the sender field forged to name the peer.

@@ -67,7 +67,8 @@ fn frames_with_a_flipped_bit_are_rejected() {
 
 #[test]
 fn truncated_frames_are_rejected() {
-    let (mut from, mut to) = (sealer(RUN, &[1]), sealer(OTHER, &[1]));
+    let mut from = sealer(RUN, &[1]);
+    let mut to = sealer(OTHER, &[1]);
     let good = from.datagram(Tag::Deltas, b"some deltas").expect("nonces not exhausted");
     for length in 0..good.len() {
         let outcome = open(&mut to, &good[..length]).expect_err("a truncated frame must be rejected");
@@ -84,7 +85,8 @@ fn truncated_frames_are_rejected() {
 
 #[test]
 fn reordered_frames_are_accepted_once() {
-    let (mut from, mut to) = (sealer(RUN, &[1]), sealer(OTHER, &[1]));
+    let mut from = sealer(RUN, &[1]);
+    let mut to = sealer(OTHER, &[1]);
     let frames: Vec<Bytes> =
         (0..3_000_u32).map(|n| from.datagram(Tag::Deltas, &n.to_le_bytes()).expect("nonces not exhausted")).collect();
     for frame in frames[1_000..2_000].iter().rev() {
@@ -145,7 +147,8 @@ fn introducing_a_secret_in_steps_drops_no_frames() {
 
 #[test]
 fn new_secrets_do_not_reset_frame_numbers_or_replay_checks() {
-    let (mut from, mut to) = (sealer(RUN, &[1]), sealer(OTHER, &[1]));
+    let mut from = sealer(RUN, &[1]);
+    let mut to = sealer(OTHER, &[1]);
     let old = from.datagram(Tag::Leave, &[]).expect("nonces not exhausted");
     assert!(open(&mut to, &old).is_ok());
     to.set_secrets(&secrets(&[1, 2]));
@@ -171,7 +174,8 @@ fn sealing_stops_before_frame_numbers_overflow() {
 
 #[test]
 fn flood_of_unknown_senders_costs_little_time_and_no_memory() {
-    let (mut from, mut to) = (sealer(RUN, &[1]), sealer(OTHER, &[1]));
+    let mut from = sealer(RUN, &[1]);
+    let mut to = sealer(OTHER, &[1]);
     let known = from.datagram(Tag::Leave, &[]).expect("nonces not exhausted");
     assert!(open(&mut to, &known).is_ok());
     let mut forged = from.datagram(Tag::Leave, &[]).expect("nonces not exhausted").to_vec();

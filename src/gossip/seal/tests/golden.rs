@@ -29,10 +29,12 @@ fn sealed_datagram_matches_its_golden_bytes() {
 
 #[test]
 fn sealed_stream_frames_match_their_golden_bytes() {
-    let (mut one, mut two) =
-        (Seal::new(cluster(), RUN, Some(&counted())), Seal::new(cluster(), OTHER, Some(&counted())));
-    let (mut near, mut far) = (Channel::default(), Channel::default());
-    let (mut scratch, now) = (Vec::new(), Timestamp::ZERO);
+    let mut one = Seal::new(cluster(), RUN, Some(&counted()));
+    let mut two = Seal::new(cluster(), OTHER, Some(&counted()));
+    let mut near = Channel::default();
+    let mut far = Channel::default();
+    let mut scratch = Vec::new();
+    let now = Timestamp::ZERO;
     let hello = one.stream_frame(&mut near, Tag::Sync, b"body").expect("stream is ready to send");
     assert_eq!(hex(&hello), format!("{FROM_RUN}000000000000000042dd0f24e2800ed04e26e47e8f1ded3185f696a032"));
     two.open_stream(now, &mut far, &hello, &mut scratch).expect("opens");

@@ -140,7 +140,8 @@ fn summaries_notes_and_scopes_match_their_golden_bytes() {
         Duration::ZERO,
         Notes { sends_all_levels: true, dropped: vec![dropped], lacks_replaced: false },
     );
-    let (scope, digest) = (ScopeId::from_raw(5), Digest::from_bytes([7; 16]));
+    let scope = ScopeId::from_raw(5);
+    let digest = Digest::from_bytes([7; 16]);
     let record = KeyRecord { scope, digest, missing: Some(Missing::from_raw(3)), cells: Default::default() };
     assert!(batch.push_key((record, None), Fidelity::Authoritative).is_ok());
     let mut info = ScopeInfo::new(scope, crate::Quota::per_second(10).burst(20));
@@ -196,7 +197,9 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
     const REPORT: &str = "fb2c01 01 03 04 05 01 02 0106 07 01 08 09 01";
     const ANSWERS: &str = "07 07 02 00 01010200 fb2c01 02 00 01 02050106";
     const QUOTA: &str = "01 00 0a fc00ca9a3b 0a";
-    let (scope, digest, clock) = (scope("default"), digest("default", "user-42"), Timestamp::from_nanos(300));
+    let scope = scope("default");
+    let digest = digest("default", "user-42");
+    let clock = Timestamp::from_nanos(300);
     let requests = vec![OwnerRequest { scope, digest, op: Op::Decide { keep: 0 }, permits: 1, is_turn: false }];
     let answers =
         vec![None, Some(OwnerAnswer { allowed: true, depletion: Depletion::from_raw(Duration::from_secs(2)) })];
@@ -306,7 +309,9 @@ fn swim_message_matches_its_golden_bytes() {
 #[test]
 fn each_kind_of_swim_message_keeps_its_number() {
     let unknown = Identity::unknown("10.0.0.1:1".parse().expect("an address"));
-    let (target, origin, probe_number) = (unknown.clone(), unknown.clone(), 7);
+    let target = unknown.clone();
+    let origin = unknown.clone();
+    let probe_number = 7;
     let kinds = [
         foca::Message::Ping(7),
         foca::Message::Ack(7),

@@ -56,7 +56,8 @@ fn bans_and_quotas_keep_their_bytes() {
     (restored.origin.refunded_at, restored.origin.forgotten_refund_at) = (5, 4);
     let coverage = Coverage { keeps_runs: true, has_all_counts: false, forgotten: Some(Starts { first: 3, last: 4 }) };
     let covering = Summary { ban_checks: Default::default(), coverage: Some(coverage), ..summary };
-    let (run, version) = (RunId::from_raw(5), Version::from_raw);
+    let run = RunId::from_raw(5);
+    let version = Version::from_raw;
     let held = HeldRun { run, version: version(9), age_secs: 1, started: Some(7) };
     let covered = Covered { run, from: version(1), to: version(9), dropped: None, replaced: Some(version(6)) };
     let notes = Notes { lacks_replaced: true, ..Notes::default() };

@@ -55,9 +55,11 @@ fn breaker_opens_after_consecutive_failures() {
 
 #[test]
 fn breaker_tolerates_25_percent_failures_but_not_50() {
-    let (mut seldom, mut often) = (breaker(), breaker());
+    let mut seldom = breaker();
+    let mut often = breaker();
     for call in 0..1_000 {
-        let (rare_ticket, often_ticket) = (ticket(&mut seldom, at(call)), Ticket(0));
+        let rare_ticket = ticket(&mut seldom, at(call));
+        let often_ticket = Ticket(0);
         if call % 4 == 0 {
             seldom.failed(rare_ticket, at(call), 0)
         } else {

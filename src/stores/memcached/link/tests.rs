@@ -45,7 +45,8 @@ async fn answers_reach_the_right_callers_after_a_cancellation() {
             () = std::future::ready(()) => {}
         }
     }
-    let (third, fourth) = (ask("md c"), ask("md d"));
+    let third = ask("md c");
+    let fourth = ask("md d");
     let (mut stream, _) = listener.accept().await.unwrap();
     let mut commands = [0; 27];
     stream.read_exact(&mut commands).await.unwrap();

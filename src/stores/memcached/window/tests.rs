@@ -50,7 +50,8 @@ fn reordering_the_server_list_moves_no_keys() {
         let builder = FixedWindow::builder("n", TEN);
         servers.iter().fold(builder, |builder, server| builder.server(*server)).build().unwrap()
     };
-    let (one_way, other_way) = (limiter(&["a:1", "b:1", "c:1"]), limiter(&["c:1", "a:1", "b:1"]));
+    let one_way = limiter(&["a:1", "b:1", "c:1"]);
+    let other_way = limiter(&["c:1", "a:1", "b:1"]);
     let fewer = limiter(&["a:1", "b:1"]);
     let mut counts = [0; 3];
     for key in (0..3_000).map(|key| format!("p:n:={key}")) {
@@ -71,7 +72,8 @@ fn window_is_recognized_at_any_phase_of_the_server_clock() {
         let left_at = |millis: u64| longest_wait(seconds - millis / 1_000 % seconds);
         for admitted in (0..seconds * 1_000).step_by(seconds as usize * 10 + 3) {
             for refunded in (admitted..seconds * 2_500).step_by(seconds as usize * 10 + 7) {
-                let (period, age) = (Duration::from_secs(seconds), Duration::from_millis(refunded - admitted));
+                let period = Duration::from_secs(seconds);
+                let age = Duration::from_millis(refunded - admitted);
                 let is_same = is_same_window(period, left_at(admitted), age, left_at(refunded));
                 assert_eq!(is_same, refunded < seconds * 1_000, "{seconds} s: {admitted} ms, {refunded} ms");
             }

@@ -39,7 +39,8 @@ impl Ledger {
             return;
         }
         self.next_sweep = now.saturating_add(Slots::SWEEP_GAP);
-        let (mut suspect, mut lapsed) = (BTreeSet::new(), Vec::new());
+        let mut suspect = BTreeSet::new();
+        let mut lapsed = Vec::new();
         for (number, slot) in &mut self.mailbox.uncollected {
             slot.sweeps += 1;
             match slot.sweeps {

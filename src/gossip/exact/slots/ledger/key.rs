@@ -168,7 +168,8 @@ impl Key {
 
     /// Returns how many callers wait for a release ahead of a new request, or `None` if a slot may be free for it.
     pub(super) fn waiting_ahead_of(&self, request: &SlotRequest) -> Option<usize> {
-        let (limit, callers) = (request.limit.load(Relaxed), self.queue.len());
+        let limit = request.limit.load(Relaxed);
+        let callers = self.queue.len();
         if limit <= self.reached() {
             return Some(callers);
         }
@@ -234,12 +235,14 @@ impl Key {
     ) -> Result<SlotOutcome, Timestamp> {
         let Some(position) = self.position(ticket) else { return Ok(SlotOutcome::Busy) };
         let limit = self.queue[position].limit();
-        let (is_asking, is_reached) = (mode == Mode::Cluster && self.held < limit, limit <= self.reached());
+        let is_asking = mode == Mode::Cluster && self.held < limit;
+        let is_reached = limit <= self.reached();
         let has_room = self.callers_above(self.held, position) < limit.saturating_sub(self.held) as usize;
         let caller = &mut self.queue[position];
         let asks_since = self.answer_due.max(caller.since).max(joined);
         let silent_at = is_asking.then(|| asks_since.saturating_add(caller.request.timeout));
-        let (is_silent, is_overdue) = (silent_at.is_some_and(|at| at <= now), caller.is_overdue(now));
+        let is_silent = silent_at.is_some_and(|at| at <= now);
+        let is_overdue = caller.is_overdue(now);
         let outcome = match caller.request.when_silent {
             WhenSilent::Wait | WhenSilent::GiveUp if mode == Mode::Closed => SlotOutcome::TimedOut,
             WhenSilent::GiveUp if is_silent => SlotOutcome::TimedOut,

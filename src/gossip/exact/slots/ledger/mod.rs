@@ -316,7 +316,8 @@ impl Slots {
         let before = (ledger.is_used, ledger.changed.is_empty());
         let result = change(&mut ledger);
         let has_work = (!before.0 && ledger.is_used) || (before.1 && !ledger.changed.is_empty());
-        let (woken, unused) = (mem::take(&mut ledger.mailbox.woken), mem::take(&mut ledger.mailbox.unused));
+        let woken = mem::take(&mut ledger.mailbox.woken);
+        let unused = mem::take(&mut ledger.mailbox.unused);
         drop(ledger);
         drop(unused);
         woken.into_iter().for_each(Waker::wake);

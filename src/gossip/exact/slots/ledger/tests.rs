@@ -10,7 +10,8 @@ fn at(millis: u64) -> Timestamp {
 }
 
 fn request(limit: u32, max_wait: u64, when_silent: WhenSilent) -> SlotRequest {
-    let (max_wait, timeout) = (Duration::from_millis(max_wait), Duration::from_millis(100));
+    let max_wait = Duration::from_millis(max_wait);
+    let timeout = Duration::from_millis(100);
     SlotRequest { digest: KEY, limit: Arc::new(limit.into()), max_wait, max_waiting: 2, timeout, when_silent }
 }
 
@@ -69,7 +70,8 @@ fn owner_cannot_grant_more_than_was_requested() {
 #[test]
 fn grant_under_a_higher_limit_does_not_go_to_a_lower_one() {
     let slots = joined();
-    let (large, small) = (enter(&slots, 5, 0), enter(&slots, 2, 0));
+    let large = enter(&slots, 5, 0);
+    let small = enter(&slots, 2, 0);
     let ask = slots.ask(KEY);
     assert_eq!(ask.claim, Claim { held: 0, wanted: 1, limit: 5, waits: false });
     slots.cancel(at(0), large);

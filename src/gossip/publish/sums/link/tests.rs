@@ -17,7 +17,8 @@ fn report(kind: SumKind) -> Report {
 
 /// Returns the numbers of the frames that are due, and how many reports the link gives up.
 fn poll(link: &mut Link, now: u64) -> (Vec<u64>, usize) {
-    let (mut frames, mut returned) = (Vec::new(), Vec::new());
+    let mut frames = Vec::new();
+    let mut returned = Vec::new();
     link.poll(TIMING, at(now), &mut frames, &mut returned);
     let number = |frame| if let SumMessage::Reports(number, _) = frame { number } else { unreachable!("{frame:?}") };
     (frames.into_iter().map(number).collect(), returned.len())
@@ -52,7 +53,8 @@ fn frame_is_repeated_until_it_is_acknowledged() {
 
 #[test]
 fn frame_has_current_ages_and_admissions_first() {
-    let (mut link, mut frames) = (link_with(0), Vec::new());
+    let mut link = link_with(0);
+    let mut frames = Vec::new();
     [SumKind::Refunded, SumKind::Admitted].into_iter().for_each(|kind| link.push(report(kind)));
     link.poll(TIMING, at(30), &mut frames, &mut Vec::new());
     let aged = |kind| SumEntry { age: Duration::from_millis(30), ..report(kind).entry };
