@@ -30,4 +30,14 @@ pub(crate) fn permanent_within(name: &str, most: usize) -> Option<&'static str> 
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_names_are_stored_once() {
+        let first = permanent(&String::from("login"));
+        assert_eq!(first, "login");
+        assert!(std::ptr::eq(first, permanent(&["lo", "gin"].concat())));
+        assert_eq!(permanent(""), "");
+    }
+}
