@@ -111,7 +111,8 @@ impl Decision {
 
     /// Returns the time until the oldest permit of a sliding window returns, rounded up to whole seconds.
     ///
-    /// Returns `None` if that is no earlier than [`reset_after`](Self::reset_after), and for other kinds of quotas.
+    /// Returns `None` if that is no earlier than [`reset_after`](Self::reset_after), if the decision has a
+    /// [`retry_after`](Self::retry_after), and for other kinds of quotas.
     pub fn first_return(&self) -> Option<Duration> {
         self.first_return.map(|seconds| Duration::from_secs(seconds.get().into()))
     }

@@ -241,8 +241,7 @@ fn write_numbers(headers: &mut HeaderMap, fields: &[HeaderName; 3], burst: u64, 
 fn until_more(decision: &Decision, policy: &Policy) -> Duration {
     let Decision { limit, remaining, reset_after, retry_after, .. } = *decision;
     if policy.refill == Refill::Window {
-        let first_return = decision.first_return.map(|seconds| Duration::from_secs(seconds.get().into()));
-        return retry_after.or(first_return).map_or(reset_after, |time| time.min(reset_after));
+        return retry_after.or(decision.first_return()).map_or(reset_after, |time| time.min(reset_after));
     }
     let Some(beyond) = limit.saturating_sub(remaining).checked_sub(1) else { return reset_after };
     // The number of missing permits and the number of permits per period always fit into 32 bits.
