@@ -104,7 +104,8 @@ impl Decision {
     /// Returns the same decision, for a sliding window whose oldest permit returns after `time`.
     #[inline]
     pub(crate) fn with_first_return(self, time: Duration) -> Self {
-        let seconds = time.as_secs() + u64::from(time.subsec_nanos() != 0);
+        // The time is 0 if the oldest segment has ended while the key's owner decided.
+        let seconds = (time.as_secs() + u64::from(time.subsec_nanos() != 0)).max(1);
         let earlier = u32::try_from(seconds).ok().filter(|_| Duration::from_secs(seconds) < self.reset_after);
         Self { first_return: earlier.and_then(NonZeroU32::new), ..self }
     }
@@ -150,5 +151,19 @@ impl Decision {
     /// ```
     pub const fn is_impossible(&self) -> bool {
         !self.allowed && self.retry_after.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_return_is_rounded_up_and_before_the_reset() {
+        let admission = Decision::allow(10, 0, Duration::from_secs(9));
+        for (millis, seconds) in [(0, Some(1)), (1_000, Some(1)), (1_001, Some(2)), (8_001, None)] {
+            let decision = admission.with_first_return(Duration::from_millis(millis));
+            assert_eq!(decision.first_return(), seconds.map(Duration::from_secs));
+        }
     }
 }
