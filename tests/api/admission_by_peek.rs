@@ -189,3 +189,25 @@ fn plain_call_warns_if_only_a_plan_could_admit_it() {
         assert_one_warning(&log, "refuses all", "plan");
     }
 }
+
+#[test]
+fn plan_whose_quota_keeps_changing_does_not_warn() {
+    let (api, _clock) = scope(FAST);
+    assert!(named(&api, "plan", [DAILY])[0].check_n("ann", 900).allowed);
+    let log = Log::default();
+    let _guard = log.capture_thread();
+    for quota in [TRIAL, DAILY].repeat(20) {
+        assert_eq!(named(&api, "plan", [quota])[0].allow("ann"), quota == DAILY);
+    }
+    assert!(!log.text().contains("WARN"), "{}", log.text());
+}
+
+#[test]
+fn cut_charge_that_leaves_no_permits_does_not_warn() {
+    let (api, _clock) = scope(TRIAL);
+    assert!(api.with_quota(DAILY).unwrap().allow("ann"));
+    let log = Log::default();
+    let _guard = log.capture_thread();
+    api.charge("ann", 5_000);
+    assert_eq!(log.take(), "");
+}

@@ -208,3 +208,24 @@ async fn reservations_on_other_nodes_ban_only_once_settled() {
     let exact = |scope: &Scope| scope.exact().timeout(Duration::from_secs(30)).unwrap().on_timeout(OnTimeout::Fail);
     assert_cluster_bans_by_settled_permits(&scopes, scopes.each_ref().map(exact)).await;
 }
+
+#[tokio::test]
+async fn wait_for_the_quota_has_a_margin_in_a_cluster() {
+    let nodes = cluster().await;
+    let scope = logins(&nodes[0]);
+    scope.set_quota(Quota::per_sliding(5, HOUR * 24));
+    lock_out(&scope, "ann");
+    let reported = scope.check("ann").retry_after.unwrap();
+    assert!(reported > scope.usage("ann").reset_after + Duration::from_millis(900), "{reported:?}");
+}
+
+#[test]
+fn admissions_beside_a_lockout_obey_the_other_controls() {
+    let scope = local();
+    scope.block("blocked");
+    scope.ban("banned", HOUR).unwrap();
+    assert!(!scope.allow("blocked") && !scope.allow("banned"));
+    scope.track_top_keys(4);
+    assert!(scope.allow("ann"));
+    assert_eq!(scope.top_keys(4).len(), 1);
+}

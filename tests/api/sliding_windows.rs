@@ -120,6 +120,20 @@ fn flood_frees_no_spent_key() {
 }
 
 #[test]
+fn eviction_looks_beyond_nearly_spent_windows() {
+    let (limiter, clock) = small_limiter(Quota::per_sliding(100, PERIOD));
+    for _ in 0..2 {
+        (0..6_000_u16).for_each(|key| limiter.charge(key.to_le_bytes(), 45));
+        clock.advance(SEGMENT);
+    }
+    (0..7_200_u32).for_each(|key| limiter.charge(key.to_le_bytes(), 1));
+    let evicted = limiter.stats().evictions.recycled;
+    let lost = (0..6_000_u16).filter(|key| limiter.usage(key.to_le_bytes()).used < 90).count() as u64;
+    // Two thirds of the counts are in nearly spent windows. A search that ends after three would pick one in four.
+    assert!(evicted > 300 && lost < evicted / 20, "{lost} of {evicted}");
+}
+
+#[test]
 fn key_without_room_keeps_its_permits_for_a_period() {
     let (limiter, clock) = small_limiter(Quota::per_sliding(100, PERIOD));
     let daily = limiter.default_scope().with_quota(Quota::per_day(1)).unwrap();
