@@ -1,6 +1,6 @@
 //! Clients that obey the limiter get their quota: with each kind of quota, wherever the counts are.
 //!
-//! One process runs in virtual time. Elsewhere, a client's time is the sum of the pauses that it was told to make, so a
+//! One process runs in virtual time. Elsewhere, a client's time is the sum of the pauses that the limiter asks for, so a
 //! stall of the machine does not count against the limiter.
 
 use std::{
