@@ -64,9 +64,12 @@ async fn simultaneous_requests_are_all_counted() {
     let server = support::start();
     let (redis, mut raw) = (support::redis_at(&server), Raw::connect(&server).await);
     let log = redis.sliding_log("a", Quota::per_hour(20_000));
-    let asked: Vec<_> = (0..10_000).map(|_| tokio::spawn(log.decide(b"k", 1))).collect();
-    for decision in asked {
-        assert!(decision.await.unwrap().unwrap().allowed);
+    // A request's timeout includes the requests before it, so one queue of 10,000 would test the host's speed.
+    for _ in 0..20 {
+        let asked: Vec<_> = (0..500).map(|_| tokio::spawn(log.decide(b"k", 1))).collect();
+        for decision in asked {
+            assert!(decision.await.unwrap().unwrap().allowed);
+        }
     }
     assert_eq!(entries(&mut raw).await.len(), 1 + 10_000);
     assert_eq!(log.peeked(b"k", 0).await.remaining, 10_000);
