@@ -19,6 +19,7 @@ mod named;
 mod rate_limiter;
 mod rules;
 mod scope;
+mod scope_error;
 mod secrets;
 mod snapshots;
 mod starts;
@@ -54,7 +55,8 @@ pub(crate) use in_flight::InFlightSettings;
 pub use in_flight::{Acquiring, InFlight, InFlightStats, Slot, SlotError};
 #[cfg(feature = "config")]
 pub(crate) use modes::ExactSettings;
-pub use scope::{Scope, ScopeError};
+pub use scope::Scope;
+pub use scope_error::ScopeError;
 pub use snapshots::SnapshotHealth;
 pub use stats::ScopeStats;
 pub use usage::Usage;
