@@ -240,7 +240,8 @@ impl Limiter {
     ///
     /// Refund only permits that were consumed, and only once. With a [slow quota](Quota::refill_time), a refund that
     /// does not fit into the bucket waits briefly, in case its admission is still on the way from another node. It can
-    /// then cancel other requests that any node admits at that time, or that peers admit during a partition.
+    /// then cancel other requests that any node admits at that time, or that peers admit during a partition. On a busy
+    /// key with reservations, it can cancel requests until it is used up. To clear a count, use [`Scope::reset`].
     ///
     /// In a fixed or [calendar window](Quota::per_calendar), this lowers the count of the current window. If the request may
     /// belong to an earlier one, use [`reserve`](crate::RateLimiter::reserve) instead.

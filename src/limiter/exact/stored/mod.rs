@@ -65,7 +65,8 @@ impl Exact {
     /// [local limiter](crate::Limiter::local). All processes with the same scope name and prefix share the counts, so
     /// keep each scope under one prefix. [The guide](crate::guide::stores) describes the move, and outages.
     ///
-    /// **Use only this handle for the scope's counts.** Any other sees those of the node, and logs a warning, once.
+    /// **Use only this handle for the scope's counts.** A handle without `stored_in` sees only this node's counts, and
+    /// warns once.
     ///
     /// ```no_run
     /// use peerlimit::{Limiter, OnTimeout, Quota, Window, stores::redis::Redis};
