@@ -52,6 +52,13 @@ fn start_durable() -> Server {
     support::start_with(&["--appendonly", "yes", "--appendfsync", "always"])
 }
 
+/// Kills Redis, and waits until the runtime's only connection has closed. Before that, a short timeout could end a call
+/// that Redis may have received.
+async fn kill_and_disconnect(server: &mut Server) {
+    server.kill();
+    support::eventually("the end of the connection's task", async || tasks() == 0).await;
+}
+
 async fn admitted(limiter: &impl RateLimiter, key: &str, tries: u64) -> u64 {
     let mut passed = 0;
     for _ in 0..tries {

@@ -19,7 +19,10 @@ use crate::redis::{
     support::{self, Raw},
 };
 
-use super::{HOUR, clock, impatient, monthly, network::Network, scope_with, start_durable, stored, tasks, used};
+use super::{
+    HOUR, clock, impatient, kill_and_disconnect, monthly, network::Network, scope_with, start_durable, stored, tasks,
+    used,
+};
 
 /// No permit returns during a test.
 const QUOTAS: [&str; 4] = [MONTH, "10000 per fixed 30d", "10000 per 365d", "10000 per sliding 30d"];
@@ -178,12 +181,14 @@ async fn late_settlement_carries_no_outdated_local_count() {
     let mut server = start_durable();
     let service = Service::new(&support::redis_at(&server), MONTH, "decide").await;
     let in_redis = service.reserve(500).await;
-    server.kill();
+    kill_and_disconnect(&mut server).await;
+    service.set_timeout("2ms");
     service.handle.usage("ann").await.unwrap_err();
     let on_node = service.reserve(500).await;
     in_redis.settle(100).await;
     on_node.settle(100).await;
     server.restart();
+    service.set_timeout("20s");
     support::eventually("Redis", async || service.handle.usage("bob").await.is_ok()).await;
     service.assert_pays(200).await;
 }
@@ -194,7 +199,7 @@ async fn lag_of_a_segment_bans_no_client_in_an_outage() {
     let scope = scope_with(&clock, "1 per sliding 1h".parse().unwrap());
     scope.set_rules(Rules::new().lockout(HOUR)).unwrap();
     let mut server = support::start();
-    let handle = scope.exact().stored_in(&support::redis_at(&server));
+    let handle = impatient(&scope.exact().stored_in(&support::redis_at(&server)));
     server.kill();
     assert!(is_served(handle.check("ann").await));
     clock.advance(HOUR + Duration::from_secs(1));
@@ -268,7 +273,7 @@ async fn direct_refund_is_sent_later_but_no_reset_and_no_call_with_an_error() {
         let handle = &service.handle;
         let admission = handle.check_n("ann", 100).await.unwrap();
         service.set_timeout("2ms");
-        server.kill();
+        kill_and_disconnect(&mut server).await;
         assert!(handle.reset("ann").await.is_err());
         let answers = [
             handle.refund(b"ann", u64::MAX).await,
