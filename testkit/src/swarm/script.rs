@@ -221,9 +221,17 @@ impl Author<'_> {
         Key(scope, (self.rng.random::<f64>().powi(2) * self.setup.keys as f64) as usize)
     }
 
+    /// Returns whether a request for a key with a plan names that plan.
+    fn names_plan(&mut self, scope: Scope) -> bool {
+        // With `OwnLimits`, a request without the plan can name a second token bucket for the key. Nodes warn of that
+        // mistake, so the clients of a healthy cluster do not make it.
+        let must_name = self.setup.is_healthy() && self.setup.has(Feature::OwnLimits) && scope == Scope::Slow;
+        self.setup.has(Feature::Plans) && (self.rng.random_bool(0.8) || must_name)
+    }
+
     fn request(&mut self, seat: usize) -> Action {
         let (key, used) = (self.key(), self.rng.random_range(0..=4));
-        let names_plan = key.0 != Scope::Fast && key.1.is_multiple_of(3) && self.with_chance(Feature::Plans, 0.8);
+        let names_plan = key.0 != Scope::Fast && key.1.is_multiple_of(3) && self.names_plan(key.0);
         let settle = self.with_chance(Feature::Reservations, 0.5).then(|| Settle {
             after: self.short_or_long(millis(400), secs(6)),
             seat: if self.with_chance(Feature::SettlingElsewhere, 0.3) { self.seat() } else { seat },
