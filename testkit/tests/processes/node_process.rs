@@ -92,6 +92,7 @@ impl Node {
     }
 
     /// Returns the sorted names of the members that the node sees, including its own. Names must not contain spaces.
+    #[cfg(target_os = "linux")]
     pub(crate) fn names(&mut self) -> Vec<String> {
         let mut names = self.members_by("name");
         names.sort_unstable();
@@ -229,6 +230,7 @@ impl Load {
     }
 
     /// Keeps only the steps that started after the given Unix time, in microseconds.
+    #[cfg(target_os = "linux")]
     pub(crate) fn after(mut self, us: u64) -> Self {
         self.steps.retain(|step| step.first_us > us);
         self
@@ -315,6 +317,7 @@ impl Load {
     }
 
     /// Checks that the nodes admitted at least as many requests as a central bucket would, minus [`Load::unnoticed`].
+    #[cfg(target_os = "linux")]
     pub(crate) fn assert_no_wrong_refusals(&self, when: &str, rate: f64, burst: f64) {
         let wrongly = self.central(burst, rate, burst) - self.admitted() as f64;
         let most = self.unnoticed();
