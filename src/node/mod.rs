@@ -28,6 +28,8 @@ use std::{
 };
 
 pub(crate) use addresses::Network;
+#[cfg(feature = "redis")]
+pub(crate) use clock::wall_micros;
 pub(crate) use clock::wall_millis;
 pub use clock::{Clock, ManualClock};
 pub(crate) use handle::{Node, SharedEngine};

@@ -26,6 +26,11 @@ fn pause(failures: u32, random: u64) -> Duration {
     full.mul_f64(0.5 + random as f64 / u64::MAX as f64 / 2.0)
 }
 
+/// Logs that a silent connection is replaced. Callers that leave before the timeout cause no other warning.
+pub(super) fn warn_of_silence(store: &'static str) {
+    tracing::warn!(store, "the connection to the store is silent; replacing it");
+}
+
 /// Logs when requests to a store begin to fail, and when they succeed again. Failures in between are not logged, so an
 /// outage cannot flood the log.
 #[derive(Debug)]

@@ -335,6 +335,12 @@ pub(crate) fn wall_millis() -> u64 {
     u64::try_from(since_1970(SystemTime::now()).as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Like [`wall_millis`], but in microseconds.
+#[cfg(feature = "redis")]
+pub(crate) fn wall_micros() -> i64 {
+    i64::try_from(since_1970(SystemTime::now()).as_micros()).unwrap_or(i64::MAX)
+}
+
 fn since_1970(time: SystemTime) -> Duration {
     time.duration_since(UNIX_EPOCH).unwrap_or_default()
 }

@@ -30,7 +30,7 @@ use tokio::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::stores::outage::{connect_timeout, reconnect_pause};
+use crate::stores::outage::{connect_timeout, reconnect_pause, warn_of_silence};
 
 use super::{
     error::MemcachedError,
@@ -194,6 +194,9 @@ impl Connection {
             let mut next = owed.recv().await;
             while let Some((number, answer)) = next {
                 let reply = timeout(*request_timeout * SILENCE_FACTOR, read_reply(&mut reader, number)).await;
+                if reply.is_err() && *failures == 0 {
+                    warn_of_silence("memcached");
+                }
                 match reply.unwrap_or_else(|late| Err(late.into())) {
                     Ok(reply) => {
                         *failures = 0;

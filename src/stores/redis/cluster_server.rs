@@ -12,7 +12,7 @@ use ::redis::{
 };
 use tokio::time::timeout;
 
-use super::{error::is_connection_lost, limiter::Script};
+use super::{deadline::ServerConnection, error::is_connection_lost, limiter::Script};
 
 /// The client frees a request whose caller has left only when that request wakes up.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,12 +20,12 @@ const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) type ClusterConnection = cluster_async::ClusterConnection<ClusterServer>;
 
 #[derive(Clone)]
-pub(super) struct ClusterServer(MultiplexedConnection);
+pub(super) struct ClusterServer(ServerConnection);
 
 impl ClusterServer {
     async fn run_script(mut self, call: &Cmd) -> RedisResult<Value> {
-        self.0.set_response_timeout(Duration::MAX);
-        let mut answer = pin!(self.0.send_packed_command(call));
+        self.0.inner.set_response_timeout(Duration::MAX);
+        let mut answer = pin!(self.0.ask(call));
         loop {
             match timeout(WAKE_INTERVAL, &mut answer).await {
                 Ok(Err(error)) if Script::is_refund(call) && is_connection_lost(&error) => {
@@ -44,13 +44,15 @@ impl Connect for ClusterServer {
     where
         T: IntoConnectionInfo + Send + 'a,
     {
-        Box::pin(async move { MultiplexedConnection::connect_with_config(info, config).await.map(Self) })
+        Box::pin(async move {
+            MultiplexedConnection::connect_with_config(info, config).await.map(ServerConnection::new).map(Self)
+        })
     }
 }
 
 impl ConnectionLike for ClusterServer {
     fn req_packed_command<'a>(&'a mut self, cmd: &'a Cmd) -> RedisFuture<'a, Value> {
-        if Script::is_call(cmd) { Box::pin(self.clone().run_script(cmd)) } else { self.0.req_packed_command(cmd) }
+        if Script::is_call(cmd) { Box::pin(self.clone().run_script(cmd)) } else { self.0.inner.req_packed_command(cmd) }
     }
 
     fn req_packed_commands<'a>(
@@ -59,10 +61,10 @@ impl ConnectionLike for ClusterServer {
         offset: usize,
         count: usize,
     ) -> RedisFuture<'a, Vec<Value>> {
-        self.0.req_packed_commands(pipeline, offset, count)
+        self.0.inner.req_packed_commands(pipeline, offset, count)
     }
 
     fn get_db(&self) -> i64 {
-        self.0.get_db()
+        self.0.inner.get_db()
     }
 }

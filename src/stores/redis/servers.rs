@@ -10,7 +10,7 @@ use tokio::{task::JoinSet, time::sleep};
 
 use crate::node::Clock;
 
-use super::{cluster::Cluster, cluster_server::ClusterConnection};
+use super::{cluster::Cluster, cluster_server::ClusterConnection, deadline::ServerConnection};
 
 /// Maximum number of requests in the client's queue for the socket. If the queue is full, callers wait.
 const QUEUE: usize = 512;
@@ -28,7 +28,7 @@ pub(super) enum Servers {
 /// A connection that many requests can use at the same time. Cheap to clone.
 #[derive(Clone)]
 pub(super) enum Connection {
-    Single(MultiplexedConnection),
+    Single(ServerConnection),
     Cluster(ClusterConnection),
 }
 
@@ -36,19 +36,23 @@ impl Servers {
     /// Connects without a timeout. Successive values of `turn` rotate through the servers.
     pub(super) async fn connect(&self, turn: usize, clock: &Clock) -> RedisResult<Connection> {
         match self {
-            Self::Single(clients) => open_single(&clients[turn % clients.len()]).await.map(Connection::Single),
+            Self::Single(clients) => open_single(&clients[turn % clients.len()]).await.map(Connection::single),
             Self::Cluster(cluster) => cluster.connect(turn, clock).await.map(Connection::Cluster),
             #[cfg(feature = "redis-sentinel")]
-            Self::Sentinel(sentinels) => sentinels.connect(turn).await.map(Connection::Single),
+            Self::Sentinel(sentinels) => sentinels.connect(turn).await.map(Connection::single),
         }
     }
 }
 
 impl Connection {
+    fn single(connection: MultiplexedConnection) -> Self {
+        Self::Single(ServerConnection::new(connection))
+    }
+
     /// Sends a request and returns its answer. The caller has to apply the timeout.
     pub(super) async fn ask(&mut self, cmd: &Cmd) -> RedisResult<Value> {
         let answer = match self {
-            Self::Single(connection) => connection.send_packed_command(cmd).await,
+            Self::Single(connection) => connection.ask(cmd).await,
             Self::Cluster(connection) => connection.req_packed_command(cmd).await,
         };
         answer?.extract_error()

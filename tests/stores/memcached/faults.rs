@@ -171,6 +171,23 @@ async fn connection_survives_a_short_pause_of_the_server() {
 }
 
 #[tokio::test]
+async fn dropped_call_shows_a_silent_connection() {
+    let server = start();
+    let limiter = builder("api", QUOTA, &server).timeout(SHORT).build().unwrap();
+    until_it_works(&limiter).await;
+    let log = peerlimit_testkit::log::Log::default();
+    let _capture = log.capture_thread();
+    server.stop();
+    eventually("the warning", async || {
+        let _left = tokio::time::timeout(SHORT / 10, limiter.decide(b"key", 1)).await;
+        log.text().contains("is silent; replacing it")
+    })
+    .await;
+    server.resume();
+    until_it_works(&limiter).await;
+}
+
+#[tokio::test]
 async fn connection_closes_when_the_last_limiter_is_dropped() {
     let server = start();
     let now = || {

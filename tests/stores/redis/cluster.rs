@@ -36,7 +36,11 @@ pub async fn start() -> Vec<Server> {
 
 /// Starts the cluster with these additional arguments, and waits until it works.
 pub async fn start_with(more: &[&str]) -> Vec<Server> {
-    let servers: Vec<_> = (0..3).map(|_| start_one(more)).collect();
+    form((0..3).map(|_| start_one(more)).collect()).await
+}
+
+/// Makes a cluster of three servers, and waits until it works.
+pub async fn form(servers: Vec<Server>) -> Vec<Server> {
     let count = u32::try_from(servers.len()).unwrap();
     let mut raws = Vec::new();
     for (index, server) in (0..count).zip(&servers) {
@@ -211,14 +215,14 @@ async fn search_for_a_successor_does_not_stall_the_other_masters() {
     assert!(decided >= 15, "{decided} of 20");
 }
 
-/// Ends the only master that the client's URLs name, and waits until the client uses its replica.
-async fn fail_over(full_coverage: &str, end: fn(&mut Server)) {
+/// Starts three masters, and a replica of the first one.
+pub async fn start_with_replica(full_coverage: &str) -> (Vec<Server>, Server) {
     let options = [
         ["--cluster-require-full-coverage", full_coverage],
         ["--repl-diskless-sync-delay", "0"],
         ["--repl-ping-replica-period", "1"],
     ];
-    let (mut servers, replica) = (start_with(options.as_flattened()).await, start_one(options.as_flattened()));
+    let (servers, replica) = (start_with(options.as_flattened()).await, start_one(options.as_flattened()));
     let mut promoted = Raw::connect(&replica).await;
     let bus: Vec<String> = promoted.ask("CONFIG GET cluster-port").await;
     let mut masters = Vec::new();
@@ -237,6 +241,13 @@ async fn fail_over(full_coverage: &str, end: fn(&mut Server)) {
     for master in &mut masters {
         support::eventually("all masters know the replica", async || master.has("CLUSTER NODES", "slave").await).await;
     }
+    (servers, replica)
+}
+
+/// Ends the only master that the client's URLs name, and waits until the client uses its replica.
+async fn fail_over(full_coverage: &str, end: fn(&mut Server)) {
+    let (mut servers, replica) = start_with_replica(full_coverage).await;
+    let mut promoted = Raw::connect(&replica).await;
     let redis = Redis::cluster([support::url(&servers[0])]).build().unwrap();
     let recovery = Recovery::start(&redis).await;
     let limiter = Limiter::local(Quota::per_sliding(1_000, Duration::from_secs(3_600)));
@@ -246,7 +257,7 @@ async fn fail_over(full_coverage: &str, end: fn(&mut Server)) {
         open.push(stored.reserve(&[key], 500).await.unwrap().1);
     }
     let logs = async |raw: &mut Raw| raw.ask::<Vec<String>>("KEYS *:log-*").await.len();
-    let written = logs(&mut masters[0]).await;
+    let written = logs(&mut Raw::connect(&servers[0]).await).await;
     support::eventually("replicated reservations", async || written > 0 && logs(&mut promoted).await == written).await;
     end(&mut servers[0]);
     for reservation in open {

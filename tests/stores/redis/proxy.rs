@@ -9,11 +9,17 @@ use super::support;
 
 use crate::{conformance::Answers as _, stored::model::compare_windows};
 
-fn behind_twemproxy() -> (Redis, [Server; 2]) {
-    let (server, port, stats) = (support::start(), free_port(), free_port().to_string());
-    let config = format!("pool:\n  listen: 127.0.0.1:{port}\n  redis: true\n  servers:\n   - {}:1\n", server.addr());
+pub fn twemproxy(servers: &[Server]) -> Server {
+    let (port, stats) = (free_port(), free_port().to_string());
+    let list: String = servers.iter().map(|server| format!("   - {}:1\n", server.addr())).collect();
+    let config = format!("pool:\n  listen: 127.0.0.1:{port}\n  redis: true\n  servers:\n{list}");
     let args = ["-c", "pool.yml", "-a", "127.0.0.1", "-s", &stats];
-    let proxy = Server::start_with_files("nutcracker", args, port, &[("pool.yml", &config)]);
+    Server::start_with_files("nutcracker", args, port, &[("pool.yml", &config)])
+}
+
+fn behind_twemproxy() -> (Redis, [Server; 2]) {
+    let server = support::start();
+    let proxy = twemproxy(std::slice::from_ref(&server));
     (support::builder(&proxy).timeout(Duration::from_secs(5)).build().unwrap(), [proxy, server])
 }
 

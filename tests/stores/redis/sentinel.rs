@@ -21,9 +21,9 @@ fn monitor(master: &Server, quorum: usize) -> String {
     )
 }
 
-/// Makes the master fail, and waits until the client uses the replica. The client's first Sentinel is silent.
-async fn fail_over(sentinels: usize, fault: fn(&mut Server)) {
-    let mut master = support::start_with(&["--repl-diskless-sync-delay", "0"]);
+/// Starts a master with the name `Main_1`, its replica, and this many Sentinels.
+pub async fn start(sentinels: usize) -> (Server, Server, Vec<Server>) {
+    let master = support::start_with(&["--repl-diskless-sync-delay", "0"]);
     let replica = support::start_with(&["--replicaof", "127.0.0.1", &master.port.to_string()]);
     let mut promoted = Raw::connect(&replica).await;
     support::eventually("replication", async || promoted.has("INFO replication", "master_link_status:up").await).await;
@@ -33,6 +33,13 @@ async fn fail_over(sentinels: usize, fault: fn(&mut Server)) {
         let (mut raw, known) = (Raw::connect(sentinel).await, format!("slaves=1,sentinels={}", sentinels.len()));
         support::eventually("discovery", async || raw.has("INFO sentinel", &known).await).await;
     }
+    (master, replica, sentinels)
+}
+
+/// Makes the master fail, and waits until the client uses the replica. The client's first Sentinel is silent.
+async fn fail_over(sentinels: usize, fault: fn(&mut Server)) {
+    let (mut master, replica, sentinels) = start(sentinels).await;
+    let mut promoted = Raw::connect(&replica).await;
     let silent = support::start_sentinel("");
     silent.stop();
     let urls = || [&silent].into_iter().chain(&sentinels).map(support::url);

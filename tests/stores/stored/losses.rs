@@ -89,3 +89,15 @@ async fn ordinary_calls_report_no_loss() {
         assert_eq!(limiter.health().problems, [], "{quota}");
     }
 }
+
+#[tokio::test]
+async fn count_that_expires_during_a_call_is_no_loss() {
+    let server = support::start();
+    let clock = clock();
+    let limiter = Limiter::local_with_clock(monthly(50), clock.clone());
+    let handle = limiter.default_scope().exact().stored_in(&support::redis_at(&server));
+    assert_eq!(admitted(&handle, "ann", 1).await, 1);
+    let _ok: String = Raw::connect(&server).await.ask("FLUSHALL").await;
+    let (count, ()) = tokio::join!(biased; used(&handle, "ann"), async { clock.advance(2 * HOUR) });
+    assert_eq!((count, limiter.health().problems), (0, vec![]));
+}

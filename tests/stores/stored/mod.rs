@@ -1,9 +1,13 @@
 //! Tests of scopes that are stored in Redis.
 
 mod backlog;
+mod clocks;
+mod expiry;
+mod failovers;
 mod floods;
 mod formats;
 mod handles;
+mod late_answers;
 mod losses;
 pub mod model;
 mod moves;
@@ -13,14 +17,21 @@ mod sliding;
 mod stalls;
 mod timeouts;
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    task::{Context, Waker},
+    time::{Duration, Instant, UNIX_EPOCH},
+};
 
-use peerlimit::{Exact, Limiter, ManualClock, Quota, RateLimiter, Scope, Window, stores::redis::Redis};
+use peerlimit::{Exact, Limiter, ManualClock, OnTimeout, Quota, RateLimiter, Scope, Window, stores::redis::Redis};
 use peerlimit_testkit::servers::Server;
 
 use crate::redis::support;
 
 const HOUR: Duration = Duration::from_secs(3_600);
+
+/// A quota of each kind. No permit returns during a test.
+const QUOTAS: [&str; 4] = [MONTH, "10000 per fixed 30d", "10000 per 365d", "10000 per sliding 30d"];
+const MONTH: &str = "10000 per calendar month";
 
 fn monthly(count: u64) -> Quota {
     Quota::per_calendar(count, Window::Month)
@@ -45,6 +56,29 @@ fn stored(redis: &Redis, quota: Quota) -> Exact {
 /// Returns a handle for calls during an outage.
 fn impatient(handle: &Exact) -> Exact {
     handle.clone().timeout(Duration::from_millis(2)).unwrap()
+}
+
+/// Returns a handle that gets an error after 20 seconds without an answer.
+fn strict(redis: &Redis, quota: &str) -> Exact {
+    stored(redis, quota.parse().unwrap()).on_timeout(OnTimeout::Fail).timeout(Duration::from_secs(20)).unwrap()
+}
+
+/// Drops a request for 500 permits while the `servers` stall, and resumes them after the request's timeout. No task
+/// refunds a dropped request, so only its expiry keeps it from counting.
+async fn leave_in_a_stall(handle: &Exact, key: &str, servers: &[Server]) {
+    const TIMEOUT: Duration = Duration::from_millis(100);
+    // The node knows the clock of Redis only as exactly as its quickest answer.
+    support::eventually("a quick answer", async || {
+        let began = Instant::now();
+        handle.usage(key).await.is_ok() && began.elapsed() < TIMEOUT / 2
+    })
+    .await;
+    servers.iter().for_each(Server::stop);
+    let mut request = handle.clone().timeout(TIMEOUT).unwrap().decide(key.as_bytes(), 500);
+    assert!(request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    tokio::time::sleep(TIMEOUT * 2).await;
+    drop(request);
+    servers.iter().for_each(Server::resume);
 }
 
 /// Starts a Redis that keeps its data when it is killed.
@@ -74,4 +108,11 @@ async fn used(handle: &Exact, key: &str) -> u64 {
 /// Returns the number of tasks on the test's runtime.
 fn tasks() -> usize {
     tokio::runtime::Handle::current().metrics().num_alive_tasks()
+}
+
+/// Advances tokio's timers, but not the clock of Redis.
+async fn skip(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
 }

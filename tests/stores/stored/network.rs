@@ -12,7 +12,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use peerlimit::stores::redis::Redis;
 use peerlimit_testkit::{ports::free_port, servers::Server};
+
+use crate::redis::{
+    cluster,
+    support::{self, Raw},
+};
 
 pub struct Network {
     pub port: u16,
@@ -26,7 +32,14 @@ struct Faults {
     /// This many of the first connections lose all data.
     silent: AtomicUsize,
     cuts_at_refund: AtomicBool,
+    holds_answers: AtomicBool,
     has_ended: AtomicBool,
+}
+
+#[derive(PartialEq)]
+enum Direction {
+    ToServer,
+    ToClient,
 }
 
 impl Network {
@@ -43,8 +56,8 @@ impl Network {
                 }
                 let Ok(server) = TcpStream::connect(&addr) else { return };
                 faults.clients.lock().unwrap().push(client.try_clone().unwrap());
-                Arc::clone(&faults).forward(number, &client, &server, round_trip);
-                Arc::clone(&faults).forward(number, &server, &client, round_trip);
+                Arc::clone(&faults).forward(number, &client, &server, round_trip, Direction::ToServer);
+                Arc::clone(&faults).forward(number, &server, &client, round_trip, Direction::ToClient);
             }
         });
         network
@@ -64,6 +77,20 @@ impl Network {
         self.faults.silent.store(self.faults.clients.lock().unwrap().len(), SeqCst);
     }
 
+    /// Lets calls reach Redis in time, but delays their answers until [`release_answers`](Self::release_answers).
+    pub fn hold_answers(&self) {
+        self.faults.holds_answers.store(true, SeqCst);
+    }
+
+    pub fn release_answers(&self) {
+        self.faults.holds_answers.store(false, SeqCst);
+    }
+
+    /// Returns the number of connections so far.
+    pub fn connections(&self) -> usize {
+        self.faults.clients.lock().unwrap().len()
+    }
+
     /// Lets the next refund reach Redis, but closes the connection before its answer.
     pub fn cut_at_refund(&self) {
         self.faults.cuts_at_refund.store(true, SeqCst);
@@ -73,6 +100,7 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         self.faults.has_ended.store(true, SeqCst);
+        self.release_answers();
         let _wakes_the_listener = TcpStream::connect(("127.0.0.1", self.port));
         self.cut();
     }
@@ -85,9 +113,17 @@ impl Faults {
         }
     }
 
-    fn forward(self: Arc<Self>, number: usize, from: &TcpStream, to: &TcpStream, round_trip: Duration) {
+    fn forward(
+        self: Arc<Self>,
+        number: usize,
+        from: &TcpStream,
+        to: &TcpStream,
+        round_trip: Duration,
+        direction: Direction,
+    ) {
         let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().unwrap());
         let ready = Instant::now() + 2 * round_trip;
+        let faults = Arc::clone(&self);
         let (queue, queued) = mpsc::channel();
         thread::spawn(move || {
             let mut buffer = [0; 16_384];
@@ -106,9 +142,31 @@ impl Faults {
             to.set_nodelay(true)?;
             for (due, bytes) in queued {
                 thread::sleep(due.saturating_duration_since(Instant::now()));
+                while direction == Direction::ToClient && faults.holds_answers.load(SeqCst) {
+                    thread::sleep(Duration::from_millis(1));
+                }
                 to.write_all(&bytes)?;
             }
             to.shutdown(Shutdown::Write)
         });
     }
+}
+
+/// Starts a cluster of one server, whose clients use the network.
+pub async fn cluster_behind_a_network() -> (Server, Network, Redis) {
+    let bus = free_port().to_string();
+    let server = support::start_with(&[
+        "--cluster-enabled",
+        "yes",
+        "--cluster-port",
+        &bus,
+        "--cluster-announce-ip",
+        "127.0.0.1",
+    ]);
+    let network = Network::to(&server, Duration::ZERO);
+    let mut raw = Raw::connect(&server).await;
+    let _ok: String = raw.ask(&format!("CONFIG SET cluster-announce-port {}", network.port)).await;
+    cluster::assign_all_slots(&mut raw).await;
+    let redis = support::with_long_timeouts(Redis::cluster([network.url()])).build().unwrap();
+    (server, network, redis)
 }

@@ -9,7 +9,7 @@ use peerlimit::{
     http::{ByResponse, Limit, OnError, RateLimitLayer, key},
     stores::redis::Redis,
 };
-use peerlimit_testkit::{log::Log, ports::free_port, servers::Server};
+use peerlimit_testkit::{log::Log, servers::Server};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tower::{Layer as _, ServiceExt as _, service_fn};
@@ -20,13 +20,11 @@ use crate::redis::{
 };
 
 use super::{
-    HOUR, clock, impatient, kill_and_disconnect, monthly, network::Network, scope_with, start_durable, stored, tasks,
-    used,
+    HOUR, MONTH, QUOTAS, clock, impatient, kill_and_disconnect, monthly,
+    network::{Network, cluster_behind_a_network},
+    scope_with, start_durable, stored, tasks, used,
 };
 
-/// No permit returns during a test.
-const QUOTAS: [&str; 4] = [MONTH, "10000 per fixed 30d", "10000 per 365d", "10000 per sliding 30d"];
-const MONTH: &str = "10000 per calendar month";
 const POLICIES: [&str; 3] = ["decide", "refuse", "fail"];
 
 /// A service whose timeout can change while reservations are open.
@@ -135,26 +133,6 @@ async fn redis_keeps_neither_a_refusal_nor_an_estimate_of_the_node() {
         service.reserve(500).await.settle(0).await;
         server.resume();
         service.assert_pays(0).await;
-    }
-}
-
-#[tokio::test]
-async fn permits_that_await_their_refund_cause_neither_a_ban_nor_a_long_wait() {
-    for quota in QUOTAS {
-        let server = support::start();
-        let scope = scope_with(&clock(), quota.parse().unwrap());
-        scope.set_rules(Rules::new().lockout(HOUR)).unwrap();
-        let handle = scope.exact().stored_in(&support::redis_at(&server)).on_timeout(OnTimeout::Refuse);
-        assert!(is_served(handle.check_n("ann", 1_000).await));
-        let idle_tasks = tasks();
-        server.stop();
-        assert!(!is_served(impatient(&handle).check_n("ann", 9_000).await));
-        let (behind, ()) = tokio::join!(biased; handle.check("ann"), async { server.resume() });
-        assert_eq!(behind.unwrap().reason(), Some(Reason::OwnerTimeout), "{quota}");
-        assert!(behind.unwrap().retry_after <= Some(Duration::from_secs(60)), "{quota}");
-        support::eventually("the refund", async || tasks() <= idle_tasks).await;
-        assert!(is_served(handle.peek(b"ann").await) && is_served(handle.check_n("ann", 9_000).await), "{quota}");
-        assert_eq!(handle.check("ann").await.unwrap().reason(), Some(Reason::Banned), "{quota}");
     }
 }
 
@@ -347,20 +325,7 @@ async fn refund_without_an_answer_is_not_sent_again() {
 
 #[tokio::test]
 async fn cluster_gets_a_refund_once() {
-    let bus = free_port().to_string();
-    let server = support::start_with(&[
-        "--cluster-enabled",
-        "yes",
-        "--cluster-port",
-        &bus,
-        "--cluster-announce-ip",
-        "127.0.0.1",
-    ]);
-    let network = Network::to(&server, Duration::ZERO);
-    let mut raw = Raw::connect(&server).await;
-    let _ok: String = raw.ask(&format!("CONFIG SET cluster-announce-port {}", network.port)).await;
-    cluster::assign_all_slots(&mut raw).await;
-    let redis = support::with_long_timeouts(Redis::cluster([network.url()])).build().unwrap();
+    let (_server, network, redis) = cluster_behind_a_network().await;
     let service = Service::new(&redis, MONTH, "refuse").await;
     let reservation = service.reserve(500).await;
     network.cut();
@@ -369,8 +334,8 @@ async fn cluster_gets_a_refund_once() {
     lose_answer_to_refund(&network, &redis, "refuse").await;
 }
 
-/// Reserves 5 permits 1,000 times, and settles at 2, while Redis pauses at random. Returns the settled and the counted
-/// permits.
+/// Reserves 5 permits 1,000 times, and settles at 2, while Redis and its answers pause at random. Returns the settled and
+/// the counted permits.
 async fn reserve_through_pauses(gap: Duration, fault: impl Fn(&Network)) -> (u64, u64) {
     let server = support::start();
     let network = Network::to(&server, gap / 2);
@@ -386,6 +351,8 @@ async fn reserve_through_pauses(gap: Duration, fault: impl Fn(&Network)) -> (u64
             0 => server.stop(),
             1 | 2 => server.resume(),
             3 => fault(&network),
+            4 => network.hold_answers(),
+            5..=8 => network.release_answers(),
             _ => {}
         }
         callers.spawn(async move {
@@ -397,6 +364,7 @@ async fn reserve_through_pauses(gap: Duration, fault: impl Fn(&Network)) -> (u64
         sleep(gap).await;
     }
     server.resume();
+    network.release_answers();
     let settled = callers.join_all().await.iter().sum();
     support::eventually("only the connection's task", async || tasks() <= 1).await;
     let counted = used(&reader, "ann").await;

@@ -154,3 +154,23 @@ impl Drop for LastWarning {
         self.0.warn();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn refund_is_pending_until_its_entry_ends() {
+        let backlog = Arc::new(Backlog::default());
+        backlog.entry("tokens", "ann", Op::Charge, 100).run(pending());
+        let entries = [3, 4].map(|permits| backlog.entry("tokens", "ann", Op::Refund, permits));
+        assert_eq!(backlog.pending_refunds(|| "bob".into()), 0);
+        for (entry, before) in entries.into_iter().zip([7, 4]) {
+            assert_eq!(backlog.pending_refunds(|| "ann".into()), before);
+            drop(entry);
+        }
+        assert!(backlog.refunds.lock().is_empty());
+    }
+}

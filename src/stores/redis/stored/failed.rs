@@ -9,6 +9,7 @@ use crate::{
     rate_limiter::Op,
     stores::redis::{
         Redis, RedisError,
+        deadline::{Deadline, EXPIRED},
         request::{Progress, Request},
     },
 };
@@ -38,15 +39,23 @@ pub(super) enum Outcome {
     GivenUp,
 }
 
-impl FailedCall {
-    /// Returns whether Redis may have performed the call, or may still do so.
-    pub(crate) fn may_count(&self) -> bool {
-        matches!(self.request.progress, Progress::Sent(_) | Progress::Lost)
-    }
+/// How far a failed call has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reach {
+    Unsent,
+    /// Redis has answered, but has not performed the call.
+    Rejected,
+    /// Redis may have performed the call, or may still do so.
+    MayCount,
+}
 
-    /// Returns whether Redis has answered, but with an error.
-    pub(crate) fn is_rejected(&self) -> bool {
-        matches!(self.request.progress, Progress::Rejected | Progress::Answered)
+impl FailedCall {
+    pub(crate) fn reach(&self) -> Reach {
+        match self.request.progress {
+            Progress::Unsent => Reach::Unsent,
+            Progress::Rejected | Progress::Answered => Reach::Rejected,
+            Progress::Sent(_) | Progress::Lost => Reach::MayCount,
+        }
     }
 
     /// Keeps a later attempt from carrying the local count of a window, which refunds may have lowered by then.
@@ -58,7 +67,7 @@ impl FailedCall {
 
     /// Refunds the permits of a request or a charge, if a late answer shows that Redis has consumed them.
     pub(crate) fn withdraw(self: Box<Self>) {
-        if self.call.permits > 0 && self.may_count() {
+        if self.call.permits > 0 && self.reach() == Reach::MayCount {
             self.redis
                 .backlog
                 .entry(self.call.scope, &self.name, Op::Refund, self.call.permits)
@@ -80,6 +89,7 @@ impl FailedCall {
         for step in 0..MAX_STEPS {
             let reply = match timeout(STEP, self.request.answer()).await {
                 Err(_elapsed) => continue,
+                Ok(Some(Ok(answer))) if answer == EXPIRED => return Outcome::Completed,
                 Ok(Some(Ok(answer))) => self.call.read(&answer),
                 Ok(_) if matches!(self.request.progress, Progress::Rejected) => return Outcome::Completed,
                 // Without an answer, a refund could free the permits of another request.
@@ -121,21 +131,53 @@ impl FailedCall {
         Outcome::GivenUp
     }
 
+    /// Returns the call for an attempt at `now`. With its first age, a refund would return the permits of a newer request.
+    fn call_at(&self, now: Timestamp) -> Call {
+        let mut call = self.call;
+        if let Count::Log(Log { age: Some(age), .. }) = &mut call.count {
+            *age = age.saturating_add(now.saturating_since(self.began));
+        }
+        call
+    }
+
     /// Sends the call, and returns whether it has succeeded. A failure takes a whole step.
     async fn send(&mut self) -> bool {
         let link = &self.redis.link;
         let step = sleep(STEP);
-        self.request = {
-            let mut call = self.call;
-            if let Count::Log(Log { age: Some(age), .. }) = &mut call.count {
-                *age = age.saturating_add(link.clock.now().saturating_since(self.began));
-            }
-            call.request(self.name.clone())
-        };
+        self.request = self.call_at(link.clock.now()).request(self.name.clone(), Deadline::NEVER);
         if link.answer(&mut self.request, STEP).await.is_ok() {
             return true;
         }
         step.await;
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        bucket::{Gcra, Quota},
+        stores::redis::Fallback,
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn refund_ages_until_it_is_sent() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let redis = Redis::builder(format!("redis://{}/", silent.local_addr().unwrap())).build().unwrap();
+        let quota = Quota::per_hour(10);
+        let call = Call {
+            scope: "tokens",
+            count: Count::Log(Log { quota, tag: 0, age: Some(STEP) }),
+            op: Op::Refund,
+            permits: 1,
+            gcra: Gcra::new(&quota),
+            timeout: Duration::from_millis(1),
+            fallback: Fallback::None,
+        };
+        let failed = redis.call(&call, b"ann").await.err().unwrap();
+        let later = failed.call_at(failed.began.saturating_add(5 * STEP));
+        assert!(matches!(later.count, Count::Log(log) if log.age == Some(6 * STEP)));
     }
 }

@@ -1,6 +1,6 @@
 //! Sliding windows, which use the script and the format of the sliding log. Each period has a separate key.
 
-use std::time::Duration;
+use std::{sync::LazyLock, time::Duration};
 
 use ::redis::Value;
 
@@ -8,13 +8,16 @@ use crate::{
     bucket::{Decision, Quota},
     rate_limiter::Op,
     stores::redis::{
-        limiter::{doubles, least_micros, numbers},
+        deadline::{self, Deadline},
+        limiter::{Script, doubles, least_micros, numbers},
         request::Request,
         sliding_log::SLIDING_LOG,
     },
 };
 
 use super::{Call, Reply};
+
+static SCRIPT: LazyLock<Script> = LazyLock::new(|| deadline::script(include_str!("../sliding_log.lua")));
 
 #[derive(Clone, Copy)]
 pub(crate) struct Log {
@@ -29,12 +32,13 @@ impl Log {
     /// As in a scope, a debt counts in full, because the key may also have a larger plan.
     const MAX_COUNT: u64 = 2 * Quota::MAX_BURST;
 
-    pub(super) fn request(&self, call: &Call, name: String) -> Request {
+    pub(super) fn request(&self, call: &Call, name: String, deadline: Deadline) -> Request {
         let (op, permits) = (SLIDING_LOG.request)(&self.quota, call.op, call.permits);
         let quota = doubles(&(SLIDING_LOG.terms)(&self.quota));
-        let mut cmd = SLIDING_LOG.script.call(op, &quota, &name, permits.min(Self::MAX_COUNT));
+        let mut cmd = SCRIPT.call(op, &quota, &name, permits.min(Self::MAX_COUNT));
         cmd.arg(if op == Op::Charge { Some(Self::MAX_COUNT.into()) } else { self.age.map(least_micros) });
-        Request::of_script(&SLIDING_LOG.script, cmd, name)
+        deadline.append_to(&mut cmd);
+        Request::of_script(&SCRIPT, cmd, name)
     }
 
     pub(super) fn read(&self, call: &Call, answer: &Value) -> Option<Reply> {

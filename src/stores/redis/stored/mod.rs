@@ -19,11 +19,16 @@ use crate::{
     stores::{failover::breaker::Breaker, key},
 };
 
-use super::{Redis, RedisError, limiter::malformed, request::Request};
+use super::{
+    Redis, RedisError,
+    deadline::{Deadline, EXPIRED},
+    limiter::malformed,
+    request::Request,
+};
 
 pub(super) use backlog::Backlog;
 pub(crate) use bucket::Bucket;
-pub(crate) use failed::FailedCall;
+pub(crate) use failed::{FailedCall, Reach};
 pub(crate) use log::Log;
 pub(crate) use window::{Window, apply_to_count};
 
@@ -79,11 +84,21 @@ impl Reply {
 
 impl Call {
     /// Returns the request for the Redis key `name`.
-    fn request(&self, name: String) -> Request {
+    fn request(&self, name: String, deadline: Deadline) -> Request {
         match &self.count {
-            Count::Bucket(bucket) => bucket.request(self, name),
-            Count::Window(window) => window.request(self, name),
-            Count::Log(log) => log.request(self, name),
+            Count::Bucket(bucket) => bucket.request(self, name, deadline),
+            Count::Window(window) => window.request(self, name, deadline),
+            Count::Log(log) => log.request(self, name, deadline),
+        }
+    }
+
+    /// Returns the deadline of an attempt that begins now.
+    fn deadline(&self) -> Deadline {
+        match (self.op, self.fallback, self.count) {
+            // If the node admits this request, only the late call brings it to Redis.
+            (Op::Decide { .. }, Fallback::Node, Count::Bucket(_) | Count::Log(_)) => Deadline::NEVER,
+            (Op::Decide { .. }, ..) => Deadline::after(self.timeout),
+            (Op::Peek | Op::Charge | Op::Refund, ..) => Deadline::NEVER,
         }
     }
 
@@ -150,11 +165,11 @@ impl Redis {
     /// Performs a call on `key`. After a failure, the caller chooses what becomes of the call.
     pub(crate) async fn call(&self, call: &Call, key: &[u8]) -> Result<Reply, Box<FailedCall>> {
         let began = self.link.clock.now();
-        let mut request = call.request(self.name_of(call, key));
+        let mut request = call.request(self.name_of(call, key), call.deadline());
         let pending_refunds = || self.backlog.pending_refunds(|| self.name_of(call, key));
         // A refund can begin or end during the call.
         let pending_before = pending_refunds();
-        let reply = self.run(call, &mut request).await;
+        let reply = self.run(call, key, &mut request).await;
         let reply = reply.map(|reply| Reply { pending_refunds: pending_before.max(pending_refunds()), ..reply });
         reply.map_err(|error| {
             Box::new(FailedCall {
@@ -168,14 +183,14 @@ impl Redis {
         })
     }
 
-    async fn run(&self, call: &Call, request: &mut Request) -> Result<Reply, RedisError> {
+    async fn run(&self, call: &Call, key: &[u8], request: &mut Request) -> Result<Reply, RedisError> {
         let Self { link, circuit, .. } = self;
         let ticket = (call.fallback == Fallback::Node).then(|| {
             let (breaker, last) = &mut *circuit.state.lock();
             breaker.ask(link.clock.now()).0.ok_or_else(|| RedisError::Unavailable { cause: last.clone() })
         });
         let ticket = ticket.transpose()?;
-        let answer = link.answer(request, call.timeout).await.and_then(|answer| call.read(&answer));
+        let answer = self.answer(call, key, request).await.and_then(|answer| call.read(&answer));
         link.outages.note(&answer);
         if let Some(ticket) = ticket {
             let (breaker, last) = &mut *circuit.state.lock();
@@ -189,5 +204,29 @@ impl Redis {
             };
         }
         answer
+    }
+
+    /// Sends a request, and repeats it if it has expired only because the clocks differ.
+    async fn answer(&self, call: &Call, key: &[u8], request: &mut Request) -> Result<Value, RedisError> {
+        let link = &self.link;
+        for attempt in 1..=3 {
+            let began = link.clock.now();
+            let answer = link.answer(request, call.timeout).await?;
+            if answer != EXPIRED {
+                return Ok(answer);
+            }
+            if link.clock.now().saturating_since(began) >= call.timeout {
+                break;
+            }
+            // The answer has corrected the next deadline. Behind a proxy, the answer of another server can undo that.
+            let deadline = if attempt == 1 { call.deadline() } else { Deadline::NEVER };
+            *request = call.request(self.name_of(call, key), deadline);
+        }
+        Err(RedisError::Timeout { after: call.timeout })
+    }
+
+    /// Returns the error for a call that its caller has dropped, if Redis is failing at present.
+    pub(crate) fn failure_of_dropped_call(&self) -> Option<RedisError> {
+        self.link.failure()
     }
 }

@@ -8,6 +8,7 @@ use crate::{
     bucket::{Decision, Gcra, Tat, Timestamp, WindowId},
     rate_limiter::Op,
     stores::redis::{
+        deadline::{self, Deadline},
         limiter::{Script, doubles},
         request::Request,
     },
@@ -15,7 +16,7 @@ use crate::{
 
 use super::{Call, Reply};
 
-static SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("window.lua")));
+static SCRIPT: LazyLock<Script> = LazyLock::new(|| deadline::script(include_str!("window.lua")));
 
 /// A count outlives its window by two lengths, but at most by this time. Nodes whose clocks are behind still need it.
 const MAX_GRACE: Duration = Duration::from_secs(60 * 60);
@@ -34,9 +35,10 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    pub(super) fn request(&self, call: &Call, name: String) -> Request {
+    pub(super) fn request(&self, call: &Call, name: String, deadline: Deadline) -> Request {
         let mut cmd = SCRIPT.call(call.op, &doubles(&[call.gcra.burst(), self.local]), &name, call.permits);
         cmd.arg((self.left + MAX_GRACE.min(self.length * 2)).as_millis());
+        deadline.append_to(&mut cmd);
         Request::of_script(&SCRIPT, cmd, name)
     }
 }

@@ -1,0 +1,201 @@
+//! The decision what follows a failed call to Redis. It is a pure function; `outage` collects the facts, and applies
+//! the outcome.
+//!
+//! A permit reaches Redis in at most one way: in its call, or in the local count that later calls carry.
+
+use crate::{
+    bucket::Basis,
+    limiter::exact::OnTimeout,
+    rate_limiter::{Op, Purpose},
+    stores::redis::Reach,
+};
+
+/// All that determines the outcome of a failed call.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Facts {
+    pub(super) op: Op,
+    pub(super) purpose: Purpose,
+    /// Always `Decide` in shadow mode.
+    pub(super) on_timeout: OnTimeout,
+    pub(super) reach: Reach,
+    /// Whether the call is a refund of the whole count.
+    pub(super) is_reset: bool,
+    /// Whether the caller may refund the request after its admission.
+    pub(super) is_refundable: bool,
+    /// Whether later calls carry the local count to Redis.
+    pub(super) is_carried: bool,
+    /// Whether the call has timed out on an open connection.
+    pub(super) is_stalled: bool,
+    /// Whether the key's local count is above zero.
+    pub(super) has_local_count: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Outcome {
+    pub(super) on_node: OnNode,
+    pub(super) in_redis: InRedis,
+}
+
+/// How the node answers the caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OnNode {
+    /// It performs the operation on the local count.
+    Perform,
+    /// It returns the key's state, and changes no count.
+    Report,
+    Refuse,
+    Fail,
+}
+
+/// What becomes of the call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum InRedis {
+    /// It counts only if Redis has received it.
+    Leave,
+    /// A task refunds what Redis has consumed.
+    Withdraw,
+    /// `Withdraw` if the node refuses the request, and otherwise `Leave`.
+    WithdrawIfRefused,
+    /// A task sends the call once Redis works again.
+    Deliver,
+    /// Like `Deliver`, but the call carries no local count, which refunds may have lowered by then.
+    DeliverAlone,
+}
+
+impl Facts {
+    pub(super) fn outcome(&self) -> Outcome {
+        let (on_node, in_redis) = match (self.on_timeout, self.op) {
+            (OnTimeout::Decide, Op::Peek) => (OnNode::Perform, InRedis::Leave),
+            (OnTimeout::Refuse, Op::Peek) => (OnNode::Refuse, InRedis::Leave),
+            (OnTimeout::Fail, Op::Peek) => (OnNode::Fail, InRedis::Leave),
+            (OnTimeout::Decide, Op::Decide { .. }) => (OnNode::Perform, self.after_local_decision()),
+            (OnTimeout::Refuse, Op::Decide { .. }) => (OnNode::Refuse, InRedis::Withdraw),
+            (OnTimeout::Fail, Op::Decide { .. }) => (OnNode::Fail, InRedis::Withdraw),
+            (OnTimeout::Decide | OnTimeout::Refuse, Op::Charge) => self.charge(),
+            (OnTimeout::Decide, Op::Refund) if self.is_refund_local() => (OnNode::Perform, InRedis::Leave),
+            (OnTimeout::Decide, Op::Refund) => (OnNode::Report, self.delivery()),
+            (OnTimeout::Refuse, Op::Refund) => (OnNode::Refuse, self.delivery()),
+            // The caller gets an error, and may repeat the call.
+            (OnTimeout::Fail, _) if self.purpose == Purpose::Direct => (OnNode::Fail, InRedis::Leave),
+            (OnTimeout::Fail, Op::Charge | Op::Refund) => (OnNode::Fail, self.delivery()),
+        };
+        Outcome { on_node, in_redis }
+    }
+
+    fn after_local_decision(&self) -> InRedis {
+        // A refund of this admission stays on the node, so Redis would keep the whole estimate.
+        let is_estimate = self.is_refundable || self.purpose == Purpose::Provisional;
+        if self.is_carried || is_estimate { InRedis::Withdraw } else { InRedis::WithdrawIfRefused }
+    }
+
+    fn charge(&self) -> (OnNode, InRedis) {
+        let is_delivered = match self.purpose {
+            // A full or read-only Redis still admits peeks. Only a local count makes them fail.
+            _ if self.is_carried && self.reach == Reach::Rejected => false,
+            Purpose::Settlement(basis) => basis != Basis::LocalCount,
+            // Direct charges go on through an outage of any length, which only the local count outlasts.
+            Purpose::Direct | Purpose::Provisional => {
+                self.on_timeout != OnTimeout::Decide && (self.reach == Reach::MayCount || !self.is_carried)
+            }
+        };
+        match (is_delivered, self.is_carried) {
+            (true, true) => (OnNode::Report, self.delivery()),
+            (true, false) => (OnNode::Perform, self.delivery()),
+            (false, true) => (OnNode::Perform, InRedis::Withdraw),
+            (false, false) => (OnNode::Perform, InRedis::Leave),
+        }
+    }
+
+    fn is_refund_local(&self) -> bool {
+        let are_permits_local = match self.purpose {
+            Purpose::Settlement(basis) => basis == Basis::LocalCount,
+            Purpose::Direct | Purpose::Provisional => self.has_local_count,
+        };
+        // A stalled Redis holds calls with the present local count, and would ignore a lower count afterwards.
+        are_permits_local && !self.is_stalled && self.reach != Reach::MayCount
+    }
+
+    fn delivery(&self) -> InRedis {
+        match self.purpose {
+            // A late reset would erase the requests since.
+            _ if self.is_reset => InRedis::Leave,
+            Purpose::Settlement(Basis::UsualCount) => InRedis::DeliverAlone,
+            _ => InRedis::Deliver,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REQUEST: Op = Op::Decide { keep: 0 };
+    const BY_REDIS: Purpose = Purpose::Settlement(Basis::UsualCount);
+    const BY_NODE: Purpose = Purpose::Settlement(Basis::LocalCount);
+
+    fn all_cases() -> Vec<Facts> {
+        let mut cases = Vec::new();
+        for op in [REQUEST, Op::Peek, Op::Charge, Op::Refund] {
+            for purpose in [Purpose::Direct, Purpose::Provisional, BY_REDIS, BY_NODE] {
+                for on_timeout in [OnTimeout::Decide, OnTimeout::Refuse, OnTimeout::Fail] {
+                    for reach in [Reach::Unsent, Reach::Rejected, Reach::MayCount] {
+                        cases.extend((0..32).map(|bits| Facts {
+                            op,
+                            purpose,
+                            on_timeout,
+                            reach,
+                            is_reset: op == Op::Refund && bits & 1 != 0,
+                            is_refundable: bits & 2 != 0,
+                            is_carried: bits & 4 != 0,
+                            is_stalled: bits & 8 != 0,
+                            has_local_count: bits & 16 != 0,
+                        }));
+                    }
+                }
+            }
+        }
+        cases
+    }
+
+    #[test]
+    fn no_permit_travels_in_two_ways_and_no_settlement_is_lost() {
+        for facts in all_cases() {
+            let Facts { op, purpose, on_timeout, reach, is_reset, is_carried, .. } = facts;
+            let outcome @ Outcome { on_node, in_redis } = facts.outcome();
+            let check = |rule, applies: bool, holds: bool| assert!(!applies || holds, "{rule}: {facts:?} {outcome:?}");
+            let is_local = on_node == OnNode::Perform;
+            let is_delivered = matches!(in_redis, InRedis::Deliver | InRedis::DeliverAlone);
+            let in_call = is_delivered || (reach == Reach::MayCount && in_redis != InRedis::Withdraw);
+            let in_count = is_local && is_carried;
+            let decides = on_timeout == OnTimeout::Decide;
+            let fails = on_timeout == OnTimeout::Fail;
+
+            check("only Fail returns errors", true, fails == (on_node == OnNode::Fail));
+            check("one way to Redis", op != Op::Peek, !(in_call && in_count));
+            check("the caller may repeat a call", fails && purpose == Purpose::Direct, !is_delivered);
+            match op {
+                Op::Peek => check("a peek leaves no work", true, in_redis == InRedis::Leave && is_local == decides),
+                Op::Decide { .. } => {
+                    let is_final = decides && !facts.is_refundable && purpose != Purpose::Provisional;
+                    check("only Decide admits", true, is_local == decides);
+                    check("Redis keeps no refusal and no estimate", !is_final, in_redis == InRedis::Withdraw);
+                    check("Redis keeps an admission", is_final && !is_carried, in_redis == InRedis::WithdrawIfRefused);
+                }
+                Op::Charge => {
+                    let is_owed = purpose == BY_REDIS || (on_timeout == OnTimeout::Refuse && purpose != BY_NODE);
+                    check("Redis gets the charge", is_owed || (is_carried && !fails), is_delivered || in_count);
+                    check("the node settles its admission", purpose == BY_NODE && !fails, is_local && !is_delivered);
+                    check("a full Redis stops peeks", reach == Reach::Rejected && !fails, is_local);
+                    check("direct charges fill no backlog", decides && purpose == Purpose::Direct, !is_delivered);
+                }
+                Op::Refund => {
+                    check("a refund counts in one place", true, !(in_call && is_local));
+                    check("no late reset", is_reset, !is_delivered);
+                    check("Redis gets its refund", purpose == BY_REDIS && !is_reset, in_redis == InRedis::DeliverAlone);
+                    check("a refund without an error counts", !fails && !is_reset, is_delivered || is_local);
+                    check("the local count does not fall in a stall", facts.is_stalled, !is_local);
+                }
+            }
+        }
+    }
+}

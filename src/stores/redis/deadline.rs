@@ -1,0 +1,127 @@
+//! Deadlines of scripts, and their conversion to a server's clock.
+//!
+//! A stalled server still runs the calls in its socket when it wakes up, even if it has been replaced. So a call can
+//! name a time after which it writes nothing. The caller uses the node's wall clock. The connection to each server
+//! converts the deadline, because only that connection sees the answers of one clock.
+
+use std::{sync::Arc, time::Duration};
+
+use ::redis::{Arg, Cmd, RedisResult, Value, aio::MultiplexedConnection};
+use parking_lot::Mutex;
+
+use crate::node::wall_micros;
+
+use super::limiter::Script;
+
+/// The answer to a call that has reached the server after its deadline.
+pub(super) const EXPIRED: Value = Value::Nil;
+/// Precedes the deadline in the last argument of a command. A cluster's client passes on nothing but the command.
+const MARKER: &[u8] = b"deadline";
+
+/// A time of the node's wall clock, in microseconds since 1970.
+#[derive(Clone, Copy)]
+pub(super) struct Deadline(i64);
+
+impl Deadline {
+    pub(super) const NEVER: Self = Self(i64::MAX);
+
+    pub(super) fn after(timeout: Duration) -> Self {
+        Self(wall_micros().saturating_add(i64::try_from(timeout.as_micros()).unwrap_or(i64::MAX)))
+    }
+
+    /// Completes the call of a [`script`].
+    pub(super) fn append_to(self, cmd: &mut Cmd) {
+        cmd.arg([MARKER, &self.0.to_be_bytes()].concat());
+    }
+
+    fn of(cmd: &Cmd) -> Option<Self> {
+        let Arg::Simple(last) = cmd.args_iter().last()? else { return None };
+        Some(Self(i64::from_be_bytes(last.strip_prefix(MARKER)?.try_into().ok()?)))
+    }
+}
+
+/// Returns a script that runs `inner` only up to a [`Deadline`].
+pub(super) fn script(inner: &str) -> Script {
+    Script::new(include_str!("deadline.lua").replace("-- INNER SCRIPT", inner))
+}
+
+/// A connection to one server. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct ServerConnection {
+    pub(super) inner: MultiplexedConnection,
+    /// The microseconds by which the server's clock is ahead of the node's wall clock. `None` if the server forbids
+    /// `TIME`. It would log each further attempt as a breach of its ACL.
+    lead: Arc<Mutex<Option<i64>>>,
+}
+
+impl ServerConnection {
+    pub(super) fn new(inner: MultiplexedConnection) -> Self {
+        Self { inner, lead: Arc::new(Mutex::new(Some(0))) }
+    }
+
+    /// Sends a command. For the call of a [`script`], returns the answer of the inner script, or [`EXPIRED`].
+    pub(super) async fn ask(&mut self, cmd: &Cmd) -> RedisResult<Value> {
+        let Some(Deadline(deadline)) = Deadline::of(cmd) else { return self.inner.send_packed_command(cmd).await };
+        let converted = match *self.lead.lock() {
+            Some(lead) => with_last_argument(cmd, &(deadline.saturating_add(lead) as f64).to_be_bytes()),
+            None => with_last_argument(cmd, b""),
+        };
+        let sent_at = wall_micros();
+        let mut answer = self.inner.send_packed_command(&converted).await?;
+        if let Value::Array(parts) = &mut answer
+            && let Some(&Value::Int(ran_at)) = parts.first()
+        {
+            self.learn(sent_at, ran_at, wall_micros());
+            return Ok(parts.drain(1..).next().unwrap_or(EXPIRED));
+        }
+        Ok(answer)
+    }
+
+    fn learn(&self, sent_at: i64, ran_at: i64, received_at: i64) {
+        if ran_at != 0 {
+            if let Some(lead) = &mut *self.lead.lock() {
+                *lead = corrected(*lead, sent_at, ran_at, received_at);
+            }
+        } else if self.lead.lock().take().is_some() {
+            tracing::warn!(
+                remedy = "add +time to the user's ACL",
+                "the store forbids TIME, so requests do not expire; a failover can admit a permit twice"
+            );
+        }
+    }
+}
+
+/// Returns the lead nearest to `lead` under which the script ran between the node's two times. A slow answer thus
+/// spoils no good estimate, and the first answer after a jump of either clock corrects it.
+fn corrected(lead: i64, sent_at: i64, ran_at: i64, received_at: i64) -> i64 {
+    lead.min(ran_at.saturating_sub(sent_at)).max(ran_at.saturating_sub(received_at))
+}
+
+fn with_last_argument(cmd: &Cmd, last: &[u8]) -> Cmd {
+    /// Enough for the usual `EVALSHA`.
+    const BYTES: usize = 256;
+    let count = cmd.args_iter().len();
+    let mut changed = Cmd::with_capacity(count, BYTES);
+    for arg in cmd.args_iter().take(count - 1) {
+        if let Arg::Simple(bytes) = arg {
+            changed.arg(bytes);
+        }
+    }
+    changed.arg(last);
+    changed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lead_changes_only_if_an_answer_contradicts_it() {
+        assert_eq!(corrected(0, 100, 605, 110), 495, "the server is ahead");
+        assert_eq!(corrected(495, 100, 105, 110), 5, "the jump is undone");
+        assert_eq!(corrected(0, 100, 55, 110), -45, "the server is behind");
+        assert_eq!(corrected(5, 100, 9_000, 9_005), 5, "the server has stalled");
+        assert_eq!(corrected(5, 100, 110, 9_005), 5, "the answer was held up");
+        assert_eq!(corrected(0, 100, 105, 10), 95, "the node's clock was set back during the call");
+    }
+}
