@@ -11,10 +11,11 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::JoinHandle};
 
-/// Charges or refunds the difference between the estimate and the real cost. Returns a future if the correction cannot
-/// be completed immediately.
+/// Charges or refunds the difference between the estimate and the real cost. Returns the part of the correction that
+/// cannot be completed immediately.
 type Correct = Box<dyn FnOnce(u64) -> Option<Correcting> + Send>;
-type Correcting = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// Calls the limiters, which may need a runtime. The future awaits their answers.
+type Correcting = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
 
 /// Permits consumed up front, as an estimate for a request whose real cost is not known yet.
 ///
@@ -60,6 +61,9 @@ impl Reservation {
     /// With a [`Limiter`](crate::Limiter), or any other limiter that answers immediately, the correction takes effect
     /// at once. Otherwise it runs in a background task, even if the returned future is dropped. Await the future only
     /// if you need to know when the task has finished.
+    ///
+    /// [`Limiter::close`](crate::Limiter::close) waits for the corrections in its scopes. With a store's limiter or a
+    /// `Failover`, await the future before the program ends.
     pub fn settle(&self, cost: u64) -> Settling {
         let correct = self.0.open.lock().correct.take();
         Settling(correct.and_then(|correct| self.0.run(correct(cost)?)))
@@ -97,10 +101,12 @@ impl Reservation {
             if both.iter().all(|settling| settling.0.is_none()) {
                 return None;
             }
-            Some(Box::pin(async move {
-                for settling in both {
-                    settling.await;
-                }
+            Some(Box::new(|| {
+                Box::pin(async move {
+                    for settling in both {
+                        settling.await;
+                    }
+                })
             }))
         })
     }
@@ -109,11 +115,22 @@ impl Reservation {
 impl Shared {
     /// Spawns a task for the correction. Without a runtime, skips the correction, so the estimate stays charged.
     fn run(&self, correcting: Correcting) -> Option<JoinHandle<()>> {
-        let runtime = Handle::try_current().ok().or_else(|| self.runtime.clone());
-        if runtime.is_none() {
-            tracing::warn!("cannot settle reservation without a tokio runtime; keeping the estimated cost");
+        // The limiters get their calls before the task starts, so that `close` can wait for them.
+        match (Handle::try_current(), &self.runtime) {
+            (Ok(current), _) => Some(current.spawn(correcting())),
+            // A thread that is ending cannot enter a runtime.
+            (Err(error), Some(runtime)) if error.is_thread_local_destroyed() => {
+                Some(runtime.spawn(async { correcting().await }))
+            }
+            (Err(_), Some(runtime)) => {
+                let _entered = runtime.enter();
+                Some(runtime.spawn(correcting()))
+            }
+            (Err(_), None) => {
+                tracing::warn!("cannot settle reservation without a tokio runtime; keeping the estimated cost");
+                None
+            }
         }
-        runtime.map(|runtime| runtime.spawn(correcting))
     }
 }
 

@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use crate::{
     bucket::{Decision, Reason},
-    rate_limiter::{Admitted, Ask, Consumed, Op, Policy, RateLimiter, correct, correct_now, reservation},
+    rate_limiter::{Admitted, Ask, Consumed, Op, Policy, RateLimiter, all, correct, correct_now, reservation},
     reservation::Reservation,
 };
 
@@ -217,10 +217,16 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'static, L> {
         waiting
     }
 
+    /// Calls the limiters at once, and returns a future that records their answers.
     pub(super) fn correct(mut self, waiting: Vec<(usize, (Op, u64))>) -> Asking<Self> {
+        let calls = waiting.iter().map(|&(at, (op, permits))| {
+            let check = &self.0[at];
+            correct(&*check.limiter, op, check.key.as_bytes(), permits, check.admitted())
+        });
+        let answers = all(calls.collect());
         Box::pin(async move {
-            for (at, correction) in waiting {
-                self.0[at].correct(correction).await;
+            for (answer, (at, (op, permits))) in answers.await.into_iter().zip(waiting) {
+                self.0[at].record_correction(op, permits, answer);
             }
             self
         })

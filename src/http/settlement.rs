@@ -4,7 +4,7 @@ use std::{
     cell::Cell,
     mem,
     pin::Pin,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
 };
 
 use http::{Extensions, HeaderMap, Response};
@@ -92,7 +92,11 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Settlement<L> {
 
     fn correct(&mut self, charges_first: bool, total: impl Fn(u64) -> u64) -> Option<Correcting<L>> {
         let waiting = self.checks.correct_now(charges_first, total);
-        (!waiting.is_empty()).then(|| Correcting(Some(mem::take(&mut self.checks).correct(waiting))))
+        if waiting.is_empty() {
+            return None;
+        }
+        let checks = mem::take(&mut self.checks);
+        Some(Correcting(Stage::Unsent(Box::new(|| checks.correct(waiting)))))
     }
 }
 
@@ -113,30 +117,52 @@ fn warn_of_hidden_trailers() {
 }
 
 /// Charges and refunds that wait for a store. If this future is dropped, they finish in a background task.
-pub(super) struct Correcting<L: Clone + Send + Sync + 'static>(Option<Asking<Checks<'static, L>>>);
+pub(super) struct Correcting<L: Clone + Send + Sync + 'static>(Stage<Checks<'static, L>>);
+
+enum Stage<T> {
+    /// The function calls the limiters, which may need a runtime.
+    Unsent(Box<dyn FnOnce() -> Asking<T> + Send>),
+    Sent(Asking<T>),
+    Done,
+}
+
+impl<L: Clone + Send + Sync + 'static> Correcting<L> {
+    /// Moves the calls to a task. The middleware knows no runtime, so a reservation spawns the task.
+    fn in_background(&mut self) -> Option<Settling> {
+        let send = match mem::replace(&mut self.0, Stage::Done) {
+            Stage::Unsent(send) => send,
+            Stage::Sent(asking) => Box::new(|| asking),
+            Stage::Done => return None,
+        };
+        let correcting = || -> Asking<()> {
+            let asking = send();
+            Box::pin(async move { drop(asking.await) })
+        };
+        Some(Reservation::new(|_| Some(Box::new(correcting))).settle(0))
+    }
+}
 
 impl<L: Clone + Send + Sync + 'static> Future for Correcting<L> {
     type Output = Checks<'static, L>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Some(asking) = &mut self.0 else { return Poll::Ready(Checks::default()) };
-        let checks = ready!(asking.as_mut().poll(cx));
-        self.0 = None;
-        Poll::Ready(checks)
+        let mut asking = match mem::replace(&mut self.0, Stage::Done) {
+            Stage::Unsent(send) => send(),
+            Stage::Sent(asking) => asking,
+            Stage::Done => return Poll::Ready(Checks::default()),
+        };
+        let checks = asking.as_mut().poll(cx);
+        if checks.is_pending() {
+            self.0 = Stage::Sent(asking);
+        }
+        checks
     }
 }
 
 impl<L: Clone + Send + Sync + 'static> Drop for Correcting<L> {
     fn drop(&mut self) {
-        if let Some(asking) = self.0.take() {
-            drop(in_background(asking));
-        }
+        drop(self.in_background());
     }
-}
-
-/// Runs a correction as a task. The middleware knows no runtime, so a reservation spawns the task.
-fn in_background<T: 'static>(correcting: Asking<T>) -> Settling {
-    Reservation::new(move |_| Some(Box::pin(async move { drop(correcting.await) }))).settle(0)
 }
 
 /// A [`Settlement`] that waits for the trailers of a gRPC response, without the type of its limiters.
@@ -152,7 +178,6 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> AwaitsTrailers for Settleme
         let head = trailers.map(|trailers| ResponseHead::of_trailers(trailers, &extensions));
         // A call without a status has failed.
         let head = head.filter(|head| head.grpc_status().is_some());
-        let mut correcting = self.settle(head.as_ref().map_or(Outcome::Failed, Outcome::Answered))?;
-        correcting.0.take().map(in_background)
+        self.settle(head.as_ref().map_or(Outcome::Failed, Outcome::Answered))?.in_background()
     }
 }

@@ -8,7 +8,7 @@ use std::{
 use crate::{
     crdt::Version,
     gossip::CountsStatus,
-    node::{Node, block_on},
+    node::{Node, Waiting, block_on, close},
     snapshot::LockEngine as _,
     table::BanChecks,
 };
@@ -123,18 +123,24 @@ impl Limiter {
     /// after three seconds. With a [snapshot file](super::Builder::snapshot_file), it then saves the last snapshot, and waits
     /// for the disk. [`health`](Self::health) shows whether that has failed.
     ///
-    /// The limiter can still be used afterwards; this node then limits on its own. Further calls do nothing.
+    /// Within these three seconds, it waits for the charges and refunds that are under way in exact scopes, including
+    /// the settlements of reservations and of the middleware. Calls to members get the first half second, and calls to
+    /// Redis the whole time. It logs those that do not finish. It does not wait for a reservation that is still open.
+    ///
+    /// The limiter can still be used afterwards; this node then limits on its own. Further calls only wait for new
+    /// charges and refunds.
     pub async fn close(&self) {
-        if let Some(node) = &self.shared.node {
-            node.close().await;
-        }
+        close(self.shared.node.as_ref(), &self.shared.corrections, Waiting::Async).await;
         self.shared.snapshots.close().await;
     }
 
     /// Like [`close`](Self::close), but blocks the thread; for a local limiter, or a node
     /// [on its own thread](super::Builder::start_on_thread).
+    ///
+    /// Charges and refunds run on the runtime of their caller. If this call blocks that runtime, they cannot finish, and
+    /// are logged. In async code, call `close`.
     pub fn close_blocking(&self) {
-        self.shared.node.iter().for_each(Node::close_blocking);
+        self.block_on(close(self.shared.node.as_ref(), &self.shared.corrections, Waiting::Blocking));
         self.block_on(self.shared.snapshots.close());
     }
 
@@ -153,6 +159,6 @@ impl Limiter {
     }
 
     fn block_on(&self, work: impl Future<Output = ()>) {
-        block_on(work, Duration::MAX, &self.shared.clock);
+        block_on(work, Duration::MAX);
     }
 }

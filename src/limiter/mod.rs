@@ -37,7 +37,7 @@ use crate::{
     bucket::Quota,
     crdt::DigestKey,
     gossip::{Member, Secrets, Stats},
-    node::{Clock, Counts, Node, WaitQueues, unguessable_u64},
+    node::{Clock, Corrections, Counts, Node, WaitQueues, unguessable_u64},
     table::{StripedArc, Table, TableOptions},
 };
 
@@ -101,6 +101,7 @@ pub(crate) struct Shared {
     #[cfg(feature = "metrics")]
     reported: Arc<metrics::Reported>,
     snapshots: Arc<Snapshots>,
+    corrections: Corrections,
     #[cfg(feature = "redis")]
     stored: Arc<exact::StoredScopes>,
     /// `None` for a local limiter.
@@ -157,6 +158,7 @@ impl Limiter {
             #[cfg(feature = "metrics")]
             reported: Arc::default(),
             snapshots: Arc::new(snapshots),
+            corrections: Corrections::default(),
             #[cfg(feature = "redis")]
             stored: Arc::default(),
             node,

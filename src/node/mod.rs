@@ -6,6 +6,8 @@
 
 mod addresses;
 mod clock;
+mod closing;
+mod corrections;
 mod discovery;
 mod driver;
 mod drop_log;
@@ -32,6 +34,8 @@ pub(crate) use addresses::Network;
 pub(crate) use clock::wall_micros;
 pub(crate) use clock::wall_millis;
 pub use clock::{Clock, ManualClock};
+pub(crate) use closing::{Waiting, close};
+pub(crate) use corrections::{Corrections, UnderWay};
 pub(crate) use handle::{Node, SharedEngine};
 pub(crate) use saver::{Counts, Saver};
 pub(crate) use snapshot_file::SnapshotFile;

@@ -15,7 +15,7 @@ use std::{
 
 use tokio::{runtime, task::coop::unconstrained};
 
-use super::{Clock, Node, tasks::with_callers_log};
+use super::{Node, clock::uptime, tasks::with_callers_log};
 
 /// Runs `start` on a new thread with a runtime of its own, and returns its result. The thread ends with the node that
 /// `node_of` finds in that result.
@@ -64,13 +64,13 @@ impl Wake for Unpark {
 }
 
 /// Blocks until a future that needs no runtime has completed, or for at most `longest`. Returns whether it has.
-pub(crate) fn block_on(work: impl Future<Output = ()>, longest: Duration, clock: &Clock) -> bool {
+pub(crate) fn block_on(work: impl Future<Output = ()>, longest: Duration) -> bool {
     // Inside a task, tokio's channels would otherwise wait for that task to yield.
     let mut work = pin!(unconstrained(work));
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let deadline = clock.now().saturating_add(longest);
+    let deadline = uptime().saturating_add(longest);
     while work.as_mut().poll(&mut Context::from_waker(&waker)) == Poll::Pending {
-        let left = deadline.saturating_since(clock.now());
+        let left = deadline.saturating_sub(uptime());
         if left.is_zero() {
             return false;
         }

@@ -1,6 +1,6 @@
 //! Builds a [`Reservation`], which lets the caller correct the cost of a request afterwards.
 
-use std::{mem, time::Duration};
+use std::{future::poll_fn, mem, task::Poll, time::Duration};
 
 use crate::{bucket::Decision, reservation::Reservation};
 
@@ -88,12 +88,35 @@ pub(crate) fn reservation<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<
         if waiting.is_empty() {
             return None;
         }
-        Some(Box::pin(async move {
-            for (limit, op, permits) in waiting {
-                log_failure(correct(&limit.limiter, op, &limit.key, permits, limit.admitted).await);
-            }
+        Some(Box::new(|| {
+            let answers = all(waiting
+                .iter()
+                .map(|(limit, op, permits)| correct(&limit.limiter, *op, &limit.key, *permits, limit.admitted))
+                .collect());
+            Box::pin(async move {
+                answers.await.into_iter().for_each(log_failure);
+                // This confirms the permits.
+                drop(waiting);
+            })
         }))
     })
+}
+
+/// Awaits calls side by side, so that a failing store holds up no other limit. Returns the answers in their order.
+pub(crate) async fn all<F: Future>(calls: Vec<F>) -> Vec<F::Output> {
+    let mut calls: Vec<_> = calls.into_iter().map(|call| (Box::pin(call), None)).collect();
+    poll_fn(|context| {
+        let mut progress = Poll::Ready(());
+        for (call, answer) in calls.iter_mut().filter(|(_, answer)| answer.is_none()) {
+            match call.as_mut().poll(context) {
+                Poll::Ready(ready) => *answer = Some(ready),
+                Poll::Pending => progress = Poll::Pending,
+            }
+        }
+        progress
+    })
+    .await;
+    calls.into_iter().filter_map(|(_, answer)| answer).collect()
 }
 
 fn log_failure<E: std::error::Error>(answer: Result<Decision, E>) {

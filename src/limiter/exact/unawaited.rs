@@ -13,13 +13,20 @@ use std::{
 
 use crate::{
     bucket::Decision,
-    node::spawn_detached,
+    node::{UnderWay, spawn_detached},
     rate_limiter::{Answer, Op},
 };
 
 use super::{Exact, OwnerTimeout};
 
 impl Exact {
+    /// Returns a guard that lets `close` wait for a charge or a refund, or `None` for another operation.
+    pub(super) fn under_way(&self, op: Op, permits: u64) -> Option<UnderWay> {
+        let corrections = &self.scope.shared.corrections;
+        let calls = if self.is_stored() { &corrections.in_store } else { &corrections.at_members };
+        matches!(op, Op::Charge | Op::Refund).then(|| calls.begin(self.scope.name(), op, permits))
+    }
+
     /// Lets a charge or a refund count even if `answer` is never polled. Returns other answers as they are.
     pub(super) fn even_if_unawaited(&self, op: Op, answer: Answer<OwnerTimeout>) -> Answer<OwnerTimeout> {
         match op {

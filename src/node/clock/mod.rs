@@ -240,14 +240,14 @@ fn monotonic(latest: &AtomicU64, read: u64) -> u64 {
 /// emptier than they are, and its peers would adopt that state. On Linux, `Instant` does stop, so `CLOCK_BOOTTIME` is
 /// used instead. Other systems use `Instant` regardless.
 #[cfg(target_os = "linux")]
-fn uptime() -> Duration {
+pub(super) fn uptime() -> Duration {
     use nix::time::{ClockId, clock_gettime};
     // This fails only if the system has no such clock. Linux has had one since version 2.6.39.
     clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn uptime() -> Duration {
+pub(super) fn uptime() -> Duration {
     static START: std::sync::LazyLock<std::time::Instant> = std::sync::LazyLock::new(std::time::Instant::now);
     START.elapsed()
 }

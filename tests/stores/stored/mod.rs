@@ -2,6 +2,7 @@
 
 mod backlog;
 mod clocks;
+mod closing;
 mod expiry;
 mod failovers;
 mod floods;

@@ -6,6 +6,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     bucket::Timestamp,
+    node::UnderWay,
     rate_limiter::Op,
     stores::redis::{
         Redis, RedisError,
@@ -24,6 +25,8 @@ const MAX_STEPS: u32 = 120;
 /// A call without an answer. If it is dropped, it counts only if Redis has received it.
 pub(crate) struct FailedCall {
     pub(crate) error: RedisError,
+    /// Lets `close` wait for the task that completes the call.
+    pub(crate) under_way: Option<UnderWay>,
     pub(super) redis: Redis,
     pub(super) call: Call,
     /// The name of the key in Redis.

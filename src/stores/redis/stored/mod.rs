@@ -174,6 +174,7 @@ impl Redis {
         reply.map_err(|error| {
             Box::new(FailedCall {
                 error,
+                under_way: None,
                 redis: self.clone(),
                 call: *call,
                 name: self.name_of(call, key),

@@ -1,0 +1,55 @@
+//! The steps in which a limiter closes, and their deadlines.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::{Corrections, Node, block_on, clock::uptime, is_in_runtime};
+
+/// How long the calls to members may delay the leave, which needs two of the remaining seconds.
+const FOR_MEMBERS: Duration = Duration::from_millis(500);
+
+/// How [`close`] waits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Waiting {
+    /// With the timers of the caller's runtime, if it has a runtime.
+    Async,
+    Blocking,
+}
+
+/// Finishes the charges and refunds, and lets the node leave. Returns by [`Node::CLOSE_DEADLINE`].
+pub(crate) async fn close(node: Option<&Node>, corrections: &Corrections, waiting: Waiting) {
+    // The tasks of the calls run in the parent.
+    if node.is_some_and(Node::has_forked) {
+        return;
+    }
+    let began = uptime();
+    let left = || Node::CLOSE_DEADLINE.saturating_sub(uptime().saturating_sub(began));
+    if let Some(calls) = corrections.at_members.begun()
+        && !waiting.finishes(calls.ended(), FOR_MEMBERS).await
+    {
+        calls.give_up();
+    }
+    // A stall during the first wait must not shorten the leave.
+    if let Some(node) = node
+        && !waiting.finishes(node.leave(), left().max(Node::CLOSE_DEADLINE - FOR_MEMBERS)).await
+    {
+        node.give_up_closing();
+    }
+    // These calls have gone on during the leave.
+    if let Some(calls) = corrections.in_store.begun()
+        && !waiting.finishes(calls.ended(), left()).await
+    {
+        calls.give_up();
+    }
+}
+
+impl Waiting {
+    async fn finishes(self, work: impl Future<Output = ()>, within: Duration) -> bool {
+        if self == Self::Async && is_in_runtime() {
+            timeout(within, work).await.is_ok()
+        } else {
+            block_on(work, within)
+        }
+    }
+}
