@@ -8,6 +8,8 @@ use super::{Corrections, Node, block_on, clock::uptime, is_in_runtime};
 
 /// How long the calls to members may delay the leave, which needs two of the remaining seconds.
 const FOR_MEMBERS: Duration = Duration::from_millis(500);
+/// The least timeout of a charge or refund that is sent meanwhile. A short pause of its owner must not lose it.
+pub(crate) const TIMEOUT_WHILE_CLOSING: Duration = Duration::from_millis(450);
 
 /// How [`close`] waits.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,11 +27,8 @@ pub(crate) async fn close(node: Option<&Node>, corrections: &Corrections, waitin
     }
     let began = uptime();
     let left = || Node::CLOSE_DEADLINE.saturating_sub(uptime().saturating_sub(began));
-    if let Some(calls) = corrections.at_members.begun()
-        && !waiting.finishes(calls.ended(), FOR_MEMBERS).await
-    {
-        calls.give_up();
-    }
+    let in_store = corrections.in_store.closing();
+    corrections.at_members.closing().finish(waiting, FOR_MEMBERS).await;
     // A stall during the first wait must not shorten the leave.
     if let Some(node) = node
         && !waiting.finishes(node.leave(), left().max(Node::CLOSE_DEADLINE - FOR_MEMBERS)).await
@@ -37,15 +36,12 @@ pub(crate) async fn close(node: Option<&Node>, corrections: &Corrections, waitin
         node.give_up_closing();
     }
     // These calls have gone on during the leave.
-    if let Some(calls) = corrections.in_store.begun()
-        && !waiting.finishes(calls.ended(), left()).await
-    {
-        calls.give_up();
-    }
+    in_store.finish(waiting, left()).await;
 }
 
 impl Waiting {
-    async fn finishes(self, work: impl Future<Output = ()>, within: Duration) -> bool {
+    /// Returns whether `work` has finished in time.
+    pub(super) async fn finishes(self, work: impl Future<Output = ()>, within: Duration) -> bool {
         if self == Self::Async && is_in_runtime() {
             timeout(within, work).await.is_ok()
         } else {

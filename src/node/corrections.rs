@@ -1,13 +1,13 @@
 //! The charges and refunds that are under way, so that `close` can wait for them.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::rate_limiter::Op;
 
-use super::tasks::log;
+use super::{Waiting, tasks::log};
 
 /// The unfinished charges and refunds of one limiter.
 #[derive(Debug, Default)]
@@ -28,6 +28,10 @@ struct State {
     next_number: u64,
     /// Each entry belongs to a live [`UnderWay`].
     by_number: BTreeMap<u64, Call>,
+    /// The number of live [`Closing`] guards.
+    closers: usize,
+    /// The calls that have timed out while the limiter closes, and are not logged yet.
+    timed_out: Vec<Call>,
 }
 
 #[derive(Debug)]
@@ -43,11 +47,8 @@ pub(crate) struct UnderWay {
     number: u64,
 }
 
-/// The calls that had begun at some time. Waiting for later calls too would never end in a busy service.
-pub(super) struct Begun<'a> {
-    calls: &'a OpenCalls,
-    below: u64,
-}
+/// Marks the limiter as closing, until it is dropped.
+pub(super) struct Closing<'a>(&'a OpenCalls);
 
 impl OpenCalls {
     pub(crate) fn begin(self: &Arc<Self>, scope: &'static str, op: Op, permits: u64) -> UnderWay {
@@ -58,10 +59,28 @@ impl OpenCalls {
         UnderWay { calls: Arc::clone(self), number }
     }
 
-    /// Returns the calls that are under way now, if there are any.
-    pub(super) fn begun(&self) -> Option<Begun<'_>> {
-        let state = self.state.lock();
-        (!state.by_number.is_empty()).then(|| Begun { calls: self, below: state.next_number })
+    pub(super) fn closing(&self) -> Closing<'_> {
+        self.state.lock().closers += 1;
+        Closing(self)
+    }
+
+    fn has_calls_below(&self, number: u64) -> bool {
+        self.state.lock().by_number.keys().next().is_some_and(|oldest| *oldest < number)
+    }
+}
+
+impl UnderWay {
+    /// Returns whether the limiter is closing, so that the call gets no later chance.
+    pub(crate) fn is_closing(&self) -> bool {
+        self.calls.state.lock().closers > 0
+    }
+
+    /// Ends a call that may not count. If the limiter is closing, it logs the call.
+    pub(crate) fn time_out(self) {
+        let state = &mut *self.calls.state.lock();
+        if state.closers > 0 {
+            state.timed_out.extend(state.by_number.remove(&self.number));
+        }
     }
 }
 
@@ -72,26 +91,40 @@ impl Drop for UnderWay {
     }
 }
 
-impl Begun<'_> {
-    pub(super) async fn ended(&self) {
-        loop {
-            let ended = self.calls.ended.notified();
-            if self.calls.state.lock().by_number.keys().next().is_none_or(|oldest| *oldest >= self.below) {
-                return;
+impl Drop for Closing<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().closers -= 1;
+    }
+}
+
+impl Closing<'_> {
+    /// Waits for the calls that have begun so far. A wait for later calls too would never end in a busy service.
+    pub(super) async fn finish(self, waiting: Waiting, within: Duration) {
+        let calls = self.0;
+        let below = calls.state.lock().next_number;
+        let all_ended = async {
+            let mut ended = calls.ended.notified();
+            while calls.has_calls_below(below) {
+                ended.await;
+                ended = calls.ended.notified();
             }
-            ended.await;
+        };
+        // Without calls, a local limiter needs no timer.
+        if calls.has_calls_below(below) {
+            waiting.finishes(all_ended, within).await;
         }
+        self.give_up(below);
     }
 
-    /// Logs the calls that have not ended. They go on, but delay no further `close`.
-    pub(super) fn give_up(self) {
-        let mut open: Vec<Call> = Vec::new();
-        let mut state = self.calls.state.lock();
-        while let Some(oldest) = state.by_number.first_entry().filter(|oldest| *oldest.key() < self.below) {
+    /// Logs the calls that have timed out or have not ended. The latter go on, but delay no further `close`.
+    fn give_up(self, below: u64) {
+        let mut state = self.0.state.lock();
+        let mut open = mem::take(&mut state.timed_out);
+        while let Some(oldest) = state.by_number.first_entry().filter(|oldest| *oldest.key() < below) {
             open.push(oldest.remove());
         }
         drop(state);
-        self.calls.ended.notify_waiters();
+        self.0.ended.notify_waiters();
         while let Some(&Call { scope, .. }) = open.first() {
             let calls: Vec<_> = open.extract_if(.., |call| call.scope == scope).collect();
             let sum =

@@ -34,7 +34,7 @@ pub(crate) use addresses::Network;
 pub(crate) use clock::wall_micros;
 pub(crate) use clock::wall_millis;
 pub use clock::{Clock, ManualClock};
-pub(crate) use closing::{Waiting, close};
+pub(crate) use closing::{TIMEOUT_WHILE_CLOSING, Waiting, close};
 pub(crate) use corrections::{Corrections, UnderWay};
 pub(crate) use handle::{Node, SharedEngine};
 pub(crate) use saver::{Counts, Saver};

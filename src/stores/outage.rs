@@ -28,7 +28,7 @@ fn pause(failures: u32, random: u64) -> Duration {
 
 /// Logs that a silent connection is replaced. Callers that leave before the timeout cause no other warning.
 pub(super) fn warn_of_silence(store: &'static str) {
-    tracing::warn!(store, "the connection to the store is silent; replacing it");
+    tracing::warn!(store, "the store is silent, or this process was paused; replacing the connection");
 }
 
 /// Logs when requests to a store begin to fail, and when they succeed again. Failures in between are not logged, so an

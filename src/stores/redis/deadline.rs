@@ -84,7 +84,7 @@ impl ServerConnection {
             }
         } else if self.lead.lock().take().is_some() {
             tracing::warn!(
-                remedy = "add +time to the user's ACL",
+                remedy = "add +time to the user's ACL, and restart this process",
                 "the store forbids TIME, so requests do not expire; a failover can admit a permit twice"
             );
         }

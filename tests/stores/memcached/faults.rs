@@ -180,7 +180,7 @@ async fn dropped_call_shows_a_silent_connection() {
     server.stop();
     eventually("the warning", async || {
         let _left = tokio::time::timeout(SHORT / 10, limiter.decide(b"key", 1)).await;
-        log.text().contains("is silent; replacing it")
+        log.text().contains("replacing the connection")
     })
     .await;
     server.resume();

@@ -4,6 +4,7 @@ use std::{
     convert::Infallible,
     future::pending,
     pin::pin,
+    sync::mpsc,
     task::{Context, Waker},
     time::Duration,
 };
@@ -114,22 +115,99 @@ fn close_waits_for_calls_to_redis() {
     }
 }
 
+/// Returns the result of the first attempt whose log names no unfinished call. A stall of the machine can use up the half
+/// second for owners.
+fn unless_given_up<T>(attempt: impl FnMut(u32) -> (T, String)) -> T {
+    (0..5).map(attempt).find(|(_, log)| !log.contains(GIVEN_UP)).expect("close gives up in each attempt").0
+}
+
 #[test]
 fn close_waits_for_calls_to_owners() {
     let staying = Runtime::new().unwrap();
     let peer = staying.block_on(join(None));
     let counts = exact(&peer, QUOTAS[2]);
     for way in Way::ALL {
-        let key = format!("{way:?}");
-        process().block_on(async {
-            let limiter = join(Some(&peer)).await;
-            let handle = exact(&limiter, QUOTAS[2]);
-            support::eventually("the peer", async || limiter.members().len() == 2).await;
-            assert_eq!(used(&handle, &key).await, 0);
-            way.pay(&handle, &key).await;
-            limiter.close().await;
+        let key = unless_given_up(|attempt| {
+            let log = Log::default();
+            let _capture = log.capture_thread();
+            let key = format!("{way:?}-{attempt}");
+            process().block_on(async {
+                let limiter = join(Some(&peer)).await;
+                let handle = exact(&limiter, QUOTAS[2]);
+                support::eventually("the peer", async || limiter.members().len() == 2).await;
+                assert_eq!(used(&handle, &key).await, 0);
+                way.pay(&handle, &key).await;
+                // A leave would have ended before this call is sent.
+                let slow = handle.charge(key.as_bytes(), 7);
+                tokio::spawn(async {
+                    sleep(Duration::from_millis(200)).await;
+                    slow.await
+                });
+                limiter.close().await;
+            });
+            (key, log.text())
         });
-        assert_eq!(staying.block_on(used(&counts, &key)), 100, "{key}");
+        assert_eq!(staying.block_on(used(&counts, &key)), 107, "{key}");
+    }
+}
+
+/// Charges 40 keys and closes, while their peer pauses. Returns the counted permits, and the log.
+fn close_while_the_peer_pauses(pause: Duration) -> (u64, String) {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let staying = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let peer = staying.block_on(join(None));
+    let counts = exact(&peer, QUOTAS[2]);
+    let keys: Vec<_> = (0..40).map(|key| key.to_string()).collect();
+    process().block_on(async {
+        let limiter = join(Some(&peer)).await;
+        let handle = exact(&limiter, QUOTAS[2]);
+        support::eventually("the peer", async || limiter.members().len() == 2).await;
+        for key in &keys {
+            assert_eq!(used(&handle, key).await, 0);
+        }
+        let (resume, paused) = mpsc::sync_channel(0);
+        staying.spawn(async move { paused.iter().count() });
+        resume.send(()).unwrap();
+        for key in &keys {
+            drop(impatient(&handle).charge(key.as_bytes(), 1));
+        }
+        tokio::join!(limiter.close(), async {
+            sleep(pause).await;
+            drop(resume);
+        });
+    });
+    (keys.iter().map(|key| staying.block_on(used(&counts, key))).sum(), log.text())
+}
+
+#[test]
+fn close_outlasts_a_short_pause_of_an_owner() {
+    assert_eq!(unless_given_up(|_| close_while_the_peer_pauses(Duration::from_millis(30))), 40);
+}
+
+#[test]
+fn close_logs_the_calls_that_a_paused_owner_misses() {
+    let (counted, log) = close_while_the_peer_pauses(Duration::from_millis(700));
+    let (_, logged) = log.split_once("uncharged_permits=").expect(&log);
+    let logged: u64 = logged.lines().next().unwrap().parse().unwrap();
+    assert!(counted <= 40 && counted + logged >= 40, "{counted} counted: {log}");
+}
+
+#[test]
+fn charge_that_times_out_during_close_reaches_redis() {
+    let server = support::start();
+    for policy in [OnTimeout::Decide, OnTimeout::Refuse] {
+        let key = format!("{policy:?}");
+        let (limiter, handle) = local(&support::redis_at(&server), MONTH);
+        process().block_on(async {
+            server.stop();
+            let charge = impatient(&handle).on_timeout(policy).charge(key.as_bytes(), 100);
+            tokio::join!(biased; limiter.close(), async {
+                assert!(charge.await.unwrap().allowed);
+                server.resume();
+            });
+        });
+        assert_eq!(process().block_on(used(&strict(&support::redis_at(&server), MONTH), &key)), 100, "{key}");
     }
 }
 

@@ -1,8 +1,13 @@
 //! Redis ignores a request that it runs after the request's timeout.
 
-use std::{slice, thread, time::Duration};
+use std::{
+    slice,
+    task::{Context, Waker},
+    thread,
+    time::Duration,
+};
 
-use peerlimit::{OnTimeout, Rules, stores::redis::Redis};
+use peerlimit::{OnTimeout, RateLimiter as _, Rules, stores::redis::Redis};
 use peerlimit_testkit::log::Log;
 use tokio::{runtime, time::sleep};
 
@@ -25,7 +30,7 @@ async fn client_that_leaves_in_a_stall_pays_nothing() {
 }
 
 #[tokio::test]
-async fn under_decide_only_requests_in_a_calendar_or_fixed_window_expire() {
+async fn under_decide_a_late_request_counts_in_a_bucket_or_sliding_window() {
     let server = support::start();
     for (quota, count) in QUOTAS.into_iter().zip([0, 0, 500, 500]) {
         let handle = strict(&support::redis_at(&server), quota).on_timeout(OnTimeout::Decide);
@@ -88,4 +93,19 @@ async fn window_works_without_the_permission_for_time() {
     support::eventually("the refund", async || used(&handle, "ann").await == 5).await;
     assert_eq!(log.text().matches("forbids TIME").count(), 1, "{}", log.text());
     assert!(raw.has("INFO commandstats", "cmdstat_time:calls=0,usec=0,usec_per_call=0.00,rejected_calls=1,").await);
+}
+
+#[tokio::test]
+async fn under_decide_each_estimate_expires() {
+    let server = support::start();
+    for quota in QUOTAS {
+        let handle = strict(&support::redis_at(&server), quota).on_timeout(OnTimeout::Decide);
+        assert_eq!(used(&handle, "ann").await, 0);
+        server.stop();
+        let mut request = handle.clone().timeout(SHORT).unwrap().decide_refundable(b"ann", 500);
+        assert!(request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        sleep(2 * SHORT).await;
+        server.resume();
+        assert_eq!(used(&handle, "ann").await, 0, "{quota}");
+    }
 }

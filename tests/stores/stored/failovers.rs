@@ -1,6 +1,10 @@
 //! Masters that go silent, and callers that leave before the timeout.
 
-use std::{thread, time::Duration};
+use std::{
+    task::{Context, Waker},
+    thread,
+    time::Duration,
+};
 
 use peerlimit::{
     Exact, Limiter, OnTimeout, ProblemKind, Quota, RateLimiter as _,
@@ -17,10 +21,10 @@ use tokio::{
 
 use crate::redis::{cluster, sentinel, support};
 
-use super::{MONTH, QUOTAS, clock, monthly, network::Network, strict, used};
+use super::{MONTH, QUOTAS, clock, monthly, network::Network, strict, tasks, used};
 
 const KEYS: u8 = 30;
-const REPLACED: &str = "is silent; replacing it";
+const REPLACED: &str = "replacing the connection";
 
 /// A master that is replaced if it goes silent.
 struct Deployment {
@@ -157,4 +161,27 @@ async fn callers_that_always_leave_cause_no_reconnect_and_no_warning() {
     }
     assert!(handle.check("ann").await.unwrap().allowed);
     assert_eq!((network.connections(), log.text()), (connections, String::new()));
+}
+
+#[tokio::test]
+async fn closed_idle_connections_add_up_to_no_outage() {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let server = support::start();
+    let network = Network::to(&server, Duration::ZERO);
+    let handle = strict(&support::with_long_timeouts(Redis::builder(network.url())).build().unwrap(), MONTH);
+    for connections in 1..=5 {
+        // The first call finds the connection closed, the second opens a new one, and the third uses it.
+        for _ in 0..3 {
+            assert!(handle.decide(b"ann", 1).as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            support::eventually("only the connection's task", async || {
+                sleep(Duration::from_millis(100)).await;
+                tasks() <= 1
+            })
+            .await;
+        }
+        assert!(network.connections() <= connections);
+        network.cut();
+    }
+    assert_eq!(log.text(), "");
 }

@@ -21,7 +21,9 @@ pub(super) struct Facts {
     /// Whether the call is a refund of the whole count.
     pub(super) is_reset: bool,
     /// Whether the caller may refund the request after its admission.
-    pub(super) is_refundable: bool,
+    pub(super) is_estimate: bool,
+    /// Whether `close` waits for the call.
+    pub(super) is_closing: bool,
     /// Whether later calls carry the local count to Redis.
     pub(super) is_carried: bool,
     /// Whether the call has timed out on an open connection.
@@ -83,13 +85,14 @@ impl Facts {
     }
 
     fn after_local_decision(&self) -> InRedis {
-        // A refund of this admission stays on the node, so Redis would keep the whole estimate.
-        let is_estimate = self.is_refundable || self.purpose == Purpose::Provisional;
-        if self.is_carried || is_estimate { InRedis::Withdraw } else { InRedis::WithdrawIfRefused }
+        // The refund of an estimate stays on the node, so Redis would keep the whole estimate.
+        if self.is_carried || self.is_estimate { InRedis::Withdraw } else { InRedis::WithdrawIfRefused }
     }
 
     fn charge(&self) -> (OnNode, InRedis) {
         let is_delivered = match self.purpose {
+            // No later call would carry the local count.
+            _ if self.is_carried && self.is_closing => true,
             // A full or read-only Redis still admits peeks. Only a local count makes them fail.
             _ if self.is_carried && self.reach == Reach::Rejected => false,
             Purpose::Settlement(basis) => basis != Basis::LocalCount,
@@ -139,13 +142,14 @@ mod tests {
             for purpose in [Purpose::Direct, Purpose::Provisional, BY_REDIS, BY_NODE] {
                 for on_timeout in [OnTimeout::Decide, OnTimeout::Refuse, OnTimeout::Fail] {
                     for reach in [Reach::Unsent, Reach::Rejected, Reach::MayCount] {
-                        cases.extend((0..32).map(|bits| Facts {
+                        cases.extend((0..64).map(|bits| Facts {
                             op,
                             purpose,
                             on_timeout,
                             reach,
                             is_reset: op == Op::Refund && bits & 1 != 0,
-                            is_refundable: bits & 2 != 0,
+                            is_estimate: bits & 2 != 0,
+                            is_closing: bits & 32 != 0,
                             is_carried: bits & 4 != 0,
                             is_stalled: bits & 8 != 0,
                             has_local_count: bits & 16 != 0,
@@ -176,11 +180,12 @@ mod tests {
             match op {
                 Op::Peek => check("a peek leaves no work", true, in_redis == InRedis::Leave && is_local == decides),
                 Op::Decide { .. } => {
-                    let is_final = decides && !facts.is_refundable && purpose != Purpose::Provisional;
+                    let is_final = decides && !facts.is_estimate;
                     check("only Decide admits", true, is_local == decides);
                     check("Redis keeps no refusal and no estimate", !is_final, in_redis == InRedis::Withdraw);
                     check("Redis keeps an admission", is_final && !is_carried, in_redis == InRedis::WithdrawIfRefused);
                 }
+                Op::Charge if facts.is_closing && is_carried && !fails => check("close sends it", true, is_delivered),
                 Op::Charge => {
                     let is_owed = purpose == BY_REDIS || (on_timeout == OnTimeout::Refuse && purpose != BY_NODE);
                     check("Redis gets the charge", is_owed || (is_carried && !fails), is_delivered || in_count);

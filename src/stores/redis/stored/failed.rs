@@ -178,6 +178,7 @@ mod tests {
             gcra: Gcra::new(&quota),
             timeout: Duration::from_millis(1),
             fallback: Fallback::None,
+            is_estimate: false,
         };
         let failed = redis.call(&call, b"ann").await.err().unwrap();
         let later = failed.call_at(failed.began.saturating_add(5 * STEP));

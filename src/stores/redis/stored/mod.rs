@@ -43,6 +43,8 @@ pub(crate) struct Call {
     pub(crate) gcra: Gcra,
     pub(crate) timeout: Duration,
     pub(crate) fallback: Fallback,
+    /// Whether the caller may refund the request. After a timeout, Redis then never keeps it.
+    pub(crate) is_estimate: bool,
 }
 
 /// Where the permits of a call count.
@@ -96,7 +98,9 @@ impl Call {
     fn deadline(&self) -> Deadline {
         match (self.op, self.fallback, self.count) {
             // If the node admits this request, only the late call brings it to Redis.
-            (Op::Decide { .. }, Fallback::Node, Count::Bucket(_) | Count::Log(_)) => Deadline::NEVER,
+            (Op::Decide { .. }, Fallback::Node, Count::Bucket(_) | Count::Log(_)) if !self.is_estimate => {
+                Deadline::NEVER
+            }
             (Op::Decide { .. }, ..) => Deadline::after(self.timeout),
             (Op::Peek | Op::Charge | Op::Refund, ..) => Deadline::NEVER,
         }
