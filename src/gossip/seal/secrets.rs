@@ -32,7 +32,7 @@ pub const MAX_SECRETS: usize = 8;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Secrets {
     /// Behind an `Arc`, so that moving or cloning leaves no copies of the secrets in memory.
     keys: Arc<Zeroizing<Vec<[u8; SECRET_LEN]>>>,
@@ -183,6 +183,32 @@ impl Secrets {
     #[allow(clippy::len_without_is_empty, reason = "there is always at least one secret")]
     pub fn len(&self) -> usize {
         self.keys.len()
+    }
+
+    /// Returns whether a node with these secrets accepts the frames of a node with the secrets `sender`.
+    ///
+    /// A change of the secrets keeps the cluster together if the old and the new ones accept each other.
+    ///
+    /// ```
+    /// use peerlimit::{Sealing, Secrets};
+    ///
+    /// # fn main() -> Result<(), peerlimit::SecretError> {
+    /// # let (old, new) = (Secrets::new([[1; 32]])?, Secrets::new([[2; 32]])?);
+    /// let step_1 = old.also_open(&new)?;
+    /// let step_2 = new.also_open(&old)?;
+    /// assert!(step_1.accepts(&step_2) && step_2.accepts(&step_1));
+    /// assert!(!old.accepts(&step_2));
+    ///
+    /// let plaintext = new.at_stage(Sealing::Prepared);
+    /// assert!(old.at_stage(Sealing::Preferred).accepts(&plaintext) && !new.accepts(&plaintext));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn accepts(&self, sender: &Self) -> bool {
+        if sender.sealing == Sealing::Prepared {
+            return self.sealing != Sealing::Required;
+        }
+        sender.keys.first().is_some_and(|secret| self.keys.contains(secret))
     }
 
     /// Derives the hash key for digests from the first secret. Returns `None` at the stage [`Sealing::Prepared`], where
