@@ -1,26 +1,19 @@
-//! Files with certificates, keys and tokens. Like the rules, they are read again every second.
+//! Files with certificates, keys and tokens.
 
 use std::{
     fs::{self, File},
     io::Read as _,
     path::{Path, PathBuf},
     sync::Arc,
-    thread,
 };
 
-use anyhow::{Context as _, ensure};
-use metrics::{describe_gauge, gauge};
+use anyhow::ensure;
 use parking_lot::RwLock;
 
-use crate::{
-    reload::{INTERVAL, SETTLE},
-    tasks,
-};
+use crate::follow::{self, Source};
 
 /// The most bytes in a file. A bundle of all public authorities has a quarter of that.
 const MAX_FILE_LEN: u64 = 1 << 20;
-
-const STALE: &str = "peerlimit_server_credentials_stale";
 
 /// A value that is parsed from a set of files.
 pub(crate) trait Credentials: Send + Sync + 'static {
@@ -68,16 +61,9 @@ impl<T: Credentials> Current<T> {
         paths: Vec<PathBuf>,
         parse: impl Fn(&[Text]) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<Arc<Self>> {
-        describe_gauge!(STALE, "1 while the files of a port's TLS or token are invalid and older ones are in force");
         let in_force = read_all(&paths).map_err(anyhow::Error::msg)?;
         let current = Arc::new(Self(RwLock::new(Arc::new(parse(&in_force)?))));
-        let mut follower = Follower { port, paths, parse, in_force, failure: None, current: Arc::clone(&current) };
-        follower.record();
-        let poll = move || {
-            follower.poll();
-            follower.record();
-        };
-        tasks::every("credentials", INTERVAL, poll).context("cannot start threads")?;
+        follow::spawn(port, Files { paths, parse, current: Arc::clone(&current) }, in_force)?;
         Ok(current)
     }
 
@@ -86,46 +72,28 @@ impl<T: Credentials> Current<T> {
     }
 }
 
-struct Follower<T, P> {
-    port: &'static str,
+struct Files<T, P> {
     paths: Vec<PathBuf>,
     parse: P,
-    in_force: Vec<Text>,
-    /// Why the files are rejected. Each cause is logged once.
-    failure: Option<String>,
     current: Arc<Current<T>>,
 }
 
-impl<T: Credentials, P: Fn(&[Text]) -> anyhow::Result<T>> Follower<T, P> {
-    /// Tries rejected files again each time, because a certificate may become valid while its file stays the same.
-    fn poll(&mut self) {
-        let texts = read_all(&self.paths);
-        if self.failure.is_none() && texts.as_ref() == Ok(&self.in_force) {
-            return;
-        }
-        thread::sleep(SETTLE);
-        if texts != read_all(&self.paths) {
-            return;
-        }
-        let parse = |texts: Vec<Text>| Ok(((self.parse)(&texts).map_err(|error| format!("{error:#}"))?, texts));
-        let port = self.port;
-        let kind = T::KIND;
-        match texts.and_then(parse) {
-            Ok((value, texts)) => {
-                *self.current.0.write() = Arc::new(value);
-                (self.in_force, self.failure) = (texts, None);
-                tracing::info!(port, kind, "credentials loaded");
-            }
-            Err(error) if self.failure.as_ref() == Some(&error) => {}
-            Err(error) => {
-                tracing::error!(port, kind, %error, "credentials rejected; keeping the previous ones");
-                self.failure = Some(error);
-            }
-        }
+impl<T: Credentials, P: Fn(&[Text]) -> anyhow::Result<T> + Send + 'static> Source for Files<T, P> {
+    const KIND: &'static str = T::KIND;
+
+    type Content = Vec<Text>;
+
+    fn read(&self) -> Result<Vec<Text>, String> {
+        read_all(&self.paths)
     }
 
-    fn record(&self) {
-        gauge!(STALE, "port" => self.port, "kind" => T::KIND).set(f64::from(self.failure.is_some()));
-        self.current.get().record(self.port);
+    fn replace(&self, _in_force: &Vec<Text>, new: &Vec<Text>) -> anyhow::Result<()> {
+        let value = (self.parse)(new)?;
+        *self.current.0.write() = Arc::new(value);
+        Ok(())
+    }
+
+    fn record(&self, port: &'static str) {
+        self.current.get().record(port);
     }
 }

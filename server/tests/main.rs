@@ -27,6 +27,8 @@ mod proxies;
 mod quota_mode;
 mod rollouts;
 mod rules;
+#[cfg(unix)]
+mod secrets;
 mod settings;
 mod sidecar;
 #[cfg(unix)]

@@ -1,0 +1,103 @@
+//! Following the files with a port's certificates, token or secrets. Like the rules, they are read again every second.
+
+use std::thread;
+
+use anyhow::Context as _;
+use metrics::{describe_gauge, gauge};
+
+use crate::{
+    reload::{INTERVAL, SETTLE},
+    tasks,
+};
+
+const STALE: &str = "peerlimit_server_credentials_stale";
+
+/// A set of files, and the part of the server that uses them.
+pub trait Source: Send + 'static {
+    /// The name in the log and in metrics.
+    const KIND: &'static str;
+
+    /// The content of the files.
+    type Content: PartialEq + Send;
+
+    /// Reads the files.
+    ///
+    /// # Errors
+    ///
+    /// Returns the cause for the log, which must not show the content.
+    fn read(&self) -> Result<Self::Content, String>;
+
+    /// Replaces the content that is in force.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error, and changes nothing, if the new content is invalid.
+    fn replace(&self, in_force: &Self::Content, new: &Self::Content) -> anyhow::Result<()>;
+
+    /// Sets the gauges that describe the content. The recorder drops those that are not set regularly.
+    fn record(&self, _port: &'static str) {}
+}
+
+/// Follows the files until the process ends.
+///
+/// # Errors
+///
+/// Returns an error if the thread cannot be started.
+pub fn spawn<S: Source>(port: &'static str, source: S, in_force: S::Content) -> anyhow::Result<()> {
+    describe_gauge!(
+        STALE,
+        "1 while the files of a port's TLS, token or secrets are invalid and older ones are in force"
+    );
+    let mut follower = Follower { port, source, in_force, failure: None };
+    follower.record();
+    let poll = move || {
+        follower.poll();
+        follower.record();
+    };
+    tasks::every("credentials", INTERVAL, poll).context("cannot start threads")
+}
+
+struct Follower<S: Source> {
+    port: &'static str,
+    source: S,
+    in_force: S::Content,
+    /// Why the files are rejected. Each cause is logged once.
+    failure: Option<String>,
+}
+
+impl<S: Source> Follower<S> {
+    /// Tries rejected files again each time, because a certificate may become valid while its file stays the same.
+    fn poll(&mut self) {
+        let content = self.source.read();
+        if self.failure.is_none() && content.as_ref() == Ok(&self.in_force) {
+            return;
+        }
+        thread::sleep(SETTLE);
+        if content != self.source.read() {
+            return;
+        }
+        let replace = |content| {
+            self.source.replace(&self.in_force, &content).map_err(|error| format!("{error:#}"))?;
+            Ok(content)
+        };
+        let port = self.port;
+        let kind = S::KIND;
+        match content.and_then(replace) {
+            Ok(content) => {
+                self.in_force = content;
+                self.failure = None;
+                tracing::info!(port, kind, "credentials loaded");
+            }
+            Err(error) if self.failure.as_ref() == Some(&error) => {}
+            Err(error) => {
+                tracing::error!(port, kind, %error, "credentials rejected; keeping the previous ones");
+                self.failure = Some(error);
+            }
+        }
+    }
+
+    fn record(&self) {
+        gauge!(STALE, "port" => self.port, "kind" => S::KIND).set(f64::from(self.failure.is_some()));
+        self.source.record(self.port);
+    }
+}
