@@ -4,6 +4,7 @@ mod envoy;
 mod envoys;
 mod nginx;
 mod programs;
+mod streams;
 
 use crate::{
     curl::curl,

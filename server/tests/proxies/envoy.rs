@@ -16,7 +16,7 @@ const KEY: &str = "masked_remote_address";
 const ADDRESS: &str = "{actions: [masked_remote_address: {}]}";
 
 /// Adds lines to the settings of the filter.
-fn with_settings(text: &str, lines: &str) -> String {
+pub(super) fn with_settings(text: &str, lines: &str) -> String {
     let indent = text.lines().find_map(|line| line.strip_suffix("domain: web")).unwrap();
     replaced(text, "domain: web", &format!("domain: web\n{lines}").replace('\n', &format!("\n{indent}")))
 }
@@ -102,8 +102,9 @@ fn clients_that_leave_keep_the_shared_connection_open() {
 #[test]
 #[ignore = "needs envoy"]
 fn costs_after_the_response_leave_a_debt() {
-    let site =
-        Site::start(Kind::Envoy, printed("cost-rules.yaml"), |text| with_settings(text, printed("envoy-costs.yaml")));
+    // The test polls with requests, and reads the fields of the limit for costs.
+    let rules = replaced(printed("cost-rules.yaml"), "requests_per_unit: 50", "requests_per_unit: 1000000");
+    let site = Site::start(Kind::Envoy, &rules, |text| with_settings(text, printed("envoy-costs.yaml")));
     let ask = |target| curl(site.proxy.address(), target, &[]);
     assert_eq!(ask("/answer").status, 200);
     eventually("the first cost", || ask("/").field("x-ratelimit-remaining") == Some("400"));

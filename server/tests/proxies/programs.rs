@@ -56,7 +56,7 @@ impl Port {
 }
 
 /// The service behind the proxies. It answers with `hello` and the request's body, and with 403 under `/private`.
-/// `/session` demands the cookie `ann`, and `/answer` has the cost 600.
+/// `/session` demands the cookie `ann`, and `/answer` has the cost 600. `/stream` sends events.
 pub(super) struct Service {
     address: SocketAddr,
     _runtime: Runtime,
@@ -80,6 +80,7 @@ impl Service {
                 }),
             )
             .route("/answer", any([("x-cost", "600")]))
+            .route("/stream", any(super::streams::respond))
             .fallback(async |body: String| format!("hello{body}"));
         runtime.spawn(axum::serve(listener, routes).into_future());
         Self { address, _runtime: runtime }
