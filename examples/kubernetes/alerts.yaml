@@ -22,7 +22,7 @@ groups:
         expr: peerlimit_sync_failing == 1
         for: 1m
         annotations:
-          summary: "{{ $labels.node }} cannot sync with its peers, and may lack counts; open the gossip port for TCP too"
+          summary: "{{ $labels.node }} cannot sync with its peers, and may lack counts; open the gossip port for TCP too, and check the MTU"
       - alert: PeerlimitOverloaded
         expr: peerlimit_overloaded == 1
         for: 1m

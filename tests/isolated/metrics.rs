@@ -277,8 +277,9 @@ fn closed_tcp_port_shows_in_log_health_and_metrics() {
         eventually("health reports it", || second.health().sync_failing).await;
         assert_eq!(second.health().peers[0].sync_age, None);
         assert_eq!(recorded.of(&second).value("peerlimit_sync_failing{node=second}"), 1.0);
-        assert!(second.health().to_string().contains("open the port for TCP"));
-        let is_warning = |line: &str| line.contains("WARN") && line.contains("open the port for TCP");
+        assert!(second.health().to_string().contains("open the port for TCP and check the MTU"));
+        let is_warning =
+            |line: &str| line.contains("WARN") && line.contains("open the port for TCP too, and check the MTU");
         eventually("the log reports it", || log.text().lines().any(is_warning)).await;
         // That warning may be the first node's, and each node updates its list of problems by a timer of its own.
         let problem = "peerlimit_problems{node=second,problem=sync_failing}";

@@ -35,7 +35,7 @@ impl Engine {
             Problem::new(
                 ProblemKind::SyncFailing,
                 "peers are alive, but every sync over TCP fails, so counts may be missing",
-                "check that each node has its `advertise` address, and open the port for TCP too",
+                "check that each node has its `advertise` address, open the port for TCP too, and check the MTU",
             )
         });
         let overload = stats.overload.map(|cause| {
@@ -73,7 +73,8 @@ impl Engine {
             }
             Doubt::Transfer(addr) => (
                 format!("the member {addr} has not sent them"),
-                "open the port for TCP, and check the health of that member; or give up the counts with waive_counts",
+                "open the port for TCP, and check the MTU and the health of that member; or give up the counts with \
+                 waive_counts",
             ),
             Doubt::OtherDigests(addr) => (
                 format!("the member {addr} hashes keys with another secret"),

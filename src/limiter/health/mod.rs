@@ -113,7 +113,7 @@ impl fmt::Display for Health {
             f.write_str(", discovery fails")?;
         }
         if self.sync_failing {
-            f.write_str(", sync fails: open the port for TCP")?;
+            f.write_str(", sync fails: open the port for TCP and check the MTU")?;
         }
         if let Some(cause) = self.overload {
             write!(f, ", overloaded ({}): {}", cause.as_str(), cause.remedy())?;
