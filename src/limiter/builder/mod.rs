@@ -127,6 +127,9 @@ impl Builder {
     /// Sets the address to bind. UDP and TCP share the port; port 0 picks a free one. `[::]` also accepts IPv4 if the
     /// system allows it. Default: `0.0.0.0:7946`.
     ///
+    /// **On a host with only IPv6, bind `[::]:7946`.** With the default, the node reaches no peer. If the host has any
+    /// IPv4 address to advertise, the node starts and warns, but passes a probe such as `/ready/counts` without counts.
+    ///
     /// While datagrams for vanished hosts fill this socket, the node sends from a second one, with another port.
     pub fn bind(mut self, addr: SocketAddr) -> Self {
         self.bind = addr;
