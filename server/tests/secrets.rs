@@ -160,7 +160,14 @@ fn an_unusable_file_keeps_the_secrets_with_one_error() {
     host.write(&secrets("bc")[..100]);
     server.wait_for_log("line 2 has 35 characters", 1);
     eventually("the gauge", || server.metric(STALE) == Some(1.0));
-    assert_eq!(used(&Host::new("a").start(Some(&server))), 7);
+    let other = Host::new("a");
+    let peer = other.start(Some(&server));
+    assert_eq!(used(&peer), 7);
+    // While the peer loads two changes, the server reads its invalid file again.
+    for (step, letters) in (1..).zip(["ac", "ab"]) {
+        other.write(secrets(letters));
+        peer.wait_for_log(LOADED, step);
+    }
 
     // As at the start, the file may come from Windows.
     let text = format!("\u{feff}# the next step\n{}", secrets("ab")).replace('\n', "\r\n");
