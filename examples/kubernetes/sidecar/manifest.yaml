@@ -77,12 +77,14 @@ spec:
           volumeMounts:
             - { name: rules, mountPath: /etc/peerlimit/rules, readOnly: true }
             - { name: secret, mountPath: /etc/peerlimit/secret, readOnly: true }
-          # The proxy starts only after this probe has succeeded, when the server has the counts of the cluster.
+          # The proxy starts only after this probe has succeeded, when the server has the counts of the peers it found.
           startupProbe:
             httpGet: { path: /ready, port: debug }
             periodSeconds: 1
             failureThreshold: 120
           readinessProbe:
+            # A DNS cache can keep pods that start together apart. If an exact limit must never be exceeded, add:
+            # initialDelaySeconds: 40
             httpGet: { path: /ready, port: debug }
             periodSeconds: 2
           livenessProbe:

@@ -1,5 +1,6 @@
 # Replaces manifests/service-peers.yaml if DNS must list only pods that are ready. Rolling updates work as before.
-# But pods that all start together find each other only ten seconds later, and each admits the whole quota until then.
+# But pods that all start together find each other only up to 40 seconds after they are ready, and each admits the
+# whole quota until then. A delay of the readiness probe does not help, so this Service cannot give "never twice".
 apiVersion: v1
 kind: Service
 metadata:

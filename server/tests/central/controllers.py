@@ -24,7 +24,7 @@ def start_controllers(api: Api) -> None:
         add_node(api, name, cores)
     shared = [f"--kubeconfig={api.config}", "--leader-elect=false", "--secure-port=0"]
     spawn("scheduler", "kube-scheduler", *shared)
-    controllers = "deployment,replicaset,statefulset,endpointslice,persistentvolume-binder"
+    controllers = "deployment,replicaset,statefulset,endpointslice,persistentvolume-binder,garbagecollector"
     spawn("controllers", "kube-controller-manager", *shared, f"--controllers={controllers}")
 
 
@@ -32,6 +32,13 @@ def add_node(api: Api, name: str, cores: int, labels: dict[str, str] | None = No
     metadata = {"name": name, "labels": {"kubernetes.io/hostname": name, **(labels or {})}}
     room = {"cpu": str(cores), "memory": f"{4 * cores}Gi", "pods": "110"}
     api.call("POST", "api/v1/nodes", {"metadata": metadata, "status": {"capacity": room}})
+
+
+def add_volumes(api: Api, storage_class: str) -> None:
+    spec = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
+    spec["storageClassName"] = storage_class
+    for number in range(3):
+        api.call("POST", "api/v1/persistentvolumes", {"metadata": {"name": f"{storage_class}-{number}"}, "spec": spec})
 
 
 def pods_of(namespace: Namespace) -> list[Object]:
@@ -47,6 +54,8 @@ class Nodes:
         self.running: dict[str, pods.Pod] = {}
         self.stopping: set[str] = set()
         self.last_of_name: dict[str, pods.Pod] = {}
+        # No pod starts before this time, as while a node pulls an image or attaches a volume.
+        self.next_start = 0.0
         self.routes, self.dns_expiry = "", 0.0
         self.hosts = write("hosts", "")
         self.dns = pods.start_dns(f"--addn-hosts={self.hosts}")
@@ -62,9 +71,10 @@ class Nodes:
             self._publish()
             time.sleep(0.3)
 
-    def replace_all(self) -> list[pods.Pod]:
-        """Waits until three new pods are ready, have found each other, and are the only ones."""
+    def replace_all(self, cause: Callable[[], object] = lambda: None) -> list[pods.Pod]:
+        """Calls `cause`, and waits until three new pods are ready, have found each other, and are the only ones."""
         old = set(self.running)
+        cause()
 
         def is_done() -> bool:
             ready = {it["metadata"]["uid"] for it in pods_of(self.namespace) if is_ready(it)}
@@ -84,13 +94,16 @@ class Nodes:
         name, uid = manifest["metadata"]["name"], manifest["metadata"]["uid"]
         api, path = self.namespace.api, f"api/v1/namespaces/{self.namespace.name}/pods/{name}"
         if uid not in self.running:
+            if time.monotonic() < self.next_start:
+                return
             pod = self.running[uid] = self._start(manifest)
             addresses = {"podIP": pod.address, "podIPs": [{"ip": pod.address}]}
             api.call("PATCH", f"{path}/status", {"status": {"phase": "Running", **addresses}})
         pod = self.running[uid]
         if "deletionTimestamp" not in manifest["metadata"]:
+            first_probe = pod.started + pod.container["readinessProbe"].get("initialDelaySeconds", 0)
             with contextlib.suppress(ConnectionError):
-                if not is_ready(manifest) and pod.probe("readinessProbe"):
+                if not is_ready(manifest) and time.monotonic() >= first_probe and pod.probe("readinessProbe"):
                     ready = {
                         "type": "Ready",
                         "status": "True",

@@ -8,8 +8,10 @@ import time
 import copies
 import monitoring
 import pods as kubelet
+import recipes
 import rollouts
 import scheduling
+import swarm
 import values
 from controllers import start_controllers
 from envoy import Envoy, Load, replaced
@@ -244,6 +246,9 @@ CHECKS = {
     "everything": everything,
     "syncs": rollouts.syncs_keep_the_counts,
     "rollouts": rollouts.no_request_fails,
+    "recipes": recipes.upgrades_keep_the_counts,
+    "vouchers": recipes.delay_protects_vouchers,
+    "swarm": lambda api, image: swarm.check(sys.argv[1]),
 }
 chosen = sys.argv[2:] or list(CHECKS)
 if not set(chosen) <= set(CHECKS):

@@ -5,11 +5,12 @@ import os
 import pathlib
 import re
 import shutil
+import time
 
 from support import HOST, PATIENCE, SERVER, project, request, run, spawn, wait_for, write
 
 # The pods have the addresses from 10.0.0.1 on.
-ADDRESSES = 30
+ADDRESSES = 60
 
 
 class Image:
@@ -81,6 +82,10 @@ class Pod:
 
     def start(self):
         self.process = spawn(self.root.name, *self.command(*self.container["args"]))
+        self.started = time.monotonic()
+
+    def log(self):
+        return pathlib.Path(f"{self.root.name}.log").read_text()
 
     def command(self, *arguments):
         """Returns the words that run the program in the container."""

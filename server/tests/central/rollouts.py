@@ -5,7 +5,7 @@ import re
 import secrets
 
 import pods
-from controllers import DNS_CACHE, Nodes
+from controllers import DNS_CACHE, Nodes, add_volumes
 from envoy import Envoy, Load
 from kubernetes import RELEASE, Api, Namespace
 from support import HOST, request, run, wait_for
@@ -85,9 +85,6 @@ def roll_out(api: Api, image: pods.Image, kind: str) -> None:
 
 
 def no_request_fails(api: Api, image: pods.Image) -> None:
-    for number in range(3):
-        spec = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
-        spec["storageClassName"] = "local"
-        api.call("POST", "api/v1/persistentvolumes", {"metadata": {"name": f"volume-{number}"}, "spec": spec})
+    add_volumes(api, "local")
     for kind in ("Deployment", "StatefulSet"):
         roll_out(api, image, kind)

@@ -21,7 +21,7 @@ descriptors:
 """
 TLS = {"secret": "server-tls", "clientCaSecret": "server-tls", "clientName": "envoy.example.com"}
 ADDITION = {"enabled": True, "labels": {"release": "monitoring"}}
-# Each option, except for the names, and for those that replace a generated object.
+# Each option of 0.1.3, except for the names, and for those that replace a generated object.
 EVERYTHING = {
     "image": {"repository": "localhost:5000/server", "tag": "1.10", "pullPolicy": "Never", "pullSecrets": ["pull"]},
     "rules": {"files": {"web.yaml": RULES}},
@@ -70,6 +70,8 @@ MISTAKES = [
     ({"http": {"tls": TLS}}, "needs http.enabled"),
     ({"admin": {"enabled": "false"}}, "enabled"),
     ({"drainSeconds": "10s"}, "drainSeconds"),
+    ({"readinessDelaySeconds": "40s"}, "readinessDelaySeconds"),
+    ({"readinessDelaySeconds": -1}, "readinessDelaySeconds"),
     ({"snapshots": {"size": "1GB"}}, "size"),
     ({"networkPolicy": {"clients": [{"namespaceSelector": {"name": "edge"}}]}}, "namespaceSelector"),
     ({"alerts": {"enabled": True}}, "needs serviceMonitor.enabled"),
@@ -129,6 +131,9 @@ def empty_values_may_be_null():
     rendered({"peerlimit-server": {**values, "replicas": None}}, "shop", "shop")
     (workload,) = (item for item in rendered({"replicas": None}) if item["kind"] == "Deployment")
     assert "replicas" not in workload["spec"]
+    # `helm upgrade --reuse-values` lacks the values that are newer than the release.
+    for values in ({}, {"readinessDelaySeconds": None}):
+        assert "initialDelaySeconds" not in json.dumps(rendered(values))
 
 
 def check():
