@@ -80,14 +80,23 @@ use snapshots::Snapshots;
 ///
 /// On Linux, its clock keeps running while the host is suspended. Elsewhere it may stand still, so some requests may be
 /// wrongly refused for up to one refill time afterwards.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Limiter {
     default: Scope,
     shared: StripedArc<Shared>,
 }
 
-/// The state that all handles of one limiter share.
-#[derive(Debug)]
+/// Shows only settings, and no secrets, keys or counts.
+impl std::fmt::Debug for Limiter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Limiter")
+            .field("quota", &self.default.quota())
+            .field("local_addr", &self.local_addr())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The state that all handles of one limiter share. It lacks `Debug`, so that no handle can print it.
 pub(crate) struct Shared {
     table: Arc<Table>,
     clock: Clock,

@@ -53,13 +53,20 @@ pub use acquire::{Acquiring, Slot, SlotError};
 /// Acquiring and releasing each take a datagram and its acknowledgement; simultaneous requests share them. A node also
 /// repeats to each owner which slots it holds: every second, or 1,000 keys a second if it holds more. A key with
 /// waiting callers is repeated five times a second.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use]
 pub struct InFlight {
     named: Arc<Named>,
     shared: StripedArc<Shared>,
     limit: Arc<AtomicU32>,
     replaced: Replaced,
+}
+
+/// Shows only settings, and no secrets, keys or counts.
+impl std::fmt::Debug for InFlight {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InFlight").field("name", &self.name()).field("limit", &self.limit()).finish_non_exhaustive()
+    }
 }
 
 /// The settings in which a handle differs from the other handles of its limit.

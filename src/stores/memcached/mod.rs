@@ -78,7 +78,7 @@ use link::Link;
 const _: () = assert!(2 * (key::MAX_NAME + 1) + key::MAX_LEN <= 250);
 
 /// Builder for a [`FixedWindow`]. [`build`](Self::build) checks the settings and creates the limiter.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use]
 pub struct Builder {
     name: String,
@@ -86,6 +86,13 @@ pub struct Builder {
     prefix: String,
     servers: Vec<String>,
     timeout: Duration,
+}
+
+/// Omits the servers, because an invalid address may contain a password.
+impl std::fmt::Debug for Builder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Builder").field("name", &self.name).field("quota", &self.quota).finish_non_exhaustive()
+    }
 }
 
 impl Builder {

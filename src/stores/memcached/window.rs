@@ -38,7 +38,7 @@ const MAX_CHARGE: u64 = u32::MAX as u64;
 ///
 /// Clones are cheap and share the connections, which are closed when the last clone is dropped. See the
 /// [module documentation](super) for an example and for the precision of a fixed window.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct FixedWindow {
     pub(super) name: &'static str,
     pub(super) quota: Quota,
@@ -47,6 +47,13 @@ pub struct FixedWindow {
     pub(super) links: Arc<[Link]>,
     pub(super) outages: Arc<OutageLog>,
     pub(super) clock: Clock,
+}
+
+/// Shows only settings, and no secrets, keys or counts.
+impl std::fmt::Debug for FixedWindow {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FixedWindow").field("name", &self.name).field("quota", &self.quota).finish_non_exhaustive()
+    }
 }
 
 impl FixedWindow {

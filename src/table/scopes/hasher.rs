@@ -13,12 +13,18 @@ use crate::{
 
 /// The hasher of one scope. If the cluster has a secret, the digests depend on it. One thread may change the secret
 /// while others are hashing.
-#[derive(Debug)]
 pub(super) struct ScopeHasher {
     unsealed: KeyHasher,
     /// Whether the cluster has a secret.
     is_sealed: AtomicBool,
     secret: SharedWords<2>,
+}
+
+/// Omits the secret.
+impl std::fmt::Debug for ScopeHasher {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ScopeHasher")
+    }
 }
 
 impl ScopeHasher {
