@@ -63,6 +63,7 @@ impl Quota {
     /// # Panics
     ///
     /// Panics if [`Quota::fixed`] would return an error. In a constant, this is a compile error.
+    #[track_caller]
     pub const fn per_fixed(count: u64, length: Duration) -> Self {
         Self::expect_valid(Self::fixed(count, length))
     }
@@ -88,6 +89,7 @@ impl Quota {
     /// # Panics
     ///
     /// Panics if [`Quota::fixed_months`] would return an error. In a constant, this is a compile error.
+    #[track_caller]
     pub const fn per_fixed_months(count: u64, months: u32) -> Self {
         Self::expect_valid(Self::fixed_months(count, months))
     }

@@ -89,6 +89,7 @@ impl Quota {
     /// # Panics
     ///
     /// Panics if [`Quota::sliding`] would return an error. In a constant, this is a compile error.
+    #[track_caller]
     pub const fn per_sliding(count: u64, period: Duration) -> Self {
         Self::expect_valid(Self::sliding(count, period))
     }

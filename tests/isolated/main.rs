@@ -16,6 +16,7 @@ mod forks;
 mod in_flight_layer;
 mod logs;
 mod metrics;
+mod panics;
 mod rules;
 mod shutdown;
 mod unawaited;

@@ -1,5 +1,6 @@
 //! Quotas as text: parsing and formatting.
 
+mod serialized;
 mod windows;
 
 use std::{fmt, str::FromStr, time::Duration};

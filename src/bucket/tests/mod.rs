@@ -6,6 +6,7 @@ mod gcra;
 mod laws;
 mod parse;
 mod quota;
+mod serialized;
 mod share;
 mod window;
 
