@@ -6,8 +6,8 @@ use std::{
 };
 
 use crate::{
-    gossip::{SecretError, Secrets},
-    limiter::{StartError, write_with_sources},
+    gossip::SecretError,
+    limiter::{StartError, is_in_word, looks_like_secret, write_with_sources},
     table::RulesError,
 };
 
@@ -87,7 +87,6 @@ impl fmt::Debug for ConfigError {
 ///
 /// A secret can end up in any field, for example as the value of `secret.file`.
 pub(super) fn printable(text: &str) -> String {
-    let is_in_word = |char: char| char.is_ascii_alphanumeric() || "+/-_".contains(char);
     let mut shown = String::new();
     for part in text.split_inclusive(|char| !is_in_word(char)) {
         let word = part.trim_end_matches(|char| !is_in_word(char));
@@ -121,14 +120,4 @@ pub(super) fn shown_name(name: &str) -> String {
 /// Returns enough of a name to search a file for it, but too little to use it as a token.
 pub(super) fn abbreviated(name: &str) -> String {
     name.chars().take(4).chain("...".chars()).collect()
-}
-
-/// Returns whether a word could be half of a secret or more, in hexadecimal or base64.
-fn looks_like_secret(word: &str) -> bool {
-    let count = |belongs: fn(&u8) -> bool| word.bytes().filter(belongs).count();
-    // Paths use the alphabet of base64 too, but have few capitals.
-    let rarer_case = count(u8::is_ascii_uppercase).min(count(u8::is_ascii_lowercase));
-    word.split(|char: char| !char.is_ascii_hexdigit()).any(|digits| digits.len() >= 32)
-        || (word.len() >= 22 && rarer_case * 5 >= word.len())
-        || (rarer_case > 0 && Secrets::parse(word).is_ok())
 }

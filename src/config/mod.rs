@@ -262,7 +262,7 @@ impl Config {
         builder = set(builder, self.secrets, Builder::secret);
         builder = set(builder, self.digest_secret, |builder, secret| builder.digest_secret(secret.0.as_bytes()));
         if let Some(SecretFile { file, sealing }) = self.secret {
-            let secrets = Secrets::from_file(&file).map_err(|source| ConfigError::Secret { file, source })?;
+            let secrets = Secrets::from_file_unnamed(&file).map_err(|source| ConfigError::Secret { file, source })?;
             builder = builder.secret(secrets.at_stage(sealing));
         }
         builder.validate().map_err(ConfigError::bounds)?;

@@ -57,6 +57,8 @@ pub use in_flight::{Acquiring, InFlight, InFlightStats, Slot, SlotError};
 pub(crate) use modes::ExactSettings;
 pub use scope::Scope;
 pub use scope_error::ScopeError;
+#[cfg(feature = "config")]
+pub(crate) use secrets::{is_in_word, looks_like_secret};
 pub use snapshots::SnapshotHealth;
 pub use stats::ScopeStats;
 pub use usage::Usage;

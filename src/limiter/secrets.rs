@@ -1,4 +1,4 @@
-//! Secrets from a file.
+//! Secrets from a file, and the check that keeps a misplaced secret out of an error.
 
 use std::{
     fs::File,
@@ -26,9 +26,19 @@ impl Secrets {
     /// # Errors
     ///
     /// Returns an error if the file cannot be read, is longer than 16 KiB, or has an invalid line. The error names the
-    /// line.
+    /// line, or the unreadable file. It omits a path that may be a secret itself: one that looks random, or that has
+    /// neither a folder nor an extension.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, SecretError> {
-        let bytes = Self::read_file(path.as_ref()).map_err(SecretError::Read)?;
+        let path = path.as_ref();
+        Self::from_file_unnamed(path).map_err(|error| match error {
+            SecretError::Read(cause) if !may_be_secret(path) => SecretError::unreadable(&path.to_string_lossy(), cause),
+            error => error,
+        })
+    }
+
+    /// Like [`Secrets::from_file`], for a caller whose error names the file.
+    pub(crate) fn from_file_unnamed(path: &Path) -> Result<Self, SecretError> {
+        let bytes = Self::read_file(path).map_err(SecretError::Read)?;
         Self::parse(&decode_text(&bytes))
     }
 
@@ -42,4 +52,25 @@ impl Secrets {
         }
         Ok(bytes)
     }
+}
+
+/// Returns whether a caller may have passed a secret or a passphrase instead of a path.
+fn may_be_secret(path: &Path) -> bool {
+    let is_bare_word = path.components().count() < 2 && path.extension().is_none();
+    is_bare_word || path.to_string_lossy().split(|char| !is_in_word(char)).any(looks_like_secret)
+}
+
+/// Returns whether a character belongs to an alphabet of base64, which include the hexadecimal digits.
+pub(crate) fn is_in_word(char: char) -> bool {
+    char.is_ascii_alphanumeric() || "+/-_".contains(char)
+}
+
+/// Returns whether a word could be half of a secret or more, in hexadecimal or base64.
+pub(crate) fn looks_like_secret(word: &str) -> bool {
+    let count = |belongs: fn(&u8) -> bool| word.bytes().filter(belongs).count();
+    // Paths use the alphabet of base64 too, but have few capitals.
+    let rarer_case = count(u8::is_ascii_uppercase).min(count(u8::is_ascii_lowercase));
+    word.split(|char: char| !char.is_ascii_hexdigit()).any(|digits| digits.len() >= 32)
+        || (word.len() >= 22 && rarer_case * 5 >= word.len())
+        || (rarer_case > 0 && Secrets::parse(word).is_ok())
 }

@@ -258,7 +258,7 @@ async fn digest_secret_file_is_checked_and_applied() {
     let file = std::env::temp_dir().join(format!("peerlimit-config-digest-{}", std::process::id()));
     let toml = format!("quota = '1/d'\nbind = '127.0.0.1:0'\ndigest_secret_file = {file:?}");
     std::fs::write(&file, "hunter2\n").unwrap();
-    let expected = "digest_secret is 7 bytes long, must be from 16 to 1024 bytes long";
+    let expected = "digest_secret is 7 bytes long, must be from 16 to 1024 bytes long; create a secret with `openssl rand -hex 32`";
     assert_eq!(error(&toml), format!("digest_secret_file: {}: {expected}", file.display()));
 
     std::fs::write(&file, "ab".repeat(32)).unwrap();

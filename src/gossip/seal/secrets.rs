@@ -70,7 +70,10 @@ pub enum SecretError {
     #[error("too many secrets, expected at most {MAX_SECRETS}")]
     TooMany,
     /// One of the secrets is not 32 bytes long.
-    #[error("secret in line {line} has {length} characters, expected 64 (hexadecimal) or 43 (base64 without the `=`)")]
+    #[error(
+        "secret in line {line} has {length} characters, expected 64 (hexadecimal) or 43 (base64 without the `=`); {}",
+        Secrets::HOW_TO_CREATE
+    )]
     Length {
         /// Line that contains the secret, counted from 1.
         line: usize,
@@ -98,8 +101,28 @@ pub enum SecretError {
         line: usize,
     },
     /// The file cannot be read, or is longer than 16 KiB.
-    #[error("cannot read the secrets file")]
+    #[error("cannot read the secrets file{}", quoted_path(.0))]
     Read(#[source] io::Error),
+}
+
+impl SecretError {
+    /// Returns a [`Self::Read`] whose message names the file.
+    pub(crate) fn unreadable(path: &str, cause: io::Error) -> Self {
+        Self::Read(io::Error::new(cause.kind(), UnreadableFile { path: path.to_owned(), cause }))
+    }
+}
+
+/// The payload of an [`io::Error`] that has a path. [`SecretError::Read`] is exhaustive, and cannot get a field.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+struct UnreadableFile {
+    path: String,
+    cause: io::Error,
+}
+
+fn quoted_path(error: &io::Error) -> String {
+    let file = error.get_ref().and_then(|payload| payload.downcast_ref::<UnreadableFile>());
+    file.map(|file| format!(" {:?}", file.path)).unwrap_or_default()
 }
 
 impl fmt::Debug for SecretError {
@@ -112,6 +135,9 @@ impl fmt::Debug for SecretError {
 }
 
 impl Secrets {
+    /// The remedy for a secret of the wrong length.
+    pub(crate) const HOW_TO_CREATE: &str = "create a secret with `openssl rand -hex 32`";
+
     /// Creates the secrets of a node. The node seals its frames with the first one.
     ///
     /// # Errors

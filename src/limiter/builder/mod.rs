@@ -328,7 +328,7 @@ fn invalid_digest_secret(error: DigestSecretError) -> InvalidSetting {
     let (value, bounds) = match error {
         DigestSecretError::Length(length) => {
             let (least, most) = DIGEST_SECRET_LEN.into_inner();
-            (format!("{length} bytes long"), format!("from {least} to {most} bytes long"))
+            (format!("{length} bytes long"), format!("from {least} to {most} bytes long; {}", Secrets::HOW_TO_CREATE))
         }
         DigestSecretError::Utf16 => ("UTF-16 text".to_owned(), "UTF-8 text or binary".to_owned()),
         DigestSecretError::List(error) => (

@@ -185,7 +185,10 @@ async fn running_cluster_can_adopt_a_digest_secret() {
 async fn invalid_digest_secret_is_rejected_and_not_shown() {
     let list = format!("{}\nhunter2", "ab".repeat(32));
     for (secret, expected) in [
-        ("hunter2", "digest_secret is 7 bytes long, must be from 16 to 1024 bytes long"),
+        (
+            "hunter2",
+            "digest_secret is 7 bytes long, must be from 16 to 1024 bytes long; create a secret with `openssl rand -hex 32`",
+        ),
         (&list, "digest_secret is an invalid list of secrets (secret in line 2 has 7 characters"),
     ] {
         let builder = builder("node").digest_secret(secret);
@@ -247,9 +250,26 @@ async fn secrets_are_read_from_a_file() {
     assert_eq!(Secrets::from_file(&path).unwrap().len(), 2);
     std::fs::write(&path, "#".repeat(17 * 1024)).unwrap();
     let error = Secrets::from_file(&path).expect_err("too long");
-    assert_eq!(error.to_string(), "cannot read the secrets file");
+    assert!(format!("{error:?}").ends_with(": longer than 16 KiB"), "{error:?}");
+    assert!(error.to_string().starts_with("cannot read the secrets file"), "{error}");
     std::fs::remove_file(&path).unwrap();
     assert!(Secrets::from_file(&path).is_err());
+}
+
+#[test]
+fn unreadable_file_is_named_unless_its_path_may_be_a_secret() {
+    for path in ["/nowhere/secrets/peerlimit", "./nowhere", "nowhere/keys", "nowhere.key"] {
+        let error = Secrets::from_file(path).unwrap_err();
+        assert_eq!(error.to_string(), format!("cannot read the secrets file \"{path}\""));
+        assert!(matches!(error, peerlimit::SecretError::Read(cause) if cause.kind() == std::io::ErrorKind::NotFound));
+    }
+    let hex = "8f".repeat(32);
+    let base64 = "/OcEGKT2cIvP3Ie/UG1Kn8Nd4yMUo2RB3ZCV5sVq0yQ=";
+    for path in [&hex, &format!("/nowhere/{hex}"), &format!("{hex} # v1.2"), base64, &base64[..30], "my-hunter2"] {
+        let error = Secrets::from_file(path).unwrap_err();
+        assert_eq!(error.to_string(), "cannot read the secrets file");
+        assert!(!format!("{error:?} {:?}", std::error::Error::source(&error)).contains(path));
+    }
 }
 
 /// Sends `bytes` over a new stream. Returns the time at which the node closed this stream. Panics if the node answers,

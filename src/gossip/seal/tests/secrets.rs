@@ -51,7 +51,8 @@ fn errors_name_the_line_and_never_show_the_secret() {
         (text(Secrets::new((1..10).map(|byte| [byte; 32]))), "too many secrets, expected at most 8"),
         (
             text(Secrets::parse(&format!("{HEX}\nsecretive"))),
-            "secret in line 2 has 9 characters, expected 64 (hexadecimal) or 43 (base64 without the `=`)",
+            "secret in line 2 has 9 characters, expected 64 (hexadecimal) or 43 (base64 without the `=`); create a secret \
+             with `openssl rand -hex 32`",
         ),
         (text(Secrets::parse(&HEX[1..])), "secret in line 1 has 63 characters, "),
         (text(Secrets::parse(&BASE64.replace('w', "!"))), "secret in line 1 has an invalid character at column 6"),

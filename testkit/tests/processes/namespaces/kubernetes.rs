@@ -192,7 +192,7 @@ fn invalid_settings_are_reported_at_startup() {
         ("POD_IP", "here", "POD_IP must be an IP address, got \"here\""),
         ("BURST", "0", "BURST must be a positive whole number, got \"0\""),
         ("MEMORY_MIB", "0", "max_memory is 0, must be from 1048576"),
-        ("KEY_RING", "/nowhere", "cannot read the secrets file: No such file"),
+        ("KEY_RING", "/nowhere", "cannot read the secrets file \"/nowhere\": No such file"),
     ] {
         network.fails(&volume, name, value, expected);
     }
