@@ -32,7 +32,7 @@ async fn main() -> Result<(), Failure> {
     let api = api().await?;
     let (mut nodes, mut workers) = (Vec::new(), JoinSet::new());
     for worker in 1..=4 {
-        let seeds: Vec<_> = nodes.iter().filter_map(Limiter::local_addr).collect();
+        let seeds: Vec<_> = nodes.iter().filter_map(Limiter::advertised_addr).collect();
         let node = Limiter::builder(QUOTA).bind("127.0.0.1:0".parse()?).discover(seeds).start().await?;
         let partner = node.scope("partner", QUOTA);
         partner.set_rules(Rules::new().longest_ban(LONGEST_PAUSE))?;

@@ -92,7 +92,7 @@ impl Fleet {
     pub(crate) async fn add(&mut self) -> Result<String, Box<dyn Error>> {
         let name = format!("node-{}", self.slots.len() + 1);
         let limiter = self.start(&name, SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).await?;
-        let addr = limiter.local_addr().ok_or("the node has no address")?;
+        let addr = limiter.advertised_addr().ok_or("the node has no address")?;
         let running = Some(Running { limiter, since: Instant::now() });
         self.slots.push(Slot { name: name.clone(), recent: 0, admitted: 0, addr, running, past: Traffic::default() });
         Ok(name)

@@ -69,6 +69,7 @@ pub(super) async fn find(
     let advertise = shared.members.lock().this.addr;
     let mut was_wrong_family = false;
     let mut was_skipping = false;
+    let mut had_invalid = false;
     loop {
         let answer = tokio::select! {
             answer = answered.recv() => answer,
@@ -80,6 +81,15 @@ pub(super) async fn find(
         let was_whole = known.iter().all(is_whole);
         known[discoverer] = Some(listed);
         let all = known.iter().flatten().flat_map(|listed| &listed.addrs).copied();
+        let invalid = all.clone().find_map(|addr| Some((addr, why_unreachable(addr)?)));
+        match invalid {
+            Some((peer, reason)) if !had_invalid => {
+                log!(warn, %peer, reason, "skipping an invalid discovered address; list the address that the peer advertises");
+            }
+            None if had_invalid => log!(info, "discovery no longer lists an invalid address"),
+            _ => {}
+        }
+        had_invalid = invalid.is_some();
         let all = all.filter(|addr| why_unreachable(*addr).is_none());
         let all: BTreeSet<SocketAddr> = all.collect();
         let is_complete = known.iter().all(Option::is_some);

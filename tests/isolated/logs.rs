@@ -2,12 +2,14 @@
 
 use std::{
     net::{Ipv6Addr, SocketAddr},
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
     time::Duration,
 };
 
-use peerlimit::{Limiter, Quota, StaticDiscoverer};
+use peerlimit::{DiscoverError, Discoverer, Limiter, Quota, StaticDiscoverer};
 use peerlimit_testkit::{
     log::Log,
+    ports::free_port,
     process::{in_own_process_on, own_address},
     wait_async::eventually,
 };
@@ -179,5 +181,32 @@ fn wait_on_the_wrong_clock_names_the_right_one_once() {
         tokio::time::pause();
         tokio::time::timeout(Duration::from_secs(5 * 3_600), limiter.until_ready("ann")).await.unwrap_err();
         assert_eq!(log.text().matches("Clock::tokio").count(), 1);
+    });
+}
+
+#[test]
+fn wildcard_address_of_a_peer_causes_one_warning() {
+    /// Lists a wildcard address in its first three rounds.
+    struct Corrected {
+        rounds: AtomicU32,
+        wildcard: SocketAddr,
+    }
+
+    impl Discoverer for Corrected {
+        async fn discover(&self) -> Result<Vec<SocketAddr>, DiscoverError> {
+            Ok(if self.rounds.fetch_add(1, Relaxed) < 3 { vec![self.wildcard] } else { Vec::new() })
+        }
+    }
+
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let log = capture_log();
+        let wildcard = SocketAddr::from(([0, 0, 0, 0], free_port()));
+        let discoverer = Corrected { rounds: AtomicU32::new(0), wildcard };
+        let builder = Limiter::builder(Quota::per_day(1)).bind(own_address()).discover(discoverer);
+        let _limiter = builder.discover_interval(Duration::from_millis(100)).start().await.unwrap();
+        eventually("the list is valid", || log.text().contains("no longer lists an invalid address")).await;
+        let text = log.text();
+        let warnings = text.lines().filter(|line| line.contains("WARN") && line.contains(&format!("peer={wildcard}")));
+        assert_eq!(warnings.count(), 1, "{text}");
     });
 }
