@@ -16,8 +16,10 @@
 //!     --listen 127.0.0.1:8081 --gossip 127.0.0.1:7947 --peer 127.0.0.1:7946
 //! ```
 //!
-//! To stop a replica, press Ctrl-C or close its standard input. It finishes pending requests and sends its peers a
+//! To stop a replica, press Ctrl-C or send it SIGTERM. It finishes pending requests and sends its peers a
 //! final update before it exits.
+
+mod stop;
 
 use std::{error::Error, net::SocketAddr, time::Duration};
 
@@ -33,7 +35,14 @@ use peerlimit::{
     Decision, Limiter, Quota, Reason, Rules, StaticDiscoverer,
     http::{ByResponse, HeaderStyle, Limit, RateLimitLayer, RequestHead, key},
 };
-use tokio::{io::AsyncReadExt as _, net::TcpListener};
+use tokio::net::TcpListener;
+
+use stop::after_signal;
+
+/// How long open requests may take after a signal. It must cover the longest request.
+const DRAIN: Duration = Duration::from_secs(5);
+/// All layers write the same fields. Otherwise, a refusal would show the permits that remain in another layer.
+const HEADERS: [HeaderStyle; 2] = [HeaderStyle::Draft10, HeaderStyle::XRateLimit];
 
 #[derive(Parser)]
 struct Settings {
@@ -58,13 +67,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .discover(StaticDiscoverer::new(settings.peers))
         .start()
         .await?;
-    // Wait for the cluster's current state before accepting requests.
-    limiter.ready().await;
+    // Wait for the cluster's counts before accepting requests.
+    limiter.wait_for_counts().await;
     let listener = TcpListener::bind(settings.listen).await?;
+    let deadline = after_signal(DRAIN)?;
+    let stop = after_signal(Duration::ZERO)?;
     println!("listening on {}", listener.local_addr()?);
     tokio::spawn(upkeep(metrics.clone()));
     let service = service(&limiter, metrics)?.into_make_service_with_connect_info::<SocketAddr>();
-    axum::serve(listener, service).with_graceful_shutdown(shutdown_signal()).await?;
+    tokio::select! {
+        served = axum::serve(listener, service).with_graceful_shutdown(stop) => served?,
+        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping anyway"),
+    }
     limiter.close().await;
     println!("closed");
     Ok(())
@@ -75,9 +89,7 @@ fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<d
     let proxies = key::TrustedProxies::networks(["127.0.0.0/8", "10.0.0.0/8", "fd00::/8"])?;
     let by_client = key::peer_addr_from(|ConnectInfo(addr): &ConnectInfo<SocketAddr>| addr.ip())
         .behind(proxies, key::ForwardedHeader::XForwardedFor);
-    let per_address = RateLimitLayer::new(limiter.clone(), by_client.clone())
-        .headers([HeaderStyle::Draft10, HeaderStyle::XRateLimit])
-        .keep_body();
+    let per_address = RateLimitLayer::new(limiter.clone(), by_client.clone()).headers(HEADERS).keep_body();
 
     // Both plans use the same buckets, so a user who changes plans keeps the usage.
     let users = limiter.scope("users", Quota::per_minute(5));
@@ -91,12 +103,13 @@ fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<d
         Some((if is_paid { paid.clone() } else { users.clone() }, 1))
     };
     let per_user = RateLimitLayer::limits(Limit::resolve(plan, key::bearer_token()))
+        .headers(HEADERS)
         .refuse_with(|head, refusal| match refusal.reason() {
             Some(Reason::Blocked) => refusal.response_as(head, StatusCode::FORBIDDEN),
             _ => refusal.response(head),
         })
         .insert_decisions()
-        // Users get their permits back if the response is a server error.
+        // Users get their permits back if the response is a server error. `per_address` still limits such requests.
         .by_response(ByResponse::refund_server_errors())
         .keep_body();
 
@@ -105,7 +118,7 @@ fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<d
     logins.set_rules(Rules::new().lockout(Duration::from_secs(15 * 60)))?;
     // Each attempt is charged before the handler runs, so parallel guesses count too.
     let refund_successes = ByResponse::refund_if(|head| head.extensions().get::<LoggedIn>().is_some());
-    let lockout = RateLimitLayer::new(logins, by_client).by_response(refund_successes).keep_body();
+    let lockout = RateLimitLayer::new(logins, by_client).headers(HEADERS).by_response(refund_successes).keep_body();
 
     Ok(Router::new()
         .route("/search", get(search))
@@ -137,15 +150,5 @@ async fn upkeep(metrics: PrometheusHandle) {
     loop {
         ticks.tick().await;
         metrics.run_upkeep();
-    }
-}
-
-/// Waits for Ctrl-C, or for the end of standard input.
-async fn shutdown_signal() {
-    let mut input = tokio::io::stdin();
-    let mut ignored = [0; 64];
-    tokio::select! {
-        _ = tokio::signal::ctrl_c() => {}
-        () = async { while input.read(&mut ignored).await.is_ok_and(|read| read > 0) {} } => {}
     }
 }

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use peerlimit::{Limiter, Quota, StaticDiscoverer};
+use peerlimit::{Decision, Limiter, Quota, StaticDiscoverer};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -12,8 +12,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .discover(StaticDiscoverer::new(["127.0.0.1:7946"]))
         .start()
         .await?;
-    // Wait for the cluster's current state before accepting traffic.
-    limiter.wait_for_counts().await;
+    // During a fault, this gives up on the cluster's counts after ten seconds. With quotas of hours or days, call
+    // `wait_for_counts` instead.
+    limiter.ready().await;
 
     let allowed = (0..60).filter(|_| limiter.allow("user:123")).count();
     println!("60 requests of user:123 at once: {allowed} allowed");
@@ -22,13 +23,22 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let login = limiter.scope("login", Quota::per_minute(5));
     for attempt in 1..=6 {
         let decision = login.check("user:123");
-        match decision.retry_after {
-            None => println!("login {attempt} allowed, {} left", decision.remaining),
-            Some(wait) => println!("login {attempt} refused, retry in {:.1} s", wait.as_secs_f64()),
-        }
+        println!("login {attempt} {}", describe(&decision));
     }
+    println!("a batch of 80 {}", describe(&limiter.check_n("user:456", 80)));
 
     // Send a final update to the peers, and leave the cluster.
     limiter.close().await;
     Ok(())
+}
+
+fn describe(decision: &Decision) -> String {
+    if decision.allowed {
+        return format!("allowed, {} left", decision.remaining);
+    }
+    match decision.retry_after {
+        Some(wait) => format!("refused, retry in {:.1} s", wait.as_secs_f64()),
+        // For example, the cost is above the burst.
+        None => "refused, and no wait would help".into(),
+    }
 }

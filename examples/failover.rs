@@ -13,6 +13,8 @@
 //!
 //! The cluster counts every request that Redis admits, so the switch grants no second quota.
 
+mod stop;
+
 use std::{error::Error, net::SocketAddr, time::Duration};
 
 use axum::{Router, extract::Path, http::StatusCode, routing::get};
@@ -23,6 +25,10 @@ use peerlimit::{
 };
 use tokio::net::TcpListener;
 
+use stop::after_signal;
+
+/// How long open requests may take after a signal. It must cover the longest request.
+const DRAIN: Duration = Duration::from_secs(5);
 const QUOTA: Quota = Quota::per_hour(10);
 /// How long a request waits for Redis before the cluster decides.
 const TIMEOUT: Duration = Duration::from_millis(200);
@@ -48,7 +54,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let Settings { redis, listen, gossip, peers } = Settings::parse();
     let redis = Redis::builder(redis).timeout(TIMEOUT).build()?.token_bucket("redis", QUOTA);
     let node = Limiter::builder(QUOTA).bind(gossip).discover(StaticDiscoverer::new(peers)).start().await?;
-    node.ready().await;
+    node.wait_for_counts().await;
     let limiter = Failover::builder(redis, node.scope("cluster", QUOTA))
         .timeout(TIMEOUT)
         .on_error(|side, error| println!("{side:?} failed: {error}"))
@@ -64,9 +70,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
     };
     let listener = TcpListener::bind(listen).await?;
+    let deadline = after_signal(DRAIN)?;
+    let stop = after_signal(Duration::ZERO)?;
     println!("listening on {}", listener.local_addr()?);
     let router = Router::new().route("/{user}", get(greet));
-    axum::serve(listener, router).with_graceful_shutdown(async { drop(tokio::signal::ctrl_c().await) }).await?;
+    tokio::select! {
+        served = axum::serve(listener, router).with_graceful_shutdown(stop) => served?,
+        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping anyway"),
+    }
     node.close().await;
     Ok(())
 }

@@ -21,6 +21,8 @@
 //!
 //! The accounts stand for a database, but each process has a copy. So send an upgrade to each replica.
 
+mod stop;
+
 use std::{
     collections::HashMap,
     error::Error,
@@ -54,6 +56,11 @@ use peerlimit::{
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
+use stop::after_signal;
+
+/// How long open requests may take after a signal. It must cover the longest request, because a request that is
+/// cut off pays the estimate.
+const DRAIN: Duration = Duration::from_secs(5);
 /// The name of each plan, its requests a minute, and its tokens a month.
 const PLANS: [(&str, u64, u64); 3] = [("free", 10, 2_000), ("pro", 600, 1_000_000), ("max", 6_000, 20_000_000)];
 /// The tokens that a request reserves.
@@ -118,9 +125,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let service = Service::new(&limiter, |scope| settings.place(scope, redis.as_ref()))?;
     limiter.wait_for_counts().await;
     let listener = TcpListener::bind(settings.listen).await?;
+    let deadline = after_signal(DRAIN)?;
+    let stop = after_signal(Duration::ZERO)?;
     println!("listening on {}", listener.local_addr()?);
-    let interrupted = async { _ = tokio::signal::ctrl_c().await };
-    axum::serve(listener, router(Arc::new(service))).with_graceful_shutdown(interrupted).await?;
+    tokio::select! {
+        served = axum::serve(listener, router(Arc::new(service))).with_graceful_shutdown(stop) => served?,
+        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping anyway"),
+    }
     limiter.close().await;
     Ok(())
 }

@@ -9,12 +9,17 @@
 //! Each request first reserves 500 tokens. At the end of the stream, or when the client disconnects, the user is
 //! charged only for the tokens that were sent. A user can receive two answers at a time; a third request gets status
 //! 429, and costs nothing.
+//!
+//! After Ctrl-C or SIGTERM, answers get five seconds to finish. A longer answer is cut off, and costs the tokens that
+//! were sent. With `--snapshot FILE`, the counts survive the stop.
 
-use std::{convert::Infallible, error::Error, net::SocketAddr, time::Duration};
+mod stop;
+
+use std::{convert::Infallible, error::Error, net::SocketAddr, path::PathBuf, time::Duration};
 
 use axum::{
     Extension, Router,
-    extract::RawQuery,
+    extract::{RawQuery, State},
     response::sse::{Event, Sse},
     routing::get,
 };
@@ -23,9 +28,16 @@ use peerlimit::{
     Decision, Limiter, Quota, Reservation,
     http::{InFlightLayer, Limit, RateLimitLayer, key},
 };
-use tokio::{io::AsyncReadExt as _, net::TcpListener};
-use tokio_stream::{Stream, StreamExt as _};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
+use tokio_stream::{Stream, StreamExt as _, wrappers::ReceiverStream};
 
+use stop::after_signal;
+
+/// How long open requests may take after a signal. It must cover the longest request.
+const DRAIN: Duration = Duration::from_secs(5);
 /// The estimated number of tokens of an answer.
 const ESTIMATE: u64 = 500;
 /// The number of answers that a user can receive at the same time.
@@ -38,56 +50,74 @@ struct Settings {
     /// Address at which clients connect.
     #[arg(long, default_value = "127.0.0.1:8080")]
     listen: SocketAddr,
+    /// File in which the counts survive a restart.
+    #[arg(long)]
+    snapshot: Option<PathBuf>,
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    // This limiter applies to one process. To share a limiter between replicas, create it with `Limiter::builder`.
-    let tokens = Limiter::local(Quota::per_day(1_000).burst(10_000));
+    let settings = Settings::parse();
+    let mut builder = Limiter::builder(Quota::per_day(1_000).burst(10_000));
+    if let Some(file) = settings.snapshot {
+        builder = builder.snapshot_file(file);
+    }
+    // This limiter applies to one process. The example `axum` shares a limiter between replicas.
+    let tokens = builder.start_local()?;
     let reserve = Limit::new(tokens.clone(), key::bearer_token()).reserve(|_| ESTIMATE);
     // A request holds its slot until its stream ends.
     let in_flight = InFlightLayer::new(tokens.in_flight("answers", ANSWERS_AT_A_TIME), key::bearer_token());
     // A request with a cost of 0 reads the bucket, but consumes nothing.
-    let read = Limit::new(tokens, key::bearer_token()).cost(|_| 0);
+    let read = Limit::new(tokens.clone(), key::bearer_token()).cost(|_| 0);
+    // Each stream holds a receiver until it has settled its reservation.
+    let end_streams = watch::Sender::new(false);
     let router = Router::new()
         // A request that never reaches the handler, such as a `POST`, costs nothing.
         .route("/answer", get(answer).layer((RateLimitLayer::limits(reserve).cost_if_untaken(0), in_flight)))
-        .route("/left", get(left).layer(RateLimitLayer::limits(read).insert_decisions()));
+        .route("/left", get(left).layer(RateLimitLayer::limits(read).insert_decisions()))
+        .with_state(end_streams.clone());
 
-    let listener = TcpListener::bind(Settings::parse().listen).await?;
+    let listener = TcpListener::bind(settings.listen).await?;
+    let deadline = after_signal(DRAIN)?;
+    let stop = after_signal(Duration::ZERO)?;
     println!("listening on {}", listener.local_addr()?);
-    axum::serve(listener, router).with_graceful_shutdown(end_of_input()).await?;
+    tokio::select! {
+        served = axum::serve(listener, router).with_graceful_shutdown(stop) => served?,
+        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping anyway"),
+    }
+    // A reservation that is still open at `close` would cost its estimate, whatever was sent.
+    end_streams.send_replace(true);
+    end_streams.closed().await;
+    tokens.close().await;
     println!("closed");
     Ok(())
 }
 
 /// Streams an answer of `n` tokens for the query `tokens=n`.
 async fn answer(
+    State(end_streams): State<watch::Sender<bool>>,
     Extension(reservation): Extension<Reservation>,
     RawQuery(query): RawQuery,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let length = query.and_then(|query| query.strip_prefix("tokens=")?.parse().ok()).unwrap_or(100);
-    let tokens = tokio_stream::iter(1..=length).throttle(PACE);
-    reservation.set_cost_if_dropped(0);
-    // Move the reservation into the stream, so that it lives until the last token or until the client disconnects.
-    Sse::new(tokens.map(move |sent: u64| {
-        if sent == length {
-            // `settle` takes effect even if its future is never awaited.
-            drop(reservation.settle(length));
-        } else {
-            reservation.set_cost_if_dropped(sent);
-        }
-        Ok(Event::default().data(format!("token {sent}")))
-    }))
+    let mut must_end = end_streams.subscribe();
+    let (events, body) = mpsc::channel(1);
+    // A task holds the reservation, because the server does not poll the body while the client does not read.
+    tokio::spawn(async move {
+        let mut sent = 0;
+        let generate = async {
+            // `send` fails once the client has disconnected.
+            while sent < length && events.send(Event::default().data(format!("token {}", sent + 1))).await.is_ok() {
+                sent += 1;
+                tokio::time::sleep(PACE).await;
+            }
+        };
+        tokio::select! { () = generate => {}, _ = must_end.wait_for(|must_end| *must_end) => {} }
+        reservation.settle(sent).await;
+    });
+    Sse::new(ReceiverStream::new(body).map(Ok))
 }
 
 async fn left(Extension(decisions): Extension<Vec<Decision>>) -> String {
     decisions.iter().map(|decision| format!("{}\n", decision.remaining)).collect()
-}
-
-/// Waits for the end of standard input.
-async fn end_of_input() {
-    let mut input = tokio::io::stdin();
-    let mut ignored = [0; 64];
-    while input.read(&mut ignored).await.is_ok_and(|read| read > 0) {}
 }

@@ -2,13 +2,14 @@
 //!
 //! ```sh
 //! cargo run --example tonic
-//! grpcurl -plaintext -import-path . -proto health.proto localhost:50051 grpc.health.v1.Health/Check
+//! for call in $(seq 20); do
+//!     printf '\0\0\0\0\0' | curl -s -o /dev/null -D - --http2-prior-knowledge -H 'content-type: application/grpc' \
+//!         --data-binary @- localhost:50051/grpc.health.v1.Health/Check | grep -e grpc-status -e grpc-retry
+//! done
 //! ```
 //!
-//! grpcurl needs the file `grpc/health/v1/health.proto` from <https://github.com/grpc/grpc-proto>.
-//!
-//! After a burst of five calls, the next one gets the status `RESOURCE_EXHAUSTED` and a `google.rpc.RetryInfo` with the
-//! time to wait. The service itself is tonic's ready-made health service.
+//! The five zeros are an empty gRPC message. After a burst of five calls, further calls get the status 8,
+//! `RESOURCE_EXHAUSTED`, with the time to wait. The service itself is tonic's ready-made health service.
 //!
 //! To start a second replica on this machine:
 //!
@@ -17,21 +18,27 @@
 //!     --listen 127.0.0.1:50052 --gossip 127.0.0.1:7947 --peer 127.0.0.1:7946
 //! ```
 //!
-//! To stop a replica, press Ctrl-C or close its standard input. It finishes pending calls and sends its peers a final
+//! To stop a replica, press Ctrl-C or send it SIGTERM. It finishes pending calls and sends its peers a final
 //! update before it exits.
 
-use std::{error::Error, net::SocketAddr};
+mod stop;
+
+use std::{error::Error, net::SocketAddr, time::Duration};
 
 use clap::Parser;
 use peerlimit::{
     Limiter, Quota, StaticDiscoverer,
     http::{Limit, OnError, RateLimitLayer, RequestHead, key},
 };
-use tokio::io::AsyncReadExt as _;
 use tonic::transport::{
     Server,
     server::{TcpConnectInfo, TcpIncoming},
 };
+
+use stop::after_signal;
+
+/// How long open requests may take after a signal. It must cover the longest request.
+const DRAIN: Duration = Duration::from_secs(5);
 
 #[derive(Parser)]
 struct Settings {
@@ -54,8 +61,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .discover(StaticDiscoverer::new(settings.peers))
         .start()
         .await?;
-    // Wait for the cluster's current state before accepting calls.
-    limiter.ready().await;
+    // Wait for the cluster's counts before accepting calls.
+    limiter.wait_for_counts().await;
 
     // tonic stores the client's address in each request's `TcpConnectInfo`. If you use a proxy, call `.behind(..)` to
     // read the address from a header instead.
@@ -68,23 +75,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let (_reporter, health) = tonic_health::server::health_reporter();
     let incoming = TcpIncoming::bind(settings.listen)?;
+    let deadline = after_signal(DRAIN)?;
+    let stop = after_signal(Duration::ZERO)?;
     println!("listening on {}", incoming.local_addr()?);
-    Server::builder()
-        .layer(limits)
-        .add_service(health)
-        .serve_with_incoming_shutdown(incoming, shutdown_signal())
-        .await?;
+    let server = Server::builder().layer(limits).add_service(health);
+    tokio::select! {
+        served = server.serve_with_incoming_shutdown(incoming, stop) => served?,
+        () = deadline => eprintln!("calls are still open after {DRAIN:?}; stopping anyway"),
+    }
     limiter.close().await;
     println!("closed");
     Ok(())
-}
-
-/// Waits for Ctrl-C, or for the end of standard input.
-async fn shutdown_signal() {
-    let mut input = tokio::io::stdin();
-    let mut ignored = [0; 64];
-    tokio::select! {
-        _ = tokio::signal::ctrl_c() => {}
-        () = async { while input.read(&mut ignored).await.is_ok_and(|read| read > 0) {} } => {}
-    }
 }

@@ -14,14 +14,14 @@
 //!     .secret(Secrets::from_file("/run/secrets/peerlimit")?)
 //!     .start()
 //!     .await?;
-//! limiter.wait_for_counts().await;
+//! limiter.ready().await; // with quotas of hours or days, call `wait_for_counts` instead
 //!
 //! let decision = limiter.check("user:123");
 //! if !decision.allowed {
 //!     println!("try again in {:?}", decision.retry_after);
 //! }
 //!
-//! limiter.close().await; // on SIGTERM, after the last request
+//! limiter.close().await; // on SIGTERM or SIGINT, after the last request
 //! # Ok(())
 //! # }
 //! ```

@@ -14,10 +14,12 @@ mod key_ring;
 mod limits;
 mod mounted;
 mod settings;
+#[path = "../stop/mod.rs"]
+mod stop;
 
 use std::{
     error::Error,
-    io::{self, IsTerminal as _, stdout},
+    io::{IsTerminal as _, stdout},
     process::ExitCode,
     sync::{
         Arc,
@@ -31,11 +33,12 @@ use peerlimit::{
     DnsDiscoverer, Limiter, ScopeError, Secrets,
     http::{RateLimitLayer, key},
 };
-use tokio::{net::TcpListener, signal, sync::watch, time::timeout};
+use tokio::net::TcpListener;
 use tracing_subscriber::{EnvFilter, filter::LevelFilter};
 
 use mounted::MountedFile;
 use settings::Settings;
+use stop::after_signal;
 
 /// How long pending requests get to finish after SIGTERM. The manifest's `terminationGracePeriodSeconds` must cover
 /// this time, the `preStop` pause, and 3 s for closing the limiter.
@@ -60,7 +63,8 @@ async fn main() -> ExitCode {
 async fn run() -> Result<(), Box<dyn Error>> {
     let settings = Settings::from_env()?;
     // Handle signals from the start. Without a handler, SIGTERM would kill the process at once.
-    let shutdown = shutdown_signal()?;
+    let deadline = after_signal(DRAIN)?;
+    let stop = after_signal(Duration::ZERO)?;
     // Install the recorder before the limiter starts, so that no metrics are lost.
     let metrics = admin::Metrics::install()?;
     let limiter = start(&settings).await?;
@@ -84,17 +88,14 @@ async fn run() -> Result<(), Box<dyn Error>> {
     tokio::spawn(axum::serve(probes, routes).into_future());
     let listener = TcpListener::bind(settings.listen).await?;
     tracing::info!(listen = %listener.local_addr()?, admin = %settings.admin, "serving requests");
-    let (stop, stopped) = watch::channel(false);
-    let serving = axum::serve(listener, service(&limiter)?).with_graceful_shutdown(until(stopped)).into_future();
-    let serving = tokio::spawn(serving);
-
-    shutdown.await;
-    tracing::info!("shutting down; finishing pending requests");
-    shutting_down.store(true, Ordering::Relaxed);
-    stop.send_replace(true);
-    match timeout(DRAIN, serving).await {
-        Ok(ended) => ended??,
-        Err(_) => tracing::warn!(timeout = ?DRAIN, "pending requests took too long and were cut off"),
+    let stop = async move {
+        stop.await;
+        tracing::info!("shutting down; finishing pending requests");
+        shutting_down.store(true, Ordering::Relaxed);
+    };
+    tokio::select! {
+        served = axum::serve(listener, service(&limiter)?).with_graceful_shutdown(stop) => served?,
+        () = deadline => tracing::warn!(timeout = ?DRAIN, "pending requests took too long and were cut off"),
     }
     // Close the limiter last: admissions after `close` are neither published to the peers nor saved.
     limiter.close().await;
@@ -132,25 +133,4 @@ fn service(limiter: &Limiter) -> Result<Router, ScopeError> {
     // This handle of the default scope also follows the setting `exact`.
     let limit = RateLimitLayer::new(limiter.configured("")?, by_api_key).keep_body();
     Ok(Router::new().route("/", get(|| async { "hello\n" })).layer(limit))
-}
-
-async fn until(mut stopped: watch::Receiver<bool>) {
-    // Ignore the error of `wait_for`: if the sender was dropped, the server must stop too.
-    let _stopped_or_dropped = stopped.wait_for(|stopped| *stopped).await;
-}
-
-/// Returns a future that waits for SIGTERM or Ctrl-C. The SIGTERM handler is installed immediately; the Ctrl-C handler
-/// is installed on the first poll.
-fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
-    #[cfg(unix)]
-    let mut terminate = signal::unix::signal(signal::unix::SignalKind::terminate())?;
-    Ok(async move {
-        #[cfg(unix)]
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = signal::ctrl_c() => {}
-        }
-        #[cfg(not(unix))]
-        let _received = signal::ctrl_c().await;
-    })
 }

@@ -17,6 +17,8 @@ mod network;
 mod server;
 mod show;
 mod state;
+#[path = "../stop/mod.rs"]
+mod stop;
 
 use std::{
     error::Error,
@@ -78,7 +80,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error + Send + Sync>> {
     let mut fleet = Fleet::new(quota);
     fleet.add(args.nodes, args.load).await?;
 
-    let signalled = shutdown_signal()?;
+    let signalled = stop::after_signal(Duration::ZERO)?;
     let mut out = io::stdout();
     writeln!(out, "Open http://{} in a browser. Press Ctrl-C to stop.", listener.local_addr()?)?;
     out.flush()?;
@@ -91,28 +93,11 @@ async fn run(args: Args) -> Result<(), Box<dyn Error + Send + Sync>> {
     }));
     tokio::select! {
         served = async { axum::serve(listener, server::router(remote)).await } => served?,
-        _ = signalled => {}
+        () = signalled => {}
         // Normally, this task runs until `stop` is dropped below. If the task ends earlier, it has failed.
         failed = &mut show => return Ok(failed??),
     }
     drop(stop);
     show.await??;
     Ok(())
-}
-
-/// Returns a future that waits for Ctrl-C or SIGTERM. Installs the handlers at once, so that no early signal is missed.
-fn shutdown_signal() -> io::Result<impl Future<Output = Option<()>>> {
-    #[cfg(unix)]
-    {
-        use tokio::signal::unix::{SignalKind, signal};
-        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-        Ok(async move {
-            tokio::select! {
-                received = interrupt.recv() => received,
-                received = terminate.recv() => received,
-            }
-        })
-    }
-    #[cfg(windows)]
-    tokio::signal::windows::ctrl_c().map(|mut interrupt| async move { interrupt.recv().await })
 }

@@ -22,7 +22,7 @@ fn start(name: &str, args: &[&str]) -> Child {
 
 fn command(name: &str, args: &[&str]) -> Command {
     let mut command = Command::new(example(name));
-    command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command.args(args).stdin(Stdio::null()).stdout(Stdio::piped());
     command
 }
 
@@ -74,9 +74,9 @@ impl Replica {
         (head.status.as_u16(), head.headers, String::from_utf8(body.to_vec()).unwrap())
     }
 
-    /// Closes the standard input of the process, which makes the process exit. Returns the rest of its output.
+    /// Interrupts the process, as Ctrl-C does. Returns the rest of its output.
     fn end(mut self) -> String {
-        drop(self.process.stdin.take());
+        assert!(Command::new("kill").args(["-s", "INT", &self.process.id().to_string()]).status().unwrap().success());
         let mut rest = String::new();
         self.output.read_to_string(&mut rest).unwrap();
         assert!(self.process.wait().unwrap().success());
@@ -104,6 +104,7 @@ async fn axum_example_limits_by_plan_and_address() {
     let (status, fields) = search("Bearer free-ann", "192.0.2.1").await;
     assert_eq!(status, 429);
     assert!(fields.contains_key("retry-after") && fields.contains_key("x-ratelimit-limit"), "{fields:?}");
+    assert_eq!([&fields["x-ratelimit-limit"], &fields["x-ratelimit-remaining"]], ["5", "0"]);
     let policies: Vec<_> = fields.get_all("ratelimit-policy").iter().map(|value| value.to_str().unwrap()).collect();
     assert!(policies.join(", ").contains("\"users\"") && policies.join(", ").contains("\"default\""), "{policies:?}");
     assert_eq!(search("Bearer free-bob", "192.0.2.2").await.0, 200, "each user has a separate bucket");
@@ -122,6 +123,7 @@ async fn axum_example_limits_by_plan_and_address() {
         let response = log_in("wrong").await;
         let wait = response.headers().get("retry-after").map(|wait| wait.to_str().unwrap());
         assert_eq!((response.status().as_u16(), wait), if attempt <= 5 { (401, None) } else { (429, Some("900")) });
+        assert_eq!(response.headers()["x-ratelimit-remaining"], 5_u32.saturating_sub(attempt).to_string());
     }
     assert_eq!(replica.ask("/search", &[]).await.0, 401, "a search needs a token");
     let mut refused = 0;

@@ -1,6 +1,7 @@
 //! Tests of the examples, which run as processes.
 //!
 //! `.ci/slow-tests` builds the examples and runs the tests. They need `redis-server`, `chromium` and `chromedriver`.
+//! Those in `stops` also need root, `ip` and `curl`.
 
 #![allow(
     clippy::unwrap_used,
@@ -15,3 +16,5 @@ mod http;
 mod kubernetes;
 mod paid_plan;
 mod playground;
+#[cfg(target_os = "linux")]
+mod stops;

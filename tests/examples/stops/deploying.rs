@@ -1,0 +1,45 @@
+use std::time::Duration;
+
+use axum::{Router, routing::get};
+use peerlimit::{DnsDiscoverer, Limiter, Quota, Secrets, Window, http::{RateLimitLayer, key}};
+use tokio::{net::TcpListener, signal::unix::{SignalKind, signal}};
+
+/// How long open requests may take after a signal. It must cover the longest request.
+const DRAIN: Duration = Duration::from_secs(5);
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    tracing_subscriber::fmt::init(); // shows the node's warnings
+    let limiter = Limiter::builder(Quota::per_calendar(10_000, Window::Month))
+        .cluster("api-production") // give staging another name and other secrets
+        .discover(DnsDiscoverer::new(std::env::var("PEERS_DNS")?, 7946))
+        .secret(Secrets::from_file("/run/secrets/peerlimit")?)
+        .digest_secret(std::fs::read("/run/secrets/peerlimit-digest")?)
+        .snapshot_file("/var/lib/api/counts")
+        .start()
+        .await?;
+    // Create scopes and load their rules here.
+    limiter.wait_for_counts().await;
+
+    let limit = RateLimitLayer::new(limiter.clone(), key::bearer_token());
+    let app = event_stream().route("/", get(|| async { "hello" })).layer(limit);
+    let deadline = after_signal(DRAIN)?;
+    let stop = after_signal(Duration::ZERO)?;
+    let listener = TcpListener::bind("0.0.0.0:8080").await?;
+    tokio::select! {
+        served = axum::serve(listener, app).with_graceful_shutdown(stop) => served?,
+        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping anyway"),
+    }
+    limiter.close().await; // sends the last updates, and saves the snapshot
+    Ok(())
+}
+
+/// Returns a future that ends `delay` after SIGTERM or SIGINT.
+fn after_signal(delay: Duration) -> std::io::Result<impl Future<Output = ()>> {
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let mut sigint = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        tokio::select! { _ = sigterm.recv() => {}, _ = sigint.recv() => {} }
+        tokio::time::sleep(delay).await;
+    })
+}

@@ -1,0 +1,142 @@
+//! Starts and stops the programs that users copy, as a platform does: without an input, and with signals.
+
+mod host;
+
+use std::{env, thread};
+
+use host::Host;
+
+const CURL: &str = "curl -sSN -H 'authorization: Bearer ann' -H 'x-api-key: ann'";
+
+/// Runs `test` for each case and each signal, all at the same time, and each on a new host.
+fn with_each_signal<C: Sync>(cases: &[(&str, C)], test: impl Fn(&Host, &str, &C, &str) + Sync) {
+    thread::scope(|threads| {
+        for (name, case) in cases {
+            for signal in ["INT", "TERM"] {
+                let thread = thread::Builder::new().name(format!("{name}, SIG{signal}"));
+                thread.spawn_scoped(threads, || test(&Host::new(), name, case, signal)).unwrap();
+            }
+        }
+    });
+}
+
+/// Returns a script that sends `bytes` to a port, prints `sent`, and keeps the connection open.
+fn connection(port: u16, bytes: &str) -> String {
+    format!("exec 3<>/dev/tcp/127.0.0.1/{port}; printf '{bytes}' >&3; echo sent; exec sleep 600")
+}
+
+#[test]
+fn each_service_runs_until_a_signal_and_then_exits_despite_an_open_connection() {
+    let unfinished = r"GET / HTTP/1.1\r\n";
+    let services = [
+        ("axum", (8080, "--http1.1", unfinished)),
+        ("tokens", (8080, "--http1.1", unfinished)),
+        ("paid_plan", (8080, "--http1.1", unfinished)),
+        ("failover --redis redis://127.0.0.1/", (8080, "--http1.1", unfinished)),
+        ("playground --nodes 1 --load 1", (7900, "--http1.1", unfinished)),
+        ("tonic", (50051, "--http2-prior-knowledge", r"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")),
+        // This connection is idle, because an unfinished request would add 15 seconds to the test.
+        ("kubernetes", (8080, "--http1.1", r"GET / HTTP/1.1\r\nhost: a\r\n\r\n")),
+    ];
+    with_each_signal(&services, |host, command, &(port, protocol, bytes), signal| {
+        for has_connection in [false, true] {
+            let mut service = host.serve(&format!("POD_IP=127.0.0.1 exec \"$EXAMPLES\"/{command}"), port);
+            let client = has_connection.then(|| host.start(&connection(port, bytes)));
+            if let Some(client) = &client {
+                client.wait_for_output("sent");
+            }
+            host.run(&format!("sleep 0.2; {CURL} {protocol} localhost:{port}"));
+            service.stop(signal);
+        }
+    });
+}
+
+/// The program in the guide's page `deploying`, with one more route.
+mod deploying {
+    include!("deploying.rs");
+
+    fn event_stream() -> Router {
+        use axum::response::sse::{Event, Sse};
+        use tokio_stream::{StreamExt as _, once, pending};
+
+        let events = || once(std::io::Result::Ok(Event::default().data("open"))).chain(pending());
+        Router::new().route("/events", get(async move || Sse::new(events())))
+    }
+
+    pub(super) fn run() {
+        main().unwrap();
+    }
+}
+
+#[test]
+fn program_of_the_guide_keeps_its_counts_through_a_stop_with_an_open_stream() {
+    // The test program starts itself as the service.
+    if env::var_os("PEERLIMIT_IS_SERVICE").is_some() {
+        return deploying::run();
+    }
+    let block = include_str!("../../../src/guide/deploying.md").split("```").nth(1).unwrap();
+    let program = block.split_once('\n').unwrap().1.replace("Router::new()", "event_stream()");
+    assert!(program == include_str!("deploying.rs"), "deploying.rs must be:\n{program}");
+    // The resolver answers for `.invalid` without a name server. The mounts may hide the path of the test program.
+    let script = format!(
+        "mount -n --bind run /run; mount -n --bind lib /var/lib; mount -n --bind etc /etc
+        PEERLIMIT_IS_SERVICE=1 PEERS_DNS=peers.invalid. exec /proc/{}/exe --exact --nocapture {}",
+        std::process::id(),
+        thread::current().name().unwrap(),
+    );
+    with_each_signal(&[("deploying", script)], |host, _, script, signal| {
+        host.run(
+            "mkdir -p run/secrets lib/api etc; echo nameserver 127.0.0.1 >etc/resolv.conf
+            for file in peerlimit peerlimit-digest; do openssl rand -hex 32 >run/secrets/$file; done",
+        );
+        let mut service = host.serve(script, 8080);
+        assert_eq!(host.run(&format!("{CURL} 'localhost:8080/?[1-99]'")).matches("hello").count(), 99);
+        let stream = host.start(&format!("exec {CURL} localhost:8080/events"));
+        stream.wait_for_output("data: open");
+        service.stop(signal);
+        assert!(service.output().contains("still open after 5s"), "{}", service.output());
+
+        let _restarted = host.serve(script, 8080);
+        let response = host.run(&format!("{CURL} -i localhost:8080"));
+        assert!(response.contains(";r=9899;"), "{response}");
+    });
+}
+
+#[test]
+fn stream_that_a_stop_cuts_off_costs_the_tokens_that_were_sent() {
+    with_each_signal(&[("tokens", "exec \"$EXAMPLES\"/tokens --snapshot ./counts")], |host, _, script, signal| {
+        let mut service = host.serve(script, 8080);
+        let mut stream = host.start(&format!("exec {CURL} 'localhost:8080/answer?tokens=9000'"));
+        stream.wait_for_output("token 1\n");
+        service.stop(signal);
+        stream.wait();
+        let received = stream.output().matches("data: token").count();
+
+        let _restarted = host.serve(script, 8080);
+        let left: usize = host.run(&format!("{CURL} localhost:8080/left")).trim().parse().unwrap();
+        let charged = 10_000 - left;
+        // At the exit, one token can be in the channel, and one in the server's buffer.
+        assert!((received..=received + 2).contains(&charged), "{charged} tokens charged for {received}");
+    });
+}
+
+#[test]
+fn embedded_example_decides_without_the_counts_and_refuses_a_cost_above_the_burst() {
+    let host = Host::new();
+    // The listed peer accepts connections, but is no node. `wait_for_counts` would wait for 15 minutes.
+    let _peer = host.serve("exec \"$EXAMPLES\"/tokens --listen 127.0.0.1:7946", 7946);
+    let output = host.run("exec \"$EXAMPLES\"/embedded");
+    for line in ["login 5 allowed", "login 6 refused, retry in", "a batch of 80 refused"] {
+        assert!(output.contains(line), "{output}");
+    }
+}
+
+#[test]
+fn commands_of_the_tonic_example_show_a_refusal() {
+    let block = include_str!("../../../examples/tonic.rs").split("```").nth(1).unwrap().replace("//!", "");
+    let host = Host::new();
+    let _service = host.serve("exec \"$EXAMPLES\"/tonic", 50051);
+    let output = host.run(block.split_once("cargo run --example tonic").unwrap().1);
+    assert!(output.starts_with(&"grpc-status: 0\r\n".repeat(5)), "{output}");
+    assert!(output.contains("grpc-status: 8") && output.contains("grpc-retry-pushback-ms: "), "{output}");
+}
