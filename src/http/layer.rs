@@ -133,7 +133,7 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
     }
 
     /// Calculates the cost of requests from their responses, for example to charge only failed logins. See
-    /// [`ByResponse`].
+    /// [`ByResponse`]. A second call replaces the first, so combine all conditions in one function.
     pub fn by_response(self, by_response: ByResponse) -> Self {
         self.set(|options| options.by_response = Some(by_response))
     }

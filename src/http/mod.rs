@@ -62,7 +62,9 @@
 //!   rate limiting layer are not limited, unless [`RateLimitLayer::count_preflight`] is set.
 //! - **Authentication** should run before limits by user or token, or clients could get new buckets by inventing
 //!   tokens. It should run after limits by address, so that failed logins are limited too.
-//! - **Compression, tracing and timeouts** can be inside or outside.
+//! - **Timeouts and layers that catch panics** belong inside, or [`ByResponse`] cannot refund their errors. Such a
+//!   refund has [a price](crate::guide::middleware#refunds).
+//! - **Compression and tracing** can be inside or outside.
 //!
 //! ```
 //! use axum::{Router, http::HeaderName, routing::get};

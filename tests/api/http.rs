@@ -15,6 +15,7 @@ mod keys;
 mod lockouts;
 mod migration;
 mod reasons;
+mod refund_recipes;
 mod reserve;
 mod rules;
 mod servers;
