@@ -1,5 +1,5 @@
-//! Measures an exact scope that forwards every request to another process. Compares it with Redis, and with a plain UDP
-//! round trip.
+//! Measures an exact scope that forwards every request to another process. Compares it with nodes from
+//! `start_on_thread`, with Redis, and with a plain UDP round trip.
 
 use std::{
     env,
@@ -25,22 +25,35 @@ use crate::{
 
 /// The command-line flag that makes this program run as the child process, which owns the measured keys.
 pub const OWNER: &str = "--owner";
+/// The flag that makes the child process use [`Start::OnThread`].
+const ON_THREAD: &str = "--on-thread";
 const NAME: &str = "exact";
 /// Long enough not to expire even if the machine stalls.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of the UDP echo payload, about the same as a request for one key.
 const DATAGRAM: usize = 64;
 
-async fn node(peers: Vec<String>) -> Limiter {
+/// Where both nodes of a pair run.
+#[derive(Clone, Copy, PartialEq)]
+enum Start {
+    OnRuntime,
+    OnThread,
+}
+
+async fn node(peers: Vec<String>, start: Start) -> Limiter {
     let builder = Limiter::builder(QUOTA).bind("127.0.0.1:0".parse().unwrap()).discover(StaticDiscoverer::new(peers));
-    builder.start().await.unwrap()
+    match start {
+        Start::OnRuntime => builder.start().await.unwrap(),
+        Start::OnThread => builder.start_on_thread().unwrap(),
+    }
 }
 
 /// Runs the child process: starts a node and a UDP echo socket, and prints their addresses. Returns when stdin closes,
 /// so the child cannot outlive the benchmark.
 pub fn own(runtime: &Runtime) {
     runtime.block_on(async {
-        let limiter = node(Vec::new()).await;
+        let start = if env::args().any(|arg| arg == ON_THREAD) { Start::OnThread } else { Start::OnRuntime };
+        let limiter = node(Vec::new(), start).await;
         limiter.ready().await;
         let _scope = limiter.scope(NAME, QUOTA);
         let echo = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -73,8 +86,11 @@ impl Drop for Pair {
 }
 
 impl Pair {
-    async fn start() -> Self {
+    async fn start(start: Start) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
+        if start == Start::OnThread {
+            command.arg(ON_THREAD);
+        }
         let mut owner = command.arg(OWNER).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(owner.stdout.take().unwrap()).read_line(&mut line).unwrap();
@@ -82,7 +98,7 @@ impl Pair {
         let echo = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         echo.connect(echo_addr).await.unwrap();
 
-        let limiter = node(vec![peer.to_owned()]).await;
+        let limiter = node(vec![peer.to_owned()], start).await;
         limiter.ready().await;
         while limiter.members().len() < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -142,8 +158,9 @@ pub fn run(options: &Options, runtime: &Runtime, redis: Option<&Subject>) {
     if !WIDTHS.into_iter().any(|width| options.selects(&name(width))) {
         return;
     }
-    let pair = runtime.block_on(Pair::start());
-    let in_scope = |requests, width| {
+    let pair = runtime.block_on(Pair::start(Start::OnRuntime));
+    let on_thread = runtime.block_on(Pair::start(Start::OnThread));
+    let in_scope = |pair: &Pair, requests, width| {
         let (exact, keys) = (pair.exact.clone(), Arc::clone(&pair.keys));
         measure(runtime, requests, width, move |index| {
             let (exact, keys) = (exact.clone(), Arc::clone(&keys));
@@ -170,8 +187,10 @@ pub fn run(options: &Options, runtime: &Runtime, redis: Option<&Subject>) {
     };
     for width in WIDTHS.into_iter().filter(|width| options.selects(&name(*width))) {
         let requests = options.size(40_000, 4_000) * if width == 1 { 1 } else { 5 };
-        let mut contestants: Vec<(&str, Contestant<'_, Sample>)> =
-            vec![("exact scope", Box::new(|| in_scope(requests, width)))];
+        let mut contestants: Vec<(&str, Contestant<'_, Sample>)> = vec![
+            ("exact scope", Box::new(|| in_scope(&pair, requests, width))),
+            ("on a thread", Box::new(|| in_scope(&on_thread, requests, width))),
+        ];
         if let Some(redis) = redis {
             contestants.push(("Redis bucket", Box::new(move || in_redis(redis, requests, width))));
         }
