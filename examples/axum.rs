@@ -65,8 +65,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let limiter = Limiter::builder(Quota::per_second(10).burst(20))
         .bind(settings.gossip)
         .discover(StaticDiscoverer::new(settings.peers))
-        .start()
-        .await?;
+        .start_on_thread()?;
     // Wait for the cluster's counts before accepting requests.
     limiter.wait_for_counts().await;
     let listener = TcpListener::bind(settings.listen).await?;

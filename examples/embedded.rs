@@ -10,8 +10,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let limiter = Limiter::builder(Quota::per_second(100).burst(50))
         .bind("127.0.0.1:0".parse()?)
         .discover(StaticDiscoverer::new(["127.0.0.1:7946"]))
-        .start()
-        .await?;
+        .start_on_thread()?;
     // During a fault, this gives up on the cluster's counts after ten seconds. With quotas of hours or days, call
     // `wait_for_counts` instead.
     limiter.ready().await;

@@ -53,7 +53,7 @@ struct Settings {
 async fn main() -> Result<(), Box<dyn Error>> {
     let Settings { redis, listen, gossip, peers } = Settings::parse();
     let redis = Redis::builder(redis).timeout(TIMEOUT).build()?.token_bucket("redis", QUOTA);
-    let node = Limiter::builder(QUOTA).bind(gossip).discover(StaticDiscoverer::new(peers)).start().await?;
+    let node = Limiter::builder(QUOTA).bind(gossip).discover(StaticDiscoverer::new(peers)).start_on_thread()?;
     node.wait_for_counts().await;
     let limiter = Failover::builder(redis, node.scope("cluster", QUOTA))
         .timeout(TIMEOUT)

@@ -94,13 +94,13 @@ struct Settings {
 
 impl Settings {
     /// Starts the limiter. In production, a node also needs a digest secret and a snapshot file.
-    async fn limiter(&self) -> Result<Limiter, Box<dyn Error>> {
+    fn limiter(&self) -> Result<Limiter, Box<dyn Error>> {
         let quota = Quota::per_second(100);
         let (Some(gossip), Some(secret_file)) = (self.gossip, &self.secret_file) else {
             return Ok(Limiter::local(quota));
         };
         let builder = Limiter::builder(quota).bind(gossip).secret(Secrets::from_file(secret_file)?);
-        Ok(builder.discover(StaticDiscoverer::new(self.peers.clone())).start().await?)
+        Ok(builder.discover(StaticDiscoverer::new(self.peers.clone())).start_on_thread()?)
     }
 
     /// Chooses where a monthly scope counts.
@@ -121,7 +121,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
     let settings = Settings::parse();
     let redis = settings.redis.clone().map(|url| Redis::builder(url).timeout(TIMEOUT).build()).transpose()?;
-    let limiter = settings.limiter().await?;
+    let limiter = settings.limiter()?;
     let service = Service::new(&limiter, |scope| settings.place(scope, redis.as_ref()))?;
     limiter.wait_for_counts().await;
     let listener = TcpListener::bind(settings.listen).await?;

@@ -59,8 +59,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let limiter = Limiter::builder(Quota::per_second(2).burst(5))
         .bind(settings.gossip)
         .discover(StaticDiscoverer::new(settings.peers))
-        .start()
-        .await?;
+        .start_on_thread()?;
     // Wait for the cluster's counts before accepting calls.
     limiter.wait_for_counts().await;
 

@@ -12,8 +12,7 @@
 //!     .bind("0.0.0.0:7946".parse()?)
 //!     .discover(StaticDiscoverer::new(["10.0.0.2:7946", "peer-3.internal:7946"]))
 //!     .secret(Secrets::from_file("/run/secrets/peerlimit")?)
-//!     .start()
-//!     .await?;
+//!     .start_on_thread()?;
 //! limiter.ready().await; // with quotas of hours or days, call `wait_for_counts` instead
 //!
 //! let decision = limiter.check("user:123");

@@ -67,7 +67,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let stop = after_signal(Duration::ZERO)?;
     // Install the recorder before the limiter starts, so that no metrics are lost.
     let metrics = admin::Metrics::install()?;
-    let limiter = start(&settings).await?;
+    let limiter = start(&settings)?;
     if settings.waives_counts {
         limiter.waive_counts();
     }
@@ -103,7 +103,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-async fn start(settings: &Settings) -> Result<Limiter, Box<dyn Error>> {
+fn start(settings: &Settings) -> Result<Limiter, Box<dyn Error>> {
     let mut builder = Limiter::builder(settings.quota)
         // Peers connect to the address that is bound here, so this must be the pod's own address.
         .bind(settings.gossip)
@@ -124,7 +124,7 @@ async fn start(settings: &Settings) -> Result<Limiter, Box<dyn Error>> {
     if let Some(path) = &settings.snapshot {
         builder = builder.snapshot_file(path);
     }
-    Ok(builder.start().await?)
+    Ok(builder.start_on_thread()?)
 }
 
 /// Returns the service for clients, with a rate limit per API key.

@@ -28,8 +28,8 @@ impl Builder {
     /// Binds the port, restores any snapshots, and starts the node. Returns without waiting for peers. To wait until
     /// the node has received the cluster's state, call [`Limiter::ready`].
     ///
-    /// The node runs on the caller's runtime, which must keep running. Otherwise, use
-    /// [`start_on_thread`](Self::start_on_thread).
+    /// The node runs on the caller's runtime, which must keep running. Busy tasks there delay the gossip, so that a
+    /// burst exceeds the quota by more. In a service, prefer [`start_on_thread`](Self::start_on_thread).
     ///
     /// # Errors
     ///

@@ -16,8 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .secret(Secrets::from_file("/run/secrets/peerlimit")?)
         .digest_secret(std::fs::read("/run/secrets/peerlimit-digest")?)
         .snapshot_file("/var/lib/api/counts")
-        .start()
-        .await?;
+        .start_on_thread()?;
     // Create scopes and load their rules here.
     limiter.wait_for_counts().await;
 
