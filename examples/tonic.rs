@@ -4,12 +4,13 @@
 //! cargo run --example tonic
 //! for call in $(seq 20); do
 //!     printf '\0\0\0\0\0' | curl -s -o /dev/null -D - --http2-prior-knowledge -H 'content-type: application/grpc' \
-//!         --data-binary @- localhost:50051/grpc.health.v1.Health/Check | grep -e grpc-status -e grpc-retry
-//! done
+//!         --data-binary @- localhost:50051/grpc.health.v1.Health/Check
+//! done | grep -e grpc-status: -e grpc-retry
 //! ```
 //!
 //! The five zeros are an empty gRPC message. After a burst of five calls, further calls get the status 8,
 //! `RESOURCE_EXHAUSTED`, with the time to wait. The service itself is tonic's ready-made health service.
+//! curl 7.88 misses some of the refusals, which can arrive before it has sent the message.
 //!
 //! To start a second replica on this machine:
 //!
@@ -56,7 +57,7 @@ struct Settings {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let settings = Settings::parse();
-    let limiter = Limiter::builder(Quota::per_second(2).burst(5))
+    let limiter = Limiter::builder(Quota::per_minute(30).burst(5))
         .bind(settings.gossip)
         .discover(StaticDiscoverer::new(settings.peers))
         .start_on_thread()?;

@@ -177,12 +177,12 @@ async fn tonic_example_reports_the_retry_delay() {
     assert!(passed >= 5, "{passed} calls passed");
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused:?}");
     let wait = refused.get_details_retry_info().and_then(|info| info.retry_delay).expect("how long to wait");
-    assert!(!wait.is_zero() && wait.as_millis() <= 500, "{wait:?}");
+    assert!(!wait.is_zero() && wait.as_millis() <= 2_000, "{wait:?}");
     tokio::time::sleep(wait).await;
     assert!(client.check(request()).await.is_ok(), "the call passes after the reported delay");
     let stream = client.watch(request()).await.expect_err("a stream costs three permits");
     let longer = stream.get_details_retry_info().and_then(|info| info.retry_delay).expect("how long to wait");
-    assert!(longer.as_millis() > 500, "{longer:?} would refill only one permit");
+    assert!(longer.as_millis() > 2_000, "{longer:?} would refill only one permit");
     drop(client);
     assert_eq!(replica.end(), "closed\n");
 }
