@@ -2,15 +2,16 @@
 //!
 //! ```sh
 //! cargo run --example tonic
-//! for call in $(seq 20); do
-//!     printf '\0\0\0\0\0' | curl -s -o /dev/null -D - --http2-prior-knowledge -H 'content-type: application/grpc' \
-//!         --data-binary @- localhost:50051/grpc.health.v1.Health/Check
-//! done | grep -e grpc-status: -e grpc-retry
+//! call() {
+//!     curl -s -o /dev/null -D - --http2-prior-knowledge -H 'content-type: application/grpc' "$@" | grep ^grpc-
+//! }
+//! health=localhost:50051/grpc.health.v1.Health
+//! for n in 1 2 3 4 5; do printf '\0\0\0\0\0' | call --data-binary @- $health/Check; done; call -X POST $health/Watch
 //! ```
 //!
-//! The five zeros are an empty gRPC message. After a burst of five calls, further calls get the status 8,
-//! `RESOURCE_EXHAUSTED`, with the time to wait. The service itself is tonic's ready-made health service.
-//! curl 7.88 misses some of the refusals, which can arrive before it has sent the message.
+//! The five zeros are an empty gRPC message. After a burst of five calls, the next one gets the status 8,
+//! `RESOURCE_EXHAUSTED`, with the time to wait. That call has no message, because curl can miss a refusal that arrives
+//! while it sends. The service itself is tonic's ready-made health service.
 //!
 //! To start a second replica on this machine:
 //!
