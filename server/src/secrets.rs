@@ -4,13 +4,13 @@
 //! not copy their counts.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use anyhow::ensure;
 use peerlimit::{
-    Limiter, Sealing, Secrets,
+    Limiter, Sealing, SecretError, Secrets,
     config::{Config, ConfigError, SecretFile},
 };
 use tokio::runtime::Handle;
@@ -45,6 +45,11 @@ impl ReloadableFile {
         }
         let at_start = match Secrets::from_file(&file) {
             Ok(secrets) => secrets.at_stage(sealing),
+            // The outer error names the file already.
+            Err(SecretError::Read(cause)) => {
+                let source = SecretError::Read(io::Error::new(cause.kind(), cause.to_string()));
+                return Err(ConfigError::Secret { file, source });
+            }
             Err(source) => return Err(ConfigError::Secret { file, source }),
         };
         config.secret = None;

@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     gossip::SecretError,
-    limiter::{StartError, is_in_word, looks_like_secret, write_with_sources},
+    limiter::{StartError, is_in_word, looks_like_secret, may_be_passphrase, write_with_sources},
     table::RulesError,
 };
 
@@ -108,7 +108,7 @@ pub(super) fn printable(text: &str) -> String {
 /// Returns the path of a file with secrets for a message. If it cannot be read, it may be a passphrase instead of a path.
 fn shown_path(path: &Path, is_unreadable: bool) -> String {
     let text = path.to_string_lossy();
-    if is_unreadable && !path.has_root() && !text.starts_with('.') { abbreviated(&text) } else { printable(&text) }
+    if is_unreadable && may_be_passphrase(path) { abbreviated(&text) } else { printable(&text) }
 }
 
 /// Returns the name of a scope or a plan for a message. A client's token in the wrong table is such a name too.

@@ -58,7 +58,7 @@ pub(crate) use modes::ExactSettings;
 pub use scope::Scope;
 pub use scope_error::ScopeError;
 #[cfg(feature = "config")]
-pub(crate) use secrets::{is_in_word, looks_like_secret};
+pub(crate) use secrets::{is_in_word, looks_like_secret, may_be_passphrase};
 pub use snapshots::SnapshotHealth;
 pub use stats::ScopeStats;
 pub use usage::Usage;

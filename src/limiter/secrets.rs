@@ -26,8 +26,8 @@ impl Secrets {
     /// # Errors
     ///
     /// Returns an error if the file cannot be read, is longer than 16 KiB, or has an invalid line. The error names the
-    /// line, or the unreadable file. It omits a path that may be a secret itself: one that looks random, or that has
-    /// neither a folder nor an extension.
+    /// line, or the unreadable file. It omits a path that may be a secret itself: one that looks random, or that starts
+    /// with neither the root nor a dot.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, SecretError> {
         let path = path.as_ref();
         Self::from_file_unnamed(path).map_err(|error| match error {
@@ -56,8 +56,12 @@ impl Secrets {
 
 /// Returns whether a caller may have passed a secret or a passphrase instead of a path.
 fn may_be_secret(path: &Path) -> bool {
-    let is_bare_word = path.components().count() < 2 && path.extension().is_none();
-    is_bare_word || path.to_string_lossy().split(|char| !is_in_word(char)).any(looks_like_secret)
+    may_be_passphrase(path) || path.to_string_lossy().split(|char| !is_in_word(char)).any(looks_like_secret)
+}
+
+/// Returns whether the path of an unreadable file could be any text.
+pub(crate) fn may_be_passphrase(path: &Path) -> bool {
+    !path.has_root() && !path.to_string_lossy().starts_with('.')
 }
 
 /// Returns whether a character belongs to an alphabet of base64, which include the hexadecimal digits.

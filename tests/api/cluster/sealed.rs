@@ -258,14 +258,22 @@ async fn secrets_are_read_from_a_file() {
 
 #[test]
 fn unreadable_file_is_named_unless_its_path_may_be_a_secret() {
-    for path in ["/nowhere/secrets/peerlimit", "./nowhere", "nowhere/keys", "nowhere.key"] {
+    for path in ["/nowhere/secrets/peerlimit", "./nowhere"] {
         let error = Secrets::from_file(path).unwrap_err();
         assert_eq!(error.to_string(), format!("cannot read the secrets file \"{path}\""));
         assert!(matches!(error, peerlimit::SecretError::Read(cause) if cause.kind() == std::io::ErrorKind::NotFound));
     }
     let hex = "8f".repeat(32);
     let base64 = "/OcEGKT2cIvP3Ie/UG1Kn8Nd4yMUo2RB3ZCV5sVq0yQ=";
-    for path in [&hex, &format!("/nowhere/{hex}"), &format!("{hex} # v1.2"), base64, &base64[..30], "my-hunter2"] {
+    for path in [
+        &hex,
+        &format!("/nowhere/{hex}"),
+        &format!("{hex} # v1.2"),
+        base64,
+        &base64[..30],
+        "my-hunter2",
+        "correct.horse/battery",
+    ] {
         let error = Secrets::from_file(path).unwrap_err();
         assert_eq!(error.to_string(), "cannot read the secrets file");
         assert!(!format!("{error:?} {:?}", std::error::Error::source(&error)).contains(path));
