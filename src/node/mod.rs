@@ -14,6 +14,7 @@ mod drop_log;
 mod fork;
 mod handle;
 mod ports;
+mod requests;
 mod saver;
 mod sender;
 mod snapshot_file;

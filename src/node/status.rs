@@ -31,6 +31,8 @@ pub(super) struct Status {
     pub(super) send_errors: AtomicU64,
     pub(super) failing_discoverers: AtomicU64,
     pub(super) panics: AtomicU64,
+    /// The exact requests whose callers have stopped waiting for the driver.
+    pub(super) requests_given_up: AtomicU64,
     pub(super) ready: watch::Sender<bool>,
     pub(super) counts: watch::Sender<CountsStatus>,
     /// `None` once the node has stopped. Locked before the engine.
@@ -82,6 +84,7 @@ impl Status {
             send_errors: AtomicU64::new(0),
             failing_discoverers: AtomicU64::new(0),
             panics: AtomicU64::new(0),
+            requests_given_up: AtomicU64::new(0),
             ready: watch::Sender::new(false),
             counts: watch::Sender::new(engine.counts_status()),
             sender: Mutex::new(Some(sender)),

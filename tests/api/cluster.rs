@@ -10,5 +10,6 @@ mod loopback;
 mod own_quotas;
 mod runtimes;
 mod sealed;
+mod stalls;
 mod turns;
 mod usage;

@@ -1,0 +1,147 @@
+//! The way of an exact request from its caller to the driver, and of the reply back.
+//!
+//! The engine enforces a request's timeout. In case the driver hangs, the caller *gives up* after twice that time, and
+//! applies its `OnTimeout`. The request must then consume nothing at its owner, or it would count twice.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{Instant, MissedTickBehavior, interval_at},
+};
+
+use crate::{
+    bucket::Timestamp,
+    gossip::{Engine, Reply, RequestId, wire::OwnerRequest},
+    rate_limiter::Op,
+};
+
+/// A request in an exact scope, and where to send the reply.
+#[derive(Debug)]
+pub(super) struct CallerRequest {
+    request: OwnerRequest,
+    timeout: Duration,
+    is_strict: bool,
+    reply: oneshot::Sender<Reply>,
+    /// Set by the caller when it gives up, and by the driver when it replies. The first of the two determines the result.
+    /// The flag guards no data, so `Relaxed` is enough.
+    has_ended: Arc<AtomicBool>,
+}
+
+impl CallerRequest {
+    pub(super) fn new(request: OwnerRequest, timeout: Duration, is_strict: bool) -> (Self, oneshot::Receiver<Reply>) {
+        let (reply, replied) = oneshot::channel();
+        (Self { request, timeout, is_strict, reply, has_ended: Arc::default() }, replied)
+    }
+
+    /// Returns whether a request that has waited in the queue must not be sent any more.
+    fn is_cancelled(&self) -> bool {
+        const RESET: u64 = u64::MAX;
+        let is_given_up = self.has_ended.load(Relaxed);
+        match self.request.op {
+            // A node leaves a line without waiting for the reply.
+            _ if self.request.is_turn => false,
+            // No caller refunds in the owner's place. But a late reset would erase the requests since.
+            Op::Refund => is_given_up && self.request.permits == RESET,
+            Op::Decide { .. } | Op::Peek | Op::Charge => is_given_up || self.reply.is_closed(),
+        }
+    }
+}
+
+/// Passes a request to the driver, and waits for the reply. Returns `None` if the caller has given up.
+pub(super) async fn ask_driver(
+    queue: &mpsc::Sender<CallerRequest>,
+    request: OwnerRequest,
+    timeout: Duration,
+    is_strict: bool,
+) -> Option<Reply> {
+    let (call, replied) = CallerRequest::new(request, timeout, is_strict);
+    let has_ended = Arc::clone(&call.has_ended);
+    let mut asking = std::pin::pin!(async {
+        queue.send(call).await.ok()?;
+        replied.await.ok()
+    });
+    let reply = tokio::select! {
+        biased;
+        reply = &mut asking => reply,
+        () = sleep_in_steps(timeout * 2) => {
+            if !has_ended.swap(true, Relaxed) {
+                return None;
+            }
+            // The driver is sending the reply at this moment.
+            asking.await
+        }
+    };
+    // Without a reply, the driver has stopped, or has lost the request in a panic.
+    Some(reply.unwrap_or(Reply::NoOwner))
+}
+
+/// Sleeps for `time`, of which a stall of any length uses up only one step. The driver may have stalled too.
+async fn sleep_in_steps(time: Duration) {
+    const STEPS: u32 = 8;
+    let step = time / STEPS;
+    let mut steps = interval_at(Instant::now() + step, step);
+    steps.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    for _ in 0..STEPS {
+        steps.tick().await;
+    }
+}
+
+/// The requests that the driver has passed to the engine, and that have no reply yet.
+#[derive(Debug, Default)]
+pub(super) struct OpenRequests {
+    calls: HashMap<RequestId, CallerRequest>,
+    last_id: u64,
+}
+
+impl OpenRequests {
+    /// Maximum number of open requests. Further requests stay in the queue.
+    const MAX: usize = 1 << 16;
+    /// The least timeout for the refund of a request that was given up. No caller waits, and the host is busy.
+    const REFUND_TIMEOUT: Duration = Duration::from_secs(1);
+
+    pub(super) fn has_room(&self) -> bool {
+        self.calls.len() < Self::MAX
+    }
+
+    /// Passes a request to the engine, unless it is cancelled.
+    pub(super) fn begin(&mut self, engine: &mut Engine, now: Timestamp, call: CallerRequest) {
+        if call.is_cancelled() {
+            return;
+        }
+        self.last_id += 1;
+        let id = RequestId(self.last_id);
+        let handle = if call.is_strict { Engine::handle_strict_request } else { Engine::handle_request };
+        handle(engine, now, id, call.request, call.timeout);
+        self.calls.insert(id, call);
+    }
+
+    /// Passes the engine's replies to their callers. Refunds the permits of requests whose callers have given up.
+    pub(super) fn deliver_replies(&mut self, engine: &mut Engine, now: Timestamp) {
+        while let Some((id, reply)) = engine.poll_reply() {
+            let Some(call) = self.calls.remove(&id) else { continue };
+            if !call.has_ended.swap(true, Relaxed) {
+                let _caller_is_dropped = call.reply.send(reply);
+            } else if has_consumed_all(&call.request, reply) {
+                let refund = OwnerRequest { op: Op::Refund, ..call.request };
+                let (refund, _reply) =
+                    CallerRequest::new(refund, call.timeout.max(Self::REFUND_TIMEOUT), call.is_strict);
+                self.begin(engine, now, refund);
+            }
+        }
+    }
+}
+
+/// Returns whether the owner has certainly consumed the permits of a request. A charge that overdraws its key may have
+/// been cut at the debt limit.
+fn has_consumed_all(request: &OwnerRequest, reply: Reply) -> bool {
+    matches!(request.op, Op::Decide { .. } | Op::Charge)
+        && matches!(reply, Reply::Decided(decision) if decision.allowed)
+}

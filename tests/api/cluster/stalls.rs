@@ -1,0 +1,192 @@
+//! Exact scopes and in-flight limits on a node whose runtime stalls, with its callers or without them.
+
+use std::{sync::mpsc, thread, time::Duration};
+
+use peerlimit::{Exact, Limiter, OnTimeout, Op, Quota, RateLimiter as _};
+use peerlimit_testkit::wait_async::eventually;
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::oneshot,
+    task::{JoinSet, yield_now},
+};
+
+const TIMEOUT: Duration = Duration::from_secs(1);
+const PATIENCE: Duration = Duration::from_secs(30);
+const DECIDE: Op = Op::Decide { keep: 0 };
+const KEYS: u8 = 24;
+
+/// A node on a runtime that the test can block.
+struct Host {
+    node: Limiter,
+    runtime: Handle,
+    _stop: oneshot::Sender<()>,
+}
+
+impl Host {
+    async fn start(seed: Option<&Self>) -> Self {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let handle = runtime.handle().clone();
+        let (stop, stopped) = oneshot::channel();
+        thread::spawn(move || runtime.block_on(stopped));
+        let seeds: Vec<_> = seed.iter().filter_map(|seed| seed.node.local_addr()).collect();
+        let builder = Limiter::builder(Quota::per_day(10)).bind(([127, 0, 0, 1], 0).into()).discover(seeds);
+        let node = handle.spawn(builder.suspicion_timeout(PATIENCE).start()).await.unwrap().unwrap();
+        node.ready().await;
+        Self { node, runtime: handle, _stop: stop }
+    }
+
+    /// Lets the driver take its queued requests. Then blocks the runtime until the result is dropped.
+    async fn stall(&self) -> mpsc::Sender<()> {
+        let (resume, resumed) = mpsc::channel();
+        let (begin, begun) = oneshot::channel();
+        self.runtime.spawn(async move {
+            yield_now().await;
+            begin.send(()).unwrap();
+            resumed.recv()
+        });
+        begun.await.unwrap();
+        resume
+    }
+
+    fn exact(&self, timeout: Duration, policy: OnTimeout) -> Exact {
+        self.node.default_scope().exact().timeout(timeout).unwrap().on_timeout(policy)
+    }
+
+    /// Returns the count of all keys on this node.
+    fn used(&self) -> u64 {
+        (0..KEYS).map(|key| self.node.default_scope().usage([key]).used).sum()
+    }
+
+    /// Waits until the owners have answered all earlier requests.
+    async fn flush(&self) {
+        for key in 0..KEYS {
+            let _usage = self.exact(PATIENCE, OnTimeout::Fail).usage([key]).await.unwrap();
+        }
+    }
+}
+
+async fn pair() -> [Host; 2] {
+    let first = Host::start(None).await;
+    let hosts = [Host::start(Some(&first)).await, first];
+    eventually("both nodes are members", || hosts.iter().all(|host| host.node.members().len() == 2)).await;
+    hosts[0].flush().await;
+    hosts
+}
+
+/// Begins a call for one permit of each key. Each task returns how many permits its caller has got.
+fn call_all(exact: &Exact, op: Op) -> JoinSet<u64> {
+    let calls = (0..KEYS).map(|key| exact.call(op, &[key], 1));
+    calls.map(async |call| u64::from(call.await.is_ok_and(|decision| decision.allowed))).collect()
+}
+
+async fn assert_charged(hosts: &[Host; 2], served: u64) {
+    hosts[0].flush().await;
+    // A count can look right while updates are under way. The updates of a later key arrive after them.
+    hosts.iter().for_each(|host| assert!(host.node.allow("last")));
+    let is_complete = |host: &Host| host.node.default_scope().usage("last").used == 2;
+    eventually("all updates have arrived", || hosts.iter().all(is_complete)).await;
+    let what = format!("{served} are charged, not {}", hosts[0].used());
+    eventually(&what, || hosts.iter().all(|host| host.used() == served)).await;
+}
+
+#[tokio::test]
+async fn caller_that_stalls_with_its_driver_gets_the_answer_of_the_owner() {
+    let run = async |policy| {
+        let hosts = pair().await;
+        let exact = hosts[0].exact(TIMEOUT, policy);
+        let peer_stall = hosts[1].stall().await;
+        let serving = hosts[0].runtime.spawn(async move {
+            let calls = call_all(&exact, DECIDE);
+            yield_now().await;
+            drop(peer_stall);
+            thread::sleep(TIMEOUT * 5 / 2);
+            calls.join_all().await.into_iter().sum()
+        });
+        let served = serving.await.unwrap();
+        assert_charged(&hosts, served).await;
+        assert_eq!((served, hosts[0].node.stats().owner_timeouts), (KEYS.into(), 0), "{policy:?}");
+    };
+    tokio::join!(run(OnTimeout::Decide), run(OnTimeout::Refuse));
+}
+
+#[tokio::test]
+async fn driver_refunds_the_requests_that_were_given_up_after_it_sent_them() {
+    let run = async |policy, op| {
+        let hosts = pair().await;
+        let peer_stall = hosts[1].stall().await;
+        let calls = call_all(&hosts[0].exact(TIMEOUT, policy), op);
+        yield_now().await;
+        let stall = hosts[0].stall().await;
+        drop(peer_stall);
+        let served = calls.join_all().await.into_iter().sum();
+        drop(stall);
+        assert_charged(&hosts, served).await;
+    };
+    tokio::join!(
+        run(OnTimeout::Decide, DECIDE),
+        run(OnTimeout::Refuse, DECIDE),
+        run(OnTimeout::Decide, Op::Charge),
+        run(OnTimeout::Refuse, Op::Charge),
+    );
+}
+
+#[tokio::test]
+async fn driver_sends_only_the_refunds_among_the_requests_that_were_given_up() {
+    let hosts = pair().await;
+    for _ in 0..3 {
+        call_all(&hosts[0].exact(PATIENCE, OnTimeout::Fail), DECIDE).join_all().await;
+    }
+    let exact = hosts[0].exact(TIMEOUT, OnTimeout::Fail);
+    let stall = hosts[0].stall().await;
+    let calls = [DECIDE, Op::Charge, Op::Refund].map(|op| call_all(&exact, op));
+    exact.reset([0]).await.unwrap_err();
+    for calls in calls {
+        assert_eq!(calls.join_all().await, [0; KEYS as usize]);
+    }
+    drop(stall);
+    assert_charged(&hosts, 2 * u64::from(KEYS)).await;
+    assert_eq!(hosts[0].node.stats().owner_timeouts, 3 * u64::from(KEYS) + 1);
+}
+
+#[tokio::test]
+async fn settlement_that_its_owner_misses_leaves_the_estimate() {
+    let run = async |cost| {
+        let hosts = pair().await;
+        let exact = hosts[0].exact(2 * TIMEOUT, OnTimeout::Fail);
+        let mut reservations = Vec::new();
+        for key in 0..KEYS {
+            reservations.push(exact.reserve(&[key], 5).await.unwrap().1);
+        }
+        let peer_stall = hosts[1].stall().await;
+        reservations.iter().map(|reservation| reservation.settle(cost)).collect::<JoinSet<_>>().join_all().await;
+        // The peer resumes when all copies of the requests have expired.
+        tokio::time::sleep(TIMEOUT).await;
+        drop(peer_stall);
+        hosts[0].flush().await;
+        let missed = hosts[0].node.stats().owner_timeouts;
+        assert_ne!(missed, 0);
+        assert_charged(&hosts, missed * 5 + (u64::from(KEYS) - missed) * cost).await;
+    };
+    tokio::join!(run(1), run(9));
+}
+
+#[tokio::test]
+async fn slot_that_is_granted_after_its_timeout_is_released() {
+    let hosts = pair().await;
+    let [hasty, patient] = hosts.each_ref().map(|host| host.node.in_flight("exports", 1).on_timeout(OnTimeout::Refuse));
+    let patient = patient.max_wait(PATIENCE);
+    let use_all = async || {
+        for key in 0..KEYS {
+            drop(patient.acquire([key]).await.unwrap());
+        }
+    };
+    use_all().await;
+    let peer_stall = hosts[1].stall().await;
+    let calls: JoinSet<_> = (0..KEYS).map(|key| hasty.acquire([key])).collect();
+    yield_now().await;
+    let stall = hosts[0].stall().await;
+    drop(peer_stall);
+    assert!(calls.join_all().await.iter().any(Result::is_err));
+    drop(stall);
+    use_all().await;
+}
