@@ -217,6 +217,36 @@ async fn refusal_for_lack_of_a_slot_refunds_outer_rate_limits() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn request_that_leaves_the_queue_pays_its_plain_cost_but_no_estimate() {
+    for is_remote in [false, true] {
+        let limiter = Limiter::local_with_clock(Quota::per_day(100_000), ManualClock::new());
+        let requests = limiter.scope("requests", Quota::per_day(1_000));
+        let tokens = match is_remote {
+            true => DynRateLimiter::new(Store::new(limiter.clone())),
+            false => DynRateLimiter::new(limiter.clone()),
+        };
+        let slots = exports(1).max_wait(Duration::MAX);
+        let plain = RateLimitLayer::new(requests.clone(), key::same());
+        let reserving = RateLimitLayer::limits(Limit::new(tokens, key::same()).reserve(|_| 500));
+        let endless = service_fn(|_| std::future::pending::<Result<Response<Body>, Infallible>>());
+        let service = (plain, reserving, by_user(&slots)).layer(endless);
+        for (reaches_handler, expected) in [(false, (100, 0)), (true, (200, 500))] {
+            let mut held = Some(slots.acquire("ann").await.unwrap());
+            let mut clients: tokio::task::JoinSet<_> = (0..100).map(|_| service.clone().oneshot(ann())).collect();
+            sleep(SECOND).await;
+            assert_eq!((slots.stats().waiting, limiter.default_scope().usage("").used), (100, 50_000));
+            if reaches_handler {
+                drop(held.take());
+                sleep(SECOND).await;
+            }
+            clients.shutdown().await;
+            sleep(SECOND).await;
+            assert_eq!((requests.usage("").used, limiter.default_scope().usage("").used), expected, "{is_remote}");
+        }
+    }
+}
+
 #[test]
 fn refunds_cost_rate_limiting_layers_one_allocation() {
     peerlimit_testkit::process::in_own_process(|| {

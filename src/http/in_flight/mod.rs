@@ -53,7 +53,8 @@ use service::Settings;
 /// including its reservation. If a `RateLimitLayer` inside refuses a request, the slot is released at once. Prefer the
 /// rate limit outside, so that a request over its quota neither waits for a slot nor asks another node.
 ///
-/// A request holds the permits of outer rate limits while it waits for a slot, and is not refunded if it is dropped then.
+/// A request holds the permits of outer rate limits while it waits for a slot. If it is dropped then, its reservation
+/// is refunded, but a plain cost is not.
 #[derive(Clone, Debug)]
 #[must_use = "a layer has no effect until it wraps a service"]
 pub struct InFlightLayer {

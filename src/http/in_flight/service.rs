@@ -100,7 +100,8 @@ where
                     let acquiring = limit.acquire(key.as_bytes());
                     let service = self.inner.clone();
                     let settings = Arc::clone(settings);
-                    let waiting = Waiting { limit, acquiring, slot: None, service, request, settings };
+                    let refund = RefundOnDrop(request.extensions().get().cloned());
+                    let waiting = Waiting { refund, limit, acquiring, slot: None, service, request, settings };
                     State::Waiting { waiting: Some(Box::new(waiting)) }
                 }
             },
@@ -136,12 +137,30 @@ pin_project! {
 
 /// A request that waits for a slot, and then for the readiness of the service.
 struct Waiting<S, ReqBody> {
+    refund: RefundOnDrop,
     limit: InFlight,
     acquiring: Acquiring,
     slot: Option<Slot>,
     service: S,
     request: Request<ReqBody>,
     settings: Arc<Settings>,
+}
+
+/// Refunds the reservation of a request that ends before it reaches the service.
+struct RefundOnDrop(Option<Reservation>);
+
+impl RefundOnDrop {
+    fn disarm(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for RefundOnDrop {
+    fn drop(&mut self) {
+        if let Some(reservation) = &self.0 {
+            drop(reservation.settle(0));
+        }
+    }
 }
 
 impl<S: Service<Request<ReqBody>>, ReqBody> State<S, ReqBody> {
@@ -201,8 +220,9 @@ where
                                 waiting.slot = Some(slot);
                                 return Poll::Pending;
                             };
-                            let Waiting { mut service, request, settings, .. } = *boxed.take().expect(DONE);
+                            let Waiting { refund, mut service, request, settings, .. } = *boxed.take().expect(DONE);
                             readiness?;
+                            refund.disarm();
                             State::running(&mut service, request, slot, &settings)
                         }
                         Err(error) => State::without_slot(&waiting.request, &waiting.limit, error, &waiting.settings),
