@@ -107,6 +107,9 @@ pub enum Preset {
     Lan,
     /// Several regions, with round trips of up to half a second and some packet loss. Failures are detected later than
     /// with `Lan`, and limits are less exact.
+    ///
+    /// The preset changes no timeout of a limit. Set [`Exact::timeout`](crate::Exact::timeout) to at least five round
+    /// trips, and [`InFlight::timeout`](crate::InFlight::timeout) to at least ten.
     Wan,
 }
 

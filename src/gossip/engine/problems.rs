@@ -42,7 +42,20 @@ impl Engine {
             let description = format!("gossip is overloaded ({}), so keys may exceed their quota", cause.as_str());
             Problem::new(ProblemKind::Overloaded, description, cause.remedy())
         });
-        [self.lack_of_counts(now), missing, silent, sync, overload].into_iter().flatten().collect()
+        [self.lack_of_counts(now), missing, silent, sync, overload, self.late_owners(now)]
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    fn late_owners(&self, now: Timestamp) -> Option<Problem> {
+        let late = self.exact.late_owners(now).into_iter().filter_map(|run| self.core.roster.peers.get(&run));
+        Problem::new(
+            ProblemKind::ExactTrouble,
+            "owners miss the timeout of most requests, so exact scopes exceed their quota or refuse requests",
+            "raise the timeout of exact scopes to five round trips, and open the port for UDP in both directions",
+        )
+        .at(late.filter(|peer| !peer.is_leaving).map(|peer| peer.addr))
     }
 
     fn lack_of_counts(&self, now: Timestamp) -> Option<Problem> {

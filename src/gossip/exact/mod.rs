@@ -9,6 +9,7 @@
 //! | module | holds |
 //! |---|---|
 //! | `requester` | this node's requests: batches, retries, withdrawals |
+//! | `lateness` | the owners that miss the timeout of most requests |
 //! | `owner` | decisions for peers, each performed at most once |
 //! | `receipts` | the second copy of each strict admission, which survives its owner |
 //! | `handover` | which node holds a key, and the rounds in which keys move |
@@ -21,6 +22,7 @@
 
 mod catch_up;
 mod handover;
+mod lateness;
 mod lines;
 mod majority;
 mod owner;
@@ -33,7 +35,11 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use rand::{SeedableRng as _, rngs::StdRng};
 
@@ -57,6 +63,7 @@ pub use slots::{InFlightStatus, SlotOutcome, SlotRequest, Slots, Ticket, WhenSil
 pub use status::StrictCallers;
 
 use handover::Handover;
+use lateness::Lateness;
 use lines::Lines;
 use owner::Performed;
 use receipts::{Kept, Unconfirmed};
@@ -96,6 +103,7 @@ pub(super) struct ExactState {
     /// Generates datagram ids, which attackers must not be able to predict.
     numbers: StdRng,
     requester: Requester,
+    lateness: Lateness,
     performed: Performed,
     lines: Lines,
     kept: Kept,
@@ -118,6 +126,7 @@ impl ExactState {
         Self {
             numbers: StdRng::seed_from_u64(config.seed),
             requester: Requester::default(),
+            lateness: Lateness::new(config.pace.probe_interval + config.pace.suspicion_timeout),
             performed: Performed::default(),
             lines: Lines::default(),
             kept: Kept::default(),
@@ -136,6 +145,11 @@ impl ExactState {
 
     pub(super) fn strict_callers(&self) -> Arc<StrictCallers> {
         Arc::clone(&self.handover.status.strict_callers)
+    }
+
+    /// Returns the owners that miss the timeout of most requests. They may no longer be members.
+    pub(super) fn late_owners(&self, now: Timestamp) -> BTreeSet<RunId> {
+        self.lateness.late_owners(now).collect()
     }
 
     /// Returns the earliest time at which a leaving node may stop.

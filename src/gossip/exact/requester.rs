@@ -215,6 +215,9 @@ impl ExactScopes<'_> {
                 Progress::Collecting if !is_silent => Progress::Asking(1),
                 Progress::Asking(sends) if !is_silent && sends < Self::SENDS => Progress::Asking(sends + 1),
                 Progress::Collecting | Progress::Asking(_) => {
+                    if let Some(scope) = self.scope_for_lateness(&batch) {
+                        self.state.lateness.note_miss(owner, scope, now);
+                    }
                     self.give_up(now, &batch);
                     Progress::Withdrawing(1)
                 }
@@ -229,6 +232,12 @@ impl ExactScopes<'_> {
             batch.due = now.saturating_add(batch.kind.timeout / Self::SENDS);
             self.state.requester.insert(id, batch);
         }
+    }
+
+    /// Returns the scope of a batch, whatever its plan. Returns `None` for turns, whose loss costs only fairness.
+    fn scope_for_lateness(&self, batch: &Batch) -> Option<ScopeId> {
+        let call = batch.calls.iter().find(|call| !call.request.is_turn)?;
+        self.terms_of(&call.request).map(|(spec, _)| spec.id())
     }
 
     fn ask(&mut self, now: Timestamp, (owner, number): BatchId, batch: &Batch) {
@@ -357,6 +366,10 @@ impl ExactScopes<'_> {
             return self.state.replies.extend(batch.calls.iter().map(|call| (call.id, Reply::NoOwner)));
         }
         let Some(batch) = self.state.requester.remove(id) else { return };
+        // An owner also declines a strict request that has reached it too late.
+        if !is_declined && let Some(scope) = self.scope_for_lateness(&batch) {
+            self.state.lateness.note_answer(sender, scope, now);
+        }
         if let Some(Receipts { clock, receipts, quotas }) = receipts.filter(|_| kind.is_strict) {
             self.state.handover.note_clock(sender, clock, now);
             for (place, (receipt, Call { request, .. })) in receipts.iter().zip(&batch.calls).enumerate() {

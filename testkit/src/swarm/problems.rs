@@ -72,7 +72,7 @@ impl World<'_> {
     fn expect_report(&mut self, process: ProcessId) {
         let node = self.processes[process].address;
         let problems = self.cluster.engine(node).problems(self.cluster.local(node));
-        if problems.iter().all(|problem| problem.kind == ProblemKind::Overloaded) {
+        if problems.iter().all(|problem| matches!(problem.kind, ProblemKind::Overloaded | ProblemKind::ExactTrouble)) {
             self.fail(None, format!("node {node} does not report the partition"));
         }
     }

@@ -15,6 +15,7 @@ mod fleet;
 mod fuzz;
 mod in_flight;
 mod joins;
+mod late_owners;
 mod long_quotas;
 mod membership;
 mod memory;
