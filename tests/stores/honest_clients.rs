@@ -165,11 +165,22 @@ impl Cell {
     async fn return_after_a_lockout(&self) {
         const COST: u64 = 60;
         let request = async || self.nodes[0].check_n("key", COST).await.unwrap();
+        let mut admitted = Instant::now();
         for asks_again in [false, self.place != Place::Redis] {
-            let mut refusal = request().await;
-            while refusal.allowed {
-                refusal = request().await;
-            }
+            let refusal = loop {
+                let asked = Instant::now();
+                let decision = request().await;
+                // After a long stall, the permits are in their last segment, where a refusal starts no lockout.
+                let is_too_late = self.quota.is_sliding() && admitted.elapsed() >= self.quota.period() * 9 / 10;
+                match decision.reason() {
+                    None => admitted = asked,
+                    Some(Reason::OverQuota) if is_too_late => {
+                        println!("{}: refused {:?} after the admission; trying again", self.name, admitted.elapsed());
+                        sleep(decision.retry_after.unwrap()).await;
+                    }
+                    Some(_) => break decision,
+                }
+            };
             assert_eq!(refusal.reason(), Some(Reason::Banned), "{}", self.name);
             let mut returns = Instant::now() + refusal.retry_after.unwrap();
             sleep(self.quota.period() / 30).await;
@@ -178,6 +189,7 @@ impl Cell {
                 returns = Instant::now() + wait;
             }
             tokio::time::sleep_until(returns).await;
+            admitted = Instant::now();
             assert_eq!(request().await.reason(), None, "{}", self.name);
         }
     }

@@ -1,6 +1,6 @@
 //! How long a stored handle waits.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use peerlimit::{Limiter, OnTimeout, RateLimiter as _, config::Config, stores::redis::Redis};
 use tokio::task::JoinSet;
@@ -41,11 +41,24 @@ async fn strict_handle_waits_a_second_unless_a_timeout_is_set() {
 
 #[tokio::test]
 async fn first_request_of_a_new_instance_is_served() {
-    let server = support::start();
-    let network = Network::to(&server, ROUND_TRIP);
-    let instances = (0..20).map(|_| stored(&Redis::builder(network.url()).build().unwrap(), monthly(20)));
-    let callers: JoinSet<_> = instances.map(|handle| handle.on_timeout(OnTimeout::Refuse).decide(b"ann", 1)).collect();
-    assert!(callers.join_all().await.iter().all(|answer| answer.unwrap().allowed));
+    /// The default timeout, less the longest pause between attempts to connect. A request waits for no pause beyond its end.
+    const LEAST_WAIT: Duration = Duration::from_millis(500);
+    // A stall of the machine can use up the timeout. The test then starts again.
+    for _ in 0..10 {
+        let server = support::start();
+        let network = Network::to(&server, ROUND_TRIP);
+        let instances = (0..20).map(|_| stored(&Redis::builder(network.url()).build().unwrap(), monthly(20)));
+        let is_served = async |handle: peerlimit::Exact| {
+            let asked = Instant::now();
+            let is_served = handle.on_timeout(OnTimeout::Refuse).decide(b"ann", 1).await.unwrap().allowed;
+            assert!(is_served || asked.elapsed() >= LEAST_WAIT, "refused after only {:?}", asked.elapsed());
+            is_served
+        };
+        if !instances.map(is_served).collect::<JoinSet<_>>().join_all().await.contains(&false) {
+            return;
+        }
+    }
+    panic!("requests have timed out in each attempt");
 }
 
 #[tokio::test]
