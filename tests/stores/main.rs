@@ -15,6 +15,7 @@ mod conformance;
 mod failover;
 mod headers;
 mod honest_clients;
+mod ledger;
 mod memcached;
 mod punctual;
 mod redis;

@@ -168,6 +168,6 @@ pub fn play_some_or_all(name: &str, [some, all]: [u64; 2], run: impl Fn(u64, boo
     );
 }
 
-pub(crate) fn env_number(name: &str) -> Option<u64> {
+pub fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
