@@ -97,9 +97,10 @@ async fn caller_that_stalls_with_its_driver_gets_the_answer_of_the_owner() {
         let peer_stall = hosts[1].stall().await;
         let serving = hosts[0].runtime.spawn(async move {
             let calls = call_all(&exact, DECIDE);
+            // This task runs after the callers and before the driver.
+            tokio::spawn(async { thread::sleep(TIMEOUT * 5 / 2) }).await.unwrap();
             yield_now().await;
             drop(peer_stall);
-            thread::sleep(TIMEOUT * 5 / 2);
             calls.join_all().await.into_iter().sum()
         });
         let served = serving.await.unwrap();

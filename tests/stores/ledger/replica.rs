@@ -115,7 +115,9 @@ async fn serve(mut clients: Clients, mut stalls: mpsc::Receiver<Stall>) {
             requests.spawn(clients.request());
         }
         let Some(Stall { length, end }) = stall else { break };
-        thread::sleep(length);
+        // The stall begins after the first poll of these requests, before the node's task has seen them.
+        requests.extend((0..BURST).map(|_| clients.request()));
+        tokio::spawn(async move { thread::sleep(length) }).await.unwrap();
         end.send(()).unwrap();
     }
     while let Some(result) = requests.join_next().await {
