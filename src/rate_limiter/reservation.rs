@@ -65,7 +65,6 @@ pub(crate) fn correct<L: RateLimiter>(
     permits: u64,
     admitted: Option<Admitted>,
 ) -> L::Deciding {
-    #[cfg(feature = "redis")]
     let _purpose = admitted.map(|admitted| super::Purpose::Settlement(admitted.admission.basis).enter());
     match admitted.filter(|_| op == Op::Refund) {
         Some(admitted) => limiter.refund_after(key, permits, admitted.admission, admitted.age(limiter)),

@@ -150,8 +150,8 @@ async fn driver_sends_only_the_refunds_among_the_requests_that_were_given_up() {
 }
 
 #[tokio::test]
-async fn settlement_that_its_owner_misses_leaves_the_estimate() {
-    let run = async |cost| {
+async fn settlement_that_its_owner_misses_loses_a_refund_but_no_charge() {
+    let run = async |cost: u64| {
         let hosts = pair().await;
         let exact = hosts[0].exact(2 * TIMEOUT, OnTimeout::Fail);
         let mut reservations = Vec::new();
@@ -166,7 +166,7 @@ async fn settlement_that_its_owner_misses_leaves_the_estimate() {
         hosts[0].flush().await;
         let missed = hosts[0].node.stats().owner_timeouts;
         assert_ne!(missed, 0);
-        assert_charged(&hosts, missed * 5 + (u64::from(KEYS) - missed) * cost).await;
+        assert_charged(&hosts, missed * cost.max(5) + (u64::from(KEYS) - missed) * cost).await;
     };
     tokio::join!(run(1), run(9));
 }
