@@ -20,10 +20,19 @@ impl std::io::Write for Log {
 impl Log {
     /// Writes the events of this thread to the log, until the returned guard is dropped.
     pub fn capture_thread(&self) -> impl Sized + use<> {
+        self.capture_thread_up_to(tracing::Level::INFO)
+    }
+
+    /// Like [`capture_thread`](Self::capture_thread), with another level of detail.
+    pub fn capture_thread_up_to(&self, level: tracing::Level) -> impl Sized + use<> {
         // With a single subscriber, `tracing` would let the threads of other tests disable a shared log statement.
         let second = tracing::Dispatch::new(tracing_subscriber::registry());
         let writer = self.clone();
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
+        let subscriber = tracing_subscriber::fmt()
+            .with_max_level(level)
+            .with_ansi(false)
+            .with_writer(move || writer.clone())
+            .finish();
         (tracing::subscriber::set_default(subscriber), second)
     }
 

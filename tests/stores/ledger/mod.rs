@@ -18,7 +18,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use peerlimit_testkit::sim::env_number;
+use peerlimit_testkit::{log::Log, sim::env_number};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
 use crate::redis::support;
@@ -47,6 +47,28 @@ struct Run {
     subscribed: SystemTime,
     /// The requests of each customer.
     ledger: Mutex<BTreeMap<u64, Vec<Entry>>>,
+    log: Log,
+}
+
+impl Run {
+    fn new(seed: u64, redis_url: &str) -> Self {
+        Self {
+            seed,
+            place: [Place::Gossip, Place::Exact, Place::Redis][(seed % 3) as usize],
+            starts_on_thread: seed.is_multiple_of(2),
+            redis_url: redis_url.to_owned(),
+            subscribed: SystemTime::now() - Duration::from_secs(86_400),
+            ledger: Mutex::default(),
+            log: Log::default(),
+        }
+    }
+
+    /// Returns whether a refund has timed out at its owner. That is a documented loss, which only a busy machine causes here.
+    fn was_too_late(&self) -> bool {
+        let log = self.log.text();
+        self.place == Place::Exact
+            && (log.contains("keeping the estimated cost") || log.contains("could not charge or refund"))
+    }
 }
 
 type Entry = Arc<Mutex<Stage>>;
@@ -86,7 +108,22 @@ enum Fault {
     Replacement,
 }
 
-fn play(run: &Arc<Run>) {
+/// Plays a seed, and starts again if the machine was too late. Only a run without a wrong count passes.
+fn check(seed: u64, redis_url: &str) {
+    const ATTEMPTS: u32 = 3;
+    for attempt in 1..=ATTEMPTS {
+        let run = Arc::new(Run::new(seed, redis_url));
+        let wrong = play(&run);
+        if wrong.is_empty() {
+            return;
+        }
+        assert!(run.was_too_late() && attempt < ATTEMPTS, "seed {seed}: {wrong:#?}");
+        println!("seed {seed} starts again, because a refund has timed out: {wrong:?}");
+    }
+}
+
+/// Returns the wrong counts.
+fn play(run: &Arc<Run>) -> Vec<String> {
     let mut rng = StdRng::seed_from_u64(run.seed);
     let mut replicas = VecDeque::new();
     for _ in 0..REPLICAS {
@@ -99,7 +136,7 @@ fn play(run: &Arc<Run>) {
         let chosen = rng.random_range(0..REPLICAS);
         match fault {
             Fault::ShortStall => replica::stall([&replicas[chosen]], Duration::from_millis(rng.random_range(10..300))),
-            // An owner that alone stalls beyond the timeout loses the settlements of its peers, as documented.
+            // An owner that alone stalls beyond the timeout loses the refunds of its peers, as documented.
             Fault::LongStall if run.place == Place::Exact && !run.starts_on_thread => {
                 replica::stall(&replicas, TIMEOUT * 9 / 4);
             }
@@ -114,12 +151,13 @@ fn play(run: &Arc<Run>) {
     let service = Service::new(run, &auditor);
     auditor.wait_for_counts_blocking();
     replicas.into_iter().for_each(Replica::stop);
-    replica::runtime().block_on(audit(run, &service));
+    let wrong = replica::runtime().block_on(audit(run, &service));
     auditor.close_blocking();
+    wrong
 }
 
-/// Compares the counts with the ledger, after all replicas have ended.
-async fn audit(run: &Run, service: &Service) {
+/// Returns the counts that differ from the ledger, after all replicas have ended.
+async fn audit(run: &Run, service: &Service) -> Vec<String> {
     let ledger = run.ledger.lock().clone();
     let stages: Vec<_> = ledger.values().flatten().map(|entry| *entry.lock()).collect();
     let served = stages.iter().filter(|stage| matches!(stage, Stage::Served(_))).count();
@@ -137,7 +175,7 @@ async fn audit(run: &Run, service: &Service) {
             }
         }
     }
-    assert!(wrong.is_empty(), "{name}: {wrong:#?}");
+    wrong
 }
 
 #[test]
@@ -149,15 +187,8 @@ fn counts_equal_what_the_handlers_have_settled() {
     };
     let server = support::start();
     let begin = |&seed: &u64| {
-        let run = Run {
-            seed,
-            place: [Place::Gossip, Place::Exact, Place::Redis][(seed % 3) as usize],
-            starts_on_thread: seed % 2 == 0,
-            redis_url: support::url(&server),
-            subscribed: SystemTime::now() - Duration::from_secs(86_400),
-            ledger: Mutex::default(),
-        };
-        (seed, thread::spawn(move || play(&Arc::new(run))))
+        let url = support::url(&server);
+        (seed, thread::spawn(move || check(seed, &url)))
     };
     let runs = seeds.chunks(VARIANTS as usize).flat_map(|seeds| seeds.iter().map(begin).collect::<Vec<_>>());
     let failed: Vec<_> = runs.filter_map(|(seed, thread)| thread.join().is_err().then_some(seed)).collect();

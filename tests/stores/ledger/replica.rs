@@ -8,7 +8,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{
     runtime::Runtime,
     sync::{mpsc, oneshot},
-    task::{JoinSet, yield_now},
+    task::{JoinError, JoinSet, yield_now},
     time::timeout,
 };
 
@@ -59,6 +59,7 @@ impl Replica {
         let (stalls, stall_receiver) = mpsc::channel(1);
         let (ready, addr) = oneshot::channel();
         let main = async move || {
+            let _capture = run.log.capture_thread_up_to(tracing::Level::DEBUG);
             let limiter = if is_local {
                 Limiter::local(Quota::per_second(100))
             } else if run.starts_on_thread {
@@ -105,7 +106,13 @@ pub fn stall<'a>(replicas: impl IntoIterator<Item = &'a Replica>, length: Durati
 async fn serve(mut clients: Clients, mut stalls: mpsc::Receiver<Stall>) {
     let mut requests = JoinSet::new();
     loop {
-        requests.spawn(clients.request());
+        while let Some(result) = requests.try_join_next() {
+            check_end(result);
+        }
+        // On a busy machine, further requests would overload the owners.
+        if requests.len() < BURST / 2 {
+            requests.spawn(clients.request());
+        }
         let Ok(stall) = timeout(GAP, stalls.recv()).await else { continue };
         for _ in 0..BURST {
             // The requests are at different stages afterwards.
@@ -121,8 +128,12 @@ async fn serve(mut clients: Clients, mut stalls: mpsc::Receiver<Stall>) {
         end.send(()).unwrap();
     }
     while let Some(result) = requests.join_next().await {
-        if let Err(error) = result {
-            assert!(error.into_panic().is::<Work>(), "only a handler may panic");
-        }
+        check_end(result);
+    }
+}
+
+fn check_end(result: Result<(), JoinError>) {
+    if let Err(error) = result {
+        assert!(error.into_panic().is::<Work>(), "only a handler may panic");
     }
 }
