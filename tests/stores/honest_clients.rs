@@ -92,6 +92,7 @@ impl Cell {
 
     fn assert_share(&self, time: Duration, least: f64) {
         let share = f64::from(self.permits() / LIMIT) / time.div_duration_f64(self.quota.period());
+        println!("{}: {share:.2} of the quota", self.name);
         assert!(share >= least, "{}: {share:.2} of the quota", self.name);
         // In real time, permits also return while the machine stalls.
         assert!(self.place != Place::Process || share <= 1.1, "{}: {share:.2} of the quota", self.name);

@@ -5,6 +5,7 @@
 
 mod accuracy;
 mod allocations;
+mod bursts;
 mod chaos;
 mod churn;
 mod clocks;
