@@ -68,10 +68,11 @@ pub struct Stats {
     pub duplicates: u64,
     /// Frames and cells dropped, by cause.
     pub drops: Drops,
-    /// This node's estimate of how many permits the whole cluster admitted beyond its quotas.
+    /// This node's estimate of the permits that the cluster's token buckets admitted beyond their quotas, and cannot
+    /// take back. It omits windows.
     ///
-    /// Excess from a burst of traffic usually does not count, because the nodes make up for it by refusing later
-    /// requests. Excess from a network partition is counted after the partition has healed.
+    /// A bucket takes back at most one burst, by refusing later requests, so parallel requests that get more raise this
+    /// number. Excess from a network partition is counted after the partition has healed.
     pub excess: u64,
     /// Evicted buckets and cells, by cause.
     pub evictions: Evictions,

@@ -86,7 +86,7 @@ impl Limiter {
     /// | `peerlimit_clock_skew_seconds` | `peer` | difference between the wall clocks, for windows; see [`PeerHealth::clock_skew`](crate::PeerHealth) |
     /// | `peerlimit_unpublished_permits` | | unpublished permits: admitted here, but not yet sent to peers |
     /// | `peerlimit_published_permits_total` | | permits published to peers |
-    /// | `peerlimit_excess_permits_total` | | estimate of what the cluster admitted beyond its quotas; see [`Stats::excess`] |
+    /// | `peerlimit_excess_permits_total` | | estimate of what token buckets admitted beyond their quotas and cannot take back; omits windows; see [`Stats::excess`] |
     /// | `peerlimit_frames_total`, `peerlimit_bytes_total` | `direction` | datagrams and stream frames, `in` and `out` |
     /// | `peerlimit_drops_total` | `cause` | see [`Drops`](crate::Drops) |
     /// | `peerlimit_send_errors_total`, `peerlimit_gaps_total`, `peerlimit_merges_total`, `peerlimit_pushes_total`, `peerlimit_duplicates_total`, `peerlimit_owner_timeouts_total`, `peerlimit_partial_merges_total`, `peerlimit_partially_merged_keys_total` | | see [`Stats`] |
@@ -326,7 +326,7 @@ fn describe() {
     describe_gauge!("peerlimit_clock_skew_seconds", Unit::Seconds, "Difference between the wall clocks of two nodes");
     describe_gauge!("peerlimit_unpublished_permits", "Permits admitted here and not published to peers yet");
     describe_counter!("peerlimit_published_permits_total", "Permits published to peers");
-    describe_counter!("peerlimit_excess_permits_total", "Estimated permits that the cluster admitted beyond quotas");
+    describe_counter!("peerlimit_excess_permits_total", "Estimated permits that token buckets admitted beyond quotas");
     describe_counter!("peerlimit_frames_total", "Datagrams and stream frames");
     describe_counter!("peerlimit_bytes_total", Unit::Bytes, "Bytes of datagrams and stream frames");
     describe_counter!("peerlimit_drops_total", "Frames and cells dropped, by cause");

@@ -233,7 +233,7 @@ impl Limiter {
     /// only after it was admitted.
     ///
     /// The bucket may go into debt, by at most its burst. Requests are refused until the debt is paid back. It
-    /// [keeps a quota](crate::guide::quotas#when-a-key-changes-its-plan) that an earlier request has named.
+    /// [keeps a quota](crate::guide::plans#when-a-key-changes-its-plan) that an earlier request has named.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};

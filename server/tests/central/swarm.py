@@ -24,8 +24,8 @@ def start_task(program: str, number: int) -> subprocess.Popen[bytes]:
         f"-netns pod{number} route add default via 172.18.0.1",
     ]:
         run("ip", *command.split())
-    guide = (SERVER.parent / "src/guide/deploying.md").read_text()
-    (recipe,) = re.findall(r"### Docker Swarm\n.*?```toml\n(.*?)```", guide, re.DOTALL)
+    guide = (SERVER.parent / "src/guide/platforms.md").read_text()
+    (recipe,) = re.findall(r"## Docker Swarm\n.*?```toml\n(.*?)```", guide, re.DOTALL)
     settings = {**tomllib.loads(recipe), "bind": "0.0.0.0:7946", "name_servers": f"{HOST}:53"}
     variables = [f"PEERLIMIT_{name.upper()}={value}" for name, value in settings.items()]
     server = [program, "swarm.yaml", "--host=0.0.0.0", "--exact", "--refuse-on-timeout", "--exact-timeout=30s"]
