@@ -39,3 +39,6 @@ pub use timestamp::{Now, Timestamp};
 pub(crate) use window::Anchor;
 pub use window::Window;
 pub(crate) use window_id::WindowId;
+
+/// A refund of this number of permits is a reset. Requests to owners have no other way to express a reset.
+pub(crate) const RESET_PERMITS: u64 = u64::MAX;

@@ -1,6 +1,9 @@
 //! Exempt and blocked keys, resets, shadow mode, and the keys with the most requests.
 
-use crate::table::{Override, TopKey};
+use crate::{
+    bucket::RESET_PERMITS,
+    table::{Override, TopKey},
+};
 
 use super::Scope;
 
@@ -100,7 +103,7 @@ impl Scope {
     /// # }
     /// ```
     pub fn reset(&self, key: impl AsRef<[u8]>) {
-        self.refund(key, u64::MAX);
+        self.refund(key, RESET_PERMITS);
     }
 
     /// Starts to track the keys that request the most permits. [`top_keys`](Self::top_keys) returns them. `room` is the

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::{
-    bucket::Timestamp,
+    bucket::{RESET_PERMITS, Timestamp},
     gossip::{Engine, Reply, RequestId, wire::OwnerRequest},
     rate_limiter::Op,
 };
@@ -43,13 +43,12 @@ impl CallerRequest {
 
     /// Returns whether a request that has waited in the queue must not be sent any more.
     fn is_cancelled(&self) -> bool {
-        const RESET: u64 = u64::MAX;
         let is_given_up = self.has_ended.load(Relaxed);
         match self.request.op {
             // A node leaves a line without waiting for the reply.
             _ if self.request.is_turn => false,
             // No caller refunds in the owner's place. But a late reset would erase the requests since.
-            Op::Refund => is_given_up && self.request.permits == RESET,
+            Op::Refund => is_given_up && self.request.permits == RESET_PERMITS,
             Op::Decide { .. } | Op::Peek | Op::Charge => is_given_up || self.reply.is_closed(),
         }
     }

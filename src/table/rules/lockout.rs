@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::{
-    bucket::{Basis, CountKind, Decision, Reason, Timestamp},
+    bucket::{Basis, CountKind, Decision, RESET_PERMITS, Reason, Timestamp},
     crdt::{Digest, ScopedDigest},
     table::BanError,
 };
@@ -80,7 +80,7 @@ impl Terms<'_> {
 
     /// Forgets the confirmed permits, if a refund of `permits` resets the key.
     pub fn reset_confirmed(&self, permits: u64, clock: impl Fn() -> Timestamp + Copy) {
-        if self.lockout.is_some() && permits == u64::MAX {
+        if self.lockout.is_some() && permits == RESET_PERMITS {
             let _state = self.table.refund_in(self.spec, &self.meter, self.confirmed_digest(), permits, clock);
         }
     }
@@ -113,7 +113,7 @@ impl Terms<'_> {
     pub fn unban(&self, clock: impl Fn() -> Timestamp + Copy) -> Result<(), BanError> {
         // Refill the bucket first, so that no request between the two steps starts another lockout.
         if self.is_locked_out() {
-            let _state = self.refund(u64::MAX, clock);
+            let _state = self.refund(RESET_PERMITS, clock);
         }
         self.table.unban(self.spec, self.key_digest, clock())
     }
