@@ -14,7 +14,7 @@ use std::{
 
 use tokio::{
     sync::{mpsc, oneshot},
-    time::{Instant, MissedTickBehavior, interval_at},
+    time::{MissedTickBehavior, interval},
 };
 
 use crate::{
@@ -85,8 +85,9 @@ pub(super) async fn ask_driver(
 /// Sleeps for `time`, of which a stall of any length uses up only one step. The driver may have stalled too.
 async fn sleep_in_steps(time: Duration) {
     const STEPS: u32 = 8;
-    let step = time / STEPS;
-    let mut steps = interval_at(Instant::now() + step, step);
+    let mut steps = interval(time / STEPS);
+    // The first tick would come at once.
+    steps.reset();
     steps.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for _ in 0..STEPS {
         steps.tick().await;
