@@ -47,11 +47,13 @@ struct OpenReservation {
     correct: Option<Correct>,
     /// The cost that applies if the reservation is dropped. `None` keeps the estimate.
     if_dropped: Option<u64>,
+    /// How many requests with this reservation have passed their in-flight limits. `None` without such a limit.
+    served_requests: Option<u32>,
 }
 
 impl Reservation {
     pub(crate) fn new(correct: impl FnOnce(u64) -> Option<Correcting> + Send + 'static) -> Self {
-        let open = OpenReservation { correct: Some(Box::new(correct)), if_dropped: None };
+        let open = OpenReservation { correct: Some(Box::new(correct)), if_dropped: None, served_requests: None };
         Self(Arc::new(Shared { open: Mutex::new(open), runtime: Handle::try_current().ok() }))
     }
 
@@ -83,6 +85,13 @@ impl Reservation {
     #[cfg(feature = "tower")]
     pub(crate) fn keep_estimate_if_dropped(&self) {
         self.0.open.lock().if_dropped = None;
+    }
+
+    /// Changes the number of requests that have passed their in-flight limits. At 0, a drop refunds the estimate.
+    #[cfg(feature = "tower")]
+    pub(crate) fn add_served_requests(&self, change: i32) {
+        let served = &mut self.0.open.lock().served_requests;
+        *served = Some(served.unwrap_or(0).saturating_add_signed(change));
     }
 
     /// Settles with `cost` if this is the last clone, and no other clone has set a cost.
@@ -136,7 +145,10 @@ impl Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        let OpenReservation { correct, if_dropped } = self.open.get_mut();
+        let OpenReservation { correct, if_dropped, served_requests } = self.open.get_mut();
+        if *served_requests == Some(0) {
+            if_dropped.get_or_insert(0);
+        }
         if let (Some(correct), Some(cost)) = (correct.take(), *if_dropped)
             && let Some(correcting) = correct(cost)
         {

@@ -247,6 +247,25 @@ async fn request_that_leaves_the_queue_pays_its_plain_cost_but_no_estimate() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn retried_request_pays_if_any_attempt_reaches_its_handler() {
+    for (is_slot_free, expected) in [([false, false], 0), ([false, true], 500), ([true, false], 500)] {
+        let limiter = Limiter::local_with_clock(Quota::per_day(100_000), ManualClock::new());
+        let slots = exports(1).max_wait(Duration::MAX);
+        let endless = service_fn(|_| std::future::pending::<Result<Response<Body>, Infallible>>());
+        let service = (by_user(&exports(9)), by_user(&slots)).layer(endless);
+        let (_, reservation) = peerlimit::RateLimiter::reserve(&limiter, b"ann", 500).await.unwrap();
+        for is_slot_free in is_slot_free {
+            let _held = if is_slot_free { None } else { Some(slots.acquire("ann").await.unwrap()) };
+            let mut attempt = ann();
+            attempt.extensions_mut().insert(reservation.clone());
+            assert!(tokio::time::timeout(SECOND, service.clone().oneshot(attempt)).await.is_err());
+        }
+        drop(reservation);
+        assert_eq!(limiter.default_scope().usage("ann").used, expected, "{is_slot_free:?}");
+    }
+}
+
 #[test]
 fn refunds_cost_rate_limiting_layers_one_allocation() {
     peerlimit_testkit::process::in_own_process(|| {

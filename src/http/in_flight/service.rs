@@ -80,7 +80,8 @@ where
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
+    fn call(&mut self, mut request: Request<ReqBody>) -> Self::Future {
+        hold_back(&mut request);
         let settings = &self.settings;
         let head = RequestHead::of(&request);
         let mut key = KeyWriter::new();
@@ -90,7 +91,7 @@ where
         });
         let state = match limit {
             Err(error) => State::refused(&request, &Refusal::no_key(&error), settings),
-            Ok(None) => State::Running { future: self.inner.call(request), slot: None },
+            Ok(None) => State::Running { future: serve(&mut self.inner, request), slot: None },
             Ok(Some(limit)) => match limit.acquire_now(key.as_bytes()) {
                 Some(Ok(slot)) => State::running(&mut self.inner, request, slot, settings),
                 Some(Err(error)) => State::without_slot(&request, &limit, error, settings),
@@ -100,8 +101,7 @@ where
                     let acquiring = limit.acquire(key.as_bytes());
                     let service = self.inner.clone();
                     let settings = Arc::clone(settings);
-                    let refund = RefundOnDrop(request.extensions().get().cloned());
-                    let waiting = Waiting { refund, limit, acquiring, slot: None, service, request, settings };
+                    let waiting = Waiting { limit, acquiring, slot: None, service, request, settings };
                     State::Waiting { waiting: Some(Box::new(waiting)) }
                 }
             },
@@ -137,7 +137,6 @@ pin_project! {
 
 /// A request that waits for a slot, and then for the readiness of the service.
 struct Waiting<S, ReqBody> {
-    refund: RefundOnDrop,
     limit: InFlight,
     acquiring: Acquiring,
     slot: Option<Slot>,
@@ -146,21 +145,25 @@ struct Waiting<S, ReqBody> {
     settings: Arc<Settings>,
 }
 
-/// Refunds the reservation of a request that ends before it reaches the service.
-struct RefundOnDrop(Option<Reservation>);
+/// Marks a request that its reservation counts as served. An inner layer can still hold that request back.
+#[derive(Clone)]
+struct Served;
 
-impl RefundOnDrop {
-    fn disarm(mut self) {
-        self.0 = None;
+/// Makes the reservation of a request free, until the request reaches the service. A retry may share the reservation, so
+/// it must stay open.
+fn hold_back<B>(request: &mut Request<B>) {
+    let was_served = request.extensions_mut().remove::<Served>().is_some();
+    if let Some(reservation) = request.extensions().get::<Reservation>() {
+        reservation.add_served_requests(-i32::from(was_served));
     }
 }
 
-impl Drop for RefundOnDrop {
-    fn drop(&mut self) {
-        if let Some(reservation) = &self.0 {
-            drop(reservation.settle(0));
-        }
+fn serve<S: Service<Request<B>>, B>(service: &mut S, mut request: Request<B>) -> S::Future {
+    if let Some(reservation) = request.extensions().get::<Reservation>() {
+        reservation.add_served_requests(1);
+        request.extensions_mut().insert(Served);
     }
+    service.call(request)
 }
 
 impl<S: Service<Request<ReqBody>>, ReqBody> State<S, ReqBody> {
@@ -169,7 +172,7 @@ impl<S: Service<Request<ReqBody>>, ReqBody> State<S, ReqBody> {
         if settings.inserts_slot {
             request.extensions_mut().insert(Arc::clone(&slot));
         }
-        Self::Running { future: service.call(request), slot: Some(slot) }
+        Self::Running { future: serve(service, request), slot: Some(slot) }
     }
 
     fn without_slot(request: &Request<ReqBody>, limit: &InFlight, error: SlotError, settings: &Settings) -> Self {
@@ -220,9 +223,8 @@ where
                                 waiting.slot = Some(slot);
                                 return Poll::Pending;
                             };
-                            let Waiting { refund, mut service, request, settings, .. } = *boxed.take().expect(DONE);
+                            let Waiting { mut service, request, settings, .. } = *boxed.take().expect(DONE);
                             readiness?;
-                            refund.disarm();
                             State::running(&mut service, request, slot, &settings)
                         }
                         Err(error) => State::without_slot(&waiting.request, &waiting.limit, error, &waiting.settings),
