@@ -53,7 +53,8 @@ impl Engine {
         Problem::new(
             ProblemKind::ExactTrouble,
             "owners miss the timeout of most requests, so exact scopes exceed their quota or refuse requests",
-            "raise the timeout of exact scopes to five round trips, and open the port for UDP in both directions",
+            "raise the timeout of exact scopes to five round trips, open the port for UDP in both directions, and \
+             start busy nodes with start_on_thread",
         )
         .at(late.filter(|peer| !peer.is_leaving).map(|peer| peer.addr))
     }
