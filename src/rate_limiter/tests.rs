@@ -138,11 +138,11 @@ fn reservation_can_be_dropped_outside_of_a_runtime() {
     drop(reserve());
     runtime.block_on(until_remaining(&store, 9));
     assert_eq!(immediate.peek("a").remaining, 9);
-    // Without a runtime, only the local limiter can still refund. The store's refund is lost.
+    // After the runtime has ended, no future is polled. This store counts during the call, so it still gets the refund.
     let reservations = reserve();
     drop(runtime);
     drop(reservations);
-    assert_eq!((immediate.peek("a").remaining, store.peek("a").remaining), (8, 4));
+    assert_eq!((immediate.peek("a").remaining, store.peek("a").remaining), (8, 8));
 }
 
 #[test]
