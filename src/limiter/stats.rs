@@ -28,7 +28,8 @@ impl Scope {
     /// feature and no recorder. Reading them resets nothing.
     ///
     /// The handle of a [plan](Self::plan) returns only the requests that had this plan. All other handles return those
-    /// of the whole scope, including its plans and its exact handles.
+    /// of the whole scope, including its plans and its exact handles. If rules remove a plan and later restore it, its
+    /// numbers begin at zero, unless a handle of the plan still exists.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};

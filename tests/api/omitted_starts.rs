@@ -71,3 +71,15 @@ fn calls_that_need_no_start_do_not_warn() {
         assert!(!log.text().contains("WARN"), "{}", log.text());
     }
 }
+
+#[test]
+fn plan_that_returns_expects_no_start() {
+    let api = scope(MONTH);
+    assert!(STARTS[0](&api.plan("pro").unwrap()).allow("ann"));
+    api.set_rules(Rules::new()).unwrap();
+    api.set_rules(plans()).unwrap();
+    let log = Log::default();
+    let _guard = log.capture_thread();
+    assert!(api.plan("pro").unwrap().allow("bob"));
+    assert_eq!(log.take(), "");
+}

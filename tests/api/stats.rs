@@ -38,3 +38,27 @@ fn handle_of_a_plan_has_only_its_requests_across_reloads() {
     assert_eq!(numbers(api.plan("pro").unwrap().stats()), [2, 0, 0, 0]);
     assert_eq!(numbers(api.with_limit(5).unwrap().stats()), [3, 0, 0, 0]);
 }
+
+#[test]
+fn plan_that_returns_begins_at_zero_unless_a_handle_exists() {
+    let api = scope(MONTHLY);
+    let rules = Rules::new().plan("pro", MONTHLY);
+    let pro = || api.plan("pro").unwrap();
+    let remove_and_restore = || {
+        api.set_rules(Rules::new()).unwrap();
+        assert!(api.plan("pro").is_err());
+        api.set_rules(rules.clone()).unwrap();
+    };
+    api.set_rules(rules.clone()).unwrap();
+    // Other threads have other reference counts.
+    for threads in 0..4 {
+        let kept = (0..threads).fold(pro(), |handle, _| std::thread::spawn(move || handle.clone()).join().unwrap());
+        assert!(kept.allow("ann"));
+        remove_and_restore();
+        assert_eq!([kept.stats().allowed, pro().stats().allowed], [1, 1], "{threads} threads");
+        drop(kept);
+        remove_and_restore();
+        assert_eq!(pro().stats(), ScopeStats::default(), "{threads} threads");
+    }
+    assert_eq!(api.stats().allowed, 4);
+}

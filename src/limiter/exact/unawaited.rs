@@ -22,7 +22,7 @@ use super::{Exact, OwnerTimeout};
 impl Exact {
     /// Returns a guard that lets `close` wait for a charge or a refund, or `None` for another operation.
     pub(super) fn under_way(&self, op: Op, permits: u64) -> Option<UnderWay> {
-        let corrections = &self.scope.shared.corrections;
+        let corrections = &self.scope.shared().corrections;
         let calls = if self.is_stored() { &corrections.in_store } else { &corrections.at_members };
         matches!(op, Op::Charge | Op::Refund).then(|| calls.begin(self.scope.name(), op, permits))
     }

@@ -91,6 +91,11 @@ impl Tally {
         }
     }
 
+    /// Sets all counts to zero. A thread that counts at the same time may keep its count.
+    pub(in crate::table) fn clear(&self) {
+        self.stripes.iter().flat_map(|stripe| &stripe.0).for_each(|count| count.store(0, Relaxed));
+    }
+
     /// Returns how many requests had each outcome so far, in the order of [`Outcome::ALL`].
     pub fn totals(&self) -> [u64; Outcome::ALL.len()] {
         let mut totals = [0; Outcome::ALL.len()];
