@@ -1,15 +1,12 @@
 //! Measures the calls that the guide teaches, on one thread and on two. The node is that of [`service`](crate::service).
 
-use std::{
-    hint::black_box,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{hint::black_box, time::Duration};
 
 use governor::middleware::StateInformationMiddleware;
-use peerlimit::{Configured, Quota, Rules};
+use peerlimit::{Configured, Quota, RateLimiter as _, Rules};
 use peerlimit_benches::{
     futures::now,
-    keys::{Accesses, Spread, names},
+    keys::{Accesses, CUSTOMERS, Spread, names, start_of},
     options::Options,
     rivals::governor,
     rounds::{Contestant, interleave},
@@ -23,6 +20,7 @@ use crate::{
 
 const KEYS: usize = 1_000;
 const MONTHLY: Quota = Quota::per_fixed_months(Quota::MAX_BURST, 1);
+const SLIDING: Quota = Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(24 * 3_600));
 
 pub fn run(options: &Options) {
     if !options.selects("calls") {
@@ -30,6 +28,7 @@ pub fn run(options: &Options) {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a runtime");
+    let customers = names(CUSTOMERS);
     let (nodes, names) = (runtime.block_on(cluster(AMPLE, Rules::new())), names(KEYS));
     let scope = |name: &str, rules: &Rules| {
         nodes.iter().for_each(|node| node.scope(name, AMPLE).set_rules(rules.clone()).expect("valid rules"));
@@ -46,12 +45,8 @@ pub fn run(options: &Options) {
         node.scope("paid", MONTHLY.refuse_all()).set_rules(plans).expect("valid rules");
     }
     let paid = nodes[0].configured("paid").expect("the scope exists");
-    // Each customer has another start, as in a real service.
-    let start = |key: &String| {
-        let late = key.bytes().rev().take(3).fold(0, |late, byte| late * 97 + u64::from(byte));
-        UNIX_EPOCH + Duration::from_secs(1_700_000_000 + late)
-    };
-    let customer = |key: &String| paid.plan(black_box("plus"))?.starting_at(start(key));
+    let [sliding, _] = nodes.each_ref().map(|node| node.scope("sliding", SLIDING));
+    let customer = |key: &String| paid.plan(black_box("plus"))?.starting_at(start_of(key));
     let governors = [AMPLE; 3].map(governor);
     let reporting = governor(AMPLE).with_middleware::<StateInformationMiddleware>();
     let one_governor = |key: &String| governors[0].check_key(key).is_ok();
@@ -71,11 +66,6 @@ pub fn run(options: &Options) {
     rows.print("with_quota, kept", |key| kept.allow(key), one_governor);
     rows.print("with_quota each time", |key| with_quota().allow(key), one_governor);
     rows.print("plan each time", |key| planned.plan(black_box("plus")).expect("a known plan").allow(key), one_governor);
-    rows.print(
-        "plan and start each time",
-        |key| now(customer(key).expect("a valid handle").check(key)).expect("no owner").allowed,
-        one_governor,
-    );
     rows.print("a scope with a lockout", |key| guarded.allow(key), one_governor);
     rows.print("a rule for the key", |key| ruled.allow(key), one_governor);
     rows.print(
@@ -83,6 +73,20 @@ pub fn run(options: &Options) {
         |key| nodes[0].check_all(&[(&user, key), (&team, key), (&site, key)]).allowed,
         |key| governors.iter().all(|governor| governor.check_key(key).is_ok()),
     );
+    rows.print("a sliding window", |key| sliding.allow(key), one_governor);
+
+    println!("for {CUSTOMERS} customers, each with another start");
+    let rows = Rows { options, accesses: Accesses::new(&customers, Spread::Uniform) };
+    let check = |key: &String| now(customer(key).expect("a valid handle").check(key)).expect("no owner").allowed;
+    assert!(customers.iter().all(|key| check(key) && one_governor(key)), "each key's first request passes");
+    rows.print("plan and start each time", check, one_governor);
+    let reserve = |key: &String| {
+        let customer = customer(key).expect("a valid handle");
+        let (decision, reservation) = now(customer.reserve(key.as_bytes(), 5)).expect("no owner");
+        now(reservation.settle(3));
+        decision.allowed
+    };
+    rows.print("... reserve and settle", reserve, one_governor);
     nodes.iter().for_each(|node| runtime.block_on(node.close()));
 }
 

@@ -9,6 +9,7 @@
 mod batch;
 mod calls;
 mod cluster;
+mod pauses;
 mod service;
 mod single;
 mod threads;
@@ -23,4 +24,5 @@ fn main() {
     cluster::run(&options);
     service::run(&options);
     calls::run(&options);
+    pauses::run(&options);
 }

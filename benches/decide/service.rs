@@ -2,14 +2,10 @@
 //!
 //! The node has one idle peer in this process. Add `--features metrics` to include the counting of decisions.
 
-use std::{
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
-
-use peerlimit::{Limiter, Quota, Rules, Scope, Secrets, StaticDiscoverer, Window};
+use peerlimit::{Limiter, Quota, Rules, Scope, Window};
 use peerlimit_benches::{
     keys::{Accesses, Spread, names, short},
+    nodes::pair,
     options::Options,
     rivals::{Rateguard, Rival, governor},
     rounds::interleave,
@@ -66,20 +62,7 @@ pub fn run(options: &Options) {
 
 /// Returns a node and its peer. Both have the rules.
 pub async fn cluster(quota: Quota, rules: Rules) -> [Limiter; 2] {
-    let node = start(quota, None).await;
-    let peer = start(quota, node.local_addr()).await;
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while node.members().len() < 2 {
-        assert!(Instant::now() < deadline, "the peer did not join in time");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    [node, peer].map(|member| member.default_scope().set_rules(rules.clone()).map(|()| member).expect("valid rules"))
-}
-
-async fn start(quota: Quota, peer: Option<SocketAddr>) -> Limiter {
-    let secrets = Secrets::new([[7; 32]]).expect("a valid secret");
-    let builder = Limiter::builder(quota).bind(SocketAddr::from(([127, 0, 0, 1], 0))).secret(secrets);
-    let builder =
-        peer.iter().fold(builder, |builder, peer| builder.discover(StaticDiscoverer::new([peer.to_string()])));
-    builder.start().await.expect("a node on loopback")
+    let nodes = pair(|| Limiter::builder(quota)).await;
+    nodes.iter().for_each(|node| node.default_scope().set_rules(rules.clone()).expect("valid rules"));
+    nodes
 }

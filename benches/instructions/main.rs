@@ -6,16 +6,19 @@
 
 use std::{
     hint::black_box,
-    net::SocketAddr,
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
 use peerlimit::{
-    Configured, Limiter, ManualClock, Quota, Rules, Scope, ScopeError, Secrets, Window,
+    Configured, Limiter, ManualClock, Quota, Rules, Scope, ScopeError, Window,
     bucket::Timestamp,
     table::{Table, TableOptions},
 };
-use peerlimit_benches::futures::now;
+use peerlimit_benches::{
+    futures::now,
+    keys::{CUSTOMERS, names, start_of},
+    nodes,
+};
 
 /// The number of keys: enough to spread requests across the table, while keeping the table small.
 const KEYS: usize = 1_000;
@@ -26,6 +29,7 @@ const RULES: usize = 10_000;
 const BUCKET: Quota = Quota::per_second(1).burst(300_000_000);
 const MONTH: Quota = Quota::per_calendar(Quota::MAX_BURST, Window::Month);
 const FIXED: Quota = Quota::per_fixed(Quota::MAX_BURST, Duration::from_secs(15 * 60));
+const SLIDING: Quota = Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(24 * 3_600));
 
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
@@ -35,9 +39,7 @@ const CASES: [(&str, Case); 20] = [
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
     ("fixed", |keys, decisions| local(FIXED, keys, decisions)),
-    ("sliding", |keys, decisions| {
-        local(Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(900)), keys, decisions)
-    }),
+    ("sliding", |keys, decisions| with_peer(|node| check(&node.scope("api", SLIDING), keys, decisions))),
     ("publish", publish),
     ("secret", |keys, decisions| on_node(Rules::new(), |api| check(api, keys, decisions))),
     ("rules", rules),
@@ -49,7 +51,7 @@ const CASES: [(&str, Case); 20] = [
     }),
     ("plan-each", |keys, decisions| with_new_handles(keys, decisions, |api| api.plan(black_box("pro")))),
     ("with-quota-each", |keys, decisions| with_new_handles(keys, decisions, |api| api.with_quota(black_box(BUCKET)))),
-    ("start-each", start_each),
+    ("start-each", |_, decisions| start_each(decisions)),
     ("key-rule", |keys, decisions| {
         let rules = keys.iter().fold(Rules::new().plan("pro", BUCKET), |rules, key| rules.assign(key, "pro"));
         on_node(rules, |api| check(api, keys, decisions))
@@ -59,12 +61,12 @@ const CASES: [(&str, Case); 20] = [
         on_node(Rules::new().lockout(Duration::from_secs(900)), |api| check(api, keys, decisions))
     }),
     ("configured", configured),
-    ("paid-plan", paid_plan),
+    ("paid-plan", |_, decisions| paid_plan(decisions)),
 ];
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
-    let keys: Vec<String> = (0..KEYS).map(|key| format!("user:{key}")).collect();
+    let keys = names(KEYS);
     match args.as_slice() {
         [name, decisions] => {
             let (_, case) = CASES.iter().find(|(case, _)| case == name).expect("a case of benches/instructions.txt");
@@ -82,12 +84,17 @@ fn local(quota: Quota, keys: &[String], decisions: usize) -> usize {
 /// Passes on a node with a secret and the system's clock. The node's tasks do not run meanwhile.
 fn with_node(decide: impl FnOnce(&Limiter) -> usize) -> usize {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let secrets = Secrets::new([[7; 32]]).expect("a valid secret");
-    let builder = Limiter::builder(BUCKET).bind(SocketAddr::from(([127, 0, 0, 1], 0))).secret(secrets);
-    decide(&runtime.block_on(builder.start()).expect("a node on loopback"))
+    decide(&runtime.block_on(nodes::start(Limiter::builder(BUCKET))))
 }
 
-/// Passes on a scope of such a node.
+/// Like [`with_node`], for a node with one idle peer.
+fn with_peer(decide: impl FnOnce(&Limiter) -> usize) -> usize {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let [node, _peer] = runtime.block_on(nodes::pair(|| Limiter::builder(BUCKET)));
+    decide(&node)
+}
+
+/// Passes on a scope of a node without peers.
 fn on_node(rules: Rules, decide: impl FnOnce(&Scope) -> usize) -> usize {
     with_node(|node| {
         let api = node.scope("api", BUCKET);
@@ -122,12 +129,18 @@ fn own_limit(keys: &[String], decisions: usize) -> usize {
 }
 
 /// Creates a handle with the start of a monthly subscription for each request.
-fn start_each(keys: &[String], decisions: usize) -> usize {
-    with_node(|node| {
-        let (api, start) = (node.scope("api", MONTH), UNIX_EPOCH + Duration::from_secs(1_700_000_000));
-        let handle = || api.starting_at(black_box(start)).expect("a valid start");
-        repeat(keys, decisions, |key| black_box(handle().check(key)).allowed)
+fn start_each(decisions: usize) -> usize {
+    with_peer(|node| {
+        let api = node.scope("api", MONTH);
+        repeat(&customers(), decisions, |(key, start)| {
+            black_box(api.starting_at(*start).expect("a valid start").check(key)).allowed
+        })
     })
+}
+
+/// Returns keys with the starts of their subscriptions.
+fn customers() -> Vec<(String, SystemTime)> {
+    names(CUSTOMERS).iter().map(|key| (key.clone(), start_of(key))).collect()
 }
 
 /// Makes the decisions of the case `secret` through a [`Configured`].
@@ -139,15 +152,14 @@ fn configured(keys: &[String], decisions: usize) -> usize {
 }
 
 /// Names a plan and a start with each request, as the guide's paid plan does.
-fn paid_plan(keys: &[String], decisions: usize) -> usize {
-    with_node(|node| {
+fn paid_plan(decisions: usize) -> usize {
+    with_peer(|node| {
         let monthly = Quota::per_fixed_months(Quota::MAX_BURST, 1);
         let api = Configured::from(node.scope("api", monthly.refuse_all()));
         api.scope().set_rules(Rules::new().plan("pro", monthly)).expect("valid rules");
-        let start = UNIX_EPOCH + Duration::from_secs(1_700_000_000);
-        repeat(keys, decisions, |key| {
+        repeat(&customers(), decisions, |(key, start)| {
             let pro = api.plan(black_box("pro")).expect("the plan exists");
-            let customer = pro.starting_at(black_box(start)).expect("a valid start");
+            let customer = pro.starting_at(*start).expect("a valid start");
             black_box(now(customer.check(key)).expect("no owner")).allowed
         })
     })
@@ -176,7 +188,7 @@ fn publish(keys: &[String], decisions: usize) -> usize {
 }
 
 /// Gives each key a bucket, and then makes the decisions.
-fn repeat(keys: &[String], decisions: usize, decide: impl Fn(&String) -> bool) -> usize {
+fn repeat<K>(keys: &[K], decisions: usize, decide: impl Fn(&K) -> bool) -> usize {
     assert!(keys.iter().all(&decide), "each key's first request passes");
     counted(&|| keys.iter().cycle().take(decisions).filter(|key| decide(key)).count())
 }

@@ -1,5 +1,5 @@
 //! Measures the memory per bucket in this library and in other limiters. Also measures a cell of the update log, an
-//! empty limiter, a rule and a tracked key.
+//! empty limiter, a rule, a plan and a tracked key.
 //!
 //! The allocator of this program counts all allocations of a thread, so the results are exact, and the same in every
 //! run. The column "peak" shows the most memory that was in use while the table grew. If a full table was copied into a
@@ -72,6 +72,13 @@ fn parts_of_a_limiter() {
     let scope = limiter.scope("rules", QUOTA);
     let rules = || names.iter().fold(Rules::new(), |rules, name| rules.block(name.as_str()));
     print("rule for a key", bytes_each(names.len(), || scope.set_rules(rules()).expect("valid rules")), None);
+
+    let scope = limiter.scope("plans", QUOTA);
+    let set_plans = || {
+        let plans = (0..names.len()).fold(Rules::new(), |rules, number| rules.plan(format!("plan{number}"), QUOTA));
+        scope.set_rules(plans).expect("valid rules");
+    };
+    print("plan", bytes_each(names.len(), set_plans), None);
 
     // The first round creates the buckets, so the second one allocates only for tracking.
     let scope = limiter.scope("top", QUOTA);

@@ -1,10 +1,22 @@
 //! Keys, and the order in which requests use them.
 
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus, seq::SliceRandom};
 
 /// Returns `count` realistic keys, such as `user:42`.
 pub fn names(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("user:{number}")).collect()
+}
+
+/// The number of keys with a subscription. A limiter caches the windows of far fewer starts.
+pub const CUSTOMERS: usize = 20_000;
+
+/// Returns when the subscription of one of the [`names`] began. The starts differ, and are spread over a year.
+#[inline]
+pub fn start_of(name: &str) -> SystemTime {
+    let number = name.bytes().skip("user:".len()).fold(0, |number, digit| number * 10 + u64::from(digit - b'0'));
+    UNIX_EPOCH + Duration::from_secs(1_700_000_000 + number * number * 7_919 % 31_000_003)
 }
 
 /// Formats a number of keys in a short form, such as `100k`.

@@ -26,6 +26,7 @@ pub mod futures;
 pub mod histogram;
 pub mod keys;
 pub mod log;
+pub mod nodes;
 pub mod options;
 pub mod rivals;
 pub mod rounds;
