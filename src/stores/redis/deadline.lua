@@ -1,16 +1,24 @@
 -- Runs the script that replaces the marked line, unless its caller has stopped waiting.
 --
--- The last argument is the deadline: a big-endian double, in microseconds of this server's clock. It is empty if the
--- client may not call TIME. The inner script does not see this argument, and may use `time`.
+-- The last argument has two big-endian doubles: the time of sending and the deadline, in microseconds of this server's
+-- clock. It is empty if the client may not call TIME. The inner script does not see this argument, and may use `time`.
 --
--- Returns the server's time in microseconds, or 0 without TIME. If the inner script has run, its answer follows.
+-- Between these two times, returns only the inner script's answer, because a list would cost a tenth more.
+-- Otherwise, returns `{ { time }, answer }`. The time is 0 if TIME fails, and the answer is missing after the deadline.
 
-local deadline = table.remove(ARGV)
-local time = deadline ~= '' and redis.pcall('TIME')
-time = time and time[1] and time
-local ran_at = time and time[1] * 1000000 + time[2] or 0
-if time and ran_at > struct.unpack('>d', deadline) then
-    return { ran_at }
+local times = ARGV[#ARGV]
+ARGV[#ARGV] = nil
+
+local time, unexpected_time
+if times ~= '' then
+    time = redis.pcall('TIME')
+    time = time[1] and time
+    local now = time and time[1] * 1000000 + time[2] or 0
+    local sent_at, deadline = struct.unpack('>dd', times)
+    if now > deadline then
+        return { { now } }
+    end
+    unexpected_time = now < sent_at and now
 end
 
 local function run()
@@ -18,7 +26,7 @@ local function run()
 end
 
 local answer = run()
-if type(answer) == 'table' and answer.err then
-    return answer
+if unexpected_time and not (type(answer) == 'table' and answer.err) then
+    return { { unexpected_time }, answer }
 end
-return { ran_at, answer }
+return answer

@@ -62,14 +62,17 @@ impl ServerConnection {
     /// Sends a command. For the call of a [`script`], returns the answer of the inner script, or [`EXPIRED`].
     pub(super) async fn ask(&mut self, cmd: &Cmd) -> RedisResult<Value> {
         let Some(Deadline(deadline)) = Deadline::of(cmd) else { return self.inner.send_packed_command(cmd).await };
+        let sent_at = wall_micros();
         let converted = match *self.lead.lock() {
-            Some(lead) => with_last_argument(cmd, &(deadline.saturating_add(lead) as f64).to_be_bytes()),
+            Some(lead) => {
+                let times = [sent_at, deadline].map(|time| (time.saturating_add(lead) as f64).to_be_bytes());
+                with_last_argument(cmd, times.as_flattened())
+            }
             None => with_last_argument(cmd, b""),
         };
-        let sent_at = wall_micros();
         let mut answer = self.inner.send_packed_command(&converted).await?;
         if let Value::Array(parts) = &mut answer
-            && let Some(&Value::Int(ran_at)) = parts.first()
+            && let Some(&[Value::Int(ran_at)]) = parts.first().and_then(Value::as_sequence)
         {
             self.learn(sent_at, ran_at, wall_micros());
             return Ok(parts.drain(1..).next().unwrap_or(EXPIRED));
@@ -92,7 +95,7 @@ impl ServerConnection {
 }
 
 /// Returns the lead nearest to `lead` under which the script ran between the node's two times. A slow answer thus
-/// spoils no good estimate, and the first answer after a jump of either clock corrects it.
+/// spoils no good estimate.
 fn corrected(lead: i64, sent_at: i64, ran_at: i64, received_at: i64) -> i64 {
     lead.min(ran_at.saturating_sub(sent_at)).max(ran_at.saturating_sub(received_at))
 }
