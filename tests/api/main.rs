@@ -15,7 +15,6 @@ mod cluster;
 mod compat;
 mod configured;
 mod controls;
-mod debug_output;
 mod ended_segments;
 mod fixed_windows;
 mod http;

@@ -11,6 +11,7 @@
 #![allow(unreachable_pub, reason = "modules of a test are private by nature")]
 
 mod configured;
+mod debug_output;
 #[cfg(target_os = "linux")]
 mod forks;
 mod in_flight_layer;
