@@ -126,7 +126,7 @@ impl ExactState {
         Self {
             numbers: StdRng::seed_from_u64(config.seed),
             requester: Requester::default(),
-            lateness: Lateness::new(config.pace.probe_interval + config.pace.suspicion_timeout),
+            lateness: Lateness::new(config.pace.probe_interval.saturating_add(config.pace.suspicion_timeout)),
             performed: Performed::default(),
             lines: Lines::default(),
             kept: Kept::default(),
