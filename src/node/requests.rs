@@ -23,6 +23,8 @@ use crate::{
     rate_limiter::Op,
 };
 
+use super::tasks::log;
+
 /// A request in an exact scope, and where to send the reply.
 #[derive(Debug)]
 pub(super) struct CallerRequest {
@@ -99,6 +101,30 @@ async fn sleep_in_steps(time: Duration) {
 pub(super) struct OpenRequests {
     calls: HashMap<RequestId, CallerRequest>,
     last_id: u64,
+    late_refunds: LateRefunds,
+}
+
+/// The refunds that have timed out. A slow owner still makes them, but a crashed or unreachable owner does not.
+#[derive(Debug, Default)]
+struct LateRefunds {
+    refunds: u64,
+    permits: u64,
+    next_warning: Timestamp,
+}
+
+impl LateRefunds {
+    const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+    /// Counts a refund, and returns whether a warning is due.
+    fn note(&mut self, permits: u64, now: Timestamp) -> bool {
+        self.refunds += 1;
+        self.permits = self.permits.saturating_add(permits);
+        let is_due = self.next_warning <= now;
+        if is_due {
+            self.next_warning = now.saturating_add(Self::WARNING_INTERVAL);
+        }
+        is_due
+    }
 }
 
 impl OpenRequests {
@@ -127,6 +153,9 @@ impl OpenRequests {
     pub(super) fn deliver_replies(&mut self, engine: &mut Engine, now: Timestamp) {
         while let Some((id, reply)) = engine.poll_reply() {
             let Some(call) = self.calls.remove(&id) else { continue };
+            if reply == Reply::TimedOut {
+                self.warn_if_refund(engine, &call.request, now);
+            }
             if !call.has_ended.swap(true, Relaxed) {
                 let _caller_is_dropped = call.reply.send(reply);
             } else if has_consumed_all(&call.request, reply) {
@@ -137,6 +166,21 @@ impl OpenRequests {
             }
         }
     }
+
+    /// Warns that a refund has timed out. Most refunds settle a reservation, so no caller sees an error.
+    fn warn_if_refund(&mut self, engine: &Engine, request: &OwnerRequest, now: Timestamp) {
+        let is_refund = request.op == Op::Refund && request.permits != RESET_PERMITS;
+        if is_refund && self.late_refunds.note(request.permits, now) {
+            let terms = engine.table().meter_for_request(request.scope, request.digest);
+            log!(
+                warn,
+                scope = terms.map(|(spec, _)| spec.name()),
+                refunds_since_start = self.late_refunds.refunds,
+                permits_since_start = self.late_refunds.permits,
+                "a refund timed out and may not count; a slow owner makes it late, but a crashed owner loses it"
+            );
+        }
+    }
 }
 
 /// Returns whether the owner has certainly consumed the permits of a request. A charge that overdraws its key may have
@@ -144,4 +188,16 @@ impl OpenRequests {
 fn has_consumed_all(request: &OwnerRequest, reply: Reply) -> bool {
     matches!(request.op, Op::Decide { .. } | Op::Charge)
         && matches!(reply, Reply::Decided(decision) if decision.allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_refunds_cause_one_warning_a_minute_and_all_count() {
+        let mut late = LateRefunds::default();
+        let warnings: Vec<_> = (5..200).filter(|second| late.note(3, Timestamp::from_millis(second * 1_000))).collect();
+        assert_eq!((warnings, late.refunds, late.permits), (vec![5, 65, 125, 185], 195, 585));
+    }
 }

@@ -114,6 +114,9 @@ impl Builder {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
+    /// The discoverers run on that thread too. One that blocks stops the node meanwhile, and `block_in_place` panics there,
+    /// so use `spawn_blocking`.
+    ///
     /// The limiter's async methods work on any tokio runtime. Rust never drops a `static`, so close a limiter in one
     /// before `main` returns.
     ///
