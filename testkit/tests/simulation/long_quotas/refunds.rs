@@ -278,3 +278,31 @@ fn refunds_on_random_nodes_are_rarely_lost() {
     let wrong_keys = wrong_keys.into_inner().expect("not poisoned");
     assert!(wrong_keys.iter().sum::<usize>() <= 3 * wrong_keys.len(), "{wrong_keys:?} of 1,000 keys are wrong");
 }
+
+#[test]
+fn refund_that_a_delta_without_a_baseline_hides_counts_once() {
+    play("refund_that_a_delta_without_a_baseline_hides_counts_once", |seed| {
+        let mut service = Service::new(seed, 1, DAILY, |config| config.pace.anti_entropy_interval = secs(30));
+        service.cluster.tune = Box::new(|config| {
+            config.pace.anti_entropy_interval = secs(30);
+            small_log(config);
+        });
+        service.add_node();
+        service.run(secs(6));
+        service.spend(0, 0..20, 50);
+        service.run(millis(300));
+        (0..20).for_each(|key| service.refund(0, key, 1));
+        service.run(millis(300));
+        // Other keys push the cells of these refunds out of the small log of node 1.
+        service.spend(0, 100..2_200, 1);
+        service.run(millis(300));
+        service.cluster.lost_tag = Some(Tag::Deltas);
+        (0..20).for_each(|key| service.refund(0, key, 5));
+        service.run(millis(500));
+        service.cluster.lost_tag = None;
+        // These deltas raise the cells from 6 to 9. Node 1 cannot tell how many of the 6 it has applied.
+        (0..20).for_each(|key| service.refund(0, key, 3));
+        service.run(secs(120));
+        service.check();
+    });
+}
