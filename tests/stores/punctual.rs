@@ -5,7 +5,7 @@
 //!
 //! Everything has to run on one thread. Otherwise, a delay could affect the answer but not the timer.
 
-use std::{ops::AddAssign, pin::pin, time::Duration};
+use std::{cell::Cell, ops::AddAssign, pin::pin, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
@@ -32,6 +32,30 @@ pub async fn timed<T>(timeout: Duration, ask: impl Future<Output = T>) -> (T, Du
     let timer_fired = Instant::now();
     let answer = ask.await;
     (answer, asked.elapsed(), timer_fired.elapsed() > MAX_LAG)
+}
+
+/// Returns the output of `work`, and for how long the machine has stalled meanwhile.
+///
+/// `echo` is a round trip through the other threads and processes that `work` needs. It must not use the tested code.
+pub async fn with_stalls<T>(work: impl Future<Output = T>, mut echo: impl AsyncFnMut()) -> (T, Duration) {
+    const PAUSE: Duration = Duration::from_millis(5);
+    /// A pause and an echo take less on an idle machine.
+    const USUAL_ROUND: Duration = Duration::from_millis(10);
+    let round_began = Cell::new(Instant::now());
+    let end_round = || round_began.replace(Instant::now()).elapsed().saturating_sub(USUAL_ROUND);
+    let mut stalled = Duration::ZERO;
+    let output = tokio::select! {
+        biased;
+        output = work => output,
+        never = async {
+            loop {
+                echo().await;
+                sleep(PAUSE).await;
+                stalled += end_round();
+            }
+        } => never,
+    };
+    (output, stalled + end_round())
 }
 
 /// The response times of one measurement.
@@ -99,4 +123,12 @@ async fn answers_delayed_by_a_busy_thread_do_not_count_as_late() {
     let (_, took, late) = timed(TIMEOUT, tokio::spawn(sleep(TIMEOUT))).await;
     stall.await.unwrap();
     assert!(took >= TIMEOUT * 4 && !late, "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_work_is_no_stall_but_a_blocked_thread_or_a_slow_echo_is() {
+    const SECOND: Duration = Duration::from_secs(1);
+    assert_eq!(with_stalls(sleep(SECOND), async || {}).await.1, Duration::ZERO);
+    assert_eq!(with_stalls(tokio::time::advance(SECOND), async || {}).await.1.as_millis(), 990);
+    assert_eq!(with_stalls(sleep(SECOND), std::future::pending).await.1.as_millis(), 990);
 }

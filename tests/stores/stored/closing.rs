@@ -23,7 +23,7 @@ use tokio::{
 };
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
-use crate::redis::support;
+use crate::{punctual::with_stalls, redis::support};
 
 use super::{
     MONTH, QUOTAS, clock, impatient, kill_and_disconnect, monthly, network::Network, start_durable, strict, used,
@@ -115,10 +115,29 @@ fn close_waits_for_calls_to_redis() {
     }
 }
 
-/// Returns the result of the first attempt whose log names no unfinished call. A stall of the machine can use up the half
-/// second for owners.
-fn unless_given_up<T>(attempt: impl FnMut(u32) -> (T, String)) -> T {
-    (0..5).map(attempt).find(|(_, log)| !log.contains(GIVEN_UP)).expect("close gives up in each attempt").0
+/// A run of a node that closes.
+struct Run<T> {
+    result: T,
+    log: String,
+    /// How long the node or its peer has stalled during the calls.
+    stalled: Duration,
+}
+
+/// Returns the result of a run in which `close` finishes all calls. Only a stall of the machine excuses another run.
+fn unless_stalled<T>(run: impl FnMut(u32) -> Run<T>) -> T {
+    /// Half of what the slowest call leaves of the half second for owners.
+    const MIN_STALL: Duration = Duration::from_millis(150);
+    for Run { result, log, stalled } in (0..5).map(run) {
+        if !log.contains(GIVEN_UP) {
+            return result;
+        }
+        assert!(stalled >= MIN_STALL, "close gave up after a stall of only {stalled:?}: {log}");
+    }
+    panic!("the machine has stalled in each run");
+}
+
+async fn echo(runtime: &Runtime) {
+    runtime.spawn(async {}).await.unwrap();
 }
 
 #[test]
@@ -127,11 +146,11 @@ fn close_waits_for_calls_to_owners() {
     let peer = staying.block_on(join(None));
     let counts = exact(&peer, QUOTAS[2]);
     for way in Way::ALL {
-        let key = unless_given_up(|attempt| {
+        let key = unless_stalled(|attempt| {
             let log = Log::default();
             let _capture = log.capture_thread();
             let key = format!("{way:?}-{attempt}");
-            process().block_on(async {
+            let ((), stalled) = process().block_on(async {
                 let limiter = join(Some(&peer)).await;
                 let handle = exact(&limiter, QUOTAS[2]);
                 support::eventually("the peer", async || limiter.members().len() == 2).await;
@@ -143,23 +162,23 @@ fn close_waits_for_calls_to_owners() {
                     sleep(Duration::from_millis(200)).await;
                     slow.await
                 });
-                limiter.close().await;
+                with_stalls(limiter.close(), async || echo(&staying).await).await
             });
-            (key, log.text())
+            Run { result: key, log: log.text(), stalled }
         });
         assert_eq!(staying.block_on(used(&counts, &key)), 107, "{key}");
     }
 }
 
-/// Charges 40 keys and closes, while their peer pauses. Returns the counted permits, and the log.
-fn close_while_the_peer_pauses(pause: Duration) -> (u64, String) {
+/// Charges 40 keys and closes, while their peer pauses. The result is the counted permits.
+fn close_while_the_peer_pauses(pause: Duration) -> Run<u64> {
     let log = Log::default();
     let _capture = log.capture_thread();
     let staying = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let peer = staying.block_on(join(None));
     let counts = exact(&peer, QUOTAS[2]);
     let keys: Vec<_> = (0..40).map(|key| key.to_string()).collect();
-    process().block_on(async {
+    let (_, stalled) = process().block_on(async {
         let limiter = join(Some(&peer)).await;
         let handle = exact(&limiter, QUOTAS[2]);
         support::eventually("the peer", async || limiter.members().len() == 2).await;
@@ -172,22 +191,24 @@ fn close_while_the_peer_pauses(pause: Duration) -> (u64, String) {
         for key in &keys {
             drop(impatient(&handle).charge(key.as_bytes(), 1));
         }
-        tokio::join!(limiter.close(), async {
+        let end_pause = async {
             sleep(pause).await;
             drop(resume);
-        });
+        };
+        with_stalls(async { tokio::join!(limiter.close(), end_pause) }, async || echo(&staying).await).await
     });
-    (keys.iter().map(|key| staying.block_on(used(&counts, key))).sum(), log.text())
+    let counted = keys.iter().map(|key| staying.block_on(used(&counts, key))).sum();
+    Run { result: counted, log: log.text(), stalled: stalled.saturating_sub(pause) }
 }
 
 #[test]
 fn close_outlasts_a_short_pause_of_an_owner() {
-    assert_eq!(unless_given_up(|_| close_while_the_peer_pauses(Duration::from_millis(30))), 40);
+    assert_eq!(unless_stalled(|_| close_while_the_peer_pauses(Duration::from_millis(30))), 40);
 }
 
 #[test]
 fn close_logs_the_calls_that_a_paused_owner_misses() {
-    let (counted, log) = close_while_the_peer_pauses(Duration::from_millis(700));
+    let Run { result: counted, log, .. } = close_while_the_peer_pauses(Duration::from_millis(700));
     let (_, logged) = log.split_once("uncharged_permits=").expect(&log);
     let logged: u64 = logged.lines().next().unwrap().parse().unwrap();
     assert!(counted <= 40 && counted + logged >= 40, "{counted} counted: {log}");

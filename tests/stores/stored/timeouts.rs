@@ -5,7 +5,10 @@ use std::time::{Duration, Instant};
 use peerlimit::{Limiter, OnTimeout, RateLimiter as _, config::Config, stores::redis::Redis};
 use tokio::task::JoinSet;
 
-use crate::redis::support;
+use crate::{
+    punctual::with_stalls,
+    redis::support::{self, Raw},
+};
 
 use super::{admitted, clock, monthly, network::Network, scope_with, stored};
 
@@ -43,10 +46,12 @@ async fn strict_handle_waits_a_second_unless_a_timeout_is_set() {
 async fn first_request_of_a_new_instance_is_served() {
     /// The default timeout, less the longest pause between attempts to connect. A request waits for no pause beyond its end.
     const LEAST_WAIT: Duration = Duration::from_millis(500);
-    // A stall of the machine can use up the timeout. The test then starts again.
+    /// Half of what connecting and the request leave of the timeout. Only such a stall excuses another attempt.
+    const MIN_STALL: Duration = Duration::from_millis(400);
     for _ in 0..10 {
         let server = support::start();
         let network = Network::to(&server, ROUND_TRIP);
+        let mut raw = Raw::connect(&server).await;
         let instances = (0..20).map(|_| stored(&Redis::builder(network.url()).build().unwrap(), monthly(20)));
         let is_served = async |handle: peerlimit::Exact| {
             let asked = Instant::now();
@@ -54,11 +59,14 @@ async fn first_request_of_a_new_instance_is_served() {
             assert!(is_served || asked.elapsed() >= LEAST_WAIT, "refused after only {:?}", asked.elapsed());
             is_served
         };
-        if !instances.map(is_served).collect::<JoinSet<_>>().join_all().await.contains(&false) {
+        let requests = instances.map(is_served).collect::<JoinSet<_>>().join_all();
+        let (served, stalled) = with_stalls(requests, async || assert!(raw.has("PING", "PONG").await)).await;
+        if !served.contains(&false) {
             return;
         }
+        assert!(stalled >= MIN_STALL, "a request timed out after a stall of only {stalled:?}");
     }
-    panic!("requests have timed out in each attempt");
+    panic!("the machine has stalled in each attempt");
 }
 
 #[tokio::test]
