@@ -12,7 +12,7 @@ use ::redis::{
 };
 use tokio::time::timeout;
 
-use super::{deadline::ServerConnection, error::is_connection_lost, limiter::Script};
+use super::{deadline::ServerConnection, error::is_connection_lost, script::Script};
 
 /// The client frees a request whose caller has left only when that request wakes up.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::node::wall_micros;
 
-use super::limiter::Script;
+use super::script::Script;
 
 /// The answer to a call that has reached the server after its deadline.
 pub(super) const EXPIRED: Value = Value::Nil;

@@ -6,7 +6,7 @@ use ::redis::{Cmd, RedisResult, Value};
 
 use super::{
     error::{is_connection_lost, is_rejection},
-    limiter::Script,
+    script::Script,
     servers::Connection,
 };
 

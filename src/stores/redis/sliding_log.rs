@@ -7,7 +7,10 @@ use crate::{
     rate_limiter::{Op, Refill},
 };
 
-use super::limiter::{Algorithm, Script, most};
+use super::{
+    limiter::{Algorithm, most},
+    script::Script,
+};
 
 pub(super) static SLIDING_LOG: Algorithm = Algorithm {
     kind: "log",

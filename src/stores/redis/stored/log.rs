@@ -9,8 +9,9 @@ use crate::{
     rate_limiter::Op,
     stores::redis::{
         deadline::{self, Deadline},
-        limiter::{Script, doubles, least_micros, numbers},
+        limiter::least_micros,
         request::Request,
+        script::{Script, doubles, numbers},
         sliding_log::SLIDING_LOG,
     },
 };

@@ -22,8 +22,8 @@ use crate::{
 use super::{
     Redis, RedisError,
     deadline::{Deadline, EXPIRED},
-    limiter::malformed,
     request::Request,
+    script::malformed,
 };
 
 pub(super) use backlog::Backlog;
