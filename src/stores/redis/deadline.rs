@@ -1,7 +1,7 @@
 //! Deadlines of scripts, and their conversion to a server's clock.
 //!
 //! A stalled server still runs the calls in its socket when it wakes up, even if it has been replaced. So a call can
-//! name a time after which it writes nothing. The caller uses the node's wall clock. The connection to each server
+//! name a time after which it consumes nothing. The caller uses the node's wall clock. The connection to each server
 //! converts the deadline, because only that connection sees the answers of one clock.
 
 use std::{sync::Arc, time::Duration};
@@ -17,6 +17,8 @@ use super::script::Script;
 pub(super) const EXPIRED: Value = Value::Nil;
 /// Precedes the deadline in the last argument of a command. A cluster's client passes on nothing but the command.
 const MARKER: &[u8] = b"deadline";
+/// Begins an answer that reports the server's time.
+const TIME_TAG: &[u8] = b"time";
 
 /// A time of the node's wall clock, in microseconds since 1970.
 #[derive(Clone, Copy)]
@@ -40,9 +42,10 @@ impl Deadline {
     }
 }
 
-/// Returns a script that runs `inner` only up to a [`Deadline`].
+/// Returns a script that runs `inner`, but after a [`Deadline`] only as a peek. `inner` must return no list of fewer than
+/// two elements.
 pub(super) fn script(inner: &str) -> Script {
-    Script::new(include_str!("deadline.lua").replace("-- INNER SCRIPT", inner))
+    Script::new(&include_str!("deadline.lua").replace("-- INNER SCRIPT", inner))
 }
 
 /// A connection to one server. Cheap to clone.
@@ -72,10 +75,12 @@ impl ServerConnection {
         };
         let mut answer = self.inner.send_packed_command(&converted).await?;
         if let Value::Array(parts) = &mut answer
-            && let Some(&[Value::Int(ran_at)]) = parts.first().and_then(Value::as_sequence)
+            && let [Value::BulkString(tag), Value::Int(ran_at), ..] = &parts[..]
+            && tag == TIME_TAG
         {
-            self.learn(sent_at, ran_at, wall_micros());
-            return Ok(parts.drain(1..).next().unwrap_or(EXPIRED));
+            self.learn(sent_at, *ran_at, wall_micros());
+            let mut inner = parts.split_off(2);
+            return Ok(if inner.len() > 1 { Value::Array(inner) } else { inner.pop().unwrap_or(EXPIRED) });
         }
         Ok(answer)
     }

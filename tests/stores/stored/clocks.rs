@@ -16,10 +16,10 @@ use crate::redis::{
     support::{self, Raw},
 };
 
-use super::{MONTH, QUOTAS, admitted, leave_in_a_stall, network::Network, strict, used};
+use super::{MONTH, QUOTAS, admitted, leave_in_a_stall, network::Network, send, strict, used};
 
 /// Starts a Redis whose clock is `lead` seconds ahead.
-fn start(lead: i64, options: &str) -> Server {
+pub fn start(lead: i64, options: &str) -> Server {
     let port = free_port();
     let script = format!(
         "cc -shared -fPIC -o clock.so clock.c && \
@@ -29,7 +29,7 @@ fn start(lead: i64, options: &str) -> Server {
     Server::start_with_files("sh", ["-c", &script], port, &files)
 }
 
-async fn set_lead(server: &Server, lead: i64) {
+pub async fn set_lead(server: &Server, lead: i64) {
     let mut raw = Raw::connect(server).await;
     let (_, folder): (String, String) = raw.ask("CONFIG GET dir").await;
     let folder = Path::new(&folder);
@@ -81,6 +81,39 @@ async fn jump_fails_no_request_whose_timeout_covers_only_one_round_trip() {
         // This answer follows that of the attempt.
         assert_eq!(used(&handle, "ann").await, attempt - 1);
         network.hold_answers();
+    }
+    assert!(request.await.unwrap().allowed);
+}
+
+/// To the script, a jump ahead looks like a call that has waited for ten minutes.
+#[tokio::test]
+async fn charges_refunds_and_resets_do_not_expire() {
+    let server = start(600, "");
+    let mut raw = Raw::connect(&server).await;
+    for quota in QUOTAS {
+        // Each new connection assumes equal clocks.
+        let handle = || strict(&support::redis_at(&server), quota);
+        assert_eq!(used(&handle(), "ann").await, 0);
+        let before = raw.calls("evalsha").await;
+        assert_eq!(handle().charge(b"ann", 100).await.unwrap().remaining, 9_900, "{quota}");
+        assert_eq!(handle().refund(b"ann", 30).await.unwrap().remaining, 9_930, "{quota}");
+        handle().reset("ann").await.unwrap();
+        assert_eq!(raw.calls("evalsha").await - before, 3, "{quota}: a call was repeated");
+        assert_eq!(used(&handle(), "ann").await, 0, "{quota}");
+    }
+}
+
+#[tokio::test]
+async fn third_attempt_does_not_expire() {
+    let server = start(0, "");
+    let handle = strict(&support::redis_at(&server), MONTH);
+    assert_eq!(used(&handle, "ann").await, 0);
+    let mut request = handle.decide(b"ann", 1);
+    for (lead, count) in [(600, 0), (1_200, 0), (1_800, 1)] {
+        set_lead(&server, lead).await;
+        send(&mut request);
+        // This answer follows that of the attempt.
+        assert_eq!(used(&handle, "ann").await, count, "{lead}");
     }
     assert!(request.await.unwrap().allowed);
 }

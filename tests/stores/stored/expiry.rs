@@ -1,4 +1,4 @@
-//! Redis ignores a request that it runs after the request's timeout.
+//! A request consumes nothing if Redis runs it after the request's timeout.
 
 use std::{
     slice,
@@ -13,7 +13,7 @@ use tokio::{runtime, time::sleep};
 
 use crate::redis::support::{self, Raw};
 
-use super::{HOUR, MONTH, QUOTAS, admitted, clock, leave_in_a_stall, scope_with, strict, used};
+use super::{HOUR, MONTH, QUOTAS, admitted, clock, impatient, leave_in_a_stall, scope_with, send, strict, used};
 
 const SHORT: Duration = Duration::from_millis(50);
 
@@ -36,6 +36,24 @@ async fn under_decide_a_late_request_counts_in_a_bucket_or_sliding_window() {
         let handle = strict(&support::redis_at(&server), quota).on_timeout(OnTimeout::Decide);
         leave_in_a_stall(&handle, "ann", slice::from_ref(&server)).await;
         assert_eq!(used(&handle, "ann").await, count, "{quota}");
+    }
+}
+
+#[tokio::test]
+async fn expired_request_carries_the_local_count_and_consumes_nothing() {
+    let server = support::start();
+    for quota in &QUOTAS[..2] {
+        let redis = support::redis_at(&server);
+        let handle = strict(&redis, quota).on_timeout(OnTimeout::Decide);
+        assert_eq!(used(&handle, "ann").await, 0);
+        server.stop();
+        assert!(impatient(&handle).check_n("ann", 7).await.unwrap().allowed);
+        let mut request = impatient(&handle).decide(b"ann", 500);
+        send(&mut request);
+        sleep(SHORT).await;
+        server.resume();
+        // This handle has no local count, and its call follows the two requests on their connection.
+        assert_eq!(used(&strict(&redis, quota), "ann").await, 7, "{quota}");
     }
 }
 

@@ -13,12 +13,14 @@ mod losses;
 pub mod model;
 mod moves;
 mod network;
+mod old_servers;
 mod outages;
 mod sliding;
 mod stalls;
 mod timeouts;
 
 use std::{
+    pin::Pin,
     task::{Context, Waker},
     time::{Duration, Instant, UNIX_EPOCH},
 };
@@ -64,6 +66,12 @@ fn strict(redis: &Redis, quota: &str) -> Exact {
     stored(redis, quota.parse().unwrap()).on_timeout(OnTimeout::Fail).timeout(Duration::from_secs(20)).unwrap()
 }
 
+/// Polls a call once, which hands its next attempt to an open connection.
+#[track_caller]
+fn send(call: &mut (impl Future + Unpin)) {
+    assert!(Pin::new(call).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+}
+
 /// Drops a request for 500 permits while the `servers` stall, and resumes them after the request's timeout. No task
 /// refunds a dropped request, so only its expiry keeps it from counting.
 async fn leave_in_a_stall(handle: &Exact, key: &str, servers: &[Server]) {
@@ -76,7 +84,7 @@ async fn leave_in_a_stall(handle: &Exact, key: &str, servers: &[Server]) {
     .await;
     servers.iter().for_each(Server::stop);
     let mut request = handle.clone().timeout(TIMEOUT).unwrap().decide(key.as_bytes(), 500);
-    assert!(request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    send(&mut request);
     tokio::time::sleep(TIMEOUT * 2).await;
     drop(request);
     servers.iter().for_each(Server::resume);
