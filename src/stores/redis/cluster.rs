@@ -87,7 +87,7 @@ impl Cluster {
     fn builder(&self, entry: &Client) -> ClusterClientBuilder {
         let info = entry.get_connection_info();
         let builder = ClusterClient::builder([info.clone()])
-            // Timeout of the Redis client's own requests, such as `CLUSTER SLOTS`. It does not apply to scripts.
+            // Timeout of the Redis client's own requests, such as `CLUSTER SLOTS`. It does not apply to scripts or probes.
             .response_timeout(self.timeout * 2)
             .overall_response_timeout(None)
             .tcp_settings(info.tcp_settings().clone());

@@ -2,6 +2,7 @@
 //!
 //! The client repeats each request that times out or loses its connection. That suits its requests for the list of
 //! servers. But a stalled server would run every copy of a script, so this connection hides these failures of scripts.
+//! It also exempts probes from the timeout, which is shorter than the time for which a server may be silent.
 
 use std::{io, pin::pin, time::Duration};
 
@@ -12,7 +13,7 @@ use ::redis::{
 };
 use tokio::time::timeout;
 
-use super::{deadline::ServerConnection, error::is_connection_lost, script::Script};
+use super::{deadline::ServerConnection, error::is_connection_lost, script::Script, silence::Probe};
 
 /// The client frees a request whose caller has left only when that request wakes up.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,12 +24,12 @@ pub(super) type ClusterConnection = cluster_async::ClusterConnection<ClusterServ
 pub(super) struct ClusterServer(ServerConnection);
 
 impl ClusterServer {
-    async fn run_script(mut self, call: &Cmd) -> RedisResult<Value> {
+    async fn ask_without_timeout(mut self, cmd: &Cmd) -> RedisResult<Value> {
         self.0.inner.set_response_timeout(Duration::MAX);
-        let mut answer = pin!(self.0.ask(call));
+        let mut answer = pin!(self.0.ask(cmd));
         loop {
             match timeout(WAKE_INTERVAL, &mut answer).await {
-                Ok(Err(error)) if Script::is_refund(call) && is_connection_lost(&error) => {
+                Ok(Err(error)) if Script::is_refund(cmd) && is_connection_lost(&error) => {
                     // The client passes this kind of I/O error on, instead of repeating the request.
                     return Err(io::Error::new(io::ErrorKind::Unsupported, error).into());
                 }
@@ -52,7 +53,11 @@ impl Connect for ClusterServer {
 
 impl ConnectionLike for ClusterServer {
     fn req_packed_command<'a>(&'a mut self, cmd: &'a Cmd) -> RedisFuture<'a, Value> {
-        if Script::is_call(cmd) { Box::pin(self.clone().run_script(cmd)) } else { self.0.inner.req_packed_command(cmd) }
+        if Script::is_call(cmd) || Probe::is_command(cmd) {
+            Box::pin(self.clone().ask_without_timeout(cmd))
+        } else {
+            self.0.inner.req_packed_command(cmd)
+        }
     }
 
     fn req_packed_commands<'a>(

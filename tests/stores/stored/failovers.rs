@@ -21,7 +21,11 @@ use tokio::{
 
 use crate::redis::{cluster, sentinel, support};
 
-use super::{MONTH, QUOTAS, clock, monthly, network::Network, strict, tasks, used};
+use super::{
+    MONTH, QUOTAS, clock, monthly,
+    network::{Network, cluster_behind_a_network},
+    send, strict, tasks, used,
+};
 
 const KEYS: u8 = 30;
 const REPLACED: &str = "replacing the connection";
@@ -161,6 +165,54 @@ async fn callers_that_always_leave_cause_no_reconnect_and_no_warning() {
     }
     assert!(handle.check("ann").await.unwrap().allowed);
     assert_eq!((network.connections(), log.text()), (connections, String::new()));
+}
+
+#[tokio::test]
+async fn callers_that_leave_a_slow_cluster_cause_no_reconnect_and_no_problem() {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let (_server, network, _) = cluster_behind_a_network().await;
+    let redis = Redis::cluster([network.url()]).build().unwrap();
+    let limiter = Limiter::local_with_clock(monthly(10_000), clock());
+    let handle = limiter.default_scope().exact().stored_in(&redis);
+    let handle = handle.on_timeout(OnTimeout::Fail).timeout(Duration::from_secs(20)).unwrap();
+    let (_, reservation) = handle.reserve(b"bob", 500).await.unwrap();
+    // The cluster's client gives its own requests 100 ms.
+    network.set_round_trip(Duration::from_millis(120));
+    assert_eq!(used(&handle, "bob").await, 500);
+    let connections = network.connections();
+    // A probe without a key goes to all masters.
+    send(&mut Box::pin(redis.ping()));
+    // These calls last longer than the second after which a server counts as silent.
+    for _ in 0..12 {
+        assert!(handle.check("ann").await.unwrap().allowed);
+        send(&mut handle.decide(b"ann", 1));
+    }
+    assert_eq!((network.connections(), limiter.health().problems, log.text()), (connections, vec![], String::new()));
+    // A refund waits for a probe too.
+    reservation.settle(100).await;
+    assert_eq!(used(&handle, "bob").await, 100);
+}
+
+#[tokio::test]
+async fn probe_behind_answered_requests_ends_no_connection() {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let server = support::start();
+    let network = Network::to(&server, Duration::ZERO);
+    let handle = strict(&Redis::builder(network.url()).build().unwrap(), MONTH);
+    assert_eq!(used(&handle, "ann").await, 0);
+    let mut ahead = handle.decide(b"ann", 1);
+    send(&mut ahead);
+    assert_eq!(used(&handle, "ann").await, 1);
+    // The next caller leaves, and its probe gets no answer. The link sees the earlier answer only afterwards.
+    network.silence();
+    send(&mut handle.decide(b"bob", 1));
+    sleep(Duration::from_millis(1)).await;
+    assert!(ahead.await.unwrap().allowed);
+    assert!(tasks() > 1, "no probe has started");
+    support::eventually("only the connection's task", async || tasks() <= 1).await;
+    assert_eq!(log.text(), "");
 }
 
 #[tokio::test]

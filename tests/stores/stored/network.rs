@@ -29,6 +29,7 @@ pub struct Network {
 struct Faults {
     /// All connections so far.
     clients: Mutex<Vec<TcpStream>>,
+    round_trip: Mutex<Duration>,
     /// This many of the first connections lose all data.
     silent: AtomicUsize,
     cuts_at_refund: AtomicBool,
@@ -46,6 +47,7 @@ impl Network {
     /// A new connection first takes two round trips, as with TCP and TLS.
     pub fn to(server: &Server, round_trip: Duration) -> Self {
         let network = Self { port: free_port(), faults: Arc::default() };
+        network.set_round_trip(round_trip);
         let listener = TcpListener::bind(("127.0.0.1", network.port)).unwrap();
         let faults = Arc::clone(&network.faults);
         let addr = server.addr();
@@ -56,8 +58,8 @@ impl Network {
                 }
                 let Ok(server) = TcpStream::connect(&addr) else { return };
                 faults.clients.lock().unwrap().push(client.try_clone().unwrap());
-                Arc::clone(&faults).forward(number, &client, &server, round_trip, Direction::ToServer);
-                Arc::clone(&faults).forward(number, &server, &client, round_trip, Direction::ToClient);
+                Arc::clone(&faults).forward(number, &client, &server, Direction::ToServer);
+                Arc::clone(&faults).forward(number, &server, &client, Direction::ToClient);
             }
         });
         network
@@ -65,6 +67,10 @@ impl Network {
 
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/", self.port)
+    }
+
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        *self.faults.round_trip.lock().unwrap() = round_trip;
     }
 
     /// Closes the open connections.
@@ -113,16 +119,13 @@ impl Faults {
         }
     }
 
-    fn forward(
-        self: Arc<Self>,
-        number: usize,
-        from: &TcpStream,
-        to: &TcpStream,
-        round_trip: Duration,
-        direction: Direction,
-    ) {
+    fn round_trip(&self) -> Duration {
+        *self.round_trip.lock().unwrap()
+    }
+
+    fn forward(self: Arc<Self>, number: usize, from: &TcpStream, to: &TcpStream, direction: Direction) {
         let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().unwrap());
-        let ready = Instant::now() + 2 * round_trip;
+        let ready = Instant::now() + 2 * self.round_trip();
         let faults = Arc::clone(&self);
         let (queue, queued) = mpsc::channel();
         thread::spawn(move || {
@@ -132,7 +135,7 @@ impl Faults {
                 if bytes.windows(8).any(|part| part == b"\nrefund\r") && self.cuts_at_refund.swap(false, SeqCst) {
                     self.cut();
                 }
-                let due = Instant::now().max(ready) + round_trip / 2;
+                let due = Instant::now().max(ready) + self.round_trip() / 2;
                 if number >= self.silent.load(SeqCst) && queue.send((due, bytes)).is_err() {
                     return;
                 }
