@@ -4,7 +4,8 @@
 //! not copy their counts.
 
 use std::{
-    fs, io,
+    fs::{self, File},
+    io::{self, Read as _},
     path::{Path, PathBuf},
 };
 
@@ -14,6 +15,7 @@ use peerlimit::{
     config::{Config, ConfigError, SecretFile},
 };
 use tokio::runtime::Handle;
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::follow::{self, Source};
 
@@ -21,6 +23,7 @@ use crate::follow::{self, Source};
 pub(crate) struct ReloadableFile {
     path: PathBuf,
     at_start: Secrets,
+    digest_file: Option<DigestFile>,
 }
 
 impl ReloadableFile {
@@ -54,19 +57,65 @@ impl ReloadableFile {
         };
         config.secret = None;
         config.secrets = Some(at_start.clone());
-        Ok(Some(Self { path: file, at_start }))
+        let digest_file = config.digest_secret_file.as_deref().and_then(DigestFile::new);
+        Ok(Some(Self { path: file, at_start, digest_file }))
     }
 
     /// Passes each change of the file to the node, until the process ends.
     pub(crate) fn follow(self, limiter: Limiter) -> anyhow::Result<()> {
-        let sealing = self.at_start.sealing();
-        let source = NodeSecrets { path: self.path, sealing, limiter, runtime: Handle::current() };
-        follow::spawn("gossip", source, self.at_start)
+        let Self { path, at_start, digest_file } = self;
+        let source =
+            NodeSecrets { path, digest_file, sealing: at_start.sealing(), limiter, runtime: Handle::current() };
+        follow::spawn("gossip", source, at_start)
+    }
+}
+
+/// The file of the digest secret, which the node reads only at its start.
+struct DigestFile {
+    path: PathBuf,
+    /// The hash of the content at the start.
+    at_start: u128,
+}
+
+impl DigestFile {
+    /// The library rejects a longer file.
+    const MAX_LEN: u64 = 16 * 1024;
+
+    /// Returns `None` for a pipe, and for an unreadable file, which the start of the node then reports.
+    fn new(path: &Path) -> Option<Self> {
+        Some(Self { path: path.to_owned(), at_start: Self::hash(path).ok()? })
+    }
+
+    fn hash(path: &Path) -> io::Result<u128> {
+        // Reading a pipe would block, or take the secret from the node.
+        if !fs::metadata(path)?.is_file() {
+            return Err(io::Error::other("not a regular file"));
+        }
+        let mut content = Vec::new();
+        File::open(path)?.take(Self::MAX_LEN).read_to_end(&mut content)?;
+        Ok(xxh3_128(content.trim_ascii()))
+    }
+
+    /// Returns an error if a new instance would start with another digest secret.
+    fn ensure_unchanged(&self) -> anyhow::Result<()> {
+        match Self::hash(&self.path) {
+            Ok(hash) => ensure!(
+                hash == self.at_start,
+                "{:?}: the digest secret has changed too; restore it, or restart this instance, which resets all counts",
+                self.path
+            ),
+            // No instance can start with this file.
+            Err(error) => {
+                tracing::warn!(file = ?self.path, %error, "cannot read the digest secret; assuming that it is unchanged");
+            }
+        }
+        Ok(())
     }
 }
 
 struct NodeSecrets {
     path: PathBuf,
+    digest_file: Option<DigestFile>,
     sealing: Sealing,
     limiter: Limiter,
     runtime: Handle,
@@ -87,6 +136,13 @@ impl Source for NodeSecrets {
     }
 
     fn replace(&self, in_force: &Secrets, new: &Secrets) -> anyhow::Result<()> {
+        // With the new secrets, this instance would admit members that cannot use its counts. They would wait for these
+        // counts without a time limit.
+        if let Some(digest_file) = &self.digest_file
+            && new != in_force
+        {
+            digest_file.ensure_unchanged()?;
+        }
         if !new.accepts(in_force) {
             tracing::warn!(
                 file = ?self.path,

@@ -7,6 +7,7 @@ use std::{
     process::Command,
     sync::mpsc::{self, Receiver, Sender, TryRecvError},
     thread,
+    time::Duration,
 };
 
 use parking_lot::RwLock;
@@ -102,7 +103,7 @@ fn counts_survive_three_steps_and_a_rollout_under_load() {
             while is_running.try_recv() == Err(TryRecvError::Empty) {
                 servers.read().iter().for_each(|server| spend(server, 1));
                 admitted += 3;
-                thread::sleep(std::time::Duration::from_millis(5));
+                thread::sleep(Duration::from_millis(5));
             }
             admitted
         });
@@ -176,6 +177,44 @@ fn an_unusable_file_keeps_the_secrets_with_one_error() {
     eventually("the gauge", || server.metric(STALE) == Some(0.0));
     let log = server.log();
     assert!(log.matches("ERROR").count() == 3 && !log.contains("bbbbbbbb") && !log.contains("cccccccc"));
+}
+
+#[test]
+fn a_rollout_after_a_change_of_both_secrets_ends_with_the_counts_timeout() {
+    let host = Host::new("a");
+    let old = host.start(None);
+    spend(&old, 7);
+    // For the counts of a member that is older than the timeout, a new instance would wait without a limit.
+    thread::sleep(Duration::from_secs(1));
+    host.0.write("digest", secrets("d"));
+    host.write(secrets("b"));
+    old.wait_for_log("port=\"gossip\" kind=\"secrets\"", 1);
+    let new = Server::spawn(host.command(Some(&old)).env("PEERLIMIT_COUNTS_TIMEOUT", "1s"));
+    eventually("the end of the wait", || new.get("/ready/counts").0 == 200);
+    eventually("the gauge", || old.metric(STALE) == Some(1.0));
+    let log = old.log();
+    assert!(log.matches(REJECTED).count() == 1 && log.contains("digest secret has changed"), "{log}");
+    assert!(!log.contains("bbbbbbbb") && !log.contains("dddddddd"), "{log}");
+    assert_eq!(used(&old), 7);
+}
+
+#[test]
+fn new_secrets_are_rejected_only_while_the_file_has_another_digest_secret() {
+    let host = Host::new("a");
+    let server = host.start(None);
+    host.0.write("digest", secrets("d"));
+    host.write(secrets("ab"));
+    server.wait_for_log(REJECTED, 1);
+    host.write(secrets("a"));
+    server.wait_for_log(LOADED, 1);
+    // White space around a digest secret does not count.
+    host.0.write("digest", secrets("a").trim());
+    host.write(secrets("ab"));
+    server.wait_for_log(LOADED, 2);
+    fs::remove_file(host.path("digest")).unwrap();
+    host.write(secrets("ba"));
+    server.wait_for_log(LOADED, 3);
+    assert!(server.log().contains("cannot read the digest secret"));
 }
 
 #[test]
