@@ -1,6 +1,14 @@
 //! A customer pays for what was served, although calls time out.
 
-use std::{convert::Infallible, thread, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
 
 use http::{Request, Response, StatusCode};
 use peerlimit::{
@@ -384,4 +392,48 @@ async fn pauses_count_exactly_what_was_settled() {
 async fn cut_connections_free_no_permit() {
     let (settled, counted) = reserve_through_pauses(Duration::from_millis(8), Network::cut).await;
     assert!(counted >= settled && settled > 0);
+}
+
+#[tokio::test]
+#[ignore = "takes 20 seconds"]
+async fn broken_connection_costs_at_most_the_calls_in_flight() {
+    const CLIENTS: u64 = 8;
+    const BREAKS: u64 = 300;
+    const ESTIMATE: u64 = 500;
+    const COST: u64 = 100;
+    let server = support::start();
+    let network = Network::to(&server, Duration::from_millis(2));
+    let redis = support::with_long_timeouts(Redis::builder(network.url())).build().unwrap();
+    let handle = stored(&redis, monthly(1_000_000_000)).on_timeout(OnTimeout::Refuse);
+    let is_running = Arc::new(AtomicBool::new(true));
+    let mut clients = JoinSet::new();
+    for _ in 0..CLIENTS {
+        let handle = handle.clone();
+        let is_running = Arc::clone(&is_running);
+        clients.spawn(async move {
+            let mut settled = 0;
+            while is_running.load(Relaxed) {
+                let (decision, reservation) = handle.reserve(b"ann", ESTIMATE).await.unwrap();
+                assert!(decision.allowed);
+                reservation.settle(COST).await;
+                settled += COST;
+            }
+            settled
+        });
+    }
+    let mut random = StdRng::seed_from_u64(7);
+    for _ in 0..BREAKS {
+        // An answer shows that the clients have a connection again.
+        used(&handle, "bob").await;
+        sleep(Duration::from_millis(random.random_range(20..60))).await;
+        network.cut();
+    }
+    is_running.store(false, Relaxed);
+    let settled: u64 = clients.join_all().await.iter().sum();
+    let counted = used(&handle, "ann").await;
+    assert!(
+        (settled..=settled + BREAKS * CLIENTS * ESTIMATE).contains(&counted),
+        "{settled} settled, {counted} counted"
+    );
+    println!("a broken connection costs {:.2} estimates", (counted - settled) as f64 / (BREAKS * ESTIMATE) as f64);
 }
