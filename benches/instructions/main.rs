@@ -5,13 +5,18 @@
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 
 use std::{
+    cell::RefCell,
+    convert::Infallible,
+    future::ready,
     hint::black_box,
     time::{Duration, SystemTime},
 };
 
+use http::{Request, Response, StatusCode};
 use peerlimit::{
     Configured, Limiter, ManualClock, Quota, Rules, Scope, ScopeError, Window,
     bucket::Timestamp,
+    http::{HeaderStyle, RateLimitLayer, key},
     table::{Table, TableOptions},
 };
 use peerlimit_benches::{
@@ -19,6 +24,7 @@ use peerlimit_benches::{
     keys::{CUSTOMERS, names, start_of},
     nodes,
 };
+use tower::{Layer as _, ServiceExt as _, service_fn};
 
 /// The number of keys: enough to spread requests across the table, while keeping the table small.
 const KEYS: usize = 1_000;
@@ -34,7 +40,7 @@ const SLIDING: Quota = Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 20] = [
+const CASES: [(&str, Case); 22] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
@@ -62,6 +68,8 @@ const CASES: [(&str, Case); 20] = [
     }),
     ("configured", configured),
     ("paid-plan", |_, decisions| paid_plan(decisions)),
+    ("layer", |_, decisions| layer(&[HeaderStyle::Draft10], decisions)),
+    ("layer-no-headers", |_, decisions| layer(&[], decisions)),
 ];
 
 fn main() {
@@ -162,6 +170,18 @@ fn paid_plan(decisions: usize) -> usize {
             let customer = pro.starting_at(*start).expect("a valid start");
             black_box(now(customer.check(key)).expect("no owner")).allowed
         })
+    })
+}
+
+/// Sends empty requests through the middleware to an empty service. The requests share one key.
+fn layer(styles: &[HeaderStyle], decisions: usize) -> usize {
+    let limiter = Limiter::local_with_clock(BUCKET, ManualClock::new());
+    let empty = service_fn(|_: Request<()>| ready(Ok::<_, Infallible>(Response::new(()))));
+    let service = RateLimitLayer::new(limiter, key::same()).headers(styles.iter().copied()).layer(empty);
+    let service = RefCell::new(service);
+    repeat(&[()], decisions, |()| {
+        let Ok(response) = now((&mut *service.borrow_mut()).oneshot(black_box(Request::new(()))));
+        black_box(response).status() == StatusCode::OK
     })
 }
 
