@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use peerlimit::{
-    DynRateLimiter, InFlight, Limiter, ManualClock, Quota, Reason, Slot, Window,
+    DynRateLimiter, InFlight, Limiter, ManualClock, Quota, Reason, Reservation, Slot, Window,
     http::{ByResponse, InFlightLayer, Limit, MissingKey, RateLimitLayer, key},
 };
 use peerlimit_testkit::http::{Body, Handler, Store, request, send};
@@ -263,6 +263,50 @@ async fn retried_request_pays_if_any_attempt_reaches_its_handler() {
         }
         drop(reservation);
         assert_eq!(limiter.default_scope().usage("ann").used, expected, "{is_slot_free:?}");
+    }
+}
+
+#[tokio::test]
+async fn retry_after_a_refusal_for_lack_of_a_slot_pays_its_cost() {
+    for (is_stacked, is_freed) in [(false, false), (false, true), (true, false), (true, true)] {
+        let limiter = Limiter::local_with_clock(Quota::per_day(100_000), ManualClock::new());
+        let [user, team] = ["user", "team"].map(|name| limiter.scope(name, Quota::per_day(100_000)));
+        let slots = exports(1);
+        let held = Arc::new(std::sync::Mutex::new(Some(slots.acquire("ann").await.unwrap())));
+        let handler = service_fn(async |request: Request<Body>| {
+            request.extensions().get::<Reservation>().unwrap().settle(1_800).await;
+            Ok::<_, Infallible>(Response::new(Body::default()))
+        });
+        let if_stacked = team.clone();
+        let inner = Limit::resolve(move |_| is_stacked.then(|| (if_stacked.clone(), 1)), key::same()).reserve(|_| 500);
+        let attempt = (RateLimitLayer::limits(inner), by_user(&slots)).layer(handler);
+        let retry = service_fn(|request: Request<Body>| {
+            let (attempt, held) = (attempt.clone(), Arc::clone(&held));
+            async move {
+                assert_eq!(send(&attempt, request.clone()).await.status, 429);
+                held.lock().unwrap().take_if(|_| is_freed);
+                attempt.oneshot(request).await
+            }
+        });
+        let outer = RateLimitLayer::limits(Limit::new(user.clone(), key::same()).reserve(|_| 500));
+        let status = send(&outer.layer(retry), ann()).await.status;
+        let (expected, cost) = if is_freed { (200, 1_800) } else { (429, 0) };
+        let team_cost = if is_stacked { cost } else { 0 };
+        assert_eq!((status, user.usage("").used, team.usage("").used), (expected, cost, team_cost), "{is_stacked}");
+    }
+}
+
+#[tokio::test]
+async fn request_without_a_slot_is_free_whatever_cost_a_layer_has_set() {
+    for (limit, expected) in [(0, (429, 0)), (1, (200, 2 * 30))] {
+        let limiter = Limiter::local_with_clock(Quota::per_day(100_000), ManualClock::new());
+        let reserving = || RateLimitLayer::limits(Limit::new(limiter.clone(), key::same()).reserve(|_| 500));
+        let sets_cost = tower::util::MapRequestLayer::new(|request: Request<Body>| {
+            request.extensions().get::<Reservation>().unwrap().set_cost_if_dropped(30);
+            request
+        });
+        let service = (reserving(), reserving(), sets_cost, by_user(&exports(limit))).layer(Handler::default());
+        assert_eq!((send(&service, ann()).await.status, limiter.default_scope().usage("").used), expected);
     }
 }
 

@@ -49,9 +49,12 @@ use service::Settings;
 ///
 /// # With rate limits
 ///
-/// If this layer refuses a request, every [`RateLimitLayer`](super::RateLimitLayer) around it refunds the request,
-/// including its reservation. If a `RateLimitLayer` inside refuses a request, the slot is released at once. Prefer the
-/// rate limit outside, so that a request over its quota neither waits for a slot nor asks another node.
+/// If this layer refuses a request, every [`RateLimitLayer`](super::RateLimitLayer) around it refunds the request. A
+/// reservation stays open, because a layer in between may retry the request. It is refunded when its last clone is
+/// dropped, unless an attempt has got a slot, or your code has settled it.
+///
+/// If a `RateLimitLayer` inside refuses a request, the slot is released at once. Prefer the rate limit outside, so that
+/// a request over its quota neither waits for a slot nor asks another node.
 ///
 /// A request holds the permits of outer rate limits while it waits for a slot. If it is dropped then, its reservation
 /// is refunded, but a plain cost is not.
