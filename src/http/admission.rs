@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use crate::{
     bucket::{Decision, Reason},
-    rate_limiter::{Admitted, Ask, Consumed, Op, Policy, RateLimiter, all, correct, correct_now, reservation},
+    rate_limiter::{Admitted, Ask, Consumed, Op, Policy, RateLimiter, correct, correct_now, reservation},
     reservation::Reservation,
 };
 
@@ -36,31 +36,15 @@ pub(super) struct Check<'a, L: Clone> {
 }
 
 impl<L: RateLimiter + Clone> Check<'_, L> {
-    async fn ask(&self, op: Op, permits: u64) -> Result<Decision, L::Error> {
+    pub(super) async fn ask(&self, op: Op, permits: u64) -> Result<Decision, L::Error> {
         match correct_now(&*self.limiter, op, self.key.as_bytes(), permits, self.admitted()) {
             Some(answer) => answer,
             None => correct(&*self.limiter, op, self.key.as_bytes(), permits, self.admitted()).await,
         }
     }
 
-    fn admitted(&self) -> Option<Admitted> {
+    pub(super) fn admitted(&self) -> Option<Admitted> {
         self.answer.map(|admission| Admitted { admission, at: self.answered_at })
-    }
-
-    /// Charges or refunds permits after the decision.
-    async fn correct(&mut self, (op, permits): (Op, u64)) {
-        let answer = self.ask(op, permits).await;
-        self.record_correction(op, permits, answer);
-    }
-
-    fn record_correction(&mut self, op: Op, permits: u64, answer: Result<Decision, L::Error>) {
-        match answer {
-            Ok(decision) => self.answer = Some(left_behind(decision)),
-            Err(error) => {
-                let op = op.name();
-                tracing::debug!(%error, op, permits, "rate limiter unavailable; could not charge or refund permits");
-            }
-        }
     }
 
     /// Returns the policy that decided. A rule may give the key another plan or quota than the limiter's own.
@@ -94,12 +78,6 @@ impl<L: RateLimiter + Clone> Check<'_, L> {
         self.answer.filter(|answer| answer.allowed && !answer.exempt).map_or(0, |_| self.cost)
     }
 
-    /// Returns whether the layer corrects the cost, not a handler. A limiter that has failed is left alone: it may
-    /// never have charged the request.
-    fn is_settled_by_layer(&self) -> bool {
-        self.answer.is_some_and(|answer| !answer.exempt) && !self.reserves
-    }
-
     /// Copies the limiter, key and permit count, so that the charge can be adjusted after this `Check` is dropped.
     fn to_consumed(&self, confirms: bool) -> Consumed<L> {
         let limiter = self.limiter.clone().into_owned();
@@ -107,12 +85,6 @@ impl<L: RateLimiter + Clone> Check<'_, L> {
         let admitted = self.answer.map(|answer| Admitted::new(&limiter, answer));
         Consumed { limiter, key, permits: self.consumed(), admitted, confirms }
     }
-}
-
-/// Marks the result of a charge or refund as allowed. The limiter reports a refusal if the bucket ends up overdrawn,
-/// but at that point this limit has already admitted the request.
-pub(super) fn left_behind(decision: Decision) -> Decision {
-    Decision { allowed: true, retry_after: None, ..decision }
 }
 
 /// The checks of all limits that apply to a request, in the order in which they run.
@@ -191,45 +163,6 @@ impl<'a, L: RateLimiter + Clone + Send + Sync + 'static> Checks<'a, L> {
             Verdict::Refused => longest().map(|decision| Refusal::Limited { decision }),
             Verdict::Failed(error) => Some(Refusal::unavailable(error)),
         }
-    }
-}
-
-impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'static, L> {
-    /// Charges or refunds permits once the final cost is known. The closure maps the initial cost to the final one.
-    /// `charges_first` is whether the initial cost is charged.
-    /// Limits with a [`Reservation`] are skipped, because the handler settles them.
-    ///
-    /// Returns the adjustments that have to be awaited, with the index of their limit. Pass them to [`Self::correct`].
-    pub(super) fn correct_now(&mut self, charges_first: bool, total: impl Fn(u64) -> u64) -> Vec<(usize, (Op, u64))> {
-        let mut waiting = Vec::new();
-        for (at, check) in self.0.iter_mut().enumerate().filter(|(_, check)| check.is_settled_by_layer()) {
-            let total = total(check.cost);
-            if charges_first && total > 0 {
-                check.limiter.confirm(check.key.as_bytes(), total);
-            }
-            let charged = if charges_first { check.cost } else { 0 };
-            let Some((op, permits)) = Op::correction(charged, total) else { continue };
-            match correct_now(&*check.limiter, op, check.key.as_bytes(), permits, check.admitted()) {
-                Some(answer) => check.record_correction(op, permits, answer),
-                None => waiting.push((at, (op, permits))),
-            }
-        }
-        waiting
-    }
-
-    /// Calls the limiters at once, and returns a future that records their answers.
-    pub(super) fn correct(mut self, waiting: Vec<(usize, (Op, u64))>) -> Asking<Self> {
-        let calls = waiting.iter().map(|&(at, (op, permits))| {
-            let check = &self.0[at];
-            correct(&*check.limiter, op, check.key.as_bytes(), permits, check.admitted())
-        });
-        let answers = all(calls.collect());
-        Box::pin(async move {
-            for (answer, (at, (op, permits))) in answers.await.into_iter().zip(waiting) {
-                self.0[at].record_correction(op, permits, answer);
-            }
-            self
-        })
     }
 }
 

@@ -1,4 +1,5 @@
-//! What an admitted request still owes when its response arrives, or when the client disconnects before that.
+//! Charges and refunds after the decision, such as what an admitted request still owes when its response arrives, or
+//! when the client disconnects before that.
 
 use std::{
     cell::Cell,
@@ -10,12 +11,13 @@ use std::{
 use http::{Extensions, HeaderMap, Response};
 
 use crate::{
-    rate_limiter::RateLimiter,
+    bucket::Decision,
+    rate_limiter::{Op, RateLimiter, all, correct, correct_now},
     reservation::{Reservation, Settling},
 };
 
 use super::{
-    admission::{Asking, Checks},
+    admission::{Asking, Check, Checks},
     by_response::{ByResponse, Outcome},
     grpc,
     head::ResponseHead,
@@ -105,6 +107,75 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static> Drop for Settlement<L> {
         if self.by_response.is_some() {
             drop(self.settle(Outcome::Abandoned));
         }
+    }
+}
+
+impl<L: RateLimiter + Clone> Check<'_, L> {
+    /// Charges or refunds permits after the decision.
+    pub(super) async fn correct(&mut self, (op, permits): (Op, u64)) {
+        let answer = self.ask(op, permits).await;
+        self.record_correction(op, permits, answer);
+    }
+
+    fn record_correction(&mut self, op: Op, permits: u64, answer: Result<Decision, L::Error>) {
+        match answer {
+            Ok(decision) => self.answer = Some(left_behind(decision)),
+            Err(error) => {
+                let op = op.name();
+                tracing::debug!(%error, op, permits, "rate limiter unavailable; could not charge or refund permits");
+            }
+        }
+    }
+
+    /// Returns whether the layer corrects the cost, not a handler. A limiter that has failed is left alone: it may
+    /// never have charged the request.
+    fn is_settled_by_layer(&self) -> bool {
+        self.answer.is_some_and(|answer| !answer.exempt) && !self.reserves
+    }
+}
+
+/// Marks the result of a charge or refund as allowed. The limiter reports a refusal if the bucket ends up overdrawn,
+/// but at that point this limit has already admitted the request.
+pub(super) fn left_behind(decision: Decision) -> Decision {
+    Decision { allowed: true, retry_after: None, ..decision }
+}
+
+impl<L: RateLimiter + Clone + Send + Sync + 'static> Checks<'static, L> {
+    /// Charges or refunds permits once the final cost is known. The closure maps the initial cost to the final one.
+    /// `charges_first` is whether the initial cost is charged.
+    /// Limits with a [`Reservation`] are skipped, because the handler settles them.
+    ///
+    /// Returns the adjustments that have to be awaited, with the index of their limit. Pass them to [`Self::correct`].
+    fn correct_now(&mut self, charges_first: bool, total: impl Fn(u64) -> u64) -> Vec<(usize, (Op, u64))> {
+        let mut waiting = Vec::new();
+        for (at, check) in self.0.iter_mut().enumerate().filter(|(_, check)| check.is_settled_by_layer()) {
+            let total = total(check.cost);
+            if charges_first && total > 0 {
+                check.limiter.confirm(check.key.as_bytes(), total);
+            }
+            let charged = if charges_first { check.cost } else { 0 };
+            let Some((op, permits)) = Op::correction(charged, total) else { continue };
+            match correct_now(&*check.limiter, op, check.key.as_bytes(), permits, check.admitted()) {
+                Some(answer) => check.record_correction(op, permits, answer),
+                None => waiting.push((at, (op, permits))),
+            }
+        }
+        waiting
+    }
+
+    /// Calls the limiters at once, and returns a future that records their answers.
+    fn correct(mut self, waiting: Vec<(usize, (Op, u64))>) -> Asking<Self> {
+        let calls = waiting.iter().map(|&(at, (op, permits))| {
+            let check = &self.0[at];
+            correct(&*check.limiter, op, check.key.as_bytes(), permits, check.admitted())
+        });
+        let answers = all(calls.collect());
+        Box::pin(async move {
+            for (answer, (at, (op, permits))) in answers.await.into_iter().zip(waiting) {
+                self.0[at].record_correction(op, permits, answer);
+            }
+            self
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 use sfv::{BareItem, List, ListEntry, Parser};
 
 use super::*;
-use crate::{Limiter, ManualClock, Quota, RateLimiter as _, http::admission::left_behind};
+use crate::{Limiter, ManualClock, Quota, RateLimiter as _, http::settlement::left_behind};
 
 type LimitState = (Decision, Policy);
 
