@@ -75,7 +75,8 @@ pub(crate) struct Serve {
     pub(crate) refuse_on_timeout: bool,
     /// In forward authentication, do not count CORS preflights under descriptors with a header or query entry
     ///
-    /// A preflight is an OPTIONS request with the fields Origin and Access-Control-Request-Method.
+    /// A preflight is an OPTIONS request with the fields Origin and Access-Control-Request-Method,
+    /// and without Authorization, Content-Type or a body.
     /// Any client can send one, so the other descriptors and all bans still apply.
     /// A field that has an IP address, such as X-Real-IP, causes no exemption.
     #[arg(long, env = "PEERLIMIT_SERVER_EXEMPT_PREFLIGHTS", value_parser = switch, verbatim_doc_comment)]

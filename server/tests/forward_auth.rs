@@ -203,6 +203,15 @@ fn preflights_can_be_exempt_from_limits_by_header_or_query() {
         let fields = [&preflight[..missing], &preflight[missing + 1..]].concat();
         assert_eq!(statuses(&server, "never=header:key", &fields), [429; 4]);
     }
+    let with = |field| [&preflight[..], &[field]].concat();
+    assert_eq!(statuses(&server, "never=header:key", &with("content-length: 0")), [200; 4]);
+    for field in ["authorization: Bearer ann", "content-type: text/plain"] {
+        assert_eq!(statuses(&server, "never=header:key", &with(field)), [429; 4], "{field}");
+    }
+    for (field, body) in [("content-length: 2", "{}"), ("transfer-encoding: chunked", "0\r\n\r\n")] {
+        let reply = send(server.address("http"), "GET", "/forward_auth/web/never=header:key", &with(field), body);
+        assert_eq!(reply.status, 429, "{field}");
+    }
     assert_eq!(send(server.address("admin"), "PUT", "/bans/web/once=ann?duration=1h", &[], "").status, 200);
     assert_eq!(statuses(&server, "once=header:key", &[&preflight[..], &["key: ann"]].concat()), [429; 4]);
 }

@@ -2,7 +2,7 @@
 
 use http::{
     Extensions, HeaderMap, Method, Request, Response, StatusCode, Uri, Version,
-    header::{ACCESS_CONTROL_REQUEST_METHOD, ORIGIN},
+    header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN, TRANSFER_ENCODING},
 };
 
 use super::grpc;
@@ -61,9 +61,22 @@ impl<'a> RequestHead<'a> {
     /// Returns whether the request is a CORS preflight request, as the Fetch standard defines it.
     #[inline]
     pub(super) fn is_preflight(&self) -> bool {
-        self.method == Method::OPTIONS
-            && self.headers.contains_key(ORIGIN)
+        self.method == Method::OPTIONS && self.has_fields_of_preflight()
+    }
+
+    /// A browser sends neither a token nor a body in a preflight. A service that ignores the method would serve them.
+    #[cold]
+    fn has_fields_of_preflight(&self) -> bool {
+        self.headers.contains_key(ORIGIN)
             && self.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
+            && !self.headers.contains_key(AUTHORIZATION)
+            && !self.headers.contains_key(CONTENT_TYPE)
+            && !self.announces_body()
+    }
+
+    /// Returns whether the header fields announce a body. In HTTP/2, a body needs no such field.
+    pub(super) fn announces_body(&self) -> bool {
+        self.headers.contains_key(TRANSFER_ENCODING) || self.headers.get(CONTENT_LENGTH).is_some_and(|size| size != "0")
     }
 }
 

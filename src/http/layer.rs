@@ -115,10 +115,12 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
     /// Limits CORS preflight requests like all other requests.
     ///
     /// By default, preflight requests are not limited. Browsers send them automatically. A web page can neither avoid a
-    /// preflight request nor detect that it was refused. Make sure that your service can answer preflight requests
-    /// cheaply.
+    /// preflight request nor detect that it was refused.
     ///
-    /// A preflight request is an `OPTIONS` request with the header fields `Origin` and `Access-Control-Request-Method`.
+    /// A preflight request is an `OPTIONS` request with the header fields `Origin` and `Access-Control-Request-Method`,
+    /// and without `Authorization`, `Content-Type` or a field that announces a body. **Any client can send one,** in
+    /// HTTP/2 even with a body. So call this method if your service ignores the request's method, as tonic, a plain
+    /// hyper service, and axum's `any` and `fallback` do. Put a CORS layer outside, where it still answers browsers.
     pub fn count_preflight(self) -> Self {
         self.set(|options| options.counts_preflight = true)
     }

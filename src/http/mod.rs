@@ -40,7 +40,8 @@
 //!   response, and [`Limit::reserve`] if it is known only at the end of a stream.
 //! - **Give some requests a lower priority:** [`Limit::keep`].
 //! - **Pass the decisions to handlers,** for example to warn about a soft limit: [`RateLimitLayer::insert_decisions`].
-//! - **Limit gRPC calls:** the same layer works for tonic servers. A refused call gets the status `RESOURCE_EXHAUSTED`.
+//! - **Limit gRPC calls:** the same layer works for tonic servers, with [`RateLimitLayer::count_preflight`]. A refused
+//!   call gets the status `RESOURCE_EXHAUSTED`; see [the guide](crate::guide::middleware#grpc).
 //! - **Change the response to refused requests:** [`RateLimitLayer::refuse_with`]. The default is described at
 //!   [`Refusal::response`].
 //! - **Choose the header fields that describe the limits:** [`RateLimitLayer::headers`] with a [`HeaderStyle`].

@@ -376,6 +376,11 @@ async fn settings_choose_which_requests_need_a_slot() {
     let mut preflight = request(&[("x-user", "ann"), ("origin", "null"), ("access-control-request-method", "GET")]);
     *preflight.method_mut() = Method::OPTIONS;
     assert_eq!(status(none.clone(), preflight.clone()).await, 200);
+    for (name, value) in [("authorization", "Bearer ann"), ("content-type", "text/plain"), ("content-length", "2")] {
+        let mut call = preflight.clone();
+        call.headers_mut().insert(name, value.parse().unwrap());
+        assert_eq!(status(none.clone(), call).await, 429, "{name}");
+    }
     assert_eq!(status(none.count_preflight(), preflight).await, 429);
 
     let limit = exports(1);

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use axum::http::{
     HeaderMap, HeaderName,
-    header::{ACCESS_CONTROL_REQUEST_METHOD, ORIGIN},
+    header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ORIGIN, TRANSFER_ENCODING},
 };
 use bytes::Bytes;
 use peerlimit::http::{
@@ -81,11 +81,13 @@ pub(crate) fn normal_form(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Returns whether the client's request is a CORS preflight.
+/// Returns whether the client's request is a CORS preflight. A browser sends neither a token nor a body in one.
 pub(super) fn is_preflight(headers: &HeaderMap) -> bool {
     headers.get(&METHOD).is_some_and(|method| method == "OPTIONS")
         && headers.contains_key(ORIGIN)
         && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
+        && ![AUTHORIZATION, CONTENT_TYPE, TRANSFER_ENCODING].iter().any(|name| headers.contains_key(name))
+        && headers.get(CONTENT_LENGTH).is_none_or(|size| size == "0")
 }
 
 /// Returns the only value of a header field, unless it is missing or empty.

@@ -74,3 +74,24 @@ async fn incomplete_preflight_request_is_limited() {
         assert_eq!(send(&service, request(&[])).await.status, 429);
     }
 }
+
+#[tokio::test]
+async fn request_with_a_token_or_a_body_is_no_preflight() {
+    for (name, value, expected) in [
+        ("authorization", "Bearer ann", 3),
+        ("content-type", "application/grpc", 3),
+        ("content-length", "2", 3),
+        ("transfer-encoding", "chunked", 3),
+        // A browser sends the first field, and some proxies add the second.
+        ("access-control-request-headers", "authorization,content-type", 20),
+        ("content-length", "0", 20),
+    ] {
+        let (service, handler) = behind(&RateLimitLayer::new(Limiter::local(Quota::per_day(3)), key::same()));
+        for _ in 0..20 {
+            let mut request = preflight();
+            request.headers_mut().insert(name, value.parse().unwrap());
+            send(&service, request).await;
+        }
+        assert_eq!(handler.calls(), expected, "{name}: {value}");
+    }
+}

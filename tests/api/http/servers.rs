@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use axum::{Router, extract::ConnectInfo, routing::get};
 use bytes::Bytes;
-use http::{Request, StatusCode};
+use http::{Method, Request, StatusCode};
 use http_body_util::Empty;
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use peerlimit::{
@@ -15,6 +15,7 @@ use peerlimit::{
 use tokio::{net::TcpListener, task::JoinSet};
 use tonic::transport::{Endpoint, Server, server::TcpConnectInfo};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use tower::ServiceExt as _;
 
 const CONNECTIONS: usize = 50;
 const REQUESTS: usize = 20;
@@ -119,6 +120,34 @@ async fn connections_to_a_tonic_server_share_one_limit() {
         });
     }
     assert_eq!(connections.join_all().await.into_iter().sum::<u64>(), LIMIT);
+}
+
+#[tokio::test]
+async fn grpc_calls_that_pose_as_preflights_are_limited() {
+    // Without a content type, only `count_preflight` limits a call, because a body in HTTP/2 needs no header field.
+    for has_content_type in [true, false] {
+        let layer = RateLimitLayer::new(Limiter::local(Quota::per_day(3)), key::same());
+        let layer = if has_content_type { layer } else { layer.count_preflight() };
+        let (_reporter, health) = tonic_health::server::health_reporter();
+        let incoming = tonic::transport::server::TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).expect("a port");
+        let endpoint = Endpoint::from_shared(format!("http://{}", incoming.local_addr().expect("bound"))).unwrap();
+        tokio::spawn(Server::builder().layer(layer).add_service(health).serve_with_incoming(incoming));
+        let as_preflight = move |mut call: Request<tonic::body::Body>| {
+            *call.method_mut() = Method::OPTIONS;
+            call.headers_mut().insert("origin", "https://example.com".parse().unwrap());
+            call.headers_mut().insert("access-control-request-method", "POST".parse().unwrap());
+            if !has_content_type {
+                call.headers_mut().remove("content-type");
+            }
+            call
+        };
+        let mut client = HealthClient::new(endpoint.connect().await.expect("connects").map_request(as_preflight));
+        let mut passed = 0;
+        for _ in 0..20 {
+            passed += u32::from(client.check(HealthCheckRequest::default()).await.is_ok());
+        }
+        assert_eq!(passed, 3, "{has_content_type}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
