@@ -15,6 +15,7 @@ use super::{
     key::KeyWriter,
     options::OnError,
     refusal::Refusal,
+    warning,
 };
 
 /// A future that waits only for limiters, not for the wrapped service.
@@ -361,7 +362,7 @@ impl Admission {
                 (!decision.allowed).then_some(Verdict::Refused)
             }
             Err(error) if self.on_error == OnError::Pass => {
-                tracing::debug!(%error, "rate limiter unavailable; allowing request");
+                warning::log_skipped_limit(check.limiter.policy().name, &error);
                 None
             }
             Err(error) => Some(Verdict::Failed(error)),

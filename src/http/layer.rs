@@ -107,7 +107,10 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
     }
 
     /// Sets what happens to a request if the limiter returns an error, for example because a Redis server is down.
-    /// Default: [`OnError::Pass`]. A [`Limiter`](crate::Limiter) needs no server, so this setting does not affect it.
+    /// Default: [`OnError::Pass`], which admits the request and logs a warning.
+    ///
+    /// An exact scope with [`OnTimeout::Fail`](crate::OnTimeout::Fail) also returns an error, whenever the owner of a
+    /// key does not answer. So combine `Fail` with [`OnError::Refuse`]. An ordinary scope never fails.
     pub fn on_error(self, on_error: OnError) -> Self {
         self.set(|options| options.on_error = on_error)
     }

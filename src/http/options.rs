@@ -20,12 +20,12 @@ impl<R> Clone for Shared<R> {
 
 /// What happens to a request if the limiter fails, for example because a Redis server is down.
 ///
-/// Set it with [`RateLimitLayer::on_error`](super::RateLimitLayer::on_error). A [`Limiter`](crate::Limiter) never
-/// fails.
+/// Set it with [`RateLimitLayer::on_error`](super::RateLimitLayer::on_error). An ordinary scope never fails, but an
+/// exact scope with [`OnTimeout::Fail`](crate::OnTimeout::Fail) does while the owner of a key is silent.
 ///
-/// The stores of this crate log a warning when an outage begins, and the number of failures when it ends. The
-/// middleware logs each failure only at debug level. If you implement [`RateLimiter`](crate::RateLimiter) yourself, log
-/// outages in your implementation.
+/// Under `Pass`, the middleware warns at the 1st, 10th, 100th failure in the process, and so on. After a minute without
+/// failures, it counts from 1 again. Under `Refuse`, it logs failures only at debug level. The stores of this crate also
+/// log when an outage begins and ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnError {

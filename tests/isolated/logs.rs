@@ -159,12 +159,50 @@ fn repeated_failures_of_requests_are_logged_once() {
         for store in ["store=\"redis\"", "store=\"memcached\""] {
             assert_eq!(count([" WARN ", store]), 1, "{store}");
         }
-        assert_eq!(count([" WARN ", "peerlimit::http"]), 0);
+        assert_eq!(count([" WARN ", "peerlimit::http"]), 2, "the first and the tenth of 40 requests");
 
         // These requests have no peer address, so the middleware cannot determine their key.
         let limiter = Limiter::local(quota);
         send_many(RateLimitLayer::new(limiter, key::peer_addr()), StatusCode::INTERNAL_SERVER_ERROR).await;
         assert_eq!(count([" ERROR ", "into_make_service_with_connect_info"]), 1);
+    });
+}
+
+#[test]
+fn layer_warns_if_it_admits_requests_while_their_owner_is_silent() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        use peerlimit::{
+            OnTimeout,
+            http::{OnError, RateLimitLayer, key},
+        };
+        use peerlimit_testkit::http::{behind, request, send};
+
+        const PATIENCE: Duration = Duration::from_secs(30);
+        let log = capture_log();
+        let warnings = || log.text().lines().filter(|line| line.contains("WARN") && line.contains("OnError")).count();
+        let builder = || Limiter::builder(Quota::per_day(1)).bind(own_address()).suspicion_timeout(PATIENCE);
+        let peer = builder().start().await.unwrap();
+        let node = builder().discover(Vec::from_iter(peer.local_addr())).start().await.unwrap();
+        eventually("both nodes are members", || [&node, &peer].iter().all(|node| node.members().len() == 2)).await;
+        let [logins, _] = [&node, &peer].map(|node| node.default_scope().exact().on_timeout(OnTimeout::Fail));
+        // Sends one request for each of 300 new users at once. Returns how many are admitted.
+        let admitted = async |round: &str, timeout, on_error| {
+            let layer = RateLimitLayer::new(logins.clone().timeout(timeout).unwrap(), key::header(http::header::FROM));
+            let (service, handler) = behind(&layer.on_error(on_error));
+            let calls = (0..300).map(|user| (service.clone(), request(&[("from", &format!("{round}-{user}"))])));
+            let calls: tokio::task::JoinSet<_> = calls.map(async |(to, request)| send(&to, request).await).collect();
+            calls.join_all().await;
+            handler.calls()
+        };
+        assert_eq!((admitted("healthy", PATIENCE, OnError::Pass).await, warnings()), (300, 0));
+
+        peer.simulate_crash();
+        let timeout = Duration::from_millis(100);
+        assert!(admitted("closed", timeout, OnError::Refuse).await < 300);
+        assert_eq!(warnings(), 0);
+        assert_eq!(admitted("open", timeout, OnError::Pass).await, 300);
+        let errors = log.text().matches("rate limiter unavailable; allowing request").count();
+        assert_eq!(warnings(), errors.ilog10() as usize + 1, "{errors} errors");
     });
 }
 
