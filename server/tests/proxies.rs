@@ -1,7 +1,9 @@
 //! The configurations of the guide, with real proxies and curl as the client.
 
+mod cors;
 mod envoy;
 mod envoys;
+mod layer;
 mod nginx;
 mod programs;
 mod streams;

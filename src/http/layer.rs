@@ -164,7 +164,11 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
 
     /// Sets a function that creates the response to refused requests. Default: [`Refusal::response`].
     ///
-    /// The layer still adds the rate limit headers. It also adds `Retry-After`, unless your function has set it.
+    /// The layer still adds the rate limit headers. It also adds each of these fields, unless your function has set it:
+    ///
+    /// - `Retry-After`, if a retry can succeed.
+    /// - `Cache-Control: no-store`, except for a gRPC call.
+    /// - `Connection: close`, if an HTTP/1 request announces a body; see [Uploads](crate::guide::middleware#uploads).
     ///
     /// ```
     /// use bytes::Bytes;

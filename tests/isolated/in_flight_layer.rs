@@ -353,6 +353,15 @@ async fn refusal_by_an_inner_limit_holds_no_slot() {
 }
 
 #[tokio::test]
+async fn refusal_is_not_cached_and_ends_the_connection_of_an_upload() {
+    let service = by_user(&exports(0)).layer(Handler::default());
+    let refused = send(&service, ann()).await;
+    assert_eq!((refused.field("cache-control"), &*refused.list("connection")), ("no-store", ""));
+    let upload = send(&service, request(&[("x-user", "ann"), ("content-length", "900000")])).await;
+    assert_eq!((upload.field("cache-control"), upload.field("connection")), ("no-store", "close"));
+}
+
+#[tokio::test]
 async fn inserted_slot_outlives_the_response() {
     let limit = exports(1);
     let service = by_user(&limit).insert_slot().layer(service_fn(async |request: Request<Body>| {

@@ -58,15 +58,12 @@ impl Port {
 /// The service behind the proxies. It answers with `hello` and the request's body, and with 403 under `/private`.
 /// `/session` demands the cookie `ann`, and `/answer` has the cost 600. `/stream` sends events.
 pub(super) struct Service {
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     _runtime: Runtime,
 }
 
 impl Service {
     pub(super) fn start() -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).unwrap();
-        let address = listener.local_addr().unwrap();
         let routes = Router::new()
             .route("/private", any(StatusCode::FORBIDDEN))
             .route(
@@ -82,6 +79,14 @@ impl Service {
             .route("/answer", any([("x-cost", "600")]))
             .route("/stream", any(super::streams::respond))
             .fallback(async |body: String| format!("hello{body}"));
+        Self::with_routes(routes)
+    }
+
+    /// Starts another service.
+    pub(super) fn with_routes(routes: Router) -> Self {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).unwrap();
+        let address = listener.local_addr().unwrap();
         runtime.spawn(axum::serve(listener, routes).into_future());
         Self { address, _runtime: runtime }
     }
@@ -110,9 +115,14 @@ impl Proxy {
 
     /// Like [`Self::start`], but changes the guide's configuration first.
     pub(super) fn start_edited(kind: Kind, limiter: &Port, service: &Service, edit: impl Fn(&str) -> String) -> Self {
+        Self::start_with(kind, |listen| config(kind, listen, limiter.address(), service.address, &edit))
+    }
+
+    /// Starts a proxy with any configuration. `config` gets the address at which the proxy must listen.
+    pub(super) fn start_with(kind: Kind, config: impl FnOnce(SocketAddr) -> String) -> Self {
         let (folder, port) = (Folder::new(), Port::reserve());
         let log = File::create(folder.path().join("log")).unwrap();
-        let mut command = command(kind, &folder, &port, limiter.address(), service.address, &edit);
+        let mut command = command(kind, &folder, port.address(), &config(port.address()));
         // Caddy writes to these folders.
         command.envs(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, folder.path())));
         // Caddy and Traefik would send their requests to a proxy of the environment.
@@ -142,25 +152,41 @@ impl Drop for Proxy {
     }
 }
 
-/// Writes the guide's configuration with the addresses of this test. Turns off all that would contact other hosts.
-fn command(
+/// Returns the guide's configuration after `edit`, with the addresses of this test.
+fn config(
     kind: Kind,
-    folder: &Folder,
-    port: &Port,
+    listen: SocketAddr,
     limiter: SocketAddr,
     service: SocketAddr,
     edit: &dyn Fn(&str) -> String,
-) -> Command {
-    let listen = port.address();
+) -> String {
     let adapt = |config: &str, changes: &[(&str, String)]| {
         changes.iter().fold(edit(config), |text, (old, new)| replaced(&text, old, new))
     };
     let [limiter_at, service_at] = [("127.0.0.1:8080", limiter.to_string()), ("127.0.0.1:3000", service.to_string())];
+    match kind {
+        Kind::Nginx => {
+            adapt(printed("site.conf"), &[("listen 8000", format!("listen {listen}")), limiter_at, service_at])
+        }
+        Kind::Caddy => adapt(printed("Caddyfile"), &[(":8000", format!(":{}", listen.port())), limiter_at, service_at]),
+        Kind::Traefik => adapt(printed("traefik-routes.yaml"), &[limiter_at, service_at]),
+        Kind::Envoy => {
+            let at = |address: SocketAddr| format!("{}, port_value: {}", address.ip(), address.port());
+            let changes = [
+                ("0.0.0.0, port_value: 8000", at(listen)),
+                ("127.0.0.1, port_value: 8081", at(limiter)),
+                ("127.0.0.1, port_value: 3000", at(service)),
+            ];
+            adapt(include_str!("../../examples/envoy.yaml"), &changes)
+        }
+    }
+}
+
+/// Writes a configuration, and returns the command that runs it. Turns off all that would contact other hosts.
+fn command(kind: Kind, folder: &Folder, listen: SocketAddr, site: &str) -> Command {
     let mut command = Command::new(format!("{kind:?}").to_lowercase());
     match kind {
         Kind::Nginx => {
-            let site =
-                adapt(printed("site.conf"), &[("listen 8000", format!("listen {listen}")), limiter_at, service_at]);
             let folders =
                 ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|name| format!("{name}_temp_path {name};"));
             let main = "daemon off; master_process off; pid nginx.pid; events {}";
@@ -169,12 +195,11 @@ fn command(
             command.args(["-e", "stderr", "-p"]).arg(folder.path()).arg("-c").arg(file)
         }
         Kind::Caddy => {
-            let site = adapt(printed("Caddyfile"), &[(":8000", format!(":{}", listen.port())), limiter_at, service_at]);
             folder.write("Caddyfile", format!("{{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\n}}\n{site}"));
             command.args(["run", "--config", "Caddyfile"])
         }
         Kind::Traefik => {
-            folder.write("routes.yaml", adapt(printed("traefik-routes.yaml"), &[limiter_at, service_at]));
+            folder.write("routes.yaml", site);
             let settings = format!(
                 "global: {{ checkNewVersion: false, sendAnonymousUsage: false }}\n\
                  entryPoints: {{ web: {{ address: '{listen}' }} }}\n\
@@ -184,13 +209,7 @@ fn command(
             command.arg("--configFile").arg(folder.write("settings.yaml", settings))
         }
         Kind::Envoy => {
-            let at = |address: SocketAddr| format!("{}, port_value: {}", address.ip(), address.port());
-            let changes = [
-                ("0.0.0.0, port_value: 8000", at(listen)),
-                ("127.0.0.1, port_value: 8081", at(limiter)),
-                ("127.0.0.1, port_value: 3000", at(service)),
-            ];
-            folder.write("envoy.yaml", adapt(include_str!("../../examples/envoy.yaml"), &changes));
+            folder.write("envoy.yaml", site);
             command.args(["-c", "envoy.yaml", "--concurrency", "1", "--disable-hot-restart", "--log-level", "warn"])
         }
     };

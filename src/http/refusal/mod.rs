@@ -6,8 +6,8 @@ use std::{error::Error, fmt::Write as _, sync::Once};
 
 use bytes::Bytes;
 use http::{
-    HeaderMap, HeaderValue, Response, StatusCode,
-    header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE},
+    HeaderMap, HeaderValue, Response, StatusCode, Version,
+    header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE},
 };
 
 use crate::bucket::{Decision, Reason};
@@ -100,7 +100,7 @@ impl<'a> Refusal<'a> {
     }
 
     /// Returns the default response: problem details in JSON (RFC 9457), or an empty response with a gRPC status. The
-    /// layer then adds `Retry-After` and the rate limit headers.
+    /// layer then adds [further header fields](super::RateLimitLayer::refuse_with).
     ///
     /// For an exhausted limit, the problem type is `quota-exceeded` of [draft-ietf-httpapi-ratelimit-headers-10,
     /// section 5.1][draft]. The response names the limit:
@@ -135,10 +135,19 @@ impl<'a> Refusal<'a> {
         }
     }
 
-    /// Returns the response of `custom`, or the default one, with `Retry-After`.
+    /// Returns the response of `custom`, or the default one. Adds the header fields of a refusal that it lacks.
     pub(super) fn respond(&self, head: &RequestHead<'_>, custom: Option<&RefusalFn>) -> Response<Bytes> {
         let mut response = custom.map_or_else(|| self.response(head), |respond| respond(head, self));
-        self.write_retry_after(response.headers_mut());
+        let headers = response.headers_mut();
+        self.write_retry_after(headers);
+        // A shared cache would give one client's refusal to other clients. gRPC calls are not cached.
+        if content_type(head.headers()).is_none() {
+            headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+        }
+        // hyper may close the connection because the body is unread, so a proxy must not reuse it for another client.
+        if head.version() < Version::HTTP_2 && head.announces_body() {
+            headers.entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
+        }
         response
     }
 

@@ -3,12 +3,12 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderName, Response, StatusCode};
+use http::{HeaderName, Response, StatusCode, Version};
 use peerlimit::{
     Limiter, ManualClock, Quota,
-    http::{Limit, MissingKey, RateLimitLayer, Refusal, key},
+    http::{Limit, MissingKey, OnError, RateLimitLayer, Refusal, key},
 };
-use peerlimit_testkit::http::{behind, request, send};
+use peerlimit_testkit::http::{Store, behind, request, send};
 
 fn two_an_hour() -> Limiter {
     Limiter::local(Quota::per_hour(2))
@@ -77,6 +77,53 @@ async fn layer_adds_header_fields_to_custom_refusals() {
     let refused = send(&service, request(&[])).await;
     assert_eq!((refused.status, refused.body.as_str()), (418, "/ Some(true)"));
     assert!(refused.headers.contains_key("retry-after") && refused.headers.contains_key("ratelimit"));
+}
+
+#[tokio::test]
+async fn refusals_must_not_be_cached() {
+    let store = Store::new(Limiter::local(Quota::per_day(1)));
+    let (service, _) = behind(&RateLimitLayer::new(store.clone(), by_user()).on_error(OnError::Refuse));
+    let ask = async |fields: &[(&str, &str)]| {
+        let answer = send(&service, request(fields)).await;
+        (answer.status, answer.list("cache-control"))
+    };
+    let ann = ("x-user", "ann");
+    assert_eq!(ask(&[ann]).await, (200, String::new()));
+    assert_eq!(ask(&[ann]).await, (429, "no-store".into()));
+    assert_eq!(ask(&[]).await, (400, "no-store".into()));
+    assert_eq!(ask(&[ann, ("content-type", "application/grpc")]).await, (200, String::new()));
+    store.fail(true);
+    assert_eq!(ask(&[ann]).await, (503, "no-store".into()));
+}
+
+#[tokio::test]
+async fn only_the_refusal_of_a_body_ends_an_http1_connection() {
+    let (service, _) = behind(&RateLimitLayer::new(Limiter::local(Quota::per_day(1)), key::same()));
+    let (sized, chunked) = (("content-length", "900000"), ("transfer-encoding", "chunked"));
+    for (version, field, expected) in [
+        (Version::HTTP_11, sized, (200, "")),
+        (Version::HTTP_11, sized, (429, "close")),
+        (Version::HTTP_10, sized, (429, "close")),
+        (Version::HTTP_11, chunked, (429, "close")),
+        (Version::HTTP_11, ("content-length", "0"), (429, "")),
+        (Version::HTTP_11, ("accept", "*/*"), (429, "")),
+        (Version::HTTP_2, sized, (429, "")),
+    ] {
+        let mut request = request(&[field]);
+        *request.version_mut() = version;
+        let answer = send(&service, request).await;
+        assert_eq!((answer.status, &*answer.list("connection")), expected, "{version:?} {field:?}");
+    }
+}
+
+#[tokio::test]
+async fn fields_of_a_custom_refusal_win() {
+    let layer = RateLimitLayer::new(two_an_hour(), by_user()).refuse_with(|_, _| {
+        let response = Response::builder().header("cache-control", "private").header("connection", "keep-alive");
+        response.body(Bytes::new()).unwrap()
+    });
+    let refused = send(&behind(&layer).0, request(&[("content-length", "2")])).await;
+    assert_eq!((refused.field("cache-control"), refused.field("connection")), ("private", "keep-alive"));
 }
 
 #[tokio::test]

@@ -94,5 +94,5 @@ async fn retry_after_is_sent_even_if_other_fields_are_hidden() {
     let refused = send(&service, request(&[])).await;
     let mut names: Vec<_> = refused.headers.keys().map(http::HeaderName::as_str).collect();
     names.sort_unstable();
-    assert_eq!(names, ["content-type", "retry-after"]);
+    assert_eq!(names, ["cache-control", "content-type", "retry-after"]);
 }
