@@ -5,13 +5,13 @@
 //! call() {
 //!     curl -s -o /dev/null -D - --http2-prior-knowledge -H 'content-type: application/grpc' "$@" | grep ^grpc-
 //! }
-//! health=localhost:50051/grpc.health.v1.Health
-//! for n in 1 2 3 4 5; do printf '\0\0\0\0\0' | call --data-binary @- $health/Check; done; call -X POST $health/Watch
+//! api=localhost:50051/example.Greeter
+//! for n in 1 2 3 4 5; do printf '\0\0\0\0\0' | call --data-binary @- $api/Greet; done; call -X POST $api/GreetOften
 //! ```
 //!
 //! The five zeros are an empty gRPC message. After a burst of five calls, the next one gets the status 8,
 //! `RESOURCE_EXHAUSTED`, with the time to wait. That call has no message, because curl can miss a refusal that arrives
-//! while it sends. The service itself is tonic's ready-made health service.
+//! while it sends. The health service, `grpc.health.v1.Health`, is not limited.
 //!
 //! To start a second replica on this machine:
 //!
@@ -25,17 +25,32 @@
 
 mod stop;
 
-use std::{error::Error, net::SocketAddr, time::Duration};
+use std::{
+    convert::Infallible,
+    error::Error,
+    net::SocketAddr,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use clap::Parser;
 use peerlimit::{
     Limiter, Quota, StaticDiscoverer,
     http::{Limit, OnError, RateLimitLayer, RequestHead, key},
 };
-use tonic::transport::{
-    Server,
-    server::{TcpConnectInfo, TcpIncoming},
+use tonic::{
+    Request, Response, Status,
+    body::Body,
+    codegen::{BoxFuture, BoxStream},
+    server::{Grpc, NamedService},
+    service::LayerExt as _,
+    transport::{
+        Server,
+        server::{TcpConnectInfo, TcpIncoming},
+    },
 };
+use tonic_prost::ProstCodec;
+use tower::{Service, service_fn};
 
 use stop::after_signal;
 
@@ -68,18 +83,21 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // tonic stores the client's address in each request's `TcpConnectInfo`. If you use a proxy, call `.behind(..)` to
     // read the address from a header instead.
     let by_address = key::peer_addr_from(|info: &TcpConnectInfo| info.remote_addr().map(|addr| addr.ip()));
-    // A call of the streaming method `Watch` costs three permits. All other calls cost one.
-    let cost = |head: &RequestHead<'_>| if head.uri().path().ends_with("/Watch") { 3 } else { 1 };
+    // A call of the streaming method `GreetOften` costs three permits. All other calls cost one.
+    let cost = |head: &RequestHead<'_>| if head.uri().path().ends_with("/GreetOften") { 3 } else { 1 };
     let limit = Limit::new(limiter.clone(), by_address).cost(cost);
     // Refuse calls if the limiter fails. This matters only if you switch to a fallible limiter, such as Redis.
     let limits = RateLimitLayer::limits(limit).on_error(OnError::Refuse);
+    // tonic ignores the HTTP method, so it would serve any number of calls that pose as CORS preflights.
+    let limits = limits.count_preflight();
 
     let (_reporter, health) = tonic_health::server::health_reporter();
     let incoming = TcpIncoming::bind(settings.listen)?;
     let deadline = after_signal(DRAIN)?;
     let stop = after_signal(Duration::ZERO)?;
     println!("listening on {}", incoming.local_addr()?);
-    let server = Server::builder().layer(limits).add_service(health);
+    // Health checks stay outside the limit, because a refused probe restarts the pod.
+    let server = Server::builder().add_service(health).add_service(limits.named_layer(Greeter));
     tokio::select! {
         served = server.serve_with_incoming_shutdown(incoming, stop) => served?,
         () = deadline => eprintln!("calls are still open after {DRAIN:?}; stopping anyway"),
@@ -87,4 +105,42 @@ async fn main() -> Result<(), Box<dyn Error>> {
     limiter.close().await;
     println!("closed");
     Ok(())
+}
+
+/// Stands for a server that tonic generates from a `.proto` file. Each message is a `google.protobuf.StringValue`.
+#[derive(Clone)]
+struct Greeter;
+
+impl NamedService for Greeter {
+    const NAME: &str = "example.Greeter";
+}
+
+impl Service<http::Request<Body>> for Greeter {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, call: http::Request<Body>) -> Self::Future {
+        Box::pin(async move {
+            let mut grpc = Grpc::new(ProstCodec::<String, String>::default());
+            Ok(match call.uri().path() {
+                "/example.Greeter/Greet" => grpc.unary(service_fn(greet), call).await,
+                "/example.Greeter/GreetOften" => grpc.server_streaming(service_fn(greet_often), call).await,
+                _ => Status::unimplemented("no such method").into_http(),
+            })
+        })
+    }
+}
+
+async fn greet(name: Request<String>) -> Result<Response<String>, Status> {
+    Ok(Response::new(format!("Hello, {}", name.get_ref())))
+}
+
+async fn greet_often(name: Request<String>) -> Result<Response<BoxStream<String>>, Status> {
+    let greeting = greet(name).await?.into_inner();
+    Ok(Response::new(Box::pin(tokio_stream::iter(vec![Ok(greeting); 3]))))
 }

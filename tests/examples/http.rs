@@ -7,14 +7,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderMap, Request};
+use http::{HeaderMap, Method, Request};
 use http_body_util::{BodyExt as _, Empty};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use peerlimit_testkit::examples::example;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tonic::{Code, transport::Endpoint};
+use tonic::{Code, client::Grpc, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use tonic_prost::ProstCodec;
 use tonic_types::StatusExt as _;
+use tower::ServiceExt as _;
 
 fn start(name: &str, args: &[&str]) -> Child {
     command(name, args).spawn().unwrap()
@@ -156,18 +158,34 @@ async fn axum_example_limits_by_plan_and_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tonic_example_reports_the_retry_delay() {
+async fn tonic_example_reports_the_retry_delay_and_limits_no_probe() {
     let replica = Replica::start("tonic", &["--gossip", "127.0.0.1:0"]);
     let channel =
         Endpoint::from_shared(format!("http://{}", replica.listen)).unwrap().connect().await.expect("connects");
-    let mut client = HealthClient::new(channel);
-    let request = || HealthCheckRequest { service: String::new() };
+    let mut probes = HealthClient::new(channel.clone());
+    let call = async |method: &str, http_method: Method| {
+        let mut client = Grpc::new(channel.clone().map_request(move |mut call: Request<tonic::body::Body>| {
+            if http_method == Method::OPTIONS {
+                call.headers_mut().remove("content-type");
+                call.headers_mut().insert("origin", "https://example.com".parse().unwrap());
+                call.headers_mut().insert("access-control-request-method", "POST".parse().unwrap());
+            }
+            *call.method_mut() = http_method.clone();
+            call
+        }));
+        client.ready().await.unwrap();
+        let path = format!("/example.Greeter/{method}").parse().unwrap();
+        client.unary(tonic::Request::new("Ann".to_owned()), path, ProstCodec::<String, String>::default()).await
+    };
+    let posing = call("Greet", Method::OPTIONS).await.unwrap();
+    assert!(posing.metadata().contains_key("ratelimit"), "a call that poses as a preflight must count");
     // The burst is five, but a slow machine may get more calls through, because the bucket refills during the loop.
-    let mut passed = 0;
+    let mut passed = 1;
     let refused = loop {
-        match client.check(request()).await {
+        match call("Greet", Method::POST).await {
             Ok(answer) => {
                 assert!(answer.metadata().contains_key("ratelimit"), "{answer:?}");
+                assert_eq!(answer.get_ref(), "Hello, Ann");
                 passed += 1;
                 assert!(passed < 1_000, "no limit");
             }
@@ -179,11 +197,15 @@ async fn tonic_example_reports_the_retry_delay() {
     let wait = refused.get_details_retry_info().and_then(|info| info.retry_delay).expect("how long to wait");
     assert!(!wait.is_zero() && wait.as_millis() <= 2_000, "{wait:?}");
     tokio::time::sleep(wait).await;
-    assert!(client.check(request()).await.is_ok(), "the call passes after the reported delay");
-    let stream = client.watch(request()).await.expect_err("a stream costs three permits");
+    assert!(call("Greet", Method::POST).await.is_ok(), "the call passes after the reported delay");
+    let stream = call("GreetOften", Method::POST).await.expect_err("a stream costs three permits");
     let longer = stream.get_details_retry_info().and_then(|info| info.retry_delay).expect("how long to wait");
     assert!(longer.as_millis() > 2_000, "{longer:?} would refill only one permit");
-    drop(client);
+    for _ in 0..20 {
+        let probe = probes.check(HealthCheckRequest::default()).await.expect("a spent client passes its probes");
+        assert!(!probe.metadata().contains_key("ratelimit"));
+    }
+    drop((probes, channel));
     assert_eq!(replica.end(), "closed\n");
 }
 
