@@ -68,22 +68,22 @@
 //! - **Compression and tracing** can be inside or outside.
 //!
 //! ```
-//! use axum::{Router, http::HeaderName, routing::get};
-//! use peerlimit::{Limiter, Quota, http::{RateLimitLayer, key}};
+//! use axum::{Router, http::{HeaderName, header::{AUTHORIZATION, CONTENT_TYPE}}, routing::get};
+//! use peerlimit::{Limiter, http::{RateLimitLayer, key}};
 //! use tower_http::cors::{Any, CorsLayer};
 //!
-//! # fn app(limiter: Limiter) -> Router {
-//! let cors = CorsLayer::new().allow_origin(Any).expose_headers([
-//!     HeaderName::from_static("ratelimit-policy"),
-//!     HeaderName::from_static("ratelimit"),
-//!     HeaderName::from_static("retry-after"),
-//! ]);
-//! // The layer that is added last is the outermost.
-//! Router::new()
-//!     .route("/", get(|| async { "hello" }))
-//!     .layer(RateLimitLayer::new(limiter, key::bearer_token()))
-//!     .layer(cors)
-//! # }
+//! fn app(limiter: Limiter) -> Router {
+//!     let cors = CorsLayer::new().allow_origin(Any).allow_headers([AUTHORIZATION, CONTENT_TYPE]).expose_headers([
+//!         HeaderName::from_static("ratelimit-policy"),
+//!         HeaderName::from_static("ratelimit"),
+//!         HeaderName::from_static("retry-after"),
+//!     ]);
+//!     // The layer that is added last is the outermost.
+//!     Router::new()
+//!         .route("/", get(|| async { "hello" }))
+//!         .layer(RateLimitLayer::new(limiter, key::bearer_token()))
+//!         .layer(cors)
+//! }
 //! ```
 //!
 //! # Guarantees

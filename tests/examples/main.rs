@@ -1,4 +1,4 @@
-//! Tests of the examples, which run as processes.
+//! Tests of the examples, which run as processes, and of the recipe for CORS.
 //!
 //! `.ci/slow-tests` builds the examples and runs the tests. They need `redis-server`, `chromium` and `chromedriver`.
 //! Those in `stops` also need root, `ip` and `curl`.
@@ -11,6 +11,7 @@
     reason = "a panic fails the test, and real nodes run in real time"
 )]
 
+mod cors;
 mod failover;
 mod http;
 mod kubernetes;

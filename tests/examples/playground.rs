@@ -3,7 +3,7 @@
 //! The tests of the page need `chromium` and `chromedriver`, and fail without them. Screenshots are written to
 //! `target/tmp`.
 
-mod browser;
+pub(crate) mod browser;
 mod driver;
 mod http;
 mod keyboard;
