@@ -37,6 +37,7 @@ static_resources:
                       failure_mode_deny: true
                       enable_x_ratelimit_headers: DRAFT_VERSION_03
                       enable_retry_after_header: true
+                      rate_limited_as_resource_exhausted: true
                       rate_limit_service:
                         transport_api_version: V3
                         grpc_service: { envoy_grpc: { cluster_name: peerlimit } }

@@ -24,6 +24,7 @@ spec:
             domain: web
             timeout: 1s
             failure_mode_deny: true
+            rate_limited_as_resource_exhausted: true
             rate_limit_service:
               transport_api_version: V3
               grpc_service:

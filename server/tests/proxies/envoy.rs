@@ -2,6 +2,9 @@
 
 use std::{io::Write as _, net::TcpStream};
 
+use tonic::{Code, transport::Endpoint};
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+
 use super::{
     Site, daily,
     programs::{Kind, printed, replaced},
@@ -146,4 +149,16 @@ fn all_addresses_of_an_ipv6_client_share_a_count() {
     let statuses = ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"]
         .map(|client| site.statuses("/", &["--header", &format!("X-Forwarded-For: {client}")]));
     assert_eq!(statuses, [[200], [429], [200]]);
+}
+
+#[test]
+#[ignore = "needs envoy"]
+fn grpc_client_gets_resource_exhausted() {
+    let site = Site::start(Kind::Envoy, &daily(KEY, 1), str::to_owned);
+    assert_eq!(site.statuses("/", &[]), [200]);
+    let refused = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let channel = Endpoint::from_shared(format!("http://{}", site.proxy.address())).unwrap().connect().await;
+        HealthClient::new(channel.unwrap()).check(HealthCheckRequest::default()).await.unwrap_err()
+    });
+    assert_eq!(refused.code(), Code::ResourceExhausted);
 }
