@@ -26,11 +26,16 @@ struct Site {
 impl Site {
     /// Starts a proxy whose configuration is that of the guide after `edit`.
     fn start(kind: Kind, rules: &str, edit: impl Fn(&str) -> String) -> Self {
+        Self::start_with(kind, rules, &[], edit)
+    }
+
+    /// Like [`Self::start`], with further options for the server.
+    fn start_with(kind: Kind, rules: &str, options: &[&str], edit: impl Fn(&str) -> String) -> Self {
         avoid_the_end_of(DAY);
         let (folder, port, service) = (Folder::new(), Port::reserve(), Service::start());
         let option = if kind == Kind::Envoy { "--grpc-port" } else { "--port" };
         let number = port.number();
-        let mut args = vec![option, &number, "--admin=:0"];
+        let mut args = [&[option, &number, "--admin=:0"], options].concat();
         if kind == Kind::Envoy {
             args.extend(printed("envoy-server.sh").split_whitespace().filter(|word| word.starts_with("--")));
         }
