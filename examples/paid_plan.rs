@@ -275,6 +275,8 @@ fn cap_wait(head: &RequestHead<'_>, refusal: &Refusal<'_>) -> Response<Bytes> {
         decision.retry_after = Some(LONGEST_WAIT);
         let mut response = capped.response(head);
         response.headers_mut().insert(header::RETRY_AFTER, LONGEST_WAIT.as_secs().into());
+        // Some SDKs would otherwise retry for minutes before they report the refusal.
+        response.headers_mut().insert("x-should-retry", header::HeaderValue::from_static("false"));
         return response;
     }
     refusal.response(head)
