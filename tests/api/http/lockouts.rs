@@ -134,3 +134,23 @@ async fn failover_counts_requests_under_count_failures() {
     fail_nine_times(DynRateLimiter::new(failing.clone())).await;
     assert_eq!(stats(failing.fallback()), (5, 4));
 }
+
+#[tokio::test]
+async fn rules_without_bans_end_all_bans_until_the_old_rules_return() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let clock = ManualClock::new();
+    let logins = Limiter::local_with_clock(Quota::per_day(1), clock.clone()).scope("logins", Quota::per_hour(1));
+    let (service, _) = behind(&RateLimitLayer::new(logins.clone(), key::same()));
+    let status_under = async |rules: Rules| {
+        logins.set_rules(rules).unwrap();
+        send(&service, request(&[])).await.status
+    };
+    let lockout = || Rules::new().lockout(DAY);
+    assert_eq!([status_under(lockout()).await, status_under(lockout()).await], [200, 429]);
+    clock.advance(DAY / 4);
+    assert_eq!([status_under(lockout()).await, status_under(Rules::new()).await], [429, 200]);
+    clock.advance(DAY / 4);
+    assert_eq!(status_under(lockout()).await, 429);
+    clock.advance(DAY / 2);
+    assert_eq!(status_under(lockout()).await, 200);
+}
