@@ -297,6 +297,22 @@ async fn retry_after_a_refusal_for_lack_of_a_slot_pays_its_cost() {
 }
 
 #[tokio::test]
+async fn refused_retry_between_two_layers_does_not_refund_a_served_attempt() {
+    let limiter = Limiter::local_with_clock(Quota::per_day(100_000), ManualClock::new());
+    let attempt = by_user(&exports(1)).layer(Handler::default());
+    let twice = service_fn(|request: Request<Body>| {
+        let attempt = attempt.clone();
+        async move {
+            let _holds_the_slot = attempt.clone().oneshot(request.clone()).await?;
+            attempt.oneshot(request).await
+        }
+    });
+    let reserving = RateLimitLayer::limits(Limit::new(limiter.clone(), key::same()).reserve(|_| 500));
+    let status = send(&(reserving, by_user(&exports(9))).layer(twice), ann()).await.status;
+    assert_eq!((status, limiter.default_scope().usage("").used), (429, 500));
+}
+
+#[tokio::test]
 async fn request_without_a_slot_is_free_whatever_cost_a_layer_has_set() {
     for (limit, expected) in [(0, (429, 0)), (1, (200, 2 * 30))] {
         let limiter = Limiter::local_with_clock(Quota::per_day(100_000), ManualClock::new());
