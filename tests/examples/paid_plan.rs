@@ -25,9 +25,12 @@ async fn usage(replica: &Replica, user: &str, scope: &str) -> [u64; 2] {
 async fn refusal(replica: &Replica, user: &str) -> (String, u64) {
     let (status, fields, body) = replica.read("/answer", &[("authorization", &format!("Bearer {user}"))]).await;
     assert_eq!(status, 429, "{body}");
-    assert_eq!(fields["x-should-retry"], "false", "an SDK must report a spent month at once");
     let problem: Value = serde_json::from_str(&body).unwrap();
-    (problem["violated-policies"][0].as_str().unwrap().into(), fields["retry-after"].to_str().unwrap().parse().unwrap())
+    let limit = problem["violated-policies"][0].as_str().unwrap();
+    // An SDK must report a spent month at once, but retry after other refusals.
+    let should_retry = fields.get("x-should-retry").map(|value| value.to_str().unwrap());
+    assert_eq!(should_retry, limit.contains("tokens").then_some("false"), "{limit}");
+    (limit.into(), fields["retry-after"].to_str().unwrap().parse().unwrap())
 }
 
 /// The replicas of one service.
