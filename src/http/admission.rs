@@ -14,8 +14,8 @@ use super::{
     headers::{Fields, Styles},
     key::KeyWriter,
     options::OnError,
+    outage,
     refusal::Refusal,
-    warning,
 };
 
 /// A future that waits only for limiters, not for the wrapped service.
@@ -362,7 +362,7 @@ impl Admission {
                 (!decision.allowed).then_some(Verdict::Refused)
             }
             Err(error) if self.on_error == OnError::Pass => {
-                warning::log_skipped_limit(check.limiter.policy().name, &error);
+                outage::log_skipped_limit(check.limiter.policy().name, &error);
                 None
             }
             Err(error) => Some(Verdict::Failed(error)),

@@ -111,6 +111,7 @@ pub mod key;
 mod layer;
 mod limits;
 mod options;
+mod outage;
 mod refusal;
 mod refused_by;
 mod service;

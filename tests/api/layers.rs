@@ -64,7 +64,9 @@ const LAYERS: &[Layer] = &[
         uses: &["bucket", "compat", "keys", "rate_limiter", "reservation"],
         never: &["LOCKS", "OUTSIDE", "RANDOM"],
     },
-    // The only state of the middleware that layers share: one atomic flag.
+    // A warning must not repeat on each thread, and must return in the next outage. That needs a lock and the time.
+    Layer { name: "http/outage", uses: &["bucket", "node"], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
+    // The only state that layers share while their limiters work: one atomic flag.
     Layer { name: "http/refused_by", uses: &[], never: &["Mutex", "RwLock", "parking_lot", "OUTSIDE", "RANDOM"] },
     // Only a `Limiter` has in-flight limits, so their middleware needs no trait.
     Layer {
