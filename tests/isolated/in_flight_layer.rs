@@ -297,6 +297,23 @@ async fn retry_after_a_refusal_for_lack_of_a_slot_pays_its_cost() {
 }
 
 #[tokio::test]
+async fn fallback_after_a_refusal_for_lack_of_a_slot_pays_the_cost_that_it_sets() {
+    let limiter = Limiter::local_with_clock(Quota::per_day(100_000), ManualClock::new());
+    let attempt = by_user(&exports(0)).layer(Handler::default());
+    let with_fallback = service_fn(|request: Request<Body>| {
+        let attempt = attempt.clone();
+        async move {
+            let refusal = attempt.oneshot(request.clone()).await;
+            request.extensions().get::<peerlimit::Reservation>().unwrap().set_cost_if_dropped(1_800);
+            refusal
+        }
+    });
+    let reserving = RateLimitLayer::limits(Limit::new(limiter.clone(), key::same()).reserve(|_| 500));
+    let status = send(&reserving.layer(with_fallback), ann()).await.status;
+    assert_eq!((status, limiter.default_scope().usage("").used), (429, 1_800));
+}
+
+#[tokio::test]
 async fn refused_retry_between_two_layers_does_not_refund_a_served_attempt() {
     let limiter = Limiter::local_with_clock(Quota::per_day(100_000), ManualClock::new());
     let attempt = by_user(&exports(1)).layer(Handler::default());

@@ -51,7 +51,7 @@ use service::Settings;
 ///
 /// If this layer refuses a request, every [`RateLimitLayer`](super::RateLimitLayer) around it refunds the request. A
 /// reservation stays open, because a layer in between may retry the request. It is refunded when its last clone is
-/// dropped, unless an attempt has got a slot, or your code has settled it.
+/// dropped, unless an attempt has got a slot, or your code has settled it or set its cost after the refusal.
 ///
 /// If a `RateLimitLayer` inside refuses a request, the slot is released at once. Prefer the rate limit outside, so that
 /// a request over its quota neither waits for a slot nor asks another node.

@@ -6,7 +6,7 @@ use std::{error::Error, fmt::Write as _, sync::Once};
 
 use bytes::Bytes;
 use http::{
-    HeaderMap, HeaderValue, Response, StatusCode, Version,
+    HeaderMap, HeaderValue, Method, Response, StatusCode, Version,
     header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE},
 };
 
@@ -140,8 +140,9 @@ impl<'a> Refusal<'a> {
         let mut response = custom.map_or_else(|| self.response(head), |respond| respond(head, self));
         let headers = response.headers_mut();
         self.write_retry_after(headers);
-        // A shared cache would give one client's refusal to other clients. gRPC calls are not cached.
-        if content_type(head.headers()).is_none() {
+        // A shared cache would give one client's refusal to other clients. gRPC calls are not cached, but any client
+        // can send their content type with a `GET`.
+        if head.method() != Method::POST || content_type(head.headers()).is_none() {
             headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
         }
         // hyper may close the connection because the body is unread, so a proxy must not reuse it for another client.

@@ -91,7 +91,11 @@ async fn refusals_must_not_be_cached() {
     assert_eq!(ask(&[ann]).await, (200, String::new()));
     assert_eq!(ask(&[ann]).await, (429, "no-store".into()));
     assert_eq!(ask(&[]).await, (400, "no-store".into()));
-    assert_eq!(ask(&[ann, ("content-type", "application/grpc")]).await, (200, String::new()));
+    let grpc = [ann, ("content-type", "application/grpc")];
+    assert_eq!(ask(&grpc).await, (200, "no-store".into()), "a cache would store the answer to this GET");
+    let mut call = request(&grpc);
+    *call.method_mut() = http::Method::POST;
+    assert_eq!(send(&service, call).await.list("cache-control"), "");
     store.fail(true);
     assert_eq!(ask(&[ann]).await, (503, "no-store".into()));
 }
