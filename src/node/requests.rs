@@ -171,10 +171,12 @@ impl OpenRequests {
     fn warn_if_refund(&mut self, engine: &Engine, request: &OwnerRequest, now: Timestamp) {
         let is_refund = request.op == Op::Refund && request.permits != RESET_PERMITS;
         if is_refund && self.late_refunds.note(request.permits, now) {
-            let terms = engine.table().meter_for_request(request.scope, request.digest);
+            let table = engine.table();
+            let named = table.meter_for_request(request.scope, request.digest).map(|(spec, _)| spec);
+            let spec = named.or_else(|| table.scopes().find(request.scope.of_caller_limits()));
             log!(
                 warn,
-                scope = terms.map(|(spec, _)| spec.name()),
+                scope = spec.map(|spec| spec.name()),
                 refunds_since_start = self.late_refunds.refunds,
                 permits_since_start = self.late_refunds.permits,
                 "a refund timed out and may not count; a slow owner makes it late, but a crashed owner loses it"
