@@ -77,6 +77,7 @@ impl Contest {
             datagrams: after.datagrams - before.datagrams,
             bytes: after.bytes - before.bytes,
             stream_bytes: after.stream_bytes - before.stream_bytes,
+            ..Traffic::default()
         };
 
         let mut keys: BTreeMap<&str, usize> = BTreeMap::new();

@@ -109,6 +109,7 @@ models! {
     marks_lose_no_permit: 4,
     marks_lose_no_permit_of_two_writers: 2,
     drain_loses_no_permit: 3,
+    recall_misses_no_admission_in_a_share: 3,
     urgent_marks_raise_the_flag: 5,
     urgent_permits_are_drained: 4,
     urgent_permits_are_drained_once: 5,

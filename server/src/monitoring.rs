@@ -127,9 +127,10 @@ impl Monitor {
         let settings = self.decider.settings();
         let modes = [settings.dialect.token_buckets, settings.dialect.exact, settings.shadow_mode, settings.quota_mode];
         format!(
-            "rules {} {}",
+            "rules {} {}{}",
             self.decider.rules().fingerprint,
-            String::from_iter(modes.map(|on| if on { '1' } else { '0' }))
+            String::from_iter(modes.map(|on| if on { '1' } else { '0' })),
+            if settings.dialect.mostly_local { " mostly local" } else { "" },
         )
     }
 

@@ -37,6 +37,11 @@ pub(crate) struct Source {
     /// A rule with `exact: false` is exempt.
     #[arg(long, global = true, env = "PEERLIMIT_SERVER_EXACT", value_parser = switch)]
     pub(crate) exact: bool,
+    /// Decide most requests under all exact limits without the round trip; a burst still gets only the limit
+    ///
+    /// It makes no limit exact; combine it with --exact, or with `exact: true` in rules.
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_MOSTLY_LOCAL", value_parser = switch)]
+    pub(crate) mostly_local: bool,
 }
 
 /// The settings of the server.
@@ -71,6 +76,8 @@ pub(crate) struct Serve {
     #[arg(long, env = "PEERLIMIT_SERVER_EXACT_TIMEOUT", value_name = "TIME", default_value = "50ms", value_parser = humantime::parse_duration)]
     pub(crate) exact_timeout: Duration,
     /// Refuse a request after that time, instead of deciding locally
+    ///
+    /// A rule with `exact: mostly_local` is exempt.
     #[arg(long, env = "PEERLIMIT_SERVER_REFUSE_ON_TIMEOUT", value_parser = switch)]
     pub(crate) refuse_on_timeout: bool,
     /// In forward authentication, do not count CORS preflights under descriptors with a header or query entry
@@ -206,7 +213,8 @@ pub(crate) struct Envoy {
 
 impl Source {
     pub(crate) fn dialect(&self) -> Dialect {
-        Dialect { merge_domains: self.merge_domains, token_buckets: self.token_buckets, exact: self.exact }
+        let Self { merge_domains, token_buckets, exact, mostly_local, .. } = *self;
+        Dialect { merge_domains, token_buckets, exact, mostly_local }
     }
 
     pub(crate) fn paths(&self) -> anyhow::Result<Vec<PathBuf>> {

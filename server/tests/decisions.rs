@@ -28,7 +28,7 @@ use crate::support::{Folder, descriptor};
 const START: Duration = Duration::from_secs(1_802_217_600);
 const DAY: u64 = 24 * 60 * 60;
 pub(crate) const SETTINGS: Settings = Settings {
-    dialect: Dialect { merge_domains: false, token_buckets: false, exact: false },
+    dialect: Dialect { merge_domains: false, token_buckets: false, exact: false, mostly_local: false },
     shadow_mode: false,
     quota_mode: false,
     track_top: false,

@@ -21,6 +21,7 @@ mod grpc;
 mod json_answer;
 #[cfg(target_os = "linux")]
 mod memory;
+mod mostly_local;
 mod operation;
 mod own_limits;
 mod proxies;

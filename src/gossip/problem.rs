@@ -90,7 +90,8 @@ kinds! {
     TimeZonesDiffer = "time_zones_differ",
     /// See [`Health::exact`](crate::Health::exact). Or a member has missed the [timeout](crate::Exact::timeout) of most
     /// requests in an exact scope, for three times the sum of `probe_interval` and `suspicion_timeout`. That problem ends
-    /// when the member answers three quarters in time, or a minute after the last timeout.
+    /// when the member answers three quarters in time, or a minute after the last timeout. The same applies to a member
+    /// that misses most recalls of a [mostly local](crate::Exact::mostly_local) scope.
     ExactTrouble = "exact_trouble",
     /// See [`Health::in_flight`](crate::Health::in_flight).
     InFlightTrouble = "in_flight_trouble",

@@ -17,6 +17,8 @@ macro_rules! rare_paths {
 rare_paths! {
     /// A receipt stands in for an update that has not arrived.
     ReceiptMerged,
+    /// An owner passes over a member that has not answered its recall.
+    RecallMissed,
     /// A delta follows a gap, and the log has no baseline for its cell.
     DeltaWithoutBaseline,
     /// A frame waits for an earlier one that it has overtaken.

@@ -45,6 +45,14 @@ pub struct Stats {
     pub is_summing: bool,
     /// Requests in [exact scopes](crate::Exact) whose owner did not answer in time, or whose store failed.
     pub owner_timeouts: u64,
+    /// Requests in [mostly local](crate::Exact::mostly_local) scopes that this node has admitted in its share, without
+    /// asking their owner.
+    pub local_decisions: u64,
+    /// Times that this node has recalled the shares of a key, before it handed out the key's last permits.
+    pub recalls: u64,
+    /// Times that this node has handed out such permits without the answer of every member. The key may then exceed its
+    /// quota by the shares of the silent members.
+    pub missed_recalls: u64,
     /// Whether exact scopes keep their promise at the moment.
     pub exact: ExactStatus,
     /// Anti-entropy exchanges that completed.
@@ -136,9 +144,9 @@ impl Stats {
     /// Returns these counters together with those of the table.
     #[must_use]
     pub fn with_table(self, table: TableStats) -> Self {
-        let TableStats { keys, idle, recycled, forgotten, untracked, excess } = table;
+        let TableStats { keys, idle, recycled, forgotten, untracked, excess, local_decisions } = table;
         let evictions = Evictions { idle, recycled, forgotten, untracked, ..self.evictions };
-        Self { keys, excess, evictions, drops: self.drops.with_deprecated_fields(), ..self }
+        Self { keys, excess, local_decisions, evictions, drops: self.drops.with_deprecated_fields(), ..self }
     }
 
     pub(super) fn count_sent(&mut self, frame: &[u8]) {

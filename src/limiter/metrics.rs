@@ -90,6 +90,7 @@ impl Limiter {
     /// | `peerlimit_frames_total`, `peerlimit_bytes_total` | `direction` | datagrams and stream frames, `in` and `out` |
     /// | `peerlimit_drops_total` | `cause` | see [`Drops`](crate::Drops) |
     /// | `peerlimit_send_errors_total`, `peerlimit_gaps_total`, `peerlimit_merges_total`, `peerlimit_pushes_total`, `peerlimit_duplicates_total`, `peerlimit_owner_timeouts_total`, `peerlimit_partial_merges_total`, `peerlimit_partially_merged_keys_total` | | see [`Stats`] |
+    /// | `peerlimit_local_decisions_total`, `peerlimit_recalls_total`, `peerlimit_missed_recalls_total` | | the work of [mostly local](crate::Exact::mostly_local) scopes; see [`Stats`] |
     /// | `peerlimit_panics_total` | | panics of background tasks; see [`Stats::panics`] |
     /// | `peerlimit_syncs_total` | `outcome` | anti-entropy exchanges that were `done` or `failed` |
     ///
@@ -276,6 +277,9 @@ fn counters(stats: &Stats) -> Vec<CounterValue> {
         ("peerlimit_pushes_total", stats.pushes),
         ("peerlimit_duplicates_total", stats.duplicates),
         ("peerlimit_owner_timeouts_total", stats.owner_timeouts),
+        ("peerlimit_local_decisions_total", stats.local_decisions),
+        ("peerlimit_recalls_total", stats.recalls),
+        ("peerlimit_missed_recalls_total", stats.missed_recalls),
         ("peerlimit_partial_merges_total", stats.partial_merges),
         ("peerlimit_partially_merged_keys_total", stats.partially_merged_keys),
         ("peerlimit_published_permits_total", stats.published),
@@ -336,6 +340,9 @@ fn describe() {
     describe_counter!("peerlimit_pushes_total", "Rounds of eager pushes");
     describe_counter!("peerlimit_duplicates_total", "Sealed datagrams that had already been received");
     describe_counter!("peerlimit_owner_timeouts_total", "Requests in exact scopes that no owner answered in time");
+    describe_counter!("peerlimit_local_decisions_total", "Requests in mostly local scopes that needed no owner");
+    describe_counter!("peerlimit_recalls_total", "Recalls of the members' shares of a key");
+    describe_counter!("peerlimit_missed_recalls_total", "Recalls that a member has not answered in time");
     describe_counter!("peerlimit_syncs_total", "Anti-entropy exchanges, by outcome");
     describe_counter!("peerlimit_panics_total", "Panics of background tasks; the tasks continued afterwards");
 }

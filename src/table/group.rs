@@ -308,6 +308,15 @@ impl Seat<'_> {
         NewMarks { dirty: before == 0, urgent: self.becomes_urgent(after, tat, meter, now) }
     }
 
+    /// Makes the unpublished permits count as admitted at most `nanos` ago.
+    #[inline]
+    pub(super) fn postdate_unpublished(&self, nanos: u64, now: Timestamp) {
+        let since = &self.group.since[self.at];
+        if !self.has_mark() && CoarseTime::from_raw(since.load(Relaxed)).age_in_nanos(now) > nanos {
+            since.store(CoarseTime::of(now.saturating_sub(Duration::from_nanos(nanos))).raw(), Relaxed);
+        }
+    }
+
     /// Sets the `URGENT` flag if `unpublished > remaining / (2 * peers)`. Returns `true` if the flag is newly set.
     #[inline(always)]
     pub(super) fn becomes_urgent(&self, unpublished: u64, tat: Tat, meter: &Meter, now: Timestamp) -> bool {
@@ -393,10 +402,15 @@ impl CoarseTime {
     }
 
     fn age(self, now: Timestamp) -> Duration {
+        Duration::from_nanos(self.age_in_nanos(now))
+    }
+
+    #[inline]
+    fn age_in_nanos(self, now: Timestamp) -> u64 {
         let now = now.as_nanos() / Self::UNIT.as_nanos() as u64;
         let modulus = u64::from(Self::MODULUS);
         // Another thread may have stored a time later than `now`. Treat that as an age of 0.
         let units = ((now + modulus - u64::from(self.0)) % modulus) as u8;
-        if units >= Self::FUTURE { Duration::ZERO } else { Self::UNIT * u32::from(units) }
+        if units >= Self::FUTURE { 0 } else { Self::UNIT.as_nanos() as u64 * u64::from(units) }
     }
 }

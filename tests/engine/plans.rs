@@ -51,7 +51,8 @@ impl PlanRequests for Net {
         let (node, now, bytes) = (&mut self.nodes[0], self.now, key.to_le_bytes());
         let plan = plan.map(|name| node.spec.controls().plan(name).expect("a known plan"));
         let terms = node.table.terms(&node.spec, plan.as_deref(), &bytes, node.key(key), 0, || now);
-        let request = OwnerRequest { scope: terms.request_id(), digest: terms.digest, op, permits, is_turn: false };
+        let request =
+            OwnerRequest { scope: terms.request_id(), digest: terms.digest, op, permits, is_turn: false, limit: 0 };
         handle(&mut node.engine, now, RequestId(key), request, TIMEOUT);
         node.engine.handle_timeout(now);
         self.settle();

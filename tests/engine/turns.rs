@@ -13,8 +13,14 @@ fn turns_at_once(net: &mut Net, key: u8) -> usize {
     let may_go = |index: &usize| {
         let node = &mut net.nodes[*index];
         let spec = node.table.scopes().get_or_add(&format!("partner {key}"), Quota::per_minute(1));
-        let turn =
-            OwnerRequest { scope: spec.id(), digest: spec.digest(&[key]), op: Op::Peek, permits: 1, is_turn: true };
+        let turn = OwnerRequest {
+            scope: spec.id(),
+            digest: spec.digest(&[key]),
+            op: Op::Peek,
+            permits: 1,
+            is_turn: true,
+            limit: 0,
+        };
         node.engine.handle_request(net.now, RequestId(key.into()), turn, Duration::from_millis(200));
         net.run_until(net.now.saturating_add(Duration::from_millis(1)));
         // A caller without advice goes ahead.

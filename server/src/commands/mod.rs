@@ -122,7 +122,7 @@ pub(crate) enum Command {
     /// Show the problems of an instance, the members of its cluster, their rules and their snapshots
     ///
     /// The exit status is 0 whenever the instance answers. The table can show:
-    /// - other rules: the files, --token-buckets, --exact, --shadow-mode or --quota-mode differ
+    /// - other rules: the files, --token-buckets, --exact, --mostly-local, --shadow-mode or --quota-mode differ
     /// - unknown rules: an older release; also for a few seconds after a start, and at the start of each hour
     /// - stale rules: the member has rejected its files; its own status has the cause
     /// - missing: the member has vanished within the last hour, without a graceful stop

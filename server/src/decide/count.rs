@@ -1,6 +1,6 @@
 //! Counting a request under the limits of its descriptors.
 
-use peerlimit::{Ask, Decision, Op, RateLimiter as _, Reason, Reservation, Scope};
+use peerlimit::{Ask, Decision, Exact, Op, RateLimiter as _, Reason, Reservation, Scope};
 use smallvec::SmallVec;
 
 use super::{FEW, Key, plans::Plan, quota_mode};
@@ -26,7 +26,8 @@ pub(super) struct Check<'a> {
     pub(super) cost: u64,
     pub(super) is_refund: bool,
     pub(super) is_shadow: bool,
-    pub(super) is_exact: bool,
+    /// `None` for an ordinary limit.
+    pub(super) exact: Option<&'a Exact>,
     pub(super) allows_debt: bool,
     /// The descriptor's group, if it is in quota mode.
     pub(super) group: Option<u8>,
@@ -65,10 +66,10 @@ async fn count_if_admitted(checks: &mut [Check<'_>], is_banned: bool) {
     let mut reservations = Vec::new();
     let mut reserved_at = Vec::new();
     if checks.iter().any(Check::reserves) {
-        checks.iter().filter(|check| check.is_open() && !check.is_exact).for_each(Check::apply_quota);
+        checks.iter().filter(|check| check.is_open() && check.exact.is_none()).for_each(Check::apply_quota);
         // A request that this node can refuse needs no round trip, and no refund.
         let is_over =
-            |check: &Check<'_>| check.is_over() || (check.is_open() && !check.is_exact && !check.peek().allowed);
+            |check: &Check<'_>| check.is_over() || (check.is_open() && check.exact.is_none() && !check.peek().allowed);
         is_refused |= checks.iter().filter(|check| check.group.is_none()).any(is_over);
         is_refused |= quota_mode::are_all_spent(checks, is_over);
         for check in checks.iter_mut().filter(|check| check.is_open() && check.reserves()) {
@@ -135,13 +136,13 @@ impl Check<'_> {
 
     /// Returns whether the check cannot be decided together with the others, so that it may need a refund.
     fn reserves(&self) -> bool {
-        self.is_exact || self.group.is_some()
+        self.exact.is_some() || self.group.is_some()
     }
 
     /// Returns `None` after a timeout.
     async fn reserve(&self) -> Option<(Decision, Reservation)> {
-        if self.is_exact {
-            return self.plan.exact.reserve(&self.key, self.cost).await.ok();
+        if let Some(exact) = self.exact {
+            return exact.reserve(&self.key, self.cost).await.ok();
         }
         let Ok(reserved) = self.plan.local.reserve(&self.key, self.cost).await;
         Some(reserved)
@@ -149,10 +150,10 @@ impl Check<'_> {
 
     /// Prepares a peek that may refuse the request. A token bucket may still have the rate of a former limit.
     fn apply_quota(&self) {
-        match self.plan.limit.burst {
-            Some(_) if self.is_exact => self.plan.exact.apply_quota(&self.key),
-            Some(_) => self.plan.local.apply_quota(&self.key),
-            None => {}
+        match (self.plan.limit.burst, self.exact) {
+            (Some(_), Some(exact)) => exact.apply_quota(&self.key),
+            (Some(_), None) => self.plan.local.apply_quota(&self.key),
+            (None, _) => {}
         }
     }
 
@@ -166,8 +167,8 @@ impl Check<'_> {
     }
 
     async fn call(&self, op: Op, permits: u64) -> Decision {
-        if self.is_exact {
-            return self.plan.exact.call(op, &self.key, permits).await.unwrap_or_else(|_| self.timed_out());
+        if let Some(exact) = self.exact {
+            return exact.call(op, &self.key, permits).await.unwrap_or_else(|_| self.timed_out());
         }
         let Ok(decision) = self.plan.local.call(op, &self.key, permits).await;
         decision
@@ -208,8 +209,8 @@ impl Check<'_> {
     }
 
     async fn used(&self) -> u64 {
-        if self.is_exact
-            && let Ok(usage) = self.plan.exact.usage(&self.key).await
+        if let Some(exact) = self.exact
+            && let Ok(usage) = exact.usage(&self.key).await
         {
             return usage.used;
         }

@@ -21,7 +21,7 @@ use tracing::level_filters::LevelFilter;
 use crate::{
     limit::{Limit, Unit},
     proto::{Descriptor, MAX_DESCRIPTORS, MAX_ENTRIES, Override},
-    rules::{Dialect, Level, Rule, RuleSet},
+    rules::{Dialect, Exactness, Level, Rule, RuleSet},
 };
 
 pub use count::Counting;
@@ -111,6 +111,15 @@ impl Decider {
     /// Returns an error if the limiter has no room for the limits. The previous rules then stay in force.
     pub fn load(&self, rules: RuleSet) -> anyhow::Result<()> {
         let plans = self.plans.load(rules.limits())?;
+        // An instance has to recall the shares of the keys that it owns, even if it has had no request itself.
+        let mut has_exact = false;
+        for rule in rules.rules() {
+            has_exact |= rule.limit.and_then(|limit| plans[limit].exact(rule.exactness)).is_some();
+        }
+        let dialect = self.settings.dialect;
+        if !has_exact && dialect.mostly_local && !dialect.exact {
+            tracing::warn!("--mostly-local has no effect, because no rule is exact; add --exact");
+        }
         let previous = Arc::clone(&self.loaded.read());
         let mut series = AllSeries::default();
         let tally =
@@ -203,7 +212,7 @@ impl Decider {
                     cost: descriptor.cost(hits),
                     is_refund: descriptor.is_negative_hits,
                     is_shadow,
-                    is_exact: rule.map_or(self.settings.dialect.exact, |rule| rule.is_exact),
+                    exact: plan.exact(self.exactness_of(*rule)),
                     allows_debt: rule.is_some_and(|rule| rule.allows_debt),
                     // A shadow rule and a refund are never over their limit, so they would be a quota with room.
                     group: (is_quota && !is_shadow && !descriptor.is_negative_hits)
@@ -239,6 +248,10 @@ impl Decider {
             self.observe(domain, descriptors, hits, &rules, &statuses);
         }
         self.conclude(&loaded, &rules, statuses, fault)
+    }
+
+    fn exactness_of(&self, rule: Option<&Rule>) -> Exactness {
+        rule.map_or_else(|| self.settings.dialect.exactness(None), |rule| rule.exactness)
     }
 
     fn is_near_limit(&self, check: &Check<'_>) -> bool {

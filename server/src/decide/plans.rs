@@ -14,19 +14,19 @@ use std::{
     collections::{HashMap, HashSet},
     iter,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, UNIX_EPOCH},
 };
 
 use parking_lot::{Mutex, RwLock};
-use peerlimit::{Exact, Limiter, Quota, Rules, Scope};
+use peerlimit::{Exact, Limiter, OnTimeout, Quota, Rules, Scope};
 
 use crate::{
     FastMap,
     limit::{Limit, ScopeName, Unit},
-    rules::MAX_PLANS,
+    rules::{Exactness, MAX_PLANS},
 };
 
 use super::{RequestError, Settings};
@@ -46,10 +46,26 @@ const _: () = assert!(2 * MAX_PLANS + MAX_OVERRIDES + MAX_INSPECTED < Rules::MAX
 pub(super) struct Plan {
     pub(super) limit: Limit,
     pub(super) local: Scope,
-    pub(super) exact: Exact,
+    exact: Exact,
+    /// Created on demand, because it turns on recalls in the whole scope.
+    mostly_local: OnceLock<Box<Exact>>,
 }
 
 impl Plan {
+    fn new(limit: Limit, local: Scope, exact: Exact) -> Arc<Self> {
+        Arc::new(Self { limit, local, exact, mostly_local: OnceLock::new() })
+    }
+
+    /// Returns the handle that may ask the owner of a key, or `None` for an ordinary limit. All handles share the counts.
+    pub(super) fn exact(&self, exactness: Exactness) -> Option<&Exact> {
+        let mostly_local = || Box::new(self.exact.clone().on_timeout(OnTimeout::Decide).mostly_local());
+        match exactness {
+            Exactness::Ordinary => None,
+            Exactness::Exact => Some(&self.exact),
+            Exactness::MostlyLocal => Some(self.mostly_local.get_or_init(mostly_local)),
+        }
+    }
+
     /// Returns the most permits that a key can have.
     pub(super) fn size(&self) -> u64 {
         self.limit.burst.unwrap_or(self.limit.count).into()
@@ -221,12 +237,11 @@ impl Plans {
     fn plan(&self, limit: Limit, is_named: bool) -> anyhow::Result<Arc<Plan>> {
         let (scope, exact) = self.scope(limit)?;
         if let Some(quota) = limit.named_quota() {
-            let mut plan = Plan { limit, local: scope.with_quota(quota)?, exact: exact.with_quota(quota)? };
+            let (mut local, mut exact) = (scope.with_quota(quota)?, exact.with_quota(quota)?);
             if limit.unit == Unit::Month && quota.start() == Some(UNIX_EPOCH) {
-                plan.local = plan.local.starting_at(UNIX_EPOCH)?;
-                plan.exact = plan.exact.starting_at(UNIX_EPOCH)?;
+                (local, exact) = (local.starting_at(UNIX_EPOCH)?, exact.starting_at(UNIX_EPOCH)?);
             }
-            return Ok(Arc::new(plan));
+            return Ok(Plan::new(limit, local, exact));
         }
         let named = if is_named { Some(limit.own_plan()?) } else { limit.required_plan()? };
         let (mut local, mut exact) = match named.map(plan_name) {
@@ -239,7 +254,7 @@ impl Plans {
         if let Some(day) = limit.quota()?.start_day() {
             (local, exact) = (local.starting_on(day)?, exact.starting_on(day)?);
         }
-        Ok(Arc::new(Plan { limit, local, exact }))
+        Ok(Plan::new(limit, local, exact))
     }
 
     fn scope(&self, limit: Limit) -> anyhow::Result<(Scope, Exact)> {
@@ -255,6 +270,9 @@ impl Plans {
         let own = limit.scope.map(|name| format!("-{name}")).unwrap_or_default();
         let scope = self.limiter.try_scope(&format!("{algorithm}-{}{own}", limit.unit.name()), quota)?;
         let exact = scope.exact().timeout(self.settings.exact_timeout)?.on_timeout(self.settings.on_timeout);
+        // Any descriptor may name a limit in this scope, and this instance may own its key.
+        let is_mostly_local = self.settings.dialect.exactness(None) == Exactness::MostlyLocal;
+        let exact = if is_mostly_local { exact.mostly_local() } else { exact };
         Ok(self.scopes.write().entry(key).or_insert((scope, exact)).clone())
     }
 }

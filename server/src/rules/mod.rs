@@ -39,6 +39,30 @@ pub struct Dialect {
     pub token_buckets: bool,
     /// Whether limits without the field `exact` are exact.
     pub exact: bool,
+    /// Whether all exact limits are mostly local.
+    pub mostly_local: bool,
+}
+
+impl Dialect {
+    /// Returns how a limit is decided. `exact` is the flag of its rule, if that has one.
+    pub(crate) fn exactness(self, exact: Option<bool>) -> Exactness {
+        match (exact.unwrap_or(self.exact), self.mostly_local) {
+            (false, _) => Exactness::Ordinary,
+            (true, false) => Exactness::Exact,
+            (true, true) => Exactness::MostlyLocal,
+        }
+    }
+}
+
+/// Which instance decides on a descriptor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exactness {
+    /// The instance that gets the request.
+    Ordinary,
+    /// The owner of the descriptor.
+    Exact,
+    /// The owner, unless the request fits into the share of the instance that gets it.
+    MostlyLocal,
 }
 
 /// The reasons why rule files were rejected, one on each line.
@@ -114,7 +138,7 @@ pub struct Rule {
     /// A position in [`RuleSet::limits`], or `None` if the rule is `unlimited`.
     pub(crate) limit: Option<usize>,
     pub(crate) is_shadow: bool,
-    pub(crate) is_exact: bool,
+    pub(crate) exactness: Exactness,
     /// Whether the rule has `quota_mode`.
     pub(crate) is_quota: bool,
     /// Whether the rule has `detailed_metric`, so that the names of its top descriptors are kept.
@@ -176,7 +200,8 @@ impl RuleSet {
             (!rule.shared.is_empty(), "shared"),
             (rule.is_shadow, "shadow mode"),
             (rule.is_quota, "quota mode"),
-            (rule.is_exact, "exact"),
+            (rule.exactness != Exactness::Ordinary, "exact"),
+            (rule.exactness == Exactness::MostlyLocal, "mostly local"),
             (rule.allows_debt, "debt"),
         ];
         let mut parts = vec![rule.limit.map_or_else(|| "unlimited".to_owned(), |at| self.limits[at].to_string())];

@@ -16,7 +16,7 @@ use crate::{
 };
 
 use super::{
-    Dialect, Level, LoadError, MAX_MESSAGES, MAX_PATH, MAX_PLANS, Node, Place, Rule, RuleSet, Values,
+    Dialect, Exactness, Level, LoadError, MAX_MESSAGES, MAX_PATH, MAX_PLANS, Node, Place, Rule, RuleSet, Values,
     fields::{FILE_FIELDS, Fields, ITEM_FIELDS, LIMIT_FIELDS},
     lint, matches, parse_range,
     yaml::{self, Fault},
@@ -278,6 +278,7 @@ impl Parser {
         } else {
             Some(self.limit(&fields)?)
         };
+        let exactness = self.exactness(&fields)?;
         let shared = self.stack.iter().enumerate().filter_map(|(depth, step)| Some((depth, step.shared.clone()?)));
         let rule = Arc::new(Rule {
             index: self.set.rules.len(),
@@ -290,13 +291,23 @@ impl Parser {
             is_shadow: modes.is_shadow,
             is_detailed: modes.is_detailed,
             is_quota: modes.is_quota && limit.is_some(),
-            is_exact: fields.flag("exact")?.unwrap_or(self.dialect.exact) && limit.is_some(),
+            exactness: if limit.is_some() { exactness } else { Exactness::Ordinary },
             allows_debt: fields.flag("debt")? == Some(true) && limit.is_some(),
             shared: shared.collect(),
             place,
         });
         self.set.rules.push(Arc::clone(&rule));
         Ok(rule)
+    }
+
+    fn exactness(&self, fields: &Fields<'_>) -> Result<Exactness, Fault> {
+        let Some(text) = fields.text("exact")? else { return Ok(self.dialect.exactness(None)) };
+        if text.eq_ignore_ascii_case("mostly_local") {
+            return Ok(Exactness::MostlyLocal);
+        }
+        let invalid =
+            |_| fields.fault("exact", format!("`exact` is {}, must be true, false or mostly_local", quoted(text)));
+        Ok(self.dialect.exactness(fields.flag("exact").map_err(invalid)?))
     }
 
     /// Returns the position of the rule's limit among the different limits.

@@ -42,7 +42,7 @@ impl Engine {
             let description = format!("gossip is overloaded ({}), so keys may exceed their quota", cause.as_str());
             Problem::new(ProblemKind::Overloaded, description, cause.remedy())
         });
-        [self.lack_of_counts(now), missing, silent, sync, overload, self.late_owners(now)]
+        [self.lack_of_counts(now), missing, silent, sync, overload, self.late_owners(now), self.late_for_recalls(now)]
             .into_iter()
             .flatten()
             .collect()
@@ -55,6 +55,17 @@ impl Engine {
             "owners miss the timeout of most requests, so exact scopes exceed their quota or refuse requests",
             "raise the timeout of exact scopes to five round trips, open the port for UDP in both directions, and \
              start busy nodes with start_on_thread",
+        )
+        .at(late.filter(|peer| !peer.is_leaving).map(|peer| peer.addr))
+    }
+
+    fn late_for_recalls(&self, now: Timestamp) -> Option<Problem> {
+        let late = self.exact.late_for_recalls(now).into_iter().filter_map(|run| self.core.roster.peers.get(&run));
+        Problem::new(
+            ProblemKind::ExactTrouble,
+            "members miss most recalls, so a burst in a mostly local scope can exceed its quota",
+            "raise the timeout of the scope to five round trips, or to 500 ms under a CPU limit, open the port for UDP \
+             in both directions, and start busy nodes with start_on_thread",
         )
         .at(late.filter(|peer| !peer.is_leaving).map(|peer| peer.addr))
     }

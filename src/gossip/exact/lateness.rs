@@ -1,4 +1,5 @@
-//! Finds the owners that miss the timeout of most requests, although they stay members.
+//! Finds the owners that miss the timeout of most requests, although they stay members. The same measure finds the
+//! members that miss most recalls.
 //!
 //! After a missed timeout, the node counts the owner's datagrams in *samples*. A sample lasts at least as long as the
 //! detection of a crash, so a crashed owner is no member any more before it has filled enough samples.
@@ -94,6 +95,11 @@ impl Lateness {
         if record.is_sample_late(self.sample_time, now) == Some(false) {
             self.records.remove(&(owner, scope));
         }
+    }
+
+    /// Returns whether an owner has missed a timeout, and has not completed a timely sample since.
+    pub(super) fn is_watching(&self, owner: RunId, scope: ScopeId, now: Timestamp) -> bool {
+        self.records.get(&(owner, scope)).is_some_and(|record| record.is_current(now))
     }
 
     /// Returns each late owner, once for each of its late scopes.

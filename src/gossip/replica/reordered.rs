@@ -3,6 +3,8 @@
 //! With a slow quota, a delta that follows a gap and has no baseline leaves the sender's versions open until the next
 //! exchange. If the log is full, it may have dropped the cells by then, and the exchange sends all levels. So such a
 //! frame first waits a moment, in case the gap is only one of order.
+//!
+//! In a mostly local scope, a refund that overtook an admission would open this node's share too early.
 
 use std::time::Duration;
 
@@ -49,11 +51,14 @@ impl Replica {
         // Even a cell that the log has now may be dropped to make room for the frame's other cells.
         let needs_baseline =
             |(index, delta): (usize, &Delta)| delta.from != 0 && self.is_slow(delta, frame.quotas.get(index).copied());
+        let has_shares = |delta: &Delta| {
+            self.subject(delta.scope).is_some_and(|of| of.spec.controls().recall_timeout().get().is_some())
+        };
         // After a pause, only the order of the frames shows which admissions precede a refund.
         let waits = at == now
             && frame.from > self.log.version_of(sender)
             && self.reordered.frames.len() < Reordered::MAX_FRAMES
-            && frame.deltas.iter().enumerate().any(needs_baseline);
+            && (frame.deltas.iter().enumerate().any(needs_baseline) || frame.deltas.iter().any(has_shares));
         if !waits {
             return Some(frame);
         }

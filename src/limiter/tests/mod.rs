@@ -74,6 +74,20 @@ fn outdated_clock_reading_does_not_cause_a_refusal() {
     assert_eq!(decide().retry_after, Some(Duration::from_millis(20)));
 }
 
+/// The plain handle's requests would time out during a longer recall, and be decided without their owner.
+#[tokio::test]
+async fn recalls_end_in_time_for_the_least_patient_handle() {
+    let first = builder("first").start().await.expect("the limiter starts");
+    let _peer = peer_of(&first).await;
+    let scope = first.default_scope();
+    let [short, long] = [20, 30].map(Duration::from_secs);
+    let _mostly_local = scope.exact().mostly_local().timeout(long).expect("a valid timeout");
+    assert_eq!(scope.spec.controls().recall_timeout().get(), Some(long));
+    let plain = scope.exact().timeout(short).expect("a valid timeout");
+    assert!(plain.check("key").await.is_ok_and(|decision| decision.allowed));
+    assert_eq!(scope.spec.controls().recall_timeout().get(), Some(short));
+}
+
 #[tokio::test]
 async fn node_rejoins_after_its_engine_panicked() {
     let first = builder("first").start().await.expect("the limiter starts");

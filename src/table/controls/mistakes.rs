@@ -1,4 +1,4 @@
-//! Warnings about calls that probably lack a quota, a plan or a start.
+//! Warnings about calls that probably lack a quota, a plan or a start, and about settings that contradict each other.
 
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
@@ -19,6 +19,8 @@ pub enum Mistake<'a> {
     LostCharge,
     /// A call lacks the start that other calls of this plan name.
     OmittedStart(Option<&'a str>),
+    /// A handle is mostly local, but its policy forbids the use of shares.
+    StrictAndMostlyLocal,
 }
 
 /// The set of mistakes that a scope has logged. It guards no data, so `Relaxed` is enough.
@@ -33,6 +35,7 @@ impl Logged {
             Mistake::OmittedAnchor(_) => 2,
             Mistake::OmittedQuota | Mistake::PlainPeekAndCharge | Mistake::LostCharge => 4,
             Mistake::OmittedStart(_) => 8,
+            Mistake::StrictAndMostlyLocal => 16,
         };
         self.0.load(Relaxed) & bit == 0 && self.0.fetch_or(bit, Relaxed) & bit == 0
     }
@@ -73,6 +76,11 @@ impl ScopeSpec {
                 plan,
                 "a call names no start, unlike other calls, and reaches another count; use `starting_at` or \
                  `starting_on` in every call for a key; harmless if this key has no start, or while you move its count"
+            ),
+            Mistake::StrictAndMostlyLocal => tracing::warn!(
+                scope,
+                "`mostly_local` has no effect with `OnTimeout::Refuse` or `Fail`; asking the owner for each request; \
+                 remove one of the two settings"
             ),
             Mistake::LostCharge => tracing::warn!(
                 scope,

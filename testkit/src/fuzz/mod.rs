@@ -219,11 +219,13 @@ impl Engine {
         let OwnerRequest { scope, digest, permits, .. } = request;
         let delta = Delta { scope, digest, epoch: Epoch::from_raw(term.into()), from: 0, to: permits, version };
         let quota = (term % 2 == 0).then(|| KeyQuota::new(None, Quota::per_day(1 << (term % 24))));
-        match kind % 5 {
+        match kind % 7 {
             0 => ExactMessage::Poll(report),
             1 => ExactMessage::Report(at(0), Some(report).filter(|_| term != 0)),
             2 => ExactMessage::Keep(permits, vec![delta], vec![quota; usize::from(term % 3 != 0)]),
             3 => ExactMessage::Kept(permits),
+            4 => ExactMessage::Recall(permits, delta.key(), Duration::from_millis(1 << (term % 32))),
+            5 => ExactMessage::Recalled(permits, delta.key(), (term % 2 == 0).then_some((version, digest))),
             _ => {
                 let strict = Strict { expires: clock, quota: quota.map(|quota| (scope, quota)) };
                 ExactMessage::Requests(RequestFrame { number: term.into(), requests: vec![request] }, Some(strict))
@@ -281,7 +283,18 @@ impl Engine {
         let digest = self.node.scope.digest(&u64::from(key % 20).to_le_bytes());
         let permits = if kind >= 128 { u64::MAX } else { u64::from(kind) };
         let op = [Op::Decide { keep: permits / 2 }, Op::Peek, Op::Charge, Op::Refund][usize::from(kind % 4)];
-        OwnerRequest { scope: self.node.scope.id(), digest, op, permits, is_turn: op == Op::Peek && permits % 2 == 0 }
+        let limit = [0, 0, 100, u32::MAX][usize::from(key / 20 % 4)];
+        if limit != 0 {
+            self.node.scope.controls().recall_timeout().configure(Some(Duration::from_millis(50)));
+        }
+        OwnerRequest {
+            scope: self.node.scope.id(),
+            digest,
+            op,
+            permits,
+            is_turn: op == Op::Peek && permits % 2 == 0,
+            limit,
+        }
     }
 
     /// Delivers a datagram from the peer to the engine.

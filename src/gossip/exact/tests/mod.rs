@@ -19,6 +19,7 @@ fn request(node: &Parts) -> OwnerRequest {
         op: Op::Decide { keep: 0 },
         permits: 10,
         is_turn: false,
+        limit: 0,
     }
 }
 

@@ -166,6 +166,7 @@ fn messages_of_exact_scopes_match_their_golden_bytes() {
         op,
         permits,
         is_turn: false,
+        limit: 0,
     };
     let requests = vec![
         request(Op::Decide { keep: 20 }, 1),
@@ -200,7 +201,8 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
     let scope = scope("default");
     let digest = digest("default", "user-42");
     let clock = Timestamp::from_nanos(300);
-    let requests = vec![OwnerRequest { scope, digest, op: Op::Decide { keep: 0 }, permits: 1, is_turn: false }];
+    let requests =
+        vec![OwnerRequest { scope, digest, op: Op::Decide { keep: 0 }, permits: 1, is_turn: false, limit: 0 }];
     let answers =
         vec![None, Some(OwnerAnswer { allowed: true, depletion: Depletion::from_raw(Duration::from_secs(2)) })];
     let delta = Delta { scope, digest, epoch: Epoch::from_raw(2), from: 4, to: 5, version: Version::from_raw(6) };
@@ -231,6 +233,8 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
     let earlier = ExactMessage::Poll(Report { knows_slots: false, ..report.clone() });
     assert_eq!(ExactMessage::decode(tag, &body[..body.len() - 1]), Ok(earlier));
     let info = ScopeInfo::new(scope, crate::Quota::per_second(10));
+    let with_limit = OwnerRequest { op: Op::Decide { keep: 5 }, limit: 100, ..requests[0] };
+    let with_limit = RequestFrame { number: 7, requests: vec![with_limit] };
     let cases = [
         (strict(None), format!("06 07 01 {KEY} 000001 fb2c01")),
         (
@@ -245,6 +249,13 @@ fn messages_of_the_hand_over_match_their_golden_bytes() {
         (ExactMessage::Keep(7, vec![delta], Vec::new()), format!("09 00 07 01 {KEY} 02050106")),
         (ExactMessage::Keep(7, vec![delta], vec![quota]), format!("09 00 07 01 {KEY} 02050106 01 {QUOTA}")),
         (ExactMessage::Kept(7), "09 01 07".to_owned()),
+        (ExactMessage::Recall(7, delta.key(), Duration::from_millis(300)), format!("09 04 07 {KEY} fb2c01")),
+        (ExactMessage::Recalled(7, delta.key(), None), format!("09 05 07 {KEY} 00")),
+        (
+            ExactMessage::Recalled(7, delta.key(), Some((delta.version, digest))),
+            format!("09 05 07 {KEY} 01 06 6e2008d7e595164dea92e558c5cecaad"),
+        ),
+        (ExactMessage::Requests(with_limit, None), format!("06 07 01 {KEY} 04 fd0500000064000000 01")),
         (ExactMessage::Scope(info), "09 02 53f7461f97af94bd 0a fc00ca9a3b 0a 00000000".to_owned()),
     ];
     for (message, bytes) in cases {

@@ -36,7 +36,7 @@ fn frames() -> impl Strategy<Value = Vec<u8>> {
     });
     let request = (a_digest(), number(), number()).prop_map(|(digest, keep, permits)| {
         let op = if keep % 2 == 0 { Op::Charge } else { Op::Decide { keep } };
-        OwnerRequest { scope: ScopeId::from_raw(keep), digest, op, permits, is_turn: false }
+        OwnerRequest { scope: ScopeId::from_raw(keep), digest, op, permits, is_turn: false, limit: 0 }
     });
     let requests = (number(), prop::collection::vec(request, 0..=MAX_REQUESTS))
         .prop_map(|(number, requests)| (Tag::Requests, RequestFrame { number, requests }.encode()));

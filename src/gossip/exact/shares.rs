@@ -1,0 +1,57 @@
+//! A member's part in mostly local scopes: it opens its shares, closes them for a recall, and publishes their permits.
+
+use std::time::Duration;
+
+use crate::{
+    bucket::Timestamp,
+    crdt::{RunId, ScopedDigest},
+    gossip::wire::{ExactMessage, OwnerRequest},
+    rate_limiter::Op,
+};
+
+use super::{ExactScopes, Phase};
+
+impl ExactScopes<'_> {
+    /// Returns the time in which an admission reaches every member.
+    pub(super) fn delivery_time(&self) -> Duration {
+        self.core.config.pace.sync_interval.saturating_mul(3) / 2
+    }
+
+    /// Opens or ends the shares of this node, after a change of the members or of its phase.
+    pub(in super::super) fn update_shares(&self) {
+        let peers = &self.core.roster.peers;
+        let are_open = self.core.phase == Phase::Ready && peers.values().all(|peer| peer.answers_recalls);
+        self.core.replica.table.set_shares(if are_open { peers.len() + 1 } else { 0 }, self.delivery_time());
+    }
+
+    /// Closes this node's share of a key, publishes its permits, and names the cell for which the owner must wait.
+    pub(super) fn handle_recall(
+        &mut self,
+        now: Timestamp,
+        owner: RunId,
+        number: u64,
+        key: ScopedDigest,
+        time: Duration,
+    ) {
+        self.core.replica.table.close_share(key.digest, now.saturating_add(time));
+        self.core.roster.peers.entry(owner).and_modify(|peer| peer.last_recall = Some(now));
+        let mut latest = None;
+        if let Some((spec, meter)) = self.terms_of(&OwnerRequest::peek_at(key)) {
+            for digest in self.core.replica.table.counts_of(&meter, key.digest, now) {
+                self.publish_key(&OwnerRequest::peek_at(ScopedDigest { digest, ..key }), now);
+                let version = self.core.replica.log().own_version_of(ScopedDigest { scope: spec.id(), digest });
+                latest = latest.max(version.map(|version| (version, digest)));
+            }
+            self.publisher().send_queued(now);
+        }
+        self.send_exact(owner, &ExactMessage::Recalled(number, key, latest));
+    }
+
+    /// Publishes what this node has admitted in its share, ahead of a request that reads or lowers the count.
+    pub(super) fn publish_share(&mut self, request: &OwnerRequest, now: Timestamp) {
+        if request.limit != 0 && matches!(request.op, Op::Peek | Op::Refund) {
+            self.publish_key(request, now);
+            self.publisher().send_queued(now);
+        }
+    }
+}

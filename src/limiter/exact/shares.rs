@@ -1,0 +1,104 @@
+//! The setting `mostly_local`, and the calls that it lets this node perform without the key's owner.
+
+use crate::{
+    bucket::Decision,
+    rate_limiter::Op,
+    table::{Mistake, Terms},
+};
+
+use super::{Exact, OnTimeout};
+
+/// What has made a handle mostly local.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SetBy {
+    Program,
+    /// The file also sets the scope's recalls, and a later file can end them.
+    File,
+}
+
+impl Exact {
+    /// Admits most requests from this node's memory, without a round trip. A burst still gets only the quota.
+    ///
+    /// Each node has a *share* of each key, which it hands out by itself while the key is far from its limit. All other
+    /// requests go to the owner. Before the owner hands out the last permits, it *recalls* the shares, which takes one
+    /// more round trip. [The guide](crate::guide::exact#mostly-local) has the promise and its limits.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let limiter = Limiter::local(Quota::per_second(100));
+    /// let api = limiter.scope("api", Quota::per_minute(100)).exact().mostly_local();
+    /// assert!(api.check("acme").await?.allowed);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// Call it on all members, when the service starts. From then on, the node recalls shares for all exact requests of
+    /// the scope, except those with [`OnTimeout::Refuse`] or `Fail`. It waits for a silent member for up to three eighths
+    /// of the [`timeout`](Self::timeout); if the scope's handles have different timeouts, the shortest applies.
+    ///
+    /// A handle with `Refuse` or `Fail` uses no share, and logs a warning. A handle with a store uses none either.
+    pub fn mostly_local(self) -> Self {
+        let handle = Self { mostly_local: Some(SetBy::Program), ..self };
+        handle.warn_if_shares_are_unused();
+        handle.register_shares()
+    }
+
+    /// Makes this node recall the shares of the scope, if this handle uses them.
+    pub(super) fn register_shares(self) -> Self {
+        if self.uses_shares() && self.mostly_local == Some(SetBy::Program) {
+            self.scope.spec.controls().recall_timeout().add_handle(self.timeout, self.is_timeout_set);
+        }
+        self
+    }
+
+    pub(super) fn warn_if_shares_are_unused(&self) {
+        if self.mostly_local.is_some() && self.on_timeout != OnTimeout::Decide {
+            self.scope.spec.warn_once(Mistake::StrictAndMostlyLocal);
+        }
+    }
+
+    #[inline]
+    fn uses_shares(&self) -> bool {
+        self.mostly_local.is_some() && self.on_timeout == OnTimeout::Decide && !self.is_stored()
+    }
+
+    /// Admits a request if it fits into this node's share. Unlike a call that may ask the owner, it allocates nothing.
+    pub(in crate::limiter) fn check_in_share(&self, key: &[u8], cost: u64) -> Option<Decision> {
+        if !self.uses_shares() {
+            return None;
+        }
+        self.admit_in_share(&self.terms(Op::Decide { keep: 0 }, key), cost)
+    }
+
+    /// Like [`Self::check_in_share`], for the terms of a request without a priority.
+    #[inline(always)]
+    pub(super) fn admit_in_share(&self, terms: &Terms<'_>, cost: u64) -> Option<Decision> {
+        if !self.uses_shares() || terms.imposed.is_some() || !terms.meter.has_peers() {
+            return None;
+        }
+        self.scope.warn_if_stored();
+        if !self.is_timeout_set {
+            self.note_timeout();
+        }
+        let admission = self.scope.shared().table.admit_in_share(&terms.meter, terms.digest, cost, self.now())?;
+        Some(terms.conclude(cost, admission, self.scope.clock()))
+    }
+
+    /// Lets this node's recalls end in time for the requests of this handle, and so for those of its peers' handles.
+    pub(super) fn note_timeout(&self) {
+        if self.mostly_local != Some(SetBy::File) {
+            self.scope.spec.controls().recall_timeout().note_caller(self.timeout);
+        }
+    }
+
+    /// Returns whether the refund of an admission only cancels permits that this node has not published yet.
+    ///
+    /// A refund that names no admission goes to the owner instead. It may be for the admission of another node, and an
+    /// earlier refund may be waiting for these permits at the owner.
+    pub(super) fn is_unpublished(&self, terms: &Terms<'_>, permits: u64) -> bool {
+        self.uses_shares() && permits <= self.scope.shared().table.own_permits(&terms.meter, terms.digest, self.now())
+    }
+}
