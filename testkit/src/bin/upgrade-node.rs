@@ -12,7 +12,7 @@
 //! | `refund SCOPE GROUP KEYS PERMITS` | refunds permits to each key | `done` |
 //! | `wait SCOPE GROUP KEYS PERMITS` | waits for permits for each key | `done` |
 //! | `remaining SCOPE GROUP KEYS` | reads this node's buckets | the lowest and the highest number of permits left |
-//! | `start-load GROUP` | requests one permit for each key, in the background | `done` |
+//! | `start-load SCOPE GROUP` | requests one permit for each key, in the background | `done` |
 //! | `start-waiting SCOPE GROUP KEYS` | keeps waiting for a permit of each key, in the background | `done` |
 //! | `waited` | | the fewest permits that these waits have got for a key |
 //! | `stop-load` | ends the requests of `start-load` | the number of keys used |
@@ -21,10 +21,12 @@
 //! | `is-0.1.4` | | whether the node sums the scope `minute` and has the scope `caller`, as since 0.1.4 |
 //! | `is-0.1.5` | | whether the node has fixed and sliding windows |
 //! | `stats` | | counters, as `name=value` |
+//! | `problems` | | the node's problems |
 //! | `close` | leaves the cluster | `done` |
 //!
-//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named`, `exact`, `caller`,
+//! The keys of a group are `GROUP:0`, `GROUP:1` and so on. The scopes are `default`, `named`, `exact`, `shares`, `caller`,
 //! `calendar` and `minute`, or the text of a quota, with `_` for each space.
+//! The scope `shares` is mostly local if the release can do that, and plain exact otherwise.
 //! In a cluster whose name begins with `summing`, the node sums as if it were under pressure.
 #![allow(
     clippy::disallowed_methods,
@@ -71,6 +73,7 @@ struct Node {
     /// The buckets of `exact` on this node.
     exact_buckets: Scope,
     exact: Exact,
+    shares: Exact,
     /// The background load: the sender that stops it, and its task.
     load: Option<(oneshot::Sender<()>, JoinHandle<u64>)>,
     /// The permits that each background wait has got.
@@ -106,6 +109,9 @@ impl Node {
         // The runtime has one thread, so the scopes exist before the node receives its first frame.
         let (named, exact_buckets) = (limiter.scope("named", QUOTA), limiter.scope("exact", QUOTA));
         let exact = exact_buckets.exact().timeout(PATIENCE).unwrap().on_timeout(OnTimeout::Fail);
+        let shares = limiter.scope("shares", QUOTA).exact().timeout(PATIENCE).unwrap();
+        #[cfg(not(release = "before mostly_local"))]
+        let shares = shares.mostly_local();
         limiter.ready().await;
         #[cfg(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3")))]
         assert_ne!(limiter.wait_for_counts().await, peerlimit::CountsStatus::Waived);
@@ -114,6 +120,7 @@ impl Node {
             named,
             exact_buckets,
             exact,
+            shares,
             load: None,
             waited: Vec::new(),
             #[cfg(not(release = "0.1.1"))]
@@ -150,9 +157,14 @@ impl Node {
                     (0..number(keys)).map(|index| exact.decide(key(group, index).as_bytes(), 1)).collect();
                 return calls.join_all().await.into_iter().filter(|answer| answer.unwrap().allowed).count().to_string();
             }
-            ["start-load", group] => {
+            ["start-load", scope, group] => {
                 let (stop, stopped) = oneshot::channel();
-                self.load = Some((stop, tokio::spawn(load(self.limiter.clone(), group.to_owned(), stopped))));
+                let group = group.to_owned();
+                let task = match scope {
+                    "shares" => tokio::spawn(load(self.shares.clone(), group, stopped)),
+                    _ => tokio::spawn(load(self.buckets(scope), group, stopped)),
+                };
+                self.load = Some((stop, task));
             }
             ["stop-load"] => {
                 let (stop, task) = self.load.take().unwrap();
@@ -176,6 +188,8 @@ impl Node {
             }
             ["waited"] => return self.waited.iter().map(|permits| permits.load(Relaxed)).min().unwrap().to_string(),
             ["stats"] => return self.stats(),
+            #[cfg(not(release = "before mostly_local"))]
+            ["problems"] => return format!("{:?}", self.limiter.health().problems),
             ["close"] => self.limiter.close().await,
             _ => panic!("unknown command: {command}"),
         }
@@ -188,6 +202,7 @@ impl Node {
             "named" => self.named.clone(),
             "minute" => self.limiter.scope(scope, Quota::per_minute(100)),
             "exact" => self.exact_buckets.clone(),
+            "shares" => self.limiter.scope(scope, QUOTA),
             #[cfg(not(release = "0.1.1"))]
             "calendar" => self.limiter.scope(scope, Quota::per_calendar(100, peerlimit::Window::Year)),
             #[cfg(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3")))]
@@ -202,8 +217,9 @@ impl Node {
     /// Performs an operation on all keys of a group at once. Returns the number of allowed results.
     async fn call(&self, op: Op, scope: &str, group: &str, keys: u64, permits: u64) -> usize {
         let keys = (0..keys).map(|index| key(group, index));
-        if scope == "exact" {
-            let calls: JoinSet<_> = keys.map(|key| self.exact.call(op, key.as_bytes(), permits)).collect();
+        if let "exact" | "shares" = scope {
+            let exact = if scope == "exact" { &self.exact } else { &self.shares };
+            let calls: JoinSet<_> = keys.map(|key| exact.call(op, key.as_bytes(), permits)).collect();
             return calls.join_all().await.into_iter().filter(|answer| answer.unwrap().allowed).count();
         }
         let scope = self.buckets(scope);
@@ -229,6 +245,8 @@ impl Node {
             ("syncs_failed", stats.syncs_failed),
             ("panics", stats.panics),
             ("stalls", STALLS.load(Relaxed)),
+            #[cfg(not(release = "before mostly_local"))]
+            ("local_decisions", stats.local_decisions),
         ];
         let counters = counters.into_iter().map(|(name, value)| format!("{name}={value}"));
         let drops = stats.drops.by_cause().map(|(cause, value)| format!("drops.{cause}={value}"));
@@ -242,9 +260,10 @@ fn key(group: &str, index: u64) -> String {
 
 /// Requests one permit for each key of a group, until the sender of `stopped` is dropped. Returns the number of keys,
 /// which is at least one.
-async fn load(limiter: Limiter, group: String, mut stopped: oneshot::Receiver<()>) -> u64 {
+async fn load(limiter: impl RateLimiter, group: String, mut stopped: oneshot::Receiver<()>) -> u64 {
     for index in 0..MAX_LOAD {
-        assert!(limiter.allow(key(&group, index)), "a new key was refused");
+        let deciding = limiter.decide(key(&group, index).as_bytes(), 1);
+        assert!(deciding.await.is_ok_and(|decision| decision.allowed), "a new key was refused");
         tokio::select! {
             _ = &mut stopped => return index + 1,
             () = sleep(LOAD_GAP) => {}

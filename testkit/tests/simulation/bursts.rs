@@ -26,12 +26,19 @@ struct Admitted {
     first_burst: u64,
     ordinary: u64,
     exact: u64,
+    mostly_local: u64,
 }
 
 fn start(seed: u64, nodes: usize, quota: Quota, delay: Duration) -> Cluster {
+    start_with(seed, nodes, quota, delay, false)
+}
+
+/// The exact scope is mostly local, or else refuses after a timeout.
+fn start_with(seed: u64, nodes: usize, quota: Quota, delay: Duration, is_mostly_local: bool) -> Cluster {
     let mut cluster = Cluster::new(seed, nodes, quota, Link::LAN.with_delay(delay), |_| {});
     // Five round trips.
-    cluster.waiting_for_owners = Waiting { timeout: 10 * delay, refuses: true };
+    cluster.waiting_for_owners = Waiting { timeout: 10 * delay, refuses: !is_mostly_local };
+    cluster.is_mostly_local = is_mostly_local;
     (0..nodes).for_each(|node| cluster.set_date(node, MARCH));
     (0..nodes).for_each(|node| cluster.start(node));
     // With this offset, no burst crosses the end of a fixed window.
@@ -49,7 +56,8 @@ fn exact_admissions(cluster: &Cluster) -> u64 {
     cluster.requests.iter().filter(|request| request.allowed).count() as u64
 }
 
-fn send_bursts(mut cluster: Cluster) -> Admitted {
+/// Returns what the ordinary scope admits of each burst, and what the exact scope admits in all.
+fn send_bursts(mut cluster: Cluster) -> ([u64; BURSTS as usize], u64) {
     let mut bursts = [0; BURSTS as usize];
     for admitted in &mut bursts {
         let next = cluster.now + INTERVAL;
@@ -60,7 +68,7 @@ fn send_bursts(mut cluster: Cluster) -> Admitted {
         }
         cluster.run_until(next);
     }
-    Admitted { first_burst: bursts[0], ordinary: bursts.iter().sum(), exact: exact_admissions(&cluster) }
+    (bursts, exact_admissions(&cluster))
 }
 
 fn kinds(limit: u32) -> [Quota; 3] {
@@ -69,19 +77,21 @@ fn kinds(limit: u32) -> [Quota; 3] {
 
 #[test]
 fn only_a_bucket_takes_back_an_excess() {
-    println!("| quota | one-way delay | first burst | bucket | fixed | sliding | exact |");
+    println!("| quota | one-way delay | first burst | bucket | fixed | sliding | mostly local | exact |");
     for (limit, delay) in [(100, 1), (5, 1), (100, 20)] {
         let delay = Duration::from_millis(delay);
         let central = BURSTS * u64::from(limit);
         let runs = Mutex::new(Vec::new());
         play_some_or_all("only_a_bucket_takes_back_an_excess", [1, 10], |seed, _| {
             let run = kinds(limit).map(|quota| {
-                let admitted = send_bursts(start(seed, NODES, quota, delay));
-                let Admitted { ordinary, exact, .. } = admitted;
+                let (bursts, exact) = send_bursts(start(seed, NODES, quota, delay));
+                let (_, mostly_local) = send_bursts(start_with(seed, NODES, quota, delay, true));
+                let ordinary = bursts.iter().sum();
                 assert!((central..=NODES as u64 * central).contains(&ordinary), "seed {seed}, {quota}: {ordinary}");
-                assert_eq!(exact, central, "seed {seed}, {quota}");
-                assert_eq!(send_bursts(start(seed, 1, quota, delay)).ordinary, central, "seed {seed}, {quota}");
-                admitted
+                assert_eq!((exact, mostly_local), (central, central), "seed {seed}, {quota}");
+                let (alone, _) = send_bursts(start(seed, 1, quota, delay));
+                assert_eq!(alone.iter().sum::<u64>(), central, "seed {seed}, {quota}");
+                Admitted { first_burst: bursts[0], ordinary, exact, mostly_local }
             });
             let [bucket, fixed, sliding] = run.each_ref().map(|admitted| admitted.ordinary);
             assert!(bucket < fixed.min(sliding), "seed {seed}: {bucket}, {fixed}, {sliding}");
@@ -93,8 +103,9 @@ fn only_a_bucket_takes_back_an_excess() {
         let first = mean(&|run| run[0].first_burst);
         let [bucket, fixed, sliding] = [0, 1, 2].map(|kind| mean(&|run| run[kind].ordinary) / central as f64);
         let exact = mean(&|run| run[0].exact) / central as f64;
+        let local = mean(&|run| run[0].mostly_local) / central as f64;
         println!(
-            "| {limit} a minute | {delay:?} | {first:.0} | {bucket:.2} | {fixed:.2} | {sliding:.2} | {exact:.2} |"
+            "| {limit} a minute | {delay:?} | {first:.0} | {bucket:.2} | {fixed:.2} | {sliding:.2} | {local:.2} | {exact:.2} |"
         );
     }
 }

@@ -50,6 +50,8 @@ pub struct Cluster {
     cut_by_newcomers: u64,
     /// Whether current nodes send frames that the released ones must skip.
     pub has_new_frames: bool,
+    /// The scope that gets requests while a node is replaced.
+    pub loaded_scope: &'static str,
     /// Whether the first nodes have fixed and sliding windows.
     pub release_has_sliding_windows: bool,
 }
@@ -66,6 +68,7 @@ impl Cluster {
             rejected_during_joins: 0,
             cut_by_newcomers: 0,
             has_new_frames: false,
+            loaded_scope: "default",
             release_has_sliding_windows: false,
         };
         (0..SIZE).for_each(|_| cluster.join(version, None));
@@ -78,7 +81,7 @@ impl Cluster {
     pub fn replace_oldest(&mut self, version: Version, label: usize) {
         let name = |index| format!("load-{label}-{index}");
         for (index, node) in self.nodes.iter().enumerate() {
-            node.ask(&format!("start-load {}", name(index)));
+            node.ask(&format!("start-load {} {}", self.loaded_scope, name(index)));
         }
         self.await_exchanges();
         let mut keys = vec![self.nodes[0].ask("stop-load")];
@@ -86,7 +89,7 @@ impl Cluster {
         self.join(version, None);
         keys.extend(self.nodes[..SIZE - 1].iter().map(|node| node.ask("stop-load")));
         for (index, keys) in keys.iter().enumerate() {
-            self.record(&Group { scope: "default", name: name(index), keys: keys.parse().unwrap() }, 1);
+            self.record(&Group { scope: self.loaded_scope, name: name(index), keys: keys.parse().unwrap() }, 1);
         }
     }
 

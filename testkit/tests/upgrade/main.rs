@@ -228,6 +228,32 @@ fn summing_nodes_share_a_quota_per_minute_with_a_released_node() {
     cluster.assert_no_failures();
 }
 
+/// Beside a released node, the scope is plain exact, because that node cannot answer a recall.
+#[test]
+fn mostly_local_scope_uses_shares_once_all_nodes_are_upgraded() {
+    let mut cluster = Cluster::start("shares", Version::Released, true);
+    cluster.loaded_scope = "shares";
+    for (step, version) in (1..).zip([Version::Current, Version::Current, Version::Current, Version::Released]) {
+        cluster.replace_oldest(version, step);
+        // A node has `local_decisions` only if it can use shares.
+        let local_decisions = |cluster: &Cluster| {
+            cluster.nodes.iter().map(|node| node.stats().get("local_decisions").copied()).collect::<Vec<_>>()
+        };
+        let before = local_decisions(&cluster);
+        let group = Group { scope: "shares", name: format!("burst-{step}"), keys: 50 };
+        let admitted: u64 = (0..5).map(|_| decide_on_all(&cluster, &group, 10)).sum();
+        assert_eq!(admitted, 10 * group.keys, "step {step}");
+        assert_eq!(local_decisions(&cluster) != before, !before.contains(&None), "step {step}: {before:?}");
+        cluster.record(&group, 100);
+        cluster.await_counts();
+        refund_on_all(&mut cluster, &group, 10);
+        for (node, _) in cluster.nodes.iter().zip(before).filter(|(_, decisions)| decisions.is_some()) {
+            assert_eq!(node.ask("problems"), "[]", "{node}");
+        }
+    }
+    cluster.assert_no_failures();
+}
+
 fn upgrade_and_roll_back(sealed: bool) {
     let mut cluster = Cluster::start("upgrade", Version::Released, sealed);
     let release_is_complete = cluster.nodes[0].is_complete;
