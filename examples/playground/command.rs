@@ -40,6 +40,8 @@ pub(crate) enum Limit {
     Shared,
     /// All requests are forwarded to a single node, which decides.
     Exact,
+    /// Like `Exact`, but each node admits a small share by itself while the bucket is more than half full.
+    MostlyLocal,
     /// Each node has a limit of its own, and shares nothing.
     Separate,
 }

@@ -103,7 +103,8 @@ impl Fleet {
         // Register the node with the relays. Until now they have dropped its datagrams, which is harmless.
         self.network.set_host(index, shared.local_addr());
         let exact = shared.default_scope().exact().timeout(OWNER_TIMEOUT)?;
-        let limiters = Limiters { shared, exact, separate: Limiter::local(self.quota) };
+        let mostly_local = exact.clone().mostly_local();
+        let limiters = Limiters { shared, exact, mostly_local, separate: Limiter::local(self.quota) };
         let node = &mut self.nodes[index];
         node.starts += 1;
         let seed = (index as u64) << 32 | node.starts;

@@ -51,6 +51,7 @@ pub(crate) struct Limiters {
     pub(crate) shared: Limiter,
     /// The exact version of the `shared` limiter. It uses the same buckets, but forwards requests to the key's owner.
     pub(crate) exact: Exact,
+    pub(crate) mostly_local: Exact,
     pub(crate) separate: Limiter,
 }
 
@@ -59,6 +60,7 @@ impl Limiters {
         match limit {
             Limit::Shared => self.shared.allow(KEY),
             Limit::Exact => self.exact.decide(KEY.as_bytes(), 1).await.is_ok_and(|decision| decision.allowed),
+            Limit::MostlyLocal => self.mostly_local.check(KEY).await.is_ok_and(|decision| decision.allowed),
             Limit::Separate => self.separate.allow(KEY),
         }
     }

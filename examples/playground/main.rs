@@ -4,7 +4,7 @@
 //! Each node has its own UDP and TCP port on loopback, and the nodes communicate only through these. Traffic to a node
 //! passes through a relay, which can delay and drop datagrams, and simulate a network partition; see `network.rs`.
 //! Every node gets requests for one hot key. The page compares the admissions of all nodes together with the quota. It
-//! can also switch the nodes to an exact limit, or to separate limits.
+//! can also switch the nodes to an exact limit, a mostly local one, or separate limits.
 //!
 //! The server listens only on 127.0.0.1, and the page loads nothing from the internet. Ctrl-C stops the program.
 

@@ -127,6 +127,7 @@ impl Show {
                 self.record(match kind {
                     Limit::Shared => "shared limit",
                     Limit::Exact => "exact limit",
+                    Limit::MostlyLocal => "mostly local limit",
                     Limit::Separate => "separate limits",
                 });
             }

@@ -198,6 +198,7 @@ function story(state, isOver, asked) {
   if (asked < state.rate * 0.97) return 'The load is below the quota, so no request is refused.';
   if (isOver) return 'Each node decided before it knew the latest admissions of the others.';
   if (state.limit === 'exact') return 'For each key, one node decides on all requests. So the limit holds exactly.';
+  if (state.limit === 'mostly_local') return 'Each node admits a small share by itself, and one node hands out the rest. So the limit holds.';
   if (state.loss >= 50) return `${state.loss} % of all datagrams are lost. The remaining ones carry the updates.`;
   return up === 1 ? 'One node admits the whole quota.' : `${nodes} together admit one quota, without a central server.`;
 }

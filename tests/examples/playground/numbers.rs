@@ -128,6 +128,10 @@ async fn flash_crowd_exceeds_a_shared_limit_but_not_an_exact_one() {
     // Each of the five nodes admits most of a burst before it learns what the other nodes have admitted.
     page.flash_crowd_exceeds_by("more than a burst", |excess| excess > 20.0).await;
 
+    page.browser.click("label:has(input[value=mostly_local])").await;
+    page.shows("#story", "the shares", |text| text.contains("a small share by itself")).await;
+    page.flash_crowd_exceeds_by("nothing with shares", |excess| excess < 5.0).await;
+
     page.browser.click("label:has(input[value=exact])").await;
     page.shows("#story", "that one node decides", |text| text.contains("one node decides on all requests")).await;
     page.flash_crowd_exceeds_by("nothing", |excess| excess < 5.0).await;
