@@ -9,6 +9,7 @@
 mod batch;
 mod calls;
 mod cluster;
+mod mostly_local;
 mod pauses;
 mod service;
 mod single;
@@ -24,5 +25,6 @@ fn main() {
     cluster::run(&options);
     service::run(&options);
     calls::run(&options);
+    mostly_local::run(&options);
     pauses::run(&options);
 }

@@ -40,7 +40,7 @@ const SLIDING: Quota = Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 22] = [
+const CASES: [(&str, Case); 23] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
@@ -68,6 +68,7 @@ const CASES: [(&str, Case); 22] = [
     }),
     ("configured", configured),
     ("paid-plan", |_, decisions| paid_plan(decisions)),
+    ("mostly-local", mostly_local),
     ("layer", |_, decisions| layer(&[HeaderStyle::Draft10], decisions)),
     ("layer-no-headers", |_, decisions| layer(&[], decisions)),
 ];
@@ -99,6 +100,7 @@ fn with_node(decide: impl FnOnce(&Limiter) -> usize) -> usize {
 fn with_peer(decide: impl FnOnce(&Limiter) -> usize) -> usize {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let [node, _peer] = runtime.block_on(nodes::pair(|| Limiter::builder(BUCKET)));
+    runtime.block_on(node.ready());
     decide(&node)
 }
 
@@ -170,6 +172,14 @@ fn paid_plan(decisions: usize) -> usize {
             let customer = pro.starting_at(*start).expect("a valid start");
             black_box(now(customer.check(key)).expect("no owner")).allowed
         })
+    })
+}
+
+/// Decides in the node's share. [`now`] panics if a request has to ask its owner.
+fn mostly_local(keys: &[String], decisions: usize) -> usize {
+    with_peer(|node| {
+        let api = node.scope("api", BUCKET).exact().mostly_local();
+        repeat(keys, decisions, |key| black_box(now(api.check(key)).expect("a share")).allowed)
     })
 }
 
