@@ -24,7 +24,8 @@ fn file_of_the_guide_sets_limits_and_a_monthly_quota() {
         timeout: Duration::from_millis(200),
         on_timeout: OnTimeout::Decide,
     };
-    let models = InFlightSettings { max_wait: Duration::from_secs(2), on_timeout: OnTimeout::Refuse, ..defaults };
+    let (max_wait, timeout) = (Duration::from_secs(2), Duration::from_millis(500));
+    let models = InFlightSettings { max_wait, timeout, on_timeout: OnTimeout::Refuse, ..defaults };
     assert_eq!(config.in_flight, [("exports".into(), (2, defaults)), ("models".into(), (5, models))].into());
     assert_eq!(config.quota.carrier(), Some(crate::Window::Month));
 }
