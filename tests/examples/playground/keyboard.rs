@@ -51,9 +51,9 @@ async fn page_works_with_the_keyboard_only() {
 
     page.browser.run("document.activeElement.blur()", json!([])).await;
     page.tab_to("shared").await;
-    page.browser.press(&[key::DOWN, key::DOWN]).await;
+    page.browser.press(&[key::DOWN; 3]).await;
     page.settles("#sum", 270.0, 320.0).await;
-    page.browser.press(&[key::UP, key::UP]).await;
+    page.browser.press(&[key::UP; 3]).await;
     page.settles("#sum", 85.0, 115.0).await;
 
     page.tab_to("cut").await;
