@@ -50,7 +50,7 @@ fn mostly_local_rule_stands_beside_strict_and_ordinary_rules() {
 #[test]
 fn rule_keeps_its_counts_when_it_becomes_mostly_local() {
     let folder = Folder::new();
-    let servers = cluster(&folder.write("a.yaml", rules("false")), &["--exact-timeout=30s"]);
+    let servers = cluster(&folder.write("a.yaml", rules("false")), &["--exact-timeout=30s", "--debug-port=0"]);
     assert_eq!(servers[0].ask("api", "ann", 25), (200, 35));
     eventually("all instances have the count", || servers.iter().all(|server| server.ask("api", "ann", 0).1 == 35));
     folder.write("a.yaml", rules("mostly_local"));
