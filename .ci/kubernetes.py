@@ -197,6 +197,20 @@ def adds_only_a_volume(stateful_set, deployment):
         check(spec[field] == deployment["spec"][field], f"the StatefulSet and the deployment differ in their {field}")
 
 
+def severities(path):
+    groups = yaml.safe_load(path.read_text())["groups"]
+    return {rule["alert"]: rule.get("labels", {}).get("severity") for group in groups for rule in group["rules"]}
+
+
+def alerts_have_a_severity():
+    """An alert that the chart has too must have the same severity there."""
+    in_chart = severities(pathlib.Path("server/chart/alerts.yaml"))
+    for name, severity in severities(HOME / "alerts.yaml").items():
+        check(severity in ("warning", "critical"), f"the alert {name} has the severity {severity}, not warning or critical")
+        wanted = in_chart.get(name.replace("Peerlimit", "PeerlimitServer"), severity)
+        check(severity == wanted, f"the alert {name} has the severity {severity}, but {wanted} in the chart")
+
+
 found = [*documents("manifests/*.yaml"), *documents("variants/*.yaml")]
 (deployment,) = (document for _, document in found if document["kind"] == "Deployment")
 schemas(found)
@@ -208,6 +222,7 @@ adds_only_a_volume(stateful_set, deployment)
 sidecar = [*documents("sidecar/*.yaml")]
 schemas(sidecar)
 sidecar_fits_together(sidecar)
+alerts_have_a_severity()
 for failure in failures:
     print(failure)
 if failures:

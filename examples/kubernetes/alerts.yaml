@@ -1,31 +1,37 @@
 # Alerts for Prometheus. List this file under `rule_files` in its configuration.
+# An alert is critical if limits no longer hold across the cluster.
 groups:
   - name: peerlimit
     rules:
       - alert: PeerlimitProblem
         expr: peerlimit_problems == 1
         for: 2m
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} has the problem {{ $labels.problem }}; its log has the remedy"
       - alert: PeerlimitIsolated
         expr: peerlimit_isolated == 1
         for: 1m
+        labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} cannot reach its peers, and admits the whole quota on its own"
       # Also fires if discovery finds nothing, for example because of a misspelt DNS name. It assumes one cluster per job.
       - alert: PeerlimitAlone
         expr: peerlimit_members == 1 and on (job) count by (job) (peerlimit_members > 0) > 1
         for: 5m
+        labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} has no peers although other nodes run, and admits the whole quota on its own"
       - alert: PeerlimitSyncFailing
         expr: peerlimit_sync_failing == 1
         for: 1m
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} cannot sync with its peers, and may lack counts; open the gossip port for TCP too, and check the MTU"
       - alert: PeerlimitOverloaded
         expr: peerlimit_overloaded == 1
         for: 1m
+        labels: { severity: critical }
         annotations:
           summary: "updates wait on {{ $labels.node }} ({{ $labels.cause }}), so keys may exceed their quota"
           description: >-
@@ -34,44 +40,54 @@ groups:
       - alert: PeerlimitDiscoveryFailing
         expr: peerlimit_failing_discoverers > 0
         for: 10m
+        labels: { severity: warning }
         annotations:
           summary: "discovery fails on {{ $labels.node }}, so it may not find its peers"
       - alert: PeerlimitShortOfMemory
         expr: peerlimit_short_of_memory == 1
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} has no room for all keys, so some counts are wrong; raise max_memory"
       - alert: PeerlimitSnapshotOld
         expr: peerlimit_snapshot_age_seconds > 300
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} has saved no snapshot for five minutes; check its disk"
       - alert: PeerlimitSnapshotRejected
         expr: peerlimit_snapshot_rejected == 1
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} has started without its snapshot, and may lack counts"
       - alert: PeerlimitPartialMerge
         expr: increase(peerlimit_partial_merges_total[1h]) > 0
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} could not add up all counts after a partition; raise max_memory to cover longer ones"
       - alert: PeerlimitMismatchedPeers
         expr: peerlimit_mismatched_peers > 0
         for: 10m
+        labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} shares no limits with some peers; give all nodes the same digest secret"
       - alert: PeerlimitClockSkew
         expr: peerlimit_clock_skew_seconds > 10
         for: 5m
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} and {{ $labels.peer }} have different wall clocks, and may count in different windows"
       - alert: PeerlimitTimeZonesDiffer
         expr: peerlimit_time_zones_differ == 1
+        labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} and some peers have different time zone rules, and each group admits the whole quota"
       - alert: PeerlimitExactTrouble
         expr: peerlimit_exact_trouble == 1
         for: 1m
+        labels: { severity: warning }
         annotations:
           summary: "exact scopes on {{ $labels.node }} cannot keep their promise: {{ $labels.cause }}"
       - alert: PeerlimitPanicked
         expr: increase(peerlimit_panics_total[1h]) > 0
+        labels: { severity: warning }
         annotations:
           summary: "a background task of {{ $labels.node }} panicked and was restarted"
