@@ -68,6 +68,49 @@ pub enum Reason {
 }
 
 impl Decision {
+    /// Returns why the request was refused, or `None` if it may pass.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota, Reason};
+    ///
+    /// let limiter = Limiter::local(Quota::per_hour(10));
+    /// limiter.default_scope().block("abuser");
+    /// assert_eq!(limiter.check("abuser").reason(), Some(Reason::Blocked));
+    /// assert_eq!(limiter.check_n("ann", 11).reason(), Some(Reason::CostAboveBurst));
+    /// assert_eq!(limiter.check_n("ann", 10).reason(), None);
+    /// assert_eq!(limiter.check("ann").reason(), Some(Reason::OverQuota));
+    /// ```
+    pub const fn reason(&self) -> Option<Reason> {
+        match self {
+            Self { allowed: true, .. } => None,
+            Self { imposed: Some(reason), .. } => Some(*reason),
+            Self { retry_after: Some(_), .. } => Some(Reason::OverQuota),
+            Self { limit: 0, .. } => Some(Reason::RefusesAll),
+            _ => Some(Reason::CostAboveBurst),
+        }
+    }
+
+    /// Returns whether this request can never pass, for example because its cost exceeds the burst.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// let limiter = Limiter::local(Quota::per_second(10));
+    /// assert!(limiter.check_n("key", 11).is_impossible());
+    /// assert!(!limiter.check_n("key", 10).is_impossible());
+    /// ```
+    pub const fn is_impossible(&self) -> bool {
+        !self.allowed && self.retry_after.is_none()
+    }
+
+    /// Returns the time until the oldest permit of a sliding window returns, rounded up to whole seconds.
+    ///
+    /// Returns `None` if that is no earlier than [`reset_after`](Self::reset_after), if the decision has a
+    /// [`retry_after`](Self::retry_after), and for other kinds of quotas.
+    pub fn first_return(&self) -> Option<Duration> {
+        self.first_return.map(|seconds| Duration::from_secs(seconds.get().into()))
+    }
+
     /// Returns a decision that allows a request. The arguments set the fields of the same names.
     pub const fn allow(limit: u64, remaining: u64, reset_after: Duration) -> Self {
         Self {
@@ -108,49 +151,6 @@ impl Decision {
         let seconds = (time.as_secs() + u64::from(time.subsec_nanos() != 0)).max(1);
         let earlier = u32::try_from(seconds).ok().filter(|_| Duration::from_secs(seconds) < self.reset_after);
         Self { first_return: earlier.and_then(NonZeroU32::new), ..self }
-    }
-
-    /// Returns the time until the oldest permit of a sliding window returns, rounded up to whole seconds.
-    ///
-    /// Returns `None` if that is no earlier than [`reset_after`](Self::reset_after), if the decision has a
-    /// [`retry_after`](Self::retry_after), and for other kinds of quotas.
-    pub fn first_return(&self) -> Option<Duration> {
-        self.first_return.map(|seconds| Duration::from_secs(seconds.get().into()))
-    }
-
-    /// Returns why the request was refused, or `None` if it may pass.
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota, Reason};
-    ///
-    /// let limiter = Limiter::local(Quota::per_hour(10));
-    /// limiter.default_scope().block("abuser");
-    /// assert_eq!(limiter.check("abuser").reason(), Some(Reason::Blocked));
-    /// assert_eq!(limiter.check_n("ann", 11).reason(), Some(Reason::CostAboveBurst));
-    /// assert_eq!(limiter.check_n("ann", 10).reason(), None);
-    /// assert_eq!(limiter.check("ann").reason(), Some(Reason::OverQuota));
-    /// ```
-    pub const fn reason(&self) -> Option<Reason> {
-        match self {
-            Self { allowed: true, .. } => None,
-            Self { imposed: Some(reason), .. } => Some(*reason),
-            Self { retry_after: Some(_), .. } => Some(Reason::OverQuota),
-            Self { limit: 0, .. } => Some(Reason::RefusesAll),
-            _ => Some(Reason::CostAboveBurst),
-        }
-    }
-
-    /// Returns whether this request can never pass, for example because its cost exceeds the burst.
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota};
-    ///
-    /// let limiter = Limiter::local(Quota::per_second(10));
-    /// assert!(limiter.check_n("key", 11).is_impossible());
-    /// assert!(!limiter.check_n("key", 10).is_impossible());
-    /// ```
-    pub const fn is_impossible(&self) -> bool {
-        !self.allowed && self.retry_after.is_none()
     }
 }
 

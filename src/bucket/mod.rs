@@ -3,18 +3,23 @@
 //! All functions in this module are integer arithmetic on their arguments. They never read a clock, take a lock, or
 //! perform I/O.
 
+// rustdoc lists the methods of `Quota` in the order of these modules. The blank lines keep rustfmt from sorting them.
+mod rates;
+mod sliding;
+
+mod quota;
+
+mod fixed;
+mod start;
+
 mod count_kind;
 mod decision;
 mod depletion;
-mod fixed;
 mod gcra;
 mod level;
 mod parse;
-mod quota;
 mod quota_error;
 mod schedule;
-mod sliding;
-mod start;
 mod timestamp;
 mod window;
 mod window_id;

@@ -76,36 +76,9 @@ impl<R: Limits> RateLimitLayer<R> {
         let shared = Shared { limits: Arc::new(limits), options: Options::default() };
         Self { shared: Arc::new(shared), bodies: PhantomData }
     }
-
-    /// Keeps the service's body type for responses. With axum, this saves an allocation for each request.
-    ///
-    /// By default the response body is a [`ResponseBody`](super::ResponseBody), which works with every service. axum
-    /// must box such a body, because it is not axum's own type.
-    ///
-    /// The service's body type must implement `From<Bytes>`, as axum's `Body` and http-body-util's `Full` do. hyper's
-    /// `Incoming` and tonic's `Body` do not.
-    ///
-    /// The layer then cannot read trailers, so do not combine this with a [`ByResponse`] for gRPC calls.
-    pub fn keep_body(self) -> RateLimitLayer<R, Kept> {
-        RateLimitLayer { shared: self.shared, bodies: PhantomData }
-    }
 }
 
 impl<R: Limits, M> RateLimitLayer<R, M> {
-    pub(crate) fn set(mut self, set: impl FnOnce(&mut Options)) -> Self {
-        // Copy on write: existing clones of this layer keep their settings.
-        set(&mut Arc::make_mut(&mut self.shared).options);
-        self
-    }
-
-    /// Selects the rate limit headers added to responses. Default: [`HeaderStyle::Draft10`]. An empty list disables
-    /// them.
-    ///
-    /// `Retry-After` is not affected: it is sent whenever a rate-limited request could succeed later.
-    pub fn headers(self, styles: impl IntoIterator<Item = HeaderStyle>) -> Self {
-        self.set(|options| options.styles = styles.into_iter().collect())
-    }
-
     /// Sets what happens to a request if the limiter returns an error, for example because a Redis server is down.
     /// Default: [`OnError::Pass`], which admits the request and logs a warning.
     ///
@@ -115,51 +88,12 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
         self.set(|options| options.on_error = on_error)
     }
 
-    /// Limits CORS preflight requests like all other requests.
+    /// Selects the rate limit headers added to responses. Default: [`HeaderStyle::Draft10`]. An empty list disables
+    /// them.
     ///
-    /// By default, preflight requests are not limited. Browsers send them automatically. A web page can neither avoid a
-    /// preflight request nor detect that it was refused.
-    ///
-    /// A preflight request is an `OPTIONS` request with the header fields `Origin` and `Access-Control-Request-Method`,
-    /// and without `Authorization`, `Content-Type` or a field that announces a body. **Any client can send one,** in
-    /// HTTP/2 even with a body. So call this method if your service ignores the request's method, as tonic, a plain
-    /// hyper service, and axum's `any` and `fallback` do. Put a CORS layer outside, where it still answers browsers.
-    pub fn count_preflight(self) -> Self {
-        self.set(|options| options.counts_preflight = true)
-    }
-
-    /// Adds a `Vec<Decision>` to the extensions of admitted requests, with the decision of each limit. Stacked layers
-    /// append their decisions to the same `Vec`.
-    ///
-    /// [`Decision::policy`](crate::Decision::policy) names the limit. [`shadowed`](crate::Decision::shadowed) is set if
-    /// the request exceeded a limit in shadow mode. If a limiter fails, its limit is left out.
-    pub fn insert_decisions(self) -> Self {
-        self.set(|options| options.inserts_decisions = true)
-    }
-
-    /// Calculates the cost of requests from their responses, for example to charge only failed logins. See
-    /// [`ByResponse`]. A second call replaces the first, so combine all conditions in one function.
-    pub fn by_response(self, by_response: ByResponse) -> Self {
-        self.set(|options| options.by_response = Some(by_response))
-    }
-
-    /// Sets the cost of a [reservation](Limit::reserve) that no handler takes. By default, it costs its estimate.
-    ///
-    /// A router rejects a wrong method or a malformed body before the handler runs, so nothing settles the reservation.
-    /// The same happens if an inner layer answers the request.
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota, http::{Limit, RateLimitLayer, key}};
-    ///
-    /// let tokens = Limiter::local(Quota::per_minute(10_000));
-    /// // A rejected request costs 1 token instead of 900.
-    /// let layer = RateLimitLayer::limits(Limit::new(tokens, key::bearer_token()).reserve(|_| 900)).cost_if_untaken(1);
-    /// ```
-    ///
-    /// A handler takes a reservation by settling it, by setting its cost, or by keeping it beyond the response's head.
-    /// If the client disconnects before the service has answered, this setting does not apply.
-    pub fn cost_if_untaken(self, cost: u64) -> Self {
-        self.set(|options| options.cost_if_untaken = Some(cost))
+    /// `Retry-After` is not affected: it is sent whenever a rate-limited request could succeed later.
+    pub fn headers(self, styles: impl IntoIterator<Item = HeaderStyle>) -> Self {
+        self.set(|options| options.styles = styles.into_iter().collect())
     }
 
     /// Sets a function that creates the response to refused requests. Default: [`Refusal::response`].
@@ -191,6 +125,74 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
         F: Fn(&RequestHead<'_>, &Refusal<'_>) -> Response<Bytes> + Send + Sync + 'static,
     {
         self.set(|options| options.refusal = Some(Arc::new(refusal)))
+    }
+
+    /// Calculates the cost of requests from their responses, for example to charge only failed logins. See
+    /// [`ByResponse`]. A second call replaces the first, so combine all conditions in one function.
+    pub fn by_response(self, by_response: ByResponse) -> Self {
+        self.set(|options| options.by_response = Some(by_response))
+    }
+
+    /// Limits CORS preflight requests like all other requests.
+    ///
+    /// By default, preflight requests are not limited. Browsers send them automatically. A web page can neither avoid a
+    /// preflight request nor detect that it was refused.
+    ///
+    /// A preflight request is an `OPTIONS` request with the header fields `Origin` and `Access-Control-Request-Method`,
+    /// and without `Authorization`, `Content-Type` or a field that announces a body. **Any client can send one,** in
+    /// HTTP/2 even with a body. So call this method if your service ignores the request's method, as tonic, a plain
+    /// hyper service, and axum's `any` and `fallback` do. Put a CORS layer outside, where it still answers browsers.
+    pub fn count_preflight(self) -> Self {
+        self.set(|options| options.counts_preflight = true)
+    }
+
+    pub(crate) fn set(mut self, set: impl FnOnce(&mut Options)) -> Self {
+        // Copy on write: existing clones of this layer keep their settings.
+        set(&mut Arc::make_mut(&mut self.shared).options);
+        self
+    }
+
+    /// Adds a `Vec<Decision>` to the extensions of admitted requests, with the decision of each limit. Stacked layers
+    /// append their decisions to the same `Vec`.
+    ///
+    /// [`Decision::policy`](crate::Decision::policy) names the limit. [`shadowed`](crate::Decision::shadowed) is set if
+    /// the request exceeded a limit in shadow mode. If a limiter fails, its limit is left out.
+    pub fn insert_decisions(self) -> Self {
+        self.set(|options| options.inserts_decisions = true)
+    }
+
+    /// Sets the cost of a [reservation](Limit::reserve) that no handler takes. By default, it costs its estimate.
+    ///
+    /// A router rejects a wrong method or a malformed body before the handler runs, so nothing settles the reservation.
+    /// The same happens if an inner layer answers the request.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota, http::{Limit, RateLimitLayer, key}};
+    ///
+    /// let tokens = Limiter::local(Quota::per_minute(10_000));
+    /// // A rejected request costs 1 token instead of 900.
+    /// let layer = RateLimitLayer::limits(Limit::new(tokens, key::bearer_token()).reserve(|_| 900)).cost_if_untaken(1);
+    /// ```
+    ///
+    /// A handler takes a reservation by settling it, by setting its cost, or by keeping it beyond the response's head.
+    /// If the client disconnects before the service has answered, this setting does not apply.
+    pub fn cost_if_untaken(self, cost: u64) -> Self {
+        self.set(|options| options.cost_if_untaken = Some(cost))
+    }
+}
+
+impl<R: Limits> RateLimitLayer<R> {
+    /// Keeps the service's body type for responses. With axum, this saves an allocation for each request.
+    ///
+    /// By default the response body is a [`ResponseBody`](super::ResponseBody), which works with every service. axum
+    /// must box such a body, because it is not axum's own type.
+    ///
+    /// The service's body type must implement `From<Bytes>`, as axum's `Body` and http-body-util's `Full` do. hyper's
+    /// `Incoming` and tonic's `Body` do not.
+    ///
+    /// The layer then cannot read trailers, so do not combine this with a [`ByResponse`] for gRPC calls.
+    pub fn keep_body(self) -> RateLimitLayer<R, Kept> {
+        RateLimitLayer { shared: self.shared, bodies: PhantomData }
     }
 }
 

@@ -8,33 +8,27 @@ use crate::{
 use super::Scope;
 
 impl Scope {
-    /// Turns shadow mode on or off. In shadow mode, requests beyond the quota are admitted, and their decisions are
-    /// marked as [`shadowed`](crate::Decision::shadowed). Use this mode for a soft limit that only warns, or to try a quota on
-    /// live traffic.
+    /// Resets a key's bucket to full, as a [refund](Self::refund). The reset reaches all members, so call it on one.
+    /// It also applies while the key is exempt, blocked or banned.
     ///
-    /// Shadowed requests still consume permits, and can put a key into debt by up to one burst. Until the debt is paid
-    /// back, the key's requests are marked as shadowed, or refused if shadow mode is turned off.
+    /// The middleware derives its keys from requests. Name them with the functions of `http::key::of`:
     ///
-    /// The setting applies to this node only, so set it on all members.
+    /// An open [`Reservation`](crate::Reservation) still refunds its unused permits afterwards, which can erase newer
+    /// usage.
     ///
     /// ```
-    /// use peerlimit::{Limiter, Quota};
+    /// # #[cfg(feature = "tower")] {
+    /// use peerlimit::{Limiter, Quota, http::key};
     ///
-    /// let limiter = Limiter::local(Quota::per_hour(100));
-    /// let soft = limiter.scope("soft", Quota::per_hour(80));
-    /// soft.set_shadow(true);
-    /// assert!(!soft.check_n("user:123", 80).shadowed);
-    /// let decision = soft.check("user:123");
-    /// assert!(decision.allowed && decision.shadowed);
+    /// let users = Limiter::local(Quota::per_second(100)).scope("users", Quota::per_day(60));
+    /// let token = key::of::bearer_token("sk-abc");
+    /// assert!(users.check_n(&token, 60).allowed);
+    /// users.reset(&token);
+    /// assert_eq!(users.peek(&token).remaining, 60);
+    /// # }
     /// ```
-    pub fn set_shadow(&self, shadow: bool) {
-        self.spec.controls().set_shadow(shadow);
-    }
-
-    /// Returns whether the scope is in [shadow mode](Self::set_shadow).
-    #[must_use]
-    pub fn is_shadow(&self) -> bool {
-        self.spec.controls().is_shadow()
+    pub fn reset(&self, key: impl AsRef<[u8]>) {
+        self.refund(key, RESET_PERMITS);
     }
 
     /// Admits all requests for a key without consuming permits, until [`release`](Self::release). Use it for health
@@ -83,27 +77,33 @@ impl Scope {
         self.spec.set_override(key.as_ref(), None);
     }
 
-    /// Resets a key's bucket to full, as a [refund](Self::refund). The reset reaches all members, so call it on one.
-    /// It also applies while the key is exempt, blocked or banned.
+    /// Turns shadow mode on or off. In shadow mode, requests beyond the quota are admitted, and their decisions are
+    /// marked as [`shadowed`](crate::Decision::shadowed). Use this mode for a soft limit that only warns, or to try a quota on
+    /// live traffic.
     ///
-    /// The middleware derives its keys from requests. Name them with the functions of `http::key::of`:
+    /// Shadowed requests still consume permits, and can put a key into debt by up to one burst. Until the debt is paid
+    /// back, the key's requests are marked as shadowed, or refused if shadow mode is turned off.
     ///
-    /// An open [`Reservation`](crate::Reservation) still refunds its unused permits afterwards, which can erase newer
-    /// usage.
+    /// The setting applies to this node only, so set it on all members.
     ///
     /// ```
-    /// # #[cfg(feature = "tower")] {
-    /// use peerlimit::{Limiter, Quota, http::key};
+    /// use peerlimit::{Limiter, Quota};
     ///
-    /// let users = Limiter::local(Quota::per_second(100)).scope("users", Quota::per_day(60));
-    /// let token = key::of::bearer_token("sk-abc");
-    /// assert!(users.check_n(&token, 60).allowed);
-    /// users.reset(&token);
-    /// assert_eq!(users.peek(&token).remaining, 60);
-    /// # }
+    /// let limiter = Limiter::local(Quota::per_hour(100));
+    /// let soft = limiter.scope("soft", Quota::per_hour(80));
+    /// soft.set_shadow(true);
+    /// assert!(!soft.check_n("user:123", 80).shadowed);
+    /// let decision = soft.check("user:123");
+    /// assert!(decision.allowed && decision.shadowed);
     /// ```
-    pub fn reset(&self, key: impl AsRef<[u8]>) {
-        self.refund(key, RESET_PERMITS);
+    pub fn set_shadow(&self, shadow: bool) {
+        self.spec.controls().set_shadow(shadow);
+    }
+
+    /// Returns whether the scope is in [shadow mode](Self::set_shadow).
+    #[must_use]
+    pub fn is_shadow(&self) -> bool {
+        self.spec.controls().is_shadow()
     }
 
     /// Starts to track the keys that request the most permits. [`top_keys`](Self::top_keys) returns them. `room` is the

@@ -68,17 +68,6 @@ impl Limiter {
         }
     }
 
-    /// Returns whether this node is ready; see [`ready`](Self::ready).
-    #[must_use]
-    pub fn is_ready(&self) -> bool {
-        self.shared.node.as_ref().is_none_or(Node::is_ready)
-    }
-
-    /// Like [`ready`](Self::ready), but blocks the thread; for a node [on its own thread](super::Builder::start_on_thread).
-    pub fn ready_blocking(&self) {
-        self.block_on(self.ready());
-    }
-
     /// Waits until this node is [ready](Self::ready), and can replace an older one without a loss of counts. If a deploy
     /// waits for this, a fault stalls it, and the old nodes keep the counts. The node decides on requests meanwhile.
     ///
@@ -100,10 +89,25 @@ impl Limiter {
         self.counts_status()
     }
 
-    /// Like [`wait_for_counts`](Self::wait_for_counts), but blocks the thread.
-    pub fn wait_for_counts_blocking(&self) -> CountsStatus {
-        self.shared.node.iter().for_each(|node| self.block_on(node.wait_for_counts()));
-        self.counts_status()
+    /// Publishes the last admissions, sends a leave message, and stops all tasks. Returns when the port is free, or
+    /// after three seconds. With a [snapshot file](super::Builder::snapshot_file), it then saves the last snapshot, and waits
+    /// for the disk. [`health`](Self::health) shows whether that has failed.
+    ///
+    /// Within these three seconds, it waits for the charges and refunds that are under way in exact scopes, including
+    /// the settlements of reservations and of the middleware. Calls to members get the first half second, and calls to
+    /// Redis the whole time. It logs those that do not finish. It does not wait for a reservation that is still open.
+    ///
+    /// The limiter can still be used afterwards; this node then limits on its own. Further calls only wait for new
+    /// charges and refunds.
+    pub async fn close(&self) {
+        close(self.shared.node.as_ref(), &self.shared.corrections, Waiting::Async).await;
+        self.shared.snapshots.close().await;
+    }
+
+    /// Returns whether this node is ready; see [`ready`](Self::ready).
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.shared.node.as_ref().is_none_or(Node::is_ready)
     }
 
     /// Returns whether this node has the counts of the cluster. Let a readiness probe fail while they are
@@ -119,19 +123,15 @@ impl Limiter {
         self.shared.node.iter().for_each(Node::waive_counts);
     }
 
-    /// Publishes the last admissions, sends a leave message, and stops all tasks. Returns when the port is free, or
-    /// after three seconds. With a [snapshot file](super::Builder::snapshot_file), it then saves the last snapshot, and waits
-    /// for the disk. [`health`](Self::health) shows whether that has failed.
-    ///
-    /// Within these three seconds, it waits for the charges and refunds that are under way in exact scopes, including
-    /// the settlements of reservations and of the middleware. Calls to members get the first half second, and calls to
-    /// Redis the whole time. It logs those that do not finish. It does not wait for a reservation that is still open.
-    ///
-    /// The limiter can still be used afterwards; this node then limits on its own. Further calls only wait for new
-    /// charges and refunds.
-    pub async fn close(&self) {
-        close(self.shared.node.as_ref(), &self.shared.corrections, Waiting::Async).await;
-        self.shared.snapshots.close().await;
+    /// Like [`ready`](Self::ready), but blocks the thread; for a node [on its own thread](super::Builder::start_on_thread).
+    pub fn ready_blocking(&self) {
+        self.block_on(self.ready());
+    }
+
+    /// Like [`wait_for_counts`](Self::wait_for_counts), but blocks the thread.
+    pub fn wait_for_counts_blocking(&self) -> CountsStatus {
+        self.shared.node.iter().for_each(|node| self.block_on(node.wait_for_counts()));
+        self.counts_status()
     }
 
     /// Like [`close`](Self::close), but blocks the thread; for a local limiter, or a node

@@ -1,31 +1,42 @@
 //! The public handles: [`Limiter`] and [`Scope`], and the types that they return.
 
-#[cfg(feature = "config")]
-mod apply;
-mod builder;
+// rustdoc lists a type's methods in the order of these modules, and the methods in this file last. So the most important
+// modules come first. The blank lines keep rustfmt from sorting them.
+mod create;
+
 mod check;
-mod configured;
-mod controls;
-mod decision_times;
-mod error;
+mod scope;
+
+mod builder;
 mod exact;
+mod life;
+
 mod health;
 mod in_flight;
-mod life;
+mod wait;
+
+mod controls;
+mod usage;
+
+mod rules;
+
+mod configured;
 #[cfg(feature = "metrics")]
 mod metrics;
-mod modes;
 mod named;
-mod rate_limiter;
-mod rules;
-mod scope;
-mod scope_error;
-mod secrets;
 mod snapshots;
 mod starts;
 mod stats;
-mod usage;
-mod wait;
+
+// These modules add no public methods to the handles.
+#[cfg(feature = "config")]
+mod apply;
+mod decision_times;
+mod error;
+mod modes;
+mod rate_limiter;
+mod scope_error;
+mod secrets;
 mod watch;
 
 #[cfg(test)]
@@ -122,30 +133,6 @@ pub(crate) struct Shared {
 }
 
 impl Limiter {
-    /// Returns a builder for a limiter whose default scope has `quota`. [`Builder::start`] starts the limiter.
-    pub fn builder(quota: Quota) -> Builder {
-        Builder::new(quota)
-    }
-
-    /// Creates a limiter for one process. It decides like a limiter with peers, but needs no network and no async
-    /// runtime.
-    ///
-    /// It uses at most 64 MiB, which is enough for more than a million keys. Beyond that, new keys evict buckets that
-    /// have refilled; see [`Builder::max_memory`]. For other settings, such as a snapshot file, use
-    /// [`Builder::start_local`].
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota};
-    ///
-    /// let limiter = Limiter::local(Quota::per_minute(2));
-    /// assert!(limiter.allow("user:123"));
-    /// assert!(limiter.allow("user:123"));
-    /// assert!(!limiter.allow("user:123"));
-    /// ```
-    pub fn local(quota: Quota) -> Self {
-        Self::local_with_clock(quota, Clock::system())
-    }
-
     /// Creates a local limiter like [`Limiter::local`], with a clock of your choice, such as a
     /// [`ManualClock`](crate::ManualClock) or [`Clock::tokio`] in tests.
     pub fn local_with_clock(quota: Quota, clock: impl Into<Clock>) -> Self {
@@ -176,120 +163,6 @@ impl Limiter {
             _stop: None,
         });
         Self { default: Scope::from_spec(default, &shared), shared }
-    }
-
-    /// Waits until a request for `key` is admitted. Its permit is consumed when this method returns, not before.
-    ///
-    /// Callers that wait for the same key on this node are admitted in order of arrival, and nodes
-    /// [take turns](crate::guide::waiting). Calls to [`check`](Self::check) bypass this queue. Dropping the future
-    /// consumes nothing. Later callers overtake a future that is no longer polled.
-    ///
-    /// ```
-    /// # async fn run(limiter: peerlimit::Limiter) -> Result<(), Box<dyn std::error::Error>> {
-    /// use std::time::Duration;
-    ///
-    /// limiter.until_ready("api.example.com").await?;
-    /// // Call the API. For a cost of 5, and a wait of at most two seconds:
-    /// limiter.until_ready_n("api.example.com", 5, Duration::from_secs(2)).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// Returns [`WaitError::Impossible`] if the quota [refuses all](Quota::refuse_all) requests, or the key is
-    /// [blocked](Scope::block).
-    ///
-    /// # Panics
-    ///
-    /// Panics if the caller has to wait for permits or a turn, but is not on a tokio runtime with its timer enabled.
-    pub async fn until_ready(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
-        self.default.until_ready(key).await
-    }
-
-    /// Waits until `cost` permits are available for `key`, then consumes them. See [`until_ready`](Self::until_ready).
-    ///
-    /// `wait` is the timeout, as a `Duration` or a [`Wait`]. Small requests do not overtake a large one in the queue,
-    /// because they could starve it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`WaitError::Impossible`] immediately if the cost is above the burst. Returns [`WaitError::TooLong`] as
-    /// soon as it is clear that the wait would exceed the timeout. Nothing is consumed in either case.
-    ///
-    /// # Panics
-    ///
-    /// Panics in the same cases as [`until_ready`](Self::until_ready).
-    pub async fn until_ready_n(
-        &self,
-        key: impl AsRef<[u8]>,
-        cost: u64,
-        wait: impl Into<Wait>,
-    ) -> Result<(), WaitError> {
-        self.default.until_ready_n(key, cost, wait).await
-    }
-
-    /// Consumes permits unconditionally, even if the key has too few left. Use this if the cost of a request is known
-    /// only after it was admitted.
-    ///
-    /// The bucket may go into debt, by at most its burst. Requests are refused until the debt is paid back. It
-    /// [keeps a quota](crate::guide::plans#when-a-key-changes-its-plan) that an earlier request has named.
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota};
-    ///
-    /// let tokens = Limiter::local(Quota::per_minute(1000));
-    /// assert!(tokens.check_n("user:123", 1).allowed);
-    /// // The response cost more than expected.
-    /// tokens.charge("user:123", 1400);
-    /// assert!(!tokens.allow("user:123"));
-    /// ```
-    pub fn charge(&self, key: impl AsRef<[u8]>, permits: u64) {
-        self.default.charge(key, permits);
-    }
-
-    /// Gives unused permits back to a key's bucket, which never fills beyond its burst. Peers receive a refund as
-    /// promptly as an admission of the same size.
-    ///
-    /// Refund only permits that were consumed, and only once. With a [slow quota](Quota::refill_time), a refund that
-    /// does not fit into the bucket waits briefly, in case its admission is still on the way from another node. It can
-    /// then cancel other requests that any node admits at that time, or that peers admit during a partition. On a busy
-    /// key with reservations, it can cancel requests until it is used up. To clear a count, use [`Scope::reset`].
-    ///
-    /// In a fixed or [calendar window](Quota::per_calendar), this lowers the count of the current window. If the request may
-    /// belong to an earlier one, use [`reserve`](crate::RateLimiter::reserve) instead.
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota};
-    ///
-    /// let limiter = Limiter::local(Quota::per_hour(10));
-    /// assert_eq!(limiter.check_n("user:123", 4).remaining, 6);
-    /// limiter.refund("user:123", 3);
-    /// assert_eq!(limiter.peek("user:123").remaining, 9);
-    /// ```
-    pub fn refund(&self, key: impl AsRef<[u8]>, permits: u64) {
-        self.default.refund(key, permits);
-    }
-
-    /// Returns the scope with the given name. A scope has its own quota and keys, but uses this limiter's node and
-    /// port. All members that create a scope with the same name share its limit.
-    ///
-    /// The first call for a name creates the scope with `quota`. A later call with a different quota returns the
-    /// existing scope unchanged and logs a warning.
-    ///
-    /// You can create a scope at any time. It starts with the counts that the other members have for it.
-    ///
-    /// A [`Scope`] always decides on this node. If a file sets `exact` for the scope, its first decision logs a warning;
-    /// use [`configured`](Self::configured) instead.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `name` is new and the limiter already has 8,192 scopes, including the default one. Use scopes for
-    /// kinds of limits, and keys for tenants or users. [`try_scope`](Self::try_scope) returns an error instead.
-    #[must_use]
-    #[allow(clippy::panic, reason = "documented: so many scopes are a programming error")]
-    pub fn scope(&self, name: &str, quota: Quota) -> Scope {
-        self.try_scope(name, quota).unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Returns the scope with the given name like [`scope`](Self::scope), but never panics.

@@ -1,5 +1,6 @@
 //! The builder: the settings of a limiter.
 
+mod peers;
 mod start;
 
 use std::{
@@ -10,7 +11,7 @@ use std::{
 use crate::{
     bucket::Quota,
     crdt::DigestKey,
-    discovery::{Discoverer, DynDiscoverer},
+    discovery::DynDiscoverer,
     gossip::{
         EngineConfig, Pace, PartitionPolicy, Preset, Secrets, Summing,
         seal::{DIGEST_SECRET_LEN, DigestSecretError, digest_key},
@@ -74,31 +75,6 @@ impl Builder {
         }
     }
 
-    /// Sets the node's name, which appears in logs and in [`Limiter::members`](super::Limiter::members). At most 64 bytes.
-    /// Names need not be unique. Default: the host name, cut to 64 bytes.
-    pub fn node(mut self, name: impl Into<String>) -> Self {
-        self.node = Some(name.into());
-        self
-    }
-
-    /// Sets the cluster's name. Nodes with different cluster names ignore each other, which keeps two clusters apart
-    /// even if one reuses an IP address of the other. Default: empty.
-    pub fn cluster(mut self, name: impl Into<String>) -> Self {
-        self.cluster = name.into();
-        self
-    }
-
-    /// Protects the cluster with a shared secret, which encrypts and authenticates all traffic between members. It also
-    /// stops clients from crafting a key that collides with another client's key. Default: no secret, in which case
-    /// [`start`](Self::start) logs a warning.
-    ///
-    /// See [`Secrets`] for the formats of a secret. The [guide](crate::guide::deploying#secrets) explains when to set
-    /// one, and how to replace or introduce one in a running cluster.
-    pub fn secret(mut self, secrets: Secrets) -> Self {
-        self.secrets = Some(secrets);
-        self
-    }
-
     /// Sets the secret with which keys are hashed, so that counts survive a change of the [encryption
     /// secret](Self::secret). Default: none; keys are then hashed with the first encryption secret, and every rotation
     /// gives every client a fresh quota.
@@ -124,15 +100,17 @@ impl Builder {
         self
     }
 
-    /// Sets the address to bind. UDP and TCP share the port; port 0 picks a free one. `[::]` also accepts IPv4 if the
-    /// system allows it. Default: `0.0.0.0:7946`.
-    ///
-    /// **On a host with only IPv6, bind `[::]:7946`.** With the default, the node reaches no peer. If the host has any
-    /// IPv4 address to advertise, the node starts and warns, but passes a probe such as `/ready/counts` without counts.
-    ///
-    /// While datagrams for vanished hosts fill this socket, the node sends from a second one, with another port.
-    pub fn bind(mut self, addr: SocketAddr) -> Self {
-        self.bind = addr;
+    /// Sets the cluster's name. Nodes with different cluster names ignore each other, which keeps two clusters apart
+    /// even if one reuses an IP address of the other. Default: empty.
+    pub fn cluster(mut self, name: impl Into<String>) -> Self {
+        self.cluster = name.into();
+        self
+    }
+
+    /// Sets the node's name, which appears in logs and in [`Limiter::members`](super::Limiter::members). At most 64 bytes.
+    /// Names need not be unique. Default: the host name, cut to 64 bytes.
+    pub fn node(mut self, name: impl Into<String>) -> Self {
+        self.node = Some(name.into());
         self
     }
 
@@ -172,16 +150,50 @@ impl Builder {
         self
     }
 
-    /// Adds a discoverer, which finds the addresses of peers. The node contacts the addresses found by all its
-    /// discoverers. Default: no discoverer; the node then has no peers until another node contacts it.
+    /// Sets how much memory the limiter may use for buckets and recent updates, in bytes. From 1 MiB to 64 GiB. Default: 64 MiB.
     ///
-    /// A discoverer may return any address that leads to a node, such as `localhost`, or one in a second network. After
-    /// the first contact, peers use the node's [advertised](Self::advertise) address.
+    /// **Allow 80 bytes for each key whose bucket is not full, or that was used in the last second,** across all
+    /// scopes. With a daily quota, these are all users of the last day. Every node holds every key, and the number of
+    /// nodes does not matter. So the default holds 850,000 keys, and 80 MiB hold a million. Memory is allocated only
+    /// when it is needed. Bans, exact scopes and in-flight limits take more; the
+    /// [guide](crate::guide::operations#memory) has the rule for the whole process.
     ///
-    /// A member that has left is contacted only while discovery lists it. One that disappears without a leave message
-    /// is contacted for an hour, in case the network is partitioned.
-    pub fn discover(mut self, discoverer: impl Discoverer) -> Self {
-        self.discoverers.push(Box::new(discoverer));
+    /// The node also keeps about 1,800 recent updates for each MiB. After a partition, the counts of both sides add up
+    /// as long as each side's updates fit.
+    ///
+    /// At the limit, a new key evicts a bucket that has fully refilled. If the node finds none, it evicts the least
+    /// used of about 25 candidates, and prefers those of shadow scopes and of larger scopes. A key that has run out of
+    /// permits is never forgotten. If all candidates are such keys, the new key shares a few spare buckets. It then
+    /// never exceeds its quota, but may be refused too early. Spare buckets take extra memory: by default, up to
+    /// 128 KiB in each scope that needs them, and up to 6 MiB in all scopes together.
+    ///
+    /// If the limit is too low, the node logs a warning, and sets
+    /// [`Health::short_of_memory`](super::Health::short_of_memory).
+    pub fn max_memory(mut self, bytes: usize) -> Self {
+        self.max_memory = bytes;
+        self
+    }
+
+    /// Sets how much this node may admit while other members are unreachable. Members that left the cluster on purpose
+    /// do not count as unreachable. Use the same policy on all members. Default: [`PartitionPolicy::Available`].
+    pub fn on_partition(mut self, policy: PartitionPolicy) -> Self {
+        self.on_partition = policy;
+        self
+    }
+
+    /// Tunes the node for a LAN or a WAN. This overwrites all settings in the table below, so call it before you change
+    /// any of them individually. Default: [`Preset::Lan`].
+    ///
+    /// | | [`Preset::Lan`] | [`Preset::Wan`] |
+    /// |---|---|---|
+    /// | [`sync_interval`](Self::sync_interval) | 200 ms | 500 ms |
+    /// | [`push_gap`](Self::push_gap) | 5 ms | 20 ms |
+    /// | [`datagram_budget`](Self::datagram_budget) | 2,000 | 1,000 |
+    /// | [`anti_entropy_interval`](Self::anti_entropy_interval) | 1 s | 2 s |
+    /// | [`probe_interval`](Self::probe_interval) | 1 s | 3 s |
+    /// | [`suspicion_timeout`](Self::suspicion_timeout) | 3 s | 12 s |
+    pub fn preset(mut self, preset: Preset) -> Self {
+        self.pace = preset.pace();
         self
     }
 
@@ -202,22 +214,6 @@ impl Builder {
     /// join through it do not wait. From 0 to 365 days. Default: 15 minutes.
     pub fn counts_timeout(mut self, timeout: Duration) -> Self {
         self.counts_timeout = timeout;
-        self
-    }
-
-    /// Tunes the node for a LAN or a WAN. This overwrites all settings in the table below, so call it before you change
-    /// any of them individually. Default: [`Preset::Lan`].
-    ///
-    /// | | [`Preset::Lan`] | [`Preset::Wan`] |
-    /// |---|---|---|
-    /// | [`sync_interval`](Self::sync_interval) | 200 ms | 500 ms |
-    /// | [`push_gap`](Self::push_gap) | 5 ms | 20 ms |
-    /// | [`datagram_budget`](Self::datagram_budget) | 2,000 | 1,000 |
-    /// | [`anti_entropy_interval`](Self::anti_entropy_interval) | 1 s | 2 s |
-    /// | [`probe_interval`](Self::probe_interval) | 1 s | 3 s |
-    /// | [`suspicion_timeout`](Self::suspicion_timeout) | 3 s | 12 s |
-    pub fn preset(mut self, preset: Preset) -> Self {
-        self.pace = preset.pace();
         self
     }
 
@@ -276,43 +272,12 @@ impl Builder {
         self
     }
 
-    /// Sets how much this node may admit while other members are unreachable. Members that left the cluster on purpose
-    /// do not count as unreachable. Use the same policy on all members. Default: [`PartitionPolicy::Available`].
-    pub fn on_partition(mut self, policy: PartitionPolicy) -> Self {
-        self.on_partition = policy;
-        self
-    }
-
     /// Sets how long a full bucket is kept, and how long the node keeps an update for peers that have missed it. A
     /// bucket that is not full is kept until it has refilled, however long that takes. The node looks for idle keys
     /// every `ttl / 10`, and at least once a day. Use the same value on all members. From 1 s to 365 days. Default:
     /// 600 s.
     pub fn key_ttl(mut self, ttl: Duration) -> Self {
         self.key_ttl = ttl;
-        self
-    }
-
-    /// Sets how much memory the limiter may use for buckets and recent updates, in bytes. From 1 MiB to 64 GiB. Default: 64 MiB.
-    ///
-    /// **Allow 80 bytes for each key whose bucket is not full, or that was used in the last second,** across all
-    /// scopes. With a daily quota, these are all users of the last day. Every node holds every key, and the number of
-    /// nodes does not matter. So the default holds 850,000 keys, and 80 MiB hold a million. Memory is allocated only
-    /// when it is needed. Bans, exact scopes and in-flight limits take more; the
-    /// [guide](crate::guide::operations#memory) has the rule for the whole process.
-    ///
-    /// The node also keeps about 1,800 recent updates for each MiB. After a partition, the counts of both sides add up
-    /// as long as each side's updates fit.
-    ///
-    /// At the limit, a new key evicts a bucket that has fully refilled. If the node finds none, it evicts the least
-    /// used of about 25 candidates, and prefers those of shadow scopes and of larger scopes. A key that has run out of
-    /// permits is never forgotten. If all candidates are such keys, the new key shares a few spare buckets. It then
-    /// never exceeds its quota, but may be refused too early. Spare buckets take extra memory: by default, up to
-    /// 128 KiB in each scope that needs them, and up to 6 MiB in all scopes together.
-    ///
-    /// If the limit is too low, the node logs a warning, and sets
-    /// [`Health::short_of_memory`](super::Health::short_of_memory).
-    pub fn max_memory(mut self, bytes: usize) -> Self {
-        self.max_memory = bytes;
         self
     }
 }

@@ -25,6 +25,36 @@ use super::{
 };
 
 impl Builder {
+    /// Like [`start`](Self::start), but runs the node on a thread of its own. The caller needs no async runtime, and
+    /// cannot delay gossip by blocking one. This method blocks while it restores the snapshots.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// let limiter = Limiter::builder(Quota::per_hour(10)).bind("127.0.0.1:0".parse()?).start_on_thread()?;
+    /// limiter.ready_blocking();
+    /// assert!(limiter.allow("user:123"));
+    /// limiter.close_blocking();
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// The discoverers run on that thread too. One that blocks stops the node meanwhile, and `block_in_place` panics there,
+    /// so use `spawn_blocking`.
+    ///
+    /// The limiter's async methods work on any tokio runtime. Rust never drops a `static`, so close a limiter in one
+    /// before `main` returns.
+    ///
+    /// **Start the limiter after any fork,** such as that of a daemon. The child lacks the limiter's threads, so its copy
+    /// shares and saves nothing, and reports that as a problem. It can hang if a thread held a lock during the fork.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`start`](Self::start).
+    pub fn start_on_thread(self) -> Result<Limiter, StartError> {
+        start_on_thread(self.start(), |started| started.as_ref().ok()?.shared.node.as_ref())
+            .map_err(StartError::Thread)?
+    }
+
     /// Binds the port, restores any snapshots, and starts the node. Returns without waiting for peers. To wait until
     /// the node has received the cluster's state, call [`Limiter::ready`].
     ///
@@ -99,36 +129,6 @@ impl Builder {
         let node = Node::start(sockets, config, restoration, clock, self.discoverers, self.discover_interval);
         let snapshots = snapshots.start_saving(Some(node.engine.clone())).inspect_err(|_| node.stop())?;
         Limiter::assemble(snapshots, quota, Some(node.clone())).watched(node).map_err(StartError::Thread)
-    }
-
-    /// Like [`start`](Self::start), but runs the node on a thread of its own. The caller needs no async runtime, and
-    /// cannot delay gossip by blocking one. This method blocks while it restores the snapshots.
-    ///
-    /// ```
-    /// use peerlimit::{Limiter, Quota};
-    ///
-    /// let limiter = Limiter::builder(Quota::per_hour(10)).bind("127.0.0.1:0".parse()?).start_on_thread()?;
-    /// limiter.ready_blocking();
-    /// assert!(limiter.allow("user:123"));
-    /// limiter.close_blocking();
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// The discoverers run on that thread too. One that blocks stops the node meanwhile, and `block_in_place` panics there,
-    /// so use `spawn_blocking`.
-    ///
-    /// The limiter's async methods work on any tokio runtime. Rust never drops a `static`, so close a limiter in one
-    /// before `main` returns.
-    ///
-    /// **Start the limiter after any fork,** such as that of a daemon. The child lacks the limiter's threads, so its copy
-    /// shares and saves nothing, and reports that as a problem. It can hang if a thread held a lock during the fork.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`start`](Self::start).
-    pub fn start_on_thread(self) -> Result<Limiter, StartError> {
-        start_on_thread(self.start(), |started| started.as_ref().ok()?.shared.node.as_ref())
-            .map_err(StartError::Thread)?
     }
 
     /// Starts a [local limiter](Limiter::local), which needs no network and no async runtime. It uses the settings for

@@ -103,6 +103,57 @@ impl Scope {
 }
 
 impl Limiter {
+    /// Waits until a request for `key` is admitted. Its permit is consumed when this method returns, not before.
+    ///
+    /// Callers that wait for the same key on this node are admitted in order of arrival, and nodes
+    /// [take turns](crate::guide::waiting). Calls to [`check`](Self::check) bypass this queue. Dropping the future
+    /// consumes nothing. Later callers overtake a future that is no longer polled.
+    ///
+    /// ```
+    /// # async fn run(limiter: peerlimit::Limiter) -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::time::Duration;
+    ///
+    /// limiter.until_ready("api.example.com").await?;
+    /// // Call the API. For a cost of 5, and a wait of at most two seconds:
+    /// limiter.until_ready_n("api.example.com", 5, Duration::from_secs(2)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`WaitError::Impossible`] if the quota [refuses all](Quota::refuse_all) requests, or the key is
+    /// [blocked](Scope::block).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the caller has to wait for permits or a turn, but is not on a tokio runtime with its timer enabled.
+    pub async fn until_ready(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
+        self.default.until_ready(key).await
+    }
+
+    /// Waits until `cost` permits are available for `key`, then consumes them. See [`until_ready`](Self::until_ready).
+    ///
+    /// `wait` is the timeout, as a `Duration` or a [`Wait`]. Small requests do not overtake a large one in the queue,
+    /// because they could starve it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`WaitError::Impossible`] immediately if the cost is above the burst. Returns [`WaitError::TooLong`] as
+    /// soon as it is clear that the wait would exceed the timeout. Nothing is consumed in either case.
+    ///
+    /// # Panics
+    ///
+    /// Panics in the same cases as [`until_ready`](Self::until_ready).
+    pub async fn until_ready_n(
+        &self,
+        key: impl AsRef<[u8]>,
+        cost: u64,
+        wait: impl Into<Wait>,
+    ) -> Result<(), WaitError> {
+        self.default.until_ready_n(key, cost, wait).await
+    }
+
     /// Waits until several limits admit a request, and consumes their permits at one instant. Each limit is a scope, a
     /// key and a cost, as in [`check_all_n`](Self::check_all_n).
     ///

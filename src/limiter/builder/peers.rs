@@ -1,0 +1,45 @@
+//! The settings that a node needs to reach its peers. rustdoc lists them before all other methods of the builder.
+
+use std::net::SocketAddr;
+
+use crate::{discovery::Discoverer, gossip::Secrets};
+
+use super::Builder;
+
+impl Builder {
+    /// Adds a discoverer, which finds the addresses of peers. The node contacts the addresses found by all its
+    /// discoverers. Default: no discoverer; the node then has no peers until another node contacts it.
+    ///
+    /// A discoverer may return any address that leads to a node, such as `localhost`, or one in a second network. After
+    /// the first contact, peers use the node's [advertised](Self::advertise) address.
+    ///
+    /// A member that has left is contacted only while discovery lists it. One that disappears without a leave message
+    /// is contacted for an hour, in case the network is partitioned.
+    pub fn discover(mut self, discoverer: impl Discoverer) -> Self {
+        self.discoverers.push(Box::new(discoverer));
+        self
+    }
+
+    /// Protects the cluster with a shared secret, which encrypts and authenticates all traffic between members. It also
+    /// stops clients from crafting a key that collides with another client's key. Default: no secret, in which case
+    /// [`start`](Self::start) logs a warning.
+    ///
+    /// See [`Secrets`] for the formats of a secret. The [guide](crate::guide::deploying#secrets) explains when to set
+    /// one, and how to replace or introduce one in a running cluster.
+    pub fn secret(mut self, secrets: Secrets) -> Self {
+        self.secrets = Some(secrets);
+        self
+    }
+
+    /// Sets the address to bind. UDP and TCP share the port; port 0 picks a free one. `[::]` also accepts IPv4 if the
+    /// system allows it. Default: `0.0.0.0:7946`.
+    ///
+    /// **On a host with only IPv6, bind `[::]:7946`.** With the default, the node reaches no peer. If the host has any
+    /// IPv4 address to advertise, the node starts and warns, but passes a probe such as `/ready/counts` without counts.
+    ///
+    /// While datagrams for vanished hosts fill this socket, the node sends from a second one, with another port.
+    pub fn bind(mut self, addr: SocketAddr) -> Self {
+        self.bind = addr;
+        self
+    }
+}
