@@ -72,17 +72,19 @@ pub mod snapshot;
 #[doc(hidden)]
 pub mod table;
 
+pub mod advanced;
 mod compat;
-#[cfg(feature = "config")]
-pub mod config;
 mod discovery;
+pub mod errors;
 pub mod guide;
+pub mod health;
 #[cfg(feature = "tower")]
 pub mod http;
 pub mod keys;
 mod limiter;
 mod names;
 mod node;
+pub mod options;
 mod rate_limiter;
 mod reservation;
 mod setting;
@@ -90,29 +92,37 @@ mod setting;
 pub mod stores;
 mod time_zones;
 
-pub use bucket::{Decision, ParseQuotaError, Quota, QuotaError, Reason, Window};
+// This module comes after `limiter`, so that rustdoc does not list `Limiter::apply` as the first method.
+#[cfg(feature = "config")]
+pub mod config;
+
+pub use bucket::{Decision, Quota, Reason, Window};
+#[cfg(feature = "dns")]
+pub use discovery::DnsDiscoverer;
+pub use discovery::{Discoverer, StaticDiscoverer};
+pub use gossip::Secrets;
+pub use limiter::{Builder, Configured, Exact, InFlight, Limiter, OnTimeout, Scope, Slot, Usage};
+pub use rate_limiter::RateLimiter;
+pub use reservation::Reservation;
+pub use table::Rules;
+
+// These paths are a part of the released API. They are hidden only to keep the front page short.
 #[allow(deprecated)]
 #[doc(hidden)]
 pub use compat::rate_limiter::DynDeciding;
-pub use crdt::RunId;
-#[cfg(feature = "dns")]
-pub use discovery::DnsDiscoverer;
-pub use discovery::{DiscoverError, Discoverer, StaticDiscoverer};
-pub use gossip::{
-    CountsStatus, Drops, Evictions, ExactStatus, InFlightStatus, Member, MemberState, Overload, PartitionPolicy,
-    PeerHealth, Preset, Problem, ProblemKind, Sealing, SecretError, Secrets, Stats, Summing,
+#[doc(hidden)]
+pub use {
+    advanced::{Acquiring, Answer, Ask, DynRateLimiter, Op, Policy, Refill, Settling},
+    errors::{
+        BanError, DiscoverError, DynError, InvalidSetting, OwnerTimeout, ParseQuotaError, QuotaError, RulesError,
+        ScopeError, SecretError, SlotError, SnapshotError, StartError, TimeZoneError, WaitError,
+    },
+    health::{
+        CountsStatus, Drops, Evictions, ExactStatus, Health, InFlightStats, InFlightStatus, Member, MemberState,
+        Overload, PeerHealth, Problem, ProblemKind, RunId, ScopeStats, SnapshotHealth, Stats, TopKey,
+    },
+    options::{Clock, ManualClock, OnBadSnapshot, PartitionPolicy, Preset, Sealing, Summing, Wait},
 };
-pub use limiter::{
-    Acquiring, Builder, Configured, Exact, Health, InFlight, InFlightStats, Limiter, OnTimeout, OwnerTimeout, Scope,
-    ScopeError, ScopeStats, Slot, SlotError, SnapshotHealth, StartError, Usage, Wait, WaitError,
-};
-pub use node::{Clock, ManualClock};
-pub use rate_limiter::{Answer, Ask, DynError, DynRateLimiter, Op, Policy, RateLimiter, Refill};
-pub use reservation::{Reservation, Settling};
-pub use setting::InvalidSetting;
-pub use snapshot::{OnBadSnapshot, SnapshotError};
-pub use table::{BanError, Rules, RulesError, TopKey};
-pub use time_zones::TimeZoneError;
 
 /// Compiles the program in the README.
 #[cfg(all(doctest, unix, feature = "tower"))]

@@ -27,6 +27,7 @@ mod lockouts_in_windows;
 mod omitted_quotas;
 mod omitted_starts;
 mod own_quotas;
+mod paths;
 mod rules;
 mod sliding_windows;
 mod snapshots;
