@@ -1,23 +1,40 @@
-//! A rate limit shared by all instances of a service, without a central server.
+//! A distributed rate limiter: all replicas of a service share one limit, without a central server.
 //!
-//! Each instance holds a [`Limiter`], which is one *node* of a cluster. A node decides from its own memory, and sends
-//! its admissions to its peers. It finds them through a [static list](StaticDiscoverer), through DNS, or through your
-//! own [`Discoverer`].
+//! Each replica decides from its own memory, and informs the others afterwards. That is fast, but it makes an ordinary
+//! limit **approximate**: a burst that reaches several replicas at once can
+//! [overshoot the quota](guide::choosing#approximate-or-exact). Where a limit must hold, as for logins, use an
+//! [`Exact`] scope. To limit an axum, hyper or tonic server, wrap it in a [`RateLimitLayer`].
+//!
+//! # Example
+//!
+//! Each replica starts a [`Limiter`], which is one *node* of the cluster:
 //!
 //! ```no_run
-//! use peerlimit::{Limiter, Quota, Secrets, StaticDiscoverer};
+//! use std::time::Duration;
+//!
+//! use peerlimit::{Limiter, OnTimeout, Quota, Secrets, StaticDiscoverer};
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-//! let limiter = Limiter::builder(Quota::per_second(100).burst(50))
-//!     .bind("0.0.0.0:7946".parse()?)
+//! let limiter = Limiter::builder(Quota::per_minute(100))
 //!     .discover(StaticDiscoverer::new(["10.0.0.2:7946", "peer-3.internal:7946"]))
 //!     .secret(Secrets::from_file("/run/secrets/peerlimit")?)
 //!     .start_on_thread()?;
 //! limiter.ready().await; // with quotas of hours or days, call `wait_for_counts` instead
 //!
+//! // Approximate: about 100 requests a minute for each user, on all replicas together.
 //! let decision = limiter.check("user:123");
 //! if !decision.allowed {
 //!     println!("try again in {:?}", decision.retry_after);
+//! }
+//!
+//! // Exact: at most 5 attempts in any 15 minutes, also in a burst.
+//! let logins = limiter
+//!     .scope("logins", Quota::per_sliding(5, Duration::from_secs(15 * 60)))
+//!     .exact()
+//!     .on_timeout(OnTimeout::Refuse)
+//!     .timeout(Duration::from_millis(500))?;
+//! if logins.check("192.0.2.7").await?.allowed {
+//!     // Verify the password.
 //! }
 //!
 //! limiter.close().await; // on SIGTERM or SIGINT, after the last request
@@ -27,24 +44,34 @@
 //!
 //! # Where to start
 //!
-//! | type | is |
+//! Most services need only these names:
+//!
+//! | To | Use |
 //! |---|---|
-//! | [`Quota`] | how much a key may use: a rate and a burst, or a number for each window, such as 15 minutes or a month |
-//! | [`Builder`] | the settings of a node: peers, secrets, snapshots and memory |
-//! | [`Limiter`] | a running node; [`Limiter::local`] limits one process, without a network |
-//! | [`Scope`] | a named limit on that node, with its own quota and [keys] |
-//! | [`Configured`] | the handle of a scope that may later become exact or move to Redis |
-//! | [`Decision`] | whether a request is admitted, what remains, and how long to wait |
-//! | [`Rules`] | a scope's plans, exemptions, blocks and lockout |
+//! | run a node, or limit a single process | [`Limiter`] |
+//! | configure and start the node | [`Builder`] |
+//! | find the other replicas | [`StaticDiscoverer`], [`DnsDiscoverer`], or your own [`Discoverer`] |
+//! | encrypt the traffic between replicas | [`Secrets`] |
+//! | set how much each client may use | [`Quota`] |
+//! | add a limit with its own name and quota | [`Scope`] |
+//! | see whether a request may pass, or when to retry | [`Decision`] |
+//! | make a limit hold in a burst | [`Exact`] |
+//! | make an exact limit fail closed while a replica is down | [`OnTimeout`] |
+//! | limit HTTP or gRPC requests | [`RateLimitLayer`] |
+//! | count requests by address, token or header | [`http::key`] |
+//!
+//! The crate also has plans and bans ([`Rules`]), concurrency limits ([`InFlight`]), and a handle for a limit that may
+//! later become exact or move to Redis ([`Configured`]). The module [`keys`] turns numbers and addresses into keys.
 //!
 //! The [`guide`] has one page for each task. Read [Which limit do I need?](guide::choosing) first, then
-//! [Middleware](guide::middleware) for HTTP and gRPC, and [Deploying](guide::deploying).
+//! [Middleware](guide::middleware) and [Deploying](guide::deploying). If a limit misbehaves, see
+//! [Troubleshooting](guide::troubleshooting).
 //!
 //! # Features
 //!
 //! Only `dns` is enabled by default. A [`StaticDiscoverer`] resolves host names without it.
 //!
-//! | feature | adds |
+//! | Feature | Adds |
 //! |---|---|
 //! | `dns` | `DnsDiscoverer`: discovery by DNS, such as by a headless service in Kubernetes |
 //! | `tower` | the module `http`: middleware for axum, hyper, tonic |
@@ -57,7 +84,14 @@
 //!
 //! [Guarantees](guide::guarantees) lists the promises and their exceptions. In the repository, `DESIGN.md` explains how
 //! the library works.
-
+//!
+// Without its feature, an item has no page, so its link leads to the guide.
+#![cfg_attr(feature = "dns", doc = "[`DnsDiscoverer`]: crate::DnsDiscoverer")]
+#![cfg_attr(not(feature = "dns"), doc = "[`DnsDiscoverer`]: crate::guide::deploying#finding-peers")]
+#![cfg_attr(feature = "tower", doc = "[`RateLimitLayer`]: crate::http::RateLimitLayer")]
+#![cfg_attr(feature = "tower", doc = "[`http::key`]: crate::http::key")]
+#![cfg_attr(not(feature = "tower"), doc = "[`RateLimitLayer`]: crate::guide::middleware")]
+#![cfg_attr(not(feature = "tower"), doc = "[`http::key`]: crate::guide::middleware")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 // These modules are public only for the simulator and the benchmarks of this repository. Their API is not stable.

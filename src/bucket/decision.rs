@@ -2,7 +2,23 @@
 
 use std::{num::NonZeroU32, time::Duration};
 
-/// A limiter's decision on one request, and the state of the bucket after the decision.
+/// A limiter's decision on one request: whether it may pass, how many permits are left, and when to retry.
+///
+/// ```
+/// use peerlimit::{Limiter, Quota};
+///
+/// let limiter = Limiter::local(Quota::per_minute(1));
+/// let first = limiter.check("ann");
+/// assert!(first.allowed && first.remaining == 0);
+///
+/// let second = limiter.check("ann");
+/// assert!(!second.allowed);
+/// println!("try again in {:?}", second.retry_after); // about a minute
+/// ```
+///
+/// The fields describe the key's bucket after the decision. [`reason`](Self::reason) returns why a request was refused.
+/// The constructors, such as [`allow`](Self::allow), are for your own [`RateLimiter`](crate::RateLimiter).
+#[doc(alias("NotUntil", "StateSnapshot", "StateInformationMiddleware"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "the rate limit has no effect if the decision is ignored"]
 #[non_exhaustive]
@@ -18,6 +34,7 @@ pub struct Decision {
     /// Permits in a full bucket: the burst of the quota.
     pub limit: u64,
     /// Permits available right now, from 0 to `limit`.
+    #[doc(alias = "remaining_burst_capacity")]
     pub remaining: u64,
     /// Time until the bucket is full again if no more permits are consumed, rounded up to nanoseconds. In a calendar
     /// or fixed window, the time until the window ends.
@@ -25,6 +42,7 @@ pub struct Decision {
     /// Time until the same request can pass, rounded up to nanoseconds. Assumes that no other request takes permits.
     ///
     /// `None` if the request is within the quota, or if no amount of waiting would help.
+    #[doc(alias("wait_time_from", "earliest_possible"))]
     pub retry_after: Option<Duration>,
     /// The reason of a refusal that did not come from the quota.
     pub(crate) imposed: Option<Reason>,
@@ -99,6 +117,7 @@ impl Decision {
     /// assert!(limiter.check_n("key", 11).is_impossible());
     /// assert!(!limiter.check_n("key", 10).is_impossible());
     /// ```
+    #[doc(alias = "InsufficientCapacity")]
     pub const fn is_impossible(&self) -> bool {
         !self.allowed && self.retry_after.is_none()
     }

@@ -63,6 +63,7 @@ impl Quota {
     /// # Panics
     ///
     /// Panics if [`Quota::fixed`] would return an error. In a constant, this is a compile error.
+    #[doc(alias = "fixed window")]
     #[track_caller]
     pub const fn per_fixed(count: u64, length: Duration) -> Self {
         Self::expect_valid(Self::fixed(count, length))

@@ -36,7 +36,8 @@ impl Quota {
         Self::expect_valid(Self::new(count, Duration::from_secs(60 * 60)))
     }
 
-    /// Returns a quota of `count` permits per day of 24 hours, with a burst of `count`.
+    /// Returns a quota of `count` permits per day of 24 hours, with a burst of `count`. It refills steadily. For a
+    /// quota that resets at midnight, use [`per_calendar`](Self::per_calendar).
     ///
     /// # Panics
     ///
@@ -51,6 +52,7 @@ impl Quota {
     /// # Panics
     ///
     /// Panics if [`Quota::with_burst`] would return an error. In a constant, this is a compile error.
+    #[doc(alias = "allow_burst")]
     #[track_caller]
     pub const fn burst(self, burst: u64) -> Self {
         Self::expect_valid(self.with_burst(burst))
@@ -61,6 +63,7 @@ impl Quota {
     /// # Panics
     ///
     /// Panics under the same conditions as [`Quota::per_second`].
+    #[doc(alias("with_period", "per_millisecond"))]
     #[track_caller]
     pub const fn every(interval: Duration) -> Self {
         Self::expect_valid(Self::new(1, interval))

@@ -82,13 +82,14 @@ impl Quota {
     /// use peerlimit::Quota;
     /// use std::time::Duration;
     ///
-    /// const LOGIN: Quota = Quota::per_sliding(100, Duration::from_secs(15 * 60));
-    /// assert_eq!("100 per sliding 15m".parse(), Ok(LOGIN));
+    /// const SEARCH: Quota = Quota::per_sliding(100, Duration::from_secs(15 * 60));
+    /// assert_eq!("100 per sliding 15m".parse(), Ok(SEARCH));
     /// ```
     ///
     /// # Panics
     ///
     /// Panics if [`Quota::sliding`] would return an error. In a constant, this is a compile error.
+    #[doc(alias = "sliding window")]
     #[track_caller]
     pub const fn per_sliding(count: u64, period: Duration) -> Self {
         Self::expect_valid(Self::sliding(count, period))

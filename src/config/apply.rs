@@ -14,9 +14,9 @@ impl Limiter {
     ///
     /// Consumed permits stay consumed, as with [`Scope::set_quota`](crate::Scope::set_quota).
     ///
-    /// Equal settings change nothing. A scope that was removed from the settings
-    /// keeps its quota, and loses its rules and modes. The settings of the node itself, such as `bind` or `secret`, are
-    /// ignored: only [`Config::start`] uses them.
+    /// Applying the same settings again changes nothing. A scope that was removed from the settings keeps its quota,
+    /// and loses its rules and modes. The settings of the node itself, such as `bind` or `secret`, are ignored: only
+    /// [`Config::start`] uses them.
     ///
     /// Decisions continue during the call. It may visit every key, so run it on a thread that can block.
     ///

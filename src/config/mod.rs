@@ -64,17 +64,17 @@ pub use crate::compat::config::EvictIdle;
 ///     sync_interval = "100ms"
 ///
 ///     [scopes]
-///     login = "5/m"
+///     exports = "5/m"
 ///     "#,
 /// )?;
-/// assert_eq!(config.scopes["login"].count(), 5);
+/// assert_eq!(config.scopes["exports"].count(), 5);
 /// config.into_builder()?.validate()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
 /// Environment variables can contain the same settings. For example, with the prefix `PEERLIMIT`,
-/// `PEERLIMIT_QUOTA="100/s burst 50"` sets the quota, and `PEERLIMIT_SCOPES__LOGIN=5/m` sets the quota of the scope
-/// `login`. Two underscores separate a nested field from its parent. The
+/// `PEERLIMIT_QUOTA="100/s burst 50"` sets the quota, and `PEERLIMIT_SCOPES__EXPORTS=5/m` sets the quota of the scope
+/// `exports`. Two underscores separate a nested field from its parent. The
 /// [guide](crate::guide::operations#configuration) shows rules and in-flight limits in a file.
 ///
 /// # Limits

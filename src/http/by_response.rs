@@ -27,19 +27,19 @@ pub(super) enum Outcome<'a> {
 /// ```
 /// use peerlimit::{Limiter, Quota, http::{ByResponse, RateLimitLayer, key}};
 ///
-/// // The handler adds this extension to the response of a successful login.
+/// // The handler adds this extension to a response that it has served from its cache.
 /// #[derive(Clone)]
-/// struct LoggedIn;
+/// struct Cached;
 ///
-/// // Five failed logins per minute and address. Successful logins are free.
-/// let attempts = Limiter::local(Quota::per_minute(5));
-/// let refund_successes = ByResponse::refund_if(|head| head.extensions().get::<LoggedIn>().is_some());
-/// let layer = RateLimitLayer::new(attempts, key::peer_addr()).by_response(refund_successes);
+/// // Five reports a minute for each token. Cached reports are free.
+/// let reports = Limiter::local(Quota::per_minute(5));
+/// let refund_cached = ByResponse::refund_if(|head| head.extensions().get::<Cached>().is_some());
+/// let layer = RateLimitLayer::new(reports, key::bearer_token()).by_response(refund_cached);
 /// ```
 ///
 /// | to | use |
 /// |---|---|
-/// | charge all requests with some exceptions, such as successful logins | [`refund_if`](Self::refund_if) |
+/// | charge all requests with some exceptions, such as cached responses | [`refund_if`](Self::refund_if) |
 /// | charge only failed requests, and admit any number at once | [`count_failures`](Self::count_failures) |
 /// | charge only some responses, and admit any number at once | [`count_if`](Self::count_if) |
 /// | charge all requests except server errors | [`refund_server_errors`](Self::refund_server_errors) |
@@ -90,7 +90,7 @@ impl ByResponse {
     /// any status but `OK`. This includes gRPC streams that the client cancels.
     ///
     /// **Any number of parallel requests pass,** as with [`count_if`](Self::count_if). To limit guesses of a password,
-    /// use [`refund_if`](Self::refund_if).
+    /// follow [Lockouts](crate::guide::middleware#lockouts).
     pub fn count_failures() -> Self {
         let has_failed = |head: &ResponseHead<'_>| {
             head.status().is_client_error()

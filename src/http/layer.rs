@@ -20,22 +20,40 @@ use super::{
     service::RateLimit,
 };
 
-/// A [`Layer`] that limits the requests to a service.
+/// A tower [`Layer`] that limits the requests to an axum, hyper or tonic service.
 ///
-/// Create it with [`new`](Self::new) for one limit, or with [`limits`](Self::limits) for several. Then add it to a
-/// router, a server or a `tower::ServiceBuilder`. The [module documentation](super) has complete examples.
+/// For each request, the layer determines a [key](super::key), and asks a limit whether that key has permits left. If
+/// not, it responds with status 429 and a `Retry-After`.
 ///
 /// ```
-/// use http::HeaderName;
-/// use peerlimit::{Limiter, Quota, http::{HeaderStyle, OnError, RateLimitLayer, key}};
+/// use axum::{Router, routing::get};
+/// use peerlimit::{Limiter, Quota, http::{RateLimitLayer, key}};
 ///
-/// let limiter = Limiter::local(Quota::per_minute(60));
-/// let layer = RateLimitLayer::new(limiter, key::header(HeaderName::from_static("x-api-key")))
-///     .headers([HeaderStyle::XRateLimit])
-///     .on_error(OnError::Refuse);
+/// // 100 requests a minute for each API key.
+/// let limiter = Limiter::local(Quota::per_minute(100));
+/// let layer = RateLimitLayer::new(limiter, key::header("x-api-key".parse()?));
+/// let app: Router = Router::new().route("/", get(|| async { "hello" })).layer(layer);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// All clones of a layer, and all services created by them, share the same limiters and therefore the same buckets.
+/// The limit can be a [`Limiter`](crate::Limiter), a [`Scope`](crate::Scope), an [`Exact`](crate::Exact), or any other
+/// [`RateLimiter`]. All clones of a layer, and all services created by them, share the same counts.
+///
+/// # Methods by task
+///
+/// | To | Call |
+/// |---|---|
+/// | apply one limit | [`new`](Self::new) |
+/// | apply several limits, or set a cost | [`limits`](Self::limits) |
+/// | fail closed if the limit returns an error | [`on_error`](Self::on_error) |
+/// | choose the rate limit headers | [`headers`](Self::headers) |
+/// | change the response to a refused request | [`refuse_with`](Self::refuse_with) |
+/// | charge or refund by the response | [`by_response`](Self::by_response) |
+/// | limit CORS preflights, as tonic needs | [`count_preflight`](Self::count_preflight) |
+///
+/// The [module documentation](super) lists further tasks, and [the guide](crate::guide::middleware) has complete
+/// programs.
+#[doc(alias("GovernorLayer", "middleware"))]
 #[derive(Debug)]
 #[must_use = "a layer has no effect until it wraps a service"]
 pub struct RateLimitLayer<R, M = Wrapped> {
@@ -79,11 +97,12 @@ impl<R: Limits> RateLimitLayer<R> {
 }
 
 impl<R: Limits, M> RateLimitLayer<R, M> {
-    /// Sets what happens to a request if the limiter returns an error, for example because a Redis server is down.
-    /// Default: [`OnError::Pass`], which admits the request and logs a warning.
+    /// Sets whether the layer fails open or closed if the limiter returns an error, for example because a Redis server
+    /// is down. Default: [`OnError::Pass`], which fails open: it admits the request and logs a warning.
     ///
-    /// An exact scope with [`OnTimeout::Fail`](crate::OnTimeout::Fail) also returns an error, whenever the owner of a
-    /// key does not answer. So combine `Fail` with [`OnError::Refuse`]. An ordinary scope never fails.
+    /// An ordinary scope never returns an error. An exact scope does with [`OnTimeout::Fail`](crate::OnTimeout::Fail),
+    /// so always combine `Fail` with [`OnError::Refuse`]; see
+    /// [the guide](crate::guide::middleware#fail-open-or-closed).
     pub fn on_error(self, on_error: OnError) -> Self {
         self.set(|options| options.on_error = on_error)
     }
@@ -92,6 +111,7 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
     /// them.
     ///
     /// `Retry-After` is not affected: it is sent whenever a rate-limited request could succeed later.
+    #[doc(alias = "use_headers")]
     pub fn headers(self, styles: impl IntoIterator<Item = HeaderStyle>) -> Self {
         self.set(|options| options.styles = styles.into_iter().collect())
     }
@@ -120,6 +140,7 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
     ///     _ => refusal.response(head),
     /// });
     /// ```
+    #[doc(alias = "error_handler")]
     pub fn refuse_with<F>(self, refusal: F) -> Self
     where
         F: Fn(&RequestHead<'_>, &Refusal<'_>) -> Response<Bytes> + Send + Sync + 'static,
@@ -127,21 +148,20 @@ impl<R: Limits, M> RateLimitLayer<R, M> {
         self.set(|options| options.refusal = Some(Arc::new(refusal)))
     }
 
-    /// Calculates the cost of requests from their responses, for example to charge only failed logins. See
-    /// [`ByResponse`]. A second call replaces the first, so combine all conditions in one function.
+    /// Calculates the cost of requests from their responses, for example to refund server errors. See [`ByResponse`]. A
+    /// second call replaces the first, so combine all conditions in one function.
     pub fn by_response(self, by_response: ByResponse) -> Self {
         self.set(|options| options.by_response = Some(by_response))
     }
 
-    /// Limits CORS preflight requests like all other requests.
+    /// Limits CORS preflight requests like all other requests. By default, they are not limited.
     ///
-    /// By default, preflight requests are not limited. Browsers send them automatically. A web page can neither avoid a
-    /// preflight request nor detect that it was refused.
+    /// **Call this method if your service ignores the request's method,** as tonic does.
+    /// [The guide](crate::guide::middleware#cors-preflights) explains why.
     ///
     /// A preflight request is an `OPTIONS` request with the header fields `Origin` and `Access-Control-Request-Method`,
-    /// and without `Authorization`, `Content-Type` or a field that announces a body. **Any client can send one,** in
-    /// HTTP/2 even with a body. So call this method if your service ignores the request's method, as tonic, a plain
-    /// hyper service, and axum's `any` and `fallback` do. Put a CORS layer outside, where it still answers browsers.
+    /// and without `Authorization`, `Content-Type` or a field that announces a body. Any client can send one, in HTTP/2
+    /// even with a body.
     pub fn count_preflight(self) -> Self {
         self.set(|options| options.counts_preflight = true)
     }

@@ -1,4 +1,4 @@
-//! Rate limiting middleware for [`tower_service::Service`]: for axum, hyper and tonic servers.
+//! Rate limiting middleware for axum, hyper, tonic and any other tower service.
 //!
 //! [`RateLimitLayer`] wraps a service. For each request it determines a [key], such as the client's address, and
 //! asks a limiter whether that key has permits left. If so, the request goes to the service. Otherwise the layer
@@ -33,9 +33,9 @@
 //!   layers behave differently: if the inner layer refuses a request, the outer layer has already charged it.
 //! - **Choose the limit by request,** for example by plan: [`Limit::resolve`]. The [`Rules`](crate::Rules) of a scope
 //!   need no setting in the layer.
-//! - **Limit how many requests run at the same time:** [`InFlightLayer`].
-//! - **Lock a client out after failed logins:** [`ByResponse::refund_if`] on a scope with a
-//!   [lockout](crate::Rules::lockout); see [the guide](crate::guide::middleware#lockouts).
+//! - **Limit concurrency,** or how many requests run at the same time: [`InFlightLayer`].
+//! - **Limit logins:** use [the recipe for logins](crate::guide::choosing#logins), which holds in a burst. To count only
+//!   failures, or to ban the client, add a [lockout](crate::guide::middleware#lockouts).
 //! - **Charge some requests more than others:** [`Limit::cost`]. Use [`ByResponse`] if the cost depends on the
 //!   response, and [`Limit::reserve`] if it is known only at the end of a stream.
 //! - **Give some requests a lower priority:** [`Limit::keep`].
@@ -60,7 +60,7 @@
 //! - **CORS** belongs outside the rate limiting layer. The CORS layer then answers preflight requests itself, and adds
 //!   its header fields to refusals. A web page cannot read a refusal without these fields. To let pages read the limits
 //!   too, the CORS layer must expose their header fields, as in the example below. Preflight requests that reach the
-//!   rate limiting layer are not limited, unless [`RateLimitLayer::count_preflight`] is set.
+//!   rate limiting layer are not limited, unless you [count them](crate::guide::middleware#cors-preflights).
 //! - **Authentication** should run before limits by user or token, or clients could get new buckets by inventing
 //!   tokens. It should run after limits by address, so that failed logins are limited too.
 //! - **Timeouts and layers that catch panics** belong inside, or [`ByResponse`] cannot refund their errors. Such a

@@ -20,12 +20,14 @@ impl<R> Clone for Shared<R> {
 
 /// What happens to a request if the limiter fails, for example because a Redis server is down.
 ///
-/// Set it with [`RateLimitLayer::on_error`](super::RateLimitLayer::on_error). An ordinary scope never fails, but an
-/// exact scope with [`OnTimeout::Fail`](crate::OnTimeout::Fail) does while the owner of a key is silent.
+/// Set it with [`RateLimitLayer::on_error`](super::RateLimitLayer::on_error). An ordinary scope never fails. An exact
+/// scope with [`OnTimeout::Fail`](crate::OnTimeout::Fail) does while the owner of a key is silent, so always combine
+/// `Fail` with [`OnError::Refuse`]. See [Fail open or closed](crate::guide::middleware#fail-open-or-closed).
 ///
 /// Under `Pass`, the middleware warns at the 1st, 10th, 100th failure in the process, and so on. After a minute without
 /// failures, it counts from 1 again. Under `Refuse`, it logs failures only at debug level. The stores of this crate also
 /// log when an outage begins and ends.
+#[doc(alias("fail open", "fail closed"))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnError {
@@ -33,7 +35,7 @@ pub enum OnError {
     /// not appear in the response headers. This is the default.
     #[default]
     Pass,
-    /// The request is refused with status 503. Choose this if requests must never bypass the limit.
+    /// Fail closed: refuse the request with status 503. Choose this if requests must never bypass the limit.
     Refuse,
 }
 

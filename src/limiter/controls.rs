@@ -8,13 +8,13 @@ use crate::{
 use super::Scope;
 
 impl Scope {
-    /// Resets a key's bucket to full, as a [refund](Self::refund). The reset reaches all members, so call it on one.
-    /// It also applies while the key is exempt, blocked or banned.
-    ///
-    /// The middleware derives its keys from requests. Name them with the functions of `http::key::of`:
+    /// Fills a key's bucket again, as a large [refund](Self::refund) would. The reset reaches all members, so call it
+    /// on one. It also applies while the key is exempt, blocked or banned.
     ///
     /// An open [`Reservation`](crate::Reservation) still refunds its unused permits afterwards, which can erase newer
     /// usage.
+    ///
+    /// If the middleware has counted the client, get its key from the module `http::key::of`:
     ///
     /// ```
     /// # #[cfg(feature = "tower")] {
@@ -35,7 +35,7 @@ impl Scope {
     /// checks, or for a customer with a special contract. The exemption applies to this node only, so set it on all
     /// members, or use [rules](Self::set_rules). Each exempt key takes memory.
     ///
-    /// The middleware derives its keys from requests. Name them with the functions of `http::key::of`:
+    /// If the middleware has counted the client, get its key from the module `http::key::of`:
     ///
     /// ```
     /// # #[cfg(feature = "tower")] {
@@ -48,6 +48,7 @@ impl Scope {
     /// assert!(addresses.check(&probe).exempt);
     /// # }
     /// ```
+    #[doc(alias("allowlist", "whitelist"))]
     pub fn exempt(&self, key: impl AsRef<[u8]>) {
         self.spec.set_override(key.as_ref(), Some(Override::Exempt));
     }
@@ -56,7 +57,7 @@ impl Scope {
     /// [impossible](crate::Decision::is_impossible). The block applies to this node only, so set it on all
     /// members, or use [rules](Self::set_rules) or a [ban](Self::ban). Each blocked key takes memory.
     ///
-    /// The middleware derives its keys from requests. Name them with the functions of `http::key::of`:
+    /// If the middleware has counted the client, get its key from the module `http::key::of`:
     ///
     /// ```
     /// # #[cfg(feature = "tower")] {
@@ -68,6 +69,7 @@ impl Scope {
     /// assert!(!users.check(key::of::bearer_token("sk-abc")).allowed);
     /// # }
     /// ```
+    #[doc(alias("denylist", "blacklist"))]
     pub fn block(&self, key: impl AsRef<[u8]>) {
         self.spec.set_override(key.as_ref(), Some(Override::Blocked));
     }
@@ -96,6 +98,7 @@ impl Scope {
     /// let decision = soft.check("user:123");
     /// assert!(decision.allowed && decision.shadowed);
     /// ```
+    #[doc(alias("dry run", "soft limit"))]
     pub fn set_shadow(&self, shadow: bool) {
         self.spec.controls().set_shadow(shadow);
     }

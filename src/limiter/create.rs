@@ -5,7 +5,9 @@ use crate::{bucket::Quota, node::Clock};
 use super::{Builder, Limiter, Scope};
 
 impl Limiter {
-    /// Returns a builder for a limiter whose default scope has `quota`. [`Builder::start`] starts the limiter.
+    /// Returns a [`Builder`], which configures and starts a node that shares its limits with other replicas.
+    ///
+    /// `quota` is the quota of the default scope, which methods such as [`check`](Self::check) use.
     pub fn builder(quota: Quota) -> Builder {
         Builder::new(quota)
     }
@@ -25,20 +27,22 @@ impl Limiter {
     /// assert!(limiter.allow("user:123"));
     /// assert!(!limiter.allow("user:123"));
     /// ```
+    #[doc(alias("keyed", "direct", "dashmap", "hashmap"))]
     pub fn local(quota: Quota) -> Self {
         Self::local_with_clock(quota, Clock::system())
     }
 
-    /// Returns the scope with the given name. A scope has its own quota and keys, but uses this limiter's node and
-    /// port. All members that create a scope with the same name share its limit.
+    /// Returns the scope with the given name: a further limit, with its own quota and keys. It uses this limiter's node
+    /// and port. All nodes that create a scope with the same name share its limit.
     ///
     /// The first call for a name creates the scope with `quota`. A later call with a different quota returns the
     /// existing scope unchanged and logs a warning.
     ///
-    /// You can create a scope at any time. It starts with the counts that the other members have for it.
+    /// You can create a scope at any time. It starts with the counts that the other nodes have for it.
     ///
-    /// A [`Scope`] always decides on this node. If a file sets `exact` for the scope, its first decision logs a warning;
-    /// use [`configured`](Self::configured) instead.
+    /// A [`Scope`] always decides on this node. If a configuration file makes the scope exact, call
+    /// [`configured`](Self::configured) instead. A `Scope` ignores that setting, and logs a warning at its first
+    /// decision.
     ///
     /// # Panics
     ///

@@ -53,34 +53,48 @@ impl Drop for StopGuard {
 }
 
 impl Limiter {
-    /// Waits until this node has received the cluster's state from a peer, or discovery has found no peers. A local
-    /// limiter is ready immediately. With [slow quotas](crate::Quota::refill_time), let a deploy
-    /// [wait for the counts](Self::wait_for_counts) instead.
+    /// Waits until this node has received the cluster's counts from a peer, or discovery has found no peers. Until
+    /// then, the node does not know what its peers have admitted, so every key starts with a full bucket. A local
+    /// limiter is ready immediately.
     ///
-    /// Until the node is ready, it does not know what its peers have admitted, so every key starts with a full bucket.
-    /// If no discovered peer answers, the node becomes ready after about two seconds; if only other new nodes answer,
-    /// after half a second. It waits for as long as the state keeps arriving, but becomes ready if discovery or the
-    /// transfer makes no progress for ten seconds. After eight broken transfers, further ones do not count as progress.
-    /// If the node may lack the state, it logs a warning, and fetches the state as soon as it can.
+    /// If the counts do not arrive, this method gives up, so that the service can start. With
+    /// [slow quotas](crate::Quota::refill_time), such as one per hour or day, call
+    /// [`wait_for_counts`](Self::wait_for_counts) instead.
+    ///
+    /// | If | The node becomes ready |
+    /// |---|---|
+    /// | no discovered peer answers | after about two seconds |
+    /// | only other new nodes answer | after half a second |
+    /// | the counts keep arriving | when all have arrived |
+    /// | discovery or the transfer makes no progress | after ten seconds |
+    ///
+    /// After eight broken transfers, further transfers do not count as progress. If the node may lack counts, it logs a
+    /// warning, and fetches them as soon as it can.
     pub async fn ready(&self) {
         if let Some(node) = &self.shared.node {
             node.ready().await;
         }
     }
 
-    /// Waits until this node is [ready](Self::ready), and can replace an older one without a loss of counts. If a deploy
-    /// waits for this, a fault stalls it, and the old nodes keep the counts. The node decides on requests meanwhile.
+    /// Waits until this node is [ready](Self::ready), and can replace an older node without a loss of counts.
     ///
-    /// | situation | the wait ends |
+    /// Suppose that a firewall keeps a new node from fetching the counts. `ready` gives up, the deploy stops the old
+    /// nodes, and every client gets a fresh quota. If the deploy waits for this method, it stalls instead, and the old
+    /// nodes keep the counts. The new node decides on requests meanwhile.
+    ///
+    /// | Situation | The wait ends |
     /// |---|---|
-    /// | a peer sends the counts; the cluster is new; the node has restored counts from a snapshot | with `ready`, or 250 ms later if discovery lists nothing |
-    /// | a live member that started at least [`counts_timeout`](super::Builder::counts_timeout) earlier does not send the counts, as with a closed TCP port or another digest secret | when that ends, or by [`waive_counts`](Self::waive_counts) |
-    /// | a younger member does not, or a member has vanished; discovery fails, even for one name; a listed address accepts connections but does not answer, as with another secret | also after the `counts_timeout` |
+    /// | A peer sends the counts, the cluster is new, or the node has restored counts from a snapshot. | With `ready`, or 250 ms later if discovery lists nothing. |
+    /// | A live member that started at least [`counts_timeout`](super::Builder::counts_timeout) before this node does not send the counts, as with a closed TCP port or another digest secret. | When the fault ends, or with [`waive_counts`](Self::waive_counts). |
+    /// | A member that started later than that does not send the counts, or a member has vanished. | At the latest after `counts_timeout`. |
+    /// | Discovery fails, even for one name. | At the latest after `counts_timeout`. |
+    /// | A listed address accepts connections but does not answer, as with another secret. | At the latest after `counts_timeout`. |
     ///
-    /// A node whose UDP and TCP are both blocked looks like one that is not running, and causes no wait. The open port
-    /// of a non-member counts as closed after about 30 seconds of timeouts.
+    /// If both UDP and TCP to a peer are blocked, the peer looks like a node that is not running, and causes no wait.
+    /// If a listed address has accepted connections, but its node is not a member, the port counts as closed once
+    /// connections have timed out for about 30 seconds.
     ///
-    /// The log and [`Health::problems`](super::Health::problems) have the reason. The result is
+    /// The log and [`Health::problems`](super::Health::problems) show why the node waits. The result is
     /// [`CountsStatus::Awaited`] only if the node has stopped, or the process has forked.
     pub async fn wait_for_counts(&self) -> CountsStatus {
         if let Some(node) = &self.shared.node {
@@ -89,16 +103,20 @@ impl Limiter {
         self.counts_status()
     }
 
-    /// Publishes the last admissions, sends a leave message, and stops all tasks. Returns when the port is free, or
-    /// after three seconds. With a [snapshot file](super::Builder::snapshot_file), it then saves the last snapshot, and waits
-    /// for the disk. [`health`](Self::health) shows whether that has failed.
+    /// Stops the node: sends its last admissions to its peers, leaves the cluster, and ends all tasks. Call it before
+    /// the process exits.
     ///
-    /// Within these three seconds, it waits for the charges and refunds that are under way in exact scopes, including
-    /// the settlements of reservations and of the middleware. Calls to members get the first half second, and calls to
-    /// Redis the whole time. It logs those that do not finish. It does not wait for a reservation that is still open.
+    /// This takes until the port is free, and at most three seconds. With a
+    /// [snapshot file](super::Builder::snapshot_file), the method then saves the last snapshot, and waits for the disk.
+    /// [`health`](Self::health) shows whether the save has failed.
     ///
-    /// The limiter can still be used afterwards; this node then limits on its own. Further calls only wait for new
-    /// charges and refunds.
+    /// Within the three seconds, the node waits for the charges and refunds that are under way in exact scopes. These
+    /// include the settlements of reservations and of the middleware. Calls to members get the first half second, and
+    /// calls to Redis the whole time. The node logs the calls that do not finish. It does not wait for a reservation
+    /// that is still open.
+    ///
+    /// The limiter can still be used afterwards, and then limits on its own. A second call of `close` only waits for
+    /// new charges and refunds.
     pub async fn close(&self) {
         close(self.shared.node.as_ref(), &self.shared.corrections, Waiting::Async).await;
         self.shared.snapshots.close().await;
@@ -111,7 +129,7 @@ impl Limiter {
     }
 
     /// Returns whether this node has the counts of the cluster. Let a readiness probe fail while they are
-    /// [awaited](CountsStatus::Awaited). Those of a local limiter are always complete.
+    /// [awaited](CountsStatus::Awaited). The counts of a local limiter are always complete.
     #[must_use]
     pub fn counts_status(&self) -> CountsStatus {
         self.shared.node.as_ref().map_or(CountsStatus::Complete, Node::counts_status)

@@ -79,20 +79,63 @@ use builder::DEFAULT_MEMORY;
 use decision_times::Samples;
 use snapshots::Snapshots;
 
-/// A rate limit shared by all instances of a service.
+/// One node of a distributed rate limiter. A service usually has one in each replica.
 ///
-/// Cloning is cheap, and clones share all state. Every decision reads only this process's memory: it never waits for
-/// the network, and takes tens of nanoseconds.
+/// ```
+/// use peerlimit::{Limiter, Quota};
 ///
-/// When the last clone and the last [`Scope`] are dropped, or its runtime ends, the node sends its pending updates and
-/// stops. It also leaves the cluster, except under [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority).
-/// That waits for no peer, so a lost datagram stays lost. [`close`](Self::close) also hands the updates to a peer over
-/// TCP. It saves the snapshot file, and waits for the disk. So does the drop of the last handle, unless the node was unused.
+/// // A limiter for this process. `Limiter::builder` starts one that shares its limits.
+/// let limiter = Limiter::local(Quota::per_minute(100));
+/// assert_eq!(limiter.check("ann").remaining, 99);
 ///
-/// The [crate's documentation](crate) begins with an example.
+/// // Each further limit is a scope, with its own quota.
+/// let exports = limiter.scope("exports", Quota::per_hour(1));
+/// assert!(exports.check("ann").allowed);
+/// assert!(!exports.check("ann").allowed);
+/// ```
 ///
-/// On Linux, its clock keeps running while the host is suspended. Elsewhere it may stand still, so some requests may be
-/// wrongly refused for up to one refill time afterwards.
+/// A *key*, such as `"ann"`, names what you count. Each key has its own *permits*, and a request usually consumes one.
+///
+/// A decision reads only this process's memory. It never waits for the network, and takes tens of nanoseconds. In a
+/// cluster, the limit is therefore [approximate](crate::guide::choosing#approximate-or-exact); [`Scope::exact`] makes
+/// it exact. Cloning a limiter is cheap, and clones share all state.
+///
+/// # Methods by task
+///
+/// | To | Call |
+/// |---|---|
+/// | create a limiter | [`builder`](Self::builder) for a cluster, [`local`](Self::local) for one process |
+/// | add a limit | [`scope`](Self::scope), or [`in_flight`](Self::in_flight) for a concurrency limit |
+/// | decide on a request | [`check`](Self::check), [`allow`](Self::allow), or [`check_n`](Self::check_n) with a cost |
+/// | apply several limits at once | [`check_all`](Self::check_all) |
+/// | read a count | [`peek`](Self::peek), [`usage`](Self::usage) |
+/// | correct a count | [`charge`](Self::charge), [`refund`](Self::refund) |
+/// | wait instead of refusing | [`until_ready`](Self::until_ready), [`until_all_ready`](Self::until_all_ready) |
+/// | know when a new node can serve | [`ready`](Self::ready), [`wait_for_counts`](Self::wait_for_counts), [`counts_status`](Self::counts_status) |
+/// | stop the node | [`close`](Self::close) |
+/// | monitor the node | [`health`](Self::health), [`stats`](Self::stats), [`members`](Self::members) |
+/// | get a limit from a configuration file | [`configured`](Self::configured), [`existing_in_flight`](Self::existing_in_flight) |
+/// | test without sleeping | [`local_with_clock`](Self::local_with_clock) |
+///
+/// Methods such as `check` use the *default scope*. It has the quota that you pass to `builder` or `local`.
+///
+/// # Stopping
+///
+/// Call [`close`](Self::close) before the process exits. It hands the last counts to a peer over TCP, saves the
+/// snapshot file, and waits for the disk.
+///
+/// A node also stops when its runtime ends, or when the last clone and the last [`Scope`] are dropped. It then sends
+/// its pending updates, and leaves the cluster unless the policy is
+/// [`PartitionPolicy::Majority`](crate::PartitionPolicy::Majority). But it waits for no peer, so **a drop can lose the
+/// last counts.** Like `close`, the drop saves the snapshot file and waits for the disk, unless the node was never
+/// used.
+///
+/// # Suspended hosts
+///
+/// On Linux, the limiter's clock keeps running while the host is suspended. On other systems, the clock may stand
+/// still. After the host wakes, some requests may then be wrongly refused, for up to one
+/// [refill time](Quota::refill_time).
+#[doc(alias("DefaultKeyedRateLimiter", "DefaultDirectRateLimiter", "throttle"))]
 #[derive(Clone)]
 pub struct Limiter {
     default: Scope,
@@ -135,6 +178,7 @@ pub(crate) struct Shared {
 impl Limiter {
     /// Creates a local limiter like [`Limiter::local`], with a clock of your choice, such as a
     /// [`ManualClock`](crate::ManualClock) or [`Clock::tokio`] in tests.
+    #[doc(alias("direct_with_clock", "dashmap_with_clock", "hashmap_with_clock"))]
     pub fn local_with_clock(quota: Quota, clock: impl Into<Clock>) -> Self {
         let max_keys = DEFAULT_MEMORY / TableOptions::BYTES_PER_BUCKET;
         Self::assemble(Snapshots::unused(new_counts(max_keys, false, None, quota, clock.into())), quota, None)
@@ -177,16 +221,17 @@ impl Limiter {
     /// Returns a scope that this node has already created, for example from a configuration file. The empty name
     /// stands for the default scope.
     ///
-    /// **A [`Scope`] ignores the setting `exact` of a file;** [`configured`](Self::configured) obeys it. For a scope with
-    /// that setting, this call logs a warning, unless the program holds a handle from `configured`.
+    /// **A [`Scope`] is never exact, even if a configuration file sets `exact`.** For such a scope, call
+    /// [`configured`](Self::configured). This method logs a warning for it, unless the program also holds a handle from
+    /// `configured`.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
     ///
     /// let limiter = Limiter::local(Quota::per_second(100));
-    /// let _login = limiter.scope("login", Quota::per_minute(5));
-    /// assert_eq!(limiter.existing_scope("login")?.quota(), Quota::per_minute(5));
-    /// assert!(limiter.existing_scope("logins").is_err());
+    /// let _exports = limiter.scope("exports", Quota::per_minute(5));
+    /// assert_eq!(limiter.existing_scope("exports")?.quota(), Quota::per_minute(5));
+    /// assert!(limiter.existing_scope("export").is_err());
     /// # Ok::<(), peerlimit::ScopeError>(())
     /// ```
     ///
@@ -201,7 +246,8 @@ impl Limiter {
 
     /// Returns the default scope. Methods such as [`allow`](Self::allow) and [`check`](Self::check) use this scope.
     ///
-    /// These methods ignore the setting `exact` of a file, and log a warning; `configured("")` obeys it.
+    /// If a configuration file makes the default scope exact, these methods ignore that, and log a warning. Call
+    /// `configured("")` instead.
     #[must_use]
     pub fn default_scope(&self) -> &Scope {
         &self.default

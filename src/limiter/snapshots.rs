@@ -89,10 +89,11 @@ impl Builder {
     ///
     /// If nodes start together, each is ready once it has the snapshots of its peers, or of 16 of them. The others
     /// follow within seconds. If the file has more keys than `max_memory` holds, the least used are evicted. The next
-    /// save lacks them, and the keys in shared buckets.
+    /// save lacks the evicted keys, and the keys that share a [spare bucket](Self::max_memory).
     ///
-    /// The wall clock gives the age of the file; one from the future has the age 0. So buckets refill by as much as the
-    /// saving clock was behind. A clock that is far ahead drops the counts of windows after an hour.
+    /// Buckets refill for the age of the file, which the node takes from the wall clock. A file from the future has the
+    /// age 0. If the clock of the saving node was behind, buckets refill for that much longer. If this node's clock is
+    /// far ahead, it drops the counts of windows after an hour.
     pub fn snapshot_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.snapshots.file = Some(path.into());
         self
@@ -123,11 +124,14 @@ impl Builder {
         self
     }
 
-    /// Restores the bytes of [`Limiter::snapshot`] at the start, for example from an object store. The snapshots of
-    /// several nodes are added up like the counts of peers; those of local limiters only keep the highest count. Meanwhile, they need up to twice `max_memory`.
+    /// Restores the bytes of [`Limiter::snapshot`] at the start, for example from an object store. Call it once for
+    /// each snapshot.
     ///
-    /// A cluster remembers the 256 nodes that stopped last. The snapshot of an earlier one cannot be added up: each key
-    /// keeps the higher count, or that of the cluster if there have been refunds.
+    /// The snapshots of several nodes are added up, like the counts of peers. With the snapshots of several local
+    /// limiters, each key gets only its highest count. Merging snapshots needs up to twice `max_memory`.
+    ///
+    /// A cluster remembers the 256 nodes that stopped last. The snapshot of a node that stopped earlier cannot be added
+    /// up. Each key then keeps the higher count, or the cluster's count if there have been refunds.
     pub fn restore(mut self, snapshot: impl Into<Vec<u8>>) -> Self {
         self.snapshots.passed.push(snapshot.into());
         self

@@ -35,9 +35,9 @@ impl Scope {
     /// when the customer has subscribed. Every key may have another start.
     ///
     /// The instant replaces the start and the time zone of the key's fixed or calendar quota, whether that is from the
-    /// scope, a plan, a rule or the caller. Other quotas ignore it. **Name it in every call for the key:** a call without
-    /// it has another window, and so [another count](crate::guide::quotas#changing-a-window). The scope warns once of
-    /// such a call.
+    /// scope, a plan, a rule or the caller. Other quotas ignore it. **Pass it in every call for the key:** a call
+    /// without it has another window, and so [another count](crate::guide::quotas#changing-a-window). The scope warns
+    /// once of such a call.
     ///
     /// **Pass a stored instant, never the current time.** With `starting_at(SystemTime::now())` in each call, a new
     /// window begins every second, which lifts the limit.

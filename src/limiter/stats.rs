@@ -34,9 +34,9 @@ impl Scope {
     /// ```
     /// use peerlimit::{Limiter, Quota};
     ///
-    /// let logins = Limiter::local(Quota::per_second(100)).scope("logins", Quota::per_day(1));
-    /// assert!(logins.allow("ann") && logins.allow("bob") && !logins.allow("ann"));
-    /// let stats = logins.stats();
+    /// let exports = Limiter::local(Quota::per_second(100)).scope("exports", Quota::per_day(1));
+    /// assert!(exports.allow("ann") && exports.allow("bob") && !exports.allow("ann"));
+    /// let stats = exports.stats();
     /// assert_eq!((stats.allowed, stats.refused), (2, 1));
     /// ```
     #[must_use]

@@ -13,11 +13,14 @@ pub const SECRET_LEN: usize = 32;
 /// Maximum number of secrets that a node holds at a time.
 pub const MAX_SECRETS: usize = 8;
 
-/// The secrets of a cluster: 1 to 8 secrets of 32 random bytes each. A node seals frames with the first secret, and
-/// accepts frames that are sealed with any of them.
+/// The shared secrets with which the nodes of a cluster encrypt and authenticate their traffic.
 ///
-/// Several secrets allow a [rotation](crate::guide::deploying#secrets) without downtime. The bytes are overwritten when
-/// the last clone is dropped, and [`Debug`](fmt::Debug) never shows them.
+/// Create a secret with `openssl rand -hex 32`, and give all nodes the same file. Read it with
+/// [`from_file`](Self::from_file), and pass the result to [`Builder::secret`](crate::Builder::secret).
+///
+/// A node holds 1 to 8 secrets of 32 random bytes each. It encrypts with the first secret, and accepts messages that
+/// are encrypted with any of them. Several secrets thus allow a [rotation](crate::guide::deploying#secrets) without
+/// downtime. The bytes are overwritten when the last clone is dropped, and [`Debug`](fmt::Debug) never shows them.
 ///
 /// ```
 /// use peerlimit::Secrets;
@@ -138,7 +141,7 @@ impl Secrets {
     /// The remedy for a secret of the wrong length.
     pub(crate) const HOW_TO_CREATE: &str = "create a secret with `openssl rand -hex 32`";
 
-    /// Creates the secrets of a node. The node seals its frames with the first one.
+    /// Creates the secrets of a node. The node encrypts with the first one.
     ///
     /// # Errors
     ///

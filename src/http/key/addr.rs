@@ -55,6 +55,7 @@ pub fn peer_addr() -> ClientAddr<impl Fn(&Extensions) -> Option<IpAddr> + Clone>
 ///
 /// let by_address = key::peer_addr_from(|info: &TcpConnectInfo| info.remote_addr().map(|addr| addr.ip()));
 /// ```
+#[doc(alias = "PeerIpKeyExtractor")]
 pub fn peer_addr_from<T, F, A>(read: F) -> ClientAddr<impl Fn(&Extensions) -> Option<IpAddr> + Clone>
 where
     T: Send + Sync + 'static,
@@ -103,6 +104,7 @@ impl<P> ClientAddr<P> {
     /// let by_client = key::peer_addr().behind(proxies, ForwardedHeader::XForwardedFor);
     /// # Ok::<(), peerlimit::http::key::ProxyError>(())
     /// ```
+    #[doc(alias("SmartIpKeyExtractor", "X-Forwarded-For"))]
     pub fn behind(self, proxies: TrustedProxies, header: ForwardedHeader) -> Self {
         self.behind_header(proxies, header.name())
     }

@@ -1,11 +1,18 @@
 //! Key extractors, which group requests by client address, user, route or any other value.
 //!
-//! Requests with the same key share a bucket.
+//! Requests with the same key share a count. Pass an extractor to [`RateLimitLayer::new`](super::RateLimitLayer::new):
+//!
+//! ```
+//! use peerlimit::{Limiter, Quota, http::{RateLimitLayer, key}};
+//!
+//! // 100 requests a minute for each access token.
+//! let layer = RateLimitLayer::new(Limiter::local(Quota::per_minute(100)), key::bearer_token());
+//! ```
 //!
 //! | count by | use |
 //! |---|---|
 //! | client address | [`peer_addr_from`] for axum and tonic, otherwise [`peer_addr`] |
-//! | client address behind proxies | the same, with [`ClientAddr::behind`] or [`ClientAddr::behind_header`] |
+//! | client address behind proxies | the same extractors, with [`ClientAddr::behind`] or [`ClientAddr::behind_header`] |
 //! | access token | [`bearer_token`] |
 //! | header field, such as an API key | [`header`] |
 //! | query parameter | [`query`] |
@@ -168,6 +175,7 @@ impl fmt::Debug for KeyWriter {
 ///
 /// By default such a request is refused with the status of [`KeyError::status`]; see
 /// [`MissingKey`](super::MissingKey). Your own extractors return [`KeyError::Other`]; see the example of [`from_fn`].
+#[doc(alias = "UnableToExtractKey")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {

@@ -26,10 +26,44 @@ use super::snapshots::SnapshotSettings;
 pub(super) const DEFAULT_MEMORY: usize = 64 << 20;
 const DEFAULT_PORT: u16 = 7946;
 
-/// The settings of a limiter. [`start`](Self::start) starts the limiter.
+/// The settings of a node. Created by [`Limiter::builder`](super::Limiter::builder).
 ///
-/// Every setting has a default. If a setting is invalid, [`start`](Self::start) returns an error that names the
-/// setting, its value and the valid range.
+/// A node in production needs a way to find its peers, and a secret. All replicas can use the same settings:
+///
+/// ```no_run
+/// use peerlimit::{Limiter, Quota, Secrets, StaticDiscoverer};
+///
+/// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+/// let limiter = Limiter::builder(Quota::per_minute(100))
+///     .discover(StaticDiscoverer::new(["api-1.internal:7946", "api-2.internal:7946"]))
+///     .secret(Secrets::from_file("/run/secrets/peerlimit")?)
+///     .bind("0.0.0.0:7946".parse()?) // the default; open this port for UDP and TCP
+///     .start_on_thread()?;
+/// limiter.ready().await; // with quotas of hours or days, call `wait_for_counts` instead
+/// # Ok(())
+/// # }
+/// ```
+///
+/// Every setting has a default. If a setting is invalid, the start fails with an error that names the setting, its
+/// value and the valid range. [Deploying](crate::guide::deploying) has a complete service.
+///
+/// # Methods by task
+///
+/// | To | Call |
+/// |---|---|
+/// | find the other nodes | [`discover`](Self::discover) |
+/// | encrypt the traffic between nodes | [`secret`](Self::secret) |
+/// | choose the address and the port | [`bind`](Self::bind), [`advertise`](Self::advertise), [`advertise_network`](Self::advertise_network) |
+/// | start the node | [`start_on_thread`](Self::start_on_thread), or [`start`](Self::start) on your runtime |
+/// | start without a network | [`start_local`](Self::start_local) |
+/// | keep the counts when the secret changes | [`digest_secret`](Self::digest_secret) |
+/// | keep the counts when all nodes stop | [`snapshot_file`](Self::snapshot_file), [`restore`](Self::restore) |
+/// | keep two clusters apart | [`cluster`](Self::cluster) |
+/// | hold more keys | [`max_memory`](Self::max_memory) |
+/// | admit less in a network partition | [`on_partition`](Self::on_partition) |
+/// | run across regions | [`preset`](Self::preset) |
+///
+/// Most other methods tune the traffic between nodes, and few services need them.
 #[must_use = "a builder does nothing until it is started"]
 pub struct Builder {
     quota: Quota,
@@ -84,7 +118,7 @@ impl Builder {
     ///
     /// To add a digest secret to a running cluster without resetting its counts, pass the encryption secret that is in
     /// use; see the [guide](crate::guide::deploying#secrets). Keep it in a file of its own, which no rotation changes.
-    /// That copy still decrypts traffic that was recorded while the secret was in use.
+    /// Protect that file: it still decrypts traffic that was recorded while it was the encryption secret.
     ///
     /// | `secret` is | keys are hashed with |
     /// |---|---|
@@ -205,13 +239,16 @@ impl Builder {
         self
     }
 
-    /// Sets how long [`Limiter::wait_for_counts`](super::Limiter::wait_for_counts) waits while the node cannot tell
-    /// whether it will get counts, as when discovery fails, or other nodes have another secret. It does not apply while
-    /// a live member that started at least this long before the node has not sent its counts.
+    /// Sets how long [`Limiter::wait_for_counts`](super::Limiter::wait_for_counts) waits if the node cannot tell
+    /// whether another node has counts. That happens when discovery fails, or when the other nodes have another secret.
+    /// From 0 to 365 days. Default: 15 minutes.
     ///
-    /// If all nodes restart during such a fault, none passes its probe for this long. If the fault lasts longer, a deploy
-    /// goes on, and loses the counts with the last old node. The node warns when it stops waiting, and nodes that then
-    /// join through it do not wait. From 0 to 365 days. Default: 15 minutes.
+    /// With a long timeout, a restart of all nodes during such a fault keeps all of them unready for this long. With a
+    /// short timeout, a deploy goes on while the fault lasts, and the counts are lost with the last old node. A node
+    /// warns when it stops waiting, and nodes that then join through it do not wait.
+    ///
+    /// The timeout does not end the wait for a live member that started at least this long before the node. See
+    /// [How long a new node waits](crate::guide::deploying#how-long-a-new-node-waits).
     pub fn counts_timeout(mut self, timeout: Duration) -> Self {
         self.counts_timeout = timeout;
         self
@@ -242,9 +279,12 @@ impl Builder {
         self
     }
 
-    /// Sets when the permits of quiet keys go to one member instead of all. The traffic of a node then follows its own
-    /// requests, not those of the cluster. In return, [`Decision::remaining`](crate::Decision::remaining) can be too high
-    /// by up to half the burst. Use the same value on all members. Default: [`Summing::UnderPressure`].
+    /// Sets when the node uses *summing*, which saves traffic in a large cluster. With summing, a node reports the
+    /// permits of keys that are far from their limit to one member, instead of all. Its traffic then grows with its own
+    /// requests, not with those of the cluster.
+    ///
+    /// In return, [`Decision::remaining`](crate::Decision::remaining) can be too high by up to half the burst. Use the
+    /// same value on all members. Default: [`Summing::UnderPressure`].
     pub fn summing(mut self, summing: Summing) -> Self {
         self.summing = summing;
         self
@@ -276,6 +316,7 @@ impl Builder {
     /// bucket that is not full is kept until it has refilled, however long that takes. The node looks for idle keys
     /// every `ttl / 10`, and at least once a day. Use the same value on all members. From 1 s to 365 days. Default:
     /// 600 s.
+    #[doc(alias("retain_recent", "shrink_to_fit"))]
     pub fn key_ttl(mut self, ttl: Duration) -> Self {
         self.key_ttl = ttl;
         self

@@ -13,8 +13,8 @@ impl Builder {
     /// A discoverer may return any address that leads to a node, such as `localhost`, or one in a second network. After
     /// the first contact, peers use the node's [advertised](Self::advertise) address.
     ///
-    /// A member that has left is contacted only while discovery lists it. One that disappears without a leave message
-    /// is contacted for an hour, in case the network is partitioned.
+    /// A member that has left is contacted only while discovery lists it. A member that disappears without a leave
+    /// message is contacted for an hour, in case the network is partitioned.
     pub fn discover(mut self, discoverer: impl Discoverer) -> Self {
         self.discoverers.push(Box::new(discoverer));
         self
@@ -34,10 +34,12 @@ impl Builder {
     /// Sets the address to bind. UDP and TCP share the port; port 0 picks a free one. `[::]` also accepts IPv4 if the
     /// system allows it. Default: `0.0.0.0:7946`.
     ///
-    /// **On a host with only IPv6, bind `[::]:7946`.** With the default, the node reaches no peer. If the host has any
-    /// IPv4 address to advertise, the node starts and warns, but passes a probe such as `/ready/counts` without counts.
+    /// **On a host with only IPv6, bind `[::]:7946`.** With the default, the node reaches no peer. This mistake is easy
+    /// to miss if the host has any IPv4 address to advertise. The node then starts with a warning, and passes a
+    /// readiness probe such as `/ready/counts` although it has no counts.
     ///
-    /// While datagrams for vanished hosts fill this socket, the node sends from a second one, with another port.
+    /// Datagrams for hosts that have vanished can fill the socket's buffer. While they do, the node sends from a second
+    /// socket, which has another port.
     pub fn bind(mut self, addr: SocketAddr) -> Self {
         self.bind = addr;
         self

@@ -25,8 +25,11 @@ use super::{
 };
 
 impl Builder {
-    /// Like [`start`](Self::start), but runs the node on a thread of its own. The caller needs no async runtime, and
-    /// cannot delay gossip by blocking one. This method blocks while it restores the snapshots.
+    /// Starts the node on a thread of its own. Prefer this method in a service: busy or blocked tasks of your runtime
+    /// then cannot delay the node's messages. The caller needs no async runtime.
+    ///
+    /// The method binds the port, and blocks while it restores any snapshots. It does not wait for peers; for that,
+    /// call [`Limiter::ready`] or [`Limiter::wait_for_counts`].
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota};
@@ -38,14 +41,15 @@ impl Builder {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// The discoverers run on that thread too. One that blocks stops the node meanwhile, and `block_in_place` panics there,
-    /// so use `spawn_blocking`.
+    /// The discoverers run on the node's thread too. A discoverer that blocks stops the node meanwhile, and
+    /// `block_in_place` panics there, so use `spawn_blocking`.
     ///
-    /// The limiter's async methods work on any tokio runtime. Rust never drops a `static`, so close a limiter in one
-    /// before `main` returns.
+    /// The limiter's async methods work on any tokio runtime. If the limiter is in a `static`, call
+    /// [`close`](Limiter::close) before `main` returns, because Rust never drops a `static`.
     ///
-    /// **Start the limiter after any fork,** such as that of a daemon. The child lacks the limiter's threads, so its copy
-    /// shares and saves nothing, and reports that as a problem. It can hang if a thread held a lock during the fork.
+    /// **Start the limiter after any fork,** such as that of a daemon. A child process lacks the limiter's threads. Its
+    /// copy of the limiter shares and saves nothing, and reports that as a problem. The copy can also hang, if a thread
+    /// held a lock during the fork.
     ///
     /// # Errors
     ///
@@ -137,7 +141,7 @@ impl Builder {
     /// With a [snapshot file](Self::snapshot_file), dropping the last handle saves it like [`Limiter::close`], and blocks
     /// until that is done. After `close`, only [`Limiter::save_snapshot`] saves the file.
     ///
-    /// Its snapshots suit a node, and the reverse, only if both have the same secret.
+    /// A local limiter and a node of a cluster can restore each other's snapshots only if both have the same secret.
     ///
     /// # Errors
     ///

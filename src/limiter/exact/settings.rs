@@ -9,8 +9,8 @@ use super::{Exact, OnTimeout};
 impl Exact {
     /// Sets what happens if the owner does not answer in time. Default: [`OnTimeout::Decide`].
     ///
-    /// Choose [`OnTimeout::Refuse`] or `Fail` on all members, when the service starts. The members then agree on the
-    /// owners before the first request, which would otherwise wait for several round trips.
+    /// If the limit must hold, choose [`OnTimeout::Refuse`]. Choose it on all nodes, when the service starts. The nodes
+    /// then agree on the owners before the first request, which would otherwise wait for several round trips.
     ///
     /// In [shadow mode](crate::Scope::set_shadow), this setting is ignored: after a timeout, this node always decides itself.
     pub fn on_timeout(self, on_timeout: OnTimeout) -> Self {
@@ -24,16 +24,18 @@ impl Exact {
         handle
     }
 
-    /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms. With a store, the default is the
-    /// timeout that the store names, or else one second under [`OnTimeout::Refuse`] and `Fail`.
+    /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms. Most services should set 500 ms; see
+    /// [Choosing a timeout](crate::guide::exact#choosing-a-timeout).
     ///
-    /// Choose at least five times the usual round trip between members, and 500 ms with [`OnTimeout::Refuse`] or `Fail`:
-    /// a CPU limit can pause an owner for 100 ms.
+    /// With a shorter timeout, callers wait less while an owner is down. If the timeout is too short, requests to
+    /// healthy owners time out. [`OnTimeout::Decide`] can then exceed the quota, and [`OnTimeout::Refuse`] refuses
+    /// requests that are within it.
     ///
-    /// The request is sent up to eight times within the timeout, in case datagrams are lost.
-    /// With a shorter timeout, callers wait less while an owner is down. If the timeout is too short, requests to healthy
-    /// owners time out, and the limit is no longer exact. With a timeout above one second, an owner under full load may
-    /// count a resent request twice.
+    /// The request is sent up to eight times within the timeout, in case datagrams are lost. With a timeout above one
+    /// second, an owner under full load may count a resent request twice.
+    ///
+    /// With a store, the default is the store's timeout. If the store sets none, the default is 50 ms under `Decide`,
+    /// and one second under the other policies.
     ///
     /// # Errors
     ///

@@ -53,6 +53,7 @@ pub use acquire::{Acquiring, Slot, SlotError};
 /// Acquiring and releasing each take a datagram and its acknowledgement; simultaneous requests share them. A node also
 /// repeats to each owner which slots it holds: every second, or 1,000 keys a second if it holds more. A key with
 /// waiting callers is repeated five times a second.
+#[doc(alias("concurrency limit", "semaphore", "bulkhead"))]
 #[derive(Clone)]
 #[must_use]
 pub struct InFlight {
@@ -138,8 +139,8 @@ impl InFlightLimits {
 }
 
 impl Limiter {
-    /// Returns the in-flight limit with the given name: at most `limit` [slots](Slot) at a time for each key, on all
-    /// members together. These names are separate from those of scopes.
+    /// Returns the concurrency limit, or *in-flight limit*, with the given name. Each key may hold at most `limit`
+    /// [slots](Slot) at a time, on all members together. In-flight limits and scopes have separate names.
     ///
     /// The first call for a name sets the limit. A later call with a different limit keeps it and logs a warning; use
     /// [`InFlight::set_limit`] to change it. Call this method when the service starts, so that the members agree on the
@@ -191,7 +192,7 @@ impl Limiter {
     /// Returns an in-flight limit that this node has already created, for example from a configuration file.
     ///
     /// In a file, its entry is a number, or a table with `limit` and any of `max_wait`, `max_waiting`, `timeout` and
-    /// `on_timeout`. The methods of these names override the field for the handle that they return.
+    /// `on_timeout`. [`InFlight`] has a method for each of these four fields, which overrides the field for one handle.
     ///
     /// # Errors
     ///
@@ -272,10 +273,10 @@ impl InFlight {
 
     /// Returns a handle that waits this long for an answer of the owner. From 1 ms to 1 minute; default: 200 ms.
     ///
-    /// Choose at least ten times the usual round trip between members, so that callers outlast a move of their key.
-    /// While this node joins, the time does not run, for at most five seconds after the first request.
-    /// With a shorter timeout, callers wait less while an owner is down. If it is too short,
-    /// [`InFlightStats::owner_timeouts`] rises although no node has failed.
+    /// The timeout must be long enough for a key to move to another owner; see
+    /// [Choosing a timeout](crate::guide::exact#choosing-a-timeout). While this node joins, the time does not run, for
+    /// at most five seconds after the first request. With a shorter timeout, callers wait less while an owner is down.
+    /// If it is too short, [`InFlightStats::owner_timeouts`] rises although no node has failed.
     ///
     /// Requests to a healthy owner can be late too:
     ///

@@ -35,6 +35,7 @@ impl Wait {
     ///
     /// Use jitter to keep the callers of many keys from waking at once. Callers of one key need none, because they take
     /// turns. It makes the average wait `jitter / 2` longer.
+    #[doc(alias("until_ready_with_jitter", "until_key_ready_with_jitter", "until_key_n_ready_with_jitter"))]
     pub const fn jitter(self, jitter: Duration) -> Self {
         Self { jitter, ..self }
     }
@@ -106,8 +107,8 @@ impl Limiter {
     /// Waits until a request for `key` is admitted. Its permit is consumed when this method returns, not before.
     ///
     /// Callers that wait for the same key on this node are admitted in order of arrival, and nodes
-    /// [take turns](crate::guide::waiting). Calls to [`check`](Self::check) bypass this queue. Dropping the future
-    /// consumes nothing. Later callers overtake a future that is no longer polled.
+    /// [take turns](crate::guide::waiting#turns). Calls to [`check`](Self::check) bypass this queue. Dropping the
+    /// future consumes nothing. Later callers overtake a future that is no longer polled.
     ///
     /// ```
     /// # async fn run(limiter: peerlimit::Limiter) -> Result<(), Box<dyn std::error::Error>> {
@@ -122,12 +123,13 @@ impl Limiter {
     ///
     /// # Errors
     ///
-    /// Returns [`WaitError::Impossible`] if the quota [refuses all](Quota::refuse_all) requests, or the key is
+    /// Returns [`WaitError::Impossible`] if the quota [refuses all](crate::Quota::refuse_all) requests, or the key is
     /// [blocked](Scope::block).
     ///
     /// # Panics
     ///
     /// Panics if the caller has to wait for permits or a turn, but is not on a tokio runtime with its timer enabled.
+    #[doc(alias = "until_key_ready")]
     pub async fn until_ready(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
         self.default.until_ready(key).await
     }
@@ -145,6 +147,7 @@ impl Limiter {
     /// # Panics
     ///
     /// Panics in the same cases as [`until_ready`](Self::until_ready).
+    #[doc(alias("until_n_ready", "until_key_n_ready"))]
     pub async fn until_ready_n(
         &self,
         key: impl AsRef<[u8]>,
@@ -157,9 +160,11 @@ impl Limiter {
     /// Waits until several limits admit a request, and consumes their permits at one instant. Each limit is a scope, a
     /// key and a cost, as in [`check_all_n`](Self::check_all_n).
     ///
-    /// Two calls of [`until_ready`](Self::until_ready) in a row do not keep both limits: callers collect permits of the
-    /// first while they wait for the second. Here, a caller that waits long for one limit does not hold up the others.
-    /// Nodes take turns at the limit with the longest wait.
+    /// Do not call [`until_ready`](Self::until_ready) once for each limit instead. Callers would collect permits of the
+    /// first limit while they wait for the second, and could then exceed the first limit together.
+    ///
+    /// A caller that waits long for one limit does not hold up other callers. Nodes
+    /// [take turns](crate::guide::waiting#turns) at the limit with the longest wait.
     ///
     /// ```
     /// use peerlimit::{Limiter, Quota, Wait};
