@@ -18,103 +18,111 @@ use crate::{
     variables::{switch, variable},
 };
 
+// The headings in the help, for flags whose struct has no common heading.
+const RULES: &str = "Rules";
+const EXACT: &str = "Exact limits";
+const FORWARD_AUTH: &str = "Forward authentication";
+const ROLLOUTS: &str = "Rollouts";
+const MONITORING: &str = "Log and metrics";
+
 /// The rule files, and how to read them.
 #[derive(Debug, Args)]
 pub(crate) struct Source {
     /// Rule files, or folders with .yaml files [default: $RUNTIME_ROOT/$RUNTIME_SUBDIRECTORY/$RUNTIME_APPDIRECTORY]
+    #[arg(help_heading = None)]
     pub(crate) rules: Vec<PathBuf>,
     /// Allow several files with the same domain
-    #[arg(long, global = true, env = "MERGE_DOMAIN_CONFIG", value_parser = switch)]
+    #[arg(long, global = true, env = "MERGE_DOMAIN_CONFIG", value_parser = switch, help_heading = RULES)]
     pub(crate) merge_domains: bool,
     /// Refill all limits steadily, instead of at the end of each window
     ///
     /// The burst is then requests_per_unit. Any token bucket refills at 1 per 30 days to 1,000,000 per second.
     /// Its month has 30 days, and its year 365.
-    #[arg(long, global = true, env = "PEERLIMIT_SERVER_TOKEN_BUCKETS", value_parser = switch, verbatim_doc_comment)]
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_TOKEN_BUCKETS", value_parser = switch, verbatim_doc_comment, help_heading = RULES)]
     pub(crate) token_buckets: bool,
     /// Let one instance decide on each descriptor, which costs a round trip
     ///
     /// A rule with `exact: false` is exempt.
-    #[arg(long, global = true, env = "PEERLIMIT_SERVER_EXACT", value_parser = switch)]
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_EXACT", value_parser = switch, help_heading = EXACT)]
     pub(crate) exact: bool,
     /// Decide most requests under all exact limits without the round trip; a burst still gets only the limit
     ///
     /// It makes no limit exact; combine it with --exact, or with `exact: true` in rules.
-    #[arg(long, global = true, env = "PEERLIMIT_SERVER_MOSTLY_LOCAL", value_parser = switch)]
+    #[arg(long, global = true, env = "PEERLIMIT_SERVER_MOSTLY_LOCAL", value_parser = switch, help_heading = EXACT)]
     pub(crate) mostly_local: bool,
 }
 
-/// The settings of the server.
+/// The settings of the server. The help lists the flags and their headings in the order of these fields.
 #[derive(Debug, Args)]
 pub(crate) struct Serve {
     #[command(flatten)]
+    pub(crate) ports: Ports,
+    #[command(flatten)]
+    pub(crate) cluster: cluster::Options,
+    #[command(flatten)]
     pub(crate) source: Source,
     /// Count and report as usual, but admit all requests
-    #[arg(long, env = "SHADOW_MODE", value_parser = switch)]
+    #[arg(long, env = "SHADOW_MODE", value_parser = switch, help_heading = RULES)]
     pub(crate) shadow_mode: bool,
     /// Put all limits in quota mode, so that a request needs only one of them
-    #[arg(long, env = "QUOTA_MODE", value_parser = switch)]
+    #[arg(long, env = "QUOTA_MODE", value_parser = switch, help_heading = RULES)]
     pub(crate) quota_mode: bool,
-    /// Keep the names of the top descriptors under all rules, not only under those with detailed_metric
-    ///
-    /// Descriptors without a rule are tracked too. Peers and snapshots get only hashes.
-    /// A descriptor is not tracked if its domain, keys and values exceed 1,024 bytes, with 5 more for each of them.
-    #[arg(long, env = "PEERLIMIT_SERVER_TRACK_TOP", value_parser = switch, verbatim_doc_comment)]
-    pub(crate) track_top: bool,
-    /// Leave the values of rules, which may be API keys, out of /metrics and /rlconfig
-    ///
-    /// The label `rule` is then the rule's name, or else its keys. Rules with the same label share their series.
-    /// The log still quotes the value of a rule that has an error or a warning.
-    #[arg(long, env = "PEERLIMIT_SERVER_HIDE_RULE_VALUES", value_parser = switch, verbatim_doc_comment)]
-    pub(crate) hide_rule_values: bool,
-    /// The part of a limit above which the metrics count a descriptor as near it
-    #[arg(long, env = "NEAR_LIMIT_RATIO", value_name = "RATIO", default_value = "0.8", value_parser = millionths)]
-    pub(crate) near_limit_ratio: u32,
     /// How long an exact limit waits for the deciding instance
     ///
     /// It applies to each descriptor. Give the proxy a longer timeout; Envoy's default is 20 ms.
-    #[arg(long, env = "PEERLIMIT_SERVER_EXACT_TIMEOUT", value_name = "TIME", default_value = "50ms", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "PEERLIMIT_SERVER_EXACT_TIMEOUT", value_name = "TIME", default_value = "50ms", value_parser = humantime::parse_duration, help_heading = EXACT)]
     pub(crate) exact_timeout: Duration,
     /// Refuse a request after that time, instead of deciding locally
     ///
     /// A rule with `exact: mostly_local` is exempt.
-    #[arg(long, env = "PEERLIMIT_SERVER_REFUSE_ON_TIMEOUT", value_parser = switch)]
+    #[arg(long, env = "PEERLIMIT_SERVER_REFUSE_ON_TIMEOUT", value_parser = switch, help_heading = EXACT)]
     pub(crate) refuse_on_timeout: bool,
+    #[command(flatten)]
+    pub(crate) envoy: Envoy,
     /// In forward authentication, do not count CORS preflights under descriptors with a header or query entry
     ///
     /// A preflight is an OPTIONS request with the fields Origin and Access-Control-Request-Method,
     /// and without Authorization, Content-Type or a body.
     /// Any client can send one, so the other descriptors and all bans still apply.
     /// A field that has an IP address, such as X-Real-IP, causes no exemption.
-    #[arg(long, env = "PEERLIMIT_SERVER_EXEMPT_PREFLIGHTS", value_parser = switch, verbatim_doc_comment)]
+    #[arg(long, env = "PEERLIMIT_SERVER_EXEMPT_PREFLIGHTS", value_parser = switch, verbatim_doc_comment, help_heading = FORWARD_AUTH)]
     pub(crate) exempt_preflights: bool,
     /// How long to keep answering after SIGTERM, while readiness fails
     ///
     /// A second signal ends the wait. Open requests then get 3 s. Finally the server sends its last counts to the
     /// peers, and saves the snapshot. If that save fails, the exit status is 1.
-    #[arg(long, env = "PEERLIMIT_SERVER_DRAIN", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration, verbatim_doc_comment)]
+    #[arg(long, env = "PEERLIMIT_SERVER_DRAIN", value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration, verbatim_doc_comment, help_heading = ROLLOUTS)]
     pub(crate) drain: Duration,
     /// Let /ready/counts succeed without the counts of the cluster. Remove it after the rollout that needs it
     ///
     /// Without it, an instance waits for up to PEERLIMIT_COUNTS_TIMEOUT (default: 15m), whatever its rules are.
     /// It waits longer only for a live member that started at least that long before it.
-    #[arg(long, env = "PEERLIMIT_SERVER_WAIVE_COUNTS", value_parser = switch, verbatim_doc_comment)]
+    #[arg(long, env = "PEERLIMIT_SERVER_WAIVE_COUNTS", value_parser = switch, verbatim_doc_comment, help_heading = ROLLOUTS)]
     pub(crate) waive_counts: bool,
     /// error, warn, info, debug (with each decision and its values) or trace
     ///
     /// At debug, the log has values that may be API keys. They are percent-encoded, and cut after 1,024 bytes.
     /// It also has each failed TLS handshake, instead of one per minute and port. Trace adds other libraries.
-    #[arg(long, env = "LOG_LEVEL", value_name = "LEVEL", default_value = "info", value_parser = log_level, verbatim_doc_comment)]
+    #[arg(long, env = "LOG_LEVEL", value_name = "LEVEL", default_value = "info", value_parser = log_level, verbatim_doc_comment, help_heading = MONITORING)]
     pub(crate) log_level: LevelFilter,
     /// The format of the log, which goes to standard error
-    #[arg(long, env = "LOG_FORMAT", value_name = "FORMAT", default_value = "text", ignore_case = true)]
+    #[arg(long, env = "LOG_FORMAT", value_name = "FORMAT", default_value = "text", ignore_case = true, help_heading = MONITORING)]
     pub(crate) log_format: LogFormat,
-    #[command(flatten)]
-    pub(crate) ports: Ports,
-    #[command(flatten)]
-    pub(crate) cluster: cluster::Options,
-    #[command(flatten)]
-    pub(crate) envoy: Envoy,
+    /// Keep the names of the top descriptors under all rules, not only under those with detailed_metric
+    ///
+    /// Descriptors without a rule are tracked too. Peers and snapshots get only hashes.
+    /// A descriptor is not tracked if its domain, keys and values exceed 1,024 bytes, with 5 more for each of them.
+    #[arg(long, env = "PEERLIMIT_SERVER_TRACK_TOP", value_parser = switch, verbatim_doc_comment, help_heading = MONITORING)]
+    pub(crate) track_top: bool,
+    /// Leave the values of rules, which may be API keys, out of /metrics and /rlconfig
+    ///
+    /// The label `rule` is then the rule's name, or else its keys. Rules with the same label share their series.
+    /// The log still quotes the value of a rule that has an error or a warning.
+    #[arg(long, env = "PEERLIMIT_SERVER_HIDE_RULE_VALUES", value_parser = switch, verbatim_doc_comment, help_heading = MONITORING)]
+    pub(crate) hide_rule_values: bool,
+    /// The part of a limit above which the metrics count a descriptor as near it
+    #[arg(long, env = "NEAR_LIMIT_RATIO", value_name = "RATIO", default_value = "0.8", value_parser = millionths, help_heading = MONITORING)]
+    pub(crate) near_limit_ratio: u32,
     #[command(flatten)]
     pub(crate) tls: tls::Options,
 }
@@ -146,18 +154,6 @@ pub(crate) struct Ports {
     /// Such a limit frees its place after one to two hours without a request. A unit_multiplier makes a token bucket.
     #[arg(long, env = "GRPC_PORT", value_name = "PORT", default_value_t = 8081, verbatim_doc_comment)]
     pub(crate) grpc_port: u16,
-    /// The age at which a gRPC connection is replaced; 0s: never
-    #[arg(long, env = "GRPC_MAX_CONNECTION_AGE", value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
-    pub(crate) grpc_max_connection_age: Duration,
-    /// How long its open calls may take after that; 0s: any time
-    #[arg(long, env = "GRPC_MAX_CONNECTION_AGE_GRACE", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
-    pub(crate) grpc_max_connection_age_grace: Duration,
-    /// The most open connections on each port other than that of gossip; further ones are closed at once
-    ///
-    /// Probes of a full port fail too, so probe the debug port.
-    /// At the start, the server raises its limit of open files to the hard limit.
-    #[arg(long, env = "PEERLIMIT_SERVER_MAX_CONNECTIONS", value_name = "NUMBER", default_value_t = MAX_CONNECTIONS, value_parser = clap::value_parser!(u32).range(1..), verbatim_doc_comment)]
-    pub(crate) max_connections: u32,
     /// The address of the debug port
     #[arg(long, env = "DEBUG_HOST", value_name = "HOST", default_value = "127.0.0.1")]
     pub(crate) debug_host: String,
@@ -176,6 +172,18 @@ pub(crate) struct Ports {
     /// A change applies within 2 s. An invalid file stops the start; later, the previous token stays in force.
     #[arg(long, global = true, env = "PEERLIMIT_SERVER_ADMIN_TOKEN_FILE", value_name = "FILE", verbatim_doc_comment)]
     pub(crate) admin_token_file: Option<PathBuf>,
+    /// The age at which a gRPC connection is replaced; 0s: never
+    #[arg(long, env = "GRPC_MAX_CONNECTION_AGE", value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
+    pub(crate) grpc_max_connection_age: Duration,
+    /// How long its open calls may take after that; 0s: any time
+    #[arg(long, env = "GRPC_MAX_CONNECTION_AGE_GRACE", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
+    pub(crate) grpc_max_connection_age_grace: Duration,
+    /// The most open connections on each port other than that of gossip; further ones are closed at once
+    ///
+    /// Probes of a full port fail too, so probe the debug port.
+    /// At the start, the server raises its limit of open files to the hard limit.
+    #[arg(long, env = "PEERLIMIT_SERVER_MAX_CONNECTIONS", value_name = "NUMBER", default_value_t = MAX_CONNECTIONS, value_parser = clap::value_parser!(u32).range(1..), verbatim_doc_comment)]
+    pub(crate) max_connections: u32,
     #[arg(long, env = "USE_PROMETHEUS", value_parser = switch, hide = true)]
     pub(crate) use_prometheus: bool,
     #[arg(long, env = "PROMETHEUS_ADDR", default_value = "127.0.0.1:9090", value_parser = host_and_port, hide = true)]

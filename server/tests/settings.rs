@@ -68,3 +68,15 @@ fn flags_may_come_before_or_after_check() {
         assert_eq!(String::from_utf8(output.stdout).unwrap().contains(", exact"), is_exact, "{args:?}");
     }
 }
+
+#[test]
+fn help_begins_with_the_ports_and_the_cluster() {
+    for flag in ["-h", "--help"] {
+        let help = String::from_utf8(program().arg(flag).output().unwrap().stdout).unwrap();
+        let (general, groups) = help.split_once("\nPorts:\n").unwrap();
+        let flags: Vec<_> = general.lines().map(str::trim).filter(|line| line.starts_with('-')).collect();
+        assert!(matches!(flags[..], [_, _]), "only --help and --version may precede the ports: {flags:#?}");
+        let next_heading = groups.lines().find(|line| line.ends_with(':') && !line.starts_with(' '));
+        assert_eq!(next_heading, Some("Cluster:"), "{help}");
+    }
+}
