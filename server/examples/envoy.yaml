@@ -15,14 +15,14 @@ static_resources:
                     - name: app
                       domains: ["*"]
                       routes:
-                        - match: { safe_regex: { regex: "(?i)/login(/|%2f|;.*)?" } }
+                        - match: { safe_regex: { regex: "(?i)/search(/|%2f|;.*)?" } }
                           route:
                             cluster: app
                             rate_limits:
                               - actions: [masked_remote_address: { v6_prefix_mask_len: 64 }]
                               - actions:
                                   - masked_remote_address: { v6_prefix_mask_len: 64 }
-                                  - generic_key: { descriptor_key: path, descriptor_value: /login }
+                                  - generic_key: { descriptor_key: path, descriptor_value: /search }
                         - match: { prefix: / }
                           route:
                             cluster: app

@@ -1,7 +1,10 @@
 //! Forward authentication, with the test in the role of the proxy.
 
+use std::thread;
+
 use crate::{
     client::{Reply, get, send},
+    costs::cluster,
     support::{Folder, Server, eventually},
 };
 
@@ -214,4 +217,26 @@ fn preflights_can_be_exempt_from_limits_by_header_or_query() {
     }
     assert_eq!(send(server.address("admin"), "PUT", "/bans/web/once=ann?duration=1h", &[], "").status, 200);
     assert_eq!(statuses(&server, "once=header:key", &[&preflight[..], &["key: ann"]].concat()), [429; 4]);
+}
+
+#[test]
+fn the_login_rules_of_the_manual_hold_in_a_burst() {
+    let page = include_str!("../docs/rules.md").replace('\r', "");
+    let printed = |title| page.split_once(&format!(" title=\"{title}\"\n")).unwrap().1.split_once("```").unwrap().0;
+    // On a busy machine, a timeout could consume a permit that no request gets.
+    let command = printed("login-server.sh").replace("500ms", "30s");
+    let flags: Vec<_> = command.split_whitespace().skip(2).collect();
+    let folder = Folder::new();
+    let servers: [Server; 3] = cluster(&folder.write("rules.yaml", printed("login-rules.yaml")), &flags);
+
+    let log_in = |server| {
+        let fields = ["x-forwarded-for: 192.0.2.1", "x-forwarded-uri: /login"];
+        ask(server, "/forward_auth/web/remote_address/remote_address,path", &fields).status
+    };
+    let statuses: Vec<_> = thread::scope(|scope| {
+        let clients: Vec<_> = servers.iter().cycle().take(50).map(|it| scope.spawn(move || log_in(it))).collect();
+        clients.into_iter().map(|client| client.join().unwrap()).collect()
+    });
+    let count = |wanted| statuses.iter().filter(|status| **status == wanted).count();
+    assert_eq!((count(200), count(429)), (5, 45));
 }

@@ -53,8 +53,8 @@ fn daily(key: &str, count: u32) -> String {
     format!("domain: web\ndescriptors:\n- {{key: {key}, rate_limit: {{unit: day, requests_per_unit: {count}}}}}\n")
 }
 
-/// Spends the guide's ten daily logins through a proxy, and tries to get another one.
-fn limits_logins(kind: Kind) {
+/// Spends the guide's ten daily searches through a proxy, and tries to get another one.
+fn limits_searches(kind: Kind) {
     let (rules, key) = if kind == Kind::Envoy {
         ("envoy-rules.yaml", "masked_remote_address")
     } else {
@@ -64,12 +64,12 @@ fn limits_logins(kind: Kind) {
     let ask = |target: &str, options: &[&str]| curl(proxy.address(), target, options);
 
     for left in (0..10).rev() {
-        let reply = ask("/login", &["--data", " ann"]);
+        let reply = ask("/search", &["--data", " ann"]);
         assert_eq!((reply.status, reply.body.as_str()), (200, "hello ann"));
         match kind {
             Kind::Nginx | Kind::Caddy => {
-                assert!(reply.field("ratelimit").unwrap().contains(&format!(r#", "login";r={left};t="#)), "{reply:?}");
-                assert!(reply.field("ratelimit-policy").unwrap().ends_with(r#", "login";q=10;w=86400"#), "{reply:?}");
+                assert!(reply.field("ratelimit").unwrap().contains(&format!(r#", "search";r={left};t="#)), "{reply:?}");
+                assert!(reply.field("ratelimit-policy").unwrap().ends_with(r#", "search";q=10;w=86400"#), "{reply:?}");
             }
             Kind::Envoy => assert_eq!(reply.field("x-ratelimit-remaining"), Some(&*left.to_string())),
             Kind::Traefik => assert_eq!(reply.field("ratelimit"), None, "the guide says that Traefik drops it"),
@@ -77,23 +77,23 @@ fn limits_logins(kind: Kind) {
     }
 
     let latest = DAY - unix_time().as_secs() % DAY;
-    let refused = ask("/login", &[]);
+    let refused = ask("/search", &[]);
     assert_eq!(refused.status, 429);
     assert!(!refused.body.contains("hello"));
     let earliest = DAY - unix_time().as_secs() % DAY;
     assert!((earliest - 1..=latest + 1).contains(&refused.retry_after()), "{refused:?}");
     if kind != Kind::Envoy {
-        assert!(refused.field("ratelimit").unwrap().contains(r#""login";r=0;"#), "{refused:?}");
+        assert!(refused.field("ratelimit").unwrap().contains(r#""search";r=0;"#), "{refused:?}");
     }
-    for target in ["/LOGIN", "/login/", "/login;a=1", "/login%2F"] {
+    for target in ["/SEARCH", "/search/", "/search;a=1", "/search%2F"] {
         assert_eq!(ask(target, &[]).status, 429, "{target}");
     }
-    for target in ["/login?a=1", "//login", "/./login", "/%6cogin", "http://example.com/login"] {
+    for target in ["/search?a=1", "//search", "/./search", "/%73earch", "http://example.com/search"] {
         assert_eq!(ask(target, &[]).status, 429, "{target}");
     }
     // Traefik and Envoy resolve the path themselves.
     let ambiguous = if matches!(kind, Kind::Nginx | Kind::Caddy) { 400 } else { 429 };
-    assert_eq!(ask("/a/../login", &[]).status, ambiguous);
+    assert_eq!(ask("/a/../search", &[]).status, ambiguous);
     for forged in [
         "X-Forwarded-For: 192.0.2.1",
         "X-Forwarded-For: 192.0.2.1, unknown",
@@ -102,7 +102,7 @@ fn limits_logins(kind: Kind) {
         "X-Forwarded-Uri: /",
         "Connection: X-Forwarded-For, X-Forwarded-Uri",
     ] {
-        let status = ask("/login", &["--header", forged]).status;
+        let status = ask("/search", &["--header", forged]).status;
         // Envoy rejects a request that asks it to drop X-Forwarded-For.
         assert!(status == 429 || (kind == Kind::Envoy && status == 400), "{forged}: {status}");
     }
@@ -110,7 +110,7 @@ fn limits_logins(kind: Kind) {
     let other_client = ["--interface", "127.0.0.2"];
     assert_eq!(ask("/", &[]).status, 200);
     assert_eq!(ask("/private", &[]).status, 403, "the service's own refusal");
-    assert_eq!(ask("/login", &other_client).status, 200);
+    assert_eq!(ask("/search", &other_client).status, 200);
     let ban = curl(server.address("admin"), &format!("/bans/web/{key}=127.0.0.2?duration=1h"), &["-X", "PUT"]);
     assert_eq!((ban.status, ask("/", &other_client).status), (200, 429));
 
@@ -120,26 +120,26 @@ fn limits_logins(kind: Kind) {
 
 #[test]
 #[ignore = "needs nginx"]
-fn nginx_limits_logins() {
-    limits_logins(Kind::Nginx);
+fn nginx_limits_searches() {
+    limits_searches(Kind::Nginx);
 }
 
 #[test]
 #[ignore = "needs caddy"]
-fn caddy_limits_logins() {
-    limits_logins(Kind::Caddy);
+fn caddy_limits_searches() {
+    limits_searches(Kind::Caddy);
 }
 
 #[test]
 #[ignore = "needs traefik"]
-fn traefik_limits_logins() {
-    limits_logins(Kind::Traefik);
+fn traefik_limits_searches() {
+    limits_searches(Kind::Traefik);
 }
 
 #[test]
 #[ignore = "needs envoy"]
-fn envoy_limits_logins() {
-    limits_logins(Kind::Envoy);
+fn envoy_limits_searches() {
+    limits_searches(Kind::Envoy);
 }
 
 #[test]
