@@ -1,4 +1,4 @@
-# Limits Contour, by a rule with the key `remote_address`. This configuration has not been run.
+# Limits Contour, by a rule with the key `remote_address`. Try it before you rely on it.
 # It assumes the chart as the release `peerlimit` in the namespace `limits`, without TLS.
 apiVersion: projectcontour.io/v1alpha1
 kind: ExtensionService

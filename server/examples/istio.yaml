@@ -1,4 +1,4 @@
-# Limits Istio's ingress gateway, by a rule with the key `masked_remote_address`. This configuration has not been run.
+# Limits Istio's ingress gateway, by a rule with the key `masked_remote_address`. Try it before you rely on it.
 # It assumes the chart as the release `peerlimit` in the namespace `limits`, without TLS.
 apiVersion: networking.istio.io/v1alpha3
 kind: EnvoyFilter

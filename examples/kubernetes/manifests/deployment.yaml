@@ -113,7 +113,8 @@ spec:
             failureThreshold: 30
           # Fails while the pod lacks counts that other pods may hold, so a fault stalls the rollout.
           readinessProbe:
-            # A DNS cache can keep pods that start together apart. If an exact limit must never be exceeded, add:
+            # If an exact limit must never be exceeded, add the next line.
+            # See src/guide/deploying.md#when-all-pods-start-together.
             # initialDelaySeconds: 40
             httpGet:
               path: /ready/counts
