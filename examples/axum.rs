@@ -32,7 +32,7 @@ use axum::{
 use clap::Parser;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use peerlimit::{
-    Decision, Limiter, Quota, Reason, Rules, StaticDiscoverer,
+    Decision, Limiter, OnTimeout, Quota, Reason, Rules, StaticDiscoverer,
     http::{ByResponse, HeaderStyle, Limit, RateLimitLayer, RequestHead, key},
 };
 use tokio::net::TcpListener;
@@ -112,9 +112,12 @@ fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<d
         .by_response(ByResponse::refund_server_errors())
         .keep_body();
 
-    // Five failed logins, then 15 minutes.
-    let logins = limiter.scope("logins", Quota::every(Duration::from_secs(3 * 60)).burst(5));
+    // An address may fail five logins in any 15 minutes. Its next attempt locks it out for 15 minutes.
+    let logins = limiter.scope("logins", Quota::per_sliding(5, Duration::from_secs(15 * 60)));
     logins.set_rules(Rules::new().lockout(Duration::from_secs(15 * 60)))?;
+    // The limit is exact: one replica decides for each address, so a burst cannot get five guesses on every replica.
+    // If that replica does not answer in time, the attempt is refused.
+    let logins = logins.exact().on_timeout(OnTimeout::Refuse).timeout(Duration::from_millis(500))?;
     // Each attempt is charged before the handler runs, so parallel guesses count too.
     let refund_successes = ByResponse::refund_if(|head| head.extensions().get::<LoggedIn>().is_some());
     let lockout = RateLimitLayer::new(logins, by_client).headers(HEADERS).by_response(refund_successes).keep_body();

@@ -19,10 +19,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     println!("60 requests of user:123 at once: {allowed} allowed");
 
     // A scope adds a second quota to the same node, with its own buckets.
-    let login = limiter.scope("login", Quota::per_minute(5));
+    let uploads = limiter.scope("uploads", Quota::per_minute(5));
     for attempt in 1..=6 {
-        let decision = login.check("user:123");
-        println!("login {attempt} {}", describe(&decision));
+        let decision = uploads.check("user:123");
+        println!("upload {attempt} {}", describe(&decision));
     }
     println!("a batch of 80 {}", describe(&limiter.check_n("user:456", 80)));
 

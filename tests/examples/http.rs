@@ -123,8 +123,14 @@ async fn axum_example_limits_by_plan_and_address() {
     }
     for attempt in 1..=6 {
         let response = log_in("wrong").await;
-        let wait = response.headers().get("retry-after").map(|wait| wait.to_str().unwrap());
-        assert_eq!((response.status().as_u16(), wait), if attempt <= 5 { (401, None) } else { (429, Some("900")) });
+        let wait = response.headers().get("retry-after").map(|wait| wait.to_str().unwrap().parse::<u32>().unwrap());
+        if attempt <= 5 {
+            assert_eq!((response.status().as_u16(), wait), (401, None));
+        } else {
+            assert_eq!(response.status(), 429);
+            // A sliding window returns its permits up to 90 s late, and a lockout adds one second to that wait.
+            assert!(matches!(wait, Some(900..=991)), "{wait:?}");
+        }
         assert_eq!(response.headers()["x-ratelimit-remaining"], 5_u32.saturating_sub(attempt).to_string());
     }
     assert_eq!(replica.ask("/search", &[]).await.0, 401, "a search needs a token");
@@ -142,7 +148,8 @@ async fn axum_example_limits_by_plan_and_address() {
         let (_, _, figures) = replica.read("/metrics", &[]).await;
         let counts =
             |line: &&str| line.starts_with("peerlimit_decisions_total{") && line.contains("outcome=\"refused\"");
-        figures.lines().filter(counts).any(|line| !line.ends_with(" 0"))
+        let has_ban = figures.lines().any(|line| line.starts_with("peerlimit_bans{") && line.ends_with(" 1"));
+        has_ban && figures.lines().filter(counts).any(|line| !line.ends_with(" 0"))
     };
     // Wait for the metrics, because the limiter reports them only once a second.
     let mut reports = false;
@@ -153,7 +160,7 @@ async fn axum_example_limits_by_plan_and_address() {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert!(reports, "/metrics never reported the refused requests");
+    assert!(reports, "/metrics never reported the refused requests and the lockout");
     assert_eq!(replica.end(), "closed\n");
 }
 
