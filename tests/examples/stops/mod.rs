@@ -126,7 +126,7 @@ fn embedded_example_decides_without_the_counts_and_refuses_a_cost_above_the_burs
     // The listed peer accepts connections, but is no node. `wait_for_counts` would wait for 15 minutes.
     let _peer = host.serve("exec \"$EXAMPLES\"/tokens --listen 127.0.0.1:7946", 7946);
     let output = host.run("exec \"$EXAMPLES\"/embedded");
-    for line in ["login 5 allowed", "login 6 refused, retry in", "a batch of 80 refused"] {
+    for line in ["upload 5 allowed", "upload 6 refused, retry in", "a batch of 80 refused"] {
         assert!(output.contains(line), "{output}");
     }
 }
