@@ -130,12 +130,25 @@ mod time_zones;
 #[cfg(feature = "config")]
 pub mod config;
 
-pub use bucket::{Decision, Quota, Reason, Window};
+// The aliases of a type stand on its re-export, because rustdoc's search misses those in a private module.
+#[doc(alias("NotUntil", "StateSnapshot", "StateInformationMiddleware"))]
+pub use bucket::Decision;
+#[doc(alias("GovernorConfigBuilder", "GCRA", "token bucket"))]
+pub use bucket::Quota;
+pub use bucket::{Reason, Window};
 #[cfg(feature = "dns")]
 pub use discovery::DnsDiscoverer;
 pub use discovery::{Discoverer, StaticDiscoverer};
 pub use gossip::Secrets;
-pub use limiter::{Builder, Configured, Exact, InFlight, Limiter, OnTimeout, Scope, Slot, Usage};
+#[doc(alias("overshoot", "strict"))]
+pub use limiter::Exact;
+#[doc(alias("concurrency limit", "semaphore", "bulkhead"))]
+pub use limiter::InFlight;
+#[doc(alias("DefaultKeyedRateLimiter", "DefaultDirectRateLimiter", "throttle"))]
+pub use limiter::Limiter;
+#[doc(alias("fail open", "fail closed"))]
+pub use limiter::OnTimeout;
+pub use limiter::{Builder, Configured, Scope, Slot, Usage};
 pub use rate_limiter::RateLimiter;
 pub use reservation::Reservation;
 pub use table::Rules;

@@ -12,9 +12,11 @@
 //!
 //! Each type can also be imported from the crate's root, as in `use peerlimit::ManualClock`.
 
+#[doc(alias = "FakeRelativeClock")]
+pub use crate::node::ManualClock;
 pub use crate::{
     gossip::{PartitionPolicy, Preset, Sealing, Summing},
     limiter::Wait,
-    node::{Clock, ManualClock},
+    node::Clock,
     snapshot::OnBadSnapshot,
 };

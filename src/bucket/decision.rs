@@ -18,7 +18,6 @@ use std::{num::NonZeroU32, time::Duration};
 ///
 /// The fields describe the key's bucket after the decision. [`reason`](Self::reason) returns why a request was refused.
 /// The constructors, such as [`allow`](Self::allow), are for your own [`RateLimiter`](crate::RateLimiter).
-#[doc(alias("NotUntil", "StateSnapshot", "StateInformationMiddleware"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "the rate limit has no effect if the decision is ignored"]
 #[non_exhaustive]

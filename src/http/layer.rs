@@ -53,7 +53,6 @@ use super::{
 ///
 /// The [module documentation](super) lists further tasks, and [the guide](crate::guide::middleware) has complete
 /// programs.
-#[doc(alias("GovernorLayer", "middleware"))]
 #[derive(Debug)]
 #[must_use = "a layer has no effect until it wraps a service"]
 pub struct RateLimitLayer<R, M = Wrapped> {

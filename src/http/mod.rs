@@ -123,10 +123,15 @@ pub use by_response::ByResponse;
 pub use future::ResponseFuture;
 pub use head::{RequestHead, ResponseHead};
 pub use headers::HeaderStyle;
-pub use in_flight::{InFlightFuture, InFlightLayer, InFlightService};
+#[doc(alias("ConcurrencyLimitLayer", "concurrency limit"))]
+pub use in_flight::InFlightLayer;
+pub use in_flight::{InFlightFuture, InFlightService};
+#[doc(alias("GovernorLayer", "middleware"))]
 pub use layer::RateLimitLayer;
 pub use limits::{And, Limit, Limits, MissingKey};
+#[doc(alias("fail open", "fail closed"))]
 pub use options::OnError;
+#[doc(alias = "GovernorError")]
 pub use refusal::Refusal;
 pub use service::RateLimit;
 

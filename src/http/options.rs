@@ -27,7 +27,6 @@ impl<R> Clone for Shared<R> {
 /// Under `Pass`, the middleware warns at the 1st, 10th, 100th failure in the process, and so on. After a minute without
 /// failures, it counts from 1 again. Under `Refuse`, it logs failures only at debug level. The stores of this crate also
 /// log when an outage begins and ends.
-#[doc(alias("fail open", "fail closed"))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnError {

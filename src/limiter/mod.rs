@@ -135,7 +135,6 @@ use snapshots::Snapshots;
 /// On Linux, the limiter's clock keeps running while the host is suspended. On other systems, the clock may stand
 /// still. After the host wakes, some requests may then be wrongly refused, for up to one
 /// [refill time](Quota::refill_time).
-#[doc(alias("DefaultKeyedRateLimiter", "DefaultDirectRateLimiter", "throttle"))]
 #[derive(Clone)]
 pub struct Limiter {
     default: Scope,

@@ -58,7 +58,6 @@ use service::Settings;
 ///
 /// A request holds the permits of outer rate limits while it waits for a slot. If it is dropped then, its reservation
 /// is refunded, but a plain cost is not.
-#[doc(alias("ConcurrencyLimitLayer", "concurrency limit"))]
 #[derive(Clone, Debug)]
 #[must_use = "a layer has no effect until it wraps a service"]
 pub struct InFlightLayer {

@@ -55,7 +55,6 @@ pub fn peer_addr() -> ClientAddr<impl Fn(&Extensions) -> Option<IpAddr> + Clone>
 ///
 /// let by_address = key::peer_addr_from(|info: &TcpConnectInfo| info.remote_addr().map(|addr| addr.ip()));
 /// ```
-#[doc(alias = "PeerIpKeyExtractor")]
 pub fn peer_addr_from<T, F, A>(read: F) -> ClientAddr<impl Fn(&Extensions) -> Option<IpAddr> + Clone>
 where
     T: Send + Sync + 'static,

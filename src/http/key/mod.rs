@@ -60,10 +60,14 @@ use http::{HeaderName, StatusCode};
 
 use super::head::RequestHead;
 
-pub use addr::{ClientAddr, PeerAddr, peer_addr, peer_addr_from};
+#[doc(alias = "PeerIpKeyExtractor")]
+pub use addr::peer_addr_from;
+pub use addr::{ClientAddr, PeerAddr, peer_addr};
 pub use path::{method_and_path, method_and_path_from, path, path_from};
 pub use proxies::{ForwardedHeader, ProxyError, TrustedProxies};
-pub use request::{FromFn, bearer_token, from_fn, header, query, same};
+#[doc(alias = "GlobalKeyExtractor")]
+pub use request::same;
+pub use request::{FromFn, bearer_token, from_fn, header, query};
 
 #[allow(deprecated)]
 #[doc(hidden)]

@@ -78,7 +78,6 @@ pub fn query(name: impl Into<Arc<str>>) -> impl KeyExtractor + Clone {
 /// // At most 1,000 requests per second from all clients together.
 /// let layer = RateLimitLayer::new(Limiter::local(Quota::per_second(1_000)), key::same());
 /// ```
-#[doc(alias = "GlobalKeyExtractor")]
 pub fn same() -> impl KeyExtractor + Clone {
     from_fn(|_, _| Ok(()))
 }

@@ -32,7 +32,6 @@ pub(super) type RefusalFn = dyn Fn(&RequestHead<'_>, &Refusal<'_>) -> Response<B
 ///
 /// The function that is passed to [`RateLimitLayer::refuse_with`](super::RateLimitLayer::refuse_with) receives this
 /// reason, and creates a response. [`response`](Self::response) creates the default response.
-#[doc(alias = "GovernorError")]
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Refusal<'a> {

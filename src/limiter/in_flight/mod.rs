@@ -53,7 +53,6 @@ pub use acquire::{Acquiring, Slot, SlotError};
 /// Acquiring and releasing each take a datagram and its acknowledgement; simultaneous requests share them. A node also
 /// repeats to each owner which slots it holds: every second, or 1,000 keys a second if it holds more. A key with
 /// waiting callers is repeated five times a second.
-#[doc(alias("concurrency limit", "semaphore", "bulkhead"))]
 #[derive(Clone)]
 #[must_use]
 pub struct InFlight {

@@ -272,7 +272,6 @@ impl From<ManualClock> for Clock {
 /// clock.advance(Duration::from_secs(1));
 /// assert!(limiter.allow("user"));
 /// ```
-#[doc(alias = "FakeRelativeClock")]
 #[derive(Clone, Default)]
 pub struct ManualClock(Arc<ManualTime>);
 
