@@ -19,7 +19,12 @@
 //!     .discover(StaticDiscoverer::new(["10.0.0.2:7946", "peer-3.internal:7946"]))
 //!     .secret(Secrets::from_file("/run/secrets/peerlimit")?)
 //!     .start_on_thread()?;
-//! limiter.ready().await; // with quotas of hours or days, call `wait_for_counts` instead
+//! let logins = limiter
+//!     .scope("logins", Quota::per_sliding(5, Duration::from_secs(15 * 60)))
+//!     .exact()
+//!     .on_timeout(OnTimeout::Refuse)
+//!     .timeout(Duration::from_millis(500))?;
+//! limiter.wait_for_counts().await; // copies the counts of the running replicas
 //!
 //! // Approximate: about 100 requests a minute for each user, on all replicas together.
 //! let decision = limiter.check("user:123");
@@ -28,11 +33,6 @@
 //! }
 //!
 //! // Exact: at most 5 attempts in any 15 minutes, also in a burst.
-//! let logins = limiter
-//!     .scope("logins", Quota::per_sliding(5, Duration::from_secs(15 * 60)))
-//!     .exact()
-//!     .on_timeout(OnTimeout::Refuse)
-//!     .timeout(Duration::from_millis(500))?;
 //! if logins.check("192.0.2.7").await?.allowed {
 //!     // Verify the password.
 //! }

@@ -1,7 +1,7 @@
 //! Deprecated names of earlier releases, implemented with the current API.
 //!
 //! Other modules hold only what cannot stand here: re-exports, fields, trait methods, and the calls into this module.
-//! The note of each name gives its replacement; `docs/upgrading.md` has the steps of each upgrade.
+//! The note of each name gives its replacement; `docs/older-releases.md` lists the names.
 
 #![allow(deprecated, reason = "this module defines the deprecated items")]
 

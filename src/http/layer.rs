@@ -23,7 +23,7 @@ use super::{
 /// A tower [`Layer`] that limits the requests to an axum, hyper or tonic service.
 ///
 /// For each request, the layer determines a [key](super::key), and asks a limit whether that key has permits left. If
-/// not, it responds with status 429 and a `Retry-After`.
+/// not, it refuses the request: usually with status 429 and a `Retry-After`, and in gRPC with `RESOURCE_EXHAUSTED`.
 ///
 /// ```
 /// use axum::{Router, routing::get};

@@ -117,7 +117,7 @@ impl Builder {
 
     /// Sets the version of the format in which the limiter saves snapshots: 1 or 2. It reads both. Default: 2.
     ///
-    /// Version 1 is for a rollback to a release that reads only that; see `docs/upgrading.md` in the repository.
+    /// Version 1 is for a rollback to a release that reads only that; see `docs/older-releases.md` in the repository.
     /// It lacks the log of updates, so a restart can lose admissions or refunds. A local limiter always saves version 1.
     pub fn snapshot_version(mut self, version: u32) -> Self {
         self.snapshots.version = version;

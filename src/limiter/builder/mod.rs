@@ -39,7 +39,7 @@ const DEFAULT_PORT: u16 = 7946;
 ///     .secret(Secrets::from_file("/run/secrets/peerlimit")?)
 ///     .bind("0.0.0.0:7946".parse()?) // the default; open this port for UDP and TCP
 ///     .start_on_thread()?;
-/// limiter.ready().await; // with quotas of hours or days, call `wait_for_counts` instead
+/// limiter.ready().await; // with quotas longer than a minute, call `wait_for_counts` instead
 /// # Ok(())
 /// # }
 /// ```

@@ -24,8 +24,8 @@ impl Exact {
         handle
     }
 
-    /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms. Most services should set 500 ms; see
-    /// [Choosing a timeout](crate::guide::exact#choosing-a-timeout).
+    /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms. Without Redis, most services should
+    /// set 500 ms; see [Choosing a timeout](crate::guide::exact#choosing-a-timeout).
     ///
     /// With a shorter timeout, callers wait less while an owner is down. If the timeout is too short, requests to
     /// healthy owners time out. [`OnTimeout::Decide`] can then exceed the quota, and [`OnTimeout::Refuse`] refuses

@@ -163,7 +163,7 @@ impl Limiter {
     /// Do not call [`until_ready`](Self::until_ready) once for each limit instead. Callers would collect permits of the
     /// first limit while they wait for the second, and could then exceed the first limit together.
     ///
-    /// A caller that waits long for one limit does not hold up other callers. Nodes
+    /// A caller that waits long for one limit does not hold up callers that need only the other limits. Nodes
     /// [take turns](crate::guide::waiting#turns) at the limit with the longest wait.
     ///
     /// ```
