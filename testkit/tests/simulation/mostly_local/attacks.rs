@@ -89,14 +89,18 @@ fn no_client_gets_more_than_the_quota() {
         let place = seed as usize;
         let (limit, delay, nodes) =
             (LIMITS[place % 9], [250, 1_000, 20_000][place / 9 % 3], [3, 10, 30][place / 27 % 3]);
-        let [burst, attack] = [Limit::burst, Limit::attack].map(|client| {
+        let [(burst, passed), (attack, _)] = [Limit::burst, Limit::attack].map(|client| {
             let mut cluster = limit.start(seed, nodes, Mode::MostlyLocal, with_delay(delay));
             client(limit, &mut cluster);
-            limit.peak(&mut cluster)
+            (limit.peak(&mut cluster), admitted(&cluster, KEY))
         });
         let case = format!("{limit:?} on {nodes} nodes at {delay} µs: {burst}, {attack}");
         assert!(burst.max(attack) <= 1.0 + DRIFT, "{case}");
-        assert!(burst > 1.0 - 1.0 / limit.0 as f64, "a burst gets too little: {case}");
+        assert!(passed >= limit.0, "a burst gets only {passed}: {case}");
+        // The central bucket refills from the first admission in a share. The owner's copy can stay full until the first
+        // datagram arrives, and so misses the refill of one network delay.
+        let missed = limit.2 * Duration::from_micros(delay).as_secs_f64();
+        assert!(burst > 1.0 - (1.0 + missed) / limit.0 as f64, "a burst gets too little: {case}");
         burst.max(attack)
     });
     println!("the most, as a multiple of the quota: {worst:.4}");
