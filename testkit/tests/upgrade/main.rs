@@ -250,8 +250,12 @@ fn mostly_local_scope_uses_shares_once_all_nodes_are_upgraded() {
         cluster.record(&group, 100);
         cluster.await_counts();
         refund_on_all(&mut cluster, &group, 10);
+        // Release 0.1.1 knows no hand-over, which its peers report because of the scope `exact`.
+        let lacks_hand_over = cluster.nodes.iter().any(|node| !node.is_complete);
         for (node, _) in cluster.nodes.iter().zip(before).filter(|(_, decisions)| decisions.is_some()) {
-            assert_eq!(node.ask("problems"), "[]", "{node}");
+            let problems = node.ask("problems");
+            assert_eq!(problems.matches("Problem {").count(), usize::from(lacks_hand_over), "{node}: {problems}");
+            assert_eq!(problems.contains("upgrade all members"), lacks_hand_over, "{node}: {problems}");
         }
     }
     cluster.assert_no_failures();
