@@ -101,6 +101,11 @@ impl ReplicaLog {
         self.cells.get(run.order.oldest().next()?).map(|node| node.published_at)
     }
 
+    /// Drops all cells of a run. Their permits stay in the buckets.
+    pub fn drop_cells_of(&mut self, run: RunId) {
+        self.drop_oldest(run, usize::MAX);
+    }
+
     /// Drops up to `count` of a run's oldest cells.
     fn drop_oldest(&mut self, id: RunId, count: usize) {
         let Some(run) = self.runs.get_mut(id) else { return };
@@ -214,7 +219,7 @@ impl ReplicaLog {
         ended.sort_unstable();
         // If no settled run stays, the next one needs a floor.
         if let Some((.., next)) = ended.get(surplus).filter(|_| beyond_room != 0) {
-            self.drop_oldest(*next, usize::MAX);
+            self.drop_cells_of(*next);
         }
         ended.into_iter().take(surplus).map(|(.., id)| id).filter(|id| self.forget_run(*id)).collect()
     }
@@ -228,7 +233,7 @@ impl ReplicaLog {
     pub fn forget_run(&mut self, run: RunId) -> bool {
         debug_assert!(run != self.own, "a log never forgets its own run");
         let had_updates = self.runs.get(run).is_some_and(Run::has_updates);
-        self.drop_oldest(run, usize::MAX);
+        self.drop_cells_of(run);
         self.runs.remove(run);
         had_updates
     }

@@ -74,9 +74,13 @@ impl Parts {
 
     /// Consumes permits of the test's only key, and returns how many are left.
     pub(super) fn consume(&self, permits: u64) -> u64 {
+        self.consume_for(b"key", permits)
+    }
+
+    pub(super) fn consume_for(&self, key: &[u8], permits: u64) -> u64 {
         let table = &self.core.replica.table;
         let meter = self.scope.meter();
-        table.decide(&meter, self.scope.digest(b"key"), permits, at(0)).remaining
+        table.decide(&meter, self.scope.digest(key), permits, at(0)).remaining
     }
 
     pub(super) fn transmits(&mut self) -> Vec<Transmit> {

@@ -1,6 +1,8 @@
 use super::*;
 use crate::gossip::{
     Event, STALL_TIMEOUT,
+    lineage::Report,
+    replica::PeerLog,
     state_exchange::FetchReason,
     tests::{Parts, addr, at, run},
 };
@@ -13,19 +15,28 @@ fn open(node: &mut Parts, now: Timestamp) -> (StreamId, SocketAddr) {
     (id, to)
 }
 
-/// Runs one exchange between two nodes, and returns the outcomes of the first.
-fn exchange(mut nodes: [&mut Parts; 2], now: Timestamp) -> Vec<Outcome> {
-    let ids = [open(nodes[0], now).0, nodes[1].exchanges().accept(now).0.unwrap()];
+/// Starts an exchange that the first node opens, and returns its stream at both ends.
+fn connect([first, second]: &mut [&mut Parts; 2], now: Timestamp) -> [StreamId; 2] {
+    [open(first, now).0, second.exchanges().accept(now).0.unwrap()]
+}
+
+/// Performs the next command of an exchange. Returns the outcomes of the first node, or `None` if no command is left.
+fn step(nodes: &mut [&mut Parts; 2], ids: [StreamId; 2], now: Timestamp) -> Option<Vec<Outcome>> {
+    let from = nodes.iter().position(|node| !node.exchanges.commands.is_empty())?;
+    let to = 1 - from;
     let mut outcomes = [Vec::new(), Vec::new()];
-    while let Some(from) = nodes.iter_mut().position(|node| !node.exchanges.commands.is_empty()) {
-        let to = 1 - from;
-        if let Some(StreamCommand::Send(_, frame)) = nodes[from].exchanges.commands.pop_front() {
-            outcomes[to].extend(nodes[to].exchanges().handle_frame(now, ids[to], &frame, Vec::new()));
-            outcomes[from].extend(nodes[from].exchanges().handle_writable(now, ids[from]));
-        }
+    if let Some(StreamCommand::Send(_, frame)) = nodes[from].exchanges.commands.pop_front() {
+        outcomes[to].extend(nodes[to].exchanges().handle_frame(now, ids[to], &frame, Vec::new()));
+        outcomes[from].extend(nodes[from].exchanges().handle_writable(now, ids[from]));
     }
     let [first, _] = outcomes;
-    first
+    Some(first)
+}
+
+/// Runs one exchange between two nodes, and returns the outcomes of the first.
+fn exchange(mut nodes: [&mut Parts; 2], now: Timestamp) -> Vec<Outcome> {
+    let ids = connect(&mut nodes, now);
+    std::iter::from_fn(|| step(&mut nodes, ids, now)).flatten().collect()
 }
 
 #[test]
@@ -49,6 +60,60 @@ fn join_gets_pending_permits_and_reports_its_end() {
     let outcomes = exchange([&mut newcomer, &mut host], at(0));
     assert_eq!(outcomes.last(), Some(&Outcome::Joined { history_from: Some(0) }));
     assert_eq!(newcomer.consume(1), 69);
+}
+
+/// Consumes permits of more keys than fit into one batch. Returns the numbers of permits that the keys have left.
+fn consume_for_many(node: &Parts, permits: u64) -> BTreeSet<u64> {
+    (0..450_u32).map(|key| node.consume_for(&key.to_le_bytes(), permits)).collect()
+}
+
+/// Returns nodes 1 and 2 of a cluster whose history began after the start of node 3. That node has admitted 30 permits
+/// for each key, and has ended. The first `informed` nodes have its cells.
+fn nodes_after_an_older_run(informed: usize) -> [Parts; 2] {
+    let mut ended = Parts::new(3, &[1, 2]);
+    consume_for_many(&ended, 30);
+    ended.publisher().flush_now(at(0));
+    let mut nodes = [Parts::new(1, &[2, 3]), Parts::new(2, &[1, 3])];
+    nodes[..informed].iter_mut().for_each(|node| _ = exchange([node, &mut ended], at(0)));
+    for node in &mut nodes {
+        node.core.roster.peers.remove(&run(3));
+        node.core.replica.lineage.begin_history(Some(1));
+    }
+    nodes
+}
+
+/// Lets a node compare its log with that of a newcomer that sends no summary, like a node of 0.1.1.
+fn meet_old_newcomer(node: &mut Parts, now: Timestamp) {
+    let mut newcomer = PeerLog::new(Report::new(Vec::new(), None), now);
+    node.core.replica.compare(&mut newcomer, |run| node.core.roster.may_be_alive(run), now);
+}
+
+#[test]
+fn ended_run_counts_once_if_an_old_newcomer_interrupts_its_transfer() {
+    // An exchange has at most this many commands.
+    const STEPS: usize = 10;
+    let mut wrong = Vec::new();
+    for (informed, host) in [(1, 0), (1, 1), (2, 1)] {
+        for steps_before in 0..=STEPS {
+            let [mut one, mut other] = nodes_after_an_older_run(informed);
+            if informed == 2 {
+                meet_old_newcomer(&mut other, at(0));
+            }
+            let mut nodes = [&mut one, &mut other];
+            let ids = connect(&mut nodes, at(0));
+            (0..steps_before).for_each(|_| _ = step(&mut nodes, ids, at(0)));
+            meet_old_newcomer(nodes[host], at(0));
+            (steps_before..STEPS).for_each(|_| _ = step(&mut nodes, ids, at(0)));
+            assert_eq!(step(&mut nodes, ids, at(0)), None);
+            // This exchange repeats the records of the hot keys.
+            exchange([&mut one, &mut other], at(0));
+            let left = [&one, &other].map(|node| consume_for_many(node, 0));
+            if left.iter().flatten().any(|left| *left != 70) {
+                wrong.push(format!("{informed} informed, host {host}, after {steps_before} steps: {left:?} left"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[test]

@@ -158,9 +158,13 @@ impl Replica {
         }
         // The peer takes all cells for younger than this history, and would add them to a snapshot that has them.
         let history = self.lineage.history_from().unwrap_or(self.lineage.started());
-        self.forget_runs_if(|run, started| {
-            started < history && peer.version_of(run) == Version::NONE && !may_be_alive(run)
-        });
+        let is_older = |run| self.lineage.start_of(run).is_some_and(|started| started < history);
+        let is_lacked = |run| peer.version_of(run) == Version::NONE;
+        let ended = self.log.versions().map(|(run, _)| run).filter(|run| *run != self.log.own() && !may_be_alive(*run));
+        let chosen: Vec<RunId> = ended.filter(|run| is_older(*run) && is_lacked(*run)).collect();
+        // The runs stay listed, because other members may still have their cells. If this node forgot a run, they would
+        // send it again, and a running exchange would report it as complete without the cells that are dropped here.
+        chosen.into_iter().for_each(|run| self.log.drop_cells_of(run));
     }
 
     /// Records that the log may lack refunds, if it has dropped or restarted cells.
