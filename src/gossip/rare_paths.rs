@@ -17,6 +17,10 @@ macro_rules! rare_paths {
 rare_paths! {
     /// A receipt stands in for an update that has not arrived.
     ReceiptMerged,
+    /// A refund waits for a silent owner.
+    RefundPostponed,
+    /// A withdrawal is sent again, because its silent owner has answered.
+    WithdrawalRepeated,
     /// An owner passes over a member that has not answered its recall.
     RecallMissed,
     /// A delta follows a gap, and the log has no baseline for its cell.

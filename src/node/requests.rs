@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::{
-    bucket::{RESET_PERMITS, Timestamp},
+    bucket::Timestamp,
     gossip::{Engine, Reply, RequestId, wire::OwnerRequest},
     rate_limiter::Op,
 };
@@ -31,7 +31,8 @@ pub(super) struct CallerRequest {
     request: OwnerRequest,
     timeout: Duration,
     is_strict: bool,
-    reply: oneshot::Sender<Reply>,
+    /// `None` once the reply is sent.
+    reply: Option<oneshot::Sender<Reply>>,
     /// Set by the caller when it gives up, and by the driver when it replies. The first of the two determines the result.
     /// The flag guards no data, so `Relaxed` is enough.
     has_ended: Arc<AtomicBool>,
@@ -40,7 +41,7 @@ pub(super) struct CallerRequest {
 impl CallerRequest {
     pub(super) fn new(request: OwnerRequest, timeout: Duration, is_strict: bool) -> (Self, oneshot::Receiver<Reply>) {
         let (reply, replied) = oneshot::channel();
-        (Self { request, timeout, is_strict, reply, has_ended: Arc::default() }, replied)
+        (Self { request, timeout, is_strict, reply: Some(reply), has_ended: Arc::default() }, replied)
     }
 
     /// Returns whether a request that has waited in the queue must not be sent any more.
@@ -50,9 +51,20 @@ impl CallerRequest {
             // A node leaves a line without waiting for the reply.
             _ if self.request.is_turn => false,
             // No caller refunds in the owner's place. But a late reset would erase the requests since.
-            Op::Refund => is_given_up && self.request.permits == RESET_PERMITS,
-            Op::Decide { .. } | Op::Peek | Op::Charge => is_given_up || self.reply.is_closed(),
+            Op::Refund => is_given_up && self.request.is_reset(),
+            Op::Decide { .. } | Op::Peek | Op::Charge => {
+                is_given_up || self.reply.as_ref().is_none_or(oneshot::Sender::is_closed)
+            }
         }
+    }
+
+    /// Sends the reply. Returns `false` if the caller has given up, or has a reply already.
+    fn reply(&mut self, reply: Reply) -> bool {
+        let is_awaited = !self.has_ended.swap(true, Relaxed);
+        if is_awaited && let Some(sender) = self.reply.take() {
+            let _caller_is_dropped = sender.send(reply);
+        }
+        is_awaited
     }
 }
 
@@ -104,7 +116,7 @@ pub(super) struct OpenRequests {
     late_refunds: LateRefunds,
 }
 
-/// The refunds that have timed out. A slow owner still makes them, but a crashed or unreachable owner does not.
+/// The refunds that were sent, and have timed out. A slow owner still makes them, but a crashed or unreachable owner does not.
 #[derive(Debug, Default)]
 struct LateRefunds {
     refunds: u64,
@@ -152,13 +164,15 @@ impl OpenRequests {
     /// Passes the engine's replies to their callers. Refunds the permits of requests whose callers have given up.
     pub(super) fn deliver_replies(&mut self, engine: &mut Engine, now: Timestamp) {
         while let Some((id, reply)) = engine.poll_reply() {
-            let Some(call) = self.calls.remove(&id) else { continue };
+            let Some(mut call) = self.calls.remove(&id) else { continue };
             if reply == Reply::TimedOut {
                 self.warn_if_refund(engine, &call.request, now);
             }
-            if !call.has_ended.swap(true, Relaxed) {
-                let _caller_is_dropped = call.reply.send(reply);
-            } else if has_consumed_all(&call.request, reply) {
+            let is_awaited = call.reply(reply);
+            if reply == Reply::Postponed {
+                // The refund may still time out, which needs a warning.
+                self.calls.insert(id, call);
+            } else if !is_awaited && has_consumed_all(&call.request, reply) {
                 let refund = OwnerRequest { op: Op::Refund, ..call.request };
                 let (refund, _reply) =
                     CallerRequest::new(refund, call.timeout.max(Self::REFUND_TIMEOUT), call.is_strict);
@@ -169,8 +183,7 @@ impl OpenRequests {
 
     /// Warns that a refund has timed out. Most refunds settle a reservation, so no caller sees an error.
     fn warn_if_refund(&mut self, engine: &Engine, request: &OwnerRequest, now: Timestamp) {
-        let is_refund = request.op == Op::Refund && request.permits != RESET_PERMITS;
-        if is_refund && self.late_refunds.note(request.permits, now) {
+        if request.is_refund() && self.late_refunds.note(request.permits, now) {
             let table = engine.table();
             let named = table.meter_for_request(request.scope, request.digest).map(|(spec, _)| spec);
             let spec = named.or_else(|| table.scopes().find(request.scope.of_caller_limits()));

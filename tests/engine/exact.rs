@@ -201,19 +201,18 @@ fn owner_without_the_scope_is_not_asked_again() {
 }
 
 #[test]
-fn request_is_not_rerouted_if_the_owner_declines_a_retry() {
+fn request_is_rerouted_if_the_owner_declines_a_retry() {
     let mut net = net();
     let key = net.key_of(1);
     let request = net.nodes[0].request_in_new_scope(key);
     net.nodes[0].engine.handle_request(net.now, RequestId(0), request, TIMEOUT);
     net.nodes[0].engine.handle_timeout(net.now);
-    // Drop the first datagram. By the time node 1 declines the retry, it is too late to ask another member.
     let _lost = net.nodes[0].outputs();
     net.run_until(net.now.saturating_add(TIMEOUT));
-    assert_eq!(net.nodes[0].engine.poll_reply(), Some((RequestId(0), Reply::NoOwner)));
+    assert!(matches!(net.nodes[0].engine.poll_reply(), Some((_, Reply::Decided(decision))) if decision.allowed));
 }
 
-/// An owner can decline the first attempt while it is joining, and then admit the retry.
+/// An owner before 0.1.9 can decline the first attempt while it is joining, and then admit the retry.
 #[test]
 fn retry_is_refunded_if_the_first_attempt_was_declined() {
     let mut net = net();
@@ -227,7 +226,8 @@ fn retry_is_refunded_if_the_first_attempt_was_declined() {
     let number = RequestFrame::decode(&retry[HEADER_LEN..]).expect("a valid frame").number;
     let declined = AnswerFrame { number, answers: vec![None] }.encode();
     net.nodes[0].engine.handle_datagram(net.now, &encode_frame(cluster(), owner, Tag::Answers, &declined));
-    assert_eq!(net.nodes[0].engine.poll_reply(), Some((RequestId(key), Reply::NoOwner)));
+    // Node 0 is the next member. It has the owner's admission already, and so refuses.
+    assert!(matches!(net.nodes[0].engine.poll_reply(), Some((_, Reply::Decided(decision))) if !decision.allowed));
     net.run_until(net.now.saturating_add(TIMEOUT));
     assert_eq!(net.nodes[1].remaining(net.now, key), 10);
     assert_eq!(net.nodes[0].engine.poll_reply(), None);

@@ -6,6 +6,7 @@
 
 mod agreement;
 mod counts;
+mod declines;
 mod discovery;
 mod exact;
 mod handover;
@@ -19,6 +20,7 @@ mod plans;
 mod problems;
 mod refunds;
 mod sealed;
+mod silent_owners;
 mod starts;
 mod streams;
 mod swarm;

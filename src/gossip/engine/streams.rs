@@ -55,7 +55,7 @@ impl Engine {
         match outcome {
             Some(Outcome::Members(members)) => self.learn_members(now, members),
             Some(Outcome::Joined { history_from }) => {
-                self.become_ready(history_from);
+                self.become_ready(history_from, now);
                 self.exact().try_to_settle(now);
                 self.core.review_counts(now);
             }

@@ -311,6 +311,7 @@ impl ExactScopes<'_> {
             self.publisher().flush_now(now);
         }
         removed.iter().for_each(|run| self.abandon_requests_to(now, *run));
+        self.state.postponed.wake(now);
         if has_changed {
             self.begin_round(now);
         }

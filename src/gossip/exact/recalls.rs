@@ -16,7 +16,7 @@ use std::{
 use rand::RngExt as _;
 
 use crate::{
-    bucket::{Gcra, RESET_PERMITS, Timestamp},
+    bucket::{Gcra, Timestamp},
     crdt::{Digest, RunId, ScopedDigest, Version},
     gossip::{
         RarePath,
@@ -120,7 +120,7 @@ impl Recalls {
 pub(super) fn needs_all_admissions(request: &OwnerRequest) -> bool {
     match request.op {
         Op::Decide { .. } | Op::Charge => true,
-        Op::Refund => request.permits == RESET_PERMITS,
+        Op::Refund => request.is_reset(),
         Op::Peek => false,
     }
 }

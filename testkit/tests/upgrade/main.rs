@@ -235,9 +235,10 @@ fn mostly_local_scope_uses_shares_once_all_nodes_are_upgraded() {
     cluster.loaded_scope = "shares";
     for (step, version) in (1..).zip([Version::Current, Version::Current, Version::Current, Version::Released]) {
         cluster.replace_oldest(version, step);
-        // If the newcomer has declined a request of the load while it joined, that requester skips it as an owner for
-        // `AVOID_FOR`. Under `Decide`, the newcomer's keys have two owners until then. The load has ended by now.
-        thread::sleep(Duration::from_secs(1));
+        // A release before 0.1.9 skips a newcomer for a second after its decline, and does not end such a skip.
+        if cluster.nodes.iter().any(process::Node::is_released) {
+            thread::sleep(Duration::from_secs(1));
+        }
         // A node has `local_decisions` only if it can use shares.
         let local_decisions = |cluster: &Cluster| {
             cluster.nodes.iter().map(|node| node.stats().get("local_decisions").copied()).collect::<Vec<_>>()

@@ -53,6 +53,10 @@ impl Node {
         node
     }
 
+    pub fn is_released(&self) -> bool {
+        matches!(self.version, Version::Released)
+    }
+
     /// Sends a command without waiting for its answer.
     pub fn send(&self, command: &str) {
         writeln!(self.child.stdin.as_ref().unwrap(), "{command}").unwrap();

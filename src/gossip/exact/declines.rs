@@ -1,0 +1,64 @@
+//! The peers whose ordinary requests this node has declined.
+//!
+//! Such a peer skips this node as an owner for [`AVOID_FOR`]. If this node became ready meanwhile, its keys would have two
+//! owners. So it describes the scope to these peers as soon as it decides, which ends their skip.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    bucket::Timestamp,
+    crdt::{RunId, ScopeId},
+    gossip::wire::{ExactMessage, OwnerRequest, ScopeInfo},
+};
+
+use super::{ExactScopes, Phase, requester::AVOID_FOR};
+
+/// The recent declines, by the scope of their requests.
+#[derive(Debug, Default)]
+pub(super) struct Declines(BTreeMap<ScopeId, Declined>);
+
+#[derive(Debug)]
+struct Declined {
+    request: OwnerRequest,
+    peers: BTreeSet<RunId>,
+    last: Timestamp,
+}
+
+impl Declines {
+    /// Maximum number of scopes. One description ends a peer's skip in all scopes.
+    const MAX: usize = 64;
+
+    pub(super) fn note(&mut self, peer: RunId, request: OwnerRequest, now: Timestamp) {
+        if self.0.len() < Self::MAX || self.0.contains_key(&request.scope) {
+            let declined =
+                self.0.entry(request.scope).or_insert_with(|| Declined { request, peers: BTreeSet::new(), last: now });
+            declined.peers.insert(peer);
+            declined.last = now;
+        }
+    }
+}
+
+impl ExactScopes<'_> {
+    /// Ends the skip of the peers whose requests this node would perform now.
+    pub(in super::super) fn announce_readiness(&mut self, now: Timestamp) {
+        if self.state.declines.0.is_empty() {
+            return;
+        }
+        let mut declines = std::mem::take(&mut self.state.declines);
+        declines.0.retain(|_, Declined { request, peers, last }| {
+            let created = self.terms_of(request).filter(|(spec, _)| !spec.is_learned());
+            let (Some((spec, _)), Phase::Ready) = (created, self.core.phase) else {
+                // A decline may have taken a while to arrive.
+                return now.saturating_since(*last) < AVOID_FOR * 2;
+            };
+            let description = ExactMessage::Scope(ScopeInfo::new(spec.id(), spec.quota()));
+            for &peer in &*peers {
+                if self.reads_descriptions(peer) {
+                    self.send_exact(peer, &description);
+                }
+            }
+            false
+        });
+        self.state.declines = declines;
+    }
+}
