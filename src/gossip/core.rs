@@ -144,6 +144,13 @@ impl Core {
         self.roster.acknowledged(self.replica.log().dropped_version(self.config.run))
     }
 
+    /// Lets a full log keep the cells of the smaller side of a partition.
+    pub(super) fn spare_smaller_side(&mut self, now: Timestamp) {
+        let present = self.roster.peers.keys().copied().chain([self.config.run]);
+        let absent: Vec<_> = self.roster.unreachable.runs().collect();
+        self.replica.spare_smaller_side(present, &absent, now);
+    }
+
     pub(super) fn merge_bans(&self, bans: &[Ban], as_of: Timestamp, now: Timestamp) {
         bans.iter().for_each(|ban| self.replica.table.bans().merge(ban, as_of, now));
     }

@@ -96,6 +96,11 @@ impl Origin {
         other.beyond(self).next().is_none()
     }
 
+    /// Returns whether a snapshot may have permits of the run that started at this time. No version would show them.
+    pub(super) fn may_include_run(&self, started: u64) -> bool {
+        self.snapshots().iter().any(|id| started <= id.saved_at)
+    }
+
     /// Returns the time of the newest snapshot; 0 if there is none.
     pub(super) fn newest(&self) -> u64 {
         self.snapshots().iter().map(|id| id.saved_at).max().unwrap_or_default()

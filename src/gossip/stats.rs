@@ -69,7 +69,8 @@ pub struct Stats {
     ///
     /// A higher [`Builder::max_memory`](crate::Builder::max_memory) covers longer partitions.
     pub partial_merges: u64,
-    /// The keys that have got the higher of two counts in such exchanges. A key counts once in each of them.
+    /// The keys whose counts were in doubt in such exchanges, and have got the higher of the two. Most of them are
+    /// usually right, because only one side has used them. A key counts once in each exchange.
     pub partially_merged_keys: u64,
     /// Sealed datagrams that had already been received. They were repeated by the sender, duplicated by the network, or
     /// replayed by an attacker, and have no effect. Also counts this node's announcements to its own further addresses.

@@ -313,7 +313,7 @@ fn describe() {
     describe_gauge!("peerlimit_time_zones_differ", "1 while peers count with other time zone rules, else 0");
     describe_gauge!("peerlimit_mismatched_peers", "Peers that hash keys with another secret");
     describe_counter!("peerlimit_partial_merges_total", "Exchanges in which two nodes could not add up their counts");
-    describe_counter!("peerlimit_partially_merged_keys_total", "Keys that got the higher of two counts, not the sum");
+    describe_counter!("peerlimit_partially_merged_keys_total", "Keys in doubt, which got the higher of two counts");
     describe_counter!("peerlimit_snapshots_total", "Saves of the snapshot file, by outcome");
     describe_gauge!("peerlimit_snapshot_age_seconds", Unit::Seconds, "Time since the snapshot file was last saved");
     describe_gauge!("peerlimit_snapshot_rejected", "1 if the node has started without a bad snapshot, else 0");

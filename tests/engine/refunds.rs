@@ -46,3 +46,24 @@ fn flush_of_a_leaving_node_cancels_nothing() {
     net.wait(5);
     assert_eq!(net.nodes[1].remaining(net.now, 1), 45);
 }
+
+/// In an exact scope, the next member gets the refunds of a stalled owner.
+#[test]
+fn refund_finds_an_admission_that_a_stall_has_held_back() {
+    for stall in [600, 1_000, 2_000, 2_900] {
+        let node = |id| Node::with_quota(id, at(1_000), Quota::per_day(100), |_| {});
+        let mut net = Net::joined(vec![node(1), node(2)], |_, frame| vec![frame.clone()]);
+        net.run_until(at(10_000));
+        assert!(net.nodes[1].check(at(10_000), 1, 5).allowed);
+        let stalled = net.nodes.pop().unwrap();
+        net.refuses_streams = true;
+        net.run_until(at(10_300));
+        let node = &net.nodes[0];
+        let _state = node.table.refund(&node.spec.meter(), node.key(1), 4, at(10_300));
+        net.run_until(at(10_000 + stall));
+        net.nodes.push(stalled);
+        assert!(net.nodes[1].check(net.now, 2, 5).allowed);
+        net.run_until(at(11_000 + stall));
+        assert_eq!([0, 1].map(|index| net.nodes[index].remaining(net.now, 1)), [99; 2], "after {stall} ms");
+    }
+}

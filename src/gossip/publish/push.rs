@@ -298,6 +298,7 @@ impl Publisher<'_> {
         let queue = &mut self.state.push.queue;
         let mut last = None;
         queue.next_send = queue.next_send.max(now);
+        queue.writer.separate_age(unpublished.age, self.core.replica.age_tolerance());
         self.core.replica.publish(unpublished, now, |delta| {
             queue.writer.push_with_quota(&delta, unpublished.quota, unpublished.age);
             queue.len += 1;
@@ -390,13 +391,18 @@ impl Publisher<'_> {
         // Sort by age, because all deltas in a frame share one age field. Then sort by scope, because adjacent deltas
         // can share one scope id.
         // Keys with quotas of their own come last, because they need frames of their own.
-        let is_one_frame = self.state.is_rationing(self.core) && unpublished.len() <= self.state.push.per_frame;
+        let is_rationing = self.state.is_rationing(self.core);
+        let is_one_frame = is_rationing && unpublished.len() <= self.state.push.per_frame;
         unpublished.sort_by_key(|of| {
             let age = if is_one_frame { 0 } else { of.age.as_millis() >> Self::AGE_GROUP_BITS };
             (of.quota.is_some(), age, of.scope, of.is_refund, of.quota.map(|own| own.plan))
         });
         let mut writer = DeltaWriter::default();
         for of in &unpublished {
+            // The permits from before a stall must not look new, or a refund that waits for them on a peer is lost.
+            if !is_rationing {
+                writer.separate_age(of.age, self.core.replica.age_tolerance());
+            }
             let mut key = None;
             self.core.replica.publish(of, now, |delta| {
                 writer.push_with_quota(&delta, of.quota, of.age);

@@ -174,8 +174,10 @@ impl Replica {
     /// Records the runs of which the peer has certainly never had an update. `forgotten` has the starts of the runs that
     /// the peer may have forgotten.
     pub(super) fn list_lacked_runs(&self, peer: &mut PeerLog, forgotten: Option<Starts>, now: Timestamp) {
+        let origin = peer.report.origin();
+        let is_lacked = |started: &u64| !may_be_forgotten(*started, forgotten) && !origin.may_include_run(*started);
         for held in self.held_runs(now).filter(|held| held.age_secs != u32::MAX) {
-            let Some(started) = held.started.filter(|at| !may_be_forgotten(*at, forgotten)) else { continue };
+            let Some(started) = held.started.filter(is_lacked) else { continue };
             let age_secs = Some(whole_secs(self.lineage.age_of(started, now))).filter(|age| *age != u32::MAX);
             let lacked = PeerRun { version: Version::NONE, age_secs, started: Some(started) };
             let listed = peer.runs.entry(held.run).or_insert(lacked);
@@ -250,7 +252,10 @@ impl Replica {
             peer.sent_keys.extend(batch.keys().map(|(first, ..)| salt.hash(first.digest)).take(room));
         }
         let Some(comparison) = peer.comparison.filter(|comparison| !comparison.is_load) else { return };
-        if comparison.was_empty || (peer.notes.sends_all_levels && self.relation(peer, comparison).is_behind()) {
+        if comparison.was_empty && is_loading {
+            // These are the last cells of a leaving peer. As a second load, they would make the first one look outdated.
+            peer.comparison = Some(Comparison { loads: self.loads, ..comparison });
+        } else if comparison.was_empty || (peer.notes.sends_all_levels && self.relation(peer, comparison).is_behind()) {
             self.loads += 1;
             peer.comparison = Some(Comparison { loads: self.loads, is_load: true, ..comparison });
         } else if is_loading {

@@ -56,7 +56,9 @@ impl Replica {
 
     /// Records that a run is new, if this node has certainly never had an update of it, except for some after a gap.
     pub(super) fn note_if_new(&mut self, run: RunId, started: Option<u64>, now: Timestamp) {
-        if self.is_kept(started) && self.log.in_sync(run).is_none() && self.log.version_of(run) == Version::NONE {
+        let is_in_snapshot = || started.is_some_and(|started| self.lineage.origin().may_include_run(started));
+        let is_unknown = self.log.in_sync(run).is_none() && self.log.version_of(run) == Version::NONE;
+        if self.is_kept(started) && is_unknown && !is_in_snapshot() {
             let age = self.lineage.age_of(started.unwrap_or_default(), now);
             self.note_new_run(run, now.saturating_sub(age));
         }

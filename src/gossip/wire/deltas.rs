@@ -151,6 +151,13 @@ impl DeltaWriter {
         self.last = delta.version;
     }
 
+    /// Ends the current body if its age differs from `age` by more than `tolerance`.
+    pub fn separate_age(&mut self, age: Duration, tolerance: Duration) {
+        if self.age.abs_diff(age) > tolerance {
+            self.end_body();
+        }
+    }
+
     /// Returns how many deltas like those added so far fit into one body, on average.
     pub fn per_frame(&self) -> usize {
         let (deltas, bytes) = self.totals;

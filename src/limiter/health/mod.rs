@@ -48,7 +48,7 @@ pub struct Health {
     /// How often the counts of two nodes could not be added up, as in
     /// [`Stats::partial_merges`](super::Stats::partial_merges).
     pub partial_merges: u64,
-    /// How many keys have got the higher of two counts that way, as in
+    /// How many keys were in doubt then, as in
     /// [`Stats::partially_merged_keys`](super::Stats::partially_merged_keys).
     pub partially_merged_keys: u64,
     /// The number of [rules](crate::Rules) in all scopes: plans, keys with a rule, and scopes with bans.
@@ -133,7 +133,7 @@ impl fmt::Display for Health {
         if self.partial_merges != 0 {
             write!(
                 f,
-                ", {} partial merges: raise max_memory ({} keys)",
+                ", {} partial merges: raise max_memory ({} keys in doubt)",
                 self.partial_merges, self.partially_merged_keys
             )?;
         }
