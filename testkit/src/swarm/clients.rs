@@ -76,10 +76,11 @@ impl World<'_> {
             .cluster
             .on_terms(address, target(key, names_plan), |terms, now| (terms.digest, terms.decide(cost, || now)));
         self.cluster.log(|| format!("node {address}: allowed {}, remaining {}", decision.allowed, decision.remaining));
+        let admission = self.ledger.new_id();
         if key.0 == Scope::Fast {
             self.check_fast_decision(key, cost, &decision);
         } else if decision.allowed {
-            self.note_admission((key.0, digest), cost, process);
+            self.note_admission(admission, (key.0, digest), cost, process);
         }
         let Some(Settle { after, seat: settling_seat, refund }) = settle.filter(|_| decision.allowed) else { return };
         *self.clients.reservations.entry(key).or_default() += 1;
@@ -102,7 +103,9 @@ impl World<'_> {
                 if refunded_in != digest {
                     world.fail(Some(key), "a refund reached another window than its admission".to_owned());
                 }
-                world.note_refund((key.0, digest), refund, [process, settling]);
+                let id = world.ledger.new_id();
+                world.note_refund(id, (key.0, digest), refund, [process, settling]);
+                world.note_settlement(id, admission);
             });
         });
     }
@@ -121,8 +124,8 @@ impl World<'_> {
         }
     }
 
-    fn note_admission(&mut self, count: CountId, cost: u64, process: ProcessId) {
-        let (id, [_, late_refunds]) = (self.ledger.new_id(), self.lacked(None, count));
+    fn note_admission(&mut self, id: u64, count: CountId, cost: u64, process: ProcessId) {
+        let [_, late_refunds] = self.lacked(None, count);
         let account = self.ledger.account(count);
         account.used += cost;
         // A node may apply all admissions before the refunds that it still lacks. A count in a window has no limit.
@@ -133,8 +136,7 @@ impl World<'_> {
         self.note_update(id, count, cost.cast_signed(), &[process], false);
     }
 
-    fn note_refund(&mut self, count: CountId, permits: u64, [admitting, process]: [ProcessId; 2]) {
-        let id = self.ledger.new_id();
+    fn note_refund(&mut self, id: u64, count: CountId, permits: u64, [admitting, process]: [ProcessId; 2]) {
         let account = self.ledger.account(count);
         // This node may have cancelled the admission with permits that were returned twice, and its peers may not.
         let twice = account.allowed(false).filter(|(exception, _)| *exception == Exception::RefundedTwice);

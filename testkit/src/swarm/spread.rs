@@ -35,6 +35,9 @@ pub struct Update {
     has_receipt: bool,
     /// Whether this is a refund that may not fit into the bucket of its node, which lacks admissions.
     may_wait: bool,
+    /// For a refund that an outage holds up together with its admission, the version of their node before that admission.
+    /// `None` once a process may have the admission without the refund.
+    admitted_after: Option<Version>,
     at: Duration,
 }
 
@@ -77,6 +80,7 @@ impl World<'_> {
             self.updates.push(Update {
                 after,
                 may_wait,
+                admitted_after: None,
                 id,
                 count,
                 permits,
@@ -86,6 +90,21 @@ impl World<'_> {
                 has_receipt: is_strict && permits > 0,
                 at,
             });
+        }
+    }
+
+    /// Records that the refund `id` settles the request `admission`. If one node has made both while its peers were away,
+    /// a partial merge may lose both, but never only the refund.
+    pub fn note_settlement(&mut self, id: u64, admission: u64) {
+        let Some(&Update { origin, after, at, .. }) = self.updates.iter().find(|update| update.id == admission) else {
+            return;
+        };
+        // Behind a lost datagram, a process has updates that its versions do not show.
+        let is_link_good = self.last_bad_link < at;
+        // When the outage ends, a process may get the admission in a level, and miss the refund that is on its way.
+        let is_amid_outage = self.cluster.now + secs(3) < self.last_disorder;
+        for refund in self.updates.iter_mut().filter(|update| update.id == id && update.origin == origin) {
+            refund.admitted_after = (is_link_good && is_amid_outage).then_some(after);
         }
     }
 
@@ -192,6 +211,15 @@ impl World<'_> {
             if matches!(update.state, State::Due(uptime) if uptime <= origin.uptime) {
                 update.state = State::Published(origin.received[update.origin]);
             }
+            let may_have_admission = |id: &ProcessId| {
+                update.admitted_after.is_some_and(|after| self.processes[*id].received[update.origin] > after)
+            };
+            let is_published = matches!(update.state, State::Published(_));
+            if is_published && running.iter().any(|id| may_have_admission(id) && !self.has_received(*id, update)) {
+                update.admitted_after = None;
+            }
+            let may_be_lost_alone =
+                if update.permits < 0 { update.admitted_after.is_none() } else { update.is_contested };
             let is_dropped = |id: &ProcessId| {
                 self.cluster.engine(self.processes[*id].address).log().dropped_version(origin.run) > update.after
             };
@@ -209,9 +237,11 @@ impl World<'_> {
                 self.ledger.account(update.count).allow(update.id, Exception::DroppedInTransit, update.permits);
             }
             // A count that a partial merge has changed is excused only if a node has reported it.
-            if may_merge_partially && has_partial_merge && (update.is_contested || update.permits < 0) {
+            if may_merge_partially && has_partial_merge {
                 let account = self.ledger.account(update.count);
-                account.allow(update.id, Exception::PartialMerge, -update.permits);
+                if may_be_lost_alone {
+                    account.allow(update.id, Exception::PartialMerge, -update.permits);
+                }
                 // Without a baseline, a node subtracts the whole cell of a refund, with the refunds before it.
                 if update.permits < 0 {
                     account.allow_refunds_to_repeat();
@@ -221,7 +251,7 @@ impl World<'_> {
             let is_known = self.setup.snapshots.is_none() || matches!(update.state, State::Published(_));
             let has_spread = is_known && running.iter().all(|process| self.has_received(*process, update));
             // A node reports a partial merge at the end of the exchange, a round trip after its versions have changed.
-            if has_spread && may_merge_partially && (update.is_contested || update.permits < 0) {
+            if has_spread && may_merge_partially && may_be_lost_alone {
                 self.just_spread.push((self.cluster.now, update.clone()));
             }
             if has_spread && self.setup.snapshots.is_some() {

@@ -7,6 +7,7 @@ mod conservative;
 mod departures;
 mod deploys;
 mod large;
+mod outages;
 mod partitions;
 mod plans;
 mod refunds;

@@ -1,7 +1,10 @@
 //! Nodes that start from snapshots of either version: after a stop of all nodes, and in a cluster that is still running.
 
 use peerlimit::{PartitionPolicy, Quota, Reason, Rules, gossip::EngineConfig};
-use peerlimit_testkit::{log::Log, sim::play_seeds};
+use peerlimit_testkit::{
+    log::Log,
+    sim::{network::Cut, play_seeds},
+};
 use rand::{RngExt, seq::SliceRandom};
 
 use super::{DAILY, PAID, Service, millis, play, secs};
@@ -443,4 +446,60 @@ fn count_that_former_rules_have_cut_in_a_file_returns_from_a_peer() {
             assert_eq!(service.cluster.peek_on(node, (PAID, None, "0")).remaining, 100, "seed {seed}, node {node}");
         }
     });
+}
+
+/// Once the host has merged the file, the two nodes compare their logs. But the newcomer's log lacks cells whose permits
+/// its file has.
+#[test]
+fn file_of_version_1_counts_once_wherever_its_join_breaks() {
+    let mut wrong = Vec::new();
+    for frames in 0.. {
+        let tune = |config: &mut EngineConfig| (config.expects_snapshots, config.batch_records) = (true, 4);
+        let mut service = Service { snapshot_version: 1, ..Service::new(0, 2, DAILY, tune) };
+        (0..2).for_each(|node| service.spend(node, 0..30, 10));
+        service.run(secs(2));
+        let file = service.stop(1);
+        // The host has more to send than the newcomer, so a break can come after it has merged the file.
+        service.spend(0, 30..70, 1);
+        service.run(secs(10));
+        (service.cluster.frames_until_break, service.cluster.connect_delay) = (Some(frames), millis(400));
+        service.cluster.start_with(2, [&*file]);
+        // These updates reach the newcomer while it joins, and make its keys hot.
+        for _ in 0..20 {
+            service.spend(0, 0..30, 1);
+            service.run(millis(100));
+        }
+        service.await_ready(2);
+        service.create_scope(2);
+        let has_broken = service.cluster.frames_until_break.take().is_none();
+        service.run(secs(3));
+        wrong.extend(service.wrong_keys().first().map(|key| format!("after {frames} frames, {key}")));
+        if !has_broken {
+            assert!(frames > 15, "the join has only {frames} frames");
+            break;
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// Newcomers that have merged each other's files have levels, but none of the cells that these files reflect.
+#[test]
+fn files_of_version_1_count_once_whenever_their_nodes_meet_the_cluster() {
+    let mut wrong = Vec::new();
+    for apart in (0..1_500).step_by(100) {
+        let tune = |config: &mut EngineConfig| config.expects_snapshots = true;
+        let mut service = Service { snapshot_version: 1, ..Service::new(apart, 3, DAILY, tune) };
+        (0..3).for_each(|node| service.spend(node, 0..30, 10));
+        let survivor = service.add_node();
+        service.run(millis(500));
+        let files = [0, 1, 2].map(|node| service.save(node));
+        (0..3).for_each(|_| service.remove_oldest());
+        service.run(millis(500));
+        let (from, until) = (service.cluster.now, service.cluster.now + millis(apart));
+        service.cluster.cuts.push(Cut { from, until, a: vec![survivor], b: (4..7).collect(), one_way: false });
+        service.restart(&files.each_ref().map(|file| Some(&**file)), |_| {});
+        service.run(secs(10));
+        wrong.extend(service.wrong_keys().first().map(|key| format!("after {apart} ms, {key}")));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }
