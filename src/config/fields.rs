@@ -12,7 +12,7 @@ use crate::{
     bucket::Quota,
     compat::config::EvictIdleField,
     gossip::{PartitionPolicy, Preset, Sealing, Secrets, Summing},
-    limiter::{ExactSettings, InFlightEntries},
+    limiter::InFlightEntries,
     snapshot::OnBadSnapshot,
 };
 
@@ -21,7 +21,7 @@ use super::{
     error::shown_name,
     in_flight,
     keys::KeyKind,
-    scopes::{self, Details, Entries, Item, ScopeEntry, ScopeTable},
+    scopes::{self, Details, Entries, ExactField, Item, ScopeEntry, ScopeTable},
     text::{self, FromText},
 };
 
@@ -50,7 +50,7 @@ pub(super) struct Fields {
     #[serde(default, deserialize_with = "text::flag")]
     shadow: bool,
     #[serde(default, deserialize_with = "scopes::exact")]
-    exact: Option<ExactSettings>,
+    exact: ExactField,
     scopes: Option<BTreeMap<String, ScopeEntry>>,
     #[serde(default, deserialize_with = "in_flight::limits")]
     in_flight: InFlightEntries,

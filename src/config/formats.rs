@@ -11,7 +11,10 @@ use yaml_rust2::{
     scanner::{Marker, TScalarStyle},
 };
 
-use super::tree::{MAX_DEPTH, MAX_VALUE, Node, Table};
+use super::{
+    scopes::warn_if_exact_is_replaced,
+    tree::{MAX_DEPTH, MAX_VALUE, Node, Table},
+};
 
 /// The longest file or text, in bytes.
 pub(super) const MAX_FILE: usize = 32 << 20;
@@ -47,7 +50,12 @@ impl Format {
         let (paths, names): (Vec<_>, Vec<_>) = table.entries.into_iter().partition(|(name, _)| name.contains('.'));
         let mut root = Node::Table(Table::default());
         for (path, value) in names.into_iter().chain(paths) {
-            let node = path.splitn(MAX_DEPTH, '.').fold(&mut root, Node::child);
+            let names: Vec<_> = path.splitn(MAX_DEPTH, '.').collect();
+            let mut node = &mut root;
+            for (depth, name) in names.iter().enumerate() {
+                warn_if_exact_is_replaced(&names[..depth], node);
+                node = node.child(name);
+            }
             if !matches!(node, Node::Empty) {
                 return Err(format!("{path} is set twice"));
             }

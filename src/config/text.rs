@@ -100,7 +100,12 @@ impl FromText for bool {
 
 /// Deserializes a flag. An empty one is off.
 pub(super) fn flag<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
-    parse_with(from.deserialize_any(Scalar)?, bool::from_text).map(Option::unwrap_or_default)
+    optional_flag(from).map(Option::unwrap_or_default)
+}
+
+/// Deserializes a flag. An empty one counts as missing.
+pub(super) fn optional_flag<'de, D: Deserializer<'de>>(from: D) -> Result<Option<bool>, D::Error> {
+    parse_with(from.deserialize_any(Scalar)?, bool::from_text)
 }
 
 /// A DNS name and a port.
@@ -213,7 +218,7 @@ pub(super) fn addresses<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String
 /// Visitor for a number or a flag, which other deserializers do not pass as text.
 struct Scalar;
 
-impl Visitor<'_> for Scalar {
+impl<'de> Visitor<'de> for Scalar {
     type Value = Option<String>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -222,6 +227,14 @@ impl Visitor<'_> for Scalar {
 
     fn visit_unit<E>(self) -> Result<Self::Value, E> {
         Ok(None)
+    }
+
+    fn visit_none<E>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
+        from.deserialize_any(self)
     }
 
     fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {

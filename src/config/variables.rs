@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, ffi::OsString};
 
 use super::{
     ConfigError,
+    scopes::warn_if_exact_is_replaced,
     text::FromText as _,
     tree::{MAX_DEPTH, MAX_VALUE, Node},
 };
@@ -80,6 +81,7 @@ fn find<'a>(root: &'a mut Node, setting: &str) -> Result<(String, &'a mut Node),
         if (is_scope || path.is_empty()) && ["assign", "quotas", "exempt", "block"].contains(&part) {
             return Err("rules for single keys belong in a file, where keys keep their spelling".to_owned());
         }
+        warn_if_exact_is_replaced(&path, node);
         let name = if path.is_empty() { part.to_owned() } else { existing_name(node, part)? };
         node = node.child(&name);
         path.push(name);

@@ -29,6 +29,7 @@ mod omitted_starts;
 mod own_quotas;
 mod paths;
 mod rules;
+mod settings;
 mod sliding_windows;
 mod snapshots;
 mod stats;
