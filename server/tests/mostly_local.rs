@@ -89,3 +89,29 @@ fn settings_that_cannot_work_are_reported() {
     let server = Server::start(&folder.write("a.yaml", yearly(60)), &["--mostly-local"]);
     server.wait_for_log("--mostly-local has no effect", 1);
 }
+
+#[test]
+fn error_for_the_table_of_the_library_shows_the_word() {
+    let folder = Folder::new();
+    for exact in ["{mostly_local: true}", "{mostly_local}", "[mostly_local]"] {
+        let output = program().arg("check").arg(folder.write("a.yaml", rules(exact))).output().unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success() && error.contains("as in `exact: mostly_local`"), "{error}");
+    }
+}
+
+#[test]
+fn check_warns_if_the_flag_finds_no_exact_rule() {
+    let folder = Folder::new();
+    for (args, rules, warnings) in [
+        (&["--mostly-local"][..], yearly(60), 1),
+        (&["--mostly-local"], rules("false"), 0),
+        (&["--mostly-local", "--exact"], yearly(60), 0),
+        (&[], yearly(60), 0),
+    ] {
+        let output = program().arg("check").args(args).arg(folder.write("a.yaml", rules)).output().unwrap();
+        let text = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.success(), "{text}");
+        assert_eq!(text.matches("warning: --mostly-local has no effect").count(), warnings, "{args:?}: {text}");
+    }
+}

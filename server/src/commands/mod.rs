@@ -167,8 +167,10 @@ impl Command {
         let ports = &options.ports;
         match self {
             Self::Check { rules } => {
-                let rules = load(&Source { rules, ..options.source })?;
+                let source = Source { rules, ..options.source };
+                let rules = load(&source)?;
                 rules.warnings().iter().try_for_each(warn)?;
+                rules.unused_flag(source.dialect()).into_iter().try_for_each(warn)?;
                 let domains = rules.domain_count();
                 let count = rules.rules().len();
                 print(format_args!("{rules}valid; domains: {domains}, rules: {count}"))

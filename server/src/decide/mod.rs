@@ -112,13 +112,11 @@ impl Decider {
     pub fn load(&self, rules: RuleSet) -> anyhow::Result<()> {
         let plans = self.plans.load(rules.limits())?;
         // An instance has to recall the shares of the keys that it owns, even if it has had no request itself.
-        let mut has_exact = false;
         for rule in rules.rules() {
-            has_exact |= rule.limit.and_then(|limit| plans[limit].exact(rule.exactness)).is_some();
+            let _registered = rule.limit.and_then(|limit| plans[limit].exact(rule.exactness));
         }
-        let dialect = self.settings.dialect;
-        if !has_exact && dialect.mostly_local && !dialect.exact {
-            tracing::warn!("--mostly-local has no effect, because no rule is exact; add --exact");
+        if let Some(warning) = rules.unused_flag(self.settings.dialect) {
+            tracing::warn!("{warning}");
         }
         let previous = Arc::clone(&self.loaded.read());
         let mut series = AllSeries::default();

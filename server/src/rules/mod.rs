@@ -169,6 +169,14 @@ impl RuleSet {
         &self.warnings
     }
 
+    /// Returns a warning if `--mostly-local` is set, and finds no exact limit.
+    pub(crate) fn unused_flag(&self, dialect: Dialect) -> Option<&'static str> {
+        // With `--exact`, the limits that a proxy sends are exact too.
+        let has_exact = dialect.exact || self.rules.iter().any(|rule| rule.exactness != Exactness::Ordinary);
+        (dialect.mostly_local && !has_exact)
+            .then_some("--mostly-local has no effect, because no rule is exact; add --exact")
+    }
+
     pub(crate) fn domain_names(&self) -> impl Iterator<Item = &str> {
         self.domains.keys().map(String::as_str)
     }

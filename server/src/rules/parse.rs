@@ -301,6 +301,11 @@ impl Parser {
     }
 
     fn exactness(&self, fields: &Fields<'_>) -> Result<Exactness, Fault> {
+        // The library's settings have a table here.
+        if fields.get("exact").is_some_and(|node| matches!(node.value, yaml::Value::Map(_) | yaml::Value::List(_))) {
+            let cause = "`exact` must be one word: true, false or mostly_local, as in `exact: mostly_local`";
+            return Err(fields.fault("exact", cause));
+        }
         let Some(text) = fields.text("exact")? else { return Ok(self.dialect.exactness(None)) };
         if text.eq_ignore_ascii_case("mostly_local") {
             return Ok(Exactness::MostlyLocal);
