@@ -1,5 +1,5 @@
--- Runs the script that replaces the marked line. If the caller has stopped waiting, the operation becomes a peek, which
--- consumes nothing, but still carries the local count of a window.
+-- Runs the script that replaces the first marked line, unless the caller has stopped waiting. The second marked line
+-- stands for what the script still does then.
 --
 -- The last argument has two big-endian doubles: the time of sending and the deadline, in microseconds of this server's
 -- clock. It is empty if the client may not call TIME. The inner script does not see this argument, and may use `time`.
@@ -25,8 +25,7 @@ local function run()
 end
 
 if has_expired then
-    ARGV[1] = 'peek'
-    run()
+    -- AFTER THE DEADLINE
     return { 'time', now }
 end
 local answer = run()

@@ -42,10 +42,23 @@ impl Deadline {
     }
 }
 
-/// Returns a script that runs `inner`, but after a [`Deadline`] only as a peek. `inner` must return no list of fewer than
-/// two elements.
-pub(super) fn script(inner: &str) -> Script {
-    Script::new(&include_str!("deadline.lua").replace("-- INNER SCRIPT", inner))
+/// What a script does after its [`Deadline`].
+#[derive(Clone, Copy)]
+pub(super) enum AfterDeadline {
+    /// It reads no key, so that a server works off its backlog quickly.
+    Nothing,
+    /// It runs as a peek, which consumes nothing, but still carries the local count of a window.
+    Peek,
+}
+
+/// Returns a script that runs `inner` until a [`Deadline`]. `inner` must return no list of fewer than two elements.
+pub(super) fn script(inner: &str, after_deadline: AfterDeadline) -> Script {
+    let after_deadline = match after_deadline {
+        AfterDeadline::Nothing => "",
+        AfterDeadline::Peek => "ARGV[1] = 'peek' run()",
+    };
+    let outer = include_str!("deadline.lua").replace("-- AFTER THE DEADLINE", after_deadline);
+    Script::new(&outer.replace("-- INNER SCRIPT", inner))
 }
 
 /// A connection to one server. Cheap to clone.

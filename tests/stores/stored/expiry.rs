@@ -127,3 +127,32 @@ async fn under_decide_each_estimate_expires() {
         assert_eq!(used(&handle, "ann").await, 0, "{quota}");
     }
 }
+
+#[tokio::test]
+async fn expired_request_reads_only_the_key_of_a_window() {
+    let server = support::start();
+    let mut raw = Raw::connect(&server).await;
+    for (quota, is_window) in QUOTAS.into_iter().zip([true, true, false, false]) {
+        let handle = strict(&support::redis_at(&server), quota);
+        leave_in_a_stall(&handle, "ann", slice::from_ref(&server)).await;
+        assert_eq!(used(&handle, "ann").await, 0);
+        // Without a key, each read is a miss.
+        let _ok: String = raw.ask("CONFIG RESETSTAT").await;
+        assert_eq!(used(&handle, "ann").await, 0);
+        let of_one_call = misses(&mut raw).await;
+        server.stop();
+        let mut request = handle.clone().timeout(SHORT).unwrap().decide(b"ann", 500);
+        send(&mut request);
+        sleep(4 * SHORT).await;
+        drop(request);
+        server.resume();
+        // This call follows the expired one on its connection.
+        assert_eq!(used(&handle, "ann").await, 0);
+        assert_eq!(misses(&mut raw).await, of_one_call * (2 + u64::from(is_window)), "{quota}");
+    }
+}
+
+async fn misses(raw: &mut Raw) -> u64 {
+    let stats: String = raw.ask("INFO stats").await;
+    stats.lines().find_map(|line| line.strip_prefix("keyspace_misses:")).unwrap().parse().unwrap()
+}

@@ -8,7 +8,7 @@ use crate::{
     bucket::{Decision, Quota},
     rate_limiter::Op,
     stores::redis::{
-        deadline::{self, Deadline},
+        deadline::{self, AfterDeadline, Deadline},
         limiter::least_micros,
         request::Request,
         script::{Script, doubles, numbers},
@@ -18,7 +18,8 @@ use crate::{
 
 use super::{Call, Reply};
 
-static SCRIPT: LazyLock<Script> = LazyLock::new(|| deadline::script(include_str!("../sliding_log.lua")));
+static SCRIPT: LazyLock<Script> =
+    LazyLock::new(|| deadline::script(include_str!("../sliding_log.lua"), AfterDeadline::Nothing));
 
 #[derive(Clone, Copy)]
 pub(crate) struct Log {

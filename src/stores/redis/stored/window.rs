@@ -8,7 +8,7 @@ use crate::{
     bucket::{Decision, Gcra, Tat, Timestamp, WindowId},
     rate_limiter::Op,
     stores::redis::{
-        deadline::{self, Deadline},
+        deadline::{self, AfterDeadline, Deadline},
         request::Request,
         script::{Script, doubles},
     },
@@ -16,7 +16,7 @@ use crate::{
 
 use super::{Call, Reply};
 
-static SCRIPT: LazyLock<Script> = LazyLock::new(|| deadline::script(include_str!("window.lua")));
+static SCRIPT: LazyLock<Script> = LazyLock::new(|| deadline::script(include_str!("window.lua"), AfterDeadline::Peek));
 
 /// A count outlives its window by two lengths, but at most by this time. Nodes whose clocks are behind still need it.
 const MAX_GRACE: Duration = Duration::from_secs(60 * 60);
