@@ -229,3 +229,81 @@ fn admissions_beside_a_lockout_obey_the_other_controls() {
     assert!(scope.allow("ann"));
     assert_eq!(scope.top_keys(4).len(), 1);
 }
+
+const SECOND: Duration = Duration::from_secs(1);
+/// With five permits, none of which returns within hours after 1 January, 00:00.
+const KINDS: [&str; 4] = ["5 per 30d", "5 per calendar month", "5 per fixed 365d", "5 per sliding 30d"];
+
+/// Returns a scope without rules, and its clock.
+fn of_kind(quota: &str) -> (Scope, ManualClock) {
+    let clock = ManualClock::new();
+    clock.set_date(std::time::UNIX_EPOCH + Duration::from_secs(1_798_761_600));
+    (Limiter::local_with_clock(QUOTA, clock.clone()).scope("logins", quota.parse().unwrap()), clock)
+}
+
+/// Returns the wait of a reservation that the quota refuses.
+async fn wait_of(limiter: &(impl RateLimiter + Clone + Send + Sync + 'static), key: &str) -> Duration {
+    let (refusal, _) = limiter.reserve(key.as_bytes(), 1).await.unwrap();
+    assert_eq!(refusal.reason(), Some(Reason::OverQuota));
+    refusal.retry_after.unwrap()
+}
+
+#[tokio::test]
+async fn request_that_only_open_reservations_keep_out_waits_a_second() {
+    for quota in KINDS {
+        let (scope, clock) = of_kind(quota);
+        scope.set_rules(Rules::new().lockout(HOUR)).unwrap();
+        // Another key's count does not matter.
+        assert!(scope.check_n("bob", 5).allowed);
+        let open = reserve_all(std::slice::from_ref(&scope)).await;
+        assert_eq!(wait_of(&scope, "ann").await, SECOND, "{quota}");
+        for (reservation, cost) in open.into_iter().zip([1, 1, 0, 0, 0]) {
+            reservation.settle(cost).await;
+        }
+        clock.advance(SECOND);
+        let (admission, open) = scope.exact().reserve(b"ann", 3).await.unwrap();
+        assert!(admission.allowed, "{quota}");
+        assert_eq!(wait_of(&scope.exact(), "ann").await, SECOND, "{quota}");
+        drop(open);
+        assert_eq!(refusal(&scope).await, Some(Reason::Banned), "{quota}");
+    }
+}
+
+#[tokio::test]
+async fn key_that_other_calls_have_spent_keeps_its_wait() {
+    for (quota, is_spent_before_the_rule) in KINDS.into_iter().flat_map(|quota| [(quota, false), (quota, true)]) {
+        let (scope, _) = of_kind(quota);
+        let lockout = || Rules::new().lockout(HOUR);
+        scope.set_rules(if is_spent_before_the_rule { Rules::new() } else { lockout() }).unwrap();
+        scope.reserve(b"refunded", 5).await.unwrap().1.settle(0).await;
+        scope.reserve(b"settled", 3).await.unwrap().1.settle(3).await;
+        assert!(scope.check_n("checked", 5).allowed && scope.check_n("refunded", 5).allowed);
+        scope.charge("charged", 5);
+        scope.charge("settled", 2);
+        scope.set_rules(lockout()).unwrap();
+        // The refund of this reservation would not pay the debt.
+        let _open = scope.reserve(b"in debt", 5).await.unwrap();
+        scope.charge("in debt", 5);
+        for key in ["checked", "charged", "refunded", "settled", "in debt"] {
+            assert_eq!(Some(wait_of(&scope, key).await), scope.peek(key).retry_after, "{quota}, {key}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn in_a_cluster_only_open_reservations_shorten_the_wait() {
+    let scopes = cluster().await.each_ref().map(logins);
+    let exact = |scope: &Scope| scope.exact().timeout(Duration::from_secs(30)).unwrap().on_timeout(OnTimeout::Fail);
+    let limiters = scopes.each_ref().map(exact);
+    let _open = reserve_all(&limiters[..2]).await;
+    assert_eq!(wait_of(&limiters[2], "ann").await, SECOND);
+
+    assert!(limiters[2].check_n("checked", 5).await.unwrap().allowed);
+    let _state = limiters[2].charge(b"charged", 5).await.unwrap();
+    assert!(scopes[2].check_n("checked here", 5).allowed);
+    scopes[2].charge("charged here", 5);
+    for key in ["checked", "charged"] {
+        assert!(wait_of(&limiters[2], key).await > HOUR, "{key}");
+        assert!(wait_of(&scopes[2], &format!("{key} here")).await > HOUR, "{key}");
+    }
+}

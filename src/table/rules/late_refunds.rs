@@ -54,6 +54,7 @@ impl Terms<'_> {
         let Some(digest) = self.bucket_of(admission, age, clock) else { return self.refund(0, clock) };
         match (self.kind(), self.meter.kind_of(digest)) {
             (CountKind::Segment(current), CountKind::Segment(admitted_in)) if self.exemption().is_none() => {
+                self.note_refund(permits, clock);
                 let before = self.table.slide(&self.meter, digest, current, clock());
                 before.refund_to(self.spec, admitted_in.number, permits);
                 before.mark_urgent(before.tat());

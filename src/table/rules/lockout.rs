@@ -13,6 +13,8 @@ use super::Terms;
 /// How much later a permit may come in a cluster. Wall clocks differ, and a peer's level of a bucket is a network delay
 /// old when it arrives.
 const CLUSTER_MARGIN: Duration = Duration::from_secs(1);
+/// The wait of a request that only requests in progress keep out. They may be refunded at any moment.
+const WAIT_FOR_REFUNDS: Duration = Duration::from_secs(1);
 
 impl Terms<'_> {
     /// Completes a refusal in a scope with a lockout. Bans the key if it has exceeded its quota.
@@ -27,6 +29,9 @@ impl Terms<'_> {
         if self.imposed.is_some() {
             return self.with_wait_of_quota(refusal, cost, clock);
         }
+        if self.is_kept_out_by_open_permits(&refusal, cost, &clock) {
+            return Decision { retry_after: refusal.retry_after.min(Some(WAIT_FOR_REFUNDS)), ..refusal };
+        }
         // A store knows the age of each permit, so its refusals have no lag.
         let is_by_store = self.is_stored && refusal.basis == Basis::UsualCount;
         if refusal.reason() == Some(Reason::OverQuota)
@@ -38,6 +43,49 @@ impl Terms<'_> {
             return self.with_longer_wait(ban, &refusal);
         }
         refusal
+    }
+
+    /// Returns whether a refused request would pass if the requests in progress were refunded.
+    fn is_kept_out_by_open_permits(&self, refusal: &Decision, cost: u64, clock: impl Fn() -> Timestamp) -> bool {
+        // Without gossip, a node knows nothing of the requests that other instances have confirmed in a store.
+        if !self.is_refundable || self.is_stored || refusal.reason() != Some(Reason::OverQuota) {
+            return false;
+        }
+        let confirmed = self.for_bucket(self.confirmed_digest());
+        self.table.apply_quota(&self.meter, confirmed.digest, &clock);
+        if !self.table.peek(&self.meter, confirmed.digest, cost, &clock).allowed {
+            return false;
+        }
+        // This node's copy may lag behind the owner's answer, which in turn shows no debt.
+        let used = self.used(&clock).0.max(refusal.limit.saturating_sub(refusal.remaining));
+        let unconfirmed = used.saturating_sub(confirmed.used(&clock).0);
+        let now = clock();
+        let mut open = self.spec.controls().open_permits.lock();
+        unconfirmed <= open.on_this_node(self.key_digest, now)
+            || (self.meter.has_peers() && open.assume_on_peers(self.key_digest, now))
+    }
+
+    /// Records whether the permits of an admission or a charge are open or final, if the scope has a lockout.
+    #[inline(always)]
+    pub fn note_consumed(&self, permits: u64, state: &Decision, clock: impl Fn() -> Timestamp) {
+        // Only a node with peers makes assumptions, and only about a spent key. Other final calls take no lock.
+        if (self.is_refundable || (state.remaining < permits && self.meter.has_peers())) && self.lockout.is_some() {
+            // A reference to `self` would force all other decisions to keep the terms in memory.
+            self.for_bucket(self.digest).record_consumed(permits, state.reset_after, clock());
+        }
+    }
+
+    #[inline(never)]
+    fn record_consumed(&self, permits: u64, reset_after: Duration, now: Timestamp) {
+        if permits == 0 || self.is_stored || self.exemption().is_some() {
+            return;
+        }
+        let mut open = self.spec.controls().open_permits.lock();
+        if self.is_refundable {
+            open.open(self.key_digest, permits, now);
+        } else {
+            open.note_final(self.key_digest, reset_after, now);
+        }
     }
 
     /// Returns whether a decision by the table is a refusal that the lag of a segment cannot explain.
@@ -75,13 +123,20 @@ impl Terms<'_> {
         if self.lockout.is_some() && permits > 0 && self.exemption().is_none() {
             self.table.apply_quota(&self.meter, self.confirmed_digest(), &clock);
             let _state = self.table.spend(&self.meter, self.confirmed_digest(), permits, clock);
+            self.spec.controls().open_permits.lock().close(self.key_digest, permits);
         }
     }
 
-    /// Forgets the confirmed permits, if a refund of `permits` resets the key.
-    pub fn reset_confirmed(&self, permits: u64, clock: impl Fn() -> Timestamp + Copy) {
-        if self.lockout.is_some() && permits == RESET_PERMITS {
+    /// Records a refund, if the scope has a lockout. If the refund resets the key, forgets the confirmed permits.
+    pub fn note_refund(&self, permits: u64, clock: impl Fn() -> Timestamp + Copy) {
+        if self.lockout.is_none() {
+            return;
+        }
+        if permits == RESET_PERMITS {
             let _state = self.table.refund_in(self.spec, &self.meter, self.confirmed_digest(), permits, clock);
+            self.spec.controls().open_permits.lock().forget(self.key_digest);
+        } else {
+            self.spec.controls().open_permits.lock().close(self.key_digest, permits);
         }
     }
 
