@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use crate::{
     bucket::{Decision, Reason},
-    rate_limiter::{Admitted, Ask, Consumed, Op, Policy, RateLimiter, correct, correct_now, reservation},
+    rate_limiter::{Admitted, Ask, Consumed, Op, Policy, RateLimiter, RefundGuard, correct, correct_now, reservation},
     reservation::Reservation,
 };
 
@@ -238,7 +238,7 @@ impl Admission {
     ) -> Asking<(Checks<'static, L>, Verdict<L::Error>)> {
         let refund_if_never_polled = self.refund_if_dropped(&checks.0[..next]);
         Box::pin(async move {
-            refund_if_never_polled.iter().for_each(Reservation::keep_estimate_if_dropped);
+            refund_if_never_polled.disarm();
             self.ask_in_order(checks, next, verdict).await
         })
     }
@@ -259,7 +259,7 @@ impl Admission {
                     None if is_provisional => self.ask_provisionally(check).await,
                     None => self.ask(check).await,
                 };
-                refund_if_dropped.iter().for_each(Reservation::keep_estimate_if_dropped);
+                refund_if_dropped.disarm();
                 verdict = self.record(check, answer);
             }
         }
@@ -268,26 +268,25 @@ impl Admission {
             if self.needs_lockout(&checks[at]) {
                 let refund_if_dropped = self.refund_if_dropped(&checks[..at]);
                 checks[at].start_lockout().await;
-                refund_if_dropped.iter().for_each(Reservation::keep_estimate_if_dropped);
+                refund_if_dropped.disarm();
             }
             let refund = if self.is_charged_first(&checks[at]) { checks[at].consumed() } else { 0 };
             if refund > 0 {
                 let refund_if_dropped = self.refund_if_dropped(&checks[..at]);
                 checks[at].correct((Op::Refund, refund)).await;
-                refund_if_dropped.iter().for_each(Reservation::keep_estimate_if_dropped);
+                refund_if_dropped.disarm();
             }
         }
         (Checks(checks), verdict)
     }
 
-    /// Returns a guard that refunds the permits on drop, or `None` if there is nothing to refund.
-    fn refund_if_dropped<L>(self, checks: &[Check<'_, L>]) -> Option<Reservation>
+    /// Returns a guard that refunds the permits on drop.
+    fn refund_if_dropped<L>(self, checks: &[Check<'_, L>]) -> RefundGuard
     where
         L: RateLimiter + Clone + Send + Sync + 'static,
     {
         let consumed = checks.iter().filter(|check| self.is_charged_first(check) && check.consumed() > 0);
-        let consumed: Vec<_> = consumed.map(|check| check.to_consumed(false)).collect();
-        (!consumed.is_empty()).then(|| reservation(consumed)).inspect(|guard| guard.set_cost_if_dropped(0))
+        RefundGuard::new(consumed.map(|check| check.to_consumed(false)).collect())
     }
 
     /// Returns whether this limit charges requests before they are handled.

@@ -24,6 +24,7 @@ mod configured;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod named;
+mod several;
 mod snapshots;
 mod starts;
 mod stats;
@@ -107,7 +108,7 @@ use snapshots::Snapshots;
 /// | create a limiter | [`builder`](Self::builder) for a cluster, [`local`](Self::local) for one process |
 /// | add a limit | [`scope`](Self::scope), or [`in_flight`](Self::in_flight) for a concurrency limit |
 /// | decide on a request | [`check`](Self::check), [`allow`](Self::allow), or [`check_n`](Self::check_n) with a cost |
-/// | apply several limits at once | [`check_all`](Self::check_all) |
+/// | apply several limits at once | [`check_all`](Self::check_all), or [`Configured::check_all`] if a limit is exact |
 /// | read a count | [`peek`](Self::peek), [`usage`](Self::usage) |
 /// | correct a count | [`charge`](Self::charge), [`refund`](Self::refund) |
 /// | wait instead of refusing | [`until_ready`](Self::until_ready), [`until_all_ready`](Self::until_all_ready) |

@@ -13,8 +13,7 @@ use crate::bucket::Basis;
 pub(crate) enum Purpose {
     /// The caller gets the result. This includes a wrapper that calls later, from its future.
     Direct,
-    /// A request of the middleware that a later limit or the response may cancel.
-    #[cfg_attr(not(all(feature = "tower", feature = "redis")), allow(dead_code))]
+    /// A request that a later limit, or the response in the middleware, may cancel.
     Provisional,
     /// Corrects the cost of a request that was admitted on this basis.
     Settlement(Basis),

@@ -101,6 +101,28 @@ pub(crate) fn reservation<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<
     })
 }
 
+/// The permits of the limits that a request has passed so far. Dropping the guard refunds them.
+pub(crate) struct RefundGuard(Option<Reservation>);
+
+impl RefundGuard {
+    /// Call this on the request's runtime, which then also makes the refunds of a guard that is dropped elsewhere.
+    pub(crate) fn new<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<Consumed<L>>) -> Self {
+        Self((!consumed.is_empty()).then(|| reservation(consumed)).inspect(|open| open.set_cost_if_dropped(0)))
+    }
+
+    /// Leaves the permits charged.
+    pub(crate) fn disarm(self) {
+        self.0.iter().for_each(Reservation::keep_estimate_if_dropped);
+    }
+
+    /// Refunds the permits, and waits for the limiters. The refunds go on if the future is dropped.
+    pub(crate) async fn refund(self) {
+        if let Some(open) = self.0 {
+            open.settle(0).await;
+        }
+    }
+}
+
 /// Awaits calls side by side, so that a failing store holds up no other limit. Returns the answers in their order.
 pub(crate) async fn all<F: Future>(calls: Vec<F>) -> Vec<F::Output> {
     let mut calls: Vec<_> = calls.into_iter().map(|call| (Box::pin(call), None)).collect();

@@ -23,6 +23,7 @@ pub mod process;
 pub mod quick_nodes;
 pub mod scratch;
 pub mod servers;
+pub mod several;
 pub mod sim;
 pub mod swarm;
 pub mod unawaited;

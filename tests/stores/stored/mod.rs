@@ -15,6 +15,7 @@ mod moves;
 mod network;
 mod old_servers;
 mod outages;
+mod several;
 mod sliding;
 mod stalls;
 mod timeouts;

@@ -1,0 +1,72 @@
+//! A burst of calls of `Configured::check_all` on real nodes.
+
+use std::time::{Duration, SystemTime};
+
+use peerlimit::{Configured, Exact, Limiter, OnTimeout, Quota, StaticDiscoverer};
+use tokio::task::JoinSet;
+
+use crate::wait_async::eventually;
+
+/// So long that no request times out, even on a busy machine.
+pub const PATIENT: Duration = Duration::from_secs(30);
+
+/// Starts three nodes that decide on exact requests. A node that crashes stays a member.
+pub async fn cluster() -> [Limiter; 3] {
+    let start = async |seed: Option<&Limiter>| {
+        let seeds = StaticDiscoverer::new(seed.and_then(Limiter::local_addr).map(|addr| addr.to_string()));
+        let builder = Limiter::builder(Quota::per_day(1)).bind(([127, 0, 0, 1], 0).into()).discover(seeds);
+        let builder = builder.sync_interval(Duration::from_secs(1)).suspicion_timeout(Duration::from_secs(600));
+        builder.start().await.expect("a free port")
+    };
+    let first = start(None).await;
+    let nodes = [start(Some(&first)).await, start(Some(&first)).await, first];
+    eventually("all nodes are ready", || nodes.iter().all(|node| node.is_ready() && node.members().len() == 3)).await;
+    nodes
+}
+
+/// Sends 300 calls at once, in each order of three limits: windows of 60 and 1,000, and one of 500 that fails closed.
+/// Exactly 60 calls must pass, and count in each limit. `adjust` gets each handle with its limit, and may change it.
+pub async fn assert_burst_gets_the_smallest_limit(
+    nodes: &[Limiter; 3],
+    name: &str,
+    adjust: impl Fn(Exact, u64) -> Exact,
+) {
+    let start = SystemTime::now() - Duration::from_secs(60);
+    let limit = |node: &Limiter, count, on_timeout| {
+        let quota =
+            Quota::per_fixed(count, Duration::from_secs(24 * 60 * 60)).starting_at(start).expect("a valid start");
+        let exact = node.scope(&format!("{name}-{count}"), quota).exact().on_timeout(on_timeout);
+        Configured::from(adjust(exact.timeout(PATIENT).expect("a valid timeout"), count))
+    };
+    let limits = nodes.each_ref().map(|node| {
+        [limit(node, 60, OnTimeout::Decide), limit(node, 1_000, OnTimeout::Decide), limit(node, 500, OnTimeout::Refuse)]
+    });
+    let orders = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+    for order in orders {
+        let call = |number: usize| {
+            let limits = limits[number % 3].clone();
+            async move { Configured::check_all(&order.map(|at| (&limits[at], format!("{order:?}")))).await }
+        };
+        let decisions = (0..300).map(call).collect::<JoinSet<_>>().join_all().await;
+        let refusals: Vec<_> =
+            decisions.into_iter().map(|result| result.expect("no error")).filter(|it| !it.allowed).collect();
+        assert_eq!(300 - refusals.len(), 60, "{name}, {order:?}");
+        assert!(refusals.iter().all(|refusal| refusal.policy == format!("{name}-60")), "{name}, {order:?}");
+    }
+    for (order, limit) in orders.iter().flat_map(|order| limits[0].iter().map(move |limit| (order, limit))) {
+        wait_for_count(limit, &format!("{order:?}"), 60).await;
+    }
+}
+
+/// Waits until a key has used exactly `count` permits. Refunds in the background and in shares take a moment.
+pub async fn wait_for_count(limit: &Configured, key: &str, count: u64) {
+    let begin = std::time::Instant::now();
+    loop {
+        let used = limit.usage(key).await.expect("an answer").used;
+        if used == count {
+            return;
+        }
+        assert!(begin.elapsed() < PATIENT, "{key} has used {used} in {}, expected {count}", limit.scope().name());
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}

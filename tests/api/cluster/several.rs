@@ -1,0 +1,269 @@
+//! `Configured::check_all`: one request under several limits.
+
+use std::{
+    pin::pin,
+    task::{Context, Poll, Waker},
+    time::{Duration, SystemTime},
+};
+
+use peerlimit::{Configured, Decision, Limiter, ManualClock, OnTimeout, OwnerTimeout, Quota, Reason, Rules, Scope};
+use peerlimit_testkit::{
+    http::now,
+    several::{PATIENT, assert_burst_gets_the_smallest_limit, cluster, wait_for_count},
+};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+
+const MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+fn exact(scope: &Scope) -> Configured {
+    scope.exact().timeout(PATIENT).unwrap().into()
+}
+
+fn poll_once<T>(call: &mut (impl Future<Output = T> + Unpin)) -> Poll<T> {
+    pin!(call).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+/// Decides on a local limiter, which needs no runtime.
+fn check_all(limits: &[(&Configured, &str, u64)]) -> Decision {
+    now(pin!(Configured::check_all_n(limits))).unwrap()
+}
+
+/// Returns a limit on a closed node, whose calls fail.
+async fn failing() -> Configured {
+    let node = Limiter::builder(Quota::per_day(100)).bind(([127, 0, 0, 1], 0).into()).start().await.unwrap();
+    node.close().await;
+    node.default_scope().exact().on_timeout(OnTimeout::Fail).into()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_gets_the_smallest_limit_in_each_order() {
+    let nodes = cluster().await;
+    assert_burst_gets_the_smallest_limit(&nodes, "exact", |limit, _| limit).await;
+    assert_burst_gets_the_smallest_limit(&nodes, "shares", |limit, count| match count {
+        500 => limit,
+        _ => limit.mostly_local(),
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn request_that_fits_into_its_shares_does_not_wait() {
+    let nodes = cluster().await;
+    let [minute, month] = [("minute", 60), ("month", 1_000)]
+        .map(|(name, count)| Configured::from(nodes[0].scope(name, Quota::per_day(count)).exact().mostly_local()));
+    let ordinary = Configured::from(nodes[0].scope("ordinary", Quota::per_day(100)));
+    for key in (0..20_u8).map(|number| [number]) {
+        let decision = now(pin!(Configured::check_all(&[(&month, key), (&minute, key), (&ordinary, key)]))).unwrap();
+        assert_eq!((decision.allowed, decision.policy, decision.remaining), (true, "minute", 59));
+    }
+}
+
+#[test]
+fn ordinary_scopes_of_one_limiter_report_the_longest_wait_and_others_the_first_refusal() {
+    let limiter = Limiter::local_with_clock(Quota::per_second(1), ManualClock::new());
+    let scopes = [limiter.scope("minute", Quota::per_minute(1)), limiter.scope("day", Quota::per_day(1))];
+    let [minute, day] = scopes.clone().map(Configured::from);
+    assert!(check_all(&[(&minute, "ann", 1), (&day, "ann", 1)]).allowed);
+    let together = check_all(&[(&minute, "ann", 1), (&day, "ann", 1)]);
+    assert_eq!((together.policy, together), ("day", limiter.check_all(&[(&scopes[0], "ann"), (&scopes[1], "ann")])));
+    assert_eq!(check_all(&[(&minute, "ann", 1), (&exact(&scopes[1]), "ann", 1)]).policy, "minute");
+
+    let of_other_limiter = Configured::from(Limiter::local(Quota::per_day(5)).default_scope().clone());
+    assert_eq!(check_all(&[(&of_other_limiter, "ann", 2), (&day, "ann", 1)]).policy, "day");
+    assert_eq!(of_other_limiter.scope().usage("ann").used, 0);
+    assert!(check_all(&[]).allowed);
+}
+
+#[test]
+fn shadow_limit_refuses_nothing_and_counts_only_requests_that_pass() {
+    let limiter = Limiter::local_with_clock(Quota::per_day(3), ManualClock::new());
+    let trial = limiter.scope("trial", Quota::per_day(2));
+    trial.set_shadow(true);
+    let limits = [(&exact(&trial), "ann", 1), (&exact(limiter.default_scope()), "ann", 1)];
+    let decisions = [(); 4].map(|()| check_all(&limits)).map(|it| (it.allowed, it.shadowed, it.policy));
+    assert_eq!(decisions, [(true, false, ""), (true, false, ""), (true, true, "trial"), (false, false, "")]);
+    assert_eq!(trial.usage("ann").used, 3);
+}
+
+#[test]
+fn exempt_key_gets_no_refund_and_blocked_key_pays_nothing() {
+    let limiter = Limiter::local_with_clock(Quota::per_day(9), ManualClock::new());
+    let [small, blocking] = ["small", "blocking"].map(|name| limiter.scope(name, Quota::per_day(3)));
+    small.charge("ann", 2);
+    small.exempt("ann");
+    blocking.block("ann");
+    let limits = [&small, limiter.default_scope(), &blocking].map(exact);
+    let limits = limits.each_ref().map(|limit| (limit, "ann", 1));
+    assert_eq!(check_all(&limits).reason(), Some(Reason::Blocked));
+    assert_eq!((small.usage("ann").used, limiter.usage("ann").used), (2, 0));
+    let admission = check_all(&limits[..2]);
+    assert_eq!((admission.exempt, admission.remaining), (false, 8));
+}
+
+#[tokio::test]
+async fn only_requests_that_pass_all_limits_start_a_lockout() {
+    let nodes = cluster().await;
+    // A strict request waits for its owner, or for the hand-over on this node.
+    let slow = Configured::from(nodes[0].scope("slow", Quota::per_day(9)).exact().on_timeout(OnTimeout::Fail));
+    let local = Limiter::local_with_clock(Quota::per_day(9), ManualClock::new());
+    let other = exact(local.default_scope());
+    for quota in ["2 per 30d", "2 per calendar month", "2 per fixed 30d", "2 per sliding 30d"] {
+        let scope = local.scope(quota, quota.parse().unwrap());
+        scope.set_rules(Rules::new().lockout(PATIENT)).unwrap();
+        let guarded = exact(&scope);
+        let limits = [(&guarded, quota, 2), (&slow, quota, 1)];
+        let mut in_progress = Box::pin(Configured::check_all_n(&limits));
+        assert!(poll_once(&mut in_progress).is_pending());
+        let request = || check_all(&[(&other, quota, 1), (&guarded, quota, 1)]).reason();
+        assert_eq!(request(), Some(Reason::OverQuota), "{quota}");
+        drop(in_progress);
+        assert_eq!([(); 3].map(|()| request()), [None, None, Some(Reason::Banned)], "{quota}");
+    }
+}
+
+#[tokio::test]
+async fn future_that_is_dropped_outside_of_its_runtime_refunds() {
+    let nodes = cluster().await;
+    let [first, second] =
+        ["first", "second"].map(|name| nodes.each_ref().map(|node| exact(&node.scope(name, Quota::per_day(9)))));
+    let limits = [(&first[0], "ann"), (&second[0], "ann")];
+    let mut call = Box::pin(Configured::check_all(&limits));
+    while poll_once(&mut call).is_pending() && first[0].stats().allowed == 0 {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!((first[0].stats().allowed, second[0].stats().allowed), (1, 0));
+    std::thread::scope(|scope| _ = scope.spawn(move || drop(call)));
+    wait_for_count(&first[0], "ann", 0).await;
+}
+
+/// One limit on each node, and the count that a central limiter would have for its current key.
+struct Modelled {
+    handles: [Configured; 3],
+    /// `None` if each call fails.
+    limit: Option<u64>,
+    key: String,
+    used: u64,
+}
+
+/// What a call returns: the limit that answers, and the permits that an admission leaves. A refusal has `None`, because
+/// it may come from a node's cache, whose `remaining` is older.
+type Outcome = Result<(&'static str, Option<u64>), ()>;
+
+/// Returns the outcome of a call on one central limiter. `list` has the position and the cost of each limit.
+fn central_outcome(limits: &[Modelled], list: &[(usize, u64)]) -> Outcome {
+    let mut admissions = Vec::new();
+    for &(at, cost) in list {
+        let left = limits[at].limit.ok_or(())? - limits[at].used;
+        let name = limits[at].handles[0].scope().name();
+        if cost > left {
+            return Ok((name, None));
+        }
+        admissions.push((name, Some(left - cost)));
+    }
+    Ok(admissions.into_iter().min_by_key(|(_, left)| *left).unwrap())
+}
+
+/// Runs a call, but drops it after this many polls. The nodes run between two polls.
+async fn poll_at_most(polls: u32, limits: &[(&Configured, &str, u64)]) -> Option<Result<Decision, OwnerTimeout>> {
+    let mut call = Box::pin(Configured::check_all_n(limits));
+    for _ in 0..polls {
+        if let Poll::Ready(result) = poll_once(&mut call) {
+            return Some(result);
+        }
+        tokio::task::yield_now().await;
+    }
+    None
+}
+
+/// Returns a limit of each kind. Only that in shares is too large to run out, because its count lags.
+async fn modelled_limits(nodes: &[Limiter; 3]) -> Vec<Modelled> {
+    let modelled = |handles, limit| Modelled { handles, limit, key: String::new(), used: 0 };
+    let on_nodes = |name, quota: Quota, on_timeout| {
+        let handle = |node: &Limiter| node.scope(name, quota).exact().timeout(PATIENT).unwrap().on_timeout(on_timeout);
+        let in_shares = |handle: peerlimit::Exact| if name == "shares" { handle.mostly_local() } else { handle };
+        modelled(nodes.each_ref().map(handle).map(in_shares).map(Configured::from), Some(quota.burst_size()))
+    };
+    let ordinary =
+        Configured::from(Limiter::local(Quota::per_day(1)).scope("ordinary", Quota::new(14, MONTH).unwrap()));
+    let failing = failing().await;
+    vec![
+        on_nodes("shares", Quota::new(1_000, MONTH).unwrap(), OnTimeout::Decide),
+        on_nodes("bucket", Quota::new(10, MONTH).unwrap(), OnTimeout::Decide),
+        on_nodes(
+            "fixed",
+            Quota::per_fixed(12, MONTH).starting_at(SystemTime::now() - PATIENT).unwrap(),
+            OnTimeout::Refuse,
+        ),
+        on_nodes("sliding", Quota::per_sliding(16, MONTH), OnTimeout::Fail),
+        modelled([(); 3].map(|()| ordinary.clone()), Some(14)),
+        modelled([(); 3].map(|()| failing.clone()), None),
+    ]
+}
+
+#[tokio::test]
+async fn calls_decide_and_count_like_one_central_limiter() {
+    let nodes = cluster().await;
+    let mut limits = modelled_limits(&nodes).await;
+    let mut final_counts = Vec::new();
+    let mut seen = std::collections::BTreeSet::new();
+    for seed in 0..40 {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        for limit in &mut limits {
+            (limit.key, limit.used) = (format!("seed {seed}"), 0);
+        }
+        for step in 0..25 {
+            let node = rng.random_range(0..3);
+            let mut list: Vec<_> = (0..limits.len()).map(|at| (at, rng.random_range(0..5))).collect();
+            list.shuffle(rng);
+            list.truncate(rng.random_range(2..=4));
+            let polls = rng.random_ratio(1, 3).then(|| rng.random_range(0..12));
+
+            let expected = central_outcome(&limits, &list);
+            let call: Vec<_> =
+                list.iter().map(|&(at, cost)| (&limits[at].handles[node], &*limits[at].key, cost)).collect();
+            let answers = || {
+                call.iter()
+                    .map(|(limit, ..)| limit.stats())
+                    .fold([0; 2], |[yes, no], of| [yes + of.allowed, no + of.refused])
+            };
+            let before = answers();
+            let result = match polls {
+                Some(polls) => poll_at_most(polls, &call).await,
+                None => Some(Configured::check_all_n(&call).await),
+            };
+            let [passed, refused] = [0, 1].map(|at| (answers()[at] - before[at]) as usize);
+
+            match result {
+                Some(result) => {
+                    let outcome = result.map(|it| (it.policy, it.allowed.then_some(it.remaining))).map_err(drop);
+                    assert_eq!(outcome, expected, "seed {seed}, step {step}");
+                    let is_admitted = outcome.is_ok_and(|(_, left)| left.is_some());
+                    list.iter().filter(|_| is_admitted).for_each(|&(at, cost)| limits[at].used += cost);
+                    seen.insert(outcome.map_or("error", |_| if is_admitted { "admission" } else { "refusal" }));
+                }
+                // The limit that was deciding may stay charged, so it continues with another key.
+                None if refused == 0 => {
+                    let deciding = &mut limits[list[passed].0];
+                    (deciding.key, deciding.used) = (format!("seed {seed}, step {step}"), 0);
+                    seen.insert(if passed > 0 { "drop after an admission" } else { "early drop" });
+                }
+                None => _ = seen.insert("drop during the refunds"),
+            }
+            for limit in limits[1..].iter().filter(|limit| limit.limit.is_some()) {
+                if result.is_none() {
+                    wait_for_count(&limit.handles[node], &limit.key, limit.used).await;
+                }
+                assert_eq!(
+                    limit.handles[node].usage(&limit.key).await.unwrap().used,
+                    limit.used,
+                    "seed {seed}, step {step}"
+                );
+            }
+        }
+        final_counts.push((limits[0].key.clone(), limits[0].used));
+    }
+    for (key, used) in final_counts {
+        wait_for_count(&limits[0].handles[0], &key, used).await;
+    }
+    assert_eq!(seen.len(), 6, "{seen:?}");
+}
