@@ -115,6 +115,9 @@ impl Limiter {
     /// calls to Redis the whole time. The node logs the calls that do not finish. It does not wait for a reservation
     /// that is still open.
     ///
+    /// If no peer stays and the node has no snapshots, its counts are lost. It then logs a warning, if a count would
+    /// have lasted for an hour or more.
+    ///
     /// The limiter can still be used afterwards, and then limits on its own. A second call of `close` only waits for
     /// new charges and refunds.
     pub async fn close(&self) {

@@ -11,7 +11,7 @@ use std::{
 use crate::{
     crdt::DigestKey,
     gossip::{EngineConfig, Problem, Restoration},
-    node::{Counts, Saver, SharedEngine, SnapshotFile},
+    node::{Counts, Node, Saver, SharedEngine, SnapshotFile},
     setting::InvalidSetting,
     snapshot::{Checked, OnBadSnapshot, Restorer, SnapshotError},
 };
@@ -276,7 +276,8 @@ impl Snapshots {
 
 impl Limiter {
     /// Returns the counts and bans of all scopes as bytes for [`Builder::restore`]. To include the last admissions,
-    /// call this after [`close`](Self::close).
+    /// call this after [`close`](Self::close). Also call it at intervals, so that a crash loses little. `close` warns of
+    /// lost counts unless the node has restored a snapshot, or has taken one before.
     ///
     /// Decisions continue during the call. It visits every key, so run it on a thread that can block.
     ///
@@ -293,6 +294,7 @@ impl Limiter {
     /// ```
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {
+        self.shared.node.iter().for_each(Node::note_snapshot);
         let counts = &self.shared.snapshots.counts;
         loop {
             let mut bytes = Vec::new();

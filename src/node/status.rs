@@ -40,6 +40,8 @@ pub(super) struct Status {
     /// The first cause for which the node stops.
     pub(super) end: OnceLock<End>,
     has_snapshots: bool,
+    /// Whether the program has taken a snapshot as bytes.
+    pub(super) is_saved_by_program: AtomicBool,
     problems: Mutex<Vec<Problem>>,
     /// The calls of [`Status::inspect`] since the driver last published. Unlike a time, it stands still while the whole
     /// process is paused.
@@ -74,6 +76,8 @@ impl Members {
 impl Status {
     /// After more inspections than this without a sign of the driver, it counts as not running.
     const MAX_IDLE_INSPECTIONS: u64 = 3;
+    /// A stop reports the loss of a count that would last this long. Shorter quotas need no snapshots.
+    const LASTING_COUNT: Duration = Duration::from_secs(60 * 60);
 
     pub(super) fn new(engine: &Engine, sender: Sender, process: Process, has_snapshots: bool, now: Timestamp) -> Self {
         let advertise = engine.identity().addr;
@@ -90,6 +94,7 @@ impl Status {
             sender: Mutex::new(Some(sender)),
             end: OnceLock::new(),
             has_snapshots,
+            is_saved_by_program: AtomicBool::new(false),
             problems: Mutex::new(engine.problems(now)),
             idle_inspections: AtomicU64::new(0),
             has_lost_address: (!advertise.ip().is_loopback() && !is_foreign(advertise)).then(AtomicBool::default),
@@ -161,6 +166,22 @@ impl Status {
                 "wait until the node is ready; without a running runtime, use Builder::start_on_thread"
             };
             log!(warn, remedy, "node has stopped without syncing with a peer; its latest admissions may be lost");
+        }
+        self.warn_if_counts_end(&engine, now);
+    }
+
+    /// Warns if a node that has stopped was the last holder of a lasting count.
+    fn warn_if_counts_end(&self, engine: &Engine, now: Timestamp) {
+        if self.has_snapshots || self.is_saved_by_program.load(Relaxed) || engine.has_staying_peer() {
+            return;
+        }
+        if let Some(spec) = engine.table().scope_with_lasting_count(Self::LASTING_COUNT, now) {
+            log!(
+                warn,
+                scope = spec.name(),
+                remedy = "give each node a snapshot_file, or start a new node before the last one stops",
+                "node has stopped, and no snapshot and no peer keeps its counts; quotas of an hour or more start at 0"
+            );
         }
     }
 }

@@ -78,6 +78,19 @@ impl Table {
         self.level_in(&self.find(&chain, spec.index(), key.digest)?, &spec, as_of, now)
     }
 
+    /// Returns a scope in which a key will still lack permits after `time`, except for scopes in a store. It may visit
+    /// every bucket.
+    pub fn scope_with_lasting_count(&self, time: Duration, now: Timestamp) -> Option<Arc<ScopeSpec>> {
+        let lasting = |seat: Seat<'_>| {
+            let is_empty_count = seat.is_count() && seat.tat().count() == 0;
+            if is_empty_count || self.full_again(seat.tat(), seat.digest()).until_full(now) < time {
+                return None;
+            }
+            self.scopes.get(self.tiers.scope_of(seat.quota_id())).filter(|spec| !spec.controls().is_stored())
+        };
+        (0..self.index.len()).find_map(|home| self.index.lock_home(home).seats().find_map(lasting))
+    }
+
     /// Returns the level of a key whose bucket is full, or `None` if its scope is unknown.
     pub(crate) fn full_level_of(&self, key: ScopedDigest) -> Option<Level> {
         let spec = self.scopes.find(key.scope)?;

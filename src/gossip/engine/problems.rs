@@ -21,8 +21,8 @@ impl Engine {
         let silent = Problem::new(
             ProblemKind::SilentAddresses,
             "discovery lists addresses at which no member answers",
-            "start or unlist these nodes; if they run, open the port for UDP, and compare `advertise`, the cluster \
-             name and the secret",
+            "start or unlist these nodes; if they run, list them with their gossip port, open that port for UDP, and \
+             compare `advertise`, the cluster name and the secret",
         )
         .at(roster.silent(now).into_iter().filter(|addr| !missing.contains(addr)));
         let missing = Problem::new(

@@ -1,8 +1,33 @@
 //! The warnings about a handle that does not ask the owner which its scope has.
 
-use crate::{limiter::Scope, table::Owner};
+use crate::{
+    limiter::Scope,
+    table::{Mistake, Owner},
+};
+
+use super::Exact;
+
+impl Exact {
+    /// Records that the program asks the members that own this scope's keys.
+    #[inline]
+    pub(super) fn note_use(&self) {
+        let controls = self.scope.spec.controls();
+        // Files and stores have warnings of their own. On a local limiter, each decision is exact.
+        if !controls.is_exact_used() && !self.follows_file && !self.is_stored() && self.scope.shared().node.is_some() {
+            controls.note_exact_use();
+        }
+    }
+}
 
 impl Scope {
+    /// Warns once if this handle is one of several limits, although the node also uses the scope's [`Exact`].
+    #[inline]
+    pub(in crate::limiter) fn warn_if_exact_is_used(&self) {
+        if self.spec.controls().is_exact_used() && !self.is_in_exact {
+            self.spec.warn_once(Mistake::ExactInCheckAll);
+        }
+    }
+
     /// Warns once if this node decides on a request that a member or a store should decide.
     #[inline]
     pub(in crate::limiter) fn warn_if_owner_is_bypassed(&self) {

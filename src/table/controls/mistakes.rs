@@ -21,6 +21,8 @@ pub enum Mistake<'a> {
     OmittedStart(Option<&'a str>),
     /// A handle is mostly local, but its policy forbids the use of shares.
     StrictAndMostlyLocal,
+    /// `Limiter::check_all` gets a scope whose `Exact` the node has used.
+    ExactInCheckAll,
 }
 
 /// The set of mistakes that a scope has logged. It guards no data, so `Relaxed` is enough.
@@ -36,6 +38,7 @@ impl Logged {
             Mistake::OmittedQuota | Mistake::PlainPeekAndCharge | Mistake::LostCharge => 4,
             Mistake::OmittedStart(_) => 8,
             Mistake::StrictAndMostlyLocal => 16,
+            Mistake::ExactInCheckAll => 32,
         };
         self.0.load(Relaxed) & bit == 0 && self.0.fetch_or(bit, Relaxed) & bit == 0
     }
@@ -81,6 +84,11 @@ impl ScopeSpec {
                 scope,
                 "`mostly_local` has no effect with `OnTimeout::Refuse` or `Fail`; asking the owner for each request; \
                  remove one of the two settings"
+            ),
+            Mistake::ExactInCheckAll => tracing::warn!(
+                scope,
+                "`Limiter::check_all` does not ask the owners of an exact scope, so a burst can exceed the quota; \
+                 convert each `Exact` into a `Configured`, and call `Configured::check_all`"
             ),
             Mistake::LostCharge => tracing::warn!(
                 scope,

@@ -1,0 +1,171 @@
+//! Mistakes that lift a limit or lose counts cause a warning, and similar calls that are right cause none.
+//!
+//! The nodes run on the thread of their test, whose log is captured.
+
+use std::{
+    net::UdpSocket,
+    time::{Duration, SystemTime},
+};
+
+use peerlimit::{
+    Builder, Configured, Limiter, Quota, RateLimiter as _, Rules, StaticDiscoverer, config::Config,
+    stores::redis::Redis,
+};
+use peerlimit_testkit::{log::Log, scratch::Scratch, wait_async::eventually};
+
+const DAILY: Quota = Quota::per_day(10);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const BYPASS: &str = "Configured::check_all";
+const LOST_COUNTS: &str = "no snapshot and no peer keeps its counts";
+
+fn builder(seed: Option<&Limiter>) -> Builder {
+    let seeds = StaticDiscoverer::new(seed.and_then(Limiter::local_addr).map(|addr| addr.to_string()));
+    let builder = Limiter::builder(DAILY).bind(([127, 0, 0, 1], 0).into()).discover(seeds);
+    builder.suspicion_timeout(Duration::from_secs(600))
+}
+
+async fn single_node() -> Limiter {
+    builder(None).start().await.unwrap()
+}
+
+/// Starts three nodes that have used a key's quota.
+async fn used_cluster() -> [Limiter; 3] {
+    let first = single_node().await;
+    let start = async || builder(Some(&first)).start().await.unwrap();
+    let nodes = [start().await, start().await, first];
+    eventually("all nodes see each other", || nodes.iter().all(|node| node.members().len() == 3)).await;
+    assert!(nodes[0].check_n("ann", 10).allowed);
+    eventually("all nodes have the count", || nodes.iter().all(|node| !node.peek("ann").allowed)).await;
+    nodes
+}
+
+/// Returns how often `text` is logged during `steps`.
+async fn logged(text: &str, steps: impl Future<Output = ()>) -> usize {
+    let log = Log::default();
+    let _capture = log.capture_thread_up_to(tracing::Level::WARN);
+    steps.await;
+    log.take().matches(text).count()
+}
+
+#[tokio::test]
+async fn check_all_warns_once_of_a_scope_whose_exact_was_used() {
+    let node = single_node().await;
+    for (quota, is_mostly_local) in [("100/d", false), ("100/d", true), ("100 per calendar month", false)] {
+        let scope = node.scope(&format!("{quota} {is_mostly_local}"), quota.parse().unwrap());
+        let exact = if is_mostly_local { scope.exact().mostly_local() } else { scope.exact() };
+        let check_all = async || {
+            assert!(node.check_all(&[(node.default_scope(), scope.name()), (&scope, "ann")]).allowed);
+            assert!(node.check_all_n(&[(&scope, "ann", 2)]).allowed);
+        };
+        assert_eq!(logged(BYPASS, check_all()).await, 0, "the `Exact` is unused");
+        assert!(Configured::from(exact).check("ann").await.unwrap().allowed);
+        assert_eq!(logged("WARN", async { assert!(scope.allow("ann")) }).await, 0, "a single check");
+        assert_eq!(logged(BYPASS, check_all()).await, 1, "{quota}");
+        assert_eq!(logged(BYPASS, check_all()).await, 0, "{quota}");
+    }
+}
+
+#[tokio::test]
+async fn check_all_does_not_warn_on_a_local_limiter_or_after_a_file_has_ended_exact() {
+    let steps = async {
+        let local = Limiter::local(DAILY);
+        assert!(local.default_scope().exact().check("ann").await.unwrap().allowed);
+        assert!(local.check_all(&[(local.default_scope(), "ann")]).allowed);
+
+        let node = single_node().await;
+        node.apply(&Config::from_toml("quota = '10/d'\nexact = true").unwrap()).unwrap();
+        assert!(node.configured("").unwrap().check("ann").await.unwrap().allowed);
+        node.apply(&Config::from_toml("quota = '10/d'").unwrap()).unwrap();
+        assert!(node.check_all(&[(node.default_scope(), "ann")]).allowed);
+    };
+    assert_eq!(logged(BYPASS, steps).await, 0);
+}
+
+#[tokio::test]
+async fn stop_of_all_nodes_warns_of_lost_counts() {
+    let at_once = async {
+        let [first, second, third] = &used_cluster().await;
+        tokio::join!(first.close(), second.close(), third.close());
+    };
+    assert!(logged(LOST_COUNTS, at_once).await > 0);
+}
+
+#[tokio::test]
+async fn only_the_last_node_of_a_deploy_warns_of_lost_counts() {
+    let [first, second, third] = used_cluster().await;
+    let deploy = async {
+        tokio::join!(first.close(), second.close());
+    };
+    assert_eq!(logged(LOST_COUNTS, deploy).await, 0);
+    let last = async move {
+        third.close().await;
+        third.close().await;
+    };
+    assert_eq!(logged(LOST_COUNTS, last).await, 1);
+}
+
+#[tokio::test]
+async fn stop_warns_only_of_counts_that_last_for_an_hour() {
+    let half_an_hour = DAY / 48;
+    let fixed = |length| Quota::per_fixed(100, length).starting_at(SystemTime::now()).unwrap();
+    for (quota, used, refunded, warnings) in [
+        (Quota::per_day(100), 10, 0, 1),
+        (Quota::per_day(100), 1, 0, 0),
+        (Quota::per_minute(100), 100, 0, 0),
+        (fixed(DAY), 1, 0, 1),
+        (fixed(DAY), 1, 1, 0),
+        (fixed(half_an_hour), 100, 0, 0),
+        (Quota::per_sliding(100, DAY), 1, 0, 1),
+        (Quota::per_sliding(100, half_an_hour), 100, 0, 0),
+    ] {
+        for is_closed in [true, false] {
+            let steps = async {
+                let node = single_node().await;
+                assert!(node.scope("paid", quota).check_n("ann", used).allowed);
+                node.scope("paid", quota).refund("ann", refunded);
+                if is_closed {
+                    node.close().await;
+                }
+            };
+            assert_eq!(logged(LOST_COUNTS, steps).await, warnings, "{used} of {quota}, closed: {is_closed}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn stop_does_not_warn_of_counts_that_are_kept_elsewhere() {
+    let folder = Scratch::new();
+    let use_and_close = async |node: &Limiter| {
+        assert!(node.check_n("ann", 5).allowed);
+        node.close().await;
+    };
+    let steps = async {
+        use_and_close(&Limiter::local(DAILY)).await;
+        use_and_close(&builder(None).snapshot_file(folder.0.join("counts")).start().await.unwrap()).await;
+
+        let saving = single_node().await;
+        assert!(!saving.snapshot().is_empty());
+        use_and_close(&saving).await;
+        use_and_close(&builder(None).restore(saving.snapshot()).start().await.unwrap()).await;
+
+        // Under a lockout, the node also counts the settled permits of a scope in Redis.
+        let node = single_node().await;
+        let unanswered = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let redis = Redis::builder(format!("redis://{}/", unanswered.local_addr().unwrap())).build().unwrap();
+        node.default_scope().set_rules(Rules::new().lockout(DAY)).unwrap();
+        node.default_scope().exact().stored_in(&redis).confirm(b"ann", 5);
+        assert_eq!(node.stats().keys, 1);
+        node.close().await;
+    };
+    assert_eq!(logged(LOST_COUNTS, steps).await, 0);
+}
+
+#[tokio::test]
+async fn remedy_for_silent_addresses_names_a_wrong_port() {
+    let other_program = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let node = builder(None).discover(vec![other_program.local_addr().unwrap()]).start().await.unwrap();
+    let problem = || node.health().problems.into_iter().find(|problem| problem.kind.as_str() == "silent_addresses");
+    eventually("the node reports the address", || problem().is_some()).await;
+    let remedy = problem().unwrap().remedy;
+    assert!(remedy.contains("gossip port"), "{remedy}");
+}
