@@ -23,7 +23,7 @@ impl Scope {
     /// Warns once if this handle is one of several limits, although the node also uses the scope's [`Exact`].
     #[inline]
     pub(in crate::limiter) fn warn_if_exact_is_used(&self) {
-        if self.spec.controls().is_exact_used() && !self.is_in_exact {
+        if self.spec.controls().is_exact_used() {
             self.spec.warn_once(Mistake::ExactInCheckAll);
         }
     }

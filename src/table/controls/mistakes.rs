@@ -21,7 +21,7 @@ pub enum Mistake<'a> {
     OmittedStart(Option<&'a str>),
     /// A handle is mostly local, but its policy forbids the use of shares.
     StrictAndMostlyLocal,
-    /// `Limiter::check_all` gets a scope whose `Exact` the node has used.
+    /// `check_all` decides by itself in a scope whose `Exact` the node has used.
     ExactInCheckAll,
 }
 
@@ -87,8 +87,8 @@ impl ScopeSpec {
             ),
             Mistake::ExactInCheckAll => tracing::warn!(
                 scope,
-                "`Limiter::check_all` does not ask the owners of an exact scope, so a burst can exceed the quota; \
-                 convert each `Exact` into a `Configured`, and call `Configured::check_all`"
+                "`check_all` got the `Scope` of an exact limit, and asks no owner, so a burst can exceed the quota; \
+                 convert the `Exact` into a `Configured`, and call `Configured::check_all`"
             ),
             Mistake::LostCharge => tracing::warn!(
                 scope,

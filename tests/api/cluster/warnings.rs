@@ -66,6 +66,16 @@ async fn check_all_warns_once_of_a_scope_whose_exact_was_used() {
 }
 
 #[tokio::test]
+async fn check_all_warns_of_a_handle_that_is_converted_from_the_scope_instead_of_the_exact() {
+    let node = single_node().await;
+    let exact = Configured::from(node.default_scope().exact());
+    for (limit, warnings) in [(exact, 0), (node.default_scope().clone().into(), 1)] {
+        let check_all = async { assert!(Configured::check_all(&[(&limit, "ann")]).await.unwrap().allowed) };
+        assert_eq!(logged(BYPASS, check_all).await, warnings);
+    }
+}
+
+#[tokio::test]
 async fn check_all_does_not_warn_on_a_local_limiter_or_after_a_file_has_ended_exact() {
     let steps = async {
         let local = Limiter::local(DAILY);
