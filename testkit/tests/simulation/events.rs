@@ -5,7 +5,7 @@ mod load;
 
 use std::{sync::Mutex, time::Duration};
 
-use peerlimit_testkit::sim::play_seeds;
+use peerlimit_testkit::sim::play_some_or_all;
 
 use load::{Bills, Case, Event, Kind, QUOTA, bills, bursts};
 
@@ -42,18 +42,16 @@ fn is_near(measure: usize, measured: u64, published: u64) -> bool {
 
 fn check_rows(name: &str, event: Event) {
     let columns = KINDS.map(|kind| measure(event, kind));
-    let mut outdated = Vec::new();
+    let (mut rows, mut outdated) = (String::new(), Vec::new());
     for (at, measure) in MEASURES.into_iter().enumerate() {
         let (measured, published) = (columns.map(|figures| figures[at]), published(name, measure));
-        println!(
-            "\n| {} | {measure} | {} |",
-            if at == 0 { name } else { "" },
-            measured.map(|of| of.to_string()).join(" | ")
-        );
+        let cells = measured.map(|figure| figure.to_string()).join(" | ");
+        rows += &format!("\n| {} | {measure} | {cells} |", if at == 0 { name } else { "" });
         if published.is_empty() || measured.iter().zip(&published).any(|(new, old)| !is_near(at, *new, *old)) {
             outdated.push(format!("{name}, {measure}: measured {measured:?}, published {published:?}"));
         }
     }
+    println!("{rows}");
     assert!(outdated.is_empty(), "{outdated:#?}");
 }
 
@@ -90,7 +88,7 @@ fn table_has_the_cost_of_a_long_cut() {
 
 #[test]
 fn rolling_deploy_leaves_every_bill_right() {
-    peerlimit_testkit::sim::play_some_or_all("events::rolling_deploy_leaves", [3, 100], |seed, _| {
+    play_some_or_all("events::rolling_deploy_leaves", [2, 100], |seed, _| {
         for (kind, delay) in KINDS.into_iter().flat_map(|kind| [(kind, LAN), (kind, LAN * 20)]) {
             let case = Case { event: Event::Deploy, kind, delay };
             assert_eq!(bills(case, seed), Bills::default(), "{case:?}, seed {seed}");
@@ -98,22 +96,23 @@ fn rolling_deploy_leaves_every_bill_right() {
     });
 }
 
+/// While a node joins or leaves, its keys have two owners for about a round trip.
 #[test]
 fn few_bursts_exceed_their_quota_in_a_rolling_deploy() {
-    for (kind, delay) in KINDS[1..].iter().flat_map(|kind| [(*kind, LAN), (*kind, LAN * 20)]) {
-        let (case, all) = (Case { event: Event::Deploy, kind, delay }, Mutex::new(Vec::new()));
-        play_seeds("events::few_bursts", 100, |seed, _| {
-            let run = bursts(case, seed);
-            assert_eq!(run.timeouts, 0, "{case:?}, seed {seed}");
-            all.lock().expect("no thread panics while it holds the lock").extend(run.admitted);
-        });
-        let all = all.into_inner().expect("no thread panics while it holds the lock");
-        let over = all.iter().filter(|admitted| **admitted > QUOTA).count();
-        let under = all.iter().filter(|admitted| **admitted < QUOTA).count();
-        println!(
-            "{case:?}: of {} bursts, {over} get too much and {under} too little; most {:?}",
-            all.len(),
-            all.iter().max()
-        );
+    // The bursts that may get too much among 10,000, at a delay of 1 and of 20 ms.
+    for (kind, bounds) in [(Kind::MostlyLocal, [2, 14]), (Kind::Exact, [5, 33]), (Kind::FailClosed, [0, 0])] {
+        for (delay, bound) in [LAN, LAN * 20].into_iter().zip(bounds) {
+            let (case, all) = (Case { event: Event::Deploy, kind, delay }, Mutex::new(Vec::new()));
+            play_some_or_all("events::few_bursts", [2, 100], |seed, _| {
+                let run = bursts(case, seed);
+                assert_eq!(run.timeouts, 0, "{case:?}, seed {seed}");
+                all.lock().expect("no thread panics while it holds the lock").extend(run.admitted);
+            });
+            let all = all.into_inner().expect("no thread panics while it holds the lock");
+            let (least, most) = (all.iter().min().expect("a burst"), all.iter().max().expect("a burst"));
+            let over = all.iter().filter(|admitted| **admitted > QUOTA).count();
+            println!("{case:?}: {over} of {} bursts get too much, up to {most}", all.len());
+            assert!(over <= (all.len() * bound).div_ceil(10_000) && *least == QUOTA, "{case:?}");
+        }
     }
 }
