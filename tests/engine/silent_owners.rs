@@ -171,6 +171,40 @@ fn caller_gets_the_result_if_the_owner_answers_in_time() {
 }
 
 #[test]
+fn request_finds_the_permits_of_an_earlier_refund_that_has_waited() {
+    for (permits, is_allowed, count) in [(90, true, 100), (91, false, 10)] {
+        // Further datagrams change the random ids, and so the order among those that are due at once.
+        for probes in 0..8 {
+            with_both_policies(DAILY, |pair| {
+                pair.silence_owner();
+                (0..probes).for_each(|_| _ = pair.send(Op::Peek, 0));
+                pair.send(Op::Refund, 40);
+                pair.run_for(millis(2));
+                pair.net.wire = |_, frame| vec![frame.clone()];
+                let request = pair.send(DECIDE, permits);
+                pair.run_for(millis(300));
+                let replies = pair.replies_to(request);
+                assert!(matches!(replies[..], [Reply::Decided(of)] if of.allowed == is_allowed), "{replies:?}");
+                assert_eq!(pair.counts(), [count; 2]);
+            });
+        }
+    }
+}
+
+#[test]
+fn request_that_bypasses_an_owner_finds_the_permits_of_an_earlier_refund() {
+    let mut pair = Pair::new(DAILY, false);
+    pair.silence_owner();
+    pair.run_for(TIMEOUT);
+    pair.send(Op::Refund, 40);
+    let requests = [30; 3].map(|permits| pair.send(DECIDE, permits));
+    pair.run_for(millis(300));
+    let is_admitted = |(id, reply): &(_, _)| requests.contains(id) && matches!(reply, Reply::Decided(of) if of.allowed);
+    assert_eq!(pair.replies().into_iter().filter(is_admitted).count(), 3);
+    assert_eq!(pair.counts(), [100; 2]);
+}
+
+#[test]
 fn distant_owner_is_not_taken_for_silent() {
     let mut pair = Pair::new(DAILY, false);
     // The first answer takes 60 ms, so the second one is not overdue after 51 ms.

@@ -143,6 +143,10 @@ impl ExactScopes<'_> {
     }
 
     fn send_refunds(&mut self, now: Timestamp, refunds: Vec<Refund>, trim: &mut Trim) {
+        if refunds.is_empty() {
+            return;
+        }
+        let keys = refunds.iter().map(|refund| refund.call.request.digest.word()).collect();
         for Refund { call, is_strict, permits } in refunds {
             let timeout = call.timeout.max(Self::LATE_TIMEOUT);
             let call = Call { deadline: now.saturating_add(timeout), ..self.trimmed(call, &permits, trim, now) };
@@ -155,6 +159,7 @@ impl ExactScopes<'_> {
                 self.route(now, call, timeout);
             }
         }
+        self.send_ahead(now, &keys);
     }
 
     fn make_refunds(&mut self, now: Timestamp, refunds: Vec<Refund>, trim: &mut Trim) {
