@@ -198,6 +198,15 @@ impl OpenRequests {
     }
 }
 
+/// Tells the callers of refunds not to repeat them if the driver ends. An owner has them, or the engine's last step makes them.
+impl Drop for OpenRequests {
+    fn drop(&mut self) {
+        for call in self.calls.values_mut().filter(|call| call.request.is_refund()) {
+            call.reply(Reply::TimedOut);
+        }
+    }
+}
+
 /// Returns whether the owner has certainly consumed the permits of a request. A charge that overdraws its key may have
 /// been cut at the debt limit.
 fn has_consumed_all(request: &OwnerRequest, reply: Reply) -> bool {
