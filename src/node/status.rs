@@ -179,7 +179,8 @@ impl Status {
             log!(
                 warn,
                 scope = spec.name(),
-                remedy = "give each node a snapshot_file, or start a new node before the last one stops",
+                remedy = "give each node a snapshot_file, or start a new node before the last one stops; \
+                          nothing is lost if the program now saves the result of snapshot()",
                 "node has stopped, and no snapshot and no peer keeps its counts; quotas of an hour or more start at 0"
             );
         }
