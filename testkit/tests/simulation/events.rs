@@ -27,7 +27,8 @@ fn measure(event: Event, kind: Kind) -> [u64; 4] {
 /// Returns the figures of one row of the published table, in the order of [`KINDS`].
 fn published(event: &str, measure: &str) -> Vec<u64> {
     let page = include_str!("../../../docs/performance.md");
-    let rows = page.lines().skip_while(|line| !line.starts_with(&format!("| {event} |"))).take(MEASURES.len());
+    let (_, section) = page.split_once("### What ordinary events cost").expect("the section");
+    let rows = section.lines().skip_while(|line| !line.starts_with(&format!("| {event} |"))).take(MEASURES.len());
     let row = rows.map(|row| row.split('|').map(str::trim).collect::<Vec<_>>()).find(|cells| cells[2] == measure);
     row.map_or_else(Vec::new, |row| row[3..7].iter().map(|of| of.replace(',', "").parse().expect("a number")).collect())
 }
