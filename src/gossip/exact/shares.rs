@@ -49,7 +49,7 @@ impl ExactScopes<'_> {
 
     /// Publishes what this node has admitted in its share, ahead of a request that reads or lowers the count.
     pub(super) fn publish_share(&mut self, request: &OwnerRequest, now: Timestamp) {
-        if request.limit != 0 && matches!(request.op, Op::Peek | Op::Refund) {
+        if request.is_mostly_local() && matches!(request.op, Op::Peek | Op::Refund) {
             self.publish_key(request, now);
             self.publisher().send_queued(now);
         }

@@ -51,14 +51,12 @@ impl Replica {
         // Even a cell that the log has now may be dropped to make room for the frame's other cells.
         let needs_baseline =
             |(index, delta): (usize, &Delta)| delta.from != 0 && self.is_slow(delta, frame.quotas.get(index).copied());
-        let has_shares = |delta: &Delta| {
-            self.subject(delta.scope).is_some_and(|of| of.spec.controls().recall_timeout().get().is_some())
-        };
+        let is_mostly_local = |delta: &Delta| self.subject(delta.scope).is_some_and(|of| of.spec.is_mostly_local());
         // After a pause, only the order of the frames shows which admissions precede a refund.
         let waits = at == now
             && frame.from > self.log.version_of(sender)
             && self.reordered.frames.len() < Reordered::MAX_FRAMES
-            && (frame.deltas.iter().enumerate().any(needs_baseline) || frame.deltas.iter().any(has_shares));
+            && (frame.deltas.iter().enumerate().any(needs_baseline) || frame.deltas.iter().any(is_mostly_local));
         if !waits {
             return Some(frame);
         }
