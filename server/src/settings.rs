@@ -67,11 +67,11 @@ pub(crate) struct Serve {
     /// Put all limits in quota mode, so that a request needs only one of them
     #[arg(long, env = "QUOTA_MODE", value_parser = switch, help_heading = RULES)]
     pub(crate) quota_mode: bool,
-    /// How long an exact limit waits for the deciding instance
+    /// How long an exact limit waits for the deciding instance (default: 50ms, or 500ms if it is mostly local)
     ///
     /// It applies to each descriptor. Give the proxy a longer timeout; Envoy's default is 20 ms.
-    #[arg(long, env = "PEERLIMIT_SERVER_EXACT_TIMEOUT", value_name = "TIME", default_value = "50ms", value_parser = humantime::parse_duration, help_heading = EXACT)]
-    pub(crate) exact_timeout: Duration,
+    #[arg(long, env = "PEERLIMIT_SERVER_EXACT_TIMEOUT", value_name = "TIME", value_parser = humantime::parse_duration, help_heading = EXACT)]
+    pub(crate) exact_timeout: Option<Duration>,
     /// Refuse a request after that time, instead of deciding locally
     ///
     /// A rule with `exact: mostly_local` is exempt.

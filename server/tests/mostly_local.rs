@@ -1,10 +1,13 @@
 //! Exact limits that decide most requests on the instance that gets them.
 
-use std::thread;
+use std::{thread, time::Duration};
+
+use peerlimit_server::decide::Settings;
 
 use crate::{
     costs::cluster,
-    support::{Folder, Server, eventually, http, program, yearly},
+    decisions::{Rig, SETTINGS},
+    support::{Folder, Server, descriptor, eventually, http, program, yearly},
 };
 
 /// Returns rules with one unit, which therefore share a scope.
@@ -45,6 +48,20 @@ fn mostly_local_rule_stands_beside_strict_and_ordinary_rules() {
         servers.iter().all(|server| server.ask("api", "ann", 0) == (200, 60))
     });
     assert!(servers.iter().all(|server| !server.log().contains("has no effect")));
+}
+
+#[tokio::test]
+async fn only_a_mostly_local_rule_waits_longer_by_default() {
+    let rule = ["{key: api, rate_limit: {unit: day, requests_per_unit: 60, exact: mostly_local}}".to_owned()];
+    for (exact_timeout, timeouts) in [(None, ["50ms", "500ms"]), (Some(Duration::from_millis(80)), ["80ms"; 2])] {
+        let rig = Rig::with(Settings { exact_timeout, ..SETTINGS }, &rule);
+        // The count shows the handles for both kinds of exact rules.
+        let count = format!("{:?}", rig.decider.count_of("d", &descriptor("api=ann")).await.unwrap());
+        for (timeout, is_mostly_local) in timeouts.into_iter().zip([false, true]) {
+            let handle = format!("timeout: {timeout}, on_timeout: Decide, mostly_local: {is_mostly_local}");
+            assert!(count.contains(&handle), "{count}");
+        }
+    }
 }
 
 #[test]

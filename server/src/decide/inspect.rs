@@ -71,7 +71,7 @@ impl Decider {
         let rule = loaded.rules.domain(domain).and_then(|level| super::rule_of(level, descriptor));
         let of_rule = || Some(Arc::clone(&loaded.plans[rule?.limit?]));
         let Some(plan) = own.or_else(of_rule) else { return Ok(None) };
-        let timeout = OWNER_TIMEOUT.max(self.settings.exact_timeout);
+        let timeout = OWNER_TIMEOUT.max(self.settings.exact_timeout.unwrap_or_default());
         let owner = plan.exact(self.exactness_of(rule)).map(|exact| exact.clone().timeout(timeout));
         let owner = owner.transpose().map_err(RequestError::internal)?;
         let key = key(domain, &descriptor.entries, rule.map_or(&[], |rule| &rule.shared));

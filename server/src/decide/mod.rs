@@ -58,8 +58,8 @@ pub struct Settings {
     pub hide_rule_values: bool,
     /// A descriptor is near its limit if it has used more than this part of it.
     pub near_limit_millionths: u32,
-    /// How long an exact limit waits for the owner of a key.
-    pub exact_timeout: Duration,
+    /// How long an exact limit waits for the owner of a key. `None` leaves each kind of limit its default.
+    pub exact_timeout: Option<Duration>,
     /// What an exact limit does after that time.
     pub on_timeout: OnTimeout,
 }
@@ -99,7 +99,9 @@ impl Decider {
     pub fn new(limiter: Limiter, settings: Settings) -> anyhow::Result<Self> {
         let bans = limiter.try_scope("bans", Quota::per_second(1))?;
         bans.set_rules(Rules::new().longest_ban(Rules::MAX_BAN))?;
-        let _valid = bans.exact().timeout(settings.exact_timeout).map_err(|error| anyhow::anyhow!("exact {error}"))?;
+        if let Some(timeout) = settings.exact_timeout {
+            let _valid = bans.exact().timeout(timeout).map_err(|error| anyhow::anyhow!("exact {error}"))?;
+        }
         let plans = Arc::new(Plans::new(limiter.clone(), settings));
         Ok(Self { limiter, settings, bans, plans, loaded: RwLock::default(), tally: Tally::new(), top: Top::default() })
     }

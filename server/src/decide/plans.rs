@@ -269,7 +269,10 @@ impl Plans {
         };
         let own = limit.scope.map(|name| format!("-{name}")).unwrap_or_default();
         let scope = self.limiter.try_scope(&format!("{algorithm}-{}{own}", limit.unit.name()), quota)?;
-        let exact = scope.exact().timeout(self.settings.exact_timeout)?.on_timeout(self.settings.on_timeout);
+        let mut exact = scope.exact().on_timeout(self.settings.on_timeout);
+        if let Some(timeout) = self.settings.exact_timeout {
+            exact = exact.timeout(timeout)?;
+        }
         // Any descriptor may name a limit in this scope, and this instance may own its key.
         let is_mostly_local = self.settings.dialect.exactness(None) == Exactness::MostlyLocal;
         let exact = if is_mostly_local { exact.mostly_local() } else { exact };

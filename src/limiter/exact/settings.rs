@@ -24,8 +24,10 @@ impl Exact {
         handle
     }
 
-    /// Sets how long to wait for the owner. From 1 ms to 1 minute; default: 50 ms. Without Redis, most services should
-    /// set 500 ms; see [Choosing a timeout](crate::guide::exact#choosing-a-timeout).
+    /// Sets how long to wait for the owner, from 1 ms to 1 minute.
+    ///
+    /// The default is 500 ms for a [mostly local](Self::mostly_local) handle, and otherwise 50 ms. Without Redis, most
+    /// services should raise the 50 ms to 500 ms; see [Choosing a timeout](crate::guide::exact#choosing-a-timeout).
     ///
     /// With a shorter timeout, callers wait less while an owner is down. If the timeout is too short, requests to
     /// healthy owners time out. [`OnTimeout::Decide`] can then exceed the quota, and [`OnTimeout::Refuse`] refuses
@@ -42,6 +44,6 @@ impl Exact {
     /// Returns an error if the timeout is out of range.
     pub fn timeout(self, timeout: Duration) -> Result<Self, InvalidSetting> {
         InvalidSetting::check_range("timeout", timeout, Self::TIMEOUTS)?;
-        Ok(Self { timeout, is_timeout_set: true, ..self }.register_shares())
+        Ok(Self { chosen_timeout: Some(timeout), ..self }.register_shares())
     }
 }

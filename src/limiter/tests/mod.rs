@@ -89,6 +89,54 @@ async fn recalls_end_in_time_for_the_least_patient_handle() {
 }
 
 #[tokio::test]
+async fn only_the_default_timeout_of_a_mostly_local_handle_shortens_recalls() {
+    let first = builder("first").start().await.expect("the limiter starts");
+    let _peer = peer_of(&first).await;
+    let scope = first.default_scope();
+    let long = Duration::from_secs(30);
+    let _patient = scope.exact().mostly_local().timeout(long).expect("a valid timeout");
+    for (handle, expected) in [(scope.exact(), long), (scope.exact().mostly_local(), Duration::from_millis(500))] {
+        assert!(handle.check("key").await.is_ok_and(|decision| decision.allowed));
+        assert_eq!(scope.spec.controls().recall_timeout().get(), Some(expected));
+    }
+}
+
+#[test]
+fn only_a_handle_with_shares_waits_longer_by_default() {
+    let limiter = Limiter::local(Quota::per_hour(100));
+    let exact = || limiter.default_scope().exact();
+    let hasty = |handle: Exact| handle.timeout(Duration::from_millis(50)).expect("a valid timeout");
+    let cases = [
+        (exact().mostly_local(), 500),
+        (exact().mostly_local().with_quota(Quota::per_hour(5)).expect("a valid quota"), 500),
+        (exact(), 50),
+        (hasty(exact()).mostly_local(), 50),
+        (hasty(exact().mostly_local()), 50),
+        (exact().mostly_local().on_timeout(OnTimeout::Refuse), 50),
+        (exact().on_timeout(OnTimeout::Fail).mostly_local(), 50),
+    ];
+    for (handle, millis) in cases {
+        assert_eq!(handle.timed_out().timeout.as_millis(), millis, "{handle:?}");
+    }
+}
+
+#[cfg(feature = "config")]
+#[test]
+fn omitted_timeout_in_a_file_is_longer_but_keeps_its_fingerprint() {
+    let limiter = Limiter::local(Quota::per_hour(100));
+    let scope = limiter.default_scope();
+    let [omitted, chosen] = [("", 500), ("exact.timeout = '50ms'", 50)].map(|(line, millis)| {
+        let file = format!("quota = '100/h'\nexact.mostly_local = true\n{line}");
+        limiter.apply(&crate::config::Config::from_toml(&file).expect("a valid file")).expect("valid rules");
+        let handle = scope.exact().with(limiter.shared.modes.of(scope).settings().expect("an exact scope"));
+        let timeouts = [Some(handle.member_timeout()), scope.spec.controls().recall_timeout().get()];
+        assert_eq!(timeouts, [Some(Duration::from_millis(millis)); 2], "{line}");
+        limiter.health().rules_fingerprint
+    });
+    assert_eq!(omitted, chosen);
+}
+
+#[tokio::test]
 async fn node_rejoins_after_its_engine_panicked() {
     let first = builder("first").start().await.expect("the limiter starts");
     let peer = peer_of(&first).await;

@@ -63,7 +63,7 @@ pub(super) struct Turn<'a> {
 
 impl<'a> Turn<'a> {
     pub(super) fn new(shared: &'a Shared, exact: Option<&Exact>) -> Self {
-        Self { shared, timeout: exact.map_or(TIMEOUT, |exact| exact.timeout), place: None }
+        Self { shared, timeout: exact.map_or(TIMEOUT, Exact::member_timeout), place: None }
     }
 
     /// Returns whether other nodes may compete for the same permits.
