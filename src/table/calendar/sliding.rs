@@ -136,8 +136,25 @@ impl Table {
         if !slide.fits(*cost) {
             return finish(&slide, slide.peek(*cost));
         }
-        let in_segment = self.decide_at(self.place(*digest), &meter.keeping(slide.others), *cost, now, move || now);
-        finish(&slide, slide.widen(&in_segment, *cost))
+        finish(&slide, slide.decide(*cost))
+    }
+
+    /// Admits a request in a segment if it leaves `keep` permits in the window. The admission has the window's times.
+    #[inline(never)]
+    pub(in crate::table) fn admit_sliding(
+        &self,
+        Request { meter, digest, cost }: Request,
+        chosen: Segment,
+        keep: u64,
+        now: Timestamp,
+    ) -> Option<Decision> {
+        let _lock = self.sliding_locks.lock(SlidingLocks::index_of(digest));
+        let slide = self.slide(&meter, digest, chosen, now);
+        if !slide.fits(cost.saturating_add(keep)) {
+            return None;
+        }
+        let on_sum = slide.decide(cost);
+        on_sum.allowed.then(|| slide.describe(on_sum))
     }
 
     /// Like [`Table::decide_all`], but any of the requests may be in a sliding window.
@@ -245,6 +262,14 @@ impl Slide<'_> {
         } else {
             self.meter.refused(self.tat(), self.now, cost)
         }
+    }
+
+    /// Decides on a request in the chosen segment, and returns the decision on the sum.
+    #[inline(always)]
+    fn decide(&self, cost: u64) -> Decision {
+        let Self { table, meter, now, .. } = *self;
+        let in_segment = table.decide_at(table.place(self.digest), &meter.keeping(self.others), cost, now, move || now);
+        self.widen(&in_segment, cost)
     }
 
     fn permits_in(&self, depletion: Depletion) -> u64 {

@@ -1,0 +1,231 @@
+//! Shares: the permits of an exact key that a node may admit without asking the key's owner.
+//!
+//! Let `H` be the *delivery time*, in which every admission reaches every member. A node admits at most one *share* in any
+//! `2 H`, and only while its copy of the bucket keeps the *reserve*, which covers the shares of all members. Before the
+//! owner hands out the reserve, it closes the shares; see `gossip::exact::recalls`. `DESIGN.md` has the proof.
+
+mod ration;
+mod sizes;
+
+use std::time::Duration;
+
+use smallvec::{SmallVec, smallvec};
+
+use crate::{
+    bucket::{CountKind, Decision, Timestamp},
+    crdt::Digest,
+};
+
+use super::{
+    Meter, Outcome, Place, Request, Table, Tally,
+    group::Seat,
+    sync::{
+        Mutex, MutexGuard, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use ration::Ration;
+use sizes::Sizes;
+
+/// The use of this node's shares. A change of the atomics need not reach all threads at once, so `Relaxed` is enough.
+#[derive(Default)]
+pub(super) struct Shares {
+    /// The number of members, or 0 while this node has no shares.
+    members: AtomicU64,
+    /// `H` in nanoseconds.
+    period: AtomicU64,
+    /// Keys with the same ration use up and close each other's shares, and cause each other's recalls. That costs only
+    /// round trips.
+    rations: OnceLock<Box<[Mutex<Ration>]>>,
+    admissions: Tally,
+}
+
+impl Shares {
+    /// The number of rations (1.5 MB in total).
+    const RATIONS: u64 = if cfg!(peerlimit_models) { 1 } else { 1 << 15 };
+
+    #[inline]
+    fn ration(&self, digest: Digest) -> &Mutex<Ration> {
+        let rations = self.rations.get_or_init(|| (0..Self::RATIONS).map(|_| Mutex::default()).collect());
+        &rations[(digest.word() % Self::RATIONS) as usize]
+    }
+
+    fn ration_at(&self, digest: Digest, now: Timestamp) -> MutexGuard<'_, Ration> {
+        let mut ration = self.ration(digest).lock();
+        ration.advance(self.period.load(Relaxed), now);
+        ration
+    }
+
+    #[inline(always)]
+    fn sizes(&self, meter: &Meter, digest: Digest) -> Option<Sizes> {
+        Sizes::new(self.members.load(Relaxed), meter.gcra.burst(), meter.kind_of(digest))
+    }
+
+    pub(super) fn admissions(&self) -> u64 {
+        self.admissions.totals().iter().sum()
+    }
+}
+
+impl Table {
+    /// Sets the number of members that have shares, which may be 0, and the delivery time.
+    pub fn set_shares(&self, members: usize, delivery_time: Duration) {
+        self.shares.period.store(delivery_time.as_nanos().try_into().unwrap_or(u64::MAX), Relaxed);
+        self.shares.members.store(members as u64, Relaxed);
+    }
+
+    /// Returns whether this node has ever counted or closed a key of a mostly local scope.
+    pub fn has_used_shares(&self) -> bool {
+        self.shares.rations.get().is_some()
+    }
+
+    /// Returns the largest share that a member can have of a key.
+    pub fn largest_share(&self, meter: &Meter, digest: Digest) -> u64 {
+        self.shares.sizes(meter, digest).map_or(0, Sizes::largest)
+    }
+
+    /// Admits a request if it fits into this node's share. Otherwise, consumes nothing.
+    #[inline(always)]
+    pub fn admit_in_share(&self, meter: &Meter, digest: Digest, cost: u64, now: Timestamp) -> Option<Decision> {
+        let sizes = self.shares.sizes(meter, digest)?;
+        // A table that is short of memory may lack the count. A surcharge would make the permits of a share exceed its
+        // part of the reserve.
+        if cost == 0 || self.shortage.lasts_at(now) || self.is_reduced() {
+            return None;
+        }
+        // The CPU fetches the bucket while it waits for the ration.
+        let place = self.place(digest);
+        // The lock keeps a recall from missing the admission. A log subscriber may decide while it is held, so a request
+        // never waits for it.
+        let mut ration = self.shares.ration(digest).try_lock()?;
+        ration.advance(self.shares.period.load(Relaxed), now);
+        let share = ration.in_share().saturating_add(cost);
+        if ration.is_closed(now) || share > sizes.largest() {
+            return None;
+        }
+        // Unlike a priority, these permits are no part of the meter. They would make each update urgent.
+        let keep = sizes.kept_beside(share).max(sizes.reserve(ration.recent() + cost));
+        let request = Request { meter: *meter, digest, cost };
+        let admission = match meter.kind_of(digest) {
+            CountKind::Bucket | CountKind::Window(_) => self.admit_keeping(place, request, keep, now)?,
+            CountKind::Segment(segment) => self.admit_sliding(request, segment, keep, now)?,
+        };
+        ration.add_in_share(cost);
+        self.shares.admissions.count(Outcome::Allowed);
+        Some(admission)
+    }
+
+    /// Admits a request if it leaves `keep` permits in its bucket.
+    #[inline(always)]
+    fn admit_keeping<'t>(&'t self, place: Place<'t>, request: Request, keep: u64, now: Timestamp) -> Option<Decision> {
+        let Request { meter, digest, cost } = request;
+        let chain = self.index.lock(place);
+        let Some(seat) = chain.find_current(meter.quota_id, digest) else {
+            drop(chain);
+            return self.admit_in_entry(Request { meter, digest, cost }, keep, now);
+        };
+        let tat = meter.gcra.keeping(keep).admit(seat.tat(), now, cost)?;
+        postdate(seat, 0, &meter, now);
+        let marks = self.consume(seat, tat, cost, &meter, now);
+        self.mark(chain, marks);
+        Some(meter.allowed(tat, now))
+    }
+
+    /// Like [`Self::admit_keeping`], for a new key or a bucket with another quota.
+    #[cold]
+    #[inline(never)]
+    fn admit_in_entry(&self, Request { meter, digest, cost }: Request, keep: u64, now: Timestamp) -> Option<Decision> {
+        let admission = self.with_entry(&meter, digest, now, |mut entry| {
+            // Only a request to the owner moves the owner's bucket to another quota.
+            if entry.would_move() {
+                return None;
+            }
+            entry.apply_quota();
+            let meter = entry.meter;
+            let tat = meter.gcra.keeping(keep).admit(entry.tat(), now, cost)?;
+            entry.store(tat, cost);
+            Some(meter.allowed(tat, now))
+        })?;
+        self.date_admission(&meter, digest, cost, now);
+        Some(admission)
+    }
+
+    /// Records that this node's copy of a mostly local key falls by permits from outside its share: those of a peer, or
+    /// those that this node admits as the owner. The reserve covers only the falls that are recorded.
+    pub fn note_fall(&self, digest: Digest, permits: u64, now: Timestamp) {
+        if permits != 0 {
+            self.shares.ration_at(digest, now).add_recent(permits);
+        }
+    }
+
+    /// Returns the reserve that an owner must leave beside these `permits`. Returns `None` if no member can use its
+    /// share from `H` ago until `H` from now, because its copy has too few permits.
+    ///
+    /// A refund may raise these copies. But it goes through the owner, so the members merge the owner's earlier admissions
+    /// first.
+    pub fn reserve_beside(&self, meter: &Meter, digest: Digest, permits: u64, now: Timestamp) -> Option<u64> {
+        let sizes = self.shares.sizes(meter, digest)?;
+        // While the lock is held, no caller lowers the copy by permits that `recent` lacks.
+        let ration = self.shares.ration_at(digest, now);
+        let recent = ration.recent();
+        // The second `H` covers a member's copy that refills a little earlier than this node's.
+        let time = Duration::from_nanos(self.shares.period.load(Relaxed)).saturating_mul(2);
+        let kept = sizes.kept_beside(1).checked_sub(recent);
+        if kept.is_some_and(|kept| self.refuses_for(&meter.keeping(kept), digest, now) > time) {
+            return None;
+        }
+        Some(sizes.reserve(recent.saturating_add(permits)))
+    }
+
+    /// Keeps peers from refilling the `cost` that was just admitted before its admission.
+    pub fn date_admission(&self, meter: &Meter, digest: Digest, cost: u64, now: Timestamp) {
+        if let Some(seat) = self.find(&self.index.lock(self.place(digest)), meter.scope, digest) {
+            postdate(seat, cost, meter, now);
+        }
+    }
+
+    /// Ends this node's share of a key until the given time. Its earlier admissions are in the table when this returns.
+    pub fn close_share(&self, digest: Digest, until: Timestamp) {
+        self.shares.ration(digest).lock().close(until);
+    }
+
+    /// Returns the time until a count has a permit.
+    fn refuses_for(&self, meter: &Meter, digest: Digest, now: Timestamp) -> Duration {
+        let state = self.peek(meter, digest, 1, now);
+        if state.allowed {
+            return Duration::ZERO;
+        }
+        match meter.kind_of(digest) {
+            CountKind::Bucket => state.retry_after,
+            // The next window has another digest.
+            CountKind::Window(_) => Some(Duration::MAX),
+            CountKind::Segment(segment) => self.slide(meter, digest, segment, now).describe(state).retry_after,
+        }
+        .unwrap_or_default()
+    }
+
+    /// Returns the digests of the counts that a request depends on.
+    pub fn counts_of(&self, meter: &Meter, digest: Digest, now: Timestamp) -> SmallVec<[Digest; 2]> {
+        match meter.kind_of(digest) {
+            CountKind::Bucket | CountKind::Window(_) => smallvec![digest],
+            CountKind::Segment(segment) => self.slide(meter, digest, segment, now).digests().collect(),
+        }
+    }
+
+    /// Returns the permits of a count that this node has admitted, and neither refunded nor published.
+    pub fn own_permits(&self, meter: &Meter, digest: Digest, now: Timestamp) -> u64 {
+        self.with_entry(meter, digest, now, |entry| entry.unpublished()).max(0).unsigned_abs()
+    }
+}
+
+/// Dates the unpublished permits of a bucket, of which `latest` have only just been admitted.
+///
+/// An update has the time of its first permit. If the earlier permits have refilled by now, that time moves on by as long
+/// as the bucket was full.
+#[inline(always)]
+fn postdate(seat: Seat<'_>, latest: u64, meter: &Meter, now: Timestamp) {
+    if !meter.gcra.is_window() {
+        let earlier = seat.unpublished().max(0).unsigned_abs().saturating_sub(latest);
+        seat.postdate_unpublished(meter.gcra.nanos_to_refill(earlier), now);
+    }
+}
