@@ -40,7 +40,7 @@ const SLIDING: Quota = Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 23] = [
+const CASES: [(&str, Case); 27] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
@@ -68,7 +68,11 @@ const CASES: [(&str, Case); 23] = [
     }),
     ("configured", configured),
     ("paid-plan", |_, decisions| paid_plan(decisions)),
-    ("mostly-local", mostly_local),
+    ("mostly-local", |keys, decisions| mostly_local(BUCKET, keys, decisions)),
+    ("mostly-local-window", |keys, decisions| mostly_local(MONTH, keys, decisions)),
+    ("mostly-local-fixed", |keys, decisions| mostly_local(FIXED, keys, decisions)),
+    ("mostly-local-sliding", |keys, decisions| mostly_local(SLIDING, keys, decisions)),
+    ("mostly-local-plan", mostly_local_plan),
     ("layer", |_, decisions| layer(&[HeaderStyle::Draft10], decisions)),
     ("layer-no-headers", |_, decisions| layer(&[], decisions)),
 ];
@@ -176,10 +180,20 @@ fn paid_plan(decisions: usize) -> usize {
 }
 
 /// Decides in the node's share. [`now`] panics if a request has to ask its owner.
-fn mostly_local(keys: &[String], decisions: usize) -> usize {
+fn mostly_local(quota: Quota, keys: &[String], decisions: usize) -> usize {
     with_peer(|node| {
-        let api = node.scope("api", BUCKET).exact().mostly_local();
+        let api = node.scope("api", quota).exact().mostly_local();
         repeat(keys, decisions, |key| black_box(now(api.check(key)).expect("a share")).allowed)
+    })
+}
+
+/// Like [`mostly_local`], through a [`Configured`] that names a plan.
+fn mostly_local_plan(keys: &[String], decisions: usize) -> usize {
+    with_peer(|node| {
+        let api = Configured::from(node.scope("api", BUCKET).exact().mostly_local());
+        api.scope().set_rules(Rules::new().plan("pro", BUCKET)).expect("valid rules");
+        let pro = api.plan("pro").expect("the plan exists");
+        repeat(keys, decisions, |key| black_box(now(pro.check(key)).expect("a share")).allowed)
     })
 }
 
