@@ -5,23 +5,27 @@ use std::time::Duration;
 use crate::{
     bucket::Timestamp,
     crdt::{RunId, ScopedDigest},
-    gossip::wire::{ExactMessage, OwnerRequest},
+    gossip::{
+        Pace,
+        wire::{ExactMessage, OwnerRequest},
+    },
     rate_limiter::Op,
 };
 
 use super::{ExactScopes, Phase};
 
-impl ExactScopes<'_> {
-    /// Returns the time in which an admission reaches every member.
-    pub(super) fn delivery_time(&self) -> Duration {
-        self.core.config.pace.sync_interval.saturating_mul(3) / 2
-    }
+/// Returns the time in which an admission reaches every member.
+pub(super) fn delivery_time(pace: &Pace) -> Duration {
+    pace.sync_interval.saturating_mul(3) / 2
+}
 
+impl ExactScopes<'_> {
     /// Opens or ends the shares of this node, after a change of the members or of its phase.
     pub(in super::super) fn update_shares(&self) {
         let peers = &self.core.roster.peers;
         let are_open = self.core.phase == Phase::Ready && peers.values().all(|peer| peer.answers_recalls);
-        self.core.replica.table.set_shares(if are_open { peers.len() + 1 } else { 0 }, self.delivery_time());
+        let members = if are_open { peers.len() + 1 } else { 0 };
+        self.core.replica.table.set_shares(members, delivery_time(&self.core.config.pace));
     }
 
     /// Closes this node's share of a key, publishes its permits, and names the cell for which the owner must wait.

@@ -1,0 +1,154 @@
+//! Roll calls: a recall or a probe is repeated until each member has answered, or the time is up.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use crate::{
+    bucket::Timestamp,
+    crdt::{RunId, ScopeId},
+    gossip::{
+        RarePath,
+        exact::{ExactScopes, lateness::Lateness},
+    },
+};
+
+/// Whom to ask, and how long the callers of the scope wait.
+#[derive(Clone, Debug)]
+pub(crate) struct Question {
+    /// A random id.
+    pub(crate) number: u64,
+    pub(crate) members: BTreeSet<RunId>,
+    pub(crate) timeout: Duration,
+}
+
+/// A member's answer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Answer {
+    pub(crate) member: RunId,
+    pub(crate) number: u64,
+    /// Whether this node has the cell that the member names, if it names any.
+    pub(crate) has_cell: bool,
+}
+
+/// A question that waits for answers.
+#[derive(Debug)]
+pub(super) struct RollCall {
+    number: u64,
+    scope: ScopeId,
+    missing: BTreeSet<RunId>,
+    began: Timestamp,
+    interval: Duration,
+    /// When to call [`Self::repeat`].
+    due: Timestamp,
+    /// When a member was first passed over.
+    missed_at: Option<Timestamp>,
+}
+
+/// How the members have answered earlier roll calls.
+#[derive(Debug)]
+pub(super) struct Attendance {
+    /// The members that have missed a roll call, and answered none since. No request waits for them.
+    silent: BTreeSet<RunId>,
+    lateness: Lateness,
+}
+
+impl RollCall {
+    /// For how many intervals a question is sent. Requesters wait for one more before they bypass the owner.
+    const SENDS: u32 = 3;
+    /// A long timeout stretches the interval only up to this, or a third of the delivery time.
+    const PATIENT_INTERVAL: Duration = Duration::from_millis(100);
+
+    pub(super) fn new(question: Question, scope: ScopeId, delivery_time: Duration, now: Timestamp) -> Self {
+        let Question { number, members, timeout } = question;
+        let interval = (timeout / ExactScopes::SENDS).min((delivery_time / Self::SENDS).max(Self::PATIENT_INTERVAL));
+        Self { number, scope, missing: members, began: now, interval, due: now, missed_at: None }
+    }
+
+    pub(super) fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Returns the longest time for which the roll call waits.
+    pub(super) fn length(&self) -> Duration {
+        self.interval * Self::SENDS
+    }
+
+    pub(super) fn end(&self) -> Timestamp {
+        self.began.saturating_add(self.length())
+    }
+
+    pub(super) fn due(&self) -> Timestamp {
+        self.due
+    }
+
+    pub(super) fn missed_at(&self) -> Option<Timestamp> {
+        self.missed_at
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.missing.is_empty()
+    }
+
+    /// Returns the members to ask now, and passes over the silent ones. These are still asked once, so that they close
+    /// their shares if they can.
+    pub(super) fn repeat(&mut self, attendance: &mut Attendance, now: Timestamp) -> BTreeSet<RunId> {
+        let mut recipients = self.missing.clone();
+        if now >= self.end() {
+            attendance.silent.append(&mut recipients);
+        }
+        for member in &attendance.silent {
+            if self.missing.remove(member) {
+                RarePath::RecallMissed.mark();
+                attendance.lateness.note_miss(*member, self.scope, now);
+                self.missed_at.get_or_insert(now);
+            }
+        }
+        self.due = now.saturating_add(self.interval).min(self.end());
+        recipients
+    }
+
+    pub(super) fn awaits(&self, answer: Answer) -> bool {
+        answer.number == self.number && self.missing.contains(&answer.member)
+    }
+
+    /// Counts an [awaited](Self::awaits) answer, unless it has overtaken the member's cell.
+    pub(super) fn count(&mut self, answer: Answer, attendance: &mut Attendance, now: Timestamp) {
+        debug_assert!(self.awaits(answer));
+        if answer.has_cell {
+            self.missing.remove(&answer.member);
+            attendance.lateness.note_answer(answer.member, self.scope, now);
+        } else {
+            // The cell is usually just behind, so ask again soon. If it is lost, these waits grow.
+            let wait = (now.saturating_since(self.began) / 2).max(Duration::from_millis(1));
+            self.due = now.saturating_add(wait).min(self.due);
+        }
+    }
+
+    /// Stops waiting for former members. A member publishes its last permits before it leaves.
+    pub(super) fn retain(&mut self, members: &BTreeSet<RunId>, now: Timestamp) {
+        self.missing.retain(|member| members.contains(member));
+        self.due = now;
+    }
+}
+
+impl Attendance {
+    pub(super) fn new(lateness: Lateness) -> Self {
+        Self { silent: BTreeSet::new(), lateness }
+    }
+
+    /// Records any answer of a member, even a late one.
+    pub(super) fn note_answer(&mut self, member: RunId) {
+        self.silent.remove(&member);
+    }
+
+    pub(super) fn retain(&mut self, members: &BTreeSet<RunId>) {
+        self.silent.retain(|member| members.contains(member));
+    }
+
+    pub(super) fn has_missed_lately(&self, member: RunId, scope: ScopeId, now: Timestamp) -> bool {
+        self.silent.contains(&member) || self.lateness.is_watching(member, scope, now)
+    }
+
+    pub(super) fn late_members(&self, now: Timestamp) -> BTreeSet<RunId> {
+        self.lateness.late_owners(now).collect()
+    }
+}
