@@ -18,10 +18,7 @@ use crate::{
     },
 };
 
-use super::{
-    ExactScopes,
-    handover::{Handover, Member},
-};
+use super::{ExactScopes, handover::Handover, member::Member};
 
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
@@ -80,20 +77,12 @@ impl CatchUp {
     pub(super) fn fetches_from(&self, peers: &[RunId]) -> Vec<StreamId> {
         self.fetches.iter().filter(|(_, peer)| peers.contains(peer)).map(|(id, _)| *id).collect()
     }
-}
 
-impl Handover {
     /// Returns the members that have resigned or were recently removed, and whether each has resigned.
-    pub(super) fn former(&self, now: Timestamp) -> impl Iterator<Item = (RunId, bool)> {
-        let leaving = self.members.iter().filter(|(_, member)| !member.stays()).map(|(run, _)| (*run, true));
-        let recent =
-            self.catch_up.former.iter().filter(move |(.., at)| now.saturating_since(*at) < CatchUp::FORMER_FOR);
+    pub(super) fn former(&self, handover: &Handover, now: Timestamp) -> impl Iterator<Item = (RunId, bool)> {
+        let leaving = handover.members().iter().filter(|(_, member)| !member.stays()).map(|(run, _)| (*run, true));
+        let recent = self.former.iter().filter(move |(.., at)| now.saturating_since(*at) < Self::FORMER_FOR);
         leaving.chain(recent.map(|(run, has_resigned, _)| (*run, *has_resigned))).take(MAX_FORMER)
-    }
-
-    /// Returns whether the current round can give keys to this node.
-    pub(super) fn gains_keys(&self) -> bool {
-        self.role != Role::Resigned && (self.rivals.is_empty() || self.rivals != self.owners)
     }
 }
 
@@ -105,7 +94,7 @@ impl ExactScopes<'_> {
             version: self.core.replica.log().newest_version(run),
             has_resigned,
         };
-        self.state.handover.former(now).map(former).collect()
+        self.state.catch_up.former(&self.state.handover, now).map(former).collect()
     }
 
     /// Returns whether a peer has reported updates that this node may lack.
@@ -113,7 +102,7 @@ impl ExactScopes<'_> {
         let Some(holdings) = member.holdings.as_ref().filter(|of| of.fetch != Fetch::Completed) else { return false };
         let log = self.core.replica.log();
         let histories = holdings.history_from.zip(self.core.replica.lineage.history_from());
-        (self.state.handover.catch_up.returned.is_some() && member.stays())
+        (self.state.catch_up.returned.is_some() && member.stays())
             || (member.stays() && self.may_have_restored_more(member.addr, now))
             || histories.is_some_and(|(theirs, own)| theirs < own)
             || holdings.versions.iter().any(|(run, version)| log.version_of(*run) < *version)
@@ -133,34 +122,33 @@ impl ExactScopes<'_> {
         let pace = &self.core.config.pace;
         // Timers that expired during a pause can make a node declare live peers down. These need time to reconnect.
         let detection = pace.probe_interval + pace.suspicion_timeout;
-        if handover.catch_up.returned.is_some_and(|at| now.saturating_since(at) < detection) {
+        if self.state.catch_up.returned.is_some_and(|at| now.saturating_since(at) < detection) {
             return false;
         }
         let lacks_levels =
-            handover.role == Role::Candidate && !handover.members.is_empty() && self.exchanges.awaits_levels();
+            handover.role() == Role::Candidate && !handover.members().is_empty() && self.exchanges.awaits_levels();
         !handover.gains_keys()
-            || (!lacks_levels && !handover.members.values().any(|member| self.lags_behind(member, now)))
+            || (!lacks_levels && !handover.members().values().any(|member| self.lags_behind(member, now)))
     }
 
     /// Opens exchanges with the peers that have updates which this node lacks.
     pub(super) fn fetch_missing(&mut self, now: Timestamp) {
         let handover = &self.state.handover;
-        let is_wanted = handover.round.is_some() && handover.gains_keys() && !handover.has_older_peer();
+        let is_wanted = handover.round().is_some() && handover.gains_keys() && !handover.has_older_peer();
         if !is_wanted || self.core.phase.is_joining() || self.exchanges.is_loading() {
             return;
         }
         // After an absence, each peer would send the same large backlog.
-        let catch_up = &handover.catch_up;
-        let members = handover.members.iter();
+        let catch_up = &self.state.catch_up;
+        let members = handover.members().iter();
         let most = if catch_up.returned.is_some() { 1 } else { CatchUp::MAX_FETCHES };
         let is_free = |run: &RunId| !catch_up.fetches.values().any(|peer| peer == run);
         let ahead = members.filter(|(run, member)| is_free(run) && self.lags_behind(member, now));
         let room = most.saturating_sub(catch_up.fetches.len());
         for (run, addr) in ahead.map(|(run, member)| (*run, member.addr)).take(room).collect::<Vec<_>>() {
             let id = self.exchanges().open_for_handover(addr, now);
-            let handover = &mut self.state.handover;
-            handover.catch_up.fetches.insert(id, run);
-            if let Some(holdings) = handover.members.get_mut(&run).and_then(|member| member.holdings.as_mut()) {
+            self.state.catch_up.fetches.insert(id, run);
+            if let Some(holdings) = self.state.handover.holdings_mut(run) {
                 holdings.fetch = Fetch::Running(id);
             }
         }
@@ -168,13 +156,12 @@ impl ExactScopes<'_> {
 
     /// Handles the end of any exchange.
     pub(in super::super) fn note_exchange_end(&mut self, now: Timestamp, id: StreamId, is_completed: bool) {
-        let handover = &mut self.state.handover;
-        if let Some(run) = handover.catch_up.fetches.remove(&id)
-            && let Some(holdings) = handover.members.get_mut(&run).and_then(|member| member.holdings.as_mut())
+        if let Some(run) = self.state.catch_up.fetches.remove(&id)
+            && let Some(holdings) = self.state.handover.holdings_mut(run)
             && holdings.fetch == Fetch::Running(id)
         {
             holdings.fetch = if is_completed { Fetch::Completed } else { Fetch::NotRunning };
-            handover.catch_up.returned.take_if(|_| is_completed);
+            self.state.catch_up.returned.take_if(|_| is_completed);
         }
         self.try_to_settle(now);
     }

@@ -22,50 +22,45 @@ use crate::{
     crdt::{Digest, RunId},
     gossip::{
         EngineConfig, Pace, PartitionPolicy,
-        exchanges::StreamId,
-        wire::{Backing, Role},
+        peer::Peer,
+        wire::{Backing, Report, Role},
     },
 };
 
 use super::{
-    ExactScopes, Phase,
-    catch_up::{CatchUp, Holdings},
+    catch_up::Holdings,
     majority::Majority,
-    owner_among,
-    status::Status,
+    member::{Contact, Member},
+    mix, owner_among,
 };
 
 /// This node's part in the hand-over.
 #[derive(Debug)]
 pub(super) struct Handover {
-    pub(super) is_active: bool,
-    pub(super) own: RunId,
-    pub(super) pace: Pace,
-    pub(super) role: Role,
-    pub(super) term: u32,
+    is_active: bool,
+    own: RunId,
+    pace: Pace,
+    role: Role,
+    term: u32,
     /// One entry for each peer.
-    pub(super) members: BTreeMap<RunId, Member>,
+    members: BTreeMap<RunId, Member>,
     /// The members whose role is `Owner`, including this node.
-    pub(super) owners: BTreeSet<RunId>,
+    owners: BTreeSet<RunId>,
     /// The owners at the end of this node's last round as an owner, and all that were added since. The node holds the
     /// keys for which it has the highest weight among them. Empty if it holds none.
-    pub(super) rivals: BTreeSet<RunId>,
+    rivals: BTreeSet<RunId>,
     /// When the current round began; `None` if it has settled.
-    pub(super) round: Option<Timestamp>,
-    pub(super) last_poll: Option<Timestamp>,
-    pub(super) next_poll: Option<Timestamp>,
+    round: Option<Timestamp>,
     last_input: Timestamp,
     /// Until this time, a node that has resigned still answers its peers.
-    pub(super) lingers_until: Timestamp,
-    pub(super) start: Start,
-    pub(super) catch_up: CatchUp,
-    pub(super) majority: Option<Majority>,
-    pub(super) status: Status,
+    lingers_until: Timestamp,
+    start: Start,
+    majority: Option<Majority>,
 }
 
 /// Whether this node may assume that it knows all nodes that decide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Start {
+enum Start {
     /// Discovery has not answered yet.
     Searching,
     /// Discovery has found no other node, but this node may be a seed that has restarted. Until the given time, it waits
@@ -74,49 +69,38 @@ pub(super) enum Start {
     Done,
 }
 
-/// What this node knows about a peer's part in the hand-over.
-#[derive(Debug)]
-pub(super) struct Member {
-    pub(super) addr: SocketAddr,
-    pub(super) role: Role,
-    pub(super) term: u32,
-    pub(super) contact: Contact,
-    /// When the peer became a member, or last changed its role.
-    pub(super) since: Timestamp,
-    /// What the peer had when it reported the same owners in the current round, or when it resigned.
-    pub(super) holdings: Option<Holdings>,
-    pub(super) backing: Backing,
-    /// When this node sent the latest poll that the peer has answered.
-    pub(super) vouched: Option<Timestamp>,
-    /// Whether the peer takes part in in-flight limits; `None` until it has sent a poll or answered one.
-    pub(super) knows_slots: Option<bool>,
+/// What has changed among the members.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    pub(super) added: Vec<RunId>,
+    pub(super) removed: Vec<(RunId, Member)>,
+    pub(super) needs_round: bool,
+    /// Whether admissions may have been made without the hand-over, and be unpublished.
+    pub(super) needs_flush: bool,
 }
 
+/// What a poll or a report shows about the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Contact {
-    /// The peer has not answered yet, perhaps because it does not know this node. Holds when to announce this node.
-    Pending(Timestamp),
-    /// The peer runs a release without the hand-over.
-    Older,
-    /// The peer's clock showed `theirs` no later than this node's showed `ours`.
-    Made { theirs: Timestamp, ours: Timestamp },
+pub(super) enum News {
+    Nothing,
+    /// Whether its sender takes part in in-flight limits.
+    Release,
+    Roles,
 }
 
-impl Member {
-    pub(super) fn is_older(&self) -> bool {
-        self.contact == Contact::Older
-    }
-
-    pub(super) fn stays(&self) -> bool {
-        self.role != Role::Resigned
-    }
+/// What this node gains when a round settles.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Settled {
+    /// The role of an owner. The node gets its keys in a further round.
+    Role,
+    Keys,
 }
 
 impl Handover {
     pub(super) fn new(config: &EngineConfig, now: Timestamp) -> Self {
         let needs_majority = config.on_partition == PartitionPolicy::Majority;
         // A node must know its voters before a cut, so it cannot wait for the first request.
-        let start = needs_majority.then_some(now);
+        let round = needs_majority.then_some(now);
         Self {
             is_active: needs_majority,
             own: config.run,
@@ -126,20 +110,41 @@ impl Handover {
             members: BTreeMap::new(),
             owners: BTreeSet::new(),
             rivals: BTreeSet::new(),
-            round: start,
-            last_poll: None,
-            next_poll: start,
+            round,
             last_input: now,
             lingers_until: now,
             start: Start::Searching,
-            catch_up: CatchUp::default(),
             majority: needs_majority.then(|| Majority::new(&config.pace)),
-            status: Status::default(),
         }
     }
 
-    pub(super) fn next_timeout(&self) -> Timestamp {
-        self.next_poll.unwrap_or(Timestamp::MAX)
+    pub(super) fn is_active(&self) -> bool {
+        self.is_active
+    }
+
+    pub(super) fn role(&self) -> Role {
+        self.role
+    }
+
+    pub(super) fn term(&self) -> u32 {
+        self.term
+    }
+
+    pub(super) fn members(&self) -> &BTreeMap<RunId, Member> {
+        &self.members
+    }
+
+    /// Returns when the current round began, or `None` if it has settled.
+    pub(super) fn round(&self) -> Option<Timestamp> {
+        self.round
+    }
+
+    pub(super) fn lingers_until(&self) -> Timestamp {
+        self.lingers_until
+    }
+
+    pub(super) fn majority(&self) -> Option<&Majority> {
+        self.majority.as_ref()
     }
 
     /// Returns how long to wait for a peer that may never answer, and is not needed: a few round trips at least.
@@ -172,194 +177,328 @@ impl Handover {
         member.holdings.is_some() || (!member.stays() && now.saturating_since(member.since) >= self.patience())
     }
 
-    /// Records that a node has resigned. Returns whether it was a member that had not.
-    pub(super) fn note_resigned(&mut self, run: RunId, now: Timestamp) -> bool {
-        self.majority.iter_mut().for_each(|majority| majority.note_resigned(run));
-        let Some(member) = self.members.get_mut(&run).filter(|member| member.stays()) else { return false };
-        (member.role, member.since, member.holdings) = (Role::Resigned, now, None);
-        true
+    /// Returns whether this node may decide on a strict request now.
+    pub(super) fn holds_key(&self, digest: Digest, now: Timestamp) -> bool {
+        owner_among(self.rivals.iter().copied(), digest) == Some(self.own) && self.backing(now) != Backing::Minority
+    }
+
+    /// Returns whether this node waits for none of its keys.
+    pub(super) fn holds_own_keys(&self) -> bool {
+        if self.is_active { self.round.is_none() && !self.rivals.is_empty() } else { !self.is_listening() }
+    }
+
+    /// Returns whether the current round can give keys to this node.
+    pub(super) fn gains_keys(&self) -> bool {
+        self.role != Role::Resigned && (self.rivals.is_empty() || self.rivals != self.owners)
+    }
+
+    pub(super) fn backing(&self, now: Timestamp) -> Backing {
+        self.majority.as_ref().map_or(Backing::Unknown, |majority| majority.backing(&self.members, now))
+    }
+
+    /// Returns whether an admission may be granted once these peers have its receipt. There is at least one.
+    pub(super) fn is_enough(&self, keepers: &[RunId]) -> bool {
+        self.majority.as_ref().is_none_or(|majority| majority.is_formed_by(|run| keepers.contains(run)))
+    }
+
+    /// Returns whether this node may assume that it knows all nodes that decide.
+    pub(super) fn has_started(&self) -> bool {
+        self.start == Start::Done
+    }
+
+    fn is_listening(&self) -> bool {
+        matches!(self.start, Start::Listening(_))
+    }
+
+    /// Converts a time to the clock of a peer. The result is early by the delay of the network.
+    pub(super) fn on_clock_of(&self, run: RunId, time: Timestamp) -> Timestamp {
+        match self.members.get(&run).map(|member| member.contact) {
+            Some(Contact::Made { theirs, ours }) => theirs.saturating_add(time.saturating_since(ours)),
+            _ => Timestamp::MAX,
+        }
+    }
+
+    pub(super) fn note_clock(&mut self, run: RunId, theirs: Timestamp, now: Timestamp) {
+        if let Some(member) = self.members.get_mut(&run) {
+            member.contact = Contact::Made { theirs, ours: now };
+        }
+    }
+
+    /// Returns [`Report::owners`] and [`Report::members`].
+    pub(super) fn hashes(&self) -> (u64, u64) {
+        let peers = self.members.iter().map(|(run, member)| (*run, member.role, member.term));
+        let all = peers.chain([(self.own, self.role, self.term)]);
+        all.fold((0, 0), |(owners, members), (run, role, term)| match role {
+            Role::Owner => (owners ^ mix(run.raw() ^ mix(term.into())), members ^ mix(run.raw())),
+            Role::Candidate => (owners, members ^ mix(run.raw())),
+            Role::Resigned => (owners, members),
+        })
+    }
+
+    /// Returns whether a report counts for the current round.
+    pub(super) fn accepts(&self, report: &Report) -> bool {
+        let (owners, members) = self.hashes();
+        // Two candidates that do not know each other would both become owners, and then wait until they meet.
+        let knows_all = self.role == Role::Owner || report.members == members;
+        // With an older peer, no round settles. Accepting the report ends the polls.
+        (report.is_complete && report.owners == owners && knows_all) || self.has_older_peer()
+    }
+
+    /// Turns the hand-over on. Returns whether it was off.
+    pub(super) fn activate(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_active, true)
+    }
+
+    /// Handles a result of discovery.
+    pub(super) fn note_discovery(&mut self, may_be_seed: bool, now: Timestamp) {
+        /// Members contact a missing seed every second.
+        const LISTEN: Duration = Duration::from_millis(2_500);
+        if self.start == Start::Searching {
+            self.start = if may_be_seed { Start::Listening(now.saturating_add(LISTEN)) } else { Start::Done };
+        }
+    }
+
+    /// Returns whether the wait for other members has ended with this call.
+    pub(super) fn stop_listening_if_due(&mut self, now: Timestamp) -> bool {
+        let is_due = matches!(self.start, Start::Listening(until) if until <= now);
+        if is_due {
+            self.start = Start::Done;
+        }
+        is_due
+    }
+
+    /// Records that this process runs. Returns whether it was paused for so long that peers may have declared it down.
+    pub(super) fn note_input(&mut self, now: Timestamp) -> bool {
+        let gap = now.saturating_since(self.last_input);
+        self.last_input = self.last_input.max(now);
+        // While a node has peers, SWIM runs a timer five times in each probe interval.
+        gap > self.pace.probe_interval / 5 + self.pace.suspicion_timeout / 3 && !self.members.is_empty()
+    }
+
+    pub(super) fn step_down(&mut self) {
+        debug_assert_ne!(self.role, Role::Resigned);
+        self.set_role(Role::Candidate);
+    }
+
+    pub(super) fn resign(&mut self, now: Timestamp) {
+        self.set_role(Role::Resigned);
+        if self.is_active && !self.members.is_empty() {
+            // Peers may still need an answer that was lost, or this node's last updates.
+            self.lingers_until = now.saturating_add((self.patience() * 4).min(Duration::from_secs(1)));
+        }
     }
 
     fn set_role(&mut self, role: Role) {
         (self.role, self.term) = (role, self.term.saturating_add(1));
         self.rivals.clear();
     }
-}
 
-impl ExactScopes<'_> {
-    /// Returns whether this node may decide on a strict request now.
-    pub(super) fn holds_key(&self, digest: Digest, now: Timestamp) -> bool {
-        let handover = &self.state.handover;
-        owner_among(handover.rivals.iter().copied(), digest) == Some(self.core.config.run)
-            && handover.backing(now) != Backing::Minority
-    }
-
-    pub(super) fn has_resigned(&self) -> bool {
-        self.state.handover.role == Role::Resigned
-    }
-
-    pub(super) fn activate_handover(&mut self, now: Timestamp) {
-        if !std::mem::replace(&mut self.state.handover.is_active, true) {
-            // Callers may have decided while this node was alone.
-            self.update_sole_owner();
-            self.publisher().flush_now(now);
-            self.begin_round(now);
-        }
-    }
-
-    /// Handles a result of discovery. `has_addresses` tells whether it has any, including this node's.
-    pub(in super::super) fn note_discovery(&mut self, has_addresses: bool, now: Timestamp) {
-        /// Members contact a missing seed every second.
-        const LISTEN: Duration = Duration::from_millis(2_500);
-        let handover = &mut self.state.handover;
-        if handover.start == Start::Searching {
-            let may_be_seed = self.core.roster.found.is_empty() && (has_addresses || handover.majority.is_some());
-            handover.start = if may_be_seed { Start::Listening(now.saturating_add(LISTEN)) } else { Start::Done };
-        }
-    }
-
-    pub(super) fn stop_listening_if_due(&mut self, now: Timestamp) {
-        if matches!(self.state.handover.start, Start::Listening(until) if until <= now) {
-            self.state.handover.start = Start::Done;
-            self.update_sole_owner();
-        }
-    }
-
-    /// Checks whether this process was paused for so long that peers may have declared it down.
-    pub(in super::super) fn notice_absence(&mut self, now: Timestamp) {
-        let handover = &mut self.state.handover;
-        let gap = now.saturating_since(handover.last_input);
-        handover.last_input = handover.last_input.max(now);
-        // While a node has peers, SWIM runs a timer five times in each probe interval.
-        if gap > handover.pace.probe_interval / 5 + handover.pace.suspicion_timeout / 3 && !handover.members.is_empty()
-        {
-            self.give_up_keys(now);
-        }
-    }
-
-    /// Makes this node a candidate again, because other nodes may have decided on its keys.
-    pub(in super::super) fn give_up_keys(&mut self, now: Timestamp) {
-        if self.state.handover.is_active {
-            self.state.handover.catch_up.note_return(now);
-            self.step_down(now);
-        }
-    }
-
-    pub(super) fn step_down(&mut self, now: Timestamp) {
-        if !self.has_resigned() {
-            self.state.handover.set_role(Role::Candidate);
-            self.revoke_unconfirmed(now);
-            self.begin_round(now);
-        }
-    }
-
-    /// Gives up all keys for good, because this node is leaving.
-    pub(in super::super) fn resign(&mut self, now: Timestamp) {
-        let handover = &mut self.state.handover;
-        handover.set_role(Role::Resigned);
-        if handover.is_active && !handover.members.is_empty() {
-            // Peers may still need an answer that was lost, or this node's last updates.
-            handover.lingers_until = now.saturating_add((handover.patience() * 4).min(Duration::from_secs(1)));
-        }
-        self.state.slots.ledger.close(now);
-        self.revoke_unconfirmed(now);
-        self.begin_round(now);
-    }
-
-    /// Catches up after peers were added or removed, or have sent a leave message. Returns the exchanges to abort.
-    pub(in super::super) fn follow_peers(&mut self, now: Timestamp) -> Vec<StreamId> {
-        let handover = &mut self.state.handover;
-        let peers = &self.core.roster.peers;
-        let was_alone = handover.members.is_empty();
-        let removed: Vec<RunId> = handover.members.keys().copied().filter(|run| !peers.contains_key(run)).collect();
-        let mut has_changed = !removed.is_empty();
-        let mut flushes = false;
-        for run in &removed {
-            let Some(member) = handover.members.remove(run) else { continue };
-            flushes |= member.is_older();
-            handover.catch_up.note_down(*run, !member.stays(), now);
+    /// Makes the members match the `peers` of SWIM.
+    pub(super) fn follow_peers(&mut self, peers: &BTreeMap<RunId, Peer>, now: Timestamp) -> Changes {
+        let was_alone = self.members.is_empty();
+        let mut changes = Changes::default();
+        for run in self.members.keys().copied().filter(|run| !peers.contains_key(run)).collect::<Vec<_>>() {
+            changes.removed.extend(self.members.remove_entry(&run));
         }
         for (run, peer) in peers {
-            let member = handover.members.entry(*run).or_insert_with(|| {
-                has_changed = true;
-                flushes |= was_alone;
-                handover.catch_up.note_up(*run);
-                handover.majority.iter_mut().for_each(|majority| majority.note_up(*run, peer.addr));
-                let role = Role::Candidate;
-                let backing = Backing::Unknown;
-                let contact = Contact::Pending(now);
-                Member {
-                    addr: peer.addr,
-                    role,
-                    term: 0,
-                    contact,
-                    since: now,
-                    holdings: None,
-                    backing,
-                    vouched: None,
-                    knows_slots: None,
-                }
+            let member = self.members.entry(*run).or_insert_with(|| {
+                changes.added.push(*run);
+                self.majority.iter_mut().for_each(|majority| majority.note_up(*run, peer.addr));
+                Member::new(peer.addr, now)
             });
             if peer.is_leaving {
-                flushes |= member.is_older() && member.stays();
-                has_changed |= handover.note_resigned(*run, now);
+                changes.needs_flush |= member.is_older() && member.stays();
+                changes.needs_round |= self.note_resigned(*run, now);
             }
         }
-        self.update_sole_owner();
-        if flushes && self.state.handover.is_active {
-            // Admissions that were made without the hand-over may be unpublished.
-            self.publisher().flush_now(now);
+        changes.needs_flush |= was_alone && !changes.added.is_empty();
+        changes.needs_flush |= changes.removed.iter().any(|(_, member)| member.is_older());
+        changes.needs_round |= !changes.added.is_empty() || !changes.removed.is_empty();
+        changes
+    }
+
+    /// Records that a node has resigned. Returns whether it was a member that had not.
+    fn note_resigned(&mut self, run: RunId, now: Timestamp) -> bool {
+        self.majority.iter_mut().for_each(|majority| majority.note_resigned(run));
+        let Some(member) = self.members.get_mut(&run).filter(|member| member.stays()) else { return false };
+        (member.role, member.since, member.holdings) = (Role::Resigned, now, None);
+        true
+    }
+
+    /// Returns the silent members to which this node should announce itself now.
+    pub(super) fn take_announcements(&mut self, now: Timestamp) -> Vec<SocketAddr> {
+        let first_gap = self.patience() / 8;
+        let mut addrs = Vec::new();
+        for member in self.members.values_mut() {
+            if member.take_announcement(first_gap, self.pace.probe_interval, now) {
+                addrs.push(member.addr);
+            }
         }
-        removed.iter().for_each(|run| self.abandon_requests_to(now, *run));
-        self.state.postponed.wake(now);
-        if has_changed {
-            self.begin_round(now);
+        addrs
+    }
+
+    /// Records that a member has answered like a release without the hand-over. Returns whether that is news.
+    pub(super) fn note_older(&mut self, run: RunId) -> bool {
+        let Some(member @ Member { contact: Contact::Pending(_), .. }) = self.members.get_mut(&run) else {
+            return false;
+        };
+        (member.contact, member.knows_slots) = (Contact::Older, Some(false));
+        true
+    }
+
+    /// Records the role of the sender, and the resignations that it knows of.
+    pub(super) fn learn_from(&mut self, sender: RunId, report: &Report, now: Timestamp) -> News {
+        self.note_clock(sender, report.clock, now);
+        let Some(member) = self.members.get_mut(&sender) else { return News::Nothing };
+        let is_first_report = member.knows_slots.replace(report.knows_slots) != Some(report.knows_slots);
+        let mut has_changed = false;
+        if report.term >= member.term {
+            member.backing = report.backing;
         }
-        self.state.handover.catch_up.fetches_from(&removed)
+        if report.role == Role::Resigned {
+            has_changed = self.note_resigned(sender, now);
+            // This report is final, so it counts for every round.
+            self.members.entry(sender).and_modify(|member| member.keep_report(sender, report));
+        } else if report.term > member.term && member.stays() {
+            (member.role, member.term, member.since, has_changed) = (report.role, report.term, now, true);
+        }
+        for former in report.former.iter().filter(|former| former.has_resigned) {
+            has_changed |= self.note_resigned(RunId::from_raw(former.run), now);
+        }
+        match (has_changed, is_first_report) {
+            (true, _) => News::Roles,
+            (false, true) => News::Release,
+            (false, false) => News::Nothing,
+        }
+    }
+
+    /// Counts the answer to the poll from the time `asked`. Returns `false` unless its sender is a member.
+    pub(super) fn count_report(&mut self, sender: RunId, asked: Timestamp, report: &Report) -> bool {
+        let is_for_round = self.round.is_some_and(|began| began <= asked) && self.accepts(report);
+        let Some(member) = self.members.get_mut(&sender) else { return false };
+        member.vouched = member.vouched.max(Some(asked));
+        if is_for_round {
+            member.keep_report(sender, report);
+        }
+        true
+    }
+
+    pub(super) fn holdings_mut(&mut self, run: RunId) -> Option<&mut Holdings> {
+        self.members.get_mut(&run)?.holdings.as_mut()
     }
 
     /// Updates the owners, and discards the reports of the members that stay.
     pub(super) fn begin_round(&mut self, now: Timestamp) {
-        let handover = &mut self.state.handover;
-        if handover.is_active {
-            let owners = handover.members.iter().filter(|(_, member)| member.role == Role::Owner);
-            let own = (handover.role == Role::Owner).then_some(handover.own);
-            handover.owners = owners.map(|(run, _)| *run).chain(own).collect();
-            if !handover.rivals.is_empty() {
-                handover.rivals.extend(&handover.owners);
-            }
-            handover.members.values_mut().filter(|member| member.stays()).for_each(|member| member.holdings = None);
-            handover.round = Some(now);
-            handover.poll_soon(now);
-            self.merge_all_receipts(now);
-            self.in_flight().follow_view(now);
+        debug_assert!(self.is_active);
+        let owners = self.members.iter().filter(|(_, member)| member.role == Role::Owner);
+        let own = (self.role == Role::Owner).then_some(self.own);
+        self.owners = owners.map(|(run, _)| *run).chain(own).collect();
+        if !self.rivals.is_empty() {
+            self.rivals.extend(&self.owners);
         }
-        self.update_sole_owner();
-        self.try_to_settle(now);
+        self.members.values_mut().filter(|member| member.stays()).for_each(|member| member.holdings = None);
+        self.round = Some(now);
     }
 
-    /// Ends the round if nothing is missing any more.
-    pub(in super::super) fn try_to_settle(&mut self, now: Timestamp) {
-        let handover = &self.state.handover;
-        let may_settle = handover.round.is_some()
-            && self.core.phase == Phase::Ready
-            && handover.members.values().all(|member| handover.has_reported(member, now))
-            && !handover.has_older_peer()
-            && (!matches!(handover.start, Start::Listening(_)) || !handover.owners.is_empty())
-            && self.has_caught_up(now)
-            && self.has_mandate(now);
-        if !may_settle {
-            return;
+    /// Returns whether a round is running, and waits for no other node's report.
+    pub(super) fn has_all_reports(&self, now: Timestamp) -> bool {
+        self.round.is_some()
+            && self.members.values().all(|member| self.has_reported(member, now))
+            && !self.has_older_peer()
+            && (!self.is_listening() || !self.owners.is_empty())
+    }
+
+    /// Ends the round.
+    pub(super) fn settle(&mut self) -> Settled {
+        self.round = None;
+        self.majority.iter_mut().for_each(|majority| majority.elect(&self.members));
+        if self.role == Role::Candidate {
+            self.set_role(Role::Owner);
+            return Settled::Role;
         }
-        let handover = &mut self.state.handover;
-        handover.round = None;
-        handover.majority.iter_mut().for_each(|majority| majority.elect(&handover.members));
-        if handover.role == Role::Candidate {
-            handover.set_role(Role::Owner);
-            return self.begin_round(now);
+        self.rivals = self.owners.clone();
+        Settled::Keys
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::gossip::tests::{Parts, at, run};
+
+    use super::*;
+
+    /// Returns node 1 after it has become the only owner. Node 2 is a candidate.
+    fn sole_owner() -> Handover {
+        let node = Parts::new(1, &[2]);
+        let mut handover = Handover::new(&node.core.config, at(0));
+        assert!(handover.activate() && handover.follow_peers(&node.core.roster.peers, at(0)).needs_round);
+        for expected in [Settled::Role, Settled::Keys] {
+            handover.begin_round(at(0));
+            assert_eq!((held_keys(&handover), handover.settle()), (0, expected));
         }
-        handover.rivals = handover.owners.clone();
-        self.state.requester.wake_parked(now);
-        self.update_sole_owner();
+        handover
+    }
+
+    /// Returns how many of 100 keys the node holds.
+    fn held_keys(handover: &Handover) -> usize {
+        (0..100).filter(|key| handover.holds_key(Digest::from_words(mix(*key), 0), at(0))).count()
+    }
+
+    /// Returns a report that agrees with the node on the owners.
+    fn report(handover: &Handover, role: Role, term: u32) -> Report {
+        let (owners, members) = handover.hashes();
+        Report {
+            clock: at(0),
+            role,
+            term,
+            owners,
+            members,
+            is_complete: true,
+            backing: Backing::Unknown,
+            history_from: None,
+            version: crate::crdt::Version::NONE,
+            former: Vec::new(),
+            knows_slots: true,
+        }
+    }
+
+    #[test]
+    fn owner_gives_up_keys_at_once_and_takes_them_when_a_round_settles() {
+        let mut handover = sole_owner();
+        let held = [(Role::Owner, 1), (Role::Resigned, 2)].map(|(role, term)| {
+            assert_eq!(handover.learn_from(run(2), &report(&handover, role, term), at(1)), News::Roles);
+            handover.begin_round(at(1));
+            held_keys(&handover)
+        });
+        assert!((1..100).contains(&held[0]) && held[0] == held[1], "{held:?}");
+        assert_eq!((handover.settle(), held_keys(&handover)), (Settled::Keys, 100));
+        handover.step_down();
+        assert_eq!(held_keys(&handover), 0);
+    }
+
+    #[test]
+    fn round_needs_a_complete_report_of_the_same_owners_from_after_its_start() {
+        let mut handover = sole_owner();
+        handover.begin_round(at(10));
+        let right = report(&handover, Role::Candidate, 0);
+        let cases = [
+            (9, right.clone(), false),
+            (10, Report { owners: 0, ..right.clone() }, false),
+            (10, Report { is_complete: false, ..right.clone() }, false),
+            (10, right, true),
+        ];
+        for (asked, report, expected) in cases {
+            assert!(handover.count_report(run(2), at(asked), &report));
+            assert_eq!(handover.has_all_reports(at(20)), expected, "{asked}: {report:?}");
+        }
+    }
+
+    #[test]
+    fn earlier_term_changes_no_role_and_a_resignation_is_final() {
+        let mut handover = sole_owner();
+        let reports =
+            [(Role::Candidate, 0), (Role::Candidate, 2), (Role::Owner, 1), (Role::Resigned, 3), (Role::Owner, 4)];
+        let news = reports.map(|(role, term)| handover.learn_from(run(2), &report(&handover, role, term), at(1)));
+        assert_eq!(news, [News::Release, News::Roles, News::Nothing, News::Roles, News::Nothing]);
     }
 }

@@ -19,10 +19,7 @@ use crate::{
     },
 };
 
-use super::{
-    ExactScopes,
-    handover::{Handover, Member, Start},
-};
+use super::{ExactScopes, member::Member};
 
 #[derive(Debug)]
 pub(super) struct Majority {
@@ -48,7 +45,7 @@ impl Majority {
     }
 
     /// Returns whether this node and the voters that `is_chosen` accepts are more than half of all voters.
-    fn is_formed_by(&self, is_chosen: impl Fn(&RunId) -> bool) -> bool {
+    pub(super) fn is_formed_by(&self, is_chosen: impl Fn(&RunId) -> bool) -> bool {
         (self.voters().filter(is_chosen).count() + 1) * 2 > self.voters().count() + 1
     }
 
@@ -70,18 +67,13 @@ impl Majority {
     fn is_in_touch(&self, member: &Member, now: Timestamp) -> bool {
         member.vouched.is_some_and(|at| now.saturating_since(at) < self.lease)
     }
-}
 
-impl Handover {
-    pub(super) fn backing(&self, now: Timestamp) -> Backing {
-        let Some(majority) = self.majority.as_ref().filter(|of| of.voters.is_some()) else { return Backing::Unknown };
-        let is_in_touch = |run: &RunId| self.members.get(run).is_some_and(|member| majority.is_in_touch(member, now));
-        if majority.is_formed_by(is_in_touch) { Backing::Majority } else { Backing::Minority }
-    }
-
-    /// Returns whether an admission may be granted once these peers have its receipt. There is at least one.
-    pub(super) fn is_enough(&self, keepers: &[RunId]) -> bool {
-        self.majority.as_ref().is_none_or(|majority| majority.is_formed_by(|run| keepers.contains(run)))
+    pub(super) fn backing(&self, members: &BTreeMap<RunId, Member>, now: Timestamp) -> Backing {
+        if self.voters.is_none() {
+            return Backing::Unknown;
+        }
+        let is_in_touch = |run: &RunId| members.get(run).is_some_and(|member| self.is_in_touch(member, now));
+        if self.is_formed_by(is_in_touch) { Backing::Majority } else { Backing::Minority }
     }
 }
 
@@ -89,10 +81,10 @@ impl ExactScopes<'_> {
     /// Returns whether the partition policy lets a round settle.
     pub(super) fn has_mandate(&self, now: Timestamp) -> bool {
         let handover = &self.state.handover;
-        let Some(majority) = &handover.majority else { return true };
+        let Some(majority) = handover.majority() else { return true };
         let backing = handover.backing(now);
-        let peers = || handover.members.values().filter(|member| member.stays());
-        if handover.role == Role::Owner {
+        let peers = || handover.members().values().filter(|member| member.stays());
+        if handover.role() == Role::Owner {
             return backing == Backing::Majority;
         }
         // A candidate may join a part that is deciding, whichever voters it had before.
@@ -108,7 +100,7 @@ impl ExactScopes<'_> {
                 // A node without voters may begin if no larger part can exist.
                 Backing::Unknown => {
                     let others = self.core.stats.found.saturating_sub(self.core.roster.listed_twice() as u64);
-                    handover.start == Start::Done && (peers().count() as u64 + 1) * 2 > others + 1
+                    handover.has_started() && (peers().count() as u64 + 1) * 2 > others + 1
                 }
             }
     }

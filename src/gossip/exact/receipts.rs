@@ -215,7 +215,7 @@ impl ExactScopes<'_> {
     /// Returns the peers to ask for a confirmation, or `None` if the admissions need no further one.
     fn next_keepers(&mut self, batch: &Admissions) -> Option<Vec<RunId>> {
         let handover = &self.state.handover;
-        if let Some(majority) = &handover.majority {
+        if let Some(majority) = handover.majority() {
             let others = majority.voters().filter(|run| !batch.keepers.contains(run));
             return (!handover.is_enough(&batch.keepers)).then(|| others.collect());
         }

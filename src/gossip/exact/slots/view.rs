@@ -39,16 +39,16 @@ pub(super) struct Round {
 }
 
 impl View {
-    fn of(handover: &Handover) -> Self {
-        if handover.role == Role::Resigned {
+    fn of(handover: &Handover, own: RunId) -> Self {
+        if handover.role() == Role::Resigned {
             return Self::default();
         }
-        let peers = handover.members.iter().filter(|(_, member)| member.stays());
+        let peers = handover.members().iter().filter(|(_, member)| member.stays());
         let all = peers.map(|(run, member)| (*run, member.role, member.knows_slots));
         // While a member knows no hand-over, no node has the role of an owner.
         let ignores_roles = handover.has_older_peer();
-        let mut view = Self { term: handover.term, ..Self::default() };
-        for (run, role, knows_slots) in all.chain([(handover.own, handover.role, Some(true))]) {
+        let mut view = Self { term: handover.term(), ..Self::default() };
+        for (run, role, knows_slots) in all.chain([(own, handover.role(), Some(true))]) {
             if knows_slots != Some(false) {
                 let is_owner = knows_slots.is_some() && (ignores_roles || role == Role::Owner);
                 view.holders.insert(run);
@@ -100,13 +100,13 @@ impl InFlight<'_> {
         if !slots.is_active {
             return;
         }
-        let view = View::of(handover);
+        let view = View::of(handover, self.core.config.run);
         if view == slots.view {
             return;
         }
         let before = mem::replace(&mut slots.view, view);
         if before.owners != slots.view.owners {
-            slots.move_keys(now, handover.pace.push_gap);
+            slots.move_keys(now, self.core.config.pace.push_gap);
         }
         slots.links.values_mut().for_each(Link::restart);
         slots.registry.set_holders(&slots.view.holders);
@@ -143,10 +143,10 @@ impl InFlight<'_> {
         }
         let mut asked = Vec::new();
         if round.next_inquiry <= now {
-            let knows_slots = |run: &&RunId| handover.members.get(run).is_some_and(|of| of.knows_slots == Some(true));
+            let knows_slots = |run: &&RunId| handover.members().get(run).is_some_and(|of| of.knows_slots == Some(true));
             asked.extend(round.missing.iter().filter(knows_slots));
             let (shortest, longest) = Round::INQUIRY_GAP;
-            let cost = Duration::from_secs(1) / handover.pace.datagram_budget * asked.len() as u32;
+            let cost = Duration::from_secs(1) / self.core.config.pace.datagram_budget * asked.len() as u32;
             let gap = (now.saturating_since(round.began) / 4).clamp(shortest, longest).max(cost);
             round.next_inquiry = now.saturating_add(gap);
         }
@@ -183,7 +183,7 @@ impl InFlight<'_> {
         let slots = &mut *self.state;
         let handover = self.handover;
         if !slots.is_introduced && !self.core.phase.is_joining() {
-            let peers = || handover.members.values().filter(|member| member.stays());
+            let peers = || handover.members().values().filter(|member| member.stays());
             let witnesses = peers().filter(|member| member.knows_slots == Some(true)).count();
             let mut silent = peers().filter(|member| member.knows_slots.is_none());
             slots.is_introduced =

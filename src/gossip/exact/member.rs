@@ -1,0 +1,78 @@
+//! What this node knows about a peer's part in the hand-over.
+
+use std::{net::SocketAddr, time::Duration};
+
+use crate::{
+    bucket::Timestamp,
+    crdt::RunId,
+    gossip::wire::{Backing, Report, Role},
+};
+
+use super::catch_up::Holdings;
+
+/// The record of one peer. Only [`Handover`](super::handover::Handover) changes it.
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) addr: SocketAddr,
+    pub(super) role: Role,
+    pub(super) term: u32,
+    pub(super) contact: Contact,
+    /// When the peer became a member, or last changed its role.
+    pub(super) since: Timestamp,
+    /// What the peer had when it reported the same owners in the current round, or when it resigned.
+    pub(super) holdings: Option<Holdings>,
+    pub(super) backing: Backing,
+    /// When this node sent the latest poll that the peer has answered.
+    pub(super) vouched: Option<Timestamp>,
+    /// Whether the peer takes part in in-flight limits; `None` until it has sent a poll or answered one.
+    pub(super) knows_slots: Option<bool>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Contact {
+    /// The peer has not answered yet, perhaps because it does not know this node. Holds when to announce this node.
+    Pending(Timestamp),
+    /// The peer runs a release without the hand-over.
+    Older,
+    /// The peer's clock showed `theirs` no later than this node's showed `ours`.
+    Made { theirs: Timestamp, ours: Timestamp },
+}
+
+impl Member {
+    pub(super) fn new(addr: SocketAddr, now: Timestamp) -> Self {
+        Self {
+            addr,
+            role: Role::Candidate,
+            term: 0,
+            contact: Contact::Pending(now),
+            since: now,
+            holdings: None,
+            backing: Backing::Unknown,
+            vouched: None,
+            knows_slots: None,
+        }
+    }
+
+    pub(super) fn is_older(&self) -> bool {
+        self.contact == Contact::Older
+    }
+
+    pub(super) fn stays(&self) -> bool {
+        self.role != Role::Resigned
+    }
+
+    /// Keeps the first report of the peer `run` that counts for the current round.
+    pub(super) fn keep_report(&mut self, run: RunId, report: &Report) {
+        self.holdings.get_or_insert_with(|| Holdings::of(run, report));
+    }
+
+    /// Returns whether to announce this node to a peer that has not answered. The gaps double, up to `longest_gap`.
+    pub(super) fn take_announcement(&mut self, first_gap: Duration, longest_gap: Duration, now: Timestamp) -> bool {
+        if !self.stays() || !matches!(self.contact, Contact::Pending(due) if due <= now) {
+            return false;
+        }
+        let waited = now.saturating_since(self.since);
+        self.contact = Contact::Pending(now.saturating_add(waited.clamp(first_gap, longest_gap.max(first_gap))));
+        waited >= first_gap
+    }
+}
