@@ -50,6 +50,8 @@ pub(super) struct Recalls {
 enum Timer {
     Probe,
     Recall(ScopedDigest),
+    /// The timeout of a caller on this node, which is shorter than the recall that it waits for.
+    Deadline(ScopedDigest),
 }
 
 /// The phase of one key's recall.
@@ -179,10 +181,15 @@ impl Recalls {
         now.saturating_add(closed_for)
     }
 
-    /// Keeps requests until the running recall of their key ends.
+    /// Keeps requests until the running recall of their key ends, or until their caller on this node stops waiting.
     pub(super) fn hold(&mut self, key: ScopedDigest, requests: Held) {
         debug_assert!(matches!(self.by_key.get(&key), Some(Recall::Running(_))));
         if let Some(Recall::Running(running)) = self.by_key.get_mut(&key) {
+            if let Held::Own(call) = &requests
+                && call.deadline < running.roll_call.end()
+            {
+                self.timers.insert((call.deadline, Timer::Deadline(key)));
+            }
             running.held.push(requests);
             self.held += 1;
         }
@@ -239,6 +246,7 @@ impl Recalls {
         Some(match self.timers.pop_first()? {
             (due, Timer::Probe) => self.repeat_probe(due, now),
             (due, Timer::Recall(key)) => self.repeat_or_forget(key, due, now),
+            (_, Timer::Deadline(key)) => self.release_overdue(key, now),
         })
     }
 
@@ -286,6 +294,15 @@ impl Recalls {
             }
             Some(Recall::Running(_) | Recall::Ended { .. }) | None => Step::default(),
         }
+    }
+
+    /// Peers enforce the timeouts of their callers themselves.
+    fn release_overdue(&mut self, key: ScopedDigest, now: Timestamp) -> Step {
+        let Some(Recall::Running(running)) = self.by_key.get_mut(&key) else { return Step::default() };
+        let is_overdue = |held: &mut Held| matches!(held, Held::Own(call) if call.deadline <= now);
+        let released: Vec<_> = running.held.extract_if(.., is_overdue).collect();
+        self.held -= released.len();
+        Step { send: None, is_missed: !released.is_empty(), released }
     }
 
     /// Sets the timer of a running recall, or ends the recall if no answer is missing.
