@@ -17,6 +17,7 @@
 //! | `faults` | faults, deploys and the recovery |
 //! | `restarts` | snapshots, and stops of all nodes |
 //! | `vouchers`, `slots` | the clients of an exact scope, and those of an in-flight limit |
+//! | `refills` | the clients of a mostly local quota that refills in a second or a minute |
 //! | `sums` | the clients of quotas per minute, whose keys are summed |
 //! | `sliding` | the client of a sliding window |
 //! | `problems` | what nodes report in a healthy cluster, during a partition, and after the recovery |
@@ -30,6 +31,7 @@ mod faults;
 mod ledger;
 mod losses;
 mod problems;
+mod refills;
 mod restarts;
 mod script;
 mod setup;

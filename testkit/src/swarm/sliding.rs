@@ -50,7 +50,7 @@ impl WrongClocks {
         self.0.push(WrongClock { error, corrected });
     }
 
-    fn last_correction(&self) -> Duration {
+    pub fn last_correction(&self) -> Duration {
         self.0.iter().map(|clock| clock.corrected).max().unwrap_or_default()
     }
 
