@@ -76,7 +76,7 @@ fn smaller_plan_on_the_same_key_adds_at_most_the_reserve() {
                 cluster.run_for(secs(2));
                 let admitted = flood(cluster, owner, Some("free"), 0);
                 println!("| {period} | a plan of {plan}, after {used} | {admitted} |");
-                assert!((100..=plan + 50).contains(&admitted), "{period}: {admitted}");
+                assert!((100..=105).contains(&admitted), "{period}: {admitted}");
             },
         );
     }
@@ -174,6 +174,7 @@ fn end_of_a_window_grants_only_the_next_quota() {
     for quota in ["100 per fixed 10s", "100 per sliding 10s"] {
         let admitted = BOTH.map(|mode| {
             let mut cluster = start(1, NODES, quota, mode, |_| {});
+            ambush(&mut cluster, KEY);
             spray(&mut cluster, EXACT, 1_000, secs(25), |_| KEY);
             cluster.run_for(secs(1));
             admitted(&cluster, KEY)
