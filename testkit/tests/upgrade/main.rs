@@ -228,12 +228,12 @@ fn summing_nodes_share_a_quota_per_minute_with_a_released_node() {
     cluster.assert_no_failures();
 }
 
-/// Beside a released node, the scope is plain exact, because that node cannot answer a recall.
+/// Beside a released node, the scope is plain exact, because that node cannot answer a recall, or has other shares.
 #[test]
 fn mostly_local_scope_uses_shares_once_all_nodes_are_upgraded() {
     let mut cluster = Cluster::start("shares", Version::Released, true);
     cluster.loaded_scope = "shares";
-    for (step, version) in (1..).zip([Version::Current, Version::Current, Version::Current, Version::Released]) {
+    for (step, version) in (1..).zip([[Version::Current; SIZE], [Version::Released; SIZE]].concat()) {
         cluster.replace_oldest(version, step);
         // A release before 0.1.9 skips a newcomer for a second after its decline, and does not end such a skip.
         if cluster.nodes.iter().any(process::Node::is_released) {
@@ -247,7 +247,9 @@ fn mostly_local_scope_uses_shares_once_all_nodes_are_upgraded() {
         let group = Group { scope: "shares", name: format!("burst-{step}"), keys: 50 };
         let admitted: u64 = (0..5).map(|_| decide_on_all(&cluster, &group, 10)).sum();
         assert_eq!(admitted, 10 * group.keys, "step {step}");
-        assert_eq!(local_decisions(&cluster) != before, !before.contains(&None), "step {step}: {before:?}");
+        let has_shares = cluster.nodes.iter().all(|node| node.is_released() == cluster.nodes[0].is_released())
+            && !before.contains(&None);
+        assert_eq!(local_decisions(&cluster) != before, has_shares, "step {step}: {before:?}");
         cluster.record(&group, 100);
         cluster.await_counts();
         refund_on_all(&mut cluster, &group, 10);
