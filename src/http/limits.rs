@@ -226,6 +226,9 @@ impl<L: RateLimiter + Clone + Send + Sync + 'static, K: KeyExtractor> Limit<L, K
     ///   scopes of different `Limiter`s. If one refuses the request, the earlier limits are refunded. Until the refund,
     ///   concurrent requests cannot use those permits and may be refused. To minimize this, start with the limit that
     ///   is most likely to refuse.
+    ///
+    /// Both limits need the same type of limiter. To combine a `Scope` with an `Exact`, convert each into a
+    /// [`Configured`](crate::Configured).
     pub fn and<O: Limits<Limiter = L>>(self, other: O) -> And<Self, O> {
         And(self, other)
     }

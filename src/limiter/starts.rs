@@ -53,6 +53,15 @@ impl Scope {
     /// # Ok::<(), peerlimit::ScopeError>(())
     /// ```
     ///
+    /// # Moving from a start day
+    ///
+    /// Suppose that your service has so far used calendar months with a [start day](crate::guide::quotas#start-days),
+    /// such as `starting_on(17)`, and now moves to `starting_at`. The count stays if the old months were in UTC, and
+    /// you pass midnight in UTC: `2026-01-17T00:00:00Z`. Choose a date in January, so that the days 29 to 31 work too.
+    /// With another time of day, or if the old quota had a time zone, a new count begins, so
+    /// [carry the old count over](crate::guide::quotas#changing-a-window). Do not copy it near the 17th, when one
+    /// window may already have renewed while the other has not.
+    ///
     /// # Errors
     ///
     /// Returns [`ScopeError::Quota`] unless `start` is from 1970 to 2105, or if this handle's quota has a time zone.
