@@ -41,6 +41,22 @@ pub struct Decision {
     /// Time until the same request can pass, rounded up to nanoseconds. Assumes that no other request takes permits.
     ///
     /// `None` if the request is within the quota, or if no amount of waiting would help.
+    ///
+    /// A client that obeys this time gets its quota, with these exceptions:
+    ///
+    /// - In a sliding window, the client gets less (`docs/performance.md`), and less still if it waits with mixed
+    ///   costs.
+    /// - In a cluster, a token bucket's permit can come a few network delays after its `retry_after`, also in an exact
+    ///   scope. A client that returns to the millisecond may then have to retry once more.
+    /// - In an ordinary scope, a node's answer can lack what its peers have just admitted.
+    /// - If an open reservation causes a refusal, the wait can be
+    ///   [far too long](crate::guide::paid_plan#a-shorter-retry-after). Under a lockout, it is one second instead,
+    ///   after which the request may be refused again.
+    /// - With [several limits](crate::guide::middleware#several-limits-and-costs) in exact scopes or stores, the wait
+    ///   is that of the first limit that refuses.
+    /// - During a lockout in Redis, the wait can end before the quota has a permit, and the client is then banned
+    ///   again.
+    /// - A [clock that is set back](crate::guide::exceptions#clocks) makes a window last longer.
     #[doc(alias("wait_time_from", "earliest_possible"))]
     pub retry_after: Option<Duration>,
     /// The reason of a refusal that did not come from the quota.

@@ -27,6 +27,10 @@ impl Scope {
     /// assert_eq!(users.peek(&token).remaining, 60);
     /// # }
     /// ```
+    ///
+    /// A reset that is repeated on several nodes can cancel later requests, and lose their refunds. If this node lacks
+    /// a part of the key's count, that part stays. So while nodes have different quotas, reset on a node with the
+    /// higher one.
     pub fn reset(&self, key: impl AsRef<[u8]>) {
         self.refund(key, RESET_PERMITS);
     }
@@ -98,6 +102,9 @@ impl Scope {
     /// let decision = soft.check("user:123");
     /// assert!(decision.allowed && decision.shadowed);
     /// ```
+    ///
+    /// A scope in shadow mode counts a request only up to its debt limit. If a later limit refuses that request, its
+    /// whole cost is refunded, which can remove earlier permits from that count.
     #[doc(alias("dry run", "soft limit"))]
     pub fn set_shadow(&self, shadow: bool) {
         self.spec.controls().set_shadow(shadow);

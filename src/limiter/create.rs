@@ -44,6 +44,15 @@ impl Limiter {
     /// [`configured`](Self::configured) instead. A `Scope` ignores that setting, and logs a warning at its first
     /// decision.
     ///
+    /// # Scopes that you create late
+    ///
+    /// A node keeps the scopes that only its peers have, up to one for each 40 kB of `max_memory`. It fetches further
+    /// ones when you create them.
+    ///
+    /// If you create a scope with less than half of the burst that its peers use, the node cuts the counts that it
+    /// receives. It fetches them again when you raise the quota. If no peer has the counts by then, they are lost, and
+    /// the node warns. Create your scopes at the start, with their real quotas.
+    ///
     /// # Panics
     ///
     /// Panics if `name` is new and the limiter already has 8,192 scopes, including the default one. Use scopes for

@@ -96,6 +96,17 @@ impl Limiter {
     ///
     /// The log and [`Health::problems`](super::Health::problems) show why the node waits. The result is
     /// [`CountsStatus::Awaited`] only if the node has stopped, or the process has forked.
+    ///
+    /// # When counts are missing
+    ///
+    /// - If a new node cannot tell whether it will get counts, as beside nodes with another secret, it stops waiting
+    ///   after `counts_timeout`, and warns. <!-- test: failing_discovery_holds_a_node_up_to_the_bound --> `ready` also
+    ///   gives up on a silent node that has the counts. The new node warns, and fetches them as soon as it
+    ///   can. <!-- test: newcomers_warn_if_the_node_with_the_counts_is_paused -->
+    /// - If discovery lists no other node, or both UDP and TCP are blocked, the node assumes that the cluster is new,
+    ///   and starts without counts.
+    /// - If a peer has only just begun to use a scope, for very many keys, its counts are complete only after a few
+    ///   seconds.
     pub async fn wait_for_counts(&self) -> CountsStatus {
         if let Some(node) = &self.shared.node {
             node.wait_for_counts().await;
@@ -120,6 +131,20 @@ impl Limiter {
     ///
     /// The limiter can still be used afterwards, and then limits on its own. A second call of `close` only waits for
     /// new charges and refunds.
+    ///
+    /// # What a stop can lose
+    ///
+    /// - `close` has two seconds to sync with a peer that stays. If that fails, as in an overload, the node warns, and
+    ///   its last updates can be lost. Stop few nodes at a
+    ///   time. <!-- test: unfinished_hand_over_is_reported_although_the_peer_answers -->
+    /// - The charges and refunds that the node logs as unfinished may not
+    ///   count. <!-- test: dead_redis_delays_only_the_first_close_and_not_the_leave --> If your own `RateLimiter`
+    ///   forwards such a call only inside its future, `close` does not know of the call until that future is polled.
+    /// - If you drop the last handle or the runtime, the node sends its last updates, but only `close` recovers lost
+    ///   datagrams. That matters after a burst of tens of thousands of keys. Under `Majority`, only `close` delivers a
+    ///   scope that no peer knows yet.
+    /// - Dropping the last handle of a node that was used saves its snapshot file, and waits for the disk. In async
+    ///   code, call `close` first.
     pub async fn close(&self) {
         close(self.shared.node.as_ref(), &self.shared.corrections, Waiting::Async).await;
         self.shared.snapshots.close().await;

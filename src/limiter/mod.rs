@@ -136,6 +136,18 @@ use snapshots::Snapshots;
 /// On Linux, the limiter's clock keeps running while the host is suspended. On other systems, the clock may stand
 /// still. After the host wakes, some requests may then be wrongly refused, for up to one
 /// [refill time](Quota::refill_time).
+///
+/// Each node refills its token buckets at the pace of its own clock. After a pause, it may thus admit one more burst
+/// before it receives updates. If its clock stands still, as in a paused virtual machine, its peers take over its
+/// higher counts, and can refuse early too.
+///
+/// # Without a running node
+///
+/// - If a handle outlives its node, it decides on its own, with the whole quota. An exact scope that fails closed
+///   admits nothing.
+/// - In the child of a fork, an inherited limiter admits no request in an exact scope that fails closed.
+/// - If the gossip task panics, requests in exact scopes may time out. After one second, the node rejoins with its
+///   buckets.
 #[derive(Clone)]
 pub struct Limiter {
     default: Scope,

@@ -94,6 +94,34 @@ impl Builder {
     /// Buckets refill for the age of the file, which the node takes from the wall clock. A file from the future has the
     /// age 0. If the clock of the saving node was behind, buckets refill for that much longer. If this node's clock is
     /// far ahead, it drops the counts of windows after an hour.
+    ///
+    /// # When nodes return with different files
+    ///
+    /// | case | result |
+    /// |---|---|
+    /// | nodes have different files, or none | The cluster gets every update that any file has, once. The number of nodes may change. |
+    /// | a node starts before those with the newest files | The node uses the counts in its file until the other nodes join. If it has no file, each key has a full quota until then. `wait_for_counts` does not wait for stopped nodes. |
+    /// | one node restarts while the others run | Its old file undoes no refund, reset or unban. |
+    ///
+    /// # What a restart can lose
+    ///
+    /// - Suppose that all nodes have stopped. If one node serves requests long before the node with the newest file
+    ///   starts, or if its update log fills up by then, the nodes make a [partial merge](Self::on_partition). Give
+    ///   every node a file, and start all of them within `key_ttl` of each
+    ///   other. <!-- test: histories_that_cannot_be_added_up_are_reported --> A partial merge also follows if all nodes
+    ///   stop in an overload, with more unsent updates than their logs hold.
+    /// - A cluster remembers the 256 nodes that stopped last. If only a file or a cut-off node has the updates of a
+    ///   forgotten one, they can be lost without a warning. Each key keeps the higher count or, after refunds, that of
+    ///   the cluster. Delete the files of nodes that are gone for good.
+    /// - If a file needs more than `max_memory`, the least used keys are lost, and the node warns. A node that copies
+    ///   from it can lack them too. <!-- test: snapshot_beyond_max_memory_keeps_the_spent_keys -->
+    /// - If you set the clocks back into a past window and then start a node, it may find no counts for that
+    ///   window. <!-- test: restart_with_an_earlier_clock_resets_no_count -->
+    ///
+    /// A local limiter writes its snapshots in version 1 of the format, which has no update log. If a node of a cluster
+    /// restores such a file, each key keeps the higher of the file's count and the cluster's. That can lose admissions,
+    /// and undo refunds. If the running cluster has made a refund since the save, the node discards the file's counts
+    /// instead, and warns. Admissions that only the file had are then lost.
     pub fn snapshot_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.snapshots.file = Some(path.into());
         self

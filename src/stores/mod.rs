@@ -8,6 +8,29 @@
 //! | `redis` | the counts of [a scope](crate::guide::stores), a sliding log or a token bucket, on a Redis server or cluster |
 //! | `memcached` | a fixed window, on memcached servers |
 //! | `failover` | any limiter, with a fallback that takes over during outages |
+//!
+//! # Limiters for a single quota
+//!
+//! If you need only one quota, you can do without a `Limiter`. The following limiters have no plans, bans or calendar.
+//! The documentation of each module has an example.
+//!
+//! | limiter | exact | if it fails |
+//! |---|---|---|
+//! | `stores::redis`, a token bucket | yes | an error within the timeout |
+//! | `stores::redis`, a *sliding log*: a sliding window that stores the time of each request | yes, over any window; takes memory for each request | an error within the timeout |
+//! | `stores::memcached::FixedWindow`, for memcached 1.6 | up to twice the limit across two windows | an error within the timeout; an eviction starts a new window |
+//! | `stores::failover::Failover` | as exact as the limiter that decides | the fallback decides |
+//!
+//! **No `close` waits for these limiters.** Before the program ends, await each `charge`, `refund` and `settle`, and
+//! each response of the middleware. A reservation or request that is dropped instead is settled by a task, which ends
+//! with the runtime.
+//!
+//! Unlike those of a scope, the requests of `Redis::token_bucket` and `Redis::sliding_log` do not expire with their
+//! timeout, and are not refunded if Redis runs them late.
+//!
+//! A `Failover` asks a *primary* limiter, such as Redis, and switches to a *fallback*, such as a `Limiter`, while the
+//! primary fails. See `examples/failover.rs`. Use it only for short quotas: the fallback still gossips every admission,
+//! so long quotas gain no capacity. The primary ignores the fallback's rules.
 
 #[cfg(any(feature = "redis", feature = "memcached"))]
 mod key;

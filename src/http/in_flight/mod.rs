@@ -51,13 +51,17 @@ use service::Settings;
 ///
 /// If this layer refuses a request, every [`RateLimitLayer`](super::RateLimitLayer) around it refunds the request. A
 /// reservation stays open, because a layer in between may retry the request. It is refunded when its last clone is
-/// dropped, unless an attempt has got a slot, or your code has settled it or set its cost after the refusal.
+/// dropped, unless an attempt has got a slot, or your code has settled it or set its cost after the refusal. <!-- test: retry_after_a_refusal_for_lack_of_a_slot_pays_its_cost -->
 ///
 /// If a `RateLimitLayer` inside refuses a request, the slot is released at once. Prefer the rate limit outside, so that
 /// a request over its quota neither waits for a slot nor asks another node.
 ///
 /// A request holds the permits of outer rate limits while it waits for a slot. If it is dropped then, its reservation
 /// is refunded, but a plain cost is not.
+///
+/// Because of these permits, the client's next request may be refused, with a long `Retry-After`. In a scope with a
+/// lockout, that refusal can start a ban. With the rate limit inside, a request that waits for a slot holds no permits,
+/// but holds its slot while the rate limit decides.
 #[derive(Clone, Debug)]
 #[must_use = "a layer has no effect until it wraps a service"]
 pub struct InFlightLayer {

@@ -198,11 +198,31 @@ impl Builder {
     /// At the limit, a new key evicts a bucket that has fully refilled. If the node finds none, it evicts the least
     /// used of about 25 candidates, and prefers those of shadow scopes and of larger scopes. A key that has run out of
     /// permits is never forgotten. If all candidates are such keys, the new key shares a few spare buckets. It then
-    /// never exceeds its quota, but may be refused too early. Spare buckets take extra memory: by default, up to
-    /// 128 KiB in each scope that needs them, and up to 6 MiB in all scopes together.
+    /// stays within its quota, with the exceptions below, but may be refused too early. Spare buckets take extra memory:
+    /// by default, up to 128 KiB in each scope that needs them, and up to 6 MiB in all scopes together.
     ///
     /// If the limit is too low, the node logs a warning, and sets
     /// [`Health::short_of_memory`](super::Health::short_of_memory).
+    ///
+    /// # A flood of new keys
+    ///
+    /// The node stays within its sizing rule, and evicts no ban. Scopes that compete end up with about equal parts of
+    /// the memory. So a flood in one scope evicts no count of a scope with far fewer keys, unless that scope is in
+    /// shadow mode. Among sliding windows, the search for a key to evict ends after three candidates if one of them has
+    /// used at most a quarter of its quota.
+    ///
+    /// If all candidates are spent, the new key or one of the candidates moves to the spare buckets, which the guide
+    /// calls *shared buckets*.
+    ///
+    /// - If the windows of a scope end at different times, a shared bucket resets at the first of these ends, so **a
+    ///   spent key can pass again.**
+    /// - If a scope is more than twice as large as one that needs room, its spent keys move to shared buckets. The more
+    ///   scopes need these, the earlier they refuse.
+    /// - If a key uses shared buckets, it gets no refunds, and a new node learns of it only if it was used recently.
+    ///   With another plan, it starts anew, except in a window. If you lower its quota, it may get one extra burst.
+    /// - If a flood replaces the whole update log while a datagram is in transit, its updates can count twice, without
+    ///   a warning.
+    /// - If a node's clock is ahead, it evicts the counts of the right window first.
     pub fn max_memory(mut self, bytes: usize) -> Self {
         self.max_memory = bytes;
         self
@@ -210,6 +230,43 @@ impl Builder {
 
     /// Sets how much this node may admit while other members are unreachable. Members that left the cluster on purpose
     /// do not count as unreachable. Use the same policy on all members. Default: [`PartitionPolicy::Available`].
+    ///
+    /// # When a partition heals
+    ///
+    /// The nodes add up their counts from their *update logs*, the lists of their recent updates.
+    /// [`max_memory`](Self::max_memory) sets the size of a log, which keeps an update for at most an hour.
+    ///
+    /// - A full log drops the updates of the side with fewer nodes last, so the counts add up while these fit into one
+    ///   log. <!-- test: counts_add_up_while_the_cells_of_the_smaller_side_fit_into_a_log --> A node cannot tell a
+    ///   crash from a partition, so the last updates of a crashed node keep their room for up to an hour.
+    /// - If the updates of the smaller side overflow too, the nodes make a *partial merge*, which they log and count in
+    ///   `Health::partial_merges`. A key may then keep only the higher of its two counts, and its refunds may count
+    ///   twice. A reservation that is open when the partition begins or ends may cost its
+    ///   estimate. <!-- test: overflowing_partition_keeps_the_higher_count_and_is_reported --> The nodes can also
+    ///   disagree about its count until it refills or its window ends, because they compare only the counts of keys in
+    ///   use.
+    /// - If a node has started without reaching the cluster, or you have replaced the nodes of both parts, the logs
+    ///   cover only `key_ttl`.
+    /// - If a token bucket refills during the partition, the key may lose that refill, because the other part's permits
+    ///   are charged when they arrive. The same holds for a stop of all nodes, if one starts with an outdated snapshot
+    ///   before the others.
+    ///
+    /// # Limits of `Conservative`
+    ///
+    /// Under `PartitionPolicy::Conservative`, each part of a split cluster grants only its share of the quota. It does
+    /// so by a *surcharge*: with half of the nodes missing, each request costs two permits. Nodes that have left do not
+    /// count. In simulations (`docs/performance.md`), two parts together admit about one quota. When no node is missing
+    /// any more, the keys of [slow quotas](crate::Quota::refill_time) get their surcharge back. Until then, windows are
+    /// not summed.
+    ///
+    /// - Each part grants the whole quota until it has declared the other nodes down, and again after five minutes. A
+    ///   node that joins in that first period, or that reaches no member, does not reduce its quota at all.
+    /// - If nodes were missing for longer than the refill time, the surcharge is not returned, but refills. The same
+    ///   holds for keys beyond one for each 2,300 bytes of `max_memory`, and the node warns of those.
+    /// - If you refund a request from before the partition, the key gets back a surcharge that it has never paid. It
+    ///   can exceed its share, but not its quota.
+    /// - If one request costs more than a part's share of the burst, a full bucket admits it
+    ///   anyway. <!-- test: node_with_a_share_of_the_quota_can_admit_a_whole_burst -->
     pub fn on_partition(mut self, policy: PartitionPolicy) -> Self {
         self.on_partition = policy;
         self
@@ -285,6 +342,35 @@ impl Builder {
     ///
     /// In return, [`Decision::remaining`](crate::Decision::remaining) can be too high by up to half the burst. Use the
     /// same value on all members. Default: [`Summing::UnderPressure`].
+    ///
+    /// # Wrong counts
+    ///
+    /// Nodes sum only in a cluster of at least three members. A key that is far from its limit is *quiet*, and the
+    /// member that adds up its permits is its *summer*. In a window without refunds, the other members lack at most an
+    /// eighth of the quota, or four permits if that is more.
+    ///
+    /// These permits are lost if the summer crashes or is cut off, or if all nodes stop. The following errors are
+    /// rarer. Each ends when the bucket has refilled or the window ends, and [`Summing::Off`] avoids them all.
+    ///
+    /// - If the members disagree about a key's summer, the permits that they send meanwhile can be lost. A reset does
+    ///   not return them.
+    /// - If a summer closes and its successors do not confirm all its sums within two seconds, the rest is lost, and it
+    ///   warns. While a successor is silent, the sums of 16,384 keys wait for it. Further ones are lost without a
+    ///   warning.
+    /// - If a summer does not answer for about 300 ms, its keys go to all members. If the summer did receive the
+    ///   unanswered permits, they count twice. An update also counts twice if it arrives after a count from the summer
+    ///   that includes it.
+    /// - If a node joins while the others sum, a permit can count twice.
+    /// - If the summer misses the datagram of a refund, its count can undo that refund. If a key is flooded within half
+    ///   a second of a refund, it can get the refunded permits twice.
+    /// - If one node admits a request and another one refunds it, the admitting node can miss the refund, and refuse
+    ///   early. With a slow quota, this happens only while the `datagram_budget` is used up.
+    /// - If a quiet key has a sudden burst, the members learn of it up to one network delay and two `push_gap`s later
+    ///   than usual.
+    /// - If a request with a [low priority](crate::guide::plans#priorities) must leave more than half of the burst,
+    ///   such requests still pass for a while after they should be refused.
+    /// - If nodes have different quotas, a key may get the highest one.
+    /// - If you change a quota to one that is not summed, a key regains the permits that only its summer has counted.
     pub fn summing(mut self, summing: Summing) -> Self {
         self.summing = summing;
         self
