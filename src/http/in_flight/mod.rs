@@ -59,7 +59,7 @@ use service::Settings;
 /// A request holds the permits of outer rate limits while it waits for a slot. If it is dropped then, its reservation
 /// is refunded, but a plain cost is not.
 ///
-/// Because of these permits, the client's next request may be refused, with a long `Retry-After`. In a scope with a
+/// While a request waits, the client's next request may thus be refused, with a long `Retry-After`. In a scope with a
 /// lockout, that refusal can start a ban. With the rate limit inside, a request that waits for a slot holds no permits,
 /// but holds its slot while the rate limit decides.
 #[derive(Clone, Debug)]
