@@ -364,7 +364,8 @@ impl Builder {
     /// - If the summer misses the datagram of a refund, its count can undo that refund. If a key is flooded within half
     ///   a second of a refund, it can get the refunded permits twice.
     /// - If one node admits a request and another one refunds it, the admitting node can miss the refund, and refuse
-    ///   early. With a slow quota, this happens only while the `datagram_budget` is used up.
+    ///   early. With a [slow quota](crate::Quota::refill_time), this happens only while the `datagram_budget` is used
+    ///   up.
     /// - If a quiet key has a sudden burst, the members learn of it up to one network delay and two `push_gap`s later
     ///   than usual.
     /// - If a request with a [low priority](crate::guide::plans#priorities) must leave more than half of the burst,
