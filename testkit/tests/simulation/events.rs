@@ -100,8 +100,9 @@ fn rolling_deploy_leaves_every_bill_right() {
 /// While a node joins or leaves, its keys have two owners for about a round trip.
 #[test]
 fn few_bursts_exceed_their_quota_in_a_rolling_deploy() {
-    // The bursts that may get too much among 10,000, at a delay of 1 and of 20 ms.
-    for (kind, bounds) in [(Kind::MostlyLocal, [2, 14]), (Kind::Exact, [5, 33]), (Kind::FailClosed, [0, 0])] {
+    // The bursts that may get too much among 10,000, at a delay of 1 and of 20 ms. Any change of a frame draws other
+    // runs. In a mostly local scope at 20 ms, their mean is 12, with a standard deviation of 3.5.
+    for (kind, bounds) in [(Kind::MostlyLocal, [2, 23]), (Kind::Exact, [5, 33]), (Kind::FailClosed, [0, 0])] {
         for (delay, bound) in [LAN, LAN * 20].into_iter().zip(bounds) {
             let (case, all) = (Case { event: Event::Deploy, kind, delay }, Mutex::new(Vec::new()));
             play_some_or_all("events::few_bursts", [2, 100], |seed, _| {
