@@ -136,7 +136,8 @@ impl Table {
         if !slide.fits(*cost) {
             return finish(&slide, slide.peek(*cost));
         }
-        finish(&slide, slide.decide(*cost))
+        let in_segment = self.decide_at(self.place(*digest), &meter.keeping(slide.others), *cost, now, move || now);
+        finish(&slide, slide.widen(&in_segment, *cost))
     }
 
     /// Admits a request in a segment if it leaves `keep` permits in the window. The admission has the window's times.
@@ -153,8 +154,8 @@ impl Table {
         if !slide.fits(cost.saturating_add(keep)) {
             return None;
         }
-        let on_sum = slide.decide(cost);
-        on_sum.allowed.then(|| slide.describe(on_sum))
+        let in_segment = self.decide_at(self.place(digest), &meter.keeping(slide.others), cost, now, move || now);
+        in_segment.allowed.then(|| slide.describe(slide.widen(&in_segment, cost)))
     }
 
     /// Like [`Table::decide_all`], but any of the requests may be in a sliding window.
@@ -262,14 +263,6 @@ impl Slide<'_> {
         } else {
             self.meter.refused(self.tat(), self.now, cost)
         }
-    }
-
-    /// Decides on a request in the chosen segment, and returns the decision on the sum.
-    #[inline(always)]
-    fn decide(&self, cost: u64) -> Decision {
-        let Self { table, meter, now, .. } = *self;
-        let in_segment = table.decide_at(table.place(self.digest), &meter.keeping(self.others), cost, now, move || now);
-        self.widen(&in_segment, cost)
     }
 
     fn permits_in(&self, depletion: Depletion) -> u64 {

@@ -17,7 +17,7 @@ use crate::{
 };
 
 use super::{
-    Meter, Outcome, Place, Request, Table, Tally,
+    Meter, Outcome, Request, Table, Tally,
     group::Seat,
     sync::{
         Mutex, MutexGuard, OnceLock,
@@ -45,7 +45,7 @@ impl Shares {
     /// The number of rations (1.5 MB in total).
     const RATIONS: u64 = if cfg!(peerlimit_models) { 1 } else { 1 << 15 };
 
-    #[inline]
+    #[inline(always)]
     fn ration(&self, digest: Digest) -> &Mutex<Ration> {
         let rations = self.rations.get_or_init(|| (0..Self::RATIONS).map(|_| Mutex::default()).collect());
         &rations[(digest.word() % Self::RATIONS) as usize]
@@ -60,6 +60,13 @@ impl Shares {
     #[inline(always)]
     fn sizes(&self, meter: &Meter, digest: Digest) -> Option<Sizes> {
         Sizes::new(self.members.load(Relaxed), meter.gcra.burst(), meter.kind_of(digest))
+    }
+
+    /// Counts an admission in the share, and releases its ration.
+    #[inline(always)]
+    fn count(&self, mut ration: MutexGuard<'_, Ration>, cost: u64) {
+        ration.add_in_share(cost);
+        self.admissions.count(Outcome::Allowed);
     }
 
     pub(super) fn admissions(&self) -> u64 {
@@ -105,35 +112,41 @@ impl Table {
         }
         // Unlike a priority, these permits are no part of the meter. They would make each update urgent.
         let keep = sizes.kept_beside(share).max(sizes.reserve(ration.recent() + cost));
-        let request = Request { meter: *meter, digest, cost };
-        let admission = match meter.kind_of(digest) {
-            CountKind::Bucket | CountKind::Window(_) => self.admit_keeping(place, request, keep, now)?,
+        if matches!(meter.kind_of(digest), CountKind::Segment(_)) {
+            return self.admit_slowly(ration, Request { meter: *meter, digest, cost }, keep, now);
+        }
+        let chain = self.index.lock(place);
+        let Some(seat) = chain.find_current(meter.quota_id, digest) else {
+            drop(chain);
+            return self.admit_slowly(ration, Request { meter: *meter, digest, cost }, keep, now);
+        };
+        let tat = meter.gcra.keeping(keep).admit(seat.tat(), now, cost)?;
+        postdate(seat, 0, meter, now);
+        let marks = self.consume(seat, tat, cost, meter, now);
+        self.mark(chain, marks);
+        self.shares.count(ration, cost);
+        Some(meter.allowed(tat, now))
+    }
+
+    /// Completes [`Self::admit_in_share`] for a sliding window, a new key, or a bucket with another quota.
+    #[cold]
+    #[inline(never)]
+    fn admit_slowly(
+        &self,
+        ration: MutexGuard<'_, Ration>,
+        request: Request,
+        keep: u64,
+        now: Timestamp,
+    ) -> Option<Decision> {
+        let admission = match request.meter.kind_of(request.digest) {
+            CountKind::Bucket | CountKind::Window(_) => self.admit_in_entry(request, keep, now)?,
             CountKind::Segment(segment) => self.admit_sliding(request, segment, keep, now)?,
         };
-        ration.add_in_share(cost);
-        self.shares.admissions.count(Outcome::Allowed);
+        self.shares.count(ration, request.cost);
         Some(admission)
     }
 
     /// Admits a request if it leaves `keep` permits in its bucket.
-    #[inline(always)]
-    fn admit_keeping<'t>(&'t self, place: Place<'t>, request: Request, keep: u64, now: Timestamp) -> Option<Decision> {
-        let Request { meter, digest, cost } = request;
-        let chain = self.index.lock(place);
-        let Some(seat) = chain.find_current(meter.quota_id, digest) else {
-            drop(chain);
-            return self.admit_in_entry(Request { meter, digest, cost }, keep, now);
-        };
-        let tat = meter.gcra.keeping(keep).admit(seat.tat(), now, cost)?;
-        postdate(seat, 0, &meter, now);
-        let marks = self.consume(seat, tat, cost, &meter, now);
-        self.mark(chain, marks);
-        Some(meter.allowed(tat, now))
-    }
-
-    /// Like [`Self::admit_keeping`], for a new key or a bucket with another quota.
-    #[cold]
-    #[inline(never)]
     fn admit_in_entry(&self, Request { meter, digest, cost }: Request, keep: u64, now: Timestamp) -> Option<Decision> {
         let admission = self.with_entry(&meter, digest, now, |mut entry| {
             // Only a request to the owner moves the owner's bucket to another quota.

@@ -44,7 +44,7 @@ impl Periods {
 
 impl Ration {
     /// Forgets the permits from before the last three periods. `period` is `H` in nanoseconds.
-    #[inline]
+    #[inline(always)]
     pub(super) fn advance(&mut self, period: u64, now: Timestamp) {
         let Some(overdue) = now.as_nanos().checked_sub(self.period_ends) else { return };
         let period = period.max(1);
@@ -64,7 +64,7 @@ impl Ration {
         self.recent.sum()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn add_in_share(&mut self, permits: u64) {
         self.in_share.add(permits);
         self.recent.add(permits);
