@@ -21,7 +21,7 @@ impl Exact {
         }
         let handle = Self { on_timeout, ..self };
         handle.warn_if_shares_are_unused();
-        handle
+        handle.register_shares()
     }
 
     /// Sets how long to wait for the owner, from 1 ms to 1 minute.
