@@ -122,6 +122,7 @@ pub mod options;
 mod rate_limiter;
 mod reservation;
 mod setting;
+mod spare_runtime;
 #[cfg(any(feature = "redis", feature = "memcached", feature = "failover"))]
 pub mod stores;
 mod time_zones;

@@ -55,8 +55,13 @@ const LAYERS: &[Layer] = &[
     Layer { name: "setting", uses: &[], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "time_zones", uses: &[], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "bucket", uses: &["time_zones"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
+    Layer { name: "spare_runtime", uses: &[], never: &["RANDOM", "Instant", "SystemTime"] },
     // `tokio` is allowed here: `Drop` cannot await, so a dropped reservation spawns a task for its refund.
-    Layer { name: "reservation", uses: &[], never: &["IO", "RANDOM", "Instant", "SystemTime", "std::thread"] },
+    Layer {
+        name: "reservation",
+        uses: &["spare_runtime"],
+        never: &["IO", "RANDOM", "Instant", "SystemTime", "std::thread"],
+    },
     Layer { name: "rate_limiter", uses: &["bucket", "reservation"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM"] },
     // `IO` is allowed here, because this layer handles network addresses, whose types are in `std::net`.
     Layer {
