@@ -1,4 +1,4 @@
-//! A service with three paid plans. The page `paid_plan` of the guide explains it.
+//! A service with three paid plans. The page `paid_plan` of the guide builds a smaller one.
 //!
 //! ```sh
 //! cargo run --example paid_plan
