@@ -16,3 +16,4 @@ mod million;
 mod own_quotas;
 mod sizing;
 mod soak;
+mod windows;
