@@ -232,12 +232,14 @@ impl Replica {
         }
     }
 
-    /// Returns whether this node needs the peer's levels, but another exchange has changed levels that the versions do not
-    /// show yet. The peer's levels would change them too, so this exchange has to be repeated.
+    /// Returns whether this node needs or gets the peer's levels, but another exchange has changed levels that the versions
+    /// do not show yet. The peer's levels would change them too, so this exchange has to be repeated.
     pub(in crate::gossip) fn is_overtaken(&self, peer: &PeerLog, is_loading: bool) -> bool {
         peer.comparison.is_some_and(|comparison| {
             let has_other_load = !comparison.is_load && (is_loading || comparison.loads != self.loads);
-            has_other_load && (comparison.was_empty || self.relation(peer, comparison).is_behind())
+            // That load may have discarded the baselines of this peer's cells, so all its levels would be in doubt.
+            let gets_levels = comparison.was_empty || peer.notes.sends_all_levels;
+            has_other_load && (gets_levels || self.relation(peer, comparison).is_behind())
         })
     }
 

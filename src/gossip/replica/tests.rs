@@ -4,10 +4,11 @@ use crate::{
     bucket::Quota,
     crdt::Digest,
     gossip::{
+        SnapshotId,
         lineage::Report,
         tests::{addr, at, run},
         transfer::Transfer,
-        wire::{DeltaFrame, NodeName, SumEntry, SumKind, SyncMessage},
+        wire::{Covered, DeltaFrame, NodeName, RecordBatch, SumEntry, SumKind, SyncMessage},
     },
     table::{KeyQuota, TableOptions},
 };
@@ -41,12 +42,17 @@ impl Node {
     }
 
     fn with_log(number: u16, max_cells: usize) -> Self {
+        let mut node = Self::joining(number, max_cells);
+        node.replica.lineage.begin_history(None);
+        node
+    }
+
+    fn joining(number: u16, max_cells: usize) -> Self {
         let mut config = EngineConfig::new(NodeName::default(), addr(number), run(number));
         config.limits.max_cells = max_cells;
         let table = Arc::new(Table::new(TableOptions { max_keys: 1 << 10, publish: true, seed: [1, 2] }));
         let scope = table.scopes().get_or_add("", Quota::per_day(100));
         let mut replica = Replica::new(&config, table, Timestamp::MAX, at(0));
-        replica.lineage.begin_history(None);
         replica.set_peers(2, 0, at(0));
         Self { replica, scope }
     }
@@ -91,33 +97,42 @@ impl Node {
 
     /// Runs the half of an exchange in which the peer sends its records.
     fn sync_from(&mut self, peer: &mut Self, now: u64) {
+        let (mut theirs, batches, covered) = self.begin_sync_from(peer, now);
+        assert_eq!(self.merge_batches(&mut theirs, &batches, now), 0, "partial merges");
+        self.replica.finish_receiving(&mut theirs, &covered, |_| true, |_| true, at(now), &mut Stats::default());
+    }
+
+    /// Compares the two logs. Returns the peer's log, its batches, and the versions that these cover.
+    fn begin_sync_from(&mut self, peer: &mut Self, now: u64) -> (PeerLog, Vec<RecordBatch>, Vec<Covered>) {
         let receiver = &mut self.replica;
         let sender = &mut peer.replica;
         let now = at(now);
-        let stats = &mut Stats::default();
         let report = |of: &Replica| Report::new(of.held_runs(now).collect(), Some(of.summary(false, now)));
         let mut theirs = PeerLog::new(report(sender), now);
         let mut ours = PeerLog::new(report(receiver), now);
         receiver.compare(&mut theirs, |_| true, now);
         sender.compare(&mut ours, |_| true, now);
         let mut transfer = Transfer::new(sender, &ours, None, now, &[]);
+        let mut batches = Vec::new();
         loop {
             match transfer.next(sender, Duration::ZERO, now) {
-                SyncMessage::Records(batch) => {
-                    batch.notes().into_iter().for_each(|notes| theirs.notes.clone_from(notes));
-                    receiver.admit_batch(&mut theirs, &batch, false);
-                    assert_eq!(
-                        receiver.merge_batch(&batch, &theirs, MergeTimes { as_of: now, now }, stats, |_, _| {}),
-                        0,
-                        "partial merges"
-                    );
-                }
-                SyncMessage::Done(covered) => {
-                    return receiver.finish_receiving(&mut theirs, &covered, |_| true, |_| true, now, stats);
-                }
+                SyncMessage::Records(batch) => batches.push(batch),
+                SyncMessage::Done(covered) => return (theirs, batches, covered),
                 _ => {}
             }
         }
+    }
+
+    /// Returns the number of keys whose counts could not be added up.
+    fn merge_batches(&mut self, theirs: &mut PeerLog, batches: &[RecordBatch], now: u64) -> u64 {
+        let times = MergeTimes { as_of: at(now), now: at(now) };
+        let mut partial_keys = 0;
+        for batch in batches {
+            batch.notes().into_iter().for_each(|notes| theirs.notes.clone_from(notes));
+            self.replica.admit_batch(theirs, batch, false);
+            partial_keys += self.replica.merge_batch(batch, theirs, times, &mut Stats::default(), |_, _| {});
+        }
+        partial_keys
     }
 
     fn count(&self, now: u64) -> u64 {
@@ -140,6 +155,127 @@ fn credit_outlasts_a_record_with_later_admissions() {
     assert_eq!(node.count(4_000), 15);
     node.sync_from(&mut admitting, 5_000);
     assert_eq!(node.count(5_000), 15);
+}
+
+#[test]
+fn refund_counts_if_its_credit_has_cancelled_later_admissions_on_only_one_node() {
+    for (from, to) in [(0, 1), (1, 0)] {
+        let [mut admitting, mut refunding, mut timely, mut late] = cluster();
+        refunding.receive(&admitting.change(KEY, 10, 1_000));
+        let refund = refunding.change(KEY, -10, 1_000);
+        timely.receive(&refund);
+        // The refund reaches this node so late that it seems to follow the next admission.
+        late.receive(&Push(refund.0, refund.1, 3_000));
+        late.receive(&timely.change(KEY, 15, 3_000));
+        assert_eq!([timely.count(3_000), late.count(3_000)], [15, 5]);
+
+        let mut nodes = [timely, late];
+        let [peer, node] = nodes.get_disjoint_mut([from, to]).unwrap();
+        node.sync_from(peer, 3_000);
+        assert_eq!(node.count(3_000), 15, "from node {from}");
+        node.sync_from(&mut admitting, 5_000);
+        assert_eq!(node.count(5_000), 15, "from node {from}");
+    }
+}
+
+#[test]
+fn credit_of_a_peer_that_has_cancelled_unpublished_admissions_is_spent() {
+    let [mut admitting, mut refunding, mut timely, mut late] = cluster();
+    let admission = admitting.change(KEY, 10, 1_000);
+    refunding.receive(&admission);
+    let refund = refunding.change(KEY, -10, 1_000);
+    timely.receive(&refund);
+    late.receive(&Push(refund.0, refund.1, 3_000));
+    late.receive(&timely.change(KEY, 15, 3_000));
+    let _state = late.replica.table.spend(&late.scope.meter(), late.digest(KEY), 10, at(3_000));
+
+    late.sync_from(&mut timely, 3_000);
+    late.receive(&Push(admission.0, admission.1, 3_000));
+    late.change(KEY, 1, 3_000);
+    assert_eq!(late.count(3_000), 26);
+}
+
+#[test]
+fn assumed_refunds_lower_no_exact_count_of_a_peer() {
+    let mut peer = Node::with_log(0, 1_000);
+    let mut node = Node::new(1);
+    peer.replica.note_new_run(run(1), at(0));
+    node.replica.note_new_run(run(0), at(0));
+    node.receive(&peer.change(KEY, 50, 1_000));
+    node.receive(&peer.change(KEY, -20, 1_000));
+    // The node drops the cell of the refunds, so it cannot tell that it has applied most of them.
+    node.fill_log(2_000);
+    node.receive(&peer.change(KEY, 1, 3_000));
+    node.change(KEY, 30, 4_000);
+    peer.change(KEY, 25, 5_000);
+    peer.change(KEY, -1, 5_000);
+
+    let (mut theirs, batches, _) = node.begin_sync_from(&mut peer, 6_000);
+    assert_eq!(node.merge_batches(&mut theirs, &batches, 6_000), 1, "partial merges");
+    let (mut theirs, batches, _) = peer.begin_sync_from(&mut node, 6_000);
+    peer.merge_batches(&mut theirs, &batches, 6_000);
+    assert_eq!(peer.count(6_000), 85);
+}
+
+#[test]
+fn partial_merge_adds_no_reservation_without_its_refund() {
+    let [mut peer, mut node] = cluster();
+    // The node drops a cell from the epoch of the refund, so it has a baseline only for the admissions.
+    node.receive(&peer.change(u8::MAX, 1, 1_000));
+    node.fill_log(2_000);
+    node.receive(&peer.change(KEY, 1, 3_000));
+    node.change(KEY, 30, 4_000);
+    peer.change(KEY, 20, 5_000);
+    peer.change(KEY, -16, 5_000);
+
+    let (mut theirs, batches, _) = node.begin_sync_from(&mut peer, 6_000);
+    let partial_keys = node.merge_batches(&mut theirs, &batches, 6_000);
+    assert_eq!((node.count(6_000), partial_keys), (35, 1));
+}
+
+#[test]
+fn frame_counts_once_if_the_log_has_dropped_its_cell_from_a_record() {
+    let [mut peer, mut node] = cluster();
+    let Push(sender, frame, _) = peer.change(KEY, 10, 1_000);
+    // The exchange breaks before its last message, so the version does not count as received.
+    let (mut theirs, batches, _) = node.begin_sync_from(&mut peer, 1_000);
+    node.merge_batches(&mut theirs, &batches, 1_000);
+    node.fill_log(1_001);
+    let times = MergeTimes { as_of: at(1_002), now: at(1_002) };
+    node.replica.merge_frame(sender, &frame, false, times, &mut Stats::default());
+    assert_eq!(node.count(1_002), 10);
+}
+
+#[test]
+fn frame_that_a_dropped_cell_has_overtaken_counts_after_an_exchange() {
+    let [mut peer, mut node] = cluster();
+    let Push(sender, frame, _) = peer.change(KEY, 10, 1_000);
+    node.receive(&peer.change(u8::MAX, 1, 1_000));
+    node.fill_log(1_001).iter().for_each(|push| peer.receive(push));
+    let times = MergeTimes { as_of: at(1_002), now: at(1_002) };
+    node.replica.merge_frame(sender, &frame, false, times, &mut Stats::default());
+    node.sync_from(&mut peer, 2_000);
+    assert_eq!(node.count(2_000), 10);
+}
+
+#[test]
+fn file_without_a_log_counts_once_if_a_young_history_lists_an_older_run() {
+    let [mut survivor, mut young] = cluster();
+    young.receive(&survivor.change(KEY, 30, 1_000));
+    // This peer has ended its join with another newcomer, so its history is younger than the run of the survivor.
+    young.replica.lineage.begin_history(Some(3_000));
+
+    let mut node = Node::joining(2, MAX_CELLS.into());
+    // The survivor is a member, so this node knows its start even if the peer reports none.
+    node.replica.lineage.note_start(run(0), 0);
+    let file = SnapshotId { restored_at: 4_000, saved_at: 2_000, history_from: 0, checksum: 0 };
+    node.replica.lineage.snapshot_state.change_origin(|origin| origin.add(file));
+    node.replica.table.charge(&node.scope.meter(), node.digest(KEY), Charge::of(30, at(2_000)), at(4_000));
+
+    let (mut theirs, batches, _) = node.begin_sync_from(&mut young, 4_000);
+    node.replica.prepare_merge(&theirs, at(4_000));
+    node.merge_batches(&mut theirs, &batches, 4_000);
+    assert_eq!(node.count(4_000), 30);
 }
 
 #[test]
