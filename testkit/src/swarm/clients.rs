@@ -9,6 +9,7 @@ use super::{
     script::{Key, Settle},
     secs,
     setup::{BURST, Fault, LONG_BAN, PLAN, Scope},
+    spread::Publisher,
     world::{Process, ProcessId, Stage, World, name_of},
 };
 
@@ -71,7 +72,7 @@ impl World<'_> {
     }
 
     pub fn request(&mut self, process: ProcessId, key: Key, cost: u64, names_plan: bool, settle: Option<Settle>) {
-        let address = self.processes[process].address;
+        let (address, publisher) = (self.processes[process].address, self.publisher(process));
         let (digest, decision) = self
             .cluster
             .on_terms(address, target(key, names_plan), |terms, now| (terms.digest, terms.decide(cost, || now)));
@@ -80,7 +81,7 @@ impl World<'_> {
         if key.0 == Scope::Fast {
             self.check_fast_decision(key, cost, &decision);
         } else if decision.allowed {
-            self.note_admission(admission, (key.0, digest), cost, process);
+            self.note_admission(admission, (key.0, digest), cost, publisher);
         }
         let Some(Settle { after, seat: settling_seat, refund }) = settle.filter(|_| decision.allowed) else { return };
         *self.clients.reservations.entry(key).or_default() += 1;
@@ -93,6 +94,7 @@ impl World<'_> {
                 if stage != Stage::Ready {
                     return;
                 }
+                let publisher = world.publisher(settling);
                 let refunded = world.cluster.on_terms(address, target(key, names_plan), |terms, now| {
                     terms.takes_refund(&decision, after, || now).then(|| (terms.digest, terms.refund(refund, || now)))
                 });
@@ -104,7 +106,7 @@ impl World<'_> {
                     world.fail(Some(key), "a refund reached another window than its admission".to_owned());
                 }
                 let id = world.ledger.new_id();
-                world.note_refund(id, (key.0, digest), refund, [process, settling]);
+                world.note_refund(id, (key.0, digest), refund, process, publisher);
                 world.note_settlement(id, admission);
             });
         });
@@ -124,7 +126,7 @@ impl World<'_> {
         }
     }
 
-    fn note_admission(&mut self, id: u64, count: CountId, cost: u64, process: ProcessId) {
+    fn note_admission(&mut self, id: u64, count: CountId, cost: u64, publisher: Publisher) {
         let [_, late_refunds] = self.lacked(None, count);
         let account = self.ledger.account(count);
         account.used += cost;
@@ -133,10 +135,11 @@ impl World<'_> {
         if count.0 == Scope::Slow {
             account.allow(id, Exception::DebtLimit, -beyond.min(cost).cast_signed());
         }
-        self.note_update(id, count, cost.cast_signed(), &[process], false);
+        self.note_update(id, count, cost.cast_signed(), &[publisher], false);
     }
 
-    fn note_refund(&mut self, id: u64, count: CountId, permits: u64, [admitting, process]: [ProcessId; 2]) {
+    fn note_refund(&mut self, id: u64, count: CountId, permits: u64, admitting: ProcessId, publisher: Publisher) {
+        let process = publisher.process;
         let account = self.ledger.account(count);
         // This node may have cancelled the admission with permits that were returned twice, and its peers may not.
         let twice = account.allowed(false).filter(|(exception, _)| *exception == Exception::RefundedTwice);
@@ -169,7 +172,7 @@ impl World<'_> {
         } else if surplus != 0 {
             self.ledger.allow(count, Exception::RefundedTwice, twice.min(permits - surplus).cast_signed());
         }
-        self.note_update(id, count, -permits.cast_signed(), &[process], false);
+        self.note_update(id, count, -permits.cast_signed(), &[publisher], false);
     }
 
     /// Returns whether all nodes have the exact count of a key, and no refund is to come.
@@ -186,6 +189,7 @@ impl World<'_> {
             return;
         }
         let returned = self.cluster.count_of(address, key.0.name(), digest);
+        let publisher = self.publisher(process);
         self.cluster.on_terms(address, target(key, false), |terms, now| _ = terms.refund(u64::MAX, || now));
         if key.0 == Scope::Fast {
             return;
@@ -204,7 +208,7 @@ impl World<'_> {
         self.ledger.allow(count, Exception::ResetOfAnOldCount, left.cast_signed());
         self.ledger.allow(count, Exception::ResetOfAnOldCount, -higher.min(surplus).cast_signed());
         self.ledger.allow(count, Exception::RefundedTwice, -refunded.cast_signed());
-        self.note_update(id, count, -most.cast_signed(), &[process], false);
+        self.note_update(id, count, -most.cast_signed(), &[publisher], false);
     }
 
     /// Bans a key, or lifts its ban if `length` is `None`.

@@ -22,8 +22,6 @@ pub enum Exception {
     PartialMerge,
     /// A node forgot the run of the update before it had received the update.
     ForgottenRun,
-    /// A log dropped the update within a flush interval, while its datagram may still have been in transit.
-    DroppedInTransit,
     /// The resetting node had not received some updates of the key.
     ResetOfAnOldCount,
     /// A refund found its node's bucket too full, and a fault has delayed the admission, or another refund has cancelled it.

@@ -41,6 +41,14 @@ pub struct Update {
     at: Duration,
 }
 
+/// A process that may have to publish an update.
+#[derive(Clone, Copy, Debug)]
+pub struct Publisher {
+    pub process: ProcessId,
+    /// The last version of the process before the update.
+    after: Version,
+}
+
 #[derive(Clone, Copy, Debug)]
 enum State {
     /// The origin has to publish the update by the time that it has been running for this long.
@@ -61,8 +69,15 @@ impl World<'_> {
     /// Time for the steps of a flush, in addition to `sync_interval`.
     const FLUSH_TIME: Duration = millis(100);
 
-    /// Records an update of the request `id` that one of the `origins` has to publish.
-    pub fn note_update(&mut self, id: u64, count: CountId, permits: i64, origins: &[ProcessId], is_strict: bool) {
+    /// Returns a process as the publisher of its next update. Call this before the change, because a node publishes an
+    /// urgent update at once.
+    pub fn publisher(&self, process: ProcessId) -> Publisher {
+        Publisher { process, after: self.cluster.engine(self.processes[process].address).log().own_version() }
+    }
+
+    /// Records an update of the request `id` that one of the `publishers` has to publish.
+    pub fn note_update(&mut self, id: u64, count: CountId, permits: i64, publishers: &[Publisher], is_strict: bool) {
+        let origins: Vec<ProcessId> = publishers.iter().map(|publisher| publisher.process).collect();
         if !self.setup.is_extreme() {
             let origin = (count.0 != Scope::Vouchers).then_some(origins[0]);
             self.losses.record(count, Change { id, permits, origin, at: self.cluster.now });
@@ -72,11 +87,10 @@ impl World<'_> {
             (other.is_contested, is_contested) = (true, true);
         }
         self.ledger.account(count).refunded += permits.min(0).unsigned_abs();
-        for &origin in origins {
+        for &Publisher { process: origin, after } in publishers {
             let (state, at) = (self.due(origin), self.cluster.now);
             let [lacked, _] = self.lacked(Some(origin), count);
             let may_wait = permits < 0 && !is_strict && lacked > *self.ledger.account(count).range().start();
-            let after = self.cluster.engine(self.processes[origin].address).log().own_version();
             self.updates.push(Update {
                 after,
                 may_wait,
@@ -220,9 +234,6 @@ impl World<'_> {
             }
             let may_be_lost_alone =
                 if update.permits < 0 { update.admitted_after.is_none() } else { update.is_contested };
-            let is_dropped = |id: &ProcessId| {
-                self.cluster.engine(self.processes[*id].address).log().dropped_version(origin.run) > update.after
-            };
             let has_forgotten = |id: &ProcessId| {
                 let Process { address, ref received, .. } = self.processes[*id];
                 received[update.origin] != Version::NONE
@@ -231,10 +242,6 @@ impl World<'_> {
             };
             if running.iter().any(has_forgotten) {
                 self.ledger.account(update.count).allow(update.id, Exception::ForgottenRun, -update.permits);
-            }
-            let is_link_slow = self.last_bad_link >= update.at;
-            if matches!(update.state, State::Due(_)) && is_link_slow && running.iter().any(is_dropped) {
-                self.ledger.account(update.count).allow(update.id, Exception::DroppedInTransit, update.permits);
             }
             // A count that a partial merge has changed is excused only if a node has reported it.
             if may_merge_partially && has_partial_merge {
