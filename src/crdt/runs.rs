@@ -46,6 +46,8 @@ pub(super) struct Run {
     pub(super) retired: Option<Epoch>,
     /// The highest version of any dropped cell.
     pub(super) dropped_version: Version,
+    /// The highest version among the cells that have arrived in records.
+    pub(super) recorded_version: Version,
     /// The highest version of any cell that a later epoch has replaced.
     pub(super) replaced: Version,
     /// When the run published the newest cell that the log has received; `None` if it has received none.
@@ -66,6 +68,7 @@ impl Run {
             dropped: None,
             retired: None,
             dropped_version: Version::NONE,
+            recorded_version: Version::NONE,
             replaced: Version::NONE,
             updated: None,
             in_doubt: Version::NONE,

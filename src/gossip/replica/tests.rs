@@ -247,15 +247,13 @@ fn frame_counts_once_if_the_log_has_dropped_its_cell_from_a_record() {
 }
 
 #[test]
-fn frame_that_a_dropped_cell_has_overtaken_counts_after_an_exchange() {
+fn frame_counts_if_the_log_has_dropped_only_the_cell_of_a_later_frame() {
     let [mut peer, mut node] = cluster();
-    let Push(sender, frame, _) = peer.change(KEY, 10, 1_000);
+    let overtaken = peer.change(KEY, 10, 1_000);
     node.receive(&peer.change(u8::MAX, 1, 1_000));
-    node.fill_log(1_001).iter().for_each(|push| peer.receive(push));
-    let times = MergeTimes { as_of: at(1_002), now: at(1_002) };
-    node.replica.merge_frame(sender, &frame, false, times, &mut Stats::default());
-    node.sync_from(&mut peer, 2_000);
-    assert_eq!(node.count(2_000), 10);
+    node.fill_log(1_001);
+    node.receive(&overtaken);
+    assert_eq!(node.count(1_002), 10);
 }
 
 #[test]

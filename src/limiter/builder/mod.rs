@@ -220,8 +220,8 @@ impl Builder {
     ///   scopes need these, the earlier they refuse.
     /// - If a key uses shared buckets, it gets no refunds, and a new node learns of it only if it was used recently.
     ///   With another plan, it starts anew, except in a window. If you lower its quota, it may get one extra burst.
-    /// - If a flood replaces the whole update log while a datagram is in transit, the node ignores that datagram. Its
-    ///   updates arrive with the next sync, which may be a partial merge.
+    /// - If a sync overtakes a datagram, and a flood then replaces the whole update log, the node ignores that datagram.
+    ///   Its other updates arrive with the next sync, which may be a partial merge.
     /// - A scope that fails closed sends a copy of each admission to a second node. If a flood replaces that node's
     ///   whole update log while the copy is in transit, the admission can count twice, without a warning.
     /// - If a node's clock is ahead, it evicts the counts of the right window first.
