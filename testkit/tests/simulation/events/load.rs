@@ -220,7 +220,9 @@ pub fn bills(case: Case, seed: u64) -> Bills {
                 bills.refused += 1;
             }
         }
-        while let Some((_, node, key)) = open.pop_front_if(|(due, ..)| *due <= at) {
+        while open.front().is_some_and(|(due, ..)| *due <= at)
+            && let Some((_, node, key)) = open.pop_front()
+        {
             if service.cluster.is_frozen(node) {
                 open.push_back((at + 300, node, key));
             } else if service.cluster.running_nodes().contains(&node) {
