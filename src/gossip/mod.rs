@@ -76,7 +76,9 @@ pub use config::{EngineConfig, Limits, Pace, Preset, STALL_TIMEOUT, Summing};
 pub use counts::{CountsStatus, Port};
 pub use engine::Engine;
 pub(crate) use exact::TURN_RENEWAL;
-pub use exact::{InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StrictCallers, Ticket, WhenSilent};
+pub use exact::{
+    Fallback, InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StrictCallers, Ticket, WhenSilent,
+};
 pub use exchanges::{StreamCommand, StreamId};
 pub use membership::{Member, MemberState};
 pub use non_members::NonMembers;

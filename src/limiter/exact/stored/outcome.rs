@@ -5,6 +5,7 @@
 
 use crate::{
     bucket::Basis,
+    gossip::Fallback,
     limiter::exact::OnTimeout,
     rate_limiter::{Op, Purpose},
     stores::redis::Reach,
@@ -34,19 +35,8 @@ pub(super) struct Facts {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Outcome {
-    pub(super) on_node: OnNode,
+    pub(super) on_node: Fallback,
     pub(super) in_redis: InRedis,
-}
-
-/// How the node answers the caller.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OnNode {
-    /// It performs the operation on the local count.
-    Perform,
-    /// It returns the key's state, and changes no count.
-    Report,
-    Refuse,
-    Fail,
 }
 
 /// What becomes of the call.
@@ -67,19 +57,19 @@ pub(super) enum InRedis {
 impl Facts {
     pub(super) fn outcome(&self) -> Outcome {
         let (on_node, in_redis) = match (self.on_timeout, self.op) {
-            (OnTimeout::Decide, Op::Peek) => (OnNode::Perform, InRedis::Leave),
-            (OnTimeout::Refuse, Op::Peek) => (OnNode::Refuse, InRedis::Leave),
-            (OnTimeout::Fail, Op::Peek) => (OnNode::Fail, InRedis::Leave),
-            (OnTimeout::Decide, Op::Decide { .. }) => (OnNode::Perform, self.after_local_decision()),
-            (OnTimeout::Refuse, Op::Decide { .. }) => (OnNode::Refuse, InRedis::Withdraw),
-            (OnTimeout::Fail, Op::Decide { .. }) => (OnNode::Fail, InRedis::Withdraw),
+            (OnTimeout::Decide, Op::Peek) => (Fallback::Perform, InRedis::Leave),
+            (OnTimeout::Refuse, Op::Peek) => (Fallback::Refuse, InRedis::Leave),
+            (OnTimeout::Fail, Op::Peek) => (Fallback::Fail, InRedis::Leave),
+            (OnTimeout::Decide, Op::Decide { .. }) => (Fallback::Perform, self.after_local_decision()),
+            (OnTimeout::Refuse, Op::Decide { .. }) => (Fallback::Refuse, InRedis::Withdraw),
+            (OnTimeout::Fail, Op::Decide { .. }) => (Fallback::Fail, InRedis::Withdraw),
             (OnTimeout::Decide | OnTimeout::Refuse, Op::Charge) => self.charge(),
-            (OnTimeout::Decide, Op::Refund) if self.is_refund_local() => (OnNode::Perform, InRedis::Leave),
-            (OnTimeout::Decide, Op::Refund) => (OnNode::Report, self.delivery()),
-            (OnTimeout::Refuse, Op::Refund) => (OnNode::Refuse, self.delivery()),
+            (OnTimeout::Decide, Op::Refund) if self.is_refund_local() => (Fallback::Perform, InRedis::Leave),
+            (OnTimeout::Decide, Op::Refund) => (Fallback::Report, self.delivery()),
+            (OnTimeout::Refuse, Op::Refund) => (Fallback::Refuse, self.delivery()),
             // The caller gets an error, and may repeat the call.
-            (OnTimeout::Fail, _) if self.purpose == Purpose::Direct => (OnNode::Fail, InRedis::Leave),
-            (OnTimeout::Fail, Op::Charge | Op::Refund) => (OnNode::Fail, self.delivery()),
+            (OnTimeout::Fail, _) if self.purpose == Purpose::Direct => (Fallback::Fail, InRedis::Leave),
+            (OnTimeout::Fail, Op::Charge | Op::Refund) => (Fallback::Fail, self.delivery()),
         };
         Outcome { on_node, in_redis }
     }
@@ -89,7 +79,7 @@ impl Facts {
         if self.is_carried || self.is_estimate { InRedis::Withdraw } else { InRedis::WithdrawIfRefused }
     }
 
-    fn charge(&self) -> (OnNode, InRedis) {
+    fn charge(&self) -> (Fallback, InRedis) {
         let is_delivered = match self.purpose {
             // No later call would carry the local count.
             _ if self.is_carried && self.is_closing => true,
@@ -102,10 +92,10 @@ impl Facts {
             }
         };
         match (is_delivered, self.is_carried) {
-            (true, true) => (OnNode::Report, self.delivery()),
-            (true, false) => (OnNode::Perform, self.delivery()),
-            (false, true) => (OnNode::Perform, InRedis::Withdraw),
-            (false, false) => (OnNode::Perform, InRedis::Leave),
+            (true, true) => (Fallback::Report, self.delivery()),
+            (true, false) => (Fallback::Perform, self.delivery()),
+            (false, true) => (Fallback::Perform, InRedis::Withdraw),
+            (false, false) => (Fallback::Perform, InRedis::Leave),
         }
     }
 
@@ -130,6 +120,8 @@ impl Facts {
 
 #[cfg(test)]
 mod tests {
+    use crate::gossip::Reply;
+
     use super::*;
 
     const REQUEST: Op = Op::Decide { keep: 0 };
@@ -167,14 +159,14 @@ mod tests {
             let Facts { op, purpose, on_timeout, reach, is_reset, is_carried, .. } = facts;
             let outcome @ Outcome { on_node, in_redis } = facts.outcome();
             let check = |rule, applies: bool, holds: bool| assert!(!applies || holds, "{rule}: {facts:?} {outcome:?}");
-            let is_local = on_node == OnNode::Perform;
+            let is_local = on_node == Fallback::Perform;
             let is_delivered = matches!(in_redis, InRedis::Deliver | InRedis::DeliverAlone);
             let in_call = is_delivered || (reach == Reach::MayCount && in_redis != InRedis::Withdraw);
             let in_count = is_local && is_carried;
             let decides = on_timeout == OnTimeout::Decide;
             let fails = on_timeout == OnTimeout::Fail;
 
-            check("only Fail returns errors", true, fails == (on_node == OnNode::Fail));
+            check("only Fail returns errors", true, fails == (on_node == Fallback::Fail));
             check("one way to Redis", op != Op::Peek, !(in_call && in_count));
             check("the caller may repeat a call", fails && purpose == Purpose::Direct, !is_delivered);
             match op {
@@ -201,6 +193,46 @@ mod tests {
                     check("the local count does not fall in a stall", facts.is_stalled, !is_local);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn members_and_redis_answer_alike_except_where_intended() {
+        use Fallback::{Fail, Perform, Refuse, Report};
+        // The answers without an owner, after a member's timeout, and after any failure of Redis.
+        let table: [(_, _, _, _, &[_]); 12] = [
+            (OnTimeout::Decide, REQUEST, Perform, Perform, &[Perform]),
+            (OnTimeout::Decide, Op::Peek, Perform, Perform, &[Perform]),
+            // A charge that a task delivers to Redis must stay out of a count that later calls carry.
+            (OnTimeout::Decide, Op::Charge, Perform, Perform, &[Perform, Report]),
+            // Only beside Redis can the permits of a refund be in a separate local count.
+            (OnTimeout::Decide, Op::Refund, Perform, Report, &[Perform, Report]),
+            (OnTimeout::Refuse, REQUEST, Refuse, Refuse, &[Refuse]),
+            (OnTimeout::Refuse, Op::Peek, Refuse, Refuse, &[Refuse]),
+            (OnTimeout::Refuse, Op::Charge, Perform, Perform, &[Perform, Report]),
+            // A node has a copy of a member's count to report, but no copy of the count in Redis.
+            (OnTimeout::Refuse, Op::Refund, Perform, Report, &[Refuse]),
+            (OnTimeout::Fail, REQUEST, Fail, Fail, &[Fail]),
+            (OnTimeout::Fail, Op::Peek, Fail, Fail, &[Fail]),
+            (OnTimeout::Fail, Op::Charge, Perform, Fail, &[Fail]),
+            (OnTimeout::Fail, Op::Refund, Perform, Fail, &[Fail]),
+        ];
+        let cases = all_cases();
+        for (policy, op, without_owner, after_timeout, with_redis) in table {
+            let row = format!("{policy:?}, {op:?}");
+            assert_eq!(policy.fallback(op, Reply::NoOwner), without_owner, "{row}");
+            assert_eq!(policy.fallback(op, Reply::TimedOut), after_timeout, "{row}");
+            assert_eq!(policy.fallback(op, Reply::Postponed), after_timeout, "{row}");
+
+            // No task delivers the charge of a settlement to a member, so the node counts it.
+            let settled = if op == Op::Charge { Perform } else { after_timeout };
+            assert_eq!(policy.for_settlement(op).fallback(op, Reply::TimedOut), settled, "{row}");
+
+            let in_row = cases.iter().filter(|facts| (facts.on_timeout, facts.op) == (policy, op));
+            let mut answers: Vec<_> = in_row.map(|facts| facts.outcome().on_node).collect();
+            answers.sort_by_key(|answer| *answer as u8);
+            answers.dedup();
+            assert_eq!(answers, with_redis, "{row}");
         }
     }
 }
