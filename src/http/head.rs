@@ -111,6 +111,11 @@ impl<'a> ResponseHead<'a> {
         grpc::status(self.headers)
     }
 
+    /// Returns whether the head reports a success. A failed gRPC call also has status 200.
+    pub(super) fn is_success(&self) -> bool {
+        self.status.is_success() && self.grpc_status().is_none_or(|code| code == 0)
+    }
+
     /// Returns the header fields.
     pub fn headers(&self) -> &'a HeaderMap {
         self.headers

@@ -31,8 +31,9 @@
 //! - **Block, exempt or reset a client:** pass its key from [`key::of`] to a method of the [`Scope`](crate::Scope).
 //! - **Apply several limits to a request:** [`Limit::and`]. If one limit refuses the request, none is charged. Stacked
 //!   layers behave differently: if the inner layer refuses a request, the outer layer has already charged it.
-//! - **Choose the limit by request,** for example by plan: [`Limit::resolve`]. The [`Rules`](crate::Rules) of a scope
-//!   need no setting in the layer.
+//! - **Limit customers by plan:** [`Limit::from_extension`], with [`Limit::or`] for guests. The [`Rules`](crate::Rules)
+//!   of a scope need no setting in the layer.
+//! - **Limit only some requests:** [`Limit::resolve`].
 //! - **Limit concurrency,** or how many requests run at the same time: [`InFlightLayer`].
 //! - **Limit logins:** use [the recipe for logins](crate::guide::choosing#logins), which holds in a burst. To count only
 //!   failures, or to ban the client, add a [lockout](crate::guide::middleware#lockouts).

@@ -1,4 +1,4 @@
-//! The warning about requests that pass a limit because its limiter has failed.
+//! The log lines about requests to which the layer cannot apply a limit.
 
 use std::{fmt::Display, time::Duration};
 
@@ -14,9 +14,7 @@ pub(super) fn log_skipped_limit(limit: &str, error: &dyn Display) {
     static OUTAGE: Mutex<Outage> = Mutex::new(Outage::NONE);
 
     tracing::debug!(%error, "rate limiter unavailable; allowing request");
-    // The layer has no clock of its own. A step of the wall clock at most repeats or omits a few warnings.
-    let now = Timestamp::from_millis(wall_millis());
-    let Some(count) = OUTAGE.lock().record(now) else { return };
+    let Some(count) = OUTAGE.lock().record(now()) else { return };
     tracing::warn!(
         limit,
         %error,
@@ -24,6 +22,23 @@ pub(super) fn log_skipped_limit(limit: &str, error: &dyn Display) {
         remedy = "to refuse them, give the layer OnError::Refuse",
         "rate limiter failed; admitting requests without this limit"
     );
+}
+
+/// Logs that the function of [`Limit::from_extension`](super::Limit::from_extension) has failed.
+#[cold]
+pub(super) fn log_unknown_limit(extension: &str, error: &dyn Display) {
+    /// Maximum number of characters of the error, which may quote the request.
+    const MAX_ERROR_LEN: usize = 256;
+    static OUTAGE: Mutex<Outage> = Mutex::new(Outage::NONE);
+
+    let Some(count) = OUTAGE.lock().record(now()) else { return };
+    let error: String = error.to_string().chars().take(MAX_ERROR_LEN).collect();
+    tracing::error!(extension, error, count, "cannot choose the caller's limit; refusing request");
+}
+
+/// The layer has no clock of its own. A step of the wall clock at most repeats or omits a few lines.
+fn now() -> Timestamp {
+    Timestamp::from_millis(wall_millis())
 }
 
 /// The errors since the last quiet period. A success ends no outage, because a silent owner affects only its own keys.

@@ -15,6 +15,7 @@ mod debug_output;
 #[cfg(target_os = "linux")]
 mod forks;
 mod in_flight_layer;
+mod layer_logs;
 mod logs;
 mod metrics;
 mod panics;
