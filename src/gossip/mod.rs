@@ -30,7 +30,6 @@
 //! | `state_exchange`, `transfer` | the steps of one exchange, and the data that a node sends in it |
 //! | `lineage` | which updates a node's levels contain, and whose levels are better |
 //! | `restoration`, `origin` | the start from snapshots, and the snapshots without a log that the levels include |
-//! | `refusals` | a cache of the owners' refusals |
 //! | **Bytes** | |
 //! | `wire`, `seal` | the format of each message, and the encryption of frames |
 //! | **Reports** | |
@@ -59,7 +58,6 @@ mod phase;
 mod problem;
 mod publish;
 mod rare_paths;
-mod refusals;
 mod replica;
 mod restoration;
 mod roster;
@@ -89,7 +87,6 @@ pub use partition::PartitionPolicy;
 pub use peer::PeerHealth;
 pub use problem::{Problem, ProblemKind};
 pub use rare_paths::RarePath;
-pub use refusals::Refusals;
 pub use replica::{LogEntry, UnmatchedKind};
 pub use restoration::Restoration;
 pub use seal::{Sealing, SecretError, Secrets};

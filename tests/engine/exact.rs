@@ -3,6 +3,7 @@
 use peerlimit::{
     Op,
     gossip::wire::{AnswerFrame, HEADER_LEN, MAX_DATAGRAM, MAX_REQUESTS, OwnerRequest, RequestFrame},
+    table::Refusals,
 };
 
 use super::*;

@@ -19,6 +19,7 @@
 //! | `scenario` | scenarios as data (nodes, load, faults, checks), and their runs |
 //! | `catalog` | the scenarios that measure accuracy, with their targets |
 //! | `fleet` | the scenario with many nodes and many keys |
+//! | `service` | limits of all kinds on the same nodes, and their busy callers |
 //! | `cluster` | the nodes, the event queue and the virtual clocks |
 //! | `network` | links and partitions |
 //! | `oracle` | the central bucket, and the counts to compare with it |
@@ -29,6 +30,7 @@ pub mod fleet;
 pub mod network;
 pub mod oracle;
 pub mod scenario;
+pub mod service;
 
 use std::{
     fmt,

@@ -62,6 +62,20 @@ async fn cluster_with_a_secret_admits_exactly_the_burst() {
     admits_exactly_the_burst(Some(Secrets::new([[7; 32]]).unwrap())).await;
 }
 
+#[tokio::test]
+async fn handles_of_a_scope_share_its_cached_refusals() {
+    let first = node(None, None).await;
+    let second = node(Some(&first), None).await;
+    eventually("two members", || first.members().len() == 2 && second.members().len() == 2).await;
+    assert!(exact(&first).check_n("ann", 100).await.unwrap().allowed);
+    eventually("the count arrives", || first.scope("exact", SLOW).peek("ann").remaining == 0).await;
+    assert!(!exact(&first).check("ann").await.unwrap().allowed);
+    let cached = || exact(&first).call_now(Op::Decide { keep: 0 }, b"ann", 1).map(|answer| answer.unwrap().allowed);
+    assert_eq!(cached(), Some(false));
+    let _state = exact(&first).refund(b"ann", 1).await.unwrap();
+    assert_eq!(cached(), None);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exact_scope_works_with_reservations_failover_and_middleware() {
     use http::{Request, Response};

@@ -1,0 +1,160 @@
+//! A cache of refusals, which saves asking a key's owner again.
+
+use std::{
+    fmt,
+    hash::{BuildHasher, RandomState},
+    time::Duration,
+};
+
+use hashbrown::HashTable;
+
+use crate::{
+    bucket::{Decision, Depletion, Tat, Timestamp},
+    crdt::Digest,
+};
+
+use super::{Meter, Table};
+
+/// A cache of recent refusals from key owners, for all handles of one scope.
+///
+/// If the node knows that a key has no permits left, it refuses requests without asking the owner. So a flood of
+/// requests for this key causes no datagrams.
+#[derive(Default)]
+pub struct Refusals {
+    /// A ring of up to [`Self::MAX_KEYS`] entries.
+    entries: Vec<OwnerRefusal>,
+    /// The place of the next new key. In a full ring, the oldest key is there.
+    next: u16,
+    /// The place of each entry.
+    places: HashTable<u16>,
+    hasher: RandomState,
+}
+
+struct OwnerRefusal {
+    digest: Digest,
+    /// When the answer arrived.
+    at: Timestamp,
+    /// The depletion of the owner's bucket at that time, overestimated by up to one round trip.
+    depletion: Depletion,
+    /// Round-trip time to the owner. This is a recent maximum, because a single sample may be unusually short.
+    round_trip: Duration,
+    /// When the local bucket will be full again: the latest such time seen since the refusal. Only a refund or a quota
+    /// change can make the bucket refill earlier.
+    own_tat: Tat,
+    /// The name of the scope or plan, and the refill interval. Under others, `depletion` would stand for another
+    /// number of permits.
+    policy: (&'static str, u64),
+}
+
+impl Refusals {
+    /// The capacity, which takes less than 4 MiB. A further key replaces the oldest one, which then asks its owner once more.
+    const MAX_KEYS: u16 = 1 << 15;
+
+    /// Caches an owner's decision. An admission is stored only if the key is already cached. `sent` is when the request
+    /// was sent.
+    pub fn note(&mut self, meter: &Meter, digest: Digest, decision: &Decision, sent: Timestamp, now: Timestamp) {
+        let place = self.place_of(digest);
+        let before = place.map(|place| self.entries[place].round_trip);
+        if before.is_none() && decision.allowed {
+            return;
+        }
+        let depletion = Depletion::of(decision);
+        let policy = (decision.policy, meter.gcra.interval());
+        let round_trip = now.saturating_since(sent).max(before.unwrap_or_default() / 16 * 15);
+        let refusal = OwnerRefusal { digest, at: now, depletion, round_trip, own_tat: Tat::FULL, policy };
+        match place {
+            Some(place) => self.entries[place] = refusal,
+            None => self.add(refusal),
+        }
+    }
+
+    fn place_of(&self, digest: Digest) -> Option<usize> {
+        if self.entries.is_empty() {
+            return None;
+        }
+        let has_digest = |place: &u16| self.entries[usize::from(*place)].digest == digest;
+        self.places.find(self.hasher.hash_one(digest), has_digest).copied().map(usize::from)
+    }
+
+    fn add(&mut self, refusal: OwnerRefusal) {
+        let Self { entries, next, places, hasher } = self;
+        if let Some(oldest) = entries.get_mut(usize::from(*next)) {
+            if let Ok(place) = places.find_entry(hasher.hash_one(oldest.digest), |place| *place == *next) {
+                place.remove();
+            }
+            *oldest = refusal;
+        } else {
+            entries.push(refusal);
+        }
+        let hash_at = |place: &u16| hasher.hash_one(entries[usize::from(*place)].digest);
+        places.insert_unique(hash_at(next), *next, hash_at);
+        *next = (*next + 1) % Self::MAX_KEYS;
+        debug_assert_eq!(places.len(), entries.len());
+    }
+
+    /// Returns a refusal if the owner would certainly refuse the request. Returns `None` if this node has to ask the
+    /// owner.
+    ///
+    /// After a refusal, this node asks the owner again in three cases:
+    ///
+    /// - This node's own bucket has enough permits, so the owner's bucket may have enough too.
+    /// - Permits were refunded or the quota was raised, so the owner may have enough permits again.
+    /// - The owner's bucket may refill enough within a round trip. Refusing here would be unfair: the owner's own
+    ///   callers would get every new permit.
+    pub fn repeat(
+        &mut self,
+        table: &Table,
+        meter: &Meter,
+        digest: Digest,
+        cost: u64,
+        now: Timestamp,
+    ) -> Option<Decision> {
+        let place = self.place_of(digest)?;
+        let OwnerRefusal { at, depletion, round_trip, own_tat, policy, .. } = &mut self.entries[place];
+        if *policy != (meter.name, meter.gcra.interval()) {
+            return None;
+        }
+        let meter = &table.effective_meter(meter, digest, now);
+        let own = table.peek(meter, digest, cost, now);
+        let tat = meter.gcra.full_after(*depletion, *at);
+        let own_tat_now = meter.gcra.full_after(Depletion::of(&own), now);
+        *own_tat = own_tat_now.max(*own_tat);
+        // Look two round trips ahead: asking the owner takes up to one, and `tat` may be up to one too late.
+        let latest = now.saturating_add(*round_trip * 2);
+        let is_certain = !own.allowed && own_tat_now == *own_tat && meter.gcra.admit(tat, latest, cost).is_none();
+        is_certain.then(|| meter.gcra.refused(tat, now, cost).by(meter.name))
+    }
+}
+
+impl fmt::Debug for Refusals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Refusals").field("keys", &self.entries.len()).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{bucket::Quota, table::TableOptions};
+
+    use super::*;
+
+    #[test]
+    fn newest_keys_stay_cached_in_less_than_4_mib() {
+        const KEYS: u32 = 80_000;
+        let table = Table::new(TableOptions { max_keys: 1 << 18, publish: false, seed: [1, 2] });
+        let scope = table.scopes().get_or_add("", Quota::per_day(1));
+        let (meter, now) = (scope.meter(), Timestamp::from_millis(1));
+        let digest = |key: u32| scope.digest(&key.to_be_bytes());
+        let mut refusals = Refusals::default();
+        for key in 0..KEYS {
+            for _admission_and_refusal in 0..2 {
+                refusals.note(&meter, digest(key), &table.decide(&meter, digest(key), 1, now), now, now);
+            }
+        }
+        let cached = (0..KEYS).filter(|key| refusals.repeat(&table, &meter, digest(*key), 1, now).is_some());
+        assert!(cached.eq(KEYS - u32::from(Refusals::MAX_KEYS)..KEYS));
+        // The index doubles at most once more, when removals have worn it out.
+        let bytes = refusals.entries.capacity() * size_of::<OwnerRefusal>() + 2 * refusals.places.allocation_size();
+        assert!(bytes < 4 << 20, "{bytes}");
+    }
+}
