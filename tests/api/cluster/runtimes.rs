@@ -1,8 +1,8 @@
 //! Checks that gossip and requests do not block each other if they share a single thread, as in a container with one
 //! core.
 //!
-//! The tests do not measure time. One test counts how many times a busy task yields before an update arrives. The other
-//! test counts how many datagrams a node receives between two requests.
+//! The tests do not measure time. They count how many times a busy task yields before an update arrives, and how much
+//! a node receives or sends between two requests.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -11,6 +11,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread,
+    time::Duration,
 };
 
 use peerlimit::{Limiter, Quota, StaticDiscoverer};
@@ -110,4 +111,26 @@ async fn flood_of_datagrams_does_not_starve_requests() {
     eventually("all nodes see each other", || nodes.iter().all(|node| node.members().len() == 3)).await;
     assert!(nodes[0].check_n("user", 100).allowed);
     eventually("the nodes share their limit", || nodes.iter().all(|node| !node.peek("user").allowed)).await;
+}
+
+#[tokio::test]
+async fn other_tasks_run_between_the_frames_of_a_transfer() {
+    const KEYS: u64 = 6_000;
+    let builder = || Limiter::builder(Quota::per_day(100)).bind(([127, 0, 0, 1], 0).into());
+    let host = builder().start().await.unwrap();
+    (0..KEYS).for_each(|key| assert!(host.allow(key.to_be_bytes())));
+    eventually("the log has all keys", || host.stats().published == KEYS).await;
+    let newcomer = builder().discover(StaticDiscoverer::new([host.local_addr().unwrap().to_string()]));
+    let newcomer = newcomer.start().await.unwrap();
+    let (mut sent, mut most_at_once) = (host.stats().bytes_out, 0);
+    // Like a task that waits for a socket or a timer, this one runs only after tokio has polled these.
+    let watch = async {
+        while newcomer.stats().keys < KEYS {
+            yield_now().await;
+            let before = std::mem::replace(&mut sent, host.stats().bytes_out);
+            most_at_once = most_at_once.max(sent - before);
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), watch).await.unwrap();
+    assert!(most_at_once <= 64 * 1024 && sent > 2 * 64 * 1024, "{most_at_once} of {sent} bytes");
 }
