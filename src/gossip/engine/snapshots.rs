@@ -8,7 +8,7 @@ use crate::{
     gossip::{CountsStatus, EngineConfig, LogEntry, Restoration},
 };
 
-use super::{Engine, Phase, Publisher};
+use super::{Engine, Phase};
 
 impl Engine {
     /// Like [`Engine::new`], for a node that has restored snapshots. The restoration must have the same run.
@@ -28,7 +28,7 @@ impl Engine {
     /// Publishes one step of the pending permits, so that a snapshot has them. Returns the position of the next step;
     /// the first one is 0. Unlike the other inputs, this also works after the engine has left.
     pub fn publish_for_snapshot(&mut self, from: usize, now: Timestamp) -> Option<usize> {
-        let next = self.publisher().flush(from, Publisher::FLUSH_STEP, Vec::new(), now);
+        let next = self.publisher().flush_for_snapshot(from, now);
         if self.core.phase == Phase::Left {
             self.core.outbox.transmits.clear();
         }

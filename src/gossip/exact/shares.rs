@@ -5,19 +5,11 @@ use std::time::Duration;
 use crate::{
     bucket::Timestamp,
     crdt::{RunId, ScopedDigest},
-    gossip::{
-        Pace,
-        wire::{ExactMessage, OwnerRequest},
-    },
+    gossip::wire::{ExactMessage, OwnerRequest},
     rate_limiter::Op,
 };
 
 use super::{ExactScopes, Phase};
-
-/// Returns the time in which an admission reaches every member.
-pub(super) fn delivery_time(pace: &Pace) -> Duration {
-    pace.sync_interval.saturating_mul(3) / 2
-}
 
 impl ExactScopes<'_> {
     /// Opens or ends the shares of this node, after a change of the members or of its phase.
@@ -25,7 +17,7 @@ impl ExactScopes<'_> {
         let peers = &self.core.roster.peers;
         let are_open = self.core.phase == Phase::Ready && peers.values().all(|peer| peer.answers_recalls);
         let members = if are_open { peers.len() + 1 } else { 0 };
-        self.core.replica.table.set_shares(members, delivery_time(&self.core.config.pace));
+        self.core.replica.table.set_shares(members, self.core.config.pace.delivery_time());
     }
 
     /// Closes this node's share of a key, publishes its permits, and names the cell for which the owner must wait.
@@ -46,7 +38,9 @@ impl ExactScopes<'_> {
                 let version = self.core.replica.log().own_version_of(ScopedDigest { scope: spec.id(), digest });
                 latest = latest.max(version.map(|version| (version, digest)));
             }
-            self.publisher().send_queued(now);
+        }
+        if let Some((version, _)) = latest {
+            self.publisher().send_recalled(owner, number, version, now);
         }
         self.send_exact(owner, &ExactMessage::Recalled(number, key, latest));
     }

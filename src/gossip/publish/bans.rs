@@ -54,7 +54,7 @@ impl Publisher<'_> {
         let frames: Vec<Bytes> = bans.chunks(BANS_PER_DATAGRAM).filter_map(seal).collect();
         self.core.send_to_peers(&frames);
         // A flood of lockouts may add at most half of the datagram budget.
-        let datagrams = (frames.len() as u32 * BanPush::COPIES).saturating_mul(self.state.push.peers);
+        let datagrams = (frames.len() as u32 * BanPush::COPIES).saturating_mul(self.state.schedule.costs().peers());
         let cost = (Duration::from_secs(2) / self.core.config.pace.datagram_budget).saturating_mul(datagrams);
         let push = &mut self.state.bans;
         push.next_round = now.saturating_add(cost.max(BanPush::GAP));

@@ -52,6 +52,8 @@ pub(in super::super) struct Load {
     waiting: Gauge,
     /// The time in which the budget has slowed the pushes, and keys have exceeded their debt limit.
     overdrawing: Gauge,
+    /// When the flush was last stuck.
+    stuck: Option<Timestamp>,
     /// The table's excess at the last flush.
     excess: u64,
     /// The time in which the engine has waited for the CPU.
@@ -77,6 +79,7 @@ impl Load {
             is_under_pressure: false,
             waiting: Gauge::new(0.5, quarter),
             overdrawing: Gauge::new(0.1, 2 * quarter),
+            stuck: None,
             excess: 0,
             delays: Gauge::new(0.25, 2 * quarter),
             updates: 0,
@@ -118,7 +121,9 @@ impl Publisher<'_> {
     /// rounds can be too far apart. Call this once for each flush.
     pub(super) fn note_excess(&mut self, now: Timestamp) {
         let excess = self.core.replica.table.stats().excess;
-        if std::mem::replace(&mut self.state.load.excess, excess) < excess && self.state.push.is_slowed_by_budget(now) {
+        if std::mem::replace(&mut self.state.load.excess, excess) < excess
+            && self.state.schedule.is_slowed_by_budget(now)
+        {
             self.state.load.overdrawing.add(self.core.config.pace.sync_interval.min(Load::DELAYS[1]), now);
         }
     }
@@ -126,6 +131,9 @@ impl Publisher<'_> {
     /// Updates the pressure and the overload from the measurements.
     pub(in super::super) fn assess_load(&mut self, now: Timestamp) {
         let load = &mut self.state.load;
+        if self.state.schedule.is_flush_stuck() {
+            load.stuck = Some(now);
+        }
         let is_short_of_cpu = load.delays.has_tripped_within(Load::RECOVERY, now);
         let demand = &load.demand[usize::from(load.is_under_pressure || is_short_of_cpu)];
         let is_under_pressure = demand.has_tripped_within(Load::CALM, now);
@@ -137,6 +145,8 @@ impl Publisher<'_> {
             Some(Overload::Cpu)
         } else if has_tripped(&self.state.load.waiting) || has_tripped(&self.state.load.overdrawing) {
             Some(if self.state.sums.can_all_sum_minutes { Overload::Budget } else { Overload::NoSumming })
+        } else if self.state.load.stuck.is_some_and(|at| now.saturating_since(at) < Load::RECOVERY) {
+            Some(Overload::Budget)
         } else {
             None
         };

@@ -2,7 +2,9 @@
 //!
 //! | module | holds |
 //! |---|---|
-//! | `push` | early pushes, the periodic flush, and their pace |
+//! | `push` | early pushes, the periodic flush, and the queue of exact requests |
+//! | `schedule` | which of these is sent or resent next |
+//! | `sent` | the latest frames, for a recall that lacks one |
 //! | `rationing` | the choice of keys under pressure |
 //! | `load` | the measures of pressure and overload |
 //! | `sums` | summing, which sends the permits of a quiet key to one member |
@@ -14,6 +16,8 @@ mod load;
 mod push;
 mod rationing;
 mod refunds;
+mod schedule;
+mod sent;
 mod sums;
 
 #[cfg(test)]
@@ -29,11 +33,15 @@ use bans::BanPush;
 use load::Load;
 use push::Push;
 use rationing::Rationing;
+use schedule::Schedule;
+use sent::SentFrames;
 use sums::Sums;
 
 #[derive(Debug)]
 pub(super) struct PublishState {
     push: Push,
+    schedule: Schedule,
+    sent: SentFrames,
     pub(super) load: Load,
     rationing: Rationing,
     pub(super) sums: Sums,
@@ -51,7 +59,9 @@ pub(super) struct Publisher<'a> {
 impl PublishState {
     pub(super) fn new(pace: &Pace, first_flush: Timestamp) -> Self {
         Self {
-            push: Push::new(pace, first_flush),
+            push: Push::new(),
+            schedule: Schedule::new(pace, first_flush),
+            sent: SentFrames::default(),
             load: Load::new(),
             rationing: Rationing::default(),
             sums: Sums::default(),
@@ -61,19 +71,20 @@ impl PublishState {
     }
 
     pub(super) fn set_peers(&mut self, peers: usize) {
-        self.push.peers = u32::try_from(peers).unwrap_or(u32::MAX);
+        self.schedule.set_peers(peers);
     }
 
     pub(super) fn next_timeout(&self, core: &Core) -> Timestamp {
-        let push = &self.push;
+        let schedule = &self.schedule;
         let is_urgent = core.replica.table.is_urgent();
         let step = if self.is_rationing(core) {
-            self.rationing.next_timeout(push, is_urgent)
+            self.rationing.next_timeout(schedule, is_urgent)
         } else {
-            push.next_step(is_urgent)
+            schedule.flush_from().min(if is_urgent { schedule.push_from() } else { Timestamp::MAX })
         };
+        let queue = if self.push.has_queued() { schedule.queue_from() } else { Timestamp::MAX };
         let bans = self.bans.next_timeout(core.replica.table.bans().has_unpublished());
-        step.min(bans).min(push.next_timeout()).min(self.sums.next_timeout())
+        step.min(bans).min(queue).min(schedule.next_timeout()).min(self.sums.next_timeout())
     }
 
     fn is_rationing(&self, core: &Core) -> bool {
@@ -87,8 +98,8 @@ impl Publisher<'_> {
         self.send_queued_if_due(now);
         self.push_bans(now);
         self.push_urgent(now);
-        self.core.send_to_peers(&self.state.push.repeat(now));
-        if self.state.push.begin_flush(now) {
+        self.core.send_to_peers(&self.state.schedule.take_resends(now));
+        if self.state.schedule.begin_flush(now) {
             self.note_excess(now);
             self.match_crossed_refunds(now);
             self.publish_surplus_refunds(now);

@@ -12,7 +12,10 @@ use crate::{
     table::{BucketUse, ScopeIndex, Unpublished},
 };
 
-use super::{Publisher, push::Push};
+use super::{
+    Publisher,
+    schedule::{Kind, Schedule},
+};
 
 /// The urgent keys that wait for the next round.
 #[derive(Debug, Default)]
@@ -39,9 +42,9 @@ impl Rationing {
         self.candidates.len() < Self::MAX_CANDIDATES
     }
 
-    pub(super) fn next_timeout(&self, push: &Push, is_urgent: bool) -> Timestamp {
+    pub(super) fn next_timeout(&self, schedule: &Schedule, is_urgent: bool) -> Timestamp {
         let look = if is_urgent && self.has_room() { Timestamp::ZERO } else { Timestamp::MAX };
-        let round = if self.candidates.is_empty() { push.spare_from() } else { push.urgent_from() };
+        let round = if self.candidates.is_empty() { schedule.rationed_flush_from() } else { schedule.push_from() };
         look.min(round).max(self.next_look)
     }
 }
@@ -57,7 +60,7 @@ fn need(usage: BucketUse) -> f64 {
 impl Publisher<'_> {
     /// Reports the quiet keys among the urgent ones, and sends a round if the pace allows it.
     pub(super) fn ration(&mut self, now: Timestamp) {
-        if now < self.state.rationing.next_timeout(&self.state.push, self.core.replica.table.is_urgent()) {
+        if now < self.state.rationing.next_timeout(&self.state.schedule, self.core.replica.table.is_urgent()) {
             return;
         }
         self.state.rationing.next_look = now.saturating_add(self.core.config.pace.push_gap / 4);
@@ -70,47 +73,50 @@ impl Publisher<'_> {
             self.state.rationing.candidates.append(&mut keys);
         }
         let has_candidates = self.state.rationing.has_candidates();
-        if now >= if has_candidates { self.state.push.urgent_from() } else { self.state.push.spare_from() } {
+        if now
+            >= if has_candidates { self.state.schedule.push_from() } else { self.state.schedule.rationed_flush_from() }
+        {
             self.send_round(now);
         }
         self.send_reports(now);
     }
 
     fn send_round(&mut self, now: Timestamp) {
-        let is_overdue = self.state.push.is_flush_overdue(now);
-        let room = self.state.push.room(now);
+        let is_overdue = self.state.schedule.is_flush_overdue(now);
+        let room = self.room(now);
         let mut batch = Vec::new();
         let has_passed_over =
             self.take_neediest(room - if is_overdue { room / Rationing::FLUSH_PART } else { 0 }, &mut batch, now);
         let is_push = !batch.is_empty();
         // The flush only fills the frames, and leaves the pace's credit to the next urgent keys.
-        let filled = self.state.push.filled(batch.len()).min(room);
+        let filled = self.filled(batch.len()).min(room);
         let mut visits = 0;
-        while let Some(from) =
-            self.state.push.flush_position().filter(|_| batch.len() < filled && visits < Self::FLUSH_STEP)
+        let mut position = self.state.schedule.flush_position();
+        while batch.len() < filled
+            && visits < Self::FLUSH_STEP
+            && let Some(from) = position
         {
             let mut taken = Vec::new();
-            let next = self.core.replica.table.drain_dirty_from(from, filled - batch.len(), now, &mut taken);
-            if next.is_none() {
+            position = self.core.replica.table.drain_dirty_from(from, filled - batch.len(), now, &mut taken);
+            if position.is_none() {
                 // The keys without a bucket have this one chance in each flush, and their list is short.
                 self.core.replica.table.drain_shared(Self::FLUSH_STEP, now, &mut taken);
             }
-            self.state.push.advance_flush(next);
             visits += taken.len().max(1);
             taken.retain(|unpublished| !self.report_taken(unpublished, now));
             batch.append(&mut taken);
         }
-        let frames = self.publish(batch, now);
-        if has_passed_over || (is_overdue && self.state.push.flush_position().is_some()) {
-            self.state.load.note_waiting(self.state.push.cost(frames.len()), now);
+        let frames = self.publish(if is_push { Kind::Push } else { Kind::Flush }, batch, now);
+        self.core.stats.pushes += u64::from(is_push);
+        if visits != 0 {
+            self.state.schedule.advance_flush(position);
+        }
+        if has_passed_over || (is_overdue && position.is_some()) {
+            self.state.load.note_waiting(self.state.schedule.costs().of_batch(frames), now);
         }
         if has_passed_over {
             // Otherwise, the deferred keys would wait although the budget has room again.
-            self.state.push.ensure_flush(now);
-        }
-        if is_push {
-            self.core.stats.pushes += 1;
-            self.state.push.repeat_later(frames, 1, now);
+            self.state.schedule.ensure_flush(now);
         }
     }
 
@@ -143,7 +149,7 @@ impl Publisher<'_> {
     pub(super) fn note_updates(&mut self, updates: usize, now: Timestamp) {
         /// The number of deltas in a full frame.
         const PER_FRAME: f64 = 55.0;
-        let datagrams = updates as f64 * f64::from(self.state.push.peers) / PER_FRAME;
+        let datagrams = updates as f64 * f64::from(self.state.schedule.costs().peers()) / PER_FRAME;
         self.state
             .load
             .note_demand(Duration::from_secs_f64(datagrams / f64::from(self.core.config.pace.datagram_budget)), now);

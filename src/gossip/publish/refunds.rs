@@ -2,7 +2,7 @@
 
 use crate::{bucket::Timestamp, gossip::phase::Phase, table::Unpublished};
 
-use super::Publisher;
+use super::{Publisher, schedule::Kind};
 
 impl Publisher<'_> {
     /// Completes the refunds whose admissions a peer may never publish.
@@ -18,7 +18,7 @@ impl Publisher<'_> {
 
     /// Sends the refunds whose admissions may have gone only to a summer.
     pub(super) fn publish_surplus_refunds(&mut self, now: Timestamp) {
-        let room = self.state.push.room(now);
+        let room = self.room(now);
         let mut for_all = Vec::new();
         for refund in self.core.replica.table.take_surplus_refunds(now) {
             // The owner of an exact key has all its admissions.
@@ -48,7 +48,7 @@ impl Publisher<'_> {
     fn publish_unmatched(&mut self, refunds: Vec<Unpublished>, now: Timestamp) {
         if !refunds.is_empty() {
             refunds.iter().for_each(|refund| self.core.replica.apply_own_refund(refund, now, &mut self.core.stats));
-            self.publish(refunds, now);
+            self.publish(Kind::Flush, refunds, now);
         }
     }
 }

@@ -1,7 +1,16 @@
-use crate::gossip::{
-    tests::{Parts, addr, at},
-    wire::DeltaFrame,
+use std::time::Duration;
+
+use crate::{
+    bucket::{Quota, Window},
+    crdt::Version,
+    gossip::{
+        tests::{Parts, addr, at, run},
+        wire::DeltaFrame,
+    },
+    table::{KeyQuota, Unpublished},
 };
+
+use super::schedule::Kind;
 
 /// Runs the timers, and returns the total of each delta that is sent.
 fn sent_at(node: &mut Parts, millis: u64) -> Vec<u64> {
@@ -36,4 +45,65 @@ fn forced_flush_sends_one_frame_to_each_peer() {
     let [one, other] = node.transmits().try_into().unwrap();
     assert_eq!((one.to, other.to), (addr(2), addr(3)));
     assert_eq!(one.payload, other.payload);
+}
+
+/// Publishes one update for each quota and age. Returns the frames; the total of each delta is its age.
+fn frames_of(updates: &[(Quota, u64)]) -> Vec<DeltaFrame> {
+    let mut node = Parts::new(1, &[2]);
+    let scopes = node.core.replica.table.scopes();
+    let update = |&(quota, millis): &(Quota, u64)| {
+        let scope = scopes.get_or_add(&quota.to_string(), quota);
+        Unpublished {
+            scope: scope.index(),
+            digest: scope.digest(&millis.to_be_bytes()),
+            quota: Some(KeyQuota::new(None, quota)),
+            permits: millis,
+            is_refund: false,
+            age: Duration::from_millis(millis),
+        }
+    };
+    let updates = updates.iter().map(update).collect();
+    node.publisher().publish(Kind::Flush, updates, at(5_000));
+    let transmits = node.transmits();
+    let frames = transmits.iter().map(|transmit| node.decode(transmit));
+    frames.map(|frame| DeltaFrame::decode_as(frame.tag, frame.body).unwrap()).collect()
+}
+
+#[test]
+fn flush_has_two_headers_for_each_plan_with_a_window() {
+    let quotas = [Window::Minute, Window::Month].map(|window| Quota::per_calendar(1_000, window));
+    let updates: Vec<_> = (1..200).step_by(16).flat_map(|age| quotas.map(|quota| (quota, age))).collect();
+    let headers = frames_of(&updates).into_iter().map(|frame| frame.quotas.chunk_by(PartialEq::eq).count());
+    assert_eq!(headers.sum::<usize>(), 4);
+}
+
+/// A refund that waits on a peer cancels only admissions that seem at most 250 ms later.
+#[test]
+fn no_frame_makes_an_admission_seem_later_than_the_tolerance() {
+    let quotas = [Quota::per_calendar(5_000, Window::Month), Quota::per_day(5_000)];
+    for step in [7, 53, 97, 131] {
+        let ages = (1..2_000_u32).step_by(step).rev().map(u64::from);
+        for frame in frames_of(&quotas.into_iter().cycle().zip(ages).collect::<Vec<_>>()) {
+            assert!(frame.deltas.iter().all(|delta| u128::from(delta.to) <= frame.age.as_millis() + 250), "{frame:?}");
+        }
+    }
+}
+
+#[test]
+fn only_a_repeated_recall_gets_a_recent_frame_again_with_its_new_age() {
+    let mut node = Parts::new(1, &[2, 3]);
+    node.core.replica.table.close_share(node.scope.digest(b"key"), at(0));
+    for _ in 0..3 {
+        node.consume(1);
+        node.publisher().flush_now(at(0));
+    }
+    assert_eq!(node.transmits().len(), 6);
+    let mut resent = |(recall, millis)| {
+        node.publisher().send_recalled(run(3), recall, Version::from_raw(2), at(millis));
+        let transmit = node.transmits().pop()?;
+        let frame = DeltaFrame::decode(node.decode(&transmit).body).unwrap();
+        Some((transmit.to, frame.to.raw(), frame.age.as_millis()))
+    };
+    assert_eq!([(7, 1), (7, 4), (8, 9)].map(&mut resent), [None; 3]);
+    assert_eq!([(7, 10), (8, 300), (8, 301)].map(&mut resent), [Some((addr(3), 2, 10)), Some((addr(3), 2, 300)), None]);
 }

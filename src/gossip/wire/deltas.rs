@@ -55,6 +55,22 @@ impl DeltaFrame {
         Self::decode_as(Tag::Deltas, body)
     }
 
+    /// Returns [`from`](Self::from) of an encoded body, or `None` if the body is malformed.
+    pub fn version_before(body: &[u8]) -> Option<Version> {
+        let mut rest = body.get(DeltaWriter::AGE_LEN..)?;
+        decode(&mut rest).ok().map(Version::from_raw)
+    }
+
+    /// Returns a copy of an encoded body whose age is higher by `time`.
+    pub fn aged(body: &[u8], time: Duration) -> Vec<u8> {
+        let mut body = body.to_vec();
+        if let Some(age) = body.first_chunk_mut::<{ DeltaWriter::AGE_LEN }>() {
+            let millis = u16::try_from(time.as_millis()).unwrap_or(u16::MAX);
+            *age = u16::from_le_bytes(*age).saturating_add(millis).to_le_bytes();
+        }
+        body
+    }
+
     /// Decodes the body of a frame with either tag for deltas.
     ///
     /// # Errors
@@ -97,6 +113,8 @@ pub struct DeltaWriter {
     body: Vec<u8>,
     /// The age of the youngest delta in `body`.
     age: Duration,
+    /// The age of the oldest delta in `body`.
+    oldest: Duration,
     /// The version of the last delta.
     last: Version,
     /// The scope of the current group of deltas, and the offset of the group's count byte in `body`.
@@ -131,7 +149,7 @@ impl DeltaWriter {
             self.body.extend_from_slice(&[0; Self::AGE_LEN]);
             let written = encode(delta.version.raw().saturating_sub(1), &mut self.body);
             debug_assert!(written.is_ok(), "encoding an integer cannot fail");
-            (self.age, self.group) = (Duration::MAX, None);
+            (self.age, self.oldest, self.group) = (age, age, None);
         }
         match self.group {
             Some((scope, count_at)) if (scope, self.quota) == (delta.scope, quota) && self.body[count_at] < u8::MAX => {
@@ -148,12 +166,13 @@ impl DeltaWriter {
         self.body.extend_from_slice(&encoded);
         self.totals = (self.totals.0 + 1, self.totals.1 + encoded.len());
         self.age = self.age.min(age);
+        self.oldest = self.oldest.max(age);
         self.last = delta.version;
     }
 
-    /// Ends the current body if its age differs from `age` by more than `tolerance`.
+    /// Ends the current body if the age of any of its deltas differs from `age` by more than `tolerance`.
     pub fn separate_age(&mut self, age: Duration, tolerance: Duration) {
-        if self.age.abs_diff(age) > tolerance {
+        if self.age.abs_diff(age).max(self.oldest.abs_diff(age)) > tolerance {
             self.end_body();
         }
     }

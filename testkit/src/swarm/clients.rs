@@ -49,6 +49,7 @@ impl World<'_> {
         }
         self.create_summed_scope(address);
         self.create_sliding_scope(address);
+        self.neighbours.create_scopes(&mut self.cluster, address);
         self.load_rules(address);
     }
 

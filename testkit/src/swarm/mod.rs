@@ -20,6 +20,7 @@
 //! | `refills` | the clients of a mostly local quota that refills in a second or a minute |
 //! | `sums` | the clients of quotas per minute, whose keys are summed |
 //! | `sliding` | the client of a sliding window |
+//! | `neighbours` | busy limits in further scopes, and the delivery time of each admission |
 //! | `problems` | what nodes report in a healthy cluster, during a partition, and after the recovery |
 //! | `ledger` | the central counts, and the exceptions |
 //! | `spread` | which process has received which update |
@@ -30,6 +31,7 @@ mod clients;
 mod faults;
 mod ledger;
 mod losses;
+mod neighbours;
 mod problems;
 mod refills;
 mod restarts;

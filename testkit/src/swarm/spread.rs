@@ -81,6 +81,9 @@ impl World<'_> {
         if !self.setup.is_extreme() {
             let origin = (count.0 != Scope::Vouchers).then_some(origins[0]);
             self.losses.record(count, Change { id, permits, origin, at: self.cluster.now });
+            if permits > 0 {
+                self.expect_delivery(count);
+            }
         }
         let mut is_contested = origins.len() > 1 || !self.processes[origins[0]].has_counts;
         for other in self.updates.iter_mut().filter(|other| other.count == count && origins != [other.origin]) {

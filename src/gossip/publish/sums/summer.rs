@@ -227,12 +227,14 @@ impl Publisher<'_> {
             self.send_sums(&recipients, &SumMessage::Levels(entries.drain(..count).collect()));
             frames += 1;
         }
-        let cost = self.state.push.cost(frames);
+        let cost = self.state.schedule.costs().of_batch(frames);
         // The first level of a burst lacks the reports in transit, so the next ones must not wait for a whole round.
         let summer = &mut self.state.sums.summer;
         summer.paced_until = summer.paced_until.max(now).saturating_add(cost);
-        summer.next_levels =
-            summer.paced_until.saturating_sub(self.state.push.credit()).max(now.saturating_add(cost.min(gap)));
+        summer.next_levels = summer
+            .paced_until
+            .saturating_sub(self.state.schedule.costs().credit())
+            .max(now.saturating_add(cost.min(gap)));
         if !entries.is_empty() {
             self.state.sums.summer.due.extend(entries.iter().map(|entry| entry.key));
             self.state.load.note_waiting(cost, now);

@@ -122,3 +122,14 @@ fn invalid_bodies_are_rejected() {
         Ok((seven, seven, 0))
     });
 }
+
+#[test]
+fn ages_in_a_frame_stay_within_the_tolerance_in_any_order() {
+    let mut writer = DeltaWriter::default();
+    for (delta, age) in typical(4).iter().zip([600, 400, 200, 0].map(Duration::from_millis)) {
+        writer.separate_age(age, Duration::from_millis(250));
+        writer.push(delta, age);
+    }
+    let ages = writer.finish().into_iter().map(|body| DeltaFrame::decode(&body).unwrap().age.as_millis());
+    assert_eq!(Vec::from_iter(ages), [400, 0]);
+}
