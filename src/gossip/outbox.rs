@@ -29,6 +29,8 @@ pub enum Event {
     JoinTimedOut,
     /// The node becomes ready in a cluster that seems new, although some discovered addresses have not answered.
     OnlyNewcomersReachable,
+    /// For a minute, discovery has listed only this address, which is an alias of a peer. Emitted once.
+    VirtualIp(SocketAddr),
     /// All exchanges that this node opens have been failing, although the peer at this address is alive.
     SyncFailing(SocketAddr),
     /// An exchange has completed after [`Event::SyncFailing`].

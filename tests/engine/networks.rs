@@ -91,6 +91,46 @@ fn seed_is_joined_at_an_address_that_it_does_not_advertise() {
     }
 }
 
+/// Starts two nodes that report virtual IPs. `ALIAS` leads to the first node.
+fn behind_alias() -> Net {
+    let mut net = Net::empty();
+    net.aliases.insert(ALIAS, SocketAddr::from(([10, 0, 0, 1], 7_946)));
+    for id in 1..=2 {
+        net.start(daily(id, net.now, |config| config.reports_virtual_ip = true), &[ALIAS]);
+        net.wait(3);
+    }
+    net
+}
+
+/// Gives all nodes this answer of discovery every ten seconds. Returns the number of reports so far.
+fn virtual_ips_after(net: &mut Net, rounds: u32, answer: &[SocketAddr]) -> usize {
+    for _ in 0..rounds {
+        net.nodes.iter_mut().for_each(|node| node.engine.handle_found(net.now, answer));
+        net.wait(10);
+    }
+    net.count_events("VirtualIp")
+}
+
+#[test]
+fn virtual_ip_is_reported_once_after_a_minute() {
+    let mut net = behind_alias();
+    assert_eq!([6, 1, 20].map(|rounds| virtual_ips_after(&mut net, rounds, &[ALIAS])), [0, 1, 1]);
+    // So far, the address has led the first node back to itself.
+    net.aliases.insert(ALIAS, net.nodes[1].addr);
+    assert_eq!(virtual_ips_after(&mut net, 8, &[ALIAS]), 2);
+}
+
+#[test]
+fn addresses_of_nodes_and_a_brief_single_alias_are_no_virtual_ip() {
+    let mut net = behind_alias();
+    let [first, second] = [0, 1].map(|node| net.nodes[node].addr);
+    let stale = SocketAddr::from(([10, 0, 0, 9], 7_946));
+    for answer in [&[ALIAS, second][..], &[first], &[first, second], &[stale], &[]] {
+        assert_eq!(virtual_ips_after(&mut net, 5, &[ALIAS]), 0, "before {answer:?}");
+        assert_eq!(virtual_ips_after(&mut net, 9, answer), 0, "{answer:?}");
+    }
+}
+
 #[test]
 fn node_stays_isolated_if_its_seed_advertises_a_dead_address() {
     let mut net = Net::empty();

@@ -19,6 +19,19 @@ pub(in super::super) struct Listing {
     covered: BTreeSet<SocketAddr>,
     /// The listed addresses at which a member has confirmed an announcement, each with the address that it advertises.
     aliases: BTreeMap<SocketAddr, SocketAddr>,
+    virtual_ip: VirtualIp,
+}
+
+/// The evidence that discovery lists a virtual IP instead of the nodes.
+#[derive(Clone, Copy, Debug, Default)]
+enum VirtualIp {
+    #[default]
+    Unseen,
+    Suspected {
+        addr: SocketAddr,
+        since: Timestamp,
+    },
+    Reported,
 }
 
 impl Listing {
@@ -53,7 +66,7 @@ impl Listing {
 impl Roster {
     /// Records the addresses of the other nodes that discovery lists.
     pub(in super::super) fn note_listed(&mut self, addrs: &[SocketAddr], now: Timestamp) {
-        let Listing { listed, covered, aliases } = &mut self.listing;
+        let Listing { listed, covered, aliases, .. } = &mut self.listing;
         let members = self.peers.values().map(|peer| peer.addr).chain(self.unreachable.missing().map(|(addr, _)| addr));
         *covered = members.filter(|addr| covered.contains(addr) || listed.contains_key(addr)).collect();
         let due = Some(now.saturating_add(Listing::GRACE));
@@ -70,6 +83,28 @@ impl Roster {
             is_peer(advertised) && !is_peer(alias) && self.listing.listed.get(alias) != Some(&None)
         });
         aliases
+    }
+
+    /// Returns an address, at most once, if it has been the whole answer of discovery and an alias of a peer for a minute.
+    pub(in super::super) fn detect_virtual_ip(&mut self, answer: &[SocketAddr], now: Timestamp) -> Option<SocketAddr> {
+        let is_peer = |addr: &SocketAddr| self.peers.values().any(|peer| peer.addr == *addr);
+        // Unlike in `aliases`, an address also counts if it has once led back to this node.
+        let alias = match answer {
+            [only] if !is_peer(only) && self.listing.aliases.get(only).is_some_and(is_peer) => Some(*only),
+            _ => None,
+        };
+        match (self.listing.virtual_ip, alias) {
+            (VirtualIp::Reported, _) => {}
+            (VirtualIp::Suspected { addr, since }, Some(alias)) if addr == alias => {
+                if now.saturating_since(since) >= Listing::GRACE {
+                    self.listing.virtual_ip = VirtualIp::Reported;
+                    return Some(addr);
+                }
+            }
+            (_, Some(addr)) => self.listing.virtual_ip = VirtualIp::Suspected { addr, since: now },
+            (_, None) => self.listing.virtual_ip = VirtualIp::Unseen,
+        }
+        None
     }
 
     /// Returns how many of the listed addresses lead to the same node as another one.

@@ -91,6 +91,7 @@ impl Builder {
         let config = EngineConfig {
             started: wall_millis(),
             expects_snapshots,
+            reports_virtual_ip: self.advertise.is_none() && self.discoverers.iter().all(|source| source.is_dns()),
             cluster: ClusterId::new(&self.cluster),
             secrets: self.secrets,
             digest_key: self.digest_key.transpose()?,

@@ -138,3 +138,40 @@ async fn node_receives_the_cluster_state_although_a_discoverer_hangs() {
     assert_eq!(second.members().len(), 2, "the node became ready before it found its peer");
     assert!(!scope.allow("user"));
 }
+
+#[tokio::test]
+#[ignore = "takes a minute"]
+async fn weekly_virtual_ip_causes_a_warning_only_with_dns_and_without_advertise() {
+    let log = peerlimit_testkit::log::Log::default();
+    let _capture = log.capture_thread_up_to(tracing::Level::INFO);
+    let seed = node("seed", "127.0.0.1:0").start().await.unwrap();
+    let target = seed.local_addr().unwrap();
+    let balancer = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let virtual_ip = balancer.local_addr().unwrap();
+    tokio::spawn(async move {
+        let mut datagram = [0; 2_048];
+        loop {
+            let length = balancer.recv(&mut datagram).await.unwrap();
+            balancer.send_to(&datagram[..length], target).await.unwrap();
+        }
+    });
+    let server = DnsServer::start().await;
+    server.addresses(NAME, &["127.0.0.1"]);
+    let dns = || DnsDiscoverer::new(NAME, virtual_ip.port()).name_servers([server.address]).timeout(LONG_TIMEOUT);
+    let mut nodes = vec![seed];
+    for builder in [
+        node("listed", "127.0.0.1:0").discover(vec![virtual_ip]),
+        node("advertising", "127.0.0.1:0").advertise("127.0.0.1:0".parse().unwrap()).discover(dns()),
+        node("mistaken", "127.0.0.1:0").discover(dns()),
+    ] {
+        nodes.push(builder.start().await.unwrap());
+        wait_until_joined(&nodes).await;
+        // A wrong warning of an earlier node then comes first.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    peerlimit_testkit::wait_async::eventually("a node warns", || log.text().contains("virtual IP")).await;
+    let text = log.text();
+    let warnings: Vec<_> = text.lines().filter(|line| line.contains("virtual IP")).collect();
+    assert!(matches!(warnings[..], [only] if only.contains("WARN") && only.contains("mistaken")), "{text}");
+}
