@@ -80,3 +80,20 @@ fn help_begins_with_the_ports_and_the_cluster() {
         assert_eq!(next_heading, Some("Cluster:"), "{help}");
     }
 }
+
+#[test]
+fn secret_with_empty_discovery_causes_a_warning() {
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", yearly(5));
+    let secret = "9e".repeat(32);
+    for (args, empty_variable, warnings) in [
+        (&[][..], "PEERLIMIT_DNS", 1),
+        (&[], "PEERLIMIT_PEERS", 1),
+        (&["--peers="], "PEERLIMIT_NODE", 1),
+        (&["--dns="], "PEERLIMIT_NODE", 1),
+        (&[], "PEERLIMIT_NODE", 0),
+    ] {
+        let log = Server::start_with(&rules, args, &[("PEERLIMIT_SECRET", &secret), (empty_variable, "")]).log();
+        assert_eq!(log.matches("`srv` are empty").count(), warnings, "{args:?}, {empty_variable}: {log}");
+    }
+}

@@ -56,6 +56,10 @@ impl Limiter {
             })
             .collect();
         self.configure(scopes, &config.in_flight).map_err(ConfigError::Rules)?;
+        let leftovers = config.leftovers.fingerprint();
+        if self.replace_leftovers(leftovers) != leftovers {
+            config.leftovers.log_once();
+        }
         if config.scopes.contains_key("") {
             tracing::warn!(
                 "scopes has an entry with an empty name; using the top-level settings for the default scope"

@@ -21,6 +21,7 @@ use super::{
     error::shown_name,
     in_flight,
     keys::KeyKind,
+    leftovers::Leftovers,
     scopes::{self, Details, Entries, ExactField, Item, ScopeEntry, ScopeTable},
     text::{self, FromText},
 };
@@ -123,7 +124,8 @@ impl TryFrom<Fields> for Config {
             fields;
         let default =
             ScopeTable { quota, keys, plans, assign, quotas, exempt, block, longest_ban, lockout, shadow, exact };
-        let (scopes, mut details) = read_scopes(fields.scopes.unwrap_or_default())?;
+        let mut doubtful_tokens = default.doubtful_tokens("");
+        let (scopes, mut details) = read_scopes(fields.scopes.unwrap_or_default(), &mut doubtful_tokens)?;
         details.insert(String::new(), default.into_details("")?);
         let (secret, secrets) = match fields.secret {
             Some(Secret::File(file)) => (Some(file), None),
@@ -134,6 +136,7 @@ impl TryFrom<Fields> for Config {
             quota,
             scopes,
             details,
+            leftovers: Leftovers::new(doubtful_tokens),
             in_flight: fields.in_flight,
             preset: fields.preset,
             node: fields.node.filter(|name| !name.is_empty()),
@@ -173,7 +176,10 @@ impl TryFrom<Fields> for Config {
 
 type ByScope<T> = BTreeMap<String, T>;
 
-fn read_scopes(entries: ByScope<ScopeEntry>) -> Result<(ByScope<Quota>, ByScope<Details>), ConfigError> {
+fn read_scopes(
+    entries: ByScope<ScopeEntry>,
+    doubtful_tokens: &mut Vec<String>,
+) -> Result<(ByScope<Quota>, ByScope<Details>), ConfigError> {
     if entries.len() > MAX_SCOPES {
         return Err(ConfigError::field("scopes", &format!("{} scopes, must be at most {MAX_SCOPES}", entries.len())));
     }
@@ -187,7 +193,9 @@ fn read_scopes(entries: ByScope<ScopeEntry>) -> Result<(ByScope<Quota>, ByScope<
             }
             ScopeEntry::Table(table) => {
                 let quota = table.quota;
-                details.insert(name.clone(), table.into_details(&format!("scopes.{}.", shown_name(&name)))?);
+                let prefix = format!("scopes.{}.", shown_name(&name));
+                doubtful_tokens.extend(table.doubtful_tokens(&prefix));
+                details.insert(name.clone(), table.into_details(&prefix)?);
                 quota
             }
         };

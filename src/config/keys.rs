@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use serde::Deserialize;
 
+use crate::setting::is_placeholder;
+
 /// How the keys in a scope's rules are written: the setting `keys`.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -30,6 +32,15 @@ pub(super) fn parse(kind: Option<KeyKind>, text: &str) -> Result<Vec<u8>, &'stat
         #[cfg(not(feature = "tower"))]
         Some(KeyKind::Address | KeyKind::BearerToken) => Err("keys of the middleware need the feature `tower`"),
     }
+}
+
+/// Returns whether a key is probably several bearer tokens, or the placeholder of a token.
+pub(super) fn is_doubtful_token(text: &str) -> bool {
+    let token = match text.trim().split_once([':', ' ']) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.trim(),
+        _ => text.trim(),
+    };
+    token.contains(|char: char| char == ',' || char.is_whitespace()) || token.contains("${") || is_placeholder(token)
 }
 
 fn hex(text: &str) -> Option<Vec<u8>> {

@@ -8,6 +8,7 @@ mod fields;
 mod formats;
 mod in_flight;
 mod keys;
+mod leftovers;
 mod scopes;
 mod sources;
 pub(crate) mod text;
@@ -77,6 +78,17 @@ pub use crate::compat::config::EvictIdle;
 /// `exports`. Two underscores separate a nested field from its parent. The
 /// [guide](crate::guide::operations#configuration) shows rules and in-flight limits in a file.
 ///
+/// # Templates
+///
+/// These settings are valid, but cause a warning when a builder or a limiter gets them. A reload does not repeat it.
+///
+/// - **A field of a file has no value,** so its default applies. That is silent for a list of keys, for a field that a
+///   variable sets, and for a source of peers or of a secret beside a filled source.
+/// - **A secret is set, and discovery is named but empty,** in a file or in variables.
+/// - **A bearer token has a space, a comma or a placeholder,** such as `${TOKEN}`. Files expand no variables.
+///
+/// If your own deserializer reads a `Config`, only the tokens are checked.
+///
 /// # Limits
 ///
 /// | | at most |
@@ -100,6 +112,7 @@ pub struct Config {
     pub scopes: BTreeMap<String, Quota>,
     /// The rules and modes of scopes. The default scope has the empty name.
     details: BTreeMap<String, scopes::Details>,
+    leftovers: leftovers::Leftovers,
     /// The [in-flight limits](crate::InFlight), which [`Limiter::apply`] creates.
     in_flight: InFlightEntries,
     /// See [`Builder::preset`]. The fields below take precedence over the preset.
@@ -209,6 +222,14 @@ impl Config {
     /// Returns a [`ConfigError`] if a value is out of bounds or a file with secrets is invalid. The error names the
     /// field.
     pub fn into_builder(self) -> Result<Builder, ConfigError> {
+        self.leftovers.log_once();
+        // The program may have filled in a field since the settings were read.
+        if self.leftovers.has_empty_discovery && self.peers.is_empty() && self.dns.is_none() && self.srv.is_none() {
+            tracing::warn!(
+                "a secret is set, but `peers`, `dns` and `srv` are empty; this node grants the whole quota until a peer \
+                 contacts it; fill in one of them, or remove them"
+            );
+        }
         if let Some((secret, file)) = self.secret.as_ref().zip(self.digest_secret_file.as_ref())
             && secret.file == *file
         {

@@ -17,6 +17,7 @@ use super::{
     error::shown_name,
     fields::Fields,
     formats::{Format, MAX_FILE, too_long},
+    leftovers::Written,
     tree::{self, Node, Table},
     variables::{self, Origins},
 };
@@ -29,7 +30,7 @@ impl Config {
     /// Returns a [`ConfigError`] that names the position of a syntax error, or the invalid field. Bounds are checked
     /// later, by [`into_builder`](Self::into_builder).
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
-        read(Format::Toml.parse(text).map_err(ConfigError::unreadable)?, &Origins::new())
+        read(Format::Toml.parse(text).map_err(ConfigError::unreadable)?)
     }
 
     /// Reads settings from YAML text.
@@ -38,7 +39,7 @@ impl Config {
     ///
     /// Returns the same errors as [`from_toml`](Self::from_toml).
     pub fn from_yaml(text: &str) -> Result<Self, ConfigError> {
-        read(Format::Yaml.parse(text).map_err(ConfigError::unreadable)?, &Origins::new())
+        read(Format::Yaml.parse(text).map_err(ConfigError::unreadable)?)
     }
 
     /// Reads settings from the environment variables whose names start with `prefix` and an underscore. Variables that
@@ -74,7 +75,7 @@ impl Config {
     ///
     /// Returns the same errors as [`from_toml`](Self::from_toml), and an error if the file cannot be read.
     pub fn from_file(file: impl AsRef<Path>) -> Result<Self, ConfigError> {
-        read(parse_file(file.as_ref())?, &Origins::new())
+        read(parse_file(file.as_ref())?)
     }
 
     /// Reads settings from a [file](Self::from_file) and from [environment variables](Self::from_env). The variables
@@ -128,12 +129,20 @@ pub(super) fn read_with_variables(
     prefix: &str,
     vars: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Config, ConfigError> {
-    let origins = variables::apply(&mut root, prefix, vars)?;
-    read(root, &origins)
+    let mut written = Written::in_file(&root);
+    let origins = variables::apply(&mut root, prefix, vars, &mut written)?;
+    let mut config = convert(root, &origins)?;
+    let has_secret = config.secret.is_some() || config.secrets.is_some();
+    config.leftovers.add(written, has_secret);
+    Ok(config)
+}
+
+fn read(root: Node) -> Result<Config, ConfigError> {
+    read_with_variables(root, "", [])
 }
 
 /// Converts the tree to settings. An error names the variable if the value came from one, and otherwise the field.
-fn read(root: Node, origins: &Origins) -> Result<Config, ConfigError> {
+fn convert(root: Node, origins: &Origins) -> Result<Config, ConfigError> {
     let variable = |path: &str| origins.get(path).map(String::as_str);
     let fields: Fields = serde_path_to_error::deserialize(root).map_err(|error| {
         let path = error.path().to_string();

@@ -4,13 +4,15 @@ use std::{collections::BTreeMap, ffi::OsString};
 
 use super::{
     ConfigError,
+    leftovers::{KEY_LISTS, Written},
     scopes::warn_if_exact_is_replaced,
     text::FromText as _,
     tree::{MAX_DEPTH, MAX_VALUE, Node},
 };
 
 /// Pairs of settings that exclude each other. A variable for one of them replaces the other one in the file.
-const ALTERNATIVES: [[&str; 2]; 2] = [["secret.value", "secret.file"], ["digest_secret", "digest_secret_file"]];
+pub(super) const ALTERNATIVES: [[&str; 2]; 2] =
+    [["secret.value", "secret.file"], ["digest_secret", "digest_secret_file"]];
 
 /// The names of the variables that were applied, by the path of their setting.
 pub(super) type Origins = BTreeMap<String, String>;
@@ -20,6 +22,7 @@ pub(super) fn apply(
     root: &mut Node,
     prefix: &str,
     vars: impl IntoIterator<Item = (OsString, OsString)>,
+    written: &mut Written,
 ) -> Result<Origins, ConfigError> {
     let start = format!("{}_", prefix.to_lowercase());
     let vars: BTreeMap<_, _> = vars.into_iter().collect();
@@ -34,6 +37,7 @@ pub(super) fn apply(
             return Err(invalid(&format!("the value is {} bytes long, must be at most {MAX_VALUE}", value.len())));
         }
         let value = value.trim_start_matches('\u{feff}').trim();
+        written.note_variable(setting, value);
         // Templates leave unused variables empty. For these two settings, an empty value has a meaning of its own.
         if is_set_by_kubernetes(setting, value) || (value.is_empty() && !matches!(setting, "cluster" | "peers")) {
             continue;
@@ -47,6 +51,7 @@ pub(super) fn apply(
         let is_exact = path.rsplit('.').next() == Some("exact") && matches!(node, Node::Table(_));
         if !(is_exact && bool::from_text(value) == Ok(true)) {
             *node = Node::Text(value.to_owned());
+            written.note_replaced(&path);
         }
         let other = ALTERNATIVES.iter().find_map(|pair| Some(pair[1 - pair.iter().position(|own| *own == path)?]));
         if let Some(other) = other.and_then(|other| origins.get(other)).or(origins.get(&path)) {
@@ -54,6 +59,7 @@ pub(super) fn apply(
         }
         if let Some(other) = other {
             *other.split('.').fold(&mut *root, Node::child) = Node::Empty;
+            written.note_replaced(other);
         }
         origins.insert(path, name.into_owned());
     }
@@ -78,7 +84,7 @@ fn find<'a>(root: &'a mut Node, setting: &str) -> Result<(String, &'a mut Node),
             node.expand(field);
         }
         let is_scope = main_field(&path) == Some("quota");
-        if (is_scope || path.is_empty()) && ["assign", "quotas", "exempt", "block"].contains(&part) {
+        if (is_scope || path.is_empty()) && KEY_LISTS.contains(&part) {
             return Err("rules for single keys belong in a file, where keys keep their spelling".to_owned());
         }
         warn_if_exact_is_replaced(&path, node);

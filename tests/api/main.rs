@@ -33,6 +33,7 @@ mod settings;
 mod sliding_windows;
 mod snapshots;
 mod stats;
+mod templates;
 mod time;
 mod tokio_clock;
 mod usage;

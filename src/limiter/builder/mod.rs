@@ -1,5 +1,6 @@
 //! The builder: the settings of a limiter.
 
+mod digest_secret;
 mod peers;
 mod start;
 
@@ -128,9 +129,10 @@ impl Builder {
     ///
     /// In text, a byte order mark and the kind of line break make no difference. The result must be 16 to 1,024 bytes
     /// long. [`start`](Self::start) also rejects UTF-16, and text that contains a secret but is not in the format of
-    /// [`Secrets::parse`].
+    /// [`Secrets::parse`]. A path or a placeholder such as `${NAME}` is itself the secret, and causes a warning.
     pub fn digest_secret(mut self, secret: impl AsRef<[u8]>) -> Self {
-        self.digest_key = Some(digest_key(secret.as_ref()).map_err(invalid_digest_secret));
+        let key = digest_key(secret.as_ref()).inspect(|_| digest_secret::warn_if_guessable(secret.as_ref()));
+        self.digest_key = Some(key.map_err(invalid_digest_secret));
         self
     }
 
