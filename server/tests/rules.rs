@@ -319,6 +319,33 @@ fn probable_mistakes_get_a_warning() {
 }
 
 #[test]
+fn limit_of_0_with_an_empty_value_gets_a_warning() {
+    let item = |value, count| format!("{{key: user, {value} rate_limit: {{unit: day, requests_per_unit: {count}}}}}");
+    for value in ["value: ,", "value: '',", "value: null,"] {
+        let found = warnings(&format!("- {{key: token, value: sk-a, descriptors: [{}]}}", item(value, 0)));
+        assert!(
+            matches!(&found[..], [only] if only.starts_with("3: rule \"token,user\": `value` is empty")),
+            "{found:?}"
+        );
+    }
+    for (value, count) in [("", 0), ("value: eve,", 0), ("value: '', shadow_mode: , descriptors: [],", 5)] {
+        assert_eq!(warnings(&format!("- {}", item(value, count))), [""; 0]);
+    }
+}
+
+#[test]
+fn domain_without_rules_gets_a_warning() {
+    for items in ["", "  []", "- {key: user, rate_limit: }"] {
+        assert_eq!(warnings(items), [" the domain \"d\" has no `rate_limit`, so it limits nothing"]);
+    }
+    let folder = Folder::new();
+    folder.write("a.yaml", "domain: d");
+    folder.write("b.yaml", with_limit("unlimited: true"));
+    let merged = program().args(["check", "--merge-domains"]).arg(folder.path()).output().unwrap();
+    assert!(merged.status.success() && merged.stderr.is_empty(), "{merged:?}");
+}
+
+#[test]
 fn the_server_logs_the_warnings_of_check() {
     let folder = Folder::new();
     let server = Server::start(&folder.write("a.yaml", with_limit("unlimited: true, replaces: [{name: n}]")), &[]);

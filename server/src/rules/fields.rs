@@ -62,6 +62,11 @@ impl<'a> Fields<'a> {
         self.fields.iter().find(|field| *field.name == *name)
     }
 
+    /// Returns whether the mapping names a field, even without a value.
+    pub(super) fn names(&self, name: &str) -> bool {
+        self.find(name).is_some()
+    }
+
     pub(super) fn get(&self, name: &str) -> Option<&'a yaml::Node> {
         self.find(name).map(|field| &*field.node).filter(|node| !matches!(node.value, Value::Null))
     }

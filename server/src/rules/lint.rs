@@ -1,18 +1,24 @@
 //! Warnings about valid rules that probably do not mean what their author intends.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use crate::{abbreviated, quoted};
 
 use super::{Level, MAX_MESSAGES, MAX_PATH, Node, Rule, RuleSet, Values};
 
-/// Adds the warnings that need all files.
-pub(super) fn check(set: &mut RuleSet) {
+/// Adds the warnings that need all files. `origins` has a file of each domain.
+pub(super) fn check(set: &mut RuleSet, origins: &HashMap<String, String>) {
     let names = set.rules.iter().filter_map(|rule| Some((&*rule.domain, rule.name.as_deref()?))).collect();
     let mut lint = Lint { names, warnings: &mut set.warnings };
     let mut domains: Vec<_> = set.domains.iter().collect();
     domains.sort_unstable_by_key(|(name, _)| *name);
-    for (_, level) in domains {
+    let with_rules: HashSet<_> = set.rules.iter().map(|rule| &*rule.domain).collect();
+    for (name, level) in domains {
+        if !with_rules.contains(name.as_str()) {
+            let file = &origins[name];
+            lint.warnings
+                .push(format!("{file}: the domain {} has no `rate_limit`, so it limits nothing", quoted(name)));
+        }
         lint.level(level, "");
     }
 }

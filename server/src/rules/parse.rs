@@ -92,7 +92,7 @@ impl Parser {
         let is_valid = self.errors.is_empty();
         let mut errors = mem::take(&mut self.errors);
         if is_valid {
-            lint::check(&mut self.set);
+            lint::check(&mut self.set, &self.origins);
         }
         for messages in [&mut errors, &mut self.set.warnings].into_iter().filter(|it| it.len() >= MAX_MESSAGES) {
             messages.truncate(MAX_MESSAGES);
@@ -109,6 +109,14 @@ impl Parser {
     fn warn(&mut self, fault: Fault) {
         if self.set.warnings.len() < MAX_MESSAGES {
             self.set.warnings.push(self.message(fault));
+        }
+    }
+
+    /// Names the rule without the values of its parents, which may be the tokens of clients.
+    fn warn_of_empty_value(&mut self, place: &Place) {
+        let cause = "`value` is empty, so the limit of 0 applies to all values; fill it in, or remove the field";
+        if self.set.warnings.len() < MAX_MESSAGES {
+            self.set.warnings.push(format!("{place}: rule {:?}: {cause}", self.joined(|step| &step.key)));
         }
     }
 
@@ -191,6 +199,11 @@ impl Parser {
         };
         let rule = fields.get("rate_limit").map(|limit| self.rule(limit, modes, place.clone())).transpose();
         let mut node = Node { rule: self.report(rule).flatten(), next: Level::default(), place };
+        let limit = node.rule.as_ref().and_then(|rule| rule.limit);
+        // Generators write an empty `value` for each general rule, so only a limit of 0 is suspect.
+        if value.is_none() && fields.names("value") && limit.is_some_and(|limit| self.set.limits[limit].count == 0) {
+            self.warn_of_empty_value(&node.place);
+        }
         self.descriptors(&fields, &mut node.next);
         self.insert(&fields, (key, value), Arc::new(node), level.0.entry(key.as_bytes().into()).or_default())
     }
