@@ -4,7 +4,7 @@
 //! ```sh
 //! cargo run --example axum
 //! curl -i localhost:8080/                                              # per address: 10 a second, bursts of 20
-//! curl -i -H 'Authorization: Bearer free-ann' localhost:8080/search    # also per user: 5 a minute, 50 for paid-*
+//! curl -i -H 'Authorization: Bearer free-ann' localhost:8080/search    # also per user: 5 a minute, 50 for paid-eve
 //! curl -i -d wrong localhost:8080/login                                # the password is `secret`
 //! curl localhost:8080/metrics
 //! ```
@@ -25,15 +25,16 @@ use std::{error::Error, net::SocketAddr, time::Duration};
 
 use axum::{
     Router,
-    extract::{ConnectInfo, Extension},
+    extract::{ConnectInfo, Extension, Request},
     http::{StatusCode, header::AUTHORIZATION},
+    middleware::map_request,
     routing::{get, post},
 };
 use clap::Parser;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use peerlimit::{
     Decision, Limiter, OnTimeout, Quota, Reason, Rules, StaticDiscoverer,
-    http::{ByResponse, HeaderStyle, Limit, RateLimitLayer, RequestHead, key},
+    http::{ByResponse, HeaderStyle, Limit, RateLimitLayer, key},
 };
 use tokio::net::TcpListener;
 
@@ -95,13 +96,10 @@ fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<d
     // The key of a token is its digest, which `key::of` calculates.
     users.set_rules(Rules::new().plan("paid", Quota::per_minute(50)).block(key::of::bearer_token("leaked")))?;
     let paid = users.plan("paid")?;
-    // A real service would look up the plan in the user's session.
-    let plan = move |head: &RequestHead<'_>| {
-        let token = head.headers().get(AUTHORIZATION);
-        let is_paid = token.is_some_and(|token| token.as_bytes().starts_with(b"Bearer paid-"));
-        Some((if is_paid { paid.clone() } else { users.clone() }, 1))
-    };
-    let per_user = RateLimitLayer::limits(Limit::resolve(plan, key::bearer_token()))
+    let by_plan = Limit::from_extension(move |user: &User| {
+        Ok((if user.is_paying { paid.clone() } else { users.clone() }, user.key.clone()))
+    });
+    let per_user = RateLimitLayer::limits(by_plan)
         .headers(HEADERS)
         .refuse_with(|head, refusal| match refusal.reason() {
             Some(Reason::Blocked) => refusal.response_as(head, StatusCode::FORBIDDEN),
@@ -125,11 +123,29 @@ fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<d
     Ok(Router::new()
         .route("/search", get(search))
         .route_layer(per_user)
+        .route_layer(map_request(authenticate))
         .route("/login", post(login).route_layer(lockout))
         .route("/", get(|| async { "hello\n" }))
         .layer(per_address)
         // Add `/metrics` after the layers to exempt it from rate limiting. A real service would use an internal port.
         .route("/metrics", get(async move || metrics.render())))
+}
+
+#[derive(Clone)]
+struct User {
+    key: Vec<u8>,
+    is_paying: bool,
+}
+
+/// Stands for a lookup in a database. Without this check, each invented token would get a quota.
+async fn authenticate(mut request: Request) -> Result<Request, StatusCode> {
+    let token = request.headers().get(AUTHORIZATION).and_then(|field| field.to_str().ok()?.strip_prefix("Bearer "));
+    let Some(token @ ("free-ann" | "free-bob" | "paid-eve" | "leaked")) = token else {
+        return Err(StatusCode::UNAUTHORIZED);
+    };
+    let user = User { key: key::of::bearer_token(token), is_paying: token == "paid-eve" };
+    request.extensions_mut().insert(user);
+    Ok(request)
 }
 
 async fn search(Extension(decisions): Extension<Vec<Decision>>) -> String {

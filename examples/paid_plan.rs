@@ -44,10 +44,10 @@ use axum::{
 use clap::Parser;
 use parking_lot::RwLock;
 use peerlimit::{
-    Configured, InFlight, InvalidSetting, Limiter, OnTimeout, OwnerTimeout, Quota, Reason, Reservation, Rules, Scope,
+    Configured, InFlight, InvalidSetting, Limiter, OnTimeout, OwnerTimeout, Quota, Reservation, Rules, Scope,
     ScopeError, Secrets, StaticDiscoverer, Usage,
     http::{
-        InFlightLayer, Limit, OnError, RateLimitLayer, Refusal, RequestHead,
+        InFlightLayer, Limit, MissingKey, OnError, RateLimitLayer, Refusal, RequestHead,
         key::{self, KeyError, KeyExtractor},
     },
     keys,
@@ -67,7 +67,7 @@ const PLANS: [(&str, u64, u64); 3] = [("free", 10, 2_000), ("pro", 600, 1_000_00
 const ESTIMATE: u64 = 500;
 /// How long a request waits for the owner of its key, or for Redis.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest `Retry-After` of a spent quota.
+/// The longest `Retry-After` of a spent quota. A settlement or an upgrade can free tokens before the month ends.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
 #[derive(Parser)]
@@ -154,11 +154,11 @@ struct Team {
 }
 
 /// A handle and a key. Together they name one count, for the middleware, `usage` and `reset` alike.
+type Count = (Configured, Vec<u8>);
+
+/// The count that a user shares with a team.
 #[derive(Clone)]
-struct Count {
-    handle: Configured,
-    key: Vec<u8>,
-}
+struct TeamTokens(Count);
 
 /// The counts of one user.
 #[derive(Clone)]
@@ -213,7 +213,7 @@ impl Service {
     /// Reads a user's row. No other function names a plan, a limit, a start or a key, so no call can forget them.
     fn customer(&self, user: &str) -> Result<Customer, Rejection> {
         let account = *self.accounts.read().get(user).ok_or(Rejection::UnknownUser)?;
-        let count = |handle, id: u64| Count { handle, key: keys::number(id) };
+        let count = |handle, id: u64| (handle, keys::number(id));
         Ok(Customer {
             requests: count(self.requests.plan(account.plan)?, account.id),
             tokens: count(self.tokens.plan(account.plan)?.starting_at(account.subscribed)?, account.id),
@@ -229,12 +229,18 @@ impl Service {
 
 fn router(service: Arc<Service>) -> Router {
     // If one limit refuses a request, the others charge nothing.
-    let limits = limit(&service.requests, |customer| Some(&customer.requests))
-        .and(limit(&service.tokens, |customer| Some(&customer.tokens)).reserve(|_| ESTIMATE))
-        .and(limit(&service.team_tokens, |customer| customer.team_tokens.as_ref()).reserve(|_| ESTIMATE));
-    // Without `OnError::Refuse`, the layer would admit a request that has failed to count.
-    let quotas = RateLimitLayer::limits(limits).on_error(OnError::Refuse).cost_if_untaken(0).refuse_with(cap_wait);
-    let in_flight = InFlightLayer::new(service.answers.clone(), key_of(|customer| Some(&customer.requests)));
+    let requests = Limit::from_extension(|customer: &Customer| Ok(customer.requests.clone()));
+    let tokens = Limit::from_extension(|customer: &Customer| Ok(customer.tokens.clone()));
+    // Only the members of a team have this extension.
+    let team_tokens = Limit::from_extension(|TeamTokens(count)| Ok(count.clone())).missing_key(MissingKey::Exempt);
+    let quotas =
+        RateLimitLayer::limits(requests.and(tokens.reserve(|_| ESTIMATE)).and(team_tokens.reserve(|_| ESTIMATE)))
+            // Otherwise the layer would admit a request that has failed to count.
+            .on_error(OnError::Refuse)
+            .cost_if_untaken(0)
+            .max_retry_after(LONGEST_WAIT)
+            .refuse_with(discourage_retries);
+    let in_flight = InFlightLayer::new(service.answers.clone(), by_customer());
     Router::new()
         .route("/answer", get(answer).layer((quotas, in_flight)))
         .route("/usage", get(usage))
@@ -244,42 +250,21 @@ fn router(service: Arc<Service>) -> Router {
         .with_state(service)
 }
 
-/// Selects one of a customer's counts. Returns `None` if the customer has no such limit.
-type Select = fn(&Customer) -> Option<&Count>;
-
-fn limit(scope: &Configured, select: Select) -> Limit<Configured, impl KeyExtractor + use<>> {
-    let scope = scope.clone();
-    let choose = move |head: &RequestHead<'_>| match head.extensions().get() {
-        Some(customer) => Some((select(customer)?.handle.clone(), 1)),
-        // `None` would lift the limit on a route without authentication. This request is refused for lack of a key.
-        None => Some((scope.clone(), 1)),
-    };
-    Limit::resolve(choose, key_of(select))
-}
-
-fn key_of(select: Select) -> impl KeyExtractor {
-    const UNKNOWN: KeyError = KeyError::Other { status: StatusCode::UNAUTHORIZED, reason: "no customer" };
-    key::from_fn(move |head, key| {
-        key.write(&head.extensions().get().and_then(select).ok_or(UNKNOWN)?.key);
+fn by_customer() -> impl KeyExtractor {
+    key::from_fn(|head, writer| {
+        let (_, key) = &head.extensions().get::<Customer>().ok_or(KeyError::NoToken)?.requests;
+        writer.write(key);
         Ok(())
     })
 }
 
-/// Shortens a wait for the end of the month, because a settlement or an upgrade can free tokens much sooner.
-fn cap_wait(head: &RequestHead<'_>, refusal: &Refusal<'_>) -> Response<Bytes> {
-    let mut capped = *refusal;
-    if let Refusal::Limited { decision, .. } = &mut capped
-        && decision.reason() == Some(Reason::OverQuota)
-        && decision.retry_after > Some(LONGEST_WAIT)
-    {
-        decision.retry_after = Some(LONGEST_WAIT);
-        let mut response = capped.response(head);
-        response.headers_mut().insert(header::RETRY_AFTER, LONGEST_WAIT.as_secs().into());
-        // Some SDKs would otherwise retry for minutes before they report the refusal.
+/// Marks the refusal of a spent month. Some SDKs would otherwise retry for minutes before they report it.
+fn discourage_retries(head: &RequestHead<'_>, refusal: &Refusal<'_>) -> Response<Bytes> {
+    let mut response = refusal.response(head);
+    if matches!(refusal, Refusal::Limited { decision, .. } if decision.retry_after == Some(LONGEST_WAIT)) {
         response.headers_mut().insert("x-should-retry", header::HeaderValue::from_static("false"));
-        return response;
     }
-    refusal.response(head)
+    response
 }
 
 /// Stands for the verification of a token: here, the bearer token is the user's name.
@@ -290,12 +275,17 @@ fn user_of(headers: &HeaderMap) -> Result<&str, Rejection> {
 
 async fn authenticate(service: State<Arc<Service>>, mut request: Request) -> Result<Request, Rejection> {
     let customer = service.customer(user_of(request.headers())?)?;
+    if let Some(count) = customer.team_tokens.clone() {
+        request.extensions_mut().insert(TeamTokens(count));
+    }
     request.extensions_mut().insert(customer);
     Ok(request)
 }
 
 /// Generates an answer of `n` tokens for the query `tokens=n`. A client that disconnects pays the estimate.
 async fn answer(reservation: Extension<Reservation>, query: RawQuery) -> String {
+    // Otherwise `cost_if_untaken` would make an early return free.
+    reservation.set_cost_if_dropped(ESTIMATE);
     let length = query.0.and_then(|query| query.strip_prefix("tokens=")?.parse().ok()).unwrap_or(100_u64);
     // Stands for the work of a language model.
     tokio::time::sleep(Duration::from_micros(length)).await;
@@ -306,8 +296,9 @@ async fn answer(reservation: Extension<Reservation>, query: RawQuery) -> String 
 async fn usage(Extension(customer): Extension<Customer>) -> Result<String, Rejection> {
     let team = customer.team_tokens.map(|count| ("team_tokens", count));
     let mut shown = json!({});
-    for (name, count) in [("requests", customer.requests), ("tokens", customer.tokens)].into_iter().chain(team) {
-        shown[name] = describe(&count.handle.usage(&count.key).await?);
+    for (name, (handle, key)) in [("requests", customer.requests), ("tokens", customer.tokens)].into_iter().chain(team)
+    {
+        shown[name] = describe(&handle.usage(key).await?);
     }
     Ok(format!("{shown:#}\n"))
 }
@@ -340,7 +331,7 @@ async fn reset(
     if user_of(&headers)? != "support" {
         return Err(Rejection::Forbidden);
     }
-    let Count { handle, key } = service.customer(&user)?.tokens;
+    let (handle, key) = service.customer(&user)?.tokens;
     handle.reset(key).await?;
     Ok(format!("{user} has a fresh month\n"))
 }

@@ -99,6 +99,8 @@ async fn answer(
     Extension(reservation): Extension<Reservation>,
     RawQuery(query): RawQuery,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
+    // Otherwise `cost_if_untaken` would make an early return free.
+    reservation.set_cost_if_dropped(ESTIMATE);
     let length = query.and_then(|query| query.strip_prefix("tokens=")?.parse().ok()).unwrap_or(100);
     let mut must_end = end_streams.subscribe();
     let (events, body) = mpsc::channel(1);

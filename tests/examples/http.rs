@@ -113,6 +113,7 @@ async fn axum_example_limits_by_plan_and_address() {
     let (status, fields) = search("Bearer paid-eve", "192.0.2.3").await;
     assert_eq!((status, fields["ratelimit-policy"].to_str().unwrap()), (200, "\"users/paid\";q=50;w=60"));
     assert_eq!(search("Bearer leaked", "192.0.2.3").await.0, 403);
+    assert_eq!(search("Bearer paid-invented", "192.0.2.3").await.0, 401);
     let client = Client::builder(TokioExecutor::new()).build_http();
     let log_in = async |password: &str| {
         let login = Request::post(format!("http://{}/login", replica.listen)).header("x-forwarded-for", "192.0.2.4");
