@@ -25,7 +25,7 @@ impl Schedule {
     /// The bits of a [word](Self::word) that hold the carrier.
     pub(super) const CARRIER: u64 = 7 << 1;
     /// The bits that are all set for a sliding window.
-    pub(super) const SLIDES: u64 = SLIDING << 29;
+    const SLIDES: u64 = SLIDING << 29;
 
     /// Returns a number that is even and never 0. Snapshots contain it for calendar windows.
     ///
@@ -47,6 +47,21 @@ impl Schedule {
             Self::Sliding(seconds) => (Segment::carrier(seconds), seconds, SLIDING, 0),
         };
         (high as u64) << 32 | shape << 29 | (low as u64) << 4 | carrier.code() << 1
+    }
+
+    /// Returns whether a [word](Self::word) is that of a sliding window.
+    #[inline]
+    pub(crate) const fn is_sliding(word: u64) -> bool {
+        word & Self::SLIDES == Self::SLIDES
+    }
+
+    /// Replaces the start in the [word](Self::word) of fixed windows. Returns `None` for other windows.
+    #[inline]
+    pub(crate) const fn word_with_start(word: u64, start: u32) -> Option<u64> {
+        match word >> 29 & 3 {
+            SECONDS | MONTHS => Some((start as u64) << 32 | word as u32 as u64),
+            _ => None,
+        }
     }
 
     /// The inverse of [`Schedule::word`]. Ignores bit 0.

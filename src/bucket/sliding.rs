@@ -112,6 +112,6 @@ impl Quota {
     /// Returns whether the quota is for a [sliding window](Self::per_sliding).
     #[inline]
     pub const fn is_sliding(&self) -> bool {
-        self.calendar_word() & Schedule::SLIDES == Schedule::SLIDES
+        Schedule::is_sliding(self.calendar_word())
     }
 }

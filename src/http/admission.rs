@@ -6,16 +6,20 @@ use smallvec::SmallVec;
 
 use crate::{
     bucket::{Decision, Reason},
-    rate_limiter::{Admitted, Ask, Consumed, Op, Policy, RateLimiter, RefundGuard, correct, correct_now, reservation},
+    rate_limiter::{
+        Admitted, Ask, Consumed, Op, Policy, Prediction, RateLimiter, RefundGuard, correct, correct_now, first_to_ask,
+        reservation,
+    },
     reservation::Reservation,
 };
 
 use super::{
-    headers::{Fields, Styles},
+    headers::{Described, Fields, Styles, order},
     key::KeyWriter,
     options::OnError,
     outage,
     refusal::Refusal,
+    settlement::left_behind,
 };
 
 /// A future that waits only for limiters, not for the wrapped service.
@@ -48,18 +52,6 @@ impl<L: RateLimiter + Clone> Check<'_, L> {
         self.answer.map(|admission| Admitted { admission, at: self.answered_at })
     }
 
-    /// Returns the policy that decided. A rule may give the key another plan or quota than the limiter's own.
-    #[inline]
-    fn policy(&self) -> Policy {
-        let policy = self.limiter.policy();
-        // Looking up the key takes longer. Such a rule changes the name or the limit, so other keys can skip it.
-        let is_own = self.answer.as_ref().is_none_or(|answer| {
-            (ptr::eq(answer.policy, policy.name) || answer.policy == policy.name)
-                && answer.limit == policy.quota.burst_size().saturating_sub(self.keep)
-        });
-        if is_own { policy } else { self.limiter.policy_for(self.key.as_bytes()) }
-    }
-
     /// Repeats a refused peek as a real request, because only a refused request starts a lockout.
     async fn start_lockout(&mut self) {
         match self.ask(Op::Decide { keep: self.keep }, self.cost).await {
@@ -88,7 +80,30 @@ impl<L: RateLimiter + Clone> Check<'_, L> {
     }
 }
 
-/// The checks of all limits that apply to a request, in the order in which they run.
+impl<L: RateLimiter + Clone> Described for Check<'_, L> {
+    #[inline(always)]
+    fn decision(&self) -> Option<&Decision> {
+        self.answer.as_ref()
+    }
+
+    /// Returns the policy that decided. A rule may give the key another plan or quota than the limiter's own.
+    #[inline]
+    fn policy(&self) -> Policy {
+        let policy = self.limiter.policy();
+        // Looking up the key takes longer. Such a rule changes the name or the limit, so other keys can skip it.
+        let is_own = self.answer.as_ref().is_none_or(|answer| {
+            (ptr::eq(answer.policy, policy.name) || answer.policy == policy.name)
+                && answer.limit == policy.quota.burst_size().saturating_sub(self.keep)
+        });
+        if is_own { policy } else { self.limiter.policy_for(self.key.as_bytes()) }
+    }
+
+    fn is_soft(&self) -> bool {
+        self.limiter.as_scope_handle().is_some_and(|handle| handle.is_soft())
+    }
+}
+
+/// The checks of all limits that apply to a request, in the order in which the layer lists them.
 pub struct Checks<'a, L: Clone>(pub(super) SmallVec<[Check<'a, L>; 1]>);
 
 impl<L: Clone> Default for Checks<'_, L> {
@@ -147,18 +162,13 @@ impl<'a, L: RateLimiter + Clone + Send + Sync + 'static> Checks<'a, L> {
     /// Returns the header fields for the limits that decided on the request.
     #[inline(always)]
     pub(super) fn fields(&self, styles: Styles) -> Fields {
-        Fields::new(styles, self.0.iter().filter_map(|check| Some((check.answer.as_ref()?, || check.policy()))))
+        Fields::new(styles, &self.0)
     }
 
     /// Returns the reason for refusing the request, or `None` if it is admitted.
     #[inline(always)]
     pub(super) fn refusal<'e>(&self, verdict: &'e Verdict<L::Error>) -> Option<Refusal<'e>> {
-        // If several limits refuse, the response reports the longest wait. A permanent refusal counts as the longest,
-        // and a block outranks a cost that is too high.
-        let refusals = self.0.iter().filter_map(|check| check.answer.filter(|answer| !answer.allowed));
-        let rank =
-            |answer: &Decision| (answer.is_impossible(), answer.retry_after, answer.reason() == Some(Reason::Blocked));
-        let longest = || refusals.max_by_key(rank);
+        let longest = || self.0.iter().filter_map(|check| check.answer).min_by_key(|answer| order(answer, false));
         match verdict {
             Verdict::Pass => None,
             Verdict::Refused => longest().map(|decision| Refusal::Limited { decision }),
@@ -232,38 +242,64 @@ impl Admission {
     /// in flight may still charge the request.
     pub(super) fn decide<L: RateLimiter + Clone + Send + Sync + 'static>(
         self,
-        checks: Checks<'static, L>,
+        mut checks: Checks<'static, L>,
         next: usize,
         verdict: Option<Verdict<L::Error>>,
     ) -> Asking<(Checks<'static, L>, Verdict<L::Error>)> {
         let refund_if_never_polled = self.refund_if_dropped(&checks.0[..next]);
         Box::pin(async move {
             refund_if_never_polled.disarm();
-            self.ask_in_order(checks, next, verdict).await
+            let verdict = match verdict {
+                Some(verdict) => {
+                    self.complete_refusal(&mut checks.0).await;
+                    verdict
+                }
+                None => self.ask_from(&mut checks.0, next).await,
+            };
+            (checks, verdict)
         })
     }
 
-    async fn ask_in_order<L: RateLimiter + Clone + Send + Sync + 'static>(
+    /// Asks the limits from `next` on. A limit that this node expects to refuse is asked first.
+    async fn ask_from<L: RateLimiter + Clone + Send + Sync + 'static>(
         self,
-        Checks(mut checks): Checks<'static, L>,
+        checks: &mut [Check<'static, L>],
         next: usize,
-        mut verdict: Option<Verdict<L::Error>>,
-    ) -> (Checks<'static, L>, Verdict<L::Error>) {
-        for at in next..checks.len() {
-            if verdict.is_none() {
-                let refund_if_dropped = self.refund_if_dropped(&checks[..at]);
-                let is_provisional = at + 1 < checks.len() || self.may_refund || checks[at].reserves;
-                let check = &mut checks[at];
-                let answer = match self.ask_now(check) {
-                    Some(answer) => answer,
-                    None if is_provisional => self.ask_provisionally(check).await,
-                    None => self.ask(check).await,
-                };
-                refund_if_dropped.disarm();
-                verdict = self.record(check, answer);
+    ) -> Verdict<L::Error> {
+        let first = next + first_to_ask(checks[next..].iter().map(|check| self.predict(check)));
+        let mut order = (first..=first).chain(next..first).chain(first + 1..checks.len()).peekable();
+        while let Some(at) = order.next() {
+            let refund_if_dropped = self.refund_if_dropped(checks);
+            let check = &mut checks[at];
+            let is_provisional = order.peek().is_some() || self.may_refund || check.reserves;
+            // `decide_now` has tried this limit, and the call of a scope begins with another try.
+            let is_tried = at == next && check.limiter.as_scope_handle().is_some();
+            let immediate = if is_tried { None } else { self.ask_now(check) };
+            let answer = match immediate {
+                Some(answer) => answer,
+                None if is_provisional => self.ask_provisionally(check).await,
+                None => self.ask(check).await,
+            };
+            refund_if_dropped.disarm();
+            if let Some(verdict) = self.record(check, answer) {
+                self.complete_refusal(checks).await;
+                // These answers are only for the header fields, so they must follow the refunds.
+                for skipped in order.filter(|skipped| *skipped < at) {
+                    checks[skipped].answer = self.predict(&checks[skipped]).map(|known| left_behind(known.decision));
+                }
+                return verdict;
             }
         }
-        let Some(verdict) = verdict else { return (Checks(checks), Verdict::Pass) };
+        Verdict::Pass
+    }
+
+    fn predict<L: RateLimiter + Clone>(self, check: &Check<'_, L>) -> Option<Prediction> {
+        let (op, permits) = self.operation(check);
+        Some(check.limiter.as_scope_handle()?.predict(op, check.key.as_bytes(), permits))
+    }
+
+    /// Starts the lockout of a refused request, and refunds its permits.
+    async fn complete_refusal<L: RateLimiter + Clone + Send + Sync + 'static>(self, checks: &mut [Check<'static, L>]) {
         for at in (0..checks.len()).rev() {
             if self.needs_lockout(&checks[at]) {
                 let refund_if_dropped = self.refund_if_dropped(&checks[..at]);
@@ -277,7 +313,6 @@ impl Admission {
                 refund_if_dropped.disarm();
             }
         }
-        (Checks(checks), verdict)
     }
 
     /// Returns a guard that refunds the permits on drop.
@@ -345,6 +380,7 @@ impl Admission {
     }
 
     /// Stores a limiter's answer in the check. Returns a verdict only if the request must be refused.
+    #[inline(always)]
     fn record<L: RateLimiter + Clone>(
         self,
         check: &mut Check<'_, L>,

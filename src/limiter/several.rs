@@ -3,11 +3,16 @@
 //! Two owners cannot decide at one instant. So the limits decide one after the other, as in the middleware, and a
 //! request that does not pass them all is refunded.
 
+use std::pin::Pin;
+
 use smallvec::SmallVec;
 
 use crate::{
     bucket::Decision,
-    rate_limiter::{self, Admitted, Consumed, Op, Purpose, RateLimiter as _, RefundGuard},
+    rate_limiter::{
+        self, Admitted, Consumed, Op, Purpose, RateLimiter as _, RefundGuard, ScopeHandle as _, first_to_ask, refund,
+    },
+    table::Mistake,
 };
 
 use super::{
@@ -37,7 +42,7 @@ impl Configured {
     /// ```
     ///
     /// Returns the first refusal, or else the admission with the fewest permits left. [`Decision::policy`] names that
-    /// limit. The limits after a refusal are not asked, so **a later limit may need a longer wait** than `retry_after`.
+    /// limit. The limits after a refusal are not asked, so **another limit may need a longer wait** than `retry_after`.
     /// A limit in [shadow mode](super::Scope::set_shadow) refuses nothing, and its decision is returned if the request
     /// is over its quota. An empty list admits the request.
     ///
@@ -50,9 +55,12 @@ impl Configured {
     /// mostly local limits does not wait.
     ///
     /// If a limit refuses the request, the call refunds the earlier limits. Until then, other requests cannot use these
-    /// permits, and may be refused. So **start with the limit that is most likely to refuse.** Like a
-    /// [reservation](crate::RateLimiter::reserve), a refusal starts a [lockout](crate::Rules::lockout) only if the
-    /// requests that have passed all limits have used up the quota.
+    /// permits, and may be refused. So before the call first waits for the network, it looks for a limit that this node
+    /// expects to refuse, and asks that limit first. The limits that a refusal skips count in no metric.
+    ///
+    /// A limit with a [lockout](crate::Rules::lockout) is never skipped, so **list it last.** As with a
+    /// [reservation](crate::RateLimiter::reserve), its refusal starts a ban only if the requests that have passed all
+    /// limits have used up the quota.
     ///
     /// # Cancellation
     ///
@@ -64,9 +72,11 @@ impl Configured {
     /// Returns an error if a limit has [`OnTimeout::Fail`](super::OnTimeout::Fail), and its owner does not answer in
     /// time. The earlier limits are then refunded.
     pub async fn check_all<K: AsRef<[u8]>>(limits: &[(&Self, K)]) -> Result<Decision, OwnerTimeout> {
-        let checks: Checks<'_> =
-            limits.iter().map(|(limit, key)| Check { limit, key: key.as_ref(), cost: 1 }).collect();
-        decide(&checks).await
+        let progress = begin(limits.iter().map(|(limit, key)| Check { limit, key: key.as_ref(), cost: 1 }));
+        match progress {
+            Progress::Decided(decision) => Ok(decision),
+            Progress::Waiting(deciding) => deciding.await,
+        }
     }
 
     /// Decides like [`check_all`](Self::check_all), with a cost for each limit.
@@ -75,57 +85,103 @@ impl Configured {
     ///
     /// Returns the errors of `check_all`.
     pub async fn check_all_n<K: AsRef<[u8]>>(limits: &[(&Self, K, u64)]) -> Result<Decision, OwnerTimeout> {
-        let checks: Checks<'_> =
-            limits.iter().map(|(limit, key, cost)| Check { limit, key: key.as_ref(), cost: *cost }).collect();
-        decide(&checks).await
+        let progress = begin(limits.iter().map(|(limit, key, cost)| Check { limit, key: key.as_ref(), cost: *cost }));
+        match progress {
+            Progress::Decided(decision) => Ok(decision),
+            Progress::Waiting(deciding) => deciding.await,
+        }
     }
 }
 
 /// One limit applied to one request.
+#[derive(Clone, Copy)]
 struct Check<'a> {
     limit: &'a Configured,
     key: &'a [u8],
     cost: u64,
 }
 
-type Checks<'a> = SmallVec<[Check<'a>; FEW]>;
+const DECIDE: Op = Op::Decide { keep: 0 };
 
 impl Check<'_> {
     /// Returns the limit's decision, unless it has to be awaited.
-    fn ask_now(&self) -> Option<Result<Decision, OwnerTimeout>> {
+    #[inline]
+    fn ask_now(&self) -> Option<Decision> {
         if self.limit.has_lockout() {
-            self.limit.decide_refundable_now(self.key, self.cost)
+            self.ask_now_under_lockout()
         } else {
-            self.limit.call_now(Op::Decide { keep: 0 }, self.key, self.cost)
+            self.limit.perform_now(DECIDE, self.key, self.cost)
         }
     }
 
     /// Under a lockout, even the last limit decides on a refundable request. Another call may list the limits in
     /// another order, and hold permits that it will refund.
+    fn ask_now_under_lockout(&self) -> Option<Decision> {
+        let scope = &self.limit.scope;
+        // Only gossip adds up the confirmed permits, which start a lockout.
+        if scope.spec.controls().is_stored() && scope.shared().node.is_none() {
+            scope.spec.warn_once(Mistake::LockoutWithoutGossip);
+        }
+        // Only an awaited call can time out.
+        self.limit.decide_refundable_now(self.key, self.cost)?.ok()
+    }
+
+    /// Asks a limit that has no immediate answer.
     fn ask(&self, purpose: Purpose) -> rate_limiter::Answer<OwnerTimeout> {
         let _purpose = purpose.enter();
         if self.limit.has_lockout() {
             self.limit.decide_refundable(self.key, self.cost)
         } else {
-            self.limit.decide(self.key, self.cost)
+            self.limit.decide_outside_share(self.key, self.cost)
+        }
+    }
+
+    #[inline]
+    fn answer(&self, decision: Decision) -> Answer {
+        Answer { decision, is_soft: self.limit.scope.spec.controls().is_shadow() }
+    }
+
+    /// Records that the request has passed all limits.
+    #[inline]
+    fn confirm(&self) {
+        if self.limit.has_lockout() {
+            self.limit.confirm(self.key, self.cost);
         }
     }
 }
 
-async fn decide(checks: &[Check<'_>]) -> Result<Decision, OwnerTimeout> {
-    match decide_together(checks) {
-        Some(decision) => Ok(decision),
-        None => decide_in_order(checks).await,
+enum Progress<'a> {
+    Decided(Decision),
+    /// The future is boxed, so that a request within its shares does not copy it. The caller polls it at once.
+    Waiting(Pin<Box<dyn Future<Output = Result<Decision, OwnerTimeout>> + Send + 'a>>),
+}
+
+/// Decides as far as possible without waiting.
+#[inline]
+fn begin<'a>(checks: impl Iterator<Item = Check<'a>> + Clone) -> Progress<'a> {
+    if let Some(decision) = decide_together(checks.clone()) {
+        return Progress::Decided(decision);
     }
+    let mut passed = SmallVec::<[Answer; FEW]>::new();
+    for check in checks.clone() {
+        match check.ask_now() {
+            Some(admission) if admission.allowed => passed.push(check.answer(admission)),
+            Some(refusal) if passed.is_empty() => return Progress::Decided(refusal),
+            refusal => return InOrder::resume(checks.collect(), &passed, refusal),
+        }
+    }
+    checks.for_each(|check| check.confirm());
+    Progress::Decided(overall(&passed).unwrap_or(UNLIMITED))
 }
 
 /// Decides at one instant, if all limits are ordinary scopes of one limiter.
-fn decide_together(checks: &[Check<'_>]) -> Option<Decision> {
-    let shared = checks.first()?.limit.scope.shared();
-    if checks.iter().any(|check| check.limit.is_exact() || !check.limit.scope.belongs_to(shared)) {
+#[inline]
+fn decide_together<'a>(checks: impl Iterator<Item = Check<'a>> + Clone) -> Option<Decision> {
+    let shared = checks.clone().next()?.limit.scope.shared();
+    if checks.clone().any(|check| check.limit.is_exact() || !check.limit.scope.belongs_to(shared)) {
         return None;
     }
-    let limits = checks.iter().map(|&Check { limit, key, cost }| ScopeLimit {
+    let limits = checks.map(|Check { limit, key, cost }| ScopeLimit {
         scope: &limit.scope,
         key,
         cost,
@@ -135,51 +191,77 @@ fn decide_together(checks: &[Check<'_>]) -> Option<Decision> {
     Some(decide_overall(shared, limits))
 }
 
-async fn decide_in_order(checks: &[Check<'_>]) -> Result<Decision, OwnerTimeout> {
-    // The admissions of the first limits, in the order of `checks`.
-    let mut passed = SmallVec::<[Admitted; FEW]>::new();
-    for check in checks {
-        let answer = match check.ask_now() {
-            Some(answer) => answer,
-            None => {
-                let is_last = passed.len() + 1 == checks.len();
-                let guard = refund_if_dropped(checks, &passed);
-                let answer = check.ask(if is_last { Purpose::Direct } else { Purpose::Provisional }).await;
-                guard.disarm();
-                answer
-            }
-        };
-        match answer {
-            Ok(admission) if admission.allowed => passed.push(Admitted::new(check.limit, admission)),
-            refusal_or_error => {
+/// A request that waits for a limit or for refunds.
+struct InOrder<'a> {
+    checks: SmallVec<[Check<'a>; FEW]>,
+    /// For each check, its admission so far.
+    passed: SmallVec<[Option<Admitted>; FEW]>,
+}
+
+impl<'a> InOrder<'a> {
+    /// Continues a request that has `passed` its first limits. The next limit has a `refusal`, or no immediate answer.
+    #[cold]
+    fn resume(checks: SmallVec<[Check<'a>; FEW]>, passed: &[Answer], refusal: Option<Decision>) -> Progress<'a> {
+        let next = passed.len();
+        let admitted = |(at, check): (usize, &Check<'_>)| Some(Admitted::new(check.limit, passed.get(at)?.decision));
+        let mut request = Self { passed: checks.iter().enumerate().map(admitted).collect(), checks };
+        Progress::Waiting(Box::pin(async move {
+            let answer = match refusal {
+                Some(refusal) => Ok(refusal),
+                None => request.ask_from(next).await,
+            };
+            if !answer.is_ok_and(|decision| decision.allowed) {
                 // The caller's next request must find these permits.
-                refund_if_dropped(checks, &passed).refund().await;
-                return refusal_or_error;
+                refund(request.consumed()).await;
             }
+            answer
+        }))
+    }
+
+    /// Asks the limits from `next` on, until one refuses or fails.
+    async fn ask_from(&mut self, next: usize) -> Result<Decision, OwnerTimeout> {
+        let predictions =
+            self.checks[next..].iter().map(|check| Some(check.limit.predict(DECIDE, check.key, check.cost)));
+        let first = next + first_to_ask(predictions);
+        let mut order = (first..=first).chain(next..first).chain(first + 1..self.checks.len()).peekable();
+        while let Some(at) = order.next() {
+            let check = self.checks[at];
+            let immediate = if at == next { None } else { check.ask_now() };
+            let decision = match immediate {
+                Some(decision) => decision,
+                None => {
+                    let refund_if_dropped = RefundGuard::new(self.consumed());
+                    let answer =
+                        check.ask(if order.peek().is_some() { Purpose::Provisional } else { Purpose::Direct }).await;
+                    refund_if_dropped.disarm();
+                    answer?
+                }
+            };
+            if !decision.allowed {
+                return Ok(decision);
+            }
+            self.passed[at] = Some(Admitted::new(check.limit, decision));
         }
+        self.checks.iter().for_each(Check::confirm);
+        let answers: SmallVec<[_; FEW]> =
+            self.admissions().map(|(check, admitted)| check.answer(admitted.admission)).collect();
+        Ok(overall(&answers).unwrap_or(UNLIMITED))
     }
-    Ok(confirm(checks, &passed))
-}
 
-/// Returns a guard for the permits of the limits that the request has passed.
-fn refund_if_dropped(checks: &[Check<'_>], passed: &[Admitted]) -> RefundGuard {
-    let charged = checks.iter().zip(passed).filter(|(check, admitted)| check.cost > 0 && !admitted.admission.exempt);
-    let consumed = charged.map(|(check, admitted)| Consumed {
-        limiter: check.limit.clone(),
-        key: check.key.into(),
-        permits: check.cost,
-        admitted: Some(*admitted),
-        confirms: false,
-    });
-    RefundGuard::new(consumed.collect())
-}
-
-/// Confirms the permits of a request that has passed all limits, and returns the decision that stands for the limits.
-fn confirm(checks: &[Check<'_>], passed: &[Admitted]) -> Decision {
-    let mut answers = SmallVec::<[Answer; FEW]>::new();
-    for (check, &Admitted { admission, .. }) in checks.iter().zip(passed) {
-        check.limit.confirm(check.key, check.cost);
-        answers.push(Answer { decision: admission, is_enforced: !admission.exempt && !check.limit.scope.is_shadow() });
+    fn admissions(&self) -> impl Iterator<Item = (&Check<'a>, Admitted)> {
+        self.checks.iter().zip(&self.passed).filter_map(|(check, admitted)| Some((check, (*admitted)?)))
     }
-    overall(&answers).unwrap_or(UNLIMITED)
+
+    /// Returns the permits of the limits that the request has passed.
+    fn consumed(&self) -> Vec<Consumed<Configured>> {
+        let charged = self.admissions().filter(|(check, admitted)| check.cost > 0 && !admitted.admission.exempt);
+        let consumed = charged.map(|(check, admitted)| Consumed {
+            limiter: check.limit.clone(),
+            key: check.key.into(),
+            permits: check.cost,
+            admitted: Some(admitted),
+            confirms: false,
+        });
+        consumed.collect()
+    }
 }

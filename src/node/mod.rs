@@ -41,6 +41,8 @@ pub(crate) use handle::{Node, SharedEngine};
 pub(crate) use saver::{Counts, Saver};
 pub(crate) use snapshot_file::SnapshotFile;
 pub(crate) use sockets::Sockets;
+#[cfg(feature = "redis")]
+pub(crate) use tasks::spawn_anywhere;
 pub(crate) use tasks::{blocking, has_complete_runtime, is_in_runtime, spawn_detached};
 pub(crate) use threads::{block_on, every, start_on_thread};
 pub(crate) use wait_queue::{Ticket, WaitQueues};

@@ -12,6 +12,8 @@ use std::{
 
 use tokio::runtime::Handle;
 
+use crate::spare_runtime::spare_runtime;
+
 /// Logs like the macro of `tracing` that has the name of `level`, but survives a panic of the subscriber.
 ///
 /// With its default settings, `tracing_subscriber::fmt` panics if neither its writer nor standard error can be written.
@@ -37,14 +39,20 @@ pub(super) async fn catch_panic<T>(task: impl Future<Output = T>) -> Result<T, S
 }
 
 impl super::Node {
-    /// Passes on a request whose reply does not matter. Drops it if the driver is overloaded, or outside a runtime.
+    /// Passes on a request whose reply does not matter. Drops it if the driver is overloaded.
     pub(crate) fn request_in_background(&self, request: crate::gossip::wire::OwnerRequest, timeout: Duration) {
-        if is_in_runtime()
-            && let Some(reply) = self.try_request(request, timeout)
-        {
+        if let Some(reply) = self.try_request(request, timeout) {
             // The driver skips a request whose reply is not awaited.
-            tokio::spawn(reply);
+            spawn_anywhere(async { _ = reply.await });
         }
+    }
+}
+
+/// Runs a task on the caller's runtime, or else on the spare one.
+pub(crate) fn spawn_anywhere(task: impl Future<Output = ()> + Send + 'static) {
+    match Handle::try_current().or_else(|_| spare_runtime()) {
+        Ok(runtime) => drop(runtime.spawn(task)),
+        Err(error) => log!(warn, %error, "cannot start a thread for a call outside of tokio; dropping the call"),
     }
 }
 

@@ -4,7 +4,7 @@ use std::{error::Error, fmt, sync::Arc, time::Duration};
 
 use crate::bucket::Decision;
 
-use super::{Answer, Op, Policy, RateLimiter};
+use super::{Answer, Op, Policy, RateLimiter, ScopeHandle};
 
 /// A type-erased [`RateLimiter`]. Use it to keep different limiters in one list, or to choose a limiter at run time.
 ///
@@ -103,6 +103,10 @@ impl RateLimiter for DynRateLimiter {
     fn refund_clock(&self) -> Option<Duration> {
         self.0.refund_clock()
     }
+
+    fn as_scope_handle(&self) -> Option<&dyn ScopeHandle> {
+        self.0.as_scope_handle()
+    }
 }
 
 /// The object-safe form of [`RateLimiter`], with boxed errors and futures.
@@ -126,6 +130,7 @@ trait Erased: Send + Sync {
         age: Duration,
     ) -> Option<Result<Decision, DynError>>;
     fn refund_clock(&self) -> Option<Duration>;
+    fn as_scope_handle(&self) -> Option<&dyn ScopeHandle>;
 }
 
 impl<L: RateLimiter + Send + Sync> Erased for L {
@@ -188,6 +193,10 @@ impl<L: RateLimiter + Send + Sync> Erased for L {
 
     fn refund_clock(&self) -> Option<Duration> {
         RateLimiter::refund_clock(self)
+    }
+
+    fn as_scope_handle(&self) -> Option<&dyn ScopeHandle> {
+        RateLimiter::as_scope_handle(self)
     }
 }
 

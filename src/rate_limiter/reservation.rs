@@ -1,6 +1,6 @@
 //! Builds a [`Reservation`], which lets the caller correct the cost of a request afterwards.
 
-use std::{future::poll_fn, mem, task::Poll, time::Duration};
+use std::{future::poll_fn, mem, pin::Pin, task::Poll, time::Duration};
 
 use crate::{bucket::Decision, reservation::Reservation};
 
@@ -74,31 +74,59 @@ pub(crate) fn correct<L: RateLimiter>(
 
 /// Creates one reservation that covers several limiters. Settling it applies the same final cost to each of them.
 pub(crate) fn reservation<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<Consumed<L>>) -> Reservation {
-    Reservation::new(move |cost| {
-        let mut waiting = Vec::new();
-        for mut limit in consumed {
-            let estimate = mem::replace(&mut limit.permits, cost);
-            let Some((op, permits)) = Op::correction(estimate, cost) else { continue };
-            match correct_now(&limit.limiter, op, &limit.key, permits, limit.admitted) {
-                Some(answer) => log_failure(answer),
-                None => waiting.push((limit, op, permits)),
+    Reservation::new(move |cost| Some(Box::new(settle_now(consumed, cost)?)))
+}
+
+/// Awaits the answers to charges and refunds.
+type Answers = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Applies the final cost to the limiters that answer immediately. Returns a function that calls the other limiters.
+fn settle_now<L>(consumed: Vec<Consumed<L>>, cost: u64) -> Option<impl FnOnce() -> Answers + Send>
+where
+    L: RateLimiter + Send + Sync + 'static,
+{
+    let mut waiting = Vec::new();
+    for mut limit in consumed {
+        let estimate = mem::replace(&mut limit.permits, cost);
+        let Some((op, permits)) = Op::correction(estimate, cost) else { continue };
+        match correct_now(&limit.limiter, op, &limit.key, permits, limit.admitted) {
+            Some(answer) => log_failure(answer),
+            None => waiting.push((limit, op, permits)),
+        }
+    }
+    if waiting.is_empty() {
+        return None;
+    }
+    Some(|| -> Answers {
+        let answers = all(waiting
+            .iter()
+            .map(|(limit, op, permits)| correct(&limit.limiter, *op, &limit.key, *permits, limit.admitted))
+            .collect());
+        Box::pin(async move {
+            answers.await.into_iter().for_each(log_failure);
+            // This confirms the permits.
+            drop(waiting);
+        })
+    })
+}
+
+/// Refunds the permits, and waits for the limiters. The refunds move to a task only if this future is dropped, because
+/// the caller may block the thread on which a task would run.
+pub(crate) async fn refund<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<Consumed<L>>) {
+    struct FinishIfDropped(Option<Answers>);
+
+    impl Drop for FinishIfDropped {
+        fn drop(&mut self) {
+            if let Some(answers) = self.0.take() {
+                drop(Reservation::new(|_| Some(Box::new(|| answers))).settle(0));
             }
         }
-        if waiting.is_empty() {
-            return None;
-        }
-        Some(Box::new(|| {
-            let answers = all(waiting
-                .iter()
-                .map(|(limit, op, permits)| correct(&limit.limiter, *op, &limit.key, *permits, limit.admitted))
-                .collect());
-            Box::pin(async move {
-                answers.await.into_iter().for_each(log_failure);
-                // This confirms the permits.
-                drop(waiting);
-            })
-        }))
-    })
+    }
+
+    let Some(call) = settle_now(consumed, 0) else { return };
+    let mut guard = FinishIfDropped(None);
+    guard.0.insert(call()).await;
+    guard.0 = None;
 }
 
 /// The permits of the limits that a request has passed so far. Dropping the guard refunds them.
@@ -113,13 +141,6 @@ impl RefundGuard {
     /// Leaves the permits charged.
     pub(crate) fn disarm(self) {
         self.0.iter().for_each(Reservation::keep_estimate_if_dropped);
-    }
-
-    /// Refunds the permits, and waits for the limiters. The refunds go on if the future is dropped.
-    pub(crate) async fn refund(self) {
-        if let Some(open) = self.0 {
-            open.settle(0).await;
-        }
     }
 }
 

@@ -92,6 +92,15 @@ impl Refusals {
         debug_assert_eq!(places.len(), entries.len());
     }
 
+    /// Returns a refusal if the owner's last answer leaves too few permits. Unlike [`Self::repeat`], it changes nothing,
+    /// and ignores this node's copy, which may lag behind that answer.
+    pub fn predict(&self, meter: &Meter, digest: Digest, cost: u64, now: Timestamp) -> Option<Decision> {
+        let OwnerRefusal { at, depletion, policy, .. } = self.entries[self.place_of(digest)?];
+        let tat = meter.gcra.full_after(depletion, at);
+        let is_refused = policy == (meter.name, meter.gcra.interval()) && meter.gcra.admit(tat, now, cost).is_none();
+        is_refused.then(|| meter.refused(tat, now, cost))
+    }
+
     /// Returns a refusal if the owner would certainly refuse the request. Returns `None` if this node has to ask the
     /// owner.
     ///
@@ -137,6 +146,19 @@ mod tests {
     use crate::{bucket::Quota, table::TableOptions};
 
     use super::*;
+
+    #[test]
+    fn refusal_is_predicted_until_the_owner_has_refilled() {
+        let of_owner = Table::new(TableOptions { max_keys: 1 << 10, publish: false, seed: [1, 2] });
+        let scope = of_owner.scopes().get_or_add("", Quota::per_second(1));
+        let (meter, digest, now) = (scope.meter(), scope.digest(b"ann"), Timestamp::from_millis(1));
+        let mut refusals = Refusals::default();
+        for _admission_and_refusal in 0..2 {
+            refusals.note(&meter, digest, &of_owner.decide(&meter, digest, 1, now), now, now);
+        }
+        let is_predicted = |millis| refusals.predict(&meter, digest, 1, Timestamp::from_millis(millis)).is_some();
+        assert_eq!([1, 1_000, 1_002].map(is_predicted), [true, true, false]);
+    }
 
     #[test]
     fn newest_keys_stay_cached_in_less_than_4_mib() {

@@ -17,7 +17,7 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use peerlimit::{
     Decision, Limiter, Op, Policy, RateLimiter,
-    http::{Limits, RateLimit, RateLimitLayer},
+    http::{HeaderStyle, Limit, Limits, RateLimit, RateLimitLayer, key},
 };
 use pin_project_lite::pin_project;
 use tower::{Layer as _, Service, ServiceExt as _};
@@ -109,6 +109,17 @@ where
     let (head, body) = response.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     Answer { status: head.status.as_u16(), headers: head.headers, body: String::from_utf8(body.to_vec()).unwrap() }
+}
+
+/// Sends a request through a layer with two limits, and a key for each.
+pub async fn send_under_both<L>(limiters: &[L; 2], keys: [&str; 2]) -> Answer
+where
+    L: RateLimiter + Clone + Send + Sync + 'static,
+{
+    let limit = |limiter: &L, name| Limit::new(limiter.clone(), key::header(http::HeaderName::from_static(name)));
+    let layer = RateLimitLayer::limits(limit(&limiters[0], "x-first").and(limit(&limiters[1], "x-second")));
+    let (service, _) = behind(&layer.headers([HeaderStyle::Draft10, HeaderStyle::XRateLimit]));
+    send(&service, request(&[("x-first", keys[0]), ("x-second", keys[1])])).await
 }
 
 /// Returns the output of a future that must be ready at the first poll.

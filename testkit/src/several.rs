@@ -1,6 +1,9 @@
 //! A burst of calls of `Configured::check_all` on real nodes.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    task::{Context, Waker},
+    time::{Duration, SystemTime},
+};
 
 use peerlimit::{Configured, Exact, Limiter, OnTimeout, Quota, StaticDiscoverer};
 use tokio::task::JoinSet;
@@ -58,6 +61,20 @@ pub async fn assert_burst_gets_the_smallest_limit(
     }
 }
 
+/// Drops a call between its refusal and the answers to its refunds. The runtime must have a single thread.
+pub async fn assert_refunds_outlast_a_drop([first, second]: &[Configured; 2]) {
+    // No node can expect the refusal, because the call itself uses up the second limit.
+    let limits = [(first, "ann", 1), (second, "ann", second.scope().quota().burst_size()), (second, "ann", 1)];
+    let mut call = Box::pin(Configured::check_all_n(&limits));
+    while second.stats().refused == 0 {
+        tokio::task::yield_now().await;
+        assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    }
+    drop(call);
+    wait_for_count(first, "ann", 0).await;
+    wait_for_count(second, "ann", 0).await;
+}
+
 /// Waits until a key has used exactly `count` permits. Refunds in the background and in shares take a moment.
 pub async fn wait_for_count(limit: &Configured, key: &str, count: u64) {
     let begin = std::time::Instant::now();
@@ -68,5 +85,35 @@ pub async fn wait_for_count(limit: &Configured, key: &str, count: u64) {
         }
         assert!(begin.elapsed() < PATIENT, "{key} has used {used} in {}, expected {count}", limit.scope().name());
         tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
+/// A quota of each kind. No permit returns during a test.
+pub fn lasting_quotas(count: u64) -> [Quota; 3] {
+    let month = Duration::from_secs(30 * 24 * 60 * 60);
+    let window = Quota::per_fixed(count, month).starting_at(SystemTime::now() - PATIENT).expect("a valid start");
+    [window, Quota::new(count, month).expect("a valid quota"), Quota::per_sliding(count, month)]
+}
+
+/// How a request meets its limits.
+#[cfg(feature = "http")]
+#[derive(Clone, Copy, Debug)]
+pub enum Way {
+    CheckAll,
+    Layer,
+}
+
+#[cfg(feature = "http")]
+impl Way {
+    pub const BOTH: [Self; 2] = [Self::CheckAll, Self::Layer];
+
+    /// Makes a request with a key for each limit, and returns whether it passes.
+    pub async fn admits(self, limits: &[Configured; 2], keys: [&str; 2]) -> bool {
+        match self {
+            Self::CheckAll => {
+                Configured::check_all(&[(&limits[0], keys[0]), (&limits[1], keys[1])]).await.expect("no error").allowed
+            }
+            Self::Layer => crate::http::send_under_both(limits, keys).await.status == 200,
+        }
     }
 }

@@ -10,6 +10,7 @@ mod answers;
 mod by_response;
 mod cors;
 mod customers;
+mod described_limit;
 mod fields;
 mod grpc;
 mod keys;

@@ -90,7 +90,7 @@ const LAYERS: &[Layer] = &[
     Layer { name: "discovery", uses: &[], never: &["getrandom", "rand::rng", "SystemTime"] },
     Layer {
         name: "node",
-        uses: &["bucket", "rate_limiter", "crdt", "table", "gossip", "snapshot", "discovery"],
+        uses: &["bucket", "rate_limiter", "crdt", "table", "gossip", "snapshot", "discovery", "spare_runtime"],
         never: &[],
     },
     // `tokio` is allowed here, for connections to servers and for timeouts.

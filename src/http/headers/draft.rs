@@ -1,6 +1,6 @@
 //! Writes the structured fields of draft-ietf-httpapi-ratelimit-headers.
 
-use std::{cell::RefCell, time::Duration};
+use std::{cell::RefCell, ptr, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -9,7 +9,7 @@ use crate::{
     rate_limiter::Policy,
 };
 
-use super::{name, until_more, whole_seconds};
+use super::{MAX_NAME_LEN, name, until_more, whole_seconds};
 
 static POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 static LIMIT: HeaderName = HeaderName::from_static("ratelimit");
@@ -34,54 +34,125 @@ impl Parameters {
     pub(super) const DRAFT_12: Self = Self { remaining: ";a=", reset: ";w=", least_reset: 1 };
 }
 
+/// The values of one limit in both fields.
+pub(super) struct Item {
+    name: &'static str,
+    rate: Rate,
+    remaining: u64,
+    /// The seconds until more permits are available.
+    reset: u64,
+}
+
+/// The parameters of the field `RateLimit-Policy`. They lack the start of a window, in which customers differ.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Rate {
+    count: u64,
+    /// In a window, the length of the current one.
+    period: Duration,
+    burst: u64,
+    refuses_all: bool,
+}
+
+impl Rate {
+    /// `window` is the tag of the current window.
+    #[inline]
+    fn new(quota: &Quota, window: u32) -> Self {
+        let period =
+            quota.schedule().map_or(quota.period(), |schedule| Duration::from_secs(schedule.seconds_of(window)));
+        Self { count: quota.count(), period, burst: quota.burst_size(), refuses_all: quota.refuses_all() }
+    }
+}
+
+impl Item {
+    #[inline]
+    pub(super) fn new(decision: &Decision, policy: &Policy) -> Self {
+        let rate = Rate::new(&policy.quota, decision.window);
+        Self {
+            name: decision.policy,
+            rate,
+            remaining: decision.remaining,
+            reset: whole_seconds(until_more(decision, policy)),
+        }
+    }
+}
+
 /// A policy, formatted for the header fields.
 struct Written {
     policy: &'static str,
-    quota: Quota,
-    /// The tag of the window, whose length is part of `member`.
-    window: u32,
+    rate: Rate,
     /// The name of the policy, in quotes and with escapes.
     name: String,
     /// The description of the policy in the field `RateLimit-Policy`.
     member: HeaderValue,
 }
 
+/// The policies that a thread has formatted last. Formatting one costs more than the decision.
+struct Cache {
+    policies: Vec<Written>,
+    /// The position of the next policy. In a full cache, it has the oldest one.
+    next: usize,
+}
+
 thread_local! {
-    /// Caches the last formatted policy. Most requests use the same policy, and formatting it costs more than the rate
-    /// limit check itself.
-    static LAST: RefCell<Option<Written>> = const { RefCell::new(None) };
+    static CACHE: RefCell<Cache> = const { RefCell::new(Cache { policies: Vec::new(), next: 0 }) };
+}
+
+impl Cache {
+    /// Enough for ten plans, each with a minute and with months of two lengths.
+    const MAX_POLICIES: usize = 32;
+
+    fn get(&mut self, item: &Item) -> &mut Written {
+        // A name is never freed, so its address identifies it.
+        let found = self.policies.iter().position(|known| ptr::eq(known.policy, item.name) && known.rate == item.rate);
+        let at = found.unwrap_or_else(|| self.insert(item));
+        &mut self.policies[at]
+    }
+
+    #[cold]
+    fn insert(&mut self, item: &Item) -> usize {
+        let at = self.next;
+        self.next = (at + 1) % Self::MAX_POLICIES;
+        let written = Written::new(item.name, item.rate);
+        match self.policies.get_mut(at) {
+            Some(oldest) => *oldest = written,
+            None => self.policies.push(written),
+        }
+        at
+    }
 }
 
 /// Appends a `RateLimit-Policy` and a `RateLimit` header for each limit. Clients combine repeated headers into one list
 /// (RFC 9651, section 3.1).
-pub(super) fn write(headers: &mut HeaderMap, parameters: &Parameters, limits: &[(Decision, Policy)]) {
-    for (decision, policy) in limits {
-        let reset = whole_seconds(until_more(decision, policy)).max(parameters.least_reset);
-        let state = [(parameters.remaining, decision.remaining), (parameters.reset, reset)];
-        LAST.with_borrow_mut(|last| {
-            let _other = last.take_if(|last| {
-                last.policy != decision.policy || last.quota != policy.quota || last.window != decision.window
-            });
-            let written = last.get_or_insert_with(|| Written::new(decision, policy.quota));
+pub(super) fn write(headers: &mut HeaderMap, parameters: &Parameters, limits: &[Item]) {
+    CACHE.with_borrow_mut(|cache| {
+        for item in limits {
+            let state =
+                [(parameters.remaining, item.remaining), (parameters.reset, item.reset.max(parameters.least_reset))];
+            let written = cache.get(item);
             headers.append(&POLICY, written.member.clone());
             headers.append(&LIMIT, member(&mut written.name, &state));
-        });
-    }
+        }
+    });
 }
 
 impl Written {
-    fn new(&Decision { policy, window: tag, .. }: &Decision, quota: Quota) -> Self {
-        let mut name = format!("\"{}\"", name(policy).replace('\\', r"\\").replace('"', r#"\""#));
-        let mut window = Window::of(&quota);
-        let burst = quota.burst_size();
-        if let Some(schedule) = quota.schedule() {
-            window.seconds = schedule.seconds_of(tag);
+    fn new(policy: &'static str, rate: Rate) -> Self {
+        // If each customer has a limit of its own, each request leads here. So the string must not grow in steps.
+        let mut quoted = String::with_capacity(2 * MAX_NAME_LEN);
+        quoted.push('"');
+        for char in name(policy).chars() {
+            if matches!(char, '"' | '\\') {
+                quoted.push('\\');
+            }
+            quoted.push(char);
         }
+        quoted.push('"');
+        let window = Window::of(&rate);
         // The draft has no parameter for the burst size. Custom parameters need a vendor prefix, hence
         // `peerlimit-burst` (section 3.1 of draft 10).
-        let all = [(";q=", window.permits), (";w=", window.seconds), (";peerlimit-burst=", burst)];
-        let member = member(&mut name, if burst == quota.count() { &all[..2] } else { &all });
-        Self { policy, quota, window: tag, name, member }
+        let all = [(";q=", window.permits), (";w=", window.seconds), (";peerlimit-burst=", rate.burst)];
+        let member = member(&mut quoted, if rate.burst == rate.count { &all[..2] } else { &all });
+        Self { policy, rate, name: quoted, member }
     }
 }
 
@@ -109,14 +180,13 @@ struct Window {
 impl Window {
     /// Expresses a quota's rate in whole permits and whole seconds: 1 per 1.5 s becomes 2 per 3 s. Rounds the rate
     /// slightly if the exact numbers would be very large.
-    fn of(quota: &Quota) -> Self {
-        let count = u128::from(quota.count());
-        let period = quota.period();
+    fn of(&Rate { count, period, refuses_all, .. }: &Rate) -> Self {
+        let count = u128::from(count);
         let window = match period.subsec_nanos() {
             0 => (count, u128::from(period.as_secs())),
             _ => fraction(count * Duration::from_secs(1).as_nanos(), period.as_nanos()),
         };
-        let permits = if quota.refuses_all() { 0 } else { window.0 };
+        let permits = if refuses_all { 0 } else { window.0 };
         // `MAX_INTEGER` is never reached: permit counts and durations in seconds are always below 10^13.
         let clamp = |number: u128| u64::try_from(number).unwrap_or(u64::MAX).min(MAX_INTEGER);
         Self { permits: clamp(permits), seconds: clamp(window.1) }
@@ -156,7 +226,7 @@ mod tests {
     use super::*;
 
     fn window(count: u64, period: Duration) -> (u64, u64) {
-        let Window { permits, seconds } = Window::of(&Quota::new(count, period).expect("valid"));
+        let Window { permits, seconds } = Window::of(&Rate::new(&Quota::new(count, period).expect("valid"), 0));
         (permits, seconds)
     }
 
@@ -181,7 +251,7 @@ mod tests {
 
     #[test]
     fn quota_that_refuses_all_requests_has_zero_permits() {
-        let blocked = Window::of(&Quota::per_minute(60).refuse_all());
+        let blocked = Window::of(&Rate::new(&Quota::per_minute(60).refuse_all(), 0));
         assert_eq!((blocked.permits, blocked.seconds), (0, 60));
     }
 
@@ -198,7 +268,7 @@ mod tests {
         #[test]
         fn window_has_the_rate_of_the_quota(count in 1_u64..=1_000_000, nanos in 1_000_u64..=1_000_000_000_000_000) {
             if let Ok(quota) = Quota::new(count, Duration::from_nanos(nanos)) {
-                let Window { permits, seconds } = Window::of(&quota);
+                let Window { permits, seconds } = Window::of(&Rate::new(&quota, 0));
                 let shown = permits as f64 / seconds as f64;
                 let kept = count as f64 * 1e9 / nanos as f64;
                 prop_assert!((shown / kept - 1.0).abs() <= 0.000_033, "{permits} per {seconds} s for {quota:?}");

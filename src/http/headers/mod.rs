@@ -7,11 +7,11 @@ use std::{borrow::Cow, cell::RefCell, cmp::Reverse, time::Duration};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
-    bucket::{Decision, Reason},
+    bucket::{Decision, Rank, Reason},
     rate_limiter::{Policy, Refill},
 };
 
-use draft::Parameters;
+use draft::{Item, Parameters};
 
 /// The name that clients see for the unnamed default scope.
 const DEFAULT: &str = "default";
@@ -95,8 +95,9 @@ pub enum HeaderStyle {
     /// `RateLimit-Limit` is the burst size. The other two fields have the values of `r` and `t` in
     /// [`Draft10`](Self::Draft10).
     ///
-    /// These fields can describe only one limit, so the layer reports the tightest. A limit that refused the request
-    /// takes priority, then the one with the fewest remaining permits. Ties go to the one that takes longest to refill.
+    /// These fields can describe only one limit: the refusal in `Retry-After`, or else the enforced limit with the fewest
+    /// remaining permits. Ties go to the one that takes longest to refill. A soft limit, or one from which the key is
+    /// exempt, appears only if no limit is enforced.
     ///
     /// With stacked layers, the fields describe the limit with the fewest remaining permits.
     RateLimit,
@@ -108,7 +109,7 @@ pub enum HeaderStyle {
 
 impl HeaderStyle {
     /// Writes the fields of this style for the limits of one request, as the layer does. Use it if you decide on requests
-    /// without the layer. It does not write `Retry-After`.
+    /// without the layer. It does not write `Retry-After`, and recognises a soft limit only once that is exceeded.
     ///
     /// ```
     /// use http::HeaderMap;
@@ -121,7 +122,6 @@ impl HeaderStyle {
     /// assert_eq!(headers["ratelimit"], r#""default";r=59;t=1"#);
     /// ```
     pub fn write(self, headers: &mut HeaderMap, limits: &[(Decision, Policy)]) {
-        let limits = limits.iter().map(|(decision, policy)| (decision, || *policy));
         Fields::new(Styles::from_iter([self]), limits).write(headers);
     }
 }
@@ -160,11 +160,46 @@ impl FromIterator<HeaderStyle> for Styles {
     }
 }
 
+/// One limit of a request. The fields fetch only the facts that their styles need.
+pub(super) trait Described {
+    /// Returns `None` if the limit has not answered. It then has no fields.
+    fn decision(&self) -> Option<&Decision>;
+    fn policy(&self) -> Policy;
+    fn is_soft(&self) -> bool;
+}
+
+impl Described for (Decision, Policy) {
+    fn decision(&self) -> Option<&Decision> {
+        Some(&self.0)
+    }
+
+    fn policy(&self) -> Policy {
+        self.1
+    }
+
+    fn is_soft(&self) -> bool {
+        self.0.shadowed
+    }
+}
+
+/// Returns the key by which a response chooses its limit, the lowest first. Within one [`Rank`], a block comes before a
+/// cost that is too high, because its response differs.
+#[inline]
+pub(super) fn order(decision: &Decision, is_soft: bool) -> impl Ord + use<> {
+    let is_blocked = decision.reason() == Some(Reason::Blocked);
+    (
+        Rank::new(decision, is_soft),
+        !is_blocked,
+        decision.allowed.then_some(decision.remaining),
+        Reverse(decision.reset_after),
+    )
+}
+
 /// The header fields of one response, before they are formatted.
 pub(super) struct Fields {
     styles: Styles,
     /// Every limit of the request. Only filled for the styles `Draft10` and `Draft12`.
-    all: Vec<(Decision, Policy)>,
+    all: Vec<Item>,
     // The values of the tightest limit, for the styles `RateLimit` and `XRateLimit`. Times are in seconds.
     burst: u64,
     remaining: u64,
@@ -173,28 +208,31 @@ pub(super) struct Fields {
 }
 
 impl Fields {
-    /// Collects the values that the selected styles need. Policies are passed as closures, and fetched only if needed.
+    /// Collects the values that the selected styles need.
     #[inline(always)]
-    pub(super) fn new<'a, P: Fn() -> Policy>(
-        styles: Styles,
-        limits: impl Iterator<Item = (&'a Decision, P)> + Clone,
-    ) -> Self {
-        let tightness = |(limit, _): &(&Decision, P)| (limit.allowed, limit.remaining, Reverse(limit.reset_after));
-        let Some((limit, policy)) = limits.clone().min_by_key(tightness) else {
-            return Self {
-                styles: Styles::NONE,
-                all: Vec::new(),
-                burst: 0,
-                remaining: 0,
-                until_more: 0,
-                until_full: 0,
+    pub(super) fn new(styles: Styles, limits: &[impl Described]) -> Self {
+        let mut fields = Self { styles, all: Vec::new(), burst: 0, remaining: 0, until_more: 0, until_full: 0 };
+        let mut answered = limits.iter().filter_map(|limit| Some((limit, limit.decision()?)));
+        if styles.draft.is_some() {
+            fields.all = Vec::with_capacity(limits.len());
+            for (limit, decision) in answered.clone() {
+                fields.all.push(Item::new(decision, &limit.policy()));
+            }
+        }
+        if styles.rate_limit || styles.x_rate_limit {
+            let tightest = match limits {
+                [_] => answered.next(),
+                _ => answered.min_by_key(|(limit, decision)| order(decision, limit.is_soft())),
             };
-        };
-        let until_full = whole_seconds(limit.reset_after);
-        let until_more = if styles.rate_limit { whole_seconds(until_more(limit, &policy())) } else { 0 };
-        let all = limits.map(|(limit, policy)| (*limit, policy()));
-        let all = if styles.draft.is_some() { all.collect() } else { Vec::new() };
-        Self { styles, all, burst: limit.limit, remaining: limit.remaining, until_more, until_full }
+            let Some((limit, decision)) = tightest else { return Self { styles: Styles::NONE, ..fields } };
+            fields.burst = decision.limit;
+            fields.remaining = decision.remaining;
+            fields.until_full = whole_seconds(decision.reset_after);
+            if styles.rate_limit {
+                fields.until_more = whole_seconds(until_more(decision, &limit.policy()));
+            }
+        }
+        fields
     }
 
     pub(super) fn write(&self, headers: &mut HeaderMap) {

@@ -6,7 +6,7 @@ use crate::{Limiter, ManualClock, Quota, RateLimiter as _, http::settlement::lef
 type LimitState = (Decision, Policy);
 
 fn write(headers: &mut HeaderMap, styles: Styles, limits: &[LimitState]) {
-    Fields::new(styles, limits.iter().map(|(decision, policy)| (decision, || *policy))).write(headers);
+    Fields::new(styles, limits).write(headers);
 }
 
 fn state(limiter: &Limiter, decision: Decision) -> LimitState {
@@ -170,6 +170,42 @@ fn reported_reset_time_of_a_window_is_never_too_early() {
     assert_eq!(window(Decision::refuse(60, 7, minute, None)), r#""default";r=7;t=60"#);
 }
 
+/// A limit that fails if its style fetches a needless policy.
+struct InStyle(HeaderStyle, LimitState);
+
+impl Described for InStyle {
+    fn decision(&self) -> Option<&Decision> {
+        self.1.decision()
+    }
+
+    fn policy(&self) -> Policy {
+        assert_ne!(self.0, HeaderStyle::XRateLimit, "this style does not need the policy");
+        self.1.policy()
+    }
+
+    fn is_soft(&self) -> bool {
+        false
+    }
+}
+
+#[test]
+fn cached_policies_are_never_stale() {
+    let clock = ManualClock::new();
+    let day = |number: u64| std::time::UNIX_EPOCH + Duration::from_secs(number * 86_400);
+    // On 10 March 1970, a month that began on the 20th has 28 days, and one that began on the 5th has 31.
+    clock.set_date(day(68));
+    let limiter = Limiter::local_with_clock(Quota::per_second(1), clock);
+    let scopes = ["a", "b"].map(|name| limiter.scope(name, Quota::per_fixed_months(1, 1)));
+    for limit in (1..40).chain((1..40).rev()) {
+        for (scope, (start, days)) in scopes.iter().flat_map(|scope| [(scope, (19, 28)), (scope, (4, 31))]) {
+            let month = scope.with_limit(limit).unwrap().starting_at(day(start)).unwrap();
+            let (policy, state) = draft((month.peek(""), month.policy()));
+            assert_eq!(policy, format!(r#""{}";q={limit};w={}"#, scope.name(), days * 86_400));
+            assert!(state.starts_with(&format!(r#""{}";r={limit};"#, scope.name())), "{state}");
+        }
+    }
+}
+
 #[test]
 fn header_styles_do_not_affect_each_other() {
     let limiter = at_rest(Quota::per_minute(60).burst(70));
@@ -177,12 +213,8 @@ fn header_styles_do_not_affect_each_other() {
     let all = [HeaderStyle::Draft10, HeaderStyle::RateLimit, HeaderStyle::XRateLimit];
     let together = headers(&all, &[state(&limiter, decision)]);
     for style in all {
-        let policy = || {
-            assert_ne!(style, HeaderStyle::XRateLimit, "this style does not need the policy");
-            limiter.policy()
-        };
         let mut alone = HeaderMap::new();
-        Fields::new([style].into_iter().collect(), [(&decision, policy)].into_iter()).write(&mut alone);
+        Fields::new([style].into_iter().collect(), &[InStyle(style, state(&limiter, decision))]).write(&mut alone);
         assert!(alone.len() >= 2);
         for (name, value) in &alone {
             assert_eq!(together[name], value, "{name}");

@@ -7,7 +7,7 @@ use crate::{bucket::Quota, table::ScopeSpec};
 /// A likely mistake of a caller, which is logged once for each scope.
 #[derive(Clone, Copy, Debug)]
 pub enum Mistake<'a> {
-    /// A key keeps changing between two token buckets.
+    /// A key keeps changing between two token buckets, or one request names two quotas for one count.
     AlternatingQuotas,
     /// A caller's quota lacks the time zone or the start of the scope's quota.
     OmittedAnchor(&'a Quota),
@@ -21,8 +21,10 @@ pub enum Mistake<'a> {
     OmittedStart(Option<&'a str>),
     /// A handle is mostly local, but its policy forbids the use of shares.
     StrictAndMostlyLocal,
-    /// `check_all` decides by itself in a scope whose `Exact` the node has used.
+    /// `check_all` decides by itself in a scope whose `Exact` the node has used, or has made mostly local.
     ExactInCheckAll,
+    /// `check_all` meets a lockout in Redis, on a limiter without gossip.
+    LockoutWithoutGossip,
 }
 
 /// The set of mistakes that a scope has logged. It guards no data, so `Relaxed` is enough.
@@ -39,6 +41,7 @@ impl Logged {
             Mistake::OmittedStart(_) => 8,
             Mistake::StrictAndMostlyLocal => 16,
             Mistake::ExactInCheckAll => 32,
+            Mistake::LockoutWithoutGossip => 64,
         };
         self.0.load(Relaxed) & bit == 0 && self.0.fetch_or(bit, Relaxed) & bit == 0
     }
@@ -89,6 +92,11 @@ impl ScopeSpec {
                 scope,
                 "`check_all` got the `Scope` of an exact limit, and asks no owner, so a burst can exceed the quota; \
                  convert the `Exact` into a `Configured`, and call `Configured::check_all`"
+            ),
+            Mistake::LockoutWithoutGossip => tracing::warn!(
+                scope,
+                "`check_all` can start no lockout in Redis if instances without gossip share a key's requests; \
+                 call `check` for this limit, or let the instances gossip; harmless with a single instance"
             ),
             Mistake::LostCharge => tracing::warn!(
                 scope,

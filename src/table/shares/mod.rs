@@ -103,8 +103,9 @@ impl Table {
         // The CPU fetches the bucket while it waits for the ration.
         let place = self.place(digest);
         // The lock keeps a recall from missing the admission. A log subscriber may decide while it is held, so a request
-        // never waits for it.
-        let mut ration = self.shares.ration(digest).try_lock()?;
+        // never blocks on it.
+        let ration = self.shares.ration(digest);
+        let mut ration = ration.try_lock().or_else(|| try_lock_briefly(ration))?;
         ration.advance(self.shares.period.load(Relaxed), now);
         let share = ration.in_share().saturating_add(cost);
         if ration.is_closed(now) || share > sizes.largest() {
@@ -229,6 +230,16 @@ impl Table {
     pub fn own_permits(&self, meter: &Meter, digest: Digest, now: Timestamp) -> u64 {
         self.with_entry(meter, digest, now, |entry| entry.unpublished()).max(0).unsigned_abs()
     }
+}
+
+/// Tries a ration's lock for about as long as another thread's admission holds it. A failure costs a round trip.
+#[cold]
+fn try_lock_briefly(ration: &Mutex<Ration>) -> Option<MutexGuard<'_, Ration>> {
+    const TRIES: usize = if cfg!(peerlimit_models) { 0 } else { 32 };
+    (0..TRIES).find_map(|_| {
+        std::hint::spin_loop();
+        ration.try_lock()
+    })
 }
 
 /// Dates the unpublished permits of a bucket, of which `latest` have only just been admitted.

@@ -9,7 +9,7 @@ use std::{
 use peerlimit::{Configured, Decision, Limiter, ManualClock, OnTimeout, OwnerTimeout, Quota, Reason, Rules, Scope};
 use peerlimit_testkit::{
     http::now,
-    several::{PATIENT, assert_burst_gets_the_smallest_limit, cluster, wait_for_count},
+    several::{PATIENT, assert_burst_gets_the_smallest_limit, assert_refunds_outlast_a_drop, cluster, wait_for_count},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
@@ -75,6 +75,41 @@ fn ordinary_scopes_of_one_limiter_report_the_longest_wait_and_others_the_first_r
 }
 
 #[test]
+fn each_kind_of_limit_charges_its_cost_and_reports_its_wait() {
+    let limiter = Limiter::local_with_clock(Quota::per_hour(10), ManualClock::new());
+    let scope = limiter.default_scope();
+    let other = Configured::from(limiter.scope("other", Quota::per_hour(100)));
+    for (key, limit) in [("ordinary", scope.clone().into()), ("exact", exact(scope))] {
+        assert_eq!(check_all(&[(&other, key, 2), (&limit, key, 7)]).remaining, 3, "{key}");
+        let refusal = check_all(&[(&other, key, 2), (&limit, key, 10)]);
+        assert_eq!(refusal.retry_after, Some(Duration::from_secs(7 * 360)), "{key}");
+        assert_eq!(other.scope().usage(key).used, 2, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn refund_frees_no_permits_of_the_next_window() {
+    let nodes = cluster().await;
+    let [slow, ..] = nodes.each_ref().map(|node| exact(node.default_scope()));
+    let clock = ManualClock::new();
+    let limiter = Limiter::local_with_clock("60 per calendar minute".parse().unwrap(), clock.clone());
+    let minute = exact(limiter.default_scope());
+    for ending in ["refusal", "drop"] {
+        let limits = [(&minute, ending, 5), (&slow, ending, 2)];
+        let mut call = Box::pin(Configured::check_all_n(&limits));
+        assert!(poll_once(&mut call).is_pending());
+        assert_eq!(limiter.usage(ending).used, 5);
+        clock.advance(Duration::from_secs(60));
+        limiter.charge(ending, 9);
+        match ending {
+            "refusal" => assert!(!call.await.unwrap().allowed),
+            _ => drop(call),
+        }
+        assert_eq!(limiter.usage(ending).used, 9, "{ending}");
+    }
+}
+
+#[test]
 fn shadow_limit_refuses_nothing_and_counts_only_requests_that_pass() {
     let limiter = Limiter::local_with_clock(Quota::per_day(3), ManualClock::new());
     let trial = limiter.scope("trial", Quota::per_day(2));
@@ -134,6 +169,16 @@ async fn future_that_is_dropped_outside_of_its_runtime_refunds() {
     assert_eq!((first[0].stats().allowed, second[0].stats().allowed), (1, 0));
     std::thread::scope(|scope| _ = scope.spawn(move || drop(call)));
     wait_for_count(&first[0], "ann", 0).await;
+}
+
+#[tokio::test]
+async fn future_that_is_dropped_during_its_refunds_completes_them() {
+    let nodes = cluster().await;
+    for quota in peerlimit_testkit::several::lasting_quotas(9) {
+        let [limits, ..] =
+            nodes.each_ref().map(|node| [0, 1].map(|at| exact(&node.scope(&format!("{quota} {at}"), quota))));
+        assert_refunds_outlast_a_drop(&limits).await;
+    }
 }
 
 /// One limit on each node, and the count that a central limiter would have for its current key.
@@ -221,33 +266,45 @@ async fn calls_decide_and_count_like_one_central_limiter() {
             let expected = central_outcome(&limits, &list);
             let call: Vec<_> =
                 list.iter().map(|&(at, cost)| (&limits[at].handles[node], &*limits[at].key, cost)).collect();
-            let answers = || {
-                call.iter()
-                    .map(|(limit, ..)| limit.stats())
-                    .fold([0; 2], |[yes, no], of| [yes + of.allowed, no + of.refused])
-            };
-            let before = answers();
+            let stats = || call.iter().map(|(limit, ..)| limit.stats()).collect::<Vec<_>>();
+            let before = stats();
+            let is_spent =
+                |&(at, cost): &(usize, u64)| limits[at].limit.is_some_and(|limit| limits[at].used + cost > limit);
+            // A copy that lacks a refund lets its limit decide first, and admit the request.
+            let seems_spent: Vec<_> = (call.iter().zip(&list))
+                .map(|((limit, key, cost), entry)| !limit.scope().peek_n(key, *cost).allowed && !is_spent(entry))
+                .collect();
             let result = match polls {
                 Some(polls) => poll_at_most(polls, &call).await,
                 None => Some(Configured::check_all_n(&call).await),
             };
-            let [passed, refused] = [0, 1].map(|at| (answers()[at] - before[at]) as usize);
+            let passed: Vec<_> =
+                stats().iter().zip(&before).map(|(now, before)| now.allowed > before.allowed).collect();
+            let is_refused = stats().iter().zip(&before).any(|(now, before)| now.refused > before.refused);
 
             match result {
                 Some(result) => {
                     let outcome = result.map(|it| (it.policy, it.allowed.then_some(it.remaining))).map_err(drop);
-                    assert_eq!(outcome, expected, "seed {seed}, step {step}");
+                    // The node may know of a later refusal than the first.
+                    let mut spent = call.iter().zip(&list).filter(|(_, entry)| is_spent(entry));
+                    if !spent.any(|((limit, ..), _)| outcome == Ok((limit.scope().name(), None))) {
+                        assert_eq!(outcome, expected, "seed {seed}, step {step}");
+                    }
                     let is_admitted = outcome.is_ok_and(|(_, left)| left.is_some());
                     list.iter().filter(|_| is_admitted).for_each(|&(at, cost)| limits[at].used += cost);
                     seen.insert(outcome.map_or("error", |_| if is_admitted { "admission" } else { "refusal" }));
                 }
                 // The limit that was deciding may stay charged, so it continues with another key.
-                None if refused == 0 => {
-                    let deciding = &mut limits[list[passed].0];
-                    (deciding.key, deciding.used) = (format!("seed {seed}, step {step}"), 0);
-                    seen.insert(if passed > 0 { "drop after an admission" } else { "early drop" });
+                None if !is_refused => {
+                    let next = passed.iter().position(|has_passed| !has_passed);
+                    for at in (0..list.len()).filter(|&at| Some(at) == next || (seems_spent[at] && !passed[at])) {
+                        let deciding = &mut limits[list[at].0];
+                        (deciding.key, deciding.used) = (format!("seed {seed}, step {step}"), 0);
+                    }
+                    seen.insert(if passed.contains(&true) { "drop after an admission" } else { "early drop" });
                 }
-                None => _ = seen.insert("drop during the refunds"),
+                // A drop during the refunds is rare here, because most refusals come first. It has a test of its own.
+                None => {}
             }
             for limit in limits[1..].iter().filter(|limit| limit.limit.is_some()) {
                 if result.is_none() {
@@ -265,5 +322,5 @@ async fn calls_decide_and_count_like_one_central_limiter() {
     for (key, used) in final_counts {
         wait_for_count(&limits[0].handles[0], &key, used).await;
     }
-    assert_eq!(seen.len(), 6, "{seen:?}");
+    assert_eq!(seen.len(), 5, "{seen:?}");
 }

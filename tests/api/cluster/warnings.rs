@@ -11,7 +11,7 @@ use peerlimit::{
     Builder, Configured, Limiter, Quota, RateLimiter as _, Rules, StaticDiscoverer, config::Config,
     stores::redis::Redis,
 };
-use peerlimit_testkit::{log::Log, scratch::Scratch, wait_async::eventually};
+use peerlimit_testkit::{log::Log, scratch::Scratch, several::Way, wait_async::eventually};
 
 const DAILY: Quota = Quota::per_day(10);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -48,7 +48,7 @@ async fn logged(text: &str, steps: impl Future<Output = ()>) -> usize {
 }
 
 #[tokio::test]
-async fn check_all_warns_once_of_a_scope_whose_exact_was_used() {
+async fn check_all_warns_once_of_a_scope_whose_exact_was_used_or_is_mostly_local() {
     let node = single_node().await;
     for (quota, is_mostly_local) in [("100/d", false), ("100/d", true), ("100 per calendar month", false)] {
         let scope = node.scope(&format!("{quota} {is_mostly_local}"), quota.parse().unwrap());
@@ -57,10 +57,10 @@ async fn check_all_warns_once_of_a_scope_whose_exact_was_used() {
             assert!(node.check_all(&[(node.default_scope(), scope.name()), (&scope, "ann")]).allowed);
             assert!(node.check_all_n(&[(&scope, "ann", 2)]).allowed);
         };
-        assert_eq!(logged(BYPASS, check_all()).await, 0, "the `Exact` is unused");
+        assert_eq!(logged(BYPASS, check_all()).await, usize::from(is_mostly_local), "the `Exact` is unused");
         assert!(Configured::from(exact).check("ann").await.unwrap().allowed);
         assert_eq!(logged("WARN", async { assert!(scope.allow("ann")) }).await, 0, "a single check");
-        assert_eq!(logged(BYPASS, check_all()).await, 1, "{quota}");
+        assert_eq!(logged(BYPASS, check_all()).await, usize::from(!is_mostly_local), "{quota}");
         assert_eq!(logged(BYPASS, check_all()).await, 0, "{quota}");
     }
 }
@@ -89,6 +89,26 @@ async fn check_all_does_not_warn_on_a_local_limiter_or_after_a_file_has_ended_ex
         assert!(node.check_all(&[(node.default_scope(), "ann")]).allowed);
     };
     assert_eq!(logged(BYPASS, steps).await, 0);
+}
+
+#[tokio::test]
+async fn two_quotas_for_one_count_in_a_request_warn_once() {
+    for way in Way::BOTH {
+        for (quotas, keys, warnings) in [
+            (["6/m", "50/d"], ["ann", "ann"], 1),
+            (["50/d", "6/m"], ["ann", "ann"], 1),
+            (["6 per calendar day", "50 per calendar day"], ["ann", "ann"], 1),
+            (["6 per sliding 1d", "50 per sliding 1d"], ["ann", "ann"], 1),
+            (["6 per calendar minute", "50 per calendar day"], ["ann", "ann"], 0),
+            (["6/m", "50/d"], ["ann", "acme"], 0),
+            (["6/m", "6/m"], ["ann", "ann"], 0),
+        ] {
+            let api = Configured::from(Limiter::local(DAILY).scope("api", DAILY.refuse_all()));
+            let limits = quotas.map(|quota| api.with_quota(quota.parse().unwrap()).unwrap());
+            let requests = async { assert!(way.admits(&limits, keys).await && way.admits(&limits, keys).await) };
+            assert_eq!(logged("use a scope for each limit", requests).await, warnings, "{way:?}, {quotas:?}, {keys:?}");
+        }
+    }
 }
 
 #[tokio::test]

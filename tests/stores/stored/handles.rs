@@ -132,3 +132,13 @@ fn limiters_without_windows_name_stored_in() {
         assert!(error.to_string().contains("stored_in"), "{error}");
     }
 }
+
+#[tokio::test]
+async fn apply_quota_reaches_redis_from_a_thread_without_tokio() {
+    let server = support::start();
+    let api = super::strict(&support::redis_at(&server), "10/d");
+    assert!(api.check_n("ann", 10).await.unwrap().allowed);
+    let upgraded = api.with_quota("10/s".parse().unwrap()).unwrap();
+    std::thread::scope(|scope| _ = scope.spawn(|| upgraded.apply_quota(b"ann")));
+    support::eventually("the key refills at its new rate", async || upgraded.peek(b"ann").await.unwrap().allowed).await;
+}

@@ -1,9 +1,15 @@
-//! `Configured::check_all` with a limit in Redis.
+//! Several limits on one request, with a limit in Redis.
 
 use std::time::Duration;
 
-use peerlimit::{Configured, OnTimeout, Reason, Rules};
-use peerlimit_testkit::several::{assert_burst_gets_the_smallest_limit, cluster, wait_for_count};
+use peerlimit::{Configured, Limiter, ManualClock, OnTimeout, Reason, Rules, stores::redis::Redis};
+use peerlimit_testkit::{
+    http::send_under_both,
+    log::Log,
+    several::{
+        PATIENT, Way, assert_burst_gets_the_smallest_limit, assert_refunds_outlast_a_drop, cluster, wait_for_count,
+    },
+};
 use tokio::time::sleep;
 
 use crate::redis::support;
@@ -61,5 +67,109 @@ async fn error_or_drop_refunds_redis_and_only_final_permits_start_a_lockout() {
         drop(in_progress);
         wait_for_count(&guarded, "ann", 0).await;
         assert_eq!([request(10_000).await, request(1).await], [None, Some(Reason::Banned)], "{quota}");
+    }
+}
+
+/// Returns two limits of a new instance without gossip.
+fn pair(redis: &Redis, clock: &ManualClock, name: &str, quota: &str) -> [Configured; 2] {
+    let quota = quota.parse().unwrap();
+    let limiter = Limiter::local_with_clock(quota, clock.clone());
+    [0, 1].map(|at| {
+        limiter.scope(&format!("{name} {at}"), quota).exact().stored_in(redis).timeout(PATIENT).unwrap().into()
+    })
+}
+
+/// Uses up Ann's quota, and gets a refusal.
+async fn spend(limit: &Configured) {
+    assert!(limit.check_n("ann", 10_000).await.unwrap().allowed);
+    assert!(!limit.check("ann").await.unwrap().allowed);
+}
+
+#[tokio::test]
+async fn spent_customer_causes_no_call_for_an_earlier_limit() {
+    let server = support::start();
+    let clock = clock();
+    for way in Way::BOTH {
+        for quota in QUOTAS {
+            let limits = pair(&support::redis_at(&server), &clock, &format!("{way:?} {quota}"), quota);
+            spend(&limits[1]).await;
+            for _ in 0..20 {
+                assert!(!way.admits(&limits, ["ann"; 2]).await);
+                clock.advance(Duration::from_millis(150));
+            }
+            assert_eq!((limits[0].stats().allowed, limits[1].stats().refused), (0, 21), "{way:?}, {quota}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn spent_colleague_leaves_the_last_permit_to_the_team() {
+    let server = support::start();
+    let clock = clock();
+    for way in Way::BOTH {
+        for quota in QUOTAS {
+            let limits = pair(&support::redis_at(&server), &clock, &format!("{way:?} {quota}"), quota);
+            assert!(limits[0].check_n("acme", 9_999).await.unwrap().allowed);
+            spend(&limits[1]).await;
+            clock.advance(Duration::from_secs(10));
+            let passed = tokio::join!(way.admits(&limits, ["acme", "ann"]), way.admits(&limits, ["acme", "bob"]));
+            assert_eq!(passed, (false, true), "{way:?}, {quota}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn other_limits_decide_if_an_expected_refusal_is_an_admission() {
+    let server = support::start();
+    let clock = clock();
+    for way in Way::BOTH {
+        for (quota, team_has_room) in QUOTAS.into_iter().flat_map(|quota| [(quota, true), (quota, false)]) {
+            let name = format!("{way:?} {quota} {team_has_room}");
+            let [limits, elsewhere] = [(); 2].map(|()| pair(&support::redis_at(&server), &clock, &name, quota));
+            spend(&limits[1]).await;
+            elsewhere[1].reset("ann").await.unwrap();
+            assert!(elsewhere[0].check_n("acme", 10_000 - u64::from(team_has_room)).await.unwrap().allowed);
+            clock.advance(Duration::from_secs(1));
+            assert_eq!(way.admits(&limits, ["acme", "ann"]).await, team_has_room, "{name}");
+            assert_eq!(limits[0].usage("acme").await.unwrap().used, 10_000, "{name}");
+            assert_eq!(limits[1].usage("ann").await.unwrap().used, u64::from(team_has_room), "{name}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn skipped_window_shows_its_last_count() {
+    let server = support::start();
+    let limits = pair(&support::redis_at(&server), &clock(), "api", MONTH);
+    assert!(limits[0].check_n("ann", 3).await.unwrap().allowed);
+    spend(&limits[1]).await;
+    let refusal = send_under_both(&limits, ["ann"; 2]).await;
+    assert_eq!(refusal.list("ratelimit"), r#""api 0";r=9997;t=3600, "api 1";r=0;t=3600"#);
+}
+
+#[tokio::test]
+async fn check_all_warns_once_of_a_lockout_without_gossip() {
+    let server = support::start();
+    let quota = MONTH.parse().unwrap();
+    let node = Limiter::builder(quota).bind(([127, 0, 0, 1], 0).into()).start().await.unwrap();
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    for (limiter, expected) in [(Limiter::local(quota), 1), (node, 0)] {
+        let logins = Configured::from(limiter.scope("logins", quota)).stored_in(&support::redis_at(&server));
+        let warnings = async || {
+            assert!(Configured::check_all(&[(&logins, "ann")]).await.unwrap().allowed);
+            log.take().matches("start no lockout").count()
+        };
+        assert_eq!(warnings().await, 0);
+        logins.scope().set_rules(Rules::new().lockout(HOUR)).unwrap();
+        assert_eq!([warnings().await, warnings().await], [expected, 0]);
+    }
+}
+
+#[tokio::test]
+async fn future_that_is_dropped_during_its_refunds_completes_them() {
+    let server = support::start();
+    for quota in QUOTAS {
+        assert_refunds_outlast_a_drop(&pair(&support::redis_at(&server), &clock(), quota, quota)).await;
     }
 }

@@ -16,7 +16,7 @@ const FRESH: Duration = Duration::from_millis(200);
 const MAX_AGE: Duration = Duration::from_millis(900);
 /// The size of each generation. Both take less than 10 MiB, also while one grows.
 const GENERATION: usize = 50_000;
-/// The most refusals of sliding logs. If a further one does not fit, all are dropped.
+/// The most refusals of sliding logs and token buckets. If a further one does not fit, all are dropped.
 const MAX_REFUSALS: usize = 1_024;
 
 /// The key space in Redis, and the digest of a key in its window.
@@ -44,7 +44,7 @@ pub(super) enum Otherwise {
 pub(super) struct LastCounts {
     newer: HashMap<CountId, LastCount>,
     older: HashMap<CountId, LastCount>,
-    /// The wait in a sliding log does not follow from its count. So this has the last refusal, and its cost.
+    /// The wait in a sliding log or a token bucket follows from no count. So this has the last refusal, and its cost.
     refusals: HashMap<CountId, (Decision, u64, LastCount)>,
 }
 
@@ -80,7 +80,7 @@ impl LastCounts {
         self.newer.get_mut(&id).or_else(|| self.older.get_mut(&id))
     }
 
-    pub(super) fn record_of_log(&mut self, id: CountId, (op, cost): (Op, u64), decision: Decision, now: Timestamp) {
+    pub(super) fn record_refusal(&mut self, id: CountId, (op, cost): (Op, u64), decision: Decision, now: Timestamp) {
         self.refusals.remove(&id);
         if !decision.allowed && matches!(op, Op::Decide { .. } | Op::Peek) {
             if self.refusals.len() >= MAX_REFUSALS {
@@ -88,6 +88,13 @@ impl LastCounts {
             }
             self.refusals.insert(id, (decision, cost, LastCount::new(0, 0, now, now)));
         }
+    }
+
+    /// Returns the last refusal under this limit, if its wait has not passed, and its request cost no more.
+    pub(super) fn predict_refusal(&self, id: CountId, cost: u64, limit: u64, now: Timestamp) -> Option<Decision> {
+        let (refusal, refused_cost, last) = self.refusals.get(&id)?;
+        let is_waiting = refusal.retry_after.is_none_or(|wait| now.saturating_since(last.asked) < wait);
+        (is_waiting && cost >= *refused_cost && limit == refusal.limit).then_some(*refusal)
     }
 
     /// Returns a sliding log's fresh refusal of a request with this cost and limit.
@@ -158,6 +165,16 @@ mod tests {
             counts.record(id(1), LastCount::new(used, 0, at(asked), at(3)), is_refund);
             assert_eq!(counts.get(id(1)).map(|count| count.used(0)), Some(kept));
         }
+    }
+
+    #[test]
+    fn refusal_is_predicted_for_its_limit_until_its_wait_ends() {
+        let mut counts = LastCounts::default();
+        let wait = Duration::from_secs(5);
+        counts.record_refusal(id(1), (Op::Peek, 2), Decision::refuse(9, 1, wait, Some(wait)), at(0));
+        let is_predicted = |(cost, limit, now)| counts.predict_refusal(id(1), cost, limit, at(now)).is_some();
+        let cases = [(2, 9, 4_999), (3, 9, 0), (1, 9, 0), (2, 10, 0), (2, 9, 5_000)];
+        assert_eq!(cases.map(is_predicted), [true, true, false, false, false]);
     }
 
     #[test]

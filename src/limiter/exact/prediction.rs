@@ -1,0 +1,31 @@
+//! The answer that a node expects from a key's owner.
+
+use crate::{
+    limiter::Scope,
+    rate_limiter::{Op, Prediction, ScopeHandle},
+};
+
+use super::Exact;
+
+impl Exact {
+    /// Like [`ScopeHandle::predict`]. `scope` is this handle's, or derived from it.
+    pub(in crate::limiter) fn predict_in(&self, scope: &Scope, op: Op, key: &[u8], permits: u64) -> Prediction {
+        scope.predict_with(op, key, permits, |terms| {
+            #[cfg(feature = "redis")]
+            if let Some(stored) = self.stored(key) {
+                return stored.predict(terms, permits);
+            }
+            scope.spec.refusals().predict(&terms.meter, terms.digest, permits, self.now())
+        })
+    }
+}
+
+impl ScopeHandle for Exact {
+    fn is_soft(&self) -> bool {
+        self.scope.is_shadow()
+    }
+
+    fn predict(&self, op: Op, key: &[u8], permits: u64) -> Prediction {
+        self.predict_in(&self.scope, op, key, permits)
+    }
+}

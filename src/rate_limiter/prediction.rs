@@ -1,0 +1,55 @@
+//! Which of a request's limits decides first.
+//!
+//! A limit that admits a request holds its permits until a later limit has refused that request. This costs two round
+//! trips, and can get other requests refused. So a limit that the node expects to refuse is *promoted*: it is asked
+//! before the limits in front of it, which its refusal then *skips*. A wrong prediction changes only the order.
+
+use crate::bucket::{Decision, Reason};
+
+use super::Op;
+
+/// What a node knows of one of its scopes. Other crates can neither name nor implement this trait.
+pub trait ScopeHandle {
+    /// Returns whether the scope is in shadow mode.
+    fn is_soft(&self) -> bool;
+
+    /// Predicts the answer to a request or a peek. It sends, counts and consumes nothing.
+    fn predict(&self, op: Op, key: &[u8], permits: u64) -> Prediction;
+}
+
+/// The answer that a node expects from one limit.
+#[derive(Clone, Copy, Debug)]
+pub struct Prediction {
+    /// Describes the count as a peek does.
+    pub(crate) decision: Decision,
+    pub(crate) is_soft: bool,
+    pub(crate) has_lockout: bool,
+}
+
+impl Prediction {
+    fn is_promoted(&self) -> bool {
+        match self.decision.reason() {
+            None => false,
+            Some(_) if self.is_soft => false,
+            Some(Reason::Blocked | Reason::Banned) => true,
+            // The refusal would ban a key whose request an earlier limit may have refused.
+            Some(_) => !self.has_lockout,
+        }
+    }
+}
+
+/// Returns the position of the limit to ask first. A limiter that is no scope has no prediction, and keeps its place.
+pub(crate) fn first_to_ask(predictions: impl ExactSizeIterator<Item = Option<Prediction>>) -> usize {
+    if predictions.len() < 2 {
+        return 0;
+    }
+    for (at, prediction) in predictions.enumerate() {
+        match prediction {
+            Some(prediction) if prediction.is_promoted() => return at,
+            // A skipped limit would start no lockout.
+            None | Some(Prediction { has_lockout: true, .. }) => break,
+            Some(_) => {}
+        }
+    }
+    0
+}
