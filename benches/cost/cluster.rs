@@ -13,6 +13,7 @@ use peerlimit_testkit::{ports::free_port, servers::Server, wait::eventually};
 use crate::{
     load::Load,
     node::{self, Counters, Limit},
+    plan::{service::Counts, traffic::Traffic},
 };
 
 /// The result of one measurement.
@@ -53,7 +54,7 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn start(limit: Limit, size: u32) -> Self {
-        let redis = (limit == Limit::Redis).then(|| {
+        let redis = matches!(limit, Limit::Redis | Limit::Plan(Counts::Script | Counts::StoredIn)).then(|| {
             let port = free_port();
             Server::start("redis-server", ["--bind", "127.0.0.1", "--save", "", "--port", &port.to_string()], port)
         });
@@ -64,7 +65,7 @@ impl Cluster {
             addr.get_or_insert(own_addr);
             nodes.push(node);
         }
-        if matches!(limit, Limit::Gossip(_)) {
+        if matches!(limit, Limit::Gossip(_) | Limit::Plan(Counts::MostlyLocal)) {
             eventually("all nodes join", || nodes.iter_mut().all(|node| node.send("read").members == u64::from(size)));
         }
         Self { nodes, redis, seed: 0 }
@@ -78,6 +79,13 @@ impl Cluster {
         for node in &mut self.nodes {
             self.seed += 1;
             node.send(&format!("play {rate} {has_spent_keys} {size} {}", self.seed));
+        }
+    }
+
+    pub fn set_traffic(&mut self, traffic: Traffic) {
+        let size = self.nodes.len();
+        for (number, node) in self.nodes.iter_mut().enumerate() {
+            node.send(&format!("serve {} {number} {size}", traffic as usize));
         }
     }
 

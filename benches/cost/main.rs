@@ -2,12 +2,12 @@
 //! Redis is measured for comparison.
 //!
 //! Run `cargo bench -p peerlimit-benches --all-features --profile release --bench cost`. It needs Linux and
-//! `redis-server`, and takes four minutes. Words such as `-- n10 20k quiet` select rows, and
+//! `redis-server`, and takes eight minutes. Words such as `-- n10 20k quiet` or `-- plan` select rows, and
 //! `PEERLIMIT_BENCH_NODES=10,20` sets other cluster sizes. Use an idle machine, because a busy one batches the work.
 //!
-//! Each node is a process on loopback that makes its own requests. One cluster runs at a time, under continuous load,
-//! so that its periodic work counts too. The time includes the kernel and the Redis server, and that of a cluster
-//! without a limit is subtracted. The bytes exclude UDP, TCP and IP headers.
+//! Each node is a process on loopback that makes its own requests. Except for the [`plan`], one cluster runs at a time.
+//! Its load is continuous, so that its periodic work counts too. The time includes the kernel and the Redis server,
+//! and that of a cluster without a limit is subtracted. The bytes exclude UDP, TCP and IP headers.
 //!
 //! On a shared machine, times can differ severalfold between runs, so take the median of several.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
@@ -17,6 +17,7 @@
 mod cluster;
 mod load;
 mod node;
+mod plan;
 mod report;
 
 use std::{env, thread::sleep, time::Duration};
@@ -50,11 +51,13 @@ fn main() {
         return eprintln!("skipped: this benchmark needs Linux and redis-server");
     }
     let (options, mut rows) = (Options::read(), Vec::new());
-    report::print_heading();
     for nodes in sizes() {
         let loads: Vec<_> = LOADS.into_iter().filter(|load| options.selects_slow(&Row::name(nodes, *load))).collect();
         if loads.is_empty() {
             continue;
+        }
+        if rows.is_empty() {
+            report::print_heading();
         }
         let length = Duration::from_secs(options.size(5, 2));
         let costs = |limit| measure(limit, nodes, &loads, length);
@@ -69,6 +72,7 @@ fn main() {
     }
     report::print_datagram_costs(&rows);
     report::print_break_even(&LOADS, &rows);
+    sizes().into_iter().for_each(|nodes| plan::run(&options, nodes));
 }
 
 /// Returns the cluster sizes in ascending order.

@@ -5,23 +5,22 @@
 //!
 //! - `spend RATE` uses the burst of the spent keys of a load.
 //! - `play RATE HAS_SPENT_KEYS NODES SEED` replaces the load.
+//! - `serve TRAFFIC NODE NODES` replaces the traffic of a paid plan.
 //! - `read` changes nothing.
 
 use std::{
+    fmt::Display,
     future::pending,
     hint::black_box,
     io,
     net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     thread,
     time::Duration,
 };
 
 use peerlimit::{
-    Limiter, RateLimiter as _, Secrets, StaticDiscoverer, Summing,
+    Builder, Limiter, RateLimiter as _, Secrets, StaticDiscoverer, Summing,
     stores::redis::{Redis, RedisLimiter},
 };
 use tokio::{
@@ -30,7 +29,13 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use crate::load::{Load, QUOTA};
+use crate::{
+    load::{Load, QUOTA},
+    plan::{
+        service::{Counts, PaidService},
+        traffic::Traffic,
+    },
+};
 
 /// The first argument of a node's process.
 pub const FLAG: &str = "--node";
@@ -47,13 +52,17 @@ pub enum Limit {
     None,
     Redis,
     Gossip(Summing),
+    Plan(Counts),
 }
 
 impl Limit {
     /// Parses the `Debug` form.
     pub fn named(name: &str) -> Self {
         let all = [Self::None, Self::Redis, Self::Gossip(Summing::default()), Self::Gossip(Summing::Always)];
-        all.into_iter().find(|limit| format!("{limit:?}") == name).expect("the name of a limit")
+        all.into_iter()
+            .chain(Counts::ALL.map(Self::Plan))
+            .find(|limit| format!("{limit:?}") == name)
+            .expect("the name of a limit")
     }
 }
 
@@ -93,6 +102,7 @@ enum Service {
     Unlimited,
     Redis(RedisLimiter),
     Gossip(Limiter),
+    Plan(PaidService),
 }
 
 impl Service {
@@ -105,53 +115,71 @@ impl Service {
                 Self::Redis(redis.token_bucket("api", QUOTA))
             }
             Limit::Gossip(summing) => {
-                let builder = Limiter::builder(QUOTA).bind(SocketAddr::from(([127, 0, 0, 1], 0))).summing(summing);
-                let builder = builder.secret(Secrets::new([[7; 32]]).expect("a valid secret"));
-                Self::Gossip(builder.discover(StaticDiscoverer::new(addr)).start().await.expect("a node on loopback"))
+                Self::Gossip(builder(addr).summing(summing).start().await.expect("a node on loopback"))
             }
+            Limit::Plan(counts) => Self::Plan(PaidService::start(counts, addr).await.expect("the service starts")),
         }
     }
 
-    async fn request(&self, key: &str, cost: u64) {
-        let allowed = match self {
+    async fn request(&self, key: String, cost: u64) {
+        count(match self {
             Self::Unlimited => Ok(!black_box(key).is_empty()),
             Self::Redis(limiter) => limiter.decide(key.as_bytes(), cost).await.map(|decision| decision.allowed),
             Self::Gossip(limiter) => Ok(limiter.check_n(key, cost).allowed),
-        };
-        match allowed {
-            Ok(true) => _ = ADMITTED.fetch_add(1, Relaxed),
-            Ok(false) => _ = REFUSED.fetch_add(1, Relaxed),
-            Err(error) => {
-                if FAILED.fetch_add(1, Relaxed) == 0 {
-                    eprintln!("request failed: {error}");
-                }
+            Self::Plan(_) => unreachable!("a plan has customers instead of keys"),
+        });
+    }
+}
+
+/// Returns the settings of a node on loopback that joins the member at `seed`.
+pub fn builder(seed: Option<String>) -> Builder {
+    let builder = Limiter::builder(QUOTA).bind(SocketAddr::from(([127, 0, 0, 1], 0)));
+    builder.secret(Secrets::new([[7; 32]]).expect("a valid secret")).discover(StaticDiscoverer::new(seed))
+}
+
+fn count(allowed: Result<bool, impl Display>) {
+    match allowed {
+        Ok(true) => _ = ADMITTED.fetch_add(1, Relaxed),
+        Ok(false) => _ = REFUSED.fetch_add(1, Relaxed),
+        Err(error) => {
+            if FAILED.fetch_add(1, Relaxed) == 0 {
+                eprintln!("request failed: {error}");
             }
         }
     }
+}
 
-    /// Runs each request in a task of its own, as a server does.
-    async fn play(self: Arc<Self>, requests: impl Iterator<Item = (Duration, String)>) {
-        let mut due = Instant::now();
-        for (pause, key) in requests {
-            due += pause;
-            if due > Instant::now() {
-                sleep_until(due).await;
-            }
-            let (service, slot) = (Arc::clone(&self), IN_FLIGHT.acquire().await.expect("the semaphore stays open"));
-            tokio::spawn(async move {
-                service.request(&key, 1).await;
-                drop(slot);
-            });
+/// Runs each request after its pause, in a task of its own, as a server does.
+async fn play<R, F>(requests: impl Iterator<Item = (Duration, R)>, serve: impl Fn(R) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let mut due = Instant::now();
+    for (pause, request) in requests {
+        due += pause;
+        if due > Instant::now() {
+            sleep_until(due).await;
         }
+        let slot = IN_FLIGHT.acquire().await.expect("the semaphore stays open");
+        let serving = serve(request);
+        tokio::spawn(async move {
+            serving.await;
+            drop(slot);
+        });
     }
 }
 
 /// Runs a node. `addr` is that of the Redis server, or of a member to join.
 pub fn run(limit: Limit, addr: Option<String>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let (service, handle) = (Arc::new(runtime.block_on(Service::start(limit, addr))), runtime.handle().clone());
+    let service: &Service = Box::leak(Box::new(runtime.block_on(Service::start(limit, addr))));
+    let handle = runtime.handle().clone();
     thread::spawn(move || runtime.block_on(pending::<()>()));
-    let limiter = if let Service::Gossip(limiter) = &*service { Some(limiter) } else { None };
+    let limiter = match service {
+        Service::Unlimited | Service::Redis(_) => None,
+        Service::Gossip(limiter) => Some(limiter),
+        Service::Plan(paid) => paid.limiter(),
+    };
     println!("{}", limiter.and_then(Limiter::local_addr).map(|addr| addr.to_string()).unwrap_or_default());
 
     let mut playing = JoinSet::new();
@@ -161,13 +189,26 @@ pub fn run(limit: Limit, addr: Option<String>) {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["spend", rate] => {
                 for key in Load::spent(number(rate)).spent_keys() {
-                    handle.block_on(service.request(&key, QUOTA.burst_size()));
+                    handle.block_on(service.request(key, QUOTA.burst_size()));
                 }
             }
             ["play", rate, has_spent_keys, nodes, seed] => {
                 let load = Load { rate: number(rate), has_spent_keys: has_spent_keys == "true" };
                 playing.abort_all();
-                playing.spawn_on(Arc::clone(&service).play(load.requests(number(nodes), number(seed))), &handle);
+                playing
+                    .spawn_on(play(load.requests(number(nodes), number(seed)), |key| service.request(key, 1)), &handle);
+            }
+            ["serve", traffic, node, nodes] => {
+                let Service::Plan(paid) = service else { unreachable!("only a plan has customers") };
+                let traffic = Traffic::ALL[number(traffic) as usize];
+                if traffic == Traffic::Spent && node == "0" {
+                    for customer in traffic.abusers() {
+                        handle.block_on(paid.spend_month(customer)).expect("the month is spent");
+                    }
+                }
+                let serve = move |customer| async move { count(paid.request(customer).await) };
+                playing.abort_all();
+                playing.spawn_on(play(traffic.requests(number(node), number(nodes)), serve), &handle);
             }
             _ => assert_eq!(line, "read", "unknown command"),
         }

@@ -4,6 +4,8 @@
 //! the same in every run, because only the seeds of a few hash maps are random.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 
+mod plan;
+
 use std::{
     cell::RefCell,
     convert::Infallible,
@@ -40,7 +42,7 @@ const SLIDING: Quota = Quota::per_sliding(Quota::MAX_BURST, Duration::from_secs(
 /// Makes the given number of decisions for these keys. Returns the number of admitted requests.
 type Case = fn(&[String], usize) -> usize;
 
-const CASES: [(&str, Case); 27] = [
+const CASES: [(&str, Case); 31] = [
     ("allow", |keys, decisions| local(BUCKET, keys, decisions)),
     ("refuse", |keys, decisions| local(Quota::per_hour(1), keys, decisions)),
     ("window", |keys, decisions| local(MONTH, keys, decisions)),
@@ -75,6 +77,10 @@ const CASES: [(&str, Case); 27] = [
     ("mostly-local-plan", mostly_local_plan),
     ("layer", |_, decisions| layer(&[HeaderStyle::Draft10], decisions)),
     ("layer-no-headers", |_, decisions| layer(&[], decisions)),
+    ("two-checks", |_, decisions| plan::two_checks(decisions)),
+    ("two-in-check-all", |_, decisions| plan::check_all(decisions)),
+    ("two-in-layer", |_, decisions| plan::from_extension(decisions)),
+    ("two-resolved", |_, decisions| plan::resolve(decisions)),
 ];
 
 fn main() {
@@ -165,7 +171,7 @@ fn configured(keys: &[String], decisions: usize) -> usize {
     })
 }
 
-/// Names a plan and a start with each request, as the guide's paid plan does.
+/// Names a plan and a start with each request, in one ordinary scope.
 fn paid_plan(decisions: usize) -> usize {
     with_peer(|node| {
         let monthly = Quota::per_fixed_months(Quota::MAX_BURST, 1);

@@ -28,5 +28,6 @@ pub mod keys;
 pub mod log;
 pub mod nodes;
 pub mod options;
+pub mod plan;
 pub mod rivals;
 pub mod rounds;

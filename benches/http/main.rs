@@ -2,11 +2,13 @@
 //! on an axum route.
 //!
 //! Run `cargo bench -p peerlimit-benches --features tower --bench http`. `benches/src/lib.rs` describes the options.
-//! Everything runs on one thread and without sockets, because sockets would take much longer than the middleware. The
+//! Requests use no sockets, because sockets would take much longer than the middleware. The
 //! time to create requests is not included.
 #![allow(clippy::expect_used, reason = "a panic fails the benchmark")]
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #![allow(unreachable_pub, reason = "modules of a benchmark are private by nature")]
+
+mod plan;
 
 use std::{
     convert::Infallible,
@@ -55,6 +57,9 @@ fn main() {
         if options.selects(&format!("axum {outcome}")) {
             on_a_route(&options, (calls / 4 / SLICES).max(CLIENTS), outcome, status);
         }
+    }
+    if options.selects("paid plan") {
+        plan::run(&options, (calls / SLICES).max(CLIENTS));
     }
 }
 
