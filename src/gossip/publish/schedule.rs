@@ -289,9 +289,16 @@ impl Schedule {
 
     /// Like [`Self::flush_from`], for the small steps of a node under pressure.
     pub(super) fn rationed_flush_from(&self) -> Timestamp {
+        let Some(flush) = self.flush else { return Timestamp::MAX };
         // One round ahead, so that a late timer wastes none of the budget.
         let idle_from = self.main.paced_until.saturating_sub(self.costs.round());
-        self.flush.map_or(Timestamp::MAX, |_| idle_from.min(self.turn_of_flush()))
+        // A large flush would miss the delivery time at that pace. So it goes on with the resends' half of the burst.
+        let large_from = flush.late_from.saturating_add(self.flush_interval / 4);
+        let hurried_from = self.main.paced_until.saturating_sub(self.costs.burst() / 2).max(large_from);
+        // An overloaded flush cannot catch up, and would only take the credit of the pushes.
+        let can_catch_up = hurried_from < flush.late_from.saturating_add(self.flush_interval / 2);
+        let from = if can_catch_up { idle_from.min(hurried_from) } else { idle_from };
+        from.min(self.turn_of_flush())
     }
 
     /// Returns from when a flush that was overtaken takes the place of the next push.

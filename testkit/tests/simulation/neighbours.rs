@@ -4,7 +4,7 @@
 
 use std::{sync::Mutex, time::Duration};
 
-use peerlimit::{CountsStatus, Overload, Preset, ProblemKind, Quota, Window};
+use peerlimit::{CountsStatus, Overload, Preset, ProblemKind, Quota, Window, gossip::Pace};
 use peerlimit_testkit::sim::{
     cluster::Cluster,
     network::Link,
@@ -15,6 +15,8 @@ use rand::RngExt as _;
 
 use crate::fixed_windows::{MARCH, secs};
 
+const LAN: Pace = Preset::Lan.pace();
+const WAN: Pace = Preset::Wan.pace();
 /// The neighbours whose updates go through the queue.
 const QUEUEING: [Neighbour; 3] = [Neighbour::Usage, Neighbour::Checks(Mode::FailClosed), Neighbour::Resets];
 
@@ -44,10 +46,10 @@ struct Service {
 }
 
 impl Service {
-    fn start(seed: u64, nodes: usize, preset: Preset, neighbours: &[Neighbour], rate: u32) -> Self {
-        let link = if preset == Preset::Wan { Link::LAN.with_delay(millis(30)) } else { Link::LAN };
+    fn start(seed: u64, nodes: usize, pace: Pace, neighbours: &[Neighbour], rate: u32) -> Self {
+        let link = if pace == WAN { Link::LAN.with_delay(millis(30)) } else { Link::LAN };
         let mut cluster = Cluster::new(seed, nodes + 1, Quota::per_second(100), link, |_| {});
-        cluster.tune = Box::new(move |config| config.pace = preset.pace());
+        cluster.tune = Box::new(move |config| config.pace = pace);
         cluster.waiting_for_owners.timeout = millis(500);
         cluster.seeds = (0..nodes).collect();
         (0..=nodes).for_each(|node| cluster.set_date(node, MARCH));
@@ -62,7 +64,7 @@ impl Service {
     }
 
     fn of_three(seed: u64, neighbour: Neighbour) -> Self {
-        Self::start(seed, 3, Preset::Lan, &[neighbour], 300)
+        Self::start(seed, 3, LAN, &[neighbour], 300)
     }
 
     fn add(&mut self, node: usize) {
@@ -107,6 +109,15 @@ impl Service {
         longest
     }
 
+    fn check_delivery(&mut self, pace: Pace, time: Duration) {
+        let (lag, nodes) = (self.longest_lag(time, 3 * pace.sync_interval), self.cluster.serving().len());
+        let case =
+            format!("{nodes} nodes, a flush each {:?}, {} calls a second: {lag:?}", pace.sync_interval, self.rate);
+        println!("{case}");
+        assert!(lag <= pace.sync_interval * 3 / 2, "{case}");
+        assert_eq!(self.cluster.overload, None, "{case}");
+    }
+
     /// Returns how many requests of the victims have been admitted since the last call.
     fn take_admitted(&mut self) -> usize {
         let results = self.cluster.other_requests.extract_if(.., |result| !result.scope.starts_with(Neighbour::PREFIX));
@@ -114,39 +125,50 @@ impl Service {
     }
 }
 
-/// Checks that the victims' counts arrive within the delivery time, beside each neighbour and beside all at once.
-fn check_lags(nodes: usize, preset: Preset, rate: u32) {
-    let interval = preset.pace().sync_interval;
-    let mut mixes: Vec<_> = Neighbour::ALL.chunks(1).map(|alone| (alone, rate)).collect();
-    mixes.push((&Neighbour::ALL, (rate / 10).max(50)));
-    let mut lags = Vec::new();
-    for (seed, (neighbours, rate)) in (0..).zip(mixes) {
-        // A reservation makes two updates, and the capacity is 25 updates for each datagram of the budget.
-        let updates: u32 =
-            neighbours.iter().map(|kind| 1 + u32::from(matches!(kind, Neighbour::Reservations(_)))).sum();
-        let rate = rate.min(25 * preset.pace().datagram_budget / (updates * nodes as u32));
-        let mut service = Service::start(seed, nodes, preset, neighbours, rate);
-        lags.push((service.longest_lag(secs(2), 3 * interval), service.cluster.overload));
-    }
-    let case = format!("{nodes} nodes, {preset:?}, {rate} calls a second: {lags:?}");
-    println!("{case}");
-    assert!(lags.iter().all(|(lag, overload)| *lag <= interval * 3 / 2 && overload.is_none()), "{case}");
+/// The number of mixes: each neighbour alone, and all at once.
+const MIXES: usize = Neighbour::ALL.len() + 1;
+
+/// Checks that the victims' counts arrive within the delivery time, beside one of the mixes.
+fn check_lag(nodes: usize, pace: Pace, rate: u32, mix: usize) {
+    let (neighbours, rate) = match Neighbour::ALL.get(mix) {
+        Some(alone) => (vec![*alone], rate),
+        None => (Neighbour::ALL.to_vec(), (rate / 10).max(50)),
+    };
+    // A reservation makes two updates, and the capacity is 25 updates for each datagram of the budget.
+    let updates: u32 = neighbours.iter().map(|kind| 1 + u32::from(matches!(kind, Neighbour::Reservations(_)))).sum();
+    let rate = rate.min(25 * pace.datagram_budget / (updates * nodes as u32));
+    Service::start(mix as u64, nodes, pace, &neighbours, rate).check_delivery(pace, secs(2));
 }
 
 #[test]
 fn quiet_counts_arrive_in_time_beside_each_neighbour() {
-    check_lags(3, Preset::Lan, 300);
-    check_lags(3, Preset::Wan, 50);
-    check_lags(10, Preset::Lan, 150);
+    for mix in 0..MIXES {
+        check_lag(3, LAN, 300, mix);
+        check_lag(3, WAN, 50, mix);
+        check_lag(10, LAN, 150, mix);
+    }
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn quiet_counts_arrive_in_time_at_each_size_and_rate() {
-    play_some_or_all("neighbours::quiet_counts_arrive_in_time_at", [18; 2], |case, _| {
-        let case = case as usize;
-        check_lags([3, 10, 30][case / 6 % 3], [Preset::Lan, Preset::Wan][case % 2], [50, 300, 1_000][case / 2 % 3]);
+    play_some_or_all("neighbours::quiet_counts_arrive_in_time_at_each", [18 * MIXES as u64; 2], |seed, _| {
+        let (case, mix) = (seed as usize / MIXES, seed as usize % MIXES);
+        check_lag([3, 10, 30][case / 6 % 3], [LAN, WAN][case % 2], [50, 300, 1_000][case / 2 % 3], mix);
     });
+}
+
+/// Each of three nodes has the load and the pace of one of 30 nodes at the capacity.
+#[test]
+fn quiet_counts_arrive_in_time_while_pressure_begins() {
+    let pace = Pace { datagram_budget: 138, ..LAN };
+    for (neighbour, rate) in
+        [(Neighbour::Checks(Mode::Ordinary), 1_500), (Neighbour::Reservations(Mode::MostlyLocal), 750)]
+    {
+        let mut service = Service::start(0, 3, pace, &[neighbour], rate);
+        service.check_delivery(pace, secs(5));
+        assert!(service.cluster.engine(0).is_under_pressure());
+    }
 }
 
 fn beside_queueing_neighbours(name: &str, check: impl Fn(&mut Service) + Sync) {
@@ -202,7 +224,7 @@ fn newcomer_has_the_admissions_of_all_members() {
 fn lossy_bursts(neighbours: &[Neighbour]) -> [u64; 2] {
     let totals = Mutex::new([0; 2]);
     play_some_or_all("neighbours::bursts", [6; 2], |seed, _| {
-        let mut service = Service::start(seed, 3, Preset::Lan, neighbours, 300);
+        let mut service = Service::start(seed, 3, LAN, neighbours, 300);
         service.cluster.link.loss = 0.05;
         let mut overdrawn = 0;
         for burst in 0..50 {
