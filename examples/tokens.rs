@@ -19,7 +19,9 @@ use std::{convert::Infallible, error::Error, net::SocketAddr, path::PathBuf, tim
 
 use axum::{
     Extension, Router,
-    extract::{RawQuery, State},
+    extract::{RawQuery, Request, State},
+    http::StatusCode,
+    middleware::map_request,
     response::sse::{Event, Sse},
     routing::get,
 };
@@ -75,6 +77,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         // A request that never reaches the handler, such as a `POST`, costs nothing.
         .route("/answer", get(answer).layer((RateLimitLayer::limits(reserve).cost_if_untaken(0), in_flight)))
         .route("/left", get(left).layer(RateLimitLayer::limits(read).insert_decisions()))
+        .route_layer(map_request(authenticate))
         .with_state(end_streams.clone());
 
     let listener = TcpListener::bind(settings.listen).await?;
@@ -91,6 +94,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tokens.close().await;
     println!("closed");
     Ok(())
+}
+
+/// Stands for your database. Without it, each invented token would get a quota.
+async fn authenticate(request: Request) -> Result<Request, StatusCode> {
+    let token = request.headers().get("authorization");
+    let is_known = token.is_some_and(|token| token == "Bearer ann" || token == "Bearer bob");
+    if is_known { Ok(request) } else { Err(StatusCode::UNAUTHORIZED) }
 }
 
 /// Streams an answer of `n` tokens for the query `tokens=n`.

@@ -57,11 +57,3 @@ pub(crate) fn decode_text(bytes: &[u8]) -> Zeroizing<String> {
     text.extend(char::decode_utf16(units).map(|char| char.unwrap_or(char::REPLACEMENT_CHARACTER)));
     text
 }
-
-/// Returns whether the whole text is what a template should have replaced: `${NAME}`, `$(NAME)`, `$NAME` or `{{ name }}`.
-pub(crate) fn is_placeholder(text: &str) -> bool {
-    let is_name = |name: &str| name.bytes().all(|byte| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_'));
-    let brackets = [("${", "}"), ("$(", ")"), ("{{", "}}")];
-    brackets.iter().any(|(start, end)| text.starts_with(start) && text.ends_with(end))
-        || text.strip_prefix('$').is_some_and(is_name)
-}

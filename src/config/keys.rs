@@ -4,8 +4,6 @@ use std::net::IpAddr;
 
 use serde::Deserialize;
 
-use crate::setting::is_placeholder;
-
 /// How the keys in a scope's rules are written: the setting `keys`.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -40,7 +38,7 @@ pub(super) fn is_doubtful_token(text: &str) -> bool {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.trim(),
         _ => text.trim(),
     };
-    token.contains(|char: char| char == ',' || char.is_whitespace()) || token.contains("${") || is_placeholder(token)
+    token.contains(|char: char| matches!(char, ',' | '$' | '{') || char.is_whitespace())
 }
 
 fn hex(text: &str) -> Option<Vec<u8>> {

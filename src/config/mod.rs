@@ -223,13 +223,6 @@ impl Config {
     /// field.
     pub fn into_builder(self) -> Result<Builder, ConfigError> {
         self.leftovers.log_once();
-        // The program may have filled in a field since the settings were read.
-        if self.leftovers.has_empty_discovery && self.peers.is_empty() && self.dns.is_none() && self.srv.is_none() {
-            tracing::warn!(
-                "a secret is set, but `peers`, `dns` and `srv` are empty; this node grants the whole quota until a peer \
-                 contacts it; fill in one of them, or remove them"
-            );
-        }
         if let Some((secret, file)) = self.secret.as_ref().zip(self.digest_secret_file.as_ref())
             && secret.file == *file
         {
@@ -248,6 +241,7 @@ impl Config {
             return Err(ConfigError::field("snapshot_interval", "has no effect without `snapshot_file`"));
         }
         let mut builder = self.apply_deprecated(Limiter::builder(self.quota));
+        builder.expects_discovery = self.leftovers.has_empty_discovery;
         builder = set(builder, self.preset, Builder::preset);
         builder = set(builder, self.node, Builder::node);
         builder = set(builder, self.cluster, Builder::cluster);

@@ -1,6 +1,6 @@
 //! The warnings about what a template leaves behind in the settings.
 
-use peerlimit::{Limiter, Quota, config::Config};
+use peerlimit::{Limiter, Quota, StaticDiscoverer, config::Config};
 use peerlimit_testkit::log::Log;
 
 const SECRET: &str = "9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e9e";
@@ -74,19 +74,25 @@ fn reload_warns_when_the_leftovers_change() {
     assert_eq!(files.map(|yaml| log_of(|| limiter.apply(&read(yaml)).unwrap()).lines().count()), [0, 1, 0, 1, 0, 1]);
 }
 
-#[test]
-fn secret_with_empty_discovery_causes_a_warning() {
+#[tokio::test]
+async fn secret_with_empty_discovery_causes_a_warning() {
+    let log = Log::default();
+    let _capture = log.capture_thread_up_to(tracing::Level::WARN);
+    let builder =
+        |discovery| read(&format!("secret: {SECRET}\nbind: 127.0.0.1:0\n{discovery}")).into_builder().unwrap();
     for discovery in ["dns:", "srv: ''", "peers: []", "peers: ['']", "peers: ','", "peers:\ndns:"] {
-        assert_one_warning(&format!("secret: {SECRET}\n{discovery}"), "grants the whole quota");
+        let first = builder(discovery).start().await.unwrap();
+        let warnings = log.take();
+        assert!(warnings.contains("grants the whole quota") && !warnings.contains("have no value"), "{warnings}");
+        let of_program = StaticDiscoverer::new([first.local_addr().unwrap().to_string()]);
+        let _second = builder(discovery).discover(of_program).start().await.unwrap();
+        assert!(!log.take().contains("grants the whole quota"), "{discovery}");
     }
-    let mut filled_by_program = read(&format!("secret: {SECRET}\npeers:"));
-    filled_by_program.peers.push("127.0.0.1:7946".into());
-    assert_eq!(log_of(|| drop(filled_by_program.into_builder().unwrap())), "");
 }
 
 #[test]
 fn joined_tokens_and_placeholders_cause_a_warning_in_each_list() {
-    for token in ["sk-a sk-b", "sk-a,sk-b", "Bearer sk-a sk-b", "${TOKEN}", "sk-${TOKEN}", "$TOKEN", "{{.TOKEN}}"] {
+    for token in ["sk-a sk-b", "sk-a,sk-b", "Bearer sk-a sk-b", "${TOKEN}", "sk-${TOKEN}", "$TOKEN", "sk-{{.TOKEN}}"] {
         for (list, entries) in [
             ("block", format!("[good, '{token}']")),
             ("exempt", format!("[good, '{token}']")),
@@ -107,7 +113,8 @@ fn joined_tokens_and_placeholders_cause_a_warning_in_each_list() {
 fn digest_secret_that_is_a_placeholder_or_a_path_causes_a_warning() {
     let placeholders = ["${PEERLIMIT_DIGEST}", "$(PEERLIMIT_DIGEST)", "$PEERLIMIT_DIGEST", "{{ .Values.digest }}"];
     let paths = ["/run/secrets/digest", "/run/secrets/DIGEST_SECRET", "./secrets/digest.txt", r"C:\Secrets\digest"];
-    for secret in placeholders.into_iter().chain(paths) {
+    let others = ["${PEERLIMIT_DIGEST}-prod", "/run/secrets/DIGEST", "secrets/digest.txt"];
+    for secret in placeholders.into_iter().chain(paths).chain(others) {
         let log = assert_one_warning(&format!("digest_secret: '{secret}'"), "a change of it loses all counts");
         assert!(!log.contains(secret), "{log}");
     }

@@ -228,6 +228,7 @@ async fn tokens_example_charges_only_streamed_tokens() {
     let (status, _, body) = replica.read("/answer?tokens=40", &[("authorization", "Bearer ann")]).await;
     assert_eq!((status, body.matches("data: token ").count()), (200, 40));
     assert_eq!(left("Bearer ann").await, 9_960);
+    assert_eq!(replica.ask("/answer", &[("authorization", "Bearer invented")]).await.0, 401);
     assert_eq!(replica.read("/answer?tokens=0", &[("authorization", "Bearer ann")]).await.0, 200);
     assert_eq!(left("Bearer ann").await, 9_960, "an empty answer should cost nothing");
     let post = Request::post(format!("http://{}/answer", replica.listen)).header("authorization", "Bearer ann");

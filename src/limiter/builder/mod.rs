@@ -77,6 +77,8 @@ pub struct Builder {
     advertise: Option<SocketAddr>,
     advertise_network: Option<Result<Network, InvalidSetting>>,
     discoverers: Vec<Box<dyn DynDiscoverer>>,
+    /// Whether the settings have a secret, and name a source of peers without filling it in.
+    pub(crate) expects_discovery: bool,
     discover_interval: Duration,
     counts_timeout: Duration,
     pace: Pace,
@@ -99,6 +101,7 @@ impl Builder {
             advertise: None,
             advertise_network: None,
             discoverers: Vec::new(),
+            expects_discovery: false,
             discover_interval: Duration::from_secs(10),
             counts_timeout: EngineConfig::DEFAULT_COUNTS_TIMEOUT,
             pace: Preset::default().pace(),

@@ -129,6 +129,12 @@ impl Builder {
                  bucket of another key; see the setting `secret`"
             ),
         }
+        if self.expects_discovery && self.discoverers.is_empty() {
+            tracing::warn!(
+                "a secret is set, but `peers`, `dns` and `srv` are empty; this node grants the whole quota until a peer \
+                 contacts it; fill in one of them, or remove them"
+            );
+        }
         tracing::info!(node = name.as_str(), bind = %sockets.local_addr(), %advertise, %run, "starting peerlimit");
         let clock = snapshots.counts.clock.clone();
         let node = Node::start(sockets, config, restoration, clock, self.discoverers, self.discover_interval);
