@@ -337,7 +337,8 @@ impl Builder {
     /// Sets how many update datagrams this node may send per second, to all peers combined. A lower budget saves
     /// bandwidth if there are many members or keys; a higher one keeps large clusters closer to the quota. If the
     /// budget is too low, the node reports an [`Overload`](crate::Overload). The messages of [summing](Self::summing) are
-    /// sent in addition. From 10 to 1,000,000. Default: 2,000.
+    /// sent in addition. So are the updates that exact calls need at once, whose resends have a second budget of this size.
+    /// From 10 to 1,000,000. Default: 2,000.
     pub fn datagram_budget(mut self, per_second: u32) -> Self {
         self.pace.datagram_budget = per_second;
         self
