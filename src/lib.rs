@@ -1,13 +1,16 @@
 //! A distributed rate limiter: all replicas of a service share one limit, without a central server.
 //!
-//! Each replica decides from its own memory, and informs the others afterwards. That is fast, but it makes an ordinary
-//! limit **approximate**: a burst that reaches several replicas at once can
-//! [overshoot the quota](guide::choosing#approximate-or-exact). Where a limit must hold, as for logins, use an
-//! [`Exact`] scope. To limit an axum, hyper or tonic server, wrap it in a [`RateLimitLayer`].
+//! Each replica is a *node*, which decides from its own memory, and informs the others afterwards. That is fast, but it
+//! makes a limit **approximate**: a burst that reaches several nodes at once can
+//! [overshoot the quota](guide::choosing#approximate-or-exact). Where a limit must hold, use an [`Exact`] scope. With
+//! [`mostly_local`](Exact::mostly_local), it still decides on most requests from memory.
+//!
+//! To limit an axum, hyper or tonic server, wrap it in a [`RateLimitLayer`]. See [A paid plan](guide::paid_plan) for a
+//! complete service.
 //!
 //! # Example
 //!
-//! Each replica starts a [`Limiter`], which is one *node* of the cluster:
+//! Each node starts a [`Limiter`]:
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -24,9 +27,9 @@
 //!     .exact()
 //!     .on_timeout(OnTimeout::Refuse)
 //!     .timeout(Duration::from_millis(500))?;
-//! limiter.wait_for_counts().await; // copies the counts of the running replicas
+//! limiter.wait_for_counts().await; // copies the counts of the running nodes
 //!
-//! // Approximate: about 100 requests a minute for each user, on all replicas together.
+//! // Approximate: about 100 requests a minute for each user, on all nodes together.
 //! let decision = limiter.check("user:123");
 //! if !decision.allowed {
 //!     println!("try again in {:?}", decision.retry_after);
@@ -50,13 +53,13 @@
 //! |---|---|
 //! | run a node, or limit a single process | [`Limiter`] |
 //! | configure and start the node | [`Builder`] |
-//! | find the other replicas | [`StaticDiscoverer`], [`DnsDiscoverer`], or your own [`Discoverer`] |
-//! | encrypt the traffic between replicas | [`Secrets`] |
+//! | find the other nodes | [`StaticDiscoverer`], [`DnsDiscoverer`], or your own [`Discoverer`] |
+//! | encrypt the traffic between nodes | [`Secrets`] |
 //! | set how much each client may use | [`Quota`] |
 //! | add a limit with its own name and quota | [`Scope`] |
 //! | see whether a request may pass, or when to retry | [`Decision`] |
-//! | make a limit hold in a burst | [`Exact`] |
-//! | make an exact limit fail closed while a replica is down | [`OnTimeout`] |
+//! | make a limit hold in a burst | [`Exact`], and [`Exact::mostly_local`] for an API |
+//! | make an exact limit fail closed while a node is down | [`OnTimeout`] |
 //! | limit HTTP or gRPC requests | [`RateLimitLayer`] |
 //! | count requests by address, token or header | [`http::key`] |
 //!
