@@ -23,6 +23,7 @@
 //! | `counts` | whether this node has the counts of the cluster |
 //! | **Members** | |
 //! | `membership`, `peer` | SWIM, and the state of one peer |
+//! | `responsiveness` | whether a peer responds as the owner of keys |
 //! | `partition` | the share of a quota that a node may admit while members are unreachable |
 //! | `pauses` | the detection of times during which this node has not run |
 //! | `non_members` | the limits on the work that non-members can cause |
@@ -59,6 +60,7 @@ mod problem;
 mod publish;
 mod rare_paths;
 mod replica;
+mod responsiveness;
 mod restoration;
 mod roster;
 pub mod seal;

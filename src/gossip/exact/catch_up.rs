@@ -11,10 +11,10 @@ use std::{
 
 use crate::{
     bucket::Timestamp,
-    crdt::{RunId, Version},
+    crdt::RunId,
     gossip::{
         exchanges::StreamId,
-        wire::{Former, MAX_FORMER, Report, Role},
+        wire::{Former, MAX_FORMER, Role},
     },
 };
 
@@ -29,30 +29,6 @@ pub(super) struct CatchUp {
     /// When this node noticed that it was away; `None` once it has completed an exchange since. Versions do not show
     /// what it has missed: runs may have begun, ended and been forgotten.
     returned: Option<Timestamp>,
-}
-
-/// What a peer had when it reported.
-#[derive(Debug)]
-pub(super) struct Holdings {
-    versions: Vec<(RunId, Version)>,
-    history_from: Option<u64>,
-    fetch: Fetch,
-}
-
-/// The exchange that delivers a peer's [`Holdings`]. An exchange that began before the report does not count.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fetch {
-    NotRunning,
-    Running(StreamId),
-    Completed,
-}
-
-impl Holdings {
-    pub(super) fn of(sender: RunId, report: &Report) -> Self {
-        let former = report.former.iter().map(|former| (RunId::from_raw(former.run), former.version));
-        let versions = former.chain([(sender, report.version)]).collect();
-        Self { versions, history_from: report.history_from, fetch: Fetch::NotRunning }
-    }
 }
 
 impl CatchUp {
@@ -99,13 +75,11 @@ impl ExactScopes<'_> {
 
     /// Returns whether a peer has reported updates that this node may lack.
     pub(super) fn lags_behind(&self, member: &Member, now: Timestamp) -> bool {
-        let Some(holdings) = member.holdings.as_ref().filter(|of| of.fetch != Fetch::Completed) else { return false };
+        let Some(holdings) = member.holdings.as_ref().filter(|holdings| !holdings.is_fetched()) else { return false };
         let log = self.core.replica.log();
-        let histories = holdings.history_from.zip(self.core.replica.lineage.history_from());
         (self.state.catch_up.returned.is_some() && member.stays())
             || (member.stays() && self.may_have_restored_more(member.addr, now))
-            || histories.is_some_and(|(theirs, own)| theirs < own)
-            || holdings.versions.iter().any(|(run, version)| log.version_of(*run) < *version)
+            || holdings.exceed(self.core.replica.lineage.history_from(), |run| log.version_of(run))
     }
 
     /// Returns whether a member may have restored updates that this node lacks, and that its reports do not mention.
@@ -149,7 +123,7 @@ impl ExactScopes<'_> {
             let id = self.exchanges().open_for_handover(addr, now);
             self.state.catch_up.fetches.insert(id, run);
             if let Some(holdings) = self.state.handover.holdings_mut(run) {
-                holdings.fetch = Fetch::Running(id);
+                holdings.begin_fetch(id);
             }
         }
     }
@@ -158,9 +132,9 @@ impl ExactScopes<'_> {
     pub(in super::super) fn note_exchange_end(&mut self, now: Timestamp, id: StreamId, is_completed: bool) {
         if let Some(run) = self.state.catch_up.fetches.remove(&id)
             && let Some(holdings) = self.state.handover.holdings_mut(run)
-            && holdings.fetch == Fetch::Running(id)
+            && holdings.awaits(id)
         {
-            holdings.fetch = if is_completed { Fetch::Completed } else { Fetch::NotRunning };
+            holdings.end_fetch(is_completed);
             self.state.catch_up.returned.take_if(|_| is_completed);
         }
         self.try_to_settle(now);

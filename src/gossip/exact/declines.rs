@@ -1,6 +1,6 @@
 //! The peers whose ordinary requests this node has declined.
 //!
-//! Such a peer skips this node as an owner for [`AVOID_FOR`]. If this node became ready meanwhile, its keys would have two
+//! Such a peer skips this node as an owner for [`Responsiveness::SKIP_TIME`]. If this node became ready meanwhile, its keys would have two
 //! owners. So it describes the scope to these peers as soon as it decides, which ends their skip.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,10 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     bucket::Timestamp,
     crdt::{RunId, ScopeId},
-    gossip::wire::{ExactMessage, OwnerRequest, ScopeInfo},
+    gossip::{
+        responsiveness::Responsiveness,
+        wire::{ExactMessage, OwnerRequest, ScopeInfo},
+    },
 };
 
-use super::{ExactScopes, Phase, requester::AVOID_FOR};
+use super::{ExactScopes, Phase};
 
 /// The recent declines, by the scope of their requests.
 #[derive(Debug, Default)]
@@ -49,7 +52,7 @@ impl ExactScopes<'_> {
             let created = self.terms_of(request).filter(|(spec, _)| !spec.is_learned());
             let (Some((spec, _)), Phase::Ready) = (created, self.core.phase) else {
                 // A decline may have taken a while to arrive.
-                return now.saturating_since(*last) < AVOID_FOR * 2;
+                return now.saturating_since(*last) < Responsiveness::SKIP_TIME * 2;
             };
             let description = ExactMessage::Scope(ScopeInfo::new(spec.id(), spec.quota()));
             for &peer in &*peers {

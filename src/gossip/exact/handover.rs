@@ -28,9 +28,8 @@ use crate::{
 };
 
 use super::{
-    catch_up::Holdings,
     majority::Majority,
-    member::{Contact, Member},
+    member::{Contact, Holdings, Member},
     mix, owner_among,
 };
 
@@ -325,7 +324,7 @@ impl Handover {
         true
     }
 
-    /// Returns the silent members to which this node should announce itself now.
+    /// Returns the members without contact, to which this node should announce itself now.
     pub(super) fn take_announcements(&mut self, now: Timestamp) -> Vec<SocketAddr> {
         let first_gap = self.patience() / 8;
         let mut addrs = Vec::new();

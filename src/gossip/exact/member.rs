@@ -4,11 +4,12 @@ use std::{net::SocketAddr, time::Duration};
 
 use crate::{
     bucket::Timestamp,
-    crdt::RunId,
-    gossip::wire::{Backing, Report, Role},
+    crdt::{RunId, Version},
+    gossip::{
+        exchanges::StreamId,
+        wire::{Backing, Report, Role},
+    },
 };
-
-use super::catch_up::Holdings;
 
 /// The record of one peer. Only [`Handover`](super::handover::Handover) changes it.
 #[derive(Debug)]
@@ -74,5 +75,51 @@ impl Member {
         let waited = now.saturating_since(self.since);
         self.contact = Contact::Pending(now.saturating_add(waited.clamp(first_gap, longest_gap.max(first_gap))));
         waited >= first_gap
+    }
+}
+
+/// What a peer had when it reported.
+#[derive(Debug)]
+pub(super) struct Holdings {
+    versions: Vec<(RunId, Version)>,
+    history_from: Option<u64>,
+    fetch: Fetch,
+}
+
+/// The exchange that delivers a peer's [`Holdings`]. An exchange that began before the report does not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fetch {
+    NotRunning,
+    Running(StreamId),
+    Completed,
+}
+
+impl Holdings {
+    fn of(sender: RunId, report: &Report) -> Self {
+        let former = report.former.iter().map(|former| (RunId::from_raw(former.run), former.version));
+        let versions = former.chain([(sender, report.version)]).collect();
+        Self { versions, history_from: report.history_from, fetch: Fetch::NotRunning }
+    }
+
+    pub(super) fn is_fetched(&self) -> bool {
+        self.fetch == Fetch::Completed
+    }
+
+    /// Returns whether the peer had a longer history than a node with this one, or a later version of any run.
+    pub(super) fn exceed(&self, history_from: Option<u64>, version_of: impl Fn(RunId) -> Version) -> bool {
+        self.history_from.zip(history_from).is_some_and(|(theirs, own)| theirs < own)
+            || self.versions.iter().any(|(run, version)| version_of(*run) < *version)
+    }
+
+    pub(super) fn begin_fetch(&mut self, id: StreamId) {
+        self.fetch = Fetch::Running(id);
+    }
+
+    pub(super) fn awaits(&self, id: StreamId) -> bool {
+        self.fetch == Fetch::Running(id)
+    }
+
+    pub(super) fn end_fetch(&mut self, is_completed: bool) {
+        self.fetch = if is_completed { Fetch::Completed } else { Fetch::NotRunning };
     }
 }

@@ -52,9 +52,9 @@ impl ExactScopes<'_> {
         self.send_unconfirmed(now);
         self.publisher().send_queued(now);
         let handover = &self.state.handover;
-        let requester = &self.state.requester;
+        let batches = &self.state.batches;
         let mut others = handover.members().keys().filter(|run| !handover.is_owner(**run));
-        let is_complete = others.all(|run| requester.awaited_from(*run).next().is_none()) && !handover.has_older_peer();
+        let is_complete = others.all(|run| batches.strict_for(*run).next().is_none()) && !handover.has_older_peer();
         let (owners, members) = handover.hashes();
         Report {
             clock: now,
@@ -82,7 +82,7 @@ impl ExactScopes<'_> {
         }
         self.try_to_settle(now);
         self.fetch_missing(now);
-        self.announce_to_silent_members(now);
+        self.announce_to_pending_members(now);
         self.log_status(now);
 
         let handover = &self.state.handover;
@@ -109,7 +109,7 @@ impl ExactScopes<'_> {
     }
 
     /// Announces this node to peers that do not answer. They drop its polls until SWIM has spread that it is a member.
-    fn announce_to_silent_members(&mut self, now: Timestamp) {
+    fn announce_to_pending_members(&mut self, now: Timestamp) {
         for addr in self.state.handover.take_announcements(now) {
             self.core.roster.membership.announce(now, addr);
         }

@@ -1,7 +1,7 @@
-//! The refunds and withdrawals that wait for a silent owner.
+//! The refunds and withdrawals that wait for an overdue owner.
 //!
 //! A refund that was sent is never repeated, because its owner may have made it. So a node sends none to an owner that
-//! is already silent. It *postpones* the refund until that owner answers or is replaced. A refund that can wait no
+//! is already overdue. It *postpones* the refund until that owner answers or is replaced. A refund that can wait no
 //! longer is made on this node, like one that finds no owner.
 //!
 //! A withdrawal may be repeated, so the node sends it again when the owner answers. A paused owner finds its socket full
@@ -21,7 +21,7 @@ use crate::{
 
 use super::{Call, Reply, RequestId};
 
-/// All that this node still has to send to silent owners.
+/// All that this node still has to send to overdue owners.
 #[derive(Debug, Default)]
 pub(super) struct Postponed {
     /// No entry is empty.
@@ -115,7 +115,7 @@ impl Postponed {
     const MAX_WITHDRAWN: usize = 1 << 12;
     /// How long a withdrawal waits at most. A paused owner may return after it was declared down.
     const LONGEST_FOR_WITHDRAWALS: Duration = Duration::from_secs(600);
-    /// The time between two reviews. Each sends one probe to each silent owner.
+    /// The time between two reviews. Each sends one probe to each overdue owner.
     const REVIEW_INTERVAL: Duration = Duration::from_millis(50);
 
     pub(super) fn is_empty(&self) -> bool {
@@ -219,7 +219,7 @@ impl Postponed {
         self.next_review.is_some_and(|due| due <= now)
     }
 
-    /// Drops the withdrawals that must not be sent any more, and returns a probe for each silent member.
+    /// Drops the withdrawals that must not be sent any more, and returns a probe for each overdue member.
     pub(super) fn review(&mut self, is_member: impl Fn(RunId) -> bool, now: Timestamp) -> Vec<(RunId, OwnerRequest)> {
         for (owner, owed) in &mut self.by_owner {
             // The next owner may lack a strict admission of a former member, and its refund could free another permit.

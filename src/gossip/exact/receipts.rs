@@ -28,7 +28,7 @@ use crate::{
     table::KeyQuota,
 };
 
-use super::{Call, ExactScopes, Reply};
+use super::{Call, ExactScopes, Reply, batch::Batch};
 
 /// The delta of an admission, and the quota of the owner's bucket if that is not the scope's.
 pub(super) type Admitted = (Delta, Option<KeyQuota>);
@@ -185,7 +185,7 @@ impl ExactScopes<'_> {
                 self.grant(batch);
                 continue;
             };
-            if batch.sends >= Self::SENDS && batch.deadline <= now {
+            if batch.sends >= Batch::SENDS && batch.deadline <= now {
                 self.revoke(now, batch);
                 continue;
             }
@@ -195,7 +195,7 @@ impl ExactScopes<'_> {
             let (deltas, quotas) = batch.receipts.iter().copied().unzip();
             let message = ExactMessage::Keep(number, deltas, quotas);
             keepers.into_iter().for_each(|keeper| self.send_exact(keeper, &message));
-            let interval = batch.deadline.saturating_since(now) / Self::SENDS.saturating_sub(batch.sends).max(1);
+            let interval = batch.deadline.saturating_since(now) / Batch::SENDS.saturating_sub(batch.sends).max(1);
             let interval = interval.clamp(Duration::from_micros(100), self.state.handover.patience());
             batch.sends += 1;
             self.state.unconfirmed.due.insert((now.saturating_add(interval), number));
@@ -245,7 +245,7 @@ impl ExactScopes<'_> {
             Recipient::Callers(calls) => {
                 for (call, _) in calls {
                     self.undo(&call.request, now);
-                    self.state.requester.park(now, call);
+                    self.state.parked.add(now, call);
                 }
             }
             Recipient::Peer(sender, frame, _) => self.revoke_answers(now, sender, &frame),

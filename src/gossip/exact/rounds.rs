@@ -108,7 +108,7 @@ impl ExactScopes<'_> {
         match self.state.handover.settle() {
             Settled::Role => self.begin_round(now),
             Settled::Keys => {
-                self.state.requester.wake_parked(now);
+                self.state.parked.wake(now);
                 self.update_sole_owner();
             }
         }

@@ -30,7 +30,7 @@ impl ExactScopes<'_> {
         time: Duration,
     ) {
         self.core.replica.table.close_share(key.digest, now.saturating_add(time));
-        self.core.roster.peers.entry(owner).and_modify(|peer| peer.last_recall = Some(now));
+        self.update_responsiveness(owner, |owner| owner.note_recall(now));
         let mut latest = None;
         if let Some((spec, meter)) = self.terms_of(&OwnerRequest::peek_at(key)) {
             for digest in self.core.replica.table.counts_of(&meter, key.digest, now) {

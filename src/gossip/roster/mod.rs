@@ -201,7 +201,7 @@ impl Roster {
         let Some(peer) = self.peers.get_mut(&run) else { return false };
         if !peer.is_confirmed {
             peer.is_confirmed = true;
-            peer.avoided.clear();
+            peer.responsiveness.end_skips();
         }
         true
     }

@@ -1,7 +1,8 @@
 mod lines;
 
-use super::*;
+use super::{batch::BatchKind, *};
 use crate::{
+    crdt::ScopeId,
     gossip::{
         Transmit,
         tests::{Parts, at, run},
@@ -86,4 +87,19 @@ fn lone_node_decides_strict_requests_until_it_resigns() {
     node.exact().handle_strict_request(at(0), ID, request, TIMEOUT);
     assert_eq!(node.exact.replies, [(ID, Reply::NoOwner)]);
     assert_eq!(callers.decide_alone(|| ()), None);
+}
+
+/// Returns a call for one permit, which is made at the time 0 and waits for 80 ms.
+pub(super) fn call(key: u64, op: Op) -> Call {
+    let BatchKind { scope, timeout, .. } = ordinary();
+    let request = OwnerRequest { scope, digest: Digest::from_words(key, 0), op, permits: 1, is_turn: false, limit: 0 };
+    Call::new(RequestId(key), request, timeout, at(0))
+}
+
+pub(super) fn ordinary() -> BatchKind {
+    BatchKind { scope: ScopeId::of(""), timeout: TIMEOUT, is_strict: false }
+}
+
+pub(super) fn strict() -> BatchKind {
+    BatchKind { is_strict: true, ..ordinary() }
 }

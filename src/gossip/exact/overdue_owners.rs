@@ -1,4 +1,4 @@
-//! What the requester does about silent owners: it fills [`Postponed`], probes these owners, and sends what has waited.
+//! What the requester does about overdue owners: it fills [`Postponed`], probes these owners, and sends what has waited.
 
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use crate::{
 
 use super::{
     Call, ExactScopes, Phase, Reply,
+    batches::BatchId,
     postponed::{Owed, Permits, Postponed, Refund, Trim, Withdrawal},
 };
 
@@ -33,7 +34,7 @@ impl ExactScopes<'_> {
         RarePath::RefundPostponed.mark();
         self.collect_resets();
         if !call.is_postponed {
-            // An ordinary request would bypass a silent owner after half of its timeout.
+            // An ordinary request would bypass an overdue owner after half of its timeout.
             let patience = if is_strict { call.timeout } else { call.timeout / 2 };
             self.state.postponed.add_caller(call.id, call.made.saturating_add(patience).max(now));
         }
@@ -46,7 +47,7 @@ impl ExactScopes<'_> {
     pub(super) fn postpone_withdrawal(
         &mut self,
         now: Timestamp,
-        (owner, number): (RunId, u64),
+        BatchId { owner, number }: BatchId,
         calls: &[Call],
         is_strict: bool,
     ) {
@@ -75,7 +76,7 @@ impl ExactScopes<'_> {
         for Withdrawal { number, is_strict, calls, .. } in withdrawals {
             RarePath::WithdrawalRepeated.mark();
             let calls = calls.iter().map(|(call, permits)| self.trimmed(*call, permits, &mut trim, now)).collect();
-            self.withdraw(now, (owner, number), calls, Self::LATE_TIMEOUT, is_strict);
+            self.withdraw(now, BatchId { owner, number }, calls, Self::LATE_TIMEOUT, is_strict);
         }
         self.send_refunds(now, refunds, &mut trim);
     }
@@ -117,7 +118,7 @@ impl ExactScopes<'_> {
         self.collect_resets();
         let refunds = self.state.postponed.take_refunds(|_, _| true);
         self.make_refunds(now, refunds, &mut Trim::default());
-        for call in self.state.requester.take_parked_refunds() {
+        for call in self.state.parked.take_refunds() {
             self.refund_here(now, call);
         }
     }

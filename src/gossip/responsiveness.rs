@@ -1,0 +1,161 @@
+//! Whether a peer responds as the owner of keys.
+//!
+//! | an owner is | if | so this node |
+//! |---|---|---|
+//! | *overdue* | its answer takes more than two round trips plus 10 ms | postpones its refunds |
+//! | *bypassed* | it has left 12 datagrams unanswered, and a request has waited for half of its timeout | skips it |
+//! | *skipped* | it was bypassed in a scope, or has declined a request | sends that scope's ordinary requests to the next member |
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{bucket::Timestamp, crdt::ScopeId};
+
+/// How a peer has responded to the requests of this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Responsiveness {
+    /// The number of ordinary datagrams that have gone unanswered since the peer's last answer.
+    unanswered: u32,
+    /// When this node sent the first datagram since that answer, strict or not.
+    awaited_since: Option<Timestamp>,
+    /// How long the peer took for its last timely answer.
+    round_trip: Option<Duration>,
+    /// When the peer has last described a scope. It does so when it ceases to decline requests.
+    described_at: Option<Timestamp>,
+    last_recall: Option<Timestamp>,
+    skipped_until: BTreeMap<ScopeId, Timestamp>,
+}
+
+impl Responsiveness {
+    /// How long a skip lasts at most.
+    pub(super) const SKIP_TIME: Duration = Duration::from_secs(1);
+    /// The unanswered datagrams that a bypass needs. At 10 % loss, a healthy owner misses 12 in a row twice in a billion.
+    const BYPASS_AFTER: u32 = 12;
+    /// A busy host often delays an answer by some milliseconds.
+    const USUAL_DELAY: Duration = Duration::from_millis(10);
+
+    /// Returns whether the peer's answer is overdue. A wrong `true` delays a refund by one round trip.
+    pub(super) fn is_overdue(&self, now: Timestamp) -> bool {
+        self.wait(now) > self.round_trip.unwrap_or_default().saturating_mul(2) + Self::USUAL_DELAY
+    }
+
+    /// Returns whether a request may bypass the peer, once it has waited for half of its `timeout`.
+    pub(super) fn allows_bypass(&self, timeout: Duration, now: Timestamp) -> bool {
+        // An owner that has just sent a recall is alive, and may be holding the request.
+        let is_recalling = self.last_recall.is_some_and(|at| now.saturating_since(at) < timeout / 2);
+        self.unanswered >= Self::BYPASS_AFTER && !is_recalling
+    }
+
+    pub(super) fn is_skipped(&self, scope: ScopeId, now: Timestamp) -> bool {
+        self.skipped_until.get(&scope).is_some_and(|until| now < *until)
+    }
+
+    fn wait(&self, now: Timestamp) -> Duration {
+        now.saturating_since(self.awaited_since.unwrap_or(now))
+    }
+
+    pub(super) fn note_request(&mut self, now: Timestamp) {
+        self.awaited_since.get_or_insert(now);
+    }
+
+    pub(super) fn note_unanswered(&mut self, datagrams: u32) {
+        self.unanswered = self.unanswered.saturating_add(datagrams);
+    }
+
+    /// Records any answer, even a late one. It ends a bypass.
+    pub(super) fn note_answer(&mut self) {
+        if self.unanswered >= Self::BYPASS_AFTER {
+            self.end_skips();
+        }
+        self.unanswered = 0;
+        self.awaited_since = None;
+    }
+
+    pub(super) fn note_round_trip(&mut self, time: Duration) {
+        self.round_trip = Some(time);
+    }
+
+    /// Records that the peer has declined an ordinary request, which was first sent at the time `sent`.
+    pub(super) fn note_decline(&mut self, scope: ScopeId, sent: Timestamp, now: Timestamp) {
+        // Otherwise the peer has become ready since, and its description has overtaken the decline.
+        if self.described_at.is_none_or(|at| at <= sent) {
+            self.skip(scope, now.saturating_add(Self::SKIP_TIME));
+        }
+    }
+
+    /// Ends all skips, because the peer may have become ready. If it has not, it declines one more datagram.
+    pub(super) fn note_description(&mut self, now: Timestamp) {
+        self.end_skips();
+        self.described_at = Some(now);
+    }
+
+    pub(super) fn note_recall(&mut self, now: Timestamp) {
+        self.last_recall = Some(now);
+    }
+
+    pub(super) fn skip(&mut self, scope: ScopeId, until: Timestamp) {
+        self.skipped_until.insert(scope, until);
+    }
+
+    pub(super) fn end_skips(&mut self) {
+        self.skipped_until.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::gossip::tests::at;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_millis(400);
+
+    #[test]
+    fn owner_is_overdue_from_two_round_trips_after_the_first_request_until_any_answer() {
+        let mut owner = Responsiveness::default();
+        owner.note_round_trip(Duration::from_millis(20));
+        assert!(!owner.is_overdue(at(1_000)));
+        owner.note_request(at(1_000));
+        owner.note_request(at(1_040));
+        assert_eq!([1_050, 1_051].map(|now| owner.is_overdue(at(now))), [false, true]);
+        owner.note_answer();
+        assert!(!owner.is_overdue(at(2_000)));
+    }
+
+    #[test]
+    fn bypass_needs_twelve_datagrams_in_a_row_and_no_recent_recall() {
+        let mut owner = Responsiveness::default();
+        owner.note_unanswered(11);
+        owner.note_answer();
+        owner.note_unanswered(11);
+        assert!(!owner.allows_bypass(TIMEOUT, at(0)));
+        owner.note_unanswered(1);
+        assert!(owner.allows_bypass(TIMEOUT, at(0)));
+        owner.note_recall(at(0));
+        assert_eq!([199, 200].map(|now| owner.allows_bypass(TIMEOUT, at(now))), [false, true]);
+    }
+
+    #[test]
+    fn answer_ends_the_skip_after_a_bypass_but_not_after_a_decline() {
+        let (mut owner, scope) = (Responsiveness::default(), ScopeId::of("a"));
+        owner.note_decline(scope, at(0), at(5));
+        owner.note_answer();
+        assert_eq!([1_004, 1_005].map(|now| owner.is_skipped(scope, at(now))), [true, false]);
+        assert!(!owner.is_skipped(ScopeId::of("b"), at(5)));
+
+        owner.note_unanswered(12);
+        owner.skip(scope, Timestamp::MAX);
+        owner.note_answer();
+        assert!(!owner.is_skipped(scope, at(2_000)));
+    }
+
+    #[test]
+    fn description_outweighs_the_declines_of_earlier_requests() {
+        let (mut owner, scope) = (Responsiveness::default(), ScopeId::of("a"));
+        owner.note_decline(scope, at(0), at(2));
+        owner.note_description(at(3));
+        owner.note_decline(scope, at(1), at(4));
+        assert!(!owner.is_skipped(scope, at(4)));
+        owner.note_decline(scope, at(4), at(6));
+        assert!(owner.is_skipped(scope, at(6)));
+    }
+}
