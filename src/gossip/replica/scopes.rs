@@ -126,6 +126,10 @@ impl LateScopes {
         self.lack_of(id).is_some()
     }
 
+    pub(super) fn lacks_updates(&self, id: ScopeId) -> bool {
+        self.lack_of(id) == Some(Lack::Updates)
+    }
+
     fn lack_of(&self, id: ScopeId) -> Option<Lack> {
         self.incomplete.get(&id).max(self.incomplete.get(&id.of_refunds())).copied()
     }

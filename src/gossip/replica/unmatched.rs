@@ -117,12 +117,16 @@ impl Unmatched {
         Kind::ALL.into_iter().filter_map(move |kind| record.get(kind).map(|of| (kind, of.permits, of.at)))
     }
 
+    pub(super) fn has_room_for(&self, key: ScopedDigest) -> bool {
+        self.by_key.len() < self.max_keys || self.by_key.contains_key(&key)
+    }
+
     /// Adds permits that have arrived at the time `at`. Drops them if there is no room for another key.
     pub(super) fn add(&mut self, key: ScopedDigest, kind: Kind, permits: u64, at: Timestamp) {
         if permits == 0 {
             return;
         }
-        if self.by_key.len() >= self.max_keys && !self.by_key.contains_key(&key) {
+        if !self.has_room_for(key) {
             self.has_overflowed = true;
             return;
         }

@@ -13,6 +13,7 @@ mod plans;
 mod refunds;
 mod restarts;
 mod snapshots;
+mod stalled_joins;
 mod warnings;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
