@@ -78,6 +78,7 @@ pub use engine::Engine;
 pub(crate) use exact::TURN_RENEWAL;
 pub use exact::{
     Fallback, InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StrictCallers, Ticket, WhenSilent,
+    owner_among,
 };
 pub use exchanges::{StreamCommand, StreamId};
 pub use membership::{Member, MemberState};

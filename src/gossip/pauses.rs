@@ -53,7 +53,12 @@ impl Pauses {
     /// Returns the assumed arrival time of a datagram that the node reads at `now`. Shortly after a pause, this is the
     /// time at which the pause began, because the datagram may have been buffered since then.
     pub(super) fn arrival(&self, now: Timestamp) -> Timestamp {
-        if self.ended.is_some_and(|ended| now.saturating_since(ended) < Self::DRAIN_TIME) { self.began } else { now }
+        if now < self.drained_at() { self.began } else { now }
+    }
+
+    /// Returns by when the node has read the datagrams that were buffered during its last pause.
+    pub(super) fn drained_at(&self) -> Timestamp {
+        self.ended.map_or(Timestamp::ZERO, |ended| ended.saturating_add(Self::DRAIN_TIME))
     }
 
     /// Returns when the last pause ended, if the node may still be rejoining its cluster.

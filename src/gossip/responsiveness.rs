@@ -2,11 +2,15 @@
 //!
 //! | an owner is | if | so this node |
 //! |---|---|---|
+//! | *untried* | it has performed no ordinary request of a scope, or has declined one since | postpones that scope's refunds |
 //! | *overdue* | its answer takes more than two round trips plus 10 ms | postpones its refunds |
 //! | *bypassed* | it has left 12 datagrams unanswered, and a request has waited for half of its timeout | skips it |
 //! | *skipped* | it was bypassed in a scope, or has declined a request | sends that scope's ordinary requests to the next member |
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use crate::{bucket::Timestamp, crdt::ScopeId};
 
@@ -17,12 +21,14 @@ pub(super) struct Responsiveness {
     unanswered: u32,
     /// When this node sent the first datagram since that answer, strict or not.
     awaited_since: Option<Timestamp>,
-    /// How long the peer took for its last timely answer.
+    /// How long the peer took for its last timely answer, or else for its first late one.
     round_trip: Option<Duration>,
     /// When the peer has last described a scope. It does so when it ceases to decline requests.
     described_at: Option<Timestamp>,
     last_recall: Option<Timestamp>,
     skipped_until: BTreeMap<ScopeId, Timestamp>,
+    /// The scopes in which the peer has performed the last ordinary requests.
+    tried: BTreeSet<ScopeId>,
 }
 
 impl Responsiveness {
@@ -32,6 +38,12 @@ impl Responsiveness {
     const BYPASS_AFTER: u32 = 12;
     /// A busy host often delays an answer by some milliseconds.
     const USUAL_DELAY: Duration = Duration::from_millis(10);
+    /// A peer without a known round trip gets probes only after this time. It may just be far away.
+    const LONG_ROUND_TRIP: Duration = Duration::from_millis(100);
+    /// Maximum number of probes beside one resend. Two such resends complete the datagrams that a bypass needs.
+    const MAX_PROBES: u32 = 4;
+    /// Maximum size of `tried`. Forgetting a scope delays a refund by one round trip.
+    const MAX_TRIED: usize = 1_024;
 
     /// Returns whether the peer's answer is overdue. A wrong `true` delays a refund by one round trip.
     pub(super) fn is_overdue(&self, now: Timestamp) -> bool {
@@ -43,6 +55,22 @@ impl Responsiveness {
         // An owner that has just sent a recall is alive, and may be holding the request.
         let is_recalling = self.last_recall.is_some_and(|at| now.saturating_since(at) < timeout / 2);
         self.unanswered >= Self::BYPASS_AFTER && !is_recalling
+    }
+
+    /// Returns how many probes to send beside a resend.
+    ///
+    /// The resends of a lone datagram are too few to tell a dead owner from packet loss. Without probes, the requests of
+    /// a quiet scope would time out, and each node would decide alone.
+    pub(super) fn probes_needed(&self, now: Timestamp) -> u32 {
+        let may_be_distant = self.round_trip.is_none() && self.wait(now) < Self::LONG_ROUND_TRIP;
+        if may_be_distant || !self.is_overdue(now) {
+            return 0;
+        }
+        (Self::BYPASS_AFTER - 1).saturating_sub(self.unanswered).min(Self::MAX_PROBES)
+    }
+
+    pub(super) fn is_untried(&self, scope: ScopeId) -> bool {
+        !self.tried.contains(&scope)
     }
 
     pub(super) fn is_skipped(&self, scope: ScopeId, now: Timestamp) -> bool {
@@ -74,8 +102,21 @@ impl Responsiveness {
         self.round_trip = Some(time);
     }
 
+    /// Records how long a late answer took. A distant owner would otherwise be bypassed before each of its answers.
+    pub(super) fn note_late_round_trip(&mut self, time: Duration) {
+        self.round_trip.get_or_insert(time);
+    }
+
+    /// Records that the peer has performed an ordinary request.
+    pub(super) fn note_performed(&mut self, scope: ScopeId) {
+        if self.tried.insert(scope) && self.tried.len() > Self::MAX_TRIED {
+            self.tried = BTreeSet::from([scope]);
+        }
+    }
+
     /// Records that the peer has declined an ordinary request, which was first sent at the time `sent`.
     pub(super) fn note_decline(&mut self, scope: ScopeId, sent: Timestamp, now: Timestamp) {
+        self.tried.remove(&scope);
         // Otherwise the peer has become ready since, and its description has overtaken the decline.
         if self.described_at.is_none_or(|at| at <= sent) {
             self.skip(scope, now.saturating_add(Self::SKIP_TIME));
@@ -157,5 +198,40 @@ mod tests {
         assert!(!owner.is_skipped(scope, at(4)));
         owner.note_decline(scope, at(4), at(6));
         assert!(owner.is_skipped(scope, at(6)));
+    }
+
+    #[test]
+    fn probes_complete_the_datagrams_of_a_bypass_and_then_end() {
+        let mut owner = Responsiveness::default();
+        owner.note_request(at(0));
+        owner.note_unanswered(2);
+        let probes = [100, 150, 200].map(|now| {
+            let probes = owner.probes_needed(at(now));
+            owner.note_unanswered(probes + 1);
+            (probes, owner.allows_bypass(TIMEOUT, at(now)))
+        });
+        assert_eq!(probes, [(4, false), (4, true), (0, true)]);
+    }
+
+    #[test]
+    fn distant_owner_gets_no_probes() {
+        let mut owner = Responsiveness::default();
+        owner.note_request(at(0));
+        let first_probe = |owner: &Responsiveness| (0..1_000).find(|now| owner.probes_needed(at(*now)) != 0);
+        assert_eq!(first_probe(&owner), Some(100));
+        owner.note_late_round_trip(Duration::from_millis(300));
+        assert_eq!(first_probe(&owner), Some(611));
+        owner.note_round_trip(Duration::from_millis(1));
+        owner.note_late_round_trip(Duration::from_millis(300));
+        assert_eq!(first_probe(&owner), Some(13));
+    }
+
+    #[test]
+    fn owner_is_untried_again_after_a_decline_or_too_many_scopes() {
+        let mut owner = Responsiveness::default();
+        let scope = |number: usize| ScopeId::of(&number.to_string());
+        (0..=Responsiveness::MAX_TRIED + 1).for_each(|number| owner.note_performed(scope(number)));
+        owner.note_decline(scope(1_025), at(0), at(0));
+        assert_eq!([0, 1_024, 1_025].map(|number| owner.is_untried(scope(number))), [true, false, true]);
     }
 }

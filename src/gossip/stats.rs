@@ -43,7 +43,8 @@ pub struct Stats {
     pub overload: Option<Overload>,
     /// Whether this node sends the permits of quiet keys to one member instead of all; see [`Summing`](crate::Summing).
     pub is_summing: bool,
-    /// Requests in [exact scopes](crate::Exact) whose owner did not answer in time, or whose store failed.
+    /// Requests in [exact scopes](crate::Exact) whose owner did not answer in time, or whose store failed. While the
+    /// next member answers in that owner's place, about one request a second counts for each scope and plan.
     pub owner_timeouts: u64,
     /// Requests in [mostly local](crate::Exact::mostly_local) scopes that this node has admitted in its share, without
     /// asking their owner.

@@ -1,6 +1,9 @@
 //! Owners that decline requests, because they are not ready. Here, node 1 has not created the scope yet.
 
-use peerlimit::{Op, gossip::wire::OwnerRequest};
+use peerlimit::{
+    Op,
+    gossip::wire::{HEADER_LEN, OwnerRequest, RequestFrame},
+};
 
 use super::{exact::has_tag, *};
 
@@ -164,4 +167,80 @@ fn decline_that_arrives_after_its_owner_is_ready_begins_no_skip() {
     assert!(matches!(trio.net.nodes[0].engine.poll_reply(), Some((_, Reply::Decided(decision))) if decision.allowed));
     assert_eq!([trio.asked(), trio.asked_by_peek()], [[1], [1]]);
     assert_eq!(trio.counts(), [56; 3]);
+}
+
+#[test]
+fn refund_counts_once_if_its_owner_lacks_the_scope_and_stalls() {
+    let mut trio = Trio::new();
+    trio.send(Op::Refund, 6);
+    trio.run_with_slow_owner(Duration::from_millis(1_500));
+    trio.deliver_held_answers();
+    trio.create_scope(1);
+    assert_eq!(trio.counts(), [44; 3]);
+}
+
+/// An owner before 0.1.9 can decline one copy of a refund, and perform the next one.
+#[test]
+fn owner_gets_no_refund_before_it_has_decided_in_the_scope() {
+    let mut trio = Trio::new();
+    let ops_for_owner = |trio: &mut Trio| -> Vec<Op> {
+        trio.send(Op::Refund, 6);
+        trio.run_for(Duration::from_millis(1));
+        assert!(matches!(trio.net.nodes[0].engine.poll_reply(), Some((_, Reply::Decided(_)))));
+        let owner = trio.net.nodes[1].addr;
+        let sent = trio.net.datagrams.iter().filter(|(_, to, frame)| *to == owner && has_tag(frame, Tag::Requests));
+        let requests = sent.flat_map(|(.., frame)| RequestFrame::decode(&frame[HEADER_LEN..]).unwrap().requests);
+        requests.map(|request| request.op).collect()
+    };
+    assert_eq!(ops_for_owner(&mut trio), [Op::Peek]);
+    trio.create_scope(1);
+    trio.net.settle();
+    assert_eq!(ops_for_owner(&mut trio), [Op::Peek, Op::Refund]);
+    assert_eq!(ops_for_owner(&mut trio), [Op::Refund]);
+    assert_eq!((trio.counts(), trio.net.nodes[0].engine.stats().owner_timeouts), ([32; 3], 0));
+}
+
+#[test]
+fn request_finds_the_permits_of_a_refund_that_waits_for_a_new_owner() {
+    for is_ready in [false, true] {
+        for (permits, count) in [(90, 100), (91, 10)] {
+            let mut trio = Trio::new();
+            if is_ready {
+                trio.create_scope(1);
+            }
+            trio.send(Op::Refund, 40);
+            trio.send(DECIDE, permits);
+            trio.run_for(TIMEOUT);
+            trio.create_scope(1);
+            assert_eq!(trio.counts(), [count; 3], "ready: {is_ready}");
+        }
+    }
+}
+
+#[test]
+fn reset_cancels_a_refund_that_waits_for_a_new_owner() {
+    let through_owner = |trio: &mut Trio| trio.send(Op::Refund, u64::MAX);
+    let in_own_table = |trio: &mut Trio| {
+        let (node, scope) = (&trio.net.nodes[0], trio.scope(0));
+        let _state = node.table.refund_in(&scope, &scope.meter(), node.key(trio.key), u64::MAX, trio.net.now);
+    };
+    for reset in [through_owner, in_own_table] {
+        let mut trio = Trio::new();
+        trio.create_scope(1);
+        trio.send(Op::Refund, 20);
+        reset(&mut trio);
+        trio.send(DECIDE, 30);
+        assert_eq!(trio.counts(), [30; 3]);
+    }
+}
+
+#[test]
+fn leaving_node_makes_a_refund_that_waits_for_a_new_owner() {
+    let mut trio = Trio::new();
+    trio.send(Op::Refund, 6);
+    trio.net.nodes[0].engine.leave_at_once(trio.net.now);
+    trio.net.settle();
+    trio.create_scope(1);
+    let (node, scope) = (&trio.net.nodes[2], trio.scope(2));
+    assert_eq!(node.table.peek(&scope.meter(), node.key(trio.key), 0, trio.net.now).remaining, 56);
 }

@@ -64,10 +64,17 @@ impl Pair {
     }
 
     fn send(&mut self, op: Op, permits: u64) -> RequestId {
-        self.last_id += 1;
+        self.send_request(self.request(op, permits))
+    }
+
+    fn request(&self, op: Op, permits: u64) -> OwnerRequest {
         let (Node { table, spec, .. }, key) = (&self.net.nodes[0], self.key.to_le_bytes());
         let scope = table.terms(spec, Named::default(), &key, spec.digest(&key), 0, || self.net.now).request_id();
-        let request = OwnerRequest { scope, digest: self.digest(), op, permits, is_turn: false, limit: 0 };
+        OwnerRequest { scope, digest: self.digest(), op, permits, is_turn: false, limit: 0 }
+    }
+
+    fn send_request(&mut self, request: OwnerRequest) -> RequestId {
+        self.last_id += 1;
         let handle = if self.is_strict { Engine::handle_strict_request } else { Engine::handle_request };
         let engine = &mut self.net.nodes[0].engine;
         handle(engine, self.net.now, RequestId(self.last_id), request, TIMEOUT);
@@ -91,7 +98,8 @@ impl Pair {
     /// Sets a wire that loses the requests to node 1, and lets node 0 notice its silence.
     fn silence(&mut self, wire: fn(usize, &Bytes) -> Vec<Bytes>) {
         self.net.wire = wire;
-        self.send(Op::Peek, 0);
+        // A turn causes no probes, so the owner becomes overdue without being bypassed.
+        self.send_request(OwnerRequest { is_turn: !self.is_strict, ..self.request(Op::Peek, 0) });
         self.run_for(millis(11));
     }
 
@@ -353,9 +361,11 @@ fn withdrawal_is_repeated_when_its_silent_owner_answers() {
         };
         let request = pair.send(DECIDE, 6);
         pair.run_for(millis(2_000));
-        assert_eq!((pair.replies_to(request), pair.counts()), (vec![Reply::TimedOut], [56; 2]));
+        // An ordinary request bypasses its owner, and node 0 admits it too.
+        let right = if pair.is_strict { 50 } else { 56 };
+        assert_eq!((pair.replies_to(request) == [Reply::TimedOut], pair.counts()), (pair.is_strict, [right + 6; 2]));
         pair.heal();
-        assert_eq!(pair.counts(), [50; 2]);
+        assert_eq!(pair.counts(), [right; 2]);
     });
 }
 
@@ -367,17 +377,18 @@ fn owner_that_returns_from_a_pause_charges_no_request_that_has_timed_out() {
         pair.net.datagrams.clear();
         let request = pair.send(DECIDE, 6);
         pair.run_for(millis(pause));
-        assert_eq!(pair.replies_to(request), [Reply::TimedOut]);
+        assert!(matches!(pair.replies_to(request)[..], [Reply::Decided(by_next)] if by_next.remaining == 44));
         // The socket had room only for the first datagram. A paused owner declares no peer down.
         let (.., buffered) = pair.net.datagrams.iter().find(|(.., of)| has_tag(of, Tag::Requests)).unwrap().clone();
         pair.net.wire = |_, frame| if has_tag(frame, Tag::Requests) { vec![] } else { vec![frame.clone()] };
         while !pair.net.nodes[1].engine.has_peer(pair.net.nodes[0].run()) {
             pair.run_for(millis(100));
         }
+        let before = pair.counts()[1];
         pair.net.nodes[1].engine.handle_datagram(pair.net.now, &buffered);
-        assert_eq!(pair.counts()[1], 56);
+        assert_eq!(pair.counts()[1], before + 6);
         pair.heal();
         pair.run_for(millis(3_000));
-        assert_eq!(pair.counts(), [50; 2], "after {pause} ms");
+        assert_eq!(pair.counts(), [56; 2], "after {pause} ms");
     }
 }

@@ -7,7 +7,7 @@ use crate::{
     crdt::ScopeId,
     gossip::{
         responsiveness::Responsiveness,
-        wire::{MAX_REQUESTS, MAX_STRICT, OwnerAnswer, RequestFrame},
+        wire::{MAX_REQUESTS, MAX_STRICT, OwnerAnswer, OwnerRequest, RequestFrame},
     },
     rate_limiter::Op,
 };
@@ -136,6 +136,20 @@ impl Batch {
         self.calls.iter().find(|call| !call.request.is_turn)
     }
 
+    /// Returns a probe for the owner, from the last two attempts before a bypass on.
+    pub(super) fn probe(&self) -> Option<OwnerRequest> {
+        if !self.counts_for_bypass() || self.sends() < Self::SENDS / 2 - 1 {
+            return None;
+        }
+        self.exact_call().map(Call::probe)
+    }
+
+    /// Returns whether the answers show if the owner performs the ordinary requests of a scope.
+    pub(super) fn tries(&self, scope: ScopeId) -> bool {
+        // Any node answers a request that was withdrawn.
+        self.is_awaited() && self.kind.scope == scope && !self.kind.is_strict && self.exact_call().is_some()
+    }
+
     pub(super) fn frame(&self, number: u64) -> RequestFrame {
         RequestFrame { number, requests: self.calls.iter().map(|call| call.request).collect() }
     }
@@ -162,9 +176,11 @@ impl Batch {
     pub(super) fn next_step(&self, owner: Option<&Responsiveness>, now: Timestamp) -> Step {
         // Wait for half of the timeout, in case the network is just slow.
         let may_bypass = self.counts_for_bypass() && self.sends() >= Self::SENDS / 2;
+        // A recall takes a part of the whole timeout, even if an earlier owner has used up some.
+        let timeout = self.calls[0].timeout;
         match owner {
             _ if !self.is_awaited() => Step::Withdraw,
-            Some(owner) if may_bypass && owner.allows_bypass(self.kind.timeout, now) => Step::Bypass,
+            Some(owner) if may_bypass && owner.allows_bypass(timeout, now) => Step::Bypass,
             Some(_) if self.sends() < Self::SENDS => Step::Ask,
             Some(_) | None => Step::GiveUp,
         }
@@ -306,5 +322,24 @@ mod tests {
             assert_eq!(fates(&batch, REQUEST), [admitted, again, again]);
             assert_eq!([Op::Charge, Op::Refund].map(|op| fates(&batch, op)), [[admitted, refused, again]; 2]);
         }
+    }
+
+    #[test]
+    fn recall_of_a_second_owner_gets_half_of_the_whole_timeout() {
+        let mut owner = Responsiveness::default();
+        owner.note_unanswered(12);
+        owner.note_recall(at(0));
+        let batch = after_sends(BatchKind { timeout: ordinary().timeout / 2, ..ordinary() }, 4);
+        assert_eq!([39, 40].map(|now| batch.next_step(Some(&owner), at(now))), [Step::Ask, Step::Bypass]);
+    }
+
+    #[test]
+    fn only_awaited_ordinary_requests_try_and_probe_their_owner() {
+        let effects = |batch: &Batch| (batch.tries(ordinary().scope), batch.probe().is_some());
+        assert_eq!([2, 3].map(|sends| effects(&after_sends(ordinary(), sends))), [(true, false), (true, true)]);
+        let (mut turn, mut withdrawn) = (after_sends(ordinary(), 3), after_sends(ordinary(), 3));
+        turn.calls[0].request.is_turn = true;
+        withdrawn.stop_waiting();
+        assert_eq!([&after_sends(strict(), 3), &turn, &withdrawn].map(effects), [(false, false); 3]);
     }
 }

@@ -1,16 +1,11 @@
-//! What the requester does about overdue owners: it fills [`Postponed`], probes these owners, and sends what has waited.
+//! What the requester does about overdue and untried owners: it fills [`Postponed`], and sends what has waited.
 
 use std::time::Duration;
-
-use rand::RngExt as _;
 
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
-    gossip::{
-        RarePath,
-        wire::{ExactMessage, OwnerRequest, RequestFrame},
-    },
+    gossip::{RarePath, wire::OwnerRequest},
     rate_limiter::Op,
     table::{Key, Meter},
 };
@@ -25,8 +20,15 @@ impl ExactScopes<'_> {
     /// The least timeout of a refund or a withdrawal that has waited. Its caller has a deadline of its own.
     const LATE_TIMEOUT: Duration = Duration::from_millis(500);
 
-    /// Keeps a refund until `owner` answers or is replaced.
-    pub(super) fn postpone_refund(&mut self, now: Timestamp, owner: RunId, call: Call, is_strict: bool) {
+    /// Keeps a refund until `owner` answers or is replaced. Its caller waits for the time `patience`.
+    pub(super) fn postpone_refund(
+        &mut self,
+        now: Timestamp,
+        owner: RunId,
+        call: Call,
+        is_strict: bool,
+        patience: Duration,
+    ) {
         let may_wait = self.state.postponed.has_room_for_refund() && !matches!(self.core.phase, Phase::Leaving { .. });
         let Some(permits) = self.permits_of(&call.request, now).filter(|_| may_wait) else {
             return self.refund_here(now, call);
@@ -34,8 +36,6 @@ impl ExactScopes<'_> {
         RarePath::RefundPostponed.mark();
         self.collect_resets();
         if !call.is_postponed {
-            // An ordinary request would bypass an overdue owner after half of its timeout.
-            let patience = if is_strict { call.timeout } else { call.timeout / 2 };
             self.state.postponed.add_caller(call.id, call.made.saturating_add(patience).max(now));
         }
         let call = Call { is_postponed: true, ..call };
@@ -107,8 +107,11 @@ impl ExactScopes<'_> {
 
         let peers = &self.core.roster.peers;
         for (owner, probe) in self.state.postponed.review(|owner| peers.contains_key(&owner), now) {
-            let frame = RequestFrame { number: self.state.numbers.random(), requests: vec![probe] };
-            self.send_exact(owner, &ExactMessage::Requests(frame, None));
+            // An untried owner is usually about to answer.
+            let is_overdue = self.responsiveness(owner).is_some_and(|owner| owner.is_overdue(now));
+            if is_overdue || self.state.batches.awaited_from(owner).next().is_none() {
+                self.send_probe(owner, probe);
+            }
         }
         self.state.postponed.watch_resets(&self.core.replica.table);
     }

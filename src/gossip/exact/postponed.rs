@@ -1,8 +1,11 @@
-//! The refunds and withdrawals that wait for an overdue owner.
+//! The refunds and withdrawals that wait for their owner.
 //!
 //! A refund that was sent is never repeated, because its owner may have made it. So a node sends none to an owner that
 //! is already overdue. It *postpones* the refund until that owner answers or is replaced. A refund that can wait no
 //! longer is made on this node, like one that finds no owner.
+//!
+//! A node also postpones the refunds for an untried owner, which may be joining or lack the scope. That owner would
+//! decline them, and after a stall, its decline would come too late. Any request tries an owner, or else a peek does.
 //!
 //! A withdrawal may be repeated, so the node sends it again when the owner answers. A paused owner finds its socket full
 //! of requests, whose withdrawals did not fit in.
@@ -14,7 +17,7 @@ use std::{
 
 use crate::{
     bucket::Timestamp,
-    crdt::{RunId, ScopedDigest},
+    crdt::RunId,
     gossip::wire::OwnerRequest,
     table::{Key, Table},
 };
@@ -101,8 +104,7 @@ impl Owed {
     /// Returns a request that has no effect, and that the owner answers.
     fn probe(&self) -> Option<OwnerRequest> {
         let withdrawn = || Some(self.withdrawals.first()?.calls.first()?.0);
-        let OwnerRequest { scope, digest, .. } = self.refunds.first().map(|of| of.call).or_else(withdrawn)?.request;
-        Some(OwnerRequest::peek_at(ScopedDigest { scope, digest }))
+        Some(self.refunds.first().map(|refund| refund.call).or_else(withdrawn)?.probe())
     }
 }
 
@@ -242,7 +244,7 @@ impl Postponed {
 mod tests {
     use super::*;
     use crate::{
-        crdt::{Digest, ScopeId},
+        crdt::{Digest, ScopeId, ScopedDigest},
         gossip::tests::{Parts, at, run},
     };
 

@@ -6,6 +6,7 @@ use crate::{
     gossip::{
         Transmit,
         tests::{Parts, at, run},
+        wire::{AnswerFrame, RequestFrame},
     },
     rate_limiter::Op,
 };
@@ -71,6 +72,26 @@ fn request_without_an_answer_is_withdrawn_and_refunded() {
     deliver(&sent_at(&mut requester, 80), &mut owner);
     assert_eq!(requester.exact.replies, [(ID, Reply::TimedOut)]);
     assert_eq!(owner.consume(1), 98);
+}
+
+/// A requester of any release has a refund made elsewhere only after a decline.
+#[test]
+fn leaving_owner_makes_a_refund_once_or_declines_all_its_copies() {
+    for (used, is_made, left) in [(30, true, 60), (9, false, 71)] {
+        let mut owner = Parts::new(1, &[2]);
+        owner.consume(used);
+        owner.core.phase = Phase::Leaving { since: at(0), until: at(0) };
+        let requests = vec![OwnerRequest { op: Op::Refund, ..request(&owner) }, request(&owner)];
+        for _ in 0..2 {
+            owner.exact().handle_requests(at(0), run(2), RequestFrame { number: 1, requests: requests.clone() }, None);
+            let sent = owner.transmits();
+            let frame = sent.iter().map(|sent| owner.decode(sent)).find(|frame| frame.tag == Tag::Answers).unwrap();
+            let answers = AnswerFrame::decode(frame.body).unwrap().answers;
+            assert_eq!((answers[0].is_some(), answers[1]), (is_made, None));
+            owner.consume(10);
+        }
+        assert_eq!(owner.left_at(b"key", at(0)), left);
+    }
 }
 
 #[test]
