@@ -91,6 +91,9 @@ impl World<'_> {
         }
         self.ledger.account(count).refunded += permits.min(0).unsigned_abs();
         for &Publisher { process: origin, after } in publishers {
+            if permits > 0 {
+                self.note_later_admission(origin, count);
+            }
             let (state, at) = (self.due(origin), self.cluster.now);
             let [lacked, _] = self.lacked(Some(origin), count);
             let may_wait = permits < 0 && !is_strict && lacked > *self.ledger.account(count).range().start();
@@ -122,6 +125,25 @@ impl World<'_> {
         let is_amid_outage = self.cluster.now + secs(3) < self.last_disorder;
         for refund in self.updates.iter_mut().filter(|update| update.id == id && update.origin == origin) {
             refund.admitted_after = (is_link_good && is_amid_outage).then_some(after);
+        }
+    }
+
+    /// Records that `origin` admits again after an outage. A cell is a total, so this delta brings the earlier admissions
+    /// to the processes that still lack their refunds.
+    fn note_later_admission(&mut self, origin: ProcessId, count: CountId) {
+        for at in 0..self.updates.len() {
+            let refund = &self.updates[at];
+            if refund.admitted_after.is_none() || (refund.origin, refund.count) != (origin, count) {
+                continue;
+            }
+            let gets_admission_alone = |process: ProcessId| {
+                let [from, to] = [origin, process].map(|id| self.processes[id].address);
+                let is_cut_off = self.cluster.cuts.iter().any(|cut| cut.blocks(self.cluster.now, from, to));
+                !is_cut_off && !self.cluster.is_frozen(to) && !self.has_received(process, refund)
+            };
+            if matches!(refund.state, State::Published(_)) && self.running().into_iter().any(gets_admission_alone) {
+                self.updates[at].admitted_after = None;
+            }
         }
     }
 
