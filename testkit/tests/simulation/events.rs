@@ -1,98 +1,96 @@
-//! What a deploy, a crash, a pause and a cut cost each kind of scope. `docs/performance.md` has the table, and these
-//! tests compare it with a new measurement.
+//! What a deploy, a crash, a pause and a cut cost each kind of scope.
 
+mod aimed;
 mod load;
+mod service;
+mod settlements;
+mod table;
 
 use std::{sync::Mutex, time::Duration};
 
 use peerlimit_testkit::sim::play_some_or_all;
 
-use load::{Bills, Case, Event, Kind, QUOTA, bills, bursts};
+use aimed::{Aim, Shape, Target};
+use load::{Bills, Event, bills, bursts};
+use service::{Case, KEYS, Kind, QUOTA, Service, millis};
 
 const KINDS: [Kind; 4] = [Kind::Ordinary, Kind::MostlyLocal, Kind::Exact, Kind::FailClosed];
-const MEASURES: [&str; 4] = ["largest burst", "honest requests refused", "charged too much", "charged too little"];
-/// The number of seeds behind each figure.
-const SEEDS: u64 = 5;
-const LAN: Duration = Duration::from_millis(1);
+const LAN: Duration = millis(1);
 
-/// Returns the figures of one case, in the order of [`MEASURES`].
-fn measure(event: Event, kind: Kind) -> [u64; 4] {
-    let case = Case { event, kind, delay: LAN };
-    let largest = (0..SEEDS).flat_map(|seed| bursts(case, seed).admitted).max().expect("a burst");
-    let runs: Vec<Bills> = (0..SEEDS).map(|seed| bills(case, seed)).collect();
-    let mean = |of: fn(&Bills) -> u64| runs.iter().map(of).sum::<u64>().div_ceil(SEEDS);
-    [largest, mean(|run| run.refused), mean(|run| run.too_much), mean(|run| run.too_little)]
+/// Asserts that each burst at a target gets exactly its quota, and that no honest request is refused.
+fn assert_exact(name: &str, kind: Kind, target: Target) {
+    play_some_or_all(name, [1, 10], |seed, _| {
+        for (nodes, delay) in [(3, LAN), (10, LAN), (3, LAN * 20), (10, LAN * 20)] {
+            for (shape, is_busy) in
+                [(Shape::Burst, false), (Shape::Batch, false), (Shape::Burst, true), (Shape::Batch, true)]
+            {
+                let (case, aim) = (Case { nodes, delay, ..Case::of(kind) }, Aim { target, shape, is_busy });
+                for hit in aim.hits(case, 4 * seed..4 * seed + 4) {
+                    assert_eq!((hit.admitted, hit.honest_refusals), (QUOTA, 0), "{case:?}, {aim:?}");
+                }
+            }
+        }
+    });
 }
 
-/// Returns the figures of one row of the published table, in the order of [`KINDS`].
-fn published(event: &str, measure: &str) -> Vec<u64> {
-    let page = include_str!("../../../docs/performance.md");
-    let (_, section) = page.split_once("### What ordinary events cost").expect("the section");
-    let rows = section.lines().skip_while(|line| !line.starts_with(&format!("| {event} |"))).take(MEASURES.len());
-    let row = rows.map(|row| row.split('|').map(str::trim).collect::<Vec<_>>()).find(|cells| cells[2] == measure);
-    row.map_or_else(Vec::new, |row| row[3..7].iter().map(|of| of.replace(',', "").parse().expect("a number")).collect())
+#[test]
+fn burst_gets_its_quota_beside_a_dead_owner() {
+    assert_exact("events::burst_gets_its_quota_beside", Kind::Exact, Target::DeadOwner);
 }
 
-/// Any change of a frame gives the seeds other runs. So a figure may be off by a quarter, or by one call in each run. A
-/// figure that shows no error must stay as it is.
-fn is_near(measure: usize, measured: u64, published: u64) -> bool {
-    let (right, one_call) = [(QUOTA, 10), (0, 1), (0, 400), (0, 400)][measure];
-    let error = published.saturating_sub(right);
-    measured.abs_diff(published) <= if error == 0 { 0 } else { (error / 4).max(one_call) }
+#[test]
+fn mostly_local_burst_gets_its_quota_beside_a_dead_owner() {
+    assert_exact("events::mostly_local_burst", Kind::MostlyLocal, Target::DeadOwner);
 }
 
-fn check_rows(name: &str, event: Event) {
-    let columns = KINDS.map(|kind| measure(event, kind));
-    let (mut rows, mut outdated) = (String::new(), Vec::new());
-    for (at, measure) in MEASURES.into_iter().enumerate() {
-        let (measured, published) = (columns.map(|figures| figures[at]), published(name, measure));
-        let cells = measured.map(|figure| figure.to_string()).join(" | ");
-        rows += &format!("\n| {} | {measure} | {cells} |", if at == 0 { name } else { "" });
-        if published.is_empty() || measured.iter().zip(&published).any(|(new, old)| !is_near(at, *new, *old)) {
-            outdated.push(format!("{name}, {measure}: measured {measured:?}, published {published:?}"));
+#[test]
+fn burst_gets_its_quota_after_a_join_through_one_seed() {
+    assert_exact("events::burst_gets_its_quota_after", Kind::Exact, Target::AfterJoinBySeed);
+}
+
+#[test]
+fn dead_owner_costs_one_wait_and_shows_in_the_counter_of_timeouts() {
+    let aim = Aim { target: Target::DeadOwner, shape: Shape::Batch, is_busy: false };
+    for kind in [Kind::Exact, Kind::MostlyLocal] {
+        for hit in aim.hits(Case::of(kind), 0..3) {
+            assert!(hit.longest_wait < millis(270) && hit.owner_timeouts == 4, "{kind:?}: {hit:?}");
         }
     }
-    println!("{rows}");
-    assert!(outdated.is_empty(), "{outdated:#?}");
 }
 
 #[test]
-fn table_has_the_cost_of_a_calm_day() {
-    check_rows("a calm day", Event::Calm);
+fn lone_requests_bypass_no_owner_on_a_lossy_or_slow_network() {
+    for (loss, delay, timeout, requests) in [(0.1, 1, 500, 5_000), (0.1, 1, 50, 5_000), (0.0, 15, 50, 100)] {
+        let case = Case { delay: millis(delay), timeout: millis(timeout), ..Case::of(Kind::Exact) };
+        let mut service = Service::start(case, 0, "1000000 per calendar month");
+        service.cluster.link.loss = loss;
+        for key in KEYS.iter().cycle().take(requests) {
+            service.request(&[0], key, 1);
+            while !service.cluster.pending.is_empty() {
+                service.cluster.run_for(millis(5));
+            }
+        }
+        assert_eq!((service.owner_timeouts(), service.cluster.traffic.withdrawals), (0, 0), "{case:?}");
+    }
 }
 
 #[test]
-fn table_has_the_cost_of_a_rolling_deploy() {
-    check_rows("a rolling deploy", Event::Deploy);
-}
-
-#[test]
-fn table_has_the_cost_of_a_killed_node() {
-    check_rows("a killed node", Event::Kill);
-}
-
-#[test]
-fn table_has_the_cost_of_a_pause() {
-    check_rows("a pause of 2 s", Event::Pause(2_000));
-}
-
-#[test]
-fn table_has_the_cost_of_a_short_cut() {
-    check_rows("a cut of 3 s", Event::Cut(3_000));
-}
-
-#[test]
-#[ignore = "`.ci/slow-tests` runs it with all seeds"]
-fn table_has_the_cost_of_a_long_cut() {
-    check_rows("a cut of a minute", Event::Cut(60_000));
+fn calm_day_and_pause_leave_every_bill_right() {
+    play_some_or_all("events::calm_day", [2, 10], |seed, _| {
+        for kind in KINDS {
+            assert_eq!(bills(Case::of(kind), Event::Calm, seed), Bills::default(), "{kind:?}");
+            let Bills { too_much, too_little, .. } = bills(Case::of(kind), Event::Pause(2_000), seed);
+            assert_eq!((too_much, too_little), (0, 0), "{kind:?}");
+        }
+    });
 }
 
 #[test]
 fn rolling_deploy_leaves_every_bill_right() {
     play_some_or_all("events::rolling_deploy_leaves", [2, 100], |seed, _| {
         for (kind, delay) in KINDS.into_iter().flat_map(|kind| [(kind, LAN), (kind, LAN * 20)]) {
-            let case = Case { event: Event::Deploy, kind, delay };
-            assert_eq!(bills(case, seed), Bills::default(), "{case:?}, seed {seed}");
+            let case = Case { delay, ..Case::of(kind) };
+            assert_eq!(bills(case, Event::Deploy, seed), Bills::default(), "{case:?}, seed {seed}");
         }
     });
 }
@@ -104,9 +102,9 @@ fn few_bursts_exceed_their_quota_in_a_rolling_deploy() {
     // runs. In a mostly local scope at 20 ms, their mean is 12, with a standard deviation of 3.5.
     for (kind, bounds) in [(Kind::MostlyLocal, [2, 23]), (Kind::Exact, [5, 33]), (Kind::FailClosed, [0, 0])] {
         for (delay, bound) in [LAN, LAN * 20].into_iter().zip(bounds) {
-            let (case, all) = (Case { event: Event::Deploy, kind, delay }, Mutex::new(Vec::new()));
+            let (case, all) = (Case { delay, ..Case::of(kind) }, Mutex::new(Vec::new()));
             play_some_or_all("events::few_bursts", [2, 100], |seed, _| {
-                let run = bursts(case, seed);
+                let run = bursts(case, Event::Deploy, seed);
                 assert_eq!(run.timeouts, 0, "{case:?}, seed {seed}");
                 all.lock().expect("no thread panics while it holds the lock").extend(run.admitted);
             });
