@@ -14,7 +14,7 @@ impl ExactScopes<'_> {
         let members = peers.map(|(run, _)| *run).chain(is_available.then_some(self.core.config.run));
         match owner_among(members, call.request.digest).filter(|_| self.core.phase != Phase::Left) {
             Some(owner) if owner != self.core.config.run => {
-                self.enqueue(now, owner, call, BatchKind { scope: call.request.scope, timeout, is_strict: false })
+                self.enqueue(now, owner, call, BatchKind { scope: call.request.scope, timeout, is_strict: false });
             }
             owner => {
                 if owner.is_some()
@@ -77,7 +77,7 @@ impl ExactScopes<'_> {
         }
         match self.state.handover.owner_of(call.request.digest).filter(|owner| *owner != self.core.config.run) {
             Some(owner) => {
-                self.enqueue(now, owner, call, BatchKind { scope: call.request.scope, timeout: left, is_strict: true })
+                self.enqueue(now, owner, call, BatchKind { scope: call.request.scope, timeout: left, is_strict: true });
             }
             None => match self.perform_strict(&call.request, now) {
                 Some(decision) => self.reply_once_kept(now, call, decision),
