@@ -48,7 +48,7 @@ pub struct Decision {
     ///   costs.
     /// - In a cluster, a token bucket's permit can come a few network delays after its `retry_after`, also in an exact
     ///   scope. A client that returns to the millisecond may then have to retry once more.
-    /// - In an ordinary scope, a node's answer can lack what its peers have just admitted.
+    /// - In an approximate scope, a node's answer can lack what its peers have just admitted.
     /// - If an open reservation causes a refusal, the wait can be
     ///   [far too long](crate::guide::paid_plan#a-shorter-retry-after). Under a lockout, it is one second instead,
     ///   after which the request may be refused again.

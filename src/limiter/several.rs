@@ -46,7 +46,7 @@ impl Configured {
     /// A limit in [shadow mode](super::Scope::set_shadow) refuses nothing, and its decision is returned if the request
     /// is over its quota. An empty list admits the request.
     ///
-    /// If all limits are ordinary scopes of one limiter, this is [`Limiter::check_all`](super::Limiter::check_all),
+    /// If all limits are approximate scopes of one limiter, this is [`Limiter::check_all`](super::Limiter::check_all),
     /// which returns the refusal with the longest wait.
     ///
     /// # The order of the limits
@@ -174,7 +174,7 @@ fn begin<'a>(checks: impl Iterator<Item = Check<'a>> + Clone) -> Progress<'a> {
     Progress::Decided(overall(&passed).unwrap_or(UNLIMITED))
 }
 
-/// Decides at one instant, if all limits are ordinary scopes of one limiter.
+/// Decides at one instant, if all limits are approximate scopes of one limiter.
 #[inline]
 fn decide_together<'a>(checks: impl Iterator<Item = Check<'a>> + Clone) -> Option<Decision> {
     let shared = checks.clone().next()?.limit.scope.shared();
