@@ -10,7 +10,7 @@
 //!
 //! # Example
 //!
-//! Each node starts a [`Limiter`]:
+//! Each process starts a [`Limiter`]:
 //!
 //! ```no_run
 //! use std::time::Duration;
