@@ -49,6 +49,8 @@ struct OwnerRefusal {
 impl Refusals {
     /// The capacity, which takes less than 4 MiB. A further key replaces the oldest one, which then asks its owner once more.
     const MAX_KEYS: u16 = 1 << 15;
+    /// The time by which this node's copy can lag behind an owner's answer, with the longest `sync_interval`.
+    const MAX_LAG: Duration = Duration::from_millis(1_500);
 
     /// Caches an owner's decision. An admission is stored only if the key is already cached. `sent` is when the request
     /// was sent.
@@ -96,6 +98,10 @@ impl Refusals {
     /// and ignores this node's copy, which may lag behind that answer.
     pub fn predict(&self, meter: &Meter, digest: Digest, cost: u64, now: Timestamp) -> Option<Decision> {
         let OwnerRefusal { at, depletion, policy, .. } = self.entries[self.place_of(digest)?];
+        // By now, this node's copy has caught up. Only that copy shows a later refund through another node.
+        if now.saturating_since(at) > Self::MAX_LAG {
+            return None;
+        }
         let tat = meter.gcra.full_after(depletion, at);
         let is_refused = policy == (meter.name, meter.gcra.interval()) && meter.gcra.admit(tat, now, cost).is_none();
         is_refused.then(|| meter.refused(tat, now, cost))
@@ -158,6 +164,18 @@ mod tests {
         }
         let is_predicted = |millis| refusals.predict(&meter, digest, 1, Timestamp::from_millis(millis)).is_some();
         assert_eq!([1, 1_000, 1_002].map(is_predicted), [true, true, false]);
+    }
+
+    #[test]
+    fn old_refusal_is_not_predicted() {
+        let of_owner = Table::new(TableOptions { max_keys: 1 << 10, publish: false, seed: [1, 2] });
+        let scope = of_owner.scopes().get_or_add("", Quota::per_day(2));
+        let (meter, digest, now) = (scope.meter(), scope.digest(b"ann"), Timestamp::ZERO);
+        assert!(of_owner.decide(&meter, digest, 2, now).allowed);
+        let mut refusals = Refusals::default();
+        refusals.note(&meter, digest, &of_owner.decide(&meter, digest, 1, now), now, now);
+        let is_predicted = |millis| refusals.predict(&meter, digest, 1, Timestamp::from_millis(millis)).is_some();
+        assert_eq!([1_500, 1_501].map(is_predicted), [true, false]);
     }
 
     #[test]

@@ -15,6 +15,7 @@
 //! repeated recall also gets one frame; see `sent`.
 //!
 //! Under pressure, a batch has at most eight rounds, and the flush fills the frames of the pushes; see `rationing`.
+//! If the pushes leave no room, the node is overloaded, and the flush waits for one `sync_interval` more.
 
 use std::{collections::VecDeque, time::Duration};
 
