@@ -82,7 +82,7 @@ fn measure(router: &Router, runtime: &Handle, threads: usize, calls: usize) -> f
             Request::builder().extension(customer).body(Body::empty()).expect("a valid request")
         };
         let _runtime = runtime.enter();
-        let mut ask = |request| {
+        let mut ask = |request: Request<Body>| {
             let mut call = pin!((&mut router).oneshot(request));
             let Ok(response) = match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(result) => result,
