@@ -1,12 +1,6 @@
 //! A cache of refusals, which saves asking a key's owner again.
 
-use std::{
-    fmt,
-    hash::{BuildHasher, RandomState},
-    time::Duration,
-};
-
-use hashbrown::HashTable;
+use std::{collections::HashMap, fmt, time::Duration};
 
 use crate::{
     bucket::{Decision, Depletion, Tat, Timestamp},
@@ -25,9 +19,8 @@ pub struct Refusals {
     entries: Vec<OwnerRefusal>,
     /// The place of the next new key. In a full ring, the oldest key is there.
     next: u16,
-    /// The place of each entry.
-    places: HashTable<u16>,
-    hasher: RandomState,
+    /// The place of each entry, by its [`short`] digest. Keys with the same short digest replace each other.
+    places: HashMap<u32, u16>,
 }
 
 struct OwnerRefusal {
@@ -55,8 +48,7 @@ impl Refusals {
     /// Caches an owner's decision. An admission is stored only if the key is already cached. `sent` is when the request
     /// was sent.
     pub fn note(&mut self, meter: &Meter, digest: Digest, decision: &Decision, sent: Timestamp, now: Timestamp) {
-        let place = self.place_of(digest);
-        let before = place.map(|place| self.entries[place].round_trip);
+        let before = self.place_of(digest).map(|place| self.entries[place].round_trip);
         if before.is_none() && decision.allowed {
             return;
         }
@@ -64,34 +56,27 @@ impl Refusals {
         let policy = (decision.policy, meter.gcra.interval());
         let round_trip = now.saturating_since(sent).max(before.unwrap_or_default() / 16 * 15);
         let refusal = OwnerRefusal { digest, at: now, depletion, round_trip, own_tat: Tat::FULL, policy };
-        match place {
-            Some(place) => self.entries[place] = refusal,
+        match self.places.get(&short(digest)) {
+            Some(&place) => self.entries[usize::from(place)] = refusal,
             None => self.add(refusal),
         }
     }
 
     fn place_of(&self, digest: Digest) -> Option<usize> {
-        if self.entries.is_empty() {
-            return None;
-        }
-        let has_digest = |place: &u16| self.entries[usize::from(*place)].digest == digest;
-        self.places.find(self.hasher.hash_one(digest), has_digest).copied().map(usize::from)
+        let place = usize::from(*self.places.get(&short(digest))?);
+        (self.entries[place].digest == digest).then_some(place)
     }
 
     fn add(&mut self, refusal: OwnerRefusal) {
-        let Self { entries, next, places, hasher } = self;
-        if let Some(oldest) = entries.get_mut(usize::from(*next)) {
-            if let Ok(place) = places.find_entry(hasher.hash_one(oldest.digest), |place| *place == *next) {
-                place.remove();
-            }
+        self.places.insert(short(refusal.digest), self.next);
+        if let Some(oldest) = self.entries.get_mut(usize::from(self.next)) {
+            self.places.remove(&short(oldest.digest));
             *oldest = refusal;
         } else {
-            entries.push(refusal);
+            self.entries.push(refusal);
         }
-        let hash_at = |place: &u16| hasher.hash_one(entries[usize::from(*place)].digest);
-        places.insert_unique(hash_at(next), *next, hash_at);
-        *next = (*next + 1) % Self::MAX_KEYS;
-        debug_assert_eq!(places.len(), entries.len());
+        self.next = (self.next + 1) % Self::MAX_KEYS;
+        debug_assert_eq!(self.places.len(), self.entries.len());
     }
 
     /// Returns a refusal if the owner's last answer leaves too few permits. Unlike [`Self::repeat`], it changes nothing,
@@ -141,6 +126,12 @@ impl Refusals {
     }
 }
 
+/// Returns 32 bits that depend on the key and on its window. Whole digests would triple the size of the index.
+fn short(digest: Digest) -> u32 {
+    let word = digest.word() ^ digest.other_word();
+    (word ^ word >> 32) as u32
+}
+
 impl fmt::Debug for Refusals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Refusals").field("keys", &self.entries.len()).finish_non_exhaustive()
@@ -186,15 +177,18 @@ mod tests {
         let (meter, now) = (scope.meter(), Timestamp::from_millis(1));
         let digest = |key: u32| scope.digest(&key.to_be_bytes());
         let mut refusals = Refusals::default();
-        for key in 0..KEYS {
+        let mut seen = std::collections::HashSet::new();
+        let keys: Vec<u32> = (0..KEYS).filter(|key| seen.insert(short(digest(*key)))).collect();
+        for &key in &keys {
             for _admission_and_refusal in 0..2 {
                 refusals.note(&meter, digest(key), &table.decide(&meter, digest(key), 1, now), now, now);
             }
         }
         let cached = (0..KEYS).filter(|key| refusals.repeat(&table, &meter, digest(*key), 1, now).is_some());
-        assert!(cached.eq(KEYS - u32::from(Refusals::MAX_KEYS)..KEYS));
-        // The index doubles at most once more, when removals have worn it out.
-        let bytes = refusals.entries.capacity() * size_of::<OwnerRefusal>() + 2 * refusals.places.allocation_size();
+        assert!(cached.eq(keys[keys.len() - usize::from(Refusals::MAX_KEYS)..].iter().copied()));
+        // Removals let a map grow to four slots for each entry, and each slot has a control byte.
+        let index = 4 * refusals.places.len() * (size_of::<(u32, u16)>() + 1);
+        let bytes = refusals.entries.capacity() * size_of::<OwnerRefusal>() + index;
         assert!(bytes < 4 << 20, "{bytes}");
     }
 }

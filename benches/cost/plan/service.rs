@@ -101,7 +101,7 @@ impl PaidService {
                 redis::cmd("SET").arg(month).arg(FREE.month).exec_async(&mut connection.clone()).await?;
             }
             Self::Scopes(_, plans) => {
-                assert!(plans.month_of(&customer)?.check_n(customer.key(), FREE.month).await?.allowed)
+                assert!(plans.month_of(&customer)?.check_n(customer.key(), FREE.month).await?.allowed);
             }
         }
         Ok(())

@@ -147,7 +147,7 @@ impl Shape {
         match (self, since) {
             (Self::Burst, Some(0..10)) => (0..25).for_each(|_| service.request(nodes, key, self.cost())),
             (Self::Batch, Some(0)) => {
-                nodes.iter().for_each(|node| service.request_together(*node, &[(key, self.cost()); 25]))
+                nodes.iter().for_each(|node| service.request_together(*node, &[(key, self.cost()); 25]));
             }
             _ => {}
         }
