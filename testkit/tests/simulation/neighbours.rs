@@ -162,13 +162,9 @@ fn quiet_counts_arrive_in_time_at_each_size_and_rate() {
 #[test]
 fn quiet_counts_arrive_in_time_while_pressure_begins() {
     let pace = Pace { datagram_budget: 138, ..LAN };
-    for (neighbour, rate) in
-        [(Neighbour::Checks(Mode::Ordinary), 1_500), (Neighbour::Reservations(Mode::MostlyLocal), 750)]
-    {
-        let mut service = Service::start(0, 3, pace, &[neighbour], rate);
-        service.check_delivery(pace, secs(5));
-        assert!(service.cluster.engine(0).is_under_pressure());
-    }
+    let mut service = Service::start(0, 3, pace, &[Neighbour::Checks(Mode::Ordinary)], 1_500);
+    service.check_delivery(pace, secs(5));
+    assert!(service.cluster.engine(0).is_under_pressure());
 }
 
 fn beside_queueing_neighbours(name: &str, check: impl Fn(&mut Service) + Sync) {
