@@ -15,7 +15,7 @@ use std::{
 
 use crate::{
     bucket::Timestamp,
-    crdt::{DigestKey, NewPermits, ScopeId},
+    crdt::{DigestKey, NewPermits, ScopeId, ScopedDigest},
     table::{KeyQuota, ScopeSpec, Scopes},
 };
 
@@ -163,6 +163,15 @@ impl Replica {
     /// Returns whether this node has missed no updates of a scope.
     pub(in super::super) fn has_counts_of(&self, scope: ScopeId) -> bool {
         !self.late_scopes.is_incomplete(scope)
+    }
+
+    /// Returns how many of the refunds in a key's cells its bucket may lack, because its scope has missed updates.
+    pub(super) fn most_dropped_refunds(&self, key: ScopedDigest) -> u64 {
+        if !self.late_scopes.lacks_updates(key.scope) {
+            return 0;
+        }
+        let of_peers = self.log.cells_of(key.of_refunds()).filter(|cell| cell.run != self.log.own());
+        of_peers.map(|cell| cell.count.permits).fold(0, u64::saturating_add)
     }
 
     /// Records the end of an exchange in which this node has asked for all levels. `describes_scopes` is `None` if the

@@ -337,3 +337,34 @@ fn cells_that_follow_the_level_of_a_summer_count_once() {
     node.sync_from(&mut summer, 3_000);
     assert_eq!(node.count(3_000), 60);
 }
+
+#[test]
+fn refund_that_a_joining_node_has_dropped_stays_in_the_count_of_a_member() {
+    let counts = [false, true].map(|knows_scope| {
+        let create_scope = |node: &mut Node| {
+            node.scope = node.replica.table.scopes().get_or_add("late", Quota::per_day(100));
+            let _is_new = node.replica.notice_scopes(at(1_000), &mut Stats::default());
+        };
+        let [mut admitting, mut member] = [0, 1].map(|number| Node::with_log(number, 256));
+        let mut joining = Node::joining(2, 256);
+        create_scope(&mut admitting);
+        create_scope(&mut member);
+        if knows_scope {
+            create_scope(&mut joining);
+        }
+        let admission = admitting.change(KEY, 10, 1_000);
+        member.receive(&admission);
+        // The node drops its oldest parked updates, and its newest credits.
+        (1..=100).for_each(|key| member.receive(&admitting.change(key, 10, 1_000)));
+        for key in (1..=35).chain([KEY]).chain(36..=100) {
+            joining.receive(&member.change(key, -6, 1_000));
+        }
+        create_scope(&mut joining);
+        joining.receive(&admission);
+        let _lost = joining.change(KEY, 1, 1_000);
+        assert_eq!(joining.count(1_000), 11);
+        member.sync_from(&mut joining, 2_000);
+        member.count(2_000)
+    });
+    assert_eq!(counts, [5, 5]);
+}
