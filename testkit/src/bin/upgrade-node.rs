@@ -20,6 +20,7 @@
 //! | `is-complete` | | `false` for 0.1.1, which lacks `hold`, the scope `calendar` and snapshots |
 //! | `is-0.1.4` | | whether the node sums the scope `minute` and has the scope `caller`, as since 0.1.4 |
 //! | `is-0.1.5` | | whether the node has fixed and sliding windows |
+//! | `is-0.1.9` | | whether the node sizes its shares by the current rule |
 //! | `stats` | | counters, as `name=value` |
 //! | `problems` | | the node's problems |
 //! | `close` | leaves the cluster | `done` |
@@ -175,6 +176,7 @@ impl Node {
             ["hold", group, keys] => return self.hold(group, number(keys)).await.to_string(),
             ["is-complete"] => return cfg!(not(release = "0.1.1")).to_string(),
             ["is-0.1.4"] => return cfg!(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3"))).to_string(),
+            ["is-0.1.9"] => return cfg!(not(release = "before 0.1.9")).to_string(),
             ["is-0.1.5"] => {
                 return cfg!(not(any(release = "0.1.1", release = "0.1.2", release = "0.1.3", release = "0.1.4")))
                     .to_string();

@@ -228,9 +228,9 @@ fn summing_nodes_share_a_quota_per_minute_with_a_released_node() {
     cluster.assert_no_failures();
 }
 
-/// Beside a released node, the scope is plain exact, because that node cannot answer a recall, or has other shares.
+/// Beside a node before 0.1.9, the scope is plain exact, because that node cannot answer a recall, or has other shares.
 #[test]
-fn mostly_local_scope_uses_shares_once_all_nodes_are_upgraded() {
+fn mostly_local_scope_uses_shares_while_all_nodes_size_them_alike() {
     let mut cluster = Cluster::start("shares", Version::Released, true);
     cluster.loaded_scope = "shares";
     for (step, version) in (1..).zip([[Version::Current; SIZE], [Version::Released; SIZE]].concat()) {
@@ -247,8 +247,8 @@ fn mostly_local_scope_uses_shares_once_all_nodes_are_upgraded() {
         let group = Group { scope: "shares", name: format!("burst-{step}"), keys: 50 };
         let admitted: u64 = (0..5).map(|_| decide_on_all(&cluster, &group, 10)).sum();
         assert_eq!(admitted, 10 * group.keys, "step {step}");
-        let has_shares = cluster.nodes.iter().all(|node| node.is_released() == cluster.nodes[0].is_released())
-            && !before.contains(&None);
+        let rules: Vec<_> = cluster.nodes.iter().map(|node| node.ask("is-0.1.9")).collect();
+        let has_shares = rules.iter().all(|rule| *rule == rules[0]) && !before.contains(&None);
         assert_eq!(local_decisions(&cluster) != before, has_shares, "step {step}: {before:?}");
         cluster.record(&group, 100);
         cluster.await_counts();
