@@ -88,8 +88,10 @@ impl Publisher<'_> {
         let has_passed_over =
             self.take_neediest(room - if is_overdue { room / Rationing::FLUSH_PART } else { 0 }, &mut batch, now);
         let is_push = !batch.is_empty();
-        // The flush only fills the frames, and leaves the pace's credit to the next urgent keys.
-        let filled = self.filled(batch.len()).min(room);
+        // Small steps waste up to half of their frames. But an overloaded flush only fills the frames, and leaves the
+        // pace's credit to the next urgent keys.
+        let filled =
+            if self.state.schedule.can_flush_be_in_time(now) { room } else { self.filled(batch.len()).min(room) };
         let mut visits = 0;
         let mut position = self.state.schedule.flush_position();
         while batch.len() < filled
@@ -109,7 +111,7 @@ impl Publisher<'_> {
         let frames = self.publish(if is_push { Kind::Push } else { Kind::Flush }, batch, now);
         self.core.stats.pushes += u64::from(is_push);
         if visits != 0 {
-            self.state.schedule.advance_flush(position);
+            self.state.schedule.advance_flush(position, now);
         }
         if has_passed_over || (is_overdue && position.is_some()) {
             self.state.load.note_waiting(self.state.schedule.costs().of_batch(frames), now);

@@ -14,7 +14,7 @@
 //! So a node sends at most twice its `datagram_budget`, plus the first copy of the queue, plus its forced flushes. A
 //! repeated recall also gets one frame; see `sent`.
 //!
-//! Under pressure, a batch has at most eight rounds, and the flush fills the frames of the pushes; see `rationing`.
+//! Under pressure, a batch has at most eight rounds, and the flush gets the room that the pushes leave; see `rationing`.
 //! If the pushes leave no room, the node is overloaded, and the flush waits for one `sync_interval` more.
 
 use std::{collections::VecDeque, time::Duration};
@@ -94,6 +94,8 @@ struct Flush {
     late_from: Timestamp,
     /// How often another flush has become due since the last step. A stall of any length counts once.
     missed: u32,
+    /// Whether another flush has become due since this one began.
+    is_due_again: bool,
 }
 
 impl Costs {
@@ -239,6 +241,7 @@ impl Schedule {
         self.next_flush = now.saturating_add(self.flush_interval);
         if let Some(flush) = &mut self.flush {
             flush.missed = flush.missed.saturating_add(1);
+            flush.is_due_again = true;
         }
         self.ensure_flush(now);
         true
@@ -247,13 +250,18 @@ impl Schedule {
     /// Starts a flush. If one is still in progress, lets it continue: restarting would not make it faster.
     pub(super) fn ensure_flush(&mut self, now: Timestamp) {
         let late_from = now.saturating_add(Self::MAX_FLUSH_DELAY);
-        self.flush.get_or_insert(Flush { position: 0, late_from, missed: 0 });
+        self.flush.get_or_insert(Flush { position: 0, late_from, missed: 0, is_due_again: false });
     }
 
     /// Records that the last batch included a step of the flush. `next` is the position of the next step, if any.
-    pub(super) fn advance_flush(&mut self, next: Option<usize>) {
+    pub(super) fn advance_flush(&mut self, next: Option<usize>, now: Timestamp) {
+        let is_due_again = self.flush.is_some_and(|flush| flush.is_due_again);
         self.flush = self.flush.zip(next).map(|(flush, position)| Flush { position, missed: 0, ..flush });
         self.is_flush_overtaken = false;
+        // After a skipped flush, the next one would have twice the keys, and so could cause the next skip.
+        if is_due_again {
+            self.ensure_flush(now);
+        }
     }
 
     fn charge(&mut self, cost: Duration, now: Timestamp) {
@@ -288,18 +296,22 @@ impl Schedule {
         self.flush.map_or(Timestamp::MAX, |_| self.main.paced_until.min(self.turn_of_flush()))
     }
 
-    /// Like [`Self::flush_from`], for the small steps of a node under pressure.
+    /// Like [`Self::flush_from`], for a node under pressure.
     pub(super) fn rationed_flush_from(&self) -> Timestamp {
         let Some(flush) = self.flush else { return Timestamp::MAX };
         // One round ahead, so that a late timer wastes none of the budget.
         let idle_from = self.main.paced_until.saturating_sub(self.costs.round());
-        // A large flush would miss the delivery time at that pace. So it goes on with the resends' half of the burst.
-        let large_from = flush.late_from.saturating_add(self.flush_interval / 4);
-        let hurried_from = self.main.paced_until.saturating_sub(self.costs.burst() / 2).max(large_from);
-        // An overloaded flush cannot catch up, and would only take the credit of the pushes.
-        let can_catch_up = hurried_from < flush.late_from.saturating_add(self.flush_interval / 2);
-        let from = if can_catch_up { idle_from.min(hurried_from) } else { idle_from };
+        // A large flush would miss the delivery time at that pace. So it goes on at the pace of the pushes.
+        let hurried_from = self.push_from().max(flush.late_from.saturating_add(self.flush_interval / 4));
+        let from = if self.can_flush_be_in_time(hurried_from) { idle_from.min(hurried_from) } else { idle_from };
         from.min(self.turn_of_flush())
+    }
+
+    /// Returns whether a step at this time helps the flush to keep the delivery time.
+    ///
+    /// A flush that lasts longer is overloaded. It cannot catch up, and would only take the credit of the pushes.
+    pub(super) fn can_flush_be_in_time(&self, step: Timestamp) -> bool {
+        self.flush.is_some_and(|flush| step < flush.late_from.saturating_add(self.flush_interval / 2))
     }
 
     /// Returns from when a flush that was overtaken takes the place of the next push.
@@ -425,7 +437,7 @@ mod tests {
                     schedule.note_sent(kind, frames(kind, count), now);
                     if kind == Kind::Flush {
                         let next = schedule.flush_position().map(|position| position + 1);
-                        schedule.advance_flush(next.filter(|next| *next < self.flush));
+                        schedule.advance_flush(next.filter(|next| *next < self.flush), now);
                     } else if kind == Kind::Recalled {
                         // A recalled share takes the whole queue along.
                         served[Kind::Queue as usize].waits_since = None;
@@ -482,6 +494,16 @@ mod tests {
     }
 
     #[test]
+    fn flush_that_is_due_during_another_one_follows_it_at_once() {
+        let mut schedule = schedule(&Preset::Lan.pace(), 2);
+        assert!(schedule.begin_flush(at(0)) && schedule.begin_flush(at(200)));
+        for (next, position) in [(Some(7), Some(7)), (None, Some(0)), (None, None)] {
+            schedule.advance_flush(next, at(210));
+            assert_eq!(schedule.flush_position(), position);
+        }
+    }
+
+    #[test]
     fn forced_flush_holds_up_the_next_push_for_one_round() {
         let mut schedule = schedule(&Preset::Lan.pace(), 2);
         (0..100).for_each(|_| schedule.note_sent(Kind::Forced, frames(Kind::Forced, 20), at(0)));
@@ -495,7 +517,7 @@ mod tests {
             (0..=turns).any(|turn| {
                 schedule.begin_flush(at(turn * gap));
                 if has_steps && turn % 9 == 0 {
-                    schedule.advance_flush(Some(1));
+                    schedule.advance_flush(Some(1), at(turn * gap));
                 }
                 schedule.is_flush_stuck()
             })

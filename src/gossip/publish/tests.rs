@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use crate::{
     bucket::{Quota, Window},
-    crdt::Version,
+    crdt::{Delta, Version},
     gossip::{
         tests::{Parts, addr, at, run},
         wire::DeltaFrame,
@@ -63,6 +63,10 @@ fn frames_of(updates: &[(Quota, u64)]) -> Vec<DeltaFrame> {
         }
     };
     let updates = updates.iter().map(update).collect();
+    flush(&mut node, updates)
+}
+
+fn flush(node: &mut Parts, updates: Vec<Unpublished>) -> Vec<DeltaFrame> {
     node.publisher().publish(Kind::Flush, updates, at(5_000));
     let transmits = node.transmits();
     let frames = transmits.iter().map(|transmit| node.decode(transmit));
@@ -75,6 +79,31 @@ fn flush_has_two_headers_for_each_plan_with_a_window() {
     let updates: Vec<_> = (1..200).step_by(16).flat_map(|age| quotas.map(|quota| (quota, age))).collect();
     let headers = frames_of(&updates).into_iter().map(|frame| frame.quotas.chunk_by(PartialEq::eq).count());
     assert_eq!(headers.sum::<usize>(), 4);
+}
+
+#[test]
+fn refunds_share_their_headers_and_stay_with_their_admissions() {
+    let mut node = Parts::new(1, &[2]);
+    let quota = Quota::per_calendar(1_000, Window::Month);
+    let scope = node.core.replica.table.scopes().get_or_add("month", quota);
+    let [_, frames] = [false, true].map(|is_refund| {
+        let update = |key: u32| Unpublished {
+            scope: scope.index(),
+            digest: scope.digest(&key.to_be_bytes()),
+            quota: Some(KeyQuota::new(None, quota)),
+            permits: 3,
+            is_refund,
+            age: Duration::ZERO,
+        };
+        flush(&mut node, (0..200).map(update).collect())
+    });
+    assert_eq!((frames.len(), frames.iter().map(|frame| frame.deltas.len()).sum()), (9, 400));
+    for frame in frames {
+        let (repeats, refunds): (Vec<&Delta>, _) = frame.deltas.iter().partition(|delta| delta.scope == scope.id());
+        let is_alone = |refund: &&&Delta| repeats.iter().all(|repeat| repeat.digest != refund.digest);
+        // The end of a frame can fall between the two deltas of one refund.
+        assert!(refunds.iter().filter(is_alone).count() <= 1, "{frame:?}");
+    }
 }
 
 /// A refund that waits on a peer cancels only admissions that seem at most 250 ms later.

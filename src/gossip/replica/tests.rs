@@ -71,7 +71,7 @@ impl Node {
         let unpublished = table.take_key(self.scope.index(), digest, at(now)).unwrap();
         let from = self.replica.log.own_version();
         let mut deltas = Vec::new();
-        self.replica.publish(&unpublished, at(now), |delta| deltas.push(delta));
+        self.replica.publish(&[unpublished], at(now), |delta| deltas.push(delta));
         let to = self.replica.log.own_version();
         Push(self.replica.log.own(), DeltaFrame { from, to, age: Duration::ZERO, deltas, quotas: Vec::new() }, now)
     }

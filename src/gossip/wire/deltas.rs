@@ -129,6 +129,8 @@ impl DeltaWriter {
     const LIMIT: usize = MAX_DATAGRAM - HEADER_LEN - SEAL_ROOM;
     const GROUP_HEADER: usize = 9;
     const AGE_LEN: usize = 2;
+    /// The age, and a version of a usual size.
+    const BODY_HEADER: usize = 8;
 
     /// Adds a delta whose first permit was admitted `age` ago. Deltas must be added in the order of their versions.
     pub fn push(&mut self, delta: &Delta, age: Duration) {
@@ -142,8 +144,7 @@ impl DeltaWriter {
         let written = encode((delta.epoch.raw(), delta.to, delta.to - delta.from), &mut encoded);
         debug_assert!(written.is_ok(), "encoding integers cannot fail");
         let follows = self.last.checked_add(1) == Some(delta.version);
-        let header = Self::GROUP_HEADER + quota.map_or(0, |_| KeyQuotaWire::LEN);
-        let fits = self.body.len() + header + encoded.len() <= Self::LIMIT;
+        let fits = self.body.len() + Self::group_header(quota) + encoded.len() <= Self::LIMIT;
         if self.body.is_empty() || !follows || !fits || quota.is_some() != self.quota.is_some() {
             self.end_body();
             self.body.extend_from_slice(&[0; Self::AGE_LEN]);
@@ -181,8 +182,21 @@ impl DeltaWriter {
     pub fn per_frame(&self) -> usize {
         let (deltas, bytes) = self.totals;
         // The headers of the body and of a group, and the room that the last group's header would need.
-        let overhead = 8 + 2 * (Self::GROUP_HEADER + self.quota.map_or(0, |_| KeyQuotaWire::LEN));
+        let overhead = Self::BODY_HEADER + 2 * Self::group_header(self.quota);
         (Self::LIMIT - overhead) * deltas / bytes.max(1)
+    }
+
+    /// Returns how many deltas like those added so far fit into each of two new groups in the current body.
+    pub(crate) fn room_for_pairs(&self, quota: Option<KeyQuota>) -> usize {
+        let (deltas, bytes) = self.totals;
+        let delta_len = bytes.checked_div(deltas).map_or(Digest::LEN + 8, |mean| mean + 1);
+        let used = self.body.len().max(Self::BODY_HEADER) + 3 * Self::group_header(quota);
+        Self::LIMIT.saturating_sub(used) / (2 * delta_len)
+    }
+
+    /// Returns the most bytes that the header of a group can have.
+    fn group_header(quota: Option<KeyQuota>) -> usize {
+        Self::GROUP_HEADER + quota.map_or(0, |_| KeyQuotaWire::LEN)
     }
 
     /// Returns the bodies of deltas that were added without quotas, in the order of their versions.

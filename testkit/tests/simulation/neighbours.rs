@@ -136,8 +136,10 @@ fn check_lag(nodes: usize, pace: Pace, rate: u32, mix: usize) {
     };
     // A reservation makes two updates, and the capacity is 25 updates for each datagram of the budget.
     let updates: u32 = neighbours.iter().map(|kind| 1 + u32::from(matches!(kind, Neighbour::Reservations(_)))).sum();
-    let rate = rate.min(25 * pace.datagram_budget / (updates * nodes as u32));
-    Service::start(mix as u64, nodes, pace, &neighbours, rate).check_delivery(pace, secs(2));
+    let capacity = 25 * pace.datagram_budget / (updates * nodes as u32);
+    // Near the capacity, the pressure begins after some seconds.
+    let time = secs(if rate > capacity / 2 { 6 } else { 2 });
+    Service::start(mix as u64, nodes, pace, &neighbours, rate.min(capacity)).check_delivery(pace, time);
 }
 
 #[test]
@@ -162,9 +164,17 @@ fn quiet_counts_arrive_in_time_at_each_size_and_rate() {
 #[test]
 fn quiet_counts_arrive_in_time_while_pressure_begins() {
     let pace = Pace { datagram_budget: 138, ..LAN };
-    let mut service = Service::start(0, 3, pace, &[Neighbour::Checks(Mode::Ordinary)], 1_500);
-    service.check_delivery(pace, secs(5));
-    assert!(service.cluster.engine(0).is_under_pressure());
+    let loads = [
+        (Neighbour::Checks(Mode::Ordinary), 1_500),
+        (Neighbour::Reservations(Mode::MostlyLocal), 750),
+        (Neighbour::Reservations(Mode::PlainExact), 750),
+    ];
+    play_some_or_all("neighbours::quiet_counts_arrive_in_time_while", [3, 30], |seed, _| {
+        let (neighbour, rate) = loads[seed as usize % loads.len()];
+        let mut service = Service::start(seed, 3, pace, &[neighbour], rate);
+        service.check_delivery(pace, secs(6));
+        assert!(service.cluster.engine(0).is_under_pressure());
+    });
 }
 
 fn beside_queueing_neighbours(name: &str, check: impl Fn(&mut Service) + Sync) {
