@@ -38,7 +38,7 @@ pub(super) fn is_doubtful_token(text: &str) -> bool {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.trim(),
         _ => text.trim(),
     };
-    token.contains(|char: char| matches!(char, ',' | '$' | '{') || char.is_whitespace())
+    token.contains(|char: char| matches!(char, ',' | ';' | '$' | '{' | '<') || char.is_whitespace())
 }
 
 fn hex(text: &str) -> Option<Vec<u8>> {

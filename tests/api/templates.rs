@@ -92,7 +92,8 @@ async fn secret_with_empty_discovery_causes_a_warning() {
 
 #[test]
 fn joined_tokens_and_placeholders_cause_a_warning_in_each_list() {
-    for token in ["sk-a sk-b", "sk-a,sk-b", "Bearer sk-a sk-b", "${TOKEN}", "sk-${TOKEN}", "$TOKEN", "sk-{{.TOKEN}}"] {
+    let joined = ["sk-a sk-b", "sk-a,sk-b", "sk-a;sk-b", "Bearer sk-a sk-b"];
+    for token in joined.into_iter().chain(["${TOKEN}", "sk-${TOKEN}", "$TOKEN", "sk-{{.TOKEN}}", "<nil>"]) {
         for (list, entries) in [
             ("block", format!("[good, '{token}']")),
             ("exempt", format!("[good, '{token}']")),
@@ -113,8 +114,9 @@ fn joined_tokens_and_placeholders_cause_a_warning_in_each_list() {
 fn digest_secret_that_is_a_placeholder_or_a_path_causes_a_warning() {
     let placeholders = ["${PEERLIMIT_DIGEST}", "$(PEERLIMIT_DIGEST)", "$PEERLIMIT_DIGEST", "{{ .Values.digest }}"];
     let paths = ["/run/secrets/digest", "/run/secrets/DIGEST_SECRET", "./secrets/digest.txt", r"C:\Secrets\digest"];
-    let others = ["${PEERLIMIT_DIGEST}-prod", "/run/secrets/DIGEST", "secrets/digest.txt"];
-    for secret in placeholders.into_iter().chain(paths).chain(others) {
+    let others = ["${PEERLIMIT_DIGEST}-prod", "/run/secrets/DIGEST", "secrets/digest.txt", "digest_secret.txt"];
+    let folders = ["/mnt/secrets/DIGEST", "$CREDENTIALS_DIRECTORY/digest", "/run/credentials/shop@1.service/digest"];
+    for secret in placeholders.into_iter().chain(paths).chain(others).chain(folders) {
         let log = assert_one_warning(&format!("digest_secret: '{secret}'"), "a change of it loses all counts");
         assert!(!log.contains(secret), "{log}");
     }

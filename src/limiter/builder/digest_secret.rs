@@ -32,6 +32,10 @@ fn is_placeholder(text: &str) -> bool {
 }
 
 fn is_path(text: &str) -> bool {
+    // These names are too long to occur in a random secret.
+    if ["secrets/", "credentials/", "$CREDENTIALS_DIRECTORY/"].iter().any(|folder| text.contains(folder)) {
+        return true;
+    }
     let has_only = |others: &str| text.chars().all(|char| char.is_ascii_alphanumeric() || others.contains(char));
     // One base64 secret in 64 begins with a slash. But two fifths of its characters are capitals, and a path has few.
     let capitals = text.bytes().filter(u8::is_ascii_uppercase).count();
@@ -43,5 +47,5 @@ fn is_path(text: &str) -> bool {
         && (has_root
             || text.starts_with("./")
             || text.starts_with("../")
-            || (text.contains('/') && [".txt", ".key"].iter().any(|end| text.ends_with(end))))
+            || [".txt", ".key"].iter().any(|end| text.ends_with(end)))
 }
