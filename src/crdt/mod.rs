@@ -20,6 +20,8 @@ mod digest;
 mod eviction;
 mod log;
 mod received;
+#[cfg(feature = "redis")]
+pub(crate) mod ring;
 mod runs;
 mod saved;
 mod version_index;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use peerlimit::{Configured, Limiter, ManualClock, OnTimeout, Reason, Rules, stores::redis::Redis};
+use peerlimit::{Configured, Limiter, ManualClock, OnTimeout, RateLimiter as _, Reason, Rules, stores::redis::Redis};
 use peerlimit_testkit::{
     http::send_under_both,
     log::Log,
@@ -114,6 +114,87 @@ async fn spent_colleague_leaves_the_last_permit_to_the_team() {
             clock.advance(Duration::from_secs(10));
             let passed = tokio::join!(way.admits(&limits, ["acme", "ann"]), way.admits(&limits, ["acme", "bob"]));
             assert_eq!(passed, (false, true), "{way:?}, {quota}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn refusal_is_expected_after_any_answer_that_leaves_too_few_permits() {
+    let server = support::start();
+    let mut unexpected = Vec::new();
+    for (way, quota) in Way::BOTH.into_iter().flat_map(|way| QUOTAS.map(|quota| (way, quota))) {
+        for last_call in ["admission", "dearer refusal", "usage", "charge"] {
+            let name = format!("{way:?} {quota} {last_call}");
+            let limits = pair(&support::redis_at(&server), &clock(), &name, quota);
+            assert!(limits[1].check_n("ann", 10_000).await.unwrap().allowed);
+            match last_call {
+                "dearer refusal" => assert!(!limits[1].check_n("ann", 5).await.unwrap().allowed),
+                "usage" => assert_eq!(limits[1].usage("ann").await.unwrap().used, 10_000),
+                "charge" => assert_eq!(limits[1].charge(b"ann", 1).await.unwrap().remaining, 0),
+                _ => {}
+            }
+            assert!(!way.admits(&limits, ["acme", "ann"]).await, "{name}");
+            if limits[0].stats().allowed > 0 {
+                unexpected.push(name);
+            }
+        }
+    }
+    assert!(unexpected.is_empty(), "the team was charged: {unexpected:?}");
+}
+
+#[tokio::test]
+async fn refusal_is_expected_in_a_later_segment_of_a_sliding_window() {
+    let (server, clock) = (support::start(), clock());
+    let limits = pair(&support::redis_at(&server), &clock, "api", "10000 per sliding 10h");
+    spend(&limits[1]).await;
+    clock.advance(2 * HOUR);
+    assert!(!Way::CheckAll.admits(&limits, ["ann"; 2]).await);
+    assert_eq!(limits[0].stats().allowed, 0);
+}
+
+#[tokio::test]
+async fn refusal_is_expected_among_many_refused_keys() {
+    let server = support::start();
+    for quota in QUOTAS {
+        let limits = pair(&support::redis_at(&server), &clock(), quota, quota);
+        spend(&limits[1]).await;
+        for key in 0..1_100 {
+            assert!(!limits[1].check_n(key.to_string(), 10_001).await.unwrap().allowed);
+        }
+        assert!(!Way::CheckAll.admits(&limits, ["ann"; 2]).await);
+        assert_eq!(limits[0].stats().allowed, 0, "{quota}");
+    }
+}
+
+#[tokio::test]
+async fn refusal_by_the_nodes_count_is_expected_in_an_outage() {
+    let [server, stalled] = [(); 2].map(|()| support::start());
+    for quota in QUOTAS {
+        let user = strict(&support::redis_at(&stalled), quota).on_timeout(OnTimeout::Decide);
+        assert_eq!(used(&user, "ann").await, 0);
+        stalled.stop();
+        let limits = [strict(&support::redis_at(&server), quota), impatient(&user)].map(Configured::from);
+        spend(&limits[1]).await;
+        assert!(!Way::CheckAll.admits(&limits, ["ann"; 2]).await);
+        assert_eq!(limits[0].stats().allowed, 0, "{quota}");
+        stalled.resume();
+    }
+}
+
+#[tokio::test]
+async fn skipped_bucket_or_log_shows_its_last_answer_and_the_refill_since() {
+    let (server, clock) = (support::start(), clock());
+    for (quota, fields) in [
+        ("1/h burst 10000", ["r=9997;t=3600", "r=9998;t=1800", "r=10000;t=0"]),
+        ("10000 per sliding 2h", ["r=9997;t=7200", "r=9997;t=1800", "r=10000;t=0"]),
+    ] {
+        let limits = pair(&support::redis_at(&server), &clock, "api", quota);
+        assert!(limits[0].check_n("ann", 3).await.unwrap().allowed);
+        limits[1].scope().block("ann");
+        for field in fields {
+            let list = send_under_both(&limits, ["ann"; 2]).await.list("ratelimit");
+            assert!(list.starts_with(&format!(r#""api 0";{field},"#)), "{quota}: expected {field} in {list}");
+            clock.advance(HOUR * 3 / 2);
         }
     }
 }

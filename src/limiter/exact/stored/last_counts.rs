@@ -1,13 +1,14 @@
-//! The last answers of Redis for a scope's windows. They refuse floods, and an outage continues from them.
+//! The last answers of Redis for a scope. They predict refusals, refuse floods, and continue a window in an outage.
 //!
-//! They are counts, not decisions, so a higher limit applies at once.
+//! They have the key's count, so a higher limit applies at once.
 
 use std::{collections::HashMap, fmt, mem, time::Duration};
 
 use crate::{
-    bucket::{Decision, Timestamp},
-    crdt::Digest,
+    bucket::{Decision, Gcra, Missing, Timestamp},
+    crdt::{Digest, ring::Ring},
     rate_limiter::Op,
+    stores::redis::{Reply, apply_to_count},
 };
 
 /// How long a count suffices to refuse requests.
@@ -16,8 +17,6 @@ const FRESH: Duration = Duration::from_millis(200);
 const MAX_AGE: Duration = Duration::from_millis(900);
 /// The size of each generation. Both take less than 10 MiB, also while one grows.
 const GENERATION: usize = 50_000;
-/// The most refusals of sliding logs and token buckets. If a further one does not fit, all are dropped.
-const MAX_REFUSALS: usize = 1_024;
 
 /// The key space in Redis, and the digest of a key in its window.
 pub(super) type CountId = (u64, Digest);
@@ -31,6 +30,16 @@ pub(super) struct LastCount {
     fresh_until: Timestamp,
 }
 
+/// The last answer for a token bucket or a sliding log. Their permits return gradually, so a count is not enough.
+pub(super) struct LastReply {
+    count: LastCount,
+    /// See [`Reply::level`].
+    level: Missing,
+    decision: Decision,
+    /// The cost of the request or the peek, if `decision` refuses it.
+    refused_cost: Option<u64>,
+}
+
 /// What a caller does if no fresh count refuses its request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Otherwise {
@@ -39,13 +48,13 @@ pub(super) enum Otherwise {
     Returns,
 }
 
-/// Holds at least the last [`GENERATION`] counts.
+/// Holds at least the last [`GENERATION`] counts of windows.
 #[derive(Default)]
 pub(super) struct LastCounts {
     newer: HashMap<CountId, LastCount>,
     older: HashMap<CountId, LastCount>,
-    /// The wait in a sliding log or a token bucket follows from no count. So this has the last refusal, and its cost.
-    refusals: HashMap<CountId, (Decision, u64, LastCount)>,
+    /// The answers for token buckets and sliding logs, in less than 6 MiB.
+    pub(super) replies: Ring<LastReply>,
 }
 
 impl LastCount {
@@ -75,46 +84,66 @@ impl LastCount {
     }
 }
 
-impl LastCounts {
-    pub(super) fn get(&mut self, id: CountId) -> Option<&mut LastCount> {
-        self.newer.get_mut(&id).or_else(|| self.older.get_mut(&id))
+impl LastReply {
+    pub(super) fn new(op: Op, permits: u64, reply: &Reply, now: Timestamp) -> Self {
+        let Reply { used, level, decision, .. } = *reply;
+        let is_refusal = !decision.allowed && matches!(op, Op::Decide { .. } | Op::Peek);
+        Self { count: LastCount::new(used, 0, now, now), level, decision, refused_cost: is_refusal.then_some(permits) }
     }
 
-    pub(super) fn record_refusal(&mut self, id: CountId, (op, cost): (Op, u64), decision: Decision, now: Timestamp) {
-        self.refusals.remove(&id);
-        if !decision.allowed && matches!(op, Op::Decide { .. } | Op::Peek) {
-            if self.refusals.len() >= MAX_REFUSALS {
-                self.refusals.clear();
-            }
-            self.refusals.insert(id, (decision, cost, LastCount::new(0, 0, now, now)));
-        }
+    /// Peeks at a token bucket that has refilled since the answer.
+    pub(super) fn peek_in_bucket(&self, gcra: &Gcra, cost: u64, now: Timestamp) -> Decision {
+        let tat = gcra.tat_of(self.level, self.count.asked);
+        if gcra.admit(tat, now, cost).is_some() { gcra.allowed(tat, now) } else { gcra.refused(tat, now, cost) }
     }
 
-    /// Returns the last refusal under this limit, if its wait has not passed, and its request cost no more.
-    pub(super) fn predict_refusal(&self, id: CountId, cost: u64, limit: u64, now: Timestamp) -> Option<Decision> {
-        let (refusal, refused_cost, last) = self.refusals.get(&id)?;
-        let is_waiting = refusal.retry_after.is_none_or(|wait| now.saturating_since(last.asked) < wait);
-        (is_waiting && cost >= *refused_cost && limit == refusal.limit).then_some(*refusal)
+    /// Peeks at a sliding log. A permit counts as used unless the answer proves that it has returned. So a refusal
+    /// waits for the whole log.
+    pub(super) fn peek_in_log(&self, gcra: &Gcra, cost: u64, now: Timestamp) -> Decision {
+        let Self { count, decision, refused_cost, .. } = self;
+        let age = now.saturating_since(count.asked);
+        let reset_after = decision.reset_after.saturating_sub(age);
+        let (wait, returning) = match decision.retry_after {
+            Some(wait) => (wait, (count.used + refused_cost.unwrap_or(0)).saturating_sub(decision.limit)),
+            None => (decision.first_return().unwrap_or(decision.reset_after), 1),
+        };
+        let (used, next_return) = match wait.saturating_sub(age) {
+            _ if reset_after.is_zero() => (0, reset_after),
+            Duration::ZERO => (count.used.saturating_sub(returning), reset_after),
+            wait => (count.used, wait),
+        };
+        let (_, peek) = apply_to_count(gcra, used, Op::Peek, cost);
+        let retry_after = peek.retry_after.and(Some(reset_after));
+        // The tag shows `Terms::describe` that these times are real.
+        Decision { reset_after, retry_after, window: decision.window, ..peek }.with_first_return(next_return)
     }
 
     /// Returns a sliding log's fresh refusal of a request with this cost and limit.
     pub(super) fn repeat_refusal(
         &mut self,
-        id: CountId,
-        request: [u64; 2],
+        cost: u64,
+        limit: u64,
         otherwise: Otherwise,
         now: Timestamp,
     ) -> Option<Decision> {
-        let (refusal, _, last) =
-            self.refusals.get_mut(&id).filter(|(refusal, cost, _)| [*cost, refusal.limit] == request)?;
-        let age = now.saturating_since(last.asked);
-        let is_fresh = last.is_fresh(now);
-        if !is_fresh && otherwise == Otherwise::AsksRedis {
-            last.renew(now);
+        let Self { count, decision, refused_cost, .. } = self;
+        if *refused_cost != Some(cost) || decision.limit != limit {
+            return None;
         }
-        let retry_after = refusal.retry_after.map(|wait| wait.saturating_sub(age));
-        let reset_after = refusal.reset_after.saturating_sub(age);
-        (is_fresh && retry_after != Some(Duration::ZERO)).then_some(Decision { retry_after, reset_after, ..*refusal })
+        let age = now.saturating_since(count.asked);
+        let is_fresh = count.is_fresh(now);
+        if !is_fresh && otherwise == Otherwise::AsksRedis {
+            count.renew(now);
+        }
+        let retry_after = decision.retry_after.map(|wait| wait.saturating_sub(age));
+        let reset_after = decision.reset_after.saturating_sub(age);
+        (is_fresh && retry_after != Some(Duration::ZERO)).then_some(Decision { retry_after, reset_after, ..*decision })
+    }
+}
+
+impl LastCounts {
+    pub(super) fn get(&mut self, id: CountId) -> Option<&mut LastCount> {
+        self.newer.get_mut(&id).or_else(|| self.older.get_mut(&id))
     }
 
     /// Keeps the answer to the later call. A refund takes two round trips, so it ends after calls that began later.
@@ -138,6 +167,8 @@ impl fmt::Debug for LastCounts {
 
 #[cfg(test)]
 mod tests {
+    use crate::bucket::Quota;
+
     use super::*;
 
     fn id(key: u64) -> CountId {
@@ -168,13 +199,26 @@ mod tests {
     }
 
     #[test]
-    fn refusal_is_predicted_for_its_limit_until_its_wait_ends() {
-        let mut counts = LastCounts::default();
-        let wait = Duration::from_secs(5);
-        counts.record_refusal(id(1), (Op::Peek, 2), Decision::refuse(9, 1, wait, Some(wait)), at(0));
-        let is_predicted = |(cost, limit, now)| counts.predict_refusal(id(1), cost, limit, at(now)).is_some();
-        let cases = [(2, 9, 4_999), (3, 9, 0), (1, 9, 0), (2, 10, 0), (2, 9, 5_000)];
-        assert_eq!(cases.map(is_predicted), [true, true, false, false, false]);
+    fn last_replies_fit_into_6_mib() {
+        const { assert!(Ring::<LastReply>::MAX_BYTES < 6 << 20) };
+    }
+
+    #[test]
+    fn log_regains_only_the_permits_that_its_answer_proves() {
+        let [wait, period] = [5, 60].map(Duration::from_secs);
+        let admission = Decision::allow(9, 1, period).with_first_return(wait);
+        let refusal = Decision::refuse(9, 1, period, Some(wait));
+        for (decision, refused_cost, limit, expected) in [
+            (admission, None, 9, [1, 2, 2, 9]),
+            (refusal, Some(4), 9, [1, 4, 4, 9]),
+            (refusal, Some(4), 19, [11, 14, 14, 19]),
+        ] {
+            let count = LastCount::new(8, 0, at(0), at(0));
+            let reply = LastReply { count, level: Missing::default(), decision, refused_cost };
+            let gcra = Gcra::new(&Quota::per_sliding(limit, period));
+            let peeks = [4_999, 5_000, 59_999, 60_000].map(|now| reply.peek_in_log(&gcra, 4, at(now)));
+            assert_eq!(peeks.map(|peek| (peek.remaining, peek.allowed)), expected.map(|left| (left, left >= 4)));
+        }
     }
 
     #[test]

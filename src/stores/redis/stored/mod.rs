@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    bucket::{Decision, Gcra},
+    bucket::{Decision, Gcra, Missing},
     node::unguessable_u64,
     rate_limiter::Op,
     stores::{failover::breaker::Breaker, key},
@@ -69,6 +69,8 @@ pub(crate) enum Fallback {
 pub(crate) struct Reply {
     /// The used permits after the call.
     pub(crate) used: u64,
+    /// The level of a token bucket after the call, which `used` rounds up. It is 0 for other counts.
+    pub(crate) level: Missing,
     pub(crate) decision: Decision,
     /// The burst of a bucket's named quota, if the call is plain, and a plain request would end that quota.
     pub(crate) omitted_burst: Option<u64>,
@@ -80,7 +82,7 @@ pub(crate) struct Reply {
 
 impl Reply {
     fn new(used: u64, decision: Decision) -> Self {
-        Self { used, decision, omitted_burst: None, was_missing: false, pending_refunds: 0 }
+        Self { used, level: Missing::default(), decision, omitted_burst: None, was_missing: false, pending_refunds: 0 }
     }
 }
 
