@@ -7,8 +7,8 @@ use smallvec::SmallVec;
 use crate::{
     bucket::{Decision, Reason},
     rate_limiter::{
-        Admitted, Ask, Consumed, Op, Policy, Prediction, RateLimiter, RefundGuard, correct, correct_now, first_to_ask,
-        reservation,
+        Admitted, Ask, Consumed, Op, Policy, Prediction, RateLimiter, RefundGuard, correct, correct_now,
+        finish_if_dropped, first_to_ask, reservation,
     },
     reservation::Reservation,
 };
@@ -41,10 +41,15 @@ pub(super) struct Check<'a, L: Clone> {
 }
 
 impl<L: RateLimiter + Clone> Check<'_, L> {
+    /// Calls the limiter after its decision. A charge or a refund finishes even if this future is dropped.
     pub(super) async fn ask(&self, op: Op, permits: u64) -> Result<Decision, L::Error> {
-        match correct_now(&*self.limiter, op, self.key.as_bytes(), permits, self.admitted()) {
-            Some(answer) => answer,
-            None => correct(&*self.limiter, op, self.key.as_bytes(), permits, self.admitted()).await,
+        if let Some(answer) = correct_now(&*self.limiter, op, self.key.as_bytes(), permits, self.admitted()) {
+            return answer;
+        }
+        let call = correct(&*self.limiter, op, self.key.as_bytes(), permits, self.admitted());
+        match op {
+            Op::Charge | Op::Refund => finish_if_dropped(Box::pin(call)).await,
+            Op::Decide { .. } | Op::Peek => call.await,
         }
     }
 
@@ -238,7 +243,7 @@ impl Admission {
     /// Finishes the decision asynchronously. Checks the limits from index `next` on, unless the request is already
     /// refused. Refunds the permits of a refused request.
     ///
-    /// Dropping this future, as on a client disconnect, also refunds the limits charged so far. Only the limiter call
+    /// Dropping this future, as on a client disconnect, also refunds the limits charged so far. Only a decision
     /// in flight may still charge the request.
     pub(super) fn decide<L: RateLimiter + Clone + Send + Sync + 'static>(
         self,
@@ -308,6 +313,7 @@ impl Admission {
             }
             let refund = if self.is_charged_first(&checks[at]) { checks[at].consumed() } else { 0 };
             if refund > 0 {
+                // This limit's refund finishes by itself, so the guard must not repeat it.
                 let refund_if_dropped = self.refund_if_dropped(&checks[..at]);
                 checks[at].correct((Op::Refund, refund)).await;
                 refund_if_dropped.disarm();

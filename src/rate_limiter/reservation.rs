@@ -110,23 +110,31 @@ where
     })
 }
 
-/// Refunds the permits, and waits for the limiters. The refunds move to a task only if this future is dropped, because
-/// the caller may block the thread on which a task would run.
+/// Refunds the permits, and waits for the limiters. The refunds finish even if this future is dropped meanwhile.
 pub(crate) async fn refund<L: RateLimiter + Send + Sync + 'static>(consumed: Vec<Consumed<L>>) {
-    struct FinishIfDropped(Option<Answers>);
+    if let Some(call) = settle_now(consumed, 0) {
+        finish_if_dropped(call()).await;
+    }
+}
 
-    impl Drop for FinishIfDropped {
+/// Awaits a call. The call moves to a task only if this future is dropped while it waits, because the caller may block
+/// the thread on which a task would run.
+pub(crate) async fn finish_if_dropped<T: 'static>(call: Pin<Box<dyn Future<Output = T> + Send>>) -> T {
+    struct Guard<T: 'static>(Option<Pin<Box<dyn Future<Output = T> + Send>>>);
+
+    impl<T> Drop for Guard<T> {
         fn drop(&mut self) {
-            if let Some(answers) = self.0.take() {
-                drop(Reservation::new(|_| Some(Box::new(|| answers))).settle(0));
+            if let Some(call) = self.0.take() {
+                let rest: Answers = Box::pin(async { drop(call.await) });
+                drop(Reservation::new(|_| Some(Box::new(|| rest))).settle(0));
             }
         }
     }
 
-    let Some(call) = settle_now(consumed, 0) else { return };
-    let mut guard = FinishIfDropped(None);
-    guard.0.insert(call()).await;
+    let mut guard = Guard(None);
+    let answer = guard.0.insert(call).await;
     guard.0 = None;
+    answer
 }
 
 /// The permits of the limits that a request has passed so far. Dropping the guard refunds them.

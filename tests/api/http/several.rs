@@ -2,6 +2,7 @@
 
 use std::{
     future::{Ready, ready},
+    pin::Pin,
     sync::{Arc, Mutex},
     task::{Context, Waker},
     thread,
@@ -142,6 +143,46 @@ async fn permits_are_refunded_if_the_client_disconnects() {
         tokio::task::yield_now().await;
     }
     assert_eq!((wide.limiter.peek("").remaining, handler.calls()), (10, 0));
+}
+
+/// A limiter whose calls take effect only at their second poll.
+#[derive(Clone)]
+struct Lazy(Limiter);
+
+impl RateLimiter for Lazy {
+    type Error = std::convert::Infallible;
+    type Deciding = Pin<Box<dyn Future<Output = Result<Decision, Self::Error>> + Send>>;
+
+    fn call(&self, op: Op, key: &[u8], permits: u64) -> Self::Deciding {
+        let (limiter, key) = (self.0.clone(), key.to_vec());
+        Box::pin(async move {
+            tokio::task::yield_now().await;
+            limiter.call(op, &key, permits).await
+        })
+    }
+
+    fn policy(&self) -> Policy {
+        self.0.policy()
+    }
+}
+
+#[tokio::test]
+async fn disconnect_at_any_step_of_a_refusal_refunds_each_limit_once() {
+    for polls in 1..=6 {
+        let limiters = [10, 10, 5].map(|count| Limiter::local(Quota::per_day(count)));
+        assert!(limiters.iter().all(|limiter| limiter.check_n("", 5).allowed));
+        let [first, second, spent] = limiters.clone().map(|limiter| Limit::new(Lazy(limiter), key::same()));
+        let (service, _) = behind(&RateLimitLayer::limits(first.and(second).and(spent)));
+        let mut request = Box::pin(send(&service, request(&[])));
+        for poll in 1..=polls {
+            assert_eq!(request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready(), poll == 6);
+        }
+        drop(request);
+        while tokio::runtime::Handle::current().metrics().num_alive_tasks() > 0 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(limiters.map(|limiter| limiter.peek("").remaining), [5, 5, 0], "after {polls} polls");
+    }
 }
 
 #[test]

@@ -254,3 +254,20 @@ async fn future_that_is_dropped_during_its_refunds_completes_them() {
         assert_refunds_outlast_a_drop(&pair(&support::redis_at(&server), &clock(), quota, quota)).await;
     }
 }
+
+#[tokio::test]
+async fn layer_completes_a_refund_if_the_client_disconnects() {
+    let server = support::start();
+    for quota in QUOTAS {
+        let [limits, elsewhere] = [(); 2].map(|()| pair(&support::redis_at(&server), &clock(), quota, quota));
+        assert!(limits[0].check_n("ann", 5).await.unwrap().allowed);
+        spend(&elsewhere[1]).await;
+        let mut request = Box::pin(send_under_both(&limits, ["ann"; 2]));
+        while limits[1].stats().refused == 0 {
+            tokio::task::yield_now().await;
+            send(&mut request);
+        }
+        drop(request);
+        wait_for_count(&limits[0], "ann", 5).await;
+    }
+}
