@@ -8,7 +8,7 @@ use crate::{
     bucket::{Decision, Reason},
     rate_limiter::{
         Admitted, Ask, Consumed, Op, Policy, Prediction, RateLimiter, RefundGuard, correct, correct_now,
-        finish_if_dropped, first_to_ask, reservation,
+        finish_if_dropped, first_to_ask, reservation, warn_of_conflicting_quotas,
     },
     reservation::Reservation,
 };
@@ -220,11 +220,13 @@ impl Admission {
     /// or cannot answer immediately.
     #[inline(always)]
     pub(super) fn decide_now<L: RateLimiter + Clone>(self, checks: &mut [Check<'_, L>]) -> Progress<L::Error> {
-        if checks.len() > 1
-            && self.charges_first
-            && let Some(verdict) = self.decide_together(checks)
-        {
-            return Progress::Decided(verdict);
+        if checks.len() > 1 {
+            if self.charges_first
+                && let Some(verdict) = self.decide_together(checks)
+            {
+                return Progress::Decided(verdict);
+            }
+            compare_quotas(checks);
         }
         for (next, check) in checks.iter_mut().enumerate() {
             let Some(answer) = self.ask_now(check) else {
@@ -424,4 +426,11 @@ impl Admission {
         let passes = checks.iter().all(|check| check.answer.is_none_or(|answer| answer.allowed));
         Some(if passes { Verdict::Pass } else { Verdict::Refused })
     }
+}
+
+/// Warns once if two limits name different quotas for one count of a scope.
+#[inline(never)]
+fn compare_quotas<L: RateLimiter + Clone>(checks: &[Check<'_, L>]) {
+    let scopes = checks.iter().filter_map(|check| Some((check.limiter.as_scope_handle()?, check.key.as_bytes())));
+    warn_of_conflicting_quotas(scopes);
 }

@@ -10,7 +10,8 @@ use smallvec::SmallVec;
 use crate::{
     bucket::Decision,
     rate_limiter::{
-        self, Admitted, Consumed, Op, Purpose, RateLimiter as _, RefundGuard, ScopeHandle as _, first_to_ask, refund,
+        self, Admitted, Consumed, Op, Purpose, RateLimiter as _, RefundGuard, ScopeHandle, first_to_ask, refund,
+        warn_of_conflicting_quotas,
     },
     table::Mistake,
 };
@@ -162,6 +163,7 @@ fn begin<'a>(checks: impl Iterator<Item = Check<'a>> + Clone) -> Progress<'a> {
     if let Some(decision) = decide_together(checks.clone()) {
         return Progress::Decided(decision);
     }
+    warn_of_conflicting_quotas(checks.clone().map(|check| (&check.limit.scope as &dyn ScopeHandle, check.key)));
     let mut passed = SmallVec::<[Answer; FEW]>::new();
     for check in checks.clone() {
         match check.ask_now() {

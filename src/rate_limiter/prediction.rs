@@ -4,6 +4,8 @@
 //! trips, and can get other requests refused. So a limit that the node expects to refuse is *promoted*: it is asked
 //! before the limits in front of it, which its refusal then *skips*. A wrong prediction changes only the order.
 
+use std::any::Any;
+
 use crate::bucket::{Decision, Reason};
 
 use super::Op;
@@ -15,6 +17,24 @@ pub trait ScopeHandle {
 
     /// Predicts the answer to a request or a peek. It sends, counts and consumes nothing.
     fn predict(&self, op: Op, key: &[u8], permits: u64) -> Prediction;
+
+    /// Returns the handle's `Scope`, a type that this layer cannot name.
+    fn as_scope(&self) -> &dyn Any;
+
+    /// Warns once if this limit and another limit of the same request name different quotas for one count.
+    fn warn_if_quotas_conflict(&self, key: &[u8], other: &dyn ScopeHandle, other_key: &[u8]);
+}
+
+/// Calls [`ScopeHandle::warn_if_quotas_conflict`] for each pair of a request's limits.
+#[inline]
+pub(crate) fn warn_of_conflicting_quotas<'a>(
+    mut limits: impl Iterator<Item = (&'a dyn ScopeHandle, &'a [u8])> + Clone,
+) {
+    while let Some((limit, key)) = limits.next() {
+        for (later, later_key) in limits.clone() {
+            limit.warn_if_quotas_conflict(key, later, later_key);
+        }
+    }
 }
 
 /// The answer that a node expects from one limit.

@@ -1,5 +1,7 @@
 //! The answer that a node expects from a key's owner.
 
+use std::any::Any;
+
 use crate::{
     limiter::Scope,
     rate_limiter::{Op, Prediction, ScopeHandle},
@@ -27,5 +29,13 @@ impl ScopeHandle for Exact {
 
     fn predict(&self, op: Op, key: &[u8], permits: u64) -> Prediction {
         self.predict_in(&self.scope, op, key, permits)
+    }
+
+    fn as_scope(&self) -> &dyn Any {
+        &self.scope
+    }
+
+    fn warn_if_quotas_conflict(&self, key: &[u8], other: &dyn ScopeHandle, other_key: &[u8]) {
+        self.scope.warn_if_quotas_conflict(key, other, other_key);
     }
 }

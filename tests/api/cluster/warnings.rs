@@ -93,7 +93,10 @@ async fn check_all_does_not_warn_on_a_local_limiter_or_after_a_file_has_ended_ex
 
 #[tokio::test]
 async fn two_quotas_for_one_count_in_a_request_warn_once() {
-    for way in Way::BOTH {
+    let nodes = peerlimit_testkit::several::cluster().await;
+    let mut wrong = Vec::new();
+    let modes = ["approximate", "exact", "mostly local"];
+    for (way, mode) in Way::BOTH.into_iter().flat_map(|way| modes.map(|mode| (way, mode))) {
         for (quotas, keys, warnings) in [
             (["6/m", "50/d"], ["ann", "ann"], 1),
             (["50/d", "6/m"], ["ann", "ann"], 1),
@@ -103,12 +106,23 @@ async fn two_quotas_for_one_count_in_a_request_warn_once() {
             (["6/m", "50/d"], ["ann", "acme"], 0),
             (["6/m", "6/m"], ["ann", "ann"], 0),
         ] {
-            let api = Configured::from(Limiter::local(DAILY).scope("api", DAILY.refuse_all()));
+            let name = format!("{way:?} {mode} {} {}", quotas.join(" "), keys[1]);
+            let [api, ..] = nodes.each_ref().map(|node| {
+                let scope = node.scope(&name, DAILY.refuse_all());
+                match mode {
+                    "exact" => scope.exact().into(),
+                    "mostly local" => scope.exact().mostly_local().into(),
+                    _ => Configured::from(scope),
+                }
+            });
             let limits = quotas.map(|quota| api.with_quota(quota.parse().unwrap()).unwrap());
             let requests = async { assert!(way.admits(&limits, keys).await && way.admits(&limits, keys).await) };
-            assert_eq!(logged("use a scope for each limit", requests).await, warnings, "{way:?}, {quotas:?}, {keys:?}");
+            if logged("use a scope for each limit", requests).await != warnings {
+                wrong.push(name);
+            }
         }
     }
+    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test]

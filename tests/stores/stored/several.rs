@@ -229,6 +229,20 @@ async fn skipped_window_shows_its_last_count() {
 }
 
 #[tokio::test]
+async fn two_quotas_for_one_count_in_a_request_warn_once() {
+    let (server, log) = (support::start(), Log::default());
+    let _capture = log.capture_thread();
+    for (way, quota) in Way::BOTH.into_iter().flat_map(|way| QUOTAS.map(|quota| (way, quota))) {
+        let api = Configured::from(strict(&support::redis_at(&server), quota));
+        let limits = [api.with_quota(quota.replace("10000", "500").parse().unwrap()).unwrap(), api];
+        for (keys, warnings) in [(["ann", "acme"], 0), (["acme", "ann"], 0), (["ann"; 2], 1), (["ann"; 2], 0)] {
+            assert!(way.admits(&limits, keys).await);
+            assert_eq!(log.take().matches("use a scope for each limit").count(), warnings, "{way:?}, {quota}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn check_all_warns_once_of_a_lockout_without_gossip() {
     let server = support::start();
     let quota = MONTH.parse().unwrap();
