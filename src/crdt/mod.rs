@@ -20,7 +20,6 @@ mod digest;
 mod eviction;
 mod log;
 mod received;
-#[cfg(feature = "redis")]
 pub(crate) mod ring;
 mod runs;
 mod saved;

@@ -1,10 +1,10 @@
 //! A cache of refusals, which saves asking a key's owner again.
 
-use std::{collections::HashMap, fmt, time::Duration};
+use std::{fmt, time::Duration};
 
 use crate::{
     bucket::{Decision, Depletion, Tat, Timestamp},
-    crdt::Digest,
+    crdt::{Digest, ring::Ring},
 };
 
 use super::{Meter, Table};
@@ -15,16 +15,11 @@ use super::{Meter, Table};
 /// requests for this key causes no datagrams.
 #[derive(Default)]
 pub struct Refusals {
-    /// A ring of up to [`Self::MAX_KEYS`] entries.
-    entries: Vec<OwnerRefusal>,
-    /// The place of the next new key. In a full ring, the oldest key is there.
-    next: u16,
-    /// The place of each entry, by its [`short`] digest. Keys with the same short digest replace each other.
-    places: HashMap<u32, u16>,
+    /// Takes less than 4 MiB. An evicted key asks its owner once more.
+    entries: Ring<OwnerRefusal>,
 }
 
 struct OwnerRefusal {
-    digest: Digest,
     /// When the answer arrived.
     at: Timestamp,
     /// The depletion of the owner's bucket at that time, overestimated by up to one round trip.
@@ -40,49 +35,26 @@ struct OwnerRefusal {
 }
 
 impl Refusals {
-    /// The capacity, which takes less than 4 MiB. A further key replaces the oldest one, which then asks its owner once more.
-    const MAX_KEYS: u16 = 1 << 15;
     /// The time by which this node's copy can lag behind an owner's answer, with the longest `sync_interval`.
     const MAX_LAG: Duration = Duration::from_millis(1_500);
 
     /// Caches an owner's decision. An admission is stored only if the key is already cached. `sent` is when the request
     /// was sent.
     pub fn note(&mut self, meter: &Meter, digest: Digest, decision: &Decision, sent: Timestamp, now: Timestamp) {
-        let before = self.place_of(digest).map(|place| self.entries[place].round_trip);
+        let before = self.entries.get(digest).map(|refusal| refusal.round_trip);
         if before.is_none() && decision.allowed {
             return;
         }
         let depletion = Depletion::of(decision);
         let policy = (decision.policy, meter.gcra.interval());
         let round_trip = now.saturating_since(sent).max(before.unwrap_or_default() / 16 * 15);
-        let refusal = OwnerRefusal { digest, at: now, depletion, round_trip, own_tat: Tat::FULL, policy };
-        match self.places.get(&short(digest)) {
-            Some(&place) => self.entries[usize::from(place)] = refusal,
-            None => self.add(refusal),
-        }
-    }
-
-    fn place_of(&self, digest: Digest) -> Option<usize> {
-        let place = usize::from(*self.places.get(&short(digest))?);
-        (self.entries[place].digest == digest).then_some(place)
-    }
-
-    fn add(&mut self, refusal: OwnerRefusal) {
-        self.places.insert(short(refusal.digest), self.next);
-        if let Some(oldest) = self.entries.get_mut(usize::from(self.next)) {
-            self.places.remove(&short(oldest.digest));
-            *oldest = refusal;
-        } else {
-            self.entries.push(refusal);
-        }
-        self.next = (self.next + 1) % Self::MAX_KEYS;
-        debug_assert_eq!(self.places.len(), self.entries.len());
+        self.entries.insert(digest, OwnerRefusal { at: now, depletion, round_trip, own_tat: Tat::FULL, policy });
     }
 
     /// Returns a refusal if the owner's last answer leaves too few permits. Unlike [`Self::repeat`], it changes nothing,
     /// and ignores this node's copy, which may lag behind that answer.
     pub fn predict(&self, meter: &Meter, digest: Digest, cost: u64, now: Timestamp) -> Option<Decision> {
-        let OwnerRefusal { at, depletion, policy, .. } = self.entries[self.place_of(digest)?];
+        let OwnerRefusal { at, depletion, policy, .. } = *self.entries.get(digest)?;
         // By now, this node's copy has caught up. Only that copy shows a later refund through another node.
         if now.saturating_since(at) > Self::MAX_LAG {
             return None;
@@ -109,8 +81,7 @@ impl Refusals {
         cost: u64,
         now: Timestamp,
     ) -> Option<Decision> {
-        let place = self.place_of(digest)?;
-        let OwnerRefusal { at, depletion, round_trip, own_tat, policy, .. } = &mut self.entries[place];
+        let OwnerRefusal { at, depletion, round_trip, own_tat, policy } = self.entries.get_mut(digest)?;
         if *policy != (meter.name, meter.gcra.interval()) {
             return None;
         }
@@ -126,15 +97,9 @@ impl Refusals {
     }
 }
 
-/// Returns 32 bits that depend on the key and on its window. Whole digests would triple the size of the index.
-fn short(digest: Digest) -> u32 {
-    let word = digest.word() ^ digest.other_word();
-    (word ^ word >> 32) as u32
-}
-
 impl fmt::Debug for Refusals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Refusals").field("keys", &self.entries.len()).finish_non_exhaustive()
+        f.debug_struct("Refusals").finish_non_exhaustive()
     }
 }
 
@@ -170,25 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn newest_keys_stay_cached_in_less_than_4_mib() {
-        const KEYS: u32 = 80_000;
-        let table = Table::new(TableOptions { max_keys: 1 << 18, publish: false, seed: [1, 2] });
-        let scope = table.scopes().get_or_add("", Quota::per_day(1));
-        let (meter, now) = (scope.meter(), Timestamp::from_millis(1));
-        let digest = |key: u32| scope.digest(&key.to_be_bytes());
-        let mut refusals = Refusals::default();
-        let mut seen = std::collections::HashSet::new();
-        let keys: Vec<u32> = (0..KEYS).filter(|key| seen.insert(short(digest(*key)))).collect();
-        for &key in &keys {
-            for _admission_and_refusal in 0..2 {
-                refusals.note(&meter, digest(key), &table.decide(&meter, digest(key), 1, now), now, now);
-            }
-        }
-        let cached = (0..KEYS).filter(|key| refusals.repeat(&table, &meter, digest(*key), 1, now).is_some());
-        assert!(cached.eq(keys[keys.len() - usize::from(Refusals::MAX_KEYS)..].iter().copied()));
-        // Removals let a map grow to four slots for each entry, and each slot has a control byte.
-        let index = 4 * refusals.places.len() * (size_of::<(u32, u16)>() + 1);
-        let bytes = refusals.entries.capacity() * size_of::<OwnerRefusal>() + index;
-        assert!(bytes < 4 << 20, "{bytes}");
+    fn refusals_fit_into_4_mib() {
+        const { assert!(Ring::<OwnerRefusal>::MAX_BYTES < 4 << 20) };
     }
 }
