@@ -61,6 +61,7 @@ impl World<'_> {
 
     pub fn roll_out_rules(&mut self, gap: Duration) {
         self.clients.rules += 1;
+        self.losses.note_new_rules(self.cluster.now, gap * self.running().len() as u32);
         for (turn, process) in self.running().into_iter().enumerate() {
             let load = move |world: &mut Self| {
                 // A node that is still joining loads the newest rules when it is ready.
