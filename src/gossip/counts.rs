@@ -119,7 +119,7 @@ impl Core {
             return Some(Doubt::OtherDigests(holder.addr));
         }
         let holders = older().filter(|peer| peer.is_established || self.stats.syncs == 0);
-        if let Some(holder) = holders.min_by_key(|peer| peer.has_synced) {
+        if let Some(holder) = holders.min_by_key(|peer| peer.has_synced()) {
             return Some(Doubt::Transfer(holder.addr));
         }
         let is_port = |addr, is_chosen: fn(Port) -> bool| {

@@ -175,6 +175,10 @@ impl Exchange {
         self.is_opened_here() || self.peer.is_some()
     }
 
+    pub(super) fn began(&self) -> Timestamp {
+        self.began
+    }
+
     pub(super) fn log_end(&self, now: Timestamp) {
         let completed = self.is_over();
         let took = now.saturating_since(self.began);

@@ -89,7 +89,7 @@ impl Engine {
         let drops = &self.core.stats.drops;
         let (reason, remedy) = match doubt {
             Doubt::Transfer(addr)
-                if self.core.roster.peers.values().any(|peer| peer.addr == addr && peer.has_synced) =>
+                if self.core.roster.peers.values().any(|peer| peer.addr == addr && peer.has_synced()) =>
             {
                 (
                     format!("the member {addr} may be waiting for them too"),

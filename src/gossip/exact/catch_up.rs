@@ -88,7 +88,7 @@ impl ExactScopes<'_> {
         (self.core.config.expects_snapshots || self.core.replica.log().versions().any(|(run, _)| is_ended(run)))
             && self.core.replica.awaits_snapshots(now)
             && self.core.replica.lineage.has_young_history(now)
-            && self.core.roster.peers.values().any(|peer| peer.addr == addr && !peer.has_synced)
+            && self.core.roster.peers.values().any(|peer| peer.addr == addr && !peer.has_synced())
     }
 
     pub(super) fn has_caught_up(&self, now: Timestamp) -> bool {

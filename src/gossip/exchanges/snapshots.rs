@@ -46,16 +46,18 @@ impl Exchanges<'_> {
         }
     }
 
-    /// Returns the ended runs whose cells a peer gets even if they follow a gap. A snapshot has such cells if they have
-    /// arrived during the save, and no node may be able to close the gap. So each peer gets them once.
+    /// Returns the ended runs whose cells a peer gets even if they follow a gap. Such cells have arrived during a save,
+    /// or between a lost frame and a crash. No node may be able to close the gap, so each peer gets them in its first
+    /// exchange, and again after a further run has ended.
     pub(super) fn runs_with_stray_cells(&self, id: StreamId, to: RunId) -> Vec<RunId> {
         let is_compared =
             self.state.open.get(&id).and_then(|of| of.peer_log()).is_some_and(|of| of.comparison.is_some());
-        if !is_compared || self.core.roster.peers.get(&to).is_none_or(|peer| peer.has_synced) {
+        let roster = &self.core.roster;
+        if !is_compared || roster.peers.get(&to).is_none_or(|peer| peer.synced_at > roster.last_removal) {
             return Vec::new();
         }
         let runs = self.core.replica.log().versions().map(|(run, _)| run);
-        runs.filter(|run| *run != self.core.config.run && !self.core.roster.peers.contains_key(run)).collect()
+        runs.filter(|run| *run != self.core.config.run && !roster.peers.contains_key(run)).collect()
     }
 
     /// Updates this node's origin and history, once the peer has sent everything.

@@ -37,6 +37,8 @@ pub(super) struct Roster {
     pub(super) peers: BTreeMap<RunId, Peer>,
     /// Former peers, each with the end of the grace period in which its late deltas are still accepted.
     departed: BTreeMap<RunId, Timestamp>,
+    /// When a peer was last removed.
+    pub(super) last_removal: Option<Timestamp>,
     pub(super) unreachable: Unreachable,
     pub(super) lost: Lost,
     pub(super) listing: Listing,
@@ -76,6 +78,7 @@ impl Roster {
             membership,
             peers: BTreeMap::new(),
             departed: BTreeMap::new(),
+            last_removal: None,
             unreachable: Unreachable::default(),
             lost: Lost::default(),
             listing: Listing::default(),
@@ -157,6 +160,7 @@ impl Roster {
         let is_missing = (peer.is_confirmed || peer.missing_since.is_some()) && !peer.is_leaving;
         self.begin_grace(id.addr, now);
         self.peers.remove(&id.run);
+        self.last_removal = Some(now);
         self.answered.remove(&id.run);
         self.lost.note_down(&peer, forget_after, now);
         self.departed.retain(|_, until| *until > now);

@@ -1,7 +1,10 @@
 //! What nodes leave behind when they close or crash.
 
 use peerlimit::{PartitionPolicy, gossip::wire::Tag};
-use peerlimit_testkit::sim::{network::Link, play_seeds};
+use peerlimit_testkit::sim::{
+    network::{Cut, Link},
+    play_seeds,
+};
 
 use super::{
     DAILY, PAID, Service, millis, play, secs,
@@ -187,5 +190,29 @@ fn join_after_a_quick_deploy_does_not_warn_of_a_closed_node() {
         service.create_scope(newcomer);
         service.check();
         assert!(!service.cluster.started_blind(newcomer), "seed {seed}");
+    });
+}
+
+#[test]
+fn cells_after_the_gap_of_a_crashed_node_reach_all_members() {
+    play("cells_after_the_gap_of_a_crashed_node", |seed| {
+        let mut service = Service::new(seed, 3, DAILY, |_| {});
+        service.run(secs(10));
+        let from = service.cluster.now;
+        service.cluster.cuts.push(Cut { from, until: from + secs(1), a: vec![0], b: vec![2], one_way: true });
+        service.cluster.stream_breaks = 1.0;
+        // Only node 1 gets the cell of key 0. No node gets the update in between.
+        for (key, loss) in [(0, 0.0), (1, 1.0), (0, 0.0)] {
+            service.cluster.link.loss = loss;
+            assert!(service.request(0, key, 3));
+            service.run(millis(210));
+        }
+        service.used.remove(&1);
+        service.cluster.crash(service.nodes.remove(0));
+        // By then, the key is no longer hot.
+        service.run(secs(3));
+        service.cluster.stream_breaks = 0.0;
+        service.run(secs(15));
+        service.check();
     });
 }
