@@ -7,6 +7,7 @@ mod bucket;
 #[path = "../../src/crdt"]
 mod crdt {
     mod digest;
+    pub mod ring;
     pub use digest::*;
 }
 #[path = "../../src/names.rs"]
