@@ -304,7 +304,10 @@ impl Schedule {
         // A large flush would miss the delivery time at that pace. So it goes on at the pace of the pushes.
         let hurried_from = self.push_from().max(flush.late_from.saturating_add(self.flush_interval / 4));
         let from = if self.can_flush_be_in_time(hurried_from) { idle_from.min(hurried_from) } else { idle_from };
-        from.min(self.turn_of_flush())
+        // An overdue flush has a part of each push. Turns of its own would delay the keys near their limit, so it gets
+        // one only if it has made no step since the last flush was due.
+        let turn = self.turn_of_flush();
+        if flush.missed == 0 && self.is_flush_overdue(turn) { from } else { from.min(turn) }
     }
 
     /// Returns whether a step at this time helps the flush to keep the delivery time.
@@ -501,6 +504,17 @@ mod tests {
             schedule.advance_flush(next, at(210));
             assert_eq!(schedule.flush_position(), position);
         }
+    }
+
+    #[test]
+    fn overdue_flush_under_pressure_gets_one_turn_in_each_interval() {
+        let mut schedule = schedule(&Preset::Lan.pace(), 20);
+        assert!(schedule.begin_flush(at(0)) && schedule.begin_flush(at(200)));
+        schedule.advance_flush(Some(1), at(380));
+        schedule.note_sent(Kind::Push, frames(Kind::Push, 8), at(390));
+        assert_eq!(schedule.rationed_flush_from(), at(460));
+        schedule.begin_flush(at(400));
+        assert_eq!(schedule.rationed_flush_from(), at(400));
     }
 
     #[test]
