@@ -87,7 +87,8 @@ pub use crate::compat::config::EvictIdle;
 /// - **A secret is set, and discovery is named but empty,** in a file or in variables.
 /// - **A bearer token has a space, a comma or a placeholder,** such as `${TOKEN}`. Files expand no variables.
 ///
-/// If your own deserializer reads a `Config`, only the tokens are checked.
+/// If your own deserializer reads a `Config`, only the tokens are checked. An empty `mostly_local` has a warning of its
+/// own, each time that it is read.
 ///
 /// # Limits
 ///
