@@ -15,7 +15,8 @@
 //! repeated recall also gets one frame; see `sent`.
 //!
 //! Under pressure, a batch has at most eight rounds, and the flush gets the room that the pushes leave; see `rationing`.
-//! If the pushes leave no room, the node is overloaded, and the flush waits for one `sync_interval` more.
+//! If the pushes leave no room, the node is overloaded, and the flush waits for one `sync_interval` more. An overdue
+//! flush then gets a quarter of each push, and a step at least once in each `sync_interval`.
 
 use std::{collections::VecDeque, time::Duration};
 
