@@ -109,7 +109,7 @@ impl<L: RateLimiter + Clone> Described for Check<'_, L> {
 }
 
 /// The checks of all limits that apply to a request, in the order in which the layer lists them.
-pub struct Checks<'a, L: Clone>(pub(super) SmallVec<[Check<'a, L>; 1]>);
+pub struct Checks<'a, L: Clone>(pub(super) SmallVec<[Check<'a, L>; 2]>);
 
 impl<L: Clone> Default for Checks<'_, L> {
     fn default() -> Self {
@@ -131,9 +131,11 @@ impl<'a, L: RateLimiter + Clone + Send + Sync + 'static> Checks<'a, L> {
             answered_at: None,
         };
         let index = self.0.len();
-        match index {
-            0 => self.0 = SmallVec::from_buf([new()]),
-            _ => self.0.push(new()),
+        // The compiler writes in place only where it sees that the vector has room.
+        if !self.0.spilled() && index < self.0.inline_size() {
+            self.0.push(new());
+        } else {
+            self.0.insert(index, new());
         }
         &mut self.0[index]
     }
