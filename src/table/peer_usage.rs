@@ -136,7 +136,7 @@ impl Table {
     /// Any other excess is paid back: the bucket goes into debt and refuses requests until it recovers.
     fn count_excess(&self, meter: &Meter, before: Tat, usage: &PeerUsage, now: Timestamp) {
         let beyond_debt_limit = meter.gcra.beyond_debt_limit(before, usage.as_of, usage.permits);
-        let uncharged = meter.gcra.used_part(before, now, usage.uncharged);
+        let uncharged = if usage.uncharged == 0 { 0 } else { meter.gcra.used_part(before, now, usage.uncharged) };
         // A hostile peer may report any number of permits, so limit what one merge adds to the counter.
         let more = beyond_debt_limit.saturating_add(uncharged).min(u64::from(u32::MAX));
         if more != 0 {

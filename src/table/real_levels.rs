@@ -129,7 +129,11 @@ impl Table {
 
 impl Entry<'_> {
     /// Returns the TAT of the bucket without its surcharge, or `None` if it has no real level.
+    #[inline]
     pub(super) fn real_tat(&self) -> Option<Tat> {
+        if !self.table().is_reduced() {
+            return None;
+        }
         self.table().real_levels.get(&self.meter, self.digest(), self.tat(), self.unpublished(), self.now())
     }
 
