@@ -6,6 +6,7 @@
 //! use peerlimit::{Limiter, Quota, http::{RateLimitLayer, key}};
 //!
 //! // 100 requests a minute for each client address.
+//! // With axum or tonic, use `key::peer_addr_from`.
 //! let layer = RateLimitLayer::new(Limiter::local(Quota::per_minute(100)), key::peer_addr());
 //! ```
 //!
