@@ -49,9 +49,11 @@ fn layer_without_response_headers_does_not_allocate() {
     assert_eq!(allocations(&token), bare);
     let erased = DynRateLimiter::new(limiter.clone());
     assert_eq!(allocations(&RateLimitLayer::new(erased, header()).headers([])), bare);
-    let several = Limit::new(limiter.clone(), header()).and(Limit::new(limiter.clone(), key::same()));
-    // The layer has inline storage for only one limit, so a second limit needs an allocation.
-    assert_eq!(allocations(&RateLimitLayer::limits(several).headers([])), bare + 1);
+    let two = || Limit::new(limiter.clone(), header()).and(Limit::new(limiter.clone(), key::same()));
+    assert_eq!(allocations(&RateLimitLayer::limits(two()).headers([])), bare);
+    // The layer has inline storage for only two limits.
+    let three = two().and(Limit::new(limiter.clone(), key::path()));
+    assert_eq!(allocations(&RateLimitLayer::limits(three).headers([])), bare + 1);
     // Header fields need only a few allocations.
     let with_headers = RateLimitLayer::new(limiter, header()).headers([HeaderStyle::Draft10]);
     let more = allocations(&with_headers) - bare;
