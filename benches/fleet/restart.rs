@@ -24,7 +24,7 @@ pub fn run() {
     (0..MONTHLY_KEYS).for_each(|key| assert!(first.allow(key.to_le_bytes())));
     // This publishes the permits while they cost no datagrams.
     first.save_snapshot().expect("a save");
-    timed("a save, with sync", || first.save_snapshot().expect("a save"));
+    timed("a save, with fsync", || first.save_snapshot().expect("a save"));
     let second = start_with_counts(&files[1], Some(&first));
     let third = timed("a third node joins, without a file", || start_with_counts(&files[2], Some(&first)));
     stop([first, second, third]);

@@ -97,9 +97,9 @@ use snapshots::Snapshots;
 ///
 /// A *key*, such as `"ann"`, names what you count. Each key has its own *permits*, and a request usually consumes one.
 ///
-/// A decision reads only this process's memory. It never waits for the network, and takes under a microsecond. In a
-/// cluster, the limit is therefore [approximate](crate::guide::choosing#approximate-or-exact); [`Scope::exact`] makes
-/// it exact. Cloning a limiter is cheap, and clones share all state.
+/// A decision reads only this process's memory. It never waits for the network, and usually takes under two
+/// microseconds. In a cluster, the limit is therefore [approximate](crate::guide::choosing#approximate-or-exact);
+/// [`Scope::exact`] makes it exact. Cloning a limiter is cheap, and clones share all state.
 ///
 /// # Methods by task
 ///
