@@ -14,6 +14,8 @@ HOME = pathlib.Path("examples/kubernetes")
 VERSIONS = ["1.30", "1.37"]
 # The maximum time that `Limiter::close` takes, in seconds.
 CLOSE = 3
+# The longest time for which common clusters cache a DNS answer, in seconds.
+DNS_CACHE = 30
 # Only the StatefulSet sets these variables.
 SNAPSHOT_VARIABLES = {"SNAPSHOT", "DIGEST_SECRET"}
 
@@ -183,7 +185,7 @@ def sidecar_fits_together(found):
     check(f"\nUSER {user}\n" in pathlib.Path("server/Dockerfile").read_text(), f"sidecar: the image's user is not {user}")
 
 
-def adds_only_a_volume(stateful_set, deployment):
+def adds_only_a_volume_and_a_delay(stateful_set, deployment):
     spec = copy.deepcopy(stateful_set["spec"])
     (container,) = spec["template"]["spec"]["containers"]
     (claim,) = spec["volumeClaimTemplates"]
@@ -193,6 +195,8 @@ def adds_only_a_volume(stateful_set, deployment):
     del container["env"][-len(SNAPSHOT_VARIABLES) :]
     check(set(added) == SNAPSHOT_VARIABLES, f"the StatefulSet adds the variables {sorted(added)}")
     check(added.get("SNAPSHOT", "").startswith(mount["mountPath"] + "/"), "SNAPSHOT is outside of the claimed volume")
+    delay = container["readinessProbe"].pop("initialDelaySeconds", 0)
+    check(delay >= DNS_CACHE, "a rollout of the StatefulSet can outrun a DNS cache")
     for field in ("template", "selector", "replicas"):
         check(spec[field] == deployment["spec"][field], f"the StatefulSet and the deployment differ in their {field}")
 
@@ -218,10 +222,13 @@ validator_detects_errors(deployment)
 fits_the_program(deployment)
 fit_together(found, deployment)
 (stateful_set,) = (document for _, document in found if document["kind"] == "StatefulSet")
-adds_only_a_volume(stateful_set, deployment)
+adds_only_a_volume_and_a_delay(stateful_set, deployment)
 sidecar = [*documents("sidecar/*.yaml")]
 schemas(sidecar)
 sidecar_fits_together(sidecar)
+for path, document in found + sidecar:
+    if document["kind"] == "Deployment":
+        check(document["spec"].get("minReadySeconds", 0) >= DNS_CACHE, f"{path}: a rollout can outrun a DNS cache")
 alerts_have_a_severity()
 for failure in failures:
     print(failure)

@@ -17,8 +17,9 @@ spec:
     rollingUpdate:
       maxSurge: 1
       maxUnavailable: 0
-  # Gives proxies and DNS time to pick up a new pod before the next one is replaced.
-  minReadySeconds: 5
+  # A new pod finds no peer if all pods in a cached DNS answer are gone, so each pod must outlast that cache.
+  # See src/guide/deploying.md#quick-rollouts-and-cached-dns.
+  minReadySeconds: 30
   template:
     metadata:
       labels:

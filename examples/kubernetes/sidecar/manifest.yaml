@@ -24,7 +24,9 @@ spec:
     rollingUpdate:
       maxSurge: 1
       maxUnavailable: 0
-  minReadySeconds: 5
+  # A new pod finds no peer if all pods in a cached DNS answer are gone, so each pod must outlast that cache.
+  # See src/guide/deploying.md#quick-rollouts-and-cached-dns.
+  minReadySeconds: 30
   template:
     metadata:
       labels:

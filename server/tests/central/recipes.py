@@ -151,7 +151,7 @@ def redeem_at_the_start(api: Api, image: pods.Image, delay: int, dns_cache: floa
 
 
 def delay_protects_vouchers(api: Api, image: pods.Image) -> None:
-    (delay,) = re.findall(r"`readinessDelaySeconds: (\d+)`", PAGE)
+    (delay,) = set(re.findall(r"`readinessDelaySeconds: (\d+)`", PAGE))
     # On a busy machine, the usual cache could expire before the pods are ready.
     statuses = redeem_at_the_start(api, image, 0, math.inf)
     assert statuses == [200] * 3, statuses

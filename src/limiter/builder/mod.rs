@@ -402,6 +402,9 @@ impl Builder {
 
     /// Sets how long a member that missed a probe has to prove that it is alive. After this time, it is declared down.
     /// From 100 ms to ten minutes. Default: 3 s.
+    ///
+    /// A member that is cut off for up to this time stays a member. A shorter time ends the refusals after a crash
+    /// sooner, but lets a shorter cut [split the cluster](crate::guide::exact#short-cuts).
     pub fn suspicion_timeout(mut self, timeout: Duration) -> Self {
         self.pace.suspicion_timeout = timeout;
         self
