@@ -6,7 +6,6 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -129,8 +128,7 @@ impl Table {
                 && lack != Some(Lack::Nothing)
             {
                 let quota = self.tiers.get(seat.quota_id()).map(|tier| tier.quota);
-                let age = Duration::ZERO;
-                moves.quotas.push(Unpublished { scope, digest, quota, permits: 0, is_refund: false, age });
+                moves.quotas.push(Unpublished::of_move(scope, digest, quota));
             }
         }
         moves
