@@ -235,10 +235,14 @@ mod tests {
 
     use super::*;
 
+    fn new_folder() -> io::Result<PathBuf> {
+        let folder = std::env::temp_dir().join(format!("peerlimit-{:016x}", unguessable_u64()));
+        fs::create_dir(&folder).map(|()| folder)
+    }
+
     #[test]
     fn panic_fails_only_its_own_save() -> io::Result<()> {
-        let folder = std::env::temp_dir().join(format!("peerlimit-{:016x}", unguessable_u64()));
-        fs::create_dir(&folder)?;
+        let folder = new_folder()?;
         let file = SnapshotFile::at(&folder.join("counts"))?;
         file.replace(|out| out.write_all(b"first"), || true)?;
 
@@ -248,6 +252,41 @@ mod tests {
 
         file.replace(|out| out.write_all(b"second"), || true)?;
         assert_eq!(fs::read_to_string(file.path())?, "second");
+        fs::remove_dir_all(folder)
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn data_that_cannot_be_synced_replaces_no_snapshot() -> io::Result<()> {
+        let folder = new_folder()?;
+        let file = SnapshotFile::at(&folder.join("counts"))?;
+        file.replace(|out| out.write_all(b"first"), || true)?;
+
+        // Like a failing disk, a pipe accepts the data, and fails only the sync.
+        let (_reader, pipe) = io::pipe()?;
+        let write = |out: &mut File| {
+            *out = std::os::fd::OwnedFd::from(pipe).into();
+            out.write_all(b"second")
+        };
+        assert_eq!(file.replace(write, || true).map_err(|error| error.kind()), Err(ErrorKind::InvalidInput));
+        assert_eq!((fs::read_to_string(file.path())?.as_str(), fs::read_dir(&folder)?.count()), ("first", 1));
+        fs::remove_dir_all(folder)
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn save_fails_if_its_folder_is_lost_between_the_rename_and_the_sync() -> io::Result<()> {
+        let folder = new_folder()?;
+        // The path leads through the link that the rename replaces, so the folder can be opened only before the rename.
+        std::os::unix::fs::symlink(".", folder.join("link"))?;
+        let file = SnapshotFile { path: folder.join("link/link/link"), temporary: folder.join("temporary") };
+
+        let saved = file.replace(|out| out.write_all(b"first"), || true);
+        assert!(
+            saved.as_ref().is_err_and(|error| error.to_string().starts_with("cannot sync its folder")),
+            "{saved:?}"
+        );
+        assert_eq!(fs::read_to_string(folder.join("link"))?, "first");
         fs::remove_dir_all(folder)
     }
 

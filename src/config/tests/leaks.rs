@@ -49,6 +49,18 @@ fn no_error_shows_a_line_or_a_short_secret() {
 }
 
 #[test]
+fn no_error_passes_control_characters_to_the_log() {
+    for config in [
+        Config::from_toml("quota = '1/s'\n\"a\\nb\\u001b\" = 1"),
+        Config::from_yaml("quota: 1/s\n\"a\\nb\\e\": 1"),
+        layered("", &[("PL_QUOTA", "a\nb\u{1b}")]),
+    ] {
+        let text = printed(config);
+        assert!(text.contains(r"a\nb\u{1b}") && !text.contains(char::is_control), "{text:?}");
+    }
+}
+
+#[test]
 fn secret_comes_from_a_variable_or_a_file() {
     let file = "quota = '1/s'\nsecret = { file = '/old', sealing = 'preferred' }";
     for list in [format!("{HEX},{BASE64}"), format!("{HEX} {BASE64}"), format!("{HEX} # new, May\n{BASE64}\n")] {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use peerlimit::{
-    Builder, Limiter, Quota, Reason, Rules, Secrets, Window,
+    Builder, Limiter, Quota, Reason, Rules, Secrets, SnapshotError, StartError, Window,
     bucket::Timestamp,
     crdt::{Cell, Count, Digest, Epoch, RunId, SavedRun, ScopedDigest, Version},
     gossip::{
@@ -199,13 +199,40 @@ fn format_2_stays_readable() {
 }
 
 #[test]
+fn damaged_length_is_rejected_before_it_takes_more_memory_than_a_block() {
+    const FIRST_BLOCK: usize = 16;
+    for (len, expected) in [
+        (1, "wrong checksum"),
+        (1 << 16, "unexpected end"),
+        ((1 << 16) + 1, "invalid length"),
+        (u32::MAX, "invalid length"),
+    ] {
+        let mut bytes = FORMAT_1.to_vec();
+        bytes[FIRST_BLOCK..][..4].copy_from_slice(&len.to_le_bytes());
+        let error = Limiter::builder(DAILY).restore(bytes).start_local().unwrap_err();
+        let StartError::Snapshot { source: SnapshotError::Damaged { offset, problem, .. }, .. } = error else {
+            panic!("{error:?}");
+        };
+        assert_eq!((offset, problem), (FIRST_BLOCK as u64, expected), "a length of {len}");
+    }
+}
+
+#[test]
 #[ignore = "takes seconds"]
 fn every_damage_is_detected() {
     for (good, secrets) in [(FORMAT_1, None), (FORMAT_2, Some(secrets()))] {
         let is_rejected = |bytes: Vec<u8>| {
             let builder =
                 secrets.iter().fold(Limiter::builder(DAILY), |builder, secrets| builder.secret(secrets.clone()));
-            builder.restore(bytes).start_local_with_clock(clock_at(0)).is_err()
+            match builder.restore(bytes).start_local_with_clock(clock_at(0)) {
+                Ok(_) => false,
+                Err(StartError::Snapshot {
+                    source:
+                        SnapshotError::Damaged { .. } | SnapshotError::NotASnapshot | SnapshotError::NewerVersion { .. },
+                    ..
+                }) => true,
+                Err(error) => panic!("{error:?}"),
+            }
         };
         assert!(!is_rejected(good.to_vec()));
         for at in 0..good.len() {

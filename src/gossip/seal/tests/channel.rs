@@ -152,6 +152,14 @@ fn stream_rejects_repeated_reordered_and_reflected_frames() {
 }
 
 #[test]
+fn node_rejects_its_own_first_frame_on_a_new_stream() {
+    let mut pair = Pair::sealed();
+    let hello = pair.send_near(b"hello");
+    assert_eq!(read(&mut pair.one, &mut Channel::default(), &hello), Err(FrameError::Replayed));
+    assert_eq!(pair.read_far(&hello), Ok((RUN, b"hello".to_vec())));
+}
+
+#[test]
 fn sealed_stream_rejects_plain_frames() {
     let at = |run| Seal::new(cluster(), run, Some(&secrets(&[1]).at_stage(Sealing::Preferred)));
     let mut pair = Pair::new(at(RUN), at(OTHER));

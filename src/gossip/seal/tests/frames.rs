@@ -202,10 +202,19 @@ fn full_list_of_senders_evicts_non_members_first() {
     to.set_member(RunId::from_raw(1), true);
     to.set_member(RunId::from_raw(2), true);
     to.set_member(RunId::from_raw(2), false);
+    // This non-member is the oldest sender, but it keeps sending.
+    let mut active = sealer(RUN, &[1]);
+    let first = active.datagram(Tag::Leave, &[]).expect("nonces not exhausted");
+    assert!(open(&mut to, &first).is_ok());
     for run in 1..=MAX_RUNS as u64 + 500 {
+        if run % 100 == 0 {
+            let frame = active.datagram(Tag::Leave, &[]).expect("nonces not exhausted");
+            assert!(to.open(Timestamp::from_millis(run), &frame, &mut Vec::new()).is_ok());
+        }
         assert_eq!(of(run, &mut to, run), Ok(()));
         assert!(to.inbound.len() <= MAX_RUNS);
     }
+    assert_eq!(open(&mut to, &first), Err(FrameError::Duplicate));
     assert_eq!(of(1, &mut to, 9_000), Err(FrameError::Duplicate));
     assert_eq!(of(MAX_RUNS as u64 + 500, &mut to, 9_000), Err(FrameError::Duplicate));
     // The node has evicted its entry for this sender, so it accepts the same frame a second time.

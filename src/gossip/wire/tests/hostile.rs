@@ -192,6 +192,29 @@ fn messages_with_too_many_run_ids_are_malformed() {
 }
 
 #[test]
+fn exact_messages_beyond_their_bounds_are_malformed() {
+    let scope = ScopeId::from_raw(1);
+    let digest = Digest::from_bytes([7; 16]);
+    let request = OwnerRequest { scope, digest, op: Op::Peek, permits: 1, is_turn: false, limit: 0 };
+    let requests = |len| RequestFrame { number: 1, requests: vec![request; len] };
+    let receipt = Delta { scope, digest, epoch: Epoch::default(), from: 0, to: 1, version: Version::from_raw(1) };
+    let strict = Strict { expires: crate::bucket::Timestamp::ZERO, quota: None };
+    for (excess, error) in [(0, None), (1, Some(FrameError::Malformed))] {
+        for message in [
+            ExactMessage::Requests(requests(MAX_REQUESTS + excess), None),
+            ExactMessage::Withdrawal(requests(MAX_REQUESTS + excess)),
+            ExactMessage::Answers(AnswerFrame { number: 1, answers: vec![None; MAX_REQUESTS + excess] }, None),
+            // Earlier releases write 20 strict requests or receipts into a datagram.
+            ExactMessage::Requests(requests(20 + excess), Some(strict)),
+            ExactMessage::Keep(1, vec![receipt; 20 + excess], Vec::new()),
+        ] {
+            let (tag, body) = message.encode();
+            assert_eq!(ExactMessage::decode(tag, &body).err(), error, "{message:?}");
+        }
+    }
+}
+
+#[test]
 fn slot_messages_beyond_their_bounds_are_malformed() {
     let largest =
         (Digest::from_bytes([7; 16]), Claim { held: u32::MAX, wanted: u32::MAX, limit: u32::MAX, waits: true });
