@@ -1,4 +1,4 @@
-//! Strict requests on two nodes: receipts, expired requests, and a peer that knows no hand-over.
+//! Strict requests on a few nodes: receipts, expired requests, and a peer that knows no hand-over.
 
 use peerlimit::{
     Op,
@@ -6,7 +6,9 @@ use peerlimit::{
 };
 
 use super::{
+    counts::addrs,
     exact::{NodeRequests as _, has_tag},
+    networks::{Deployment as _, daily},
     *,
 };
 
@@ -70,6 +72,36 @@ fn admission_survives_an_owner_whose_broadcasts_are_all_lost() {
         assert_eq!(net.redeem(0, key), None, "a silent owner must not be bypassed");
         net.run_until(at(20_000));
         assert_eq!(net.redeem(0, key), Some(false), "requested on node {requester}");
+    }
+}
+
+#[test]
+fn resumed_owner_grants_no_voucher_that_its_successor_has_granted() {
+    for (is_requested_before_pause, expected) in [(false, Reply::TimedOut), (true, Reply::NoOwner)] {
+        let mut net = net();
+        let key = net.key_held_by(1);
+        // No frame shows the owner that its peer has taken over.
+        net.wire = |_, _| Vec::new();
+        net.refuses_streams = true;
+        if is_requested_before_pause {
+            net.begin(1, key, Op::Decide { keep: 0 });
+        }
+        let paused = net.nodes.pop().unwrap();
+        net.run_until(at(20_000));
+        assert_eq!(net.redeem(0, key), Some(true));
+
+        net.nodes.push(paused);
+        if !is_requested_before_pause {
+            net.begin(1, key, Op::Decide { keep: 0 });
+        }
+        net.run_until(net.now.saturating_add(TIMEOUT * 2));
+        let (_, reply) = net.nodes[1].engine.poll_reply().expect("a reply within the timeout");
+        assert_eq!(reply, expected, "requested before the pause: {is_requested_before_pause}");
+
+        net.wire = |_, frame| vec![frame.clone()];
+        net.refuses_streams = false;
+        net.run_until(at(30_000));
+        assert_eq!([net.redeem(0, key), net.redeem(1, key)], [Some(false); 2]);
     }
 }
 
@@ -159,6 +191,20 @@ fn cluster_with_an_older_peer_keeps_deciding() {
     net.run_until(net.now.saturating_add(Duration::from_secs(1)));
     assert_eq!(net.nodes[0].engine.stats().exact, ExactStatus::Normal);
     assert!((0..20).all(|key| net.redeem(0, key) == Some(false)));
+}
+
+#[test]
+fn peer_gets_no_admission_until_a_majority_has_the_receipt() {
+    let mut net = Net::empty();
+    for id in 1..=4 {
+        net.start(daily(id, net.now, |config| config.on_partition = PartitionPolicy::Majority), &addrs(1..=4));
+    }
+    net.wait(3);
+    let key = net.key_held_by(1);
+    assert_eq!(net.redeem(0, key), Some(true));
+    // The requester and the owner are only half of the voters.
+    net.wire = |_, frame| if has_tag(frame, Tag::Handover) { vec![] } else { vec![frame.clone()] };
+    assert_eq!(net.redeem(0, key), None);
 }
 
 #[test]

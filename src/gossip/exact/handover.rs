@@ -476,6 +476,20 @@ mod tests {
     }
 
     #[test]
+    fn owner_holds_no_key_once_the_answers_of_its_majority_are_too_old() {
+        let mut handover = sole_owner();
+        let mut majority = Majority::new(&handover.pace);
+        majority.elect(handover.members());
+        handover.majority = Some(majority);
+        assert!(handover.count_report(run(2), at(0), &report(&handover, Role::Candidate, 0)));
+
+        // A request can arrive before the timer at which the owner steps down.
+        let end = at(0).saturating_add(handover.pace.probe_interval);
+        let times = [end.saturating_sub(Duration::from_millis(1)), end];
+        assert_eq!(times.map(|now| handover.holds_key(Digest::from_words(1, 0), now)), [true, false]);
+    }
+
+    #[test]
     fn round_needs_a_complete_report_of_the_same_owners_from_after_its_start() {
         let mut handover = sole_owner();
         handover.begin_round(at(10));
