@@ -19,6 +19,7 @@ mod non_members;
 mod plans;
 mod problems;
 mod refunds;
+mod restarts;
 mod sealed;
 mod silent_owners;
 mod starts;

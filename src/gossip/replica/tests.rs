@@ -48,12 +48,17 @@ impl Node {
     }
 
     fn joining(number: u16, max_cells: usize) -> Self {
+        Self::joining_at(number, max_cells, 0)
+    }
+
+    fn joining_at(number: u16, max_cells: usize, started: u64) -> Self {
         let mut config = EngineConfig::new(NodeName::default(), addr(number), run(number));
+        config.started = started;
         config.limits.max_cells = max_cells;
         let table = Arc::new(Table::new(TableOptions { max_keys: 1 << 10, publish: true, seed: [1, 2] }));
         let scope = table.scopes().get_or_add("", Quota::per_day(100));
-        let mut replica = Replica::new(&config, table, Timestamp::MAX, at(0));
-        replica.set_peers(2, 0, at(0));
+        let mut replica = Replica::new(&config, table, Timestamp::MAX, at(started));
+        replica.set_peers(2, 0, at(started));
         Self { replica, scope }
     }
 
@@ -274,6 +279,74 @@ fn file_without_a_log_counts_once_if_a_young_history_lists_an_older_run() {
     node.replica.prepare_merge(&theirs, at(4_000));
     node.merge_batches(&mut theirs, &batches, 4_000);
     assert_eq!(node.count(4_000), 30);
+}
+
+#[test]
+fn file_without_a_log_adds_up_with_a_cluster_that_began_after_it() {
+    let mut founder = Node::joining_at(0, MAX_CELLS.into(), 60_000);
+    founder.replica.lineage.begin_history(None);
+    founder.change(KEY, 20, 61_000);
+
+    let mut node = Node::joining_at(1, MAX_CELLS.into(), 70_000);
+    let file = SnapshotId { restored_at: 70_000, saved_at: 2_000, history_from: 0, checksum: 0 };
+    node.replica.lineage.snapshot_state.change_origin(|origin| origin.add(file));
+    node.replica.table.merge_usage(&node.scope.meter(), node.digest(KEY), PeerUsage::of(30, at(2_000)), at(70_000));
+
+    let (mut theirs, batches, _) = node.begin_sync_from(&mut founder, 70_000);
+    node.replica.prepare_merge(&theirs, at(70_000));
+    node.merge_batches(&mut theirs, &batches, 70_000);
+    assert_eq!(node.count(70_000), 50);
+}
+
+#[test]
+fn newcomer_counts_a_run_once_that_only_its_host_has_forgotten() {
+    let [mut ended, mut host, mut member] = cluster();
+    ended.change(KEY, 30, 1_000);
+    host.sync_from(&mut ended, 1_000);
+    member.sync_from(&mut ended, 1_000);
+    host.replica.forget_runs_if(|forgotten, _| forgotten == run(0));
+
+    let mut newcomer = Node::joining_at(3, MAX_CELLS.into(), 2_000);
+    let (mut theirs, batches, covered) = newcomer.begin_sync_from(&mut host, 2_000);
+    // The member's report lists the run, and arrives before the levels of the host.
+    let _aborted = newcomer.begin_sync_from(&mut member, 2_000);
+    newcomer.merge_batches(&mut theirs, &batches, 2_000);
+    newcomer.replica.finish_receiving(&mut theirs, &covered, |_| true, |_| true, at(2_000), &mut Stats::default());
+    assert_eq!(newcomer.count(2_000), 30);
+
+    newcomer.sync_from(&mut member, 3_000);
+    assert_eq!(newcomer.count(3_000), 30);
+}
+
+#[test]
+fn next_delta_makes_up_for_a_lost_one_in_a_young_cluster_with_full_logs() {
+    let [mut peer, mut node] = cluster();
+    peer.fill_log(1_000).iter().for_each(|push| node.receive(push));
+    node.receive(&peer.change(KEY, 10, 2_000));
+    // The node acknowledges the cell of the key, and then drops it.
+    peer.replica.tick(peer.replica.log.own_version(), at(3_000), at(3_000));
+    node.fill_log(3_000);
+    let _lost = peer.change(KEY, 5, 4_000);
+    node.receive(&peer.change(KEY, 1, 4_000));
+    assert_eq!(node.count(4_000), 16);
+}
+
+#[test]
+fn newcomer_fetches_the_levels_again_only_if_a_smaller_quota_of_its_host_has_cut_them() {
+    for (used, limit, fetches_again) in [(60, 100, true), (60, 10, false), (15, 100, false)] {
+        let [mut upgraded, mut host] = cluster();
+        let mut newcomer = Node::joining(2, MAX_CELLS.into());
+        for (node, limit) in [(&mut upgraded, 100), (&mut host, 10), (&mut newcomer, limit)] {
+            node.scope = node.replica.table.scopes().get_or_add("raised", Quota::per_day(limit));
+        }
+        host.receive(&upgraded.change(KEY, used, 1_000));
+        let lacks_levels = [host, upgraded].map(|peer| {
+            newcomer.replica.learn_scopes(&peer.replica.describe_scopes(), true, at(2_000));
+            newcomer.replica.end_fetch(Some(true));
+            newcomer.replica.lacks_levels()
+        });
+        assert_eq!(lacks_levels, [fetches_again, false], "{used} of {limit}");
+    }
 }
 
 #[test]
