@@ -23,10 +23,13 @@ impl Reply {
         Self { status, head: head.into(), body: body.into() }
     }
 
+    pub(crate) fn fields(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.head.lines().filter_map(|line| line.split_once(": "))
+    }
+
     /// Returns the value of a header field. Panics if the field is repeated.
     pub(crate) fn field(&self, name: &str) -> Option<&str> {
-        let fields = self.head.lines().filter_map(|line| line.split_once(": "));
-        let mut values = fields.filter(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value);
+        let mut values = self.fields().filter(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value);
         let first = values.next();
         assert_eq!(values.next(), None, "{name} is repeated");
         first

@@ -1,19 +1,28 @@
 //! The configurations of the guide, with real proxies and curl as the client.
 
 mod balancers;
+mod configs;
 mod cors;
 mod envoy;
 mod envoys;
 mod layer;
 mod nginx;
+mod nginx_logins;
+#[cfg(unix)]
+mod outages;
 mod programs;
+mod recipes;
+mod recorder;
 mod streams;
+mod users;
+mod whole_sites;
 
 use crate::{
     curl::curl,
     support::{Folder, Server, avoid_the_end_of, unix_time},
 };
-use programs::{Kind, Port, Proxy, Service, printed, replaced};
+use configs::{below, plain_traefik, printed, read, replaced};
+use programs::{Kind, Port, Proxy, Service};
 
 const DAY: u64 = 86_400;
 
@@ -55,13 +64,10 @@ fn daily(key: &str, count: u32) -> String {
 }
 
 /// Spends the guide's ten daily searches through a proxy, and tries to get another one.
-fn limits_searches(kind: Kind) {
-    let (rules, key) = if kind == Kind::Envoy {
-        ("envoy-rules.yaml", "masked_remote_address")
-    } else {
-        ("rules.yaml", "remote_address")
-    };
-    let Site { proxy, server, _rest } = Site::start(kind, printed(rules), str::to_owned);
+fn limits_searches(kind: Kind, edit: impl Fn(&str) -> String) {
+    let rules = if kind == Kind::Envoy { "envoy-rules.yaml" } else { "rules.yaml" };
+    let key = kind.address_key();
+    let Site { proxy, server, _rest } = Site::start(kind, printed(rules), edit);
     let ask = |target: &str, options: &[&str]| curl(proxy.address(), target, options);
 
     for left in (0..10).rev() {
@@ -122,25 +128,34 @@ fn limits_searches(kind: Kind) {
 #[test]
 #[ignore = "needs nginx"]
 fn nginx_limits_searches() {
-    limits_searches(Kind::Nginx);
+    limits_searches(Kind::Nginx, |text| printed("fields.conf").to_owned() + text);
 }
 
 #[test]
 #[ignore = "needs caddy"]
 fn caddy_limits_searches() {
-    limits_searches(Kind::Caddy);
+    limits_searches(Kind::Caddy, str::to_owned);
 }
 
 #[test]
 #[ignore = "needs traefik"]
 fn traefik_limits_searches() {
-    limits_searches(Kind::Traefik);
+    limits_searches(Kind::Traefik, str::to_owned);
 }
 
 #[test]
 #[ignore = "needs envoy"]
 fn envoy_limits_searches() {
-    limits_searches(Kind::Envoy);
+    limits_searches(Kind::Envoy, str::to_owned);
+}
+
+/// Users have copied these configurations from the page of 0.1.11.
+#[test]
+#[ignore = "needs nginx, caddy and traefik"]
+fn former_configurations_still_limit_searches() {
+    limits_searches(Kind::Nginx, |_| read("tests/proxies/former/site.conf"));
+    limits_searches(Kind::Caddy, |_| read("tests/proxies/former/Caddyfile"));
+    limits_searches(Kind::Traefik, |_| plain_traefik(&read("tests/proxies/former/traefik-routes.yaml")));
 }
 
 #[test]
@@ -148,7 +163,7 @@ fn envoy_limits_searches() {
 fn caddy_limits_only_the_handlers_inside_the_route() {
     let handler = |path| format!("handle {path} {{\nrespond 204\n}}\n");
     let site = Site::start(Kind::Caddy, &daily("remote_address", 1), |text| {
-        let text = replaced(text, "reverse_proxy", &(handler("/inside") + "reverse_proxy"));
+        let text = below(text, "handle {", &handler("/inside"));
         replaced(&text, "route {", &(handler("/outside") + "route {"))
     });
     assert_eq!((site.statuses("/inside", &[]), site.statuses("/outside", &[])), ([204, 429], [204, 204]));

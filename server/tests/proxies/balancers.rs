@@ -1,8 +1,10 @@
 //! The proxies behind a load balancer, whose part curl plays.
 
 use super::{
-    Site, daily,
-    programs::{BALANCER, Kind, replaced},
+    Site,
+    configs::{MAPPING, above, replaced, with_trusted_ips},
+    daily,
+    programs::{BALANCER, Kind},
 };
 
 /// Starts a proxy with the guide's changes for one or two hops. Each client has one request.
@@ -11,16 +13,43 @@ fn site_behind(kind: Kind, hops: usize) -> Site {
     let name = format!("{kind:?}").to_lowercase();
     let row = rows.find(|row| row.to_lowercase().contains(&name) && row.ends_with("` |")).expect(&name);
     let setting = row.split('|').nth(1 + hops).unwrap().trim_matches([' ', '`']);
-    let key = if kind == Kind::Envoy { "masked_remote_address" } else { "remote_address" };
-    Site::start(kind, &daily(key, 1), |text| {
-        let mapped = text.replace("remote_address", setting);
-        match kind {
-            Kind::Nginx => replaced(&mapped, "$remote_addr", "$proxy_add_x_forwarded_for"),
-            Kind::Caddy => replaced(&mapped, "copy_headers", &format!("trusted_proxies {BALANCER}\ncopy_headers")),
-            Kind::Traefik => replaced(&mapped, "trustForwardHeader: false", "trustForwardHeader: true"),
-            Kind::Envoy => replaced(text, "xff_num_trusted_hops: 0", setting),
-        }
+    Site::start(kind, &daily(kind.address_key(), 1), |text| match kind {
+        Kind::Envoy => replaced(text, "xff_num_trusted_hops: 0", setting),
+        _ => trusting(kind, &replaced(text, "remote_address", setting)),
     })
+}
+
+/// Lets a proxy pass on the balancer's `X-Forwarded-For`.
+fn trusting(kind: Kind, text: &str) -> String {
+    match kind {
+        Kind::Nginx => replaced(text, "$remote_addr", "$proxy_add_x_forwarded_for"),
+        Kind::Caddy => above(text, "method GET", &format!("trusted_proxies {BALANCER}\n")),
+        Kind::Traefik => {
+            replaced(&with_trusted_ips(text, BALANCER), "trustForwardHeader: false", "trustForwardHeader: true")
+        }
+        Kind::Envoy => unreachable!("Envoy reads the field itself"),
+    }
+}
+
+#[test]
+#[ignore = "needs nginx, caddy and traefik"]
+fn a_client_behind_a_balancer_can_forge_only_the_host() {
+    let rule =
+        |(key, value)| format!("- {{key: {key}, value: {value}, rate_limit: {{unit: day, requests_per_unit: 5}}}}\n");
+    let items = [("path", "/login"), ("method", "PUT"), ("host", "shop")].map(rule).concat();
+    for kind in [Kind::Nginx, Kind::Caddy, Kind::Traefik] {
+        let site = Site::start(kind, &format!("domain: web\ndescriptors:\n{items}"), |text| {
+            trusting(kind, &replaced(text, MAPPING, "web/path/method/host"))
+        });
+        let served = |target, forged, options: &[&str]| {
+            let options = [&["--interface", BALANCER, "--header", forged], options].concat();
+            site.statuses::<20>(target, &options).iter().filter(|status| **status == 200).count()
+        };
+        assert_eq!(served("/login", "X-Forwarded-Uri: /", &[]), 5, "{kind:?}");
+        assert_eq!(served("/", "X-Forwarded-Method: GET", &["--request", "PUT"]), 5, "{kind:?}");
+        let expected = if kind == Kind::Nginx { 5 } else { 20 };
+        assert_eq!(served("/", "X-Forwarded-Host: other", &["--header", "Host: shop"]), expected, "{kind:?}");
+    }
 }
 
 #[test]

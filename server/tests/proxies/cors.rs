@@ -1,8 +1,10 @@
 //! Requests from pages of other origins, and their preflights.
 
 use super::{
-    Site, daily,
-    programs::{Kind, printed, replaced},
+    Site,
+    configs::{below, file, printed, replaced, with_site},
+    daily,
+    programs::Kind,
 };
 use crate::curl::curl;
 
@@ -11,25 +13,20 @@ const ORIGIN: [&str; 2] = ["--header", "Origin: https://shop.example"];
 const PREFLIGHT: [&str; 6] =
     [ORIGIN[0], ORIGIN[1], "--request", "OPTIONS", "--header", "Access-Control-Request-Method: PUT"];
 
-/// Inserts lines below the line `above`, with the indentation of the line that follows it.
-fn below(text: &str, above: &str, lines: &str) -> String {
-    let above = format!("{above}\n");
-    let rest = text.split_once(&above).expect(&above).1;
-    let indent = &rest[..rest.len() - rest.trim_start().len()];
-    let lines: String = lines.lines().map(|line| format!("{indent}{line}\n")).collect();
-    replaced(text, &above, &format!("{above}{lines}"))
-}
-
 /// Adds the guide's lines for CORS to a configuration.
 fn with_cors(kind: Kind, text: &str) -> String {
     match kind {
-        Kind::Nginx => ["location / {", "location @refused {"]
-            .iter()
-            .fold(text.to_owned(), |text, location| below(&text, location, printed("cors.conf"))),
-        Kind::Caddy => below(text, "route {", printed("cors.Caddyfile")),
-        Kind::Traefik => {
-            replaced(&below(text, "middlewares:", printed("traefik-cors.yaml")), "[peerlimit]", "[cors, peerlimit]")
+        Kind::Nginx => {
+            let include = "include peerlimit/refusal-cors.conf;";
+            below(text, "location / {", include).replace("location @site {", &format!("location @site {{ {include}"))
+                + &file("peerlimit/refusal-cors.conf", printed("cors.conf"))
         }
+        Kind::Caddy => below(text, "route {", printed("cors.Caddyfile")),
+        Kind::Traefik => replaced(
+            &below(text, "middlewares:", printed("traefik-cors.yaml")),
+            "[peerlimit@file]",
+            "[cors@file, peerlimit@file]",
+        ),
         Kind::Envoy => {
             let text = below(text, "http_filters:", printed("envoy-cors-filter.yaml"));
             below(&text, r#"domains: ["*"]"#, printed("envoy-cors.yaml"))
@@ -38,8 +35,10 @@ fn with_cors(kind: Kind, text: &str) -> String {
 }
 
 fn page_gets_its_quota_and_reads_the_refusal(kind: Kind) {
-    let key = if kind == Kind::Envoy { "masked_remote_address" } else { "remote_address" };
-    let site = Site::start(kind, &daily(key, 2), |text| with_cors(kind, text));
+    assert_page_reads_each_answer(&Site::start(kind, &daily(kind.address_key(), 2), |text| with_cors(kind, text)));
+}
+
+fn assert_page_reads_each_answer(site: &Site) {
     for status in [200, 200, 429, 429] {
         let preflight = curl(site.proxy.address(), "/", &PREFLIGHT);
         assert!(matches!(preflight.status, 200 | 204) && preflight.body.is_empty(), "{preflight:?}");
@@ -59,6 +58,9 @@ fn page_gets_its_quota_and_reads_the_refusal(kind: Kind) {
 #[ignore = "needs nginx"]
 fn nginx_answers_preflights() {
     page_gets_its_quota_and_reads_the_refusal(Kind::Nginx);
+    assert_page_reads_each_answer(&Site::start(Kind::Nginx, &daily("remote_address", 2), |text| {
+        with_cors(Kind::Nginx, &with_site(text, printed("login.conf")))
+    }));
 }
 
 #[test]

@@ -6,8 +6,10 @@ use tonic::{Code, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use super::{
-    Site, daily,
-    programs::{Kind, printed, replaced},
+    Site,
+    configs::{printed, replaced},
+    daily,
+    programs::Kind,
 };
 use crate::{
     curl::curl,

@@ -6,13 +6,16 @@ use std::{
     thread,
 };
 
-use axum::routing::post;
+use axum::{extract::ConnectInfo, routing::post};
 use peerlimit::{
     Limiter, Quota,
     http::{RateLimitLayer, key},
 };
 
-use super::programs::{Kind, Proxy, Service, replaced};
+use super::{
+    configs::{plain_traefik, read, replaced, with_trusted_ips},
+    programs::{BALANCER, Kind, Proxy, Service},
+};
 use crate::{curl::curl, support::PATIENCE};
 
 const GUIDE: &str = include_str!("../../../src/guide/middleware.md");
@@ -92,12 +95,42 @@ fn refused_uploads_fail_no_other_request_through_caddy() {
 #[ignore = "needs traefik"]
 fn refused_uploads_fail_no_other_request_through_traefik() {
     let service = Service::with_routes(limited());
-    let routes = format!(
-        "http:\n  routers: {{ app: {{ rule: 'PathPrefix(`/`)', service: app }} }}\n  \
-         services: {{ app: {{ loadBalancer: {{ servers: [url: 'http://{}'] }} }} }}\n",
-        service.address
-    );
-    upload_beside_another_customer(&Proxy::start_with(Kind::Traefik, |_| routes));
+    upload_beside_another_customer(&Proxy::start_with(Kind::Traefik, |_| traefik_for(&service)));
+}
+
+fn traefik_for(service: &Service) -> String {
+    let routes = read("tests/proxies/sites/traefik-routes.yaml");
+    plain_traefik(&replaced(&routes, "127.0.0.1:3000", &service.address.to_string()))
+}
+
+#[test]
+#[ignore = "needs caddy and traefik"]
+fn clients_of_a_cdn_get_their_own_quota_if_the_proxy_trusts_it() {
+    for (kind, setting) in [(Kind::Caddy, "`trusted_proxies`"), (Kind::Traefik, "`forwardedHeaders.trustedIPs`")] {
+        assert!(GUIDE.contains(setting), "the guide must name {setting}");
+        for (trusted, expected) in [("127.0.0.7", 5), (BALANCER, 40)] {
+            let by_client = key::peer_addr_from(|ConnectInfo(addr): &ConnectInfo<SocketAddr>| addr.ip())
+                .behind(key::TrustedProxies::hops(2), key::ForwardedHeader::XForwardedFor);
+            let layer = RateLimitLayer::new(Limiter::local(Quota::per_day(5)), by_client);
+            let service = Service::with_routes(Router::new().fallback("hello").layer(layer));
+            let proxy = Proxy::start_with(kind, |listen| match kind {
+                Kind::Traefik => with_trusted_ips(&traefik_for(&service), trusted),
+                _ => format!(
+                    ":{} {{\nreverse_proxy {} {{\ntrusted_proxies {trusted}\n}}\n}}\n",
+                    listen.port(),
+                    service.address
+                ),
+            });
+            let status = |list: String| {
+                curl(proxy.address(), "/", &["--interface", BALANCER, "--header", &format!("X-Forwarded-For: {list}")])
+                    .status
+            };
+            let clients = (0..40).map(|client| status(format!("192.0.2.{client}")));
+            assert_eq!(clients.filter(|status| *status == 200).count(), expected, "{kind:?}");
+            let forged = [1, 2, 3, 4, 5].map(|number| status(format!("198.51.100.{number}, 192.0.2.0")));
+            assert_eq!(forged[4], 429, "{kind:?}");
+        }
+    }
 }
 
 #[test]

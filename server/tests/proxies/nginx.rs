@@ -3,10 +3,15 @@
 use std::{collections::HashSet, fs};
 
 use super::{
-    Site, daily,
-    programs::{Kind, printed, replaced},
+    Site,
+    configs::{below, printed, replaced},
+    daily,
+    programs::Kind,
 };
-use crate::{curl::curl, support::Folder};
+use crate::{
+    curl::curl,
+    support::{Folder, eventually},
+};
 
 /// Starts a site that admits two requests of each client, and has `settings` in its `server`.
 fn start(settings: &str, edit: impl Fn(&str) -> String) -> Site {
@@ -22,7 +27,8 @@ fn the_limit_holds_under_the_settings_of_a_site() {
     for settings in [
         "proxy_cache site; proxy_cache_valid any 10m; proxy_ignore_headers Cache-Control;",
         "proxy_intercept_errors on; error_page 403 = /sorry; location = /sorry { return 200; }",
-        "satisfy any; allow 127.0.0.0/8;",
+        "rewrite ^ /index.php last;",
+        "if ($uri !~ ^/(login)?$) { return 200; }",
     ] {
         assert_eq!(start(settings, str::to_owned).statuses("/login", &["--data", "a"]), [200, 200, 429], "{settings}");
     }
@@ -48,22 +54,44 @@ fn a_location_may_allow_large_bodies() {
 
 #[test]
 #[ignore = "needs nginx"]
-fn a_login_and_the_limit_apply_together() {
-    let folder = Folder::new();
-    let users = folder.write("users", "ann:{PLAIN}secret\n");
-    let basic = format!("satisfy any; deny all; auth_basic site; auth_basic_user_file {};", users.display());
-    let session = "auth_request /session; location = /session { internal; proxy_pass http://127.0.0.1:3000; }";
-    for (settings, login) in [(&*basic, ["--user", "ann:secret"]), (session, ["--header", "Cookie: ann"])] {
-        let site = start(settings, |text| {
-            let (start, end) = (text.find("location / {").unwrap(), text.find("location = /_peerlimit").unwrap());
-            [&text[..start], printed("login.conf"), &text[end..]].concat()
-        });
-        assert_eq!(site.statuses("/", &["--interface", "127.0.0.2"]), [401, 401, 429], "{settings}");
-        let reply = curl(site.proxy.address(), "/", &login);
-        assert!(reply.body == "hello" && reply.field("ratelimit").unwrap().contains(";r=1;"), "{reply:?}");
-        assert_eq!(site.statuses("/", &login), [200, 429], "{settings}");
+fn each_location_of_the_page_is_limited() {
+    let site = start("", str::to_owned);
+    assert_eq!(
+        ["/api/login", "/", "/api/login", "/"].map(|target| site.statuses(target, &[])),
+        [[200], [200], [429], [429]]
+    );
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn the_log_reveals_a_forgotten_location() {
+    let locations = "location /forgotten { proxy_pass http://127.0.0.1:3000; } location /files {}";
+    let site = start(locations, |text| replaced(printed("check.conf"), "/var/log/nginx/", "") + text);
+    assert_eq!(site.statuses("/api/", &[]), [200, 200, 429]);
+    assert_eq!(["/files", "/forgotten"].map(|target| site.statuses(target, &[])), [[404], [200]]);
+    eventually("the last line", || site.proxy.read("peerlimit.log").contains("/forgotten"));
+    let log = site.proxy.read("peerlimit.log");
+    let reported: Vec<_> = log.lines().filter(|line| !line.starts_with("- ")).collect();
+    assert_eq!(reported, ["UNLIMITED 127.0.0.1 GET /forgotten HTTP/1.1"]);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn a_refusal_after_an_error_page_needs_recursive_error_pages() {
+    for (setting, refusal) in [("off", 403), ("on", 429)] {
+        let files = format!("location /files {{ error_page 404 = /api/; recursive_error_pages {setting}; }}");
+        assert_eq!(start(&files, str::to_owned).statuses("/files", &[]), [200, 200, refusal]);
     }
-    assert_eq!(start(&basic.replace("deny all;", ""), str::to_owned).statuses("/", &[]), [401], "the first recipe");
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn a_refusal_stands_if_an_error_page_leads_to_the_service() {
+    let site = start("", |text| below(text, "location / {", "error_page 403 = /api/; recursive_error_pages on;"));
+    assert_eq!(site.statuses("/", &[]), [200, 200]);
+    let refused = curl(site.proxy.address(), "/", &[]);
+    assert!(refused.status == 429 && refused.retry_after() <= super::DAY, "{refused:?}");
+    assert_eq!(site.server.metric(r#"peerlimit_server_requests_total{outcome="refused"}"#), Some(1.0));
 }
 
 #[test]

@@ -3,18 +3,20 @@
 use std::{
     fs::{self, File},
     net::{Ipv4Addr, SocketAddr},
-    process::{Child, Command, Stdio},
+    process::{Child, Command, Output, Stdio},
     thread,
 };
 
 use axum::{
     Router,
     http::{HeaderMap, StatusCode},
+    response::{IntoResponse as _, Response},
     routing::any,
 };
 use socket2::{Domain, Socket, Type};
 use tokio::{net::TcpListener, runtime::Runtime};
 
+use super::configs::{replaced, split, standard};
 use crate::{
     curl::curl,
     support::{Folder, eventually},
@@ -22,19 +24,6 @@ use crate::{
 
 /// The address from which a load balancer connects.
 pub(super) const BALANCER: &str = "127.0.0.8";
-
-/// Returns the code block of the guide that has the given title.
-pub(super) fn printed(title: &str) -> &'static str {
-    let (_, rest) = include_str!("../../docs/proxies.md").split_once(&format!(" title=\"{title}\"\n")).expect(title);
-    rest.split_once("```").unwrap().0
-}
-
-/// Replaces a part of a configuration, which must exist.
-#[track_caller]
-pub(super) fn replaced(text: &str, old: &str, new: &str) -> String {
-    assert!(text.contains(old), "no {old:?} in {text}");
-    text.replace(old, new)
-}
 
 /// A loopback port that belongs to one test, also while no program listens on it.
 ///
@@ -59,26 +48,20 @@ impl Port {
 }
 
 /// The service behind the proxies. It answers with `hello` and the request's body, and with 403 under `/private`.
-/// `/session` demands the cookie `ann`, and `/answer` has the cost 600. `/stream` sends events.
+/// `/session` is a login service, `/gone` does not exist, and `/answer` has the cost 600. `/stream` sends events.
 pub(super) struct Service {
     pub(super) address: SocketAddr,
-    _runtime: Runtime,
+    pub(super) runtime: Runtime,
 }
 
 impl Service {
     pub(super) fn start() -> Self {
         let routes = Router::new()
             .route("/private", any(StatusCode::FORBIDDEN))
-            .route(
-                "/session",
-                any(async |fields: HeaderMap| {
-                    if fields.get("cookie").is_some_and(|it| it == "ann") {
-                        StatusCode::OK
-                    } else {
-                        StatusCode::UNAUTHORIZED
-                    }
-                }),
-            )
+            .route("/gone", any(StatusCode::NOT_FOUND))
+            .route("/session", any(session))
+            // Envoy appends the path of the request.
+            .route("/session/", any(session))
             .route("/answer", any([("x-cost", "600")]))
             .route("/stream", any(super::streams::respond))
             .fallback(async |body: String| format!("hello{body}"));
@@ -90,8 +73,17 @@ impl Service {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).unwrap();
         let address = listener.local_addr().unwrap();
-        runtime.spawn(axum::serve(listener, routes).into_future());
-        Self { address, _runtime: runtime }
+        runtime.spawn(axum::serve(listener, routes.into_make_service_with_connect_info::<SocketAddr>()).into_future());
+        Self { address, runtime }
+    }
+}
+
+/// Demands a cookie, and names it as the user. The cookie `guest` passes without a name.
+async fn session(fields: HeaderMap) -> Response {
+    match fields.get("cookie") {
+        None => StatusCode::UNAUTHORIZED.into_response(),
+        Some(cookie) if cookie == "guest" => StatusCode::OK.into_response(),
+        Some(cookie) => [("x-user", cookie.clone())].into_response(),
     }
 }
 
@@ -101,6 +93,15 @@ pub(super) enum Kind {
     Caddy,
     Traefik,
     Envoy,
+}
+
+impl Kind {
+    pub(super) const ALL: [Self; 4] = [Self::Nginx, Self::Caddy, Self::Traefik, Self::Envoy];
+
+    /// Returns the key under which the proxy sends the client's address.
+    pub(super) fn address_key(self) -> &'static str {
+        if self == Self::Envoy { "masked_remote_address" } else { "remote_address" }
+    }
 }
 
 /// A running proxy. Dropping it kills the process.
@@ -144,6 +145,11 @@ impl Proxy {
     pub(super) fn address(&self) -> SocketAddr {
         self.port.address()
     }
+
+    /// Returns a file that the proxy has written.
+    pub(super) fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.folder.path().join(name)).unwrap()
+    }
 }
 
 impl Drop for Proxy {
@@ -163,16 +169,14 @@ fn config(
     service: SocketAddr,
     edit: &dyn Fn(&str) -> String,
 ) -> String {
-    let adapt = |config: &str, changes: &[(&str, String)]| {
-        changes.iter().fold(edit(config), |text, (old, new)| replaced(&text, old, new))
+    let adapt = |changes: &[(&str, String)]| {
+        changes.iter().fold(edit(&standard(kind)), |text, (old, new)| replaced(&text, old, new))
     };
     let [limiter_at, service_at] = [("127.0.0.1:8080", limiter.to_string()), ("127.0.0.1:3000", service.to_string())];
     match kind {
-        Kind::Nginx => {
-            adapt(printed("site.conf"), &[("listen 8000", format!("listen {listen}")), limiter_at, service_at])
-        }
-        Kind::Caddy => adapt(printed("Caddyfile"), &[(":8000", format!(":{}", listen.port())), limiter_at, service_at]),
-        Kind::Traefik => adapt(printed("traefik-routes.yaml"), &[limiter_at, service_at]),
+        Kind::Nginx => adapt(&[("listen 8000", format!("listen {listen}")), limiter_at, service_at]),
+        Kind::Caddy => adapt(&[(":8000", format!(":{}", listen.port())), limiter_at, service_at]),
+        Kind::Traefik => adapt(&[limiter_at, service_at]),
         Kind::Envoy => {
             let at = |address: SocketAddr| format!("{}, port_value: {}", address.ip(), address.port());
             let changes = [
@@ -180,21 +184,34 @@ fn config(
                 ("127.0.0.1, port_value: 8081", at(limiter)),
                 ("127.0.0.1, port_value: 3000", at(service)),
             ];
-            adapt(include_str!("../../examples/envoy.yaml"), &changes)
+            adapt(&changes)
         }
     }
 }
 
+/// Runs a shell command, in which `nginx` has the given configuration.
+pub(super) fn shell_with_nginx(config: &str, script: &str) -> Output {
+    let (folder, port) = (Folder::new(), Port::reserve());
+    let config = replaced(config, "listen 8000", &format!("listen {}", port.address()));
+    let nginx = command(Kind::Nginx, &folder, port.address(), &config);
+    let script = replaced(script, "nginx -", r#"nginx "$@" -"#);
+    Command::new("sh").args(["-c", &script, "-"]).args(nginx.get_args()).output().unwrap()
+}
+
 /// Writes a configuration, and returns the command that runs it. Turns off all that would contact other hosts.
-fn command(kind: Kind, folder: &Folder, listen: SocketAddr, site: &str) -> Command {
+fn command(kind: Kind, folder: &Folder, listen: SocketAddr, config: &str) -> Command {
+    let (site, files) = split(config);
+    for (name, content) in files {
+        folder.write(name, content);
+    }
     let mut command = Command::new(format!("{kind:?}").to_lowercase());
     match kind {
         Kind::Nginx => {
             let folders =
                 ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|name| format!("{name}_temp_path {name};"));
             let main = "daemon off; master_process off; pid nginx.pid; events {}";
-            let file =
-                folder.write("nginx.conf", format!("{main} http {{ access_log off; {} {site} }}", folders.concat()));
+            let file = folder
+                .write("nginx.conf", format!("{main} http {{ access_log access.log; {} {site} }}", folders.concat()));
             command.args(["-e", "stderr", "-p"]).arg(folder.path()).arg("-c").arg(file)
         }
         Kind::Caddy => {
@@ -202,14 +219,12 @@ fn command(kind: Kind, folder: &Folder, listen: SocketAddr, site: &str) -> Comma
             command.args(["run", "--config", "Caddyfile"])
         }
         Kind::Traefik => {
-            folder.write("routes.yaml", site);
-            let settings = format!(
-                "global: {{ checkNewVersion: false, sendAnonymousUsage: false }}\n\
-                 entryPoints: {{ web: {{ address: '{listen}', forwardedHeaders: {{ trustedIPs: [{BALANCER}] }} }} }}\n\
-                 providers: {{ file: {{ filename: routes.yaml }} }}\n"
-            );
+            folder.write("dynamic/routes.yaml", site);
+            let settings = fs::read_to_string(folder.path().join("static.yaml")).unwrap();
+            let settings = replaced(&settings, ":8000", &listen.to_string())
+                + "global: { checkNewVersion: false, sendAnonymousUsage: false }\n";
             // Without this option, Traefik would prefer a file of the host.
-            command.arg("--configFile").arg(folder.write("settings.yaml", settings))
+            command.arg("--configFile").arg(folder.write("static.yaml", settings))
         }
         Kind::Envoy => {
             folder.write("envoy.yaml", site);

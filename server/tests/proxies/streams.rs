@@ -19,8 +19,9 @@ use tokio::sync::mpsc;
 
 use super::{
     Site,
+    configs::{printed, replaced},
     envoy::with_settings,
-    programs::{Kind, printed, replaced},
+    programs::Kind,
 };
 use crate::support::{PATIENCE, eventually};
 

@@ -1,0 +1,78 @@
+//! The rules that the pages teach, and the check with `top`.
+
+use super::{
+    Site,
+    configs::{MAPPING, above, printed, replaced},
+    daily,
+    programs::Kind,
+};
+use crate::support::avoid_the_end_of;
+
+#[test]
+#[ignore = "needs nginx, caddy, traefik and envoy"]
+fn a_login_with_a_form_allows_five_attempts() {
+    let flags: Vec<_> = printed("login-server.sh").split_whitespace().skip(2).collect();
+    for kind in Kind::ALL {
+        let rules = replaced(printed("login-form-rules.yaml"), "remote_address", kind.address_key());
+        let site = Site::start_with(kind, &rules, &flags, |text| {
+            if kind != Kind::Envoy {
+                return replaced(text, MAPPING, printed("login-form-mapping").trim());
+            }
+            let path = "- generic_key: { descriptor_key: path, descriptor_value: /login }\n";
+            let action = printed("login-form-action.yaml");
+            above(&replaced(&replaced(text, "/search", "/login"), path, action), action, path)
+        });
+        for status in [200, 200, 200, 200, 200, 429, 429] {
+            assert_eq!(site.statuses("/login", &[]), [200], "{kind:?}");
+            assert_eq!(site.statuses("/login", &["--data", "password=a"]), [status], "{kind:?}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn exempt_files_spend_no_other_limit() {
+    let rules = replaced(printed("rules.yaml"), "minute, requests_per_unit: 100", "day, requests_per_unit: 1");
+    let site = Site::start(Kind::Nginx, &above(&rules, "- key: path", printed("assets-rule.yaml")), str::to_owned);
+    assert_eq!((site.statuses("/static/a.css", &[]), site.statuses("/", &[])), ([200; 3], [200, 429]));
+    assert_eq!(site.statuses("/static/../a", &[]), [400]);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn a_shadow_rule_keeps_the_real_limit_only_under_a_second_key() {
+    for (key, last) in [("remote_address", 200), ("trial", 429)] {
+        let shadow = "value: 127.0.0.0/8, shadow_mode: true, rate_limit: {unit: day, requests_per_unit: 1}";
+        let rules = daily("remote_address", 2) + &format!("- {{key: {key}, {shadow}}}\n");
+        let mapping = "web/remote_address/trial=remote_address";
+        let site = Site::start(Kind::Nginx, &rules, |text| replaced(text, MAPPING, mapping));
+        assert_eq!(site.statuses("/", &[]), [200, 200, last], "{key}");
+    }
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn a_field_with_an_underscore_needs_a_setting_in_nginx() {
+    for (setting, expected) in [("", [[200], [429]]), ("underscores_in_headers on;", [[200], [200]])] {
+        // The start of the proxy spends one request of `-`.
+        let site = Site::start(Kind::Nginx, &daily("api_key", 2), |text| {
+            setting.to_owned() + &replaced(text, MAPPING, "web/header:api_key")
+        });
+        assert_eq!(["api_key: a", "api_key: b"].map(|field| site.statuses("/", &["--header", field])), expected);
+    }
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn top_reveals_a_missing_user_and_a_path_without_a_rule() {
+    avoid_the_end_of(3_600);
+    let words = |title| printed(title).split_whitespace().take_while(|word| *word != "--admin").collect::<Vec<_>>();
+    let site = Site::start_with(Kind::Nginx, printed("rules.yaml"), &words("server.sh")[2..], |text| {
+        replaced(text, MAPPING, &format!("{MAPPING}/user=header:x-user"))
+    });
+    assert_eq!(["/search", "/api/search"].map(|target| site.statuses(target, &[])), [[200]; 2]);
+    let top = site.server.command(&words("top.sh")[1..]);
+    let row = |entry| top.lines().find(|row| row.contains(entry)).expect(&top);
+    assert!(row("path=/api/search").contains(" none ") && row("path=/search").contains("10 per day"), "{top}");
+    assert!(top.contains("user=-"), "{top}");
+}
