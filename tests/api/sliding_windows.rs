@@ -235,6 +235,19 @@ fn spent_key_stays_spent_when_the_clock_jumps() {
     }
 }
 
+#[test]
+fn reset_after_covers_the_permits_from_after_the_clock_was_set_back() {
+    let (limiter, clock) = limiter_at(Quota::per_sliding(100, PERIOD), MARCH);
+    assert!(limiter.check_n("ann", 60).allowed);
+    clock.advance(SEGMENT * 3);
+    clock.set_date(UNIX_EPOCH + MARCH - DAY);
+    let reset_after = limiter.check_n("ann", 40).reset_after;
+    clock.advance(reset_after - secs(1));
+    assert_eq!(limiter.usage("ann").used, 40);
+    clock.advance(secs(1));
+    assert_eq!(limiter.usage("ann").used, 0);
+}
+
 #[tokio::test]
 async fn priorities_waits_and_other_limits_see_all_segments() {
     let (limiter, clock) = limiter_at(Quota::per_day(9), MARCH);

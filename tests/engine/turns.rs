@@ -4,6 +4,7 @@ use peerlimit::{Op, gossip::wire::OwnerRequest};
 
 use super::{
     counts::addrs,
+    exact::{NodeRequests as _, Requests as _, has_tag},
     networks::{Deployment as _, daily},
     *,
 };
@@ -33,6 +34,21 @@ fn turns_at_once(net: &mut Net, key: u8) -> usize {
 fn owner_that_lacks_the_scope_keeps_the_only_line() {
     let mut net = Net::seeded(4);
     (0..20).for_each(|key| assert_eq!(turns_at_once(&mut net, key), 1, "key {key}"));
+}
+
+#[test]
+fn owner_learns_the_scope_of_a_line_although_its_first_description_is_lost() {
+    let mut net = Net::seeded(2);
+    let key = net.key_of(1);
+    let turn = OwnerRequest { op: Op::Peek, is_turn: true, ..net.nodes[0].request_in_new_scope(key) };
+    net.wire = |_, frame| if has_tag(frame, Tag::Handover) { Vec::new() } else { vec![frame.clone()] };
+    let knows_scope = [1, 2].map(|id| {
+        net.nodes[0].engine.handle_request(net.now, RequestId(id), turn, Duration::from_millis(200));
+        net.wait(5);
+        net.wire = |_, frame| vec![frame.clone()];
+        net.nodes[1].table.scopes().find(turn.scope).is_some()
+    });
+    assert_eq!(knows_scope, [false, true]);
 }
 
 #[test]

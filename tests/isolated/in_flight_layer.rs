@@ -78,6 +78,21 @@ async fn slot_is_free_before_the_last_frame_is_sent() {
     }
 }
 
+#[tokio::test]
+async fn finished_future_holds_no_slot_although_its_service_has_kept_the_request() {
+    let limit = exports(1);
+    let service = service_fn(|request: Request<Body>| {
+        std::future::poll_fn(move |_| {
+            assert_eq!(request.method(), Method::GET);
+            std::task::Poll::Ready(Ok::<_, Infallible>(Response::new(Body::default())))
+        })
+    });
+    let mut service = by_user(&limit).insert_slot().layer(service);
+    let mut future = std::pin::pin!(tower::Service::call(service.ready().await.unwrap(), ann()));
+    assert_eq!(future.as_mut().await.unwrap().status(), 200);
+    assert_eq!(limit.stats().held, 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn failure_panic_and_cancellation_release_the_slot() {
     let limit = exports(1);

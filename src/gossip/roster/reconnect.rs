@@ -80,3 +80,22 @@ impl Roster {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::gossip::tests::{Parts, addr, at};
+
+    use super::*;
+
+    #[test]
+    fn full_list_forgets_the_member_that_was_lost_first() {
+        let (_, mut peer) = Parts::new(1, &[2]).core.roster.peers.pop_first().unwrap();
+        let mut lost = Lost::default();
+        let most = Lost::MAX_ADDRESSES as u16;
+        for number in 0..=most {
+            peer.addr = addr(most - number);
+            lost.note_down(&peer, Duration::from_secs(60), at(number.into()));
+        }
+        assert!(lost.addrs().eq((0..most).map(addr)));
+    }
+}

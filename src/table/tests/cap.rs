@@ -33,6 +33,20 @@ fn cap_need_not_be_a_power_of_two() {
 }
 
 #[test]
+fn number_of_keys_stays_right_if_an_eviction_frees_no_seat_in_a_full_chain() {
+    let (table, spec) = table_of(64, false, slow());
+    let now = Timestamp::from_millis(1_000);
+    let mut keys = (0..).map(|key| digest(&spec, key));
+    keys.by_ref().take(64).for_each(|key| assert!(table.decide(&spec.meter(), key, 1, now).allowed));
+    // These keys are spent, so the table evicts the buckets of other chains for them.
+    for key in keys.filter(|key| table.index.lock(table.place(*key)).number() == 0).take(64) {
+        let _decision = table.decide(&spec.meter(), key, 10, now);
+    }
+    let stored = (0..).map_while(|home| table.keys_of(home)).flatten().count() as u64;
+    assert_eq!((table.stats().keys, stored), (63, 63));
+}
+
+#[test]
 #[ignore = "a flood"]
 fn updates_from_peers_respect_max_keys() {
     let cap = 1 << 12;

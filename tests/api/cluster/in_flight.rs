@@ -9,7 +9,10 @@ use std::{
 };
 
 use peerlimit::{Builder, InFlight, Limiter, OnTimeout, Quota, Secrets, SlotError, StaticDiscoverer};
-use peerlimit_testkit::{virtual_net::ready_nodes, wait_async::eventually};
+use peerlimit_testkit::{
+    virtual_net::{network, ready_nodes},
+    wait_async::eventually,
+};
 use tokio::{task::JoinSet, time::timeout};
 
 /// So long that no request times out, even on a busy machine.
@@ -61,6 +64,25 @@ async fn waiting_and_cancelled_callers_share_the_limit() {
     let exports = nodes[0].1.max_wait(PATIENCE);
     let _both = (exports.acquire("acme").await.unwrap(), exports.acquire("acme").await.unwrap());
     assert!(matches!(nodes[1].1.acquire("acme").await, Err(SlotError::Busy { limit: 2, .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn distant_newcomer_takes_over_more_slots_than_fit_into_a_datagram() {
+    let network = network();
+    // An owner repeats its inquiry before the holder's first datagrams are acknowledged.
+    network.set_delay_millis(150..=150);
+    let (holder, seed) = network.start(builder()).await;
+    let (_holder, on_holder) = with_exports(holder, 1);
+    let mut slots = Vec::new();
+    for key in 0..120 {
+        slots.push(on_holder.acquire([key]).await.unwrap());
+    }
+    let (_newcomer, on_newcomer) = with_exports(network.start(builder().discover(vec![seed.addr()])).await.0, 1);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    for key in 0..10 {
+        assert!(matches!(on_newcomer.acquire([key]).await, Err(SlotError::Busy { .. })), "key {key}");
+        let _slot = on_newcomer.acquire([200 + key]).await.unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]

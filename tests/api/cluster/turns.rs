@@ -115,6 +115,27 @@ async fn cost_beyond_the_rest_of_a_window_holds_up_no_other_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn costly_call_keeps_its_place_while_a_sliding_window_refills() {
+    const PERIOD: Duration = Duration::from_secs(60);
+    let [costly, cheap] = cluster(Quota::per_sliding(10, PERIOD)).await;
+    // The permits return one at a time, so a cheap call always fits first.
+    for _ in 0..10 {
+        assert!(cheap.allow("api"));
+        tokio::time::sleep(PERIOD / 10).await;
+    }
+    let calls = async {
+        for _ in 0..5 {
+            cheap.until_ready("api").await.unwrap();
+        }
+    };
+    tokio::select! {
+        biased;
+        waited = costly.until_ready_n("api", 3, Wait::FOREVER) => waited.unwrap(),
+        () = calls => panic!("the cheap calls have overtaken the costly one"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn caller_with_many_permits_or_no_runtime_takes_no_turn() {
     let [node, _peer] = cluster(Quota::per_calendar(1_000_000, Window::Year)).await;
     let first_poll = || pin!(node.until_ready("api")).poll(&mut Context::from_waker(Waker::noop()));

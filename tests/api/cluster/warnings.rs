@@ -197,6 +197,71 @@ async fn stop_does_not_warn_of_counts_that_are_kept_elsewhere() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lasting_problem_is_logged_when_it_begins_and_when_it_ends() {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let next_lines = async || {
+        tokio::time::sleep(Duration::from_secs(90)).await;
+        let text = log.take();
+        text.lines().filter(|line| line.contains("silent_addresses")).map(str::to_owned).collect::<Vec<_>>()
+    };
+    let network = network();
+    let late = network.process();
+    let _node = network.start(Limiter::builder(DAILY).discover(vec![late.addr()])).await;
+    let lines = next_lines().await;
+    assert!(matches!(&*lines, [line] if line.contains("WARN")), "{lines:#?}");
+
+    let _peer = late.start(Limiter::builder(DAILY)).await;
+    let lines = next_lines().await;
+    assert!(matches!(&*lines, [line] if line.contains("problem has ended")), "{lines:#?}");
+}
+
+#[test]
+fn drop_warns_of_unshared_admissions_only_if_the_runtime_has_ended_before_the_close() {
+    for (is_closed, is_used, warnings) in [(false, true, 1), (false, false, 0), (true, true, 0)] {
+        let log = Log::default();
+        let _capture = log.capture_thread();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let node = runtime.block_on(Limiter::builder(DAILY).bind(([127, 0, 0, 1], 0).into()).start()).unwrap();
+        runtime.block_on(node.ready());
+        if is_closed {
+            runtime.block_on(node.close());
+        }
+        drop(runtime);
+        if is_used {
+            assert!(node.allow("ann"));
+        }
+        drop(node);
+        assert_eq!(
+            log.take().matches("outlived its runtime").count(),
+            warnings,
+            "closed: {is_closed}, used: {is_used}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn start_warns_of_a_leftover_that_it_cannot_remove() {
+    let folder = Scratch::new();
+    std::fs::write(folder.0.join("counts.tmp-0000000000000001"), "").unwrap();
+    std::fs::create_dir(folder.0.join("counts.tmp-0000000000000002")).unwrap();
+    let builder = Limiter::builder(DAILY).bind(([127, 0, 0, 1], 0).into()).snapshot_file(folder.0.join("counts"));
+    let steps = async { builder.start().await.unwrap().close().await };
+    assert_eq!(logged("cannot remove a temporary file", steps).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sync_age_grows_while_the_gossip_task_hangs() {
+    let ([node, _peer], [process, _]) = network().settled_cluster(|| Limiter::builder(DAILY)).await;
+    let sync_age = || node.health().peers[0].sync_age;
+    eventually("the nodes are in sync", || sync_age().is_some()).await;
+    process.pause();
+    let before = sync_age().unwrap();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(sync_age(), Some(before + Duration::from_secs(5)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn remedy_for_silent_addresses_names_a_wrong_port() {
     let network = network();
     let other_program = network.process();
