@@ -73,9 +73,11 @@ impl Responsiveness {
     /// a quiet scope would time out, and each node would decide alone.
     pub(super) fn probes_needed(&self, now: Timestamp) -> u32 {
         let may_be_distant = self.round_trip.is_none() && self.wait(now) < Self::LONG_ROUND_TRIP;
-        if may_be_distant || !self.is_overdue(now) {
-            return 0;
-        }
+        if may_be_distant || !self.is_overdue(now) { 0 } else { self.missing_probes() }
+    }
+
+    /// Returns the next probes towards a bypass, even if the peer is not overdue.
+    pub(super) fn missing_probes(&self) -> u32 {
         (Self::BYPASS_AFTER - 1).saturating_sub(self.unanswered).min(Self::MAX_PROBES)
     }
 

@@ -88,6 +88,8 @@ impl Batch {
     pub(super) const SENDS: u32 = 8;
     /// How many times a withdrawal is sent, in case of packet loss.
     const WITHDRAWALS: u32 = 4;
+    /// From this timeout on, an owner that has been silent for half of it is more likely dead than far away.
+    const LONG_TIMEOUT: Duration = Duration::from_millis(400);
 
     pub(super) fn new(kind: BatchKind, calls: Vec<Call>, now: Timestamp) -> Self {
         Self { kind, calls, progress: Progress::Collecting, sent: now, due: now, may_overtake_refund: false }
@@ -142,6 +144,19 @@ impl Batch {
             return None;
         }
         self.exact_call().map(Call::probe)
+    }
+
+    /// Returns how many copies of the [probe](Self::probe) to send beside the latest datagram.
+    pub(super) fn probes_needed(&self, owner: &Responsiveness, now: Timestamp) -> u32 {
+        // A later owner has only a part of the timeout, and may need that for a recall.
+        let is_first_owner = self.kind.timeout >= self.calls[0].timeout;
+        if is_first_owner && self.kind.timeout >= Self::LONG_TIMEOUT && self.sends() > Self::SENDS / 2 {
+            // The owner's last round trip may have included a pause. It would then be overdue too late for a bypass,
+            // and each node would decide alone.
+            owner.missing_probes()
+        } else {
+            owner.probes_needed(now)
+        }
     }
 
     /// Returns whether the answers show if the owner performs the ordinary requests of a scope.
@@ -336,6 +351,20 @@ mod tests {
         owner.note_recall(at(0));
         let batch = after_sends(BatchKind { timeout: ordinary().timeout / 2, ..ordinary() }, 4);
         assert_eq!([39, 40].map(|now| batch.next_step(Some(&owner), at(now))), [Step::Ask, Step::Bypass]);
+    }
+
+    #[test]
+    fn slow_owner_gets_probes_only_in_the_second_half_of_a_whole_long_timeout() {
+        let mut owner = Responsiveness::default();
+        owner.note_round_trip(Duration::from_secs(1));
+        for (whole, left, probes) in [(400, 400, [0, 4]), (399, 399, [0, 0]), (1_000, 500, [0, 0])] {
+            let needed = [4, 5].map(|sends| {
+                let mut batch = after_sends(BatchKind { timeout: Duration::from_millis(left), ..ordinary() }, sends);
+                batch.calls[0].timeout = Duration::from_millis(whole);
+                batch.probes_needed(&owner, batch.due())
+            });
+            assert_eq!(needed, probes, "{left} of {whole} ms");
+        }
     }
 
     #[test]
