@@ -241,10 +241,36 @@ impl Membership {
         while self.io.next_forgotten().is_some_and(|deadline| deadline <= now) {
             due.extend(self.io.down.pop_front().map(|(_, id)| Timer::RemoveDown(id)));
         }
+        let is_gossip_due = due.iter().any(|timer| matches!(timer, Timer::PeriodicGossip(_)));
         for timer in due {
             if !self.is_refuted(&timer) {
                 self.run(now, "handle a timer", |foca, io| foca.handle_timer(timer, io));
             }
+        }
+        if is_gossip_due {
+            self.ping_suspects(now);
+        }
+    }
+
+    /// Sends each member that this node is about to declare down a ping with that suspicion. The answer refutes it.
+    ///
+    /// foca gossips a suspicion for only about a second, so a member that is cut off meanwhile would never receive it.
+    /// This is the buddy system of Lifeguard (Dadgar et al. 2018).
+    fn ping_suspects(&mut self, now: Timestamp) {
+        // Each missed probe starts a timer, so one member can have several.
+        let mut suspects = BTreeMap::new();
+        for timer in self.io.timers.waiting.values() {
+            if let Timer::ChangeSuspectToDown { member_id: id, incarnation, .. } = timer
+                && !self.is_refuted(timer)
+            {
+                suspects.insert(id.addr, MemberUpdate::new(id.clone(), *incarnation, foca::State::Suspect));
+            }
+        }
+        for (addr, suspicion) in suspects {
+            self.run(now, "ping a suspect", |foca, io| {
+                io.sends.push((addr, encode_ping(foca.identity(), &suspicion)?));
+                Ok(())
+            });
         }
     }
 
@@ -290,6 +316,20 @@ impl Membership {
     }
 }
 
+/// Returns a ping that carries one update to the member that it describes. foca has no call for this message.
+fn encode_ping(src: &Identity, update: &MemberUpdate) -> Result<Vec<u8>, foca::Error> {
+    const UPDATES: u16 = 1;
+    // Incarnation 0 overrides nothing that the member knows of this node. Any probe number is safe, because an ack
+    // counts only for a probe of its sender.
+    let message = foca::Message::Ping(0);
+    let header = foca::Header { src: src.clone(), src_incarnation: 0, dst: update.id().clone(), message };
+    let mut body = Vec::new();
+    SwimCodec.encode_header(&header, &mut body).map_err(|error| foca::Error::Encode(error.into()))?;
+    body.extend(UPDATES.to_be_bytes());
+    SwimCodec.encode_member(update, &mut body).map_err(|error| foca::Error::Encode(error.into()))?;
+    Ok(body)
+}
+
 /// How many times each membership update is gossiped. foca's LAN preset would choose only 2 to 5 times for a small
 /// cluster. At 10 % packet loss, one in a few hundred suspected members would then miss the suspicion, and be declared
 /// down although it is alive. So all clusters use the preset's value for a thousand members.
@@ -320,18 +360,54 @@ fn foca_config(config: &EngineConfig) -> foca::Config {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of foca's timers: no timer is lost, and late timers are delivered in the order that foca needs.
-
-    use foca::Timer;
+    use crate::gossip::{
+        tests::{Parts, at},
+        wire::read_swim_header,
+    };
 
     use super::*;
 
-    fn at(millis: u64) -> Timestamp {
-        Timestamp::from_millis(millis)
-    }
-
     fn member() -> Identity {
         Identity::unknown(SocketAddr::from(([10, 0, 0, 9], 1)))
+    }
+
+    /// Returns two nodes that know each other.
+    fn pair() -> [Membership; 2] {
+        let [mut node, mut peer] = [1, 2].map(|own| Parts::new(own, &[]).core.roster.membership);
+        node.learn(at(0), vec![MemberUpdate::alive(peer.identity().clone())]);
+        peer.learn(at(0), vec![MemberUpdate::alive(node.identity().clone())]);
+        [node, peer]
+    }
+
+    /// Runs the timers up to this millisecond, and returns the pings for suspects.
+    fn pings_until(node: &mut Membership, millis: u64) -> Vec<Vec<u8>> {
+        while let Some(now) = node.next_timeout().filter(|now| *now <= at(millis)) {
+            node.handle_timeout(now);
+        }
+        let bodies = node.take_sends().into_iter().map(|(_, body)| body);
+        // foca's own probes begin with number 1.
+        bodies.filter(|body| read_swim_header(body).unwrap().message == foca::Message::Ping(0)).collect()
+    }
+
+    #[test]
+    fn foca_reads_the_suspicion_in_a_ping_and_refutes_it_with_its_ack() {
+        let [mut node, mut peer] = pair();
+        let ping = pings_until(&mut node, 4_500).pop().unwrap();
+        assert_eq!(node.members().next().unwrap().state, MemberState::Suspect);
+        peer.handle_data(at(4_500), &ping).unwrap();
+        let (_, ack) = peer.take_sends().pop().unwrap();
+        assert_eq!(read_swim_header(&ack).unwrap().message, foca::Message::Ack(0));
+        node.handle_data(at(4_500), &ack).unwrap();
+        assert_eq!(pings_until(&mut node, 5_500).len(), 0);
+        assert_eq!(node.members().next().unwrap().state, MemberState::Alive);
+    }
+
+    #[test]
+    fn silent_member_gets_five_pings_a_second_from_its_suspicion_until_it_is_down() {
+        let [mut node, _] = pair();
+        let seconds = [1_999, 2_999, 3_999, 4_999, 5_000, 9_000];
+        let pings_and_members = seconds.map(|end| (pings_until(&mut node, end).len(), node.members().count()));
+        assert_eq!(pings_and_members, [(0, 1), (5, 1), (5, 1), (5, 1), (0, 0), (0, 0)]);
     }
 
     #[test]

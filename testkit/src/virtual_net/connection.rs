@@ -97,7 +97,9 @@ impl Way {
     }
 
     fn cut_for(&self) -> Option<Duration> {
-        self.from.network.state().cut_since(self.from.addr(), self.to).map(|since| since.elapsed())
+        let state = self.from.network.state();
+        let since = state.cut_since(self.from.addr(), self.to).or(state.cut_since(self.to, self.from.addr()));
+        since.map(|since| since.elapsed())
     }
 }
 

@@ -29,6 +29,8 @@ use process::Port;
 
 /// Each run begins at midnight UTC on 15 January 2027.
 const DATE: Duration = Duration::from_secs(1_799_971_200);
+/// How long a flapping link works.
+pub const BETWEEN_CUTS: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
 pub struct Network(Arc<Mutex<State>>);
@@ -43,6 +45,24 @@ pub struct Datagram {
     pub delay: Option<Duration>,
 }
 
+/// The datagrams of a group of hosts that a cut drops. A connection stalls in each case, since it needs both ways.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    Both,
+    Outgoing,
+    Incoming,
+}
+
+impl Direction {
+    pub const ALL: [Self; 3] = [Self::Both, Self::Outgoing, Self::Incoming];
+}
+
+struct Partition {
+    side: BTreeSet<SocketAddr>,
+    direction: Direction,
+    since: Instant,
+}
+
 type Interceptor = Box<dyn FnMut(&mut Datagram) + Send>;
 
 struct State {
@@ -52,8 +72,7 @@ struct State {
     ports: BTreeMap<SocketAddr, Weak<Port>>,
     delay_millis: RangeInclusive<u64>,
     loss: f64,
-    /// The hosts on one side of a partition, and when it began.
-    partition: Option<(BTreeSet<SocketAddr>, Instant)>,
+    partition: Option<Partition>,
     vanished: BTreeMap<SocketAddr, Instant>,
     interceptor: Option<Interceptor>,
     fingerprint: u64,
@@ -115,7 +134,25 @@ impl Network {
 
     /// Cuts these hosts off from all others, until [`heal`](Self::heal).
     pub fn partition(&self, side: &[&Process]) {
-        self.state().partition = Some((side.iter().map(|process| process.addr()).collect(), Instant::now()));
+        self.cut(side, Direction::Both);
+    }
+
+    /// Like [`partition`](Self::partition), but in the given direction.
+    pub fn cut(&self, side: &[&Process], direction: Direction) {
+        let side = side.iter().map(|process| process.addr()).collect();
+        self.state().partition = Some(Partition { side, direction, since: Instant::now() });
+    }
+
+    /// Cuts a host off for each of these times, which are [`BETWEEN_CUTS`] apart.
+    pub async fn cut_for(&self, host: &Process, direction: Direction, times: &[Duration]) {
+        for (number, time) in times.iter().enumerate() {
+            if number > 0 {
+                sleep(BETWEEN_CUTS).await;
+            }
+            self.cut(&[host], direction);
+            sleep(*time).await;
+            self.heal();
+        }
     }
 
     pub fn heal(&self) {
@@ -178,11 +215,21 @@ impl Network {
 }
 
 impl State {
-    /// Returns since when two hosts cannot reach each other.
-    fn cut_since(&self, one: SocketAddr, other: SocketAddr) -> Option<Instant> {
+    /// Returns since when the packets of one host do not reach another.
+    fn cut_since(&self, from: SocketAddr, to: SocketAddr) -> Option<Instant> {
         match &self.partition {
-            Some((side, since)) if side.contains(&one) != side.contains(&other) => Some(*since),
-            _ => self.vanished.get(&one).or(self.vanished.get(&other)).copied(),
+            Some(partition) if partition.drops(from, to) => Some(partition.since),
+            _ => self.vanished.get(&from).or(self.vanished.get(&to)).copied(),
+        }
+    }
+}
+
+impl Partition {
+    fn drops(&self, from: SocketAddr, to: SocketAddr) -> bool {
+        match (self.side.contains(&from), self.side.contains(&to)) {
+            (true, false) => self.direction != Direction::Incoming,
+            (false, true) => self.direction != Direction::Outgoing,
+            _ => false,
         }
     }
 }
