@@ -3,19 +3,19 @@
 use std::{
     convert::Infallible,
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::{Duration, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use peerlimit::{
-    Configured, Decision, Limiter, OnTimeout, OwnerTimeout, Quota, RateLimiter as _, Reason, Reservation, Rules,
-    Window,
+    Configured, Decision, InFlight, Limiter, OnTimeout, OwnerTimeout, Quota, RateLimiter as _, Reason, Reservation,
+    Rules, SlotError, Window,
     http::{ByResponse, Limit, OnError, RateLimitLayer, Refusal, key},
     keys,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tower::{Layer as _, ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
 use crate::http::Body;
@@ -28,6 +28,7 @@ pub(super) const GUEST_ANSWERS: u64 = 10;
 pub(super) const TEAM_JOBS: u64 = 4;
 pub(super) const MEMBER_JOBS: u64 = TEAM_JOBS - 1;
 pub(super) const WRONG_PASSWORDS: u64 = 5;
+pub(super) const REPORT_SLOTS: u32 = 2;
 pub(super) const LOGIN_TIMEOUT: Duration = millis(500);
 /// The time of a handler.
 pub(super) const WORK: Duration = millis(40);
@@ -51,6 +52,12 @@ pub(super) enum Route {
     },
     /// A peek at the limit for logins.
     LoginForm,
+    /// A limit of one, which fails closed.
+    Voucher,
+    /// An operation under an in-flight limit, which fails closed.
+    Report {
+        length: Duration,
+    },
 }
 
 /// The answer that a client has received.
@@ -78,6 +85,7 @@ pub(super) struct Call {
     pub(super) client: u64,
     pub(super) route: Route,
     pub(super) stage: Arc<Mutex<Stage>>,
+    pub(super) got_slot: Arc<OnceLock<Instant>>,
 }
 
 #[derive(Clone)]
@@ -100,6 +108,8 @@ pub(super) struct App {
     exports: Configured,
     printers: Configured,
     logins: Configured,
+    vouchers: Configured,
+    reports: InFlight,
     answer: Service,
     login: Service,
 }
@@ -144,6 +154,12 @@ impl App {
             exports: limiter.scope("exports", Quota::per_day(100)).into(),
             printers: Mode::Exact.limit(&limiter.scope("printers", Quota::per_day(100)), setup.timeout),
             logins,
+            vouchers: Mode::FailClosed.limit(&limiter.scope("vouchers", Quota::per_day(1)), setup.timeout),
+            reports: limiter
+                .in_flight("reports", REPORT_SLOTS)
+                .on_timeout(OnTimeout::Refuse)
+                .timeout(setup.timeout)
+                .unwrap(),
             answer: Service::new(answer.layer(service_fn(handle)).map_response(status_of)),
             login: Service::new(login.layer(service_fn(handle)).map_response(status_of)),
             limiter,
@@ -161,7 +177,26 @@ impl App {
                 told(Configured::check_all(&[(&self.teams, key), (&self.members, member)]).await)
             }
             Route::Export => told(Configured::check_all(&[(&self.exports, &key), (&self.printers, &key)]).await),
+            Route::Voucher => told(self.vouchers.check(key).await),
+            Route::Report { length } => match self.reports.acquire(key).await {
+                Ok(_slot) => {
+                    call.got_slot.set(Instant::now()).expect("one slot for a call");
+                    sleep(length).await;
+                    Told::Served
+                }
+                Err(SlotError::Busy { .. }) => Told::OverQuota,
+                Err(_) => Told::Unavailable,
+            },
         }
+    }
+
+    /// Returns whether a client can start as many reports as the limit allows.
+    pub(super) async fn has_all_slots(&self, client: u64) -> bool {
+        let mut slots = Vec::new();
+        for _ in 0..REPORT_SLOTS {
+            slots.push(self.reports.acquire(keys::number(client)).await);
+        }
+        slots.iter().all(Result::is_ok)
     }
 
     /// Returns this node's copy of the count that a client pays for a route.
@@ -172,6 +207,8 @@ impl App {
             Route::Job { .. } => (self.teams.clone(), keys::number(client)),
             Route::Export => (self.exports.clone(), keys::number(client)),
             Route::Login { .. } | Route::LoginForm => (self.logins.clone(), address_key(client)),
+            Route::Voucher => (self.vouchers.clone(), keys::number(client)),
+            Route::Report { .. } => return 0,
         };
         limit.scope().usage(key).used
     }

@@ -3,7 +3,10 @@
 use std::{net::SocketAddr, ops::Range, sync::Arc, time::Duration};
 
 use rand::{RngExt as _, seq::IndexedRandom as _};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
 
 use super::{
     Fleet, Random,
@@ -29,6 +32,10 @@ pub(super) enum Role {
     Guesser,
     /// A client with the right password, which may leave before its attempt is refunded.
     User,
+    /// A client that sends one voucher to several nodes at once, and again seconds later.
+    Redeemer,
+    /// A client that keeps starting reports, while its earlier ones still run.
+    Reporter,
 }
 
 #[derive(Debug)]
@@ -37,6 +44,8 @@ pub(super) struct Record {
     pub(super) node: SocketAddr,
     pub(super) time: Range<Duration>,
     pub(super) stage: Stage,
+    /// When a report has got its slot.
+    pub(super) got_slot: Option<Duration>,
     pub(super) told: Told,
 }
 
@@ -60,9 +69,10 @@ const PATIENT: Duration = millis(30_000);
 const THINKING: Duration = millis(350);
 
 pub(super) async fn visit(fleet: Arc<Fleet>, id: u64, mut random: Random) -> Visit {
-    use Role::{Burster, Guesser, Guest, Impatient, Quitter, Regular, Team, User};
+    use Role::{Burster, Guesser, Guest, Impatient, Quitter, Redeemer, Regular, Reporter, Team, User};
 
-    let role = *[Regular, Impatient, Burster, Guest, Team, Quitter, Guesser, User].choose(&mut random).expect("a role");
+    let roles = [Regular, Impatient, Burster, Guest, Team, Quitter, Guesser, User, Redeemer, Reporter];
+    let role = *roles.choose(&mut random).expect("a role");
     let plan = Some(if random.random() { "free" } else { "pro" });
     let whole_request = WORK + millis(6 * fleet.setup.longest_delay);
     let per_minute = fleet.setup.minute.count();
@@ -95,6 +105,19 @@ pub(super) async fn visit(fleet: Arc<Fleet>, id: u64, mut random: Random) -> Vis
                 client.send(&[Route::Login { is_right: true }; 2], patience).await;
             }
         }
+        Redeemer => {
+            client.burst(3, Route::Voucher).await;
+            sleep(millis(random.random_range(0..6_000))).await;
+            client.burst(3, Route::Voucher).await;
+        }
+        Reporter => {
+            let mut running = Vec::new();
+            for _ in 0..12 {
+                running.push(client.begin(Route::Report { length: millis(random.random_range(0..5_000)) }, PATIENT));
+                sleep(millis(random.random_range(0..3) * 300)).await;
+            }
+            client.finish(running).await;
+        }
     }
     Visit { client: id, role, records: client.records }
 }
@@ -106,25 +129,31 @@ impl Client {
 
     /// Sends the requests at once, and waits until their nodes have finished or dropped them.
     async fn send(&mut self, routes: &[Route], patience: Duration) {
-        let mut running = Vec::new();
-        for &route in routes {
-            self.next_pod += 1;
-            let pod = self.fleet.pod(self.next_pod);
-            let node = pod.process.addr();
-            let call = Call { client: self.id, route, stage: Arc::default() };
-            let fleet = self.fleet.clone();
-            let start = fleet.now();
-            let serving = pod.process.spawn(timeout(patience, pod.app.serve(call.clone())));
-            running.push(tokio::spawn(async move {
-                let told = match serving.await {
-                    Ok(Ok(told)) => told,
-                    Ok(Err(_)) if patience == PATIENT => panic!("{route:?} hangs"),
-                    Err(error) if error.is_panic() => panic!("{route:?} fails: {error}"),
-                    Ok(Err(_)) | Err(_) => Told::Nothing,
-                };
-                Record { route, node, time: start..fleet.now(), stage: *call.stage.lock().unwrap(), told }
-            }));
-        }
+        let running = routes.iter().map(|route| self.begin(*route, patience)).collect();
+        self.finish(running).await;
+    }
+
+    fn begin(&mut self, route: Route, patience: Duration) -> JoinHandle<Record> {
+        self.next_pod += 1;
+        let pod = self.fleet.pod(self.next_pod);
+        let node = pod.process.addr();
+        let call = Call { client: self.id, route, stage: Arc::default(), got_slot: Arc::default() };
+        let fleet = self.fleet.clone();
+        let start = fleet.now();
+        let serving = pod.process.spawn(timeout(patience, pod.app.serve(call.clone())));
+        tokio::spawn(async move {
+            let told = match serving.await {
+                Ok(Ok(told)) => told,
+                Ok(Err(_)) if patience == PATIENT => panic!("{route:?} hangs"),
+                Err(error) if error.is_panic() => panic!("{route:?} fails: {error}"),
+                Ok(Err(_)) | Err(_) => Told::Nothing,
+            };
+            let got_slot = call.got_slot.get().map(|at| fleet.now() - at.elapsed());
+            Record { route, node, time: start..fleet.now(), stage: *call.stage.lock().unwrap(), got_slot, told }
+        })
+    }
+
+    async fn finish(&mut self, running: Vec<JoinHandle<Record>>) {
         for request in running {
             self.records.push(request.await.expect("the request ends"));
         }

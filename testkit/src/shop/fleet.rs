@@ -8,18 +8,22 @@ use std::{
 };
 
 use peerlimit::{Limiter, Quota, Secrets};
-use rand::RngExt as _;
+use rand::{RngExt as _, seq::IndexedRandom as _};
 use tokio::{
     task::AbortHandle,
     time::{Instant, sleep},
 };
 
 use crate::{
-    virtual_net::{Network, Process},
+    virtual_net::{BETWEEN_CUTS, Direction, Network, Process},
     wait_async::eventually,
 };
 
 use super::{Event, Random, Setup, app::App, millis};
+
+/// The length and the number of the cuts of a flapping link.
+const FLAP: Duration = millis(2_500);
+const FLAPS: u32 = 3;
 
 #[derive(Clone)]
 pub(super) struct Pod {
@@ -32,9 +36,19 @@ pub(super) struct Pod {
 #[derive(Debug)]
 pub(super) struct Incident {
     pub(super) event: Event,
-    pub(super) node: Option<SocketAddr>,
+    pub(super) node: SocketAddr,
+    /// What the event has dropped, if it is a cut.
+    pub(super) direction: Direction,
     /// From its start until the cluster is whole again.
     pub(super) time: Range<Duration>,
+}
+
+impl Incident {
+    /// Returns whether the event, or one of its cuts, begins in this time.
+    pub(super) fn begins_in(&self, time: &Range<Duration>) -> bool {
+        let beginnings = if self.event == Event::Flapping { FLAPS } else { 1 };
+        (0..beginnings).any(|number| time.contains(&(self.time.start + (FLAP + BETWEEN_CUTS) * number)))
+    }
 }
 
 pub(super) struct Fleet {
@@ -78,15 +92,16 @@ impl Fleet {
             sleep(millis(random.random_range(2_000..4_000))).await;
             let pod = self.pod(random.random());
             let start = self.now();
-            self.play(event, &pod, &mut random).await;
+            let direction = *Direction::ALL.choose(&mut random).expect("a direction");
+            self.play(event, &pod, direction, &mut random).await;
             self.until_whole().await;
-            incidents.push(Incident { event, node: Some(pod.process.addr()), time: start..self.now() });
+            incidents.push(Incident { event, node: pod.process.addr(), direction, time: start..self.now() });
             sleep(millis(2_000)).await;
         }
         incidents
     }
 
-    async fn play(&self, event: Event, pod: &Pod, random: &mut Random) {
+    async fn play(&self, event: Event, pod: &Pod, direction: Direction, random: &mut Random) {
         match event {
             Event::Deploy => {
                 self.add_pod().await;
@@ -107,11 +122,11 @@ impl Fleet {
                 sleep(millis(random.random_range(0..3_000))).await;
                 self.add_pod().await;
             }
-            Event::ShortCut | Event::LongCut => {
-                self.network.partition(&[&pod.process]);
-                sleep(millis(if event == Event::ShortCut { random.random_range(300..1_500) } else { 12_000 })).await;
-                self.network.heal();
+            Event::ShortCut => {
+                self.network.cut_for(&pod.process, direction, &[millis(random.random_range(300..=3_000))]).await;
             }
+            Event::Flapping => self.network.cut_for(&pod.process, direction, &[FLAP; FLAPS as usize]).await,
+            Event::LongCut => self.network.cut_for(&pod.process, direction, &[millis(12_000)]).await,
             Event::Loss => {
                 self.network.set_loss(0.05);
                 sleep(millis(3_000)).await;
@@ -123,7 +138,8 @@ impl Fleet {
     async fn add_pod(&self) {
         let peers: Vec<_> = self.pods.lock().unwrap().iter().map(|pod| pod.process.addr()).collect();
         let builder = Limiter::builder(Quota::per_second(100)).secret(Secrets::new([[7; 32]]).unwrap());
-        let (limiter, process) = self.network.start(builder.discover(peers)).await;
+        let (limiter, process) =
+            self.network.start(builder.on_partition(self.setup.on_partition).discover(peers)).await;
         let app = Arc::new(App::new(limiter.clone(), &self.setup));
         let neighbour = self.setup.has_neighbour.then(|| limiter.default_scope().exact());
         limiter.wait_for_counts().await;

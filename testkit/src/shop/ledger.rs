@@ -8,21 +8,25 @@ use std::{
     time::Duration,
 };
 
-use crate::virtual_net::DELIVERY_TIME;
+use peerlimit::PartitionPolicy;
+
+use crate::virtual_net::{DELIVERY_TIME, Direction};
 
 use super::{
-    Event::{self, Crash, Deploy, LongCut, Loss, Pause, ShortCut},
+    Event::{self, Crash, Deploy, Flapping, LongCut, Loss, Pause, ShortCut},
     Mode, Setup,
-    app::{App, ESTIMATE, GUEST_ANSWERS, LOGIN_TIMEOUT, MEMBER_JOBS, Route, Stage, Told, WRONG_PASSWORDS},
+    app::{
+        App, ESTIMATE, GUEST_ANSWERS, LOGIN_TIMEOUT, MEMBER_JOBS, REPORT_SLOTS, Route, Stage, Told, WRONG_PASSWORDS,
+    },
     clients::{Record, Role, Visit},
     fleet::Incident,
     millis,
 };
 
 /// The events in which a node does not answer in time.
-const SILENCES: &[Event] = &[Pause, Crash, ShortCut, LongCut];
+const SILENCES: &[Event] = &[Pause, Crash, ShortCut, Flapping, LongCut];
 /// The events in which a call or its answer never arrives.
-const BREAKS: &[Event] = &[Crash, ShortCut, LongCut];
+const BREAKS: &[Event] = &[Crash, ShortCut, Flapping, LongCut];
 
 #[derive(Debug)]
 pub(super) struct Ledger<'a> {
@@ -54,6 +58,16 @@ impl Ledger<'_> {
         check().map_err(|fault| format!("{fault}, in {visit:?}"))
     }
 
+    /// Judges a time in which a running node has learned that it was declared down.
+    pub(super) fn judge_expulsion(&self, time: &Range<Duration>) -> Result<(), String> {
+        if self.meets(time, &[LongCut]) { Ok(()) } else { Err(format!("a healthy node is declared down at {time:?}")) }
+    }
+
+    /// Returns whether two parts of the cluster may decide at this time, although a limit fails closed.
+    fn is_split(&self, time: &Range<Duration>) -> bool {
+        self.setup.on_partition != PartitionPolicy::Majority && self.meets(time, &[LongCut])
+    }
+
     /// Returns the incidents of these kinds that can have affected a call at this time.
     fn incidents_at(&self, time: &Range<Duration>, events: &[Event]) -> impl Iterator<Item = &Incident> {
         self.incidents.iter().filter(move |incident| {
@@ -70,14 +84,14 @@ impl Ledger<'_> {
     }
 
     fn is_on_node_with(&self, record: &Record, event: Event) -> bool {
-        self.incidents_at(&record.time, &[event]).any(|incident| incident.node == Some(record.node))
+        self.incidents_at(&record.time, &[event]).any(|incident| incident.node == record.node)
     }
 
     fn mode_of(&self, route: Route) -> Mode {
         match route {
             Route::Answer { .. } | Route::Job { .. } => self.setup.mode,
             Route::Export => Mode::Approximate,
-            Route::Login { .. } | Route::LoginForm => Mode::FailClosed,
+            Route::Login { .. } | Route::LoginForm | Route::Voucher | Route::Report { .. } => Mode::FailClosed,
         }
     }
 
@@ -117,7 +131,36 @@ impl Ledger<'_> {
             Role::Team => self.check_limit(visit, MEMBER_JOBS, 0),
             Role::Guesser if is_informed && last.told != Told::Banned => Err("no lockout starts".into()),
             Role::Guesser => self.check_limit(visit, WRONG_PASSWORDS, 0),
+            Role::Redeemer => self.check_limit(visit, 1, 0),
+            Role::Reporter => visit.records.iter().try_for_each(|record| self.check_slot(visit, record)),
         }
+    }
+
+    /// Checks that a report runs only in a free slot, and is refused only without one.
+    fn check_slot(&self, visit: &Visit, record: &Record) -> Result<(), String> {
+        let limit = u64::from(REPORT_SLOTS);
+        if let Some(start) = record.got_slot {
+            let runs = |other: &Record| other.got_slot.is_some_and(|since| (since..other.time.end).contains(&start));
+            if self.is_split(&(record.time.start..start)) {
+                return within("running reports", visit.count(runs), 0..=2 * limit);
+            }
+            // The slots of a node that is declared down come on top.
+            let cut_off = self.incidents_at(&(record.time.start..start), &[LongCut]).next().map(|cut| cut.node);
+            let is_on_same_side = |other: &Record| (Some(other.node) == cut_off) == (Some(record.node) == cut_off);
+            return within("running reports", visit.count(|other| runs(other) && is_on_same_side(other)), 0..=limit);
+        }
+        if record.told != Told::OverQuota {
+            return Ok(());
+        }
+        let may_hold_slot = |other: &Record| {
+            let end = other.time.end..other.time.end;
+            let delays = self.incidents_at(&end, SILENCES).chain(self.incidents_at(&end, &[Loss]));
+            let released = delays.map(|incident| incident.time.end + millis(1_000)).fold(end.end, Duration::max);
+            other.told != Told::OverQuota
+                && other.time.start <= record.time.end
+                && record.time.start <= released + DELIVERY_TIME
+        };
+        within("reports that keep another out", visit.count(may_hold_slot), limit..=u64::MAX)
     }
 
     /// Checks how many requests on the visit's first route have passed, of more than the quota.
@@ -128,21 +171,33 @@ impl Ledger<'_> {
         let mode = self.mode_of(route);
         let quotas = match mode {
             Mode::Approximate => nodes,
-            Mode::FailClosed => 1 + u64::from(self.meets(&time, &[LongCut])),
+            Mode::FailClosed => 1 + u64::from(self.is_split(&time)),
             Mode::Exact | Mode::MostlyLocal => {
                 1 + u64::from(self.meets(&time, SILENCES) || self.meets(&time, &[Deploy]))
             }
         };
         let passed = visit.count(|record| record.route == route && record.told == Told::Served);
         let unanswered = visit.count(|record| matches!(record.told, Told::Unavailable | Told::Nothing));
-        let doubled = visit.count(|record| self.may_count_twice(record));
+        let doubled = visit.count(|record| self.may_count_twice(record) || self.may_be_withdrawn(record));
         within("admissions", passed, quota.saturating_sub(unanswered + doubled)..=quotas * quota + refill)
     }
 
     /// Returns whether an owner may have admitted a request whose answer was lost, so that another node decided again.
     fn may_count_twice(&self, record: &Record) -> bool {
+        // No withdrawal reaches an owner that is declared down, although it may still have received the request.
+        let drops_answers = |incident: &Incident| incident.event == LongCut && incident.direction != Direction::Both;
         self.mode_of(record.route) != Mode::Approximate
-            && self.incidents_at(&record.time, BREAKS).any(|incident| record.time.contains(&incident.time.start))
+            && self
+                .incidents_at(&record.time, BREAKS)
+                .any(|incident| incident.begins_in(&record.time) || drops_answers(incident))
+    }
+
+    /// Returns whether a one-way cut may have dropped only the answers to a request. Each owner that it has tried then
+    /// counts it until it is withdrawn.
+    fn may_be_withdrawn(&self, record: &Record) -> bool {
+        let mut cuts = self.incidents_at(&record.time, &[ShortCut, Flapping, LongCut]);
+        record.time.end - record.time.start >= self.setup.timeout / 2
+            && cuts.any(|cut| cut.direction != Direction::Both)
     }
 
     fn check_bill(&self, visit: &Visit, apps: &[Arc<App>]) -> Result<(), String> {
@@ -162,9 +217,9 @@ impl Ledger<'_> {
         let asks_owner = mode != Mode::Approximate;
         let (estimate, cost) = match record.route {
             Route::Answer { tokens, .. } => (ESTIMATE, tokens),
-            Route::Job { .. } | Route::Export => (1, 1),
+            Route::Job { .. } | Route::Export | Route::Voucher => (1, 1),
             Route::Login { is_right } => (1, u64::from(!is_right)),
-            Route::LoginForm => (0, 0),
+            Route::LoginForm | Route::Report { .. } => (0, 0),
         };
         let (mut least, mut most) = match (record.told, record.stage) {
             (Told::Served, _) | (Told::Nothing, Stage::Settlement) => (cost, cost),
@@ -186,6 +241,10 @@ impl Ledger<'_> {
         if is_killed || (asks_owner && precedes_crash) {
             // The last updates of the killed node are lost. A limit that fails closed keeps at least the admission.
             least = if mode == Mode::FailClosed { least.min(estimate) } else { 0 };
+        }
+        if matches!(record.route, Route::Answer { plan: None, .. }) && self.may_be_withdrawn(record) {
+            // A guest's bucket drops the copies beyond its debt limit, but refunds each of them.
+            least = 0;
         }
         least..=most
     }

@@ -1,4 +1,4 @@
-//! A whole service from a seed: the guide's paid plan on real limiters and layers, in virtual time.
+//! A whole service from a seed: the guide's paid plan, logins, vouchers and in-flight limit, in virtual time.
 //!
 //! | module | holds |
 //! |---|---|
@@ -24,7 +24,8 @@ use crate::log::Log;
 
 pub use setup::{Mode, Size};
 
-use fleet::{Fleet, Incident};
+use clients::Role;
+use fleet::Fleet;
 use ledger::Ledger;
 use setup::{Event, Setup};
 
@@ -42,7 +43,7 @@ pub async fn play(seed: u64, size: Size) -> u64 {
 
     let events = tokio::spawn(fleet.clone().play_events(Random::from_rng(&mut random)));
     let mut running = Vec::new();
-    let mut incidents = Vec::new();
+    let mut expulsions = Vec::new();
     let mut warnings = String::new();
     while !events.is_finished() {
         let visit = clients::visit(fleet.clone(), running.len() as u64, Random::from_rng(&mut random));
@@ -50,14 +51,12 @@ pub async fn play(seed: u64, size: Size) -> u64 {
         let start = fleet.now();
         sleep(millis(random.random_range(0..200))).await;
         let latest = log.take();
-        // A suspicion can expire seconds after the event that has raised it. That cuts a node off for a moment.
         if latest.contains("declared down by its peers") {
-            incidents.push(Incident { event: Event::ShortCut, node: None, time: start..fleet.now() });
+            expulsions.push(start..fleet.now());
         }
         warnings += &latest;
     }
-    incidents.extend(events.await.expect("the events end"));
-    let ledger = Ledger { setup: &setup, incidents };
+    let ledger = Ledger { setup: &setup, incidents: events.await.expect("the events end") };
     let mut visits = Vec::new();
     for visit in running {
         visits.push(visit.await.expect("the visit ends"));
@@ -66,7 +65,13 @@ pub async fn play(seed: u64, size: Size) -> u64 {
     sleep(millis(5_000)).await;
 
     let apps = fleet.apps();
-    let mut faults: Vec<_> = visits.iter().filter_map(|visit| ledger.judge(visit, &apps).err()).collect();
+    let mut faults: Vec<_> = expulsions.iter().filter_map(|time| ledger.judge_expulsion(time).err()).collect();
+    faults.extend(visits.iter().filter_map(|visit| ledger.judge(visit, &apps).err()));
+    for visit in visits.iter().filter(|visit| visit.role == Role::Reporter) {
+        if !apps[visit.client as usize % apps.len()].has_all_slots(visit.client).await {
+            faults.push(format!("a slot stays taken after {visit:?}"));
+        }
+    }
     if setup.events.iter().all(|event| *event == Event::Deploy) {
         faults.extend((warnings + &log.take()).lines().map(|line| format!("a healthy cluster warns: {line}")));
     }

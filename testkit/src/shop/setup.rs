@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use peerlimit::{Configured, OnTimeout, Quota, Scope, Window};
+use peerlimit::{Configured, OnTimeout, PartitionPolicy, Quota, Scope, Window};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
 use super::{Random, millis};
@@ -33,8 +33,11 @@ pub(super) enum Event {
     Pause,
     /// A node is killed or its host vanishes, and a new node starts.
     Crash,
-    /// A node is cut off, but not declared down.
+    /// A node is cut off for up to three seconds, which must not expel it. Any cut may drop only one direction.
     ShortCut,
+    /// Three short cuts, half a second apart.
+    Flapping,
+    /// A node is cut off until it is declared down.
     LongCut,
     Loss,
 }
@@ -43,6 +46,7 @@ pub(super) enum Event {
 pub(super) struct Setup {
     pub(super) mode: Mode,
     pub(super) nodes: usize,
+    pub(super) on_partition: PartitionPolicy,
     /// The free plan's quota for the minute.
     pub(super) minute: Quota,
     pub(super) timeout: Duration,
@@ -69,18 +73,21 @@ impl Mode {
 
 impl Setup {
     pub(super) fn draw(seed: u64, size: Size, random: &mut Random) -> Self {
-        use Event::{Crash, Deploy, Hiccup, LongCut, Loss, Pause, ShortCut};
+        use Event::{Crash, Deploy, Flapping, Hiccup, LongCut, Loss, Pause, ShortCut};
 
         let (nodes, count, kinds): (_, _, &[_]) = match size {
             Size::Brief => (3, 1, &[Deploy, Hiccup, Pause]),
             Size::Full if random.random_bool(0.15) => (3, 3, &[Deploy]),
-            Size::Full => (random.random_range(3..=5), 4, &[Deploy, Hiccup, Pause, Crash, ShortCut, LongCut, Loss]),
+            Size::Full => {
+                (random.random_range(3..=5), 4, &[Deploy, Hiccup, Pause, Crash, ShortCut, Flapping, LongCut, Loss])
+            }
         };
         let minutes =
             [Quota::per_calendar(30, Window::Minute), Quota::per_minute(30), Quota::per_sliding(30, millis(60_000))];
         Self {
             mode: Mode::ALL[seed as usize % Mode::ALL.len()],
             nodes,
+            on_partition: if random.random() { PartitionPolicy::Majority } else { PartitionPolicy::Available },
             minute: *minutes.choose(random).expect("a quota"),
             timeout: millis(500 * random.random_range(1..=2)),
             has_neighbour: random.random(),
