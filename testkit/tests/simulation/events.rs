@@ -1,6 +1,8 @@
 //! What a deploy, a crash, a pause and a cut cost each kind of scope.
 
 mod aimed;
+mod engines;
+mod limiters;
 mod load;
 mod queued;
 mod service;
@@ -12,8 +14,9 @@ use std::{sync::Mutex, time::Duration};
 use peerlimit_testkit::sim::play_some_or_all;
 
 use aimed::{Aim, Shape, Target};
+use engines::Engines;
 use load::{Bills, Event, bills, bursts};
-use service::{Case, KEYS, Kind, QUOTA, Service, millis};
+use service::{Case, KEYS, Kind, QUOTA, Service as _, millis};
 
 const KINDS: [Kind; 4] = [Kind::Ordinary, Kind::MostlyLocal, Kind::Exact, Kind::FailClosed];
 const LAN: Duration = millis(1);
@@ -26,7 +29,7 @@ fn assert_exact(name: &str, kind: Kind, target: Target) {
                 [(Shape::Burst, false), (Shape::Batch, false), (Shape::Burst, true), (Shape::Batch, true)]
             {
                 let (case, aim) = (Case { nodes, delay, ..Case::of(kind) }, Aim { target, shape, is_busy });
-                for hit in aim.hits(case, 4 * seed..4 * seed + 4) {
+                for hit in aim.hits::<Engines>(case, 4 * seed..4 * seed + 4) {
                     assert_eq!((hit.admitted, hit.honest_refusals), (QUOTA, 0), "{case:?}, {aim:?}");
                 }
             }
@@ -53,7 +56,7 @@ fn burst_gets_its_quota_after_a_join_through_one_seed() {
 fn dead_owner_costs_one_wait_and_shows_in_the_counter_of_timeouts() {
     let aim = Aim { target: Target::DeadOwner, shape: Shape::Batch, is_busy: false };
     for kind in [Kind::Exact, Kind::MostlyLocal] {
-        for hit in aim.hits(Case::of(kind), 0..3) {
+        for hit in aim.hits::<Engines>(Case::of(kind), 0..3) {
             assert!(hit.longest_wait < millis(270) && hit.owner_timeouts == 4, "{kind:?}: {hit:?}");
         }
     }
@@ -63,7 +66,7 @@ fn dead_owner_costs_one_wait_and_shows_in_the_counter_of_timeouts() {
 fn lone_requests_bypass_no_owner_on_a_lossy_or_slow_network() {
     for (loss, delay, timeout, requests) in [(0.1, 1, 500, 5_000), (0.1, 1, 50, 5_000), (0.0, 15, 50, 100)] {
         let case = Case { delay: millis(delay), timeout: millis(timeout), ..Case::of(Kind::Exact) };
-        let mut service = Service::start(case, 0, "1000000 per calendar month");
+        let mut service = Engines::start(case, 0, "1000000 per calendar month");
         service.cluster.link.loss = loss;
         for key in KEYS.iter().cycle().take(requests) {
             service.request(&[0], key, 1);
@@ -80,7 +83,7 @@ fn rolling_deploy_leaves_every_bill_right() {
     play_some_or_all("events::rolling_deploy_leaves", [2, 100], |seed, _| {
         for (kind, delay) in KINDS.into_iter().flat_map(|kind| [(kind, LAN), (kind, LAN * 20)]) {
             let case = Case { delay, ..Case::of(kind) };
-            assert_eq!(bills(case, Event::Deploy, seed), Bills::default(), "{case:?}, seed {seed}");
+            assert_eq!(bills::<Engines>(case, Event::Deploy, seed), Bills::default(), "{case:?}, seed {seed}");
         }
     });
 }
@@ -94,7 +97,7 @@ fn few_bursts_exceed_their_quota_in_a_rolling_deploy() {
         for (delay, bound) in [LAN, LAN * 20].into_iter().zip(bounds) {
             let (case, all) = (Case { delay, ..Case::of(kind) }, Mutex::new(Vec::new()));
             play_some_or_all("events::few_bursts", [2, 100], |seed, _| {
-                let run = bursts(case, Event::Deploy, seed);
+                let run = bursts::<Engines>(case, Event::Deploy, seed);
                 assert_eq!(run.timeouts, 0, "{case:?}, seed {seed}");
                 all.lock().expect("no thread panics while it holds the lock").extend(run.admitted);
             });

@@ -5,10 +5,13 @@ use peerlimit_testkit::{
     sim::play_some_or_all,
 };
 
-/// Runs a future on a new runtime, whose clock is paused.
+/// Returns a new runtime, whose clock is paused.
+pub fn virtual_runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime")
+}
+
 pub fn in_virtual_time<T>(run: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    runtime.expect("a runtime").block_on(run)
+    virtual_runtime().block_on(run)
 }
 
 #[test]

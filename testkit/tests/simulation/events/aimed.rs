@@ -4,7 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use rand::seq::IndexedRandom as _;
 
-use super::service::{Case, KEYS, QUOTA, Service, millis};
+use super::service::{Case, Change, KEYS, QUOTA, Service, millis};
 
 /// What a burst meets. Lengths are in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,19 +66,17 @@ impl Target {
         }
     }
 
-    fn play(self, service: &mut Service, victim: usize, at: u64) {
-        let cluster = &mut service.cluster;
+    fn play(self, service: &mut impl Service, victim: usize, at: u64) {
         match (self, at.checked_sub(EVENT_AT)) {
-            (Self::Join, Some(0)) => cluster.start(victim),
-            (Self::AfterJoinBySeed, Some(0)) => {
-                cluster.seeds = vec![0];
-                cluster.start(victim);
+            (Self::Join, Some(0)) => service.change(victim, Change::Join),
+            (Self::AfterJoinBySeed, Some(0)) => service.change(victim, Change::JoinBySeed),
+            (Self::Leave, Some(0)) => service.change(victim, Change::Leave),
+            (Self::Crash | Self::DeadOwner, Some(0)) => service.change(victim, Change::Crash),
+            (Self::Pause(_) | Self::EndOfPause(_), Some(0)) => service.change(victim, Change::Pause),
+            (Self::Pause(length) | Self::EndOfPause(length), Some(since)) if since == length => {
+                service.change(victim, Change::Resume)
             }
-            (Self::Leave, Some(0)) => cluster.leave(victim),
-            (Self::Crash | Self::DeadOwner, Some(0)) => cluster.crash(victim),
-            (Self::Pause(_) | Self::EndOfPause(_), Some(0)) => cluster.freeze(victim),
-            (Self::Pause(length) | Self::EndOfPause(length), Some(since)) if since == length => cluster.thaw(victim),
-            (Self::Cut(length), Some(0)) => service.cut_off(victim, millis(length)),
+            (Self::Cut(length), Some(0)) => service.change(victim, Change::CutOff(millis(length))),
             _ => {}
         }
     }
@@ -86,14 +84,14 @@ impl Target {
 
 impl Aim {
     /// Plays one burst for each seed. Their beginnings are spread evenly over the target.
-    pub fn hits(self, case: Case, seeds: Range<u64>) -> impl Iterator<Item = Hit> {
+    pub fn hits<S: Service>(self, case: Case, seeds: Range<u64>) -> impl Iterator<Item = Hit> {
         let Range { start, end } = self.target.moments(case.delay.as_millis() as u64);
         let count = seeds.end - seeds.start;
-        (0..).zip(seeds).map(move |(place, seed)| self.hit(case, seed, start + (end - start) * place / count))
+        (0..).zip(seeds).map(move |(place, seed)| self.hit::<S>(case, seed, start + (end - start) * place / count))
     }
 
-    fn hit(self, case: Case, seed: u64, begins: u64) -> Hit {
-        let mut service = Service::start(case, seed, &format!("{QUOTA} per fixed 1h"));
+    fn hit<S: Service>(self, case: Case, seed: u64, begins: u64) -> Hit {
+        let mut service = S::start(case, seed, &format!("{QUOTA} per fixed 1h"));
         let is_join = matches!(self.target, Target::Join | Target::AfterJoinBySeed);
         let victim = if is_join { case.nodes } else { 0 };
         let mut key = "";
@@ -105,16 +103,16 @@ impl Aim {
             }
             let is_honest_due = self.is_busy && at % 5 == 0;
             if is_honest_due || (begins..begins + 10).contains(&at) {
-                let mut nodes = service.cluster.serving();
+                let mut nodes = service.serving();
                 nodes.retain(|node| self.target != Target::Leave || *node != victim);
                 self.shape.send(&mut service, &nodes, key, at.checked_sub(begins));
                 if is_honest_due {
-                    let honest = KEYS[KEYS.len() / 2..].choose(&mut service.cluster.rng).expect("a key");
+                    let honest = KEYS[KEYS.len() / 2..].choose(service.rng()).expect("a key");
                     service.request(&nodes, honest, 1);
                 }
             }
-            service.cluster.run_for(millis(1));
-            if at >= begins + 10 && service.cluster.pending.is_empty() {
+            service.run_for(millis(1));
+            if at >= begins + 10 && !service.has_open_calls() {
                 break;
             }
         }
@@ -143,7 +141,7 @@ impl Shape {
     }
 
     /// Sends the requests that are due this many milliseconds after the beginning.
-    fn send(self, service: &mut Service, nodes: &[usize], key: &'static str, since: Option<u64>) {
+    fn send(self, service: &mut impl Service, nodes: &[usize], key: &'static str, since: Option<u64>) {
         match (self, since) {
             (Self::Burst, Some(0..10)) => (0..25).for_each(|_| service.request(nodes, key, self.cost())),
             (Self::Batch, Some(0)) => {

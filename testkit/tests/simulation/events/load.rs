@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use peerlimit::Op;
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
-use super::service::{Answer, Case, KEYS, NODES, QUOTA, Service, millis};
+use super::service::{Answer, Case, Change, KEYS, NODES, QUOTA, Service, millis};
 
 /// The permits that a reservation takes, and those that it keeps.
 const ESTIMATE: u64 = 500;
@@ -60,42 +60,41 @@ impl Event {
     }
 
     /// Plays the part of the event that is due in the millisecond `at`. Returns the nodes that take new requests.
-    fn play(self, service: &mut Service, at: u64) -> Vec<usize> {
-        let cluster = &mut service.cluster;
+    fn play(self, service: &mut impl Service, at: u64) -> Vec<usize> {
         let (old, phase) = ((at / DEPLOY_STEP) as usize, at % DEPLOY_STEP);
         let is_deploying = self == Self::Deploy && old < NODES;
         match self {
             Self::Deploy if is_deploying && phase == 500 => {
-                cluster.seeds.push(NODES + old);
-                cluster.start(NODES + old);
+                service.change(NODES + old, Change::List);
+                service.change(NODES + old, Change::Join);
             }
-            Self::Deploy if is_deploying && phase == 3_500 => cluster.leave(old),
-            Self::Kill if at == FAULT_AT => cluster.crash(VICTIM),
-            Self::Pause(_) if at == FAULT_AT => cluster.freeze(VICTIM),
-            Self::Pause(length) if at == FAULT_AT + length => cluster.thaw(VICTIM),
-            Self::Cut(length) if at == FAULT_AT => service.cut_off(VICTIM, millis(length)),
+            Self::Deploy if is_deploying && phase == 3_500 => service.change(old, Change::Leave),
+            Self::Kill if at == FAULT_AT => service.change(VICTIM, Change::Crash),
+            Self::Pause(_) if at == FAULT_AT => service.change(VICTIM, Change::Pause),
+            Self::Pause(length) if at == FAULT_AT + length => service.change(VICTIM, Change::Resume),
+            Self::Cut(length) if at == FAULT_AT => service.change(VICTIM, Change::CutOff(millis(length))),
             _ => {}
         }
-        let mut serving = service.cluster.serving();
+        let mut serving = service.serving();
         serving.retain(|node| !is_deploying || *node != old || phase < 2_500);
         serving
     }
 }
 
 /// Every 200 ms, a fresh key gets 250 requests within 10 ms.
-pub fn bursts(case: Case, event: Event, seed: u64) -> Bursts {
+pub fn bursts<S: Service>(case: Case, event: Event, seed: u64) -> Bursts {
     const GAP: u64 = 200;
-    let mut service = Service::start(case, seed, &format!("{QUOTA} per fixed 1h"));
+    let mut service = S::start(case, seed, &format!("{QUOTA} per fixed 1h"));
     // The bursts of the seeds meet different moments of the event.
-    let offset = service.cluster.rng.random_range(0..GAP);
+    let offset = service.rng().random_range(0..GAP);
     for at in 0..event.length() + offset {
         let nodes = event.play(&mut service, at);
         if let Some(since) = at.checked_sub(offset).filter(|since| since % GAP < 10) {
             (0..25).for_each(|_| service.request(&nodes, &KEYS[(since / GAP) as usize], 1));
         }
-        service.cluster.run_for(millis(1));
+        service.run_for(millis(1));
     }
-    service.cluster.run_for(millis(1_000));
+    service.run_for(millis(1_000));
     let mut bursts = Bursts { admitted: vec![0; (event.length() / GAP) as usize], timeouts: 0 };
     for answer in service.take_answers() {
         bursts.admitted[answer.key.parse::<usize>().expect("a number")] += u64::from(answer.allowed);
@@ -105,17 +104,17 @@ pub fn bursts(case: Case, event: Event, seed: u64) -> Bursts {
 }
 
 /// 200 reservations a second are settled after 300 ms, for 500 keys that stay far below their quota.
-pub fn bills(case: Case, event: Event, seed: u64) -> Bills {
+pub fn bills<S: Service>(case: Case, event: Event, seed: u64) -> Bills {
     const GAP: u64 = 5;
-    let mut service = Service::start(case, seed, "1000000 per calendar month");
+    let mut service = S::start(case, seed, "1000000 per calendar month");
     let (mut bills, mut used, mut open) = (Bills::default(), BTreeMap::new(), VecDeque::new());
     for at in (0..event.length() + 3_000).step_by(GAP as usize) {
         let nodes = event.play(&mut service, at);
         if at < event.length() {
-            let key = KEYS.choose(&mut service.cluster.rng).expect("a key");
+            let key = KEYS.choose(service.rng()).expect("a key");
             service.request(&nodes, key, ESTIMATE);
         }
-        service.cluster.run_for(millis(GAP));
+        service.run_for(millis(GAP));
         for Answer { op, node, key, allowed, timed_out, .. } in service.take_answers() {
             bills.timeouts += u64::from(timed_out);
             if op == Op::Refund {
@@ -130,9 +129,9 @@ pub fn bills(case: Case, event: Event, seed: u64) -> Bills {
         while open.front().is_some_and(|(due, ..)| *due <= at)
             && let Some((_, node, key)) = open.pop_front()
         {
-            if service.cluster.is_frozen(node) {
+            if service.is_paused(node) {
                 open.push_back((at + 300, node, key));
-            } else if service.cluster.running_nodes().contains(&node) {
+            } else if service.running().contains(&node) {
                 service.call(node, key, Op::Refund, ESTIMATE - COST);
             } else {
                 bills.unsettled += ESTIMATE - COST;
@@ -140,9 +139,8 @@ pub fn bills(case: Case, event: Event, seed: u64) -> Bills {
             }
         }
     }
-    let cluster = &mut service.cluster;
-    cluster.run_for(millis(15_000));
-    assert!(open.is_empty() && cluster.pending.is_empty(), "{case:?}, seed {seed}: calls are still open");
+    service.run_for(millis(15_000));
+    assert!(open.is_empty() && !service.has_open_calls(), "{case:?}, seed {seed}: calls are still open");
     for key in KEYS.iter() {
         let count = service.count(key);
         let used = used.get(key.as_str()).copied().unwrap_or_default();

@@ -2,26 +2,18 @@
 
 use std::time::Duration;
 
-use peerlimit::{Configured, Limiter, OnTimeout, Quota, Window};
+use peerlimit::{Limiter, Quota, Window};
 use peerlimit_testkit::virtual_net::Network;
 use tokio::time::sleep;
 
-use super::service::{Case, Kind, NODES, QUOTA, millis};
+use super::service::{Case, NODES, QUOTA, millis};
 
 /// Sends a burst for a new key in each 50 ms of a pause's first half. Returns the most that a key has got.
 pub async fn largest_burst(case: Case, pause: Duration, seed: u64) -> u64 {
     let network = Network::new(seed);
     let quota = Quota::per_calendar(QUOTA, Window::Month);
     let (nodes, processes) = network.cluster::<NODES>(|| Limiter::builder(quota)).await;
-    let limits = nodes.each_ref().map(|node| {
-        let exact = || node.default_scope().exact().timeout(case.timeout).expect("a valid timeout");
-        match case.kind {
-            Kind::Ordinary => Configured::from(node.default_scope().clone()),
-            Kind::MostlyLocal => exact().mostly_local().into(),
-            Kind::Exact => exact().into(),
-            Kind::FailClosed => exact().on_timeout(OnTimeout::Refuse).into(),
-        }
-    });
+    let limits = nodes.each_ref().map(|node| case.limit(node.default_scope()));
     sleep(millis(5_000)).await;
     processes[0].pause();
     let mut bursts = Vec::new();

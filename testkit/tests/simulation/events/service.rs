@@ -1,19 +1,18 @@
 //! A cluster with one scope of any kind, and its callers.
 
-use std::{collections::BTreeMap, mem, sync::LazyLock, time::Duration};
+use std::{sync::LazyLock, time::Duration};
 
-use peerlimit::{Op, gossip::owner_among};
-use peerlimit_testkit::sim::{
-    cluster::{Cluster, EXACT, ExactRequest, Waiting},
-    network::{Cut, Link},
+use peerlimit::{
+    Op,
+    crdt::{DigestKey, RunId},
+    gossip::owner_among,
 };
-use rand::seq::IndexedRandom as _;
+use peerlimit_testkit::sim::cluster::EXACT;
+use rand::{rngs::Xoshiro256PlusPlus, seq::IndexedRandom as _};
 
 /// The quota of a key that gets a burst.
 pub const QUOTA: u64 = 100;
 pub const NODES: usize = 5;
-/// 2 March 2027, so that no window ends during a run.
-const DATE: Duration = Duration::from_secs(1_803_945_700);
 
 pub static KEYS: LazyLock<Vec<String>> = LazyLock::new(|| (0..500).map(|key| key.to_string()).collect());
 
@@ -39,13 +38,18 @@ pub struct Case {
     pub delay: Duration,
 }
 
-pub struct Service {
-    case: Case,
-    pub cluster: Cluster,
-    /// The operations of an ordinary scope that were decided since the last call of `take_answers`.
-    decided: Vec<Answer>,
-    /// The operations that wait for an owner, by their tickets.
-    ops: BTreeMap<u64, Op>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    Join,
+    /// A join in which discovery lists only the first node.
+    JoinBySeed,
+    /// Discovery begins to list the node.
+    List,
+    Leave,
+    Crash,
+    Pause,
+    Resume,
+    CutOff(Duration),
 }
 
 pub struct Answer {
@@ -64,85 +68,44 @@ impl Case {
     }
 }
 
-impl Service {
-    pub fn start(case: Case, seed: u64, quota: &str) -> Self {
-        let link = Link::LAN.with_delay(case.delay);
-        let mut cluster = Cluster::new(seed, 2 * case.nodes, quota.parse().expect("a quota"), link, |_| {});
-        cluster.is_mostly_local = case.kind == Kind::MostlyLocal;
-        cluster.waiting_for_owners = Waiting { timeout: case.timeout, refuses: case.kind == Kind::FailClosed };
-        (0..2 * case.nodes).for_each(|node| cluster.set_date(node, DATE));
-        cluster.seeds = (0..case.nodes).collect();
-        (0..case.nodes).for_each(|node| cluster.start(node));
-        cluster.run_for(millis(7_000));
-        assert!(cluster.serving().len() == case.nodes && cluster.all_see_all());
-        Self { case, cluster, decided: Vec::new(), ops: BTreeMap::new() }
-    }
+/// The nodes of a [`Case`], and as many more that can join. They are either engines or whole limiters.
+pub trait Service {
+    fn start(case: Case, seed: u64, quota: &str) -> Self;
+    fn rng(&mut self) -> &mut Xoshiro256PlusPlus;
+    fn run_for(&mut self, time: Duration);
+    fn change(&mut self, node: usize, change: Change);
 
-    /// Returns the first key that a node owns once all running nodes are ready.
-    pub fn key_of(&self, node: usize) -> &'static str {
-        let run = |node| self.cluster.engine(node).identity().run;
-        let runs: Vec<_> = self.cluster.running_nodes().into_iter().map(run).collect();
-        let owner = |key| owner_among(runs.iter().copied(), self.cluster.exact_digest(key));
-        KEYS.iter().map(String::as_str).find(|key| owner(key) == Some(run(node))).expect("a key")
-    }
+    /// Returns the nodes that have a process.
+    fn running(&self) -> Vec<usize>;
+    /// Returns the nodes that are ready, and neither paused nor leaving.
+    fn serving(&self) -> Vec<usize>;
+    fn is_paused(&self, node: usize) -> bool;
+    fn run_of(&self, node: usize) -> RunId;
+    fn count_on(&self, node: usize, key: &str) -> u64;
+    fn owner_timeouts(&self) -> u64;
 
-    /// Returns the count of a key, on which all nodes must agree.
-    pub fn count(&self, key: &str) -> u64 {
-        let cluster = &self.cluster;
-        let count = |node| cluster.count_of(node, EXACT, cluster.level_of(node, EXACT, key).0);
-        let counts: Vec<u64> = cluster.serving().into_iter().map(count).collect();
-        assert!(counts.iter().all(|count| *count == counts[0]), "{:?}: key {key} has {counts:?}", self.case);
-        counts[0]
-    }
+    fn call(&mut self, node: usize, key: &'static str, op: Op, permits: u64);
+    fn request_together(&mut self, node: usize, requests: &[(&'static str, u64)]);
+    fn has_open_calls(&self) -> bool;
+    fn take_answers(&mut self) -> Vec<Answer>;
 
-    pub fn owner_timeouts(&self) -> u64 {
-        self.cluster.running_nodes().into_iter().map(|node| self.cluster.engine(node).stats().owner_timeouts).sum()
-    }
-
-    pub fn cut_off(&mut self, node: usize, length: Duration) {
-        let others = (0..self.case.nodes).filter(|other| *other != node).collect();
-        let from = self.cluster.now;
-        self.cluster.cuts.push(Cut { from, until: from + length, a: vec![node], b: others, one_way: false });
-    }
-
-    pub fn request_together(&mut self, node: usize, requests: &[(&'static str, u64)]) {
-        let op = Op::Decide { keep: 0 };
-        if self.case.kind == Kind::Ordinary {
-            requests.iter().for_each(|(key, permits)| self.call(node, key, op, *permits));
-        } else {
-            self.ops.extend(self.cluster.call_together(node, requests).into_iter().map(|ticket| (ticket, op)));
-        }
-    }
-
-    pub fn call(&mut self, node: usize, key: &'static str, op: Op, permits: u64) {
-        if self.case.kind != Kind::Ordinary {
-            self.ops.insert(self.cluster.call_for(node, None, key, op, permits), op);
-            return;
-        }
-        let decision = self.cluster.on_terms(node, (EXACT, None, key), |terms, now| match op {
-            Op::Refund => terms.refund(permits, || now),
-            _ => terms.decide(permits, || now),
-        });
-        self.decided.push(Answer {
-            op,
-            node,
-            key,
-            allowed: decision.allowed,
-            timed_out: false,
-            waited: Duration::ZERO,
-        });
-    }
-
-    pub fn request(&mut self, nodes: &[usize], key: &'static str, permits: u64) {
-        let node = *nodes.choose(&mut self.cluster.rng).expect("a node serves");
+    fn request(&mut self, nodes: &[usize], key: &'static str, permits: u64) {
+        let node = *nodes.choose(self.rng()).expect("a node serves");
         self.call(node, key, Op::Decide { keep: 0 }, permits);
     }
 
-    pub fn take_answers(&mut self) -> Vec<Answer> {
-        for ExactRequest { ticket, node, key, allowed, timed_out, waited, .. } in self.cluster.requests.drain(..) {
-            let op = self.ops.remove(&ticket).expect("a call of this service");
-            self.decided.push(Answer { op, node, key, allowed, timed_out, waited });
-        }
-        mem::take(&mut self.decided)
+    /// Returns the first key that a node owns once all running nodes are ready.
+    fn key_of(&self, node: usize) -> &'static str {
+        let runs: Vec<_> = self.running().into_iter().map(|node| self.run_of(node)).collect();
+        let hasher = DigestKey::PUBLIC.hasher(EXACT);
+        let owner = |key: &str| owner_among(runs.iter().copied(), hasher.digest(key.as_bytes()));
+        KEYS.iter().map(String::as_str).find(|key| owner(key) == Some(self.run_of(node))).expect("a key")
+    }
+
+    /// Returns the count of a key, on which all nodes must agree.
+    fn count(&self, key: &str) -> u64 {
+        let counts: Vec<u64> = self.serving().into_iter().map(|node| self.count_on(node, key)).collect();
+        assert!(counts.iter().all(|count| *count == counts[0]), "key {key} has {counts:?}");
+        counts[0]
     }
 }

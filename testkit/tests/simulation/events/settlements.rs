@@ -3,22 +3,25 @@
 use peerlimit::Op;
 use peerlimit_testkit::sim::play_seeds;
 
-use super::service::{Case, KEYS, Kind, Service, millis};
+use super::{
+    engines::Engines,
+    service::{Case, KEYS, Kind, Service as _, millis},
+};
 
 const NEWCOMER: usize = 2;
 
-fn settle(service: &mut Service) {
+fn settle(service: &mut Engines) {
     KEYS[..40].iter().for_each(|key| service.call(0, key, Op::Refund, 380));
 }
 
 /// Asserts that each customer pays exactly the cost. `event` must settle the reservations.
-fn play(name: &str, event: fn(&mut Service)) {
+fn play(name: &str, event: fn(&mut Engines)) {
     play_seeds(name, 10, |seed, _| {
         for (kind, timeout) in
             [(Kind::Exact, 50), (Kind::Exact, 500), (Kind::MostlyLocal, 500), (Kind::FailClosed, 500)]
         {
             let case = Case { nodes: 2, timeout: millis(timeout), ..Case::of(kind) };
-            let mut service = Service::start(case, seed, "1000000 per calendar month");
+            let mut service = Engines::start(case, seed, "1000000 per calendar month");
             KEYS[..40].iter().for_each(|key| service.request(&[0], key, 500));
             service.cluster.run_for(millis(2_000));
             event(&mut service);
@@ -30,7 +33,7 @@ fn play(name: &str, event: fn(&mut Service)) {
 }
 
 /// Settles while a newcomer is a member, but stalls before it is ready.
-fn settle_in_a_stalled_join(service: &mut Service) {
+fn settle_in_a_stalled_join(service: &mut Engines) {
     let cluster = &mut service.cluster;
     cluster.connect_delay = millis(100);
     cluster.start(NEWCOMER);

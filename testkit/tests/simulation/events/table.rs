@@ -1,4 +1,4 @@
-//! Compares the table of events in `docs/performance.md` with a new measurement.
+//! Compares the table of events in `docs/performance.md` with a new measurement on whole nodes.
 
 use std::{fs, ops::Range};
 
@@ -8,6 +8,7 @@ use crate::shop::in_virtual_time;
 
 use super::{
     aimed::{Aim, Hit, Shape, Target},
+    limiters::Limiters,
     load::{Bills, Event, bills},
     queued,
     service::{Case, Kind, QUOTA, millis},
@@ -52,12 +53,12 @@ fn measure(case: Case, event: Event, targets: &[Target]) -> Vec<Figure> {
     let hits = |case| -> Vec<Hit> {
         let loads = [Shape::Burst, Shape::Batch].into_iter().flat_map(|shape| [(shape, false), (shape, true)]);
         let aims = loads.flat_map(|(shape, is_busy)| targets.iter().map(move |&target| Aim { target, shape, is_busy }));
-        aims.flat_map(|aim| aim.hits(case, seeds(BURST_SEEDS))).collect()
+        aims.flat_map(|aim| aim.hits::<Limiters>(case, seeds(BURST_SEEDS))).collect()
     };
     let (near, far) = (hits(case), hits(Case { delay: millis(20), ..case }));
     let largest = |hits: &[Hit]| hits.iter().map(|hit| hit.admitted).max().expect("a burst");
     let longest_wait = near.iter().map(|hit| hit.longest_wait).max().expect("a burst");
-    let runs: Vec<Bills> = seeds(BILL_SEEDS).map(|seed| bills(case, event, seed)).collect();
+    let runs: Vec<Bills> = seeds(BILL_SEEDS).map(|seed| bills::<Limiters>(case, event, seed)).collect();
     let mean = |field: fn(&Bills) -> u64| runs.iter().map(field).sum::<u64>().div_ceil(BILL_SEEDS);
     let figures = [
         ("largest burst", largest(&near), QUOTA, 10),
