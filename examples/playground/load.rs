@@ -22,6 +22,8 @@ use crate::command::Limit;
 pub(crate) const KEY: &str = "hot";
 /// Limits the backlog after a stall: requests that are overdue by more than this are skipped.
 const MAX_CATCH_UP: Duration = Duration::from_millis(200);
+/// A request is late if it starts this long after it was due. The timers of Windows alone can take 16 ms.
+const LATE: Duration = Duration::from_millis(20);
 
 /// The load of a node, and counts of its requests. These values are kept when the node restarts.
 #[derive(Debug, Default)]
@@ -30,6 +32,8 @@ pub(crate) struct Traffic {
     pub(crate) rate: AtomicU32,
     pub(crate) offered: AtomicU64,
     pub(crate) admitted: AtomicU64,
+    /// The requests that have waited for a core. The gossip shares these cores, so it is late too.
+    pub(crate) late: AtomicU64,
 }
 
 /// A single bucket that decides on the requests of all nodes, for comparison.
@@ -91,12 +95,13 @@ pub(crate) async fn offer(
         ticks.tick().await;
         let now = Instant::now();
         let due = pace.due(now.duration_since(last), traffic.rate.load(Relaxed));
-        last = now;
+        let due_since = std::mem::replace(&mut last, now);
         let limit = *limit.borrow();
         for _ in 0..due {
             traffic.offered.fetch_add(1, Relaxed);
             let (limiters, traffic, central) = (limiters.clone(), Arc::clone(&traffic), Arc::clone(&central));
             requests.spawn(async move {
+                traffic.late.fetch_add((due_since.elapsed() > LATE).into(), Relaxed);
                 let is_admitted = limiters.allow(limit).await;
                 traffic.admitted.fetch_add(is_admitted.into(), Relaxed);
                 central.admitted.fetch_add(central.bucket.allow(KEY).into(), Relaxed);

@@ -202,6 +202,7 @@ impl Show {
             delay_ms: self.delay_ms,
             max_nodes: MAX_NODES,
             max_load: MAX_LOAD,
+            is_debug_build: cfg!(debug_assertions),
             datagrams: self.fleet.network.datagrams(),
             nodes: nodes.map(|(index, _)| self.node_state(index)).collect(),
             happened: &self.happened,
@@ -223,6 +224,7 @@ impl Show {
             load: node.traffic.rate.load(Relaxed),
             offered: node.traffic.offered.load(Relaxed),
             admitted: node.traffic.admitted.load(Relaxed),
+            late: node.traffic.late.load(Relaxed),
             level: limiters.map(|limiters| limiters.level(self.fleet.limit())),
             members: NodeState::members(members, place),
         }

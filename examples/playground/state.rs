@@ -26,6 +26,7 @@ pub(crate) struct State<'a> {
     pub(crate) delay_ms: u8,
     pub(crate) max_nodes: usize,
     pub(crate) max_load: u32,
+    pub(crate) is_debug_build: bool,
     pub(crate) datagrams: Datagrams,
     pub(crate) nodes: Vec<NodeState>,
     /// Recent events, oldest first.
@@ -53,6 +54,8 @@ pub(crate) struct NodeState {
     pub(crate) load: u32,
     pub(crate) offered: u64,
     pub(crate) admitted: u64,
+    /// The requests that the playground has started late, for lack of CPU time.
+    pub(crate) late: u64,
     /// The permits that remain in the node's bucket; `None` if the node is down.
     pub(crate) level: Option<u64>,
     /// The members that the node sees, including itself.

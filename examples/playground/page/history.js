@@ -8,7 +8,7 @@ const RATE_MS = 1000;
 const LEAST_MS = 900;
 
 export class History {
-  /** Oldest first: `{ at, cut, central, admitted, offered, level, members, datagrams }`. Most are lists with an entry for each node. */
+  /** Oldest first: `{ at, cut, central, admitted, offered, late, level, members, datagrams }`. Most are lists with an entry for each node. */
   points = [];
   /** The last state, as received. */
   last = null;
@@ -65,6 +65,7 @@ function point(before, state) {
     sides: state.nodes.map((node) => node.side),
     admitted: rates('admitted'),
     offered: rates('offered'),
+    late: rates('late'),
     level: state.nodes.map((node) => node.level),
     members: state.nodes.map((node) => (node.up ? node.members.length : null)),
     datagrams: { delivered: datagram('delivered'), missing: datagram('lost') + datagram('cut') },

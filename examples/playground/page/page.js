@@ -18,6 +18,8 @@ const QUIET_MS = 1000;
 /** Above this multiple of what a single bucket would admit, the page shows that too much is admitted. Smaller excesses are
     random variation. */
 const OVER = 1.15;
+/** If more than this part of the requests starts late, the playground itself is too slow. */
+const LATE = 0.2;
 /** Time between two updates of the numbers. States arrive faster, but the numbers would be unreadable. */
 const FIGURES_MS = 250;
 /** Delay of the charts. It hides the latency of new states, so that the charts move smoothly. */
@@ -189,13 +191,14 @@ function showRows(state, now) {
 
 // Numbers and texts.
 
-function story(state, isOver, asked) {
+function story(state, isOver, isSlow, asked) {
   const up = state.nodes.filter((node) => node.up).length;
   const nodes = up === 1 ? 'One node' : `${up} nodes`;
   if (up === 0) return 'All nodes are down. Restart one.';
   if (state.limit === 'separate') return `${nodes} with separate limits admit up to ${up} × the quota.`;
   if (state.cut) return 'The halves cannot communicate, so each admits the whole quota: up to 2 × in total.';
   if (asked < state.rate * 0.97) return 'The load is below the quota, so no request is refused.';
+  if (isOver && isSlow) return 'All nodes wait for the same CPU, so this excess does not show how a real cluster limits.';
   if (isOver) return 'Each node decided before it knew the latest admissions of the others.';
   if (state.limit === 'exact') return 'For each key, one node decides on all requests. So the limit holds exactly.';
   if (state.limit === 'mostly_local') return 'Each node admits a small share by itself, and one node hands out the rest. So the limit holds.';
@@ -217,12 +220,15 @@ function showFigures(state, now) {
 
   const [sum, asked] = [total(now.admitted), total(now.offered)];
   const isOver = sum > OVER * Math.max(state.rate, now.central);
+  const isSlow = total(now.late) > LATE * asked;
   set(byId('sum'), `${Math.round(sum)}`);
   set(byId('ratio'), (sum / state.rate).toFixed(1));
   set(byId('ratio-unit'), ` × the quota of ${state.rate} per second`);
   set(byId('asked'), `${Math.round(asked)}`);
   byId('verdict').dataset.over = isOver;
-  set(byId('story'), story(state, isOver, asked));
+  set(byId('story'), story(state, isOver, isSlow, asked));
+  const remedy = state.is_debug_build ? 'Lower the load, or start it with --release.' : 'Lower the load.';
+  set(byId('slow'), isSlow ? `The playground cannot keep up on this machine. ${remedy}` : '');
 
   const levels = now.level.filter((level) => level !== null);
   const members = now.members.filter((count) => count !== null);

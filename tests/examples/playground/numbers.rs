@@ -69,6 +69,26 @@ async fn limit_holds_when_half_of_all_datagrams_are_lost() {
     page.has_no_warnings().await;
 }
 
+#[cfg(unix)]
+#[tokio::test]
+async fn page_shows_while_the_playground_lacks_cpu_time() {
+    let page = Page::open(&["--nodes", "2"]).await;
+    let throttle = async {
+        loop {
+            for (signal, millis) in [("STOP", 200), ("CONT", 50)] {
+                page.playground.signal(signal);
+                tokio::time::sleep(Duration::from_millis(millis)).await;
+            }
+        }
+    };
+    tokio::select! {
+        () = page.shows("#slow", "the cause", |text| text.contains("cannot keep up")) => {}
+        () = throttle => {}
+    }
+    page.playground.signal("CONT");
+    page.shows("#slow", "nothing", str::is_empty).await;
+}
+
 /// Numbers of requests since the start, for all nodes together.
 struct Requests {
     offered: f64,

@@ -19,7 +19,7 @@ const STEADY: usize = 11;
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) browser: Browser,
-    _playground: Playground,
+    pub(crate) playground: Playground,
 }
 
 impl Page {
@@ -27,7 +27,7 @@ impl Page {
         let playground = Playground::start(args).await;
         let browser = Browser::open().await;
         browser.go(&format!("http://{}/", playground.addr)).await;
-        Self { browser, _playground: playground }
+        Self { browser, playground }
     }
 
     /// Returns the text of an element, or an empty string if it does not exist.
