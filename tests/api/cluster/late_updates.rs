@@ -7,7 +7,7 @@ use peerlimit::{
     gossip::wire::{HEADER_LEN, Tag},
 };
 use peerlimit_testkit::virtual_net::Network;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const MS: fn(u64) -> Duration = Duration::from_millis;
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -64,4 +64,29 @@ async fn cached_refusal_takes_no_lag_for_a_refund() {
             assert_eq!(exact.check_n([key], 80).await.unwrap().remaining, 67);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cached_refusal_takes_no_refill_for_a_refund() {
+    const TOKENS: u64 = 2_000_000;
+    let (nodes, _) = Network::new(0).settled_cluster::<3>(|| Limiter::builder(Quota::per_minute(TOKENS))).await;
+    let handles = nodes.each_ref().map(|node| node.default_scope().exact());
+    let mut asked = 0;
+    for key in 0..10 {
+        assert!(handles[0].check_n([key], TOKENS).await.unwrap().allowed);
+        sleep(MS(500)).await;
+        for handle in handles.iter().cycle().take(150) {
+            let began = Instant::now();
+            assert!(!handle.check_n([key], TOKENS / 10).await.unwrap().allowed);
+            // Virtual time passes only while a caller waits for a datagram.
+            asked += u32::from(Instant::now() > began);
+            sleep(MS(5)).await;
+        }
+        assert!(handles[1].refund(&[key], TOKENS / 2).await.is_ok());
+        sleep(MS(500)).await;
+        for handle in &handles {
+            assert!(handle.check_n([key], TOKENS / 10).await.unwrap().allowed);
+        }
+    }
+    assert_eq!(asked, 20, "two nodes ask once for each key");
 }
