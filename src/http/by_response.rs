@@ -1,8 +1,11 @@
 //! Costs that depend on the response.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{Arc, Once},
+};
 
-use http::HeaderName;
+use http::{HeaderName, HeaderValue};
 
 use super::{grpc, head::ResponseHead};
 
@@ -116,10 +119,13 @@ impl ByResponse {
             .after_trailers()
     }
 
-    /// Reads the total cost of a request from a header field of the response: a whole number of permits.
+    /// Reads the total cost of a request from a header field of the response: a whole number of permits, such as `400`
+    /// or `400.0`.
     ///
-    /// The layer charges or refunds the difference from the initial cost. If the field is missing or not a number, the
-    /// initial cost stands. The field remains in the response.
+    /// The layer charges or refunds the difference from the initial cost. The field remains in the response.
+    ///
+    /// If the field is missing, the initial cost stands. It also stands for any other value, such as `0.002`, and the
+    /// layer then warns once. To round or convert a value, use [`cost_of`](Self::cost_of).
     ///
     /// ```
     /// use http::HeaderName;
@@ -129,9 +135,15 @@ impl ByResponse {
     /// let by_response = ByResponse::cost_in(HeaderName::from_static("x-cost"));
     /// ```
     pub fn cost_in(header: HeaderName) -> Self {
+        let warning = Once::new();
         Self::cost_of(move |head, cost| {
-            let value = head.headers().get(&header).and_then(|value| value.to_str().ok());
-            value.and_then(|value| value.trim().parse().ok()).unwrap_or(cost)
+            let Some(value) = head.headers().get(&header) else { return cost };
+            whole_number(value).unwrap_or_else(|| {
+                warning.call_once(|| {
+                    tracing::warn!(%header, ?value, "cost in a response is not a whole number; keeping the initial cost");
+                });
+                cost
+            })
         })
     }
 
@@ -186,4 +198,14 @@ impl fmt::Debug for ByResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ByResponse").field("charges_first", &self.charges_first).finish_non_exhaustive()
     }
+}
+
+/// Parses a number without a fraction, or with a fraction of zeros. Other fractions suggest another unit, such as dollars.
+fn whole_number(value: &HeaderValue) -> Option<u64> {
+    let text = value.to_str().ok()?.trim();
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    if fraction.is_empty() || fraction.bytes().any(|digit| digit != b'0') {
+        return None;
+    }
+    whole.parse().ok()
 }

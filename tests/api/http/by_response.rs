@@ -9,10 +9,13 @@ use std::{
 
 use http::HeaderName;
 use peerlimit::{
-    DynRateLimiter, Limiter, Op, Quota,
+    DynRateLimiter, Limiter, ManualClock, Op, Quota,
     http::{ByResponse, Limit, RateLimitLayer, key},
 };
-use peerlimit_testkit::http::{Body, Store, behind, request, send};
+use peerlimit_testkit::{
+    http::{Body, Store, behind, request, send},
+    log::Log,
+};
 use tokio::time::{sleep, timeout};
 use tower::{Layer as _, ServiceExt as _};
 
@@ -81,6 +84,34 @@ async fn refund_is_never_more_than_the_request_consumed() {
     assert_eq!(send(&service, request(&[("x-status", "503")])).await.status, 503);
     scope.release("");
     assert_eq!(limiter.peek("").remaining, 0, "an exempt request should get no refund");
+}
+
+/// Sends two requests with an initial cost of 10. Returns their total cost, and the number of warnings.
+async fn cost_and_warnings(fields: &[(&'static str, &'static str)]) -> (u64, usize) {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let limiter = Limiter::local_with_clock(Quota::per_day(1_000), ManualClock::new());
+    let limit = Limit::new(limiter.clone(), key::same()).cost(|_| 10);
+    let layer = RateLimitLayer::limits(limit).by_response(ByResponse::cost_in(HeaderName::from_static("x-cost")));
+    for _ in 0..2 {
+        assert_eq!(send(&behind(&layer).0, request(fields)).await.status, 200);
+    }
+    (1_000 - limiter.peek("").remaining, log.text().matches("not a whole number").count())
+}
+
+#[tokio::test]
+async fn cost_may_have_a_fraction_of_zeros() {
+    for (value, cost) in [("400", 400), ("400.0", 400), (" 400.000 ", 400), ("0.0", 0)] {
+        assert_eq!(cost_and_warnings(&[("x-answer-x-cost", value)]).await, (2 * cost, 0), "{value:?}");
+    }
+}
+
+#[tokio::test]
+async fn unreadable_cost_keeps_the_initial_cost_and_warns_once() {
+    for value in ["0.002", "400.50", "400.", ".0", "4.0.0", "-1", "4e2", "NaN", "", "18446744073709551616"] {
+        assert_eq!(cost_and_warnings(&[("x-answer-x-cost", value)]).await, (20, 1), "{value:?}");
+    }
+    assert_eq!(cost_and_warnings(&[]).await, (20, 0), "a missing field is no mistake");
 }
 
 #[tokio::test]
