@@ -11,7 +11,9 @@ use crate::{
 };
 
 /// Load balancers and NAT gateways forget a connection that is idle for minutes. The next request on it would time out.
-pub(super) const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(30));
+/// Linux waits for the interval after each keep-alive, even if the server has answered.
+pub(super) const KEEP_ALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(30));
 
 /// Returns how long an attempt to connect may take before the next one starts. A slow name lookup outlives its attempt.
 pub(super) fn connect_timeout(timeout: Duration) -> Duration {
@@ -170,5 +172,14 @@ mod tests {
         let pauses = |random| [0, 1, 2, 3, 4, 5, 6, u32::MAX].map(|failures| pause(failures, random).as_millis());
         assert_eq!(pauses(u64::MAX), [10, 20, 40, 80, 160, 320, 500, 500]);
         assert_eq!(pauses(0), [5, 10, 20, 40, 80, 160, 250, 250]);
+    }
+
+    #[test]
+    #[cfg(any(target_os = "linux", target_os = "macos"))]
+    fn keep_alive_repeats_every_30_seconds() {
+        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        socket.set_tcp_keepalive(&KEEP_ALIVE).unwrap();
+        assert_eq!(socket.tcp_keepalive_time().unwrap(), Duration::from_secs(30));
+        assert_eq!(socket.tcp_keepalive_interval().unwrap(), Duration::from_secs(30));
     }
 }
