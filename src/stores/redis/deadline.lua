@@ -8,8 +8,9 @@
 -- Otherwise, returns `{ 'time', time, answer... }`. The time is 0 if TIME fails, and the answer is missing after the
 -- deadline. The list is flat, because twemproxy 0.4 passes what follows a nested list to its next client.
 
-local times = ARGV[#ARGV]
-ARGV[#ARGV] = nil
+local args = ARGV
+local times = args[#args]
+args[#args] = nil
 
 local time, now, is_early, has_expired
 if times ~= '' then
@@ -20,7 +21,8 @@ if times ~= '' then
     is_early, has_expired = now < sent_at, now > deadline
 end
 
-local function run()
+-- `time` is an argument, because capturing it would allocate.
+local function run(time)
     -- INNER SCRIPT
 end
 
@@ -28,11 +30,10 @@ if has_expired then
     -- AFTER THE DEADLINE
     return { 'time', now }
 end
-local answer = run()
-local is_table = type(answer) == 'table'
-if not is_early or (is_table and answer.err) then
+local answer = run(time)
+if not is_early then
     return answer
-elseif is_table then
-    return { 'time', now, unpack(answer) }
+elseif type(answer) ~= 'table' then
+    return { 'time', now, answer }
 end
-return { 'time', now, answer }
+return answer.err and answer or { 'time', now, unpack(answer) }

@@ -58,7 +58,7 @@ pub(super) enum AfterDeadline {
 pub(super) fn script(inner: &str, after_deadline: AfterDeadline) -> Script {
     let after_deadline = match after_deadline {
         AfterDeadline::Nothing => "",
-        AfterDeadline::Peek => "ARGV[1] = 'peek' run()",
+        AfterDeadline::Peek => "ARGV[1] = 'peek' run(time)",
     };
     let outer = include_str!("deadline.lua").replace("-- AFTER THE DEADLINE", after_deadline);
     Script::new(&outer.replace("-- INNER SCRIPT", inner))

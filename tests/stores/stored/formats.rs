@@ -83,6 +83,17 @@ async fn damaged_value_fails_only_its_key() {
     }
 }
 
+#[tokio::test]
+async fn number_that_is_no_count_is_an_error() {
+    let server = support::start();
+    let mut raw = Raw::connect(&server).await;
+    let handle = stored(&support::redis_at(&server), monthly(10)).on_timeout(OnTimeout::Fail);
+    for value in ["-5", "1.5", "nan", "inf", ""] {
+        raw.set("peerlimit:{=ann}:month-1801440000:=tokens", value.as_bytes(), "KEEPTTL").await;
+        assert!(handle.check("ann").await.is_err(), "{value:?}");
+    }
+}
+
 /// Returns the handle, the key and the count of each value in `formats_0_1_5.txt`, 61 minutes after it was written.
 fn recorded_counts(redis: &Redis) -> Vec<(Exact, &'static str, u64)> {
     let clock = clock();

@@ -9,6 +9,7 @@ mod floods;
 mod formats;
 mod handles;
 mod late_answers;
+mod lifetimes;
 mod losses;
 pub mod model;
 mod moves;

@@ -43,6 +43,15 @@ const VERBATIM_REPLICATION: &str = "
 const ONLY_EFFECTS: &str =
     "local redis = { call = redis.call, pcall = redis.pcall, error_reply = redis.error_reply }\n";
 
+/// The Lua API of Redis 5, whose `SET` has no `KEEPTTL`.
+const WITHOUT_KEEPTTL: &str = "
+    local function call(command, ...)
+        assert(command ~= 'SET' or select(3, ...) ~= 'KEEPTTL', 'syntax error')
+        return redis.call(command, ...)
+    end
+    local redis = { call = call, pcall = redis.pcall, error_reply = redis.error_reply }
+";
+
 /// A proxy that puts Lua code before each script, and records all answers.
 struct Proxy {
     port: u16,
@@ -152,6 +161,14 @@ async fn scripts_write_if_the_server_replicates_them_verbatim() {
 async fn scripts_need_no_deprecated_function() {
     let server = support::start();
     use_each_script(&Proxy::to(&server, ONLY_EFFECTS), "ann").await;
+}
+
+#[tokio::test]
+async fn scripts_need_no_keepttl() {
+    let server = support::start();
+    use_each_script(&Proxy::to(&server, WITHOUT_KEEPTTL), "ann").await;
+    let expiries = Raw::connect(&server).await.expiries().await;
+    assert!(expiries.len() > QUOTAS.len() && expiries.iter().all(|(_, left)| *left > 0), "{expiries:?}");
 }
 
 /// twemproxy 0.4 ends an answer with its first nested list, and passes the rest to its next client.
