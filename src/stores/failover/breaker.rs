@@ -1,9 +1,10 @@
 //! The circuit breaker: a state machine that gets the time and random numbers from its callers.
 //!
-//! It follows the circuit breaker in M. Nygard, *Release It!* (2007), with two additions:
+//! It follows the circuit breaker in M. Nygard, *Release It!* (2007), with three additions:
 //!
 //! - A probe (a trial call to the primary) expires if its result is never reported.
 //! - The cool-off (how long the breaker stays open) grows while the primary is flapping.
+//! - An old outage is forgotten. Otherwise, a burst after a quiet hour would skip a healthy primary, except for one probe.
 
 use std::time::Duration;
 
@@ -251,6 +252,7 @@ mod tests {
             let mut breaker = breaker();
             // `calls` holds `(ticket, is_probe)` for each call in flight.
             let (mut now, mut calls, mut lease) = (at(1), Vec::<(Ticket, bool)>::new(), at(0));
+            let mut cooled_at = at(0);
             for event in events {
                 let (before, fallback_until, current) = (breaker.state(), breaker.fallback_until(), breaker.current);
                 let pick = |calls: &mut Vec<(Ticket, bool)>, call: usize| (!calls.is_empty()).then(|| calls.swap_remove(call % calls.len()));
@@ -261,6 +263,10 @@ mod tests {
                         match fallback_until {
                             None => prop_assert_eq!((ticket, change), (Some(current), None)),
                             Some(until) if now < until => prop_assert_eq!((ticket, change), (None, None)),
+                            Some(_) if matches!(breaker.phase, Phase::Forgotten { .. }) => {
+                                prop_assert!(ticket.is_some());
+                                prop_assert!(now >= cooled_at.saturating_add(Breaker::MEMORY), "forgotten too early");
+                            }
                             Some(_) => {
                                 prop_assert!(ticket.is_some_and(|ticket| ticket != current));
                                 let in_flight = calls.contains(&(current, true));
@@ -286,6 +292,7 @@ mod tests {
                         prop_assert!(ticket == current || change.is_none());
                         if change.is_some() {
                             let wait = cool_off(&breaker, now);
+                            cooled_at = now.saturating_add(wait);
                             prop_assert_eq!(breaker.state(), State::Open);
                             prop_assert!(wait >= COOL_OFF * 4 / 5 && wait <= MAX_COOL_OFF, "{:?}", wait);
                         }
@@ -321,6 +328,7 @@ pub enum State {
     /// The fallback decides. No request is sent to the primary until the cool-off ends.
     Open,
     /// The primary is probed with one request at a time. The fallback decides on all other requests.
+    /// If too few requests arrive to close the breaker within ten seconds after the cool-off, each request is a probe.
     HalfOpen,
 }
 
@@ -361,6 +369,8 @@ pub(in crate::stores) struct Breaker {
     closed_at: Option<Timestamp>,
     /// When a call to the primary last failed; `None` if no call has failed.
     failed_at: Option<Timestamp>,
+    /// From this time on, a request after the cool-off begins [`Phase::Forgotten`].
+    forgets_at: Timestamp,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -377,13 +387,18 @@ enum Phase {
         /// The time at which the running probe expires; `None` if no probe is running.
         probe_until: Option<Timestamp>,
     },
+    /// Half open, but all requests are probes. Closing instead would report a recovery that no call has seen, and a dead
+    /// primary would take five more failures.
+    Forgotten {
+        successes: u32,
+    },
 }
 
 impl Breaker {
     /// Number of consecutive failures after which the breaker opens.
     const FAILURES_TO_OPEN: u32 = 5;
-    /// Number of consecutive successful probes needed to close the breaker. Probes never overlap, so each one adds a
-    /// round trip to the recovery.
+    /// Number of consecutive successful probes needed to close the breaker. Each probe usually adds a round
+    /// trip to the recovery.
     const SUCCESSES_TO_CLOSE: u32 = 3;
     /// The longest cool-off, as a multiple of the configured cool-off.
     const MAX_GROWTH: u32 = 12;
@@ -392,6 +407,8 @@ impl Breaker {
     const FAILURE_WEIGHT: u32 = 2;
     /// The cool-off is shortened at random by up to 1/`JITTER`, so that instances do not all probe at the same time.
     const JITTER: u32 = 5;
+    /// How long the breaker remembers an outage after its cool-off, or after a probe without a result.
+    const MEMORY: Duration = Duration::from_secs(10);
 
     /// Creates a closed breaker. `timeout` is the timeout of a call to the primary.
     pub(in crate::stores) fn new(cool_off: Duration, timeout: Duration) -> Self {
@@ -404,6 +421,7 @@ impl Breaker {
             flaps: 0,
             closed_at: None,
             failed_at: None,
+            forgets_at: Timestamp::ZERO,
         }
     }
 
@@ -411,7 +429,7 @@ impl Breaker {
         match self.phase {
             Phase::Closed { .. } => State::Closed,
             Phase::Open { .. } => State::Open,
-            Phase::HalfOpen { .. } => State::HalfOpen,
+            Phase::HalfOpen { .. } | Phase::Forgotten { .. } => State::HalfOpen,
         }
     }
 
@@ -420,7 +438,7 @@ impl Breaker {
         match self.phase {
             Phase::Closed { .. } => None,
             Phase::Open { until } | Phase::HalfOpen { probe_until: Some(until), .. } => Some(until),
-            Phase::HalfOpen { probe_until: None, .. } => Some(Timestamp::ZERO),
+            Phase::HalfOpen { probe_until: None, .. } | Phase::Forgotten { .. } => Some(Timestamp::ZERO),
         }
     }
 
@@ -433,7 +451,8 @@ impl Breaker {
     /// Returns a ticket if this request may be sent to the primary, or `None` if the fallback has to decide.
     pub(in crate::stores) fn ask(&mut self, now: Timestamp) -> (Option<Ticket>, Option<Change>) {
         let successes = match self.phase {
-            Phase::Closed { .. } => return (Some(self.current), None),
+            Phase::Closed { .. } | Phase::Forgotten { .. } => return (Some(self.current), None),
+            Phase::HalfOpen { successes, .. } if now >= self.forgets_at => successes,
             Phase::Open { until } | Phase::HalfOpen { probe_until: Some(until), .. } if now < until => {
                 return (None, None);
             }
@@ -441,7 +460,13 @@ impl Breaker {
             // No probe is running, or the last one has expired, so this request is the next probe.
             Phase::HalfOpen { successes, .. } => successes,
         };
-        let change = self.enter(Phase::HalfOpen { successes, probe_until: Some(now.saturating_add(self.lease)) });
+        let change = if now >= self.forgets_at {
+            self.enter(Phase::Forgotten { successes })
+        } else {
+            // If all callers leave before their timeout, a dead primary causes no further failure.
+            self.forgets_at = now.saturating_add(self.lease + Self::MEMORY);
+            self.enter(Phase::HalfOpen { successes, probe_until: Some(now.saturating_add(self.lease)) })
+        };
         (Some(self.current), (change.from != change.to).then_some(change))
     }
 
@@ -455,12 +480,17 @@ impl Breaker {
             Phase::HalfOpen { successes, probe_until } => {
                 *successes += 1;
                 *probe_until = None;
-                if *successes >= Self::SUCCESSES_TO_CLOSE {
-                    self.closed_at = Some(now);
-                    return Some(self.enter(Phase::Closed { score: 0 }));
-                }
+                // A successful probe must not prolong the memory of the outage.
+                self.forgets_at = self.forgets_at.min(self.end_of_memory());
             }
+            Phase::Forgotten { successes } => *successes += 1,
             Phase::Open { .. } => {}
+        }
+        if let Phase::HalfOpen { successes, .. } | Phase::Forgotten { successes } = self.phase
+            && successes >= Self::SUCCESSES_TO_CLOSE
+        {
+            self.closed_at = Some(now);
+            return Some(self.enter(Phase::Closed { score: 0 }));
         }
         None
     }
@@ -483,11 +513,23 @@ impl Breaker {
                 self.flaps = if flapped { self.flaps.saturating_add(1) } else { 0 };
             }
             // A failed probe does not count as a flap, so a long outage does not increase the cool-off.
-            Phase::HalfOpen { .. } => {}
+            Phase::HalfOpen { .. } | Phase::Forgotten { .. } => {}
             Phase::Open { .. } => return None,
         }
         let until = now.saturating_add(self.jittered(random));
+        self.forgets_at = self.end_of_memory();
         Some(self.enter(Phase::Open { until }))
+    }
+
+    /// Forgets the outage as soon as the cool-off is over, because the primary has answered another caller in time.
+    #[cfg(feature = "redis")]
+    pub(in crate::stores) fn forget(&mut self) {
+        self.forgets_at = Timestamp::ZERO;
+    }
+
+    /// Returns when the last failure becomes too old to keep requests from the primary.
+    fn end_of_memory(&self) -> Timestamp {
+        self.failed_at.unwrap_or_default().saturating_add(self.cool_off() + Self::MEMORY)
     }
 
     /// Returns whether the breaker is open, and allows no probe yet.

@@ -7,6 +7,10 @@
 //! A circuit breaker stops all requests to the primary after five consecutive failures, or if more than a third of the
 //! calls keep failing. Later, it probes the primary with one request at a time, until the primary works again.
 //!
+//! A quiet service may send too few requests to close the breaker. So ten seconds after the
+//! [cool-off](Builder::cool_off), all requests ask the primary, until one fails. If the primary still hangs, a whole
+//! burst then waits for the timeout.
+//!
 //! ```
 //! use std::time::Duration;
 //!

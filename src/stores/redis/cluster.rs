@@ -14,7 +14,9 @@ use crate::{node::Clock, stores::outage::connect_timeout};
 use super::{
     cluster_server::{ClusterConnection, register},
     credentials::Credentials,
+    dialer::Dialer,
     servers::{at_address, first_success, open},
+    unreachable::Unreachable,
 };
 
 /// Maximum number of servers that the client remembers, besides those of its URLs.
@@ -27,6 +29,7 @@ pub(super) struct Cluster {
     seeds: Vec<Client>,
     /// The servers that the cluster had when the client last connected. They replace seeds that have failed since.
     known: Mutex<Vec<Member>>,
+    unreachable: Arc<Unreachable>,
     /// See [`Builder::timeout`](super::Builder::timeout).
     timeout: Duration,
     #[cfg(feature = "redis-tls-no-provider")]
@@ -48,6 +51,7 @@ impl Cluster {
         Ok(Self {
             seeds,
             known: Mutex::default(),
+            unreachable: Arc::default(),
             timeout,
             #[cfg(feature = "redis-tls-no-provider")]
             certificates: None,
@@ -57,6 +61,10 @@ impl Cluster {
     #[cfg(feature = "redis-tls-no-provider")]
     pub(super) fn with_certificates(self, certificates: Option<::redis::TlsCertificates>) -> Self {
         Self { certificates, ..self }
+    }
+
+    pub(super) fn dialer(&self) -> Dialer {
+        Dialer::for_cluster(&self.seeds)
     }
 
     /// Finds one server that answers, and connects to all servers that it lists.
@@ -92,13 +100,28 @@ impl Cluster {
         // cover a round trip, because a scope may wait longer than the builder's timeout.
         let response_timeout = self.timeout.max(took) * 2;
         let builder = self.builder(&entry, credentials).connection_timeout(within).response_timeout(response_timeout);
-        builder.build()?.get_async_generic_connection().await
+        let connection = builder.build()?.get_async_generic_connection().await?;
+        // The cluster client reports a success even if it has reached none of the listed servers.
+        match self.cause_if_all_fail() {
+            Some(cause) => Err((ErrorKind::Io, "could not connect to any server that the cluster lists", cause).into()),
+            None => Ok(connection),
+        }
+    }
+
+    fn cause_if_all_fail(&self) -> Option<String> {
+        let known = self.known.lock();
+        // A large cluster has further servers, which may work.
+        if known.len() == MAX_KNOWN {
+            return None;
+        }
+        let causes = known.iter().map(|member| self.unreachable.cause(&member.host, member.port));
+        causes.collect::<Option<Vec<_>>>()?.pop()
     }
 
     fn builder(&self, entry: &Client, credentials: &Arc<Credentials>) -> ClusterClientBuilder {
         let info = entry.get_connection_info();
         let builder = ClusterClient::builder([info.clone()])
-            .username(register(credentials, info))
+            .username(register(credentials, &self.unreachable, info))
             .overall_response_timeout(None)
             .tcp_settings(info.tcp_settings().clone());
         #[cfg(feature = "redis-tls-no-provider")]

@@ -29,16 +29,24 @@ use super::{
     error::is_connection_lost,
     script::Script,
     silence::Probe,
+    unreachable::Unreachable,
 };
 
 /// The client frees a request whose caller has left only when that request wakes up.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The credentials of the process's clusters, by a random key.
+/// The process's clusters, by a random key.
 ///
 /// The client reconnects by itself, and passes only its fixed settings to [`Connect`]. So the user's name in these
 /// settings begins with a key of this map. The key is removed before the name is sent.
-static CREDENTIALS: Mutex<BTreeMap<u64, Weak<Credentials>>> = Mutex::new(BTreeMap::new());
+static CLUSTERS: Mutex<BTreeMap<u64, Registration>> = Mutex::new(BTreeMap::new());
+
+/// What a new connection needs from its cluster.
+#[derive(Clone)]
+struct Registration {
+    credentials: Weak<Credentials>,
+    unreachable: Arc<Unreachable>,
+}
 
 pub(super) type ClusterConnection = cluster_async::ClusterConnection<ClusterServer>;
 
@@ -62,23 +70,27 @@ impl ClusterServer {
     }
 }
 
-/// Returns the user's name with which a cluster's client finds `credentials`.
-pub(super) fn register(credentials: &Arc<Credentials>, server: &ConnectionInfo) -> String {
+/// Returns the user's name with which a cluster's client finds `credentials` and `unreachable`.
+pub(super) fn register(
+    credentials: &Arc<Credentials>,
+    unreachable: &Arc<Unreachable>,
+    server: &ConnectionInfo,
+) -> String {
     let credentials = Arc::downgrade(credentials);
-    let mut all = CREDENTIALS.lock();
-    all.retain(|_, known| known.strong_count() > 0);
-    let known = all.iter().find(|(_, known)| known.ptr_eq(&credentials));
+    let mut all = CLUSTERS.lock();
+    all.retain(|_, known| known.credentials.strong_count() > 0);
+    let known = all.iter().find(|(_, known)| known.credentials.ptr_eq(&credentials));
     let key = known.map_or_else(unguessable_u64, |(key, _)| *key);
-    all.insert(key, credentials);
+    all.insert(key, Registration { credentials, unreachable: Arc::clone(unreachable) });
     format!("{key}:{}", server.redis_settings().username().unwrap_or_default())
 }
 
 /// Reverses [`register`]. Returns `None` if the credentials were dropped.
-fn registered(server: &ConnectionInfo) -> Option<(Arc<Credentials>, ConnectionInfo)> {
+fn registered(server: &ConnectionInfo) -> Option<(Arc<Credentials>, Arc<Unreachable>, ConnectionInfo)> {
     let settings = server.redis_settings();
     let (key, user) = settings.username()?.split_once(':')?;
-    let credentials = CREDENTIALS.lock().get(&key.parse::<u64>().ok()?)?.upgrade()?;
-    Some((credentials, with_login(server, user, settings.password())))
+    let Registration { credentials, unreachable } = CLUSTERS.lock().get(&key.parse::<u64>().ok()?)?.clone();
+    Some((credentials.upgrade()?, unreachable, with_login(server, user, settings.password())))
 }
 
 impl Connect for ClusterServer {
@@ -87,10 +99,12 @@ impl Connect for ClusterServer {
         T: IntoConnectionInfo + Send + 'a,
     {
         Box::pin(async move {
-            let Some((credentials, server)) = registered(&info.into_connection_info()?) else {
+            let Some((credentials, unreachable, server)) = registered(&info.into_connection_info()?) else {
                 return Err((ErrorKind::Client, "the client was dropped").into());
             };
-            credentials.open(server, &config).await.map(ServerConnection::new).map(Self)
+            let outcome = credentials.open(server.clone(), &config).await;
+            unreachable.note(server.addr(), &outcome);
+            outcome.map(ServerConnection::new).map(Self)
         })
     }
 }

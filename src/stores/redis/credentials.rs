@@ -11,12 +11,12 @@ use std::{
 };
 
 use ::redis::{
-    AsyncConnectionConfig, Client, Cmd, ConnectionInfo, RedisConnectionInfo, RedisResult, aio::MultiplexedConnection,
+    AsyncConnectionConfig, Cmd, ConnectionInfo, RedisConnectionInfo, RedisResult, aio::MultiplexedConnection,
 };
 use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{RedisError, error::without_arguments};
+use super::{RedisError, dialer::Dialer, error::without_arguments};
 
 /// A user's name and password. It has no `Debug`, so that no log can show it.
 #[derive(Clone, PartialEq)]
@@ -28,6 +28,7 @@ pub(super) struct Login {
 
 #[derive(Default)]
 pub(super) struct Credentials {
+    pub(super) dialer: Dialer,
     state: Mutex<State>,
     /// Orders concurrent renewals, so that each connection ends up with the newest login.
     renewal: tokio::sync::Mutex<()>,
@@ -47,9 +48,14 @@ struct State {
 pub(super) struct Session {
     pub(super) connection: MultiplexedConnection,
     server: ConnectionInfo,
+    dialer: Dialer,
 }
 
 impl Credentials {
+    pub(super) fn new(dialer: Dialer) -> Self {
+        Self { dialer, ..Self::default() }
+    }
+
     /// Connects with the newest login that the server accepts.
     pub(super) async fn open(
         &self,
@@ -61,10 +67,10 @@ impl Credentials {
                 let state = self.state.lock();
                 (state.newest.clone(), state.confirmed.clone())
             };
-            let mut outcome = connect(&server, newest.as_ref(), config).await;
+            let mut outcome = connect(&self.dialer, &server, newest.as_ref(), config).await;
             if newest != confirmed
                 && let Err(error) = &outcome
-                && let Ok(mut connection) = connect(&server, confirmed.as_ref(), config).await
+                && let Ok(mut connection) = connect(&self.dialer, &server, confirmed.as_ref(), config).await
                 // A server that needs a password also accepts a connection without one.
                 && ::redis::cmd("PING").exec_async(&mut connection).await.is_ok()
             {
@@ -76,7 +82,7 @@ impl Credentials {
             if state.newest != newest {
                 continue;
             }
-            let session = Arc::new(Session { connection: outcome?, server });
+            let session = Arc::new(Session { connection: outcome?, server, dialer: self.dialer.clone() });
             state.sessions.retain(|session| session.strong_count() > 0);
             state.sessions.push(Arc::downgrade(&session));
             return Ok(session);
@@ -134,7 +140,7 @@ impl Session {
         }
         // A server may log out or close a connection after a wrong password, so another connection tests it first.
         let config = AsyncConnectionConfig::new().set_connection_timeout(None);
-        connect(&self.server, Some(&login), &config).await?;
+        connect(&self.dialer, &self.server, Some(&login), &config).await?;
         login.command().exec_async(&mut connection).await.map_err(without_arguments)?;
         Ok(Renewed::Accepted)
     }
@@ -152,6 +158,7 @@ impl Login {
 }
 
 async fn connect(
+    dialer: &Dialer,
     server: &ConnectionInfo,
     login: Option<&Login>,
     config: &AsyncConnectionConfig,
@@ -160,7 +167,7 @@ async fn connect(
         Some(Login { user, password }) => with_login(server, user, Some(password)),
         None => server.clone(),
     };
-    Client::open(server)?.get_multiplexed_async_connection_with_config(config).await.map_err(without_arguments)
+    dialer.connect(server, config).await
 }
 
 /// Replaces the credentials of `server`. The settings are built anew, because they have no method to remove a user.

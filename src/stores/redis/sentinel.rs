@@ -60,7 +60,7 @@ async fn through(
     let mut question = ::redis::cmd("SENTINEL");
     question.arg("GET-MASTER-ADDR-BY-NAME").arg(&name);
     // A Sentinel keeps the credentials of its URL.
-    let mut sentinel = open(&sentinel, &Credentials::default()).await?;
+    let mut sentinel = open(&sentinel, &Credentials::new(credentials.dialer.clone())).await?;
     let Some((host, port)) = question.query_async(&mut sentinel.inner).await? else {
         return Err((ErrorKind::MasterNameNotFoundBySentinel, "Sentinel monitors no master of this name", name).into());
     };

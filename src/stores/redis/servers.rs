@@ -2,15 +2,18 @@
 
 use std::{sync::Arc, time::Duration};
 
-use ::redis::{
-    AsyncConnectionConfig, Client, Cmd, ConnectionAddr, ErrorKind, RedisResult, Value, aio::ConnectionLike as _,
-};
+use ::redis::{AsyncConnectionConfig, Client, Cmd, ErrorKind, RedisResult, Value, aio::ConnectionLike as _};
 use tokio::{task::JoinSet, time::sleep};
 
 use crate::node::Clock;
 
 use super::{
-    cluster::Cluster, cluster_server::ClusterConnection, credentials::Credentials, deadline::ServerConnection,
+    cluster::Cluster,
+    cluster_server::ClusterConnection,
+    credentials::Credentials,
+    deadline::ServerConnection,
+    dialer::{Dialer, with_address},
+    error::refusal_of_client,
 };
 
 /// Maximum number of requests in the client's queue for the socket. If the queue is full, callers wait.
@@ -34,6 +37,10 @@ pub(super) enum Connection {
 }
 
 impl Servers {
+    pub(super) fn dialer(&self) -> Dialer {
+        if let Self::Cluster(cluster) = self { cluster.dialer() } else { Dialer::default() }
+    }
+
     /// Connects without a timeout. Successive values of `turn` rotate through the servers.
     pub(super) async fn connect(
         &self,
@@ -69,11 +76,11 @@ pub(super) async fn open(client: &Client, credentials: &Credentials) -> RedisRes
     if super::tls::is_used(client.get_connection_info()) {
         super::tls::choose_provider();
     }
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(None)
-        .set_response_timeout(None)
-        .set_pipeline_buffer_size(QUEUE);
-    credentials.open(client.get_connection_info().clone(), &config).await.map(ServerConnection::new)
+    credentials.open(client.get_connection_info().clone(), &config()).await.map(ServerConnection::new)
+}
+
+fn config() -> AsyncConnectionConfig {
+    AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None).set_pipeline_buffer_size(QUEUE)
 }
 
 /// Connects to a server that may be a proxy. twemproxy closes the connection after the client's usual `CLIENT SETINFO`.
@@ -82,21 +89,17 @@ async fn open_single(client: &Client, credentials: &Credentials) -> RedisResult<
     let settings = info.redis_settings().clone().set_skip_set_lib_name();
     let mut connection = open(&Client::open(info.set_redis_settings(settings))?, credentials).await?;
     // A paused server accepts connections too, and would later count all requests that were sent to it. Any answer will
-    // do, even an error.
-    let _answer = connection.inner.send_packed_command(&::redis::cmd("PING")).await?;
-    Ok(connection)
+    // do, except the errors with which Redis closes a new connection.
+    match connection.inner.send_packed_command(&::redis::cmd("PING")).await.map(Value::extract_error) {
+        Ok(Ok(_pong)) => Ok(connection),
+        Ok(Err(answer)) => refusal_of_client(&answer).map_or(Ok(connection), Err),
+        Err(error) => Err(credentials.dialer.explain(error, client.get_connection_info(), &config()).await),
+    }
 }
 
 /// Returns a client for another address, with the credentials and TLS settings of `client`.
 pub(super) fn at_address(client: &Client, host: String, port: u16) -> RedisResult<Client> {
-    let info = client.get_connection_info().clone();
-    let mut addr = info.addr().clone();
-    if let ConnectionAddr::Tcp(old_host, old_port) | ConnectionAddr::TcpTls { host: old_host, port: old_port, .. } =
-        &mut addr
-    {
-        (*old_host, *old_port) = (host, port);
-    }
-    Client::open(info.set_addr(addr))
+    Client::open(with_address(client.get_connection_info(), host, port))
 }
 
 /// Runs the attempts concurrently, and returns the first success. If all fail, returns the first error.

@@ -152,6 +152,55 @@ async fn breaker_closes_soon_after_the_primary_recovers() {
     assert_eq!(failover.decide(b"other", 1).await.unwrap().policy, "store");
 }
 
+/// Sends 20 concurrent requests for one key, and returns how many have passed.
+async fn burst(failover: &Failover<Scripted, Limiter>, key: &str) -> usize {
+    let callers: JoinSet<_> = (0..20).map(|_| failover.decide(key.as_bytes(), 1_000)).collect();
+    callers.join_all().await.into_iter().filter(|answer| answer.as_ref().unwrap().allowed).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn primary_decides_on_a_burst_long_after_an_outage() {
+    for probes in 0..3 {
+        let (store, failover) = failover();
+        store.set(Mode::Hangs);
+        open(&failover).await;
+        store.set(WORKS);
+        sleep(Duration::from_secs(8)).await;
+        for _ in 0..probes {
+            assert_eq!(failover.decide(b"bob", 1).await.unwrap().policy, "store");
+        }
+        sleep(Duration::from_secs(8)).await;
+        assert!(store.limiter().check_n("ann", 97_000).allowed);
+        assert_eq!((burst(&failover, "ann").await, failover.state()), (3, State::Closed), "after {probes} probes");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_failure_renews_a_forgotten_outage() {
+    let (store, failover) = failover();
+    store.set(Mode::Hangs);
+    open(&failover).await;
+    sleep(Duration::from_secs(16)).await;
+    store.asked();
+    assert!(failover.decide(b"bob", 1).await.unwrap().allowed);
+    assert_eq!((failover.state(), failover.stats().openings), (State::Open, 1));
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!((burst(&failover, "ann").await, store.asked().len()), (20, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_is_not_forgotten_while_callers_drop_their_probes() {
+    let (store, failover) = failover();
+    store.set(Mode::Hangs);
+    open(&failover).await;
+    for _ in 0..3 {
+        sleep(Duration::from_secs(6)).await;
+        timeout(TIMEOUT / 2, failover.decide(b"bob", 1)).await.unwrap_err();
+    }
+    store.asked();
+    assert_eq!((burst(&failover, "ann").await, store.asked().len()), (20, 1));
+}
+
 #[tokio::test(start_paused = true)]
 async fn hanging_probe_only_delays_its_own_caller() {
     let (store, failover) = failover();

@@ -1,10 +1,14 @@
-//! Tests of slow connections, and of what `ping` detects.
+//! Tests of slow and refused connections, and of what `ping` detects.
 
 use std::time::Duration;
 
 use peerlimit::{Quota, RateLimiter as _, stores::redis::Redis};
-use peerlimit_testkit::ports::free_port;
-use tokio::net::{TcpListener, TcpStream};
+use peerlimit_testkit::{log::Log, ports::free_port};
+use tokio::{
+    io::AsyncWriteExt as _,
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+};
 
 use super::{
     cluster,
@@ -58,6 +62,67 @@ async fn slow_replica_does_not_keep_the_client_from_a_slow_master() {
     let [first, second] = ports.map(|port| format!("redis://127.0.0.1:{port}/"));
     let redis = Redis::builder(first).or(second).build().unwrap();
     support::until_it_works(&redis.token_bucket("a", AMPLE)).await;
+}
+
+#[tokio::test]
+async fn error_names_the_limit_of_clients() {
+    let server = support::start();
+    let mut raw = Raw::connect(&server).await;
+    let _ok: String = raw.ask("CONFIG SET maxclients 1").await;
+    let addr = server.addr();
+    for builder in [
+        support::builder(&server),
+        Redis::builder(format!("redis://app:hush@{addr}/")),
+        Redis::builder(format!("redis://app:hush@{addr}/3")),
+        Redis::cluster([support::url(&server)]),
+        Redis::sentinel("redis://main", [support::url(&server)]),
+    ] {
+        support::assert_fails(builder, "max number of clients").await;
+    }
+    let bucket = support::builder(&server).build().unwrap().token_bucket("a", AMPLE);
+    for _ in 0..10 {
+        let error = bucket.decide(b"k", 1).await.unwrap_err().to_string();
+        // A busy host adds timeouts.
+        assert!(error.contains("max number of clients") || error.contains("did not"), "{error}");
+    }
+    let _ok: String = raw.ask("CONFIG SET maxclients 50").await;
+    support::until_it_works(&bucket).await;
+}
+
+/// Protected mode spares clients on loopback, so a listener sends the beginning of the real answer.
+#[tokio::test]
+async fn error_names_protected_mode() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("redis://{}/", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let _may_have_left = client.write_all(b"-DENIED Redis is running in protected mode\r\n").await;
+        }
+    });
+    for builder in [Redis::builder(&url), Redis::cluster([&url])] {
+        support::assert_fails(builder, "protected mode").await;
+    }
+}
+
+#[tokio::test]
+async fn log_names_the_server_of_a_cluster_that_refuses_connections() {
+    let servers = cluster::start().await;
+    let mut raw = Raw::connect(&servers[2]).await;
+    let _ok: String = raw.ask("CONFIG SET maxclients 1").await;
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let bucket = Redis::cluster([support::url(&servers[0])]).build().unwrap().token_bucket("a", AMPLE);
+    let served = async || {
+        let callers: JoinSet<_> = (0..12).map(|key| bucket.decide(&[key], 1)).collect();
+        callers.join_all().await.into_iter().flatten().count()
+    };
+    let lines =
+        |text| log.text().lines().filter(|line| line.contains(&servers[2].addr()) && line.contains(text)).count();
+    support::eventually("the warning", async || served().await > 0 && lines("max number of clients") > 0).await;
+    assert!(served().await < 12);
+    let _ok: String = raw.ask("CONFIG SET maxclients 50").await;
+    support::eventually("all servers", async || served().await == 12).await;
+    assert_eq!([lines("could not connect to a server"), lines("again")], [1, 1], "{}", log.text());
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use ::redis::{FromRedisValue, aio::MultiplexedConnection};
 use peerlimit::{
-    RateLimiter,
+    Quota, RateLimiter,
     stores::redis::{Builder, Redis},
 };
 use peerlimit_testkit::{ports::free_port, servers::Server};
@@ -69,6 +69,13 @@ pub async fn until_it_works(limiter: &impl RateLimiter) {
         assert!(begin.elapsed() < Duration::from_secs(20), "requests still fail after recovery");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Sends requests until an error contains `expected`. No request may succeed.
+pub async fn assert_fails(builder: Builder, expected: &str) {
+    let bucket = builder.timeout(Duration::from_millis(100)).build().unwrap().token_bucket("a", Quota::per_hour(3));
+    let fails = async || bucket.decide(b"k", 1).await.expect_err(expected).to_string().contains(expected);
+    eventually(expected, fails).await;
 }
 
 /// A plain Redis client, for inspecting and changing the server's data directly.

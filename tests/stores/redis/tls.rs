@@ -1,34 +1,40 @@
 //! Tests with servers that require TLS. The program `openssl` creates their certificates.
 
-use std::{env, fs, path::PathBuf, process::Command, time::Duration};
+use std::{env, fs, path::PathBuf, process::Command};
 
 use peerlimit::{
-    Quota, RateLimiter as _,
+    Quota,
     stores::redis::{Builder, Redis},
 };
-use peerlimit_testkit::{ports::free_port, process::in_own_process_on, servers::Server};
+use peerlimit_testkit::{log::Log, ports::free_port, process::in_own_process_on, servers::Server};
 
 use super::{
     cluster,
-    support::{self, Raw},
+    support::{self, Raw, assert_fails},
 };
 
 use crate::conformance::Answers as _;
 
-/// A certificate authority, and a certificate for 127.0.0.1 that it has signed. Dropping it removes the files.
+/// A certificate authority, and a certificate that it has signed. Dropping it removes the files.
 struct Authority(PathBuf);
 
 impl Authority {
     fn new() -> Self {
+        Self::for_names("IP:127.0.0.1")
+    }
+
+    fn for_names(names: &str) -> Self {
         const CONFIG: &str = "[req]\ndistinguished_name=name\n[name]\n[ca]\nbasicConstraints=critical,CA:true\n\
-                              [leaf]\nsubjectAltName=IP:127.0.0.1\n";
+                              [leaf]\nsubjectAltName=";
         let dir = env::temp_dir().join(format!("peerlimit-tls-{}-{}", std::process::id(), free_port()));
         fs::create_dir_all(&dir).unwrap();
-        fs::write(dir.join("config"), CONFIG).unwrap();
+        fs::write(dir.join("config"), format!("{CONFIG}{names}\n")).unwrap();
         for command in [
             "ecparam -genkey -noout -name prime256v1 -out ca.key",
             "ecparam -genkey -noout -name prime256v1 -out leaf.key",
-            "req -config config -new -x509 -sha256 -key ca.key -subj /CN=ca -extensions ca -out ca.pem",
+            &format!(
+                "req -config config -new -x509 -sha256 -key ca.key -subj /CN=ca-{names} -extensions ca -out ca.pem"
+            ),
             "req -config config -new -sha256 -key leaf.key -subj /CN=leaf -out leaf.csr",
             "x509 -req -sha256 -in leaf.csr -CA ca.pem -CAkey ca.key -set_serial 1 -extfile config -extensions leaf \
              -out leaf.pem",
@@ -63,6 +69,13 @@ impl Authority {
         (support::start_with(&args), port)
     }
 
+    /// Starts a server in cluster mode, without slots, which announces the address `ip`.
+    fn start_member(&self, ip: &str, more: &[&str]) -> (Server, u16) {
+        let bus = free_port();
+        let args = format!("--cluster-enabled yes --tls-cluster yes --cluster-port {bus} --cluster-announce-ip {ip}");
+        self.start(&args.split(' ').chain(more.iter().copied()).collect::<Vec<_>>())
+    }
+
     fn mutual(&self, builder: Builder) -> Builder {
         builder.ca_certificate(self.read("ca.pem")).client_certificate(self.read("leaf.pem"), self.read("leaf.key"))
     }
@@ -85,12 +98,6 @@ async fn assert_limits(builder: Builder) {
     crate::stored::model::compare_windows(&redis, 100).await;
 }
 
-async fn assert_fails(builder: Builder, expected: &str) {
-    let bucket = builder.timeout(Duration::from_millis(100)).build().unwrap().token_bucket("a", Quota::per_hour(3));
-    let fails = async || bucket.decide(b"k", 1).await.expect_err(expected).to_string().contains(expected);
-    support::eventually(expected, fails).await;
-}
-
 #[tokio::test]
 async fn server_must_be_signed_by_the_authority_for_its_name() {
     let authority = Authority::new();
@@ -99,7 +106,7 @@ async fn server_must_be_signed_by_the_authority_for_its_name() {
     assert_fails(Redis::builder(url(port)), "UnknownIssuer").await;
     assert_fails(Redis::builder(url(port)).ca_certificate(Authority::new().read("ca.pem")), "peer certificate").await;
     let by_name = Redis::builder(format!("rediss://localhost:{port}/"));
-    assert_fails(by_name.ca_certificate(authority.read("ca.pem")), "no connection").await;
+    assert_fails(by_name.ca_certificate(authority.read("ca.pem")), "not valid for name").await;
 }
 
 #[tokio::test]
@@ -116,6 +123,91 @@ async fn certificates_apply_to_the_servers_of_a_cluster() {
     let (server, port) = authority.start(&["--cluster-enabled", "yes", "--tls-cluster", "yes", "--cluster-port", &bus]);
     cluster::assign_all_slots(&mut Raw::connect(&server).await).await;
     assert_limits(authority.mutual(Redis::cluster([url(port)]))).await;
+}
+
+#[tokio::test]
+async fn cluster_that_announces_addresses_needs_only_the_name_of_its_url() {
+    let log = Log::default();
+    let _capture = log.capture_thread();
+    let authority = Authority::for_names("DNS:localhost");
+    let (servers, ports): (Vec<_>, Vec<_>) = (0..3).map(|_| authority.start_member("127.0.0.1", &[])).unzip();
+    let servers = cluster::form(servers).await;
+    let builder = authority.mutual(Redis::cluster([format!("rediss://localhost:{}/", ports[0])]));
+    let redis = support::with_long_timeouts(builder).build().unwrap();
+    let bucket = redis.token_bucket("a", Quota::per_hour(3));
+    for key in 0..12 {
+        assert_eq!(bucket.passes(&[key]).await, 3);
+    }
+    for server in &servers {
+        let _ok: String = Raw::connect(server).await.ask("ACL SETUSER app on >hush ~* +@all").await;
+    }
+    redis.set_credentials("app", "hush").await.unwrap();
+    assert!(!log.text().contains("WARN"), "{}", log.text());
+    for server in &servers {
+        assert!(Raw::connect(server).await.ask::<u32>("CLIENT KILL USER app").await > 0);
+    }
+    for key in 0..12 {
+        assert!(!bucket.decided(&[key], 1).await.allowed);
+    }
+}
+
+/// Starts a cluster whose URL has the host `localhost`. Its only master has another certificate, for `names`.
+async fn cluster_with_a_master_at(ip: &str, names: &str) -> ([Server; 2], Builder) {
+    let [of_seed, of_master] = ["DNS:localhost,DNS:seed.invalid", names].map(Authority::for_names);
+    let both = [of_seed.read("ca.pem"), of_master.read("ca.pem")].concat();
+    for authority in [&of_seed, &of_master] {
+        fs::write(authority.0.join("ca.pem"), &both).unwrap();
+    }
+    let (seed, port) = of_seed.start_member("127.0.0.1", &[]);
+    let bind: &[_] = if ip == "127.0.0.1" { &[] } else { &["--bind", "127.0.0.1", ip] };
+    let (master, master_port) = of_master.start_member(ip, bind);
+    let mut raw = Raw::connect(&master).await;
+    let [_, bus]: [String; 2] = raw.ask("CONFIG GET cluster-port").await;
+    cluster::assign_all_slots(&mut raw).await;
+    let mut raw = Raw::connect(&seed).await;
+    let _ok: String = raw.ask(&format!("CLUSTER MEET {ip} {master_port} {bus}")).await;
+    support::eventually("the slots", async || raw.has("CLUSTER INFO", "cluster_state:ok").await).await;
+    ([seed, master], of_seed.mutual(Redis::cluster([format!("rediss://localhost:{port}/")])))
+}
+
+#[tokio::test]
+async fn server_of_a_cluster_may_have_a_certificate_for_its_address_only() {
+    let (_servers, builder) = cluster_with_a_master_at("127.0.0.1", "IP:127.0.0.1").await;
+    assert_limits(builder).await;
+}
+
+#[tokio::test]
+async fn server_of_a_cluster_with_another_name_is_rejected() {
+    let (_servers, builder) = cluster_with_a_master_at("127.0.0.1", "DNS:other.invalid").await;
+    assert_fails(builder, "not valid for name").await;
+}
+
+#[tokio::test]
+#[cfg_attr(target_os = "macos", ignore = "needs a second loopback address")]
+async fn name_of_the_url_covers_only_its_own_addresses() {
+    let (_servers, builder) = cluster_with_a_master_at("127.0.0.2", "DNS:localhost").await;
+    assert_fails(builder, r#"not valid for name "127.0.0.2""#).await;
+}
+
+#[tokio::test]
+async fn error_names_a_missing_scheme_or_client_certificate() {
+    let authority = Authority::new();
+    let (_server, port) = authority.start(&[]);
+    let plain = format!("redis://127.0.0.1:{port}/");
+    for builder in [Redis::builder(&plain), Redis::cluster([&plain]), Redis::sentinel("redis://main", [&plain])] {
+        assert_fails(builder, "rediss://").await;
+    }
+    // The server's alert can get lost with the connection. The error then suggests a client certificate.
+    assert_fails(Redis::builder(url(port)).ca_certificate(authority.read("ca.pem")), "ertificate").await;
+}
+
+#[tokio::test]
+async fn error_suggests_the_limit_of_clients() {
+    let authority = Authority::new();
+    let (server, port) = authority.start(&[]);
+    let mut raw = Raw::connect(&server).await;
+    let _ok: String = raw.ask("CONFIG SET maxclients 1").await;
+    assert_fails(authority.mutual(Redis::builder(url(port))), "maxclients").await;
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use peerlimit::{
-    Exact, Limiter, RateLimiter as _,
+    Exact, Limiter, OnTimeout, Quota, RateLimiter as _,
     stores::redis::{Builder, Redis},
 };
 use peerlimit_testkit::ports::free_port;
@@ -80,6 +80,44 @@ async fn breaker_closes_although_redis_is_slower_than_the_timeout_of_the_builder
     })
     .await;
     assert_eq!(burst(&handle, "ann", 100).await, 0);
+}
+
+/// Opens the breaker of a quiet scope, lets a neighbour use Redis, and sends a burst for a key with three permits.
+async fn assert_burst_asks_redis_after(neighbour: impl AsyncFn(&Redis)) {
+    let server = support::start();
+    let redis = support::redis_at(&server);
+    let quota = Quota::per_day(10);
+    let quiet = patient(&stored(&redis, quota));
+    assert_eq!(burst(&stored(&support::redis_at(&server), quota), "ann", 7).await, 7);
+    assert_eq!(used(&quiet, "bob").await, 0);
+    server.stop();
+    tokio::time::pause();
+    burst(&quiet, "bob", 5).await;
+    tokio::time::resume();
+    server.resume();
+    // The cool-off.
+    sleep(Duration::from_millis(600)).await;
+    neighbour(&redis).await;
+    assert_eq!(burst(&quiet, "ann", 20).await, 3);
+}
+
+#[tokio::test]
+async fn answer_to_another_scope_ends_the_outage_of_a_quiet_scope() {
+    for (timeout, policy) in [(PATIENCE / 2, OnTimeout::Decide), (PATIENCE * 2, OnTimeout::Fail)] {
+        assert_burst_asks_redis_after(async |redis| {
+            let busy = stored(redis, monthly(100)).timeout(timeout).unwrap().on_timeout(policy);
+            assert_eq!(admitted(&busy, "eve", 1).await, 1);
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn answer_to_a_limiter_for_a_single_quota_ends_the_outage_of_a_quiet_scope() {
+    assert_burst_asks_redis_after(async |redis| {
+        assert_eq!(admitted(&redis.token_bucket("api", Quota::per_day(1)), "eve", 1).await, 1);
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! The circuit breakers of one connection. All scopes share them, but each class of timeouts has its own breaker.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
@@ -56,6 +56,15 @@ impl Circuit {
             return Err(RedisError::Unavailable { cause: state.last_error.clone() });
         };
         Ok(Pass { circuit: self, timeout, ticket: Some(ticket) })
+    }
+
+    /// Records that Redis has answered any caller after this time. That ends the outage for each longer timeout, whose
+    /// own calls may be too rare to close its breaker.
+    pub(crate) fn answered(&self, after: Duration) {
+        let longer = (Bound::Excluded(TimeoutClass::of(after)), Bound::Unbounded);
+        for (_, class) in self.classes.lock().range_mut(longer) {
+            class.breaker.forget();
+        }
     }
 
     fn state(&self, timeout: Duration) -> MappedMutexGuard<'_, ClassState> {
@@ -129,5 +138,44 @@ mod tests {
         assert!(circuit.pass(timeout, now).is_err());
         drop(probe);
         assert!(circuit.pass(timeout, now).is_ok());
+    }
+
+    /// Returns how many of 20 concurrent calls may ask Redis.
+    fn burst(circuit: &Circuit, timeout: Duration, millis: u64) -> usize {
+        let passes: Vec<_> = (0..20).flat_map(|_| circuit.pass(timeout, Timestamp::from_millis(millis))).collect();
+        passes.len()
+    }
+
+    #[test]
+    fn quiet_scope_forgets_an_outage() {
+        let timeout = Duration::from_millis(50);
+        for (millis, expected) in [(10_000, 1), (10_500, 20)] {
+            let circuit = Circuit::new();
+            open(&circuit, timeout);
+            assert_eq!(burst(&circuit, timeout, millis), expected, "after {millis} ms");
+        }
+    }
+
+    #[test]
+    fn answer_ends_the_outage_only_for_timeouts_that_it_meets() {
+        let circuit = Circuit::new();
+        let timeouts = [50, 80, 81, 1_000].map(Duration::from_millis);
+        assert_eq!(timeouts.map(|timeout| open(&circuit, timeout)), [5; 4]);
+        circuit.answered(Duration::from_micros(80_500));
+        assert_eq!(timeouts.map(|timeout| burst(&circuit, timeout, 300)), [0; 4], "the cool-off still applies");
+        assert_eq!(timeouts.map(|timeout| burst(&circuit, timeout, 3_000)), [1, 1, 20, 20]);
+    }
+
+    #[test]
+    fn answer_counts_during_a_probe_but_not_before_the_outage() {
+        let circuit = Circuit::new();
+        let timeout = Duration::from_millis(50);
+        assert_eq!(burst(&circuit, timeout, 0), 20);
+        circuit.answered(Duration::ZERO);
+        open(&circuit, timeout);
+        let _probe = circuit.pass(timeout, Timestamp::from_millis(3_000)).unwrap();
+        assert_eq!(burst(&circuit, timeout, 3_000), 0);
+        circuit.answered(Duration::ZERO);
+        assert_eq!(burst(&circuit, timeout, 3_000), 20);
     }
 }

@@ -1,0 +1,187 @@
+//! Opens a connection to one server, and finds the cause if that fails.
+
+use std::{
+    collections::BTreeMap,
+    io, iter,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use ::redis::{
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, RedisConnectionInfo, RedisError,
+    RedisFuture, RedisResult, aio::MultiplexedConnection, io::AsyncDNSResolver,
+};
+use parking_lot::Mutex;
+use tokio::net::lookup_host;
+
+use crate::{bucket::Timestamp, node::Clock};
+
+use super::error::{refusal_of_client, without_arguments};
+
+/// Asking for a cause takes one more connection, which a crowded server should not get with each attempt.
+const CAUSE_LASTS: Duration = Duration::from_secs(5);
+
+/// The opener of connections to the servers of one deployment. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Dialer {
+    /// The host names in the URLs of a cluster with TLS. A cluster may announce IP addresses, although its certificate has
+    /// only such a name.
+    host_names: Arc<[String]>,
+    /// The recent results of [`ask_for_cause`], by the server's address.
+    causes: Arc<Mutex<BTreeMap<String, (Timestamp, RedisError)>>>,
+    clock: Clock,
+}
+
+impl Default for Dialer {
+    fn default() -> Self {
+        Self { host_names: Arc::default(), causes: Arc::default(), clock: Clock::system() }
+    }
+}
+
+impl Dialer {
+    pub(super) fn for_cluster(seeds: &[Client]) -> Self {
+        let host_names = seeds.iter().filter_map(|seed| match seed.get_connection_info().addr() {
+            ConnectionAddr::TcpTls { host, .. } if host.parse::<IpAddr>().is_err() => Some(host.clone()),
+            _ => None,
+        });
+        Self { host_names: host_names.collect(), ..Self::default() }
+    }
+
+    /// Connects to `server`. If the certificate lacks the server's IP address, tries each host name of that address.
+    ///
+    /// The cluster client's `node_address_map` does not fit. It misses the ports of later servers, reaches any address of
+    /// a name, and would reject a certificate that has only the address.
+    pub(super) async fn connect(
+        &self,
+        server: ConnectionInfo,
+        config: &AsyncConnectionConfig,
+    ) -> RedisResult<MultiplexedConnection> {
+        let outcome = self.attempt(&server, config).await;
+        if outcome.as_ref().is_err_and(is_wrong_name)
+            && let ConnectionAddr::TcpTls { host, port, .. } = server.addr()
+            && let Ok(ip) = host.parse()
+        {
+            let config = config.clone().set_dns_resolver(OnlyAddress(ip));
+            for name in self.host_names.iter() {
+                match self.attempt(&with_address(&server, name.clone(), *port), &config).await {
+                    Err(error) if is_wrong_name(&error) || error.kind() == OnlyAddress::NOT_FOUND => {}
+                    outcome => return outcome,
+                }
+            }
+        }
+        outcome
+    }
+
+    async fn attempt(
+        &self,
+        server: &ConnectionInfo,
+        config: &AsyncConnectionConfig,
+    ) -> RedisResult<MultiplexedConnection> {
+        match set_up(server.clone(), config).await {
+            Ok(connection) => Ok(connection),
+            Err(error) => Err(self.explain(error, server, config).await),
+        }
+    }
+
+    /// Replaces an error such as "broken pipe" with the reason why the server has closed a new connection.
+    pub(super) async fn explain(
+        &self,
+        error: RedisError,
+        server: &ConnectionInfo,
+        config: &AsyncConnectionConfig,
+    ) -> RedisError {
+        if let Some(refusal) = refusal_of_client(&error) {
+            return refusal;
+        }
+        if !is_closed(&error) {
+            return error;
+        }
+        let addr = server.addr().to_string();
+        let now = self.clock.now();
+        {
+            let mut causes = self.causes.lock();
+            causes.retain(|_, (asked_at, _)| now.saturating_since(*asked_at) < CAUSE_LASTS);
+            if let Some((_, cause)) = causes.get(&addr) {
+                return cause.clone();
+            }
+        }
+        let cause = ask_for_cause(error, server, config).await;
+        self.causes.lock().insert(addr, (now, cause.clone()));
+        cause
+    }
+}
+
+/// A resolver that returns one address, and only for the names that have this address.
+struct OnlyAddress(IpAddr);
+
+impl OnlyAddress {
+    const NOT_FOUND: ErrorKind = ErrorKind::InvalidClientConfig;
+}
+
+impl AsyncDNSResolver for OnlyAddress {
+    fn resolve<'a, 'b: 'a>(
+        &'a self,
+        host: &'b str,
+        port: u16,
+    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
+        Box::pin(async move {
+            let addrs = lookup_host((host, port)).await.inspect_err(|error| {
+                tracing::debug!(host, %error, "could not resolve the host of a URL; trying the next host");
+            });
+            match addrs.into_iter().flatten().find(|addr| addr.ip() == self.0) {
+                Some(addr) => Ok(Box::new(iter::once(addr)) as Box<dyn Iterator<Item = SocketAddr> + Send>),
+                None => Err((Self::NOT_FOUND, "the host does not resolve to the server's address").into()),
+            }
+        })
+    }
+}
+
+/// Returns whether rustls has rejected the names in a certificate. The Redis client hides the error's type.
+fn is_wrong_name(error: &RedisError) -> bool {
+    let text = error.to_string();
+    text.contains("certificate not valid for name") || text.contains("NotValidForName")
+}
+
+/// Returns the settings of `server` with another address.
+pub(super) fn with_address(server: &ConnectionInfo, host: String, port: u16) -> ConnectionInfo {
+    let mut addr = server.addr().clone();
+    if let ConnectionAddr::Tcp(old_host, old_port) | ConnectionAddr::TcpTls { host: old_host, port: old_port, .. } =
+        &mut addr
+    {
+        (*old_host, *old_port) = (host, port);
+    }
+    server.clone().set_addr(addr)
+}
+
+async fn set_up(server: ConnectionInfo, config: &AsyncConnectionConfig) -> RedisResult<MultiplexedConnection> {
+    Client::open(server)?.get_multiplexed_async_connection_with_config(config).await.map_err(without_arguments)
+}
+
+/// Returns why the server closes new connections, or `error` if it no longer does.
+///
+/// Redis sends its reason unasked. The Redis client keeps that reason only if the set-up has exactly one command, so this
+/// function connects with only a `SELECT`.
+async fn ask_for_cause(error: RedisError, server: &ConnectionInfo, config: &AsyncConnectionConfig) -> RedisError {
+    let only_select = RedisConnectionInfo::default().set_skip_set_lib_name().set_db(1);
+    let Err(second) = set_up(server.clone().set_redis_settings(only_select), config).await else { return error };
+    if is_closed(&second) {
+        let advice = match server.addr() {
+            ConnectionAddr::Tcp(..) => "if its port has TLS, use rediss://",
+            ConnectionAddr::TcpTls { .. } => "it may require a client certificate, or have reached maxclients",
+            _ => return error,
+        };
+        return io::Error::new(
+            io::ErrorKind::ConnectionAborted,
+            format!("the server closed the new connection ({error}); {advice}"),
+        )
+        .into();
+    }
+    // An alert of TLS is an I/O error. Other answers, such as `NOAUTH`, concern only the `SELECT`.
+    refusal_of_client(&second).unwrap_or(if second.is_io_error() { second } else { error })
+}
+
+/// Returns whether the server has accepted the connection, and has then closed it or sent an alert of TLS in the clear.
+fn is_closed(error: &RedisError) -> bool {
+    (error.is_connection_dropped() && !error.is_connection_refusal()) || error.kind() == ErrorKind::Parse
+}
