@@ -134,3 +134,117 @@ impl std::fmt::Debug for Restoration {
         f.debug_struct("Restoration").finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        bucket::Quota,
+        crdt::ScopeId,
+        gossip::{
+            Engine,
+            tests::{addr, at, run},
+            wire::{NodeName, Starts},
+        },
+        snapshot::{self, Checked, LockEngine, Restorer},
+        table::Scopes,
+    };
+
+    const QUOTA: Quota = Quota::per_day(100);
+
+    fn empty(number: u16, started: u64) -> Restoration {
+        let config = EngineConfig { started, ..EngineConfig::new(NodeName::default(), addr(number), run(number)) };
+        let table = Table::new(TableOptions { max_keys: 1 << 10, publish: true, seed: [1, 2] });
+        Restoration::new(&config, Arc::new(table), at(0))
+    }
+
+    /// Starts a founder, which admits 80 permits.
+    fn start(restoration: Restoration) -> Engine {
+        let mut engine = Engine::restored(restoration.config.clone(), restoration, at(0));
+        engine.handle_found(at(0), &[]);
+        let scope = engine.table().scopes().get_or_add("", QUOTA);
+        assert!(engine.table().decide(&scope.meter(), scope.digest(b"key"), 80, at(0)).allowed);
+        assert_eq!(engine.publish_for_snapshot(0, at(0)), None);
+        engine
+    }
+
+    fn refund(engine: &mut Engine, permits: u64) {
+        let scope = engine.table().scopes().get_or_add("", QUOTA);
+        let _state = engine.table().refund(&scope.meter(), scope.digest(b"key"), permits, at(0));
+        assert_eq!(engine.publish_for_snapshot(0, at(0)), None);
+    }
+
+    /// An engine, and what it does before each step of a save.
+    struct Running<F>(Engine, F);
+
+    impl<F: FnMut(&mut Engine)> LockEngine for Running<F> {
+        fn with<T>(&mut self, work: impl FnOnce(&mut Engine) -> T) -> T {
+            self.1(&mut self.0);
+            work(&mut self.0)
+        }
+    }
+
+    fn save(engine: Engine, wall: Duration, before_step: impl FnMut(&mut Engine)) -> Vec<u8> {
+        let mut file = Vec::new();
+        snapshot::write(&mut Running(engine, before_step), wall, || at(0), &mut file).unwrap();
+        file
+    }
+
+    fn restore(into: Restoration, files: &[&[u8]], wall: Duration) -> Restoration {
+        let mut restorer = Restorer::new(into);
+        for &file in files {
+            restorer.add(&Checked::read(file).unwrap(), file, wall, at(0)).unwrap();
+        }
+        restorer.finish()
+    }
+
+    fn used_after(files: &[&[u8]], wall: Duration) -> u64 {
+        let restoration = restore(empty(9, wall.as_millis() as u64), files, wall);
+        let scope = restoration.table().scopes().get_or_add("", QUOTA);
+        100 - restoration.table().peek(&scope.meter(), scope.digest(b"key"), 0, at(0)).remaining
+    }
+
+    #[test]
+    fn refund_during_a_save_counts_although_the_rest_of_its_level_has_refilled() {
+        let mut step = 0;
+        let file = save(start(empty(1, 0)), Duration::ZERO, |engine| {
+            step += 1;
+            // The save has written all levels, and no cell yet.
+            if step == 2 {
+                refund(engine, 70);
+            }
+        });
+        assert_eq!([0, 6].map(|hours| used_after(&[&file], Duration::from_secs(hours * 3_600))), [10, 0]);
+    }
+
+    #[test]
+    fn later_refund_outdates_a_file_of_version_1_only_in_its_own_cluster() {
+        let founder = start(empty(1, 1_000));
+        let mut old = Vec::new();
+        let saved_at = Duration::from_secs(2);
+        snapshot::write_without_log(founder.table(), founder.snapshot_state(), saved_at, || at(0), &mut old).unwrap();
+        for (first_start, used) in [(1_000, 5), (3_000, 80)] {
+            let mut successor = empty(2, 10_000);
+            successor.replica.lineage.inherit_forgotten(Some(Starts { first: first_start, last: 5_000 }));
+            let mut successor = start(successor);
+            refund(&mut successor, 75);
+            let wall = Duration::from_secs(10);
+            let new = save(successor, wall, |_| {});
+            assert_eq!(used_after(&[&new, &old], wall), used, "in a cluster from {first_start}");
+        }
+    }
+
+    /// A peer that loads from a node with all counts clears the keys that this node lacks.
+    #[test]
+    fn node_without_room_for_a_saved_scope_does_not_claim_all_counts() {
+        let file = save(start(empty(1, 0)), Duration::ZERO, |_| {});
+        for (other_scopes, has_all_counts) in [(0, true), (Scopes::MAX, false)] {
+            let node = empty(2, 0);
+            for scope in 0..other_scopes {
+                node.table().restore_scope(ScopeId::of(&scope.to_string()), QUOTA, false).unwrap();
+            }
+            let summary = restore(node, &[&file], Duration::ZERO).replica.summary(false, at(0));
+            assert_eq!(summary.coverage.unwrap().has_all_counts, has_all_counts);
+        }
+    }
+}

@@ -136,3 +136,19 @@ fn only_a_repeated_recall_gets_a_recent_frame_again_with_its_new_age() {
     assert_eq!([(7, 1), (7, 4), (8, 9)].map(&mut resent), [None; 3]);
     assert_eq!([(7, 10), (8, 300), (8, 301)].map(&mut resent), [Some((addr(3), 2, 10)), Some((addr(3), 2, 300)), None]);
 }
+
+/// A refund that waits on a peer cancels only admissions that are older than the refund.
+#[test]
+fn queued_permits_from_before_a_stall_keep_their_age() {
+    let mut node = Parts::new(1, &[2]);
+    let ages = [Duration::from_secs(2), Duration::ZERO];
+    for (key, age) in [b"old", b"new"].into_iter().zip(ages) {
+        let digest = node.scope.digest(key);
+        let update = Unpublished { scope: node.scope.index(), digest, quota: None, permits: 1, is_refund: false, age };
+        node.publisher().publish_soon(&update, at(2_000));
+    }
+    node.publisher().send_queued(at(2_000));
+    let transmits = node.transmits();
+    let frames = transmits.iter().map(|transmit| DeltaFrame::decode(node.decode(transmit).body).unwrap());
+    assert_eq!(frames.map(|frame| frame.age).collect::<Vec<_>>(), ages);
+}

@@ -1,5 +1,8 @@
 //! Situations that need an exact order of deltas and records. The tests deliver each of them by hand.
 
+mod missed_updates;
+mod old_files;
+
 use crate::{
     bucket::Quota,
     crdt::Digest,
