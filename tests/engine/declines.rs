@@ -103,10 +103,12 @@ impl Trio {
     /// Returns what each node counts after all updates have arrived.
     fn counts(&mut self) -> [u64; 3] {
         self.run_for(Duration::from_secs(3));
-        [0, 1, 2].map(|index| {
-            let node = &self.net.nodes[index];
-            100 - node.table.peek(&self.scope(index).meter(), node.key(self.key), 0, self.net.now).remaining
-        })
+        [0, 1, 2].map(|index| self.count(index))
+    }
+
+    fn count(&self, index: usize) -> u64 {
+        let node = &self.net.nodes[index];
+        100 - node.table.peek(&self.scope(index).meter(), node.key(self.key), 0, self.net.now).remaining
     }
 }
 
@@ -132,6 +134,8 @@ fn call_counts_once_if_its_owner_becomes_ready_between_two_resends() {
             trio.run_with_slow_owner(RESEND * before);
             trio.create_scope(1);
             trio.run_with_slow_owner(RESEND * after);
+            // The requester acts on the first decline, and its withdrawal may be lost.
+            assert_eq!(trio.count(1), 50, "the owner has performed a copy of {op:?}");
             trio.deliver_held_answers();
             match trio.net.nodes[0].engine.poll_reply() {
                 Some((_, Reply::Decided(_))) => {}

@@ -136,6 +136,9 @@ fn repeated_datagrams_consume_permits_once() {
     assert_eq!(net.nodes[1].remaining(net.now, key), 4);
     assert!(!net.admits(0, key, 6));
     assert_eq!(net.nodes[1].remaining(net.now, key), 4);
+    // The bucket has room for all copies of this request.
+    assert!(net.admits(0, key, 1));
+    assert_eq!(net.nodes[1].remaining(net.now, key), 3);
 }
 
 #[test]

@@ -65,3 +65,25 @@ impl ExactScopes<'_> {
         self.state.declines = declines;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        gossip::{
+            exact::tests::call,
+            tests::{at, run},
+        },
+        rate_limiter::Op,
+    };
+
+    #[test]
+    fn requests_for_invented_scopes_take_bounded_memory() {
+        let mut declines = Declines::default();
+        for name in 0..2 * Declines::MAX {
+            let request = OwnerRequest { scope: ScopeId::of(&name.to_string()), ..call(0, Op::Peek).request };
+            declines.note(run(2), request, at(0));
+        }
+        assert_eq!(declines.0.len(), Declines::MAX);
+    }
+}

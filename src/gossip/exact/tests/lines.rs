@@ -39,3 +39,16 @@ fn lost_turn_is_repeated_and_a_late_copy_takes_no_place() {
     deliver(&late, &mut owner);
     assert_eq!(turn(&mut owner, 3, 0, 0), 90);
 }
+
+#[test]
+fn flood_of_keys_gets_a_bounded_number_of_lines() {
+    let mut owner = Parts::new(1, &[2, 3]);
+    let ask = OwnerRequest { op: Op::Peek, is_turn: true, ..request(&owner) };
+    let mut lines = 0;
+    for key in 0..5_000_u32 {
+        let ask = OwnerRequest { digest: owner.scope.digest(&key.to_le_bytes()), ..ask };
+        let [first, second] = [2, 3].map(|node| owner.exact().advise(run(node), &ask, false, at(0)).unwrap());
+        lines += u32::from(second.remaining < first.remaining);
+    }
+    assert_eq!(lines, 4_096);
+}

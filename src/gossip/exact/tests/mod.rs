@@ -2,11 +2,12 @@ mod lines;
 
 use super::{batch::BatchKind, *};
 use crate::{
+    bucket::Depletion,
     crdt::ScopeId,
     gossip::{
         Transmit,
         tests::{Parts, at, run},
-        wire::{AnswerFrame, RequestFrame},
+        wire::{AnswerFrame, OwnerAnswer, RequestFrame},
     },
     rate_limiter::Op,
 };
@@ -72,6 +73,18 @@ fn request_without_an_answer_is_withdrawn_and_refunded() {
     deliver(&sent_at(&mut requester, 80), &mut owner);
     assert_eq!(requester.exact.replies, [(ID, Reply::TimedOut)]);
     assert_eq!(owner.consume(1), 98);
+}
+
+#[test]
+fn forged_answer_blocks_a_key_for_at_most_two_refill_times() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let (mut requester, owner) = requester_and_owner();
+    let sent = sent_at(&mut requester, 0);
+    let number = RequestFrame::decode(owner.decode(&sent[0]).body).unwrap().number;
+    let answers = vec![Some(OwnerAnswer { allowed: false, depletion: Depletion::from_raw(365 * DAY) })];
+    requester.exact().handle_answers(at(0), owner.core.config.run, &AnswerFrame { number, answers }, None);
+    let Some((ID, Reply::Decided(refusal))) = requester.exact.replies.pop_front() else { panic!("no decision") };
+    assert!((DAY..=2 * DAY).contains(&refusal.retry_after.unwrap()), "{refusal:?}");
 }
 
 /// A requester of any release has a refund made elsewhere only after a decline.
