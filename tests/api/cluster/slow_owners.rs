@@ -1,4 +1,4 @@
-//! A burst in a quiet scope, whose owner has taken long for its last answer.
+//! A burst in a quiet scope, whose owner is slow to answer.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ impl Service {
     async fn start(quota: Quota, adjust: fn(Exact) -> Exact) -> Self {
         let network = network();
         let (nodes, [owner, ..]) = network.cluster::<4>(|| Limiter::builder(quota)).await;
-        let handles = nodes.each_ref().map(|node| adjust(node.default_scope().exact().timeout(TIMEOUT).unwrap()));
+        let handles = nodes.each_ref().map(|node| adjust(node.default_scope().exact()));
         sleep(MS(1_000)).await;
         for key in 0..=u8::MAX {
             let asked = Instant::now();
@@ -55,10 +55,14 @@ impl Service {
     }
 }
 
+fn patient(handle: Exact) -> Exact {
+    handle.timeout(TIMEOUT).unwrap()
+}
+
 #[tokio::test(start_paused = true)]
 async fn owner_that_dies_after_a_slow_answer_costs_no_second_quota() {
     let mut granted = Vec::new();
-    for adjust in [|plain| plain, Exact::mostly_local] {
+    for adjust in [patient, Exact::mostly_local] {
         // One of the pairs lacks the next owner, which then has not noticed the death itself.
         for (peers, quota) in [&[0, 1, 2][..], &[0, 1], &[0, 2], &[1, 2]].into_iter().zip(QUOTAS.into_iter().cycle()) {
             let service = Service::start(quota, adjust).await;
@@ -73,7 +77,7 @@ async fn owner_that_dies_after_a_slow_answer_costs_no_second_quota() {
 
 #[tokio::test(start_paused = true)]
 async fn distant_owner_decides_if_its_round_trip_is_below_three_quarters_of_the_timeout() {
-    let service = Service::start(QUOTAS[0], |plain| plain).await;
+    let service = Service::start(QUOTAS[0], patient).await;
     service.network.set_delay_millis(180..=180);
     service.peek().await;
     sleep(MS(2_000)).await;
@@ -82,4 +86,16 @@ async fn distant_owner_decides_if_its_round_trip_is_below_three_quarters_of_the_
     let timeouts = || service.nodes.each_ref().map(|node| node.stats().owner_timeouts);
     let before = timeouts();
     assert_eq!((service.granted(&[0, 1, 2]).await, timeouts()), (1, before));
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeats_that_queue_at_a_paused_owner_do_not_end_its_recall() {
+    let service = Service::start(QUOTAS[0], |plain| plain.timeout(MS(96)).unwrap().mostly_local()).await;
+    let from_a_share = async {
+        sleep(MS(75)).await;
+        service.peers[1].check([service.key]).await.unwrap().allowed
+    };
+    let ((), is_served, whole_quotas) =
+        tokio::join!(service.owner.pause_for(MS(80)), from_a_share, service.granted(&[0]));
+    assert_eq!((is_served, whole_quotas), (true, 0));
 }
