@@ -77,6 +77,18 @@ fn the_limit_is_no_login_for_a_nested_location() {
 
 #[test]
 #[ignore = "needs nginx"]
+fn a_check_of_a_token_stays_above_a_rewrite() {
+    let settings = "location /api/ { include peerlimit/nginx-login-location.conf; try_files /.no-such-file @api; }
+        location @api {
+            if ($http_cookie != ann) { return 401; }
+            rewrite ^/api/(.*) /$1 break;
+            proxy_pass http://127.0.0.1:3000;
+        }";
+    assert_closed_and_limited(settings, "/api/a", &COOKIE);
+}
+
+#[test]
+#[ignore = "needs nginx"]
 fn the_limit_holds_for_addresses_that_need_no_login() {
     assert_eq!(start("satisfy any; allow 127.0.0.0/8;").statuses("/login", &["--data", "a"]), [200, 200, 429]);
 }
@@ -99,7 +111,7 @@ fn the_first_step_finds_each_login() {
         String::from_utf8(output.stdout).unwrap()
     };
     assert_eq!(search(&standard(Kind::Nginx)), "", "our own files are no login");
-    for line in ["auth_request /session;", "auth_basic admin;", "satisfy any;"] {
+    for line in ["auth_request /session;", "auth_basic admin;", "satisfy any;", "if ($arg_key != a) { return 401; }"] {
         let site = "server { listen 8000; location / { location /a { include snippet.conf; } } }";
         let found = search(&(site.to_owned() + &file("snippet.conf", line)));
         assert!(found.ends_with(&format!("/snippet.conf: {line}\n")), "{found}");

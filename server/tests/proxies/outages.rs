@@ -14,7 +14,7 @@ use axum::{
 
 use super::{
     Site,
-    configs::{printed, replaced, standard},
+    configs::{printed, replaced, standard, with_site},
     daily,
     programs::{Kind, Port, Proxy, Service},
 };
@@ -39,6 +39,20 @@ fn each_proxy_gives_up_on_a_server_that_hangs() {
         Kind::ALL.map(|kind| scope.spawn(move || status_while_the_server_hangs(kind))).map(|run| run.join().unwrap())
     });
     assert_eq!(statuses, [500, 504, 500, 500]);
+}
+
+#[test]
+#[ignore = "needs caddy"]
+fn caddy_uses_a_backup_for_the_service_but_not_for_the_server() {
+    let closed = Port::reserve();
+    let site = Site::start(Kind::Caddy, &daily("remote_address", 1), |text| {
+        let config = replaced(printed("backup.Caddyfile"), "127.0.0.1:3000", &closed.address().to_string());
+        with_site(text, &replaced(&config, "127.0.0.1:3001", "127.0.0.1:3000"))
+    });
+    assert_eq!(curl(site.proxy.address(), "/", &[]).body, "hello");
+    assert_eq!(site.statuses("/", &[]), [429]);
+    drop(site.server);
+    assert_eq!(curl(site.proxy.address(), "/", &[]).status, 502);
 }
 
 fn open_caddy(text: &str, stand_in: &Port) -> String {
