@@ -28,6 +28,8 @@ pub enum Shape {
     Burst,
     /// Each node gets 25 requests for 4 permits at one instant.
     Batch,
+    /// Each node gets one request for the whole quota at one instant.
+    Single,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -137,6 +139,7 @@ impl Shape {
         match self {
             Self::Burst => 1,
             Self::Batch => 4,
+            Self::Single => QUOTA,
         }
     }
 
@@ -147,6 +150,7 @@ impl Shape {
             (Self::Batch, Some(0)) => {
                 nodes.iter().for_each(|node| service.request_together(*node, &[(key, self.cost()); 25]));
             }
+            (Self::Single, Some(0)) => nodes.iter().for_each(|node| service.request(&[*node], key, self.cost())),
             _ => {}
         }
     }

@@ -52,6 +52,8 @@ fn seeds(count: u64) -> Range<u64> {
 fn measure(case: Case, event: Event, targets: &[Target]) -> Vec<Figure> {
     let hits = |case| -> Vec<Hit> {
         let loads = [Shape::Burst, Shape::Batch].into_iter().flat_map(|shape| [(shape, false), (shape, true)]);
+        // With so few datagrams, a node takes longest to bypass an owner.
+        let loads = loads.chain([(Shape::Single, false)]);
         let aims = loads.flat_map(|(shape, is_busy)| targets.iter().map(move |&target| Aim { target, shape, is_busy }));
         aims.flat_map(|aim| aim.hits::<Limiters>(case, seeds(BURST_SEEDS))).collect()
     };
