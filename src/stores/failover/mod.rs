@@ -9,7 +9,7 @@
 //!
 //! A quiet service may send too few requests to close the breaker. So ten seconds after the
 //! [cool-off](Builder::cool_off), all requests ask the primary, until one fails. If the primary still hangs, a whole
-//! burst then waits for the timeout.
+//! burst then waits for the timeout. A probe whose caller leaves restarts the ten seconds.
 //!
 //! ```
 //! use std::time::Duration;
