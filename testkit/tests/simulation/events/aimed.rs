@@ -76,7 +76,7 @@ impl Target {
             (Self::Crash | Self::DeadOwner, Some(0)) => service.change(victim, Change::Crash),
             (Self::Pause(_) | Self::EndOfPause(_), Some(0)) => service.change(victim, Change::Pause),
             (Self::Pause(length) | Self::EndOfPause(length), Some(since)) if since == length => {
-                service.change(victim, Change::Resume)
+                service.change(victim, Change::Resume);
             }
             (Self::Cut(length), Some(0)) => service.change(victim, Change::CutOff(millis(length))),
             _ => {}

@@ -172,6 +172,7 @@ impl Service for Limiters {
         self.running().into_iter().map(|node| self.nodes[node].limiter.stats().owner_timeouts).sum()
     }
 
+    #[allow(clippy::disallowed_methods, reason = "the clock is virtual")]
     fn call(&mut self, node: usize, key: &'static str, op: Op, permits: u64) {
         let _clock = self.runtime.enter();
         let limit = self.nodes[node].limit.clone();
