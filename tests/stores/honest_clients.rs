@@ -1,7 +1,7 @@
 //! Clients that obey the limiter get their quota: with each kind of quota, wherever the counts are.
 //!
-//! One process runs in virtual time. Elsewhere, a client's time is the sum of the pauses that the limiter asks for, so a
-//! stall of the machine does not count against the limiter.
+//! Only Redis runs in real time. A client's time is the sum of the pauses that the limiter asks for, so a stall
+//! of the machine does not count against the limiter.
 
 use std::{
     sync::{Arc, Mutex},
@@ -13,7 +13,7 @@ use peerlimit::{
     Clock, Configured, Decision, Limiter, OnTimeout, Quota, RateLimiter as _, Reason, Rules, Scope, Wait, Window,
     http::HeaderStyle,
 };
-use peerlimit_testkit::wait_async::eventually;
+use peerlimit_testkit::virtual_net::ready_nodes;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
@@ -21,7 +21,6 @@ use tokio::{
 
 use crate::redis::support;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const LIMIT: u32 = 100;
 /// The least part of its quota that a client with enough demand gets.
 const SHARE: f64 = 0.85;
@@ -157,7 +156,7 @@ impl Cell {
             asked = Instant::now();
             last = self.admit(request).await;
         }
-        // In real time, a header's whole second is a tenth of the period. There, it only has to agree with `retry_after`.
+        // Outside of one process, a header's second is a tenth of the period. There, it only has to agree with `retry_after`.
         if self.place == Place::Process {
             self.assert_share(time, SHARE);
         }
@@ -264,16 +263,9 @@ async fn run(place: Place, nodes: &[Limiter], handle: impl Fn(&Scope) -> Configu
     assert_eq!(failures, 0, "cells have failed, or did not end");
 }
 
-async fn cluster() -> Vec<Limiter> {
-    let mut nodes = Vec::new();
-    for _ in COSTS {
-        let seeds: Vec<_> = nodes.iter().filter_map(Limiter::local_addr).collect();
-        let builder = Limiter::builder(Quota::per_day(1)).bind(([127, 0, 0, 1], 0).into()).discover(seeds);
-        nodes.push(builder.suspicion_timeout(PATIENCE).start().await.unwrap());
-    }
-    let is_ready = |node: &Limiter| node.is_ready() && node.members().len() == COSTS.len();
-    eventually("all nodes are ready", || nodes.iter().all(is_ready)).await;
-    nodes
+/// Nodes take no turns while their owner is slow, so only virtual time can promise the costly calls their part.
+async fn cluster() -> [Limiter; COSTS.len()] {
+    ready_nodes(|| Limiter::builder(Quota::per_day(1))).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -282,12 +274,12 @@ async fn in_one_process() {
     run(Place::Process, &[Limiter::local_with_clock(Quota::per_day(1), clock)], |scope| scope.clone().into()).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn with_peers() {
     run(Place::Peers, &cluster().await, |scope| scope.clone().into()).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn in_an_exact_scope() {
     let exact =
         |scope: &Scope| scope.exact().timeout(Duration::from_secs(10)).unwrap().on_timeout(OnTimeout::Fail).into();
