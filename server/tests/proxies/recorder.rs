@@ -1,4 +1,4 @@
-//! A service that records what it receives, over HTTP and FastCGI.
+//! A service that records what it receives, over HTTP and `FastCGI`.
 
 use std::{
     mem,
