@@ -48,6 +48,9 @@ fn deep_nesting_is_refused() {
 
 #[test]
 fn aliases_cannot_multiply_a_file() {
+    // Without the limit, this file takes 9 MiB, whereas the next one would take all memory.
+    let text = format!("a: &a {}\nb: [{}]", "x".repeat(9 << 10), "*a,".repeat(1 << 10));
+    assert_refused(Config::from_yaml(&text), "expand to more than 8 MiB");
     let level = |level: usize| format!("a{}: &a{} [{}]\n", level + 1, level + 1, format!("*a{level},").repeat(10));
     let text = format!("a0: &a0 x\n{}", (0..12).map(level).collect::<String>());
     assert_refused(Config::from_yaml(&text), "expand to more than 8 MiB");
