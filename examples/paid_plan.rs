@@ -260,7 +260,7 @@ fn by_customer() -> impl KeyExtractor {
     })
 }
 
-/// Marks the refusal of a spent month. Some SDKs would otherwise retry for minutes before they report it.
+/// Marks the refusal of a spent or fully reserved month. Some SDKs would otherwise retry for minutes.
 fn discourage_retries(head: &RequestHead<'_>, refusal: &Refusal<'_>) -> Response<Bytes> {
     let mut response = refusal.response(head);
     if matches!(refusal, Refusal::Limited { decision, .. } if decision.retry_after == Some(LONGEST_WAIT)) {
