@@ -23,6 +23,7 @@ mod receipts;
 mod refunds;
 mod restarts;
 mod sealed;
+mod shares;
 mod silent_owners;
 mod starts;
 mod streams;
