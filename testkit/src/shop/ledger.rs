@@ -203,12 +203,18 @@ impl Ledger<'_> {
     fn check_bill(&self, visit: &Visit, apps: &[Arc<App>]) -> Result<(), String> {
         let bills: Vec<_> = apps.iter().map(|app| app.bill(visit.client, visit.records[0].route)).collect();
         let prices = || visit.records.iter().map(|record| self.price(record));
-        within(
-            "the bill",
-            bills[0],
-            prices().map(|price| *price.start()).sum()..=prices().map(|price| *price.end()).sum(),
-        )?;
-        if bills.iter().all(|bill| *bill == bills[0]) { Ok(()) } else { Err(format!("the nodes disagree: {bills:?}")) }
+        let allowed = prices().map(|price| *price.start()).sum()..=prices().map(|price| *price.end()).sum();
+        bills.iter().try_for_each(|bill| within("the bill", *bill, allowed.clone()))?;
+        if bills.iter().any(|bill| *bill != bills[0]) && !visit.records.iter().any(|record| self.may_be_cut(record)) {
+            return Err(format!("the nodes disagree: {bills:?}"));
+        }
+        Ok(())
+    }
+
+    /// Returns whether a guest's bucket may drop copies of a request at its debt limit, and still refund each of them.
+    /// A node that receives the copies together with their refunds drops nothing.
+    fn may_be_cut(&self, record: &Record) -> bool {
+        matches!(record.route, Route::Answer { plan: None, .. }) && self.may_be_withdrawn(record)
     }
 
     /// Returns what one request may add to the bill.
@@ -242,8 +248,7 @@ impl Ledger<'_> {
             // The last updates of the killed node are lost. A limit that fails closed keeps at least the admission.
             least = if mode == Mode::FailClosed { least.min(estimate) } else { 0 };
         }
-        if matches!(record.route, Route::Answer { plan: None, .. }) && self.may_be_withdrawn(record) {
-            // A guest's bucket drops the copies beyond its debt limit, but refunds each of them.
+        if self.may_be_cut(record) {
             least = 0;
         }
         least..=most
