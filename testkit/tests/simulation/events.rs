@@ -15,7 +15,7 @@ use peerlimit_testkit::sim::play_some_or_all;
 
 use aimed::{Aim, Shape, Target};
 use engines::Engines;
-use load::{Bills, Event, bills, bursts};
+use load::{Bills, Event, bills, bursts, distance_from_a_change};
 use service::{Case, KEYS, Kind, QUOTA, Service as _, millis};
 
 const KINDS: [Kind; 4] = [Kind::Ordinary, Kind::MostlyLocal, Kind::Exact, Kind::FailClosed];
@@ -92,13 +92,17 @@ fn rolling_deploy_leaves_every_bill_right() {
 #[test]
 fn few_bursts_exceed_their_quota_in_a_rolling_deploy() {
     // The bursts that may get too much among 10,000, at a delay of 1 and of 20 ms. Any change of a frame draws other
-    // runs. In a mostly local scope at 20 ms, their mean is 12, with a standard deviation of 3.5.
-    for (kind, bounds) in [(Kind::MostlyLocal, [2, 23]), (Kind::Exact, [5, 33]), (Kind::FailClosed, [0, 0])] {
+    // runs. In a mostly local scope, their means are 2 and 12, with standard deviations of 1.3 and 3.5.
+    for (kind, bounds) in [(Kind::MostlyLocal, [6, 23]), (Kind::Exact, [5, 33]), (Kind::FailClosed, [0, 0])] {
         for (delay, bound) in [LAN, LAN * 20].into_iter().zip(bounds) {
             let (case, all) = (Case { delay, ..Case::of(kind) }, Mutex::new(Vec::new()));
             play_some_or_all("events::few_bursts", [2, 100], |seed, _| {
                 let run = bursts::<Engines>(case, Event::Deploy, seed);
                 assert_eq!(run.timeouts, 0, "{case:?}, seed {seed}");
+                // A join takes several round trips before the keys change their owner.
+                for (start, _) in run.starts.iter().zip(&run.admitted).filter(|(_, admitted)| **admitted > QUOTA) {
+                    assert!(distance_from_a_change(*start) <= 20 * delay, "{case:?}, seed {seed}, at {start} ms");
+                }
                 all.lock().expect("no thread panics while it holds the lock").extend(run.admitted);
             });
             let all = all.into_inner().expect("no thread panics while it holds the lock");

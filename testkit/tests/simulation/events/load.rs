@@ -1,6 +1,9 @@
 //! Five nodes that meet one event, under bursts or under reservations.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use peerlimit::Op;
 use rand::{RngExt as _, seq::IndexedRandom as _};
@@ -16,6 +19,9 @@ const VICTIM: usize = 0;
 const FAULT_AT: u64 = 2_000;
 /// A deploy replaces one node in this many milliseconds.
 const DEPLOY_STEP: u64 = 4_000;
+/// When in such a step the successor starts, and when the old node leaves.
+const JOIN_AT: u64 = 500;
+const LEAVE_AT: u64 = 3_500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
@@ -33,6 +39,8 @@ pub enum Event {
 pub struct Bursts {
     /// The permits that each burst has got.
     pub admitted: Vec<u64>,
+    /// The millisecond in which each burst has begun.
+    pub starts: Vec<u64>,
     pub timeouts: u64,
 }
 
@@ -64,11 +72,11 @@ impl Event {
         let (old, phase) = ((at / DEPLOY_STEP) as usize, at % DEPLOY_STEP);
         let is_deploying = self == Self::Deploy && old < NODES;
         match self {
-            Self::Deploy if is_deploying && phase == 500 => {
+            Self::Deploy if is_deploying && phase == JOIN_AT => {
                 service.change(NODES + old, Change::List);
                 service.change(NODES + old, Change::Join);
             }
-            Self::Deploy if is_deploying && phase == 3_500 => service.change(old, Change::Leave),
+            Self::Deploy if is_deploying && phase == LEAVE_AT => service.change(old, Change::Leave),
             Self::Kill if at == FAULT_AT => service.change(VICTIM, Change::Crash),
             Self::Pause(_) if at == FAULT_AT => service.change(VICTIM, Change::Pause),
             Self::Pause(length) if at == FAULT_AT + length => service.change(VICTIM, Change::Resume),
@@ -79,6 +87,12 @@ impl Event {
         serving.retain(|node| !is_deploying || *node != old || phase < 2_500);
         serving
     }
+}
+
+/// Returns the time between the millisecond `at` of a deploy and the nearest start of a join or a leave.
+pub fn distance_from_a_change(at: u64) -> Duration {
+    let phase = at % DEPLOY_STEP;
+    millis(phase.abs_diff(JOIN_AT).min(phase.abs_diff(LEAVE_AT)))
 }
 
 /// Every 200 ms, a fresh key gets 250 requests within 10 ms.
@@ -95,7 +109,8 @@ pub fn bursts<S: Service>(case: Case, event: Event, seed: u64) -> Bursts {
         service.run_for(millis(1));
     }
     service.run_for(millis(1_000));
-    let mut bursts = Bursts { admitted: vec![0; (event.length() / GAP) as usize], timeouts: 0 };
+    let starts: Vec<_> = (0..event.length() / GAP).map(|burst| offset + burst * GAP).collect();
+    let mut bursts = Bursts { admitted: vec![0; starts.len()], starts, timeouts: 0 };
     for answer in service.take_answers() {
         bursts.admitted[answer.key.parse::<usize>().expect("a number")] += u64::from(answer.allowed);
         bursts.timeouts += u64::from(answer.timed_out);
