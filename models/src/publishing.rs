@@ -187,7 +187,7 @@ pub(super) fn key_becomes_urgent_again_after_a_refund() {
 /// Checks that a recall collects the permit of a concurrent request, unless that request has to ask the owner.
 pub(super) fn recall_misses_no_admission_in_a_share() {
     let table = table(1);
-    table.set_shares(2, Duration::from_secs(1));
+    table.set_shares(2, 0, Duration::from_secs(1));
     // This allocates the rations; see `sync::OnceLock`.
     table.close_share(d(0), NOW);
     let caller = spawn(&table, |table| table.admit_in_share(&meter(), d(0), 1, NOW).is_some());

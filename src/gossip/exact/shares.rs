@@ -16,11 +16,9 @@ impl ExactScopes<'_> {
     pub(in super::super) fn update_shares(&self) {
         let peers = &self.core.roster.peers;
         let are_open = self.core.phase == Phase::Ready && peers.values().all(|peer| peer.answers_recalls);
-        // An owner's reserve covers the shares only if all nodes count the same members. A leave message reaches them
-        // together, whereas gossip removes its sender from each list at another time.
-        let staying = peers.values().filter(|peer| !peer.is_leaving).count();
-        let members = if are_open { staying + 1 } else { 0 };
-        self.core.replica.table.set_shares(members, self.core.config.pace.delivery_time());
+        let leaving = peers.values().filter(|peer| peer.is_leaving).count();
+        let (members, leaving) = if are_open { (peers.len() + 1 - leaving, leaving) } else { (0, 0) };
+        self.core.replica.table.set_shares(members, leaving, self.core.config.pace.delivery_time());
     }
 
     /// Closes this node's share of a key, publishes its permits, and names the cell for which the owner must wait.
