@@ -7,6 +7,8 @@
 
 mod bans;
 mod client;
+#[cfg(target_os = "linux")]
+mod clocks;
 mod colleagues;
 #[cfg(target_os = "linux")]
 mod connections;

@@ -13,6 +13,7 @@ use crate::{
 
 use super::{
     EngineConfig, Stats, Summing,
+    clocks::{Asked, Voting},
     counts::CountsWait,
     membership::Membership,
     outbox::{Event, Outbox, Transmit},
@@ -21,7 +22,7 @@ use super::{
     replica::Replica,
     roster::Roster,
     seal::Seal,
-    wire::{Identity, Tag},
+    wire::{Identity, Summary, Tag},
 };
 
 pub(super) struct Core {
@@ -32,6 +33,7 @@ pub(super) struct Core {
     pub(super) roster: Roster,
     pub(super) replica: Replica,
     pub(super) pauses: Pauses,
+    voting: Voting,
     pub(super) seal: Seal,
     /// Buffer for the contents of decrypted frames.
     pub(super) scratch: Vec<u8>,
@@ -77,6 +79,7 @@ impl Core {
             roster: Roster::new(Membership::new(identity, &config, foca_rng), config.on_partition),
             replica: Replica::new(&config, table, sweep, now),
             pauses: Pauses::new(pace.sync_interval, now),
+            voting: Voting::default(),
             // Move the secrets out of `config`, so that no copy of them outlives a rotation.
             seal: Seal::new(config.cluster, config.run, config.secrets.take().as_ref()),
             config,
@@ -149,6 +152,25 @@ impl Core {
         let present = self.roster.peers.keys().copied().chain([self.config.run]);
         let absent: Vec<_> = self.roster.unreachable.runs().collect();
         self.replica.spare_smaller_side(present, &absent, now);
+    }
+
+    /// Records the clocks that a peer has reported in an exchange, and holds a vote.
+    pub(super) fn note_clocks(&mut self, sender: RunId, summary: &Summary, asked: Asked, now: Timestamp) {
+        let Some(peer) = self.roster.peers.get_mut(&sender) else { return };
+        peer.clock.note(peer.addr, summary, asked, self.replica.table.calendar(), now);
+        // Only a member that has joined, and that can be outvoted, has the time of the cluster.
+        if self.phase.is_joining() && summary.history_from.is_some() && summary.clocks.is_some() {
+            self.voting.presume_time_of(&peer.clock, self.replica.table.calendar());
+        }
+        self.vote_on_time(now);
+    }
+
+    /// Sets this node's clock by the clocks of all members.
+    pub(super) fn vote_on_time(&mut self, now: Timestamp) {
+        if !self.phase.is_joining() {
+            self.voting.end_presumption();
+        }
+        self.voting.vote(self.roster.peers.values().map(|peer| &peer.clock), self.replica.table.calendar(), now);
     }
 
     pub(super) fn merge_bans(&self, bans: &[Ban], as_of: Timestamp, now: Timestamp) {

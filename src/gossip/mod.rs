@@ -24,6 +24,7 @@
 //! | **Members** | |
 //! | `membership`, `peer` | SWIM, and the state of one peer |
 //! | `responsiveness` | whether a peer responds as the owner of keys |
+//! | `clocks` | the wall clocks of the members, and their vote on the time |
 //! | `partition` | the share of a quota that a node may admit while members are unreachable |
 //! | `pauses` | the detection of times during which this node has not run |
 //! | `non_members` | the limits on the work that non-members can cause |
@@ -40,6 +41,7 @@
 //! To follow an admission to a peer, read `publish::push`, `wire::deltas`, `engine::datagrams` and `replica::deltas`.
 //! If its datagrams are lost, it goes through `transfer`, `wire::records`, `replica::records` and `replica::outcome`.
 
+mod clocks;
 mod config;
 mod core;
 mod counts;

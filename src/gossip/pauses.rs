@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::bucket::Timestamp;
+use crate::{bucket::Timestamp, table::Offset};
 
 /// Detects that the process was paused, by watching for long gaps between calls to the engine.
 ///
@@ -22,6 +22,8 @@ pub(super) struct Pauses {
     began: Timestamp,
     /// When the last pause ended, if there was one.
     ended: Option<Timestamp>,
+    /// The host's wall clock at the last input.
+    wall_clock: Option<Offset>,
 }
 
 impl Pauses {
@@ -36,7 +38,7 @@ impl Pauses {
 
     pub(super) fn new(sync_interval: Duration, now: Timestamp) -> Self {
         let max_input_gap = sync_interval.saturating_add(Self::MAX_DELAY);
-        Self { max_input_gap, last_input: now, began: now, ended: None }
+        Self { max_input_gap, last_input: now, began: now, ended: None, wall_clock: None }
     }
 
     /// Records a call to the engine. Returns whether the process was paused since the previous call.
@@ -48,6 +50,12 @@ impl Pauses {
         }
         self.last_input = self.last_input.max(now);
         paused
+    }
+
+    /// Records the host's wall clock at a call to the engine. Returns by how much it has jumped ahead since the previous
+    /// call. The monotonic clock stops in a frozen virtual machine, so only such a jump reveals the freeze.
+    pub(super) fn note_wall_clock(&mut self, clock: Offset) -> Duration {
+        self.wall_clock.replace(clock).map_or(Duration::ZERO, |before| clock.max(before).distance(before))
     }
 
     /// Returns the assumed arrival time of a datagram that the node reads at `now`. Shortly after a pause, this is the

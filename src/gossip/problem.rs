@@ -107,4 +107,8 @@ kinds! {
     StoreFailing = "store_failing",
     /// Within the last ten minutes, the node has found that [Redis](crate::guide::stores) has lost the count of a window.
     StoreLostCounts = "store_lost_counts",
+    /// This node and a peer choose their windows by times that are more than a second apart, and no
+    /// [vote](crate::guide::quotas#wall-clocks) has corrected that. It is reported when their exchanges have shown the
+    /// difference for two `anti_entropy_interval`s for each member: by default, for four seconds between two nodes.
+    WindowsDiffer = "windows_differ",
 }

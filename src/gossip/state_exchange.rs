@@ -12,6 +12,7 @@ use crate::{
 };
 
 use super::{
+    clocks::Asked,
     config::STALL_TIMEOUT,
     lineage::{EndedRuns, Report},
     replica::{PeerLog, Replica},
@@ -72,6 +73,8 @@ pub(super) struct Exchange {
     pub(super) is_shortened: bool,
     /// Whether the peer's records would answer a report that no longer describes this node.
     pub(super) has_stale_report: bool,
+    /// When this node has sent its first frame. The peer reads its clocks after that frame has arrived.
+    pub(super) asked: Option<Asked>,
     /// The member at the other end. `None` until its first message has arrived.
     peer: Option<RunId>,
     began: Timestamp,
@@ -136,6 +139,7 @@ impl Exchange {
             partial_keys: 0,
             is_shortened: false,
             has_stale_report: false,
+            asked: None,
             peer: None,
             began: now,
             active: now,

@@ -83,7 +83,7 @@ impl Limiter {
     /// | `peerlimit_exact_trouble` | `cause` | 1 while exact scopes have this [status](crate::ExactStatus), else 0: `stalled`, `no_majority`, `older_peer` |
     /// | `peerlimit_sync_age_seconds` | `peer` | time since this node last had every update from a peer; if it never had, since the peer was first reported |
     /// | `peerlimit_merge_lag_seconds` | `peer` | maximum age of recently merged updates; see [`PeerHealth::merge_lag`](crate::PeerHealth) |
-    /// | `peerlimit_clock_skew_seconds` | `peer` | difference between the wall clocks, for windows; see [`PeerHealth::clock_skew`](crate::PeerHealth) |
+    /// | `peerlimit_clock_skew_seconds` | `peer` | difference between the wall clocks of the hosts, if a quota has a window; see [`PeerHealth::clock_skew`](crate::PeerHealth) |
     /// | `peerlimit_unpublished_permits` | | unpublished permits: admitted here, but not yet sent to peers |
     /// | `peerlimit_published_permits_total` | | permits published to peers |
     /// | `peerlimit_excess_permits_total` | | estimate of what token buckets admitted beyond their quotas and cannot take back; omits windows; see [`Stats::excess`] |

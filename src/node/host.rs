@@ -21,6 +21,8 @@ use tokio::{
 
 use super::{Clock, sockets::SystemEndpoint, threads};
 
+pub use super::clock::VirtualClock;
+
 /// An attempt to open a TCP connection.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Connection>>> + Send>>;
 

@@ -42,10 +42,29 @@ impl Engine {
             let description = format!("gossip is overloaded ({}), so keys may exceed their quota", cause.as_str());
             Problem::new(ProblemKind::Overloaded, description, cause.remedy())
         });
-        [self.lack_of_counts(now), missing, silent, sync, overload, self.late_owners(now), self.late_for_recalls(now)]
+        let [owners, recalls] = [self.late_owners(now), self.late_for_recalls(now)];
+        [self.lack_of_counts(now), missing, silent, sync, overload, owners, recalls, self.other_windows()]
             .into_iter()
             .flatten()
             .collect()
+    }
+
+    fn other_windows(&self) -> Option<Problem> {
+        let calendar = Some(self.table().calendar()).filter(|calendar| calendar.is_used())?;
+        let peers = &self.core.roster.peers;
+        // A node has two exchanges in each interval. So by then, a vote has heard nearly all members.
+        let patience = self.core.config.pace.anti_entropy_interval * 2 * (peers.len() as u32 + 1);
+        let differing = peers.values().filter(|peer| !peer.is_leaving && peer.clock.differs_for(patience, calendar));
+        let own = self.core.config.advertise;
+        Problem::new(
+            ProblemKind::WindowsDiffer,
+            format!(
+                "keys may get a quota twice, or be refused early, because no majority corrects the difference of over \
+                 a second between the clock of {own} and that of a peer"
+            ),
+            "synchronise the clocks of the hosts; three or more upgraded nodes outvote one wrong clock",
+        )
+        .at(differing.map(|peer| peer.addr))
     }
 
     fn late_owners(&self, now: Timestamp) -> Option<Problem> {

@@ -267,8 +267,8 @@ impl Handover {
     }
 
     /// Records that this process runs. Returns whether it was paused for so long that peers may have declared it down.
-    pub(super) fn note_input(&mut self, now: Timestamp) -> bool {
-        let gap = now.saturating_since(self.last_input);
+    pub(super) fn note_input(&mut self, now: Timestamp, frozen_for: Duration) -> bool {
+        let gap = now.saturating_since(self.last_input) + frozen_for;
         self.last_input = self.last_input.max(now);
         // While a node has peers, SWIM runs a timer five times in each probe interval.
         gap > self.pace.probe_interval / 5 + self.pace.suspicion_timeout / 3 && !self.members.is_empty()

@@ -1,5 +1,7 @@
 //! The events that begin and end a round of the [hand-over](super::handover), and their effects on the rest of the node.
 
+use std::time::Duration;
+
 use crate::{
     bucket::Timestamp,
     gossip::{exchanges::StreamId, wire::Role},
@@ -34,9 +36,10 @@ impl ExactScopes<'_> {
         }
     }
 
-    /// Checks whether this process was paused for so long that peers may have declared it down.
-    pub(in super::super) fn notice_absence(&mut self, now: Timestamp) {
-        if self.state.handover.note_input(now) {
+    /// Checks whether this process was paused for so long that peers may have declared it down. `now` may lack the
+    /// time `frozen_for`.
+    pub(in super::super) fn notice_absence(&mut self, now: Timestamp, frozen_for: Duration) {
+        if self.state.handover.note_input(now, frozen_for) {
             self.give_up_keys(now);
         }
     }

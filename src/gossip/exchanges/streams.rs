@@ -35,7 +35,7 @@ impl Exchanges<'_> {
         let exchange = self.state.open.get_mut(&id)?;
         let _in_exchange = exchange.span.clone().entered();
         if let Some(message) = exchange.next_piece(&self.core.replica, now) {
-            self.send_sync(id, &message);
+            self.send_sync(now, id, &message);
         }
         self.end_if_over(now, id)
     }

@@ -3,7 +3,10 @@
 use crate::{
     bucket::Timestamp,
     crdt::{RunId, Version},
-    gossip::wire::{Coverage, HeldRun, Summary},
+    gossip::{
+        clocks,
+        wire::{Coverage, HeldRun, Summary},
+    },
 };
 
 use super::{Replica, peer_log::whole_secs, scopes::Lack};
@@ -20,6 +23,7 @@ impl Replica {
     /// Returns what follows this node's version vector.
     pub(in crate::gossip) fn summary(&self, is_loading: bool, now: Timestamp) -> Summary {
         let calendar = self.table.calendar();
+        let clocks = clocks::report(calendar, now);
         Summary {
             history_from: self.lineage.history_from(),
             origin: self.lineage.origin(),
@@ -27,11 +31,12 @@ impl Replica {
             scopes_check: self.scopes_check(),
             is_loading,
             ban_checks: self.table.bans().checks(),
-            wall_millis: calendar.is_used().then(|| calendar.wall_at(now).as_millis() as u64),
+            wall_millis: calendar.is_used().then_some(clocks.host_millis),
             coverage: Some(self.coverage(now)),
             omits_ended: false,
             lacks_counts: false,
             is_leaving: false,
+            clocks: Some(clocks),
         }
     }
 

@@ -69,8 +69,8 @@ pub struct Summary {
     /// The hashes of the sender's bans. They follow the other fields and the label `bans`, unless they are all 0.
     #[serde(skip)]
     pub ban_checks: BanChecks,
-    /// The sender's wall clock, in milliseconds since the Unix epoch. It follows, after the label `wall`. Only nodes
-    /// that know of a window send it.
+    /// The wall clock of the sender's host, in milliseconds since the Unix epoch. It follows, after the label `wall`.
+    /// Only nodes that know of a window send it.
     #[serde(skip)]
     pub wall_millis: Option<u64>,
     /// The snapshots that the sender's levels include. It follows, after the label `snap`, unless it is empty.
@@ -90,6 +90,21 @@ pub struct Summary {
     /// Whether the sender is leaving, so that it may not pass on what it receives. If so, the label `exit` follows.
     #[serde(skip)]
     pub is_leaving: bool,
+    /// The sender's clocks, whether or not it knows of a window. They follow, after the label `time`. Nodes of 0.1.12 do
+    /// not send them, and cannot be outvoted.
+    #[serde(skip)]
+    pub clocks: Option<ClockReport>,
+}
+
+/// What a node's clocks show, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockReport {
+    /// The wall clock of the node's host.
+    pub host_millis: u64,
+    /// The time by which the node chooses windows, if its host's clock is outvoted.
+    pub voted_millis: Option<u64>,
+    /// Whether the host's clock shows, to a second, the time that it would without any jump since the node's start.
+    pub is_steady: bool,
 }
 
 /// How far a node's version vector describes its levels.
@@ -119,6 +134,7 @@ const COVERAGE: [u8; 4] = *b"runs";
 const ENDED: [u8; 4] = *b"ends";
 const WAITING: [u8; 4] = *b"wait";
 const LEAVING: [u8; 4] = *b"exit";
+const CLOCKS: [u8; 4] = *b"time";
 const REPLACED: [u8; 4] = *b"repl";
 
 impl Summary {
@@ -136,7 +152,8 @@ impl Summary {
         let starts: Vec<_> = held.iter().map(|held| held.started).collect();
         self.coverage.map_or(Ok(()), |coverage| encode((COVERAGE, coverage, starts), body))?;
         let flags = [(ENDED, self.omits_ended), (WAITING, self.lacks_counts), (LEAVING, self.is_leaving)];
-        flags.into_iter().filter(|(_, is_set)| *is_set).try_for_each(|(label, _)| encode(label, body))
+        flags.into_iter().filter(|(_, is_set)| *is_set).try_for_each(|(label, _)| encode(label, body))?;
+        self.clocks.map_or(Ok(()), |clocks| encode((CLOCKS, clocks), body))
     }
 
     fn decode(held: &mut [HeldRun], body: &mut &[u8]) -> Result<Option<Self>, FrameError> {
@@ -152,7 +169,18 @@ impl Summary {
         let omits_ended = labelled::<()>(ENDED, body)?.is_some();
         let lacks_counts = labelled::<()>(WAITING, body)?.is_some();
         let is_leaving = labelled::<()>(LEAVING, body)?.is_some();
-        Ok(Some(Self { ban_checks, wall_millis, origin, coverage, omits_ended, lacks_counts, is_leaving, ..summary }))
+        let clocks = labelled(CLOCKS, body)?;
+        Ok(Some(Self {
+            ban_checks,
+            wall_millis,
+            origin,
+            coverage,
+            omits_ended,
+            lacks_counts,
+            is_leaving,
+            clocks,
+            ..summary
+        }))
     }
 }
 

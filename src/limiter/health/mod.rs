@@ -161,7 +161,8 @@ impl fmt::Display for Health {
                 | ProblemKind::AddressLost
                 | ProblemKind::MembersMissing
                 | ProblemKind::StoreFailing
-                | ProblemKind::StoreLostCounts => false,
+                | ProblemKind::StoreLostCounts
+                | ProblemKind::WindowsDiffer => false,
                 ProblemKind::NoCounts => !self.ready,
                 ProblemKind::SilentAddresses => self.is_isolated(),
                 _ => true,

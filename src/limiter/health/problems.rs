@@ -28,7 +28,7 @@ impl Health {
             of_peers(
                 |peer| peer.clock_skew > PeerHealth::TOLERATED_SKEW,
                 Kind::ClockSkew,
-                "peers have another wall clock, and may count in other calendar windows",
+                "the hosts of peers have another wall clock",
                 "synchronise the clocks of the hosts",
             ),
             when(

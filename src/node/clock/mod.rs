@@ -20,6 +20,8 @@ use crate::{bucket::Timestamp, table::WallOffset};
 
 use super::fork::Process;
 
+pub use runtime::VirtualClock;
+
 use runtime::RuntimeClock;
 
 /// The source of a limiter's time.
@@ -118,7 +120,8 @@ impl Clock {
         }
     }
 
-    /// Returns the time of the wall clock, which determines windows. Unlike other times, it may jump.
+    /// Returns the time of the wall clock, which determines windows unless a cluster
+    /// [outvotes](crate::guide::quotas#wall-clocks) it. Unlike other times, it may jump.
     pub fn wall(&self) -> SystemTime {
         UNIX_EPOCH + self.wall_offset().wall_at(self.now())
     }

@@ -154,7 +154,7 @@ impl App {
             exports: limiter.scope("exports", Quota::per_day(100)).into(),
             printers: Mode::Exact.limit(&limiter.scope("printers", Quota::per_day(100)), setup.timeout),
             logins,
-            vouchers: Mode::FailClosed.limit(&limiter.scope("vouchers", Quota::per_day(1)), setup.timeout),
+            vouchers: Mode::FailClosed.limit(&limiter.scope("vouchers", setup.voucher), setup.timeout),
             reports: limiter
                 .in_flight("reports", REPORT_SLOTS)
                 .on_timeout(OnTimeout::Refuse)

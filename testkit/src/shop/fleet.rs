@@ -19,16 +19,20 @@ use crate::{
     wait_async::eventually,
 };
 
-use super::{Event, Random, Setup, app::App, millis};
+use super::{Event, Random, Setup, app::App, millis, setup::CLOCK_ERRORS};
 
 /// The length and the number of the cuts of a flapping link.
 const FLAP: Duration = millis(2_500);
 const FLAPS: u32 = 3;
+/// The longest time that a node of five may need to hear most of its peers.
+const LONGEST_VOTE: Duration = millis(8_000);
 
 #[derive(Clone)]
 pub(super) struct Pod {
     pub(super) process: Process,
     pub(super) app: Arc<App>,
+    /// The milliseconds by which its host's wall clock is ahead, outside of an event.
+    skew: i64,
     neighbour: Option<AbortHandle>,
 }
 
@@ -39,8 +43,10 @@ pub(super) struct Incident {
     pub(super) node: SocketAddr,
     /// What the event has dropped, if it is a cut.
     pub(super) direction: Direction,
-    /// From its start until the cluster is whole again.
+    /// From its start until the cluster is whole again, and all nodes have the true time.
     pub(super) time: Range<Duration>,
+    /// Whether the node has chosen windows by a wrong time, as it may after a step, or while it has no peers.
+    pub(super) had_wrong_time: bool,
 }
 
 impl Incident {
@@ -64,8 +70,10 @@ impl Fleet {
         let network = Network::new(seed);
         network.set_delay_millis(1..=setup.longest_delay);
         let fleet = Self { network, setup: setup.clone(), began: Instant::now(), pods: Mutex::default() };
-        for _ in 0..setup.nodes {
-            fleet.add_pod().await;
+        // The host with the wrong clock can be the first to start.
+        let skewed = (seed % setup.nodes as u64) as usize;
+        for number in 0..setup.nodes {
+            fleet.add_pod(if number == skewed { setup.skew.unwrap_or(0) } else { 0 }).await;
         }
         fleet.until_whole().await;
         sleep(millis(2_000)).await;
@@ -93,22 +101,50 @@ impl Fleet {
             let pod = self.pod(random.random());
             let start = self.now();
             let direction = *Direction::ALL.choose(&mut random).expect("a direction");
-            self.play(event, &pod, direction, &mut random).await;
+            let corrected = self.play(event, &pod, direction, &mut random).await;
             self.until_whole().await;
-            incidents.push(Incident { event, node: pod.process.addr(), direction, time: start..self.now() });
+            let had_wrong_time = match event {
+                Event::Step | Event::LateThaw => true,
+                Event::LongCut | Event::Freeze => pod.skew != 0,
+                _ => false,
+            };
+            let (node, time) = (pod.process.addr(), start..self.now());
+            incidents.push(Incident { event, node, direction, time, had_wrong_time });
+            if let Some(host) = corrected {
+                sleep(millis(random.random_range(0..5_000))).await;
+                host.set_clock_error(0);
+            }
             sleep(millis(2_000)).await;
         }
         incidents
     }
 
-    async fn play(&self, event: Event, pod: &Pod, direction: Direction, random: &mut Random) {
+    /// Returns the process whose wall clock the event has left wrong.
+    async fn play(&self, event: Event, pod: &Pod, direction: Direction, random: &mut Random) -> Option<Process> {
+        let error = *CLOCK_ERRORS.choose(random).expect("an error");
         match event {
             Event::Deploy => {
-                self.add_pod().await;
-                self.remove(pod);
-                eventually("the open requests end", || Arc::strong_count(&pod.app) == 1).await;
-                pod.app.limiter.close().await;
-                pod.process.kill();
+                self.add_pod(pod.skew).await;
+                self.stop(pod).await;
+            }
+            Event::WrongBoot => {
+                let new = self.add_pod(error).await;
+                self.pods.lock().unwrap().last_mut().expect("the new pod").skew = 0;
+                self.stop(pod).await;
+                return Some(new);
+            }
+            Event::Step => {
+                pod.process.set_clock_error(error);
+                // Only then does the node's time show a step back.
+                sleep(millis(1_000)).await;
+                return Some(pod.process.clone());
+            }
+            Event::Freeze | Event::LateThaw => {
+                pod.process.freeze_for(millis(random.random_range(600..12_000))).await;
+                if event == Event::LateThaw {
+                    return Some(pod.process.clone());
+                }
+                pod.process.set_clock_error(pod.skew);
             }
             Event::Hiccup => pod.process.pause_for(millis(100)).await,
             Event::Pause => pod.process.pause_for(millis(random.random_range(600..2_000))).await,
@@ -120,7 +156,7 @@ impl Fleet {
                     pod.process.vanish();
                 }
                 sleep(millis(random.random_range(0..3_000))).await;
-                self.add_pod().await;
+                self.add_pod(pod.skew).await;
             }
             Event::ShortCut => {
                 self.network.cut_for(&pod.process, direction, &[millis(random.random_range(300..=3_000))]).await;
@@ -133,13 +169,22 @@ impl Fleet {
                 self.network.set_loss(0.0);
             }
         }
+        None
     }
 
-    async fn add_pod(&self) {
+    async fn stop(&self, pod: &Pod) {
+        self.remove(pod);
+        eventually("the open requests end", || Arc::strong_count(&pod.app) == 1).await;
+        pod.app.limiter.close().await;
+        pod.process.kill();
+    }
+
+    async fn add_pod(&self, skew: i64) -> Process {
         let peers: Vec<_> = self.pods.lock().unwrap().iter().map(|pod| pod.process.addr()).collect();
         let builder = Limiter::builder(Quota::per_second(100)).secret(Secrets::new([[7; 32]]).unwrap());
-        let (limiter, process) =
-            self.network.start(builder.on_partition(self.setup.on_partition).discover(peers)).await;
+        let process = self.network.process();
+        process.set_clock_error(skew);
+        let limiter = process.start(builder.on_partition(self.setup.on_partition).discover(peers)).await;
         let app = Arc::new(App::new(limiter.clone(), &self.setup));
         let neighbour = self.setup.has_neighbour.then(|| limiter.default_scope().exact());
         limiter.wait_for_counts().await;
@@ -152,7 +197,8 @@ impl Fleet {
             });
             traffic.abort_handle()
         });
-        self.pods.lock().unwrap().push(Pod { process, app, neighbour });
+        self.pods.lock().unwrap().push(Pod { process: process.clone(), app, skew, neighbour });
+        process
     }
 
     fn remove(&self, pod: &Pod) {
@@ -163,5 +209,8 @@ impl Fleet {
     async fn until_whole(&self) {
         let is_whole = |app: &Arc<App>| app.limiter.members().len() == self.setup.nodes;
         eventually("all nodes have the same members", || self.apps().iter().all(is_whole)).await;
+        let has_true_time = |app: &Arc<App>| self.network.has_true_time(&app.limiter);
+        let vote = eventually("all nodes have the true time", || self.apps().iter().all(has_true_time)).await;
+        assert!(vote <= LONGEST_VOTE, "the vote takes {vote:?}");
     }
 }

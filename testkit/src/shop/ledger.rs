@@ -13,7 +13,7 @@ use peerlimit::PartitionPolicy;
 use crate::virtual_net::{DELIVERY_TIME, Direction};
 
 use super::{
-    Event::{self, Crash, Deploy, Flapping, LongCut, Loss, Pause, ShortCut},
+    Event::{self, Crash, Deploy, Flapping, Freeze, LateThaw, LongCut, Loss, Pause, ShortCut, WrongBoot},
     Mode, Setup,
     app::{
         App, ESTIMATE, GUEST_ANSWERS, LOGIN_TIMEOUT, MEMBER_JOBS, REPORT_SLOTS, Route, Stage, Told, WRONG_PASSWORDS,
@@ -24,9 +24,12 @@ use super::{
 };
 
 /// The events in which a node does not answer in time.
-const SILENCES: &[Event] = &[Pause, Crash, ShortCut, Flapping, LongCut];
+const SILENCES: &[Event] = &[Pause, Crash, ShortCut, Flapping, LongCut, Freeze, LateThaw];
 /// The events in which a call or its answer never arrives.
-const BREAKS: &[Event] = &[Crash, ShortCut, Flapping, LongCut];
+const BREAKS: &[Event] = &[Crash, ShortCut, Flapping, LongCut, Freeze, LateThaw];
+/// The events in which a running node can be declared down.
+const ABSENCES: &[Event] = &[LongCut, Freeze, LateThaw];
+const DEPLOYS: &[Event] = &[Deploy, WrongBoot];
 
 #[derive(Debug)]
 pub(super) struct Ledger<'a> {
@@ -36,6 +39,21 @@ pub(super) struct Ledger<'a> {
 
 fn within(what: &str, value: u64, allowed: RangeInclusive<u64>) -> Result<(), String> {
     if allowed.contains(&value) { Ok(()) } else { Err(format!("{what}: {value}, expected {allowed:?}")) }
+}
+
+fn estimate_and_cost(route: Route) -> (u64, u64) {
+    match route {
+        Route::Answer { tokens, .. } => (ESTIMATE, tokens),
+        Route::Job { .. } | Route::Export | Route::Voucher => (1, 1),
+        Route::Login { is_right } => (1, u64::from(!is_right)),
+        Route::LoginForm | Route::Report { .. } => (0, 0),
+    }
+}
+
+impl Record {
+    fn is_refused(&self) -> bool {
+        matches!(self.told, Told::OverQuota | Told::Banned)
+    }
 }
 
 impl Visit {
@@ -52,6 +70,9 @@ impl Ledger<'_> {
     pub(super) fn judge(&self, visit: &Visit, apps: &[Arc<App>]) -> Result<(), String> {
         let check = || {
             visit.records.iter().try_for_each(|record| self.check_availability(record))?;
+            if self.may_count_in_wrong_window(visit) {
+                return self.check_misdated(visit, apps);
+            }
             self.check_admissions(visit)?;
             self.check_bill(visit, apps)
         };
@@ -60,12 +81,13 @@ impl Ledger<'_> {
 
     /// Judges a time in which a running node has learned that it was declared down.
     pub(super) fn judge_expulsion(&self, time: &Range<Duration>) -> Result<(), String> {
-        if self.meets(time, &[LongCut]) { Ok(()) } else { Err(format!("a healthy node is declared down at {time:?}")) }
+        if self.meets(time, ABSENCES) { Ok(()) } else { Err(format!("a healthy node is declared down at {time:?}")) }
     }
 
-    /// Returns whether two parts of the cluster may decide at this time, although a limit fails closed.
+    /// Returns whether two parts of the cluster may decide at this time, although a limit fails closed. A frozen machine
+    /// whose clocks both lack the freeze cannot tell that it was away, so it is such a part.
     fn is_split(&self, time: &Range<Duration>) -> bool {
-        self.setup.on_partition != PartitionPolicy::Majority && self.meets(time, &[LongCut])
+        self.setup.on_partition != PartitionPolicy::Majority && self.meets(time, &[LongCut, LateThaw])
     }
 
     /// Returns the incidents of these kinds that can have affected a call at this time.
@@ -81,6 +103,35 @@ impl Ledger<'_> {
 
     fn meets(&self, time: &Range<Duration>, events: &[Event]) -> bool {
         self.incidents_at(time, events).next().is_some()
+    }
+
+    /// Returns whether a node with a wrong time may have counted, or refunded, one of the visit's requests in a window.
+    fn may_count_in_wrong_window(&self, visit: &Visit) -> bool {
+        let has_window = match visit.records[0].route {
+            Route::Answer { plan, .. } => plan.is_some(),
+            Route::Job { .. } | Route::Login { .. } | Route::LoginForm => true,
+            Route::Voucher => !self.setup.voucher.is_token_bucket(),
+            Route::Export | Route::Report { .. } => false,
+        };
+        let meets = |incident: &Incident, record: &Record| {
+            record.time.start <= incident.time.end && incident.time.start <= record.time.end
+        };
+        let mut misdating = self.incidents.iter().filter(|incident| incident.had_wrong_time);
+        has_window && misdating.any(|incident| visit.records.iter().any(|record| meets(incident, record)))
+    }
+
+    /// Judges a visit that may have counted in two windows. It can get a second quota, and its bill can lack any request.
+    /// But a client below its quota is still served, and pays at most its estimates.
+    fn check_misdated(&self, visit: &Visit, apps: &[Arc<App>]) -> Result<(), String> {
+        let route = visit.records[0].route;
+        let passed = visit.count(|record| record.route == route && record.told == Told::Served);
+        match self.quota_of(visit) {
+            Some(quota) => within("admissions", passed, 0..=(self.quotas_for(visit) + 1) * quota + self.refill(visit))?,
+            None => within("refusals below the quota", visit.count(Record::is_refused), 0..=0)?,
+        }
+        let most = visit.records.iter().map(|record| *self.price(record).end().max(&estimate_and_cost(record.route).0));
+        let most = most.sum();
+        apps.iter().try_for_each(|app| within("the bill", app.bill(visit.client, route), 0..=most))
     }
 
     fn is_on_node_with(&self, record: &Record, event: Event) -> bool {
@@ -109,30 +160,38 @@ impl Ledger<'_> {
 
     fn check_admissions(&self, visit: &Visit) -> Result<(), String> {
         let time = visit.time();
-        let is_refused = |record: &Record| matches!(record.told, Told::OverQuota | Told::Banned);
         let last = visit.records.last().expect("a record");
         // Only then does each node know of the first requests when the last one arrives.
         let is_informed = !self.meets(&time, SILENCES) && !self.meets(&time, &[Loss]);
+        match (visit.role, self.quota_of(visit)) {
+            (Role::Team, _) if is_informed && last.is_refused() => Err("a spent member keeps a colleague out".into()),
+            (Role::Guesser, _) if is_informed && last.told != Told::Banned => Err("no lockout starts".into()),
+            (Role::Reporter, _) => visit.records.iter().try_for_each(|record| self.check_slot(visit, record)),
+            (_, Some(quota)) => self.check_limit(visit, quota),
+            (_, None) => within("refusals below the quota", visit.count(Record::is_refused), 0..=0),
+        }
+    }
+
+    /// Returns the quota on the visit's first route, if the visit asks for more.
+    fn quota_of(&self, visit: &Visit) -> Option<u64> {
         match visit.role {
-            Role::Regular | Role::Impatient | Role::Quitter | Role::User => {
-                within("refusals below the quota", visit.count(is_refused), 0..=0)
-            }
-            Role::Burster => {
-                let minute = self.setup.minute;
-                let refill = match minute.window() {
-                    Some(_) => minute.count() * (time.end.as_secs() / 60 - time.start.as_secs() / 60),
-                    None if minute.is_token_bucket() => minute.count() * (time.end - time.start).as_secs() / 60,
-                    None => 0,
-                };
-                self.check_limit(visit, minute.count(), refill)
-            }
-            Role::Guest => self.check_limit(visit, GUEST_ANSWERS, 0),
-            Role::Team if is_informed && is_refused(last) => Err("a spent member keeps a colleague out".into()),
-            Role::Team => self.check_limit(visit, MEMBER_JOBS, 0),
-            Role::Guesser if is_informed && last.told != Told::Banned => Err("no lockout starts".into()),
-            Role::Guesser => self.check_limit(visit, WRONG_PASSWORDS, 0),
-            Role::Redeemer => self.check_limit(visit, 1, 0),
-            Role::Reporter => visit.records.iter().try_for_each(|record| self.check_slot(visit, record)),
+            Role::Regular | Role::Impatient | Role::Quitter | Role::User | Role::Reporter => None,
+            Role::Burster => Some(self.setup.minute.count()),
+            Role::Guest => Some(GUEST_ANSWERS),
+            Role::Team => Some(MEMBER_JOBS),
+            Role::Guesser => Some(WRONG_PASSWORDS),
+            Role::Redeemer => Some(1),
+        }
+    }
+
+    /// Returns the permits that return during a visit.
+    fn refill(&self, visit: &Visit) -> u64 {
+        let (time, minute) = (visit.time(), self.setup.minute);
+        match minute.window() {
+            _ if visit.role != Role::Burster => 0,
+            Some(_) => minute.count() * (time.end.as_secs() / 60 - time.start.as_secs() / 60),
+            None if minute.is_token_bucket() => minute.count() * (time.end - time.start).as_secs() / 60,
+            None => 0,
         }
     }
 
@@ -145,7 +204,7 @@ impl Ledger<'_> {
                 return within("running reports", visit.count(runs), 0..=2 * limit);
             }
             // The slots of a node that is declared down come on top.
-            let cut_off = self.incidents_at(&(record.time.start..start), &[LongCut]).next().map(|cut| cut.node);
+            let cut_off = self.incidents_at(&(record.time.start..start), ABSENCES).next().map(|cut| cut.node);
             let is_on_same_side = |other: &Record| (Some(other.node) == cut_off) == (Some(record.node) == cut_off);
             return within("running reports", visit.count(|other| runs(other) && is_on_same_side(other)), 0..=limit);
         }
@@ -163,23 +222,27 @@ impl Ledger<'_> {
         within("reports that keep another out", visit.count(may_hold_slot), limit..=u64::MAX)
     }
 
-    /// Checks how many requests on the visit's first route have passed, of more than the quota.
-    fn check_limit(&self, visit: &Visit, quota: u64, refill: u64) -> Result<(), String> {
+    /// Returns how many nodes may each grant the quota on the visit's first route.
+    fn quotas_for(&self, visit: &Visit) -> u64 {
         let time = visit.time();
-        let route = visit.records[0].route;
-        let nodes = self.setup.nodes as u64 + u64::from(self.meets(&time, &[Deploy]));
-        let mode = self.mode_of(route);
-        let quotas = match mode {
-            Mode::Approximate => nodes,
+        match self.mode_of(visit.records[0].route) {
+            Mode::Approximate => self.setup.nodes as u64 + u64::from(self.meets(&time, DEPLOYS)),
             Mode::FailClosed => 1 + u64::from(self.is_split(&time)),
-            Mode::Exact | Mode::MostlyLocal => {
-                1 + u64::from(self.meets(&time, SILENCES) || self.meets(&time, &[Deploy]))
-            }
-        };
+            Mode::Exact | Mode::MostlyLocal => 1 + u64::from(self.meets(&time, SILENCES) || self.meets(&time, DEPLOYS)),
+        }
+    }
+
+    /// Checks how many requests on the visit's first route have passed, of more than the quota.
+    fn check_limit(&self, visit: &Visit, quota: u64) -> Result<(), String> {
+        let route = visit.records[0].route;
         let passed = visit.count(|record| record.route == route && record.told == Told::Served);
         let unanswered = visit.count(|record| matches!(record.told, Told::Unavailable | Told::Nothing));
         let doubled = visit.count(|record| self.may_count_twice(record) || self.may_be_withdrawn(record));
-        within("admissions", passed, quota.saturating_sub(unanswered + doubled)..=quotas * quota + refill)
+        within(
+            "admissions",
+            passed,
+            quota.saturating_sub(unanswered + doubled)..=self.quotas_for(visit) * quota + self.refill(visit),
+        )
     }
 
     /// Returns whether an owner may have admitted a request whose answer was lost, so that another node decided again.
@@ -221,12 +284,7 @@ impl Ledger<'_> {
     fn price(&self, record: &Record) -> RangeInclusive<u64> {
         let mode = self.mode_of(record.route);
         let asks_owner = mode != Mode::Approximate;
-        let (estimate, cost) = match record.route {
-            Route::Answer { tokens, .. } => (ESTIMATE, tokens),
-            Route::Job { .. } | Route::Export | Route::Voucher => (1, 1),
-            Route::Login { is_right } => (1, u64::from(!is_right)),
-            Route::LoginForm | Route::Report { .. } => (0, 0),
-        };
+        let (estimate, cost) = estimate_and_cost(record.route);
         let (mut least, mut most) = match (record.told, record.stage) {
             (Told::Served, _) | (Told::Nothing, Stage::Settlement) => (cost, cost),
             (Told::Nothing, Stage::Handler) => (estimate, estimate),

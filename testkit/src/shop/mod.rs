@@ -2,7 +2,7 @@
 //!
 //! | module | holds |
 //! |---|---|
-//! | `setup` | what a seed draws: the kind of limits, the timeouts and the events |
+//! | `setup` | what a seed draws: the kind of limits, the timeouts, the wall clocks and the events |
 //! | `app` | the routes of one node |
 //! | `fleet` | the nodes behind a load balancer, and what the events do to them |
 //! | `clients` | obedient, impatient and abusive clients |
@@ -72,7 +72,7 @@ pub async fn play(seed: u64, size: Size) -> u64 {
             faults.push(format!("a slot stays taken after {visit:?}"));
         }
     }
-    if setup.events.iter().all(|event| *event == Event::Deploy) {
+    if setup.skew.is_none() && setup.events.iter().all(|event| *event == Event::Deploy) {
         faults.extend((warnings + &log.take()).lines().map(|line| format!("a healthy cluster warns: {line}")));
     }
     let first = &faults[..faults.len().min(3)];

@@ -5,7 +5,13 @@ use std::time::Duration;
 use peerlimit::{Configured, OnTimeout, PartitionPolicy, Quota, Scope, Window};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
+use crate::virtual_net::IN_1970;
+
 use super::{Random, millis};
+
+/// The milliseconds by which a wrong wall clock is ahead.
+pub(super) const CLOCK_ERRORS: [i64; 8] =
+    [2_500, -2_500, 40_000, -40_000, -300_000, 32_400_000, 365 * 86_400_000, IN_1970];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Size {
@@ -40,6 +46,15 @@ pub(super) enum Event {
     /// A node is cut off until it is declared down.
     LongCut,
     Loss,
+    /// A wall clock is set wrong. It is corrected some seconds after its node was outvoted.
+    Step,
+    /// A deploy whose new node has a wrong wall clock for some seconds.
+    WrongBoot,
+    /// A virtual machine is frozen for up to 12 seconds, and its monotonic clock with it. Its wall clock is corrected
+    /// before it resumes.
+    Freeze,
+    /// Like `Freeze`, but the wall clock is corrected only later. To the node, that is a step.
+    LateThaw,
 }
 
 #[derive(Clone, Debug)]
@@ -49,6 +64,9 @@ pub(super) struct Setup {
     pub(super) on_partition: PartitionPolicy,
     /// The free plan's quota for the minute.
     pub(super) minute: Quota,
+    pub(super) voucher: Quota,
+    /// The error of the wall clock on one host, from the start. The pods that replace each other there all have it.
+    pub(super) skew: Option<i64>,
     pub(super) timeout: Duration,
     /// Whether a busy exact scope with a timeout of 50 ms stands beside the limits.
     pub(super) has_neighbour: bool,
@@ -73,15 +91,25 @@ impl Mode {
 
 impl Setup {
     pub(super) fn draw(seed: u64, size: Size, random: &mut Random) -> Self {
-        use Event::{Crash, Deploy, Flapping, Hiccup, LongCut, Loss, Pause, ShortCut};
+        use Event::{
+            Crash, Deploy, Flapping, Freeze, Hiccup, LateThaw, LongCut, Loss, Pause, ShortCut, Step, WrongBoot,
+        };
 
-        let (nodes, count, kinds): (_, _, &[_]) = match size {
-            Size::Brief => (3, 1, &[Deploy, Hiccup, Pause]),
-            Size::Full if random.random_bool(0.15) => (3, 3, &[Deploy]),
+        let (nodes, count, mut kinds) = match size {
+            Size::Brief => (3, 1, vec![Deploy, Hiccup, Pause]),
+            Size::Full if random.random_bool(0.15) => (3, 3, vec![Deploy]),
             Size::Full => {
-                (random.random_range(3..=5), 4, &[Deploy, Hiccup, Pause, Crash, ShortCut, Flapping, LongCut, Loss])
+                let kinds = vec![Deploy, Hiccup, Pause, Crash, ShortCut, Flapping, LongCut, Loss, Freeze];
+                (random.random_range(3..=5), 4, kinds)
             }
         };
+        let skew = random.random_bool(0.25).then(|| *CLOCK_ERRORS.choose(random).expect("an error"));
+        // A second wrong clock could be part of a majority.
+        if skew.is_none() && kinds.contains(&Freeze) {
+            kinds.extend([Step, WrongBoot, LateThaw]);
+        }
+        let vouchers =
+            [Quota::per_day(1), Quota::per_calendar(1, Window::Day), Quota::per_sliding(1, millis(3_600_000))];
         let minutes =
             [Quota::per_calendar(30, Window::Minute), Quota::per_minute(30), Quota::per_sliding(30, millis(60_000))];
         Self {
@@ -89,6 +117,8 @@ impl Setup {
             nodes,
             on_partition: if random.random() { PartitionPolicy::Majority } else { PartitionPolicy::Available },
             minute: *minutes.choose(random).expect("a quota"),
+            voucher: *vouchers.choose(random).expect("a quota"),
+            skew,
             timeout: millis(500 * random.random_range(1..=2)),
             has_neighbour: random.random(),
             longest_delay: random.random_range(1..=5),

@@ -3,6 +3,7 @@
 //! A test has `#[tokio::test(start_paused = true)]`. It can call a limiter directly, or through [`Process::spawn`] if a
 //! pause or a kill must also hit the caller.
 
+mod clocks;
 mod connection;
 mod process;
 mod shortcuts;
@@ -22,6 +23,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::wait_async::eventually;
 
+pub use clocks::{IN_1970, Machine};
 pub use process::{Process, despite_pauses};
 pub use shortcuts::{DELIVERY_TIME, TIMEOUT, delivered, lone_node, network, ready_nodes, start_date};
 
@@ -187,7 +189,7 @@ impl Network {
         });
     }
 
-    /// Returns the wall clock of all hosts.
+    /// Returns the true time, which each host's wall clock shows unless a test sets it.
     pub fn date(&self) -> SystemTime {
         self.state().clock.wall()
     }

@@ -10,12 +10,12 @@ use std::{
     pin::pin,
     sync::{Arc, Mutex, MutexGuard, mpsc},
     task::{Context, Poll, Waker, ready},
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use peerlimit::{
     Builder, Clock, Limiter,
-    host::{Connecting, Connection, Endpoint, Host, Readiness},
+    host::{Connecting, Connection, Endpoint, Host, Readiness, VirtualClock},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::Xoshiro256PlusPlus, seq::SliceRandom as _};
 use tokio::{
@@ -39,7 +39,7 @@ pub fn despite_pauses<F: Future>(call: F) -> impl Future<Output = F::Output> {
 pub struct Process {
     pub(super) network: Network,
     addr: SocketAddr,
-    clock: Clock,
+    clock: VirtualClock,
     state: Arc<Mutex<State>>,
 }
 
@@ -56,7 +56,12 @@ impl Process {
     pub(super) fn new(network: &Network, addr: SocketAddr) -> Self {
         let random = Xoshiro256PlusPlus::seed_from_u64(network.state().random.random());
         let state = State { random, is_stopped: false, runnable: Vec::new(), aborted_by_kill: Vec::new() };
-        Self { network: network.clone(), addr, clock: Clock::tokio(network.date()), state: Arc::new(Mutex::new(state)) }
+        Self {
+            network: network.clone(),
+            addr,
+            clock: VirtualClock::new(network.date()),
+            state: Arc::new(Mutex::new(state)),
+        }
     }
 
     /// Returns a new process on the same host.
@@ -109,6 +114,29 @@ impl Process {
         self.resume();
     }
 
+    /// Sets the wall clock of this process. [`Network::date`] is the true one.
+    pub fn set_date(&self, date: SystemTime) {
+        self.clock.set_date(date);
+    }
+
+    /// Lets the wall clock of this process be this many milliseconds ahead of the true time.
+    pub fn set_clock_error(&self, millis: i64) {
+        let (date, error) = (self.network.date(), Duration::from_millis(millis.unsigned_abs()));
+        self.set_date(if millis < 0 { date - error } else { date + error });
+    }
+
+    /// Freezes the virtual machine: it receives nothing, and both its clocks stand still. The process resumes when the
+    /// caller next yields, so the caller can first correct the wall clock.
+    pub async fn freeze_for(&self, time: Duration) {
+        let since = Instant::now();
+        self.network.state().vanished.insert(self.addr, since);
+        self.pause();
+        sleep(time).await;
+        self.clock.lose(since.elapsed());
+        self.network.state().vanished.remove(&self.addr);
+        self.resume();
+    }
+
     /// Like SIGKILL: the process sends nothing more, and its host closes its port and its connections.
     pub fn kill(&self) {
         self.pause();
@@ -157,11 +185,11 @@ impl Host for Process {
     }
 
     fn clock(&self) -> Clock {
-        self.clock.clone()
+        self.clock.clock()
     }
 
     fn wall_millis(&self) -> u64 {
-        self.clock.wall().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
+        self.clock().wall().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
     }
 
     fn random_u64(&self) -> io::Result<u64> {

@@ -82,28 +82,34 @@ fn unpublished_permits_of_an_ended_segment_become_urgent() {
 fn voucher_passes_once_whatever_quota_its_owner_has() {
     const ONCE: Quota = Quota::per_sliding(1, PERIOD);
     let names: Vec<&'static str> = (0..400).map(|key| &*key.to_string().leak()).collect();
-    for (of_scope, contract) in [
-        (Quota::per_second(1_000), Contract { quota: Some(ONCE), ..Contract::default() }),
-        (SHORT, Contract { limit: Some(1), ..Contract::default() }),
-        (ONCE, Contract::default()),
-    ] {
-        for skew in [0, 300, 2_500] {
-            let mut cluster = start(1, 3, of_scope, |_| {});
-            cluster.contract_of = Box::new(move |_, _| contract);
-            // The third node only owns keys, and its rules lag.
-            cluster.set_quota(2, EXACT, Quota::per_second(1_000));
-            cluster.set_date(1, MARCH + cluster.now + millis(skew));
-            cluster.run_for(secs(5));
-            for (at, name) in names.iter().enumerate() {
-                [at % 2, 1 - at % 2].into_iter().for_each(|node| cluster.request(node, name));
-                cluster.run_for(millis(10));
+    play_seeds("voucher_passes_once_whatever_quota", 20, |seed, _| {
+        for (of_scope, contract) in [
+            (Quota::per_second(1_000), Contract { quota: Some(ONCE), ..Contract::default() }),
+            (SHORT, Contract { limit: Some(1), ..Contract::default() }),
+            (ONCE, Contract::default()),
+        ] {
+            for skew in [0, 300, 2_500] {
+                let mut cluster = start(seed, 3, of_scope, |_| {});
+                cluster.contract_of = Box::new(move |_, _| contract);
+                // The third node only owns keys, and its rules lag.
+                cluster.set_quota(2, EXACT, Quota::per_second(1_000));
+                cluster.set_date(1, MARCH + cluster.now + millis(skew));
+                // A step counts until the next vote.
+                cluster.run_until_true("the clock is outvoted", secs(10), |cluster| {
+                    let time = |node| cluster.table(node).calendar().wall_at(cluster.local(node));
+                    time(1).abs_diff(time(0)) < millis(10)
+                });
+                for (at, name) in names.iter().enumerate() {
+                    [at % 2, 1 - at % 2].into_iter().for_each(|node| cluster.request(node, name));
+                    cluster.run_for(millis(10));
+                }
+                cluster.run_for(secs(1));
+                let mut passed: Vec<_> = cluster.requests.iter().filter(|it| it.allowed).map(|it| it.key).collect();
+                passed.sort_by_key(|key| key.parse::<u32>().ok());
+                assert!(passed == names, "{} passed with {contract:?} and a skew of {skew} ms", passed.len());
             }
-            cluster.run_for(secs(1));
-            let mut passed: Vec<_> = cluster.requests.iter().filter(|it| it.allowed).map(|it| it.key).collect();
-            passed.sort_by_key(|key| key.parse::<u32>().ok());
-            assert!(passed == names, "{} passed with {contract:?} and a skew of {skew} ms", passed.len());
         }
-    }
+    });
 }
 
 #[test]

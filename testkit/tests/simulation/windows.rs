@@ -165,6 +165,8 @@ fn clock_far_ahead_wipes_no_counts() {
     cluster.set_date(0, MARCH + DAY * 400);
     assert!(spend(&mut cluster, 0, 0, LIMIT));
     cluster.run_for(secs(200));
+    // The node is outvoted by now.
+    assert_parts(&mut cluster, 0, 100);
     assert!(cluster.engine(1).peers(cluster.local(1)).iter().any(|peer| peer.clock_skew > DAY * 398));
     assert_parts(&mut cluster, 1, 100);
     cluster.set_date(0, MARCH + DAY + secs(210));
@@ -178,7 +180,7 @@ fn node_that_starts_with_a_wrong_clock_passes_counts_on() {
         spend_parts(&mut cluster, 100);
         cluster.set_date(3, wrong);
         replace(&mut cluster, 0, 3);
-        assert!(spend(&mut cluster, 3, 0, LIMIT));
+        assert!(!spend(&mut cluster, 3, 0, LIMIT));
         cluster.run_for(secs(200));
         [1, 2].into_iter().for_each(|node| cluster.leave(node));
         cluster.run_for(secs(200));

@@ -17,6 +17,7 @@ mod neighbours;
 pub mod network;
 mod old_servers;
 mod outages;
+mod outvoted;
 mod several;
 mod sliding;
 mod stalls;

@@ -133,6 +133,7 @@ fn summaries_notes_and_scopes_match_their_golden_bytes() {
         is_loading: true,
         ban_checks: Default::default(),
         wall_millis: None,
+        clocks: None,
         origin: Default::default(),
     };
     let dropped = crate::crdt::Dropped { run: RUN, epoch: Epoch::from_raw(2), version: Version::from_raw(9) };

@@ -107,6 +107,7 @@ fn a_message() -> impl Strategy<Value = SyncMessage> {
             coverage: None,
             ban_checks: Default::default(),
             wall_millis: None,
+            clocks: None,
             origin: Default::default(),
             history_from,
             digest_check,

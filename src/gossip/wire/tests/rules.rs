@@ -48,6 +48,7 @@ fn bans_and_quotas_keep_their_bytes() {
         is_loading: false,
         ban_checks,
         wall_millis: None,
+        clocks: None,
         origin: Default::default(),
     };
     let plain = Summary { ban_checks: Default::default(), ..summary };
@@ -60,6 +61,7 @@ fn bans_and_quotas_keep_their_bytes() {
     let version = Version::from_raw;
     let held = HeldRun { run, version: version(9), age_secs: 1, started: Some(7) };
     let covered = Covered { run, from: version(1), to: version(9), dropped: None, replaced: Some(version(6)) };
+    let clocks = ClockReport { host_millis: 9, voted_millis: Some(7), is_steady: true };
     let notes = Notes { lacks_replaced: true, ..Notes::default() };
     for (message, bytes) in [
         (
@@ -82,6 +84,10 @@ fn bans_and_quotas_keep_their_bytes() {
         (
             SyncMessage::Versions(Vec::new(), Some(Summary { wall_millis: Some(9), ..summary })),
             format!("0300 00010200 62616e73 01{} 77616c6c 09", "00".repeat(31)),
+        ),
+        (
+            SyncMessage::Versions(Vec::new(), Some(Summary { is_leaving: true, clocks: Some(clocks), ..plain })),
+            "0300 00010200 65786974 74696d65 09 0107 01".into(),
         ),
         (SyncMessage::Versions(Vec::new(), Some(summary)), format!("0300 00010200 62616e73 01{}", "00".repeat(31))),
     ] {

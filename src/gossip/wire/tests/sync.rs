@@ -147,6 +147,7 @@ fn lists_of_runs_are_cut_to_fit_into_a_frame() {
         is_loading: false,
         ban_checks: [u64::MAX; 32],
         wall_millis: Some(u64::MAX),
+        clocks: Some(ClockReport { host_millis: u64::MAX, voted_millis: Some(u64::MAX), is_steady: true }),
         origin: Default::default(),
         coverage: Some(Coverage::default()),
     };

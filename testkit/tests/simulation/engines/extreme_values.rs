@@ -3,7 +3,7 @@
 use peerlimit::{
     bucket::Missing,
     crdt::{Dropped, ScopeId},
-    gossip::wire::{Coverage, Covered, Fidelity, HeldRun, Notes, ScopeInfo, Starts, Summary},
+    gossip::wire::{ClockReport, Coverage, Covered, Fidelity, HeldRun, Notes, ScopeInfo, Starts, Summary},
 };
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
@@ -53,6 +53,11 @@ fn exchange(node: &mut Node, rng: &mut Xoshiro256PlusPlus, runs: &[RunId], recor
     let summary = Summary {
         ban_checks: Default::default(),
         wall_millis: Some(u64::MAX),
+        clocks: Some(ClockReport {
+            host_millis: number(rng),
+            voted_millis: Some(number(rng)),
+            is_steady: rng.random(),
+        }),
         origin: Default::default(),
         history_from: rng.random::<bool>().then(|| number(rng)),
         digest_check: if rng.random() { own_check } else { number(rng) },
