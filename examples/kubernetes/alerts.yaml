@@ -74,7 +74,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.node }} and {{ $labels.peer }} have different wall clocks, and may count in different windows"
+          summary: "{{ $labels.node }} and {{ $labels.peer }} have different wall clocks; synchronise their hosts"
       - alert: PeerlimitTimeZonesDiffer
         expr: peerlimit_time_zones_differ == 1
         labels: { severity: critical }
