@@ -64,20 +64,31 @@ fn reports_that_were_under_way_in_a_freeze_outvote_no_clock() {
 
 #[test]
 fn frozen_owner_that_was_declared_down_admits_nothing_twice() {
-    for quota in [Quota::per_day(5), Quota::per_sliding(5, secs(900))] {
+    // Peers ignore the admissions of a node that is down, but not its later refunds. Its retries follow these refunds.
+    for (quota, delay) in [(Quota::per_day(5), 1..=5), (Quota::per_sliding(5, secs(900)), 10..=10)] {
         play("frozen_owner", async |network| {
+            network.set_delay_millis(delay.clone());
             let machines = network.machines(&[0; 5]).await;
             let strict = |of: &Machine| of.node.scope("logins", quota).exact().on_timeout(OnTimeout::Refuse);
             let logins: Vec<_> = machines.iter().map(|of| strict(of).timeout(TIMEOUT).expect("a timeout")).collect();
-            for round in 0..4_u8 {
+            for round in 0..6_u8 {
                 sleep(secs(10)).await;
-                freeze(&machines[..1], secs(12)).await;
-                let mut requests = JoinSet::new();
-                for (key, limit) in (0..20).flat_map(|key| logins.iter().cycle().take(15).map(move |of| (key, of))) {
-                    let decision = limit.decide(&[round, key], 1);
-                    requests.spawn(async move { decision.await.expect("an answer").allowed.then_some(key) });
+                let time = secs(7 + u64::from(round));
+                // The peers decide just before the machine resumes. Its own requests wait for that.
+                let requests = async {
+                    sleep(time - millis(80)).await;
+                    let mut requests = Vec::new();
+                    for (key, at) in (0..20).flat_map(|key| (0..15).map(move |turn| (key, turn % 5))) {
+                        let limit = logins[at].clone();
+                        let request = async move { limit.decide(&[round, key], 1).await.expect("an answer").allowed };
+                        requests.push((key, machines[at].process.spawn(request)));
+                    }
+                    requests
+                };
+                let mut passed = Vec::new();
+                for (key, request) in tokio::join!(freeze(&machines[..1], time), requests).1 {
+                    passed.push(request.await.expect("the request ends").then_some(key));
                 }
-                let passed = requests.join_all().await;
                 let by_key: Vec<_> = (0..20).map(|key| passed.iter().filter(|of| **of == Some(key)).count()).collect();
                 assert_eq!(by_key, [5; 20], "{quota}, round {round}");
             }
