@@ -65,8 +65,8 @@ fn of_exact_scopes(status: ExactStatus) -> Option<Problem> {
         ExactStatus::Stalled => ("the hand-over of exact keys is stalled", "open UDP and TCP between all members"),
         ExactStatus::NoMajority => (
             "exact scopes refuse requests, because the node reaches no majority",
-            "repair the network; if the other members have ended, replace the remaining nodes one by one; in a new \
-             cluster, start more than half of the listed nodes",
+            "repair the network; if the other members have ended, restart the nodes that the log names, one by one; \
+             in a new cluster, start more than half of the listed nodes",
         ),
         ExactStatus::OlderPeer => ("exact scopes may admit twice while members change", "upgrade all members"),
     };
