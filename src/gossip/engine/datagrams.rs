@@ -7,7 +7,7 @@ use crate::{
     gossip::wire::{DeltaFrame, Frame, FrameError, MAX_DATAGRAM, SyncMessage, Tag, decode_bans, is_from},
 };
 
-use super::Engine;
+use super::{Drops, Engine};
 
 impl Engine {
     /// Handles a datagram that arrived. Invalid datagrams are dropped and counted by cause.
@@ -25,12 +25,28 @@ impl Engine {
             return;
         }
         let mut scratch = std::mem::take(&mut self.core.scratch);
-        match self.core.seal.open(now, bytes, &mut scratch).and_then(|frame| self.handle_frame(now, &frame)) {
+        match self.core.seal.open(now, bytes, &mut scratch).and_then(|frame| self.handle_and_explain(now, &frame)) {
             Ok(()) => {}
             Err(FrameError::Duplicate) => self.core.stats.duplicates += 1,
             Err(error) => self.core.stats.drops.count(error),
         }
         self.core.scratch = scratch;
+    }
+
+    /// Handles a frame, and records a drop that its sender's absence explains.
+    ///
+    /// A member that was paused until it was declared down answers all the messages in its socket at once, before it has
+    /// rejoined. That exceeds the limit on non-members, but reveals no fault beyond the pause.
+    fn handle_and_explain(&mut self, now: Timestamp, frame: &Frame<'_>) -> Result<(), FrameError> {
+        let Drops { not_a_member, unknown_senders, .. } = self.core.stats.drops;
+        let result = self.handle_frame(now, frame);
+        let drops = &self.core.stats.drops;
+        let new = [drops.not_a_member - not_a_member, drops.unknown_senders - unknown_senders];
+        if new != [0; 2] && self.core.roster.may_be_alive(frame.sender) {
+            self.explained_drops.not_a_member += new[0];
+            self.explained_drops.unknown_senders += new[1];
+        }
+        result
     }
 
     fn handle_frame(&mut self, now: Timestamp, frame: &Frame<'_>) -> Result<(), FrameError> {
