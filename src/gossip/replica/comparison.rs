@@ -232,14 +232,19 @@ impl Replica {
         }
     }
 
-    /// Returns whether this node needs or gets the peer's levels, but another exchange has changed levels that the versions
-    /// do not show yet. The peer's levels would change them too, so this exchange has to be repeated.
+    /// Returns whether this node needs or gets the peer's levels, but cannot take them yet, so that this exchange
+    /// has to be repeated. Either another exchange has changed levels that the versions do not show yet, or the peer is
+    /// still completing its own levels.
     pub(in crate::gossip) fn is_overtaken(&self, peer: &PeerLog, is_loading: bool) -> bool {
         peer.comparison.is_some_and(|comparison| {
             let has_other_load = !comparison.is_load && (is_loading || comparison.loads != self.loads);
             // That load may have discarded the baselines of this peer's cells, so all its levels would be in doubt.
             let gets_levels = comparison.was_empty || peer.notes.sends_all_levels;
-            has_other_load && (gets_levels || self.relation(peer, comparison).is_behind())
+            // A joining peer lacks counts while it has parked updates of a scope that it does not know yet. Its levels
+            // could not clear the keys that it has reset, and a later exchange would find the two nodes equal.
+            let is_early = peer.report.is_joining() && peer.report.coverage().is_some_and(|of| !of.has_all_counts);
+            let is_behind = || self.relation(peer, comparison).is_behind();
+            (has_other_load && gets_levels) || ((has_other_load || is_early) && is_behind())
         })
     }
 
