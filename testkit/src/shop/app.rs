@@ -41,6 +41,10 @@ pub(super) enum Route {
         plan: Option<&'static str>,
         tokens: u64,
     },
+    /// An operator resets a customer's month.
+    Reset {
+        plan: &'static str,
+    },
     /// `check_all` for a team and one of its members.
     Job {
         member: u8,
@@ -170,6 +174,10 @@ impl App {
         let key = keys::number(call.client);
         match call.route {
             Route::Answer { .. } => send(self.answer.clone(), call).await,
+            Route::Reset { plan } => {
+                let (month, key) = Customer { id: call.client, plan }.month(&self.months);
+                month.reset(key).await.map_or(Told::Unavailable, |()| Told::Served)
+            }
             Route::Login { .. } => send(self.login.clone(), call).await,
             Route::LoginForm => told(self.logins.peek(&address_key(call.client)).await),
             Route::Job { member } => {
@@ -208,7 +216,7 @@ impl App {
             Route::Export => (self.exports.clone(), keys::number(client)),
             Route::Login { .. } | Route::LoginForm => (self.logins.clone(), address_key(client)),
             Route::Voucher => (self.vouchers.clone(), keys::number(client)),
-            Route::Report { .. } => return 0,
+            Route::Report { .. } | Route::Reset { .. } => return 0,
         };
         limit.scope().usage(key).used
     }

@@ -22,6 +22,8 @@ pub(super) enum Role {
     Impatient,
     /// A customer who sends twice the minute's quota at once.
     Burster,
+    /// A customer whose month an operator resets.
+    Forgiven,
     /// A guest who sends twice the quota at once.
     Guest,
     /// A spent member keeps asking, while a colleague needs the team's last permit.
@@ -69,9 +71,9 @@ const PATIENT: Duration = millis(30_000);
 const THINKING: Duration = millis(350);
 
 pub(super) async fn visit(fleet: Arc<Fleet>, id: u64, mut random: Random) -> Visit {
-    use Role::{Burster, Guesser, Guest, Impatient, Quitter, Redeemer, Regular, Reporter, Team, User};
+    use Role::{Burster, Forgiven, Guesser, Guest, Impatient, Quitter, Redeemer, Regular, Reporter, Team, User};
 
-    let roles = [Regular, Impatient, Burster, Guest, Team, Quitter, Guesser, User, Redeemer, Reporter];
+    let roles = [Regular, Impatient, Burster, Forgiven, Guest, Team, Quitter, Guesser, User, Redeemer, Reporter];
     let role = *roles.choose(&mut random).expect("a role");
     let plan = Some(if random.random() { "free" } else { "pro" });
     let whole_request = WORK + millis(6 * fleet.setup.longest_delay);
@@ -86,6 +88,11 @@ pub(super) async fn visit(fleet: Arc<Fleet>, id: u64, mut random: Random) -> Vis
             }
         }
         Burster => client.burst(2 * per_minute, Route::Answer { plan, tokens: ESTIMATE / 2 }).await,
+        Forgiven => {
+            client.burst(2, Route::Answer { plan, tokens: ESTIMATE }).await;
+            sleep(THINKING + millis(random.random_range(0..8_000))).await;
+            client.burst(1, Route::Reset { plan: plan.expect("a plan") }).await;
+        }
         Guest => client.burst(2 * GUEST_ANSWERS, Route::Answer { plan: None, tokens: ESTIMATE }).await,
         Team => {
             let [spent, colleague] = [0, 1].map(|member| Route::Job { member });
@@ -113,6 +120,7 @@ pub(super) async fn visit(fleet: Arc<Fleet>, id: u64, mut random: Random) -> Vis
         Reporter => {
             let mut running = Vec::new();
             for _ in 0..12 {
+                client.fleet.until_open().await;
                 running.push(client.begin(Route::Report { length: millis(random.random_range(0..5_000)) }, PATIENT));
                 sleep(millis(random.random_range(0..3) * 300)).await;
             }
@@ -129,6 +137,7 @@ impl Client {
 
     /// Sends the requests at once, and waits until their nodes have finished or dropped them.
     async fn send(&mut self, routes: &[Route], patience: Duration) {
+        self.fleet.until_open().await;
         let running = routes.iter().map(|route| self.begin(*route, patience)).collect();
         self.finish(running).await;
     }

@@ -7,11 +7,12 @@ use std::{
     time::Duration,
 };
 
-use peerlimit::{Limiter, Quota, Secrets};
+use peerlimit::{Builder, Limiter, Quota, Secrets};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 use tokio::{
+    sync::watch,
     task::AbortHandle,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -19,7 +20,13 @@ use crate::{
     wait_async::eventually,
 };
 
-use super::{Event, Random, Setup, app::App, millis, setup::CLOCK_ERRORS};
+use super::{
+    Event, Random, Setup,
+    app::App,
+    millis,
+    restarts::{self, KEY_TTL, Volume},
+    setup::CLOCK_ERRORS,
+};
 
 /// The length and the number of the cuts of a flapping link.
 const FLAP: Duration = millis(2_500);
@@ -31,6 +38,7 @@ const LONGEST_VOTE: Duration = millis(8_000);
 pub(super) struct Pod {
     pub(super) process: Process,
     pub(super) app: Arc<App>,
+    pub(super) volume: Volume,
     /// The milliseconds by which its host's wall clock is ahead, outside of an event.
     skew: i64,
     neighbour: Option<AbortHandle>,
@@ -49,6 +57,14 @@ pub(super) struct Incident {
     pub(super) had_wrong_time: bool,
 }
 
+impl Pod {
+    pub(super) async fn close(&self) {
+        self.app.limiter.close().await;
+        self.volume.save(&self.app.limiter);
+        self.process.kill();
+    }
+}
+
 impl Incident {
     /// Returns whether the event, or one of its cuts, begins in this time.
     pub(super) fn begins_in(&self, time: &Range<Duration>) -> bool {
@@ -63,13 +79,21 @@ pub(super) struct Fleet {
     began: Instant,
     /// The pods that get requests.
     pods: Mutex<Vec<Pod>>,
+    /// While all nodes restart, clients wait.
+    pub(super) is_open: watch::Sender<bool>,
 }
 
 impl Fleet {
     pub(super) async fn start(setup: &Setup, seed: u64) -> Arc<Self> {
         let network = Network::new(seed);
         network.set_delay_millis(1..=setup.longest_delay);
-        let fleet = Self { network, setup: setup.clone(), began: Instant::now(), pods: Mutex::default() };
+        let fleet = Self {
+            network,
+            setup: setup.clone(),
+            began: Instant::now(),
+            pods: Mutex::default(),
+            is_open: watch::Sender::new(true),
+        };
         // The host with the wrong clock can be the first to start.
         let skewed = (seed % setup.nodes as u64) as usize;
         for number in 0..setup.nodes {
@@ -89,6 +113,16 @@ impl Fleet {
         self.pods.lock().unwrap().iter().map(|pod| pod.app.clone()).collect()
     }
 
+    pub(super) fn pods(&self) -> Vec<Pod> {
+        self.pods.lock().unwrap().clone()
+    }
+
+    pub(super) async fn until_open(&self) {
+        let mut is_open = self.is_open.subscribe();
+        let opening = timeout(millis(300_000), is_open.wait_for(|is_open| *is_open));
+        assert!(opening.await.is_ok(), "the restart does not end");
+    }
+
     pub(super) fn pod(&self, number: u32) -> Pod {
         let pods = self.pods.lock().unwrap();
         pods[number as usize % pods.len()].clone()
@@ -103,6 +137,7 @@ impl Fleet {
             let direction = *Direction::ALL.choose(&mut random).expect("a direction");
             let corrected = self.play(event, &pod, direction, &mut random).await;
             self.until_whole().await;
+            self.is_open.send_replace(true);
             let had_wrong_time = match event {
                 Event::Step | Event::LateThaw => true,
                 Event::LongCut | Event::Freeze => pod.skew != 0,
@@ -120,7 +155,13 @@ impl Fleet {
     }
 
     /// Returns the process whose wall clock the event has left wrong.
-    async fn play(&self, event: Event, pod: &Pod, direction: Direction, random: &mut Random) -> Option<Process> {
+    async fn play(
+        self: &Arc<Self>,
+        event: Event,
+        pod: &Pod,
+        direction: Direction,
+        random: &mut Random,
+    ) -> Option<Process> {
         let error = *CLOCK_ERRORS.choose(random).expect("an error");
         match event {
             Event::Deploy => {
@@ -145,6 +186,13 @@ impl Fleet {
                     return Some(pod.process.clone());
                 }
                 pod.process.set_clock_error(pod.skew);
+            }
+            Event::Restart => restarts::restart(self, None, random).await,
+            Event::PowerCut => restarts::cut_power(self, random).await,
+            Event::OldVolume => {
+                self.add_pod(0).await;
+                self.stop(pod).await;
+                restarts::restart(self, Some(pod.volume.file()), random).await;
             }
             Event::Hiccup => pod.process.pause_for(millis(100)).await,
             Event::Pause => pod.process.pause_for(millis(random.random_range(600..2_000))).await,
@@ -175,16 +223,25 @@ impl Fleet {
     async fn stop(&self, pod: &Pod) {
         self.remove(pod);
         eventually("the open requests end", || Arc::strong_count(&pod.app) == 1).await;
-        pod.app.limiter.close().await;
-        pod.process.kill();
+        pod.close().await;
+    }
+
+    pub(super) fn builder(&self, peers: Vec<SocketAddr>) -> Builder {
+        let builder = Limiter::builder(Quota::per_second(100)).secret(Secrets::new([[7; 32]]).unwrap());
+        let builder = builder.on_partition(self.setup.on_partition).discover(peers);
+        if self.setup.has_volumes() { builder.key_ttl(KEY_TTL) } else { builder }
     }
 
     async fn add_pod(&self, skew: i64) -> Process {
-        let peers: Vec<_> = self.pods.lock().unwrap().iter().map(|pod| pod.process.addr()).collect();
-        let builder = Limiter::builder(Quota::per_second(100)).secret(Secrets::new([[7; 32]]).unwrap());
+        let peers = self.pods().iter().map(|pod| pod.process.addr()).collect();
         let process = self.network.process();
         process.set_clock_error(skew);
-        let limiter = process.start(builder.on_partition(self.setup.on_partition).discover(peers)).await;
+        self.serve(process.start(self.builder(peers)).await, &process, skew).await;
+        process
+    }
+
+    /// Creates the scopes of a node that has started, and sends it requests once it has the counts.
+    pub(super) async fn serve(&self, limiter: Limiter, process: &Process, skew: i64) {
         let app = Arc::new(App::new(limiter.clone(), &self.setup));
         let neighbour = self.setup.has_neighbour.then(|| limiter.default_scope().exact());
         limiter.wait_for_counts().await;
@@ -197,11 +254,11 @@ impl Fleet {
             });
             traffic.abort_handle()
         });
-        self.pods.lock().unwrap().push(Pod { process: process.clone(), app, skew, neighbour });
-        process
+        let volume = if self.setup.has_volumes() { Volume::of(&limiter, process) } else { Volume::default() };
+        self.pods.lock().unwrap().push(Pod { process: process.clone(), app, volume, skew, neighbour });
     }
 
-    fn remove(&self, pod: &Pod) {
+    pub(super) fn remove(&self, pod: &Pod) {
         self.pods.lock().unwrap().retain(|other| other.process.addr() != pod.process.addr());
         pod.neighbour.iter().for_each(AbortHandle::abort);
     }

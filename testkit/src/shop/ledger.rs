@@ -13,7 +13,9 @@ use peerlimit::PartitionPolicy;
 use crate::virtual_net::{DELIVERY_TIME, Direction};
 
 use super::{
-    Event::{self, Crash, Deploy, Flapping, Freeze, LateThaw, LongCut, Loss, Pause, ShortCut, WrongBoot},
+    Event::{
+        self, Crash, Deploy, Flapping, Freeze, LateThaw, LongCut, Loss, OldVolume, Pause, PowerCut, ShortCut, WrongBoot,
+    },
     Mode, Setup,
     app::{
         App, ESTIMATE, GUEST_ANSWERS, LOGIN_TIMEOUT, MEMBER_JOBS, REPORT_SLOTS, Route, Stage, Told, WRONG_PASSWORDS,
@@ -21,6 +23,7 @@ use super::{
     clients::{Record, Role, Visit},
     fleet::Incident,
     millis,
+    restarts::SAVE_INTERVAL,
 };
 
 /// The events in which a node does not answer in time.
@@ -29,7 +32,7 @@ const SILENCES: &[Event] = &[Pause, Crash, ShortCut, Flapping, LongCut, Freeze, 
 const BREAKS: &[Event] = &[Crash, ShortCut, Flapping, LongCut, Freeze, LateThaw];
 /// The events in which a running node can be declared down.
 const ABSENCES: &[Event] = &[LongCut, Freeze, LateThaw];
-const DEPLOYS: &[Event] = &[Deploy, WrongBoot];
+const DEPLOYS: &[Event] = &[Deploy, WrongBoot, OldVolume];
 
 #[derive(Debug)]
 pub(super) struct Ledger<'a> {
@@ -46,7 +49,7 @@ fn estimate_and_cost(route: Route) -> (u64, u64) {
         Route::Answer { tokens, .. } => (ESTIMATE, tokens),
         Route::Job { .. } | Route::Export | Route::Voucher => (1, 1),
         Route::Login { is_right } => (1, u64::from(!is_right)),
-        Route::LoginForm | Route::Report { .. } => (0, 0),
+        Route::LoginForm | Route::Report { .. } | Route::Reset { .. } => (0, 0),
     }
 }
 
@@ -70,8 +73,8 @@ impl Ledger<'_> {
     pub(super) fn judge(&self, visit: &Visit, apps: &[Arc<App>]) -> Result<(), String> {
         let check = || {
             visit.records.iter().try_for_each(|record| self.check_availability(record))?;
-            if self.may_count_in_wrong_window(visit) {
-                return self.check_misdated(visit, apps);
+            if self.may_count_in_wrong_window(visit) || self.may_be_unsaved(visit) {
+                return self.check_loosely(visit, apps);
             }
             self.check_admissions(visit)?;
             self.check_bill(visit, apps)
@@ -109,7 +112,7 @@ impl Ledger<'_> {
     fn may_count_in_wrong_window(&self, visit: &Visit) -> bool {
         let has_window = match visit.records[0].route {
             Route::Answer { plan, .. } => plan.is_some(),
-            Route::Job { .. } | Route::Login { .. } | Route::LoginForm => true,
+            Route::Job { .. } | Route::Login { .. } | Route::LoginForm | Route::Reset { .. } => true,
             Route::Voucher => !self.setup.voucher.is_token_bucket(),
             Route::Export | Route::Report { .. } => false,
         };
@@ -120,9 +123,18 @@ impl Ledger<'_> {
         has_window && misdating.any(|incident| visit.records.iter().any(|record| meets(incident, record)))
     }
 
-    /// Judges a visit that may have counted in two windows. It can get a second quota, and its bill can lack any request.
-    /// But a client below its quota is still served, and pays at most its estimates.
-    fn check_misdated(&self, visit: &Visit, apps: &[Arc<App>]) -> Result<(), String> {
+    /// Returns whether a power cut may have lost one of the visit's requests or refunds.
+    fn may_be_unsaved(&self, visit: &Visit) -> bool {
+        let is_unsaved = |cut: &Incident, record: &Record| {
+            record.time.start <= cut.time.start && cut.time.start <= record.time.end + SAVE_INTERVAL + DELIVERY_TIME
+        };
+        let mut cuts = self.incidents.iter().filter(|incident| incident.event == PowerCut);
+        visit.role != Role::Reporter && cuts.any(|cut| visit.records.iter().any(|record| is_unsaved(cut, record)))
+    }
+
+    /// Judges a visit whose count may lack any request or refund. It can get a second quota. But a client below its quota
+    /// is still served, and pays at most its estimates.
+    fn check_loosely(&self, visit: &Visit, apps: &[Arc<App>]) -> Result<(), String> {
         let route = visit.records[0].route;
         let passed = visit.count(|record| record.route == route && record.told == Told::Served);
         match self.quota_of(visit) {
@@ -140,14 +152,16 @@ impl Ledger<'_> {
 
     fn mode_of(&self, route: Route) -> Mode {
         match route {
-            Route::Answer { .. } | Route::Job { .. } => self.setup.mode,
+            Route::Answer { .. } | Route::Job { .. } | Route::Reset { .. } => self.setup.mode,
             Route::Export => Mode::Approximate,
             Route::Login { .. } | Route::LoginForm | Route::Voucher | Route::Report { .. } => Mode::FailClosed,
         }
     }
 
     fn check_availability(&self, record: &Record) -> Result<(), String> {
-        let may_fail = self.mode_of(record.route) == Mode::FailClosed && self.meets(&record.time, SILENCES);
+        // No other node takes the owner's place in a reset.
+        let needs_owner = self.mode_of(record.route) == Mode::FailClosed || matches!(record.route, Route::Reset { .. });
+        let may_fail = needs_owner && self.meets(&record.time, SILENCES);
         // While the pause lasts, so late an answer cannot come from the owner.
         let has_timed_out = record.time.end - record.time.start >= LOGIN_TIMEOUT
             && self.incidents_at(&record.time, &[Pause]).any(|pause| pause.time.contains(&record.time.end));
@@ -158,11 +172,14 @@ impl Ledger<'_> {
         }
     }
 
+    /// Returns whether each node knows of the visit's first requests when its last one arrives.
+    fn is_informed(&self, visit: &Visit) -> bool {
+        !self.meets(&visit.time(), SILENCES) && !self.meets(&visit.time(), &[Loss])
+    }
+
     fn check_admissions(&self, visit: &Visit) -> Result<(), String> {
-        let time = visit.time();
         let last = visit.records.last().expect("a record");
-        // Only then does each node know of the first requests when the last one arrives.
-        let is_informed = !self.meets(&time, SILENCES) && !self.meets(&time, &[Loss]);
+        let is_informed = self.is_informed(visit);
         match (visit.role, self.quota_of(visit)) {
             (Role::Team, _) if is_informed && last.is_refused() => Err("a spent member keeps a colleague out".into()),
             (Role::Guesser, _) if is_informed && last.told != Told::Banned => Err("no lockout starts".into()),
@@ -175,7 +192,7 @@ impl Ledger<'_> {
     /// Returns the quota on the visit's first route, if the visit asks for more.
     fn quota_of(&self, visit: &Visit) -> Option<u64> {
         match visit.role {
-            Role::Regular | Role::Impatient | Role::Quitter | Role::User | Role::Reporter => None,
+            Role::Regular | Role::Impatient | Role::Forgiven | Role::Quitter | Role::User | Role::Reporter => None,
             Role::Burster => Some(self.setup.minute.count()),
             Role::Guest => Some(GUEST_ANSWERS),
             Role::Team => Some(MEMBER_JOBS),
@@ -266,7 +283,12 @@ impl Ledger<'_> {
     fn check_bill(&self, visit: &Visit, apps: &[Arc<App>]) -> Result<(), String> {
         let bills: Vec<_> = apps.iter().map(|app| app.bill(visit.client, visit.records[0].route)).collect();
         let prices = || visit.records.iter().map(|record| self.price(record));
-        let allowed = prices().map(|price| *price.start()).sum()..=prices().map(|price| *price.end()).sum();
+        let mut allowed = prices().map(|price| *price.start()).sum()..=prices().map(|price| *price.end()).sum();
+        if visit.role == Role::Forgiven {
+            // A reset misses the admissions that its node lacks, and is lost with its node.
+            let is_exact = self.is_informed(visit) && visit.records.iter().all(|record| record.told == Told::Served);
+            allowed = 0..=if is_exact { 0 } else { *allowed.end() };
+        }
         bills.iter().try_for_each(|bill| within("the bill", *bill, allowed.clone()))?;
         if bills.iter().any(|bill| *bill != bills[0]) && !visit.records.iter().any(|record| self.may_be_cut(record)) {
             return Err(format!("the nodes disagree: {bills:?}"));

@@ -5,6 +5,7 @@
 //! | `setup` | what a seed draws: the kind of limits, the timeouts, the wall clocks and the events |
 //! | `app` | the routes of one node |
 //! | `fleet` | the nodes behind a load balancer, and what the events do to them |
+//! | `restarts` | the snapshots, and the events that stop all nodes |
 //! | `clients` | obedient, impatient and abusive clients |
 //! | `ledger` | the clients' answers, and what `docs/guarantees.md` allows |
 
@@ -12,6 +13,7 @@ mod app;
 mod clients;
 mod fleet;
 mod ledger;
+mod restarts;
 mod setup;
 
 use std::time::Duration;
@@ -46,6 +48,7 @@ pub async fn play(seed: u64, size: Size) -> u64 {
     let mut expulsions = Vec::new();
     let mut warnings = String::new();
     while !events.is_finished() {
+        fleet.until_open().await;
         let visit = clients::visit(fleet.clone(), running.len() as u64, Random::from_rng(&mut random));
         running.push(tokio::spawn(visit));
         let start = fleet.now();

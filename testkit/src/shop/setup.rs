@@ -55,6 +55,12 @@ pub(super) enum Event {
     Freeze,
     /// Like `Freeze`, but the wall clock is corrected only later. To the node, that is a step.
     LateThaw,
+    /// All nodes are closed, and others start from their snapshots. These create their scopes up to three seconds late.
+    Restart,
+    /// Like `Restart`, but all nodes are killed, and only their regular snapshots remain.
+    PowerCut,
+    /// Like `Restart`, but a node with the snapshot of a pod that has stopped minutes before starts first.
+    OldVolume,
 }
 
 #[derive(Clone, Debug)]
@@ -90,23 +96,35 @@ impl Mode {
 }
 
 impl Setup {
+    /// Returns whether the nodes save snapshots.
+    pub(super) fn has_volumes(&self) -> bool {
+        self.events.iter().any(|event| matches!(event, Event::Restart | Event::PowerCut | Event::OldVolume))
+    }
+
     pub(super) fn draw(seed: u64, size: Size, random: &mut Random) -> Self {
         use Event::{
-            Crash, Deploy, Flapping, Freeze, Hiccup, LateThaw, LongCut, Loss, Pause, ShortCut, Step, WrongBoot,
+            Crash, Deploy, Flapping, Freeze, Hiccup, LateThaw, LongCut, Loss, OldVolume, Pause, PowerCut, Restart,
+            ShortCut, Step, WrongBoot,
         };
 
         let (nodes, count, mut kinds) = match size {
             Size::Brief => (3, 1, vec![Deploy, Hiccup, Pause]),
             Size::Full if random.random_bool(0.15) => (3, 3, vec![Deploy]),
             Size::Full => {
-                let kinds = vec![Deploy, Hiccup, Pause, Crash, ShortCut, Flapping, LongCut, Loss, Freeze];
-                (random.random_range(3..=5), 4, kinds)
+                (random.random_range(3..=5), 4, vec![Deploy, Hiccup, Pause, Crash, ShortCut, Flapping, LongCut, Loss])
             }
         };
-        let skew = random.random_bool(0.25).then(|| *CLOCK_ERRORS.choose(random).expect("an error"));
-        // A second wrong clock could be part of a majority.
-        if skew.is_none() && kinds.contains(&Freeze) {
-            kinds.extend([Step, WrongBoot, LateThaw]);
+        // A wrong clock misdates snapshots, and a second wrong clock could be part of a majority.
+        let has_faults = kinds.contains(&Crash);
+        let mut skew = None;
+        match random.random_range(0..4) {
+            0 => skew = CLOCK_ERRORS.choose(random).copied(),
+            1 if has_faults => kinds.extend([Restart, PowerCut, OldVolume, OldVolume]),
+            _ if has_faults => kinds.extend([Step, WrongBoot, LateThaw]),
+            _ => {}
+        }
+        if has_faults && !kinds.contains(&Restart) {
+            kinds.push(Freeze);
         }
         let vouchers =
             [Quota::per_day(1), Quota::per_calendar(1, Window::Day), Quota::per_sliding(1, millis(3_600_000))];
