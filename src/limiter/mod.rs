@@ -139,7 +139,7 @@ use snapshots::Snapshots;
 ///
 /// Each node refills its token buckets at the pace of its own clock. After a pause, it may thus admit one more burst
 /// before it receives updates. If its clock stands still, as in a paused virtual machine, its peers take over its
-/// higher counts, and can refuse early too.
+/// higher counts, and can refuse early too. Bans that have ended meanwhile then return on all nodes.
 ///
 /// # Without a running node
 ///
