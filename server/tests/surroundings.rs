@@ -111,3 +111,24 @@ fn a_stalled_reader_of_the_log_delays_no_request() {
     assert!(server.metric(DROPPED).unwrap() > 0.0);
     assert!(pipe.lines().any(|line| line.unwrap().contains("lines of the log were dropped")));
 }
+
+#[test]
+fn new_limits_in_descriptors_apply_while_no_thread_can_start() {
+    const STACK: u64 = 256 << 20;
+    let folder = Folder::new();
+    let mut command = program();
+    command.arg(folder.write("a.yaml", yearly(5))).arg("--admin=:0").env("RUST_MIN_STACK", STACK.to_string());
+    let server = Server::spawn(command.envs([("TOKIO_WORKER_THREADS", "2"), ("MALLOC_ARENA_MAX", "1")])).ready();
+    // A limit of processes does not apply to root. Without room for its stack, a thread fails with the same error.
+    let status = fs::read_to_string(format!("/proc/{}/status", server.id())).unwrap();
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmSize:")?.trim().strip_suffix(" kB")).unwrap();
+    let bound = kib.parse::<u64>().unwrap() * 1_024 + STACK / 2;
+    rlimit::prlimit(server.id().try_into().unwrap(), rlimit::Resource::AS, Some((bound, bound)), None).unwrap();
+
+    let bucket = r#"{"requestsPerUnit": 1, "unit": "DAY", "unitMultiplier": 2}"#;
+    let body = format!(
+        r#"{{"domain": "d", "descriptors": [{{"entries": [{{"key": "k", "value": "v"}}], "limit": {bucket}}}]}}"#
+    );
+    assert_eq!([(); 2].map(|()| server.post("/json", &body).0), [200, 429]);
+    assert_eq!(server.admin("/counts/d/k=v?limit=7/3days")["usage"]["limit"], 7);
+}

@@ -84,8 +84,7 @@ impl Decider {
             return self.plans.of_override(limit);
         }
         let plans = Arc::clone(&self.plans);
-        let adding = tokio::task::spawn_blocking(move || plans.add_inspected(limit));
-        adding.await.map_err(RequestError::internal)?.map_err(RequestError::internal)
+        self.blocking.run(move || plans.add_inspected(limit)).await?.map_err(RequestError::internal)
     }
 
     /// Returns the first `most` descriptors of each ranking, or `None` if the domain tracks no descriptors.

@@ -1,5 +1,6 @@
 //! The decision on a list of descriptors, for all protocols.
 
+mod blocking;
 mod count;
 mod debug_log;
 mod inspect;
@@ -30,6 +31,7 @@ pub use plans::MAX_OVERRIDES;
 pub use top::{MAX_LISTED, Ranking, Rankings};
 pub use verdict::{Outcome, RequestError, Status, Verdict};
 
+use blocking::Blocking;
 use count::Check;
 use key::{Key, key};
 use plans::{Plan, Plans};
@@ -72,6 +74,7 @@ pub struct Decider {
     /// Has bans and no counts. So a ban needs no rule, and outlasts any change of the rules.
     bans: Scope,
     plans: Arc<Plans>,
+    blocking: Blocking,
     loaded: RwLock<Arc<Loaded>>,
     tally: Tally,
     top: Top,
@@ -103,7 +106,8 @@ impl Decider {
             let _valid = bans.exact().timeout(timeout).map_err(|error| anyhow::anyhow!("exact {error}"))?;
         }
         let plans = Arc::new(Plans::new(limiter.clone(), settings));
-        Ok(Self { limiter, settings, bans, plans, loaded: RwLock::default(), tally: Tally::new(), top: Top::default() })
+        let (blocking, loaded, top) = Default::default();
+        Ok(Self { limiter, settings, bans, plans, blocking, loaded, tally: Tally::new(), top })
     }
 
     /// Puts rules in force, and keeps the counts. This may visit all keys, so call it on a thread that can block.
@@ -367,8 +371,7 @@ impl Decider {
             self.plans.check_room(1)?;
         }
         let plans = Arc::clone(&self.plans);
-        let adding = tokio::task::spawn_blocking(move || plans.add_overrides(limits));
-        adding.await.map_err(RequestError::internal)?
+        Box::pin(self.blocking.run(move || plans.add_overrides(limits))).await?
     }
 
     /// Frees the room of the limits that no descriptor has had since the last call. It may wait for a reload.
