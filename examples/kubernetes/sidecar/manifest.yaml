@@ -97,8 +97,8 @@ spec:
           # No CPU limit: a throttled process delays its decisions and its updates to peers.
           # The memory is enough for 5,000 rules and 200 connections with requests up to 8 KiB; see server/docs/operation.md.
           resources:
-            requests: { cpu: 100m, memory: 192Mi }
-            limits: { memory: 192Mi }
+            requests: { cpu: 100m, memory: 200Mi }
+            limits: { memory: 200Mi }
           securityContext:
             runAsNonRoot: true
             runAsUser: 65532
