@@ -36,13 +36,14 @@ impl Service {
     }
 
     pub(crate) fn response(&self, verdict: &Verdict) -> Response {
-        let statuses: Vec<_> = verdict.statuses.iter().map(descriptor_status).collect();
+        let mut statuses = Vec::with_capacity(verdict.statuses.len());
+        statuses.extend(verdict.strictest().map(descriptor_status));
         let headers = self.options.response_headers.then(|| self.headers(verdict, &statuses)).flatten();
         Response { overall_code: code(verdict.allowed), statuses, response_headers_to_add: headers.unwrap_or_default() }
     }
 
     fn headers(&self, verdict: &Verdict, statuses: &[DescriptorStatus]) -> Option<Vec<Header>> {
-        let limited = statuses.iter().zip(&verdict.statuses).filter(|(status, _)| status.current_limit.is_some());
+        let limited = statuses.iter().zip(verdict.strictest()).filter(|(status, _)| status.current_limit.is_some());
         let (closest, _) = limited.min_by_key(|(status, decided)| {
             let wait = status.duration_until_reset.map(|time| time.seconds);
             (!decided.outcome.refuses(), status.limit_remaining, Reverse(wait))

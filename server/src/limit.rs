@@ -89,6 +89,9 @@ impl fmt::Display for ScopeName {
     }
 }
 
+/// What selects the library's scope for a limit: whether it is a token bucket, its unit, and its `scope`.
+pub(crate) type ScopeKey = (bool, Unit, Option<ScopeName>);
+
 /// A number of requests for each unit of time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Limit {
@@ -122,6 +125,10 @@ impl Limit {
     /// Returns the day on which a month begins, unless that is the first.
     pub fn start_day(self) -> Option<u8> {
         self.calendar?.start_day().filter(|day| *day != 1)
+    }
+
+    pub(crate) fn scope_key(self) -> ScopeKey {
+        (self.burst.is_some(), self.unit, self.scope)
     }
 
     /// Returns whether the limit has a sliding window.

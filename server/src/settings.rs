@@ -65,11 +65,13 @@ pub(crate) struct Serve {
     #[arg(long, env = "SHADOW_MODE", value_parser = switch, help_heading = RULES)]
     pub(crate) shadow_mode: bool,
     /// Put all limits in quota mode, so that a request needs only one of them
-    #[arg(long, env = "QUOTA_MODE", value_parser = switch, help_heading = RULES)]
+    ///
+    /// No rate_limit may then be a list.
+    #[arg(long, global = true, env = "QUOTA_MODE", value_parser = switch, help_heading = RULES)]
     pub(crate) quota_mode: bool,
     /// How long an exact limit waits for the deciding instance (default: 50ms, or 500ms if it is mostly local)
     ///
-    /// 500ms suits most clusters. It applies to each descriptor, and again to its refund. The proxy must wait longer than
+    /// 500ms suits most clusters. It applies to each exact limit, and again to its refund. The proxy must wait longer than
     /// all of them together; Envoy's default is 20 ms.
     #[arg(long, env = "PEERLIMIT_SERVER_EXACT_TIMEOUT", value_name = "TIME", value_parser = humantime::parse_duration, help_heading = EXACT)]
     pub(crate) exact_timeout: Option<Duration>,

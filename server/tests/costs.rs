@@ -193,3 +193,61 @@ fn a_refund_that_overtakes_its_admission_counts() {
     assert_eq!(first.ask("user", "ann", 3).0, 200);
     eventually("the difference", || [&first, &second].iter().all(|it| it.ask("user", "ann", 0) == (200, 999_997)));
 }
+
+/// Returns the permits that a rule has charged, and those that it has refunded.
+fn costs(server: &Server, rule: &str) -> [u64; 2] {
+    let domain = if rule.is_empty() { "" } else { "d" };
+    let series = |kind| format!("peerlimit_server_cost_total{{domain={domain:?},rule={rule:?},kind={kind:?}}}");
+    ["charged", "refunded"].map(|kind| server.metric(&series(kind)).unwrap_or(0.0) as u64)
+}
+
+#[test]
+fn the_metric_of_costs_follows_the_counts() {
+    let limits = [
+        ("roomy", "requests_per_unit: 99"),
+        ("exact", "requests_per_unit: 99, exact: true"),
+        ("tight", "requests_per_unit: 9"),
+        ("owing", "requests_per_unit: 9, debt: true"),
+        ("owing-exact", "requests_per_unit: 9, debt: true, exact: true"),
+    ];
+    let keys = limits.map(|(key, _)| key);
+    let items = limits.map(|(key, fields)| format!("- {{key: {key}, rate_limit: {{unit: year, {fields}}}}}\n"));
+    let folder = Folder::new();
+    let rules = folder.write("a.yaml", format!("domain: d\ndescriptors:\n{}", items.concat()));
+    for (flag, charged) in [
+        ("--stop-increment=false", [12, 12, 9, 12, 12]),
+        ("--stop-increment", [6, 6, 9, 12, 12]),
+        ("--all-or-nothing", [6; 5]),
+    ] {
+        let server = Server::start(&rules, &[flag, "--admin=:0"]);
+        for (cost, is_refund) in [(0, false), (6, false), (6, false), (2, true)] {
+            let descriptors = keys.map(|key| {
+                json!({ "entries": [{ "key": key, "value": "v" }], "hitsAddend": cost, "isNegativeHits": is_refund })
+            });
+            server.post("/json", &json!({ "domain": "d", "descriptors": descriptors }).to_string());
+        }
+        for (key, charged) in keys.into_iter().zip(charged) {
+            assert_eq!(costs(&server, key), [charged, 2], "{flag} {key}");
+            assert_eq!(server.admin(&format!("/counts/d/{key}=v"))["usage"]["used"], charged - 2, "{flag} {key}");
+        }
+    }
+}
+
+#[test]
+fn the_metric_of_costs_omits_what_was_not_counted() {
+    let list = "- {key: k, rate_limit: [{unit: month, requests_per_unit: 9, exact: true}, \
+                {unit: year, requests_per_unit: 5, exact: true}]}\n";
+    let owing = "- {key: owing, rate_limit: {unit: year, requests_per_unit: 5, debt: true}}";
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("a.yaml", yearly(20) + list + owing), &[]);
+    // The month reserves the second cost, and gives it back.
+    assert_eq!([4, 4].map(|cost| server.ask("k", "v", cost).0), [200, 429]);
+    assert_eq!(server.ask("user", "ann", 7).0, 200);
+    refund(&server, 1_000);
+    assert_eq!([u64::MAX; 2].map(|cost| server.ask("owing", "v", cost).0), [429; 2]);
+    let own =
+        json!({ "entries": [{ "key": "user", "value": "bob" }], "limit": { "requestsPerUnit": 5, "unit": "DAY" } });
+    assert_eq!(server.post("/json", &json!({ "domain": "d", "descriptors": [own] }).to_string()).0, 200);
+    let found = ["k@month", "k@year", "user", "owing", ""].map(|rule| costs(&server, rule));
+    assert_eq!(found, [[4, 0], [5, 0], [7, 7], [2 * u64::from(u32::MAX), 0], [1, 0]]);
+}

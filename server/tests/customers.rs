@@ -29,7 +29,7 @@ fn a_reload_keeps_only_the_series_of_remaining_rules() {
     let ask = |number: usize| server.ask("api_key", &format!("sk-live-{number:032}"), 1).0;
     assert_eq!([0, 0, 1, 1].map(ask), [200, 429, 200, 429]);
     let before = series(&server);
-    assert_eq!(before.len(), 6);
+    assert_eq!(before.len(), 8);
 
     fs::rename(folder.write(".new", customers(1..3)), folder.path().join("a.yaml")).unwrap();
     server.wait_for_log("rule files loaded", 2);
@@ -47,6 +47,7 @@ fn a_setting_hides_the_values_of_rules() {
         server.ask("api_key", &value, 1);
     }
     let expected = [
+        r#"cost_total{domain="d",rule="api_key",kind="charged"} 2"#,
         r#"descriptors_total{domain="d",rule="a\"b",outcome="unlimited"} 1"#,
         r#"descriptors_total{domain="d",rule="api_key",outcome="allowed"} 2"#,
         r#"near_limit_total{domain="d",rule="api_key"} 2"#,

@@ -22,6 +22,8 @@ mod envoy_api;
 mod forward_auth;
 mod grpc;
 mod json_answer;
+mod lists;
+mod long_descriptors;
 #[cfg(target_os = "linux")]
 mod memory;
 mod mostly_local;

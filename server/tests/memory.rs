@@ -179,7 +179,7 @@ fn series_follow_the_sizing_rule() {
     }
     let scrape = || server.get("/metrics").1.matches("sk-live").count();
     let series = thread::scope(|scope| [(); 2].map(|()| scope.spawn(scrape)).map(|it| it.join().unwrap()));
-    assert_eq!(series, [3 * CUSTOMERS; 2]);
+    assert_eq!(series, [4 * CUSTOMERS; 2]);
     let each = (peak_of(&server) - before) / series[0];
     println!("{each} bytes for each series");
     assert!(each <= SERIES);
@@ -239,6 +239,6 @@ fn the_sidecar_follows_the_sizing_rule() {
     let max_memory = arguments.find_map(|it| it.as_str()?.strip_prefix("--max-memory=")).unwrap();
     let mut variables = sidecar["env"].as_vec().unwrap().iter();
     let threads = variables.find(|it| it["name"].as_str() == Some("TOKIO_WORKER_THREADS")).unwrap()["value"].as_str();
-    let needed = sizing_rule(mib(max_memory), threads.unwrap().parse().unwrap(), 5_000, 200) + 3 * 5_000 * SERIES;
+    let needed = sizing_rule(mib(max_memory), threads.unwrap().parse().unwrap(), 5_000, 200) + 4 * 5_000 * SERIES;
     assert!(mib(sidecar["resources"]["limits"]["memory"].as_str().unwrap()) >= needed);
 }

@@ -19,6 +19,7 @@ mod whole_sites;
 
 use crate::{
     curl::curl,
+    long_descriptors,
     support::{Folder, Server, avoid_the_end_of, unix_time},
 };
 use configs::{below, plain_traefik, printed, read, replaced};
@@ -39,7 +40,7 @@ impl Site {
         Self::start_with(kind, rules, &[], edit)
     }
 
-    /// Like [`Self::start`], with further options for the server.
+    /// Like [`Self::start`], with further options for the server. They override those of the guide.
     fn start_with(kind: Kind, rules: &str, options: &[&str], edit: impl Fn(&str) -> String) -> Self {
         avoid_the_end_of(DAY);
         let (folder, port, service) = (Folder::new(), Port::reserve(), Service::start());
@@ -47,7 +48,8 @@ impl Site {
         let number = port.number();
         let mut args = [&[option, &number, "--admin=:0"], options].concat();
         if kind == Kind::Envoy {
-            args.extend(printed("envoy-server.sh").split_whitespace().filter(|word| word.starts_with("--")));
+            let flags = printed("envoy-server.sh").split_whitespace().filter(|word| word.starts_with("--"));
+            args.extend(flags.filter(|flag| !options.iter().any(|option| option.starts_with(flag))));
         }
         let server = Server::start(&folder.write("rules.yaml", rules), &args);
         Self { proxy: Proxy::start_edited(kind, &port, &service, edit), server, _rest: (folder, port, service) }
@@ -121,6 +123,7 @@ fn limits_searches(kind: Kind, edit: impl Fn(&str) -> String) {
     let ban = curl(server.address("admin"), &format!("/bans/web/{key}=127.0.0.2?duration=1h"), &["-X", "PUT"]);
     assert_eq!((ban.status, ask("/", &other_client).status), (200, 429));
 
+    assert!(!server.log().contains(long_descriptors::WARNING));
     drop(server);
     assert_eq!(ask("/", &[]).status, if kind == Kind::Caddy { 502 } else { 500 }, "without the server");
 }

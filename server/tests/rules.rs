@@ -396,3 +396,16 @@ fn scopes_are_listed_and_bounded() {
     assert!(load(many(32)).is_ok());
     assert_rejected(many(33), "more than 32 different scopes");
 }
+
+#[test]
+fn a_multiplier_of_zero_causes_a_warning() {
+    let item = |units| {
+        format!(
+            "- {{key: k, value: secret, rate_limit: {{unit: day, requests_per_unit: 5, unit_multiplier: {units}}}}}"
+        )
+    };
+    let cause = "`unit_multiplier` is 0, which counts as 1; write the number of units, or remove the field";
+    assert_eq!(warnings(&item(0)), [format!("3: rule \"k\": {cause}")]);
+    assert_eq!(load(with_items(&item(0))).unwrap(), "d k=secret: 5 per day\n");
+    assert!(warnings(&item(1)).is_empty());
+}

@@ -40,12 +40,12 @@ metadata:
 {{- end }}
 {{- end -}}
 
-{{/* The sizing rule of docs/operation.md, in MiB, for requests of up to 64 KiB. Each item has three series. The files of a ConfigMap have at most 1 MiB. */}}
+{{/* The sizing rule of docs/operation.md, in MiB, for requests of up to 64 KiB. Each item has four series. The files of a ConfigMap have at most 1 MiB. */}}
 {{- define "peerlimit.memory" -}}
 {{- $connectionKiB := 256 -}}
 {{- range include "peerlimit.ports" . | fromYaml }}{{ if .secret }}{{ $connectionKiB = 384 }}{{ end }}{{ end -}}
 {{- with .Values.sizing -}}
-{{- add .countsMiB 80 .threads 8 .extraMiB (div (add (mul .ruleItems 4) (div (mul .ruleItems 3) 2) (mul .connections $connectionKiB) (mul .calls 136) 1023) 1024) -}}
+{{- add .countsMiB 80 .threads 8 .extraMiB (div (add (mul .ruleItems 4) (mul .ruleItems 2) (mul .connections $connectionKiB) (mul .calls 136) 1023) 1024) -}}
 {{- end -}}
 {{- end -}}
 

@@ -108,7 +108,7 @@ fn has_known_keys(target: &Target, decider: &Decider) -> bool {
         levels = items.iter().map(|item| &item.next).collect();
     }
     // An item that only leads to nested ones stands for longer descriptors.
-    items.iter().any(|item| item.rule.is_some() || item.next.is_empty())
+    items.iter().any(|item| !item.rules.is_empty() || item.next.is_empty())
 }
 
 /// Returns whether a value is a wildcard, or is no client's address although its key calls for one.

@@ -32,8 +32,11 @@ pub(crate) struct Counted {
     pub(crate) descriptor: String,
     #[serde(flatten)]
     pub(crate) explanation: Explanation,
-    /// `None` without a limit.
+    /// `None` without a limit. Of several limits, this is the one with the longest period.
     pub(crate) usage: Option<Usage>,
+    /// The other limits, the longest period first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) other_usages: Vec<OtherUsage>,
     pub(crate) banned_for_seconds: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) used_before_reset: Option<u64>,
@@ -54,6 +57,15 @@ pub(crate) struct Usage {
     /// `None` for a token bucket.
     pub(crate) window: Option<Window>,
     pub(crate) full_in_seconds: u64,
+}
+
+/// The fields of [`Counted`] that each further limit has too.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct OtherUsage {
+    #[serde(flatten)]
+    pub(crate) usage: Usage,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) used_before_reset: Option<u64>,
 }
 
 /// Times in the form of RFC 3339.
@@ -99,8 +111,15 @@ impl Usage {
     }
 }
 
-/// A spelling of the target, with its count if it has a limit.
-type Spelling = (Descriptor, Option<(Count, peerlimit::Usage)>);
+/// A count, and what it was when it was read.
+struct Reading {
+    count: Count,
+    usage: peerlimit::Usage,
+    used_before_reset: Option<u64>,
+}
+
+/// A spelling of the target, with a reading for each of its limits, the longest period first.
+type Spelling = (Descriptor, Vec<Reading>);
 
 /// Describes the first spelling that has used permits, else the first with a ban, else the first with a limit.
 pub(super) async fn show(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answer {
@@ -108,10 +127,10 @@ pub(super) async fn show(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answe
     let target = Target::of(&uri, ROUTE, decider).await?;
     let mut all = spellings(&target, &uri, decider).await?;
     let is_banned = |(descriptor, _): &Spelling| decider.ban_left(&target.domain, &descriptor.entries).is_some();
-    let first = all.iter().position(|it| used(it) != 0).or_else(|| all.iter().position(is_banned));
+    let first = all.iter().position(is_used).or_else(|| all.iter().position(is_banned));
     let first = first.unwrap_or_else(|| first_with_limit(&all));
-    let (descriptor, counted) = all.remove(first);
-    let mut counted = describe(&target, &descriptor, counted, decider);
+    let (descriptor, readings) = all.remove(first);
+    let mut counted = describe(&target, &descriptor, readings, decider);
     counted.warnings.extend(warn_of_unreached(&monitor, "the count may lack their requests"));
     json(&counted)
 }
@@ -121,16 +140,23 @@ pub(super) async fn reset(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answ
     let decider = &monitor.decider;
     let target = Target::of(&uri, ROUTE, decider).await?;
     let mut all = spellings(&target, &uri, decider).await?;
-    let (descriptor, counted) = all.remove(first_with_limit(&all));
-    let Some((count, before)) = counted else {
+    let spelling = all.remove(first_with_limit(&all));
+    let was_used = is_used(&spelling);
+    let (descriptor, mut readings) = spelling;
+    if readings.is_empty() {
         let cause = decider.rules().explain(&target.domain, &descriptor.entries).no_rule;
         return Err(AdminError::NoCount(cause.unwrap_or_else(|| "its rule is `unlimited`".into())));
-    };
-    count.reset().await?;
-    tracing::info!(domain = ?target.domain, keys = ?target.keys(), used = before.used, "count reset");
-    let after = count.usage().await;
-    let mut counted = describe(&target, &descriptor, Some((count, after)), decider);
-    if before.used == 0 {
+    }
+    for reading in &mut readings {
+        let used = reading.usage.used;
+        let limit = reading.count.limit();
+        reading.count.reset().await?;
+        tracing::info!(domain = ?target.domain, keys = ?target.keys(), used, %limit, "count reset");
+        reading.used_before_reset = Some(used);
+        reading.usage = reading.count.usage().await;
+    }
+    let mut counted = describe(&target, &descriptor, readings, decider);
+    if !was_used {
         counted
             .warnings
             .push("nothing was reset, because the count was 0; does the proxy send exactly this descriptor?".into());
@@ -142,12 +168,12 @@ pub(super) async fn reset(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answ
     counted.warnings.extend(nested.map(|rules| format!("the counts under these nested rules stay: {rules}")));
     counted.warnings.extend(warn_of_unreached(&monitor, "what they have counted meanwhile stays"));
     // Read them again: with `share_threshold`, the spellings may have one count.
-    for (other, _) in spellings(&target, &uri, decider).await?.iter().filter(|it| used(it) != 0) {
+    for (other, _) in spellings(&target, &uri, decider).await?.iter().filter(|it| is_used(it)) {
         if other.entries != descriptor.entries {
             counted.warnings.push(format!("{} has a count of its own, which stays", notation::encode(&other.entries)));
         }
     }
-    json(&Counted { used_before_reset: Some(before.used), ..counted })
+    json(&counted)
 }
 
 pub(super) async fn top(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answer {
@@ -184,33 +210,25 @@ async fn spellings(target: &Target, uri: &Uri, decider: &Decider) -> Result<Vec<
     let mut all = Vec::new();
     for entries in &target.spellings {
         let descriptor = Descriptor { limit, ..Descriptor::new(entries.clone()) };
-        let counted = match decider.count_of(&target.domain, &descriptor).await? {
-            Some(count) => {
-                let usage = count.usage().await;
-                Some((count, usage))
-            }
-            None => None,
-        };
-        all.push((descriptor, counted));
+        let mut readings = Vec::new();
+        for count in decider.counts_of(&target.domain, &descriptor).await? {
+            readings.push(Reading { usage: count.usage().await, count, used_before_reset: None });
+        }
+        all.push((descriptor, readings));
     }
     Ok(all)
 }
 
-fn used((_, counted): &Spelling) -> u64 {
-    counted.as_ref().map_or(0, |(_, usage)| usage.used)
+fn is_used((_, readings): &Spelling) -> bool {
+    readings.iter().any(|reading| reading.usage.used != 0)
 }
 
 /// Returns the position of the first spelling with a limit, or else 0.
 fn first_with_limit(all: &[Spelling]) -> usize {
-    all.iter().position(|(_, counted)| counted.is_some()).unwrap_or(0)
+    all.iter().position(|(_, readings)| !readings.is_empty()).unwrap_or(0)
 }
 
-fn describe(
-    target: &Target,
-    descriptor: &Descriptor,
-    counted: Option<(Count, peerlimit::Usage)>,
-    decider: &Decider,
-) -> Counted {
+fn describe(target: &Target, descriptor: &Descriptor, readings: Vec<Reading>, decider: &Decider) -> Counted {
     let ban = decider.ban_left(&target.domain, &descriptor.entries);
     let shadow = decider.settings().shadow_mode.then(|| SHADOW_MODE.to_owned());
     let explanation = match descriptor.limit {
@@ -219,13 +237,19 @@ fn describe(
         }
         None => decider.rules().explain(&target.domain, &descriptor.entries),
     };
+    let mut usages = readings.into_iter().map(|Reading { count, usage, used_before_reset }| OtherUsage {
+        usage: Usage::new(&count, usage, ban.is_some()),
+        used_before_reset,
+    });
+    let (usage, used_before_reset) = usages.next().map(|longest| (longest.usage, longest.used_before_reset)).unzip();
     Counted {
         domain: target.domain.clone(),
         descriptor: notation::encode(&descriptor.entries),
         explanation,
-        usage: counted.map(|(count, usage)| Usage::new(&count, usage, ban.is_some())),
+        usage,
+        other_usages: usages.collect(),
         banned_for_seconds: ban.map(seconds),
-        used_before_reset: None,
+        used_before_reset: used_before_reset.flatten(),
         warnings: shadow.into_iter().collect(),
     }
 }

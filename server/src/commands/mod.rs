@@ -39,6 +39,7 @@ pub(crate) enum Command {
     /// - 8 MiB in all, in 2,000 files and folders, 8 levels deep
     /// - 50,000 items of descriptors, 16 levels deep
     /// - 2,000 wildcards for one key in one list
+    /// - 5 limits in one rate_limit
     /// - 4,096 bytes in a domain, key, value or name
     /// - 32 scopes, each named by up to 24 ASCII letters, digits, `-` and `_`
     /// - 1,000,000 YAML nodes each, 64 levels deep; all aliases may expand to 8 MiB
@@ -64,14 +65,14 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Show the rule, the count and the ban of a descriptor
+    /// Show the rules, the counts and the ban of a descriptor
     ///
     /// If the descriptor has used nothing, its normal form is tried: 2001:db8::7 finds 2001:db8::/64.
     /// An exact count comes from its owner, or after 2 s from this instance's copy.
     /// A count exceeds its limit after a burst, with debt, or after the limit was lowered. Shadow mode stops at it.
     #[command(verbatim_doc_comment)]
     Usage(OfCount),
-    /// Set the count of a descriptor to 0, on all instances
+    /// Set the counts of a descriptor to 0, on all instances
     ///
     /// Name the descriptor as `usage` shows it: the normal form is tried only if this spelling has no limit.
     /// Bans and the counts of nested rules stay. With share_threshold, all values that share the count are reset.
@@ -169,6 +170,9 @@ impl Command {
             Self::Check { rules } => {
                 let source = Source { rules, ..options.source };
                 let rules = load(&source)?;
+                if options.quota_mode {
+                    rules.check_quota_mode()?;
+                }
                 rules.warnings().iter().try_for_each(warn)?;
                 rules.unused_flag(source.dialect()).into_iter().try_for_each(warn)?;
                 let domains = rules.domain_count();

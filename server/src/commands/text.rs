@@ -5,11 +5,11 @@ use std::time::Duration;
 use crate::{
     admin::{
         bans::Ban,
-        counts::{Counted, Ranked, Top},
+        counts::{Counted, Ranked, Top, Usage},
         status::{Member, Status, Waiver},
     },
     notation,
-    rules::Explanation,
+    rules::{Explanation, RuleInfo},
 };
 
 /// The difference between two clocks, in seconds, above which the library warns.
@@ -22,28 +22,42 @@ pub(super) fn explanation(explanation: &Explanation) -> String {
         let value = item.value.as_ref().map_or_else(|| " with any value".to_owned(), |value| format!("={value}"));
         row("item", format!("{}{value}, at {}:{}", item.key, item.file, item.line))
     });
-    table(&items.chain(rule(explanation)).collect::<Vec<_>>())
+    let rules = explanation.rule.iter().chain(&explanation.other_rules).flat_map(rule);
+    table(&items.chain(rules).chain(no_rule(explanation)).collect::<Vec<_>>())
 }
 
 pub(super) fn counted(counted: &Counted) -> String {
     let mut rows = vec![row("descriptor", arguments(&counted.descriptor))];
-    rows.extend(rule(&counted.explanation));
-    if let Some(usage) = &counted.usage {
-        rows.extend(counted.explanation.rule.is_none().then(|| row("limit", &usage.description)));
-        rows.extend(counted.used_before_reset.filter(|used| *used != 0).map(|used| row("reset from", used)));
-        rows.extend([row("used", format!("{} of {}", usage.used, usage.limit)), row("remaining", usage.remaining)]);
-        if usage.may_lack != 0 {
-            rows.push(row("may lack", format!("up to {} that other instances have admitted", usage.may_lack)));
+    rows.extend(no_rule(&counted.explanation));
+    let mut rules = counted.explanation.rule.iter().chain(&counted.explanation.other_rules);
+    let longest = counted.usage.iter().map(|usage| (usage, counted.used_before_reset));
+    let others = counted.other_usages.iter().map(|other| (&other.usage, other.used_before_reset));
+    for (usage, used_before_reset) in longest.chain(others) {
+        match rules.next() {
+            Some(info) => rows.extend(rule(info)),
+            None => rows.push(row("limit", &usage.description)),
         }
-        let left = time(usage.full_in_seconds);
-        rows.push(match &usage.window {
-            Some(window) => row("window", format!("{} to {}, ends in {left}", window.start, window.end)),
-            None => row("full in", left),
-        });
+        rows.extend(count(usage, used_before_reset));
     }
+    // An `unlimited` rule has no count.
+    rows.extend(rules.flat_map(rule));
     rows.push(row("banned", banned(counted.banned_for_seconds)));
     rows.extend(counted.warnings.iter().map(|warning| row("warning", warning)));
     table(&rows)
+}
+
+fn count(usage: &Usage, used_before_reset: Option<u64>) -> Vec<Row> {
+    let mut rows = Vec::from_iter(used_before_reset.filter(|used| *used != 0).map(|used| row("reset from", used)));
+    rows.extend([row("used", format!("{} of {}", usage.used, usage.limit)), row("remaining", usage.remaining)]);
+    if usage.may_lack != 0 {
+        rows.push(row("may lack", format!("up to {} that other instances have admitted", usage.may_lack)));
+    }
+    let left = time(usage.full_in_seconds);
+    rows.push(match &usage.window {
+        Some(window) => row("window", format!("{} to {}, ends in {left}", window.start, window.end)),
+        None => row("full in", left),
+    });
+    rows
 }
 
 pub(super) fn ban(ban: &Ban) -> String {
@@ -147,11 +161,12 @@ fn with_head(head: &[&str], rows: impl Iterator<Item = Row>) -> String {
     table(&[head].into_iter().chain(rows).collect::<Vec<_>>())
 }
 
-fn rule(Explanation { rule, no_rule, .. }: &Explanation) -> impl Iterator<Item = Row> {
-    let rule = rule.iter().flat_map(|rule| {
-        [row("rule", format!("{}, at {}:{}", rule.path, rule.file, rule.line)), row("limit", &rule.description)]
-    });
-    rule.chain(no_rule.iter().map(|cause| row("no rule", cause)))
+fn rule(rule: &RuleInfo) -> [Row; 2] {
+    [row("rule", format!("{}, at {}:{}", rule.path, rule.file, rule.line)), row("limit", &rule.description)]
+}
+
+fn no_rule(explanation: &Explanation) -> Option<Row> {
+    explanation.no_rule.as_ref().map(|cause| row("no rule", cause))
 }
 
 fn row(name: &str, value: impl ToString) -> Row {

@@ -10,12 +10,12 @@ use crate::{
     rules::Rule,
 };
 
-use super::{Decider, Key, Rankings, RequestError, key, plans::Plan};
+use super::{Decider, Key, Rankings, RequestError, key, matching::rules_of, plans::Plan};
 
 /// How long reading or resetting an exact count waits for its owner. No proxy waits for these calls.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The count of a descriptor.
+/// The count of a descriptor under one limit.
 #[derive(Debug)]
 pub struct Count {
     plan: Arc<Plan>,
@@ -56,26 +56,36 @@ impl Count {
 }
 
 impl Decider {
-    /// Returns the count that a request with only this descriptor would use, or `None` if it has no limit.
+    /// Returns the counts that a request with only this descriptor would use, the longest period first.
     ///
     /// # Errors
     ///
     /// Returns an error if the descriptor is invalid, or if the limiter has no room for the limit inside it.
-    pub async fn count_of(&self, domain: &str, descriptor: &Descriptor) -> Result<Option<Count>, RequestError> {
+    pub async fn counts_of(&self, domain: &str, descriptor: &Descriptor) -> Result<Vec<Count>, RequestError> {
         self.validate(domain, slice::from_ref(descriptor))?;
-        let own = match descriptor.limit {
-            Some(own) => Some(self.inspected(self.limit_of(own).map_err(RequestError::Invalid)?).await?),
-            None => None,
-        };
-        let loaded = Arc::clone(&self.loaded.read());
-        let rule = loaded.rules.domain(domain).and_then(|level| super::rule_of(level, descriptor));
-        let of_rule = || Some(Arc::clone(&loaded.plans[rule?.limit?]));
-        let Some(plan) = own.or_else(of_rule) else { return Ok(None) };
         let timeout = OWNER_TIMEOUT.max(self.settings.exact_timeout.unwrap_or_default());
-        let owner = plan.exact(self.exactness_of(rule)).map(|exact| exact.clone().timeout(timeout));
-        let owner = owner.transpose().map_err(RequestError::internal)?;
-        let key = key(domain, &descriptor.entries, rule.map_or(&[], |rule| &rule.shared));
-        Ok(Some(Count { plan, key, owner }))
+        let count = |plan: Arc<Plan>, rule: Option<&Rule>| {
+            let owner = plan.exact(self.exactness_of(rule)).map(|exact| exact.clone().timeout(timeout));
+            let owner = owner.transpose().map_err(RequestError::internal)?;
+            let key = key(domain, &descriptor.entries, rule.map_or(&[], |rule| &rule.shared));
+            Ok(Count { plan, key, owner })
+        };
+        if let Some(own) = descriptor.limit {
+            let plan = self.inspected(self.limit_of(own).map_err(RequestError::Invalid)?).await?;
+            return Ok(vec![count(plan, None)?]);
+        }
+        let loaded = Arc::clone(&self.loaded.read());
+        let rules = loaded.rules.domain(domain).map(|level| rules_of(level, descriptor)).unwrap_or_default();
+        rules.iter().rev().filter_map(|rule| Some(count(Arc::clone(&loaded.plans[rule.limit?]), Some(rule)))).collect()
+    }
+
+    /// Returns the count with the longest period, or `None` if the descriptor has no limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::counts_of`].
+    pub async fn count_of(&self, domain: &str, descriptor: &Descriptor) -> Result<Option<Count>, RequestError> {
+        Ok(self.counts_of(domain, descriptor).await?.into_iter().next())
     }
 
     /// Returns the plan for a limit inside a descriptor that is no request.
@@ -99,7 +109,7 @@ impl Decider {
             return Ok(None);
         };
         // A reload may have removed `detailed_metric` since the descriptor was noted.
-        let is_shown = |descriptor: &Descriptor| self.tracks(super::rule_of(level, descriptor));
+        let is_shown = |descriptor: &Descriptor| self.tracks(rules_of(level, descriptor).first().map(Arc::as_ref));
         self.top.rankings(&self.limiter, domain, most, is_shown).map(Some)
     }
 
@@ -137,6 +147,6 @@ impl Decider {
 
     /// Returns the time until a descriptor's ban ends, if it is banned.
     pub fn ban_left(&self, domain: &str, entries: &[Entry]) -> Option<Duration> {
-        self.ban_of(&key(domain, entries, &[]))?.retry_after
+        self.bans.ban_left(key(domain, entries, &[]))
     }
 }

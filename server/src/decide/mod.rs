@@ -5,6 +5,7 @@ mod count;
 mod debug_log;
 mod inspect;
 mod key;
+mod matching;
 mod plans;
 mod quota_mode;
 mod series;
@@ -22,7 +23,7 @@ use tracing::level_filters::LevelFilter;
 use crate::{
     limit::{Limit, Unit},
     proto::{Descriptor, MAX_DESCRIPTORS, MAX_ENTRIES, Override},
-    rules::{Dialect, Exactness, Level, Rule, RuleSet},
+    rules::{Dialect, Exactness, Rule, RuleSet},
 };
 
 pub use count::Counting;
@@ -34,12 +35,13 @@ pub use verdict::{Outcome, RequestError, Status, Verdict};
 use blocking::Blocking;
 use count::Check;
 use key::{Key, key};
+use matching::Match;
 use plans::{Plan, Plans};
 use series::AllSeries;
 use tally::{RuleTally, Tally};
 use top::Top;
 
-/// The number of descriptors that are handled without a heap allocation.
+/// The number of descriptors, and of limits, that are handled without a heap allocation.
 const FEW: usize = 2;
 
 /// The denominator of [`Settings::near_limit_millionths`].
@@ -114,8 +116,12 @@ impl Decider {
     ///
     /// # Errors
     ///
-    /// Returns an error if the limiter has no room for the limits. The previous rules then stay in force.
+    /// Returns an error if the limiter has no room for the limits, or if quota mode meets a list of limits. The previous
+    /// rules then stay in force.
     pub fn load(&self, rules: RuleSet) -> anyhow::Result<()> {
+        if self.settings.quota_mode {
+            rules.check_quota_mode()?;
+        }
         let plans = self.plans.load(rules.limits())?;
         // An instance has to recall the shares of the keys that it owns, even if it has had no request itself.
         for rule in rules.rules() {
@@ -178,80 +184,102 @@ impl Decider {
             Box::pin(self.limiter.ready()).await;
         }
         let loaded = Arc::clone(&self.loaded.read());
-        let mut statuses = vec![Status::default(); descriptors.len()];
         let Some(level) = loaded.rules.domain(domain) else {
             self.tally.unknown_domain(domain);
             debug_log::unknown_domain(domain, descriptors);
+            let statuses = (0..descriptors.len()).map(|position| Status { position, ..Status::default() }).collect();
             return fault.map_or(Ok(Verdict { allowed: true, statuses }), Err);
         };
         let (overrides, unusable) = self.overrides(descriptors).await;
         let fault = fault.or_else(|| unusable.inspect(|error| self.note_invalid(error)));
-        let rules = find_rules(level, descriptors);
+        let mut matches = SmallVec::<[Match<'_>; FEW]>::new();
+        for descriptor in descriptors {
+            let rules = matching::rules_in_request(level, descriptor, descriptors, &loaded.tallies);
+            matches.push(Match::new(domain, descriptor, rules, &self.bans));
+        }
 
+        let mut statuses = Vec::with_capacity(matches.iter().map(|found| found.rules.len().max(1)).sum());
+        // The rule of each status.
+        let mut rules = SmallVec::<[Option<&Rule>; 2 * FEW]>::new();
         let mut checks = SmallVec::<[Check<'_>; FEW]>::new();
         let mut overrides = overrides.iter();
-        for (position, ((descriptor, rule), status)) in descriptors.iter().zip(&rules).zip(&mut statuses).enumerate() {
+        for (position, (descriptor, found)) in descriptors.iter().zip(&matches).enumerate() {
             let own = descriptor.limit.and_then(|_| overrides.next()?.as_ref());
-            let plan = own.or_else(|| Some(&loaded.plans[rule.as_ref()?.limit?]));
-            let is_shadow = rule.is_some_and(|rule| rule.is_shadow);
-            *status = Status {
-                outcome: if rule.is_some() { Outcome::Unlimited } else { Outcome::NoRule },
-                limit: plan.map(|plan| plan.limit),
-                name: rule.map(|rule| Arc::clone(rule.name.as_ref().unwrap_or(&rule.path))),
-                is_named: rule.is_some_and(|rule| rule.name.is_some()),
-                is_shadow: is_shadow || self.settings.shadow_mode,
-                decision: None,
-                quota_group: None,
-            };
-            let own_key = key(domain, &descriptor.entries, &[]);
-            if let Some(ban) = self.ban_of(&own_key).filter(|_| !descriptor.is_negative_hits) {
-                (status.outcome, status.decision) = (Outcome::Banned, Some(ban));
-            } else if let Some(plan) = plan {
-                let shared = rule.filter(|rule| !rule.shared.is_empty());
-                let is_quota = self.settings.quota_mode || rule.is_some_and(|rule| rule.is_quota);
-                checks.push(Check {
+            for rule in found.rules_in_force(&matches) {
+                let plan = own.or_else(|| Some(&loaded.plans[rule?.limit?]));
+                let is_shadow = rule.is_some_and(|rule| rule.is_shadow);
+                if let Some(plan) = plan
+                    && found.ban_left.is_none()
+                {
+                    let is_quota = self.settings.quota_mode || rule.is_some_and(|rule| rule.is_quota);
+                    checks.push(Check {
+                        position,
+                        index: statuses.len(),
+                        plan,
+                        key: &found.key,
+                        cost: descriptor.cost(hits),
+                        is_refund: descriptor.is_negative_hits,
+                        is_shadow,
+                        exact: plan.exact(self.exactness_of(rule)),
+                        allows_debt: rule.is_some_and(|rule| rule.allows_debt),
+                        // A shadow rule and a refund are never over their limit, so they would be a quota with room.
+                        group: (is_quota && !is_shadow && !descriptor.is_negative_hits)
+                            .then(|| quota_mode::group(descriptors, position)),
+                        decision: None,
+                        counted: 0,
+                    });
+                }
+                rules.push(rule);
+                statuses.push(Status {
                     position,
-                    plan,
-                    key: shared.map_or(own_key, |rule| key(domain, &descriptor.entries, &rule.shared)),
-                    cost: descriptor.cost(hits),
-                    is_refund: descriptor.is_negative_hits,
-                    is_shadow,
-                    exact: plan.exact(self.exactness_of(*rule)),
-                    allows_debt: rule.is_some_and(|rule| rule.allows_debt),
-                    // A shadow rule and a refund are never over their limit, so they would be a quota with room.
-                    group: (is_quota && !is_shadow && !descriptor.is_negative_hits)
-                        .then(|| quota_mode::group(descriptors, position)),
-                    decision: None,
+                    outcome: match (found.ban_left, rule) {
+                        (Some(_), _) => Outcome::Banned,
+                        (None, Some(_)) => Outcome::Unlimited,
+                        (None, None) => Outcome::NoRule,
+                    },
+                    limit: plan.map(|plan| plan.limit),
+                    name: rule.map(|rule| Arc::clone(&rule.title)),
+                    is_named: rule.is_some_and(|rule| rule.name.is_some()),
+                    is_shadow: is_shadow || self.settings.shadow_mode,
+                    decision: found.ban_left.map(banned),
+                    quota_group: None,
                 });
             }
         }
-        let is_banned = statuses.iter().any(|status| status.outcome.refuses());
+        let is_banned = matches.iter().any(|found| found.ban_left.is_some());
         count::count(&mut checks, counting, is_banned).await;
         for check in &checks {
             let over = if check.is_shadow { Outcome::Shadowed } else { Outcome::Refused };
-            let status = &mut statuses[check.position];
-            let rule = rules[check.position];
-            status.outcome = if check.decision.is_some_and(|it| it.allowed) { Outcome::Allowed } else { over };
+            let status = &mut statuses[check.index];
+            status.outcome = if check.fits() { Outcome::Allowed } else { over };
             status.decision = check.decision;
-            if self.is_near_limit(check) {
-                self.tally_of(&loaded, rule).series.count_near_limit();
-            }
+            self.tally_check(&loaded, rules[check.index], check, counting);
         }
         if checks.iter().any(|check| check.group.is_some()) {
             quota_mode::conclude(&checks, &mut statuses);
-        }
-        for check in checks.iter().filter(|check| check.cost != 1 && !check.is_refund) {
-            let rule = rules[check.position];
-            if check.cost == 0 {
-                self.tally_of(&loaded, rule).note_check();
-            } else if check.has_lost_cost(counting, statuses.iter().any(|status| status.outcome.refuses())) {
-                self.tally_of(&loaded, rule).note_lost_cost(rule);
-            }
         }
         if loaded.is_tracking || LevelFilter::current() >= LevelFilter::DEBUG {
             self.observe(domain, descriptors, hits, &rules, &statuses);
         }
         self.conclude(&loaded, &rules, statuses, fault)
+    }
+
+    /// Counts a decided check in the metrics of its rule, and warns of a lost cost.
+    fn tally_check(&self, loaded: &Loaded, rule: Option<&Rule>, check: &Check<'_>, counting: Counting) {
+        let tally = self.tally_of(loaded, rule);
+        if check.is_refund {
+            tally.series.count_refund(check.counted);
+        } else if check.cost == 0 {
+            tally.note_check();
+        } else {
+            tally.series.count_charge(check.counted);
+            if self.is_near_limit(check) {
+                tally.series.count_near_limit();
+            }
+            if check.cost != 1 && check.has_lost_cost(counting) {
+                tally.note_lost_cost(rule);
+            }
+        }
     }
 
     fn exactness_of(&self, rule: Option<&Rule>) -> Exactness {
@@ -262,7 +290,7 @@ impl Decider {
         let Some(Decision { allowed: true, limit, remaining, .. }) = check.decision else { return false };
         // A limit has 32 bits, so the products fit.
         let threshold = limit * u64::from(self.settings.near_limit_millionths);
-        limit.saturating_sub(remaining) * u64::from(MILLION) > threshold && check.cost != 0 && !check.is_refund
+        limit.saturating_sub(remaining) * u64::from(MILLION) > threshold
     }
 
     /// Logs and tracks the descriptors of a request.
@@ -275,12 +303,19 @@ impl Decider {
         rules: &[Option<&Rule>],
         statuses: &[Status],
     ) {
-        for ((descriptor, rule), status) in descriptors.iter().zip(rules).zip(statuses) {
+        let mut rules = rules.iter();
+        for (descriptor, statuses) in descriptors.iter().zip(statuses.chunk_by(Status::has_same_descriptor)) {
             let cost = descriptor.cost(hits);
-            let outcome = self.outcome_of(status);
-            debug_log::decided(domain, descriptor, cost, *rule, status, outcome);
-            if self.tracks(*rule) && !descriptor.is_negative_hits && !descriptor.entries.is_empty() {
-                self.top.note(domain, descriptor, cost, outcome.refuses() || outcome == Outcome::Shadowed);
+            let mut is_tracked = false;
+            let mut is_over = false;
+            for (status, rule) in statuses.iter().zip(&mut rules) {
+                let outcome = self.outcome_of(status);
+                debug_log::decided(domain, descriptor, cost, *rule, status, outcome);
+                is_tracked |= self.tracks(*rule);
+                is_over |= outcome.refuses() || outcome == Outcome::Shadowed;
+            }
+            if is_tracked && !descriptor.is_negative_hits && !descriptor.entries.is_empty() {
+                self.top.note(domain, descriptor, cost, is_over);
             }
         }
     }
@@ -394,20 +429,9 @@ impl Decider {
     pub fn repeat_warnings(&self) {
         self.tally.repeat_warnings();
     }
-
-    fn ban_of(&self, key: &[u8]) -> Option<Decision> {
-        self.bans.ban_left(key).map(|left| Decision::refuse(1, 0, left, Some(left)).because(Reason::Banned))
-    }
 }
 
-/// Returns the rule of each descriptor, unless it has a limit inside, or the rule of another one replaces it.
-fn find_rules<'a>(level: &'a Level, descriptors: &[Descriptor]) -> SmallVec<[Option<&'a Rule>; FEW]> {
-    let found: SmallVec<[_; FEW]> = descriptors.iter().map(|descriptor| rule_of(level, descriptor)).collect();
-    let is_replaced = |name: &str| found.iter().flatten().flat_map(|rule| &rule.replaces).any(|other| other == name);
-    let applies = |rule: &&Rule| rule.limit.is_none() || !rule.name.as_deref().is_some_and(is_replaced);
-    found.iter().map(|rule| rule.filter(applies)).collect()
-}
-
-fn rule_of<'a>(level: &'a Level, descriptor: &Descriptor) -> Option<&'a Rule> {
-    level.find(&descriptor.entries).filter(|_| descriptor.limit.is_none())
+/// Returns the decision on a descriptor whose ban has this time left.
+fn banned(left: Duration) -> Decision {
+    Decision::refuse(1, 0, left, Some(left)).because(Reason::Banned)
 }

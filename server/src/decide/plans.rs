@@ -25,7 +25,7 @@ use peerlimit::{Exact, Limiter, OnTimeout, Quota, Rules, Scope};
 
 use crate::{
     FastMap,
-    limit::{Limit, ScopeName, Unit},
+    limit::{Limit, ScopeKey, Unit},
     rules::{Exactness, MAX_PLANS},
 };
 
@@ -75,9 +75,6 @@ impl Plan {
 /// Limits inside descriptors, and whether a request has had each since the last expiry. The flag is only a hint, so
 /// `Relaxed` is enough.
 type Overrides = RwLock<HashMap<Limit, (Arc<Plan>, AtomicBool)>>;
-
-/// What selects the scope of a limit: whether it is a token bucket, its unit, and its `scope`.
-type ScopeKey = (bool, Unit, Option<ScopeName>);
 
 #[derive(Debug)]
 pub(super) struct Plans {
@@ -258,7 +255,7 @@ impl Plans {
     }
 
     fn scope(&self, limit: Limit) -> anyhow::Result<(Scope, Exact)> {
-        let key = (limit.burst.is_some(), limit.unit, limit.scope);
+        let key = limit.scope_key();
         if let Some(handles) = self.scopes.read().get(&key) {
             return Ok(handles.clone());
         }

@@ -43,7 +43,7 @@ pub(super) fn are_all_spent<'a>(checks: &[Check<'a>], is_over: impl Fn(&Check<'a
 pub(super) fn conclude(checks: &[Check<'_>], statuses: &mut [Status]) {
     let is_refused = are_all_spent(checks, Check::is_over);
     for check in checks.iter().filter(|check| check.group.is_some() && check.is_over()) {
-        let status = &mut statuses[check.position];
+        let status = &mut statuses[check.index];
         status.quota_group = check.group;
         status.outcome = if is_refused { Outcome::Refused } else { Outcome::QuotaSpent };
     }

@@ -20,6 +20,10 @@ use super::Outcome;
 
 const DESCRIPTORS: &str = "peerlimit_server_descriptors_total";
 const NEAR_LIMIT: &str = "peerlimit_server_near_limit_total";
+const COST: &str = "peerlimit_server_cost_total";
+
+/// The most that one descriptor adds to [`COST`]. No limit is larger, and a cost of 64 bits would wrap the counter.
+const MAX_COST: u64 = u32::MAX as u64;
 
 /// The counters of all rules with the same labels. Only the labels are compared and hashed.
 ///
@@ -30,6 +34,8 @@ pub(super) struct Series {
     rule: Arc<str>,
     outcomes: [AtomicU64; Outcome::ALL.len()],
     near_limit: AtomicU64,
+    charged: AtomicU64,
+    refunded: AtomicU64,
 }
 
 impl Series {
@@ -43,12 +49,22 @@ impl Series {
         self.near_limit.fetch_add(1, Relaxed);
     }
 
-    /// Appends the line of a counter, unless that is 0: files may have many idle rules.
-    fn write(&self, text: &mut String, name: &str, outcome: Option<Outcome>, counter: &AtomicU64) {
+    /// Counts the permits that a descriptor has added to its count.
+    pub(super) fn count_charge(&self, permits: u64) {
+        self.charged.fetch_add(permits.min(MAX_COST), Relaxed);
+    }
+
+    /// Counts the permits that a descriptor has refunded.
+    pub(super) fn count_refund(&self, permits: u64) {
+        self.refunded.fetch_add(permits.min(MAX_COST), Relaxed);
+    }
+
+    /// Appends the line of a counter, unless that is 0: files may have many idle rules. `label` is a third label.
+    fn write(&self, text: &mut String, name: &str, label: Option<(&str, &str)>, counter: &AtomicU64) {
         let count @ 1.. = counter.load(Relaxed) else { return };
         let [domain, rule] = [&self.domain, &self.rule].map(|label| sanitize_label_value(label));
-        let outcome = outcome.map(|it| format!(",outcome=\"{}\"", it.label())).unwrap_or_default();
-        let _infallible = writeln!(text, "{name}{{domain=\"{domain}\",rule=\"{rule}\"{outcome}}} {count}");
+        let label = label.map(|(key, value)| format!(",{key}=\"{value}\"")).unwrap_or_default();
+        let _infallible = writeln!(text, "{name}{{domain=\"{domain}\",rule=\"{rule}\"{label}}} {count}");
     }
 }
 
@@ -87,12 +103,17 @@ impl AllSeries {
         write_head(text, DESCRIPTORS, "Descriptors in requests, by rule and outcome");
         for series in all() {
             for outcome in Outcome::ALL {
-                series.write(text, DESCRIPTORS, Some(outcome), &series.outcomes[outcome as usize]);
+                series.write(text, DESCRIPTORS, Some(("outcome", outcome.label())), &series.outcomes[outcome as usize]);
             }
         }
         write_head(text, NEAR_LIMIT, "Descriptors that were within their limit but near it, by rule");
         for series in all() {
             series.write(text, NEAR_LIMIT, None, &series.near_limit);
+        }
+        write_head(text, COST, "Permits that were charged or refunded, by rule");
+        for series in all() {
+            series.write(text, COST, Some(("kind", "charged")), &series.charged);
+            series.write(text, COST, Some(("kind", "refunded")), &series.refunded);
         }
     }
 }

@@ -20,14 +20,30 @@ const REQUESTS: &str = "peerlimit_server_requests_total";
 #[derive(Debug, Default)]
 pub(super) struct RuleTally {
     pub(super) series: Arc<Series>,
-    /// Whether a descriptor had a cost of 0. Both flags only control the log, so `Relaxed` is enough.
+    /// Whether a descriptor had a cost of 0. The flags only control the log, so `Relaxed` is enough.
     has_checks: AtomicBool,
-    has_warned: AtomicBool,
+    has_warned_of_cost: AtomicBool,
+    has_warned_of_length: AtomicBool,
 }
 
 impl RuleTally {
     pub(super) fn new(series: Arc<Series>) -> Self {
-        Self { series, has_checks: AtomicBool::new(false), has_warned: AtomicBool::new(false) }
+        Self { series, ..Self::default() }
+    }
+
+    /// Warns once that a descriptor has missed the rule because of an entry with this `key`. Values may be secrets.
+    #[cold]
+    pub(super) fn note_entry_too_many(&self, rule: &Rule, key: &[u8]) {
+        if !self.has_warned_of_length.swap(true, Relaxed) {
+            tracing::warn!(
+                domain = ?rule.domain,
+                rule = ?rule.keys,
+                at = %rule.place,
+                key = %quoted(&String::from_utf8_lossy(key)),
+                "a descriptor has more entries than its rule; not limiting it; remove the entry with this key in the \
+                 proxy, or add a nested item for the key"
+            );
+        }
     }
 
     /// Notes a descriptor with a cost of 0.
@@ -38,7 +54,7 @@ impl RuleTally {
     /// Notes a cost that was not charged in full, and warns once if the rule also gets checks without a cost. A proxy
     /// that reports costs after the response sends such traffic.
     pub(super) fn note_lost_cost(&self, rule: Option<&Rule>) {
-        if self.has_checks.load(Relaxed) && !self.has_warned.swap(true, Relaxed) {
+        if self.has_checks.load(Relaxed) && !self.has_warned_of_cost.swap(true, Relaxed) {
             let (domain, rule) = rule.map(|rule| (&*rule.domain, &*rule.path)).unwrap_or_default();
             tracing::warn!(
                 ?domain,

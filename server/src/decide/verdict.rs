@@ -1,6 +1,6 @@
 //! The result of a decision on a list of descriptors.
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{cmp::Reverse, fmt::Display, sync::Arc, time::Duration};
 
 use peerlimit::Decision;
 
@@ -13,11 +13,21 @@ use super::MAX_OVERRIDES;
 pub struct Verdict {
     /// Whether the request may pass. In global shadow mode it always may, whatever the statuses are.
     pub allowed: bool,
-    /// One status for each descriptor, up to the most that a request may have.
+    /// One status for each descriptor, up to the most that a request may have. A descriptor with several limits has
+    /// one status for each limit, the shortest period first.
     pub statuses: Vec<Status>,
 }
 
 impl Verdict {
+    /// Returns one status for each descriptor. Of several limits, it chooses the refusal with the longest wait, or else
+    /// the limit with the fewest permits left.
+    pub fn strictest(&self) -> impl Iterator<Item = &Status> {
+        self.statuses.chunk_by(Status::has_same_descriptor).filter_map(|statuses| match statuses {
+            [only] => Some(only),
+            several => several.iter().min_by_key(|status| status.leeway()),
+        })
+    }
+
     /// Returns the time until a refused request can pass, or `None` if it never can.
     pub fn retry_after(&self) -> Option<Duration> {
         let refusals = || self.statuses.iter().filter(|status| status.outcome.refuses());
@@ -32,9 +42,11 @@ impl Verdict {
     }
 }
 
-/// The decision on one descriptor.
+/// The decision on one descriptor, under one of its limits if it has any.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
+    /// The descriptor's position in the request.
+    pub position: usize,
     /// What the descriptor means for the request.
     pub outcome: Outcome,
     /// The limit that applies.
@@ -57,6 +69,16 @@ impl Status {
         let decision = self.decision?;
         let earlier = if decision.allowed { decision.first_return() } else { decision.retry_after };
         Some(earlier.unwrap_or(decision.reset_after))
+    }
+
+    pub(super) fn has_same_descriptor(&self, other: &Self) -> bool {
+        self.position == other.position
+    }
+
+    /// Returns a key that is lower for a stricter limit. The wait is the one that the client gets to see.
+    fn leeway(&self) -> impl Ord + use<> {
+        let left = self.decision.filter(|decision| decision.allowed).map(|decision| decision.remaining);
+        (left, Reverse(self.until_reset()))
     }
 }
 

@@ -8,12 +8,13 @@ use parking_lot::RwLock;
 use peerlimit::{Decision, Policy, Refill, http::HeaderStyle};
 use smallvec::SmallVec;
 
-use crate::decide::{Outcome, Status, Verdict};
+use crate::{
+    decide::{Outcome, Status, Verdict},
+    rules::MAX_TITLE,
+};
 
 /// The most names of rules that responses can have in the life of a process. Further rules appear as `"default"`.
 const MAX_NAMES: usize = 4_096;
-/// The library cuts names after this many characters.
-const MAX_NAME_LEN: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Fields {
@@ -37,7 +38,7 @@ impl Fields {
         }
     }
 
-    /// Returns the state of a descriptor's limit. Clients would slow down for a limit in shadow mode, so it has none.
+    /// Returns the state of a limit. Clients would slow down for a limit in shadow mode, so it has none.
     fn limit(&self, status: &Status) -> Option<(Decision, Policy)> {
         let limit = status.limit.filter(|_| !status.is_shadow && status.outcome != Outcome::Banned)?;
         let name = self.name(status.name.as_deref()?);
@@ -46,7 +47,7 @@ impl Fields {
     }
 
     fn name(&self, name: &str) -> &'static str {
-        let name = name.char_indices().nth(MAX_NAME_LEN).map_or(name, |(end, _)| &name[..end]);
+        let name = name.char_indices().nth(MAX_TITLE).map_or(name, |(end, _)| &name[..end]);
         if let Some(known) = self.names.read().get(name) {
             return known;
         }

@@ -203,7 +203,7 @@ fn warn_of_mismatches(mapping: &str, parts: &[Part], top: &Level) {
             let others = misspelt.count();
             tracing::warn!(?mapping, %value, others, "rule never applies; write its value in the normal form");
         }
-        has_rule = items.iter().any(|(_, node)| node.rule.is_some());
+        has_rule = items.iter().any(|(_, node)| !node.rules.is_empty());
         levels = items.iter().map(|(_, node)| &node.next).collect();
     }
     if !has_rule {

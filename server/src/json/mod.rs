@@ -55,8 +55,8 @@ pub(crate) async fn call(service: &Service, request: http::Request<Incoming>) ->
         Err(error @ RequestError::Internal(_)) => return failure(&error),
         Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
     };
-    let banned = verdict.statuses.iter().enumerate().filter(|(_, status)| status.outcome == Outcome::Banned);
-    let banned: Vec<_> = banned.map(|(position, _)| position).collect();
+    let banned = verdict.strictest().filter(|status| status.outcome == Outcome::Banned);
+    let banned: Vec<_> = banned.map(|status| status.position).collect();
     let mut response = match answer::encode(&service.response(&verdict), &banned) {
         Ok(body) => Response::new(Bytes::from(body).into()),
         Err(error) => return failure(&error),

@@ -16,7 +16,11 @@ const MAX_LISTED: usize = 10;
 pub(crate) struct Explanation {
     /// The item that each entry selects, up to the first entry that selects none.
     pub(crate) items: Vec<Item>,
+    /// If the item has several limits, the one with the longest period.
     pub(crate) rule: Option<RuleInfo>,
+    /// The item's other limits, the longest period first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) other_rules: Vec<RuleInfo>,
     /// Why no rule applies.
     pub(crate) no_rule: Option<String>,
 }
@@ -59,18 +63,20 @@ impl RuleSet {
             passed_over = general_rule(level, &entries[depth..], value, node).or(passed_over);
             (level, last) = (&node.next, Some(node));
         }
-        if let Some(rule) = top.find(entries) {
-            let path = rule.path.to_string();
-            let file = rule.place.file.to_string();
-            let line = rule.place.line;
-            let rule = RuleInfo { path, file, line, description: self.describe(rule) };
-            return Explanation { items, rule: Some(rule), no_rule: None };
+        let mut rules = top.find(entries).iter().rev().map(|rule| self.info(rule));
+        if let Some(rule) = rules.next() {
+            return Explanation { items, rule: Some(rule), other_rules: rules.collect(), no_rule: None };
         }
         let mut cause = dead_end(level, last, entries.get(items.len()));
         if let Some(Rule { path, place, .. }) = passed_over {
             cause += &format!("; the rule {path:?} at {place} does not apply, because a more specific item matches");
         }
-        Explanation { items, rule: None, no_rule: Some(cause) }
+        Explanation { items, no_rule: Some(cause), ..Explanation::default() }
+    }
+
+    fn info(&self, rule: &Rule) -> RuleInfo {
+        let file = rule.place.file.to_string();
+        RuleInfo { path: rule.path.to_string(), file, line: rule.place.line, description: self.describe(rule) }
     }
 
     /// Lists the rules with a limit for longer descriptors that start with `entries`, if there are any.
@@ -80,7 +86,7 @@ impl RuleSet {
         let mut paths = Vec::new();
         while let Some(level) = levels.pop() {
             for (_, node) in level.0.values().flat_map(Values::items) {
-                paths.extend(node.rule.iter().filter(|rule| rule.limit.is_some()).map(|rule| rule.path.as_bytes()));
+                paths.extend(node.rules.iter().filter(|rule| rule.limit.is_some()).map(|rule| rule.path.as_bytes()));
                 levels.push(&node.next);
             }
         }
@@ -92,7 +98,8 @@ impl RuleSet {
 fn general_rule<'a>(level: &'a Level, entries: &[Entry], value: Option<&[u8]>, item: &Node) -> Option<&'a Rule> {
     let (first, rest) = entries.split_first()?;
     let general = level.0.get(&first.key[..])?.without(value?, item)?;
-    if rest.is_empty() { general.rule.as_ref().map(Arc::as_ref) } else { general.next.find(rest) }
+    let rules = if rest.is_empty() { &general.rules } else { general.next.find(rest) };
+    rules.last().map(Arc::as_ref)
 }
 
 /// Says why the search ends without a rule in `level`, which is nested in `last`. `next` selects no item there.

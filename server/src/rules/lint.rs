@@ -45,10 +45,10 @@ impl Lint<'_> {
             let label = value.map_or_else(|| key.to_vec(), |value| [key, &b"="[..], value].concat());
             let path = abbreviated(&format!("{parents}{}", String::from_utf8_lossy(&label)), MAX_PATH);
             let mut warn = |cause: String| self.warnings.push(format!("{}: rule {path:?}: {cause}", node.place));
-            if let Some(rule) = &node.rule
-                && let Some(name) = rule.replaces.iter().find(|name| !self.names.contains(&(&rule.domain, name)))
-            {
-                warn(format!("`replaces` has {}, but no rule of the domain has that `name`", quoted(name)));
+            for rule in &node.rules {
+                if let Some(name) = rule.replaces.iter().find(|name| !self.names.contains(&(&rule.domain, name))) {
+                    warn(format!("`replaces` has {}, but no rule of the domain has that `name`", quoted(name)));
+                }
             }
             let general = siblings.zip(value).and_then(|(siblings, value)| siblings.without(value, node));
             if let Some(lost) = general.and_then(|general| hidden_rule(general, node)) {
@@ -65,8 +65,8 @@ impl Lint<'_> {
 /// Returns the first limit of a general item that has no counterpart in a more specific one.
 fn hidden_rule<'a>(general: &'a Node, specific: &Node) -> Option<&'a Rule> {
     // An item with nothing but a value is the usual way to exempt it.
-    let is_only_nested = specific.rule.is_none() && !specific.next.0.is_empty();
-    limit_of(general).filter(|_| is_only_nested).or_else(|| lacking(&general.next, Some(&specific.next)))
+    let is_only_nested = specific.rules.is_empty() && !specific.next.0.is_empty();
+    general.longest_limit().filter(|_| is_only_nested).or_else(|| lacking(&general.next, Some(&specific.next)))
 }
 
 /// Returns the first limit in or below `general` for which `specific` has no item.
@@ -75,11 +75,9 @@ fn lacking<'a>(general: &'a Level, specific: Option<&Level>) -> Option<&'a Rule>
     let lost = items.filter_map(|(key, (value, node))| {
         let find = |values: &'_ Values| value.map_or(values.any.clone(), |value| values.find(value).cloned());
         let own = specific.and_then(|level| find(level.0.get(key)?));
-        limit_of(node).filter(|_| own.is_none()).or_else(|| lacking(&node.next, own.as_ref().map(|own| &own.next)))
+        node.longest_limit()
+            .filter(|_| own.is_none())
+            .or_else(|| lacking(&node.next, own.as_ref().map(|own| &own.next)))
     });
     lost.min_by_key(|rule| rule.index)
-}
-
-fn limit_of(node: &Node) -> Option<&Rule> {
-    node.rule.as_deref().filter(|rule| rule.limit.is_some())
 }

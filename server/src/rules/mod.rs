@@ -1,12 +1,13 @@
 //! Rule files in the format of envoyproxy/ratelimit, and the search for a descriptor's rule.
 //!
 //! `files` reads the files, `yaml` turns each into a tree of text, and `parse` turns the trees into a [`RuleSet`].
-//! `lint` adds warnings, and `explain` says why a descriptor has its rule.
+//! `lists` checks the items with several limits, `lint` adds warnings, and `explain` says why a descriptor has its rule.
 
 mod explain;
 mod fields;
 mod files;
 mod lint;
+mod lists;
 mod parse;
 mod ranges;
 mod routes;
@@ -17,7 +18,7 @@ use std::{fmt, sync::Arc};
 
 use crate::{FastMap, limit::Limit, proto::Entry};
 
-pub(crate) use explain::Explanation;
+pub(crate) use explain::{Explanation, RuleInfo};
 pub use files::Files;
 pub(crate) use ranges::parse_range;
 
@@ -30,6 +31,8 @@ pub const MAX_PLANS: usize = 750;
 const MAX_MESSAGES: usize = 100;
 /// The longest path of a rule in messages and metrics, in characters.
 const MAX_PATH: usize = 200;
+/// The library cuts the name of a limit in header fields after this many characters.
+pub(crate) const MAX_TITLE: usize = 64;
 
 /// Settings that change the meaning of rule files.
 #[derive(Clone, Copy, Debug, Default)]
@@ -75,7 +78,7 @@ pub struct LoadError(Vec<String>);
 
 /// A line of a file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+pub(crate) struct Place {
     file: Arc<str>,
     line: usize,
 }
@@ -90,11 +93,13 @@ impl fmt::Display for Place {
 #[derive(Debug, Default)]
 pub struct RuleSet {
     domains: FastMap<String, Level>,
-    /// All rules, in the order of the files.
+    /// All rules, in the order of their items in the files.
     rules: Vec<Arc<Rule>>,
     /// The different limits of the rules.
     limits: Vec<Limit>,
     warnings: Vec<String>,
+    /// The first item whose `rate_limit` is a list.
+    first_list: Option<Place>,
     /// The [`Files::fingerprint`] of the files.
     pub(crate) fingerprint: u64,
 }
@@ -117,24 +122,40 @@ struct Values {
 /// An item in a list of `descriptors`.
 #[derive(Debug)]
 pub struct Node {
-    /// Applies to descriptors that end here.
-    pub rule: Option<Arc<Rule>>,
+    /// One rule for each limit, the shortest period first. They apply to descriptors that end here.
+    ///
+    /// If there are several, all have a limit, and no two have the same scope in the library.
+    pub rules: Box<[Arc<Rule>]>,
     /// The nested `descriptors`.
     pub next: Level,
     place: Place,
 }
 
-/// A `rate_limit` in a file.
+/// The end of the search for a descriptor's item.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Search<'a> {
+    /// The last entry selects this item.
+    Found(&'a Node),
+    /// The first `length` entries select `item`, which has no nested item with the key of the next entry.
+    TooLong { item: &'a Node, length: usize },
+    /// No item has the first key, or an entry's key has items only for other values.
+    NotFound,
+}
+
+/// A `rate_limit` in a file, or one limit in its list.
 #[derive(Debug)]
 pub struct Rule {
     /// The position in [`RuleSet::rules`].
     pub(crate) index: usize,
     pub(crate) domain: Arc<str>,
-    /// The keys and values that lead to the rule, such as `plan=free,user`. A long path is cut.
+    /// The keys and values that lead to the rule, such as `plan=free,user`. A long path is cut. If the item has
+    /// several limits, a suffix such as `@day` follows.
     pub(crate) path: Arc<str>,
     /// The path without its values, such as `plan,user`.
-    keys: Arc<str>,
+    pub(crate) keys: Arc<str>,
     pub(crate) name: Option<Arc<str>>,
+    /// What clients see: the name, or else the path. A suffix ends within [`MAX_TITLE`] characters.
+    pub(crate) title: Arc<str>,
     pub(crate) replaces: Vec<String>,
     /// A position in [`RuleSet::limits`], or `None` if the rule is `unlimited`.
     pub(crate) limit: Option<usize>,
@@ -149,7 +170,7 @@ pub struct Rule {
     /// The levels with `share_threshold` on the way to the rule, and their wildcards or ranges.
     pub(crate) shared: Vec<(usize, Arc<str>)>,
     /// The start of the rule's item.
-    place: Place,
+    pub(crate) place: Place,
 }
 
 impl Rule {
@@ -176,6 +197,12 @@ impl RuleSet {
         let has_exact = dialect.exact || self.rules.iter().any(|rule| rule.exactness != Exactness::Ordinary);
         (dialect.mostly_local && !has_exact)
             .then_some("--mostly-local has no effect, because no rule is exact; add --exact")
+    }
+
+    /// Returns an error if the rules cannot all be in quota mode.
+    pub(crate) fn check_quota_mode(&self) -> Result<(), LoadError> {
+        let Some(place) = &self.first_list else { return Ok(()) };
+        Err(LoadError(vec![format!("{place}: a list in `rate_limit` cannot be combined with --quota-mode")]))
     }
 
     pub(crate) fn domain_names(&self) -> impl Iterator<Item = &str> {
@@ -229,11 +256,27 @@ impl fmt::Display for RuleSet {
 }
 
 impl Level {
-    /// Returns the rule at the descriptor's depth. Each entry takes the most specific item, without backtracking.
-    pub fn find(&self, entries: &[Entry]) -> Option<&Rule> {
-        let (last, parents) = entries.split_last()?;
-        let level = parents.iter().try_fold(self, |level, entry| Some(&level.step(entry)?.next))?;
-        level.step(last)?.rule.as_deref()
+    /// Returns the [rules](Node::rules) at the descriptor's depth.
+    pub fn find(&self, entries: &[Entry]) -> &[Arc<Rule>] {
+        match self.search(entries) {
+            Search::Found(item) => &item.rules,
+            Search::TooLong { .. } | Search::NotFound => &[],
+        }
+    }
+
+    /// Searches for a descriptor's item. Each entry takes the most specific item, without backtracking.
+    pub(crate) fn search(&self, entries: &[Entry]) -> Search<'_> {
+        let mut level = self;
+        let mut last = None;
+        for (length, entry) in entries.iter().enumerate() {
+            let Some(values) = level.0.get(&entry.key[..]) else {
+                return last.map_or(Search::NotFound, |item| Search::TooLong { item, length });
+            };
+            let Some(item) = values.find(&entry.value) else { return Search::NotFound };
+            level = &item.next;
+            last = Some(&**item);
+        }
+        last.map_or(Search::NotFound, Search::Found)
     }
 
     /// Returns all items with this key, each with its value if it has one.
@@ -247,6 +290,13 @@ impl Level {
 
     fn step(&self, entry: &Entry) -> Option<&Node> {
         self.0.get(&entry.key[..])?.find(&entry.value).map(|node| &**node)
+    }
+}
+
+impl Node {
+    /// Returns the rule with the longest period, unless the item has no limit.
+    pub(crate) fn longest_limit(&self) -> Option<&Rule> {
+        self.rules.last().map(Arc::as_ref).filter(|rule| rule.limit.is_some())
     }
 }
 

@@ -4,6 +4,7 @@ use std::{
     collections::{HashMap, HashSet},
     mem,
     net::IpAddr,
+    rc::Rc,
     sync::Arc,
 };
 
@@ -18,9 +19,11 @@ use crate::{
 use super::{
     Dialect, Exactness, Level, LoadError, MAX_MESSAGES, MAX_PATH, MAX_PLANS, Node, Place, Rule, RuleSet, Values,
     fields::{FILE_FIELDS, Fields, ITEM_FIELDS, LIMIT_FIELDS},
-    lint, matches, parse_range,
+    lint,
+    lists::List,
+    matches, parse_range,
     routes::intended_wildcard,
-    yaml::{self, Fault},
+    yaml::{self, Fault, fault},
 };
 
 /// The most items in all lists of `descriptors`.
@@ -113,11 +116,10 @@ impl Parser {
         }
     }
 
-    /// Names the rule without the values of its parents, which may be the tokens of clients.
-    fn warn_of_empty_value(&mut self, place: &Place) {
-        let cause = "`value` is empty, so the limit of 0 applies to all values; fill it in, or remove the field";
+    /// Names the rule without its values, which may be the tokens of clients.
+    fn warn_without_values(&mut self, Fault { line, cause }: Fault) {
         if self.set.warnings.len() < MAX_MESSAGES {
-            self.set.warnings.push(format!("{place}: rule {:?}: {cause}", self.joined(|step| &step.key)));
+            self.set.warnings.push(format!("{}:{line}: rule {:?}: {cause}", self.file, self.joined(|step| &step.key)));
         }
     }
 
@@ -198,12 +200,13 @@ impl Parser {
             is_shadow: self.mode(&fields, "shadow_mode"),
             is_quota: self.mode(&fields, "quota_mode"),
         };
-        let rule = fields.get("rate_limit").map(|limit| self.rule(limit, modes, place.clone())).transpose();
-        let mut node = Node { rule: self.report(rule).flatten(), next: Level::default(), place };
-        let limit = node.rule.as_ref().and_then(|rule| rule.limit);
+        let rules = self.rules(&fields, modes, &place);
+        let mut node = Node { rules: self.report(rules).unwrap_or_default(), next: Level::default(), place };
+        let refuses_all = node.rules.iter().filter_map(|rule| rule.limit).any(|at| self.set.limits[at].count == 0);
         // Generators write an empty `value` for each general rule, so only a limit of 0 is suspect.
-        if value.is_none() && fields.names("value") && limit.is_some_and(|limit| self.set.limits[limit].count == 0) {
-            self.warn_of_empty_value(&node.place);
+        if value.is_none() && fields.names("value") && refuses_all {
+            let cause = "`value` is empty, so the limit of 0 applies to all values; fill it in, or remove the field";
+            self.warn_without_values(fault(item.line, cause));
         }
         self.descriptors(&fields, &mut node.next);
         self.insert(&fields, (key, value), Arc::new(node), level.0.entry(key.as_bytes().into()).or_default())
@@ -264,13 +267,50 @@ impl Parser {
             None => values.any.replace(node).is_some(),
         };
         if is_duplicate {
-            return Err(fields.fault("key", "duplicate: an earlier item at this level has the same key and value"));
+            let cause = "duplicate: an earlier item at this level has the same key and value; for several limits, \
+                         give one item a list, as in `rate_limit: [{ unit: second, requests_per_unit: 10 }, \
+                         { unit: day, requests_per_unit: 1000 }]`";
+            return Err(fields.fault("key", cause));
         }
         Ok(())
     }
 
-    fn rule(&mut self, node: &yaml::Node, modes: Modes, place: Place) -> Result<Arc<Rule>, Fault> {
-        let fields = Fields::of(node, "`rate_limit`")?;
+    /// Adds the rules of an item's `rate_limit`, and returns them.
+    fn rules(&mut self, item: &Fields<'_>, modes: Modes, place: &Place) -> Result<Box<[Arc<Rule>]>, Fault> {
+        let rules = match item.get("rate_limit") {
+            None => Vec::new(),
+            Some(yaml::Node { value: yaml::Value::List(limits), .. }) => self.list(item, limits, modes, place)?,
+            Some(limit) => vec![self.rule(&Fields::of(limit, "`rate_limit`")?, modes, place)?],
+        };
+        let first = self.set.rules.len();
+        self.set.rules.extend((first..).zip(rules).map(|(index, rule)| Arc::new(Rule { index, ..rule })));
+        Ok(self.set.rules[first..].into())
+    }
+
+    fn list(
+        &mut self,
+        item: &Fields<'_>,
+        limits: &[Rc<yaml::Node>],
+        modes: Modes,
+        place: &Place,
+    ) -> Result<Vec<Rule>, Fault> {
+        if modes.is_quota {
+            return Err(item.fault("quota_mode", "a list in `rate_limit` cannot be combined with `quota_mode`"));
+        }
+        let mut list = List::new(limits.len()).map_err(|cause| item.fault("rate_limit", cause))?;
+        for limit in limits {
+            let rule = self.rule(&Fields::of(limit, "an item of `rate_limit`")?, modes, place)?;
+            list.push(rule, &self.set.limits).map_err(|cause| fault(limit.line, cause))?;
+        }
+        if let Some(cause) = list.long_wait() {
+            self.warn_without_values(item.fault("rate_limit", cause));
+        }
+        self.set.first_list.get_or_insert_with(|| place.clone());
+        Ok(list.into_rules())
+    }
+
+    /// Returns a rule that has no index yet.
+    fn rule(&mut self, fields: &Fields<'_>, modes: Modes, place: &Place) -> Result<Rule, Fault> {
         fields.allow(LIMIT_FIELDS)?;
         let name = fields.text("name")?;
         let mut replaces = Vec::new();
@@ -294,16 +334,19 @@ impl Parser {
             }
             None
         } else {
-            Some(self.limit(&fields)?)
+            Some(self.limit(fields)?)
         };
-        let exactness = self.exactness(&fields)?;
+        let exactness = self.exactness(fields)?;
         let shared = self.stack.iter().enumerate().filter_map(|(depth, step)| Some((depth, step.shared.clone()?)));
-        let rule = Arc::new(Rule {
-            index: self.set.rules.len(),
+        let name = name.map(Arc::<str>::from);
+        let path = Arc::<str>::from(self.path());
+        Ok(Rule {
+            index: 0,
             domain: Arc::clone(&self.domain),
-            path: self.path().into(),
+            title: Arc::clone(name.as_ref().unwrap_or(&path)),
+            path,
             keys: self.joined(|step| &step.key).into(),
-            name: name.map(Arc::from),
+            name,
             replaces,
             limit,
             is_shadow: modes.is_shadow,
@@ -312,10 +355,8 @@ impl Parser {
             exactness: if limit.is_some() { exactness } else { Exactness::Ordinary },
             allows_debt: fields.flag("debt")? == Some(true) && limit.is_some(),
             shared: shared.collect(),
-            place,
-        });
-        self.set.rules.push(Arc::clone(&rule));
-        Ok(rule)
+            place: place.clone(),
+        })
     }
 
     fn exactness(&self, fields: &Fields<'_>) -> Result<Exactness, Fault> {
@@ -343,6 +384,10 @@ impl Parser {
         let count = fields.number("requests_per_unit")?;
         let count = count.ok_or_else(|| fields.fault("unit", "`requests_per_unit` is missing; 0 refuses all"))?;
         let units = fields.number("unit_multiplier")?.unwrap_or(1);
+        if units == 0 {
+            let cause = "`unit_multiplier` is 0, which counts as 1; write the number of units, or remove the field";
+            self.warn_without_values(fields.fault("unit_multiplier", cause));
+        }
         let mut limit = Limit::new(count, unit, units, self.dialect.token_buckets);
         limit.burst = fields.number("burst")?.filter(|_| count != 0).or(limit.burst);
         let mut limit = super::windows::apply(limit, fields)?;

@@ -89,7 +89,7 @@ def defaults(api, image):
     upgrade_keeps_the_secret(namespace, {})
     assert open_ports(namespace) == {7946, 8081, 6070}
     # 256 + 80 + 4 threads + 8 for the files + (5,000 * 5.5 KiB + 500 * 256 KiB + 256 * 136 KiB).
-    assert memory(namespace) == "534Mi"
+    assert memory(namespace) == "537Mi"
 
     namespace.put("ConfigMap", f"{RELEASE}-rules", {"web.yaml": RULES})
     pods, dns = kubelet.start(namespace, image)
@@ -198,7 +198,7 @@ def everything(api, image):
     assert open_ports(namespace) == {7946, 8080, 8081, 8082, 6070}
     admins = {"from": EVERYTHING["networkPolicy"]["admins"], "ports": [{"port": 8082, "protocol": "TCP"}]}
     assert admins in namespace.objects()["NetworkPolicy", RELEASE]["spec"]["ingress"]
-    # 64 + 80 + 2 threads + 8 for the files + 100 + (256 * 5.5 KiB + 16 * 384 KiB + 128 * 136 KiB).
+    # 64 + 80 + 2 threads + 8 for the files + 100 + (256 * 6 KiB + 16 * 384 KiB + 128 * 136 KiB).
     assert memory(namespace) == "279Mi"
 
     pods, dns = kubelet.start(namespace, image)

@@ -14,6 +14,7 @@ use super::{
 use crate::{
     curl::curl,
     grpc::{PREFACE, frame},
+    long_descriptors,
     support::{eventually, wait_for},
 };
 
@@ -117,6 +118,7 @@ fn costs_after_the_response_leave_a_debt() {
     eventually("the second cost", || ask("/").status == 429);
     // One permit returns in 86.4 s, and the debt is 200.
     assert!(ask("/").retry_after() > 100 * 86);
+    assert!(!site.server.log().contains(long_descriptors::WARNING));
 }
 
 #[test]

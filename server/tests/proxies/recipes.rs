@@ -6,7 +6,7 @@ use super::{
     daily,
     programs::Kind,
 };
-use crate::support::avoid_the_end_of;
+use crate::{curl::curl, long_descriptors, support::avoid_the_end_of};
 
 #[test]
 #[ignore = "needs nginx, caddy, traefik and envoy"]
@@ -26,7 +26,42 @@ fn a_login_with_a_form_allows_five_attempts() {
             assert_eq!(site.statuses("/login", &[]), [200], "{kind:?}");
             assert_eq!(site.statuses("/login", &["--data", "password=a"]), [status], "{kind:?}");
         }
+        assert!(!site.server.log().contains(long_descriptors::WARNING), "{kind:?}");
     }
+}
+
+/// Runs the page's list behind a proxy with our files. Its second becomes a sliding hour, which no test sees end.
+fn applies_a_list(kind: Kind) {
+    let rules = replaced(printed("list-rules.yaml"), "remote_address", kind.address_key());
+    let rules = replaced(&rules, "second, requests_per_unit: 10", "hour, window: sliding, requests_per_unit: 3");
+    // The list must not depend on the flag that the page recommends for Envoy.
+    let site = Site::start_with(kind, &rules, &["--stop-increment=false"], str::to_owned);
+    assert_eq!(site.statuses("/search", &[]), [200, 200, 200, 429, 429, 429]);
+    let refused = curl(site.proxy.address(), "/", &[]);
+    assert!(refused.retry_after() <= 2 * 3_600, "{refused:?}");
+    let client = if kind == Kind::Envoy {
+        assert_eq!(refused.field("x-ratelimit-limit"), Some("3, 3;w=3600"));
+        "masked_remote_address=127.0.0.1/32"
+    } else {
+        assert!(refused.field("ratelimit").unwrap().contains(r#", "remote_address@day";r=997;"#), "{refused:?}");
+        "remote_address=127.0.0.1"
+    };
+    assert_eq!(site.server.admin(&format!("/counts/web/{client}"))["usage"]["used"], 3);
+    site.server.command(&["reset", "web", client]);
+    assert_eq!(site.statuses("/", &[]), [200, 200, 200, 429]);
+    assert!(!site.server.log().contains(long_descriptors::WARNING));
+}
+
+#[test]
+#[ignore = "needs envoy"]
+fn envoy_applies_a_list() {
+    applies_a_list(Kind::Envoy);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn nginx_applies_a_list() {
+    applies_a_list(Kind::Nginx);
 }
 
 #[test]
@@ -36,6 +71,7 @@ fn exempt_files_spend_no_other_limit() {
     let site = Site::start(Kind::Nginx, &above(&rules, "- key: path", printed("assets-rule.yaml")), str::to_owned);
     assert_eq!((site.statuses("/static/a.css", &[]), site.statuses("/", &[])), ([200; 3], [200, 429]));
     assert_eq!(site.statuses("/static/../a", &[]), [400]);
+    assert!(!site.server.log().contains(long_descriptors::WARNING));
 }
 
 #[test]
