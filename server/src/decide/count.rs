@@ -117,12 +117,13 @@ async fn count_if_admitted(checks: &mut [Check<'_>], mut is_refused: bool) {
     let mut reservations = Vec::new();
     let mut reserved_at = Vec::new();
     if checks.iter().any(Check::reserves) {
-        checks.iter().filter(|check| check.is_open() && check.exact.is_none()).for_each(Check::apply_quota);
         // A request that this node can refuse needs no round trip, and no refund.
-        let is_over =
-            |check: &Check<'_>| check.is_over() || (check.is_open() && check.exact.is_none() && !check.peek().allowed);
-        is_refused |= checks.iter().filter(|check| check.group.is_none()).any(is_over);
-        is_refused |= quota_mode::are_all_spent(checks, is_over);
+        for check in checks.iter_mut().filter(|check| check.is_open() && check.exact.is_none()) {
+            check.apply_quota();
+            // The refusal is kept: a later peek may find a new permit, and the request would then pass uncounted.
+            check.decision = Some(check.peek()).filter(|decision| !decision.allowed);
+        }
+        is_refused |= checks.iter().any(Check::refuses) || quota_mode::are_all_spent(checks, Check::is_over);
         for at in order_of_reservations(checks) {
             if is_refused {
                 break;

@@ -2,11 +2,19 @@
 
 use std::time::Duration;
 
-use peerlimit_server::{decide::Counting, proto::Descriptor};
+use peerlimit::{Limiter, Quota};
+use peerlimit_server::{
+    decide::{Counting, Decider},
+    proto::Descriptor,
+};
 use proptest::{collection::vec, prelude::*, sample::select};
 
-use super::item;
-use crate::{decisions::Rig, support::descriptor};
+use super::{file, item, long};
+use crate::{
+    colleagues::{admits, load},
+    decisions::{Rig, SETTINGS},
+    support::descriptor,
+};
 
 const KINDS: [&str; 4] =
     ["", "window: fixed, unit_multiplier: 2,", "window: sliding, unit_multiplier: 10,", "unit_multiplier: 2,"];
@@ -117,4 +125,20 @@ async fn a_client_gets_its_whole_day_whether_or_not_it_waits() {
             }
         }
     }
+}
+
+/// The clock is real, so that the bucket can refill while a request is being decided.
+#[tokio::test]
+async fn a_bucket_that_refills_during_a_refusal_admits_nothing_uncounted() {
+    let bucket = "{unit: second, requests_per_unit: 5000, burst: 1}".to_owned();
+    let server = Decider::new(Limiter::local(Quota::per_second(1)), SETTINGS).unwrap();
+    load(&server, &file(&[item("key: k", &[bucket, long(1_000_000, "exact: true")])]));
+    let mut admitted = 0;
+    for counting in COUNTINGS {
+        for _ in 0..1_000 {
+            admitted += u64::from(admits(&server, "k=v", counting).await);
+        }
+    }
+    let year = server.count_of("d", &descriptor("k=v")).await.unwrap().unwrap();
+    assert_eq!(year.local_usage().used, admitted);
 }
