@@ -22,6 +22,7 @@ pub(super) struct Match<'a> {
 }
 
 impl<'a> Match<'a> {
+    #[inline]
     pub(super) fn new(domain: &str, descriptor: &Descriptor, rules: &'a [Arc<Rule>], bans: &Scope) -> Self {
         let own_key = key(domain, &descriptor.entries, &[]);
         let ban_left = if descriptor.is_negative_hits { None } else { bans.ban_left(&own_key) };
@@ -32,6 +33,7 @@ impl<'a> Match<'a> {
     }
 
     /// Returns the rules that no rule of the `request` replaces, or a single `None` if there are no such rules.
+    #[inline]
     pub(super) fn rules_in_force(&self, request: &[Self]) -> impl Iterator<Item = Option<&'a Rule>> {
         let replaced = || request.iter().flat_map(|other| other.rules).flat_map(|rule| &rule.replaces);
         let is_replaced = move |name: &str| replaced().any(|other| other == name);
@@ -48,6 +50,7 @@ pub(super) fn rules_of<'a>(level: &'a Level, descriptor: &Descriptor) -> &'a [Ar
 
 /// Like [`rules_of`], but warns if the descriptor misses a limit because it is too long. `tallies` are those of all
 /// rules.
+#[inline]
 pub(super) fn rules_in_request<'a>(
     level: &'a Level,
     descriptor: &Descriptor,
