@@ -527,6 +527,12 @@ impl Breaker {
         self.forgets_at = Timestamp::ZERO;
     }
 
+    /// Returns whether [`forget`](Self::forget) would let more requests reach the primary.
+    #[cfg(feature = "redis")]
+    pub(in crate::stores) fn remembers_outage(&self, now: Timestamp) -> bool {
+        matches!(self.phase, Phase::Open { .. } | Phase::HalfOpen { .. }) && now < self.forgets_at
+    }
+
     /// Returns when the last failure becomes too old to keep requests from the primary.
     fn end_of_memory(&self) -> Timestamp {
         self.failed_at.unwrap_or_default().saturating_add(self.cool_off() + Self::MEMORY)

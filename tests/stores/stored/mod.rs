@@ -11,6 +11,7 @@ mod handles;
 mod late_answers;
 mod lifetimes;
 mod losses;
+mod masters;
 pub mod model;
 mod moves;
 mod neighbours;

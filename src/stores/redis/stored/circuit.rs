@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::task::AbortHandle;
 
 use crate::{
     bucket::Timestamp,
@@ -28,6 +29,8 @@ pub(crate) struct Circuit {
 struct ClassState {
     breaker: Breaker,
     last_error: Arc<RedisError>,
+    /// In a cluster, the task that [probes](super::failed_master) the master whose call has last opened the breaker.
+    watch: Option<AbortHandle>,
 }
 
 /// A call that its breaker has let through. If the call is dropped, the next call may probe Redis at once.
@@ -58,7 +61,7 @@ impl Circuit {
         Ok(Pass { circuit: self, timeout, ticket: Some(ticket) })
     }
 
-    /// Records that Redis has answered any caller after this time. That ends the outage for each longer timeout, whose
+    /// Records that a single server has answered any caller after this time. That ends the outage for each longer timeout, whose
     /// own calls may be too rare to close its breaker.
     pub(crate) fn answered(&self, after: Duration) {
         let longer = (Bound::Excluded(TimeoutClass::of(after)), Bound::Unbounded);
@@ -67,29 +70,47 @@ impl Circuit {
         }
     }
 
+    /// Returns whether some calls with this timeout still skip Redis because of an outage.
+    pub(super) fn remembers_outage(&self, timeout: Duration, now: Timestamp) -> bool {
+        self.state(timeout).breaker.remembers_outage(now)
+    }
+
+    pub(super) fn forget_outage(&self, timeout: Duration) {
+        self.state(timeout).breaker.forget();
+    }
+
+    /// Aborts the former task, whose master may not be the one that fails now.
+    pub(super) fn replace_watch(&self, timeout: Duration, watch: AbortHandle) {
+        self.state(timeout).watch.replace(watch).inspect(AbortHandle::abort);
+    }
+
     fn state(&self, timeout: Duration) -> MappedMutexGuard<'_, ClassState> {
         MutexGuard::map(self.classes.lock(), |classes| {
             classes.entry(TimeoutClass::of(timeout)).or_insert_with(|| ClassState {
                 breaker: Breaker::new(COOL_OFF, timeout),
                 last_error: Arc::new(RedisError::Timeout { after: timeout }),
+                watch: None,
             })
         })
     }
 }
 
 impl Pass<'_> {
-    /// Records the result of the call.
-    pub(super) fn finish<T>(mut self, result: &Result<T, RedisError>, now: Timestamp) {
-        let Some(ticket) = self.ticket.take() else { return };
+    /// Records the result of the call. Returns whether it has opened the breaker.
+    pub(super) fn finish<T>(mut self, result: &Result<T, RedisError>, now: Timestamp) -> bool {
+        let Some(ticket) = self.ticket.take() else { return false };
         let mut state = self.circuit.state(self.timeout);
         match result {
             // An error in an answer delays no caller, and may concern a single key.
-            Ok(_) | Err(RedisError::Server { .. }) => state.breaker.succeeded(ticket, now),
+            Ok(_) | Err(RedisError::Server { .. }) => {
+                state.breaker.succeeded(ticket, now);
+                false
+            }
             Err(error) => {
                 state.last_error = Arc::new(error.clone());
-                state.breaker.failed(ticket, now, unguessable_u64())
+                state.breaker.failed(ticket, now, unguessable_u64()).is_some()
             }
-        };
+        }
     }
 }
 
@@ -152,6 +173,7 @@ mod tests {
         for (millis, expected) in [(10_000, 1), (10_500, 20)] {
             let circuit = Circuit::new();
             open(&circuit, timeout);
+            assert_eq!(circuit.remembers_outage(timeout, Timestamp::from_millis(millis)), expected == 1);
             assert_eq!(burst(&circuit, timeout, millis), expected, "after {millis} ms");
         }
     }
