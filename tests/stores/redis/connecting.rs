@@ -92,15 +92,19 @@ async fn error_names_the_limit_of_clients() {
 /// Protected mode spares clients on loopback, so a listener sends the beginning of the real answer.
 #[tokio::test]
 async fn error_names_protected_mode() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("redis://{}/", listener.local_addr().unwrap());
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let _may_have_left = client.write_all(b"-DENIED Redis is running in protected mode\r\n").await;
+    let of_redis = "-DENIED Redis is running in protected mode because protected mode is enabled\r\n";
+    let of_valkey = "-DENIED Running in protected mode because protected mode is enabled\r\n";
+    for answer in [of_redis, of_valkey] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("redis://{}/", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let _may_have_left = client.write_all(answer.as_bytes()).await;
+            }
+        });
+        for builder in [Redis::builder(&url), Redis::cluster([&url])] {
+            support::assert_fails(builder, "protected mode").await;
         }
-    });
-    for builder in [Redis::builder(&url), Redis::cluster([&url])] {
-        support::assert_fails(builder, "protected mode").await;
     }
 }
 
