@@ -162,7 +162,11 @@ fn copy_access(original: &File, copy: &File) -> io::Result<()> {
     #[cfg(unix)]
     {
         use std::os::unix::fs::{MetadataExt as _, fchown};
-        fchown(copy, Some(original.uid()), Some(original.gid()))?;
+        let owner = |file: &fs::Metadata| (file.uid(), file.gid());
+        // A hardened systemd unit kills the process for this call, even if the call changes nothing.
+        if owner(&copy.metadata()?) != owner(&original) {
+            fchown(copy, Some(original.uid()), Some(original.gid()))?;
+        }
     }
     copy.set_permissions(original.permissions())
 }
