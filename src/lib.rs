@@ -122,6 +122,7 @@ pub mod health;
 pub mod http;
 pub mod keys;
 mod limiter;
+mod lookups;
 mod names;
 mod node;
 pub mod options;

@@ -10,6 +10,7 @@ use std::{
     pin::{Pin, pin},
     sync::{Arc, mpsc},
     task::{Context, Poll, ready},
+    thread,
     time::Duration,
 };
 
@@ -40,6 +41,12 @@ pub trait Host: fmt::Debug + Send + Sync {
     fn unguessable_u64(&self) -> u64;
     /// Calls `work` after each `period`, even if the node's runtime is blocked, until the sender of `stop` is dropped.
     fn every(&self, period: Duration, stop: mpsc::Receiver<()>, work: Box<dyn FnMut() + Send>) -> io::Result<()>;
+    /// Runs `work` on a thread that may block. The default suits virtual time, which stands still while tokio's blocking
+    /// pool works. But that pool panics if the system refuses a thread.
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
+        tokio::task::spawn_blocking(work);
+        Ok(())
+    }
     /// Returns `Pending` while the process is paused. Virtual processes share a thread, which no signal can stop.
     fn poll_running(&self, context: &mut Context<'_>) -> Poll<()>;
 }
@@ -119,6 +126,10 @@ impl Host for SystemHost {
 
     fn every(&self, period: Duration, stop: mpsc::Receiver<()>, work: Box<dyn FnMut() + Send>) -> io::Result<()> {
         threads::every(period, stop, work)
+    }
+
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
+        thread::Builder::new().name("peerlimit-start".into()).spawn(work).map(drop)
     }
 
     fn poll_running(&self, _: &mut Context<'_>) -> Poll<()> {

@@ -3,16 +3,19 @@
 use std::{
     any::Any,
     future::poll_fn,
+    io,
     net::{Ipv4Addr, SocketAddr},
-    panic::{AssertUnwindSafe, catch_unwind},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::pin,
     task::Poll,
     time::Duration,
 };
 
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::oneshot};
 
 use crate::spare_runtime::spare_runtime;
+
+use super::host::Host;
 
 /// Logs like the macro of `tracing` that has the name of `level`, but survives a panic of the subscriber.
 ///
@@ -82,10 +85,16 @@ pub(crate) fn has_complete_runtime() -> bool {
     Handle::try_current().is_ok() && catch_unwind(uses_both).is_ok()
 }
 
-/// Runs `work` on a thread that may block, with the caller's log subscriber. Returns `None` if the runtime shuts down.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let result = tokio::task::spawn_blocking(with_callers_log(work)).await;
-    result.map_err(|error| error.try_into_panic().map(std::panic::resume_unwind)).ok()
+/// Runs `work` on a thread that may block, with the caller's log subscriber. Returns an error if there is no such thread.
+pub(crate) async fn blocking<T: Send + 'static>(
+    host: &dyn Host,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let (sender, result) = oneshot::channel();
+    // Sending fails only if the caller has left.
+    let run = move || drop(sender.send(catch_unwind(AssertUnwindSafe(work))));
+    host.spawn_blocking(Box::new(with_callers_log(run)))?;
+    Ok(result.await.map_err(io::Error::other)?.unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 /// Returns a function for another thread, which runs `work` with the caller's log subscriber if there is one.

@@ -31,7 +31,7 @@ pub(crate) fn start_on_thread<T: Send + 'static>(
             let ended = node_of(&started).map(Node::ended);
             let _received = sender.send(Ok(started));
             ended.into_iter().for_each(|ended| runtime.block_on(ended));
-            // A name lookup may hang.
+            // A discoverer's blocking call may hang.
             runtime.shutdown_background();
         }
         Err(error) => drop(sender.send(Err(error))),

@@ -55,6 +55,7 @@ const LAYERS: &[Layer] = &[
     Layer { name: "setting", uses: &[], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "time_zones", uses: &[], never: &["IO", "OUTSIDE", "RANDOM", "ASYNC"] },
     Layer { name: "bucket", uses: &["time_zones"], never: &["LOCKS", "IO", "OUTSIDE", "RANDOM", "ASYNC"] },
+    Layer { name: "lookups", uses: &[], never: &["RANDOM", "Instant", "SystemTime"] },
     Layer { name: "spare_runtime", uses: &[], never: &["RANDOM", "Instant", "SystemTime"] },
     // `tokio` is allowed here: `Drop` cannot await, so a dropped reservation spawns a task for its refund.
     Layer {
@@ -92,7 +93,7 @@ const LAYERS: &[Layer] = &[
     },
     Layer { name: "gossip", uses: &["bucket", "rate_limiter", "crdt", "table"], never: &["OUTSIDE", "ASYNC"] },
     Layer { name: "snapshot", uses: &["bucket", "crdt", "table", "gossip"], never: &["OUTSIDE", "ASYNC", "std::fs"] },
-    Layer { name: "discovery", uses: &[], never: &["getrandom", "rand::rng", "SystemTime"] },
+    Layer { name: "discovery", uses: &["lookups"], never: &["getrandom", "rand::rng", "SystemTime"] },
     Layer {
         name: "node",
         uses: &["bucket", "rate_limiter", "crdt", "table", "gossip", "snapshot", "discovery", "spare_runtime"],
@@ -101,7 +102,7 @@ const LAYERS: &[Layer] = &[
     // `tokio` is allowed here, for connections to servers and for timeouts.
     Layer {
         name: "stores",
-        uses: &["names", "setting", "bucket", "rate_limiter", "node", "compat"],
+        uses: &["names", "setting", "bucket", "rate_limiter", "lookups", "node", "compat"],
         never: &["Instant", "SystemTime", "getrandom", "rand::rng", "ThreadRng", "SysRng", "std::thread"],
     },
     Layer {

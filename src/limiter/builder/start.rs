@@ -125,7 +125,7 @@ impl Builder {
             })
         };
         let (snapshots, restoration) =
-            if expects_snapshots { blocking(restore).await.ok_or(StartError::NoRuntime)? } else { restore() }?;
+            if expects_snapshots { blocking(&*host, restore).await.map_err(StartError::Thread)? } else { restore() }?;
         match config.secrets.as_ref().map(Secrets::sealing) {
             Some(Sealing::Required) => {}
             Some(stage) => tracing::warn!(?stage, "accepting unencrypted frames until Sealing::Required is set"),

@@ -7,14 +7,7 @@
 //! a flood of new ones. async-memcached 0.9, memcache 0.21 and memcache-async 0.10 do not fit either. Some allow one
 //! exchange at a time, or drop the connection when a caller is cancelled. Others have no timeout, or do not reconnect.
 
-use std::{
-    collections::HashMap,
-    io,
-    net::{SocketAddr, ToSocketAddrs as _},
-    pin::pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashMap, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use socket2::SockRef;
@@ -26,12 +19,14 @@ use tokio::{
         mpsc::{self, error::TrySendError},
         oneshot,
     },
-    task::JoinHandle,
     time::timeout,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::stores::outage::{KEEP_ALIVE, connect_timeout, reconnect_pause, warn_of_silence};
+use crate::{
+    lookups::{Lookup, Lookups},
+    stores::outage::{KEEP_ALIVE, connect_timeout, reconnect_pause, warn_of_silence},
+};
 
 use super::{
     error::MemcachedError,
@@ -55,6 +50,7 @@ pub(super) struct Link {
     pub(super) timeout: Duration,
     /// One request queue per tokio runtime. A queue closes when its runtime shuts down.
     queues: Mutex<HashMap<runtime::Id, mpsc::Sender<QueuedRequest>>>,
+    lookups: Lookups,
 }
 
 type CommandResult = Result<CommandReply, MemcachedError>;
@@ -68,7 +64,8 @@ struct QueuedRequest {
 
 impl Link {
     pub(super) fn new(server: &str, timeout: Duration) -> Self {
-        Self { server: server.into(), seed: xxh3_64(server.as_bytes()), timeout, queues: Mutex::default() }
+        let seed = xxh3_64(server.as_bytes());
+        Self { server: server.into(), seed, timeout, queues: Mutex::default(), lookups: Lookups::default() }
     }
 
     /// Waits for `call`, and returns an error if it takes longer than the timeout.
@@ -108,7 +105,8 @@ impl Link {
         queues.retain(|_, queue| !queue.is_closed());
         let (queue, requests) = mpsc::channel(MAX_WAITING);
         let server = Arc::clone(&self.server);
-        runtime.spawn(Connection { server, timeout: self.timeout, requests, failures: 0, lookup: None }.run());
+        let lookups = self.lookups.clone();
+        runtime.spawn(Connection { server, timeout: self.timeout, requests, failures: 0, lookups, lookup: None }.run());
         queues.insert(runtime.id(), queue.clone());
         Ok(queue)
     }
@@ -121,9 +119,9 @@ struct Connection {
     requests: mpsc::Receiver<QueuedRequest>,
     /// Number of failures since the last answer.
     failures: u32,
-    /// The DNS lookup in progress. A lookup blocks a thread and cannot be cancelled, so connection attempts reuse a
-    /// pending lookup instead of blocking more threads.
-    lookup: Option<JoinHandle<io::Result<Vec<SocketAddr>>>>,
+    lookups: Lookups,
+    /// The DNS lookup in progress. If it outlasts an attempt to connect, the next attempt takes its answer.
+    lookup: Option<Lookup>,
 }
 
 impl Connection {
@@ -143,13 +141,22 @@ impl Connection {
         }
     }
 
+    async fn addresses(&mut self) -> io::Result<Vec<SocketAddr>> {
+        if let Ok(addr) = self.server.parse() {
+            return Ok(vec![addr]);
+        }
+        // The builder has checked the form.
+        let (host, port) = self.server.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
+        let port = port.parse().map_err(io::Error::other)?;
+        let found = self.lookup.get_or_insert_with(|| self.lookups.start(host)).addresses(port).await;
+        self.lookup = None;
+        found
+    }
+
     async fn connect(&mut self) -> io::Result<TcpStream> {
+        let within = connect_timeout(self.timeout);
         let connecting = async {
-            let server = Arc::clone(&self.server);
-            let resolve = move || server.to_socket_addrs().map(Iterator::collect);
-            let found = self.lookup.get_or_insert_with(|| tokio::task::spawn_blocking(resolve)).await;
-            self.lookup = None;
-            let mut addrs: Vec<_> = found??;
+            let mut addrs = self.addresses().await?;
             // Start each attempt at a different address, because a dead address may use up the whole timeout.
             let first = self.failures as usize % addrs.len().max(1);
             addrs.rotate_left(first);
@@ -158,7 +165,7 @@ impl Connection {
             SockRef::from(&stream).set_tcp_keepalive(&KEEP_ALIVE)?;
             Ok(stream)
         };
-        timeout(connect_timeout(self.timeout), connecting).await?
+        timeout(within, connecting).await?
     }
 
     /// Sends requests without waiting for the answers to earlier requests. Answers arrive in the order of the requests.
@@ -250,6 +257,8 @@ impl Connection {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{Barrier, Once};
+
     use tokio::{io::AsyncReadExt as _, net::TcpListener};
 
     use super::*;
@@ -259,14 +268,25 @@ mod tests {
 
     #[tokio::test]
     async fn next_connection_attempt_reuses_a_pending_dns_lookup() {
+        static FIRST: Once = Once::new();
+        static FOUND: Barrier = Barrier::new(2);
+        // Only the first lookup finds an address.
+        let lookups = Lookups::new(|_| {
+            let mut addrs = Vec::new();
+            FIRST.call_once(|| {
+                FOUND.wait();
+                addrs.push(([127, 0, 0, 1], 0).into());
+            });
+            Ok(addrs)
+        });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (found, finds) = oneshot::channel();
         let mut connection = Connection {
-            server: "cache.invalid:11211".into(),
+            server: format!("cache.invalid:{}", listener.local_addr().unwrap().port()).into(),
             timeout: TIMEOUT,
             requests: mpsc::channel(1).1,
             failures: 0,
-            lookup: Some(tokio::spawn(async move { Ok(finds.await.into_iter().collect()) })),
+            lookups,
+            lookup: None,
         };
         // Pause tokio's clock, so that the timeouts below take no real time.
         tokio::time::pause();
@@ -274,10 +294,9 @@ mod tests {
             assert_eq!(connection.connect().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         }
         tokio::time::resume();
-        found.send(listener.local_addr().unwrap()).unwrap();
+        FOUND.wait();
         connection.connect().await.unwrap();
         assert!(connection.lookup.is_none(), "the next connection starts a new lookup");
-        connection.lookup = Some(tokio::spawn(async { Ok(Vec::new()) }));
         connection.connect().await.unwrap_err();
         assert!(connection.lookup.is_none(), "the result of a lookup is not used again");
     }

@@ -13,9 +13,8 @@ use ::redis::{
     RedisFuture, RedisResult, aio::MultiplexedConnection, io::AsyncDNSResolver,
 };
 use parking_lot::Mutex;
-use tokio::net::lookup_host;
 
-use crate::{bucket::Timestamp, node::Clock};
+use crate::{bucket::Timestamp, lookups::Lookups, node::Clock};
 
 use super::error::{refusal_of_client, without_arguments};
 
@@ -30,12 +29,13 @@ pub(super) struct Dialer {
     host_names: Arc<[String]>,
     /// The recent results of [`ask_for_cause`], by the server's address.
     causes: Arc<Mutex<BTreeMap<String, (Timestamp, RedisError)>>>,
+    lookups: Lookups,
     clock: Clock,
 }
 
 impl Default for Dialer {
     fn default() -> Self {
-        Self { host_names: Arc::default(), causes: Arc::default(), clock: Clock::system() }
+        Self { host_names: Arc::default(), causes: Arc::default(), lookups: Lookups::default(), clock: Clock::system() }
     }
 }
 
@@ -57,12 +57,12 @@ impl Dialer {
         server: ConnectionInfo,
         config: &AsyncConnectionConfig,
     ) -> RedisResult<MultiplexedConnection> {
-        let outcome = self.attempt(&server, config).await;
+        let outcome = self.attempt(&server, &self.with_resolver(config)).await;
         if outcome.as_ref().is_err_and(is_wrong_name)
             && let ConnectionAddr::TcpTls { host, port, .. } = server.addr()
             && let Ok(ip) = host.parse()
         {
-            let config = config.clone().set_dns_resolver(OnlyAddress(ip));
+            let config = config.clone().set_dns_resolver(OnlyAddress { ip, lookups: self.lookups.clone() });
             for name in self.host_names.iter() {
                 match self.attempt(&with_address(&server, name.clone(), *port), &config).await {
                     Err(error) if is_wrong_name(&error) || error.kind() == OnlyAddress::NOT_FOUND => {}
@@ -71,6 +71,11 @@ impl Dialer {
             }
         }
         outcome
+    }
+
+    /// Replaces the Redis client's resolver, which uses tokio's blocking pool.
+    pub(super) fn with_resolver(&self, config: &AsyncConnectionConfig) -> AsyncConnectionConfig {
+        config.clone().set_dns_resolver(self.lookups.clone())
     }
 
     async fn attempt(
@@ -112,25 +117,32 @@ impl Dialer {
     }
 }
 
+type Addresses<'a> = Box<dyn Iterator<Item = SocketAddr> + Send + 'a>;
+
+impl AsyncDNSResolver for Lookups {
+    fn resolve<'a, 'b: 'a>(&'a self, host: &'b str, port: u16) -> RedisFuture<'a, Addresses<'a>> {
+        Box::pin(async move { Ok(Box::new(self.start(host).addresses(port).await?.into_iter()) as Addresses<'a>) })
+    }
+}
+
 /// A resolver that returns one address, and only for the names that have this address.
-struct OnlyAddress(IpAddr);
+struct OnlyAddress {
+    ip: IpAddr,
+    lookups: Lookups,
+}
 
 impl OnlyAddress {
     const NOT_FOUND: ErrorKind = ErrorKind::InvalidClientConfig;
 }
 
 impl AsyncDNSResolver for OnlyAddress {
-    fn resolve<'a, 'b: 'a>(
-        &'a self,
-        host: &'b str,
-        port: u16,
-    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
+    fn resolve<'a, 'b: 'a>(&'a self, host: &'b str, port: u16) -> RedisFuture<'a, Addresses<'a>> {
         Box::pin(async move {
-            let addrs = lookup_host((host, port)).await.inspect_err(|error| {
+            let addrs = self.lookups.start(host).addresses(port).await.inspect_err(|error| {
                 tracing::debug!(host, %error, "could not resolve the host of a URL; trying the next host");
             });
-            match addrs.into_iter().flatten().find(|addr| addr.ip() == self.0) {
-                Some(addr) => Ok(Box::new(iter::once(addr)) as Box<dyn Iterator<Item = SocketAddr> + Send>),
+            match addrs.into_iter().flatten().find(|addr| addr.ip() == self.ip) {
+                Some(addr) => Ok(Box::new(iter::once(addr)) as Addresses<'a>),
                 None => Err((Self::NOT_FOUND, "the host does not resolve to the server's address").into()),
             }
         })

@@ -93,7 +93,10 @@ async fn open_single(client: &Client, credentials: &Credentials) -> RedisResult<
     match connection.inner.send_packed_command(&::redis::cmd("PING")).await.map(Value::extract_error) {
         Ok(Ok(_pong)) => Ok(connection),
         Ok(Err(answer)) => refusal_of_client(&answer).map_or(Ok(connection), Err),
-        Err(error) => Err(credentials.dialer.explain(error, client.get_connection_info(), &config()).await),
+        Err(error) => {
+            let dialer = &credentials.dialer;
+            Err(dialer.explain(error, client.get_connection_info(), &dialer.with_resolver(&config())).await)
+        }
     }
 }
 

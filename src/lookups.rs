@@ -1,0 +1,123 @@
+//! Lookups of host names, which block a thread and cannot be cancelled.
+//!
+//! Each lookup gets a new thread, because tokio's blocking pool panics if the system refuses one. A name has at most one
+//! running lookup, so a hanging name neither piles up threads nor delays other names.
+
+use std::{
+    collections::HashMap,
+    io,
+    net::{SocketAddr, ToSocketAddrs as _},
+    panic::catch_unwind,
+    sync::Arc,
+    thread,
+};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// A function that blocks until it has the addresses of a name. Their ports are 0.
+pub(crate) type Resolver = fn(&str) -> io::Result<Vec<SocketAddr>>;
+
+type Answer = Result<Vec<SocketAddr>, Arc<io::Error>>;
+
+/// The running lookups of one discoverer, or of one client of a store. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct Lookups {
+    resolver: Resolver,
+    /// One entry for each thread, which removes that entry.
+    running: Arc<Mutex<HashMap<String, Lookup>>>,
+}
+
+/// A lookup, which keeps its answer for as long as this value lives.
+#[derive(Clone, Debug)]
+pub(crate) struct Lookup(watch::Receiver<Option<Answer>>);
+
+/// Uses the system's resolver. An unknown name is an error.
+impl Default for Lookups {
+    fn default() -> Self {
+        Self::new(|host| (host, 0).to_socket_addrs().map(Iterator::collect))
+    }
+}
+
+impl Lookups {
+    pub(crate) fn new(resolver: Resolver) -> Self {
+        Self { resolver, running: Arc::default() }
+    }
+
+    /// Returns the running lookup of `host`, or starts one. An IP address needs no thread.
+    pub(crate) fn start(&self, host: &str) -> Lookup {
+        if let Ok(ip) = host.parse() {
+            return Lookup::answered(Ok(vec![SocketAddr::new(ip, 0)]));
+        }
+        // The lock keeps the new thread from removing its entry before that entry exists.
+        let mut running = self.running.lock();
+        if let Some(lookup) = running.get(host) {
+            return lookup.clone();
+        }
+        let (sender, receiver) = watch::channel(None);
+        let lookups = self.clone();
+        let name = host.to_owned();
+        let run = move || {
+            let answer = catch_unwind(|| (lookups.resolver)(&name));
+            let answer = answer.unwrap_or_else(|_reported| Err(io::Error::other("the lookup has panicked")));
+            lookups.running.lock().remove(&name);
+            sender.send_replace(Some(answer.map_err(Arc::new)));
+        };
+        if let Err(error) = thread::Builder::new().name("peerlimit-lookup".into()).spawn(run) {
+            let error = io::Error::other(format!("cannot start a thread for the lookup: {error}"));
+            return Lookup::answered(Err(Arc::new(error)));
+        }
+        running.insert(host.to_owned(), Lookup(receiver.clone()));
+        Lookup(receiver)
+    }
+}
+
+impl Lookup {
+    fn answered(answer: Answer) -> Self {
+        Self(watch::channel(Some(answer)).1)
+    }
+
+    /// Waits for the addresses, and gives each the `port`. A cancelled wait can be resumed.
+    pub(crate) async fn addresses(&mut self, port: u16) -> io::Result<Vec<SocketAddr>> {
+        loop {
+            if let Some(answer) = self.0.borrow_and_update().clone() {
+                let mut addrs = answer.map_err(|error| io::Error::new(error.kind(), error))?;
+                addrs.iter_mut().for_each(|addr| addr.set_port(port));
+                return Ok(addrs);
+            }
+            self.0.changed().await.map_err(io::Error::other)?;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{
+        Barrier,
+        atomic::{AtomicU8, Ordering::Relaxed},
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn hanging_name_takes_one_thread_and_delays_no_other_name() {
+        static STARTED: AtomicU8 = AtomicU8::new(0);
+        static END: Barrier = Barrier::new(2);
+        let lookups = Lookups::new(|host| {
+            let number = if host == "hangs" { STARTED.fetch_add(1, Relaxed) + 1 } else { 0 };
+            if number == 1 {
+                END.wait();
+            }
+            Ok(vec![([192, 0, 2, number], 0).into()])
+        });
+        let address = |number, port| [SocketAddr::from(([192, 0, 2, number], port))];
+        let hanging = [1, 2, 3].map(|port| (lookups.clone().start("hangs"), port));
+        assert_eq!(lookups.start("healthy").addresses(9).await.unwrap(), address(0, 9));
+        END.wait();
+        for (mut lookup, port) in hanging {
+            assert_eq!(lookup.addresses(port).await.unwrap(), address(1, port));
+        }
+        assert_eq!(lookups.start("hangs").addresses(4).await.unwrap(), address(2, 4), "an answer is not cached");
+        assert!(lookups.running.lock().is_empty());
+    }
+}
