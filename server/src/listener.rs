@@ -6,7 +6,7 @@ use std::{
         ErrorKind::{ConnectionAborted, ConnectionReset},
     },
     mem,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _},
     pin::pin,
     sync::Arc,
     time::Duration,
@@ -16,13 +16,13 @@ use metrics::{Counter, counter, describe_counter};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpSocket, TcpStream, lookup_host},
+    net::{TcpListener, TcpSocket, TcpStream},
     sync::watch,
     task::JoinSet,
     time::sleep,
 };
 
-use crate::tls::Acceptor;
+use crate::{tasks::Worker, tls::Acceptor};
 
 /// The default for the most open connections on a port. In a service mesh, each thread of each Envoy has one.
 pub(crate) const MAX_CONNECTIONS: u32 = 65_536;
@@ -43,6 +43,16 @@ pub(crate) fn raise_file_limit() {
     if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
         tracing::warn!(%error, "cannot raise the limit of open files; keeping it");
     }
+}
+
+/// Returns the addresses of a host. Only a name needs a thread.
+pub(crate) async fn look_up(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(ip) = host.parse() {
+        return Ok(vec![SocketAddr::new(ip, port)]);
+    }
+    let name = (host.to_owned(), port);
+    let worker = Worker::start("lookup").map_err(|error| io::Error::other(format!("cannot start threads: {error}")))?;
+    worker.run(move || name.to_socket_addrs().map(Iterator::collect)).await?
 }
 
 /// A connection, with or without TLS.
@@ -74,7 +84,7 @@ impl Listener {
     pub async fn bind(name: &'static str, host: &str, port: u16) -> io::Result<Self> {
         let host = Some(host.trim_matches(['[', ']'])).filter(|host| !host.is_empty()).unwrap_or("::");
         let mut result = Err(io::Error::other("the host has no address"));
-        for address in lookup_host((host, port)).await? {
+        for address in look_up(host, port).await? {
             result = result.or_else(|_| listen(address));
         }
         let socket = result?;

@@ -26,6 +26,7 @@ use crate::{
     log,
     reload::Rejection,
     reports::{Report, Reporter},
+    tasks::Worker,
 };
 
 /// A gauge that is not set for this long is dropped, such as that of a former peer.
@@ -86,6 +87,8 @@ pub(crate) struct Monitor {
     pub(crate) is_stopping: AtomicBool,
     pub(crate) rejection: Rejection,
     pub(crate) reporter: Reporter,
+    /// Renders the metrics. Many series take a while, and decisions must not wait for them.
+    pub(crate) renderer: Worker,
 }
 
 impl Monitor {
@@ -187,9 +190,9 @@ impl Monitor {
     }
 }
 
-async fn metrics(State(monitor): State<Arc<Monitor>>) -> impl IntoResponse {
-    // Many series take a while, and decisions must not wait for them.
-    let text = tokio::task::spawn_blocking(move || {
+async fn metrics(State(this): State<Arc<Monitor>>) -> impl IntoResponse {
+    let monitor = Arc::clone(&this);
+    let text = this.renderer.run(move || {
         monitor.decider.limiter().record_metrics();
         log::record_metrics();
         let mut text = monitor.recorder.render();

@@ -21,14 +21,18 @@ use axum::{
 };
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
-use tokio::{
-    net::{TcpStream, lookup_host},
-    time::timeout,
-};
+use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::{
-    abbreviated, credentials::Text, listener::Stream, quoted, settings::Ports, tls, token::Token, variables::variable,
+    abbreviated,
+    credentials::Text,
+    listener::{Stream, look_up},
+    quoted,
+    settings::Ports,
+    tls,
+    token::Token,
+    variables::variable,
 };
 
 use super::text::printable;
@@ -82,7 +86,7 @@ impl Options {
         let mut unknown = Vec::new();
         for (host, port) in [ports.admin.as_ref().context(NO_PORT)?].into_iter().chain(further) {
             let host = reachable(host);
-            match block_on(async { Ok(lookup_host((host, *port)).await?.collect::<Vec<_>>()) }) {
+            match block_on(async { Ok(look_up(host, *port).await?) }) {
                 Ok(addresses) => targets.extend(addresses.into_iter().map(|address| (host, address))),
                 Err(error) => unknown.push(Err(error.context(format!("cannot look up {}", quoted(host))))),
             }
@@ -126,7 +130,11 @@ impl Options {
         let request = request.body(Body::empty()).context("cannot form the request")?;
         let address = only.map_or(authority, |address| address.to_string());
         let exchange = async {
-            let stream = TcpStream::connect(&address).await?;
+            let addresses = match only {
+                Some(address) => vec![address],
+                None => look_up(host, port).await?,
+            };
+            let stream = TcpStream::connect(&addresses[..]).await?;
             let stream: Stream = match tls {
                 Some((connector, name)) => Box::new(connector.connect(name, stream).await.map_err(tls::with_remedy)?),
                 None => Box::new(stream),
@@ -164,8 +172,6 @@ impl Options {
 fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async { timeout(TIMEOUT, future).await });
-    // A hanging look-up of the host must not keep the process alive.
-    runtime.shutdown_background();
     result.unwrap_or_else(|_| Err(anyhow!("no response within {TIMEOUT:?}")))
 }
 
