@@ -22,6 +22,7 @@ mod rotation;
 mod saver;
 mod sender;
 mod snapshot_file;
+mod socket_log;
 mod sockets;
 mod status;
 mod streams;

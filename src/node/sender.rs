@@ -11,7 +11,7 @@ use socket2::Socket;
 
 use crate::{bucket::Timestamp, gossip::Transmit};
 
-use super::{Sockets, host::Endpoint, sockets::bind_spare, tasks::log};
+use super::{Sockets, host::Endpoint, sockets::bind_spare};
 
 /// Sends on the caller's thread, without blocking. It needs no runtime.
 #[derive(Debug)]
@@ -35,14 +35,15 @@ impl Sender {
         self.blocked.is_some()
     }
 
-    /// Sends datagrams until none is left, or one has to wait for up to `patience`. Returns how many have failed.
+    /// Sends datagrams until none is left, or one has to wait for up to `patience`. Returns the failures, which the
+    /// caller logs after it has released the sender.
     pub(super) fn send_all(
         &mut self,
         mut next: impl FnMut() -> Option<Transmit>,
         patience: Duration,
         now: Timestamp,
-    ) -> u64 {
-        let mut failed = 0;
+    ) -> Vec<(SocketAddr, io::Error)> {
+        let mut failures = Vec::new();
         while let Some((transmit, since)) = self.blocked.take().or_else(|| Some((next()?, now))) {
             let mut sent = self.send(&transmit);
             if is_full(&sent) {
@@ -58,11 +59,10 @@ impl Sender {
             // An error affects only one datagram, not the socket. For example, the host is unreachable, or an earlier
             // datagram went to a closed port.
             if let Err(error) = sent {
-                failed += 1;
-                log!(debug, %error, to = %transmit.to, "cannot send a datagram");
+                failures.push((transmit.to, error));
             }
         }
-        failed
+        failures
     }
 
     fn send(&self, transmit: &Transmit) -> io::Result<usize> {

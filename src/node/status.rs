@@ -1,6 +1,8 @@
 //! The state that a node's tasks share with its callers.
 
 use std::{
+    io,
+    net::SocketAddr,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         OnceLock,
@@ -154,9 +156,14 @@ impl Status {
         if catch_unwind(AssertUnwindSafe(|| engine.leave_at_once(now))).is_err() {
             self.count_panic();
         }
-        self.send_errors.fetch_add(sender.send_all(|| engine.poll_transmit(), Duration::ZERO, now), Relaxed);
+        let failures = sender.send_all(|| engine.poll_transmit(), Duration::ZERO, now);
         *self.stats.lock() = engine.stats();
-        if engine.has_stranded_counts() {
+        let has_stranded_counts = engine.has_stranded_counts();
+        let lost_scope = self.scope_that_loses_counts(&engine, now);
+        // The log may block.
+        drop((engine, slot));
+        self.note_send_errors(&failures);
+        if has_stranded_counts {
             // A snapshot is no reason to stay silent: after a scale-down, no node restores it.
             let remedy = if end == End::Closed && self.has_snapshots {
                 "start a node with this node's last snapshot"
@@ -167,22 +174,29 @@ impl Status {
             };
             log!(warn, remedy, "node has stopped without syncing with a peer; its latest admissions may be lost");
         }
-        self.warn_if_counts_end(&engine, now);
-    }
-
-    /// Warns if a node that has stopped was the last holder of a lasting count.
-    fn warn_if_counts_end(&self, engine: &Engine, now: Timestamp) {
-        if self.has_snapshots || self.is_saved_by_program.load(Relaxed) || engine.has_staying_peer() {
-            return;
-        }
-        if let Some(spec) = engine.table().scope_with_lasting_count(Self::LASTING_COUNT, now) {
+        if let Some(scope) = lost_scope {
             log!(
                 warn,
-                scope = spec.name(),
+                scope,
                 remedy = "give each node a snapshot_file, or start a new node before the last one stops; \
                           nothing is lost if the program now saves the result of snapshot()",
                 "node has stopped, and no snapshot and no peer keeps its counts; quotas of an hour or more start at 0"
             );
+        }
+    }
+
+    /// Returns a scope with a lasting count, if a node that has stopped was the last holder of that count.
+    fn scope_that_loses_counts(&self, engine: &Engine, now: Timestamp) -> Option<&'static str> {
+        if self.has_snapshots || self.is_saved_by_program.load(Relaxed) || engine.has_staying_peer() {
+            return None;
+        }
+        engine.table().scope_with_lasting_count(Self::LASTING_COUNT, now).map(|spec| spec.name())
+    }
+
+    pub(super) fn note_send_errors(&self, failures: &[(SocketAddr, io::Error)]) {
+        for (to, error) in failures {
+            self.send_errors.fetch_add(1, Relaxed);
+            log!(debug, %error, %to, "cannot send a datagram");
         }
     }
 }

@@ -27,8 +27,10 @@ pub(super) enum StreamEvent {
     Writable(StreamId),
     /// A frame arrived.
     Frame(StreamId, Vec<u8>),
-    /// The stream has ended, or could not connect. Not sent if the task was aborted or has panicked.
+    /// The stream has ended. Not sent if the task was aborted or has panicked.
     Closed(StreamId),
+    /// The stream could not connect.
+    Unconnected(StreamId, io::Error),
 }
 
 /// Timeout for connecting to a peer.
@@ -125,11 +127,17 @@ impl Streams {
         let (frames, receiver) = mpsc::channel(MAX_FRAMES);
         let events = self.events.clone();
         let task = self.tasks.spawn(Arc::clone(&self.host).run(async move {
-            if let Err(error) = run(id, first, connect, receiver, &events).await {
-                log!(debug, %error, "stream ended");
-            }
+            let end = match connect.await {
+                Ok(stream) => {
+                    if let Err(error) = run(id, first, stream, receiver, &events).await {
+                        log!(debug, %error, "stream ended");
+                    }
+                    StreamEvent::Closed(id)
+                }
+                Err(error) => StreamEvent::Unconnected(id, error),
+            };
             // An error means that the driver has ended, so the event is not needed.
-            let _driver_gone = events.send(StreamEvent::Closed(id)).await;
+            let _driver_gone = events.send(end).await;
         }));
         self.open.insert(id, OpenStream { frames, task });
     }
@@ -139,11 +147,10 @@ impl Streams {
 async fn run(
     id: StreamId,
     first: usize,
-    connect: Connecting,
+    stream: Box<dyn Connection>,
     mut frames: mpsc::Receiver<Bytes>,
     events: &mpsc::Sender<StreamEvent>,
 ) -> io::Result<()> {
-    let stream = connect.await?;
     stream.disable_delay()?;
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = BufReader::new(reader);
