@@ -221,9 +221,7 @@ impl Shared {
         let modified = file.modified();
         let mut seen = self.seen.lock();
         let is_shared = modified.is_some() && modified != seen.modified;
-        if is_shared && !seen.was_shared {
-            log!(warn, path = ?file.path(), "another process has written the snapshot file; overwriting its counts");
-        }
+        let is_newly_shared = is_shared && !seen.was_shared;
         let mut contents = seen.contents.take().filter(|saved| {
             // After a panic, the save runs and reports it.
             let is_current = || catch_unwind(AssertUnwindSafe(|| self.counts.are_in(saved))).unwrap_or(false);
@@ -248,7 +246,12 @@ impl Shared {
             }
             mem::replace(&mut saves.is_failing, result.is_err())
         };
-        let path = file.path();
+        let path = file.path().to_owned();
+        // The log may block.
+        drop((seen, file));
+        if is_newly_shared {
+            log!(warn, ?path, "another process has written the snapshot file; overwriting its counts");
+        }
         match (&result, was_failing) {
             (Ok(()), false) if is_current => {}
             (Ok(()), false) => log!(debug, ?path, took = ?clock.now().saturating_since(began), "snapshot saved"),

@@ -17,20 +17,23 @@ impl Unreachable {
     pub(super) fn note<T>(&self, server: &ConnectionAddr, outcome: &RedisResult<T>) {
         let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) = server else { return };
         let addr = (host.clone(), *port);
-        let mut errors = self.0.lock();
         match outcome {
             Ok(_) => {
-                if errors.remove(&addr).is_some() {
+                if self.0.lock().remove(&addr).is_some() {
                     tracing::info!(%server, "connected to a server of the Redis cluster again");
                 }
             }
             // A healthy server can miss the short timeout too. Probes report a silent server.
             Err(error) if error.is_timeout() => {}
             Err(error) => {
+                let mut errors = self.0.lock();
                 if errors.len() > MAX_SERVERS {
                     errors.clear();
                 }
-                if errors.insert(addr, error.clone()).is_none() {
+                let is_new = errors.insert(addr, error.clone()).is_none();
+                // The log may block.
+                drop(errors);
+                if is_new {
                     tracing::warn!(%server, %error, "could not connect to a server of the Redis cluster; retrying");
                 }
             }

@@ -8,7 +8,7 @@ use crate::{
     table::{ScopeSpec, Table},
 };
 
-use super::{BanError, Bans, Cause, Entry};
+use super::{BanError, Bans, Cause, Entry, unlock_and_report};
 
 /// A change of a key's ban by this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,14 +97,17 @@ impl Table {
             // The former ban only seems to end later: its node's clock is ahead, or it exceeds the longest ban.
             entry.lifted = former.stamp;
         }
-        bans.store(&mut list, key, entry, room, now)?;
-        list.stats.started += u64::from(change != Change::Unban);
-        if self.is_attached() {
+        let stored = bans.store(&mut list, key, entry, room, now);
+        list.stats.started += u64::from(stored.is_ok() && change != Change::Unban);
+        let must_publish = stored.is_ok() && self.is_attached();
+        if must_publish {
             list.unpublished.insert(key);
             bans.has_unpublished.store(true, Relaxed);
-            drop(list);
+        }
+        unlock_and_report(list);
+        if must_publish {
             self.raise_urgent();
         }
-        Ok(before)
+        stored.map(|()| before)
     }
 }

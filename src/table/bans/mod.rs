@@ -13,12 +13,13 @@ mod changes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     ops::Bound,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockWriteGuard};
 
 use crate::{
     bucket::Timestamp,
@@ -157,6 +158,8 @@ struct List {
     wall_clock: (Timestamp, u64),
     last_expiry: Timestamp,
     stats: BanStats,
+    /// The value of `stats.is_full` that the log has reported.
+    is_logged_full: bool,
 }
 
 /// The bans of all scopes, including scopes that only peers have.
@@ -205,10 +208,10 @@ impl Bans {
         list.entries.get(&(key.digest, key.scope)).is_some_and(|entry| Cause::of_length(entry.length) == Cause::Lockout)
     }
 
-    /// Returns the counters.
+    /// Returns the counters. It logs nothing, so that a probe of the health returns even if the log is blocked.
     pub fn stats(&self, now: Timestamp) -> BanStats {
-        self.expire(now);
-        let list = self.list.read();
+        let mut list = self.list.write();
+        self.expire_in(&mut list, now);
         BanStats { entries: list.entries.len(), ..list.stats }
     }
 
@@ -251,14 +254,18 @@ impl Bans {
         let [ends, kept_until] = [left, kept.max(left)].map(|time| as_of.saturating_add(millis(time)));
         if now < kept_until {
             let entry = Entry { stamp, lifted, length, ends, kept_until };
-            // `store` counts and logs an entry that finds no room. The peer sends it again in later exchanges.
-            let _stored = self.store(&mut self.list.write(), (key.digest, key.scope), entry, self.most, now);
+            let mut list = self.list.write();
+            // `store` counts an entry that finds no room. The peer sends it again in later exchanges.
+            let _stored = self.store(&mut list, (key.digest, key.scope), entry, self.most, now);
+            unlock_and_report(list);
         }
     }
 
     /// Forgets the entries that are no longer needed.
     pub(super) fn expire(&self, now: Timestamp) {
-        self.expire_in(&mut self.list.write(), now);
+        let mut list = self.list.write();
+        self.expire_in(&mut list, now);
+        unlock_and_report(list);
     }
 
     fn expire_in(&self, list: &mut List, now: Timestamp) {
@@ -278,10 +285,7 @@ impl Bans {
         if entries.len() != before {
             self.filter.rebuild(entries.len(), entries.keys().map(|key| key.0));
         }
-        if stats.is_full && entries.len() < self.most / 4 * 3 {
-            stats.is_full = false;
-            tracing::info!("there is room for bans again");
-        }
+        stats.is_full &= entries.len() >= self.most / 4 * 3;
     }
 
     /// Merges an entry into the list. A new key is accepted only while the list has fewer than `room` entries.
@@ -290,12 +294,7 @@ impl Bans {
         let former = list.entries.get(&key).copied();
         if former.is_none() && list.entries.len() >= room {
             list.stats.dropped += 1;
-            if !std::mem::replace(&mut list.stats.is_full, true) {
-                tracing::warn!(
-                    most = room,
-                    "no room for more bans; further keys are limited by their quota; raise max_memory"
-                );
-            }
+            list.stats.is_full = true;
             return Err(BanError::Full { most: self.most });
         }
         let entry = former.filter(|former| now < former.kept_until).map_or(entry, |former| former.merged(entry));
@@ -305,6 +304,21 @@ impl Bans {
             self.filter.add(key.0, list.entries.len(), || list.entries.keys().map(|key| key.0));
         }
         Ok(())
+    }
+}
+
+/// Logs that the list has become full, or has room again. Unlocks the list first, because the log may block.
+fn unlock_and_report(mut list: RwLockWriteGuard<'_, List>) {
+    let is_full = list.stats.is_full;
+    let was_full = mem::replace(&mut list.is_logged_full, is_full);
+    let most = list.entries.len();
+    drop(list);
+    match (was_full, is_full) {
+        (false, true) => {
+            tracing::warn!(most, "no room for more bans; further keys are limited by their quota; raise max_memory");
+        }
+        (true, false) => tracing::info!("there is room for bans again"),
+        (false, false) | (true, true) => {}
     }
 }
 
