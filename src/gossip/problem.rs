@@ -101,7 +101,7 @@ kinds! {
     BansFull = "bans_full",
     /// See [`Health::quotas_full`](crate::Health::quotas_full).
     QuotasFull = "quotas_full",
-    /// The last save of the snapshot file has failed.
+    /// The last save of the snapshot file has failed, or the current save has run for over a minute.
     SnapshotFailing = "snapshot_failing",
     /// A call of a scope that is [stored in Redis](crate::guide::stores) has failed within the last ten seconds.
     StoreFailing = "store_failing",

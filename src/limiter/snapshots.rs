@@ -26,7 +26,7 @@ pub struct SnapshotHealth {
     pub saves: u64,
     /// How many saves have failed since the start, for example because the disk was full.
     pub failures: u64,
-    /// Whether the last save has failed.
+    /// Whether the last save has failed, or the current save has run for over a minute, as on a hanging disk.
     pub is_failing: bool,
     /// Whether the limiter has started without one of its snapshots, under [`OnBadSnapshot::Warn`].
     pub was_rejected: bool,
@@ -274,17 +274,22 @@ impl Snapshots {
         let Some(saves) = self.saver.as_ref().map(Saver::saves) else {
             return self.was_rejected.then_some(without_file);
         };
+        let now = self.counts.clock.now();
         Some(SnapshotHealth {
             saves: saves.saved,
             failures: saves.failed,
-            is_failing: saves.is_failing,
-            age: self.counts.clock.now().saturating_since(saves.last),
+            is_failing: saves.is_failing(now),
+            age: now.saturating_since(saves.last),
             ..without_file
         })
     }
 
     pub(super) fn fork_problem(&self) -> Option<Problem> {
         self.saver.as_ref()?.fork_problem()
+    }
+
+    pub(super) fn inspect(&self) {
+        self.saver.iter().for_each(Saver::inspect);
     }
 
     pub(super) fn finish(&self) {

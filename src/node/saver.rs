@@ -83,9 +83,26 @@ impl Counts {
 pub(crate) struct Saves {
     pub(crate) saved: u64,
     pub(crate) failed: u64,
-    pub(crate) is_failing: bool,
+    has_last_failed: bool,
     /// When the last successful save began, or the saver did.
     pub(crate) last: Timestamp,
+    /// When the running save began.
+    running_since: Option<Timestamp>,
+    /// Whether the log has reported a hanging save, and no save has succeeded since.
+    is_hang_logged: bool,
+}
+
+impl Saves {
+    /// A save that has run for longer counts as failing, because a hanging disk returns no error.
+    const LONGEST: Duration = Duration::from_secs(60);
+
+    pub(crate) fn is_failing(&self, now: Timestamp) -> bool {
+        self.has_last_failed || self.hangs(now)
+    }
+
+    fn hangs(&self, now: Timestamp) -> bool {
+        self.running_since.is_some_and(|since| now.saturating_since(since) > Self::LONGEST)
+    }
 }
 
 /// Saves snapshots to a file at regular intervals, until it is closed or dropped.
@@ -153,6 +170,17 @@ impl Saver {
         *self.shared.saves.lock()
     }
 
+    /// Logs that a save hangs, which the saving thread cannot do itself.
+    pub(crate) fn inspect(&self) {
+        let now = self.shared.counts.clock.now();
+        let mut saves = self.shared.saves.lock();
+        let begins = saves.hangs(now) && !mem::replace(&mut saves.is_hang_logged, true);
+        drop(saves);
+        if begins {
+            log!(error, waited = ?Saves::LONGEST, "saving a snapshot hangs; keeping the last good file; check the disk");
+        }
+    }
+
     /// Ends the saves without a last one.
     pub(crate) fn abandon(&self) {
         self.shared.is_abandoned.store(true, Relaxed);
@@ -218,6 +246,7 @@ impl Shared {
         let file = self.file.lock();
         let clock = &self.counts.clock;
         let began = clock.now();
+        self.saves.lock().running_since = Some(began);
         let modified = file.modified();
         let mut seen = self.seen.lock();
         let is_shared = modified.is_some() && modified != seen.modified;
@@ -237,28 +266,36 @@ impl Shared {
         let result = if is_current { Ok(()) } else { file.replace(write, || !self.is_abandoned.load(Relaxed)) };
         let contents = contents.filter(|_| result.is_ok());
         *seen = Seen { modified: file.modified().or(seen.modified), was_shared: is_shared, contents };
-        let was_failing = {
-            let mut saves = self.saves.lock();
-            if result.is_ok() {
-                (saves.saved, saves.last) = (saves.saved + 1, began);
-            } else {
-                saves.failed += 1;
-            }
-            mem::replace(&mut saves.is_failing, result.is_err())
-        };
+        let before = self.record(began, result.is_ok());
         let path = file.path().to_owned();
         // The log may block.
         drop((seen, file));
         if is_newly_shared {
             log!(warn, ?path, "another process has written the snapshot file; overwriting its counts");
         }
-        match (&result, was_failing) {
-            (Ok(()), false) if is_current => {}
-            (Ok(()), false) => log!(debug, ?path, took = ?clock.now().saturating_since(began), "snapshot saved"),
-            (Ok(()), true) => log!(info, ?path, "saving snapshots works again"),
-            (Err(error), false) => log!(error, ?path, %error, "cannot save a snapshot; keeping the last good file"),
-            (Err(_), true) => {}
+        match &result {
+            Ok(()) if before.has_last_failed || before.is_hang_logged => {
+                log!(info, ?path, "saving snapshots works again");
+            }
+            Ok(()) if is_current => {}
+            Ok(()) => log!(debug, ?path, took = ?clock.now().saturating_since(began), "snapshot saved"),
+            Err(_) if before.has_last_failed => {}
+            Err(error) => log!(error, ?path, %error, "cannot save a snapshot; keeping the last good file"),
         }
         result
+    }
+
+    /// Records the end of a save, and returns the state before it.
+    fn record(&self, began: Timestamp, is_saved: bool) -> Saves {
+        let mut saves = self.saves.lock();
+        let after = Saves {
+            saved: saves.saved + u64::from(is_saved),
+            failed: saves.failed + u64::from(!is_saved),
+            has_last_failed: !is_saved,
+            last: if is_saved { began } else { saves.last },
+            running_since: None,
+            is_hang_logged: saves.is_hang_logged && !is_saved,
+        };
+        mem::replace(&mut saves, after)
     }
 }

@@ -10,10 +10,13 @@
 )]
 #![allow(unreachable_pub, reason = "modules of a test are private by nature")]
 
+mod blocked_log;
 mod configured;
 mod debug_output;
 #[cfg(target_os = "linux")]
 mod forks;
+#[cfg(target_os = "linux")]
+mod hosts;
 mod in_flight_layer;
 mod layer_logs;
 mod logs;

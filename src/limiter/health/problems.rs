@@ -51,7 +51,7 @@ impl Health {
                 self.snapshots.is_some_and(|snapshots| snapshots.is_failing),
                 Kind::SnapshotFailing,
                 "the snapshot file cannot be saved",
-                "check the disk; the log has the error",
+                "check the disk; the log has the error, unless the disk hangs",
             ),
         ];
         self.problems.extend(problems.into_iter().flatten());
