@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use metrics::{describe_gauge, gauge};
 
 use crate::{
+    disk_watch::DiskWatch,
     reload::{INTERVAL, SETTLE},
     tasks,
 };
@@ -46,9 +47,11 @@ pub trait Source: Send + 'static {
 pub fn spawn<S: Source>(port: &'static str, source: S, in_force: S::Content) -> anyhow::Result<()> {
     describe_gauge!(
         STALE,
-        "1 while the files of a port's TLS, token or secrets are invalid and older ones are in force"
+        "1 while the files of a port's TLS, token or secrets are invalid or their disk hangs, and older ones are in force"
     );
-    let mut follower = Follower { port, source, in_force, failure: None };
+    let mark_stale = move || gauge!(STALE, "port" => port, "kind" => S::KIND).set(1.0);
+    let disk = DiskWatch::start(format!("{port} {}", S::KIND), mark_stale).context("cannot start threads")?;
+    let mut follower = Follower { port, source, disk, in_force, failure: None };
     follower.record();
     let poll = move || {
         follower.poll();
@@ -60,6 +63,7 @@ pub fn spawn<S: Source>(port: &'static str, source: S, in_force: S::Content) -> 
 struct Follower<S: Source> {
     port: &'static str,
     source: S,
+    disk: DiskWatch,
     in_force: S::Content,
     /// Why the files are rejected. Each cause is logged once.
     failure: Option<String>,
@@ -68,12 +72,12 @@ struct Follower<S: Source> {
 impl<S: Source> Follower<S> {
     /// Tries rejected files again each time, because a certificate may become valid while its file stays the same.
     fn poll(&mut self) {
-        let content = self.source.read();
+        let content = self.disk.during(|| self.source.read());
         if self.failure.is_none() && content.as_ref() == Ok(&self.in_force) {
             return;
         }
         thread::sleep(SETTLE);
-        if content != self.source.read() {
+        if content != self.disk.during(|| self.source.read()) {
             return;
         }
         let replace = |content| {

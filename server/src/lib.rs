@@ -11,6 +11,7 @@ mod cluster;
 mod commands;
 mod credentials;
 pub mod decide;
+mod disk_watch;
 mod envoy;
 pub mod follow;
 mod forward_auth;

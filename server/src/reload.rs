@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use crate::{
     decide::Decider,
+    disk_watch::DiskWatch,
     quoted,
     rules::{Dialect, Files, LoadError, RuleSet},
     tasks,
@@ -65,27 +66,32 @@ impl Reloader {
     /// Follows the files until the process ends.
     pub(crate) fn spawn(mut self, decider: Arc<Decider>) -> std::io::Result<()> {
         describe_counter!(RELOADS, "Changes of the rule files, by outcome");
-        describe_gauge!(STALE, "1 while the rule files are invalid and older rules are in force, else 0");
+        describe_gauge!(
+            STALE,
+            "1 while the rule files are invalid or their disk hangs, and older rules are in force, else 0"
+        );
         describe_gauge!(FINGERPRINT, "Hash of the rule files in force; equal on instances with equal files");
         for outcome in ["loaded", "rejected"] {
             counter!(RELOADS, "outcome" => outcome).increment(0);
         }
         self.log_loaded(&decider);
         self.record();
+        let disk = DiskWatch::start("rules".to_owned(), || gauge!(STALE).set(1.0))?;
         tasks::every("reload", INTERVAL, move || {
             // First, so that the gauges are also set if each poll panics.
             self.record();
-            self.poll(&decider);
+            self.poll(&decider, &disk);
         })
     }
 
-    fn poll(&mut self, decider: &Decider) {
-        let first = Files::read(&self.paths).inspect(|files| self.log_skipped(files)).map(|files| files.fingerprint());
+    fn poll(&mut self, decider: &Decider, disk: &DiskWatch) {
+        let first = disk.during(|| Files::read(&self.paths));
+        let first = first.inspect(|files| self.log_skipped(files)).map(|files| files.fingerprint());
         if first == self.handled {
             return;
         }
         thread::sleep(SETTLE);
-        let files = Files::read(&self.paths);
+        let files = disk.during(|| Files::read(&self.paths));
         if files.as_ref().map(Files::fingerprint) != first.as_ref().copied() {
             return;
         }

@@ -6,6 +6,8 @@ use std::{
     net::TcpStream,
 };
 
+use rlimit::Resource;
+
 use crate::support::{Folder, PATIENCE, Server, eventually, http, program, program_after, yearly};
 
 const DROPPED: &str = "peerlimit_server_log_lines_dropped_total";
@@ -131,4 +133,73 @@ fn new_limits_in_descriptors_apply_while_no_thread_can_start() {
     );
     assert_eq!([(); 2].map(|()| server.post("/json", &body).0), [200, 429]);
     assert_eq!(server.admin("/counts/d/k=v?limit=7/3days")["usage"]["limit"], 7);
+}
+
+/// The server's threads get large stacks, so that a limit of its address space forbids only further threads.
+#[test]
+fn metrics_need_no_further_thread() {
+    const STACK: u64 = 256 << 20;
+    let folder = Folder::new();
+    let env = [("RUST_MIN_STACK", &*STACK.to_string()), ("TOKIO_WORKER_THREADS", "2"), ("MALLOC_ARENA_MAX", "1")];
+    let server = Server::start_with(&folder.write("a.yaml", yearly(5)), &[], &env);
+    let status = fs::read_to_string(format!("/proc/{}/status", server.id())).unwrap();
+    let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmSize:")?.strip_suffix("kB")).unwrap();
+    let most = kilobytes.trim().parse::<u64>().unwrap() * 1_024 + STACK / 2;
+    rlimit::prlimit(server.id().cast_signed(), Resource::AS, Some((most, most)), None).unwrap();
+    assert_eq!(server.metric("peerlimit_server_rules_stale"), Some(0.0));
+}
+
+#[test]
+fn a_command_needs_a_thread_only_for_a_host_name() {
+    let folder = Folder::new();
+    let server = Server::start(&folder.write("a.yaml", yearly(5)), &["--admin=127.0.0.1:0"]);
+    let port = server.address("admin").port();
+    let run = |command: &str, host: &str, stack: u64| {
+        let mut program = program();
+        program.args([command, &format!("--admin={host}:{port}")]).env("RUST_MIN_STACK", stack.to_string());
+        let output = program.output().unwrap();
+        (output.status.code(), String::from_utf8(output.stderr).unwrap())
+    };
+    // No system has room for such a stack.
+    let too_large = 1 << 60;
+    assert_eq!(run("ready", "localhost", 2 << 20), (Some(0), String::new()));
+    assert_eq!(run("ready", "127.0.0.1", too_large), (Some(0), String::new()));
+    let (code, error) = run("ready", "localhost", too_large);
+    assert!(code == Some(1) && error.contains("cannot start threads"), "{code:?}: {error}");
+}
+
+/// Lets other processes hang when they open the file, until the result is dropped or the kernel's 45 seconds are over.
+#[cfg(target_env = "gnu")]
+#[allow(unsafe_code, reason = "leases have no safe form")]
+fn lease(path: &std::path::Path) -> fs::File {
+    use std::os::fd::AsRawFd as _;
+
+    const F_SETSIG: libc::c_int = 10;
+    let file = fs::File::open(path).unwrap();
+    // SAFETY: the file is open, and both commands take an integer.
+    let control = |command, value: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, value) } == 0;
+    // The kernel notifies the holder of a lease. Processes ignore this signal by default.
+    assert!(control(F_SETSIG, libc::SIGURG));
+    eventually("the server has closed the file", || control(libc::F_SETLEASE, libc::F_WRLCK));
+    file
+}
+
+#[cfg(target_env = "gnu")]
+#[test]
+fn files_on_a_hanging_disk_are_reported_as_stale() {
+    let folder = Folder::new();
+    let files = [folder.write("a.yaml", yearly(5)), folder.write("token", "0123456789abcdef".repeat(4))];
+    let server = Server::start(&files[0], &["--admin=127.0.0.1:0", "--admin-token-file", files[1].to_str().unwrap()]);
+    let gauges = ["peerlimit_server_rules_stale", r#"peerlimit_server_credentials_stale{port="admin",kind="token"}"#];
+    let are_all = |value| gauges.iter().all(|gauge| server.metric(gauge) == Some(value));
+
+    let leases = files.each_ref().map(|path| lease(path));
+    server.wait_for_log("reading files hangs", 2);
+    eventually("both gauges are 1", || are_all(1.0));
+    assert_eq!(server.ask("user", "ann", 1), (200, 4));
+
+    drop(leases);
+    server.wait_for_log("reading files works again", 2);
+    eventually("both gauges are 0", || are_all(0.0));
+    assert_eq!(server.log().matches("reading files hangs").count(), 2);
 }
