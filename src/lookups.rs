@@ -13,6 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
 
 /// A function that blocks until it has the addresses of a name. Their ports are 0.
@@ -58,8 +59,7 @@ impl Lookups {
         let lookups = self.clone();
         let name = host.to_owned();
         let run = move || {
-            let answer = catch_unwind(|| (lookups.resolver)(&name));
-            let answer = answer.unwrap_or_else(|_reported| Err(io::Error::other("the lookup has panicked")));
+            let answer = resolve(lookups.resolver, &name);
             lookups.running.lock().remove(&name);
             sender.send_replace(Some(answer.map_err(Arc::new)));
         };
@@ -70,6 +70,16 @@ impl Lookups {
         running.insert(host.to_owned(), Lookup(receiver.clone()));
         Lookup(receiver)
     }
+}
+
+fn resolve(resolver: Resolver, host: &str) -> io::Result<Vec<SocketAddr>> {
+    let answer = catch_unwind(|| resolver(host)).map_err(|_reported| io::Error::other("the lookup has panicked"))?;
+    if !answer.as_ref().is_ok_and(|addrs| !addrs.is_empty()) {
+        // If glibc has no file descriptor to read its settings, it reports that the name does not exist. A node would
+        // then assume that its cluster is new.
+        Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+    }
+    answer
 }
 
 impl Lookup {

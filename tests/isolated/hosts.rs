@@ -53,6 +53,13 @@ fn forbid_threads() {
     filter(&[libc::SYS_clone, libc::SYS_clone3], libc::SECCOMP_RET_ERRNO | libc::EAGAIN as u32, 0);
 }
 
+/// Lowers the limit of open files, and takes all descriptors that are left.
+fn take_files() -> Vec<File> {
+    // SAFETY: the kernel only reads the limit.
+    assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &libc::rlimit { rlim_cur: 64, rlim_max: 64 }) }, 0);
+    std::iter::from_fn(|| File::open("/dev/null").ok()).collect()
+}
+
 #[test]
 fn restart_survives_a_unit_that_forbids_chown() {
     in_own_process(|| {
@@ -126,14 +133,23 @@ fn log_names_the_lack_of_file_descriptors() {
         let first = Limiter::builder(DAILY).bind(own_address()).start_on_thread().unwrap();
         let second = Limiter::builder(DAILY).bind(own_address()).discover(Vec::from_iter(first.local_addr()));
         second.start_on_thread().inspect(Limiter::ready_blocking).map(std::mem::forget).unwrap();
-        // SAFETY: the kernel only reads the limit.
-        assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &libc::rlimit { rlim_cur: 64, rlim_max: 64 }) }, 0);
         let mut files = Vec::new();
         eventually("the warning", || {
             // The nodes free the descriptors of connections that were still open.
-            files.extend(std::iter::from_fn(|| File::open("/dev/null").ok()));
+            files.extend(take_files());
             log.text().lines().any(|line| line.contains("WARN") && line.contains("Too many open files"))
         });
+    });
+}
+
+#[test]
+fn first_lookup_without_file_descriptors_is_no_unknown_name() {
+    in_own_process_on(runtime::Builder::new_current_thread(), async {
+        let (peers, files) = (StaticDiscoverer::new(["localhost:1"]), take_files());
+        let found = peers.discover().await;
+        drop(files);
+        assert!(format!("{found:?}").contains("Too many open files"), "{found:?}");
+        assert!(!peers.discover().await.unwrap().is_empty());
     });
 }
 
