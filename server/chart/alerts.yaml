@@ -109,7 +109,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "the rule files of {{ $labels.instance }} are invalid; it keeps the old rules, and new instances cannot start"
+          summary: "the rule files of {{ $labels.instance }} are invalid, or their disk hangs; it keeps the old rules, and new instances cannot start"
       - alert: PeerlimitServerRulesDiffer
         expr: min(peerlimit_server_rules_fingerprint{job="peerlimit"}) != max(peerlimit_server_rules_fingerprint{job="peerlimit"})
         for: 10m
@@ -127,7 +127,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "the {{ $labels.kind }} files of the {{ $labels.port }} port on {{ $labels.instance }} are invalid; new instances cannot start"
+          summary: "the {{ $labels.kind }} files of the {{ $labels.port }} port on {{ $labels.instance }} are invalid, or their disk hangs; new instances cannot start"
       - alert: PeerlimitServerCertificateExpiring
         expr: peerlimit_server_certificate_expiry_timestamp_seconds{job="peerlimit"} - time() < 6 * 3600
         for: 5m
