@@ -162,7 +162,14 @@ async fn count_if_admitted(checks: &mut [Check<'_>], mut is_refused: bool) {
 
 /// Returns the indices of the open checks that reserve their cost, in the order in which to ask them.
 fn order_of_reservations(checks: &[Check<'_>]) -> Indices {
-    let open = (0..checks.len()).filter(|at| checks[*at].is_open() && checks[*at].reserves());
+    // The limits of a list are asked from the shortest period on. Otherwise, a whole burst would reserve a long exact
+    // limit, which would then refuse because of permits that a short local limit is about to refund.
+    let precedes_round_trip = |at: usize| {
+        let mut longer = checks[at + 1..].iter().take_while(|other| other.has_same_descriptor(&checks[at]));
+        longer.any(|other| other.is_open() && other.reserves())
+    };
+    let open =
+        (0..checks.len()).filter(|at| checks[*at].is_open() && (checks[*at].reserves() || precedes_round_trip(*at)));
     let (required, alternatives): (Indices, Indices) = open.partition(|at| checks[*at].group.is_none());
     let predict = |at: usize| {
         let check = &checks[required[at]];

@@ -243,3 +243,25 @@ fn a_burst_on_three_instances_gets_exactly_the_limit_in_any_mix() {
         }
     }
 }
+
+#[test]
+fn a_burst_that_a_short_local_limit_refuses_neither_spends_nor_blames_a_long_exact_one() {
+    // The instance that gets the bursts owns only some of these keys.
+    let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let items = keys.map(|key| item(&format!("key: {key}"), &[short(30, ""), long(200, "exact: true")]));
+    let folder = Folder::new();
+    let servers = &cluster::<3>(&folder.write("a.yaml", file(&items)), &["--admin=:0", "--exact-timeout=30s"]);
+    for key in keys {
+        let barrier = &Barrier::new(60);
+        let mut seen: Vec<_> = thread::scope(|scope| {
+            let client = || {
+                barrier.wait();
+                Api::Json.spend(&servers[0], key, 30)
+            };
+            let clients: Vec<_> = (0..60).map(|_| scope.spawn(client)).collect();
+            clients.into_iter().map(|client| client.join().unwrap()).collect()
+        });
+        seen.retain(|seen| *seen != over(30));
+        assert_eq!((seen, Api::Json.used(&servers[0], key)), (vec![ok(30, 0)], vec![30, 30]), "{key}");
+    }
+}
