@@ -88,9 +88,10 @@ impl Ledger<'_> {
     }
 
     /// Returns whether two parts of the cluster may decide at this time, although a limit fails closed. A frozen machine
-    /// whose clocks both lack the freeze cannot tell that it was away, so it is such a part.
+    /// whose clocks both lack the freeze cannot tell that it was away, so it even believes in its majority.
     fn is_split(&self, time: &Range<Duration>) -> bool {
-        self.setup.on_partition != PartitionPolicy::Majority && self.meets(time, &[LongCut, LateThaw])
+        (self.setup.on_partition != PartitionPolicy::Majority && self.meets(time, &[LongCut]))
+            || self.meets(time, &[LateThaw])
     }
 
     /// Returns the incidents of these kinds that can have affected a call at this time.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use peerlimit::{Limiter, Quota, Window};
+use peerlimit::{Limiter, Quota, Secrets, Window};
 use tokio::time::sleep;
 
 use crate::wait_async::eventually;
@@ -27,7 +27,8 @@ impl Network {
         let process = self.process();
         process.set_clock_error(error);
         let peers: Vec<_> = peers.iter().map(|peer| peer.process.addr()).collect();
-        let node = process.start(Limiter::builder(Quota::per_second(100)).discover(peers)).await;
+        let builder = Limiter::builder(Quota::per_second(100)).secret(Secrets::new([[7; 32]]).expect("a valid secret"));
+        let node = process.start(builder.discover(peers)).await;
         node.wait_for_counts().await;
         Machine { node, process }
     }

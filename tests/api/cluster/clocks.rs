@@ -7,7 +7,7 @@ use std::{
 
 use http::{Request, Response};
 use peerlimit::{
-    Limiter, ManualClock, Problem, ProblemKind, Quota, RateLimiter as _, Window,
+    Limiter, ManualClock, Problem, ProblemKind, Quota, RateLimiter as _, Secrets, Window,
     http::{RateLimitLayer, key},
 };
 use peerlimit_testkit::{
@@ -115,7 +115,8 @@ async fn snapshot_of_an_outvoted_node_has_the_date_of_its_host() {
     // A restart on that host comes before any vote, and must not take 30 hours for its downtime.
     let clock = ManualClock::new();
     clock.set_date(network.date() + 30 * HOUR);
-    let restored = Limiter::builder(quota).restore(machines[2].node.snapshot()).start_local_with_clock(clock).unwrap();
+    let builder = Limiter::builder(quota).secret(Secrets::new([[7; 32]]).unwrap());
+    let restored = builder.restore(machines[2].node.snapshot()).start_local_with_clock(clock).unwrap();
     assert_eq!(restored.scope("hours", quota).usage("ann").used, 10);
 }
 
