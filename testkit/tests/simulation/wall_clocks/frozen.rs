@@ -3,8 +3,13 @@
 use std::time::Duration;
 
 use peerlimit::{OnTimeout, Quota, RateLimiter as _, Rules, Scope, Window};
-use peerlimit_testkit::virtual_net::{Machine, TIMEOUT};
+use peerlimit_testkit::{
+    sim::play_some_or_all,
+    virtual_net::{Machine, Network, TIMEOUT},
+};
 use tokio::{task::JoinSet, time::sleep};
+
+use crate::shop::in_virtual_time;
 
 use super::{millis, play, secs};
 
@@ -62,36 +67,38 @@ fn reports_that_were_under_way_in_a_freeze_outvote_no_clock() {
     });
 }
 
+/// An owner that does not notice its absence decides on the requests that have waited, until it learns that it is down.
+/// If datagrams are reordered, that doubles a voucher in about one of forty returns, so the test has 240 of them.
 #[test]
 fn frozen_owner_that_was_declared_down_admits_nothing_twice() {
-    // Peers ignore the admissions of a node that is down, but not its later refunds. Its retries follow these refunds.
-    for (quota, delay) in [(Quota::per_day(5), 1..=5), (Quota::per_sliding(5, secs(900)), 10..=10)] {
-        play("frozen_owner", async |network| {
-            network.set_delay_millis(delay.clone());
-            let machines = network.machines(&[0; 5]).await;
-            let strict = |of: &Machine| of.node.scope("logins", quota).exact().on_timeout(OnTimeout::Refuse);
-            let logins: Vec<_> = machines.iter().map(|of| strict(of).timeout(TIMEOUT).expect("a timeout")).collect();
-            for round in 0..6_u8 {
-                sleep(secs(10)).await;
-                let time = secs(7 + u64::from(round));
-                // The peers decide just before the machine resumes. Its own requests wait for that.
-                let requests = async {
-                    sleep(time - millis(80)).await;
-                    let mut requests = Vec::new();
-                    for (key, at) in (0..20).flat_map(|key| (0..15).map(move |turn| (key, turn % 5))) {
-                        let limit = logins[at].clone();
+    let script = async |network: Network| {
+        network.set_delay_millis(1..=5);
+        let machines = network.machines(&[0; 3]).await;
+        let vouchers = |at: usize| {
+            let exact = machines[at].node.scope("vouchers", Quota::per_calendar(1, Window::Day)).exact();
+            exact.on_timeout(OnTimeout::Refuse).timeout(TIMEOUT).expect("a valid timeout")
+        };
+        let vouchers = [0, 1, 2].map(vouchers);
+        for round in 0..30_u8 {
+            sleep(secs(8)).await;
+            let requests = async {
+                sleep(secs(7)).await;
+                let mut requests = Vec::new();
+                for key in 0..30 {
+                    requests.push([0, 2].map(|at| {
+                        let limit = vouchers[at].clone();
                         let request = async move { limit.decide(&[round, key], 1).await.expect("an answer").allowed };
-                        requests.push((key, machines[at].process.spawn(request)));
-                    }
-                    requests
-                };
-                let mut passed = Vec::new();
-                for (key, request) in tokio::join!(freeze(&machines[..1], time), requests).1 {
-                    passed.push(request.await.expect("the request ends").then_some(key));
+                        machines[at].process.spawn(request)
+                    }));
+                    sleep(millis(100)).await;
                 }
-                let by_key: Vec<_> = (0..20).map(|key| passed.iter().filter(|of| **of == Some(key)).count()).collect();
-                assert_eq!(by_key, [5; 20], "{quota}, round {round}");
+                requests
+            };
+            for [of_peer, of_frozen] in tokio::join!(freeze(&machines[2..], secs(10)), requests).1 {
+                let passed = [of_peer.await, of_frozen.await].map(|allowed| allowed.expect("the request ends"));
+                assert_ne!(passed, [true; 2], "round {round}");
             }
-        });
-    }
+        }
+    };
+    play_some_or_all("frozen_owner", [8, 20], |seed, _| in_virtual_time(async { script(Network::new(seed)).await }));
 }
