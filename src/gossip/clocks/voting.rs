@@ -109,7 +109,8 @@ mod tests {
         const RIGHT: [i64; 2] = [-1, 1];
         const FAR: [i64; 2] = [-400, 400];
         const AHEAD: [i64; 2] = [2_499, 2_501];
-        let cases: [(&str, i64, i64, &[[i64; 2]], i64); 14] = [
+        // The errors of the host, of the present time, of the peers, and of the result.
+        let cases: [(_, _, _, &[[i64; 2]], _); 14] = [
             ("within the tolerance", 101, 101, &[RIGHT, RIGHT], 101),
             ("ahead", 102, 102, &[RIGHT, RIGHT], 1),
             ("behind", -102, -102, &[RIGHT, RIGHT], -1),

@@ -75,7 +75,8 @@ pub(super) async fn visit(fleet: Arc<Fleet>, id: u64, mut random: Random) -> Vis
 
     let roles = [Regular, Impatient, Burster, Forgiven, Guest, Team, Quitter, Guesser, User, Redeemer, Reporter];
     let role = *roles.choose(&mut random).expect("a role");
-    let plan = Some(if random.random() { "free" } else { "pro" });
+    let name_of_plan = if random.random() { "free" } else { "pro" };
+    let plan = Some(name_of_plan);
     let whole_request = WORK + millis(6 * fleet.setup.longest_delay);
     let per_minute = fleet.setup.minute.count();
     let mut client = Client { id, fleet, next_pod: random.random_range(0..60), records: Vec::new() };
@@ -91,7 +92,7 @@ pub(super) async fn visit(fleet: Arc<Fleet>, id: u64, mut random: Random) -> Vis
         Forgiven => {
             client.burst(2, Route::Answer { plan, tokens: ESTIMATE }).await;
             sleep(THINKING + millis(random.random_range(0..8_000))).await;
-            client.burst(1, Route::Reset { plan: plan.expect("a plan") }).await;
+            client.burst(1, Route::Reset { plan: name_of_plan }).await;
         }
         Guest => client.burst(2 * GUEST_ANSWERS, Route::Answer { plan: None, tokens: ESTIMATE }).await,
         Team => {

@@ -99,12 +99,12 @@ async fn header_fields_of_an_outvoted_node_equal_those_of_its_peers() {
 #[tokio::test(start_paused = true)]
 async fn reservation_of_an_outvoted_node_is_refunded_after_its_host_is_corrected() {
     let (_, machines) = outvoted(ERRORS[0]).await;
-    let tokens = |at: usize| machines[at].node.scope("tokens", Quota::per_calendar(100, Window::Day));
-    let (_, reservation) = tokens(2).reserve(b"ann", 80).await.unwrap();
+    let tokens = [0, 1, 2].map(|at| machines[at].node.scope("tokens", Quota::per_calendar(100, Window::Day)));
+    let (_, reservation) = tokens[2].reserve(b"ann", 80).await.unwrap();
     machines[2].process.set_clock_error(0);
     reservation.settle(30).await;
     sleep(DELIVERY_TIME).await;
-    assert_eq!([0, 1, 2].map(|at| tokens(at).usage("ann").used), [30; 3]);
+    assert_eq!(tokens.map(|scope| scope.usage("ann").used), [30; 3]);
 }
 
 #[tokio::test(start_paused = true)]

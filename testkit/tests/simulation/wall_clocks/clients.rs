@@ -94,7 +94,7 @@ impl Clients {
         }
     }
 
-    /// Asks until it is refused, and returns after the wait that it was told.
+    /// Asks until it is refused, and returns after its `retry_after`.
     async fn obey(self: Arc<Self>, limit: Limit, key: String) {
         let first = self.ask(limit, &key).await;
         let Some(wait) = self.ask(limit, &key).await.decision.retry_after else { return };

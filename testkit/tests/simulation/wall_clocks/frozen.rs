@@ -17,7 +17,8 @@ const NIGHT: Duration = secs(25 * 3_600);
 
 async fn freeze(machines: &[Machine], time: Duration) {
     let mut freezes = JoinSet::new();
-    for Machine { process, .. } in machines.iter().cloned() {
+    for machine in machines {
+        let process = machine.process.clone();
         freezes.spawn(async move {
             process.freeze_for(time).await;
             process.set_clock_error(0);
