@@ -7,7 +7,7 @@ use std::{
     collections::HashMap,
     io,
     net::{SocketAddr, ToSocketAddrs as _},
-    panic::catch_unwind,
+    panic::{UnwindSafe, catch_unwind},
     sync::Arc,
     thread,
 };
@@ -28,6 +28,9 @@ pub(crate) struct Lookups {
     /// One entry for each thread, which removes that entry.
     running: Arc<Mutex<HashMap<String, Lookup>>>,
 }
+
+/// No code that can panic runs under the lock.
+impl UnwindSafe for Lookups {}
 
 /// A lookup, which keeps its answer for as long as this value lives.
 #[derive(Clone, Debug)]
