@@ -9,10 +9,10 @@ use crate::{
     table::KeyQuota,
 };
 
-use super::base::Base;
+use super::LocalNode;
 
 /// The delta of an admission, and the quota of the owner's bucket if that is not the scope's.
-pub(super) type Admitted = (Delta, Option<KeyQuota>);
+pub(crate) type Admitted = (Delta, Option<KeyQuota>);
 
 /// The receipts that this node keeps for other owners: when each arrived, its owner, and the parts of [`Admitted`].
 /// Oldest first.
@@ -30,21 +30,21 @@ impl Kept {
     }
 }
 
-impl Base<'_> {
-    pub(super) fn keep_receipt(&mut self, now: Timestamp, owner: RunId, (delta, quota): Admitted) {
+impl LocalNode<'_> {
+    pub(crate) fn keep_receipt(&mut self, now: Timestamp, owner: RunId, (delta, quota): Admitted) {
         self.state.kept.0.push_back((self.core.pauses.arrival(now), owner, delta, quota.map(Box::new)));
         let excess = self.state.kept.0.len().saturating_sub(Kept::MAX);
         self.merge_receipts(excess, now);
     }
 
-    pub(super) fn merge_old_receipts(&mut self, now: Timestamp) {
+    pub(crate) fn merge_old_receipts(&mut self, now: Timestamp) {
         if self.state.kept.next_timeout() <= now {
             let old = self.state.kept.0.iter().take_while(|(at, ..)| now.saturating_since(*at) >= Kept::WAIT).count();
             self.merge_receipts(old, now);
         }
     }
 
-    pub(super) fn merge_all_receipts(&mut self, now: Timestamp) {
+    pub(crate) fn merge_all_receipts(&mut self, now: Timestamp) {
         self.merge_receipts(self.state.kept.0.len(), now);
     }
 

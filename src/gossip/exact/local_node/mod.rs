@@ -1,16 +1,25 @@
 //! What all roles use: this node's copy of the counts, its datagrams, and the replies to its callers.
+//!
+//! `kept` and `shares` have what any member does for an owner: it keeps receipts, and closes its share for a recall.
 
-use std::{collections::VecDeque, sync::Arc};
+mod kept;
+mod shares;
 
-use rand::rngs::StdRng;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
+
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
     bucket::{Decision, Timestamp},
-    crdt::{Delta, RunId, ScopedDigest},
+    crdt::{Delta, ReplicaLog, RunId, ScopedDigest},
     gossip::{
-        Summing,
+        Pace, Stats, Summing,
         core::Core,
         exchanges::{ExchangeState, Exchanges},
+        peer::Peer,
         publish::{PublishState, Publisher},
         responsiveness::Responsiveness,
         wire::{ExactMessage, OwnerRequest},
@@ -19,30 +28,83 @@ use crate::{
     table::{Meter, ScopeSpec, Table},
 };
 
-use super::{
-    Reply, RequestId,
-    kept::{Admitted, Kept},
-};
+use super::{Phase, Reply, RequestId};
+
+pub(super) use kept::Admitted;
+
+use kept::Kept;
 
 #[derive(Debug)]
-pub(super) struct BaseState {
+pub(super) struct LocalState {
     /// Generates datagram ids, which attackers must not be able to predict.
-    pub(super) numbers: StdRng,
+    numbers: StdRng,
     pub(super) replies: VecDeque<(RequestId, Reply)>,
-    pub(super) kept: Kept,
+    kept: Kept,
 }
 
-/// The state that all roles share, and the parts of the engine below them.
-pub(super) struct Base<'a> {
-    pub(super) state: &'a mut BaseState,
+/// This node's counts, peers and datagrams, and the replies to its callers. It knows none of the roles.
+pub(super) struct LocalNode<'a> {
+    state: &'a mut LocalState,
     pub(super) exchanges: &'a mut ExchangeState,
     pub(super) publish: &'a mut PublishState,
     pub(super) core: &'a mut Core,
 }
 
-impl Base<'_> {
-    pub(super) fn reborrow(&mut self) -> Base<'_> {
-        Base { state: self.state, exchanges: self.exchanges, publish: self.publish, core: self.core }
+impl LocalState {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { numbers: StdRng::seed_from_u64(seed), replies: VecDeque::new(), kept: Kept::default() }
+    }
+
+    pub(super) fn with<'a>(
+        &'a mut self,
+        exchanges: &'a mut ExchangeState,
+        publish: &'a mut PublishState,
+        core: &'a mut Core,
+    ) -> LocalNode<'a> {
+        LocalNode { state: self, exchanges, publish, core }
+    }
+
+    pub(super) fn next_timeout(&self) -> Timestamp {
+        self.kept.next_timeout()
+    }
+}
+
+impl LocalNode<'_> {
+    pub(super) fn reborrow(&mut self) -> LocalNode<'_> {
+        LocalNode { state: self.state, exchanges: self.exchanges, publish: self.publish, core: self.core }
+    }
+
+    pub(super) fn run(&self) -> RunId {
+        self.core.config.run
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        self.core.phase
+    }
+
+    pub(super) fn pace(&self) -> Pace {
+        self.core.config.pace
+    }
+
+    pub(super) fn peers(&self) -> &BTreeMap<RunId, Peer> {
+        &self.core.roster.peers
+    }
+
+    pub(super) fn stats(&mut self) -> &mut Stats {
+        &mut self.core.stats
+    }
+
+    /// Returns the id for a new datagram.
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.state.numbers.random()
+    }
+
+    pub(super) fn reply(&mut self, id: RequestId, reply: Reply) {
+        self.state.replies.push_back((id, reply));
+    }
+
+    pub(super) fn log(&self) -> &ReplicaLog {
+        self.core.replica.log()
     }
 
     pub(super) fn table(&self) -> &Table {
@@ -110,12 +172,7 @@ impl Base<'_> {
         let digest = request.digest;
         let delta = self.publish_key(request, now).or_else(|| {
             // The permits were published together with those of another request.
-            let cell = self
-                .core
-                .replica
-                .log()
-                .cells_of(ScopedDigest { scope, digest })
-                .find(|of| of.run == self.core.config.run)?;
+            let cell = self.log().cells_of(ScopedDigest { scope, digest }).find(|cell| cell.run == self.run())?;
             let epoch = cell.count.epoch;
             let to = cell.count.permits;
             Some(Delta { scope, digest, epoch, from: to.saturating_sub(request.permits), to, version: cell.version })

@@ -9,11 +9,11 @@ use crate::{
     rate_limiter::Op,
 };
 
-use super::{Phase, base::Base};
+use super::{LocalNode, Phase};
 
-impl Base<'_> {
+impl LocalNode<'_> {
     /// Opens or ends the shares of this node, after a change of the members or of its phase.
-    pub(super) fn update_shares(&self) {
+    pub(crate) fn update_shares(&self) {
         let peers = &self.core.roster.peers;
         let are_open = self.core.phase == Phase::Ready && peers.values().all(|peer| peer.answers_recalls);
         let leaving = peers.values().filter(|peer| peer.is_leaving).count();
@@ -22,7 +22,7 @@ impl Base<'_> {
     }
 
     /// Closes this node's share of a key, publishes its permits, and names the cell for which the owner must wait.
-    pub(super) fn handle_recall(
+    pub(crate) fn handle_recall(
         &mut self,
         now: Timestamp,
         owner: RunId,
@@ -47,7 +47,7 @@ impl Base<'_> {
     }
 
     /// Publishes what this node has admitted in its share, ahead of a request that reads or lowers the count.
-    pub(super) fn publish_share(&mut self, request: &OwnerRequest, now: Timestamp) {
+    pub(crate) fn publish_share(&mut self, request: &OwnerRequest, now: Timestamp) {
         if request.is_mostly_local() && matches!(request.op, Op::Peek | Op::Refund) {
             self.publish_key(request, now);
             self.publisher().send_queued(now);
