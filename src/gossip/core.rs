@@ -15,12 +15,10 @@ use super::{
     EngineConfig, Stats, Summing,
     clocks::{Asked, Voting},
     counts::CountsWait,
-    membership::Membership,
+    members::{Membership, Pauses, Roster},
     outbox::{Event, Outbox, Transmit},
-    pauses::Pauses,
     phase::Phase,
     replica::Replica,
-    roster::Roster,
     seal::Seal,
     wire::{Identity, Summary, Tag},
 };

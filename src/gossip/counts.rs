@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use crate::{bucket::Timestamp, crdt::RunId};
 
-use super::{core::Core, lineage::Report, peer::Peer, phase::Phase};
+use super::{core::Core, lineage::Report, members::Peer, phase::Phase};
 
 /// Whether a node has the counts of the cluster; see [`Limiter::wait_for_counts`](crate::Limiter::wait_for_counts).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

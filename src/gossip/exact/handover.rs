@@ -22,7 +22,7 @@ use crate::{
     crdt::{Digest, RunId},
     gossip::{
         EngineConfig, Pace, PartitionPolicy,
-        peer::Peer,
+        members::Peer,
         wire::{Backing, Report, Role},
     },
 };

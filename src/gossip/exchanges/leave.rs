@@ -3,7 +3,7 @@
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
-    gossip::{peer::Peer, phase::Phase, state_exchange::Exchange},
+    gossip::{members::Peer, phase::Phase, state_exchange::Exchange},
 };
 
 use super::Exchanges;

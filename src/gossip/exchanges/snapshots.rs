@@ -3,7 +3,7 @@
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
-    gossip::{peer::Restored, state_exchange::FetchReason},
+    gossip::{members::Restored, state_exchange::FetchReason},
 };
 
 use super::{Exchanges, StreamId};

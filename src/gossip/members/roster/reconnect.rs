@@ -7,17 +7,17 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use rand::{Rng, seq::SliceRandom};
 
-use crate::{bucket::Timestamp, gossip::peer::Peer};
+use crate::{bucket::Timestamp, gossip::members::peer::Peer};
 
 use super::Roster;
 
 /// Former peers that disappeared without a leave message.
 #[derive(Debug, Default)]
-pub(in super::super) struct Lost {
+pub(crate) struct Lost {
     /// The time until which this node contacts each address. No current peer has one of these addresses.
     until: BTreeMap<SocketAddr, Timestamp>,
     /// When the next attempt is due; `None` while no member is down.
-    pub(in super::super) next_attempt: Option<Timestamp>,
+    pub(crate) next_attempt: Option<Timestamp>,
 }
 
 impl Lost {
@@ -53,7 +53,7 @@ impl Lost {
         self.until.remove(&addr);
     }
 
-    pub(in super::super) fn addrs(&self) -> impl Iterator<Item = SocketAddr> + '_ {
+    pub(crate) fn addrs(&self) -> impl Iterator<Item = SocketAddr> + '_ {
         self.until.keys().copied()
     }
 }
@@ -62,7 +62,7 @@ impl Roster {
     /// Announces this node to a few members that are lost or have yet to answer, and to a few discovered addresses at
     /// which it has no peer. A seed that restarts may know no other node, and would otherwise limit locally until the
     /// next discovery round.
-    pub(in super::super) fn reconnect(&mut self, rng: &mut impl Rng, now: Timestamp) {
+    pub(crate) fn reconnect(&mut self, rng: &mut impl Rng, now: Timestamp) {
         self.lost.until.retain(|_, until| now < *until);
         let returning: Vec<_> = self.returning().map(|(addr, _)| addr).collect();
         let continues = !self.lost.until.is_empty() || !returning.is_empty() || self.membership.down().next().is_some();

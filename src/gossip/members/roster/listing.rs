@@ -11,7 +11,7 @@ use crate::{bucket::Timestamp, crdt::RunId, gossip::partition::Partition};
 use super::Roster;
 
 #[derive(Debug, Default)]
-pub(in super::super) struct Listing {
+pub(crate) struct Listing {
     /// The other addresses in the last answer that had any, each with the time from which its silence is a problem.
     /// That time is `None` if the address leads back to this node.
     listed: BTreeMap<SocketAddr, Option<Timestamp>>,
@@ -38,7 +38,7 @@ impl Listing {
     /// For how long discovery may list a node before its start, or after its end. DNS caches often add 30 seconds.
     const GRACE: Duration = Duration::from_secs(60);
 
-    pub(in super::super) fn contains(&self, addr: SocketAddr) -> bool {
+    pub(crate) fn contains(&self, addr: SocketAddr) -> bool {
         self.listed.contains_key(&addr)
     }
 
@@ -46,7 +46,7 @@ impl Listing {
         self.listed.entry(addr).and_modify(|due| *due = None);
     }
 
-    pub(in super::super) fn note_alias(&mut self, alias: SocketAddr, advertised: SocketAddr) {
+    pub(crate) fn note_alias(&mut self, alias: SocketAddr, advertised: SocketAddr) {
         if self.contains(alias) {
             self.aliases.insert(alias, advertised);
         }
@@ -58,14 +58,14 @@ impl Listing {
     }
 
     /// Makes the silence of the listed addresses a problem from now on.
-    pub(in super::super) fn end_grace(&mut self, now: Timestamp) {
+    pub(crate) fn end_grace(&mut self, now: Timestamp) {
         self.listed.values_mut().flatten().for_each(|due| *due = now);
     }
 }
 
 impl Roster {
     /// Records the addresses of the other nodes that discovery lists.
-    pub(in super::super) fn note_listed(&mut self, addrs: &[SocketAddr], now: Timestamp) {
+    pub(crate) fn note_listed(&mut self, addrs: &[SocketAddr], now: Timestamp) {
         let Listing { listed, covered, aliases, .. } = &mut self.listing;
         let members = self.peers.values().map(|peer| peer.addr).chain(self.unreachable.missing().map(|(addr, _)| addr));
         *covered = members.filter(|addr| covered.contains(addr) || listed.contains_key(addr)).collect();
@@ -75,7 +75,7 @@ impl Roster {
     }
 
     /// Returns the listed addresses that lead to a peer, each with the other address that the peer advertises.
-    pub(in super::super) fn aliases(&self) -> BTreeMap<SocketAddr, SocketAddr> {
+    pub(crate) fn aliases(&self) -> BTreeMap<SocketAddr, SocketAddr> {
         let is_peer = |addr: &SocketAddr| self.peers.values().any(|peer| peer.addr == *addr);
         let mut aliases = self.listing.aliases.clone();
         aliases.retain(|alias, advertised| {
@@ -86,7 +86,7 @@ impl Roster {
     }
 
     /// Returns an address, at most once, if it has been the whole answer of discovery and an alias of a peer for a minute.
-    pub(in super::super) fn detect_virtual_ip(&mut self, answer: &[SocketAddr], now: Timestamp) -> Option<SocketAddr> {
+    pub(crate) fn detect_virtual_ip(&mut self, answer: &[SocketAddr], now: Timestamp) -> Option<SocketAddr> {
         let is_peer = |addr: &SocketAddr| self.peers.values().any(|peer| peer.addr == *addr);
         // Unlike in `aliases`, an address also counts if it has once led back to this node.
         let alias = match answer {
@@ -108,7 +108,7 @@ impl Roster {
     }
 
     /// Returns how many of the listed addresses lead to the same node as another one.
-    pub(in super::super) fn listed_twice(&self) -> usize {
+    pub(crate) fn listed_twice(&self) -> usize {
         let aliases = self.aliases();
         let unlisted: BTreeSet<_> =
             aliases.values().filter(|advertised| !self.listing.contains(**advertised)).collect();
@@ -130,7 +130,7 @@ impl Roster {
     }
 
     /// Returns the members that have vanished without leaving, and may still be running.
-    pub(in super::super) fn missing(&self, now: Timestamp) -> BTreeSet<SocketAddr> {
+    pub(crate) fn missing(&self, now: Timestamp) -> BTreeSet<SocketAddr> {
         let may_run = |(addr, since): &(SocketAddr, Timestamp)| {
             self.listing.contains(*addr)
                 || (!self.listing.covered.contains(addr) && now.saturating_since(*since) < Partition::MISSING_TTL)
@@ -139,12 +139,12 @@ impl Roster {
     }
 
     /// Returns the listed addresses whose silence is a problem. In doubt, an address counts as that of a peer.
-    pub(in super::super) fn silent(&self, now: Timestamp) -> Vec<SocketAddr> {
+    pub(crate) fn silent(&self, now: Timestamp) -> Vec<SocketAddr> {
         self.without_member(|_, due| due <= now, |_| true)
     }
 
     /// Returns those of the chosen addresses that may belong to a node with counts. In doubt, an address counts.
-    pub(in super::super) fn unanswered(&self, is_chosen: impl Fn(SocketAddr) -> bool) -> Vec<SocketAddr> {
+    pub(crate) fn unanswered(&self, is_chosen: impl Fn(SocketAddr) -> bool) -> Vec<SocketAddr> {
         self.without_member(|addr, _| is_chosen(addr), |run| self.answered.contains(run))
     }
 

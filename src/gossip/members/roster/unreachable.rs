@@ -12,7 +12,7 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub(in super::super) struct Unreachable(BTreeMap<RunId, Absent>);
+pub(crate) struct Unreachable(BTreeMap<RunId, Absent>);
 
 /// One unreachable member.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Unreachable {
     }
 
     /// Removes the members that have been unreachable for `longest`.
-    pub(in super::super) fn expire(&mut self, longest: Duration, now: Timestamp) {
+    pub(crate) fn expire(&mut self, longest: Duration, now: Timestamp) {
         self.0.retain(|_, absent| now.saturating_since(absent.since) < longest);
     }
 
@@ -67,13 +67,13 @@ impl Unreachable {
     }
 
     /// Returns whether SWIM may just have overtaken the leave message of the member at `addr`.
-    pub(in super::super) fn may_have_left(&self, addr: SocketAddr, now: Timestamp) -> bool {
+    pub(crate) fn may_have_left(&self, addr: SocketAddr, now: Timestamp) -> bool {
         const REORDERING: Duration = Duration::from_millis(100);
         self.0.values().any(|of| of.id.addr == addr && of.may_have_left && now.saturating_since(of.since) < REORDERING)
     }
 
     /// Returns the run of each member, and since when it is unreachable.
-    pub(in super::super) fn runs(&self) -> impl Iterator<Item = (RunId, Timestamp)> + '_ {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (RunId, Timestamp)> + '_ {
         self.0.iter().map(|(run, absent)| (*run, absent.since))
     }
 

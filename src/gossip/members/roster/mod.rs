@@ -16,49 +16,48 @@ use bytes::Bytes;
 use crate::{
     bucket::Timestamp,
     crdt::{ReplicaLog, RunId, Version},
+    gossip::{
+        Drops, PartitionPolicy,
+        non_members::NonMembers,
+        partition::Partition,
+        wire::{Identity, MAX_RUNS, MIN_UPDATE_LEN, MemberUpdate, retain_updates},
+    },
 };
 
-use super::{
-    Drops, PartitionPolicy,
-    membership::Membership,
-    non_members::NonMembers,
-    partition::Partition,
-    peer::Peer,
-    wire::{Identity, MAX_RUNS, MIN_UPDATE_LEN, MemberUpdate, retain_updates},
-};
+use super::{membership::Membership, peer::Peer};
 
 use listing::Listing;
 use reconnect::Lost;
 use unreachable::{Absent, Unreachable};
 
-pub(super) struct Roster {
-    pub(super) membership: Membership,
+pub(crate) struct Roster {
+    pub(crate) membership: Membership,
     /// Members that SWIM considers alive, except this node. Updated whenever `membership` changes.
-    pub(super) peers: BTreeMap<RunId, Peer>,
+    pub(crate) peers: BTreeMap<RunId, Peer>,
     /// Former peers, each with the end of the grace period in which its late deltas are still accepted.
     departed: BTreeMap<RunId, Timestamp>,
     /// When a peer was last removed.
-    pub(super) last_removal: Option<Timestamp>,
-    pub(super) unreachable: Unreachable,
-    pub(super) lost: Lost,
-    pub(super) listing: Listing,
-    pub(super) partition: Partition,
-    pub(super) non_members: NonMembers,
+    pub(crate) last_removal: Option<Timestamp>,
+    pub(crate) unreachable: Unreachable,
+    pub(crate) lost: Lost,
+    pub(crate) listing: Listing,
+    pub(crate) partition: Partition,
+    pub(crate) non_members: NonMembers,
     /// Whether this node is in contact with the cluster. Reset when it loses all peers or renews its identity.
-    pub(super) connected: bool,
+    pub(crate) connected: bool,
     /// Addresses from the last discovery round that found other nodes. While this node is not connected, it keeps
     /// announcing itself to these addresses.
-    pub(super) found: Vec<SocketAddr>,
-    pub(super) next_announcement: Option<Timestamp>,
+    pub(crate) found: Vec<SocketAddr>,
+    pub(crate) next_announcement: Option<Timestamp>,
     /// Peers that have answered an announcement while this node was joining.
-    pub(super) answered: BTreeSet<RunId>,
+    pub(crate) answered: BTreeSet<RunId>,
     /// The latest datagrams to addresses in `found`. One of these addresses may lead back to this node.
     sent_to_found: VecDeque<(SocketAddr, Bytes)>,
 }
 
 impl Roster {
     /// Maximum number of peers. It equals the number of runs that fit into one anti-entropy message.
-    pub(super) const MAX_MEMBERS: usize = MAX_RUNS;
+    pub(crate) const MAX_MEMBERS: usize = MAX_RUNS;
     /// Maximum number of members that this node knows only from the reports of peers. Such members may be fake.
     const MAX_REPORTED: usize = 256;
     /// Each member that has contacted this node directly raises the limit `MAX_REPORTED` by this much.
@@ -67,13 +66,13 @@ impl Roster {
     /// leaving member before its last deltas arrive.
     const DEPARTED_GRACE: Duration = Duration::from_secs(1);
     /// Maximum number of announcements in one round.
-    pub(super) const MAX_ANNOUNCEMENTS: usize = 32;
+    pub(crate) const MAX_ANNOUNCEMENTS: usize = 32;
     /// A member counts as established if it started at least this many milliseconds before this node. That is long
     /// enough to have joined and fetched the cluster's state. The margin keeps nodes that start together from relying
     /// on each other's empty state.
-    pub(super) const ESTABLISHED_BY_MILLIS: u64 = 5_000;
+    pub(crate) const ESTABLISHED_BY_MILLIS: u64 = 5_000;
 
-    pub(super) fn new(membership: Membership, on_partition: PartitionPolicy) -> Self {
+    pub(crate) fn new(membership: Membership, on_partition: PartitionPolicy) -> Self {
         Self {
             membership,
             peers: BTreeMap::new(),
@@ -99,25 +98,25 @@ impl Roster {
     }
 
     /// Returns whether a datagram is this node's own announcement. Further copies of it count as replays.
-    pub(super) fn take_echo(&mut self, datagram: &[u8]) -> bool {
+    pub(crate) fn take_echo(&mut self, datagram: &[u8]) -> bool {
         let index = self.sent_to_found.iter().position(|(_, sent)| sent == datagram);
         let echo = index.and_then(|index| self.sent_to_found.remove(index));
         echo.inspect(|(to, _)| self.listing.note_own(*to)).is_some()
     }
 
-    pub(super) fn may_be_alive(&self, run: RunId) -> bool {
+    pub(crate) fn may_be_alive(&self, run: RunId) -> bool {
         self.peers.contains_key(&run) || self.unreachable.contains(run)
     }
 
     /// Returns the members for a newcomer: those that are alive, and the unreachable ones as down.
-    pub(super) fn updates(&self) -> Vec<MemberUpdate> {
+    pub(crate) fn updates(&self) -> Vec<MemberUpdate> {
         let mut updates = self.membership.updates();
         updates.extend(self.unreachable.updates());
         updates
     }
 
     /// Records how late an update arrived. Does nothing if its publisher is not a peer.
-    pub(super) fn note_lag(&mut self, publisher: RunId, age: Duration, now: Timestamp) {
+    pub(crate) fn note_lag(&mut self, publisher: RunId, age: Duration, now: Timestamp) {
         if let Some(peer) = self.peers.get_mut(&publisher) {
             peer.lag.note(age, now);
         }
@@ -125,18 +124,18 @@ impl Roster {
 
     /// Returns the version of this node's own run that all members are known to have. That includes unreachable
     /// members, unless they are behind the version `dropped`, and so cannot catch up by cells anyway.
-    pub(super) fn acknowledged(&self, dropped: Version) -> Version {
+    pub(crate) fn acknowledged(&self, dropped: Version) -> Version {
         let unreachable = self.unreachable.acknowledged(dropped);
         self.peers.values().map(|peer| peer.acknowledged).chain(unreachable).min().unwrap_or_default()
     }
 
-    pub(super) fn next_timeout(&self) -> Timestamp {
+    pub(crate) fn next_timeout(&self) -> Timestamp {
         let timers = [self.membership.next_timeout(), self.next_announcement, self.lost.next_attempt];
         timers.into_iter().flatten().fold(self.partition.next_timeout(), Timestamp::min)
     }
 
     /// Adds a peer. `own_start` is [`Identity::started`] of this node.
-    pub(super) fn add(&mut self, id: &Identity, own_start: u64) {
+    pub(crate) fn add(&mut self, id: &Identity, own_start: u64) {
         // A newcomer receives the state of some member, so it has what all of them have.
         let returned = self.unreachable.note_up(id);
         let acknowledged = returned.as_ref().map(|absent| absent.acknowledged);
@@ -152,7 +151,7 @@ impl Roster {
     }
 
     /// Removes a member from the peers. Returns whether it was a peer.
-    pub(super) fn remove(&mut self, id: &Identity, log: &ReplicaLog, forget_after: Duration, now: Timestamp) -> bool {
+    pub(crate) fn remove(&mut self, id: &Identity, log: &ReplicaLog, forget_after: Duration, now: Timestamp) -> bool {
         let Some(peer) = self.peers.get(&id.run).filter(|peer| peer.addr == id.addr).cloned() else {
             return false;
         };
@@ -180,7 +179,7 @@ impl Roster {
 
     /// Handles a leave message that SWIM's notice of the departure has overtaken. Returns whether this node took its
     /// sender for unreachable.
-    pub(super) fn note_late_leave(&mut self, run: RunId) -> bool {
+    pub(crate) fn note_late_leave(&mut self, run: RunId) -> bool {
         let Some(Absent { id, .. }) = self.unreachable.remove(run) else { return false };
         self.lost.note_up(id.addr);
         self.partition.note_up(run, id.addr);
@@ -188,7 +187,7 @@ impl Roster {
     }
 
     /// Adds a member that the host of this node's join has listed as down.
-    pub(super) fn inherit_unreachable(&mut self, down: &MemberUpdate, since: Timestamp, now: Timestamp) {
+    pub(crate) fn inherit_unreachable(&mut self, down: &MemberUpdate, since: Timestamp, now: Timestamp) {
         let id = down.id().clone();
         let is_missing = down.incarnation() != 0;
         if is_missing && now.saturating_since(since) < Partition::MISSING_TTL {
@@ -201,7 +200,7 @@ impl Roster {
     }
 
     /// Marks a peer as having contacted this node directly. Returns `false` if there is no such peer.
-    pub(super) fn confirm(&mut self, run: RunId) -> bool {
+    pub(crate) fn confirm(&mut self, run: RunId) -> bool {
         let Some(peer) = self.peers.get_mut(&run) else { return false };
         if !peer.is_confirmed {
             peer.is_confirmed = true;
@@ -211,12 +210,12 @@ impl Roster {
     }
 
     /// Records that a peer has answered a message of this node.
-    pub(super) fn note_answer(&mut self, run: RunId) {
+    pub(crate) fn note_answer(&mut self, run: RunId) {
         self.peers.entry(run).and_modify(|peer| peer.missing_since = None);
     }
 
     /// Records that a peer has declared this node down.
-    pub(super) fn note_unheard(&mut self, run: RunId, now: Timestamp) {
+    pub(crate) fn note_unheard(&mut self, run: RunId, now: Timestamp) {
         if let Some(peer) = self.peers.get_mut(&run) {
             peer.missing_since.get_or_insert(now);
             self.lost.schedule(now);
@@ -224,17 +223,17 @@ impl Roster {
     }
 
     /// Returns the address of each peer that counts as missing until it answers, and since when.
-    pub(super) fn returning(&self) -> impl Iterator<Item = (SocketAddr, Timestamp)> + '_ {
+    pub(crate) fn returning(&self) -> impl Iterator<Item = (SocketAddr, Timestamp)> + '_ {
         self.peers.values().filter(|peer| !peer.is_leaving).filter_map(|peer| Some((peer.addr, peer.missing_since?)))
     }
 
     /// Returns whether a run is a member, or has just left.
-    pub(super) fn accepts_updates_of(&mut self, sender: RunId, now: Timestamp) -> bool {
+    pub(crate) fn accepts_updates_of(&mut self, sender: RunId, now: Timestamp) -> bool {
         self.confirm(sender) || self.departed.get(&sender).is_some_and(|until| now < *until)
     }
 
     /// Filters a SWIM message so that it cannot overfill the member list. Updates about known members are always kept.
-    pub(super) fn bounded_updates<'b>(&self, body: &'b [u8], drops: &mut Drops) -> Cow<'b, [u8]> {
+    pub(crate) fn bounded_updates<'b>(&self, body: &'b [u8], drops: &mut Drops) -> Cow<'b, [u8]> {
         let confirmed = self.peers.values().filter(|peer| peer.is_confirmed).count();
         let most = Self::MAX_REPORTED + confirmed * (Self::REPORTED_PER_CONFIRMED + 1);
         let mut room = most.min(Self::MAX_MEMBERS).saturating_sub(self.peers.len());
@@ -258,7 +257,7 @@ impl Roster {
     }
 
     /// Returns whether some discovered addresses have not answered.
-    pub(super) fn has_silent_addresses(&self) -> bool {
+    pub(crate) fn has_silent_addresses(&self) -> bool {
         // A peer that has answered although discovery does not list it accounts for one of the listed addresses.
         let answered = self.answered.iter().filter_map(|run| self.peers.get(run));
         let aliases = answered.filter(|peer| !self.found.contains(&peer.addr)).count();
@@ -266,7 +265,7 @@ impl Roster {
     }
 
     /// Records a datagram to a non-member, for [`take_echo`](Self::take_echo).
-    pub(super) fn note_sent(&mut self, to: SocketAddr, datagram: &Bytes) {
+    pub(crate) fn note_sent(&mut self, to: SocketAddr, datagram: &Bytes) {
         if self.found.contains(&to) {
             self.sent_to_found.truncate(2 * Self::MAX_ANNOUNCEMENTS);
             self.sent_to_found.push_front((to, datagram.clone()));

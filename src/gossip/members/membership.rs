@@ -13,11 +13,13 @@ use std::{
 use foca::{Codec as _, Foca, NoCustomBroadcast, OwnedNotification, PeriodicParams, Timer};
 use rand::rngs::Xoshiro256PlusPlus;
 
-use crate::{bucket::Timestamp, crdt::RunId};
-
-use super::{
-    EngineConfig,
-    wire::{Identity, MAX_SWIM, MemberUpdate, SwimCodec},
+use crate::{
+    bucket::Timestamp,
+    crdt::RunId,
+    gossip::{
+        EngineConfig,
+        wire::{Identity, MAX_SWIM, MemberUpdate, SwimCodec},
+    },
 };
 
 /// A member of the cluster: one instance of the service.
@@ -48,7 +50,7 @@ pub enum MemberState {
 }
 
 impl Member {
-    pub(super) fn new(id: &Identity, state: MemberState, is_self: bool) -> Self {
+    pub(crate) fn new(id: &Identity, state: MemberState, is_self: bool) -> Self {
         Self { name: id.name.as_str().to_owned(), addr: id.addr, run: id.run, state, is_self }
     }
 }
@@ -56,7 +58,7 @@ impl Member {
 type Swim = Foca<Identity, SwimCodec, Xoshiro256PlusPlus, NoCustomBroadcast>;
 
 /// SWIM, with its timers and its outgoing messages.
-pub(super) struct Membership {
+pub(crate) struct Membership {
     foca: Swim,
     io: Io,
 }
@@ -70,7 +72,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    pub(super) fn push(&mut self, deadline: Timestamp, timer: Timer<Identity>) {
+    pub(crate) fn push(&mut self, deadline: Timestamp, timer: Timer<Identity>) {
         self.pushed += 1;
         self.waiting.insert((deadline, self.pushed), timer);
     }
@@ -81,7 +83,7 @@ impl Timers {
 
     /// Removes and returns the due timers. They are sorted by kind rather than by deadline, because foca must continue
     /// the current probe before it starts the next.
-    pub(super) fn take_due(&mut self, now: Timestamp) -> Vec<Timer<Identity>> {
+    pub(crate) fn take_due(&mut self, now: Timestamp) -> Vec<Timer<Identity>> {
         let later = self.waiting.split_off(&(now, u64::MAX));
         let mut due: Vec<_> = std::mem::replace(&mut self.waiting, later).into_values().collect();
         // This sort is stable, so timers of one kind stay in the order of their deadlines.
@@ -136,17 +138,17 @@ impl Membership {
     /// rejected.
     const MAX_BACKLOG: usize = 4_096;
 
-    pub(super) fn new(identity: Identity, config: &EngineConfig, rng: Xoshiro256PlusPlus) -> Self {
+    pub(crate) fn new(identity: Identity, config: &EngineConfig, rng: Xoshiro256PlusPlus) -> Self {
         let foca = Foca::new(identity, foca_config(config), rng, SwimCodec);
         Self { foca, io: Io::default() }
     }
 
-    pub(super) fn identity(&self) -> &Identity {
+    pub(crate) fn identity(&self) -> &Identity {
         self.foca.identity()
     }
 
     /// Returns the members considered alive, except this node, in no particular order.
-    pub(super) fn members(&self) -> impl Iterator<Item = Member> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = Member> {
         self.foca.iter_members().map(|member| {
             let state = match member.state() {
                 foca::State::Suspect => MemberState::Suspect,
@@ -158,31 +160,31 @@ impl Membership {
     }
 
     /// Returns the members considered alive, in the form in which SWIM sends them.
-    pub(super) fn updates(&self) -> Vec<MemberUpdate> {
+    pub(crate) fn updates(&self) -> Vec<MemberUpdate> {
         self.foca.iter_members().cloned().collect()
     }
 
     /// Adds the member list received while joining. The list is not gossiped, because the cluster already knows it.
-    pub(super) fn learn(&mut self, now: Timestamp, members: Vec<MemberUpdate>) {
+    pub(crate) fn learn(&mut self, now: Timestamp, members: Vec<MemberUpdate>) {
         self.run(now, "learn members", |foca, io| foca.apply_many(members.into_iter(), false, io));
     }
 
     /// Returns the addresses of members that are down.
-    pub(super) fn down(&self) -> impl Iterator<Item = SocketAddr> + '_ {
+    pub(crate) fn down(&self) -> impl Iterator<Item = SocketAddr> + '_ {
         self.foca
             .iter_membership_state()
             .filter(|member| member.state() == foca::State::Down)
             .map(|member| member.id().addr)
     }
 
-    pub(super) fn handle_data(&mut self, now: Timestamp, data: &[u8]) -> Result<(), foca::Error> {
+    pub(crate) fn handle_data(&mut self, now: Timestamp, data: &[u8]) -> Result<(), foca::Error> {
         self.io.now = now;
         self.foca.handle_data(data, &mut self.io)
     }
 
     /// Returns an announcement that was sent to another address of this node as if it had been sent to the advertised
     /// one. foca would ignore it, but a seed may also be reached through a second network, a proxy or `localhost`.
-    pub(super) fn readdress(&self, header: &foca::Header<Identity>, body: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn readdress(&self, header: &foca::Header<Identity>, body: &[u8]) -> Option<Vec<u8>> {
         let own = self.identity().addr;
         // An announcement for a certain identity is not meant for whichever node has received it.
         let is_for_any = header.message == foca::Message::Announce && header.dst == Identity::unknown(header.dst.addr);
@@ -202,7 +204,7 @@ impl Membership {
     ///
     /// The confirmation is an empty gossip message that repeats the announcement's destination. foca ignores a message
     /// for another identity, and so do earlier releases.
-    pub(super) fn confirm_alias(&mut self, now: Timestamp, to: SocketAddr, alias: SocketAddr) {
+    pub(crate) fn confirm_alias(&mut self, now: Timestamp, to: SocketAddr, alias: SocketAddr) {
         self.run(now, "confirm an alias", |foca, io| {
             let src = foca.identity().clone();
             let dst = Identity::unknown(alias);
@@ -214,16 +216,16 @@ impl Membership {
         });
     }
 
-    pub(super) fn announce(&mut self, now: Timestamp, addr: SocketAddr) {
+    pub(crate) fn announce(&mut self, now: Timestamp, addr: SocketAddr) {
         self.run(now, "announce", |foca, io| foca.announce(Identity::unknown(addr), io));
     }
 
     /// Sends pending updates about members immediately, without waiting for the next probes.
-    pub(super) fn gossip(&mut self, now: Timestamp) {
+    pub(crate) fn gossip(&mut self, now: Timestamp) {
         self.run(now, "gossip", |foca, io| foca.gossip(io));
     }
 
-    pub(super) fn leave(&mut self, now: Timestamp) {
+    pub(crate) fn leave(&mut self, now: Timestamp) {
         self.run(now, "leave", |foca, io| foca.leave_cluster(io));
     }
 
@@ -236,7 +238,7 @@ impl Membership {
     }
 
     /// Runs the timers that are due. If a timer fails, the others still run.
-    pub(super) fn handle_timeout(&mut self, now: Timestamp) {
+    pub(crate) fn handle_timeout(&mut self, now: Timestamp) {
         let mut due = self.io.timers.take_due(now);
         while self.io.next_forgotten().is_some_and(|deadline| deadline <= now) {
             due.extend(self.io.down.pop_front().map(|(_, id)| Timer::RemoveDown(id)));
@@ -284,12 +286,12 @@ impl Membership {
         })
     }
 
-    pub(super) fn next_timeout(&self) -> Option<Timestamp> {
+    pub(crate) fn next_timeout(&self) -> Option<Timestamp> {
         self.io.timers.next_deadline().into_iter().chain(self.io.next_forgotten()).min()
     }
 
     /// Returns whether this node knows a member at `addr`. The member may be down.
-    pub(super) fn knows(&self, addr: SocketAddr) -> bool {
+    pub(crate) fn knows(&self, addr: SocketAddr) -> bool {
         self.foca.identity().addr == addr || self.foca.iter_membership_state().any(|member| member.id().addr == addr)
     }
 
@@ -299,7 +301,7 @@ impl Membership {
     }
 
     /// Removes a live member from the list, to make room for another one. Other members are not informed.
-    pub(super) fn forget(&mut self, run: RunId, now: Timestamp) {
+    pub(crate) fn forget(&mut self, run: RunId, now: Timestamp) {
         let Some(id) = self.foca.iter_members().map(foca::Member::id).find(|id| id.run == run).cloned() else { return };
         self.run(now, "forget a member", |foca, io| {
             foca.apply_many(std::iter::once(foca::Member::down(id.clone())), false, &mut *io)?;
@@ -307,11 +309,11 @@ impl Membership {
         });
     }
 
-    pub(super) fn take_sends(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
+    pub(crate) fn take_sends(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         std::mem::take(&mut self.io.sends)
     }
 
-    pub(super) fn take_notifications(&mut self) -> Vec<OwnedNotification<Identity>> {
+    pub(crate) fn take_notifications(&mut self) -> Vec<OwnedNotification<Identity>> {
         std::mem::take(&mut self.io.notifications)
     }
 }

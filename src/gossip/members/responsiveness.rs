@@ -19,7 +19,7 @@ use crate::{bucket::Timestamp, crdt::ScopeId};
 
 /// How a peer has responded to the requests of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Responsiveness {
+pub(crate) struct Responsiveness {
     /// The number of ordinary datagrams that have gone unanswered since the peer's last answer.
     unanswered: u32,
     /// When this node sent the first datagram since that answer, strict or not.
@@ -43,7 +43,7 @@ struct Skip {
 
 impl Responsiveness {
     /// How long a skip lasts at most.
-    pub(super) const SKIP_TIME: Duration = Duration::from_secs(1);
+    pub(crate) const SKIP_TIME: Duration = Duration::from_secs(1);
     /// The unanswered datagrams that a bypass needs. At 10 % loss, a healthy owner misses 12 in a row twice in a billion.
     const BYPASS_AFTER: u32 = 12;
     /// A busy host often delays an answer by some milliseconds.
@@ -56,12 +56,12 @@ impl Responsiveness {
     const MAX_TRIED: usize = 1_024;
 
     /// Returns whether the peer's answer is overdue. A wrong `true` delays a refund by one round trip.
-    pub(super) fn is_overdue(&self, now: Timestamp) -> bool {
+    pub(crate) fn is_overdue(&self, now: Timestamp) -> bool {
         self.wait(now) > self.round_trip.unwrap_or_default().saturating_mul(2) + Self::USUAL_DELAY
     }
 
     /// Returns whether a request may bypass the peer, once it has waited for half of its `timeout`.
-    pub(super) fn allows_bypass(&self, timeout: Duration, now: Timestamp) -> bool {
+    pub(crate) fn allows_bypass(&self, timeout: Duration, now: Timestamp) -> bool {
         // An owner that has just sent a recall is alive, and may be holding the request.
         let is_recalling = self.last_recall.is_some_and(|at| now.saturating_since(at) < timeout / 2);
         self.unanswered >= Self::BYPASS_AFTER && !is_recalling
@@ -71,17 +71,17 @@ impl Responsiveness {
     ///
     /// The resends of a lone datagram are too few to tell a dead owner from packet loss. Without probes, the requests of
     /// a quiet scope would time out, and each node would decide alone.
-    pub(super) fn probes_needed(&self, now: Timestamp) -> u32 {
+    pub(crate) fn probes_needed(&self, now: Timestamp) -> u32 {
         let may_be_distant = self.round_trip.is_none() && self.wait(now) < Self::LONG_ROUND_TRIP;
         if may_be_distant || !self.is_overdue(now) { 0 } else { self.missing_probes() }
     }
 
     /// Returns the next probes towards a bypass, even if the peer is not overdue.
-    pub(super) fn missing_probes(&self) -> u32 {
+    pub(crate) fn missing_probes(&self) -> u32 {
         (Self::BYPASS_AFTER - 1).saturating_sub(self.unanswered).min(Self::MAX_PROBES)
     }
 
-    pub(super) fn is_untried(&self, scope: ScopeId) -> bool {
+    pub(crate) fn is_untried(&self, scope: ScopeId) -> bool {
         !self.tried.contains(&scope)
     }
 
@@ -93,16 +93,16 @@ impl Responsiveness {
         now.saturating_since(self.awaited_since.unwrap_or(now))
     }
 
-    pub(super) fn note_request(&mut self, now: Timestamp) {
+    pub(crate) fn note_request(&mut self, now: Timestamp) {
         self.awaited_since.get_or_insert(now);
     }
 
-    pub(super) fn note_unanswered(&mut self, datagrams: u32) {
+    pub(crate) fn note_unanswered(&mut self, datagrams: u32) {
         self.unanswered = self.unanswered.saturating_add(datagrams);
     }
 
     /// Records any answer, even a late one. It ends a bypass.
-    pub(super) fn note_answer(&mut self) {
+    pub(crate) fn note_answer(&mut self) {
         if self.unanswered >= Self::BYPASS_AFTER {
             self.end_skips();
         }
@@ -110,24 +110,24 @@ impl Responsiveness {
         self.awaited_since = None;
     }
 
-    pub(super) fn note_round_trip(&mut self, time: Duration) {
+    pub(crate) fn note_round_trip(&mut self, time: Duration) {
         self.round_trip = Some(time);
     }
 
     /// Records how long a late answer took. A distant owner would otherwise be bypassed before each of its answers.
-    pub(super) fn note_late_round_trip(&mut self, time: Duration) {
+    pub(crate) fn note_late_round_trip(&mut self, time: Duration) {
         self.round_trip.get_or_insert(time);
     }
 
     /// Records that the peer has performed an ordinary request.
-    pub(super) fn note_performed(&mut self, scope: ScopeId) {
+    pub(crate) fn note_performed(&mut self, scope: ScopeId) {
         if self.tried.insert(scope) && self.tried.len() > Self::MAX_TRIED {
             self.tried = BTreeSet::from([scope]);
         }
     }
 
     /// Records that the peer has declined an ordinary request, which was first sent at the time `sent`.
-    pub(super) fn note_decline(&mut self, scope: ScopeId, sent: Timestamp, now: Timestamp) {
+    pub(crate) fn note_decline(&mut self, scope: ScopeId, sent: Timestamp, now: Timestamp) {
         self.tried.remove(&scope);
         // Otherwise the peer has become ready since, and its description has overtaken the decline.
         if self.described_at.is_none_or(|at| at <= sent) {
@@ -136,17 +136,17 @@ impl Responsiveness {
     }
 
     /// Ends all skips, because the peer may have become ready. If it has not, it declines one more datagram.
-    pub(super) fn note_description(&mut self, now: Timestamp) {
+    pub(crate) fn note_description(&mut self, now: Timestamp) {
         self.end_skips();
         self.described_at = Some(now);
     }
 
-    pub(super) fn note_recall(&mut self, now: Timestamp) {
+    pub(crate) fn note_recall(&mut self, now: Timestamp) {
         self.last_recall = Some(now);
     }
 
     /// Skips the peer for the requests of a scope that have at most this timeout.
-    pub(super) fn skip(&mut self, scope: ScopeId, timeout: Duration, during: Range<Timestamp>) {
+    pub(crate) fn skip(&mut self, scope: ScopeId, timeout: Duration, during: Range<Timestamp>) {
         let skip = self.skips.entry(scope).or_default();
         let timeout = if during.start < skip.until { timeout.max(skip.timeout) } else { timeout };
         *skip = Skip { until: during.end, timeout };

@@ -5,68 +5,68 @@ use std::{net::SocketAddr, time::Duration};
 use crate::{
     bucket::Timestamp,
     crdt::{RunId, ScopeId, Version},
+    gossip::{
+        Member, Origin,
+        clocks::PeerClock,
+        wire::{Identity, Starts},
+    },
 };
 
-use super::{
-    Member, Origin,
-    clocks::PeerClock,
-    responsiveness::Responsiveness,
-    wire::{Identity, Starts},
-};
+use super::responsiveness::Responsiveness;
 
 /// Another member, to which this node publishes its admissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Peer {
-    pub(super) addr: SocketAddr,
+pub(crate) struct Peer {
+    pub(crate) addr: SocketAddr,
     /// When the peer started, in milliseconds since the Unix epoch.
-    pub(super) started: u64,
+    pub(crate) started: u64,
     /// See [`Identity::can_sum`].
-    pub(super) can_sum: bool,
+    pub(crate) can_sum: bool,
     /// See [`Identity::CAN_SUM_MINUTES`].
-    pub(super) can_sum_minutes: bool,
+    pub(crate) can_sum_minutes: bool,
     /// See [`Identity::TAKES_SLIDING_TURNS`].
-    pub(super) takes_sliding_turns: bool,
+    pub(crate) takes_sliding_turns: bool,
     /// See [`Identity::ANSWERS_RECALLS`].
-    pub(super) answers_recalls: bool,
+    pub(crate) answers_recalls: bool,
     /// See [`Identity::FOLLOWS_MOVES`].
-    pub(super) follows_moves: bool,
+    pub(crate) follows_moves: bool,
     /// The version of this node's own run that the peer is known to have.
-    pub(super) acknowledged: Version,
+    pub(crate) acknowledged: Version,
     /// See [`PeerHealth::shares_limits`].
-    pub(super) shares_limits: bool,
-    pub(super) clock: PeerClock,
+    pub(crate) shares_limits: bool,
+    pub(crate) clock: PeerClock,
     /// Whether the peer is an established member: one that started long before this node and knows the state of the
     /// cluster.
-    pub(super) is_established: bool,
+    pub(crate) is_established: bool,
     /// Whether this node has received a message from the peer itself. Until then, it knows the peer only from reports
     /// of other members.
-    pub(super) is_confirmed: bool,
+    pub(crate) is_confirmed: bool,
     /// Since when the peer is missing, if one of the two nodes has declared the other down, and the peer has not answered
     /// since. Other messages prove nothing, because this node may be able to receive, but not to send.
     pub(super) missing_since: Option<Timestamp>,
     /// Whether the peer has sent a leave message. The peer stays a member until SWIM removes it.
-    pub(super) is_leaving: bool,
+    pub(crate) is_leaving: bool,
     /// What the peer had last reported from snapshots while this node was joining.
-    pub(super) restored: Option<Box<Restored>>,
+    pub(crate) restored: Option<Box<Restored>>,
     /// When the last exchange began that the two nodes have completed, and in which neither has left out anything.
-    pub(super) synced_at: Option<Timestamp>,
+    pub(crate) synced_at: Option<Timestamp>,
     /// How old the updates of the peer are when this node merges them.
-    pub(super) lag: Lag,
-    pub(super) responsiveness: Responsiveness,
+    pub(crate) lag: Lag,
+    pub(crate) responsiveness: Responsiveness,
 }
 
 /// What a peer may have from snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Restored {
-    pub(super) origin: Origin,
+pub(crate) struct Restored {
+    pub(crate) origin: Origin,
     /// The versions of the ended runs of which this node lacked updates.
-    pub(super) versions: Vec<(RunId, Version)>,
+    pub(crate) versions: Vec<(RunId, Version)>,
     /// The runs that only the peer's levels reflect, so that no versions show whether this node lacks them.
-    pub(super) forgotten: Option<Starts>,
+    pub(crate) forgotten: Option<Starts>,
 }
 
 impl Peer {
-    pub(super) fn new(id: &Identity, is_established: bool, acknowledged: Version) -> Self {
+    pub(crate) fn new(id: &Identity, is_established: bool, acknowledged: Version) -> Self {
         Self {
             addr: id.addr,
             started: id.started,
@@ -89,17 +89,17 @@ impl Peer {
         }
     }
 
-    pub(super) fn has_synced(&self) -> bool {
+    pub(crate) fn has_synced(&self) -> bool {
         self.synced_at.is_some()
     }
 
     /// Returns whether the peer may get the ordinary requests of a scope that have this timeout.
-    pub(super) fn is_available(&self, scope: ScopeId, timeout: Duration, now: Timestamp) -> bool {
+    pub(crate) fn is_available(&self, scope: ScopeId, timeout: Duration, now: Timestamp) -> bool {
         !self.is_leaving && !self.responsiveness.is_skipped(scope, timeout, now)
     }
 
     /// Records whether the peer calculates the same digests as this node, and logs a change.
-    pub(super) fn note_digests(&mut self, are_equal: bool) {
+    pub(crate) fn note_digests(&mut self, are_equal: bool) {
         if std::mem::replace(&mut self.shares_limits, are_equal) == are_equal {
             return;
         }
@@ -163,7 +163,7 @@ impl PeerHealth {
 /// Stores one maximum for the current period, and one for the previous period. The first update after the end of a
 /// period begins the next one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Lag {
+pub(crate) struct Lag {
     began: Timestamp,
     present: Duration,
     last: Duration,
@@ -174,13 +174,13 @@ impl Lag {
     const PERIOD: Duration = Duration::from_secs(30);
 
     /// Records that an update of this age was merged.
-    pub(super) fn note(&mut self, age: Duration, now: Timestamp) {
+    pub(crate) fn note(&mut self, age: Duration, now: Timestamp) {
         *self = self.at(now);
         self.present = self.present.max(age);
     }
 
     /// Returns the highest lag in the current and the previous period, or zero if none was recorded.
-    pub(super) fn greatest(&self, now: Timestamp) -> Duration {
+    pub(crate) fn greatest(&self, now: Timestamp) -> Duration {
         let Self { present, last, .. } = self.at(now);
         present.max(last)
     }

@@ -14,7 +14,7 @@ use crate::{bucket::Timestamp, table::Offset};
 /// therefore backdated to the start of the pause, which never overcharges. The node then fetches the current bucket
 /// state from its peers.
 #[derive(Debug)]
-pub(super) struct Pauses {
+pub(crate) struct Pauses {
     /// The process counts as paused if the engine gets no input for longer than this.
     max_input_gap: Duration,
     last_input: Timestamp,
@@ -36,13 +36,13 @@ impl Pauses {
     /// How long a node may need after a pause until all peers have taken it back.
     const REJOIN_TIME: Duration = Duration::from_secs(5);
 
-    pub(super) fn new(sync_interval: Duration, now: Timestamp) -> Self {
+    pub(crate) fn new(sync_interval: Duration, now: Timestamp) -> Self {
         let max_input_gap = sync_interval.saturating_add(Self::MAX_DELAY);
         Self { max_input_gap, last_input: now, began: now, ended: None, wall_clock: None }
     }
 
     /// Records a call to the engine. Returns whether the process was paused since the previous call.
-    pub(super) fn note_input(&mut self, now: Timestamp) -> bool {
+    pub(crate) fn note_input(&mut self, now: Timestamp) -> bool {
         let paused = now.saturating_since(self.last_input) > self.max_input_gap;
         if paused {
             self.began = self.last_input;
@@ -54,23 +54,23 @@ impl Pauses {
 
     /// Records the host's wall clock at a call to the engine. Returns by how much it has jumped ahead since the previous
     /// call. The monotonic clock stops in a frozen virtual machine, so only such a jump reveals the freeze.
-    pub(super) fn note_wall_clock(&mut self, clock: Offset) -> Duration {
+    pub(crate) fn note_wall_clock(&mut self, clock: Offset) -> Duration {
         self.wall_clock.replace(clock).map_or(Duration::ZERO, |before| clock.max(before).distance(before))
     }
 
     /// Returns the assumed arrival time of a datagram that the node reads at `now`. Shortly after a pause, this is the
     /// time at which the pause began, because the datagram may have been buffered since then.
-    pub(super) fn arrival(&self, now: Timestamp) -> Timestamp {
+    pub(crate) fn arrival(&self, now: Timestamp) -> Timestamp {
         if now < self.drained_at() { self.began } else { now }
     }
 
     /// Returns by when the node has read the datagrams that were buffered during its last pause.
-    pub(super) fn drained_at(&self) -> Timestamp {
+    pub(crate) fn drained_at(&self) -> Timestamp {
         self.ended.map_or(Timestamp::ZERO, |ended| ended.saturating_add(Self::DRAIN_TIME))
     }
 
     /// Returns when the last pause ended, if the node may still be rejoining its cluster.
-    pub(super) fn recent_end(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn recent_end(&self, now: Timestamp) -> Option<Timestamp> {
         self.ended.filter(|ended| now.saturating_since(*ended) < Self::REJOIN_TIME)
     }
 }
