@@ -90,7 +90,7 @@ static IS_REACHED: [AtomicBool; ALL.len()] = [const { AtomicBool::new(false) }; 
 
 impl RarePath {
     /// Records that an engine has taken this path.
-    pub(super) fn mark(self) {
+    pub(crate) fn mark(self) {
         IS_REACHED[self as usize].store(true, Relaxed);
     }
 

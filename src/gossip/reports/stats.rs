@@ -1,8 +1,9 @@
 //! Counters of a node.
 
-use crate::table::TableStats;
-
-use super::{Overload, wire::FrameError};
+use crate::{
+    gossip::{Overload, wire::FrameError},
+    table::TableStats,
+};
 
 /// Counters of one node since its start, and current sizes. The values are read one after the other, so they may be
 /// slightly inconsistent.
@@ -151,7 +152,7 @@ impl Stats {
         Self { keys, excess, local_decisions, evictions, drops: self.drops.with_deprecated_fields(), ..self }
     }
 
-    pub(super) fn count_sent(&mut self, frame: &[u8]) {
+    pub(crate) fn count_sent(&mut self, frame: &[u8]) {
         self.frames_out += 1;
         self.bytes_out += frame.len() as u64;
     }
@@ -231,7 +232,7 @@ impl Drops {
         self.by_cause().map(|(_, count)| count).sum()
     }
 
-    pub(super) fn count(&mut self, error: FrameError) {
+    pub(crate) fn count(&mut self, error: FrameError) {
         let counter = match error {
             FrameError::TooShort => &mut self.bad_length,
             FrameError::Version(_) => &mut self.wire_version,
