@@ -58,10 +58,7 @@ mod phase;
 mod publish;
 mod replica;
 mod reports;
-mod restoration;
 pub mod seal;
-mod state_exchange;
-mod transfer;
 pub mod wire;
 
 #[cfg(test)]
@@ -75,7 +72,7 @@ pub use exact::{
     Fallback, InFlightStatus, Reply, RequestId, SlotOutcome, SlotRequest, Slots, StrictCallers, Ticket, WhenSilent,
     owner_among,
 };
-pub use exchanges::{StreamCommand, StreamId};
+pub use exchanges::{FIRST_FRAME_TIMEOUT, MAX_DURATION, Restoration, StreamCommand, StreamId};
 pub use members::{Member, MemberState, PeerHealth};
 pub use non_members::NonMembers;
 pub use origin::{Origin, SnapshotId, SnapshotState};
@@ -83,6 +80,4 @@ pub use outbox::{Event, Transmit};
 pub use partition::PartitionPolicy;
 pub use replica::{LogEntry, UnmatchedKind};
 pub use reports::{Drops, Evictions, ExactStatus, Overload, Problem, ProblemKind, RarePath, Stats};
-pub use restoration::Restoration;
 pub use seal::{Sealing, SecretError, Secrets};
-pub use state_exchange::{FIRST_FRAME_TIMEOUT, MAX_DURATION};

@@ -1,15 +1,11 @@
 //! Fetches of all levels by a node that has already joined. Each one has a reason why cells are not enough.
 
-use crate::{
-    bucket::Timestamp,
-    crdt::RunId,
-    gossip::{
-        RarePath,
-        state_exchange::{Exchange, FetchReason, Purpose},
-    },
-};
+use crate::{bucket::Timestamp, crdt::RunId, gossip::RarePath};
 
-use super::Exchanges;
+use super::{
+    Exchanges,
+    state_exchange::{Exchange, FetchReason, Purpose},
+};
 
 /// A fetch that this node opens with its next exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

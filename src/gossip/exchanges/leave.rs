@@ -3,10 +3,10 @@
 use crate::{
     bucket::Timestamp,
     crdt::RunId,
-    gossip::{members::Peer, phase::Phase, state_exchange::Exchange},
+    gossip::{members::Peer, phase::Phase},
 };
 
-use super::Exchanges;
+use super::{Exchanges, state_exchange::Exchange};
 
 /// The result of offering the last updates to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

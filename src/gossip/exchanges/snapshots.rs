@@ -1,12 +1,8 @@
 //! What nodes that have restored snapshots do when they meet.
 
-use crate::{
-    bucket::Timestamp,
-    crdt::RunId,
-    gossip::{members::Restored, state_exchange::FetchReason},
-};
+use crate::{bucket::Timestamp, crdt::RunId, gossip::members::Restored};
 
-use super::{Exchanges, StreamId};
+use super::{Exchanges, StreamId, state_exchange::FetchReason};
 
 impl Exchanges<'_> {
     /// Compares this node with a peer whose versions have arrived.

@@ -5,12 +5,11 @@ use crate::{
     crdt::RunId,
     gossip::{
         phase::Phase,
-        state_exchange::Purpose,
         wire::{FrameError, MAX_FIRST_FRAME, SyncMessage, Tag},
     },
 };
 
-use super::{Exchanges, Outcome, StreamId};
+use super::{Exchanges, Outcome, StreamId, state_exchange::Purpose};
 
 impl Exchanges<'_> {
     /// Maximum number of open inbound streams, including those whose sender is not identified yet.

@@ -8,9 +8,9 @@ use crate::{
     crdt::Digest,
     gossip::{
         SnapshotId,
+        exchanges::Transfer,
         lineage::Report,
         tests::{addr, at, run},
-        transfer::Transfer,
         wire::{Covered, DeltaFrame, NodeName, RecordBatch, SumEntry, SumKind, SyncMessage},
     },
     table::{KeyQuota, TableOptions},

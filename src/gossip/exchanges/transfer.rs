@@ -8,16 +8,15 @@ use std::{
 use crate::{
     bucket::{Missing, Timestamp},
     crdt::{Diff, Dropped, KeyRecord, RunId, ScopedDigest, Version},
-    table::Ban,
-};
-
-use super::{
-    RarePath,
-    replica::{PeerLog, Replica},
-    wire::{
-        BANS_PER_MESSAGE, Covered, Fidelity, MAX_MEMBERS_SENT, MAX_SCOPES_SENT, MemberUpdate, Notes, RecordBatch,
-        ScopeInfo, SyncMessage,
+    gossip::{
+        RarePath,
+        replica::{PeerLog, Replica},
+        wire::{
+            BANS_PER_MESSAGE, Covered, Fidelity, MAX_MEMBERS_SENT, MAX_SCOPES_SENT, MemberUpdate, Notes, RecordBatch,
+            ScopeInfo, SyncMessage,
+        },
     },
+    table::Ban,
 };
 
 /// Maximum number of bucket groups to read for one message. This takes about a millisecond.
@@ -30,7 +29,7 @@ const WHOLE_UP_TO: usize = 64;
 const WHOLE_FOR_REPLACING_UP_TO: usize = 700;
 
 /// The part of an exchange that this node has not sent yet.
-pub(super) struct Transfer {
+pub(crate) struct Transfer {
     members: Vec<MemberUpdate>,
     scopes: Vec<ScopeInfo>,
     /// The shards of bans that are left to send, last first, and the last key that was sent of the next one.
@@ -65,7 +64,7 @@ struct Recipient {
 impl Transfer {
     /// Plans what to send to a peer. `members` is `Some` if the peer has asked for the whole state. Keys count as hot if
     /// they were used after `hot_since`. The cells of the `ended` runs are sent even if they follow a gap.
-    pub(super) fn new(
+    pub(crate) fn new(
         replica: &Replica,
         peer: &PeerLog,
         members: Option<Vec<MemberUpdate>>,
@@ -97,7 +96,7 @@ impl Transfer {
 
     /// Returns the next message. [`SyncMessage::Done`] is the last one. `elapsed` is the time since the peer's version
     /// vector arrived.
-    pub(super) fn next(&mut self, replica: &Replica, elapsed: Duration, now: Timestamp) -> SyncMessage {
+    pub(crate) fn next(&mut self, replica: &Replica, elapsed: Duration, now: Timestamp) -> SyncMessage {
         if !self.members.is_empty() {
             return SyncMessage::Members(take_front(&mut self.members, MAX_MEMBERS_SENT));
         }

@@ -8,18 +8,20 @@ use tracing::{Span, field};
 use crate::{
     bucket::Timestamp,
     crdt::{RunId, Version},
+    gossip::{
+        clocks::Asked,
+        config::STALL_TIMEOUT,
+        lineage::{EndedRuns, Report},
+        replica::{PeerLog, Replica},
+        seal::Channel,
+        wire::{
+            Covered, HeldRun, MAX_MEMBERS_SENT, MAX_RUNS, MemberUpdate, RecordBatch, ScopeInfo, Summary, SyncMessage,
+        },
+    },
     table::Ban,
 };
 
-use super::{
-    clocks::Asked,
-    config::STALL_TIMEOUT,
-    lineage::{EndedRuns, Report},
-    replica::{PeerLog, Replica},
-    seal::Channel,
-    transfer::{Transfer, take_front},
-    wire::{Covered, HeldRun, MAX_MEMBERS_SENT, MAX_RUNS, MemberUpdate, RecordBatch, ScopeInfo, Summary, SyncMessage},
-};
+use super::transfer::{Transfer, take_front};
 
 /// How long a peer may take to identify itself after it opened a stream. A member identifies itself as soon as it is
 /// connected.
@@ -48,7 +50,7 @@ pub(super) enum Purpose {
 
 /// Why cells cannot bring a node up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FetchReason {
+pub(crate) enum FetchReason {
     /// The node has missed updates of a scope that it did not know, or has cut levels to a quota that was raised since.
     IncompleteScope,
     /// The node became ready before a member had sent it the cluster's state.
@@ -62,7 +64,7 @@ pub(super) enum FetchReason {
 }
 
 /// One end of an exchange.
-pub(super) struct Exchange {
+pub(crate) struct Exchange {
     pub(super) purpose: Purpose,
     /// The span of all log events about this exchange.
     pub(super) span: Span,
@@ -152,7 +154,7 @@ impl Exchange {
         }
     }
 
-    pub(super) fn is_opened_here(&self) -> bool {
+    pub(crate) fn is_opened_here(&self) -> bool {
         self.purpose != Purpose::Answer
     }
 

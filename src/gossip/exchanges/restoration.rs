@@ -5,21 +5,21 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     bucket::Timestamp,
     crdt::{RunId, ScopedDigest},
+    gossip::{
+        EngineConfig, LogEntry, SnapshotState, Stats,
+        lineage::Report,
+        replica::{MergeTimes, PeerLog, Replica},
+        wire::{Summary, SyncMessage},
+    },
     table::{Table, TableOptions},
 };
 
-use super::{
-    EngineConfig, LogEntry, SnapshotState, Stats,
-    lineage::Report,
-    replica::{MergeTimes, PeerLog, Replica},
-    transfer::Transfer,
-    wire::{Summary, SyncMessage},
-};
+use super::transfer::Transfer;
 
-/// The state with which an engine begins; see [`Engine::restored`](super::Engine::restored).
+/// The state with which an engine begins; see [`Engine::restored`](crate::gossip::Engine::restored).
 pub struct Restoration {
     config: EngineConfig,
-    pub(super) replica: Replica,
+    pub(crate) replica: Replica,
     stats: Stats,
 }
 
