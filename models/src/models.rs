@@ -21,8 +21,8 @@ use loom::thread::{self, JoinHandle};
 use super::{
     group::{Group, Seat},
     index::Chain,
+    primitives::SharedWords,
     shared_buckets::SharedBuckets,
-    shared_words::SharedWords,
     *,
 };
 use crate::bucket::{Gcra, Quota, Tat};

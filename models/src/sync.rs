@@ -1,12 +1,12 @@
-//! The locks and atomics of the table, based on loom. They replace `src/table/sync.rs`.
+//! The locks and atomics of the table, based on loom. They replace `src/table/primitives/sync.rs`.
 
 // loom has no `OnceLock`, and does not see that the `OnceLock` of `std` synchronizes threads. If threads could race to
 // initialize a `OnceLock`, the model must initialize it before it starts them.
-pub(super) use std::sync::OnceLock;
+pub(crate) use std::sync::OnceLock;
 
-pub(super) use loom::sync::MutexGuard;
+pub(crate) use loom::sync::MutexGuard;
 
-pub(super) mod atomic {
+pub(crate) mod atomic {
     use loom::sync::{Condvar, atomic};
 
     pub(crate) use atomic::{Ordering, fence};
@@ -99,49 +99,49 @@ pub(super) mod atomic {
 
 /// A replacement for `parking_lot::Mutex`.
 #[derive(Debug, Default)]
-pub(super) struct Mutex<T>(loom::sync::Mutex<T>);
+pub(crate) struct Mutex<T>(loom::sync::Mutex<T>);
 
 impl<T> Mutex<T> {
-    pub(super) fn new(value: T) -> Self {
+    pub(crate) fn new(value: T) -> Self {
         Self(loom::sync::Mutex::new(value))
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, T> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock().expect("lock is poisoned")
     }
 
-    pub(super) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
+    pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
         self.0.try_lock().ok()
     }
 }
 
 /// A replacement for `parking_lot::RwLock`.
 #[derive(Debug, Default)]
-pub(super) struct RwLock<T>(loom::sync::RwLock<T>);
+pub(crate) struct RwLock<T>(loom::sync::RwLock<T>);
 
 impl<T> RwLock<T> {
-    pub(super) fn new(value: T) -> Self {
+    pub(crate) fn new(value: T) -> Self {
         Self(loom::sync::RwLock::new(value))
     }
 
-    pub(super) fn read(&self) -> loom::sync::RwLockReadGuard<'_, T> {
+    pub(crate) fn read(&self) -> loom::sync::RwLockReadGuard<'_, T> {
         self.0.read().expect("lock is poisoned")
     }
 
-    pub(super) fn write(&self) -> loom::sync::RwLockWriteGuard<'_, T> {
+    pub(crate) fn write(&self) -> loom::sync::RwLockWriteGuard<'_, T> {
         self.0.write().expect("lock is poisoned")
     }
 }
 
 /// A replacement for `crossbeam_utils::Backoff`. It tells loom that this thread waits for another thread.
-pub(super) struct Backoff;
+pub(crate) struct Backoff;
 
 impl Backoff {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self
     }
 
-    pub(super) fn snooze(&self) {
+    pub(crate) fn snooze(&self) {
         loom::thread::yield_now();
     }
 }

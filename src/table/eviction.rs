@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::bucket::Timestamp;
 
-use super::{Table, group::Seat, index::Chain, sync::atomic::Ordering::Relaxed};
+use super::{Table, group::Seat, index::Chain, primitives::sync::atomic::Ordering::Relaxed};
 
 /// The position at which a sweep continues. The default is the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use super::{
     group::{Group, OverflowLink},
-    sync::{Mutex, OnceLock},
+    primitives::sync::{Mutex, OnceLock},
 };
 
 /// An array of groups of buckets. The groups are allocated in chunks on first access, and never freed.

@@ -10,7 +10,8 @@ use crate::{
 };
 
 use super::{
-    QuotaId, ScopeIndex, ScopeSpec, Scopes, Table, group::Seat, index::Chain, sync::atomic::Ordering::Relaxed,
+    QuotaId, ScopeIndex, ScopeSpec, Scopes, Table, group::Seat, index::Chain,
+    primitives::sync::atomic::Ordering::Relaxed,
 };
 
 /// The number of buckets of each scope. The numbers only guide eviction, so `Relaxed` is enough.

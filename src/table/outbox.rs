@@ -8,7 +8,7 @@ use std::{
 
 use crate::{bucket::Timestamp, crdt::Digest};
 
-use super::{ScopeIndex, Unpublished, sync::Mutex};
+use super::{ScopeIndex, Unpublished, primitives::sync::Mutex};
 
 type Key = (ScopeIndex, Digest);
 

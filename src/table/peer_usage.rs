@@ -7,7 +7,7 @@ use crate::{
     crdt::Digest,
 };
 
-use super::{Meter, Table, sync::atomic::Ordering::Relaxed};
+use super::{Meter, Table, primitives::sync::atomic::Ordering::Relaxed};
 
 /// What peers have used of one bucket: new permits and refunds, their level, or both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use crate::{
     crdt::Digest,
 };
 
-use super::{Meter, ScopeIndex, Table, entry::Entry, group::Seat, sync::Mutex};
+use super::{Meter, ScopeIndex, Table, entry::Entry, group::Seat, primitives::sync::Mutex};
 
 #[derive(Debug, Default)]
 pub(super) struct RealLevels {

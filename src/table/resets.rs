@@ -9,7 +9,7 @@ use crate::{
 
 use super::{
     Meter, ScopeIndex, Table,
-    sync::{
+    primitives::sync::{
         Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },

@@ -9,7 +9,7 @@ use crate::{
 
 use super::{
     Meter, QuotaId, Table,
-    sync::{
+    primitives::sync::{
         OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },

@@ -2,7 +2,7 @@
 
 use crate::bucket::Quota;
 
-use super::{Meter, shared_words::SharedWords};
+use super::{Meter, primitives::SharedWords};
 
 /// Where the [`Quota::calendar_word`] is, after the meter.
 const CALENDAR: usize = Meter::WORDS;

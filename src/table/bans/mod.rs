@@ -26,7 +26,7 @@ use crate::{
     crdt::{Digest, DigestKey, ScopeId, ScopedDigest},
 };
 
-use super::filter::Filter;
+use super::primitives::Filter;
 
 /// The reason why a key was not banned or unbanned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

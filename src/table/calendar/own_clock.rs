@@ -8,7 +8,7 @@ use std::sync::{
     },
 };
 
-use crate::table::shared_words::SharedWords;
+use crate::table::primitives::SharedWords;
 
 use super::{Offset, WallOffset};
 

@@ -3,7 +3,7 @@
 use crate::{
     bucket::{CountKind, Gcra, Timestamp, Window},
     crdt::Digest,
-    table::{ScopeIndex, Table, Unpublished, sync::atomic::Ordering::Relaxed},
+    table::{ScopeIndex, Table, Unpublished, primitives::sync::atomic::Ordering::Relaxed},
 };
 
 /// The state of one bucket, relative to its burst.

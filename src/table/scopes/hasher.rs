@@ -2,8 +2,8 @@
 
 use crate::{
     crdt::{Digest, DigestKey, KeyHasher},
-    table::{
-        shared_words::SharedWords,
+    table::primitives::{
+        SharedWords,
         sync::atomic::{
             AtomicBool,
             Ordering::{Acquire, Release},

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::*;
-use crate::table::{Unpublished, sync::Backoff};
+use crate::table::{Unpublished, primitives::sync::Backoff};
 
 const THREADS: u64 = 8;
 

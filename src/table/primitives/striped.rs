@@ -82,7 +82,7 @@ impl<P: Clone> Count<P> {
 
 impl<P: Clone> Striped<P> {
     /// Returns whether any clone derives from this original.
-    pub(super) fn has_clones(&self) -> bool {
+    pub(crate) fn has_clones(&self) -> bool {
         self.0.has_clones()
     }
 
@@ -98,7 +98,7 @@ impl<T> StripedArc<T> {
     }
 
     /// Returns whether nothing else refers to the value. If so, it synchronizes with the drops of all clones.
-    pub(super) fn is_unique(&mut self) -> bool {
+    pub(crate) fn is_unique(&mut self) -> bool {
         Arc::get_mut(&mut self.0).is_some_and(|count| {
             // A child that still has clones survives this, and keeps its reference to the value.
             count.children.take();
@@ -137,15 +137,15 @@ impl<P: fmt::Debug> fmt::Debug for Striped<P> {
 
 /// A lock of which a reader takes one stripe, and a writer all. Like the other locks, it stays usable after a panic.
 #[derive(Debug, Default)]
-pub(super) struct StripedLock<T>(ShardedLock<T>);
+pub(crate) struct StripedLock<T>(ShardedLock<T>);
 
 impl<T> StripedLock<T> {
     #[inline]
-    pub(super) fn read(&self) -> ShardedLockReadGuard<'_, T> {
+    pub(crate) fn read(&self) -> ShardedLockReadGuard<'_, T> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn write(&self) -> ShardedLockWriteGuard<'_, T> {
+    pub(crate) fn write(&self) -> ShardedLockWriteGuard<'_, T> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! All modules of `table` import these types from here, except for statistics and for the state of rules and bans.
 
-pub(super) use std::sync::{OnceLock, atomic};
+pub(crate) use std::sync::{OnceLock, atomic};
 
-pub(super) use crossbeam_utils::Backoff;
-pub(super) use parking_lot::{Mutex, MutexGuard, RwLock};
+pub(crate) use crossbeam_utils::Backoff;
+pub(crate) use parking_lot::{Mutex, MutexGuard, RwLock};

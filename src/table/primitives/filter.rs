@@ -20,7 +20,7 @@ const KEYS_PER_WORD: usize = 4;
 /// Only the holder of the map's write lock may change the filter. A digest that stays in the map passes the filter
 /// throughout each change.
 #[derive(Debug, Default)]
-pub(super) struct Filter {
+pub(crate) struct Filter {
     /// [`Self::EMPTY`], [`Self::OPEN`], or one more than the index of the size in use.
     state: AtomicU8,
     /// The words for each size. A size is allocated when it is first used, and never freed, because readers take no lock.
@@ -36,7 +36,7 @@ impl Filter {
 
     /// Returns `false` if the map does not contain the digest.
     #[inline]
-    pub(super) fn may_contain(&self, digest: Digest) -> bool {
+    pub(crate) fn may_contain(&self, digest: Digest) -> bool {
         // Acquire pairs with the Release in `rebuild`, so the words of that size are seen filled.
         let state = self.state.load(Acquire);
         if state == Self::EMPTY {
@@ -53,7 +53,7 @@ impl Filter {
     }
 
     /// Adds a digest. `all` returns the `len` digests of the map, including the new one, in case the filter has to grow.
-    pub(super) fn add<I: Iterator<Item = Digest>>(&self, digest: Digest, len: usize, all: impl FnOnce() -> I) {
+    pub(crate) fn add<I: Iterator<Item = Digest>>(&self, digest: Digest, len: usize, all: impl FnOnce() -> I) {
         let load = self.load.fetch_add(1, Relaxed) as usize;
         // A rebuild visits all digests, so wait until the filter has twice its intended load.
         match self.words_in(self.state.load(Relaxed)) {
@@ -63,7 +63,7 @@ impl Filter {
     }
 
     /// Replaces the contents by `len` digests.
-    pub(super) fn rebuild(&self, len: usize, digests: impl Iterator<Item = Digest>) {
+    pub(crate) fn rebuild(&self, len: usize, digests: impl Iterator<Item = Digest>) {
         self.load.store(len as u64, Relaxed);
         if len == 0 {
             return self.state.store(Self::EMPTY, Release);
@@ -81,7 +81,7 @@ impl Filter {
 
     /// Lets every digest pass while `change` gives the keys other digests, and then adds these. The old digests stay
     /// until the next rebuild, for threads that have already hashed their key.
-    pub(super) fn rehash<I: Iterator<Item = Digest>>(&self, change: impl FnOnce() -> I) {
+    pub(crate) fn rehash<I: Iterator<Item = Digest>>(&self, change: impl FnOnce() -> I) {
         // The change of the hasher releases this store to every thread that calculates a new digest.
         let state = self.state.swap(Self::OPEN, Relaxed);
         let digests = change();

@@ -11,26 +11,26 @@ use super::sync::atomic::{
 /// The writer fills the inactive copy and then makes it the active one, so a preempted writer never blocks readers. A
 /// reader retries if the copies are switched while it is reading.
 #[derive(Debug)]
-pub(super) struct SharedWords<const N: usize> {
+pub(crate) struct SharedWords<const N: usize> {
     /// The number of writes so far. Its lowest bit selects the active copy.
     version: AtomicU64,
     places: [[AtomicU64; N]; 2],
 }
 
 impl<const N: usize> SharedWords<N> {
-    pub(super) fn new(words: [u64; N]) -> Self {
+    pub(crate) fn new(words: [u64; N]) -> Self {
         let place = |words: [u64; N]| words.map(AtomicU64::new);
         Self { version: AtomicU64::new(0), places: [place(words), place([0; N])] }
     }
 
     #[inline(always)]
-    pub(super) fn read(&self) -> [u64; N] {
+    pub(crate) fn read(&self) -> [u64; N] {
         self.read_from(0)
     }
 
     /// Returns `M` of the words, beginning with the one at `first`.
     #[inline(always)]
-    pub(super) fn read_from<const M: usize>(&self, first: usize) -> [u64; M] {
+    pub(crate) fn read_from<const M: usize>(&self, first: usize) -> [u64; M] {
         loop {
             // Acquire pairs with the Release in `write`, so the active copy is seen fully written.
             let version = self.version.load(Acquire);
@@ -48,7 +48,7 @@ impl<const N: usize> SharedWords<N> {
     }
 
     /// Replaces the words. The caller must ensure that no other thread replaces them at the same time.
-    pub(super) fn write(&self, words: [u64; N]) {
+    pub(crate) fn write(&self, words: [u64; N]) {
         let next = self.version.load(Relaxed).wrapping_add(1);
         fence(Release);
         for (place, word) in self.places[(next & 1) as usize].iter().zip(words) {
