@@ -6,40 +6,16 @@
 //!
 //! # Map
 //!
-//! `engine` has the inputs and outputs, and routes between three parts. Each part has its state, and borrows the `core`.
-//! A part may call the parts below it, but never the engine.
+//! `engine` has the inputs and outputs, and routes between three parts: `exact`, `exchanges` and `publish`. Each part has
+//! its state, and may call the later ones, but never the engine.
 //!
-//! | module | holds |
-//! |---|---|
-//! | **The parts** | |
-//! | `exact` | exact scopes: requests to a key's owner, hand-overs and receipts; in `slots`, in-flight limits |
-//! | `exchanges` | anti-entropy: when and with which peer a node joins, compares logs, fetches levels and leaves |
-//! | `publish` | the pushes of admissions, refunds and bans, within the datagram budget; in `sums`, summing |
-//! | **The core** | |
-//! | `roster` | peers, former peers and discovered addresses |
-//! | `replica` | this node's buckets and log, and how a peer's update changes them |
-//! | `outbox` | the datagrams and events that wait for the driver |
-//! | `config`, `phase` | the settings, and the life cycle |
-//! | `counts` | whether this node has the counts of the cluster |
-//! | **Members** | |
-//! | `membership`, `peer` | SWIM, and the state of one peer |
-//! | `responsiveness` | whether a peer responds as the owner of keys |
-//! | `clocks` | the wall clocks of the members, and their vote on the time |
-//! | `partition` | the share of a quota that a node may admit while members are unreachable |
-//! | `pauses` | the detection of times during which this node has not run |
-//! | `non_members` | the limits on the work that non-members can cause |
-//! | **Counts** | |
-//! | `state_exchange`, `transfer` | the steps of one exchange, and the data that a node sends in it |
-//! | `lineage` | which updates a node's levels contain, and whose levels are better |
-//! | `restoration`, `origin` | the start from snapshots, and the snapshots without a log that the levels include |
-//! | **Bytes** | |
-//! | `wire`, `seal` | the format of each message, and the encryption of frames |
-//! | **Reports** | |
-//! | `stats`, `problem`, `overload` | counters, lasting faults, and the causes of overload |
-//! | `rare_paths` | the marks by which a simulation lists the paths that it has not reached |
+//! All parts borrow the `core`. It holds the `members`, the `replica` with this node's counts, the vote of the `clocks`,
+//! the `outbox`, and the counters in `reports`. `lineage` and `origin` tell which updates a node's levels contain.
+//! `wire` and `seal` turn messages into bytes. `tests/api/layers.rs` checks the order of all modules.
 //!
 //! To follow an admission to a peer, read `publish::push`, `wire::deltas`, `engine::datagrams` and `replica::deltas`.
-//! If its datagrams are lost, it goes through `transfer`, `wire::records`, `replica::records` and `replica::outcome`.
+//! If its datagrams are lost, it goes through `exchanges::transfer`, `wire::records`, `replica::records` and
+//! `replica::outcome`.
 
 mod clocks;
 mod config;
