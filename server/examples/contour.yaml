@@ -1,6 +1,8 @@
 # Limits Contour, by a rule with the key `remote_address`. Try it before you rely on it.
 # It assumes the chart as the release `peerlimit` in the namespace `limits`, without TLS.
-# Behind a load balancer, set `network.num-trusted-hops`; see docs/proxies.md.
+# Contour sends the whole address, so a client with an IPv6 network gets a fresh count for each of its addresses.
+# Rely on this limit only if clients reach Contour over IPv4.
+# Behind a load balancer, set `network.num-trusted-hops`; see docs/envoy.md.
 apiVersion: projectcontour.io/v1alpha1
 kind: ExtensionService
 metadata: { name: peerlimit, namespace: limits }

@@ -8,7 +8,7 @@ static_resources:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: web
                 use_remote_address: true
-                xff_num_trusted_hops: 0 # behind a load balancer, see docs/proxies.md
+                xff_num_trusted_hops: 0 # behind a load balancer, see docs/envoy.md
                 normalize_path: true
                 merge_slashes: true
                 route_config:

@@ -1,6 +1,6 @@
 # Limits Istio's ingress gateway, by a rule with the key `masked_remote_address`. Try it before you rely on it.
 # It assumes the chart as the release `peerlimit` in the namespace `limits`, without TLS.
-# Behind a load balancer, set `gatewayTopology.numTrustedProxies`; see docs/proxies.md.
+# Behind a load balancer, set `gatewayTopology.numTrustedProxies`; see docs/envoy.md.
 apiVersion: networking.istio.io/v1alpha3
 kind: EnvoyFilter
 metadata: { name: peerlimit, namespace: istio-system }

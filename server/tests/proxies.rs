@@ -5,8 +5,10 @@ mod configs;
 mod cors;
 mod envoy;
 mod envoys;
+mod first_steps;
 mod layer;
 mod nginx;
+mod nginx_errors;
 mod nginx_logins;
 #[cfg(unix)]
 mod outages;
@@ -14,6 +16,7 @@ mod programs;
 mod recipes;
 mod recorder;
 mod streams;
+mod traefik;
 mod users;
 mod whole_sites;
 
@@ -48,7 +51,7 @@ impl Site {
         let number = port.number();
         let mut args = [&[option, &number, "--admin=:0"], options].concat();
         if kind == Kind::Envoy {
-            let flags = printed("envoy-server.sh").split_whitespace().filter(|word| word.starts_with("--"));
+            let flags = printed("envoy-enforce.sh").split_whitespace().filter(|word| *word == "--stop-increment");
             args.extend(flags.filter(|flag| !options.iter().any(|option| option.starts_with(flag))));
         }
         let server = Server::start(&folder.write("rules.yaml", rules), &args);

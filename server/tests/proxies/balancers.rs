@@ -2,20 +2,19 @@
 
 use super::{
     Site,
-    configs::{MAPPING, above, replaced, with_trusted_ips},
+    configs::{MAPPING, above, page, replaced, with_trusted_ips},
     daily,
     programs::{BALANCER, Kind},
 };
 
 /// Starts a proxy with the guide's changes for one or two hops. Each client has one request.
 fn site_behind(kind: Kind, hops: usize) -> Site {
-    let mut rows = include_str!("../../docs/proxies.md").lines().filter(|line| line.starts_with('|'));
-    let name = format!("{kind:?}").to_lowercase();
-    let row = rows.find(|row| row.to_lowercase().contains(&name) && row.ends_with("` |")).expect(&name);
-    let setting = row.split('|').nth(1 + hops).unwrap().trim_matches([' ', '`']);
+    let page = page(kind);
+    let (_, row) = page.split_once(&format!("\n| {hops} | `")).unwrap();
+    let (setting, _) = row.split_once('`').unwrap();
     Site::start(kind, &daily(kind.address_key(), 1), |text| match kind {
         Kind::Envoy => replaced(text, "xff_num_trusted_hops: 0", setting),
-        _ => trusting(kind, &replaced(text, "remote_address", setting)),
+        _ => trusting(kind, &replaced(text, MAPPING, setting)),
     })
 }
 

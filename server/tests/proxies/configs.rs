@@ -12,14 +12,24 @@ pub(super) const MAPPING: &str = "web/remote_address/remote_address,path";
 
 /// Returns a file in the server's folder.
 pub(super) fn read(path: &str) -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect(path)
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect(path).replace('\r', "")
+}
+
+/// Returns the page of a proxy.
+pub(super) fn page(kind: Kind) -> String {
+    read(&format!("docs/{kind:?}.md").to_lowercase())
+}
+
+/// Returns the title and the content of each code block of the pages that has a title.
+fn blocks() -> impl Iterator<Item = (&'static str, &'static str)> {
+    static PAGES: LazyLock<String> =
+        LazyLock::new(|| Kind::ALL.map(page).concat() + &read("docs/proxies.md") + &read("docs/rules.md"));
+    PAGES.split(" title=\"").skip(1).map(|rest| rest.split_once("```").unwrap().0.split_once("\"\n").unwrap())
 }
 
 /// Returns the code block of the pages that has the given title.
 pub(super) fn printed(title: &str) -> &'static str {
-    static PAGES: LazyLock<String> = LazyLock::new(|| read("docs/proxies.md") + &read("docs/rules.md"));
-    let (_, rest) = PAGES.split_once(&format!(" title=\"{title}\"\n")).expect(title);
-    rest.split_once("```").unwrap().0
+    blocks().find(|(other, _)| *other == title).expect(title).1
 }
 
 /// Returns the text that adds a file to a configuration.
@@ -33,7 +43,7 @@ pub(super) fn split(config: &str) -> (&str, impl Iterator<Item = (&str, &str)>) 
     (parts.next().unwrap(), parts.map(|part| part.split_once('\n').unwrap()))
 }
 
-/// Returns the configuration after the first step of the page.
+/// Returns the configuration after step 3 of the page.
 pub(super) fn standard(kind: Kind) -> String {
     let shipped = |prefix| -> String {
         let entries = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/proxies")).unwrap();
@@ -48,7 +58,7 @@ pub(super) fn standard(kind: Kind) -> String {
         Kind::Caddy => printed("Caddyfile").to_owned() + &shipped("peerlimit.caddy"),
         Kind::Traefik => {
             read("tests/proxies/sites/traefik-routes.yaml")
-                + &file("dynamic/traefik.yaml", &read("examples/proxies/traefik.yaml"))
+                + &file("dynamic/peerlimit.yaml", &read("examples/proxies/traefik.yaml"))
                 + &file("static.yaml", printed("traefik-static.yaml"))
         }
         Kind::Envoy => read("examples/envoy.yaml"),
@@ -90,4 +100,13 @@ pub(super) fn plain_traefik(routes: &str) -> String {
 /// Lets Traefik's entry point accept the `X-Forwarded-` fields of an address.
 pub(super) fn with_trusted_ips(config: &str, address: &str) -> String {
     below(config, "web:", &format!("forwardedHeaders: {{ trustedIPs: [{address}] }}"))
+}
+
+/// The other tests run only the first copy of each block, and `.ci/install` runs the README's command.
+#[test]
+fn all_copies_of_a_block_are_equal() {
+    for (title, content) in blocks() {
+        assert_eq!(content, printed(title), "{title}");
+    }
+    assert!(read("README.md").contains(&format!("```sh\n{}```", printed("install.sh"))));
 }

@@ -2,7 +2,7 @@
 
 use super::{
     Site,
-    configs::{file, printed, replaced, standard, with_site},
+    configs::{below, file, printed, replaced, standard, with_site},
     daily,
     programs::{Kind, shell_with_nginx},
 };
@@ -75,6 +75,49 @@ fn the_limit_is_no_login_for_a_nested_location() {
     assert_eq!(site.statuses("/admin", &[]), [301]);
 }
 
+/// Starts the page's site with a limit by user, whose login service is at the public locations `session`.
+fn start_with_public_login(session: &str) -> Site {
+    let rules = daily("remote_address", 3) + printed("user-rule.yaml");
+    Site::start(Kind::Nginx, &rules, |text| {
+        let (site, _internal) = printed("user.conf").split_once("location = /session").unwrap();
+        with_site(text, &format!("{site}{session}}}")) + &file("cors.conf", printed("cors.conf"))
+    })
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn guesses_at_a_public_login_service_count() {
+    let unsplit = start_with_public_login(&replaced(SESSION, "internal;", ""));
+    assert_eq!(unsplit.statuses("/session", &[]), [401; 5]);
+
+    let site = start_with_public_login(printed("public-login.conf"));
+    assert_eq!(site.statuses("/session", &[]), [401, 401, 401, 429, 429]);
+    assert_eq!(site.statuses("/", &["--interface", "127.0.0.2"]), [401, 401, 401, 429]);
+    let ann = ["--interface", "127.0.0.3", COOKIE[0], COOKIE[1]];
+    assert_eq!(site.statuses("/", &ann), [200, 200, 200, 429], "a call of auth_request does not count");
+    assert_eq!(site.server.admin("/counts/web/user=ann")["usage"]["used"], 3);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn a_login_of_the_server_block_works_with_a_public_login_service() {
+    let settings = format!("listen 8000; auth_request /session; {}", printed("public-login.conf"));
+    let site = Site::start(Kind::Nginx, &daily("remote_address", 4), |text| {
+        with_site(text, &replaced(printed("login.conf"), "listen 8000;", &settings))
+    });
+    assert_eq!(["/", "/session"].map(|target| site.statuses(target, &[])), [[401]; 2]);
+    assert_eq!(site.statuses("/", &COOKIE), [200, 200, 429]);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn the_lines_for_cors_must_stay_out_of_the_login_service() {
+    for (line, status) in [("", 401), ("include cors.conf;", 200)] {
+        let site = start_with_public_login(&below(printed("public-login.conf"), "location = /session {", line));
+        assert_eq!(site.statuses("/", &["--request", "OPTIONS"]), [status], "{line}");
+    }
+}
+
 #[test]
 #[ignore = "needs nginx"]
 fn a_check_of_a_token_stays_above_a_rewrite() {
@@ -104,14 +147,15 @@ fn a_named_location_keeps_the_page_for_403() {
 
 #[test]
 #[ignore = "needs nginx"]
-fn the_first_step_finds_each_login() {
+fn the_search_finds_each_login_and_each_interception() {
     let search = |config: &str| {
         let output = shell_with_nginx(config, printed("find-login.sh"));
         assert!(String::from_utf8_lossy(&output.stderr).contains("test is successful"), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
     assert_eq!(search(&standard(Kind::Nginx)), "", "our own files are no login");
-    for line in ["auth_request /session;", "auth_basic admin;", "satisfy any;", "if ($arg_key != a) { return 401; }"] {
+    let logins = ["auth_request /session;", "auth_basic admin;", "satisfy any;", "if ($arg_key != a) { return 401; }"];
+    for line in logins.into_iter().chain(["fastcgi_intercept_errors on;", "proxy_intercept_errors  on;"]) {
         let site = "server { listen 8000; location / { location /a { include snippet.conf; } } }";
         let found = search(&(site.to_owned() + &file("snippet.conf", line)));
         assert!(found.ends_with(&format!("/snippet.conf: {line}\n")), "{found}");

@@ -125,8 +125,13 @@ impl Proxy {
     /// Starts a proxy with any configuration. `config` gets the address at which the proxy must listen.
     pub(super) fn start_with(kind: Kind, config: impl FnOnce(SocketAddr) -> String) -> Self {
         let (folder, port) = (Folder::new(), Port::reserve());
+        let command = command(kind, &folder, port.address(), &config(port.address()));
+        Self::spawn(kind, command, folder, port)
+    }
+
+    /// Runs a proxy in a folder that already has its configuration, and waits until it has admitted one request.
+    pub(super) fn spawn(kind: Kind, mut command: Command, folder: Folder, port: Port) -> Self {
         let log = File::create(folder.path().join("log")).unwrap();
-        let mut command = command(kind, &folder, port.address(), &config(port.address()));
         // Caddy writes to these folders.
         command.envs(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, folder.path())));
         // Caddy and Traefik would send their requests to a proxy of the environment.
@@ -162,7 +167,7 @@ impl Drop for Proxy {
 }
 
 /// Returns the guide's configuration after `edit`, with the addresses of this test.
-fn config(
+pub(super) fn config(
     kind: Kind,
     listen: SocketAddr,
     limiter: SocketAddr,
@@ -199,7 +204,7 @@ pub(super) fn shell_with_nginx(config: &str, script: &str) -> Output {
 }
 
 /// Writes a configuration, and returns the command that runs it. Turns off all that would contact other hosts.
-fn command(kind: Kind, folder: &Folder, listen: SocketAddr, config: &str) -> Command {
+pub(super) fn command(kind: Kind, folder: &Folder, listen: SocketAddr, config: &str) -> Command {
     let (site, files) = split(config);
     for (name, content) in files {
         folder.write(name, content);
@@ -221,7 +226,7 @@ fn command(kind: Kind, folder: &Folder, listen: SocketAddr, config: &str) -> Com
         Kind::Traefik => {
             folder.write("dynamic/routes.yaml", site);
             let settings = fs::read_to_string(folder.path().join("static.yaml")).unwrap();
-            let settings = replaced(&settings, ":8000", &listen.to_string())
+            let settings = replaced(&settings, ":8000", &listen.to_string()).replace("/etc/traefik", ".")
                 + "global: { checkNewVersion: false, sendAnonymousUsage: false }\n";
             // Without this option, Traefik would prefer a file of the host.
             command.arg("--configFile").arg(folder.write("static.yaml", settings))

@@ -4,6 +4,7 @@ use super::{
     Site,
     configs::{MAPPING, above, printed, replaced},
     daily,
+    first_steps::subcommand,
     programs::Kind,
 };
 use crate::{curl::curl, long_descriptors, support::avoid_the_end_of};
@@ -27,6 +28,24 @@ fn a_login_with_a_form_allows_five_attempts() {
             assert_eq!(site.statuses("/login", &["--data", "password=a"]), [status], "{kind:?}");
         }
         assert!(!site.server.log().contains(long_descriptors::WARNING), "{kind:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs nginx, caddy and traefik"]
+fn invented_api_keys_get_only_the_limit_of_their_address() {
+    let rules =
+        replaced(printed("api-key-rules.yaml"), "minute, requests_per_unit: 100,", "day, requests_per_unit: 2,");
+    let rules = rules.replace("minute, requests_per_unit: 1000,", "day, requests_per_unit: 5,");
+    for kind in [Kind::Nginx, Kind::Caddy, Kind::Traefik] {
+        let site = Site::start(kind, &rules, |text| replaced(text, MAPPING, printed("api-key-mapping").trim()));
+        let statuses = [1, 2, 3, 4, 5, 6, 7].map(|number| {
+            let (key, forged) = (format!("X-Api-Key: {number}"), format!("X-Forwarded-For: 192.0.2.{number}"));
+            site.statuses::<1>("/", &["--header", &key, "--header", &forged])[0]
+        });
+        assert_eq!(statuses, [200, 200, 200, 200, 200, 429, 429], "{kind:?}");
+        let customer = ["--interface", "127.0.0.2", "--header", "X-Api-Key: ann"];
+        assert_eq!(site.statuses("/", &customer), [200, 200, 429], "{kind:?}");
     }
 }
 
@@ -102,12 +121,11 @@ fn a_field_with_an_underscore_needs_a_setting_in_nginx() {
 #[ignore = "needs nginx"]
 fn top_reveals_a_missing_user_and_a_path_without_a_rule() {
     avoid_the_end_of(3_600);
-    let words = |title| printed(title).split_whitespace().take_while(|word| *word != "--admin").collect::<Vec<_>>();
-    let site = Site::start_with(Kind::Nginx, printed("rules.yaml"), &words("server.sh")[2..], |text| {
+    let site = Site::start_with(Kind::Nginx, printed("rules.yaml"), &["--track-top", "--shadow-mode"], |text| {
         replaced(text, MAPPING, &format!("{MAPPING}/user=header:x-user"))
     });
     assert_eq!(["/search", "/api/search"].map(|target| site.statuses(target, &[])), [[200]; 2]);
-    let top = site.server.command(&words("top.sh")[1..]);
+    let top = subcommand(&site.server, "top.sh");
     let row = |entry| top.lines().find(|row| row.contains(entry)).expect(&top);
     assert!(row("path=/api/search").contains(" none ") && row("path=/search").contains("10 per day"), "{top}");
     assert!(top.contains("user=-"), "{top}");

@@ -29,6 +29,7 @@ pub(super) const CLIENT_FRAME: &[u8; 8] = b"\x81\x82\0\0\0\0Hi";
 type Records = Arc<Mutex<Vec<String>>>;
 
 /// `/password` demands `ann:secret`, `/gone` does not exist, and `/socket` is a WebSocket that echoes one message.
+/// The script `/private.php` answers with 403.
 pub(super) struct Recorder {
     pub(super) service: Service,
     pub(super) fastcgi: SocketAddr,
@@ -99,10 +100,14 @@ async fn answer_fastcgi(mut stream: TcpStream, records: &Records) {
             _ => {}
         }
     }
-    records.lock().push(format!("{:?} {body:?}", stable_params(&params)));
+    let params = stable_params(&params);
+    records.lock().push(format!("{params:?} {body:?}"));
     let record =
         |kind, content: &[u8]| [&[1, kind, 0, 1, 0, content.len().try_into().unwrap(), 0, 0], content].concat();
-    let output = record(STDOUT, b"Content-Type: text/plain\r\n\r\nreceived by PHP");
+    let status =
+        if params.iter().any(|param| param == "SCRIPT_NAME=/private.php") { "403 Forbidden" } else { "200 OK" };
+    let output = format!("Status: {status}\r\nContent-Type: text/plain\r\n\r\nreceived by PHP");
+    let output = record(STDOUT, output.as_bytes());
     stream.write_all(&[output, record(STDOUT, b""), record(END_REQUEST, &[0; 8])].concat()).await.unwrap();
 }
 
