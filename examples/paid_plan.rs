@@ -1,4 +1,4 @@
-//! A service with three paid plans. The page `paid_plan` of the guide builds a smaller one.
+//! A service with three paid plans. The guide's page `paid_plan` builds a smaller one.
 //!
 //! Start it with `cargo run --example paid_plan`. In another terminal, pay for 400 tokens, read the usage, upgrade from
 //! free to pro, and begin a fresh month:
