@@ -11,7 +11,8 @@
 //! ```
 //!
 //! An address may send 10 requests a second, in bursts of 20. `/search` also has a limit per user: 5 a minute for
-//! `free-ann`, and 50 for `paid-eve`. The password is `secret`.
+//! `free-ann`, and 50 for `paid-eve`. The password is `secret`. Behind a proxy, name it with `--proxy`, or all
+//! clients share its address.
 //!
 //! To start a second replica on this machine:
 //!
@@ -60,6 +61,9 @@ struct Settings {
     /// Gossip address of another replica. Repeat the option for each replica.
     #[arg(long = "peer")]
     peers: Vec<String>,
+    /// Address or network of a proxy that appends the client's address to `X-Forwarded-For`. Repeat it for each proxy.
+    #[arg(long = "proxy")]
+    proxies: Vec<String>,
 }
 
 #[tokio::main]
@@ -78,7 +82,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let stop = after_signal(Duration::ZERO)?;
     println!("listening on {}", listener.local_addr()?);
     tokio::spawn(upkeep(metrics.clone()));
-    let service = service(&limiter, metrics)?.into_make_service_with_connect_info::<SocketAddr>();
+    let service = service(&limiter, &settings.proxies, metrics)?.into_make_service_with_connect_info::<SocketAddr>();
     tokio::select! {
         served = axum::serve(listener, service).with_graceful_shutdown(stop) => served?,
         () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping anyway"),
@@ -88,9 +92,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn service(limiter: &Limiter, metrics: PrometheusHandle) -> Result<Router, Box<dyn Error>> {
-    // Trust `X-Forwarded-For` only from proxies in these networks. Otherwise, use the connection's source address.
-    let proxies = key::TrustedProxies::networks(["127.0.0.0/8", "10.0.0.0/8", "fd00::/8"])?;
+fn service(limiter: &Limiter, proxies: &[String], metrics: PrometheusHandle) -> Result<Router, Box<dyn Error>> {
+    // Trust `X-Forwarded-For` only from these proxies. Any other sender could claim a new address for each request.
+    let proxies = key::TrustedProxies::networks(proxies)?;
     let by_client = key::peer_addr_from(|ConnectInfo(addr): &ConnectInfo<SocketAddr>| addr.ip())
         .behind(proxies, key::ForwardedHeader::XForwardedFor);
     let per_address = RateLimitLayer::new(limiter.clone(), by_client.clone()).headers(HEADERS).keep_body();

@@ -95,8 +95,19 @@ impl Drop for Replica {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn axum_example_limits_by_plan_and_address() {
+async fn axum_example_ignores_forged_addresses() {
     let replica = Replica::start("axum", &["--gossip", "127.0.0.1:0"]);
+    let client = Client::builder(TokioExecutor::new()).build_http();
+    for (host, expected) in [401, 401, 401, 401, 401, 429].into_iter().enumerate() {
+        let login = Request::post(format!("http://{}/login", replica.listen));
+        let login = login.header("x-forwarded-for", format!("192.0.2.{host}")).body("wrong".to_owned()).unwrap();
+        assert_eq!(client.request(login).await.expect("a response").status(), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn axum_example_limits_by_plan_and_address() {
+    let replica = Replica::start("axum", &["--gossip", "127.0.0.1:0", "--proxy", "127.0.0.1"]);
     let search = async |token: &'static str, from: &'static str| {
         replica.ask("/search", &[("authorization", token), ("x-forwarded-for", from)]).await
     };

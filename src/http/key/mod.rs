@@ -134,6 +134,7 @@ impl KeyWriter {
     /// ```
     /// use peerlimit::http::key::{self, KeyError};
     ///
+    /// // Your gateway sets both fields, and replaces those that a client has sent.
     /// let by_tenant_and_user = key::from_fn(|head, key| {
     ///     for name in ["x-tenant", "x-user"] {
     ///         key.part(|key| {

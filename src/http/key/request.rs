@@ -19,6 +19,7 @@ use crate::http::head::RequestHead;
 /// use http::HeaderName;
 /// use peerlimit::http::key;
 ///
+/// // An outer layer rejects wrong API keys.
 /// let by_api_key = key::header(HeaderName::from_static("x-api-key"));
 /// ```
 pub fn header(name: HeaderName) -> impl KeyExtractor + Clone {
