@@ -5,42 +5,57 @@
 //! [overshoot the quota](guide::choosing#approximate-or-exact). Where a limit must hold, use an [`Exact`] scope. With
 //! [`mostly_local`](Exact::mostly_local), it still decides on most requests from memory.
 //!
-//! To limit an axum, hyper or tonic server, wrap it in a [`RateLimitLayer`]. See [A paid plan](guide::paid_plan) for a
-//! complete service.
+//! To limit an axum, hyper or tonic server, wrap it in a [`RateLimitLayer`]. [Logins](guide::logins) has a complete
+//! service for axum and for actix-web, and [A paid plan](guide::paid_plan) one with monthly quotas.
 //!
 //! # Example
 //!
-//! Each process starts a [`Limiter`]:
+//! This program limits a single process. It needs tokio, with the features `macros` and `rt-multi-thread`:
+//!
+//! ```
+//! use std::{net::IpAddr, time::Duration};
+//!
+//! use peerlimit::{Limiter, OnTimeout, Quota, keys};
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let limiter = Limiter::local(Quota::per_minute(100));
+//!
+//!     // Approximate: about 100 requests a minute for each user.
+//!     let decision = limiter.check("user:123");
+//!     println!("allowed: {}, remaining: {}", decision.allowed, decision.remaining);
+//!
+//!     // Exact: at most 5 attempts in any 15 minutes for each client, also in a burst.
+//!     let logins = limiter
+//!         .scope("logins", Quota::per_sliding(5, Duration::from_secs(15 * 60)))
+//!         .exact()
+//!         .on_timeout(OnTimeout::Refuse)
+//!         .timeout(Duration::from_millis(500))?;
+//!     for attempt in 1..=6 {
+//!         // Take the address from the connection, not from a header that the client can send.
+//!         let client: IpAddr = format!("2001:db8::{attempt}").parse()?;
+//!         // `keys::addr` gives all addresses of an IPv6 client one key.
+//!         assert_eq!(logins.check(keys::addr(client)).await?.allowed, attempt <= 5);
+//!     }
+//!     Ok(())
+//! }
+//! ```
+//!
+//! To share these limits between replicas, start each [`Limiter`] as a node. The other calls stay the same:
 //!
 //! ```no_run
-//! use std::time::Duration;
-//!
-//! use peerlimit::{Limiter, OnTimeout, Quota, Secrets, StaticDiscoverer};
+//! use peerlimit::{Limiter, Quota, Secrets, StaticDiscoverer};
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 //! let limiter = Limiter::builder(Quota::per_minute(100))
 //!     .discover(StaticDiscoverer::new(["10.0.0.2:7946", "peer-3.internal:7946"]))
 //!     .secret(Secrets::from_file("/run/secrets/peerlimit")?)
 //!     .start_on_thread()?;
-//! let logins = limiter
-//!     .scope("logins", Quota::per_sliding(5, Duration::from_secs(15 * 60)))
-//!     .exact()
-//!     .on_timeout(OnTimeout::Refuse)
-//!     .timeout(Duration::from_millis(500))?;
+//! // Create the scopes here.
 //! limiter.wait_for_counts().await; // copies the counts of the running nodes
 //!
-//! // Approximate: about 100 requests a minute for each user, on all nodes together.
-//! let decision = limiter.check("user:123");
-//! if !decision.allowed {
-//!     println!("try again in {:?}", decision.retry_after);
-//! }
-//!
-//! // Exact: at most 5 attempts in any 15 minutes, also in a burst.
-//! if logins.check("192.0.2.7").await?.allowed {
-//!     // Verify the password.
-//! }
-//!
-//! limiter.close().await; // on SIGTERM or SIGINT, after the last request
+//! // Serve requests until SIGTERM or SIGINT, and then:
+//! limiter.close().await;
 //! # Ok(())
 //! # }
 //! ```

@@ -44,13 +44,13 @@ pub struct Decision {
     ///
     /// A client that obeys this time gets its quota, with these exceptions:
     ///
-    /// - In a sliding window, the client gets less (`docs/performance.md`), and less still if it waits with mixed
+    /// - In a sliding window, the client gets less (`docs/accuracy.md`), and less still if it waits with mixed
     ///   costs.
     /// - In a cluster, a token bucket's permit can come a few network delays after its `retry_after`, also in an exact
     ///   scope. A client that returns to the millisecond may then have to retry once more.
     /// - In an approximate scope, a node's answer can lack what its peers have just admitted.
     /// - If an open reservation causes a refusal, the wait can be
-    ///   [far too long](crate::guide::paid_plan#a-shorter-retry-after). Under a lockout, it is one second instead,
+    ///   [far too long](crate::guide::reservations#a-shorter-retry-after). Under a lockout, it is one second instead,
     ///   after which the request may be refused again.
     /// - With [several limits](crate::guide::middleware#several-limits-and-costs) in exact scopes or stores, the wait
     ///   is that of the first limit that refuses.

@@ -10,7 +10,7 @@ use super::{Config, ConfigError, scopes::Details};
 impl Limiter {
     /// Puts the quotas, rules and modes of `config` in force on this node, for the default scope and for all scopes
     /// that it lists. Does the same for in-flight limits. Missing ones are created. The
-    /// [guide](crate::guide::operations#configuration) describes the settings.
+    /// [guide](crate::guide::configuration) describes the settings.
     ///
     /// Consumed permits stay consumed, as with [`Scope::set_quota`](crate::Scope::set_quota).
     ///

@@ -76,7 +76,7 @@ pub use crate::compat::config::EvictIdle;
 /// Environment variables can contain the same settings. For example, with the prefix `PEERLIMIT`,
 /// `PEERLIMIT_QUOTA="100/s burst 50"` sets the quota, and `PEERLIMIT_SCOPES__EXPORTS=5/m` sets the quota of the scope
 /// `exports`. Two underscores separate a nested field from its parent. The
-/// [guide](crate::guide::operations#configuration) shows rules and in-flight limits in a file.
+/// [guide](crate::guide::configuration) shows rules and in-flight limits in a file.
 ///
 /// # Templates
 ///

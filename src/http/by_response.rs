@@ -93,7 +93,7 @@ impl ByResponse {
     /// any status but `OK`. This includes gRPC streams that the client cancels.
     ///
     /// **Any number of parallel requests pass,** as with [`count_if`](Self::count_if). To limit guesses of a password,
-    /// follow [Lockouts](crate::guide::middleware#lockouts).
+    /// follow [Lockouts](crate::guide::logins#lockouts).
     pub fn count_failures() -> Self {
         let has_failed = |head: &ResponseHead<'_>| {
             head.status().is_client_error()

@@ -35,8 +35,8 @@
 //!   of a scope need no setting in the layer.
 //! - **Limit only some requests:** [`Limit::resolve`].
 //! - **Limit concurrency,** or how many requests run at the same time: [`InFlightLayer`].
-//! - **Limit logins:** use [the recipe for logins](crate::guide::choosing#logins), which holds in a burst. To count only
-//!   failures, or to ban the client, add a [lockout](crate::guide::middleware#lockouts).
+//! - **Limit logins:** [Logins](crate::guide::logins) has a whole program. Its limit holds in a burst, counts only the
+//!   failures, and then bans the client.
 //! - **Charge some requests more than others:** [`Limit::cost`]. Use [`ByResponse`] if the cost depends on the
 //!   response, and [`Limit::reserve`] if it is known only at the end of a stream.
 //! - **Give some requests a lower priority:** [`Limit::keep`].
@@ -65,7 +65,7 @@
 //! - **Authentication** should run before limits by user or token, or clients could get new buckets by inventing
 //!   tokens. It should run after limits by address, so that failed logins are limited too.
 //! - **Timeouts and layers that catch panics** belong inside, or [`ByResponse`] cannot refund their errors. Such a
-//!   refund has [a price](crate::guide::middleware#refunds).
+//!   refund has [a price](crate::guide::reservations#refunds).
 //! - **Compression and tracing** can be inside or outside.
 //!
 //! ```

@@ -46,7 +46,7 @@ impl Limiter {
     /// The recorder must use the same version of `metrics` as this crate, 0.25. For Prometheus that is
     /// `metrics-exporter-prometheus` 0.19. With any other version, the recorder receives nothing from this crate.
     /// Add the exporter with `--no-default-features`, or a service that uses rustls with ring can panic.
-    /// The [guide](crate::guide::operations#metrics) shows how to serve these metrics beside those of another library.
+    /// The [guide](crate::guide::metrics) shows how to serve these metrics beside those of another library.
     ///
     /// Every metric has the label `node`: the name set by [`Builder::node`](super::Builder::node), or `local` for a
     /// local limiter.

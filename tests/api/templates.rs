@@ -134,7 +134,7 @@ fn digest_secret_that_is_a_placeholder_or_a_path_causes_a_warning() {
 
 #[test]
 fn settings_of_the_guide_are_silent() {
-    let pages = [include_str!("../../src/guide/operations.md"), include_str!("../../src/guide/platforms.md")];
+    let pages = [include_str!("../../src/guide/configuration.md"), include_str!("../../src/guide/platforms.md")];
     for block in pages.iter().flat_map(|page| page.split("```toml").skip(1)) {
         let toml = block.split_once("```").unwrap().0.trim();
         let quota = if toml.starts_with("quota") { "" } else { "quota = '1/s'\n" };

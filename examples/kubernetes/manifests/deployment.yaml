@@ -100,7 +100,7 @@ spec:
             - name: WAIVE_COUNTS
               value: "false"
             # Limits the limiter's own memory, not that of the process. Raise the container's memory with it, by the rule
-            # in src/guide/operations.md.
+            # in src/guide/sizing.md#memory.
             - name: MEMORY_MIB
               value: "64"
           volumeMounts:

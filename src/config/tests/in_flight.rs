@@ -16,7 +16,7 @@ fn take(limit: &InFlight) -> Result<Slot, SlotError> {
 
 #[test]
 fn file_of_the_guide_sets_limits_and_a_monthly_quota() {
-    let guide = include_str!("../../guide/operations.md");
+    let guide = include_str!("../../guide/configuration.md");
     let config = Config::from_toml(guide.split("```toml").nth(1).unwrap().split("```").next().unwrap()).unwrap();
     let defaults = InFlightSettings {
         max_wait: Duration::ZERO,

@@ -195,7 +195,7 @@ impl Builder {
     /// scopes. With a daily quota, these are all users of the last day. Every node holds every key, and the number of
     /// nodes does not matter. So the default holds 850,000 keys, and 80 MiB hold a million. Memory is allocated only
     /// when it is needed. Bans, exact scopes and in-flight limits take more; the
-    /// [guide](crate::guide::operations#memory) has the rule for the whole process.
+    /// [guide](crate::guide::sizing#memory) has the rule for the whole process.
     ///
     /// The node also keeps about 1,800 recent updates for each MiB. After a partition, the counts of both sides add up
     /// as long as each side's updates fit.
@@ -262,7 +262,7 @@ impl Builder {
     ///
     /// Under `PartitionPolicy::Conservative`, each part of a split cluster grants only its share of the quota. It does
     /// so by a *surcharge*: with half of the nodes missing, each request costs two permits. Nodes that have left do not
-    /// count. In simulations (`docs/performance.md`), two parts together admit about one quota. When no node is missing
+    /// count. In simulations (`docs/accuracy.md`), two parts together admit about one quota. When no node is missing
     /// any more, the keys of [slow quotas](crate::Quota::refill_time) get their surcharge back. Until then, windows are
     /// not summed.
     ///

@@ -41,8 +41,8 @@ pub fn targets() -> Vec<Target> {
         target(even("ten_nodes_10x_over_with_loss", 10, 100.0).on(lossy), 0.99..=1.01, 0.25),
         target(even("fifty_nodes_10x_over_with_loss", 50, 20.0).on(lossy), 0.99..=1.01, 0.25),
         target(even("ten_nodes_10x_over_at_20_ms", 10, 100.0).on(slow), 0.98..=1.02, 0.6),
-        // This load empties the bucket before the first updates arrive, so the targets are loose; see "Accuracy"
-        // in docs/performance.md.
+        // This load empties the bucket before the first updates arrive, so the targets are loose; see "Steady traffic"
+        // in docs/accuracy.md.
         target(even("ten_nodes_100x_over_at_20_ms", 10, 1000.0).on(slow), 0.97..=1.12, 4.5),
         target(spread("one_busy_node_of_ten", Spread::Node(3)), 0.995..=1.005, 0.05),
         target(

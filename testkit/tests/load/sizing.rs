@@ -1,4 +1,4 @@
-//! The sizing rule of the guide's page `operations`. Three real nodes, each in a process of its own, fill one part of
+//! The sizing rule of the guide's page `sizing`. Three real nodes, each in a process of its own, fill one part of
 //! their memory after the other.
 
 use std::{
@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the sum of the sizes in MiB that a row of the guide's rule allows, in bytes.
 fn allowance(row: &str) -> u64 {
-    let (_, rest) = include_str!("../../../src/guide/operations.md").split_once(&format!("| {row} | ")).unwrap();
+    let (_, rest) = include_str!("../../../src/guide/sizing.md").split_once(&format!("| {row} | ")).unwrap();
     let (cell, _) = rest.split_once(" | ").unwrap();
     let (sizes, _) = cell.rsplit_once(" MiB").unwrap();
     sizes.split(" MiB").map(|text| text.rsplit(' ').next().unwrap().parse::<u64>().unwrap() * MIB).sum()

@@ -1,4 +1,4 @@
-//! Parallel bursts on one key, as a client sends them that attacks a small quota. `docs/performance.md` has the table.
+//! Parallel bursts on one key, as a client sends them that attacks a small quota. `docs/accuracy.md` has the table.
 
 use std::{sync::Mutex, time::Duration};
 

@@ -30,7 +30,7 @@ async fn statuses(logins: &Exact) -> Vec<u16> {
 
 #[test]
 fn guide_has_the_tested_recipe() {
-    let section = include_str!("../../../src/guide/middleware.md").split_once("### By user name").unwrap().1;
+    let section = include_str!("../../../src/guide/logins.md").split_once("## By user name").unwrap().1;
     assert_eq!(
         section.split("```").nth(1).unwrap().strip_prefix("rust\n"),
         Some(include_str!("login_recipe/recipe.rs"))

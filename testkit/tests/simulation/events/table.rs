@@ -1,4 +1,4 @@
-//! Compares the table of events in `docs/performance.md` with a new measurement on whole nodes.
+//! Compares the table of events in `docs/accuracy.md` with a new measurement on whole nodes.
 
 use std::{fs, ops::Range};
 
@@ -76,7 +76,7 @@ fn measure(case: Case, event: Event, targets: &[Target]) -> Vec<Figure> {
 
 /// Returns one row of the published table, which leaves out the rows that have only zeros.
 fn published(event: &str, measure: &str) -> [u64; COLUMNS.len()] {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/performance.md")).expect("the page");
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/accuracy.md")).expect("the page");
     let (_, section) = page.split_once("### What ordinary events cost").expect("the section");
     let first = format!("| {event} |");
     let rows = section.lines().skip_while(|line| !line.starts_with(&first));
