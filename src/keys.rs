@@ -14,7 +14,8 @@
 //! // Cast a `usize`. Parts of different types go together as bytes.
 //! let (index, ip, route) = (7_usize, "192.0.2.7".parse()?, String::from("/export"));
 //! assert_eq!(keys::number(index as u64), b"7");
-//! assert_eq!(keys::parts([&keys::addr(ip), route.as_bytes()]), b"\x04\0\0\0\xc0\0\x02\x07\x07\0\0\0/export");
+//! let key = keys::parts([&keys::addr(ip), route.as_bytes()]);
+//! assert_eq!(key, b"\x04\0\0\0\xc0\0\x02\x07\x07\0\0\0/export");
 //! # Ok::<(), std::net::AddrParseError>(())
 //! ```
 

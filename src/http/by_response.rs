@@ -154,8 +154,9 @@ impl ByResponse {
     /// use peerlimit::http::ByResponse;
     ///
     /// // A response from the cache costs nothing.
-    /// let by_response =
-    ///     ByResponse::cost_of(|head, consumed| if head.headers().contains_key("x-cache-hit") { 0 } else { consumed });
+    /// let by_response = ByResponse::cost_of(|head, consumed| {
+    ///     if head.headers().contains_key("x-cache-hit") { 0 } else { consumed }
+    /// });
     /// ```
     ///
     /// The layer charges or refunds the difference between the total cost and the consumed permits. A charge can put
@@ -172,7 +173,8 @@ impl ByResponse {
     /// use peerlimit::http::ByResponse;
     ///
     /// const UNAUTHENTICATED: u32 = 16;
-    /// let by_response = ByResponse::count_if(|head| head.grpc_status() == Some(UNAUTHENTICATED)).after_trailers();
+    /// let by_response =
+    ///     ByResponse::count_if(|head| head.grpc_status() == Some(UNAUTHENTICATED)).after_trailers();
     /// ```
     ///
     /// The rate limit headers are sent before the trailers, so they do not include this charge or refund. A response

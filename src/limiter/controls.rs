@@ -45,7 +45,8 @@ impl Scope {
     /// # #[cfg(feature = "tower")] {
     /// use peerlimit::{Limiter, Quota, http::key};
     ///
-    /// let addresses = Limiter::local(Quota::per_second(100)).scope("addresses", Quota::per_minute(60));
+    /// let limiter = Limiter::local(Quota::per_second(100));
+    /// let addresses = limiter.scope("addresses", Quota::per_minute(60));
     /// // The key of `key::peer_addr()` is the address in binary form.
     /// let probe = key::of::addr([127, 0, 0, 1].into());
     /// addresses.exempt(&probe);

@@ -33,7 +33,8 @@ impl Configured {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let limiter = Limiter::local(Quota::per_second(100));
-    /// let exact = |name, quota| limiter.scope(name, quota).exact().timeout(std::time::Duration::from_millis(500));
+    /// let timeout = std::time::Duration::from_millis(500);
+    /// let exact = |name, quota| limiter.scope(name, quota).exact().timeout(timeout);
     /// let minute = Configured::from(exact("minute", Quota::per_minute(60))?);
     /// let month = Configured::from(exact("month", Quota::per_calendar(1_000, Window::Month))?);
     ///

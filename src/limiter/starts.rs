@@ -16,7 +16,8 @@ impl Scope {
     /// ```
     /// use peerlimit::{Limiter, Quota, Window};
     ///
-    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_calendar(1_000, Window::Month));
+    /// let limiter = Limiter::local(Quota::per_second(100));
+    /// let api = limiter.scope("api", Quota::per_calendar(1_000, Window::Month));
     /// let acme = api.starting_on(17)?;
     /// assert!(acme.allow("acme"));
     /// assert_eq!(acme.quota().to_string(), "1000 per calendar month from day 17");
@@ -46,7 +47,8 @@ impl Scope {
     /// use peerlimit::{Limiter, Quota};
     /// use std::time::{Duration, UNIX_EPOCH};
     ///
-    /// let api = Limiter::local(Quota::per_second(100)).scope("api", Quota::per_fixed_months(1_000, 12));
+    /// let limiter = Limiter::local(Quota::per_second(100));
+    /// let api = limiter.scope("api", Quota::per_fixed_months(1_000, 12));
     /// let acme = api.starting_at(UNIX_EPOCH + Duration::from_secs(1_801_396_800))?;
     /// assert!(acme.allow("acme"));
     /// assert_eq!(acme.quota().to_string(), "1000 per fixed year from 2027-01-31T12:00:00Z");

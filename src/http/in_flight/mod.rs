@@ -30,8 +30,11 @@ use service::Settings;
 ///
 /// fn app(limiter: Limiter) -> Result<Router, InvalidSetting> {
 ///     // Each address runs two exports at a time. A third one waits for up to five seconds.
-///     let exports = limiter.in_flight("exports", 2).max_wait(Duration::from_secs(5)).timeout(Duration::from_millis(500))?;
-///     let by_address = key::peer_addr_from(|ConnectInfo(addr): &ConnectInfo<SocketAddr>| addr.ip());
+///     let exports = limiter
+///         .in_flight("exports", 2)
+///         .max_wait(Duration::from_secs(5))
+///         .timeout(Duration::from_millis(500))?;
+///     let by_address = key::peer_addr_from(|peer: &ConnectInfo<SocketAddr>| peer.ip());
 ///     Ok(Router::new()
 ///         .route("/export", get(|| async { "a long file" }))
 ///         .layer(InFlightLayer::new(exports, by_address.clone()))
@@ -92,7 +95,10 @@ impl InFlightLayer {
     /// let exports = Limiter::local(Quota::per_second(100)).in_flight("exports", 2);
     /// let exports = exports.timeout(std::time::Duration::from_millis(500))?;
     /// let layer = InFlightLayer::resolve(
-    ///     move |head| Some(if head.extensions().get::<Paying>().is_some() { exports.with_limit(10) } else { exports.clone() }),
+    ///     move |head| {
+    ///         let is_paying = head.extensions().get::<Paying>().is_some();
+    ///         Some(if is_paying { exports.with_limit(10) } else { exports.clone() })
+    ///     },
     ///     key::peer_addr(),
     /// );
     /// # Ok::<(), peerlimit::InvalidSetting>(())

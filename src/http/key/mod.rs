@@ -38,7 +38,7 @@
 //!
 //! // Each client has one bucket for each combination of method and path.
 //! let by_client_and_path = (key::peer_addr(), key::method_and_path());
-//! // By route, such as `/users/{id}`, instead of by path. `MatchedPath` is an extension that axum provides.
+//! // By route, such as `/users/{id}`, instead of by path. axum provides `MatchedPath`.
 //! # #[derive(Clone)] struct MatchedPath(String); impl MatchedPath { fn as_str(&self) -> &str { &self.0 } }
 //! let by_route = key::from_fn(|head, key| {
 //!     let route = head.extensions().get::<MatchedPath>();

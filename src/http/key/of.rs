@@ -90,7 +90,8 @@ pub fn missing() -> Vec<u8> {
 ///
 /// // An outer layer has verified the token.
 /// let by_user_and_path = (key::bearer_token(), key::path());
-/// let exports_of_one_user = key::of::parts([key::of::bearer_token("sk-abc"), key::of::path("/export")]);
+/// let exports_of_one_user =
+///     key::of::parts([key::of::bearer_token("sk-abc"), key::of::path("/export")]);
 /// ```
 #[must_use]
 pub fn parts<P: AsRef<[u8]>>(parts: impl IntoIterator<Item = P>) -> Vec<u8> {

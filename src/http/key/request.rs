@@ -97,7 +97,8 @@ pub fn same() -> impl KeyExtractor + Clone {
 /// // An extension that the authentication layer adds.
 /// #[derive(Clone)]
 /// struct Tenant(u64);
-/// const UNKNOWN: KeyError = KeyError::Other { status: StatusCode::FORBIDDEN, reason: "no tenant" };
+/// const UNKNOWN: KeyError =
+///     KeyError::Other { status: StatusCode::FORBIDDEN, reason: "no tenant" };
 /// let by_tenant = key::from_fn(|head, key| {
 ///     let Tenant(id) = head.extensions().get().ok_or(UNKNOWN)?;
 ///     key.write(keys::number(*id));

@@ -78,7 +78,8 @@ impl<'a> Refusal<'a> {
     /// use peerlimit::{Limiter, Quota, Reason, http::{RateLimitLayer, key}};
     ///
     /// let limiter = Limiter::local(Quota::per_minute(60));
-    /// let layer = RateLimitLayer::new(limiter, key::peer_addr()).refuse_with(|head, refusal| match refusal.reason() {
+    /// let layer = RateLimitLayer::new(limiter, key::peer_addr());
+    /// let layer = layer.refuse_with(|head, refusal| match refusal.reason() {
     ///     Some(Reason::Blocked) => refusal.response_as(head, StatusCode::FORBIDDEN),
     ///     Some(Reason::CostAboveBurst) => refusal.response_as(head, StatusCode::PAYLOAD_TOO_LARGE),
     ///     _ => refusal.response(head),

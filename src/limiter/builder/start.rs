@@ -36,7 +36,8 @@ impl Builder {
     /// ```
     /// use peerlimit::{Limiter, Quota};
     ///
-    /// let limiter = Limiter::builder(Quota::per_hour(10)).bind("127.0.0.1:0".parse()?).start_on_thread()?;
+    /// let limiter =
+    ///     Limiter::builder(Quota::per_hour(10)).bind("127.0.0.1:0".parse()?).start_on_thread()?;
     /// limiter.ready_blocking();
     /// assert!(limiter.allow("user:123"));
     /// limiter.close_blocking();

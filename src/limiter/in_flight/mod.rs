@@ -24,7 +24,7 @@ pub use acquire::{Acquiring, Slot, SlotError};
 ///
 /// Each running operation holds a [`Slot`]. The key's owner grants it, as in an [exact scope](Exact). A slot never
 /// expires: it is free when it is dropped, or when its node leaves the cluster or is declared down.
-/// [The guide](crate::guide::in_flight) states what holds in deploys, crashes and partitions.
+/// [The guide](crate::guide::in_flight#what-holds) states what holds in deploys, crashes and partitions.
 ///
 /// Cloning is cheap. Methods such as [`max_wait`](Self::max_wait) return a handle for the same slots, with one setting
 /// replaced.

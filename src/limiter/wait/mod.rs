@@ -174,7 +174,8 @@ impl Limiter {
     /// # let limiter = Limiter::local(Quota::per_second(100));
     /// let calls = limiter.scope("calls", Quota::per_minute(500));
     /// let tokens = limiter.scope("tokens", Quota::per_minute(30_000));
-    /// limiter.until_all_ready(&[(&calls, "model", 1), (&tokens, "model", 1_200)], Wait::FOREVER).await?;
+    /// let limits = [(&calls, "model", 1), (&tokens, "model", 1_200)];
+    /// limiter.until_all_ready(&limits, Wait::FOREVER).await?;
     /// # Ok(())
     /// # }
     /// ```

@@ -20,7 +20,7 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! const QUOTA: Quota = Quota::per_second(100).burst(50);
 //! # let store = Limiter::local(QUOTA);
-//! // In production, `store` would be a Redis limiter, and the fallback would be a gossiping `Limiter`.
+//! // In production, `store` would be a Redis limiter, and the fallback a gossiping `Limiter`.
 //! let limiter = Failover::builder(store, Limiter::local(QUOTA))
 //!     .timeout(Duration::from_millis(30))
 //!     .on_state_change(|from, to| eprintln!("{from:?} -> {to:?}"))

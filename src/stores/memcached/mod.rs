@@ -6,7 +6,9 @@
 //! use peerlimit::{Quota, RateLimiter as _, stores::memcached::FixedWindow};
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-//! let exports = FixedWindow::builder("exports", Quota::per_minute(5)).server("cache.internal:11211").build()?;
+//! let exports = FixedWindow::builder("exports", Quota::per_minute(5))
+//!     .server("cache.internal:11211")
+//!     .build()?;
 //! let decision = exports.decide(b"user:123", 1).await?;
 //! if !decision.allowed {
 //!     println!("try again in {:?}", decision.retry_after);

@@ -1,7 +1,8 @@
 use std::time::Duration;
 
 use axum::{Router, extract::Request, http::StatusCode, middleware::map_request, routing::get};
-use peerlimit::{DnsDiscoverer, Limiter, Quota, Secrets, Window, http::{Limit, RateLimitLayer}, keys};
+use peerlimit::http::{Limit, RateLimitLayer};
+use peerlimit::{DnsDiscoverer, Limiter, Quota, Secrets, Window, keys};
 use tokio::{net::TcpListener, signal::unix::{SignalKind, signal}};
 
 /// How long open requests may take after a signal. It must cover the longest request.
@@ -33,14 +34,18 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     limiter.wait_for_counts().await;
 
     let months = limiter.clone();
-    let limit = RateLimitLayer::limits(Limit::from_extension(move |c: &Customer| Ok((months.clone(), keys::number(c.0)))));
-    let app = event_stream().route("/", get(|| async { "hello" })).layer(limit).layer(map_request(authenticate));
+    let by_customer =
+        Limit::from_extension(move |c: &Customer| Ok((months.clone(), keys::number(c.0))));
+    let app = event_stream()
+        .route("/", get(|| async { "hello" }))
+        .layer(RateLimitLayer::limits(by_customer))
+        .layer(map_request(authenticate));
     let deadline = after_signal(DRAIN)?;
     let stop = after_signal(Duration::ZERO)?;
     let listener = TcpListener::bind("0.0.0.0:8080").await?;
     tokio::select! {
         served = axum::serve(listener, app).with_graceful_shutdown(stop) => served?,
-        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping anyway"),
+        () = deadline => eprintln!("requests are still open after {DRAIN:?}; stopping"),
     }
     limiter.close().await; // sends the last updates, and saves the snapshot
     Ok(())

@@ -1,10 +1,17 @@
 use axum::http::StatusCode;
 use peerlimit::{Exact, OnTimeout, RateLimiter as _};
 
-/// `name` must have the form in which the database looks it up. Otherwise, `Ann` and `ann` get five attempts each.
-async fn login(logins: &Exact, name: &str, verify: impl AsyncFnOnce() -> Option<bool>) -> StatusCode {
-    // With `Fail`, a crashed owner causes an error. Its refusal would look like too many wrong passwords.
-    let Ok((decision, attempt)) = logins.clone().on_timeout(OnTimeout::Fail).reserve(name.as_bytes(), 1).await else {
+/// `name` must have the form in which the database looks it up. Otherwise, `Ann` and `ann`
+/// get five attempts each.
+async fn login(
+    logins: &Exact,
+    name: &str,
+    verify: impl AsyncFnOnce() -> Option<bool>,
+) -> StatusCode {
+    // With `Fail`, a crashed owner causes an error. Its refusal would look like too many
+    // wrong passwords.
+    let logins = logins.clone().on_timeout(OnTimeout::Fail);
+    let Ok((decision, attempt)) = logins.reserve(name.as_bytes(), 1).await else {
         return StatusCode::SERVICE_UNAVAILABLE;
     };
     if !decision.allowed {
