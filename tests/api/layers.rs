@@ -157,6 +157,8 @@ struct Order {
     folder: &'static str,
     /// The modules that no rank names are the highest.
     ranks: &'static [&'static [&'static str]],
+    /// The types of the folder's `mod.rs` that reach all its modules. No module may use them.
+    routers: &'static [&'static str],
 }
 
 const GOSSIP: Order = Order {
@@ -180,6 +182,7 @@ const GOSSIP: Order = Order {
         &["exchanges"],
         &["exact"],
     ],
+    routers: &[],
 };
 
 const EXACT: Order = Order {
@@ -194,9 +197,10 @@ const EXACT: Order = Order {
         &["requester"],
         &["slots"],
     ],
+    routers: &["ExactScopes", "ExactState"],
 };
 
-const ORDERS: &[Order] = &[GOSSIP, EXACT, Order { folder: "table", ranks: &[&["primitives"]] }];
+const ORDERS: &[Order] = &[GOSSIP, EXACT, Order { folder: "table", ranks: &[&["primitives"]], routers: &[] }];
 
 impl Order {
     fn rank(&self, module: &str) -> usize {
@@ -212,7 +216,10 @@ impl Order {
         let mut violations = Vec::new();
         for (at, path) in absolute_paths(&code, &here) {
             let Some([name, ..]) = path.strip_prefix(folder.as_slice()) else { continue };
-            if let Some(used) = module_of(name, &root).filter(|used| self.rank(used) > self.rank(user)) {
+            let higher = module_of(name, &root).filter(|used| self.rank(used) > self.rank(user));
+            // An import of the whole folder would hide all later uses. The name of a `*` is empty.
+            let is_whole = matches!(*name, "self" | "") || self.routers.contains(name);
+            if let Some(used) = if is_whole { Some("mod.rs") } else { higher } {
                 let line = code[..at].matches('\n').count() + 1;
                 violations.push(format!("src/{file}:{line}: `{user}` must not use `{used}`"));
             }
@@ -259,7 +266,9 @@ fn tree<'a>(rest: &mut &'a str) -> Vec<Vec<&'a str>> {
         let mut paths = Vec::new();
         while rest.starts_with(['{', ',']) {
             *rest = &rest[1..];
-            paths.extend(tree(rest));
+            if !rest.trim_start().starts_with('}') {
+                paths.extend(tree(rest));
+            }
             *rest = rest.trim_start_matches(|char| char != ',' && char != '}');
         }
         *rest = &rest[1..];
@@ -513,6 +522,9 @@ fn use_of_a_higher_module_is_reported_however_it_is_written() {
         ("owner/lines.rs", "use super::super::requester::*;", "requester"),
         ("owner/lines.rs", "use crate::{bucket::Tat, gossip::exact::StrictCallers};", "rounds"),
         ("owner/mod.rs", "fn f() { super::rounds::begin() }", "rounds"),
+        ("owner/mod.rs", "use super::{Call, ExactScopes, };", "mod.rs"),
+        ("owner/mod.rs", "use super::*;", "mod.rs"),
+        ("owner/lines.rs", "use crate::gossip::exact::{self, Call};", "mod.rs"),
     ] {
         let file = format!("gossip/exact/{file}");
         let expected = format!("src/{file}:2: `owner` must not use `{used}`");
