@@ -44,6 +44,10 @@ pub struct Cluster {
     stopped: BTreeMap<String, u64>,
     /// Exchanges that failed while a node was stopping.
     failed_during_stops: u64,
+    /// All failures before a stop whose own failures may not have been counted yet.
+    failed_before_stop: Option<u64>,
+    /// Exchanges that failed while the first nodes formed the cluster.
+    failed_during_start: u64,
     /// Frames from non-members that were dropped while a node was joining.
     rejected_during_joins: u64,
     /// Exchanges that have failed at a newcomer, up to its first regular ones: at most one for each peer but its host.
@@ -65,6 +69,8 @@ impl Cluster {
             consumed: BTreeMap::new(),
             stopped: BTreeMap::new(),
             failed_during_stops: 0,
+            failed_before_stop: None,
+            failed_during_start: 0,
             rejected_during_joins: 0,
             cut_by_newcomers: 0,
             has_new_frames: false,
@@ -72,6 +78,8 @@ impl Cluster {
             release_has_sliding_windows: false,
         };
         (0..SIZE).for_each(|_| cluster.join(version, None));
+        cluster.failed_during_start = cluster.total("syncs_failed");
+        (cluster.rejected_during_joins, cluster.cut_by_newcomers) = (0, 0);
         cluster.release_has_sliding_windows = cluster.nodes[0].ask("is-0.1.5") == "true";
         cluster
     }
@@ -94,7 +102,7 @@ impl Cluster {
     }
 
     pub fn stop(&mut self, index: usize) {
-        let failed_before = self.total("syncs_failed");
+        self.failed_before_stop = self.failed_before_stop.or_else(|| Some(self.total("syncs_failed")));
         let node = self.nodes.remove(index);
         node.ask("close");
         for (name, value) in node.stats() {
@@ -102,10 +110,21 @@ impl Cluster {
         }
         self.await_members();
         // An exchange with the stopped node fails at once, so it has been counted when later ones have completed.
+        // A lone node has no later ones until the next join.
         if self.nodes.len() > 1 {
             self.await_exchanges();
         }
-        self.failed_during_stops += self.total("syncs_failed") - failed_before;
+        if self.nodes.len() != 1 {
+            self.end_stop(self.nodes.len());
+        }
+    }
+
+    /// Attributes to the last stop what the stopped nodes and the oldest `survivors` have counted since it began.
+    fn end_stop(&mut self, survivors: usize) {
+        if let Some(before) = self.failed_before_stop.take() {
+            let running: u64 = self.nodes[..survivors].iter().map(|node| node.stats()["syncs_failed"]).sum();
+            self.failed_during_stops += self.stopped["syncs_failed"] + running - before;
+        }
     }
 
     pub fn join(&mut self, version: Version, snapshot: Option<&Path>) {
@@ -120,6 +139,7 @@ impl Cluster {
         if self.nodes.len() > 1 {
             self.await_exchanges();
         }
+        self.end_stop(self.nodes.len() - 1);
         let further_peers = self.nodes.len().saturating_sub(2) as u64;
         self.cut_by_newcomers += self.nodes.last().unwrap().stats()["syncs_failed"].min(further_peers);
         self.rejected_during_joins += self.total("drops.not_a_member") - rejected_before;
@@ -198,15 +218,17 @@ impl Cluster {
 
     /// Checks that all frames were understood, and that no exchange has failed.
     ///
-    /// Four events also cut exchanges between nodes of one version, and are excused:
+    /// Five events also cut exchanges between nodes of one version, and are excused:
     ///
+    /// - The first nodes, which all have one version, form the cluster. Each is empty, and loads from one peer at a time.
     /// - A node stops. Failures are ignored from its `close` until the other nodes have removed it and synced again.
     /// - A joining node is not yet a member at the other end. Each such frame fails one exchange, at both ends.
     /// - A joining node loads from one peer at a time, and cuts one exchange of each further peer that sends records.
     /// - A process stalls for a second. It aborts its own exchange and one of each peer, at both ends.
     pub fn assert_no_failures(&self) {
         self.assert_frames_understood();
-        let failed = self.total("syncs_failed") - self.failed_during_stops;
+        let counted = self.failed_before_stop.unwrap_or_else(|| self.total("syncs_failed"));
+        let failed = counted - self.failed_during_start - self.failed_during_stops;
         let (rejected, stalls) = (self.rejected_during_joins, self.total("stalls"));
         println!(
             "{}: {} keys; exchanges, counted at both ends: {} completed, {} cut by stops, {failed} failed otherwise; \
