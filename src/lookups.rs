@@ -13,6 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+#[cfg(unix)]
 use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
 
@@ -80,9 +81,20 @@ fn resolve(resolver: Resolver, host: &str) -> io::Result<Vec<SocketAddr>> {
     if !answer.as_ref().is_ok_and(|addrs| !addrs.is_empty()) {
         // If glibc has no file descriptor to read its settings, it reports that the name does not exist. A node would
         // then assume that its cluster is new.
-        Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+        #[cfg(unix)]
+        check_descriptors(Socket::new(Domain::IPV4, Type::DGRAM, None).map(drop))?;
     }
     answer
+}
+
+/// Returns the error of an attempt to open a socket, if the process or the host has no file descriptor left. Other errors
+/// show nothing about a lookup: a host with only IPv6 may forbid that socket.
+#[cfg(unix)]
+fn check_descriptors(opened: io::Result<()>) -> io::Result<()> {
+    match opened {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
 }
 
 impl Lookup {
@@ -132,5 +144,13 @@ mod tests {
         }
         assert_eq!(lookups.start("hangs").addresses(4).await.unwrap(), address(2, 4), "an answer is not cached");
         assert!(lookups.running.lock().is_empty());
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn only_a_lack_of_descriptors_casts_doubt_on_an_unknown_name() {
+        let is_doubted = |code| check_descriptors(Err(io::Error::from_raw_os_error(code))).is_err();
+        assert_eq!([libc::EMFILE, libc::ENFILE].map(is_doubted), [true; 2]);
+        assert_eq!([libc::EAFNOSUPPORT, libc::EPERM].map(is_doubted), [false; 2]);
     }
 }
