@@ -46,6 +46,9 @@ impl Lack {
             // Datagrams also go to non-members, whose IP family a healthy host may lack.
             (_, io::ErrorKind::AddrNotAvailable) if operation == Operation::Send => None,
             (_, io::ErrorKind::AddrNotAvailable | io::ErrorKind::AddrInUse) => Some(Self::Ports),
+            // Over IPv6, that is how a peer's firewall rejects a connection. This host's own firewall causes `EPERM`.
+            #[cfg(unix)]
+            (libc::EACCES, _) if operation == Operation::Connect => None,
             (_, io::ErrorKind::PermissionDenied) => Some(Self::Permission),
             _ => None,
         }
@@ -105,5 +108,16 @@ impl SocketLog {
             }
             lasts
         });
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn firewall_of_a_peer_is_no_fault_of_this_host() {
+        let lack = |code| Lack::of(Operation::Connect, &io::Error::from_raw_os_error(code));
+        assert_eq!([libc::EACCES, libc::EPERM].map(lack), [None, Some(Lack::Permission)]);
     }
 }
