@@ -88,6 +88,8 @@ pub(crate) struct Saves {
     pub(crate) last: Timestamp,
     /// When the running save began.
     running_since: Option<Timestamp>,
+    /// Whether the last inspection has found the running save overdue.
+    was_overdue: bool,
     /// Whether the log has reported a hanging save, and no save has succeeded since.
     is_hang_logged: bool,
 }
@@ -98,6 +100,13 @@ impl Saves {
 
     pub(crate) fn is_failing(&self, now: Timestamp) -> bool {
         self.has_last_failed || self.hangs(now)
+    }
+
+    /// Returns whether to log that the running save hangs.
+    fn inspect(&mut self, now: Timestamp) -> bool {
+        // After a pause of the process, the save is overdue too, but ends before the next inspection.
+        let is_overdue = self.hangs(now);
+        mem::replace(&mut self.was_overdue, is_overdue) && is_overdue && !mem::replace(&mut self.is_hang_logged, true)
     }
 
     fn hangs(&self, now: Timestamp) -> bool {
@@ -173,9 +182,7 @@ impl Saver {
     /// Logs that a save hangs, which the saving thread cannot do itself.
     pub(crate) fn inspect(&self) {
         let now = self.shared.counts.clock.now();
-        let mut saves = self.shared.saves.lock();
-        let begins = saves.hangs(now) && !mem::replace(&mut saves.is_hang_logged, true);
-        drop(saves);
+        let begins = self.shared.saves.lock().inspect(now);
         if begins {
             log!(error, waited = ?Saves::LONGEST, "saving a snapshot hangs; keeping the last good file; check the disk");
         }
@@ -294,8 +301,21 @@ impl Shared {
             has_last_failed: !is_saved,
             last: if is_saved { began } else { saves.last },
             running_since: None,
+            was_overdue: false,
             is_hang_logged: saves.is_hang_logged && !is_saved,
         };
         mem::replace(&mut saves, after)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_of_the_process_during_a_save_is_no_hanging_disk() {
+        let mut saves = Saves { running_since: Some(Timestamp::ZERO), ..Saves::default() };
+        let logs = [0, 63, 64, 65].map(|second| saves.inspect(Timestamp::from_millis(second * 1_000)));
+        assert_eq!(logs, [false, false, true, false]);
     }
 }
