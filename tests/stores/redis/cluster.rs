@@ -18,7 +18,7 @@ use crate::conformance::Answers as _;
 const SLOTS: u32 = 16_384;
 
 /// Starts a server in cluster mode, without slots.
-fn start_one(more: &[&str]) -> Server {
+pub fn start_one(more: &[&str]) -> Server {
     let options =
         ["--cluster-enabled", "yes", "--cluster-node-timeout", "2000", "--cluster-port", &free_port().to_string()];
     support::start_with(&[&options, more].concat())

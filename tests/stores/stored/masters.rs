@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use peerlimit::{Exact, OnTimeout, Quota, RateLimiter as _};
+use peerlimit::{Exact, OnTimeout, Quota, RateLimiter as _, stores::redis::Redis};
 use peerlimit_testkit::servers::Server;
 use tokio::{task::JoinSet, time::sleep};
 
@@ -62,6 +62,24 @@ async fn answer_of_the_failed_master_ends_the_outage_of_a_quiet_scope() {
     servers[2].resume();
     support::eventually("the end of the outage", async || asking(&quiet, ON_LAST) == 20).await;
     assert_eq!(admitted(&quiet, ON_LAST, 5).await, 0);
+}
+
+#[tokio::test]
+async fn restarted_master_is_probed_although_no_call_reconnects() {
+    let mut server = cluster::start_one(&["--cluster-announce-ip", "127.0.0.1"]);
+    cluster::assign_all_slots(&mut support::Raw::connect(&server).await).await;
+    let redis = Redis::cluster([support::url(&server)]).timeout(Duration::from_millis(100)).build().unwrap();
+    let quiet = stored(&redis, Quota::per_day(10)).timeout(PATIENCE).unwrap();
+    assert_eq!(used(&quiet, "ann").await, 0);
+    server.kill();
+    assert!(quiet.clone().on_timeout(OnTimeout::Fail).peek(b"ann").await.is_err());
+    // A connection that has failed for over a second is given up, at the next failure.
+    sleep(2 * COOL_OFF).await;
+    time_out(&quiet, "ann").await;
+    server.restart();
+    let mut raw = support::Raw::connect(&server).await;
+    support::eventually("a probe", async || raw.has("INFO commandstats", "cmdstat_pttl").await).await;
+    support::eventually("the end of the outage", async || asking(&quiet, "ann") == 20).await;
 }
 
 #[tokio::test]

@@ -18,8 +18,9 @@ pub(super) async fn watch(link: Weak<Link>, key: String, within: Duration) {
         if !link.circuit.remembers_outage(within, link.clock.now()) {
             return;
         }
-        // After a failover, only a new connection reaches the key's master.
-        let Some(mut connection) = link.current_connection() else { continue };
+        // After a failover or a restart, only a new connection reaches the key's master, and no call may come to open it.
+        let deadline = link.clock.now().saturating_add(within);
+        let Ok((mut connection, _)) = link.connection(deadline).await else { continue };
         match timeout(within, connection.ask(&Probe::command(link.topology(), Some(&key)))).await {
             Ok(Err(error)) if is_connection_lost(&error) => {}
             Ok(_answer) => return link.circuit.forget_outage(within),
