@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use crate::{
     decide::Decider,
     log,
-    reload::Rejection,
+    reload::Staleness,
     reports::{Report, Reporter},
     tasks::Worker,
 };
@@ -85,7 +85,7 @@ pub(crate) struct Monitor {
     pub(crate) recorder: PrometheusHandle,
     /// Guards no other data, so `Relaxed` is enough.
     pub(crate) is_stopping: AtomicBool,
-    pub(crate) rejection: Rejection,
+    pub(crate) staleness: Arc<Staleness>,
     pub(crate) reporter: Reporter,
     /// Renders the metrics. Many series take a while, and decisions must not wait for them.
     pub(crate) renderer: Worker,
@@ -139,7 +139,7 @@ impl Monitor {
 
     pub(crate) fn report(&self) -> Report {
         let snapshot_failing = self.health().snapshots.is_some_and(|snapshots| snapshots.is_failing);
-        Report { same_rules: true, stale_rules: self.rejection.lock().is_some(), snapshot_failing }
+        Report { same_rules: true, stale_rules: self.staleness.cause().is_some(), snapshot_failing }
     }
 
     /// Publishes this instance's report, and its share of the top descriptors.

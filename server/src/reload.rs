@@ -3,7 +3,15 @@
 //! The server reads the files again and compares their contents. Unlike notifications, this works for every way to
 //! change them: in place, by renaming, by swapping a symbolic link at any level, and on network volumes.
 
-use std::{path::PathBuf, sync::Arc, thread, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
@@ -31,11 +39,26 @@ const FINGERPRINT: &str = "peerlimit_server_rules_fingerprint";
 /// The result of a read: the fingerprint of the files, or the reason why they cannot be read.
 type Reading = Result<u64, LoadError>;
 
-/// Why the files were rejected, while older rules are in force.
-pub(crate) type Rejection = Arc<Mutex<Option<String>>>;
+/// Why the rules in force may be older than the files.
+#[derive(Default)]
+pub(crate) struct Staleness {
+    rejection: Mutex<Option<String>>,
+    /// Guards no other data, so `Relaxed` is enough.
+    is_read_hanging: AtomicBool,
+}
+
+impl Staleness {
+    /// Returns `None` if the rules are those of the files.
+    pub(crate) fn cause(&self) -> Option<String> {
+        if self.is_read_hanging.load(Relaxed) {
+            return Some("reading the files hangs; check the disk".to_owned());
+        }
+        self.rejection.lock().clone()
+    }
+}
 
 pub(crate) struct Reloader {
-    pub(crate) rejection: Rejection,
+    pub(crate) staleness: Arc<Staleness>,
     paths: Vec<PathBuf>,
     dialect: Dialect,
     /// The fingerprint of the rules in force.
@@ -51,14 +74,8 @@ impl Reloader {
     pub(crate) fn new(paths: Vec<PathBuf>, dialect: Dialect) -> Result<(Self, RuleSet), LoadError> {
         let files = Files::read(&paths)?;
         let in_force = files.fingerprint();
-        let mut this = Self {
-            rejection: Rejection::default(),
-            paths,
-            dialect,
-            in_force,
-            handled: Ok(in_force),
-            skipped: Vec::new(),
-        };
+        let mut this =
+            Self { staleness: Arc::default(), paths, dialect, in_force, handled: Ok(in_force), skipped: Vec::new() };
         this.log_skipped(&files);
         Ok((this, files.parse(dialect)?))
     }
@@ -76,8 +93,13 @@ impl Reloader {
         }
         self.log_loaded(&decider);
         self.record();
-        let disk = DiskWatch::start("rules".to_owned(), || gauge!(STALE).set(1.0))?;
+        let staleness = Arc::clone(&self.staleness);
+        let disk = DiskWatch::start("rules".to_owned(), move || {
+            staleness.is_read_hanging.store(true, Relaxed);
+            gauge!(STALE).set(1.0);
+        })?;
         tasks::every("reload", INTERVAL, move || {
+            self.staleness.is_read_hanging.store(false, Relaxed);
             // First, so that the gauges are also set if each poll panics.
             self.record();
             self.poll(&decider, &disk);
@@ -103,7 +125,7 @@ impl Reloader {
             anyhow::Ok(files.fingerprint())
         };
         let result = load();
-        *self.rejection.lock() = result.as_ref().err().map(ToString::to_string);
+        *self.staleness.rejection.lock() = result.as_ref().err().map(ToString::to_string);
         match result {
             Ok(fingerprint) => {
                 self.in_force = fingerprint;

@@ -203,3 +203,18 @@ fn files_on_a_hanging_disk_are_reported_as_stale() {
     eventually("both gauges are 0", || are_all(0.0));
     assert_eq!(server.log().matches("reading files hangs").count(), 2);
 }
+
+#[cfg(target_env = "gnu")]
+#[test]
+fn status_names_the_hanging_disk_of_the_rules() {
+    let folder = Folder::new();
+    let file = folder.write("a.yaml", yearly(5));
+    let server = Server::start(&file, &["--admin=127.0.0.1:0"]);
+    let hang = lease(&file);
+    server.wait_for_log("reading files hangs", 1);
+    let status = server.command(&["status"]);
+    assert!(status.contains("reading the files hangs") && status.contains("stale rules"), "{status}");
+
+    drop(hang);
+    eventually("the status is normal again", || !server.command(&["status"]).contains("stale"));
+}

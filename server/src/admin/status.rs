@@ -48,7 +48,7 @@ pub(crate) struct Rules {
     pub(crate) fingerprint: u64,
     pub(crate) domains: usize,
     pub(crate) rules: usize,
-    /// Why the files were rejected, while older rules are in force.
+    /// Why the files were rejected or cannot be read, while older rules are in force.
     pub(crate) stale: Option<String>,
 }
 
@@ -111,7 +111,7 @@ pub(super) async fn show(State(monitor): State<Arc<Monitor>>) -> Answer {
         address: member.addr,
         missing_for_seconds: time.as_secs(),
     });
-    let stale = monitor.rejection.lock().clone();
+    let stale = monitor.staleness.cause();
     let problems = health.problems.iter().map(|it| Problem {
         kind: it.kind.as_str().into(),
         description: it.description.clone(),
