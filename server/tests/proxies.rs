@@ -68,6 +68,19 @@ fn daily(key: &str, count: u32) -> String {
     format!("domain: web\ndescriptors:\n- {{key: {key}, rate_limit: {{unit: day, requests_per_unit: {count}}}}}\n")
 }
 
+#[test]
+#[ignore = "needs caddy"]
+fn a_wildcard_covers_each_spelling_that_caddy_rewrites() {
+    let rules = replaced(printed("rules.yaml"), "value: /search", "value: /search*\n        share_threshold: true");
+    let site =
+        Site::start(Kind::Caddy, &rules, |text| replaced(text, "# The site, as it was.", "rewrite /search /api"));
+    assert_eq!(site.statuses("/search", &[]), [200; 10]);
+    for path in ["/search.", "/search%2e", "/search%20", "/search/all"] {
+        assert_eq!(site.statuses(path, &[]), [429], "{path}");
+    }
+    assert_eq!(site.statuses("/other", &[]), [200]);
+}
+
 /// Spends the guide's ten daily searches through a proxy, and tries to get another one.
 fn limits_searches(kind: Kind, edit: impl Fn(&str) -> String) {
     let rules = if kind == Kind::Envoy { "envoy-rules.yaml" } else { "rules.yaml" };

@@ -55,6 +55,23 @@ fn caddy_uses_a_backup_for_the_service_but_not_for_the_server() {
     assert_eq!(curl(site.proxy.address(), "/", &[]).status, 502);
 }
 
+#[test]
+#[ignore = "needs caddy"]
+fn caddy_serves_no_fallback_file_while_the_server_is_down() {
+    let (closed, folder) = (Port::reserve(), Folder::new());
+    folder.write("private.txt", "private");
+    let site = Site::start(Kind::Caddy, &daily("remote_address", 5), |text| {
+        let services = format!("reverse_proxy /private.txt {}\nreverse_proxy 127.0.0.1:3000", closed.address());
+        let config = replaced(printed("backup.Caddyfile"), "reverse_proxy 127.0.0.1:3000", &services);
+        let files = format!("root * {}\nfile_server", folder.path().display());
+        with_site(text, &replaced(&config, "reverse_proxy 127.0.0.1:3001", &files))
+    });
+    assert_eq!(curl(site.proxy.address(), "/private.txt", &[]).body, "private");
+    drop(site.server);
+    let reply = curl(site.proxy.address(), "/private.txt", &[]);
+    assert_eq!((reply.status, reply.body.as_str()), (502, ""));
+}
+
 fn open_caddy(text: &str, stand_in: &Port) -> String {
     let text = printed("open.Caddyfile").to_owned() + &replaced(text, "#open ", "");
     replaced(&text, ":8089", &format!(":{}", stand_in.number()))
