@@ -3,14 +3,17 @@
 use std::{
     net::SocketAddr,
     ops::Range,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use peerlimit::{Builder, Limiter, Quota, Secrets};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 use tokio::{
-    sync::watch,
+    sync::Notify,
     task::AbortHandle,
     time::{Instant, sleep, timeout},
 };
@@ -79,8 +82,10 @@ pub(super) struct Fleet {
     began: Instant,
     /// The pods that get requests.
     pods: Mutex<Vec<Pod>>,
-    /// While all nodes restart, clients wait.
-    pub(super) is_open: watch::Sender<bool>,
+    /// While all nodes restart, clients wait. The shop has one thread, so `Relaxed` is enough.
+    is_open: AtomicBool,
+    /// Wakes these clients. A `watch` channel would wake them in a random order, which no seed determines.
+    opened: Notify,
 }
 
 impl Fleet {
@@ -92,7 +97,8 @@ impl Fleet {
             setup: setup.clone(),
             began: Instant::now(),
             pods: Mutex::default(),
-            is_open: watch::Sender::new(true),
+            is_open: AtomicBool::new(true),
+            opened: Notify::new(),
         };
         // The host with the wrong clock can be the first to start.
         let skewed = (seed % setup.nodes as u64) as usize;
@@ -118,9 +124,13 @@ impl Fleet {
     }
 
     pub(super) async fn until_open(&self) {
-        let mut is_open = self.is_open.subscribe();
-        let opening = timeout(millis(300_000), is_open.wait_for(|is_open| *is_open));
-        assert!(opening.await.is_ok(), "the restart does not end");
+        if !self.is_open.load(Relaxed) {
+            assert!(timeout(millis(300_000), self.opened.notified()).await.is_ok(), "the restart does not end");
+        }
+    }
+
+    pub(super) fn close_for_restart(&self) {
+        self.is_open.store(false, Relaxed);
     }
 
     pub(super) fn pod(&self, number: u32) -> Pod {
@@ -137,7 +147,8 @@ impl Fleet {
             let direction = *Direction::ALL.choose(&mut random).expect("a direction");
             let corrected = self.play(event, &pod, direction, &mut random).await;
             self.until_whole().await;
-            self.is_open.send_replace(true);
+            self.is_open.store(true, Relaxed);
+            self.opened.notify_waiters();
             let had_wrong_time = match event {
                 Event::Step | Event::LateThaw => true,
                 Event::LongCut | Event::Freeze => pod.skew != 0,

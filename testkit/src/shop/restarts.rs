@@ -54,7 +54,7 @@ pub(super) async fn restart(fleet: &Arc<Fleet>, old_file: Option<Vec<u8>>, rando
         // Meanwhile, operators reset counts that the old file has.
         sleep(millis(8_000)).await;
     }
-    fleet.is_open.send_replace(false);
+    fleet.close_for_restart();
     // The longest request, a report, ends within the shorter time.
     sleep(if old_file.is_some() { NIGHT } else { millis(6_000) }).await;
     let mut files = Vec::new();
@@ -71,7 +71,7 @@ pub(super) async fn restart(fleet: &Arc<Fleet>, old_file: Option<Vec<u8>>, rando
 }
 
 pub(super) async fn cut_power(fleet: &Arc<Fleet>, random: &mut Random) {
-    fleet.is_open.send_replace(false);
+    fleet.close_for_restart();
     let mut files = Vec::new();
     for pod in fleet.pods() {
         fleet.remove(&pod);
