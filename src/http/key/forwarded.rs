@@ -8,7 +8,10 @@ use std::{cell::Cell, net::IpAddr};
 use http::{HeaderMap, HeaderName, header::FORWARDED};
 
 use super::ForwardedHeader;
-use crate::http::warning;
+use crate::{
+    http::warning,
+    keys::forwarded::{host, node, without_port},
+};
 
 /// The log shows at most this many bytes of an entry.
 const MAX_LOGGED_LEN: usize = 64;
@@ -117,26 +120,4 @@ fn forwarded_for(element: &[u8]) -> Option<IpAddr> {
     }
     // Escape sequences are not decoded, because addresses contain none.
     node(value.strip_prefix(b"\"").and_then(|value| value.strip_suffix(b"\"")).unwrap_or(value))
-}
-
-/// Parses an address with or without a port. Without brackets, the end of an IPv6 address counts as a port only if it
-/// cannot be a part of the address.
-fn node(text: &[u8]) -> Option<IpAddr> {
-    let text = str::from_utf8(text).ok()?;
-    text.parse().ok().or_else(|| host(text)).or_else(|| host(without_port(text)?))
-}
-
-/// Removes a port, which may be an obfuscated identifier, as in `192.0.2.1:_http`.
-fn without_port(text: &str) -> Option<&str> {
-    let (host, port) = text.rsplit_once(':')?;
-    (port.parse::<u16>().is_ok() || port.starts_with('_')).then_some(host)
-}
-
-/// Parses an address without a port. It may have brackets, and an IPv6 address may have a zone, as in `fe80::1%eth0`.
-fn host(text: &str) -> Option<IpAddr> {
-    let text = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-    match text.split_once('%') {
-        Some((addr, _zone)) => addr.parse().ok().map(IpAddr::V6),
-        None => text.parse().ok(),
-    }
 }

@@ -351,3 +351,23 @@ fn key_keeps_its_bytes_when_it_outgrows_the_inline_buffer() {
         }
     }
 }
+
+#[test]
+fn function_for_other_frameworks_finds_the_client_of_the_layer() {
+    const PEER: &str = "203.0.113.9";
+    let lists: [&[&str]; 8] = [
+        &[],
+        &[""],
+        &["1.1.1.1, 192.0.2.1"],
+        &["1.1.1.1,192.0.2.1:4711", "[2001:db8::1]:80 , ,"],
+        &["1.1.1.1, unknown, 192.0.2.1"],
+        &["192.0.2.1, unknown"],
+        &["\", ::2,, ::ffff:192.0.2.1"],
+        &["fe80::1%eth0", "192.0.2.1:_http"],
+    ];
+    for (lines, hops) in lists.into_iter().flat_map(|lines| (0..5).map(move |hops| (lines, hops))) {
+        let of_layer = client(TrustedProxies::hops(hops), ForwardedHeader::XForwardedFor, PEER, lines);
+        let forwarded = crate::keys::forwarded_for(lines, hops);
+        assert_eq!(forwarded.unwrap_or(PEER.parse().unwrap()), of_layer, "{hops} hops: {lines:?}");
+    }
+}

@@ -51,6 +51,10 @@ async fn key_of_every_extractor_can_be_named() {
     assert_names(key::peer_addr(), key::of::addr("2001:db8:1:2::9".parse().unwrap())).await;
     let by_site = key::peer_addr().ipv6_prefix(48);
     assert_names(by_site.clone(), by_site.key_of("2001:db8:1:9::9".parse().unwrap())).await;
+    for (bits, client) in [(48, "2001:db8:1:9::9"), (0, "fd00::1"), (200, "2001:db8:1:2::7")] {
+        let name = peerlimit::keys::addr_with_ipv6_prefix(client.parse().unwrap(), bits);
+        assert_names(key::peer_addr().ipv6_prefix(bits), name).await;
+    }
     assert_names(header("x-api-key"), key::of::header("abc")).await;
     assert_names(header("x-absent"), key::of::missing()).await;
     assert_names(key::query("user"), key::of::query("joe doe")).await;

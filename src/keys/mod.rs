@@ -19,7 +19,11 @@
 //! # Ok::<(), std::net::AddrParseError>(())
 //! ```
 
+pub(crate) mod forwarded;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+pub use forwarded::forwarded_for;
 
 /// Returns the key of a client's address.
 ///
@@ -27,7 +31,26 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// client, such as `::ffff:192.0.2.7`, has the key of that client.
 #[must_use]
 pub fn addr(client: IpAddr) -> Vec<u8> {
-    match Prefixes::DEFAULT.counted(client) {
+    addr_with_ipv6_prefix(client, Prefixes::DEFAULT.bits)
+}
+
+/// Returns the key of a client's address like [`addr`], but an IPv6 address counts by its first `bits` bits. More than
+/// 128 bits count as 128.
+///
+/// Providers often assign a /56 or a /48, whose customer has 256 or 65,536 keys under `addr`. With fewer bits,
+/// unrelated clients may share a key.
+///
+/// ```
+/// use peerlimit::keys;
+///
+/// let [first, second] = ["2001:db8:0:1::1".parse()?, "2001:db8:0:2::1".parse()?];
+/// assert_eq!(keys::addr_with_ipv6_prefix(first, 48), keys::addr_with_ipv6_prefix(second, 48));
+/// # Ok::<(), std::net::AddrParseError>(())
+/// ```
+#[must_use]
+pub fn addr_with_ipv6_prefix(client: IpAddr, bits: u8) -> Vec<u8> {
+    let prefixes = Prefixes { bits: bits.min(128), ..Prefixes::DEFAULT };
+    match prefixes.counted(client) {
         IpAddr::V4(addr) => addr.octets().into(),
         IpAddr::V6(addr) => addr.octets().into(),
     }
