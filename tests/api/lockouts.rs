@@ -5,7 +5,7 @@ use std::time::Duration;
 use peerlimit::{
     DynRateLimiter, Limiter, ManualClock, OnTimeout, Quota, RateLimiter, Reason, Reservation, Rules, Scope, Window,
 };
-use peerlimit_testkit::virtual_net::{DELIVERY_TIME, TIMEOUT, delivered, ready_nodes};
+use peerlimit_testkit::virtual_net::{DELIVERY_TIME, TIMEOUT, delivered, lone_node, ready_nodes};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 /// A quota too slow to refill a permit during a test.
@@ -294,5 +294,37 @@ async fn in_a_cluster_only_open_reservations_shorten_the_wait() {
     for key in ["checked", "charged"] {
         assert!(wait_of(&limiters[2], key).await > HOUR, "{key}");
         assert!(wait_of(&scopes[2], &format!("{key} here")).await > HOUR, "{key}");
+    }
+}
+
+/// Makes a request that turns out to be a failure, and returns the reason for its refusal.
+async fn fail(scope: &Scope, key: &[u8], cost: u64, is_refundable: bool) -> Option<Reason> {
+    if !is_refundable {
+        return scope.check_n(key, cost).reason();
+    }
+    let (decision, reservation) = scope.reserve(key, cost).await.unwrap();
+    reservation.settle(cost).await;
+    decision.reason()
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "a flood"]
+async fn flood_of_other_keys_bans_no_key_that_has_never_failed() {
+    for quota in ["5 per 1h", "5 per fixed 1h", "5 per sliding 1h"] {
+        for is_refundable in [false, true] {
+            let limiter = lone_node(Limiter::builder(QUOTA).max_memory(1 << 20)).await;
+            let scope = logins(&limiter);
+            scope.set_quota(quota.parse().unwrap());
+            assert_eq!(fail(&scope, b"guesser", 5, is_refundable).await, None);
+            let mut refused = 0;
+            // Each key comes only once, so only the permits of other keys can keep it out.
+            for key in 0..30_000_u32 {
+                let reason = fail(&scope, &key.to_le_bytes(), 5, is_refundable).await;
+                assert_ne!(reason, Some(Reason::Banned), "{quota}, key {key}");
+                refused += u32::from(reason.is_some());
+            }
+            assert!(refused > 1_000, "{quota}: the flood has not spent the shared buckets");
+            assert_eq!(fail(&scope, b"guesser", 1, is_refundable).await, Some(Reason::Banned), "{quota}");
+        }
     }
 }

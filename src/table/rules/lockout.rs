@@ -33,16 +33,42 @@ impl Terms<'_> {
             return Decision { retry_after: refusal.retry_after.min(Some(WAIT_FOR_REFUNDS)), ..refusal };
         }
         // A store knows the age of each permit, so its refusals have no lag.
-        let is_by_store = self.is_stored && refusal.basis == Basis::UsualCount;
         if refusal.reason() == Some(Reason::OverQuota)
-            && (is_by_store || self.outlasts_lag(&refusal))
-            && (!self.is_refundable || self.exceeds_confirmed(cost, &clock))
+            && (self.is_by_store(&refusal) || self.outlasts_lag(&refusal))
+            && self.has_spent_quota_itself(&refusal, cost, &clock)
             && let Some(left) = self.table.lock_out(self.spec, self.key_digest, lockout, clock())
         {
             let ban = Decision { window: refusal.window, ..banned(refusal.limit, left).by(self.meter.name) };
             return self.with_longer_wait(ban, &refusal);
         }
         refusal
+    }
+
+    fn is_by_store(&self, refusal: &Decision) -> bool {
+        self.is_stored && refusal.basis == Basis::UsualCount
+    }
+
+    /// Returns whether a refusal is due to the key's own final permits.
+    fn has_spent_quota_itself(&self, refusal: &Decision, cost: u64, clock: impl Fn() -> Timestamp) -> bool {
+        if self.is_refundable {
+            // Confirmed permits are in the table, even if the key's count is in a store.
+            self.exceeds_confirmed(cost, &clock) && !self.is_only_in_shared_buckets(self.confirmed_digest(), &clock)
+        } else {
+            self.is_by_store(refusal) || !self.is_only_in_shared_buckets(self.digest, &clock)
+        }
+    }
+
+    /// Returns whether a count comes only from shared buckets, which a flood of other keys may have spent.
+    fn is_only_in_shared_buckets(&self, digest: Digest, clock: impl Fn() -> Timestamp) -> bool {
+        let Self { table, meter, .. } = self;
+        if !table.has_shared_buckets() {
+            return false;
+        }
+        let has_bucket = |digest| table.find(&table.index.lock(table.place(digest)), meter.scope, digest).is_some();
+        match self.kind() {
+            CountKind::Bucket | CountKind::Window(_) => !has_bucket(digest),
+            CountKind::Segment(segment) => !table.slide(meter, digest, segment, clock()).digests().any(has_bucket),
+        }
     }
 
     /// Returns whether a refused request would pass if the requests in progress were refunded.
