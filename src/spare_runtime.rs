@@ -1,4 +1,4 @@
-//! A tokio runtime for the background tasks of callers that use another executor.
+//! A tokio runtime for the background tasks and the timers of callers that use another executor, or none.
 
 use std::{future::pending, io, process, sync::mpsc, thread};
 

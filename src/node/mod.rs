@@ -28,6 +28,7 @@ mod status;
 mod streams;
 mod tasks;
 mod threads;
+mod timers;
 mod wait_queue;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -47,6 +48,7 @@ pub(crate) use sockets::Sockets;
 pub(crate) use tasks::spawn_anywhere;
 pub(crate) use tasks::{blocking, has_complete_runtime, is_in_runtime, spawn_detached};
 pub(crate) use threads::{block_on, start_on_thread};
+pub(crate) use timers::block_on_with_timers;
 pub(crate) use wait_queue::{Ticket, WaitQueues};
 
 /// Returns 64 bits that clients cannot guess. Unlike [`host::Host::random_u64`], this function cannot fail, but it is not

@@ -25,6 +25,7 @@ mod panics;
 mod rules;
 mod shutdown;
 mod unawaited;
+mod without_tokio;
 
 /// Returns a builder for a runtime in virtual time.
 fn paused_runtime() -> tokio::runtime::Builder {

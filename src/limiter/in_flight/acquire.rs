@@ -114,7 +114,7 @@ impl InFlight {
     ///
     /// # Panics
     ///
-    /// The future panics if it has to wait, but is not on a tokio runtime with its timer enabled.
+    /// If it has to wait, the future panics in the same cases as [`until_ready`](crate::Limiter::until_ready).
     pub fn acquire(&self, key: impl AsRef<[u8]>) -> Acquiring {
         let digest = self.digest(key.as_ref());
         Acquiring {

@@ -5,7 +5,7 @@ mod waiter;
 
 use std::time::Duration;
 
-use crate::bucket::Decision;
+use crate::{bucket::Decision, node::block_on_with_timers};
 
 use super::{Limiter, OwnerTimeout, Scope};
 
@@ -82,6 +82,19 @@ impl Scope {
         self.until_ready_n(key, 1, Wait::FOREVER).await
     }
 
+    /// Blocks the thread until a request for `key` is admitted in this scope. See
+    /// [`Limiter::until_ready_blocking`](super::Limiter::until_ready_blocking).
+    pub fn until_ready_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
+        let key = key.as_ref();
+        // A caller that finds its permit needs no timer, and so starts no thread.
+        if !self.shared().wait_queues.is_awaited(self.spec.digest(key)) && self.try_admit(key, 1).allowed {
+            return Ok(());
+        }
+        let mut waited = Ok(());
+        block_on_with_timers(async { waited = self.until_ready(key).await });
+        waited
+    }
+
     /// Waits until a request for `cost` permits of `key` is admitted in this scope. See
     /// [`Limiter::until_ready_n`](super::Limiter::until_ready_n).
     pub async fn until_ready_n(
@@ -110,6 +123,9 @@ impl Limiter {
     /// [take turns](crate::guide::waiting#turns). Calls to [`check`](Self::check) bypass this queue. Dropping the
     /// future consumes nothing. Later callers overtake a future that is no longer polled.
     ///
+    /// Any executor can await the call. Outside of tokio, the first caller that has to wait starts one thread for the
+    /// timers of the process.
+    ///
     /// ```
     /// # async fn run(limiter: peerlimit::Limiter) -> Result<(), Box<dyn std::error::Error>> {
     /// use std::time::Duration;
@@ -128,10 +144,40 @@ impl Limiter {
     ///
     /// # Panics
     ///
-    /// Panics if the caller has to wait for permits or a turn, but is not on a tokio runtime with its timer enabled.
+    /// Panics if the caller has to wait for permits or a turn on a tokio runtime without timers. Outside of tokio,
+    /// panics if the system refuses to start the thread for the timers.
     #[doc(alias = "until_key_ready")]
     pub async fn until_ready(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
         self.default.until_ready(key).await
+    }
+
+    /// Like [`until_ready`](Self::until_ready), but blocks the thread, and needs no executor. The limiter must be local,
+    /// or a node [on its own thread](super::Builder::start_on_thread). For a cost, a timeout or an exact scope, pass the
+    /// async call to the `block_on` of any executor.
+    ///
+    /// In async code, call `until_ready`. This call would stall the other tasks of its thread, and a
+    /// [paused clock](crate::Clock::tokio) would never advance.
+    ///
+    /// ```
+    /// use peerlimit::{Limiter, Quota};
+    ///
+    /// let limiter = Limiter::local(Quota::per_second(5).burst(1));
+    /// for mail in ["first", "second"] {
+    ///     limiter.until_ready_blocking("smtp")?;
+    ///     println!("sending the {mail} mail");
+    /// }
+    /// # Ok::<(), peerlimit::WaitError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of `until_ready`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the caller has to wait, and the system refuses to start the thread for the timers.
+    pub fn until_ready_blocking(&self, key: impl AsRef<[u8]>) -> Result<(), WaitError> {
+        self.default.until_ready_blocking(key)
     }
 
     /// Waits until `cost` permits are available for `key`, then consumes them. See [`until_ready`](Self::until_ready).

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 use crate::{bucket::Timestamp, table::WallOffset};
 
-use super::fork::Process;
+use super::{fork::Process, timers};
 
 pub use runtime::VirtualClock;
 
@@ -80,7 +80,7 @@ impl Clock {
     ///
     /// # Panics
     ///
-    /// Panics if this is a system clock and the caller is not on a tokio runtime with a timer.
+    /// A system clock panics in the same cases as [`timers::sleep`].
     pub(crate) async fn sleep_until(&self, until: Timestamp) {
         match &self.0 {
             // Tokio's timer uses another clock, and may fire slightly too early. If so, sleep again.
@@ -89,7 +89,7 @@ impl Clock {
                 if left.is_zero() {
                     return;
                 }
-                tokio::time::sleep(left).await;
+                timers::sleep(left).await;
                 if until.saturating_since(self.now()) > (left / 2).max(Self::EARLIEST_TIMER) {
                     warn_of_paused_clock();
                 }

@@ -1,0 +1,147 @@
+//! Waits on another executor than tokio, or on none.
+
+use std::{
+    pin::pin,
+    sync::{Arc, mpsc},
+    task::{Context, Poll, Wake, Waker},
+    thread::{self, Thread},
+    time::{Duration, Instant},
+};
+
+use peerlimit::{Configured, Limiter, Quota, Wait};
+use peerlimit_testkit::{
+    process::{in_own_process, own_address},
+    wait::{DEADLINE, eventually},
+};
+
+const GAP: Duration = Duration::from_millis(50);
+const PACED: Quota = Quota::every(GAP).burst(1);
+
+/// An executor that polls a future only when it is woken.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    struct Unpark(Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let mut future = pin!(future);
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => return output,
+            Poll::Pending => thread::park(),
+        }
+    }
+}
+
+/// Runs a test that could hang on a thread of its own.
+fn assert_ends(test: impl FnOnce() + Send + 'static) {
+    let (sender, ended) = mpsc::channel();
+    thread::spawn(move || {
+        test();
+        sender.send(()).unwrap();
+    });
+    ended.recv_timeout(DEADLINE).unwrap();
+}
+
+fn three_nodes(quota: Quota) -> [Limiter; 3] {
+    let builder = || Limiter::builder(quota).bind(own_address()).suspicion_timeout(10 * DEADLINE);
+    let first = builder().start_on_thread().unwrap();
+    let join = || builder().discover(Vec::from_iter(first.local_addr())).start_on_thread().unwrap();
+    let nodes = [join(), join(), first];
+    eventually("all nodes are ready", || nodes.iter().all(|node| node.is_ready() && node.members().len() == 3));
+    nodes
+}
+
+/// Calls each kind of wait once, with this key.
+fn wait_in_each_way(limiter: &Limiter, key: &str) {
+    let (scope, other) = (limiter.default_scope(), limiter.scope("other", Quota::per_day(100)));
+    let exact = scope.exact().timeout(DEADLINE).unwrap();
+    limiter.until_ready_blocking(key).unwrap();
+    block_on(scope.until_ready(key)).unwrap();
+    block_on(scope.until_ready_n(key, 1, Wait::at_most(DEADLINE).jitter(GAP))).unwrap();
+    block_on(limiter.until_all_ready(&[(scope, key, 1), (&other, key, 1)], Wait::FOREVER)).unwrap();
+    block_on(exact.until_ready(key)).unwrap();
+    block_on(Configured::from(exact).until_ready(key)).unwrap();
+}
+
+#[test]
+fn each_wait_works_without_tokio() {
+    assert_ends(|| {
+        let nodes = three_nodes(PACED);
+        for limiter in [&Limiter::local(PACED), &nodes[0]] {
+            wait_in_each_way(limiter, "smtp");
+            assert_eq!(limiter.default_scope().stats().allowed, 6);
+
+            let exports = limiter.in_flight("exports", 1).timeout(DEADLINE).unwrap();
+            let _slot = block_on(exports.acquire("ann")).unwrap();
+            assert!(block_on(exports.max_wait(GAP).acquire("ann")).unwrap_err().is_refusal());
+        }
+    });
+}
+
+#[test]
+fn blocking_wait_ends_on_the_only_thread_of_a_runtime() {
+    assert_ends(|| {
+        let limiter = Limiter::local(PACED);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async { (0..3).for_each(|_| limiter.until_ready_blocking("smtp").unwrap()) });
+    });
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn wait_that_finds_its_permit_starts_no_thread() {
+    let has_thread = || {
+        let mut threads = std::fs::read_dir("/proc/self/task").unwrap();
+        // A thread of a node can end meanwhile.
+        let name = |thread: std::fs::DirEntry| std::fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
+        threads.any(|thread| name(thread.unwrap()) == "peerlimit-tasks\n")
+    };
+    in_own_process(|| {
+        // So few permits are scarce: on tokio, each of these callers would take a turn.
+        let nodes = three_nodes(Quota::per_day(7));
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        for limiter in [&Limiter::local(Quota::per_day(7)), &nodes[0]] {
+            wait_in_each_way(limiter, "smtp");
+            runtime.block_on(async { limiter.until_ready_blocking("other").unwrap() });
+        }
+        assert!(!has_thread());
+
+        let limiter = Limiter::local(PACED);
+        eventually("a caller has had to wait", || {
+            (0..2).for_each(|_| limiter.until_ready_blocking("smtp").unwrap());
+            has_thread()
+        });
+    });
+}
+
+#[test]
+#[ignore = "measures a rate in real time"]
+fn three_nodes_without_tokio_share_the_rate_in_equal_parts() {
+    const RATE: u32 = 5;
+    const MAILS: u32 = 90;
+    in_own_process(|| {
+        let nodes = three_nodes(Quota::per_second(RATE.into()).burst(1));
+        let (sender, sent) = mpsc::channel();
+        for (index, node) in nodes.iter().cloned().enumerate() {
+            let sender = sender.clone();
+            thread::spawn(move || {
+                let wait =
+                    || if index == 0 { node.until_ready_blocking("smtp") } else { block_on(node.until_ready("smtp")) };
+                while wait().is_ok() && sender.send((index, Instant::now())).is_ok() {
+                    thread::sleep(Duration::from_millis(30));
+                }
+            });
+        }
+        // The first callers find a full bucket, and no line yet.
+        let mails: Vec<_> = (0..10 + MAILS).map(|_| sent.recv_timeout(DEADLINE).unwrap()).skip(9).collect();
+        let quota = (mails[MAILS as usize].1 - mails[0].1).as_secs_f64() * f64::from(RATE);
+        let parts = [0, 1, 2].map(|node| mails[1..].iter().filter(|(index, _)| *index == node).count());
+        println!("{MAILS} mails of a quota of {quota:.2}, as {parts:?}");
+        // A mail that is noted late shortens the time, so the bound includes the burst.
+        assert!((0.9 * quota..=quota + 1.0).contains(&f64::from(MAILS)), "{MAILS} mails of {quota}");
+        assert!(parts.iter().all(|part| (27..=33).contains(part)), "{parts:?}");
+    });
+}
