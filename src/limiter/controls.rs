@@ -141,8 +141,9 @@ impl Scope {
     /// for key in ["ann", "bob", "ann", "ann"] {
     ///     let _ = users.check(key);
     /// }
-    /// let top = users.top_keys(10);
-    /// assert_eq!((top[0].key.as_slice(), top[0].asked, top[0].admitted), (&b"ann"[..], 3, 2));
+    /// let mut limited = users.top_keys(10);
+    /// limited.retain(|top| top.refused() > 0);
+    /// assert_eq!((limited.len(), limited[0].key.as_slice()), (1, &b"ann"[..]));
     /// ```
     #[must_use]
     pub fn top_keys(&self, most: usize) -> Vec<TopKey> {

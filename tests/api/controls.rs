@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use peerlimit::{Limiter, ManualClock, Quota, Reason, Scope, ScopeError, WaitError};
+use peerlimit::{Limiter, ManualClock, Quota, Reason, Rules, Scope, ScopeError, TopKey, WaitError};
+use peerlimit_testkit::virtual_net::{DELIVERY_TIME, ready_nodes};
 
 const QUOTA: Quota = Quota::per_minute(60).burst(10);
 
@@ -171,4 +172,37 @@ async fn reset_applies_to_an_exempt_key_but_a_refund_does_not() {
     scope.refund("refunded", 100);
     keys.iter().for_each(|key| scope.release(key));
     assert_eq!(keys.map(|key| scope.usage(key).used), [0, 0, 100]);
+}
+
+#[test]
+fn top_keys_show_refusals_only_for_keys_that_were_refused() {
+    let (_limiter, scope, _clock) = scope();
+    scope.track_top_keys(10);
+    assert_eq!((0..400).filter(|_| scope.allow("abuser")).count(), 10);
+    // These keys displace each other, and so inherit counts.
+    assert!((0..300_u32).all(|request| scope.allow((request % 50).to_le_bytes())));
+    let top = scope.top_keys(10);
+    assert_eq!(top.iter().filter(|top| top.asked > top.admitted).count(), 10);
+    let limited = top.iter().filter(|top| top.refused() > 0).map(|top| (top.key.as_slice(), top.refused()));
+    assert_eq!(Vec::from_iter(limited), [(&b"abuser"[..], 390)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scope_of_an_exact_handle_bans_its_keys_and_lists_them() {
+    let nodes = ready_nodes::<2>(|| Limiter::builder(QUOTA)).await;
+    let [here, there] = nodes.each_ref().map(|node| node.scope("api", Quota::per_day(1)).exact());
+    for exact in [&here, &there] {
+        exact.scope().set_rules(Rules::new().longest_ban(Rules::MAX_BAN)).unwrap();
+    }
+    here.scope().track_top_keys(10);
+    for key in (0..8).map(|number| [number]) {
+        for is_allowed in [true, false] {
+            assert_eq!(here.check(key).await.unwrap().allowed, is_allowed);
+        }
+    }
+    assert_eq!(Vec::from_iter(here.scope().top_keys(10).iter().map(TopKey::refused)), [1; 8]);
+
+    here.scope().ban("ann", Duration::from_secs(60)).unwrap();
+    tokio::time::sleep(DELIVERY_TIME).await;
+    assert_eq!(there.check("ann").await.unwrap().reason(), Some(Reason::Banned));
 }

@@ -18,6 +18,17 @@ pub struct TopKey {
     pub uncertain: u64,
 }
 
+impl TopKey {
+    /// Returns the number of permits that this node has refused since the key last entered the list.
+    ///
+    /// Use it to find the keys that are limited. `asked - admitted` also includes [`uncertain`](Self::uncertain), which
+    /// other keys have requested.
+    #[must_use]
+    pub const fn refused(&self) -> u64 {
+        self.asked.saturating_sub(self.uncertain).saturating_sub(self.admitted)
+    }
+}
+
 /// Counts of the keys that request the most permits.
 ///
 /// Space-Saving (Metwally, Agrawal, El Abbadi, "Efficient computation of frequent and top-k elements in data streams",
