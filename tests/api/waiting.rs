@@ -1,6 +1,7 @@
 //! Tests of `until_ready`, in virtual time.
 
 mod queues;
+mod samples;
 
 use std::{
     sync::{
