@@ -1,18 +1,20 @@
 //! A web service with Prometheus metrics, and cluster-wide rate limits per IP address and per user. It has
-//! two plans, and locks an address out after five failed logins.
+//! two plans, a voucher that fails closed, and a lockout for scrapers.
 //!
 //! Start it with `cargo run --example axum`. In another terminal:
 //!
 //! ```sh
 //! curl -i localhost:8080/
 //! curl -i -H 'Authorization: Bearer free-ann' localhost:8080/search
-//! curl -i -d wrong localhost:8080/login
+//! curl -i -H 'Authorization: Bearer free-ann' -X POST localhost:8080/voucher
+//! curl -i localhost:8080/catalogue
 //! curl localhost:8080/metrics
 //! ```
 //!
 //! An address may send 10 requests a second, in bursts of 20. `/search` also has a limit per user: 5 a minute for
-//! `free-ann`, and 50 for `paid-eve`. The password is `secret`. Behind a proxy, name it with `--proxy`, or all
-//! clients share its address.
+//! `free-ann`, and 50 for `paid-eve`. A user may redeem one voucher a day. An address that downloads the catalogue
+//! more than five times in 15 minutes is locked out. Behind a proxy, name it with `--proxy`, or all clients share its
+//! address.
 //!
 //! To start a second replica on this machine:
 //!
@@ -118,21 +120,23 @@ fn service(limiter: &Limiter, proxies: &[String], metrics: PrometheusHandle) -> 
         .by_response(ByResponse::refund_server_errors())
         .keep_body();
 
-    // An address may fail five logins in any 15 minutes. Its next attempt locks it out for 15 minutes.
-    let logins = limiter.scope("logins", Quota::per_sliding(5, Duration::from_secs(15 * 60)));
-    logins.set_rules(Rules::new().lockout(Duration::from_secs(15 * 60)))?;
-    // The limit is exact: one replica decides for each address, so a burst cannot get five guesses on every replica.
-    // If that replica does not answer in time, the attempt is refused.
-    let logins = logins.exact().on_timeout(OnTimeout::Refuse).timeout(Duration::from_millis(500))?;
-    // Each attempt is charged before the handler runs, so parallel guesses count too.
-    let refund_successes = ByResponse::refund_if(|head| head.extensions().get::<LoggedIn>().is_some());
-    let lockout = RateLimitLayer::new(logins, by_client).headers(HEADERS).by_response(refund_successes).keep_body();
+    // One replica decides for each user. If it does not answer in time, the voucher is refused: it never passes twice.
+    let vouchers = limiter.scope("vouchers", Quota::per_day(1));
+    let vouchers = vouchers.exact().on_timeout(OnTimeout::Refuse).timeout(Duration::from_millis(500))?;
+    let by_user = Limit::from_extension(move |user: &User| Ok((vouchers.clone(), user.key.clone())));
+    let once_a_day = RateLimitLayer::limits(by_user).headers(HEADERS).keep_body();
+
+    // The sixth download in 15 minutes bans its address from the catalogue for 15 minutes.
+    let downloads = limiter.scope("downloads", Quota::per_sliding(5, Duration::from_secs(15 * 60)));
+    downloads.set_rules(Rules::new().lockout(Duration::from_secs(15 * 60)))?;
+    let lockout = RateLimitLayer::new(downloads, by_client).headers(HEADERS).keep_body();
 
     Ok(Router::new()
         .route("/search", get(search))
         .route_layer(per_user)
+        .route("/voucher", post(|| async { "redeemed\n" }).route_layer(once_a_day))
         .route_layer(map_request(authenticate))
-        .route("/login", post(login).route_layer(lockout))
+        .route("/catalogue", get(|| async { "all products\n" }).route_layer(lockout))
         .route("/", get(|| async { "hello\n" }))
         .layer(per_address)
         // Add `/metrics` after the layers to exempt it from rate limiting. A real service would use an internal port.
@@ -160,14 +164,6 @@ async fn search(Extension(decisions): Extension<Vec<Decision>>) -> String {
     let Some(decision) = decisions.first() else { return "no results\n".into() };
     metrics::counter!("searches_total", "policy" => decision.policy).increment(1);
     format!("no results; {} searches left under {}\n", decision.remaining, decision.policy)
-}
-
-/// Marks the response to a successful login. In many services, a failure has the same status.
-#[derive(Clone)]
-struct LoggedIn;
-
-async fn login(password: String) -> Result<(StatusCode, Extension<LoggedIn>), StatusCode> {
-    if password == "secret" { Ok((StatusCode::NO_CONTENT, Extension(LoggedIn))) } else { Err(StatusCode::UNAUTHORIZED) }
 }
 
 /// Periodically clears old samples, which the Prometheus recorder does not do by itself.

@@ -13,9 +13,9 @@
 //! This program limits a single process. It needs tokio, with the features `macros` and `rt-multi-thread`:
 //!
 //! ```
-//! use std::{net::IpAddr, time::Duration};
+//! use std::time::Duration;
 //!
-//! use peerlimit::{Limiter, OnTimeout, Quota, keys};
+//! use peerlimit::{Limiter, OnTimeout, Quota};
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -25,18 +25,15 @@
 //!     let decision = limiter.check("user:123");
 //!     println!("allowed: {}, remaining: {}", decision.allowed, decision.remaining);
 //!
-//!     // Exact: at most 5 attempts in any 15 minutes for each client, also in a burst.
-//!     let logins = limiter
-//!         .scope("logins", Quota::per_sliding(5, Duration::from_secs(15 * 60)))
+//!     // Exact: one voucher a day for each user, also in a burst, and while a node fails.
+//!     let vouchers = limiter
+//!         .scope("vouchers", Quota::per_day(1))
 //!         .exact()
 //!         .on_timeout(OnTimeout::Refuse)
 //!         .timeout(Duration::from_millis(500))?;
-//!     for attempt in 1..=6 {
-//!         // Take the address from the connection, not from a header that the client can send.
-//!         let client: IpAddr = format!("2001:db8::{attempt}").parse()?;
-//!         // `keys::addr` gives all addresses of an IPv6 client one key.
-//!         assert_eq!(logins.check(keys::addr(client)).await?.allowed, attempt <= 5);
-//!     }
+//!     // The key is a user that you have authenticated, because each new key gets a new quota.
+//!     assert!(vouchers.check("user:123").await?.allowed);
+//!     assert!(!vouchers.check("user:123").await?.allowed);
 //!     Ok(())
 //! }
 //! ```

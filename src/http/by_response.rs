@@ -93,7 +93,7 @@ impl ByResponse {
     /// any status but `OK`. This includes gRPC streams that the client cancels.
     ///
     /// **Any number of parallel requests pass,** as with [`count_if`](Self::count_if). To limit guesses of a password,
-    /// follow [Lockouts](crate::guide::logins#lockouts).
+    /// follow [Counting only failures](crate::guide::logins#counting-only-failures).
     pub fn count_failures() -> Self {
         let has_failed = |head: &ResponseHead<'_>| {
             head.status().is_client_error()

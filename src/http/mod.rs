@@ -35,8 +35,8 @@
 //!   of a scope need no setting in the layer.
 //! - **Limit only some requests:** [`Limit::resolve`].
 //! - **Limit concurrency,** or how many requests run at the same time: [`InFlightLayer`].
-//! - **Limit logins:** [Logins](crate::guide::logins) has a whole program. Its limit holds in a burst, counts only the
-//!   failures, and then bans the client.
+//! - **Limit logins:** [Logins](crate::guide::logins) has a whole program. It needs no layer, because it counts the
+//!   failures of each account, whose name is in the body.
 //! - **Charge some requests more than others:** [`Limit::cost`]. Use [`ByResponse`] if the cost depends on the
 //!   response, and [`Limit::reserve`] if it is known only at the end of a stream.
 //! - **Give some requests a lower priority:** [`Limit::keep`].

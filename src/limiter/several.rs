@@ -61,6 +61,9 @@ impl Configured {
     /// permits, and may be refused. So before the call first waits for the network, it looks for a limit that this node
     /// expects to refuse, and asks that limit first. The limits that a refusal skips count in no metric.
     ///
+    /// **Begin with the limit that a burst exhausts first,** such as the minute before the month. Otherwise, the burst
+    /// can hold the month's last permits, and further requests get a wait of up to a month.
+    ///
     /// A limit with a [lockout](crate::Rules::lockout) is never skipped, so **list it last.** As with a
     /// [reservation](crate::RateLimiter::reserve), its refusal starts a ban only if the requests that have passed all
     /// limits have used up the quota.

@@ -97,11 +97,8 @@ impl Drop for Replica {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn axum_example_ignores_forged_addresses() {
     let replica = Replica::start("axum", &["--gossip", "127.0.0.1:0"]);
-    let client = Client::builder(TokioExecutor::new()).build_http();
-    for (host, expected) in [401, 401, 401, 401, 401, 429].into_iter().enumerate() {
-        let login = Request::post(format!("http://{}/login", replica.listen));
-        let login = login.header("x-forwarded-for", format!("192.0.2.{host}")).body("wrong".to_owned()).unwrap();
-        assert_eq!(client.request(login).await.expect("a response").status(), expected);
+    for (host, expected) in [200, 200, 200, 200, 200, 429].into_iter().enumerate() {
+        assert_eq!(replica.ask("/catalogue", &[("x-forwarded-for", &format!("192.0.2.{host}"))]).await.0, expected);
     }
 }
 
@@ -125,25 +122,21 @@ async fn axum_example_limits_by_plan_and_address() {
     assert_eq!((status, fields["ratelimit-policy"].to_str().unwrap()), (200, "\"users/paid\";q=50;w=60"));
     assert_eq!(search("Bearer leaked", "192.0.2.3").await.0, 403);
     assert_eq!(search("Bearer paid-invented", "192.0.2.3").await.0, 401);
-    let client = Client::builder(TokioExecutor::new()).build_http();
-    let log_in = async |password: &str| {
-        let login = Request::post(format!("http://{}/login", replica.listen)).header("x-forwarded-for", "192.0.2.4");
-        client.request(login.body(password.to_owned()).unwrap()).await.expect("a response")
-    };
-    for _ in 0..6 {
-        assert_eq!(log_in("secret").await.status(), 204, "a successful login is free");
+    for (token, expected) in [("free-ann", 200), ("free-ann", 429), ("free-bob", 200), ("invented", 401)] {
+        let fields = [("authorization", &*format!("Bearer {token}")), ("x-forwarded-for", "192.0.2.5")];
+        assert_eq!(replica.send("POST", "/voucher", &fields).await.0, expected, "{token}");
     }
-    for attempt in 1..=6 {
-        let response = log_in("wrong").await;
-        let wait = response.headers().get("retry-after").map(|wait| wait.to_str().unwrap().parse::<u32>().unwrap());
-        if attempt <= 5 {
-            assert_eq!((response.status().as_u16(), wait), (401, None));
+    for download in 1..=6 {
+        let (status, fields) = replica.ask("/catalogue", &[("x-forwarded-for", "192.0.2.4")]).await;
+        let wait = fields.get("retry-after").map(|wait| wait.to_str().unwrap().parse::<u32>().unwrap());
+        if download <= 5 {
+            assert_eq!((status, wait), (200, None));
         } else {
-            assert_eq!(response.status(), 429);
+            assert_eq!(status, 429);
             // A sliding window returns its permits up to 90 s late, and a lockout adds one second to that wait.
             assert!(matches!(wait, Some(900..=991)), "{wait:?}");
         }
-        assert_eq!(response.headers()["x-ratelimit-remaining"], 5_u32.saturating_sub(attempt).to_string());
+        assert_eq!(fields["x-ratelimit-remaining"], 5_u32.saturating_sub(download).to_string());
     }
     assert_eq!(replica.ask("/search", &[]).await.0, 401, "a search needs a token");
     let mut refused = 0;

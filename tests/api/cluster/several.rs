@@ -8,14 +8,15 @@ use std::{
 
 use peerlimit::{Configured, Decision, Limiter, ManualClock, OnTimeout, OwnerTimeout, Quota, Reason, Rules, Scope};
 use peerlimit_testkit::{
-    http::now,
+    http::{now, send_under_both},
     several::{
-        PATIENT, assert_burst_gets_the_smallest_limit, assert_refunds_outlast_a_drop, cluster, virtual_cluster,
+        PATIENT, Way, assert_burst_gets_the_smallest_limit, assert_refunds_outlast_a_drop, cluster, virtual_cluster,
         wait_for_count,
     },
-    virtual_net::{lone_node, start_date},
+    virtual_net::{DELIVERY_TIME, lone_node, start_date},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use tokio::{task::JoinSet, time::sleep};
 
 const MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
@@ -48,6 +49,53 @@ async fn burst_gets_the_smallest_limit_in_each_order() {
         _ => limit.mostly_local(),
     })
     .await;
+}
+
+/// Returns the wait of a refused request.
+async fn wait_under(limits: [Configured; 2], key: String, way: Way) -> Option<Duration> {
+    match way {
+        Way::CheckAll => Configured::check_all(&[(&limits[0], &key), (&limits[1], &key)]).await.unwrap().retry_after,
+        Way::Layer => {
+            let answer = send_under_both(&limits, [&key, &key]).await;
+            (answer.status != 200).then(|| Duration::from_secs(answer.field("retry-after").parse().unwrap()))
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn burst_gets_no_wait_of_a_month_if_the_limit_that_it_exhausts_is_first() {
+    let nodes = virtual_cluster().await;
+    let quota = Quota::per_fixed(1_000, MONTH).starting_at(start_date()).unwrap();
+    let [(minute, months), ..] = nodes.each_ref().map(|node| {
+        let month = |name| node.scope(name, quota).exact().timeout(PATIENT).unwrap();
+        let months = [month("exact"), month("mostly local").mostly_local()].map(Configured::from);
+        (Configured::from(node.scope("minute", Quota::per_minute(5))), months)
+    });
+    for (month, way) in months.iter().flat_map(|month| Way::BOTH.map(|way| (month, way))) {
+        for (limits, is_minute_first) in [([&minute, month], true), ([month, &minute], false)] {
+            // With this many keys, a peer owns some.
+            let keys =
+                [0, 1, 2, 3, 4, 5].map(|at| format!("{}, {way:?}, {is_minute_first}, {at}", month.scope().name()));
+            for key in &keys {
+                assert!(month.check_n(key, 980).await.unwrap().allowed);
+            }
+            sleep(4 * DELIVERY_TIME).await;
+            let mut most_long_waits = 0;
+            for key in &keys {
+                let calls: JoinSet<_> =
+                    (0..30).map(|_| wait_under(limits.map(Clone::clone), key.clone(), way)).collect();
+                let waits: Vec<_> = calls.join_all().await.into_iter().flatten().collect();
+                assert_eq!(waits.len(), 25, "{key}");
+                most_long_waits = most_long_waits.max(waits.iter().filter(|wait| **wait > MONTH / 2).count());
+            }
+            sleep(DELIVERY_TIME).await;
+            for key in &keys {
+                assert_eq!(month.usage(key).await.unwrap().used, 985, "{key}");
+            }
+            let expected = if is_minute_first { 0 } else { 10 };
+            assert_eq!(most_long_waits, expected, "{}, {way:?}", month.scope().name());
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
