@@ -11,20 +11,40 @@ use crate::{
 
 const DAY: u64 = 24 * 60 * 60;
 const RULES: &str = "domain: d\ndescriptors:\n- {key: user, rate_limit: {unit: day, requests_per_unit: 5}}\n";
-/// Sets the wall clock of a process 30 hours ahead.
+/// Sets the wall clock of a process ahead by `SECONDS`, while the file `SWITCH` exists.
 const SHIFTED_CLOCK: &str = "
+#include <errno.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     int result = syscall(SYS_clock_gettime, clock, time);
-    if (clock == CLOCK_REALTIME) {
-        time->tv_sec += 30 * 60 * 60;
+    int error = errno;
+    if (clock == CLOCK_REALTIME && access(SWITCH, F_OK) == 0) {
+        time->tv_sec += SECONDS;
     }
+    errno = error;
     return result;
 }
 ";
+/// The file that turns the shift on.
+const SWITCH: &str = "shifted";
+
+/// Starts three instances. The clock of the last one is ahead by `seconds`, while the folder has the file [`SWITCH`].
+fn cluster(folder: &Folder, seconds: u64) -> [Server; 3] {
+    let library = folder.path().join("clock.so");
+    let mut compiler = Command::new("cc");
+    compiler.args([format!("-DSECONDS={seconds}"), format!("-DSWITCH={:?}", folder.path().join(SWITCH))]);
+    compiler.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(folder.write("clock.c", SHIFTED_CLOCK));
+    assert!(compiler.status().unwrap().success());
+    let rules = folder.write("rules.yaml", RULES);
+    let first = Server::start(&rules, &["--admin=:0"]);
+    let args = ["--admin=:0", &format!("--peers={}", first.address("gossip"))];
+    let second = Server::start(&rules, &args);
+    let last = Server::start_with(&rules, &args, &[("LD_PRELOAD", library.to_str().unwrap())]);
+    [first, second, last]
+}
 
 /// Checks that `ask` returns the seconds until midnight. The time of an outvoted instance can be wrong by a round trip
 /// on a busy machine, whereas its host's clock is wrong by six hours of the day.
@@ -40,20 +60,8 @@ fn assert_until_midnight(ask: impl FnOnce() -> f64) {
 fn outvoted_instance_answers_by_the_window_of_its_peers() {
     avoid_the_end_of(DAY);
     let folder = Folder::new();
-    let library = folder.path().join("clock.so");
-    let mut compiler = Command::new("cc");
-    compiler.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(folder.write("clock.c", SHIFTED_CLOCK));
-    assert!(compiler.status().unwrap().success());
-    let rules = folder.write("rules.yaml", RULES);
-    let start = |peers: &[&Server], env| {
-        let peers: Vec<_> = peers.iter().map(|peer| format!("--peers={}", peer.address("gossip"))).collect();
-        let args: Vec<_> = peers.iter().map(String::as_str).chain(["--admin=:0"]).collect();
-        Server::start_with(&rules, &args, env)
-    };
-    let right = start(&[], &[]);
-    let _second = start(&[&right], &[]);
-    let preload = [("LD_PRELOAD", library.to_str().unwrap())];
-    let wrong = start(&[&right], &preload);
+    folder.write(SWITCH, "");
+    let [right, _second, wrong] = cluster(&folder, 30 * 60 * 60);
     wrong.wait_for_log("this host's wall clock differs", 1);
 
     assert_eq!(wrong.ask("user", "ann", 3), (200, 2));
@@ -72,4 +80,43 @@ fn outvoted_instance_answers_by_the_window_of_its_peers() {
         let reply = get(wrong.address("http"), "/forward_auth/d/user=value:ann", &[]);
         reply.field("retry-after").unwrap().parse().unwrap()
     });
+}
+
+/// Returns whether the table of `observer` blames the clock of `member`.
+fn blames(observer: &Server, member: &Server) -> bool {
+    let address = format!("{} ", member.address("gossip"));
+    observer.command(&["status"]).lines().any(|row| row.starts_with(&address) && row.contains("clock differs"))
+}
+
+#[test]
+#[ignore = "needs a C compiler"]
+fn status_blames_the_outvoted_host_and_not_its_peers() {
+    let folder = Folder::new();
+    folder.write(SWITCH, "");
+    let [right, second, wrong] = cluster(&folder, DAY);
+    wrong.wait_for_log("this host's wall clock differs", 1);
+    eventually("a right instance blames the wrong one", || blames(&right, &wrong));
+    let table = wrong.command(&["status"]);
+    assert!(table.contains("this host is outvoted by ") && !table.contains("the hosts of peers"), "{table}");
+    assert!(table.contains("synchronise the clock of this host"), "{table}");
+    eventually("only its own row", || [&wrong, &right, &second].map(|it| blames(&wrong, it)) == [true, false, false]);
+    assert!(!right.command(&["status"]).contains("outvoted") && !blames(&right, &right) && !blames(&right, &second));
+}
+
+#[test]
+#[ignore = "needs a C compiler"]
+fn status_shows_a_small_step_while_it_lasts_and_the_log_names_no_quota() {
+    let folder = Folder::new();
+    let [_first, _second, stepped] = cluster(&folder, 3);
+    let is_outvoted = || stepped.command(&["status"]).contains("this host is outvoted by ");
+    assert!(!is_outvoted());
+    let switch = folder.write(SWITCH, "");
+    stepped.wait_for_log("wall clock jumped", 1);
+    assert!(!stepped.log().contains("quota="));
+    eventually("the vote", is_outvoted);
+    let millis = stepped.admin("/status")["clock_outvoted_by_millis"].as_u64().unwrap();
+    assert!((100..=3_100).contains(&millis), "{millis}");
+
+    std::fs::remove_file(switch).unwrap();
+    eventually("the end of the correction", || !is_outvoted());
 }

@@ -22,6 +22,9 @@ pub(crate) struct Status {
     #[serde(default)]
     pub(crate) problems: Vec<Problem>,
     pub(crate) rules: Rules,
+    /// How far this host's wall clock is from the time of most members, or 0. Older releases do not send it.
+    #[serde(default)]
+    pub(crate) clock_outvoted_by_millis: u64,
     /// `None` without a snapshot file.
     pub(crate) snapshot: Option<Snapshot>,
     /// This instance comes first.
@@ -121,6 +124,7 @@ pub(super) async fn show(State(monitor): State<Arc<Monitor>>) -> Answer {
         problems: problems.collect(),
         health: health.to_string().lines().next().unwrap_or_default().into(),
         rules: Rules { fingerprint: set.fingerprint, domains: set.domain_count(), rules: set.rules().len(), stale },
+        clock_outvoted_by_millis: health.clock_outvoted_by.as_millis() as u64,
         snapshot: health.snapshots.map(|it| Snapshot {
             saves: it.saves,
             failures: it.failures,

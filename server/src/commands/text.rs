@@ -103,6 +103,11 @@ pub(super) fn status(status: &Status) -> String {
     ];
     rows.extend(status.problems.iter().flat_map(|it| [row("problem", &it.description), row("remedy", &it.remedy)]));
     rows.extend(rules.stale.iter().flat_map(|causes| causes.lines()).map(|cause| row("stale", cause)));
+    let outvoted_by = status.clock_outvoted_by_millis;
+    if outvoted_by != 0 {
+        let error = humantime::format_duration(Duration::from_millis(outvoted_by));
+        rows.push(row("clock", format!("this host is outvoted by {error}; windows follow the time of most members")));
+    }
     let snapshot = status.snapshot.as_ref().map(|it| {
         let state = if it.failing { "failing" } else { "working" };
         format!("{state}; age: {}, saves: {}, failures: {}", time(it.age_seconds), it.saves, it.failures)
@@ -115,7 +120,7 @@ pub(super) fn status(status: &Status) -> String {
         let time = time(member.missing_for_seconds);
         vec![address, member.name.clone(), "missing".into(), "-".into(), "-".into(), format!("missing for {time}")]
     });
-    let members = status.members.iter().map(member).chain(missing);
+    let members = status.members.iter().map(|it| member(it, outvoted_by / 1_000)).chain(missing);
     format!("{}\n\n{}", table(&rows), with_head(&["ADDRESS", "NAME", "STATE", "IN SYNC", "RULES", "PROBLEMS"], members))
 }
 
@@ -123,9 +128,11 @@ pub(super) fn waiver(waiver: &Waiver) -> String {
     format!("the instance {} for the counts", if waiver.was_waiting { "no longer waits" } else { "was not waiting" })
 }
 
-fn member(member: &Member) -> Row {
+/// `own_error` is the number of seconds by which the answering instance's host is outvoted.
+fn member(member: &Member, own_error: u64) -> Row {
     let report = member.report;
-    let skew = member.clock_skew_seconds;
+    // The skew is measured from that host, so only the rest is the member's fault.
+    let skew = member.clock_skew_seconds.abs_diff(own_error);
     let problems = [
         (report.is_some_and(|it| it.stale_rules), "stale rules".to_owned()),
         (report.is_some_and(|it| it.snapshot_failing), "snapshot failing".to_owned()),

@@ -69,6 +69,9 @@ pub struct Health {
     /// Only windows of a day or longer reveal this. A count under [`with_limit`](crate::Scope::with_limit) may not, if
     /// the peer's window ends at midnight in another zone of the scope's rules.
     pub time_zones_differ: bool,
+    /// How far the wall clock of this node's host is from the time of most members, while they
+    /// [outvote](crate::guide::quotas#wall-clocks) it. Otherwise zero, and also if no quota has a window.
+    pub clock_outvoted_by: Duration,
     /// The state of the [snapshot file](super::Builder::snapshot_file). `None` if there is none, and no snapshot was
     /// rejected.
     pub snapshots: Option<SnapshotHealth>,
@@ -214,6 +217,9 @@ impl Limiter {
         let problems = node.map_or_else(|| Vec::from_iter(self.shared.snapshots.fork_problem()), Node::problems);
         #[cfg(feature = "redis")]
         let problems = problems.into_iter().chain(self.shared.stored.problems(self.shared.clock.now())).collect();
+        let calendar = self.shared.table.calendar();
+        let [host, voted] = [calendar.host_offset(), calendar.offset()];
+        let is_outvoted = calendar.is_used() && !host.agrees_with(voted);
         Health {
             ready: self.is_ready(),
             problems,
@@ -233,6 +239,7 @@ impl Limiter {
             bans_full: self.shared.table.bans().stats(self.shared.clock.now()).is_full,
             quotas_full: self.shared.table.lacks_tiers(self.shared.clock.now()),
             time_zones_differ: self.shared.table.time_zones_differ(),
+            clock_outvoted_by: if is_outvoted { host.distance(voted) } else { Duration::ZERO },
             snapshots: self.shared.snapshots.health(),
         }
         .with_problems_of_fields()

@@ -12,6 +12,18 @@ impl Health {
             let peers = self.peers.iter().filter(|peer| applies(peer));
             Problem::new(kind, what, remedy).at(peers.map(|peer| peer.member.addr))
         };
+        let own_clock = when(
+            self.clock_outvoted_by > PeerHealth::TOLERATED_SKEW,
+            Kind::ClockSkew,
+            "this host's wall clock differs from those of most members",
+            "synchronise the clock of this host",
+        );
+        let clocks_of_peers = of_peers(
+            |peer| peer.clock_skew > PeerHealth::TOLERATED_SKEW,
+            Kind::ClockSkew,
+            "the hosts of peers have another wall clock",
+            "synchronise the clocks of the hosts",
+        );
         let problems = [
             when(
                 self.discovery_failing,
@@ -25,12 +37,7 @@ impl Health {
                 "peers hash keys with another secret, and count on their own",
                 "give all nodes the same digest_secret",
             ),
-            of_peers(
-                |peer| peer.clock_skew > PeerHealth::TOLERATED_SKEW,
-                Kind::ClockSkew,
-                "the hosts of peers have another wall clock",
-                "synchronise the clocks of the hosts",
-            ),
+            own_clock.or(clocks_of_peers),
             when(
                 self.time_zones_differ,
                 Kind::TimeZonesDiffer,
