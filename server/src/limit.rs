@@ -4,6 +4,8 @@ use std::{fmt, time::Duration};
 
 use peerlimit::{Quota, QuotaError, Window};
 
+use crate::proto::Override;
+
 /// The unit of time of a limit. The values are those of Envoy's protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[allow(missing_docs, reason = "the names say it all")]
@@ -129,6 +131,12 @@ impl Limit {
 
     pub(crate) fn scope_key(self) -> ScopeKey {
         (self.burst.is_some(), self.unit, self.scope)
+    }
+
+    /// Returns whether both limits have the same count and the same units, whatever their kind and scope.
+    pub(crate) fn has_numbers_of(self, other: Override) -> bool {
+        let units = other.unit_multiplier.unwrap_or(1).max(1);
+        (self.count, self.unit as i32, self.units) == (other.requests_per_unit, other.unit, units)
     }
 
     /// Returns whether the limit has a sliding window.

@@ -6,8 +6,8 @@ use axum::{extract::State, http::Uri};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    decide::{Count, Decider, MAX_LISTED, Ranking},
-    limit::Unit,
+    decide::{Count, Decider, MAX_LISTED, Ranking, RequestError},
+    limit::{Limit, Unit},
     monitoring::Monitor,
     notation,
     proto::{Descriptor, Override},
@@ -125,12 +125,13 @@ type Spelling = (Descriptor, Vec<Reading>);
 pub(super) async fn show(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answer {
     let decider = &monitor.decider;
     let target = Target::of(&uri, ROUTE, decider).await?;
-    let mut all = spellings(&target, &uri, decider).await?;
+    let named = named_limit(&uri)?;
+    let mut all = spellings(&target, named, decider).await?;
     let is_banned = |(descriptor, _): &Spelling| decider.ban_left(&target.domain, &descriptor.entries).is_some();
     let first = all.iter().position(is_used).or_else(|| all.iter().position(is_banned));
     let first = first.unwrap_or_else(|| first_with_limit(&all));
     let (descriptor, readings) = all.remove(first);
-    let mut counted = describe(&target, &descriptor, readings, decider);
+    let mut counted = describe(&target, named, &descriptor, readings, decider);
     counted.warnings.extend(warn_of_unreached(&monitor, "the count may lack their requests"));
     json(&counted)
 }
@@ -139,7 +140,8 @@ pub(super) async fn show(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answe
 pub(super) async fn reset(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answer {
     let decider = &monitor.decider;
     let target = Target::of(&uri, ROUTE, decider).await?;
-    let mut all = spellings(&target, &uri, decider).await?;
+    let named = named_limit(&uri)?;
+    let mut all = spellings(&target, named, decider).await?;
     let spelling = all.remove(first_with_limit(&all));
     let was_used = is_used(&spelling);
     let (descriptor, mut readings) = spelling;
@@ -155,7 +157,7 @@ pub(super) async fn reset(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answ
         reading.used_before_reset = Some(used);
         reading.usage = reading.count.usage().await;
     }
-    let mut counted = describe(&target, &descriptor, readings, decider);
+    let mut counted = describe(&target, named, &descriptor, readings, decider);
     if !was_used {
         counted
             .warnings
@@ -168,7 +170,7 @@ pub(super) async fn reset(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Answ
     counted.warnings.extend(nested.map(|rules| format!("the counts under these nested rules stay: {rules}")));
     counted.warnings.extend(warn_of_unreached(&monitor, "what they have counted meanwhile stays"));
     // Read them again: with `share_threshold`, the spellings may have one count.
-    for (other, _) in spellings(&target, &uri, decider).await?.iter().filter(|it| is_used(it)) {
+    for (other, _) in spellings(&target, named, decider).await?.iter().filter(|it| is_used(it)) {
         if other.entries != descriptor.entries {
             counted.warnings.push(format!("{} has a count of its own, which stays", notation::encode(&other.entries)));
         }
@@ -204,19 +206,57 @@ async fn ranked(ranking: Ranking, domain: &str, decider: &Decider) -> Vec<Ranked
     rows
 }
 
-/// Returns the spellings of the target, with the limit of the query inside. There is at least one.
-async fn spellings(target: &Target, uri: &Uri, decider: &Decider) -> Result<Vec<Spelling>, AdminError> {
-    let limit = parameter(uri, "limit")?.map(|text| parse_limit(&text).ok_or(AdminError::Limit(text))).transpose()?;
+/// Returns the spellings of the target, with the limits that the query selects. There is at least one.
+async fn spellings(target: &Target, named: Option<Override>, decider: &Decider) -> Result<Vec<Spelling>, AdminError> {
     let mut all = Vec::new();
     for entries in &target.spellings {
-        let descriptor = Descriptor { limit, ..Descriptor::new(entries.clone()) };
-        let mut readings = Vec::new();
-        for count in decider.counts_of(&target.domain, &descriptor).await? {
-            readings.push(Reading { usage: count.usage().await, count, used_before_reset: None });
-        }
-        all.push((descriptor, readings));
+        let descriptor = Descriptor::new(entries.clone());
+        let of_rule = decider.counts_of(&target.domain, &descriptor).await?;
+        all.push(match named {
+            Some(named) => select(named, of_rule, &target.domain, descriptor, decider).await?,
+            None => (descriptor, read(of_rule).await),
+        });
     }
     Ok(all)
+}
+
+/// Returns the counts whose limits have the `named` numbers: among those of the rule, and inside the descriptor.
+///
+/// The limit inside the descriptor comes first. Beside a limit of the rule, it appears only if a proxy has used it.
+async fn select(
+    named: Override,
+    mut of_rule: Vec<Count>,
+    domain: &str,
+    descriptor: Descriptor,
+    decider: &Decider,
+) -> Result<Spelling, AdminError> {
+    let is_named = |count: &Count| count.limit().has_numbers_of(named);
+    let with_limit = Descriptor { limit: Some(named), ..descriptor.clone() };
+    let of_proxy = decider.counts_of(domain, &with_limit).await;
+    if !of_rule.iter().any(is_named) {
+        return Ok((with_limit, read(of_proxy?).await));
+    }
+    let mut of_proxy = match of_proxy {
+        // A window may be slower than any token bucket, so no proxy can send its numbers.
+        Err(RequestError::Invalid(_)) => Vec::new(),
+        other => other?,
+    };
+    // Otherwise, a reset would refund a named limit twice, or erase a limit that is not named.
+    of_proxy.retain(|count| !of_rule.iter().any(|other| other.is_shared_with(count)));
+    let mut readings = read(of_proxy).await;
+    readings.retain(|reading| reading.usage.used != 0);
+    let descriptor = if readings.is_empty() { descriptor } else { with_limit };
+    of_rule.retain(is_named);
+    readings.extend(read(of_rule).await);
+    Ok((descriptor, readings))
+}
+
+async fn read(counts: Vec<Count>) -> Vec<Reading> {
+    let mut readings = Vec::new();
+    for count in counts {
+        readings.push(Reading { usage: count.usage().await, count, used_before_reset: None });
+    }
+    readings
 }
 
 fn is_used((_, readings): &Spelling) -> bool {
@@ -228,14 +268,23 @@ fn first_with_limit(all: &[Spelling]) -> usize {
     all.iter().position(|(_, readings)| !readings.is_empty()).unwrap_or(0)
 }
 
-fn describe(target: &Target, descriptor: &Descriptor, readings: Vec<Reading>, decider: &Decider) -> Counted {
+fn describe(
+    target: &Target,
+    named: Option<Override>,
+    descriptor: &Descriptor,
+    readings: Vec<Reading>,
+    decider: &Decider,
+) -> Counted {
     let ban = decider.ban_left(&target.domain, &descriptor.entries);
     let shadow = decider.settings().shadow_mode.then(|| SHADOW_MODE.to_owned());
     let explanation = match descriptor.limit {
         Some(_) => {
             Explanation { no_rule: Some("the limit inside the descriptor applies".into()), ..Explanation::default() }
         }
-        None => decider.rules().explain(&target.domain, &descriptor.entries),
+        None => {
+            let is_selected = |limit: Limit| named.is_none_or(|named| limit.has_numbers_of(named));
+            decider.rules().explain_only(&target.domain, &descriptor.entries, is_selected)
+        }
     };
     let mut usages = readings.into_iter().map(|Reading { count, usage, used_before_reset }| OtherUsage {
         usage: Usage::new(&count, usage, ban.is_some()),
@@ -252,6 +301,10 @@ fn describe(target: &Target, descriptor: &Descriptor, readings: Vec<Reading>, de
         used_before_reset: used_before_reset.flatten(),
         warnings: shadow.into_iter().collect(),
     }
+}
+
+fn named_limit(uri: &Uri) -> Result<Option<Override>, AdminError> {
+    parameter(uri, "limit")?.map(|text| parse_limit(&text).ok_or(AdminError::Limit(text))).transpose()
 }
 
 /// Parses a limit such as `1000/month` or `5/15minutes`.

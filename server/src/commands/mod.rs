@@ -84,7 +84,7 @@ pub(crate) enum Command {
     /// Refuse all requests with a descriptor, on all instances
     ///
     /// A ban needs no rule. It also applies to the normal form of an address, a path, a host or a method.
-    /// It can name a range only under masked_remote_address, with the length of Envoy's mask.
+    /// It can name a range only under masked_remote_address, with the length of the proxy's mask.
     /// Banned requests get a 429, and /json has the positions of their descriptors in dynamicMetadata.banned.
     ///
     /// The route answers in text. With format=json, it has banned_for_seconds, doubtful and warnings.
@@ -127,6 +127,7 @@ pub(crate) enum Command {
     /// - unknown rules: an older release; also for a few seconds after a start, and at the start of each hour
     /// - stale rules: the member has rejected its files, or its disk hangs; its own status has the cause
     /// - missing: the member has vanished within the last hour, without a graceful stop
+    /// - clock: most members outvote the wall clock of this host
     /// - no answer: --peers or --dns lists more addresses than there are peers
     #[command(verbatim_doc_comment)]
     Status(client::Options),
@@ -143,8 +144,9 @@ pub(crate) enum Command {
 pub(crate) struct OfCount {
     #[command(flatten)]
     descriptor: Named,
-    /// The limit that the proxy sends inside the descriptor, such as 1000/month or 5/15minute
+    /// Only the limits with these numbers, such as 1000/month or 5/15minute
     ///
+    /// It selects limits of the descriptor's rule, and the limit that a proxy sends inside the descriptor.
     /// The route takes it as the query parameter `limit`.
     #[arg(long)]
     limit: Option<String>,

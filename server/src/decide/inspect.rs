@@ -30,6 +30,12 @@ impl Count {
         self.plan.limit
     }
 
+    /// Returns whether two limits of one descriptor use the same count.
+    pub(crate) fn is_shared_with(&self, other: &Self) -> bool {
+        let end = |count: &Self| count.local_usage().window.map(|window| window.end);
+        self.key == other.key && self.limit().scope_key() == other.limit().scope_key() && end(self) == end(other)
+    }
+
     /// Returns this instance's copy of the count.
     pub fn local_usage(&self) -> Usage {
         self.plan.local.usage(&self.key)

@@ -4,7 +4,7 @@ use std::{ptr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{proto::Entry, quoted};
+use crate::{limit::Limit, proto::Entry, quoted};
 
 use super::{Level, Node, Rule, RuleSet, Values};
 
@@ -45,6 +45,16 @@ pub(crate) struct RuleInfo {
 impl RuleSet {
     /// Explains the result of [`Level::find`].
     pub(crate) fn explain(&self, domain: &str, entries: &[Entry]) -> Explanation {
+        self.explain_only(domain, entries, |_| true)
+    }
+
+    /// Like [`Self::explain`], but lists only some limits of the item.
+    pub(crate) fn explain_only(
+        &self,
+        domain: &str,
+        entries: &[Entry],
+        is_listed: impl Fn(Limit) -> bool,
+    ) -> Explanation {
         let Some(top) = self.domain(domain) else {
             let known = listed(self.domain_names().map(str::as_bytes));
             let no_rule = format!("no rule file has the domain {}; the domains are {known}", quoted(domain));
@@ -63,7 +73,8 @@ impl RuleSet {
             passed_over = general_rule(level, &entries[depth..], value, node).or(passed_over);
             (level, last) = (&node.next, Some(node));
         }
-        let mut rules = top.find(entries).iter().rev().map(|rule| self.info(rule));
+        let selected = top.find(entries).iter().filter(|rule| rule.limit.is_none_or(|at| is_listed(self.limits[at])));
+        let mut rules = selected.rev().map(|rule| self.info(rule));
         if let Some(rule) = rules.next() {
             return Explanation { items, rule: Some(rule), other_rules: rules.collect(), no_rule: None };
         }

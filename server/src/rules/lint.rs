@@ -2,14 +2,15 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::{abbreviated, quoted};
+use crate::{abbreviated, limit::Limit, quoted};
 
 use super::{Level, MAX_MESSAGES, MAX_PATH, Node, Rule, RuleSet, Values};
 
 /// Adds the warnings that need all files. `origins` has a file of each domain.
 pub(super) fn check(set: &mut RuleSet, origins: &HashMap<String, String>) {
     let names = set.rules.iter().filter_map(|rule| Some((&*rule.domain, rule.name.as_deref()?))).collect();
-    let mut lint = Lint { names, warnings: &mut set.warnings };
+    let mut lint =
+        Lint { names, limits: &set.limits, has_lists: set.first_list.is_some(), warnings: &mut set.warnings };
     let mut domains: Vec<_> = set.domains.iter().collect();
     domains.sort_unstable_by_key(|(name, _)| *name);
     let with_rules: HashSet<_> = set.rules.iter().map(|rule| &*rule.domain).collect();
@@ -26,6 +27,8 @@ pub(super) fn check(set: &mut RuleSet, origins: &HashMap<String, String>) {
 struct Lint<'a> {
     /// The domain and the name of each rule that has one.
     names: HashSet<(&'a str, &'a str)>,
+    limits: &'a [Limit],
+    has_lists: bool,
     warnings: &'a mut Vec<String>,
 }
 
@@ -33,9 +36,9 @@ impl Lint<'_> {
     fn level(&mut self, level: &Level, parents: &str) {
         let mut items = Vec::new();
         for (key, values) in &level.0 {
-            // Most long lists have no nested items, and need no search for a more general item.
-            let is_nested = values.items().any(|(_, node)| !node.next.0.is_empty());
-            items.extend(values.items().map(|(value, node)| (key, value, node, is_nested.then_some(values))));
+            // Most long lists have neither nested items nor several limits, and need no search for a more general item.
+            let can_hide = values.items().any(|(_, node)| !node.next.0.is_empty() || node.rules.len() > 1);
+            items.extend(values.items().map(|(value, node)| (key, value, node, can_hide.then_some(values))));
         }
         items.sort_unstable_by_key(|(key, value, node, _)| (&node.place, *key, *value));
         for (key, value, node, siblings) in items {
@@ -57,9 +60,64 @@ impl Lint<'_> {
                     lost.path
                 ));
             }
+            if let Some(general) = general
+                && self.has_lists
+            {
+                self.compare_lists(general, node);
+            }
             self.level(&node.next, &(path + ","));
         }
     }
+
+    /// Warns if a specific item, or an item nested in it, drops a limit from the list of its general counterpart.
+    fn compare_lists(&mut self, general: &Node, specific: &Node) {
+        if let Some(lost) = dropped_limit(&self.limits_of(general), &self.limits_of(specific)) {
+            // The message names no rule, because the value of a customer's item may be an API key.
+            self.warnings.push(format!(
+                "{}: the limit \"{lost}\" does not apply here, because this item replaces the whole list at {}; repeat \
+                 that limit in this item",
+                specific.place, general.place
+            ));
+        }
+        let mut pairs = Vec::new();
+        for (key, values) in &general.next.0 {
+            let Some(own) = specific.next.0.get(key) else { continue };
+            pairs.extend(values.items().filter_map(|(value, node)| Some((node, counterpart(own, value)?))));
+        }
+        pairs.sort_unstable_by_key(|(general, specific)| (&specific.place, &general.place));
+        for (general, specific) in pairs {
+            if self.warnings.len() < MAX_MESSAGES {
+                self.compare_lists(general, specific);
+            }
+        }
+    }
+
+    /// Returns the limits of an item, the shortest period first.
+    fn limits_of(&self, item: &Node) -> Vec<Limit> {
+        item.rules.iter().filter_map(|rule| Some(self.limits[rule.limit?])).collect()
+    }
+}
+
+/// Returns the longest limit of a general list whose period a specific item lacks. As many limits with other periods
+/// count as a deliberate choice, unless they all end sooner.
+fn dropped_limit(general: &[Limit], specific: &[Limit]) -> Option<Limit> {
+    // An exemption and a block need no further limits.
+    let longest = specific.last()?;
+    if general.len() < 2 || specific.iter().any(|limit| limit.count == 0) {
+        return None;
+    }
+    let mut unmatched = general.to_vec();
+    for limit in specific {
+        if let Some(at) = unmatched.iter().position(|other| other.period() == limit.period()) {
+            unmatched.remove(at);
+        }
+    }
+    unmatched.pop().filter(|lost| specific.len() < general.len() || lost.period() > longest.period())
+}
+
+/// Returns the item that takes the requests of another level's item with this value.
+fn counterpart<'a>(values: &'a Values, value: Option<&[u8]>) -> Option<&'a Node> {
+    value.map_or(values.any.as_ref(), |value| values.find(value)).map(|node| &**node)
 }
 
 /// Returns the first limit of a general item that has no counterpart in a more specific one.
@@ -73,11 +131,8 @@ fn hidden_rule<'a>(general: &'a Node, specific: &Node) -> Option<&'a Rule> {
 fn lacking<'a>(general: &'a Level, specific: Option<&Level>) -> Option<&'a Rule> {
     let items = general.0.iter().flat_map(|(key, values)| values.items().map(move |item| (key, item)));
     let lost = items.filter_map(|(key, (value, node))| {
-        let find = |values: &'_ Values| value.map_or(values.any.clone(), |value| values.find(value).cloned());
-        let own = specific.and_then(|level| find(level.0.get(key)?));
-        node.longest_limit()
-            .filter(|_| own.is_none())
-            .or_else(|| lacking(&node.next, own.as_ref().map(|own| &own.next)))
+        let own = specific.and_then(|level| counterpart(level.0.get(key)?, value));
+        node.longest_limit().filter(|_| own.is_none()).or_else(|| lacking(&node.next, own.map(|own| &own.next)))
     });
     lost.min_by_key(|rule| rule.index)
 }

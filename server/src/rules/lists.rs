@@ -7,12 +7,18 @@ use std::sync::Arc;
 
 use crate::{abbreviated, limit::Limit, quoted};
 
-use super::{Exactness, MAX_TITLE, Rule};
+use super::{Exactness, MAX_TITLE, Rule, fields::Fields, yaml::Fault};
 
 /// The most limits in a list. Each adds to the work for a descriptor.
 const MAX_LIMITS: usize = 5;
 /// The number of exact limits whose timeouts fit into the wait of our files for proxies.
 const AWAITED_EXACT_LIMITS: usize = 2;
+/// The fields of an item that an operator may want for a single limit, each with its effect on a list.
+const ITEM_MODES: [(&str, &str); 2] = [
+    ("shadow_mode", "no limit of the list refuses a request"),
+    ("share_threshold", "the values share each limit of the list"),
+];
+const ONE_COST: &str = "all limits of a list count the same cost, so requests and tokens need two descriptors";
 
 /// The limits of one item, in the order of the file.
 pub(super) struct List(Vec<(Limit, Rule)>);
@@ -36,7 +42,7 @@ impl List {
                 let kind = if limit.burst.is_some() { "token buckets" } else { "windows" };
                 return Err(format!(
                     "this limit and limit {number} of the list are both {kind} with `unit: {}`, so they can share a \
-                     count; give the new one a `scope` of its own",
+                     count; give the new one a `scope` of its own; {ONE_COST}",
                     limit.unit.name()
                 ));
             }
@@ -59,6 +65,19 @@ impl List {
         })
     }
 
+    /// Returns a warning if a limit allows more than another limit does in at least the same time. The larger number
+    /// is then probably meant for another cost.
+    pub(super) fn idle_limit(&self) -> Option<String> {
+        // A limit of 0 blocks the item on purpose.
+        let limits = || self.0.iter().map(|(limit, _)| *limit).filter(|limit| limit.count != 0);
+        let least = |limit: Limit| limit.count.min(limit.burst.unwrap_or(limit.count));
+        let most = |limit: Limit| limit.count.max(limit.burst.unwrap_or(limit.count));
+        limits().find_map(|wide| {
+            let tight = limits().find(|other| other.period() >= wide.period() && most(*other) < least(wide))?;
+            Some(format!("the limit \"{wide}\" allows more than \"{tight}\" does; {ONE_COST}"))
+        })
+    }
+
     /// Returns the rules, the shortest period first. If there are several, their paths get suffixes.
     pub(super) fn into_rules(mut self) -> Vec<Rule> {
         if self.0.len() > 1 {
@@ -69,6 +88,13 @@ impl List {
         }
         self.0.into_iter().map(|(_, rule)| rule).collect()
     }
+}
+
+/// Rejects a mode of the item in one of its several limits. The usual advice, to move the field, would change them all.
+pub(super) fn reject_item_modes(limit: &Fields<'_>) -> Result<(), Fault> {
+    let Some((name, effect)) = ITEM_MODES.iter().find(|(name, _)| limit.names(name)) else { return Ok(()) };
+    let remedy = "to set it for this limit alone, move the limit to an item with a second key";
+    Err(limit.fault(name, format!("`{name}` cannot be set for one limit; with it next to `key`, {effect}; {remedy}")))
 }
 
 fn replaced_name<'a>(rule: &Rule, other: &'a Rule) -> Option<&'a str> {

@@ -20,7 +20,7 @@ use super::{
     Dialect, Exactness, Level, LoadError, MAX_MESSAGES, MAX_PATH, MAX_PLANS, Node, Place, Rule, RuleSet, Values,
     fields::{FILE_FIELDS, Fields, ITEM_FIELDS, LIMIT_FIELDS},
     lint,
-    lists::List,
+    lists::{self, List},
     matches, parse_range,
     routes::intended_wildcard,
     yaml::{self, Fault, fault},
@@ -299,10 +299,14 @@ impl Parser {
         }
         let mut list = List::new(limits.len()).map_err(|cause| item.fault("rate_limit", cause))?;
         for limit in limits {
-            let rule = self.rule(&Fields::of(limit, "an item of `rate_limit`")?, modes, place)?;
+            let fields = Fields::of(limit, "an item of `rate_limit`")?;
+            if limits.len() > 1 {
+                lists::reject_item_modes(&fields)?;
+            }
+            let rule = self.rule(&fields, modes, place)?;
             list.push(rule, &self.set.limits).map_err(|cause| fault(limit.line, cause))?;
         }
-        if let Some(cause) = list.long_wait() {
+        for cause in list.long_wait().into_iter().chain(list.idle_limit()) {
             self.warn_without_values(item.fault("rate_limit", cause));
         }
         self.set.first_list.get_or_insert_with(|| place.clone());

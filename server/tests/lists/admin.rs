@@ -1,9 +1,13 @@
 //! The admin port and its subcommands, for a descriptor with several limits.
 
+use peerlimit_server::{limit::Unit, proto::Descriptor};
 use serde_json::{Value, json};
 
 use super::{Api, forward_auth, item, long, post, short, start, usages};
-use crate::support::{Folder, Server, avoid_the_end_of, descriptor};
+use crate::{
+    decisions::with_limit,
+    support::{Folder, Server, avoid_the_end_of, descriptor},
+};
 
 fn start_with_three_limits() -> (Folder, Server) {
     let bucket = "{unit: day, unit_multiplier: 30, requests_per_unit: 5}".to_owned();
@@ -88,4 +92,57 @@ fn top_counts_a_request_once() {
         [&top["permits"][0]["count"], &top["refusals"][0]["count"], &top["permits"][0]["usage"]["limit"]],
         [3, 1, 9]
     );
+}
+
+#[test]
+fn the_flag_for_a_limit_selects_that_limit_of_a_list() {
+    avoid_the_end_of(86_400);
+    for (fields, named) in [
+        ("unit: day", "2/day"),
+        ("unit: day, exact: true", "2/day"),
+        ("unit: day, burst: 2", "2/day"),
+        ("unit: day, unit_multiplier: 7", "2/7days"),
+        ("unit: day, window: sliding", "2/day"),
+        ("unit: day, window: sliding, unit_multiplier: 90", "2/90day"),
+        ("unit: day, scope: daily", "2/day"),
+    ] {
+        let limits = [format!("{{requests_per_unit: 2, {fields}}}"), long(9, "")];
+        let (_folder, server) = start(&[item("key: k", &limits)], &[]);
+        assert_eq!(Api::Json.admitted(&server, &["k"], 3), 2);
+        let table = server.command(&["usage", "d", "k=Json", "--limit", named]);
+        let counts = ["k@day", " 2 of 2\n", "used", "k@year", "no rule"].map(|text| table.matches(text).count());
+        assert_eq!(counts, [1, 1, 1, 0, 0], "{fields}: {table}");
+
+        let table = server.command(&["reset", "d", "k=Json", "--limit", named]);
+        assert!(!table.contains("warning"), "{fields}: {table}");
+        assert_eq!(Api::Json.used(&server, "k"), [2, 0], "{fields}");
+        assert_eq!(Api::Json.admitted(&server, &["k"], 3), 2, "{fields}");
+    }
+}
+
+/// Returns the descriptor `k=Json` with a daily limit inside.
+fn with_daily(count: u32) -> Descriptor {
+    with_limit("k=Json", count, Unit::Day)
+}
+
+#[test]
+fn the_flag_for_a_limit_still_covers_the_limit_of_a_proxy() {
+    avoid_the_end_of(86_400);
+    let (_folder, server) = start(&[item("key: k", &[short(2, ""), long(9, "")])], &[]);
+    let passes = || post(&server, &[with_daily(2)]).0 == 200;
+    assert_eq!((Api::Json.admitted(&server, &["k"], 1), [(); 3].map(|()| passes())), (1, [true, true, false]));
+    assert_eq!(field(&server.admin("/counts/d/k=Json?limit=2/day"), "used"), json!([2, 1]));
+    server.command(&["reset", "d", "k=Json", "--limit=2/day"]);
+    assert_eq!((Api::Json.used(&server, "k"), [(); 3].map(|()| passes())), (vec![1, 0], [true, true, false]));
+}
+
+#[test]
+fn the_flag_for_a_limit_spares_another_limit_with_the_same_unit() {
+    avoid_the_end_of(86_400);
+    let limits = ["{unit: day, requests_per_unit: 2, burst: 2}", "{unit: day, requests_per_unit: 9}"];
+    let (_folder, server) = start(&[item("key: k", &limits.map(str::to_owned))], &[]);
+    assert_eq!(Api::Json.admitted(&server, &["k"], 3), 2);
+    server.command(&["reset", "d", "k=Json", "--limit=2/day"]);
+    let counted = server.admin("/counts/d/k=Json");
+    assert_eq!([field(&counted, "limit"), field(&counted, "used")], [json!([2, 9]), json!([0, 2])]);
 }

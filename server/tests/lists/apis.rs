@@ -25,7 +25,9 @@ fn a_refusal_spends_no_other_limit_of_the_item() {
                 );
             }
         }
-        assert!(!server.log().contains("WARN peerlimit_server"), "{}", server.log());
+        let log = server.log();
+        let warnings: Vec<_> = log.lines().filter(|line| line.contains("WARN peerlimit_server")).collect();
+        assert!(matches!(warnings[..], [only] if only.contains("rare") && only.contains("allows more than")), "{log}");
     }
 }
 

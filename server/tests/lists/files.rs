@@ -68,7 +68,7 @@ fn invalid_limits_in_a_list_are_rejected() {
         (vec![named.clone(), replacing.clone()], "`replaces` has \"a\", so that limit of the same list never applies"),
         (vec![replacing, named], "`replaces` has \"a\", so that limit of the same list never applies"),
         (vec![per("day", ""), "5".into()], "an item of `rate_limit` is \"5\", must be a mapping"),
-        (vec![per("day", ""), per("hour", "shadow_mode: true")], "\"shadow_mode\" belongs next to `key`"),
+        (vec![per("hour", "shadow_mode: true")], "\"shadow_mode\" belongs next to `key`"),
     ] {
         let error = check(&limits, &[]).unwrap_err();
         assert!(error.contains(cause), "{error}");
@@ -126,4 +126,81 @@ fn the_error_for_a_duplicate_shows_a_valid_list() {
     let error = run(&items, &["check", "a.yaml"]).unwrap_err();
     let sample = error.split('`').nth(1).expect(&error);
     assert!(run(&[format!("{{key: k, {sample}}}")], &["check", "a.yaml"]).unwrap().ends_with("rules: 2\n"), "{error}");
+}
+
+fn limit(count: u32, unit: &str, more: &str) -> String {
+    format!("{{unit: {unit}, requests_per_unit: {count}, {more}}}")
+}
+
+/// Returns the warnings of `check`.
+fn warnings(items: &[String]) -> Vec<String> {
+    let text = run(items, &["check", "a.yaml"]).unwrap();
+    text.lines().filter_map(|line| line.strip_prefix("warning: ")).map(str::to_owned).collect()
+}
+
+#[test]
+fn a_mode_in_one_limit_gets_an_error_that_names_its_effect_on_the_others() {
+    for (mode, effect) in
+        [("shadow_mode", "no limit of the list refuses a request"), ("share_threshold", "share each limit of the list")]
+    {
+        let limits = [per("day", ""), per("hour", &format!("{mode}: true"))];
+        let error = run(&[item("key: k, value: 'a*'", &limits)], &["check", "a.yaml"]).unwrap_err();
+        assert!(error.contains(mode) && error.contains(effect) && error.contains("a second key"), "{error}");
+    }
+}
+
+#[test]
+fn check_warns_if_an_item_drops_a_limit_of_a_general_list() {
+    let general = [limit(3, "hour", ""), limit(20, "year", "")];
+    let dropped = |lost: &str| {
+        let cause = "does not apply here, because this item replaces the whole list at a.yaml:3";
+        format!("a.yaml:4: the limit \"{lost}\" {cause}; repeat that limit in this item")
+    };
+    let nested =
+        |fields: &str, limits: &[String]| format!("{{{fields}, descriptors: [{}]}}", item("key: user", limits));
+    for (own, lost) in [
+        (vec![limit(100, "hour", "")], Some("20 per year")),
+        (vec![limit(100, "year", "")], Some("3 per hour")),
+        (vec![limit(1, "second", ""), limit(100, "hour", "")], Some("20 per year")),
+        (vec![limit(100, "hour", ""), limit(500, "year", "")], None),
+        (vec![limit(1, "minute", ""), limit(500, "year", "")], None),
+        (vec![limit(0, "second", "")], None),
+    ] {
+        let expected = Vec::from_iter(lost.map(dropped));
+        for (wide, narrow) in [("", "secret"), ("a*", "ann"), ("10.0.0.0/8", "10.1.0.0/16"), ("", "a*")] {
+            let [wide, narrow] = [wide, narrow].map(|value| format!("key: k, value: '{value}'"));
+            assert_eq!(warnings(&[item(&wide, &general), item(&narrow, &own)]), expected, "{narrow}: {own:?}");
+            assert_eq!(warnings(&[nested(&wide, &general), nested(&narrow, &own)]), expected, "in {narrow}: {own:?}");
+        }
+    }
+
+    let ann = item("key: k, value: ann", &[limit(100, "hour", "")]);
+    let same_period = [limit(3, "hour", ""), limit(3, "hour", "scope: b")];
+    assert_eq!(warnings(&[item("key: k", &same_period), ann.clone()]), [dropped("3 per hour, scope b")]);
+    assert_eq!(warnings(&[item("key: k", &general[1..]), ann]), [""; 0], "a single limit");
+    for exemption in ["{key: k, value: ann}", "{key: k, value: ann, rate_limit: {unlimited: true}}"] {
+        assert_eq!(warnings(&[item("key: k", &general), exemption.to_owned()]), [""; 0]);
+    }
+}
+
+#[test]
+fn check_warns_of_a_limit_that_seems_meant_for_another_cost() {
+    let advice = "all limits of a list count the same cost, so requests and tokens need two descriptors";
+    let requests = limit(60, "minute", "");
+    assert!(check(&[requests.clone(), limit(90_000, "minute", "")], &[]).unwrap_err().contains(advice));
+    for (other, count) in [
+        (limit(90_000, "minute", "scope: tokens"), 1),
+        (limit(90_000, "minute", "burst: 20000"), 1),
+        (limit(1_500, "second", ""), 1),
+        (limit(10, "second", "burst: 100"), 0),
+        (limit(60, "day", ""), 0),
+        (limit(1_000, "day", ""), 0),
+        (limit(0, "day", ""), 0),
+    ] {
+        for limits in [[requests.clone(), other.clone()], [other, requests.clone()]] {
+            let found = warnings(&[item("key: k, value: secret", &limits)]);
+            assert_eq!(found.len(), count, "{limits:?}");
+            assert!(found.iter().all(|it| it.ends_with(advice) && !it.contains("secret")), "{found:?}");
+        }
+    }
 }
