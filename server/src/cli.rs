@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, CommandFactory as _, FromArgMatches as _, Parser};
 
-use crate::{commands::Command, log, serve, settings::Serve, uploads, variables};
+use crate::{commands::Command, log, serve, settings::Serve, systemd, uploads, variables};
 
 /// A rate limit server for Envoy, nginx, Caddy and Traefik. Instances share their counts by gossip.
 ///
@@ -47,11 +47,12 @@ impl Cli {
             return command.run(self.serve);
         }
         variables::reject_unsupported()?;
+        let http_socket = systemd::take_socket()?;
         uploads::release_large_blocks();
         log::start(self.serve.log_level, self.serve.log_format).context("cannot start threads")?;
         variables::warn_of_ignored(&Self::command());
         let runtime = tokio::runtime::Runtime::new().context("cannot start threads")?;
-        let result = runtime.block_on(serve::run(self.serve));
+        let result = runtime.block_on(serve::run(self.serve, http_socket));
         // A read from a hanging volume must not keep the process alive.
         runtime.shutdown_background();
         result

@@ -74,6 +74,8 @@ pub async fn serve(listener: Listener, routes: impl Routes, decider: Arc<Decider
         async move {
             let mut connection = pin!(connection);
             let result = tokio::select! {
+                // Hyper's shutdown drops a request that has arrived, but is still unread.
+                biased;
                 result = connection.as_mut() => result,
                 _ = stop.changed() => {
                     connection.as_mut().graceful_shutdown();

@@ -31,6 +31,7 @@ pub mod rules;
 mod secrets;
 mod serve;
 mod settings;
+mod systemd;
 pub mod tasks;
 mod tls;
 mod token;

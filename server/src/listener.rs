@@ -5,7 +5,7 @@ use std::{
         self,
         ErrorKind::{ConnectionAborted, ConnectionReset},
     },
-    mem,
+    iter, mem,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _},
     pin::pin,
     sync::Arc,
@@ -15,11 +15,11 @@ use std::{
 use metrics::{Counter, counter, describe_counter};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, Interest},
     net::{TcpListener, TcpSocket, TcpStream},
     sync::watch,
     task::JoinSet,
-    time::sleep,
+    time::{sleep, timeout},
 };
 
 use crate::{tasks::Worker, tls::Acceptor};
@@ -33,6 +33,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long a port must accept every connection before the log reports the end of a failure. Near a limit, accepts
 /// succeed and fail in turn, and each turn would otherwise cause two lines.
 const RECOVERY: Duration = Duration::from_secs(60);
+/// How long a stop spares a new connection that has sent nothing yet, and again after a TLS handshake. A proxy repeats
+/// a request if a kept-alive connection closes, but not if a new one does. The next process waits for this time too.
+const FIRST_BYTES: Duration = Duration::from_millis(500);
 /// Lets the kernel close a connection whose peer has vanished.
 const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(60));
 
@@ -67,6 +70,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 pub struct Listener {
     name: &'static str,
     socket: TcpListener,
+    /// The connections that have waited in an inherited socket while no process accepted them.
+    waiting: Vec<TcpStream>,
     tls: Option<Arc<Acceptor>>,
     max_connections: usize,
     errors: Counter,
@@ -87,12 +92,37 @@ impl Listener {
         for address in look_up(host, port).await? {
             result = result.or_else(|_| listen(address));
         }
-        let socket = result?;
+        Self::new(name, result?)
+    }
+
+    /// Takes over a socket that already listens.
+    pub(crate) fn adopt(name: &'static str, socket: std::net::TcpListener) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        // After an error, `serve` accepts the rest, and reports the error if it lasts.
+        let queue = iter::from_fn(|| socket.accept().ok()).take(BACKLOG as usize);
+        let register = |(stream, _): (std::net::TcpStream, SocketAddr)| {
+            stream.set_nonblocking(true)?;
+            TcpStream::from_std(stream)
+        };
+        let waiting = queue.map(register).collect::<io::Result<_>>()?;
+        Ok(Self { waiting, ..Self::new(name, TcpListener::from_std(socket)?)? })
+    }
+
+    fn new(name: &'static str, socket: TcpListener) -> io::Result<Self> {
         tracing::info!(port = name, address = %socket.local_addr()?, "listening");
         describe_counter!(ACCEPT_ERRORS, "Failed attempts to accept a connection, by port");
         let max_connections = MAX_CONNECTIONS as usize;
         let errors = counter!(ACCEPT_ERRORS, "port" => name);
-        Ok(Self { name, socket, tls: None, max_connections, errors, is_failing: false, is_full: false })
+        Ok(Self {
+            name,
+            socket,
+            waiting: Vec::new(),
+            tls: None,
+            max_connections,
+            errors,
+            is_failing: false,
+            is_full: false,
+        })
     }
 
     /// Sets the most open connections. Further ones are closed at once.
@@ -128,16 +158,25 @@ impl Listener {
             let connect = connect.clone();
             let mut stop = unchanged.clone();
             async move {
-                let Some(tls) = tls else { return connect(Box::new(stream), stop).await };
-                let stream = tokio::select! {
-                    stream = Box::pin(tls.accept(stream)) => stream.map(Box::new),
-                    _ = stop.changed() => None,
+                let stream = match tls {
+                    Some(tls) => Box::pin(open_with_tls(stream, &tls, &mut stop)).await,
+                    None => Some(open(stream).await),
                 };
                 if let Some(stream) = stream {
                     connect(stream, stop).await;
                 }
             }
         };
+        for stream in mem::take(&mut self.waiting) {
+            let connection = connection.clone();
+            set_options(&stream);
+            connections.spawn(async move {
+                // The proxy has already answered such a request with an error, so the request must not count.
+                if !has_left(&stream).await {
+                    connection(stream).await;
+                }
+            });
+        }
         let mut recovery = pin!(sleep(RECOVERY));
         loop {
             let may_recover = (self.is_full || self.is_failing) && connections.len() < self.max_connections;
@@ -195,6 +234,32 @@ impl Listener {
             tracing::error!(port = self.name, %error, "cannot accept connections; retrying");
         }
     }
+}
+
+/// Returns whether the client had closed a connection before `TcpStream::from_std` registered it.
+async fn has_left(stream: &TcpStream) -> bool {
+    matches!(timeout(FIRST_BYTES, stream.ready(Interest::READABLE)).await, Ok(Ok(ready)) if ready.is_read_closed())
+}
+
+/// Waits a moment for the first request. The protocol reads the stream next, and handles its errors and its silence.
+async fn open(stream: TcpStream) -> Stream {
+    // `readable` can return before any byte has arrived.
+    let _silent = timeout(FIRST_BYTES, stream.peek(&mut [0])).await;
+    Box::new(stream)
+}
+
+/// Like [`open`], but after a handshake. Returns `None` if the handshake fails, or if the server stops.
+async fn open_with_tls(stream: TcpStream, tls: &Acceptor, stop: &mut watch::Receiver<()>) -> Option<Stream> {
+    let stopping = async {
+        sleep(FIRST_BYTES).await;
+        stop.changed().await
+    };
+    let mut stream = tokio::select! {
+        stream = tls.accept(stream) => Box::new(stream?),
+        _ = stopping => return None,
+    };
+    let _silent = timeout(FIRST_BYTES, stream.fill_buf()).await;
+    Some(stream)
 }
 
 fn set_options(stream: &TcpStream) {

@@ -138,6 +138,7 @@ pub(crate) struct Ports {
     pub(crate) host: String,
     /// The port for HTTP: decisions, probes and metrics
     ///
+    /// A socket from systemd takes the place of --host and --port.
     /// A request may have 1,024 header fields, a head of 400 KiB, and 1 MiB of JSON.
     /// A larger head gets a 431, and a malformed one a 400. Both count as invalid requests.
     /// A connection is closed after 3 minutes without a request, or 1 minute in which its client does not read.
